@@ -4,6 +4,7 @@ import shlex
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from dws.diagnostics.doctor_etcd import etcd_findings
 from dws.diagnostics.findings import Finding, Observations, notice, problem
 from dws.errors import Refused
 from dws.protocol.messages import AWAY, FOLLOWING, BalancerStatus, ClusterStatus
@@ -27,13 +28,14 @@ _EMPTY_CATALOG: Final = (
 _RESTART_CLIENTS: Final = (
     "clients and gateways stay with their first cluster: restart those that should use this cluster"
 )
+_START_HOSTS: Final = "start the other hosts (see `dws host ls`), or add hosts with `dws host invite`"
 #: The reason that appears in the balancer's counter names for messages from another cluster.
 _OTHER_CLUSTER: Final = "realm"
 FOREIGN_SERVERS: Final = f"refused servers: {_OTHER_CLUSTER}"
 
 
 def balancer_findings(seen: Observations) -> list[Finding]:
-    return [*_high_availability(seen), *_counters(seen)]
+    return [*_high_availability(seen), *etcd_findings(seen.later.etcd), *_counters(seen)]
 
 
 def _high_availability(seen: Observations) -> Iterator[Finding]:
@@ -41,10 +43,10 @@ def _high_availability(seen: Observations) -> Iterator[Finding]:
     """
     status = seen.later
     if status.log:
+        check = "`dws host ls`" if seen.on_hosts else "`etcdctl endpoint health --cluster`"
         yield problem(
             "shared-log", "balancers", f"uploads and lookups are blocked: {status.log}",
-            "check etcd with `etcdctl endpoint health --cluster`; the balancers resume automatically once it"
-            " is healthy",
+            f"check etcd with {check}; the balancers resume automatically once it is healthy",
         )  # fmt: skip
         return  # the leader learns about other balancers only through the shared log
     if seen.relay:
@@ -55,7 +57,7 @@ def _high_availability(seen: Observations) -> Iterator[Finding]:
     online = {each.name for each in status.balancers if each.state != AWAY}
     for each in status.balancers:
         if each.state == AWAY:
-            yield _away(each, each.name in online, status)
+            yield _away(each, each.name in online, seen)
     before = {each.endpoint: each.behind for each in seen.status.balancers}
     followers = [each for each in status.balancers if each.state == FOLLOWING]
     for each in followers:
@@ -69,7 +71,7 @@ def _high_availability(seen: Observations) -> Iterator[Finding]:
         leader = status.balancers[0].name
         yield problem(
             "no-standby", "balancers", f"only {leader} is online: if it fails, no balancer can take over",
-            "start the other balancers, with the same --peers",
+            _START_HOSTS if seen.on_hosts else "start the other balancers, with the same --peers",
         )  # fmt: skip
 
 
@@ -80,14 +82,16 @@ def relay_text(balancers: Sequence[BalancerStatus], relay: str) -> str:
     return f"the leader {balancers[0].name} is unreachable from this host; requests are relayed through {via}"
 
 
-def _away(balancer: BalancerStatus, is_name_reused: bool, status: ClusterStatus) -> Finding:
+def _away(balancer: BalancerStatus, is_name_reused: bool, seen: Observations) -> Finding:
     heard = f"last seen {balancer.heard_age_s:,.0f} s ago"
-    is_ambiguous = is_name_reused or any(server.name == balancer.name for server in status.servers)
+    is_ambiguous = is_name_reused or any(server.name == balancer.name for server in seen.later.servers)
     forget = f"dws node forget {shlex.quote(balancer.endpoint if is_ambiguous else balancer.name)}"
     if is_name_reused:
         text = f"is online, but no longer at {balancer.endpoint}: {heard}"
         remedy = f"if its address has changed: {forget}; otherwise give each balancer a unique --name"
         return notice("balancer-moved", balancer.name, text, remedy)
+    if seen.on_hosts:
+        forget = f"dws host remove {shlex.quote(balancer.name)}"
     remedy = f"check that it is running and can reach etcd; if it will not come back: {forget}"
     return problem("balancer-away", balancer.name, f"is offline at {balancer.endpoint}: {heard}", remedy)
 

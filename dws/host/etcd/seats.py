@@ -20,10 +20,6 @@ def can_vote() -> bool:
     return etcd_members.is_installed() and find_spec("cryptography") is not None
 
 
-def peer_url(host: Host) -> str:
-    return host.etcd_peer.url("https")
-
-
 def own_entry(directory: HostDirectory, roster: Roster) -> Host | None:
     identity = directory.identity()
     return roster.host(identity.host_id) if identity else None
