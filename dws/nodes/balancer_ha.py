@@ -31,6 +31,7 @@ from dws.protocol.messages import ALIVE
 from dws.runtime.endpoints import SERVERS_OFFSET, advertised, with_offset, withdraw
 from dws.stores.catalog.shared_catalog_store import REPLACED_NAME, SharedLmdbCatalogStore, install_copy
 from dws.stores.etcd import Etcd
+from dws.stores.etcd.watch import MemberWatch
 from patterns.request_reply import NO_REALM
 from patterns.zeromq import interrupts
 
@@ -113,6 +114,7 @@ class _Incarnation:
         except BaseException:
             store.close()
             raise
+        self._etcd_watch = MemberWatch(self._etcd, settings.data)
         self._snapshots = CatalogSnapshots(store)
         self._node.front.peers = self._election.endpoints
         self._node.front.read_catalog = self._snapshots.answer
@@ -128,6 +130,7 @@ class _Incarnation:
     def run(self) -> EndRun | None:
         """Run the balancer until it must step down or exit. Return the reason, or None after a signal."""
         pages = self._standby.catalog.page_count
+        self._etcd_watch.start()
         try:
             self._node.run(f"on standby, using {self._settings.peers} for leader election; {pages} pages")
         finally:
@@ -135,6 +138,7 @@ class _Incarnation:
                 cleanup.callback(withdraw, self._settings.data)
                 cleanup.callback(self._store.close)
                 cleanup.callback(self._snapshots.close)
+                cleanup.callback(self._etcd_watch.close)
                 cleanup.callback(self._node.close)
         return None if self._node.is_interrupted else self._left
 
@@ -171,6 +175,7 @@ class _Incarnation:
         machine, recorder = make_balancer(self._settings, self._store, self._standby.catalog)
         machine.counted_elsewhere = self._node.counters
         machine.standing = self._log.status
+        machine.etcd_members = lambda: self._etcd_watch.members
         self._node.front.forget_balancer = lambda name: self._election.forget(name, lease_clock())
         self._node.front.grant = lambda lease_s: self._election.grant(lease_s, lease_clock())
         held = self._standby.held()
