@@ -14,6 +14,7 @@ from dws.cli.session import Session, client_command
 from dws.diagnostics.app_summary import AppSummary, summarize_apps
 from dws.diagnostics.doctor import is_emptied
 from dws.diagnostics.doctor_balancers import relay_text
+from dws.diagnostics.doctor_etcd import etcd_summary
 from dws.errors import ConfigError, DwsError, NotFound
 from dws.protocol.messages import (
     AWAY,
@@ -94,6 +95,7 @@ def status_text(status: ClusterStatus, relay: str = "") -> str:
             f"servers   {summary}",
             *(f"version   {line}" for line in _versions_text(status)),
             *([f"balancers {balancers}"] if (balancers := _balancers_text(status)) else []),
+            *([f"etcd      {etcd}"] if (etcd := etcd_summary(status.etcd)) else []),
             *([f"relay     {relay_text(status.balancers, relay)}"] if relay else []),
             *([f"log       {status.log}"] if status.log else []),
             *(f"silence   {pair}" for pair in _pairs_text(status)),
