@@ -11,14 +11,18 @@ from dws.protocol.messages import Ping
 from dws.protocol.urls import HEALTH, LIVE
 
 
+async def readiness_problem(link: ClusterLink) -> str:
+    """Return why the process gets no reply from a leading balancer, or "" if it gets one."""
+    try:
+        await link.lookups.ask(Ping())
+    except DwsError as error:
+        return str(error)
+    return ""
+
+
 async def answer_health_check(request: Exchange, path: str, name: str, link: ClusterLink) -> None:
     """Respond to one of HEALTH_PATHS for a process that is ready whenever the balancer replies."""
-    problem = ""
-    if path != LIVE:
-        try:
-            await link.lookups.ask(Ping())
-        except DwsError as error:
-            problem = str(error)
+    problem = "" if path == LIVE else await readiness_problem(link)
     accepts_json = "application/json" in request.headers.get("accept", "").lower()
     send_health(request, name, problem, as_json=path == HEALTH or (path == LIVE and accepts_json))
 

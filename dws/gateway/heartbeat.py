@@ -2,12 +2,12 @@
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
 from typing import Final
 
 import zmq
 
 from dws.errors import ConfigError
+from dws.gateway.health import readiness_problem
 from dws.gateway.link import ClusterLink
 from dws.protocol.limits import KIB, TEXT_MAX
 from dws.protocol.messages import FRONT_END_TOPIC, FrontEndBeat, encode
@@ -72,18 +72,16 @@ class _Publisher:
 
 
 class Heartbeat:
-    """Publishes `beat` from the event loop that serves requests, so a hung process falls silent.
+    """Publishes `beat` from the event loop that serves requests, so a hung process falls silent."""
 
-    `health_error` returns why the process cannot serve, or "".
-    """
-
-    def __init__(
-        self, link: ClusterLink, beat: FrontEndBeat, health_error: Callable[[], Awaitable[str]]
-    ) -> None:
+    def __init__(self, link: ClusterLink, beat: FrontEndBeat) -> None:
         self._link = link
         self._beat = beat
         self._publishers: dict[str, _Publisher] = {}
-        self._tasks = [link.loop.create_task(self._run()), link.loop.create_task(self._check(health_error))]
+        self._tasks: list[asyncio.Task[None]] = []
+
+    def start(self) -> None:
+        self._tasks = [asyncio.create_task(self._run()), asyncio.create_task(self._check_health())]
 
     def stop(self) -> None:
         """Tell the balancers that the process is shutting down on request."""
@@ -106,18 +104,17 @@ class Heartbeat:
             await asyncio.sleep(interval_s)
             interval_s = min(2 * interval_s, _BEAT_INTERVAL_S)
 
-    async def _check(self, health_error: Callable[[], Awaitable[str]]) -> None:
+    async def _check_health(self) -> None:
         while True:
             await asyncio.sleep(_BEAT_INTERVAL_S if self._beat.trouble else _HEALTH_INTERVAL_S)
-            self._beat.trouble = (await health_error())[:TEXT_MAX]
+            self._beat.trouble = (await readiness_problem(self._link))[:TEXT_MAX]
 
     def _send(self) -> None:
         for publisher in self._publishers.values():
             publisher.send(self._beat, self._link.loop.time())
 
     def _update_publishers(self) -> None:
-        known, now = self._link.calls.balancers, self._link.loop.time()
-        balancers = {known.endpoint, *known.others}
+        balancers, now = set(self._link.balancers.endpoints), self._link.loop.time()
         for balancer, publisher in list(self._publishers.items()):
             if balancer not in balancers or now >= publisher.connected_at + _REPLACE_AFTER_S:
                 self._publishers.pop(balancer).close()

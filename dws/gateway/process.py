@@ -14,7 +14,9 @@ from typing import ClassVar, Generic, TypeVar
 
 from msgspec import Struct
 
+from dws import __version__
 from dws.auth.keyring import keyring_of
+from dws.gateway.heartbeat import Heartbeat
 from dws.gateway.link import ClusterLink
 from dws.gateway.metrics.request_counts import WORKER_BYTES, RequestCounts
 from dws.gateway.settings import ProcessSettings
@@ -25,6 +27,8 @@ from dws.httpd.server import ExtraPort, listeners_for, run_loop, serve_http
 from dws.httpd.workers import Worker, run_workers
 from dws.https.front import REDIRECT_PORT, HttpsFront, redirect_listeners
 from dws.https.plain_http import RedirectApplication
+from dws.protocol.limits import RESERVED_HOSTS_MAX
+from dws.protocol.messages import FrontEndBeat
 from dws.runtime.endpoints import announce, withdraw
 from dws.stores.memory_file import memory_file
 
@@ -60,6 +64,7 @@ class Process(ABC, Generic[_Settings]):
 
     role: ClassVar[str]
     """The role in node.json and on a worker's command line."""
+    sends_heartbeats: ClassVar[bool] = True
     tls_labels: ClassVar[tuple[str, ...]] = ()
     """The extra ports that speak TLS if the main port does."""
     tables: ClassVar[dict[str, int]] = {"requests": WORKER_BYTES}
@@ -135,6 +140,12 @@ class Process(ABC, Generic[_Settings]):
         self.extra_listeners = worker.extra_sockets()
         run_loop(self._serve(worker.listening_socket(), lambda port: None))
 
+    def _beat(self, port: int) -> FrontEndBeat:
+        return FrontEndBeat(
+            self.settings.name, self.role, socket.gethostname(), self.url(port), self.urls(port), __version__,
+            reserved_hosts=self.settings.reserved_hosts[:RESERVED_HOSTS_MAX],
+        )  # fmt: skip
+
     async def _serve(self, listener: socket.socket, on_listening: Callable[[int], None]) -> None:
         settings, port = self.settings, listener.getsockname()[1]
         certificate = certificate_of(settings.tls_cert, settings.tls_key)
@@ -146,6 +157,7 @@ class Process(ABC, Generic[_Settings]):
             access_log_of(settings.access_log) as access_log,
             closing(ClusterLink(settings, self.keyring)) as link,
             closing(self.front_end(link, port)) as front_end,
+            closing(Heartbeat(link, self._beat(port))) as heartbeat,
         ):
             front_end.access_log = access_log
             redirects = RedirectApplication(
@@ -159,9 +171,12 @@ class Process(ABC, Generic[_Settings]):
                 extra_ports.append(ExtraPort(label, each, app, label in self.tls_labels))
 
             def on_ending() -> None:
+                heartbeat.stop()
                 https.stop()
                 link.release_leases()
 
+            if self.sends_heartbeats and self.worker_number == 0:
+                heartbeat.start()
             https.start(link.client, link.watch)
             await serve_http(
                 front_end, listener, on_listening, certificate=certificate,

@@ -120,6 +120,7 @@ class Endpoint(Application):
 
 class HttpEndpointProcess(Process[EndpointSettings]):
     role = "http"
+    sends_heartbeats = False  # the web server reports on its endpoint
 
     def __init__(self, given: EndpointProcessSettings) -> None:
         settings = EndpointSettings(
