@@ -153,6 +153,7 @@ _RENAMED = {
     "dws.http.heads": "dws.httpd.headers",
     "dws.http.joining": "dws.client.batching.put_batcher",
     "dws.http.leading": "dws.sdk.transport.leader_rpc",
+    "dws.https.threads": "dws.https.authority_process",
     "dws.http.local": "dws.gateway.content.local_store",
     "dws.http.lookups": "dws.sdk.transport.lookup_batcher dws.sdk.transport.leader_rpc",
     "dws.http.memory": "dws.gateway.content.bodies",

@@ -1,6 +1,6 @@
 """The requests to a certificate authority (RFC 8555), made with certbot's `acme` library.
 
-All calls block, so gateways run them in a thread. Importing this module is slow.
+All calls block, and the libraries are large, so gateways use this module only through authority_process.py.
 """
 
 import logging
@@ -218,7 +218,7 @@ def retry_after_s(header: str, now: float) -> float:
     """Return the delay in a Retry-After header, which has seconds or a date. It is 0 if there is none."""
     try:
         is_seconds = header.strip().isdecimal()
-        return float(header) if is_seconds else max(0.0, parsedate_to_datetime(header).timestamp() - now)
+        return float(int(header)) if is_seconds else max(0.0, parsedate_to_datetime(header).timestamp() - now)
     except (ValueError, OverflowError):
         return 0.0
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 from dws.auth.keyring import Keyring
 from dws.errors import DwsError, Refused
 from dws.httpd.server import listen
+from dws.https.authority_process import AuthorityProcess
 from dws.https.settings import NO_PORT, HttpsSettings
 from dws.https.visits import RetryTrigger
 from dws.protocol.addresses import host_name
@@ -69,6 +70,7 @@ class HttpsFront:
         self._is_first = is_first
         self._store: CertificateStore | None = None
         self._issuer: Issuer | None = None
+        self._authority = AuthorityProcess(settings)
         self._visits: RetryTrigger | None = None
         self._tasks: list[asyncio.Task[None]] = []
         # A cluster without keys stores no certificates. An installation that lacks the packages to decrypt
@@ -109,10 +111,11 @@ class HttpsFront:
 
             _log.info("ordering certificates from %s", self._settings.directory)
             self._issuer = issuer.Issuer(
-                self._name, self._settings, self._own_hosts, keyring.identity, client, watch, store
-            )
+                self._name, self._settings, self._own_hosts, keyring.identity, client, watch, store,
+                self._authority,
+            )  # fmt: skip
             jobs["order certificates"] = self._issuer.start_due_orders
-            reviews = reviewer.Reviewer(self._name, self._settings, store, client)
+            reviews = reviewer.Reviewer(self._name, self._settings, store, client, self._authority)
             jobs["check when to renew a certificate"] = reviews.review_next
         self._tasks = [asyncio.create_task(_repeat(work, purpose)) for purpose, work in jobs.items()]
 
@@ -122,6 +125,7 @@ class HttpsFront:
             task.cancel()
         if self._issuer is not None:
             self._issuer.stop()
+        self._authority.stop()
 
 
 async def _repeat(work: Callable[[], Awaitable[None]], purpose: str) -> None:

@@ -5,16 +5,16 @@ import hashlib
 import logging
 import time
 from collections import deque
-from collections.abc import Collection
-from contextlib import closing, suppress
+from collections.abc import Callable, Collection
+from contextlib import suppress
 from functools import partial
-from importlib import import_module
 from random import Random
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dws.auth.sealing import seal, unseal
 from dws.auth.tls_pair import TlsPair
 from dws.errors import ConfigError, Conflict, DwsError, IntegrityError
+from dws.https.authority_process import AuthorityProcess, AuthoritySession, NewKey, OrderStep
 from dws.https.issuance import (
     TICK_S,
     Applicant,
@@ -26,11 +26,11 @@ from dws.https.issuance import (
     Progress,
     ReplaceAccount,
     Save,
+    Step,
     needs_order,
 )
 from dws.https.settings import HttpsSettings
 from dws.https.store import CertificateStore
-from dws.https.threads import in_thread
 from dws.protocol.messages import ABSENT
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.certificate_calls import install_certificate, read_orders, save_order
@@ -41,14 +41,14 @@ from dws.tenancy.orders import ACCOUNTS, Order
 from dws.tenancy.records import HostCertificate
 from patterns.zeromq.curve import KeyPair
 
-if TYPE_CHECKING:
-    from dws.https.authority import Authority
-
 _log = logging.getLogger("dws.https")
 
 _CONCURRENT_ORDERS: Final = 4
 #: After an error in the cluster, such as a full disk, the gateway leaves the host name alone for this long.
 _ERROR_PAUSE_S: Final = 5.0
+
+#: Builds the request for a step, a host name, an order's URL and its key, within one account.
+_StepBuilder = Callable[[Step, str, str, str], OrderStep]
 
 
 class Issuer:
@@ -63,7 +63,7 @@ class Issuer:
 
     def __init__(
         self, name: str, settings: HttpsSettings, own_hosts: Collection[str], identity: KeyPair,
-        client: AsyncClient, watch: ConfigWatch, store: CertificateStore,
+        client: AsyncClient, watch: ConfigWatch, store: CertificateStore, authority: AuthorityProcess,
     ) -> None:  # fmt: skip
         # A backup of another cluster may bring an account whose key this cluster cannot decrypt.
         account = hashlib.sha256(settings.directory.encode() + identity.public).hexdigest()[:32]
@@ -75,6 +75,7 @@ class Issuer:
         self._client = client
         self._watch = watch
         self._store = store
+        self._authority = authority
         self._rng = Random()
         self._running: dict[str, asyncio.Task[None]] = {}
 
@@ -108,17 +109,15 @@ class Issuer:
     async def _attempt(self, order: Order, version: int, current: HostCertificate | None) -> None:
         for_domain = order.host not in self._own_hosts
         try:
-            await in_thread(partial(import_module, "dws.https.authority"))
-            from dws.https.authority import Authority, new_private_key
-
-            account_key, account_version = await self._account_key()
-            issuance = Issuance(self._applicant, order, current, self._rng)
-            first = issuance.start(seal(new_private_key(), self._identity.public), for_domain, time.time())
             old_chain = ""
             if current is not None and current.directory == self._settings.directory:
                 old_chain = self._store.chain_of(current)
-            with closing(Authority(self._settings, account_key, old_chain)) as authority:
-                await self._carry_out(issuance, first, version, authority, account_version)
+            async with self._authority.session() as session:
+                account_key, account_version = await self._account_key(session)
+                issuance = Issuance(self._applicant, order, current, self._rng)
+                first = issuance.start(await self._new_sealed_key(session), for_domain, time.time())
+                build_step = partial(OrderStep, account_key, old_chain)
+                await self._carry_out(issuance, first, version, session, build_step, account_version)
         except Conflict:
             _log.debug("someone else has taken over the certificate order for %s", order.host)
         except Exception as error:
@@ -128,25 +127,26 @@ class Issuer:
         finally:
             del self._running[order.host]
 
-    async def _account_key(self) -> tuple[str, int]:
+    async def _new_sealed_key(self, session: AuthoritySession) -> bytes:
+        return seal((await session.ask(NewKey())).key, self._identity.public)
+
+    async def _account_key(self, session: AuthoritySession) -> tuple[str, int]:
         """Return the private key of the cluster's account, and its page's version. Create it if necessary."""
         page = self._account_page
         [stat] = await self._client.stat([page])
         if stat is None:
-            await self._store_new_account_key(ABSENT)
+            await self._store_new_account_key(session, ABSENT)
             [stat] = await self._client.stat([page])
         return unseal(await self._client.get(page), self._identity), stat.record.version if stat else ABSENT
 
-    async def _store_new_account_key(self, version: int) -> None:
-        from dws.https.authority import new_private_key
-
-        page, key = self._account_page, seal(new_private_key(), self._identity.public)
+    async def _store_new_account_key(self, session: AuthoritySession, version: int) -> None:
+        page, key = self._account_page, await self._new_sealed_key(session)
         with suppress(Conflict):  # another order was faster, and its key serves all orders
             await self._client.put({page: key}, conditions={page: version})
 
     async def _carry_out(
-        self, issuance: Issuance, first: list[Effect], version: int, authority: "Authority",
-        account_version: int,
+        self, issuance: Issuance, first: list[Effect], version: int, session: AuthoritySession,
+        build_step: _StepBuilder, account_version: int,
     ) -> None:  # fmt: skip
         """Run an attempt's effects until there are none left. `version` is that of the order's page."""
         effects = deque(first)
@@ -160,11 +160,11 @@ class Issuer:
                             if not order.claimed_until:
                                 _log.warning("the order for %s failed: %s", order.host, order.error)
                         case Ask() as ask:
-                            request = asyncio.create_task(self._ask(authority, ask))
+                            request = asyncio.create_task(self._ask(session, build_step, ask))
                         case Install() as install:
                             await self._install(install, version)
                         case ReplaceAccount():
-                            await self._store_new_account_key(account_version)
+                            await self._store_new_account_key(session, account_version)
                         case None if request is not None and request.done():
                             finished, request = request, None
                             effects += issuance.on_progress(finished.result(), time.time())
@@ -177,10 +177,12 @@ class Issuer:
             if request is not None and not request.cancel():
                 _log.debug("dropped the authority's reply: %s", request.exception() or request.result().stage)
 
-    async def _ask(self, authority: "Authority", ask: Ask) -> Progress:
+    async def _ask(self, session: AuthoritySession, build_step: _StepBuilder, ask: Ask) -> Progress:
         await asyncio.sleep(ask.after_s)
         order, key = ask.order, self._key_of(ask.order)
-        return await in_thread(partial(authority.ask, ask.step, order.host, order.url, key))
+        reply = await session.ask(build_step(ask.step, order.host, order.url, key))
+        assert reply.progress is not None
+        return reply.progress
 
     def _key_of(self, order: Order) -> str:
         try:

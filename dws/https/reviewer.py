@@ -2,16 +2,14 @@
 
 import logging
 import time
-from contextlib import closing
-from functools import partial
 from random import Random
 
 from dws.errors import Conflict, Unavailable
+from dws.https.authority_process import AuthorityProcess, FetchHint
 from dws.https.issuance import OrderFailed
 from dws.https.renewal import RenewalHint, ReviewSchedule, reviewed
 from dws.https.settings import HttpsSettings
 from dws.https.store import CertificateStore
-from dws.https.threads import in_thread
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.certificate_calls import update_certificate
 from dws.tenancy.audit import AuditEntry
@@ -23,8 +21,10 @@ class Reviewer:
     """Reviews the certificates in `store` for the gateway `name`. Use it only on the event loop's thread."""
 
     def __init__(
-        self, name: str, settings: HttpsSettings, store: CertificateStore, client: AsyncClient
-    ) -> None:
+        self, name: str, settings: HttpsSettings, store: CertificateStore, client: AsyncClient,
+        authority: AuthorityProcess,
+    ) -> None:  # fmt: skip
+        self._authority = authority
         self._name = name
         self._settings = settings
         self._store = store
@@ -40,7 +40,7 @@ class Reviewer:
             return
         directory, hint = self._settings.directory, None
         if old.directory == directory:
-            hint = await in_thread(partial(self._fetch_hint, self._store.chain_of(old)))
+            hint = await self._fetch_hint(self._store.chain_of(old))
         else:
             _log.warning("the certificate for %s is from %s, not from %s", old.host, old.directory, directory)
         if (new := reviewed(old, directory, hint, time.time(), self._rng)) != old:
@@ -53,11 +53,9 @@ class Reviewer:
                 _log.debug("someone else has changed the certificate for %s", old.host)
         self._schedule.on_reviewed(old, hint, time.time())
 
-    def _fetch_hint(self, chain: str) -> RenewalHint | None:
-        from dws.https.authority import Authority
-
-        with closing(Authority(self._settings)) as authority:
+    async def _fetch_hint(self, chain: str) -> RenewalHint | None:
+        async with self._authority.session() as session:
             try:
-                return authority.renewal_hint(chain)
+                return (await session.ask(FetchHint(chain))).hint
             except OrderFailed as failure:
                 raise Unavailable(str(failure)) from None

@@ -291,6 +291,16 @@ def http(settings: str, log_level: str, lifeline: int | None) -> int:
     return process.serve(process.previous_port())
 
 
+@serve.command("acme-client", hidden=True)
+@_child_options
+def acme_client(settings: str, log_level: str, lifeline: int | None) -> None:
+    """Make a gateway's requests to the certificate authority. A gateway with --acme starts it when needed."""
+    _prepare_process(log_level, lifeline)
+    from dws.https.authority_worker import serve_sessions
+
+    serve_sessions(decode_argument(settings, HttpsSettings))
+
+
 @serve.command("http-worker", hidden=True)
 @click.argument("role", type=click.Choice(["gateway", "http", "s3"]))
 @click.argument("worker")

@@ -39,15 +39,17 @@ class Permission:
         self._own_hosts = own_hosts
         if keyring is not None:
             # Imported lazily, because clusters without keys never need these packages.
-            from dws.auth import access_keys, tokens
+            from dws.auth import access_keys
 
             self._checker = access_keys.AccessKeyChecker(keyring.identity)
-            self._check_token, self._secrets = tokens.check, keyring.secrets
+            self._secrets = keyring.secrets
 
     def verify(self, token: str, front_end: FrontEnd = FrontEnd.HTTP) -> Principal:
         """Return the owner of a token, on a cluster with keys, and note its use. Raises BadToken."""
         if not token.startswith(TOKEN_PREFIX):
-            return Principal(front_end, self._check_token(token, self._secrets(), time.time()))
+            import dws.auth.tokens  # loaded on first use, because its libraries take 8 MiB
+
+            return Principal(front_end, dws.auth.tokens.check(token, self._secrets(), time.time()))
         key_id, _, secret = token.removeprefix(TOKEN_PREFIX).partition(":")
         key = self._checker.verify(self.config(), key_id, secret, time.time())
         self.on_key_use(key)
