@@ -41,6 +41,11 @@ def public_names(
     )
 
 
+def is_reserved_host(host: str, reserved: Sequence[str]) -> bool:
+    """Return True if a domain's name is in `reserved`, where `*.NAME` covers any depth below NAME."""
+    return any(host.endswith(name[1:]) if name.startswith("*.") else host == name for name in reserved)
+
+
 def is_local_name(name: str) -> bool:
     """Return True for localhost and its subdomains, which browsers resolve without DNS (RFC 6761)."""
     return name.rpartition(".")[2] == LOCALHOST

@@ -26,6 +26,7 @@ from dws.protocol.names import (
     S3_BUCKETS,
     checked_site,
 )
+from dws.protocol.public_names import is_reserved_host
 from dws.runtime.optional_dependencies import how_to_install
 from dws.sdk.audited import OLD_BALANCER, put_audited
 from dws.sdk.bucket_reuse import back_in_use
@@ -445,6 +446,12 @@ class ConfigCalls(ClientCalls):
                 raise BadRequest(f"{host} cannot redirect to itself")
         existing, version = await self._setting(records.page_of(domain), Domain)
         if existing is None or existing.removed_at:
+            for gateway in (await self.status()).front_ends:
+                if not gateway.is_down and is_reserved_host(host, gateway.reserved_hosts):
+                    raise Refused(
+                        f"{host} cannot be a domain, because the gateway {gateway.name} serves deploys, S3 or"
+                        " the console at that name; choose another name, or change the gateway's --hostname"
+                    )
             return domain, version
         if existing.target != domain.target:
             advice = f"remove it first with `dws domain rm {host}`"

@@ -58,7 +58,9 @@ def test_a_node_gets_the_values_that_the_cluster_was_given(role: str) -> None:
     flags = node_flags(ClusterOptions(data=Path(), node_settings=SHARED), role)
     serve.commands[role].make_context(role, flags, obj=session)
     values = resolve(session, role)
-    expected = {field: value for field, value in SHARED.items() if field in values}
+    # In such a cluster, S3 and the console are processes of their own.
+    used = {setting.field for setting in declared_for(role) if setting.api in ("", role)}
+    expected = {field: value for field, value in SHARED.items() if field in used}
     assert expected and expected.items() <= values.items()
 
 

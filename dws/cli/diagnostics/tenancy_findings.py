@@ -12,6 +12,7 @@ from dws.errors import DwsError
 from dws.protocol.messages import ClusterStatus
 from dws.protocol.names import CONFIG_PREFIX, S3_BUCKETS, folders_above
 from dws.protocol.namespace import OBJECTS, RELEASES
+from dws.protocol.public_names import is_reserved_host
 from dws.protocol.releases import state_name
 from dws.tenancy.config import ClusterConfig
 
@@ -45,9 +46,19 @@ def check_tenancy(client: "Client", status: ClusterStatus, key: "ClientKey | Non
                 yield history_finding(status, {it.name: it.kept_bytes + it.inherited_bytes for it in infos})
         if key is not None:
             yield from rules.certificate_findings(client.certificates())
+        yield from _hidden_domains(status, config)
         yield from _empty_domains(client, status, config)
     except DwsError as error:
         yield _unchecked(str(error))
+
+
+def _hidden_domains(status: ClusterStatus, config: ClusterConfig) -> Iterator[Finding]:
+    reserved = [*{host for it in status.front_ends if not it.is_down for host in it.reserved_hosts}]
+    for host in config.domains:
+        if is_reserved_host(host, reserved):
+            text = "the domain is not served, because a gateway uses its name for deploys, S3 or the console"
+            remedy = f"change the gateway's --hostname, or run: dws domain rm {shlex.quote(host)}"
+            yield notice("domain-reserved", host, text, remedy)
 
 
 def _empty_domains(client: "Client", status: ClusterStatus, config: ClusterConfig) -> Iterator[Finding]:
