@@ -1,0 +1,25 @@
+"""Taking a snapshot of a cluster of hosts, with or without a leading balancer."""
+
+from typing import Final
+
+from dws.errors import DwsError
+from dws.host.link.client import fetch_reports, newest_roster
+from dws.host.overview.snapshot import Snapshot
+from dws.host.roster import Roster
+from dws.host.roster_store import RosterStore
+
+_AGENT_TIMEOUT_S: Final = 3.0
+
+
+def observe(store: RosterStore, saved: Roster | None = None) -> Snapshot:
+    """Ask the balancer and the agents. If the roster cannot be read, start from `saved`, or else raise."""
+    status, problem = None, ""
+    try:
+        status = store.client.status()
+        roster = store.read()
+    except DwsError as error:
+        if saved is None:
+            raise
+        roster, problem = newest_roster(saved, store.keys, _AGENT_TIMEOUT_S), str(error)
+    reports = fetch_reports(roster.hosts, store.keys, _AGENT_TIMEOUT_S)
+    return Snapshot(roster, reports, status, problem, store.keys.fingerprint())

@@ -1,0 +1,132 @@
+"""Which failures a cluster survives right now. Whatever is not known to work counts as failed."""
+
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+
+from msgspec import Struct
+
+from dws.diagnostics.doctor_balancers import BEHIND_ENTRIES
+from dws.host.overview.snapshot import Snapshot
+from dws.host.roster import Host
+from dws.protocol.etcd_states import MemberState
+from dws.protocol.messages import ALIVE, AWAY, DEAD, JOINING, ClusterStatus, ServerStatus
+
+
+class Survival(Struct, frozen=True):
+    """One sentence. `survives_any_host` means that reads and uploads continue after any one host fails."""
+
+    sentence: str
+    survives_any_host: bool = False
+
+
+def survival(seen: Snapshot) -> Survival:
+    hosts, status, silent = seen.roster.hosts, seen.status, seen.silent
+    if status is None:
+        answering = f"{len(seen.reports)} of its {len(hosts)} hosts"
+        return Survival(f"The cluster is down as seen from here: {answering} answered, but no leader did.")
+    if failure := _present_failure(status):
+        return Survival(f"The cluster is already failing: {failure}.")
+    counted = {server.name for server in _live_servers(status)}
+    if doubtful := [host for host in silent if counted.intersection(host.servers)]:
+        return Survival(
+            "The cluster may not survive another failure: it still counts on"
+            f" {_names(doubtful, 'and')}, which did not answer."
+        )
+    if risk := _risk_to_pages(seen, status):
+        return Survival(risk)
+    outages: dict[str, list[Host]] = defaultdict(list)
+    for host in hosts:
+        if host not in silent and (outage := _outage(seen, status, host)):
+            outages[outage].append(host)
+    failure = f"the failure of any one {'more ' if silent else ''}host"
+    if not outages:
+        return Survival(f"The cluster survives {failure}.", survives_any_host=True)
+    effects = ", and ".join(f"without {_names(them, 'or')} {outage}" for outage, them in outages.items())
+    return Survival(f"Every page keeps a copy after {failure}, but {effects}.")
+
+
+def _present_failure(status: ClusterStatus) -> str:
+    if status.log:
+        return "its balancer cannot use etcd"
+    if status.closed:
+        return "its rebuilt catalog keeps all pages private and read-only (see `dws doctor`)"
+    if lost := status.page_copies[0]:
+        return f"{_pages_have(lost)} no live copy"
+    if (takers := _upload_servers(status, ())) < status.copies:
+        return f"uploads are refused (live web servers with space: {takers}, needed: {status.copies})"
+    return ""
+
+
+def _risk_to_pages(seen: Snapshot, status: ClusterStatus) -> str:
+    """Return a sentence if one host may hold all live copies of a page, otherwise ""."""
+    if status.copies == 1:
+        return "The failure of one host or disk can lose data, because the cluster keeps only one copy."
+    if single := status.page_copies[1]:
+        return f"The failure of one host or disk can lose data, because {_pages_have(single)} only one copy."
+    owners = {name: host.id for host in seen.roster.hosts for name in host.servers}
+    places: dict[str, list[str]] = defaultdict(list)
+    for server in _live_servers(status):
+        places[owners.get(server.name, server.place)].append(server.place)
+    # The balancer keeps copies apart by place, so it protects a host's disks only if they share one place
+    # that no other host has.
+    disks_at = Counter(place for own in places.values() for place in own)
+    is_spread = len(places) > 1 and not (status.separation.too_near or status.repair.missing)
+    if all(
+        len(own) == 1 or (is_spread and own.count(own[0]) == disks_at[own[0]] == len(own))
+        for own in places.values()
+    ):
+        return ""
+    return (
+        "Every page keeps a copy after the failure of any one disk, but the failure of a host can lose data,"
+        " because one host may have all copies of a page."
+    )
+
+
+def _outage(seen: Snapshot, status: ClusterStatus, host: Host) -> str:
+    """Return the worst effect of the failure of `host`, or "" if there is none."""
+    down = [host, *seen.silent]
+    ready = {it.endpoint for it in status.balancers if it.state != AWAY and it.behind <= BEHIND_ENTRIES}
+    if host.runs_balancer and not ready - {each.balancer.endpoint for each in down}:
+        return "the cluster stops (no other balancer is ready)"
+    if status.balancers and not status.etcd:
+        return "the cluster may stop (the state of etcd is unknown)"
+    if status.balancers and not _etcd_keeps_majority(seen, status, down):
+        return "the cluster stops (etcd loses its majority)"
+    gateways = {each.name for each in seen.gateways if each.state == ALIVE and not each.trouble}
+    if seen.gateways and not gateways - {each.name for each in down}:
+        return "sites and S3 stop (no other gateway works)"
+    if _upload_servers(status, down) < status.copies:
+        return f"uploads stop (too few web servers for {status.copies} copies)"
+    return ""
+
+
+def _etcd_keeps_majority(seen: Snapshot, status: ClusterStatus, down: Sequence[Host]) -> bool:
+    voters = [member for member in status.etcd if not member.is_learner]
+    healthy = [member for member in voters if member.state == MemberState.HEALTHY]
+    if seen.roster.external_peers:
+        # Any machine of the operator's etcd may be the failing host under another address.
+        lost = max(Counter(member.endpoint.rpartition(":")[0] for member in healthy).values(), default=0)
+    else:
+        lost = sum(seen.member_of(host) in healthy for host in down)
+    return 2 * (len(healthy) - lost) > len(voters)
+
+
+def _live_servers(status: ClusterStatus) -> list[ServerStatus]:
+    return [server for server in status.servers if server.state not in (DEAD, JOINING)]
+
+
+def _upload_servers(status: ClusterStatus, down: Sequence[Host]) -> int:
+    gone = {name for host in down for name in host.servers}
+    return sum(
+        server.state == ALIVE and server.bytes_free > 0 and not server.disk_full and server.name not in gone
+        for server in status.servers
+    )
+
+
+def _pages_have(count: int) -> str:
+    return "1 page has" if count == 1 else f"{count:,} pages have"
+
+
+def _names(hosts: Sequence[Host], conjunction: str) -> str:
+    *first, last = (host.name for host in hosts)
+    return f"{', '.join(first)} {conjunction} {last}" if first else last
