@@ -43,7 +43,7 @@ def invite(session: Session, /, expires_s: float, address: str) -> None:
     with open_roster(session) as store:
         invitation, moved = inviting.invite(store, expires_at, address)
     if moved:
-        output.say(f"{moved.name} now listens on {moved.address}. Clients connect to {moved.balancer.endpoint}.")
+        output.say(f"{moved.name} now listens on {moved.address}. Clients use {moved.balancer.endpoint}.")
     line, agents = invitation.line(), list(map(str, invitation.agents))
     session.print_result({"schema": 1, "invitation": line, "expires_at": expires_at, "agents": agents}, line)
     output.say(f"This invitation admits one host until {output.time_text(expires_at)} UTC. Keep it secret.")

@@ -91,16 +91,21 @@ Examples:
 def rotate(session: Session, /, for_s: float) -> None:
     """Add new keys to the key file, and set the old keys to expire.
 
-    Copy the file to all hosts within the first half of the --for period; nodes reload it automatically. Then
+    On a host of `dws host run`, this also updates the other hosts, and cancels all invitations. Otherwise,
+    copy the file to all hosts within the first half of the --for period; nodes reload it automatically. Then
     give the clients their new keys.
     """
-    from dws.auth.keys import ClusterKeys
+    from dws.host.key_rotation import rotate_keys
 
     path = _file(session)
     now, overlap = datetime.now(UTC), timedelta(seconds=for_s)
-    ClusterKeys.load(path).rotated(now, overlap).save(path)
+    hosts = rotate_keys(path, now, overlap)
     copied, ended = (f"{time:%Y-%m-%d %H:%M:%S} UTC" for time in (now + overlap / 2, now + overlap))
-    output.say(f"{path} has new keys. Copy it to the cluster's other hosts before {copied};")
+    if hosts:
+        names = ", ".join(host.name for host in hosts)
+        output.say(f"{path} has new keys on {names}. If other machines use it, copy it before {copied};")
+    else:
+        output.say(f"{path} has new keys. Copy it to the cluster's other hosts before {copied};")
     output.say(f"give clients their new keys (`dws keys show ROLE`) before {ended}")
 
 

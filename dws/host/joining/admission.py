@@ -37,7 +37,7 @@ def admitted(roster: Roster, request: Redeem, now: float) -> Roster:
     host_id = host_id_of(request.join_secret)
     invitation = _usable_invitation(roster, request.invitation_secret, host_id, now)
     if (earlier := roster.host(host_id)) and earlier.state != HostState.JOINING:
-        raise Refused(f"this host has joined before; first run `dws host remove {earlier.name}` on another host")
+        raise Refused(f"this host has joined before. {_if_reinstalled(earlier)}")
     others = roster.without_host(host_id)
     if len(others.hosts) >= HOSTS_MAX:
         raise Refused(f"the cluster has {HOSTS_MAX} hosts, which is the limit; `dws host remove` makes room")

@@ -45,7 +45,7 @@ def join(
     invitation = Invitation.parse(invitation_text)
     if roster := _earlier_roster(directory, invitation):
         return roster
-    if address and (error := address_error(address, port)):
+    if error := address_error(address or "localhost", port):
         raise ConfigError(error)
     request = Redeem(
         name=host_name(name), may_rename=not name, address=plain_host(address), port=port,

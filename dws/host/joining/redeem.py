@@ -35,6 +35,6 @@ def _check_ports(request: Redeem) -> None:
     ports = port_range(request.port)
     if error := connection_error(request.address, ports):
         raise Refused(
-            f"the cluster cannot connect to this host at {error}; open the TCP ports {ports[0]} to {ports[-1]}"
+            f"the cluster cannot connect to this host at {error}; open TCP ports {ports[0]} to {ports[-1]}"
             " between the hosts, or choose another address with --bind. The invitation is still valid"
         )

@@ -70,10 +70,11 @@ class AgentServer:
         with ExitStack() as stack:
             context = stack.enter_context(make_context())
             zap = stack.enter_context(closing(ZapHandler(context, lambda _port, key, _peer: key.decode())))
-            secure = self._keyring.listening(ALL)
-            socket = stack.enter_context(
-                make_socket(context, zmq.ROUTER, frame_max_bytes=REQUEST_MAX_BYTES, hwm=_QUEUE_MAX, secure=secure)
-            )
+            socket = make_socket(
+                context, zmq.ROUTER, frame_max_bytes=REQUEST_MAX_BYTES, hwm=_QUEUE_MAX,
+                secure=self._keyring.listening(ALL),
+            )  # fmt: skip
+            stack.callback(socket.close)
             bind(socket, address.host, address.port)
             self._service = Service(socket, Replier(), self._receive, self._reject, knows_users=True)
             self._wakeup_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
