@@ -161,7 +161,7 @@ from patterns.request_reply import Replier, Requester
 VECTORS = Path(__file__).resolve().parents[1] / "vectors"
 WRITE = bool(os.environ.get("DWS_WRITE_VECTORS"))
 
-REQUEST, REPLY, BEAT, JOB = "request", "reply", "beat", "job"
+REQUEST, REPLY, BEAT, JOB, TOPIC = "request", "reply", "beat", "job", "topic"
 
 # -- one small world, so that the vectors fit together ------------------------------------
 
@@ -214,6 +214,7 @@ STATUS_OF_WEB_1 = ServerStatus(
 )  # fmt: skip
 SHOP = "tcp://192.0.2.21:6001"
 CALL = 9
+GATEWAY = ("dws-1", "gateway", "dws-1", "https://192.0.2.1", {"s3": "https://s3.example.org"}, "0.5.0")
 CHOICE = Choice("web-1", "alive", True, 4.5e-4, 2.0, 4e-4, 0.0, 1.0, 5e-5, 1, "eligible")
 RESTORE = Step(Action.RESTORE, "/a", OLD, ABSENT)
 LOCK = ObjectLock("governance", 1_900_000_000.0)
@@ -289,6 +290,8 @@ SAMPLES: list[tuple[str, Any, bytes | None]] = [
                 ),
             ],
             [SilentPair("web-1", "web-2", 12.5)],
+            front_ends=[messages.FrontEndStatus(*GATEWAY, "dead", 7.5)],
+            etcd=[messages.EtcdMemberStatus("8e9e05c52164694d", "a", "https://192.0.2.1:5604", "healthy")],
         ),
         None,
     ),
@@ -296,6 +299,8 @@ SAMPLES: list[tuple[str, Any, bytes | None]] = [
     (REQUEST, Pause("web-1", 1, 90.0), None),
     (REQUEST, Resume("web-1"), None),
     (REQUEST, Forget("web-2", 2, True), None),
+    (REQUEST, messages.ForgetFrontEnd("dws-1"), None),
+    (TOPIC, messages.FrontEndBeat(*GATEWAY, reserved_hosts=("s3.example.org",)), None),
     (REPLY, Maintained(1, "web-1", "draining", True, 2, 131072, 90.0), None),
     (REQUEST, Rebalance(True), None),
     (REPLY, Rebalancing(SPREAD), None),
@@ -432,6 +437,8 @@ def frame_of(envelope: str, message: Any) -> bytes:
         return Replier[bytes](CLUSTER).reply(asked, body)
     if envelope == BEAT:
         return Beater(CLUSTER, SERVER, INCARNATION).beat(body)
+    if envelope == TOPIC:
+        return messages.FRONT_END_TOPIC + body
     dispatcher: Dispatcher[str] = Dispatcher(CLUSTER, EPOCH, 1, 1, 1.0)
     dispatcher.worker(INCARNATION)
     dispatcher.add("job", body)
@@ -440,6 +447,8 @@ def frame_of(envelope: str, message: Any) -> bytes:
 
 def envelope_of(envelope: str, frame: bytes) -> tuple[dict[str, Any], bytes]:
     """The envelope's fields, read by the layouts of docs/reference/frames.md alone, and the body."""
+    if envelope == TOPIC:
+        return {"topic": frame[:10].decode()}, frame[10:]
     if envelope in (REQUEST, REPLY):
         fields = {
             "signature": frame[0], "version": frame[1], "kind": frame[2], "reserved": frame[3],
@@ -558,6 +567,8 @@ def decode(stored: dict[str, Any]) -> Any:
 def decoder_of(tag: str) -> Any:
     """The decoder of a socket on which this message arrives."""
     kind = type(BY_TAG[tag][1])
+    if kind is messages.FrontEndBeat:
+        return messages.decode_front_end_beat
     if kind is AppTalk:
         return messages.decode_talk
     for name in (
