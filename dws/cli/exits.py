@@ -18,6 +18,7 @@ NOT_FOUND: Final = 3
 UNREACHABLE: Final = 4
 CONFLICT: Final = 5
 NOT_ALLOWED: Final = 6
+REMOVED: Final = 7
 INTERRUPTED: Final = 130
 
 MEANINGS: Final = {
@@ -28,6 +29,7 @@ MEANINGS: Final = {
     UNREACHABLE: "cluster unreachable, timed out, or outcome unknown",
     CONFLICT: "precondition failed, or checksum mismatch",
     NOT_ALLOWED: "the key is missing, invalid, or lacks permission",
+    REMOVED: "this host was removed from its cluster",
     INTERRUPTED: "interrupted",
 }
 

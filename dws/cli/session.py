@@ -3,6 +3,7 @@
 Settings are loaded on first use, so that an invalid dws.toml does not break `dws --help`.
 """
 
+import os
 from collections.abc import Callable
 from functools import cached_property, partial, reduce
 from pathlib import Path
@@ -17,6 +18,7 @@ from dws.settings.declarations import DECLARED, Setting
 if TYPE_CHECKING:
     from dws.auth.keys import ClientKey
     from dws.cli.settings import Settings
+    from dws.host.directory import HostDirectory
     from dws.sdk.client import Client
 
 Decorator = Callable[[Callable[..., object]], Callable[..., object]]
@@ -49,7 +51,18 @@ class Session:
     @property
     def balancer(self) -> str:
         endpoint: str = self.settings.get("balancer", self.flags.get("balancer"))
-        return endpoint
+        return host.balancers_url if (host := self.host_of_keys) else endpoint
+
+    @property
+    def host_of_keys(self) -> "HostDirectory | None":
+        """The directory of `dws host run` that holds the key file, unless a setting names the balancer."""
+        if self.settings.given("balancer", self.flags.get("balancer")) or self.keys is None:
+            return None
+        from dws.host.directory import HostDirectory
+
+        directory = HostDirectory(self.keys.resolve().parent)
+        files = directory.identity_file, directory.balancers_file
+        return directory if all(map(os.path.isfile, files)) else None
 
     @property
     def gateway(self) -> str:

@@ -105,6 +105,11 @@ class Settings:
 
     def get(self, key: str, flag: Any = None) -> Any:
         """Return the setting's value. `flag` is the value from the command line, or None if there is none."""
+        value = self.given(key, flag)
+        return SETTINGS[key].default if value is None else value
+
+    def given(self, key: str, flag: Any = None) -> Any:
+        """Like `get`, but return None instead of the default."""
         setting = SETTINGS[key]
         if flag is not None:
             return _parsed(setting, flag, setting.flag)
@@ -114,7 +119,7 @@ class Settings:
         for name in (_with_role(key, self._role), key):
             if name in self._table:
                 return _parsed(setting, self._table[name], f"{name} in {self._file}")
-        return setting.default
+        return None
 
     def is_set(self, key: str) -> bool:
         return bool(self._environ.get(SETTINGS[key].variable)) or key in self._table

@@ -30,6 +30,8 @@ _TAIL_BYTES: Final = 16 << 10
 
 #: A process that ran for this long is not in a crash loop, so it is restarted without delay.
 STEADY_S: Final = 10.0
+#: The restart delay of a process that could not even be created.
+_AFTER_FAILED_START_S: Final = 1.0
 
 
 class Backoff:
@@ -140,6 +142,7 @@ class RestartableProcess(ABC):
 
     def start(self) -> None:
         """Start the process, without waiting for it to bind its port and publish its endpoint."""
+        self.restart_at = time.monotonic() + _AFTER_FAILED_START_S
         # Remove any stale node.json. The new process could get the same pid, for example in a container.
         withdraw(self.data)
         self._process = self._spawn([sys.executable, "-P", "-m", "dws", "serve", *self.arguments])

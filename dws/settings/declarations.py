@@ -10,15 +10,17 @@ from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
 from dws.primitives.units import parse_size
-from dws.protocol.addresses import EXAMPLE
+from dws.protocol.addresses import EXAMPLE, split_list
 from dws.protocol.places import parse_place
 from dws.settings import parsers
-from dws.settings.paths import parse_path, parse_path_text
+from dws.settings.paths import parse_path, parse_path_text, parse_paths
 
 #: The roles of `dws serve`. In dws.toml, a table such as `[serve.gateway]` overrides `[serve]`.
 ROLES: Final = ("balancer", "webserver", "gateway", "app", "s3", "console")
 #: The pseudo-role of `dws cluster run`.
 CLUSTER: Final = "cluster"
+#: The pseudo-role of the settings that only `dws host run` has.
+HOST: Final = "host"
 
 _STORAGE: Final = ("balancer", "webserver")
 _HTTP: Final = ("webserver", "gateway", "s3")
@@ -59,7 +61,8 @@ class Setting(NamedTuple):
 
 DECLARATIONS: Final = (
     Setting("balancer", "DWS_BALANCER", "-b --balancer ENDPOINT", parsers.parse_endpoints, EXAMPLE,
-        "The balancer's endpoint. Separate several balancers with commas.", _ALL_BUT_BALANCER),
+        "The balancer's endpoint. Separate several balancers with commas, or list one per line in"
+        " file:///PATH, which may change at any time.", _ALL_BUT_BALANCER),
     Setting("timeout_s", "DWS_TIMEOUT_S", "--timeout TIME", parsers.parse_timeout, None,
         "How long a request is retried. The default is 10s, or 60s for put and 30s for rm."),
     Setting("key", "DWS_KEY", "--key FILE", parsers.parse_key, None,
@@ -163,6 +166,19 @@ DECLARATIONS: Final = (
     Setting("serve.console_hostname", "DWS_CONSOLE_HOSTNAME", "--console-hostname NAME...",
         parsers.parse_hosts, (), "A host name at which browsers reach the console. With --acme, it gets a"
         " certificate.", ("console", "gateway", CLUSTER), alias="console_hosts"),
+    Setting("serve.http_bind", "DWS_HTTP_BIND", "--http-bind ADDRESS", str, "",
+        "The address of the host's HTTP port. The default is all addresses with --acme or --https, and"
+        " otherwise --bind or 127.0.0.1.", (HOST,)),
+    Setting("serve.join", "DWS_JOIN", "--join INVITATION", str.strip, "",
+        "Join the cluster on which `dws host invite` printed this invitation, unless the host has already"
+        " joined it.", (HOST,)),
+    Setting("serve.disks", "DWS_DISKS", "--disk DIR...", parse_paths, (),
+        "Also store pages in this directory, which should be on another disk.", (HOST,)),
+    Setting("serve.no_http", "DWS_NO_HTTP", "--no-http", parsers.parse_bool, False,
+        "Run no gateway on this host.", (HOST,)),
+    Setting("serve.unset", "DWS_UNSET", "--unset NAME...", split_list, (),
+        "Turn off a setting for the whole cluster: hostname, acme, acme_directory, acme_ca or https.",
+        (HOST,)),
     Setting("sites", "DWS_SITES", "--site HOST=PREFIX...", parsers.parse_sites, {},
         "Serve a domain from the pages below a prefix, such as www.example.org=/www. Requires proxy mode.",
         ("gateway", CLUSTER), cluster_usage=""),

@@ -36,3 +36,8 @@ def parse_path_text(text: str, *, is_directory: bool = False) -> str:
 
 def parse_path(text: str) -> Path:
     return Path(parse_path_text(text))
+
+
+def parse_paths(text: str) -> tuple[Path, ...]:
+    """Parse paths that are separated by commas."""
+    return tuple(map(parse_path, filter(None, text.split(","))))

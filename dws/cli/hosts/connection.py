@@ -21,9 +21,9 @@ host_command = stacked(setting_option(_DATA), client_command)
 
 
 def host_directory(session: Session) -> HostDirectory | None:
-    """Return the directory that --data or its setting names, if any."""
+    """Return the directory that --data or its setting names, or else the one that holds the key file."""
     path: Path | None = session.settings.get(_DATA.key, session.flags.get(_DATA.key))
-    return HostDirectory(path) if path else None
+    return HostDirectory(path) if path else session.host_of_keys
 
 
 @contextmanager
@@ -32,7 +32,7 @@ def open_roster(session: Session) -> Iterator[RosterStore]:
     if directory := host_directory(session):
         if not directory.roster_file.exists():
             raise ConfigError(f"{directory.path} is not the data directory of `dws host run`")
-        session.flags.setdefault("balancer", f"file://{directory.balancers_file}")
+        session.flags.setdefault("balancer", directory.balancers_url)
         session.flags.setdefault("keys", str(directory.keys))
     if session.keys is None:
         raise click.UsageError("this command needs the cluster's key file: use --data DIR or --keys FILE")

@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from dws.cli.session import Decorator, Session, setting_option, stacked
 from dws.errors import ConfigError
-from dws.protocol.config import PROXY
+from dws.protocol.config import PROXY, REDIRECT
 from dws.runtime.processes import AccessLogSettings
 from dws.settings.declarations import (
     CLUSTER,
@@ -26,13 +26,19 @@ Values = dict[str, Any]
 
 
 def node_options(role: str) -> Decorator:
-    """Return a decorator that adds the setting flags of one kind of node, such as a gateway, to a command.
+    """Return a decorator that adds the setting flags of one kind of node, such as a gateway, to a command."""
+    settings = declared_for(role)
+    if role == CLUSTER:
+        settings = [s if s.cluster_usage is None else s._replace(usage=s.cluster_usage) for s in settings]
+    return setting_flags(settings)
+
+
+def setting_flags(declared: list[Setting]) -> Decorator:
+    """Return a decorator that adds the flags of these settings and of the [config] table to a command.
 
     The command function gets the `--set KEY=VALUE` flags as `pairs`, and reads all others from the Session.
     """
-    settings = [*declared_for(role), *map(config_setting, CONFIG_FLAGS)]
-    if role == CLUSTER:
-        settings = [s if s.cluster_usage is None else s._replace(usage=s.cluster_usage) for s in settings]
+    settings = [*declared, *map(config_setting, CONFIG_FLAGS)]
     flags = [setting_option(setting) for setting in settings if setting.usage]
     pairs = click.option(
         "--set", "pairs", metavar="KEY=VALUE", multiple=True,
@@ -51,11 +57,7 @@ def resolve(session: Session, role: str, pairs: tuple[str, ...] = ()) -> Values:
     values["config"] = session.settings.config(flags, pairs)
     if "mode" in values and uses_cluster_certificates(values) and not values["tls_cert"]:
         # Web servers do not use the cluster's certificates, so a redirect would lead to plain HTTP.
-        settings = session.settings.of("gateway")
-        is_chosen = (
-            session.flags.get("serve.mode") or settings.own("serve.mode") or settings.is_set("serve.mode")
-        )
-        if is_chosen and values["mode"] != PROXY:
+        if session.settings.of("gateway").given("serve.mode", session.flags.get("serve.mode")) == REDIRECT:
             raise ConfigError("--acme and --https require proxy mode, because a redirect would leave HTTPS")
         values["mode"] = PROXY
     if values.get("sites") and values["mode"] != PROXY:

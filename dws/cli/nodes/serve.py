@@ -20,6 +20,7 @@ from dws.primitives.units import parse_duration
 from dws.protocol.addresses import host_error, is_loopback, is_wildcard
 from dws.protocol.names import normalize_prefix
 from dws.runtime.child_command import decode_argument
+from dws.runtime.log_format import log_to
 from dws.runtime.optional_dependencies import has_s3, has_tokens, how_to_install, is_installed
 from dws.settings.declarations import declared_for, is_unused
 from dws.supervisor.options import check_announced, check_private
@@ -401,18 +402,8 @@ def _prepare_process(log_level: str, lifeline: int | None, balancer: str = "") -
     from patterns.zeromq.process import prepare_process
 
     prepare_process()
-    log_to_stderr(log_level)
+    log_to(sys.stderr, log_level)
     if balancer:
         from dws.runtime.dns import log_unknown
 
         log_unknown(balancer)
-
-
-def log_to_stderr(level: str) -> None:
-    """Log one line per event to standard error, starting with the time in UTC."""
-    handler = logging.StreamHandler(sys.stderr)
-    line = "%(asctime)s.%(msecs)03dZ %(levelname)s %(name)s: %(message)s"
-    formatter = logging.Formatter(line, "%Y-%m-%dT%H:%M:%S")
-    formatter.converter = time.gmtime
-    handler.setFormatter(formatter)
-    logging.basicConfig(level=level.upper(), handlers=[handler], force=True)

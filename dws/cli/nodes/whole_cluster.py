@@ -13,6 +13,7 @@ from dws.cli.local_path import PATH_TEXT, LocalPath
 from dws.cli.nodes.https_settings import gateway_port, https_settings
 from dws.cli.nodes.node_settings import check_http_files, node_options, resolve
 from dws.cli.session import Session
+from dws.host.directory import HostDirectory
 from dws.settings.declarations import CLUSTER
 from dws.settings.parsers import parse_port
 from dws.supervisor.options import KEYS_FILE, ClusterOptions
@@ -123,6 +124,8 @@ def run(
     Pages persist in the data directory, and are served again after a restart. The exit codes are those of
     `dws --help`.
     """
+    if HostDirectory(data).identity_file.exists():
+        raise click.UsageError(f"{data} is the directory of a host; start it with `dws host run`")
     settings, values = session.settings, resolve(session, CLUSTER, pairs)
     s3_port, console_port = _port(session, "s3", s3_port), _port(session, "console", console_port)
     has_no_front = no_http and s3_port is None and console_port is None

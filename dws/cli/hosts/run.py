@@ -1,0 +1,121 @@
+"""`dws host run`: run all nodes of this host, in the foreground."""
+
+import shlex
+import sys
+
+import click
+
+from dws.cli import exits, output
+from dws.cli.hosts.run_checks import check_address, check_free_ports, check_settings
+from dws.cli.hosts.run_settings import given, host_flags, host_options
+from dws.cli.nodes.node_settings import Values
+from dws.cli.session import Session, pass_session
+from dws.errors import ConfigError
+from dws.host.agent.agent import Agent, HostRemoved
+from dws.host.agent.founding import check_unused, found
+from dws.host.agent.options import LOOPBACK, HostOptions
+from dws.host.agent.output import print_line
+from dws.host.agent.wanted import gateway_settings
+from dws.host.directory import HostDirectory
+from dws.host.etcd.seats import own_entry
+from dws.host.joining.join import join
+from dws.host.roster import DEFAULT_PORT, Roster
+from dws.protocol.public_names import LOCALHOST, public_names
+from dws.runtime.log_format import log_to
+from dws.supervisor.node_group import CONSOLE, GATEWAY, S3, lock_directory
+from patterns.address import Address
+from patterns.zeromq import interrupts
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  dws host run --data /srv/dws               a new cluster, with its sites at http://127.0.0.1:8080
+  dws host run --data /srv/dws --acme admin@example.org --hostname dws.example.org
+  dws host run --data /srv/dws --join INVITATION --disk /mnt/second/dws
+"""
+)
+@host_flags()
+@click.option(
+    "--rebuild", is_flag=True,
+    help="Rebuild a lost catalog from the pages on the web servers; see `dws serve balancer --help`.",
+)  # fmt: skip
+@pass_session
+def run(session: Session, /, rebuild: bool, pairs: tuple[str, ...]) -> int:
+    """Run everything that this host needs.
+
+    An empty directory becomes a new cluster with its key file at DIR/keys, or joins one with --join. The host
+    runs until Ctrl-C or SIGTERM, and logs to standard output.
+
+    --hostname, --https, the --acme options, --peers and the [config] table (except limits on disk and memory)
+    apply to the whole cluster. Give them on any one host. They stay in force until a host gives a new value.
+    """
+    directory = _directory(session)
+    options = host_options(session, directory, pairs, rebuild)
+    invitation = _invitation(session)
+    check_address(options)
+    if not directory.roster_file.exists():
+        if rebuild:
+            raise ConfigError(f"--rebuild: {directory.path} is not the directory of a host; check --data")
+        check_unused(directory)
+        if not invitation:
+            check_settings(directory, options, {})
+        check_free_ports(options, is_joining=bool(invitation))
+    with lock_directory(directory.path):
+        roster = _found_or_join(directory, options, invitation)
+        check_settings(directory, options, roster.settings)
+        log_to(sys.stdout, session.settings.get("log_level", session.flags.get("log_level")), "agent | ")
+        try:
+            agent = Agent(directory, options, roster)
+            with interrupts.noted():
+                is_clean = agent.run(lambda: _show(agent, directory, options))
+        except HostRemoved as removed:
+            output.say(f"dws: {removed}")
+            return exits.REMOVED
+    return exits.OK if is_clean else exits.FAILED
+
+
+def _directory(session: Session) -> HostDirectory:
+    if (path := given(session, "serve.data")) is None:
+        raise click.UsageError("a host needs a data directory: use --data DIR or DWS_DATA")
+    directory = HostDirectory(path)
+    if "," in str(directory.path):
+        raise ConfigError(f"--data: {directory.path} contains a comma; choose a path without one")
+    return directory
+
+
+def _invitation(session: Session) -> str:
+    invitation: str | None = given(session, "serve.join")
+    # `--join "$(dws host invite)"` must not found a second cluster when the inner command fails.
+    if invitation == "":
+        raise ConfigError("--join is empty; run `dws host invite` on a host of the cluster")
+    return invitation or ""
+
+
+def _found_or_join(directory: HostDirectory, options: HostOptions, invitation: str) -> Roster:
+    if (saved := directory.roster()) and not own_entry(directory, saved):
+        return saved  # the agent reports the removal
+    port = options.port or DEFAULT_PORT
+    if invitation:
+        return join(directory, invitation, name=options.name, address=options.address, port=port)
+    return found(directory, options.name, options.address, port)
+
+
+def _show(agent: Agent, directory: HostDirectory, options: HostOptions) -> None:
+    urls = {role: url for role in (GATEWAY, S3, CONSOLE) if (url := agent.nodes.endpoint(role))}
+    if url := urls.pop(GATEWAY, ""):
+        urls = _gateway_urls(url, gateway_settings(options, agent.roster.settings)) | urls
+    for role, text in urls.items():
+        print_line(f"{'site' if role == GATEWAY else role:<10} {text}")
+    print_line(f"up: try `dws --keys {shlex.quote(str(directory.keys))} status`")
+
+
+def _gateway_urls(url: str, values: Values) -> dict[str, str]:
+    """Return the URLs of the gateway that has announced `url`, or a hint for an API that has none."""
+    own, scheme, hostname = Address.parse(url), url.partition(":")[0], values["hostname"]
+    urls = {GATEWAY: url} | {api: f"add --hostname or --{api}-port to reach it" for api in (S3, CONSOLE)}
+    if hostname and (hostname != LOCALHOST or (own.host, scheme) == (LOOPBACK, "http")):
+        names = public_names(hostname, values["s3_hosts"], values["console_hosts"])
+        urls = names.urls(own.port, scheme == "https") | ({GATEWAY: url} if hostname == LOCALHOST else {})
+    ports = {api: values[f"{api}_port"] for api in (S3, CONSOLE)}
+    return urls | {api: Address(own.host, port).url(scheme) for api, port in ports.items() if port > 0}

@@ -1,0 +1,69 @@
+"""The checks of `dws host run`, which keep a mistake from founding a cluster or reaching other hosts."""
+
+from collections.abc import Iterable
+
+from dws.cli.nodes.https_settings import gateway_port, https_settings
+from dws.cli.nodes.node_settings import Values
+from dws.cli.settings import Settings
+from dws.errors import ConfigError, Refused
+from dws.host.agent.options import LOOPBACK, HostOptions
+from dws.host.agent.roster_feed import unpublished
+from dws.host.agent.shared_settings import ACME_CA, config_pairs
+from dws.host.agent.wanted import gateway_settings
+from dws.host.directory import HostDirectory
+from dws.host.joining.admission import address_error, port_range
+from dws.host.roster import DEFAULT_PORT
+from dws.protocol.addresses import is_wildcard
+from dws.runtime.optional_dependencies import how_to_install, is_installed
+from dws.supervisor.node_group import GATEWAY
+from dws.supervisor.options import fault_of_port
+
+
+def check_address(options: HostOptions) -> None:
+    """Raise ConfigError if the host cannot listen at its address, or other hosts could not connect to it."""
+    if options.address and is_wildcard(options.address):
+        raise ConfigError(
+            f"other hosts cannot connect to {options.address}: add --advertise ADDRESS, or use --http-bind"
+            " instead of --bind to open only the HTTP port"
+        )
+    if error := address_error(options.address or LOOPBACK, options.port or DEFAULT_PORT):
+        raise ConfigError(error)
+    if (bind := options.bind or options.address) and (reason := fault_of_port(bind, 0)):
+        raise ConfigError(f"cannot listen on {bind}: {reason}; --bind must be an address of this machine")
+
+
+def check_settings(directory: HostDirectory, options: HostOptions, shared: dict[str, str]) -> None:
+    """Raise ConfigError if the host's settings are invalid together with the cluster's `shared` ones."""
+    changes = unpublished(directory, options.shared)
+    Settings({}, {}).config(config_pairs(shared | changes) | options.config)
+    if GATEWAY not in options.nodes:
+        return
+    if not is_installed():
+        raise ConfigError(f"{how_to_install()}; or use --no-http to run without a gateway")
+    values = gateway_settings(options, shared | changes)
+    values["acme_directory"] = changes.get("serve.acme_directory", "")
+    _http_ports(values if ACME_CA in changes else values | {"acme_ca": None})
+
+
+def check_free_ports(options: HostOptions, is_joining: bool) -> None:
+    """Raise Refused if a new host cannot bind its ports. An existing host runs the nodes that it can."""
+    if not is_joining:  # a join checks these ports, once it knows the address
+        ports = port_range(options.port or DEFAULT_PORT, 1 + len(options.disks))
+        _check_free(options.bind or options.address or LOOPBACK, ports, "--bind or --port")
+    if GATEWAY in options.nodes:
+        values = gateway_settings(options, options.shared)
+        port, redirect_port = _http_ports(values | {"acme_ca": None})
+        _check_free(str(values["bind"]), [port], "--http-port")
+        _check_free(str(values["bind"]), [redirect_port], "--redirect-port")
+
+
+def _http_ports(values: Values) -> tuple[int, int]:
+    """Return the gateway's main port and its redirect port. Raises ConfigError."""
+    https = https_settings(GATEWAY, values, has_keys=True)
+    return gateway_port(values.get("port"), values, https), https.redirect_port
+
+
+def _check_free(address: str, ports: Iterable[int], flags: str) -> None:
+    for port in ports:
+        if port > 0 and (reason := fault_of_port(address, port)):
+            raise Refused(f"port {port} on {address}: {reason}; free the port, or choose another {flags}")

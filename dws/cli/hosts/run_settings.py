@@ -1,0 +1,148 @@
+"""The flags of `dws host run`, and how they, the variables and dws.toml become the options of a host.
+
+A host reads the same keys as `dws serve`, so the settings file of single nodes keeps its meaning.
+"""
+
+from typing import Any, Final
+
+import click
+
+from dws.cli import output
+from dws.cli.nodes.node_settings import Values, resolve, setting_flags
+from dws.cli.session import Decorator, Session
+from dws.cli.settings import CONFIG_FIELDS
+from dws.errors import ConfigError
+from dws.host.agent.options import HostOptions
+from dws.host.agent.shared_settings import ACME_CA, GATEWAY_KEYS, LOCAL_CONFIG, PEERS
+from dws.host.directory import HostDirectory
+from dws.protocol.addresses import split_list
+from dws.protocol.config import PROXY
+from dws.settings.declarations import DECLARED, HOST, as_text, declared_for
+from dws.supervisor.node_group import BALANCER, CONSOLE, GATEWAY, S3, WEBSERVER
+from dws.supervisor.options import fault_of_port
+from patterns.address import plain_host
+
+#: The settings that describe the whole host, with their help. A node reads them only from its own table.
+_OF_THE_HOST: Final = {
+    "serve.data": "The host's directory, for its keys, its pages and its other data. Required.",
+    "serve.name": "The host's name. The default is the machine's name.",
+    "serve.bind": "The address at which other hosts reach this one. By default, a first host listens on"
+    " 127.0.0.1 until it invites another, and a joining host uses the address that leads to the cluster.",
+    "serve.advertise": DECLARED["serve.advertise"].help,
+    "serve.port": "The first of the 12 ports for other hosts; each --disk adds two. The default is 5600.",
+    "serve.http_port": "The port for sites, S3 and the console. The default is 8080, or 443 with --acme.",
+    PEERS: "Use an etcd that you run, such as etcd://HOST:2379,HOST:2379,HOST:2379.",
+}
+#: Global flags that choose a cluster to connect to.
+_CLIENT_KEYS: Final = ("balancer", "key", "keys", "timeout_s")
+
+
+def host_flags() -> Decorator:
+    """Return a decorator that adds the flags of a host, followed by those of its gateway."""
+    own = [DECLARED[key]._replace(help=text, default=None) for key, text in _OF_THE_HOST.items()]
+    gateway = [
+        each._replace(default=PROXY) if each.field == "mode" else each
+        for each in declared_for(GATEWAY)
+        if each.key not in (*_OF_THE_HOST, *_CLIENT_KEYS)
+    ]
+    gateway.sort(key=lambda setting: setting.key not in GATEWAY_KEYS)
+    return setting_flags([*own, *declared_for(HOST), *gateway])
+
+
+def given(session: Session, key: str, role: str = "") -> Any:
+    """Return a setting from a flag, a variable or dws.toml, or None if it is unset."""
+    return session.settings.of(role).given(key, session.flags.get(key))
+
+
+def host_options(
+    session: Session, directory: HostDirectory, pairs: tuple[str, ...], rebuild: bool
+) -> HostOptions:
+    """Return the host's options. Raises ConfigError or UsageError."""
+    _check_client_settings(session, directory)
+    if given(session, "serve.mode", GATEWAY) is None:
+        session.flags["serve.mode"] = PROXY
+    bind, advertise = (given(session, key, BALANCER) or "" for key in ("serve.bind", "serve.advertise"))
+    if (port := given(session, "serve.port", BALANCER)) == 0:
+        raise ConfigError("--port 0: a host needs fixed ports, because the other hosts remember them")
+    config = _given_config(session, pairs)
+    balancers = split_list(given(session, "balancer") or "")
+    return HostOptions(
+        name=given(session, "serve.name", BALANCER) or "",
+        address=plain_host(advertise or bind),
+        bind=plain_host(bind) if advertise else "",
+        port=port or 0,
+        place=given(session, "place"),
+        wildcard="0.0.0.0" if fault_of_port("::", 0) else "::",
+        disks=given(session, "serve.disks") or (),
+        rebuild=rebuild,
+        other_balancers=tuple(each for each in balancers if each.startswith("tcp://")),
+        nodes=_nodes(session, pairs),
+        config={name: text for name, text in config.items() if name in LOCAL_CONFIG},
+        shared=_shared(session, config),
+    )
+
+
+def _check_client_settings(session: Session, directory: HostDirectory) -> None:
+    if session.json:
+        raise click.NoSuchOption("--json")
+    for key in _CLIENT_KEYS:
+        if key in session.flags:
+            raise click.NoSuchOption(DECLARED[key].flag)
+    if session.keys and session.keys.resolve() != directory.keys.resolve():
+        output.warn(f"this host's key file is {directory.keys}; {session.keys} is only for other commands")
+
+
+def _nodes(session: Session, pairs: tuple[str, ...]) -> dict[str, Values]:
+    separate = [role for role in (S3, CONSOLE) if session.settings.of(role).own("serve.port") is not None]
+    nodes = {role: _node_values(session, role, pairs) for role in (BALANCER, WEBSERVER, GATEWAY, *separate)}
+    http = {field: given(session, f"serve.http_{field}") for field in ("port", "bind")}
+    nodes[GATEWAY] |= {field: value for field, value in http.items() if value is not None}
+    if nodes[GATEWAY]["mode"] != PROXY:
+        nodes[WEBSERVER].setdefault("http_port", 0)
+    if given(session, "serve.no_http") or http["port"] == -1:
+        del nodes[GATEWAY]
+    return nodes
+
+
+def _node_values(session: Session, role: str, pairs: tuple[str, ...]) -> Values:
+    values = resolve(session, role, pairs)
+    # The gateway has the redirect port.
+    for key in (*_OF_THE_HOST, *(["serve.redirect_port"] if role != GATEWAY else [])):
+        setting, own = DECLARED[key], session.settings.of(role).own(key)
+        values.pop(setting.field, None)
+        if own is None:
+            continue
+        if key == "serve.data" or (key == "serve.name" and role != BALANCER):
+            raise ConfigError(
+                f"a host chooses the {setting.field} of its nodes; remove it from [serve.{role}] in dws.toml"
+            )
+        values[setting.field] = setting.parse(as_text(own))
+    if not values.get("jobs_port"):
+        values.pop("jobs_port", None)
+    return values
+
+
+def _given_config(session: Session, pairs: tuple[str, ...]) -> dict[str, str]:
+    config = resolve(session, BALANCER, pairs)["config"]
+    named = {pair.partition("=")[0] for pair in pairs}
+    return {
+        name: as_text(getattr(config, name))
+        for name in CONFIG_FIELDS
+        if name in named or given(session, f"config.{name}") is not None
+    }
+
+
+def _shared(session: Session, config: dict[str, str]) -> dict[str, str]:
+    values = {key: given(session, key, GATEWAY) for key in GATEWAY_KEYS}
+    values[PEERS] = given(session, PEERS, BALANCER)
+    if values[ACME_CA]:
+        values[ACME_CA] = values[ACME_CA].read_text("utf-8", "replace")
+    for name in given(session, "serve.unset") or ():
+        key = f"serve.{name.replace('-', '_')}"
+        if key not in GATEWAY_KEYS:
+            raise ConfigError(f"--unset {name}: use {', '.join(it.partition('.')[2] for it in GATEWAY_KEYS)}")
+        if values[key]:
+            raise ConfigError(f"--unset {name}: this host also sets {name}; remove one of the two")
+        values[key] = ""
+    values |= {f"config.{name}": text for name, text in config.items() if name not in LOCAL_CONFIG}
+    return {key: as_text(value) for key, value in values.items() if value is not None}

@@ -1,0 +1,220 @@
+"""The agent's main loop.
+
+The main thread saves each new roster and makes the nodes match it. It never waits for the cluster, so a host
+starts and restarts its nodes even while no balancer answers. Other threads follow the roster, answer other
+hosts, run the coordinator and maintain etcd.
+"""
+
+import logging
+import threading
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, nullcontext
+from functools import partial
+from typing import Final
+
+import dws
+from dws.auth.keyring import Keyring
+from dws.errors import ConfigError, Refused
+from dws.host.agent.nodes import HostNodes, write_node_files
+from dws.host.agent.options import HostOptions
+from dws.host.agent.output import FailureLog
+from dws.host.agent.own_changes import OwnChanges, check_options, planned_move
+from dws.host.agent.roster_feed import RosterFeed, unpublished
+from dws.host.agent.wanted import Situation, wanted_nodes
+from dws.host.coordinator.runner import Coordinator
+from dws.host.directory import HostDirectory
+from dws.host.disks import Disks
+from dws.host.etcd import seats
+from dws.host.etcd.upkeep import Upkeep
+from dws.host.link.server import AgentServer
+from dws.host.report import HostReport
+from dws.host.roster import Host, HostState, Roster
+from dws.host.roster_store import RosterStore
+from dws.sdk.client import Client
+from dws.stores.store_directory import CATALOG_NAME
+from dws.supervisor.options import address, fault_of_port
+from patterns.address import Address
+from patterns.zeromq import interrupts
+
+_log = logging.getLogger("dws.host")
+
+_TICK_S: Final = 0.1
+#: The interval at which the disks are checked while nothing changes.
+_ROUND_S: Final = 1.0
+_REQUEST_TIMEOUT_S: Final = 5.0
+_AFTER_BUG_S: Final = 10.0
+
+
+class HostRemoved(Exception):
+    """The roster no longer lists this host."""
+
+
+class Agent:
+    """Runs the host in a locked directory. Raises DwsError if the options do not fit the saved roster."""
+
+    def __init__(self, directory: HostDirectory, options: HostOptions, saved: Roster) -> None:
+        self._directory = directory
+        self._options = options
+        self._keyring = Keyring(directory.keys)
+        self._host = _own_entry(directory, saved)
+        changes = _own_changes(directory, options, saved, self._host)
+        self._disks = Disks(directory, self._host.name, options.port or self._host.port, options.disks)
+        self._feed = RosterFeed(directory, saved, changes, self._disks, options.shared)
+        self._server: AgentServer | None = None
+        self._bind = ""
+        self._report = HostReport(host_id=self._host.id, version=dws.__version__, generation=0)
+        self._stopping = threading.Event()
+        self._applying = FailureLog("apply the list of hosts")
+        self._checking = FailureLog("check this host's directories")
+        self.roster = saved
+        """The roster that is saved and in effect."""
+        self.nodes = HostNodes(options.rebuild)
+
+    def run(self, on_up: Callable[[], None]) -> bool:
+        """Run until a signal that `interrupts.noted` records. Return False if a node had to be killed.
+
+        Args:
+            on_up: Called once, when the host serves.
+
+        Raises:
+            HostRemoved: After all nodes have stopped.
+        """
+        write_node_files(self._directory, self._options, self.roster, self._host)
+        with ExitStack() as stack:
+            url, key = self._directory.balancers_url, self._keyring.key
+            self._client = stack.enter_context(Client(url, key=key, timeout_s=_REQUEST_TIMEOUT_S))
+            stack.callback(self._close_server)
+            stack.callback(self.nodes.stop)
+            stack.callback(self._stopping.set)
+            self._listen(_own_entry(self._directory, self._feed.roster))
+            self._feed.ask_agents()
+            self._adopt(self._feed.roster)
+            coordinator = Coordinator(self._directory, self._host.id, self._new_store())
+            self._repeat("dws-roster", partial(self._feed.step, self._new_store()))
+            self._repeat("dws-coordinator", coordinator.step)
+            self._repeat("dws-etcd-upkeep", Upkeep(self._directory).step)
+            self._supervise(coordinator, on_up)
+            _log.info("stopping")
+            self._stopping.set()
+            return self.nodes.stop()
+
+    def _supervise(self, coordinator: Coordinator, on_up: Callable[[], None]) -> None:
+        round_at, was_up = 0.0, False
+        while not interrupts.is_noted():
+            if (roster := self._feed.roster) != self.roster:
+                with self._applying.attempt():
+                    self._adopt(roster)
+                    round_at = 0.0
+            if time.monotonic() >= round_at or not self.nodes.are_up:
+                round_at = time.monotonic() + _ROUND_S
+                with self._checking.attempt():
+                    self._reconcile(coordinator.waiting_for)
+            if not was_up and self._is_up:
+                was_up = True
+                on_up()
+            time.sleep(_TICK_S)
+
+    @property
+    def _is_up(self) -> bool:
+        return self._feed.has_read and self.nodes.are_up and self._host.state is HostState.ACTIVE
+
+    def _adopt(self, roster: Roster) -> None:
+        """Put a roster into effect. It is saved first, so that no restart undoes what the nodes were told."""
+        if roster != self._directory.roster():
+            self._directory.save_roster(roster)
+        host = _own_entry(self._directory, roster)
+        if host.agent != self._host.agent:
+            self._listen(host)
+        write_node_files(self._directory, self._options, roster, host)
+        self.roster, self._host = roster, host
+
+    def _listen(self, host: Host) -> None:
+        """Move the agent's server to the host's address."""
+        self._close_server()
+        bind = address(self._options.bind or host.address)
+        self._server = AgentServer(
+            self._directory, Address(bind, host.agent.port), lambda: self._report,
+            lambda: nullcontext(self._new_store()),
+        )  # fmt: skip
+        self._bind = bind
+
+    def _close_server(self) -> None:
+        server, self._server = self._server, None
+        if server is not None:
+            server.close()
+
+    def _new_store(self) -> RosterStore:
+        return RosterStore(self._client, self._keyring.keys, self._feed.roster)
+
+    def _reconcile(self, waiting_for: str) -> None:
+        directory, seat = self._directory, self._host.seat
+        if self.nodes.is_rebuilding and self._feed.has_read:
+            self.nodes.finish_rebuild()
+        lost_seat = seat.id if seat and seats.has_lost_data(directory, seat) else ""
+        situation = Situation(
+            directory=directory, options=self._options, roster=self.roster, host=self._host, bind=self._bind,
+            disks=self._disks.check(self._feed.take_servers()), has_lost_seat=bool(lost_seat),
+            has_lost_catalog=_has_lost_catalog(directory) and not self.nodes.is_rebuilding,
+        )  # fmt: skip
+        self.nodes.match(wanted_nodes(situation))
+        self._report = HostReport(
+            host_id=self._host.id, version=dws.__version__, generation=self.roster.generation,
+            nodes=self.nodes.reports(), lost_seat=lost_seat, waiting_for=waiting_for,
+        )  # fmt: skip
+        seats.remove_former_seats(directory, seat)
+
+    def _repeat(self, name: str, step: Callable[[], float]) -> None:
+        """Call `step` in a new thread until the agent stops. `step` returns the pause after a call."""
+
+        def loop() -> None:
+            pause_s = 0.0
+            while not self._stopping.wait(pause_s):
+                try:
+                    pause_s = step()
+                except Exception:
+                    # Exiting would stop the nodes, and the same fault would then hit the next host.
+                    _log.exception("%s failed, and tries again in %g s", name, _AFTER_BUG_S)
+                    pause_s = _AFTER_BUG_S
+
+        threading.Thread(target=loop, name=name, daemon=True).start()
+
+
+def _own_entry(directory: HostDirectory, roster: Roster) -> Host:
+    if host := seats.own_entry(directory, roster):
+        return host
+    if not directory.identity_file.exists():
+        raise Refused(
+            f'{directory.identity_file} is missing; create it with {{"host_id": "ID"}}, where ID is this'
+            f" host's id in {directory.roster_file}"
+        )
+    raise HostRemoved(
+        f"this host was removed from its cluster, so its nodes are stopped. Its data is still in"
+        f" {directory.path}. To join again, use an empty directory and a new invitation"
+    )
+
+
+def _own_changes(directory: HostDirectory, options: HostOptions, roster: Roster, host: Host) -> OwnChanges:
+    settings = unpublished(directory, options.shared)
+    check_options(roster, host, options, settings)
+    if move := planned_move(roster, host, options, _has_address(host.address)):
+        _log.warning("this host moves from %s to %s", host.balancer, Address(move.address, move.port))
+    return OwnChanges(
+        host_id=host.id, version=dws.__version__, can_vote=seats.can_vote(), move=move, settings=settings,
+        place=host.place if options.place is None else options.place,
+    )  # fmt: skip
+
+
+def _has_address(host: str) -> bool:
+    try:
+        return not fault_of_port(host, 0)
+    except ConfigError:  # the name no longer resolves
+        return False
+
+
+def _has_lost_catalog(directory: HostDirectory) -> bool:
+    """Return True if the balancer has no catalog and may not create one. It may do so only once."""
+    if (directory.balancer / CATALOG_NAME).exists():
+        directory.founding_file.unlink(missing_ok=True)
+        return False
+    return not directory.founding_file.exists()

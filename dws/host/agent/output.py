@@ -1,0 +1,71 @@
+"""The log of a host: the lines of all its processes on standard output, each after its process's name."""
+
+import logging
+import os
+import sys
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import IO, Final
+
+from dws.errors import DwsError
+from dws.runtime.processes import ChildProcess, RestartableProcess
+
+_log = logging.getLogger("dws.host")
+
+_LINE_MAX_BYTES: Final = 64 << 10
+_LAST_LINES_S: Final = 1.0
+
+
+def print_line(line: str) -> None:
+    """Write a line to standard output in one piece. The host keeps serving if its log is closed or full."""
+    with suppress(OSError):
+        os.write(sys.stdout.fileno(), f"{line}\n".encode(errors="backslashreplace"))
+
+
+class RelayedNode(RestartableProcess):
+    """A node whose log a thread copies to standard output. An access log goes there directly."""
+
+    last_line = ""
+    _relay: threading.Thread | None = None
+
+    def _spawn(self, command: Sequence[str]) -> ChildProcess:
+        read, write = os.pipe()
+        with open(write, "wb") as log:
+            self._relay = threading.Thread(target=self._copy, args=[os.fdopen(read, "rb")], daemon=True)
+            self._relay.start()
+            return ChildProcess(command, stderr=log)
+
+    def _copy(self, log: IO[bytes]) -> None:
+        with log:
+            while line := log.readline(_LINE_MAX_BYTES):
+                self.last_line = line.decode(errors="backslashreplace").rstrip()
+                print_line(f"{self.name} | {self.last_line}")
+
+    def wait(self, until: float) -> bool:
+        has_exited = super().wait(until)
+        if self._relay is not None:
+            self._relay.join(_LAST_LINES_S)
+        return has_exited
+
+
+class FailureLog:
+    """Logs the failures of an action that is repeated, without repeating a message."""
+
+    def __init__(self, action: str) -> None:
+        self._action = action
+        self._last_kind: type[Exception] | None = None
+
+    @contextmanager
+    def attempt(self) -> Iterator[None]:
+        """Log and absorb a DwsError or an OSError."""
+        try:
+            yield
+        except (DwsError, OSError) as error:
+            if type(error) is not self._last_kind:
+                _log.warning("cannot %s yet: %s", self._action, error)
+            self._last_kind = type(error)
+        else:
+            if self._last_kind is not None:
+                _log.info("can %s now", self._action)
+            self._last_kind = None

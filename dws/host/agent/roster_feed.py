@@ -1,0 +1,105 @@
+"""The agent's exchange with the cluster. It has its own thread, so that no request delays a restart."""
+
+import logging
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from dws.auth.keyring import Keyring
+from dws.errors import DwsError
+from dws.host.agent.output import FailureLog
+from dws.host.agent.own_changes import OwnChanges
+from dws.host.agent.shared_settings import differing, settings_of
+from dws.host.directory import HostDirectory, load_document, save_document
+from dws.host.disks import Disks
+from dws.host.link.client import newest_roster
+from dws.host.roster import Roster
+from dws.host.roster_store import RosterStore
+from dws.protocol.messages import ServerStatus
+
+_log = logging.getLogger("dws.host")
+
+_POLL_S: Final = 1.0
+_ASK_AGENTS_S: Final = 1.0
+
+
+class _Published(Struct, frozen=True):
+    settings: dict[str, str]
+
+
+def unpublished(directory: HostDirectory, given: dict[str, str]) -> dict[str, str]:
+    """Return those of the given shared settings that this host has not published yet."""
+    published = load_document(directory.published_file, _Published)
+    return differing(given, published.settings if published else {})
+
+
+class RosterFeed:
+    """Follows the roster, and publishes the host's changes. `given` are the host's shared settings."""
+
+    def __init__(
+        self, directory: HostDirectory, saved: Roster, changes: OwnChanges, disks: Disks,
+        given: dict[str, str],
+    ) -> None:  # fmt: skip
+        self._directory = directory
+        self._keyring = Keyring(directory.keys)
+        self._changes = changes
+        self._disks = disks
+        self._given = given
+        self._servers: list[ServerStatus] | None = None
+        self._has_published = False
+        self._reading = FailureLog("read the list of hosts")
+        self._writing = FailureLog("update the list of hosts")
+        self._asking = FailureLog("ask the balancer about this host's disks")
+        self.roster = self._edited(saved)
+        """The newest roster, with the host's own changes even if they are not published yet."""
+        self.has_read = False
+        """True once a balancer has served the roster."""
+
+    def take_servers(self) -> list[ServerStatus] | None:
+        """Return the cluster's web servers, if they were fetched since the last call."""
+        servers, self._servers = self._servers, None
+        return servers
+
+    def ask_agents(self) -> None:
+        """Adopt a newer roster from an agent. This works even if all balancers have been replaced."""
+        self.roster = self._edited(newest_roster(self.roster, self._keyring.keys, _ASK_AGENTS_S))
+
+    def step(self, store: RosterStore) -> float:
+        """Make one round of requests, and return the pause before the next one."""
+        with self._reading.attempt():
+            stored = self._read(store)
+            with self._writing.attempt():
+                self._publish(store, stored)
+        if self._disks.needs_status:
+            with self._asking.attempt():
+                status = store.client.status()
+                self._servers = None if status.closed else status.servers
+        return _POLL_S
+
+    def _read(self, store: RosterStore) -> Roster:
+        store.known = self.roster
+        try:
+            stored = store.read()
+        except DwsError:
+            self.ask_agents()
+            raise
+        self.roster, self.has_read = self._edited(stored), True
+        return stored
+
+    def _publish(self, store: RosterStore, stored: Roster) -> None:
+        if stored != self.roster:
+            self.roster = store.change(self._edited)
+        if self._has_published:
+            return
+        self._changes = replace(self._changes, move=None, settings={})
+        save_document(self._directory.published_file, _Published(self._given))
+        self._has_published = True
+        for key in differing(self._given, settings_of(self.roster)):
+            _log.warning(
+                "%s was changed for the whole cluster after this host set it, and the newer value applies."
+                " Remove the setting from this host and restart; after that, this host can set it again", key,
+            )  # fmt: skip
+
+    def _edited(self, roster: Roster) -> Roster:
+        return self._changes.applied(roster, self._disks.names)

@@ -1,0 +1,154 @@
+"""The nodes that a host should run, as a function of the roster and the host's options. There is no I/O.
+
+A node restarts when its arguments change. So they contain nothing that changes when hosts come and go: the
+balancers, the copies and the etcd members reach the nodes through files.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+from msgspec import Struct
+
+from dws.host.agent.options import LOOPBACK, HostOptions
+from dws.host.agent.shared_settings import ACME_CA, config_pairs, gateway_values
+from dws.host.directory import HostDirectory
+from dws.host.disks import DiskState
+from dws.host.etcd import seats
+from dws.host.roster import Host, HostState, Roster
+from dws.protocol.addresses import is_wildcard
+from dws.settings.declarations import flags_for, uses_cluster_certificates
+from dws.supervisor.node_group import BALANCER, CONSOLE, ETCD, GATEWAY, S3, WEBSERVER
+
+_DASHBOARD_PORT: Final = 8080
+
+
+class WantedNode(Struct, frozen=True):
+    """A node and its arguments for `dws serve`.
+
+    Attributes:
+        problem: Why the node must not run now, if there is a reason.
+        file_text: The content of a file that the node reads only at its start.
+    """
+
+    role: str
+    name: str
+    data: Path
+    arguments: tuple[str, ...]
+    problem: str = ""
+    file_text: str = ""
+
+
+class Situation(Struct, frozen=True, kw_only=True):
+    """Everything that decides a host's nodes. `bind` is the IP address that the host listens on."""
+
+    directory: HostDirectory
+    options: HostOptions
+    roster: Roster
+    host: Host
+    bind: str
+    disks: Sequence[DiskState]
+    has_lost_catalog: bool = False
+    has_lost_seat: bool = False
+
+
+def wanted_nodes(situation: Situation) -> list[WantedNode]:
+    """Return the host's nodes, in the order in which they should start."""
+    if situation.host.state is HostState.STOPPING:
+        return []
+    return [*_etcd(situation), *_balancer(situation), *_webservers(situation), *_front_ends(situation)]
+
+
+def balancer_endpoints(roster: Roster, options: HostOptions) -> list[str]:
+    others = options.other_balancers if roster.external_peers else ()
+    return list(dict.fromkeys([*roster.balancers, *others]))
+
+
+def gateway_settings(options: HostOptions, shared: Mapping[str, str]) -> dict[str, object]:
+    """Return the gateway's settings by field name. They do not depend on the host's address in the roster."""
+    values = options.nodes[GATEWAY] | gateway_values(shared)
+    if not values.get("bind") and uses_cluster_certificates(values):
+        values["bind"] = options.wildcard
+        if not values.get("dashboard"):
+            # The public port would otherwise show the dashboard to everyone.
+            port = _DASHBOARD_PORT + (_DASHBOARD_PORT in (values.get("port"), values.get("redirect_port")))
+            values["dashboard"] = f"{LOOPBACK}:{port}"
+    return _with_bind(values, options)
+
+
+def _with_bind(values: dict[str, object], options: HostOptions) -> dict[str, object]:
+    return values | {"bind": values.get("bind") or options.bind or options.address or LOOPBACK}
+
+
+def _etcd(situation: Situation) -> Iterator[WantedNode]:
+    directory, host = situation.directory, situation.host
+    if host.seat and host.seat.initial_cluster:
+        data = seats.seat_directory(directory, host.seat)
+        arguments = tuple(seats.arguments(directory, host, situation.bind))
+        problem = f"its data in {data} is missing; the other hosts will replace this member"
+        yield WantedNode(ETCD, host.name, data, arguments, problem if situation.has_lost_seat else "")
+
+
+def _balancer(situation: Situation) -> Iterator[WantedNode]:
+    directory, host = situation.directory, situation.host
+    if not host.runs_balancer:
+        return
+    problem = ""
+    # One of several balancers gets the catalog from the leader.
+    if situation.has_lost_catalog and len(balancer_endpoints(situation.roster, situation.options)) == 1:
+        problem = (
+            f"the catalog in {directory.balancer} is missing: mount its disk. If it is lost, stop this host"
+            f" and start it once with `dws host run --data {directory.path} --rebuild`"
+        )
+    values = situation.options.nodes[BALANCER] | _addresses(situation) | {"port": host.port, "peers": None}
+    arguments = _arguments(situation, BALANCER, host.name, directory.balancer, values)
+    arguments += ("--directives", str(directory.directives_file))
+    yield WantedNode(BALANCER, host.name, directory.balancer, arguments, problem)
+
+
+def _webservers(situation: Situation) -> Iterator[WantedNode]:
+    given = situation.options.nodes[WEBSERVER]
+    for number, state in enumerate(situation.disks):
+        disk = state.disk
+        ports: dict[str, object] = {"port": disk.port, "jobs_port": disk.jobs_port}
+        values = _addresses(situation) | ports | given
+        if number:
+            # The ports in the settings are those of the first disk.
+            values |= ports | {"http_port": -1 if given.get("http_port", -1) == -1 else 0}
+        arguments = _arguments(situation, WEBSERVER, disk.name, disk.path, values)
+        yield WantedNode(WEBSERVER, disk.name, disk.path, arguments, state.problem)
+
+
+def _front_ends(situation: Situation) -> Iterator[WantedNode]:
+    options, shared, name = situation.options, situation.roster.settings, situation.host.name
+    if GATEWAY in options.nodes:
+        values = gateway_settings(options, shared)
+        roots = shared.get(ACME_CA, "") if values["acme"] else ""
+        values["acme_ca"] = situation.directory.acme_ca_file if roots else None
+        yield _front_end(situation, GATEWAY, name, values, roots)
+    for role in (S3, CONSOLE):
+        if role in options.nodes:
+            yield _front_end(situation, role, f"{name}-{role}", _with_bind(options.nodes[role], options))
+
+
+def _front_end(
+    situation: Situation, role: str, name: str, values: dict[str, object], file_text: str = ""
+) -> WantedNode:
+    if is_wildcard(str(values["bind"])):
+        values.setdefault("advertise", situation.options.address or situation.host.name)
+    data = situation.directory.path / role
+    return WantedNode(role, name, data, _arguments(situation, role, name, data, values), file_text=file_text)
+
+
+def _addresses(situation: Situation) -> dict[str, object]:
+    return {"bind": situation.bind, "advertise": situation.host.address}
+
+
+def _arguments(
+    situation: Situation, role: str, name: str, data: Path, values: dict[str, object]
+) -> tuple[str, ...]:
+    directory = situation.directory
+    own = {"name": name, "data": data, "keys": directory.keys, "balancer": directory.balancers_url}
+    flags = flags_for(role, {**values, **own, "place": situation.host.place})
+    config = config_pairs(situation.roster.settings) | situation.options.config
+    return (role, *flags, *(f"--set={field}={text}" for field, text in config.items()))
