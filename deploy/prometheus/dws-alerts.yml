@@ -12,6 +12,26 @@ groups:
           summary: "The gateway {{ $labels.instance }} cannot be scraped"
           description: Check that the gateway is running and that the token used by Prometheus has not expired.
 
+      - alert: DwsFrontEndDown
+        expr: max without (instance, state) (dws_front_end_state{state=~"dead|unhealthy"}) == 1
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.front_end }} at {{ $labels.url }} on {{ $labels.machine }} is dead or cannot serve"
+          description: Run dws doctor. If it is permanently gone, use dws host remove or dws node forget.
+
+      - alert: DwsS3Errors
+        expr: >-
+          sum without (operation, status) (rate(dws_s3_requests_total{status=~"5..",status!="501"}[5m]))
+          / sum without (operation, status) (rate(dws_s3_requests_total[5m])) > 0.05
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the S3 requests at {{ $labels.instance }} end in a server error"
+          description: Run dws doctor, and read that gateway's log.
+
       - alert: DwsNoLeader
         expr: dws_balancer_up == 0
         for: 1m
@@ -28,7 +48,25 @@ groups:
           severity: critical
         annotations:
           summary: "etcd rejects writes, so no balancer can become the leader"
-          description: Run etcdctl endpoint health --cluster to find the failing member.
+          description: Run dws doctor or dws host ls to find the failing members.
+
+      - alert: DwsEtcdMemberDown
+        expr: max without (instance, state) (dws_etcd_member_state{state=~"down|stuck"}) == 1
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The etcd member {{ $labels.member }} is down or stuck"
+          description: Another failure may stop the cluster, so do not reboot any other host. Run dws doctor.
+
+      - alert: DwsEtcdNearlyFull
+        expr: max without (instance) (dws_etcd_size_bytes / dws_etcd_quota_bytes) > 0.8
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The etcd member {{ $labels.member }} uses {{ $value | humanizePercentage }} of its quota"
+          description: The cluster stops when etcd is full. Run dws doctor for the remedy.
 
       - alert: DwsBalancerAway
         expr: max without (instance, state) (dws_balancer_state{state="away"}) == 1
@@ -37,7 +75,7 @@ groups:
           severity: warning
         annotations:
           summary: "The balancer {{ $labels.balancer }} is unreachable"
-          description: Restart the balancer. If it is permanently gone, remove it with dws node forget.
+          description: Restart the balancer. If it is permanently gone, use dws host remove or dws node forget.
 
       - alert: DwsServerNotAlive
         expr: max without (instance, state) (dws_server_state{state=~"alive|draining"}) == 0
@@ -78,6 +116,37 @@ groups:
         annotations:
           summary: "The web server {{ $labels.server }} has {{ $value | humanizePercentage }} of its storage space left"
           description: Run dws doctor. Purge history, free up disk space, raise the quota, or add a web server.
+
+      - alert: DwsDiskFullWithinAWeek
+        expr: >-
+          min without (instance) (dws_server_full_in_seconds) < 7 * 86400
+          and max without (instance, state) (dws_server_state{state="alive"}) == 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The web server {{ $labels.server }} will be full in {{ $value | humanizeDuration }}"
+          description: Run dws doctor. Find out what is growing, or add a disk or a host.
+
+      - alert: DwsInodesLow
+        expr: >-
+          min without (instance) (dws_server_free_inodes / dws_server_inodes) < 0.1
+          and max without (instance, state) (dws_server_state{state="alive"}) == 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The disk of {{ $labels.server }} has {{ $value | humanizePercentage }} of its inodes left"
+          description: Without inodes the server accepts no pages. Delete other small files on that disk, or add a disk.
+
+      - alert: DwsUploadsRefused
+        expr: max without (instance) (dws_refused_upload_bytes) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "An upload of {{ $value | humanize1024 }}B was refused for lack of space"
+          description: Run dws doctor. Purge history, free up disk space, or add a disk or a host.
 
       - alert: DwsHistoryFillsDisks
         expr: >-

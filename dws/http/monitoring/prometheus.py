@@ -11,7 +11,7 @@ from math import inf, isfinite
 from typing import Any, Final
 
 import psutil
-from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, ProcessCollector, generate_latest
+from prometheus_client import CONTENT_TYPE_LATEST, ProcessCollector
 from prometheus_client.core import (
     CounterMetricFamily,
     GaugeMetricFamily,
@@ -19,10 +19,12 @@ from prometheus_client.core import (
     InfoMetricFamily,
     Metric,
 )
-from prometheus_client.registry import Collector
 
+from dws.diagnostics.doctor_etcd import spare_failures
+from dws.gateway.metrics.exposition import render
 from dws.http.monitoring.buckets import BucketSize
 from dws.http.monitoring.counters import GatewayStats
+from dws.protocol.etcd_states import MemberState
 from dws.protocol.limits import RESPONSE_BOUNDS_S
 from dws.protocol.messages import (
     ALIVE,
@@ -34,10 +36,14 @@ from dws.protocol.messages import (
     FOLLOWING,
     JOINING,
     LEADING,
+    STOPPED,
     SUSPECT,
+    UNHEALTHY,
     AppStatus,
     BalancerStatus,
     ClusterStatus,
+    EtcdMemberStatus,
+    FrontEndStatus,
     NodeStatsAre,
     ServerStatus,
     SilentPair,
@@ -48,6 +54,7 @@ CONTENT_TYPE: Final[str] = CONTENT_TYPE_LATEST
 _STATES: Final = (ALIVE, SUSPECT, DEAD, JOINING, CONTESTED, DRAINING)
 _BALANCER_STATES: Final = (LEADING, FOLLOWING, AWAY)
 _APP_STATES: Final = (ALIVE, SUSPECT, DEAD, DRAINING, DRAINED)
+_FRONT_END_STATES: Final = (ALIVE, UNHEALTHY, DEAD, JOINING, STOPPED)
 _COPIES: Final = ("0", "1", "2", "3+")
 #: The maximum number of event labels per node, so that a hostile peer cannot create unlimited series.
 _EVENTS_MAX: Final = 200
@@ -68,6 +75,9 @@ _SERVER_GAUGES: Final = (
     ("dws_server_pages", "Number of page records stored on the server.", "pages"),
     ("dws_server_stored_bytes", "Bytes stored on the server.", "bytes_stored"),
     ("dws_server_free_bytes", "Space available for uploads on the server.", "bytes_free"),
+    ("dws_server_full_in_seconds", "Time until the server is full, if it is filling.", "full_in_s"),
+    ("dws_server_inodes", "Inodes of the server's file system; 0 if unknown or unlimited.", "inodes"),
+    ("dws_server_free_inodes", "Unused inodes of the server's file system.", "inodes_free"),
     ("dws_server_period_visits", "Visits so far in the current statistics period.", "visits"),
     ("dws_server_last_period_visits", "Visits in the previous statistics period.", "visits_last_period"),
     ("dws_server_waiting_requests", "Queued requests at the last heartbeat.", "waiting"),
@@ -131,17 +141,7 @@ def exposition(
         *_host_certificate_metrics(certificates),
         *(ProcessCollector(registry=None).collect() if redirects.workers == 1 else _worker_metrics()),
     ]
-    registry = CollectorRegistry()
-    registry.register(_Families(families))
-    return generate_latest(registry)
-
-
-class _Families(Collector):
-    def __init__(self, families: Iterable[Metric]) -> None:
-        self._families = families
-
-    def collect(self) -> Iterable[Metric]:
-        return self._families
+    return render(families)
 
 
 def _host_certificate_metrics(infos: Sequence[CertificateInfo]) -> Iterator[Metric]:
@@ -188,6 +188,9 @@ def _status_metrics(status: ClusterStatus, stats: Sequence[NodeStatsAre]) -> Ite
     yield from _placement_metrics(status)
     if status.balancers:
         yield from _balancer_metrics(status.balancers, status.log)
+    if status.etcd:
+        yield from _etcd_metrics(status.etcd)
+    yield from _front_end_metrics(status.front_ends)
     yield from _server_metrics(status.servers, stats)
     yield _pair_metric(status.pairs)
     if status.apps:
@@ -226,6 +229,9 @@ def _cluster_metrics(status: ClusterStatus) -> Iterator[Metric]:
     for label, count in zip(_COPIES, status.page_copies, strict=True):
         copies.add_metric([label], count)
     yield copies
+    refused_bytes = max([status.refused_bytes, *(server.refused_bytes for server in status.servers)])
+    text = "Size of an upload that was recently refused for lack of space, or 0."
+    yield GaugeMetricFamily("dws_refused_upload_bytes", text, refused_bytes)
     open_orders = status.counters.get("orders open", 0)
     yield GaugeMetricFamily("dws_open_orders", "Replica copies and deletions in progress.", open_orders)
     yield CounterMetricFamily("dws_looked_up_names", "Page names looked up at the balancer.", status.lookups)
@@ -260,11 +266,37 @@ def _balancer_metrics(balancers: Sequence[BalancerStatus], log_error: str) -> It
     # If two balancers have the same name, the reachable one gets the label without a suffix.
     balancers = sorted(balancers, key=lambda each: each.state == AWAY)
     for label, each in zip(_unique(each.name for each in balancers), balancers, strict=True):
-        for state in dict.fromkeys([*_BALANCER_STATES, each.state]):
-            states.add_metric([label, state], float(state == each.state))
+        _add_states(states, [label], _BALANCER_STATES, each.state)
         behind.add_metric([label], each.behind)
         silence.add_metric([label], each.heard_age_s)
     yield from (states, behind, silence)
+
+
+def _etcd_metrics(members: Sequence[EtcdMemberStatus]) -> Iterator[Metric]:
+    text = "Number of further etcd members that can fail before the cluster stops."
+    yield GaugeMetricFamily("dws_etcd_spare_members", text, spare_failures(members))
+    text = "1 for the etcd member's current state, 0 for the other states."
+    states = GaugeMetricFamily("dws_etcd_member_state", text, labels=["member", "state"])
+    sizes = GaugeMetricFamily("dws_etcd_size_bytes", "Size of the member's database.", labels=["member"])
+    quotas = GaugeMetricFamily("dws_etcd_quota_bytes", "Size at which the member is full.", labels=["member"])
+    for label, each in zip(_unique(each.name for each in members), members, strict=True):
+        _add_states(states, [label], MemberState, each.state)
+        sizes.add_metric([label], each.size_bytes)
+        if each.quota_bytes:
+            quotas.add_metric([label], each.quota_bytes)
+    yield from (states, sizes, quotas)
+
+
+def _front_end_metrics(front_ends: Sequence[FrontEndStatus]) -> Iterator[Metric]:
+    labels = ["front_end", "role", "machine", "url"]
+    text = "1 for the current state of the gateway or console, 0 for the other states."
+    states = GaugeMetricFamily("dws_front_end_state", text, labels=[*labels, "state"])
+    versions = InfoMetricFamily("dws_front_end", "The dws version of the gateway or console.", labels=labels)
+    for each in front_ends:
+        names = [each.name, each.role, each.host, each.url]
+        _add_states(states, names, _FRONT_END_STATES, each.health)
+        versions.add_metric(names, {"version": each.dws_version})
+    yield from (states, versions)
 
 
 def _server_metrics(servers: Sequence[ServerStatus], stats: Sequence[NodeStatsAre]) -> Iterator[Metric]:
@@ -273,8 +305,7 @@ def _server_metrics(servers: Sequence[ServerStatus], stats: Sequence[NodeStatsAr
         "dws_server_state", "1 for the server's current state, otherwise 0.", labels=["server", "state"]
     )
     for label, server in named:
-        for state in dict.fromkeys([*_STATES, server.state]):
-            states.add_metric([label, state], float(state == server.state))
+        _add_states(states, [label], _STATES, server.state)
     yield states
     places = InfoMetricFamily("dws_server", "The server's place (failure domain).", labels=["server"])
     for label, server in named:
@@ -284,7 +315,7 @@ def _server_metrics(servers: Sequence[ServerStatus], stats: Sequence[NodeStatsAr
         gauge = GaugeMetricFamily(name, text, labels=["server"])
         for label, server in named:
             value = getattr(server, field)
-            # A negative load means that the server is not eligible for selection.
+            # A negative value means that the server is not eligible for selection, or is not filling.
             if isfinite(value) and value >= 0:
                 gauge.add_metric([label], value)
         yield gauge
@@ -324,8 +355,7 @@ def _app_metrics(apps: Sequence[AppStatus]) -> Iterator[Metric]:
     text = "Time until the app process started its response."
     times = HistogramMetricFamily("dws_app_response_seconds", text, labels=labels)
     for names, each in processes.items():
-        for state in dict.fromkeys([*_APP_STATES, each.state]):
-            states.add_metric([*names, state], float(state == each.state))
+        _add_states(states, names, _APP_STATES, each.state)
         if len(each.response) == len(RESPONSE_BOUNDS_S) + 1:
             times.add_metric(names, _buckets(each.response), sum_value=each.response_s)
     yield from (states, times)
@@ -382,6 +412,12 @@ def _node_metrics(stats: Sequence[NodeStatsAre]) -> Iterator[Metric]:
         for key in kinds[:_EVENTS_MAX]:
             events.add_metric([label, key], each.counters[key])
     yield events
+
+
+def _add_states(family: GaugeMetricFamily, labels: Sequence[str], known: Iterable[str], current: str) -> None:
+    """Add one series per state, with the value 1 for the current state and 0 for the others."""
+    for state in dict.fromkeys([*known, current]):
+        family.add_metric([*labels, state], float(state == current))
 
 
 def _buckets(counts: Sequence[int]) -> list[tuple[str, float]]:

@@ -22,10 +22,20 @@ ONE_COPY = 'dws_pages_by_copies{copies="1"}'
 END = 'dws_certificate_end_timestamp_seconds{node="web-1"}'
 CLOCK = 'dws_clock_offset_seconds{node="web-1"}'
 HOST = 'dws_host_certificate_state{host="a.test",state="valid",cause=""}'
+FRONT_END = 'dws_front_end_state{front_end="gateway",state="dead"}'
+MEMBER = 'dws_etcd_member_state{member="a",state="down"}'
+ETCD_SIZE = 'dws_etcd_size_bytes{member="a"}'
+INODES = 'dws_server_inodes{server="web-1"}'
+FREE_INODES = 'dws_server_free_inodes{server="web-1"}'
+FULL_IN = 'dws_server_full_in_seconds{server="web-1"}'
+S3_OK = 'dws_s3_requests_total{operation="GetObject",status="200"}'
+#: The value of each gauge, and the increase per minute of each counter.
 HEALTHY = {
     "up{}": 1, "dws_balancer_up{}": 1, "dws_shared_log_trouble{}": 0, "dws_copies_wanted{}": 2,
     'dws_server_stored_bytes{server="web-1"}': 89, FREE: 11, ALIVE: 1, AWAY: 0, NO_COPY: 0, ONE_COPY: 0,
-    END: 22 * DAY_S, CLOCK: -1, HOST: 1,
+    END: 22 * DAY_S, CLOCK: -1, HOST: 1, FRONT_END: 0, MEMBER: 0, ETCD_SIZE: 80,
+    ETCD_SIZE.replace("size", "quota"): 100, INODES: 100, FREE_INODES: 10, FULL_IN: 7 * DAY_S,
+    "dws_refused_upload_bytes{}": 0, S3_OK: 100,
 }  # fmt: skip
 #: What two gateways tell otherwise than of a healthy cluster → all alerts, and how many of each.
 CASES: list[tuple[dict[str, int], dict[str, int]]] = [
@@ -52,29 +62,49 @@ CASES: list[tuple[dict[str, int], dict[str, int]]] = [
     ({HOST.replace("valid", "expired"): 1}, {"DwsHostCertificateExpired": 1}),
     ({CLOCK: -6}, {"DwsClockOff": 2}),
     ({'dws_pair_silence_seconds{server="web-1",other="web-2"}': 30}, {"DwsPairCut": 1}),
+    ({FRONT_END: 1}, {"DwsFrontEndDown": 1}),
+    ({FRONT_END.replace("dead", "unhealthy"): 1}, {"DwsFrontEndDown": 1}),
+    ({FRONT_END.replace("dead", "stopped"): 1}, {}),
+    ({MEMBER: 1}, {"DwsEtcdMemberDown": 1}),
+    ({MEMBER.replace("down", "stuck"): 1}, {"DwsEtcdMemberDown": 1}),
+    ({ETCD_SIZE: 81}, {"DwsEtcdNearlyFull": 1}),
+    ({FREE_INODES: 9}, {"DwsInodesLow": 1}),
+    ({FREE_INODES: 0, INODES: 0}, {}),
+    ({FULL_IN: 6 * DAY_S}, {"DwsDiskFullWithinAWeek": 1}),
+    ({"dws_refused_upload_bytes{}": 5}, {"DwsUploadsRefused": 1}),
+    ({S3_OK.replace("200", "503"): 6}, {"DwsS3Errors": 2}),
+    ({S3_OK.replace("200", status): 5 for status in ("404", "500", "501")}, {}),
 ]
 
 
-def for_promtool(changed: dict[str, int], alerts: dict[str, int]) -> dict[str, Any]:
+def for_promtool() -> dict[str, Any]:
+    """Return a single test with one cluster per case, because promtool is slow to start a test."""
     series = [
-        {"series": name.replace("{", f'{{job="dws",instance="{gateway}",'), "values": f"{value}+0x20"}
+        {
+            "series": name.replace("{", f'{{job="dws",case="{case}",instance="{gateway}",'),
+            "values": f"0+{value}x20" if "_total{" in name else f"{value}+0x20",
+        }
+        for case, (changed, _) in enumerate(CASES)
         for name, value in (HEALTHY | changed).items()
         for gateway in ("one", "two")
     ]
-    firing = 'count by (alertname) (ALERTS{alertstate="firing"})'
-    samples = [{"labels": f'{{alertname="{name}"}}', "value": count} for name, count in alerts.items()]
+    firing = 'count by (alertname, case) (ALERTS{alertstate="firing"})'
+    samples = [
+        {"labels": f'{{alertname="{name}",case="{case}"}}', "value": count}
+        for case, (_, alerts) in enumerate(CASES)
+        for name, count in alerts.items()
+    ]
     checks = [
         {"expr": firing, "eval_time": "30s", "exp_samples": []},
         {"expr": firing, "eval_time": "20m", "exp_samples": samples},
     ]
-    return {"name": str(changed), "interval": "1m", "input_series": series, "promql_expr_test": checks}
+    return {"interval": "1m", "input_series": series, "promql_expr_test": checks}
 
 
 @pytest.mark.skipif(not shutil.which("promtool"), reason="needs promtool (Debian: prometheus)")
 def test_each_trouble_that_lasts_has_its_alert_and_no_other(tmp_path: Path) -> None:
     file = tmp_path / "cases.yml"
-    tests = [for_promtool(*case) for case in CASES]
-    file.write_text(json.dumps({"rule_files": [str(RULES)], "tests": tests}))
+    file.write_text(json.dumps({"rule_files": [str(RULES)], "tests": [for_promtool()]}))
     command = ["promtool", "test", "rules", str(file)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -88,4 +118,4 @@ def test_each_rule_is_tested_documented_and_of_metrics_that_there_are() -> None:
         re.findall(r"\| (Dws\w+)", (ROOT / "docs" / "operations/monitoring.md").read_text("utf-8"))
     )
     exported = re.findall(r'"(dws_\w+)"', (ROOT / "dws/http/monitoring/prometheus.py").read_text("utf-8"))
-    assert set(re.findall(r"\bdws_\w+", rules)) <= set(exported)
+    assert set(re.findall(r"\bdws_\w+", rules)) <= {*exported, "dws_s3_requests_total"}
