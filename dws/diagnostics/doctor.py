@@ -1,6 +1,6 @@
 """The rules of `dws doctor`, which turn observations of a cluster into findings. They perform no I/O.
 
-The rules for balancers, rejected keys, free space and buckets are in the other modules named doctor_*.py.
+The rules for balancers, etcd, front ends, keys, space and buckets are in the other modules named doctor_*.py.
 """
 
 import shlex
@@ -58,9 +58,9 @@ _KEYS_FIRST: Final = "the balancer is refusing keys, which may be the cause: sol
 def examine(seen: Observations) -> list[Finding]:
     """Return all findings for the observed cluster, with problems before notices."""
     found = [
-        *key_findings(seen), *_servers(seen), *_pairs(seen), *_copies(seen.later), *_apps(seen),
-        *balancer_findings(seen), *_hosts(seen), *seen.site_findings, *_places(seen.later), *_no_keys(seen),
-        *_closed(seen), *front_end_findings(seen),
+        *seen.host_findings, *key_findings(seen), *_servers(seen), *_pairs(seen), *_copies(seen.later),
+        *_single_copy(seen), *_apps(seen), *balancer_findings(seen), *front_end_findings(seen), *_hosts(seen),
+        *seen.site_findings, *_places(seen.later), *_no_keys(seen), *_closed(seen),
     ]  # fmt: skip
     return sorted(found, key=lambda finding: finding.level != "problem")
 
@@ -110,6 +110,8 @@ def _servers(seen: Observations) -> Iterator[Finding]:
     if len(live) < status.copies:
         if may_be_locked_out(seen):
             step = _KEYS_FIRST
+        elif seen.on_hosts:
+            step = "bring back the hosts and disks that `dws host ls` reports, or add a host: dws host invite"
         elif any(server.incarnation for server in status.servers):
             step = "restart the dead web servers, or add more"
         else:
@@ -346,12 +348,20 @@ def _copies(status: ClusterStatus) -> Iterator[Finding]:
             "too-few-copies", "cluster", f"{few:,} {what} have fewer live copies than required{where}",
             _repair_remedy(status),
         )  # fmt: skip
-    if status.copies == 1:
-        add = "" if len(here) > 1 else "make backups with `dws backup`; add a web server, then "
-        yield notice(
-            "single-copy", "cluster", "stores one copy of each page: if a disk fails, its pages are lost",
-            f"{add}run `dws setup --copies 2` on the balancer's host, or raise the balancer's --copies",
-        )  # fmt: skip
+
+
+def _single_copy(seen: Observations) -> Iterator[Finding]:
+    if seen.later.copies != 1:
+        return
+    if sum(server.state not in _UNAVAILABLE for server in seen.later.servers) > 1:
+        where = "a host, then `systemctl restart dws`" if seen.on_hosts else "each balancer, and restart it"
+        step = f"set the copies to 2 (--copies, DWS_COPIES or dws.toml) on {where}"
+    elif seen.on_hosts:
+        step = "make backups with `dws backup`; add a host with `dws host invite`, which raises the copies"
+    else:
+        step = "make backups with `dws backup`; add a web server, then raise the balancer's --copies"
+    text = "stores one copy of each page: if a disk fails, its pages are lost"
+    yield notice("single-copy", "cluster", text, step)
 
 
 def _repair_remedy(status: ClusterStatus) -> str:

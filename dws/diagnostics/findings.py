@@ -3,6 +3,7 @@
 A *problem* requires the operator to act or to wait. A *notice* is informational; the cluster stays healthy.
 """
 
+from collections.abc import Sequence
 from typing import Literal
 
 from msgspec import Struct
@@ -13,8 +14,8 @@ from dws.protocol.messages import ClusterStatus
 class Finding(Struct):
     """A problem or notice from `dws doctor`, with its suggested remedy in `next`.
 
-    `where` names a server, balancer, app, page, bucket, access key or domain, or two servers joined by "and".
-    It can also be "cluster", "balancer" or "balancers".
+    `where` names a host, node, page, bucket, access key or domain, or two servers joined by "and".
+    It can also be "cluster", "etcd", "balancer" or "balancers".
     """
 
     level: Literal["problem", "notice"]
@@ -51,6 +52,7 @@ class Observations(Struct):
     clock_s: float | None = None  # how far the leader's clock is ahead of the local one
     site_findings: list[Finding] = []  # findings about sites, app reservations and the configuration
     on_hosts: bool = False  # True if `dws host run` runs the cluster
+    host_findings: Sequence[Finding] = ()
 
     @property
     def leader(self) -> str:

@@ -16,13 +16,16 @@ import click
 
 from dws.cli import exits, output
 from dws.cli.diagnostics import app_findings, release_findings, tenancy_findings
+from dws.cli.diagnostics.host_survey import survey_hosts
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.diagnostics.doctor import examine
 from dws.diagnostics.findings import Finding, Observations, ServerProbe, notice
 from dws.errors import DwsError
 from dws.gateway.sites import checks as site_checks
+from dws.host.overview.findings import with_host_remedy
 from dws.protocol.messages import DEAD, ClusterStatus, ServerStatus, to_plain
+from dws.runtime.endpoints import endpoints_of
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -54,7 +57,7 @@ def doctor(session: Session, /) -> int:
 
     Requests the status from the balancer twice, and connects from this host to each web server and its HTTP
     endpoint. Also checks the `_headers` and `_redirects` files of sites, and buckets, access keys and
-    domains.
+    domains. With the key file, it checks each host of `dws host run` too.
     """
     with session.client() as client, ProgressBar("doctor"):
         first = client.status()
@@ -63,11 +66,14 @@ def doctor(session: Session, /) -> int:
         sent_at = time.time()
         last = client.status()
         clock_s = _clock_skew_s(last.counters, sent_at)
+        hosts, balancers = survey_hosts(session, last), ",".join(endpoints_of(session.balancer))
         seen = Observations(
-            first, last, probes, session.balancer, session.key is not None, _hidden_pages(client, last),
-            client.relay, clock_s, _site_findings(session, last),
+            first, last, probes, balancers, session.key is not None, _hidden_pages(client, last),
+            client.relay, clock_s, _site_findings(session, last), hosts.on_hosts, hosts.findings,
         )  # fmt: skip
     found = examine(seen)
+    if hosts.snapshot is not None:
+        found = [with_host_remedy(finding, hosts.snapshot) for finding in found]
     problems = [finding for finding in found if finding.level == "problem"]
     notices = [finding for finding in found if finding.level != "problem"]
     plain = {"healthy": not problems, "problems": to_plain(problems), "notices": to_plain(notices)}

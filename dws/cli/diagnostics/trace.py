@@ -15,6 +15,7 @@ from dws.cli.session import Session, client_command
 from dws.diagnostics.trace import EXPIRED, LATE, NOT_SENT, SENT, Elided, Elision, Trace, TraceStep
 from dws.protocol.messages import to_plain
 from dws.protocol.names import check_name
+from dws.runtime.endpoints import endpoints_of
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -89,11 +90,12 @@ def _traced(
     session: Session, operation: str, subject: str, show_all: bool, run: "Callable[[Client], str]"
 ) -> None:
     """Run a get or put and print its messages. The last rows and the summary are printed even if it fails."""
-    printer = TracePrinter(session.balancer, is_json=session.json, show_all=show_all)
+    balancers = ",".join(endpoints_of(session.balancer))
+    printer = TracePrinter(balancers, is_json=session.json, show_all=show_all)
     with session.client(observer=printer) as client:
         if not session.json:
-            target = "one of the balancers" if "," in session.balancer else "the balancer"
-            output.data(f"{operation} {output.printable(subject)}, using {target} at {session.balancer}\n")
+            target = "one of the balancers" if "," in balancers else "the balancer"
+            output.data(f"{operation} {output.printable(subject)}, using {target} at {balancers}\n")
             output.data(trace_text.HEADINGS)
         printer.begin()
         try:

@@ -1,0 +1,51 @@
+"""What `dws doctor` can find out about the hosts, if `dws host run` runs the cluster."""
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from dws.auth.keys import ClusterKeys
+from dws.cli.hosts.connection import host_directory
+from dws.cli.session import Session
+from dws.diagnostics.findings import Finding, notice
+from dws.errors import DwsError
+from dws.host.overview.findings import host_findings
+from dws.host.overview.observe import observe
+from dws.host.overview.snapshot import Snapshot
+from dws.host.roster_store import RosterStore
+from dws.protocol.messages import ClusterStatus
+from dws.protocol.names import ROSTER_PAGE
+
+_TIMEOUT_S: Final = 2.0
+_ASK_ON_A_HOST: Final = "run `dws host ls` as root on one of the hosts"
+
+
+class HostSurvey(NamedTuple):
+    on_hosts: bool = False
+    findings: Sequence[Finding] = ()
+    snapshot: Snapshot | None = None
+
+
+def survey_hosts(session: Session, status: ClusterStatus) -> HostSurvey:
+    """Ask the agents of all hosts. If that is not possible, return only a notice."""
+    if session.key is None:
+        return HostSurvey()  # a cluster of hosts always has keys
+    on_hosts = any(member.is_managed for member in status.etcd)
+    try:
+        with session.client(timeout_s=_TIMEOUT_S, on_silence=None) as client:
+            on_hosts = on_hosts or (not status.log and any(client.stat([ROSTER_PAGE])))
+            if not on_hosts:
+                return HostSurvey()
+            if session.keys is None:
+                return _unchecked("that needs the cluster's key file", on_hosts)
+            directory = host_directory(session)
+            store = RosterStore(client, ClusterKeys.load(session.keys))
+            snapshot = observe(store, directory.roster() if directory else None)
+    except (DwsError, OSError) as error:
+        return _unchecked(str(error), on_hosts)
+    return HostSurvey(on_hosts, host_findings(snapshot), snapshot)
+
+
+def _unchecked(why: str, on_hosts: bool) -> HostSurvey:
+    step = _ASK_ON_A_HOST if on_hosts else "run `dws doctor` again"
+    text = f"the hosts were not checked: {why}"
+    return HostSurvey(on_hosts, [notice("hosts-unchecked", "cluster", text, step)])

@@ -1,0 +1,93 @@
+"""The rules of `dws doctor` for a cluster of hosts."""
+
+from collections.abc import Iterator
+from typing import Final
+
+from msgspec.structs import replace
+
+from dws.diagnostics.findings import Finding, notice, problem
+from dws.host.overview.health import problems_of
+from dws.host.overview.snapshot import Snapshot
+from dws.host.overview.survival import survival
+from dws.host.roster import VOTERS, Host, HostState
+
+#: The findings about a node that does not run. On a host, the agent restarts it, and not the operator.
+_NODE_DOWN: Final = frozenset({"dead", "balancer-away", "front-end-dead", "front-end-stopped"})
+_DRAIN: Final = frozenset({"draining", "drained"})
+
+
+def host_findings(seen: Snapshot) -> list[Finding]:
+    return [*(each for host in seen.roster.hosts for each in _of_host(host, seen)), *_availability(seen)]
+
+
+def with_host_remedy(finding: Finding, seen: Snapshot) -> Finding:
+    """Return a finding about a node with a remedy that works on the node's host, if it has a host."""
+    host = next((it for it in seen.roster.hosts if finding.where in (it.name, *it.servers)), None)
+    if host is None:
+        return finding
+    if host.state.is_leaving and finding.code in _NODE_DOWN | _DRAIN:
+        return replace(finding, next=_follow_removal(host))
+    if finding.code not in _NODE_DOWN:
+        return finding
+    if host in seen.silent:
+        return replace(finding, next=_revive(host))
+    return replace(finding, next=f"{_read_log(host)}, and check the firewalls between the hosts")
+
+
+def _of_host(host: Host, seen: Snapshot) -> Iterator[Finding]:
+    if host.state.is_leaving:
+        yield _leaving(host, seen)
+    elif host in seen.silent and host.state is HostState.JOINING:
+        text = f"has not finished joining, and does not answer at {host.agent}"
+        step = f"repeat its --join, or give it up: dws host remove {host.name}"
+        yield problem("host-joining", host.name, text, step)
+    elif host in seen.silent:
+        yield problem("host-down", host.name, f"the host does not answer at {host.agent}", _revive(host))
+    elif host.state is HostState.JOINING:
+        text = "is joining, but none of its web servers is in sync yet"
+        yield problem("host-joining", host.name, text, f"wait; if this persists, {_read_log(host)}")
+    if host not in seen.silent:
+        # The other rules already report what the balancer sees.
+        for text in problems_of(host, replace(seen, status=None)):
+            yield problem("host-degraded", host.name, text, _read_log(host))
+
+
+def _leaving(host: Host, seen: Snapshot) -> Finding:
+    """Return a notice about a removal, or a problem if the host is down or its pages cannot move."""
+    is_blocked = host in seen.silent or bool(seen.status and seen.status.repair.text)
+    text = "is being removed" + (f"; waiting for {seen.waiting_for}" if seen.waiting_for else "")
+    return (problem if is_blocked else notice)("host-leaving", host.name, text, _follow_removal(host))
+
+
+def _availability(seen: Snapshot) -> Iterator[Finding]:
+    roster, verdict = seen.roster, survival(seen)
+    active = [host for host in roster.hosts if host.state is HostState.ACTIVE]
+    if len(active) < VOTERS or verdict.survives_any_host:
+        return
+    text = f"has {len(active)} hosts, but is not highly available. {verdict.sentence}"
+    unable = [host.name for host in active if not host.can_vote and not roster.external_peers]
+    if len(active) - len(unable) < VOTERS:
+        step = f"install etcd on {', '.join(unable)}: apt install etcd-server"
+        yield problem("not-highly-available", "cluster", text, step)
+    elif seen.waiting_for or len(roster.balancers) < VOTERS:
+        step = f"wait for {seen.waiting_for or 'the other balancers'}; `dws host ls` shows the progress"
+        yield problem("not-highly-available", "cluster", text, step)
+    else:
+        # Either another finding names the cause, or the operator has chosen the number of copies.
+        step = "solve the other problems; the cluster also needs at least 2 copies, and fewer than its hosts"
+        yield notice("not-highly-available", "cluster", text, step)
+
+
+def _read_log(host: Host) -> str:
+    return f"read the log of `dws host run` on {host.name} (`journalctl -u dws`)"
+
+
+def _revive(host: Host) -> str:
+    return (
+        f"start dws on {host.name} (`systemctl start dws`), or check its network and its key file; if it will"
+        f" not come back: dws host remove {host.name}"
+    )
+
+
+def _follow_removal(host: Host) -> str:
+    return f"to follow the removal, run again: dws host remove {host.name}"
