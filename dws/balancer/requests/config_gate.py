@@ -1,7 +1,7 @@
 """Refuses writes to the configuration that are accidental, or that the cluster cannot honour yet.
 
 A deliberate change adds an audit entry in the same batch. A program that copies pages does not, so it may
-only add the records that are missing.
+only add the records that are missing. The roster of hosts is changed by conditional writes instead.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -14,8 +14,8 @@ from dws.balancer.metadata.catalog import Catalog
 from dws.errors import ErrorReason, OverBound, Refused
 from dws.protocol.extras import is_extra, unpack_extra
 from dws.protocol.limits import BUCKET_NAMES_MAX, CONFIG_LEVEL, CONFIG_MAX_PAGES, HISTORY_LEVEL
-from dws.protocol.messages import ABSENT, DEAD, FOLLOWING, BalancerStatus, Error, PutPage, Reserve
-from dws.protocol.names import AUDIT_PREFIX
+from dws.protocol.messages import ABSENT, ANY, DEAD, FOLLOWING, BalancerStatus, Error, PutPage, Reserve
+from dws.protocol.names import AUDIT_PREFIX, ROSTER_PAGE
 from dws.protocol.namespace import SYSTEM, Kind, kind_of
 from dws.tenancy.history import history_of
 from dws.tenancy.records import Bucket, bucket_in, bucket_named_by
@@ -82,7 +82,8 @@ def _damage_error(request: Reserve, records: list[PutPage], catalog: Catalog) ->
     if any(page.condition != ABSENT and page.name in catalog.packed for page in entries):
         return Error(Refused.code, "an entry of the audit log cannot be replaced")
     for page in records:
-        if page.expires or request.keep_s or not (entries or _is_harmless_copy(page, catalog)):
+        is_deliberate = entries or (page.name == ROSTER_PAGE and page.condition != ANY)
+        if page.expires or request.keep_s or not (is_deliberate or _is_harmless_copy(page, catalog)):
             text = f"{page.name} is part of the cluster's configuration, which an ordinary put cannot change"
             return Error(Refused.code, f"{text}; leave out /_dws/, or use `dws backup` and `dws restore`")
     for bucket in _buckets_in(records):
