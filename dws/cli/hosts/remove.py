@@ -54,6 +54,7 @@ def remove(session: Session, /, name: str, force: bool, no_wait: bool, cancel: b
             _begin(store, name, force)
             if not no_wait:
                 _wait(store, host)
+                output.say(f"{host.name} still has the cluster's key file and pages; erase its disks")
             state = "leaving" if no_wait else "removed"
     session.print_result({"name": host.name, "state": state}, f"{host.name} is {state}; see `dws host ls`")
 

@@ -1,0 +1,84 @@
+"""`dws host recover`: continue on one host after the majority, or the only balancer, was lost."""
+
+from typing import Final
+
+import click
+
+from dws.auth.keys import ClusterKeys, admin_key
+from dws.cli import exits
+from dws.cli.hosts.connection import host_command, host_directory
+from dws.cli.prompts import confirm, preview, require_terminal, yes_option
+from dws.cli.session import Session
+from dws.errors import Refused, TimedOut, TryAgain, Unreachable
+from dws.host.coordinator.recovery import recovered
+from dws.host.directory import HostDirectory
+from dws.host.etcd.seats import own_entry
+from dws.host.link.client import fetch_reports, newest_roster
+from dws.host.roster import Roster
+from dws.protocol.names import ROSTER_PAGE
+from dws.sdk.client import connect
+from dws.stores.store_directory import CATALOG_NAME
+from dws.supervisor.node_group import lock_directory
+
+_TIMEOUT_S: Final = 3.0
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  systemctl stop dws && dws host recover --data /var/lib/dws && systemctl start dws
+"""
+)
+@yes_option
+@host_command
+def recover(session: Session, /, yes: bool) -> int:
+    """Continue on this host after the other voting hosts were lost.
+
+    Use this only if two of the three voting hosts, or the only balancer, are gone for good. Stop this host
+    first. It then becomes the only balancer, and the other surviving hosts follow it. Afterwards, remove the
+    lost hosts and invite new ones.
+    """
+    directory = host_directory(session)
+    if directory is None or (saved := directory.roster()) is None:
+        raise click.UsageError("pass the data directory of `dws host run` with --data DIR")
+    with lock_directory(directory.path):
+        keys = ClusterKeys.load(directory.keys)
+        roster = newest_roster(saved, keys, _TIMEOUT_S)
+        if (host := own_entry(directory, roster)) is None:
+            raise Refused("this host was removed from the cluster; recover on another host")
+        new = recovered(roster, host)
+        _check_no_leader(directory, roster)
+        has_catalog = host.runs_balancer and (directory.balancer / CATALOG_NAME).exists()
+        up = {host.id, *fetch_reports(roster.hosts, keys, _TIMEOUT_S)}
+        better = [it.name for it in roster.hosts if it.runs_balancer and it.id in up and it != host]
+        if better and not has_catalog:
+            raise Refused(f"this host has no catalog; recover on {' or '.join(better)}")
+        lost = [it.name for it in roster.hosts if it.id not in up]
+        if not yes and not _is_confirmed(session, host.name, lost):
+            return exits.FAILED
+        directory.save_roster(new)
+    text = f"{host.name} is now the only balancer. Start it"
+    text += "" if has_catalog else " once with `dws host run --rebuild`, because it has no catalog"
+    text += "".join(f", then run `dws host remove {name}`" for name in lost)
+    session.print_result({"name": host.name, "lost": lost, "needs_rebuild": not has_catalog}, text)
+    return exits.OK
+
+
+def _check_no_leader(directory: HostDirectory, roster: Roster) -> None:
+    with connect(",".join(roster.balancers), key=admin_key(directory.keys), timeout_s=_TIMEOUT_S) as client:
+        try:
+            client.stat([ROSTER_PAGE])
+        except (Unreachable, TimedOut, TryAgain):
+            return
+    raise Refused("the cluster has a leading balancer and needs no recovery; start this host again")
+
+
+def _is_confirmed(session: Session, name: str, lost: list[str]) -> bool:
+    require_terminal("a recovery")
+    warnings = [
+        f"Hosts that do not answer: {', '.join(lost) or 'none'}.",
+        "If they are only cut off from this host, the cluster splits in two.",
+        "Changes that have not reached this host are lost.",
+    ]
+    preview(session, warnings, asks=True)
+    return confirm(f"Make {name} the only balancer?")
