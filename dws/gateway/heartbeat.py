@@ -21,7 +21,7 @@ _BEAT_INTERVAL_S: Final = 1.0
 #: The first intervals double from this value, so that a process is listed soon after it has connected.
 _FIRST_INTERVAL_S: Final = 0.02
 _HEALTH_INTERVAL_S: Final = 5.0
-#: A socket is replaced after this long without a connection. The new one has the current key and address.
+#: A socket is replaced after this long without a connection, because libzmq may have stopped reconnecting.
 _REPLACE_AFTER_S: Final = HANDSHAKE_MS / 1000
 _GOODBYE_WITHIN_MS: Final = 200
 _QUEUE_FRAMES: Final = 16
@@ -35,8 +35,9 @@ class _Publisher:
     """
 
     def __init__(self, link: ClusterLink, balancer: str) -> None:
-        self.connected_at = link.loop.time()
-        """The last time at which the connection was known to be up, or else when the socket was created."""
+        self._link = link
+        self._key = link.key() if link.key else None
+        self._replace_at = link.loop.time() + _REPLACE_AFTER_S
         self._topics: set[bytes] = set()
         secure = link.keyring.secure if link.keyring else None
         self._socket = make_socket(
@@ -49,10 +50,15 @@ class _Publisher:
         except (ConfigError, zmq.ZMQError) as error:
             _log.warning("cannot send heartbeats to the balancer at %s: %s", balancer, error)
 
-    def send(self, beat: FrontEndBeat, now: float) -> None:
+    def is_outdated(self) -> bool:
+        """Return True if the connection has been down for long, or would be restored with a rotated key."""
+        link = self._link
+        return link.loop.time() >= self._replace_at or (link.key is not None and link.key() != self._key)
+
+    def send(self, beat: FrontEndBeat) -> None:
         self._read_subscriptions()
         if self._topics:
-            self.connected_at = now
+            self._replace_at = self._link.loop.time() + _REPLACE_AFTER_S
         if FRONT_END_TOPIC in self._topics:
             self._socket.send(FRONT_END_TOPIC + encode(beat), zmq.NOBLOCK)
 
@@ -111,12 +117,12 @@ class Heartbeat:
 
     def _send(self) -> None:
         for publisher in self._publishers.values():
-            publisher.send(self._beat, self._link.loop.time())
+            publisher.send(self._beat)
 
     def _update_publishers(self) -> None:
-        balancers, now = set(self._link.balancers.endpoints), self._link.loop.time()
+        balancers = set(self._link.balancers.endpoints)
         for balancer, publisher in list(self._publishers.items()):
-            if balancer not in balancers or now >= publisher.connected_at + _REPLACE_AFTER_S:
+            if balancer not in balancers or publisher.is_outdated():
                 self._publishers.pop(balancer).close()
         try:
             for balancer in balancers - self._publishers.keys():

@@ -1,0 +1,38 @@
+"""A front end's heartbeats, over real sockets."""
+
+import asyncio
+from unittest.mock import AsyncMock, Mock
+
+import zmq
+
+from dws.gateway.heartbeat import Heartbeat
+from dws.protocol.messages import FRONT_END_TOPIC, decode_front_end_beat
+from dws.runtime.endpoints import BEATS_OFFSET
+from tests.balancer.test_front_ends import beat
+
+
+def test_heartbeats_reach_only_balancers_that_subscribe_to_their_topic(context, sockets):
+    old, new = (sockets(zmq.SUB, SUBSCRIBE=b"") for _ in range(2))
+    new.subscribe(FRONT_END_TOPIC)
+    ports = [each.bind_to_random_port("tcp://127.0.0.1") - BEATS_OFFSET for each in (old, new)]
+
+    async def next_beat():
+        while not new.poll(0):
+            assert not old.poll(0)
+            await asyncio.sleep(0.005)
+        return decode_front_end_beat(new.recv().removeprefix(FRONT_END_TOPIC))
+
+    async def scenario():
+        link = Mock(loop=asyncio.get_running_loop(), key=None, keyring=None, lookups=AsyncMock())
+        link.calls.context = context
+        link.balancers.endpoints = [f"tcp://127.0.0.1:{port}" for port in ports]
+        heartbeat = Heartbeat(link, beat())
+        heartbeat.start()
+        try:
+            assert [await next_beat() for _ in range(3)] == [beat()] * 3
+        finally:
+            heartbeat.stop()
+        while not (await next_beat()).is_stopping:
+            pass
+
+    asyncio.run(asyncio.wait_for(scenario(), 60))

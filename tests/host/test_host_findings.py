@@ -1,0 +1,69 @@
+"""What `dws doctor` says about a cluster of hosts."""
+
+import pytest
+from msgspec.structs import replace
+
+from dws.diagnostics.findings import problem
+from dws.host.overview.findings import host_findings, with_host_remedy
+from dws.host.report import NodeReport
+from dws.host.roster import HostState
+from tests.host.test_overview import cluster
+
+
+def two_hosts(state=HostState.ACTIVE, answers=True, **report):
+    """Return a snapshot in which host b has this state and this report."""
+    seen = cluster("ab")
+    own = seen.reports.pop("b")
+    if answers:
+        seen.reports["b"] = replace(own, **report)
+    return replace(seen, roster=seen.roster.with_host(replace(seen.roster.named("b"), state=state)))
+
+
+def three_hosts(copies=2, **fields):
+    seen = cluster(copies=copies)
+    hosts = tuple(replace(host, **{"can_vote": True} | fields) for host in seen.roster.hosts)
+    return replace(seen, roster=replace(seen.roster, hosts=hosts))
+
+
+def test_healthy_hosts_have_no_findings():
+    assert host_findings(two_hosts()) == host_findings(three_hosts()) == []
+
+
+@pytest.mark.parametrize(
+    ("seen", "kind", "words"),
+    [
+        (two_hosts(answers=False), "problem host-down", "dws host remove b"),
+        (two_hosts(HostState.JOINING, answers=False), "problem host-joining", "repeat its --join"),
+        (two_hosts(HostState.JOINING), "problem host-joining", "journalctl -u dws"),
+        (two_hosts(HostState.LEAVING, waiting_for="pages"), "notice host-leaving", "waiting for pages"),
+        (two_hosts(HostState.LEAVING, answers=False), "problem host-leaving", "dws host remove b"),
+        (two_hosts(nodes=(NodeReport("webserver", "b0", "/d is empty"),)), "problem host-degraded", "/d is"),
+        (three_hosts(copies=3), "notice not-highly-available", "uploads stop"),
+    ],
+)
+def test_each_trouble_has_one_finding(seen, kind, words):
+    [found] = host_findings(seen)
+    assert f"{found.level} {found.code}" == kind
+    assert words in found.text + found.next
+
+
+def test_removal_whose_pages_cannot_move_is_a_problem():
+    seen = two_hosts(HostState.LEAVING)
+    seen.status.repair.text = "no server has room"
+    assert [each.level for each in host_findings(seen)] == ["problem"]
+
+
+def test_three_hosts_without_etcd_are_told_to_install_it():
+    seen = three_hosts(can_vote=False)
+    seen.status.balancers = seen.status.etcd = []
+    [found] = host_findings(seen)
+    assert (found.level, found.next) == ("problem", "install etcd on a, b, c: apt install etcd-server")
+
+
+def test_remedy_for_a_dead_node_depends_on_its_host():
+    def remedy(name, seen):
+        return with_host_remedy(problem("dead", name, "is dead", "unchanged"), seen).next
+
+    assert "dws host remove b" in remedy("b0", two_hosts(answers=False))
+    assert "journalctl -u dws" in remedy("b0", two_hosts())
+    assert remedy("without-a-host", two_hosts()) == "unchanged"
