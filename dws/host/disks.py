@@ -106,7 +106,7 @@ class Disks:
         self._entries = listed.disks if listed else []
         self._states: list[DiskState] = []
         given = sorted(Path(os.path.abspath(path)) for path in paths)
-        _refuse_overlap(given)
+        refuse_overlap(given)
         if listed is None:
             self._add(directory.webserver, host_name, base_port, is_main=True)
         found = {path: self._find(path) for path in given}
@@ -114,7 +114,7 @@ class Disks:
         self._entries = [it for it in self._entries if it in found.values() or self._is_used(it)]
         self._given = [found[path] or self._add(path, host_name, base_port) for path in given]
         other_nodes = directory.balancer, directory.gateway, directory.etcd
-        _refuse_overlap([*other_nodes, *map(self._path, self._entries)])
+        refuse_overlap([*other_nodes, *map(self._path, self._entries)])
         self._save()
 
     @property
@@ -200,8 +200,7 @@ class Disks:
             if not path.parent.exists():
                 raise Refused(f"{path.parent} is missing: mount the disk, or create that directory")
             make_directory(path)
-            if other := next((each for each in path.iterdir() if each.name not in _HARMLESS), None):
-                raise Refused(f"{path} holds other files, such as {other.name}: use --disk {path / 'dws'}")
+            refuse_other_files(path)
         save_document(path / _LABEL_NAME, entry.label)
         if not (entry.is_main or self._is_mounted(path)):
             _log.warning("%s is on the same file system as %s: it adds no space", path, self._directory.path)
@@ -255,7 +254,14 @@ def _has_label(path: Path, label: _Label) -> bool:
         return False  # `check` reports the error, and the other disks must still start
 
 
-def _refuse_overlap(paths: Sequence[Path]) -> None:
+def refuse_other_files(path: Path) -> None:
+    """Raise Refused if the directory has files, but is not that of a web server."""
+    other = next((each for each in path.glob("*") if each.name not in _HARMLESS), None)
+    if other and not _has_store(path) and not (path / _LABEL_NAME).exists():
+        raise Refused(f"{path} holds other files, such as {other.name}: use --disk {path / 'dws'}")
+
+
+def refuse_overlap(paths: Sequence[Path]) -> None:
     for outer, inner in combinations(sorted(paths, key=Path.resolve), 2):
         if inner.resolve() == outer.resolve():
             raise ConfigError(f"{outer} and {inner} are the same directory: give each --disk its own")
