@@ -21,7 +21,7 @@ from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.diagnostics.doctor import examine
 from dws.diagnostics.findings import Finding, Observations, ServerProbe, notice
-from dws.errors import DwsError
+from dws.errors import DwsError, Unreachable
 from dws.gateway.sites import checks as site_checks
 from dws.host.overview.findings import with_host_remedy
 from dws.protocol.messages import DEAD, ClusterStatus, ServerStatus, to_plain
@@ -60,7 +60,7 @@ def doctor(session: Session, /) -> int:
     domains. With the key file, it checks each host of `dws host run` too.
     """
     with session.client() as client, ProgressBar("doctor"):
-        first = client.status()
+        first = _first_status(session, client)
         probes = _probe_servers(session, first)
         time.sleep(_BETWEEN_S)
         sent_at = time.time()
@@ -79,6 +79,15 @@ def doctor(session: Session, /) -> int:
     plain = {"healthy": not problems, "problems": to_plain(problems), "notices": to_plain(notices)}
     session.print_result(plain, _text(seen.later, found))
     return exits.FAILED if problems else exits.OK
+
+
+def _first_status(session: Session, client: "Client") -> ClusterStatus:
+    try:
+        return client.status()
+    except Unreachable:
+        if session.host_of_keys:
+            output.warn("no balancer leads; `dws host ls` shows which hosts and nodes are down")
+        raise
 
 
 def _hidden_pages(client: "Client", status: ClusterStatus) -> dict[str, str]:

@@ -31,6 +31,8 @@ def with_host_remedy(finding: Finding, seen: Snapshot) -> Finding:
         return finding
     if host in seen.silent:
         return replace(finding, next=_revive(host))
+    if any(node.problem for node in seen.nodes_of(host) if node.name == finding.where):
+        return replace(finding, next=f"solve the problem that the host {host.name} reports")
     return replace(finding, next=f"{_read_log(host)}, and check the firewalls between the hosts")
 
 
