@@ -1,0 +1,42 @@
+"""Real hosts leave a cluster, by removal and by failure, until one is left."""
+
+import json
+
+import pytest
+
+from tests.waiting import until
+
+pytestmark = pytest.mark.slow
+
+
+def survives_any_host(host):
+    return json.loads(host.command("host", "ls", "--json", check=False).stdout)["survives_any_host"]
+
+
+@pytest.mark.timeout(900)
+def test_pages_survive_the_removal_of_the_leader_and_a_lost_majority(hosts):
+    pages = {f"/docs/{number}": b"%d" % number for number in range(12)}
+    first = hosts.new().start("--name", "a", "--set", "dead_s=4")
+    second, third = hosts.join(first, "--name", "b"), hosts.join(first, "--name", "c")
+    with first.client() as client:
+        for name, content in pages.items():
+            client.put({name: content})
+    first.wait_for_roster(lambda roster: len(roster.balancers) == 3, "three balancers")
+    until(lambda: survives_any_host(first), "high availability")
+
+    assert "a is removed" in first.command("host", "remove", "a").stdout
+    assert first.process.wait(120) == 7
+
+    third.kill()
+    recover = ("host", "recover", "--yes", "--data", str(second.directory.path))
+    assert "already running" in second.command(*recover, check=False).stderr
+    second.stop()
+    assert "dws host remove c" in second.command(*recover).stdout
+    second.start()
+    assert "falls to 1" in second.command("host", "remove", "c").stderr
+    with second.client() as client:
+        client.put({"/docs/new": b"new"})
+        assert {name: client.get(name) for name in pages} == pages
+        assert [server.name for server in client.status().servers] == ["b"]
+
+    assert third.start(wait=False).process.wait(120) == 7
