@@ -461,3 +461,18 @@ def test_a_balancer_that_is_away_is_forgotten_by_later_leaders_too_until_it_is_b
     lab["c"].is_up = True
     lab.run(2.0)
     assert "c" in known_to(lab["b"])
+
+
+@pytest.mark.parametrize("has_run_alone_since", [False, True])
+def test_balancer_that_is_killed_while_it_creates_the_log_resumes(has_run_alone_since: bool) -> None:
+    lab = Lab("a")
+    founder = lab["a"]
+    founder.cluster, founder.epoch, founder.disk_hangs = CLUSTER_ID, 3, True
+    founder.begin()
+    lab.run(0.5)
+    assert founder.unread
+    founder.epoch += has_run_alone_since
+    founder.disk_hangs = False
+    founder.begin()
+    lab.run(2 * LEASE_S)
+    assert founder.left.is_diverged if has_run_alone_since else founder.leads
