@@ -79,6 +79,7 @@ class _Entry(Struct):
 
 class _DiskList(Struct):
     disks: list[_Entry]
+    base_port: int = 0  # the host's, once it has run
 
 
 def adopt_disks(directory: HostDirectory, disks: Sequence[Disk]) -> None:
@@ -104,15 +105,19 @@ class Disks:
         self._file = directory.path / _LIST_NAME
         listed = load_document(self._file, _DiskList)
         self._entries = listed.disks if listed else []
+        self._base_port = base_port
+        shift = base_port - listed.base_port if listed and listed.base_port else 0
+        for entry in self._entries:
+            entry.port, entry.jobs_port = entry.port + shift, entry.jobs_port + shift
         self._states: list[DiskState] = []
         given = sorted(Path(os.path.abspath(path)) for path in paths)
         refuse_overlap(given)
         if listed is None:
-            self._add(directory.webserver, host_name, base_port, is_main=True)
+            self._add(directory.webserver, host_name, is_main=True)
         found = {path: self._find(path) for path in given}
         # A path that never got a store, such as a mistyped one, goes away with its option.
         self._entries = [it for it in self._entries if it in found.values() or self._is_used(it)]
-        self._given = [found[path] or self._add(path, host_name, base_port) for path in given]
+        self._given = [found[path] or self._add(path, host_name) for path in given]
         other_nodes = directory.balancer, directory.gateway, directory.etcd
         refuse_overlap([*other_nodes, *map(self._path, self._entries)])
         self._save()
@@ -216,10 +221,10 @@ class Disks:
                 return entry
         return None
 
-    def _add(self, path: Path, host_name: str, base_port: int, *, is_main: bool = False) -> _Entry:
+    def _add(self, path: Path, host_name: str, *, is_main: bool = False) -> _Entry:
         """List a new disk under the lowest number whose name and ports are free."""
         taken = {port for entry in self._entries for port in (entry.port, entry.jobs_port)}
-        for number, port in enumerate(range(base_port + _PORTS_OFFSET, PORT_MAX, 2), 1):
+        for number, port in enumerate(range(self._base_port + _PORTS_OFFSET, PORT_MAX, 2), 1):
             name = host_name if number == 1 else f"{host_name}-disk{number}"
             if name not in self.names and taken.isdisjoint((port, port + 1)):
                 self._entries.append(_new_entry(self._directory, Disk(name, path, port, port + 1), is_main))
@@ -237,7 +242,7 @@ class Disks:
         return existing.stat().st_dev != self._directory.path.stat().st_dev
 
     def _save(self) -> None:
-        listed = _DiskList(self._entries)
+        listed = _DiskList(self._entries, self._base_port)
         if listed != load_document(self._file, _DiskList):
             save_document(self._file, listed)
 

@@ -50,6 +50,11 @@ def test_disks_keep_names_and_ports_in_any_order_and_at_a_new_path() -> None:
     assert layout(start("a", "c"))["c"] == expected["b"]
 
 
+def test_ports_follow_the_base_port_of_the_host() -> None:
+    start("a")
+    assert layout(Disks(HostDirectory(Path("host")), "h", 7600, []))["a"] == ("h-disk2", 7612)
+
+
 def test_absent_disk_is_left_untouched_until_it_is_back() -> None:
     start("a")
     Path("a").rename("away")
