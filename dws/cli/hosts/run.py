@@ -6,13 +6,13 @@ import sys
 import click
 
 from dws.cli import exits, output
-from dws.cli.hosts.run_checks import check_address, check_free_ports, check_settings
+from dws.cli.hosts.run_checks import check_address, check_new_host, check_settings
 from dws.cli.hosts.run_settings import given, host_flags, host_options
 from dws.cli.nodes.node_settings import Values
 from dws.cli.session import Session, pass_session
 from dws.errors import ConfigError
 from dws.host.agent.agent import Agent, HostRemoved
-from dws.host.agent.founding import check_unused, found
+from dws.host.agent.founding import found
 from dws.host.agent.options import LOOPBACK, HostOptions
 from dws.host.agent.output import print_line
 from dws.host.agent.wanted import gateway_settings
@@ -55,12 +55,7 @@ def run(session: Session, /, rebuild: bool, pairs: tuple[str, ...]) -> int:
     invitation = _invitation(session)
     check_address(options)
     if not directory.roster_file.exists():
-        if rebuild:
-            raise ConfigError(f"--rebuild: {directory.path} is not the directory of a host; check --data")
-        check_unused(directory)
-        if not invitation:
-            check_settings(directory, options, {})
-        check_free_ports(options, is_joining=bool(invitation))
+        check_new_host(directory, options, is_joining=bool(invitation))
     with lock_directory(directory.path):
         roster = _found_or_join(directory, options, invitation)
         check_settings(directory, options, roster.settings)
@@ -79,8 +74,9 @@ def _directory(session: Session) -> HostDirectory:
     if (path := given(session, "serve.data")) is None:
         raise click.UsageError("a host needs a data directory: use --data DIR or DWS_DATA")
     directory = HostDirectory(path)
-    if "," in str(directory.path):
-        raise ConfigError(f"--data: {directory.path} contains a comma; choose a path without one")
+    for each in (str(directory.path), *session.flags.get("serve.disks", ())):
+        if "," in each:
+            raise ConfigError(f"{each} contains a comma, which separates lists; choose a path without one")
     return directory
 
 
@@ -107,6 +103,8 @@ def _show(agent: Agent, directory: HostDirectory, options: HostOptions) -> None:
         urls = _gateway_urls(url, gateway_settings(options, agent.roster.settings)) | urls
     for role, text in urls.items():
         print_line(f"{'site' if role == GATEWAY else role:<10} {text}")
+    if (roster := agent.roster).wanted_copies > roster.copies:
+        print_line(f"copies     {roster.copies}, and {roster.wanted_copies} once there are as many disks")
     print_line(f"up: try `dws --keys {shlex.quote(str(directory.keys))} status`")
 
 

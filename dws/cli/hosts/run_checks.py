@@ -3,9 +3,10 @@
 from collections.abc import Iterable
 
 from dws.cli.nodes.https_settings import gateway_port, https_settings
-from dws.cli.nodes.node_settings import Values
+from dws.cli.nodes.node_settings import Values, check_http_files
 from dws.cli.settings import Settings
 from dws.errors import ConfigError, Refused
+from dws.host.agent.founding import check_unused
 from dws.host.agent.options import LOOPBACK, HostOptions
 from dws.host.agent.roster_feed import unpublished
 from dws.host.agent.shared_settings import ACME_CA, config_pairs
@@ -45,13 +46,18 @@ def check_settings(directory: HostDirectory, options: HostOptions, shared: dict[
     _http_ports(values if ACME_CA in changes else values | {"acme_ca": None})
 
 
-def check_free_ports(options: HostOptions, is_joining: bool) -> None:
-    """Raise Refused if a new host cannot bind its ports. An existing host runs the nodes that it can."""
-    if not is_joining:  # a join checks these ports, once it knows the address
+def check_new_host(directory: HostDirectory, options: HostOptions, is_joining: bool) -> None:
+    """Raise DwsError unless all nodes of a new host can start. An existing host runs those that it can."""
+    if options.rebuild:
+        raise ConfigError(f"--rebuild: {directory.path} is not the directory of a host; check --data")
+    check_unused(directory)
+    if not is_joining:  # these checks depend on the cluster's settings and on the address that a join chooses
+        check_settings(directory, options, {})
         ports = port_range(options.port or DEFAULT_PORT, 1 + len(options.disks))
         _check_free(options.bind or options.address or LOOPBACK, ports, "--bind or --port")
     if GATEWAY in options.nodes:
         values = gateway_settings(options, options.shared)
+        check_http_files(values)
         port, redirect_port = _http_ports(values | {"acme_ca": None})
         _check_free(str(values["bind"]), [port], "--http-port")
         _check_free(str(values["bind"]), [redirect_port], "--redirect-port")

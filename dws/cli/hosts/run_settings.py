@@ -96,12 +96,22 @@ def _nodes(session: Session, pairs: tuple[str, ...]) -> dict[str, Values]:
     separate = [role for role in (S3, CONSOLE) if session.settings.of(role).own("serve.port") is not None]
     nodes = {role: _node_values(session, role, pairs) for role in (BALANCER, WEBSERVER, GATEWAY, *separate)}
     http = {field: given(session, f"serve.http_{field}") for field in ("port", "bind")}
+    if http["port"] == -1:
+        raise ConfigError("--http-port -1: to run a host without a gateway, use --no-http")
     nodes[GATEWAY] |= {field: value for field, value in http.items() if value is not None}
     if nodes[GATEWAY]["mode"] != PROXY:
         nodes[WEBSERVER].setdefault("http_port", 0)
-    if given(session, "serve.no_http") or http["port"] == -1:
+    if given(session, "serve.no_http"):
+        _refuse_gateway_flags(session)
         del nodes[GATEWAY]
     return nodes
+
+
+def _refuse_gateway_flags(session: Session) -> None:
+    keys = {each.key for each in declared_for(GATEWAY) if WEBSERVER not in each.roles}
+    keys = (keys | {"serve.http_bind", "serve.http_port"}) - {"serve.mode", *GATEWAY_KEYS}
+    if unused := keys & session.flags.keys():
+        raise click.UsageError(f"{DECLARED[min(unused)].flag} needs the gateway, which --no-http turns off")
 
 
 def _node_values(session: Session, role: str, pairs: tuple[str, ...]) -> Values:

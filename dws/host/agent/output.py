@@ -4,6 +4,7 @@ import logging
 import os
 import sys
 import threading
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import IO, Final
@@ -50,10 +51,12 @@ class RelayedNode(RestartableProcess):
 
 
 class FailureLog:
-    """Logs the failures of an action that is repeated, without repeating a message."""
+    """Logs each kind of failure of a repeated action once, after the action has failed for `quiet_s`."""
 
-    def __init__(self, action: str) -> None:
+    def __init__(self, action: str, quiet_s: float = 0.0) -> None:
         self._action = action
+        self._quiet_s = quiet_s
+        self._worked_at = time.monotonic()
         self._last_kind: type[Exception] | None = None
 
     @contextmanager
@@ -62,10 +65,10 @@ class FailureLog:
         try:
             yield
         except (DwsError, OSError) as error:
-            if type(error) is not self._last_kind:
+            if type(error) is not self._last_kind and time.monotonic() - self._worked_at >= self._quiet_s:
                 _log.warning("cannot %s yet: %s", self._action, error)
-            self._last_kind = type(error)
+                self._last_kind = type(error)
         else:
             if self._last_kind is not None:
                 _log.info("can %s now", self._action)
-            self._last_kind = None
+            self._last_kind, self._worked_at = None, time.monotonic()

@@ -22,6 +22,8 @@ _log = logging.getLogger("dws.host")
 
 _POLL_S: Final = 1.0
 _ASK_AGENTS_S: Final = 1.0
+#: Shorter failures are normal during a start or a failover.
+_QUIET_S: Final = 10.0
 
 
 class _Published(Struct, frozen=True):
@@ -30,8 +32,12 @@ class _Published(Struct, frozen=True):
 
 def unpublished(directory: HostDirectory, given: dict[str, str]) -> dict[str, str]:
     """Return those of the given shared settings that this host has not published yet."""
-    published = load_document(directory.published_file, _Published)
-    return differing(given, published.settings if published else {})
+    return differing(given, _published(directory))
+
+
+def _published(directory: HostDirectory) -> dict[str, str]:
+    document = load_document(directory.published_file, _Published)
+    return document.settings if document else {}
 
 
 class RosterFeed:
@@ -48,9 +54,9 @@ class RosterFeed:
         self._given = given
         self._servers: list[ServerStatus] | None = None
         self._has_published = False
-        self._reading = FailureLog("read the list of hosts")
-        self._writing = FailureLog("update the list of hosts")
-        self._asking = FailureLog("ask the balancer about this host's disks")
+        self._reading = FailureLog("read the list of hosts", _QUIET_S)
+        self._writing = FailureLog("update the list of hosts", _QUIET_S)
+        self._asking = FailureLog("ask the balancer about this host's disks", _QUIET_S)
         self.roster = self._edited(saved)
         """The newest roster, with the host's own changes even if they are not published yet."""
         self.has_read = False
@@ -93,8 +99,11 @@ class RosterFeed:
         if self._has_published:
             return
         self._changes = replace(self._changes, move=None, settings={})
-        save_document(self._directory.published_file, _Published(self._given))
+        if (before := _published(self._directory)) != self._given:
+            save_document(self._directory.published_file, _Published(self._given))
         self._has_published = True
+        for key in sorted(before.keys() - self._given.keys()):
+            _log.warning("this host no longer sets %s; the cluster keeps its value until one is given", key)
         for key in differing(self._given, settings_of(self.roster)):
             _log.warning(
                 "%s was changed for the whole cluster after this host set it, and the newer value applies."

@@ -1,0 +1,142 @@
+"""What happens before a host's nodes start: reading its options, founding, and publishing its settings."""
+
+import itertools
+import socket
+import tomllib
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from dws.cli.hosts.run_settings import host_options
+from dws.cli.program import program
+from dws.cli.session import Session
+from dws.cli.settings import Settings
+from dws.errors import Refused
+from dws.host.agent.founding import check_unused, found
+from dws.host.agent.own_changes import OwnChanges
+from dws.host.agent.roster_feed import RosterFeed, unpublished
+from dws.host.agent.shared_settings import with_settings
+from dws.host.directory import HostDirectory, Identity
+from dws.host.disks import Disks
+from dws.host.roster import Roster
+from tests.host.real_hosts import RealHost, RealHosts
+
+
+def session_with(toml: str = "", **variables: str) -> Session:
+    session = Session()
+    session.settings = Settings(variables, tomllib.loads(toml))
+    return session
+
+
+def refusal(host: RealHost, *flags: str, toml: str = "") -> str:
+    own = ["--data", str(host.directory.path), "--bind", host.address, "--http-port", "0"]
+    result = CliRunner().invoke(program, ["host", "run", *own, *flags], obj=session_with(toml))
+    assert result.exit_code
+    assert not host.directory.identity_file.exists()
+    return result.stderr
+
+
+@pytest.mark.parametrize(
+    ("flags", "error"),
+    [
+        (["--join", ""], "--join is empty"),
+        (["--bind", "0.0.0.0"], "--http-bind"),
+        (["--port", "0"], "fixed ports"),
+        (["--name", "a b"], "invalid host name"),
+        (["--rebuild"], "not the directory of a host"),
+        (["--no-http"], "--http-port needs the gateway"),
+        (["--acme-directory", "https://ca.example.org/"], "require --acme"),
+        (["--unset", "copies"], "use hostname"),
+        (["--disk", "a,b"], "comma"),
+    ],
+)
+def test_invalid_options_found_no_cluster(hosts: RealHosts, flags: list[str], error: str) -> None:
+    assert error in refusal(hosts.new(), *flags)
+
+
+def test_setting_that_a_host_cannot_apply_is_refused(hosts: RealHosts) -> None:
+    assert "[serve.webserver]" in refusal(hosts.new(), toml="serve.webserver.data = 'elsewhere'")
+
+
+def test_port_in_use_founds_no_cluster(hosts: RealHosts) -> None:
+    host = hosts.new()
+    with socket.create_server((host.address, 0)) as taken:
+        assert "another --http-port" in refusal(host, "--http-port", str(taken.getsockname()[1]))
+
+
+def test_directory_of_another_command_is_refused(hosts: RealHosts) -> None:
+    host = hosts.new()
+    (host.directory.path / "web-1" / "segments").mkdir(parents=True)
+    assert "it has web-1" in refusal(host)
+
+
+def test_file_and_variables_reach_the_right_nodes(tmp_path: Path) -> None:
+    toml = """
+        serve.gateway = {bind = "::", port = 81, acme = "a@example.org"}
+        serve.s3.port = 9000
+        config = {quota_bytes = "1KiB", private = ["/a/"]}
+    """
+    session = session_with(toml, DWS_PORT="6600", DWS_BIND="192.0.2.1", DWS_HTTP_PORT="82")
+    options = host_options(session, HostDirectory(tmp_path), (), rebuild=False)
+    assert (options.address, options.port) == ("192.0.2.1", 6600)
+    assert options.nodes["gateway"].items() >= {"bind": "::", "port": 82, "mode": "proxy"}.items()
+    assert options.nodes["s3"]["port"] == 9000
+    assert not options.nodes["webserver"].keys() & {"port", "http_port", "bind"}
+    assert options.config == {"quota_bytes": "1024"}
+    assert options.shared == {"serve.acme": "a@example.org", "config.private": "/a/"}
+
+
+@pytest.mark.parametrize("files_written", range(4))
+def test_interrupted_founding_can_be_repeated(tmp_path: Path, monkeypatch, files_written: int) -> None:
+    directory, calls, rename = HostDirectory(tmp_path), itertools.count(), Path.replace
+
+    def rename_or_crash(source: Path, target: Path) -> Path:
+        if next(calls) == files_written:
+            raise InterruptedError
+        return rename(source, target)
+
+    monkeypatch.setattr(Path, "replace", rename_or_crash)
+    with suppress(InterruptedError):
+        found(directory, "a")
+    assert directory.roster() is None
+    check_unused(directory)
+    assert found(directory, "a").host(directory.identity().host_id)
+
+
+def test_interrupted_join_never_founds_a_cluster(tmp_path: Path) -> None:
+    directory = HostDirectory(tmp_path)
+    directory.save_identity(Identity("1", is_invited=True))
+    with pytest.raises(Refused, match="--join again"):
+        found(directory)
+
+
+class MemoryStore:
+    def __init__(self, roster: Roster) -> None:
+        self.roster = roster
+
+    def read(self) -> Roster:
+        return self.roster
+
+    def change(self, edit) -> Roster:
+        self.roster = edit(self.roster)
+        return self.roster
+
+
+def test_restart_does_not_undo_a_change_by_another_host(tmp_path: Path, caplog) -> None:
+    directory, key = HostDirectory(tmp_path), "serve.hostname"
+    store = MemoryStore(found(directory, "a"))
+
+    def hostname_after_start(given: dict[str, str]) -> str:
+        host_id, settings = directory.identity().host_id, unpublished(directory, given)
+        changes = OwnChanges(host_id=host_id, version="", can_vote=False, place="", settings=settings)
+        RosterFeed(directory, store.roster, changes, Disks(directory, "a", 5600, []), given).step(store)
+        return store.roster.settings[key]
+
+    assert hostname_after_start({key: "first.test"}) == "first.test"
+    store.roster = with_settings(store.roster, {key: "second.test"})
+    assert hostname_after_start({key: "first.test"}) == "second.test"
+    assert "the newer value applies" in caplog.text
+    assert hostname_after_start({key: "third.test"}) == "third.test"
+    assert hostname_after_start({}) == "third.test"
