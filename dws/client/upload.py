@@ -218,7 +218,9 @@ class PutBatch(BatchOperation):
             if tag[3] in self._backups.servers:
                 return self._take_assembled(self._outbox, tag[3], None, now)
             self._outbox.spans.is_asked = False
-        return self._on_primary_timeout(self._outbox, tag, now)
+        sends = self._on_primary_timeout(self._outbox, tag, now)
+        # A balancer that has restarted since the batch began can say at once that the batch is lost.
+        return sends + self.await_() if self.directory.epoch > self._epoch else sends
 
     def hoped_until(self, tag: Any) -> float:
         if tag[0] != "staged" or tag[3] is not self._share:
@@ -265,6 +267,9 @@ class PutBatch(BatchOperation):
 
     def _take_reserved(self, message: Any, now: float) -> list[Send]:
         if not isinstance(message, Reserved):
+            if isinstance(message, Error) and message.leader is None and not self._met_full:
+                # A server that was silent may be the only one, and may have come back.
+                self._avoid.clear()
             return self.refused(message, now)
         if unsupported := self._unsupported_feature(message):
             error = Refused(f"{unsupported}; upgrade it first", reason=ErrorReason.OLD_NODE)

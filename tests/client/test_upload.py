@@ -631,6 +631,24 @@ def test_where_nobody_else_is_left_it_is_no_wish_any_more() -> None:
     assert reserves(hand) == [[PRIMARY.number], []]
 
 
+def test_put_returns_to_a_silent_primary_if_no_other_server_is_left() -> None:
+    hand = put()
+    hand.place()
+    hand.silence(Commit)
+    hand.silence(Commit)
+    hand.answer(Reserve, Error("try-again", "the servers that have room are the ones to avoid", 0.1))
+    hand.wait(0.2)
+    assert reserves(hand)[-2:] == [[PRIMARY.number], []]
+
+
+def test_put_stops_waiting_for_its_primary_once_the_balancer_has_restarted() -> None:
+    hand = put(item("/a", bytes(3 * MIB)))
+    hand.place()
+    hand.directory.epoch += 1
+    hand.silence(Stage)
+    assert "Await" in hand.kinds()
+
+
 def test_a_server_that_others_made_up_for_in_a_small_put_is_avoided() -> None:
     for waited_s, avoided in ((0.2, []), (1.1, [BACKUP.number])):
         hand = Hand(PutBatch, [item("/a")], 2)
