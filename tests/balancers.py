@@ -5,8 +5,9 @@ from typing import Self
 
 import zmq
 
+from dws.client.balancers import SURVEY
 from dws.protocol.limits import FRAME_MAX_BYTES
-from dws.protocol.messages import Error, Pong, Relay, decode_client_request, encode
+from dws.protocol.messages import BalancersAre, Error, Pong, Relay, decode_client_request, encode
 from patterns.request_reply import Replier
 from patterns.zeromq.service import Service
 from patterns.zeromq.sockets import make_socket
@@ -27,6 +28,8 @@ class AnyBalancer:
         self.relays = relays
         self.leads_after = leads_after
         self.asked = 0
+        self.incarnation = 0
+        """If set, surveys get a reply. They never count as requests."""
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._router = make_socket(self._context, zmq.ROUTER, frame_max_bytes=FRAME_MAX_BYTES)
         port = self._router.bind_to_random_port("tcp://127.0.0.1")
@@ -51,6 +54,11 @@ class AnyBalancer:
                 self._service.drain(100)
 
     def _answer(self, peer: bytes, request: bytes, body: memoryview, _data: object) -> None:
+        if body == encode(SURVEY):
+            if self.incarnation:
+                listing = BalancersAre(bytes(16), self.endpoint, self.incarnation, True, [self.endpoint])
+                self._service.reply(peer, request, encode(listing))
+            return
         self.asked += 1
         is_relayed = self.relays and isinstance(decode_client_request(body), Relay)
         if self.asked > self.leads_after or is_relayed:

@@ -2,9 +2,9 @@
 
 import pytest
 
-from dws.client.balancers import DIRECT_RETRY_S, PING_S, LeaderTracker
+from dws.client.balancers import DIRECT_RETRY_S, PING_S, SURVEY, LeaderTracker
 from dws.client.operation import Directory
-from dws.protocol.messages import Error, List, Ping, Pong, Relay, encode
+from dws.protocol.messages import BalancersAre, Error, List, Ping, Pong, Relay, encode
 
 A, B, C, D = (f"tcp://{host}:5600" for host in "abcd")
 EPOCH = 5
@@ -174,3 +174,33 @@ def test_names_that_were_looked_up_take_the_place_of_the_given_ones() -> None:
     assert (balancers.endpoint, balancers.others) == (A, [B, C])
     balancers.answered(A, stands_by(""))
     assert balancers.endpoint == B
+
+
+def listing(own: str, *others: str, is_leader: bool = True) -> BalancersAre:
+    return BalancersAre(bytes(16), own, 1, is_leader, [own, *others])
+
+
+def test_client_probes_the_balancers_of_the_latest_survey() -> None:
+    balancers = known(A)
+    assert balancers.due_probes(1.0) == [(A, SURVEY)]
+    assert balancers.due_probes(1.1) == []
+    balancers.answered(A, listing("tcp://behind-a-tunnel:1", B, C), SURVEY)
+    assert (balancers.others, balancers.trusted) == ([B, C], [A])
+    assert balancers.answered(B, leads())
+    balancers.answered(B, listing(B, D), SURVEY)
+    assert balancers.others == [A, D]
+
+
+def test_client_leaves_its_only_balancer_if_that_knows_no_leader() -> None:
+    balancers = known(A)
+    balancers.answered(A, listing(A, B, is_leader=False), SURVEY)
+    balancers.answered(A, stands_by(""))
+    assert balancers.asked == A and (B, Ping()) in balancers.due_probes(1.0)
+    assert balancers.answered(B, leads(EPOCH))
+
+
+def test_client_does_not_guess_an_address_of_another_cluster() -> None:
+    balancers = known(A, B, C)
+    balancers.answered(B, Error("wrong-cluster", ""), Ping())
+    balancers.answered(A, stands_by(""))
+    assert balancers.asked == C

@@ -4,6 +4,7 @@ import logging
 import socket
 import threading
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -120,3 +121,13 @@ def test_a_command_says_so_in_place_of_a_time_out(monkeypatch: pytest.MonkeyPatc
     done = CliRunner().invoke(program, ["-b", PLACE, "--timeout", "600", "ls"], env={"DWS_CONFIG": ""})
     assert done.exit_code == 4
     assert "cannot resolve balancr: unknown host" in done.stderr
+
+
+def test_endpoints_are_kept_while_their_file_is_missing(tmp_path: Path) -> None:
+    file = tmp_path / "balancers"
+    file.write_text("tcp://127.0.0.2:1")
+    addresses = Addresses([f"file://{file}"])
+    file.unlink()
+    assert addresses.look_up(1.0) == ["tcp://127.0.0.2:1"]
+    file.write_text("tcp://127.0.0.3:1")
+    assert addresses.look_up(1.2) == ["tcp://127.0.0.3:1"]

@@ -1,14 +1,19 @@
 """A client finds the balancer that leads, of several, over real sockets."""
 
+import asyncio
 import socket
 from collections.abc import Iterator
-from contextlib import ExitStack
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 import dws
 from dws import errors
+from dws.protocol.messages import Ping
+from dws.sdk.transport.leader_rpc import LeaderCalls
 from tests.balancers import EPOCH, AnyBalancer
 from tests.waiting import until
 
@@ -83,3 +88,38 @@ def test_all_addresses_of_a_name_are_tried(monkeypatch: pytest.MonkeyPatch, lead
 def test_each_wrong_endpoint_is_named() -> None:
     with pytest.raises(errors.ConfigError, match=r"'b:1' is not an endpoint.*'c' is not"):
         dws.connect("tcp://a:1,b:1,c")
+
+
+def test_waiting_call_follows_a_changed_file(leader: AnyBalancer, tmp_path: Path) -> None:
+    file = tmp_path / "balancers"
+    with AnyBalancer(None) as dead, ThreadPoolExecutor() as pool:
+        file.write_text(f"# the first host\n{dead.endpoint}\n")
+        call = pool.submit(ping, f"file://{file}")
+        until(lambda: dead.asked, "the call waits")
+        file.write_text(leader.endpoint)
+        assert call.result() == EPOCH
+
+
+@pytest.mark.parametrize(
+    ("content", "said"),
+    [(None, "No such file"), (b"\n", "is empty"), (b"\n\xff", "line 2 is invalid"), (bytes(5000), "at most")],
+    ids=["missing", "empty", "invalid", "large"],
+)
+def test_unusable_file_of_balancers_is_refused(tmp_path: Path, content: bytes | None, said: str) -> None:
+    if content is not None:
+        (tmp_path / "balancers").write_bytes(content)
+    with pytest.raises(errors.ConfigError, match=said):
+        dws.connect(f"file://{tmp_path}/balancers")
+
+
+def test_gateway_resends_a_request_that_a_restart_has_lost(leader: AnyBalancer) -> None:
+    async def ask_across_a_restart() -> None:
+        with closing(LeaderCalls(asyncio.get_running_loop(), leader.endpoint)) as calls:
+            leader.leader, leader.leads_after = None, 1
+            reply = calls.ask(leader.endpoint, Ping(), WITHIN_S)
+            await asyncio.to_thread(until, lambda: leader.asked, "the request is lost")
+            leader.incarnation += 1
+            assert (await reply).epoch == EPOCH
+
+    leader.incarnation = 1
+    asyncio.run(ask_across_a_restart())

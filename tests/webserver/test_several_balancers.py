@@ -11,6 +11,7 @@ from dws.stores.interface import Remember
 from dws.webserver.effects import Report
 from dws.webserver.events import (
     BalancerAdded,
+    BalancerRemoved,
     BalancerUp,
     HttpUp,
     JobCame,
@@ -236,6 +237,16 @@ def test_one_that_comes_later_is_greeted_and_may_lead(bench: Several) -> None:
     bench.write()
     assert bench.server.epoch == EPOCH + 1
     assert bench.told_of_a_change() == {3}
+
+
+def test_removed_balancer_gets_no_hello_until_its_index_is_reused(bench: Several) -> None:
+    bench.happen(BalancerRemoved(FIRST))
+    bench.lead(SECOND, **NEXT)
+    bench.happen(HttpUp("http://web-1:80"))
+    bench.pass_time(10.0)
+    assert not bench.open(FIRST)
+    bench.happen(BalancerUp(FIRST))
+    assert bench.open(FIRST)
 
 
 def test_all_are_told_of_a_new_http_endpoint(bench: Several) -> None:
