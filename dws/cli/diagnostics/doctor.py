@@ -16,7 +16,7 @@ import click
 
 from dws.cli import exits, output
 from dws.cli.diagnostics import app_findings, release_findings, tenancy_findings
-from dws.cli.diagnostics.host_survey import survey_hosts
+from dws.cli.diagnostics.host_survey import own_host, survey_hosts
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.diagnostics.doctor import examine
@@ -85,7 +85,7 @@ def _first_status(session: Session, client: "Client") -> ClusterStatus:
     try:
         return client.status()
     except Unreachable:
-        if session.host_of_keys:
+        if own_host(session):
             output.warn("no balancer leads; `dws host ls` shows which hosts and nodes are down")
         raise
 
