@@ -14,7 +14,7 @@ def roles_of(host: Host, seen: Snapshot) -> list[str]:
         "balancer": host.runs_balancer,
         "etcd": host.seat is not None,
         "webserver": bool(host.servers),
-        "gateway": _should_run_gateway(host, seen) or (host in seen.silent and bool(seen.gateway_of(host))),
+        "gateway": seen.should_run_gateway(host),
     }
     return [role for role, has in has_role.items() if has]
 
@@ -78,13 +78,9 @@ def _seen_by_balancer(host: Host, seen: Snapshot) -> Iterator[str]:
         yield "its balancer does not follow the leader"
     if (member := seen.member_of(host)) and member.state != MemberState.HEALTHY:
         yield f"its etcd member is {member.state}"
-    if _should_run_gateway(host, seen):
+    if seen.should_run_gateway(host):
         gateway = seen.gateway_of(host)
         if gateway is None or gateway.state != ALIVE:
             yield f"its gateway is {gateway.state if gateway else 'not registered'}"
         elif gateway.trouble:
             yield f"its gateway is unhealthy: {gateway.trouble}"
-
-
-def _should_run_gateway(host: Host, seen: Snapshot) -> bool:
-    return any(node.role == "gateway" for node in seen.nodes_of(host))

@@ -55,6 +55,11 @@ class Snapshot(Struct, frozen=True):
         members = self.status.etcd if self.status else []
         return next((each for each in members if host.seat and each.name == host.seat.id), None)
 
+    def should_run_gateway(self, host: Host) -> bool:
+        if host.id not in self.reports:
+            return self.gateway_of(host) is not None
+        return any(node.role == "gateway" for node in self.nodes_of(host))
+
     def gateway_of(self, host: Host) -> FrontEndStatus | None:
         named = [each for each in self.gateways if each.name == host.name]
         return min(named, key=lambda each: each.is_down, default=None)

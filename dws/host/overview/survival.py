@@ -24,7 +24,7 @@ def survival(seen: Snapshot) -> Survival:
     if status is None:
         answering = f"{len(seen.reports)} of its {len(hosts)} hosts"
         return Survival(f"The cluster is down as seen from here: {answering} answered, but no leader did.")
-    if failure := _present_failure(status):
+    if failure := _present_failure(seen, status):
         return Survival(f"The cluster is already failing: {failure}.")
     counted = {server.name for server in _live_servers(status)}
     if doubtful := [host for host in silent if counted.intersection(host.servers)]:
@@ -45,13 +45,15 @@ def survival(seen: Snapshot) -> Survival:
     return Survival(f"Every page keeps a copy after {failure}, but {effects}.")
 
 
-def _present_failure(status: ClusterStatus) -> str:
+def _present_failure(seen: Snapshot, status: ClusterStatus) -> str:
     if status.log:
         return "its balancer cannot use etcd"
     if status.closed:
         return "its rebuilt catalog keeps all pages private and read-only (see `dws doctor`)"
     if lost := status.page_copies[0]:
         return f"{_pages_have(lost)} no live copy"
+    if _lacks_gateway(seen, ()):
+        return "no gateway works"
     if (takers := _upload_servers(status, ())) < status.copies:
         return f"uploads are refused (live web servers with space: {takers}, needed: {status.copies})"
     return ""
@@ -91,9 +93,8 @@ def _outage(seen: Snapshot, status: ClusterStatus, host: Host) -> str:
     if status.balancers and not status.etcd:
         return "the cluster may stop (the state of etcd is unknown)"
     if status.balancers and not _etcd_keeps_majority(seen, status, down):
-        return "the cluster stops (etcd loses its majority)"
-    gateways = {each.name for each in seen.gateways if each.state == ALIVE and not each.trouble}
-    if seen.gateways and not gateways - {each.name for each in down}:
+        return f"the cluster {'may stop' if seen.roster.external_peers else 'stops'} (etcd needs a majority)"
+    if _lacks_gateway(seen, down):
         return "sites and S3 stop (no other gateway works)"
     if _upload_servers(status, down) < status.copies:
         return f"uploads stop (too few web servers for {status.copies} copies)"
@@ -109,6 +110,12 @@ def _etcd_keeps_majority(seen: Snapshot, status: ClusterStatus, down: Sequence[H
     else:
         lost = sum(seen.member_of(host) in healthy for host in down)
     return 2 * (len(healthy) - lost) > len(voters)
+
+
+def _lacks_gateway(seen: Snapshot, down: Sequence[Host]) -> bool:
+    is_wanted = bool(seen.gateways) or any(map(seen.should_run_gateway, seen.roster.hosts))
+    working = {each.name for each in seen.gateways if each.state == ALIVE and not each.trouble}
+    return is_wanted and not working - {host.name for host in down}
 
 
 def _live_servers(status: ClusterStatus) -> list[ServerStatus]:
