@@ -95,7 +95,7 @@ def rotate(session: Session, /, for_s: float) -> None:
     copy the file to all hosts within the first half of the --for period; nodes reload it automatically. Then
     give the clients their new keys.
     """
-    from dws.host.key_rotation import rotate_keys
+    from dws.host.link.key_rotation import rotate_keys
 
     path = _file(session)
     now, overlap = datetime.now(UTC), timedelta(seconds=for_s)

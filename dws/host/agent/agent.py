@@ -21,13 +21,13 @@ from dws.host.agent.options import HostOptions
 from dws.host.agent.output import FailureLog
 from dws.host.agent.own_changes import OwnChanges, check_options, planned_move
 from dws.host.agent.roster_feed import RosterFeed, unpublished
+from dws.host.agent.server import AgentServer
 from dws.host.agent.wanted import Situation, wanted_nodes
 from dws.host.coordinator.runner import Coordinator
 from dws.host.directory import HostDirectory
 from dws.host.disks import Disks
 from dws.host.etcd import seats
 from dws.host.etcd.upkeep import Upkeep
-from dws.host.link.server import AgentServer
 from dws.host.report import HostReport
 from dws.host.roster import Host, HostState, Roster
 from dws.host.roster_store import RosterStore

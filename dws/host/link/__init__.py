@@ -1,1 +1,1 @@
-"""The port on which a host's agent answers other hosts: its messages, server and client."""
+"""Requests to the agents of other hosts: the messages, the client, and key rotation."""

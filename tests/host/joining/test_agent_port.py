@@ -12,14 +12,14 @@ import pytest
 
 from dws.auth.keys import ClusterKeys
 from dws.errors import DwsError, NotAllowed, Refused, TimedOut, WrongCluster
+from dws.host.agent.server import AgentServer
 from dws.host.directory import HostDirectory
 from dws.host.joining.inviting import invite
 from dws.host.joining.join import join
 from dws.host.joining.network import listening
-from dws.host.key_rotation import distribute
 from dws.host.link.client import ask, fetch_reports, newest_roster
+from dws.host.link.key_rotation import distribute
 from dws.host.link.messages import GetReport, GetRoster, ReplaceKeys
-from dws.host.link.server import AgentServer
 from dws.host.report import HostReport
 from dws.host.roster import Host, HostState, Roster
 from patterns.address import Address
