@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from dws.diagnostics.doctor import is_emptied
 from dws.errors import ConfigError, DwsError, Refused
 from dws.host.directory import HostDirectory, load_document, save_document
+from dws.host.roster import DISKS_OFFSET
 from dws.protocol.addresses import PORT_MAX
 from dws.protocol.messages import ServerStatus
 from dws.stores.mounts import refuse_unmounted
@@ -28,8 +29,6 @@ _log = logging.getLogger("dws.host")
 
 _LIST_NAME: Final = "disks.json"
 _LABEL_NAME: Final = "disk.json"
-#: The first disk's two ports begin at this offset from the host's base port, and those of the others follow.
-_PORTS_OFFSET: Final = 10
 #: What an otherwise empty disk may hold. The last is left behind if writing the label is interrupted.
 _HARMLESS: Final = frozenset({"lost+found", f"{_LABEL_NAME}.new"})
 
@@ -224,7 +223,7 @@ class Disks:
     def _add(self, path: Path, host_name: str, *, is_main: bool = False) -> _Entry:
         """List a new disk under the lowest number whose name and ports are free."""
         taken = {port for entry in self._entries for port in (entry.port, entry.jobs_port)}
-        for number, port in enumerate(range(self._base_port + _PORTS_OFFSET, PORT_MAX, 2), 1):
+        for number, port in enumerate(range(self._base_port + DISKS_OFFSET, PORT_MAX, 2), 1):
             name = host_name if number == 1 else f"{host_name}-disk{number}"
             if name not in self.names and taken.isdisjoint((port, port + 1)):
                 self._entries.append(_new_entry(self._directory, Disk(name, path, port, port + 1), is_main))

@@ -21,6 +21,8 @@ VOTERS: Final = 3
 _AGENT_OFFSET: Final = 3
 _ETCD_CLIENT_OFFSET: Final = 4
 _ETCD_PEER_OFFSET: Final = 5
+#: The first disk's two ports begin here, and those of the other disks follow.
+DISKS_OFFSET: Final = 10
 
 
 class HostState(StrEnum):
@@ -60,7 +62,7 @@ class Host(Struct, frozen=True, kw_only=True):
         id: A random id, which tells a reinstalled host from its predecessor of the same name.
         name: Also the name of its balancer and of its gateway.
         address: Where the other hosts reach it.
-        is_address_fixed: False while a first host listens on loopback only because that is the default.
+        is_address_fixed: False for a first host without --bind, whose address `dws host invite` chooses.
         servers: The names of its web servers, one for each disk.
         can_vote: True if etcd is installed.
         is_forced_out: True if the operator accepts that its removal may lose pages.

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from dws.errors import NotAllowed, Refused
 from dws.host.link.messages import Redeem
-from dws.host.roster import HOSTS_MAX, Host, HostState, OpenInvitation, Roster
+from dws.host.roster import DISKS_OFFSET, HOSTS_MAX, Host, HostState, OpenInvitation, Roster
 from dws.protocol.addresses import endpoint_error, is_loopback, is_wildcard
 from patterns.address import Address
 
@@ -60,7 +60,7 @@ def address_error(address: str, port: int) -> str | None:
 
 def port_range(port: int, disks: int = 1) -> range:
     """Return the ports that belong to a host with this base port."""
-    return range(port, port + 10 + 2 * max(1, disks))
+    return range(port, port + DISKS_OFFSET + 2 * max(1, disks))
 
 
 def _usable_invitation(roster: Roster, secret: bytes, host_id: str, now: float) -> OpenInvitation:

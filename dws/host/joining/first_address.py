@@ -13,6 +13,12 @@ from dws.host.roster import Roster
 _LOCAL_BRIDGES: Final = ("docker", "br-", "podman", "cni", "virbr", "lxcbr", "lxdbr", "incusbr")
 
 
+def needs_address(roster: Roster) -> bool:
+    """Return True if a lone host listens on loopback only because that is the default."""
+    first, *others = roster.hosts
+    return not others and not first.is_address_fixed and first.address == "127.0.0.1"
+
+
 def choose_address(interfaces: Iterable[tuple[str, str]]) -> str:
     """Return the only private address among (interface, address) pairs, or else the only address.
 
@@ -34,4 +40,7 @@ def with_address(roster: Roster, address: str) -> Roster:
     """Return the roster with its only host moved to `address`."""
     if len(roster.hosts) > 1:
         raise Refused(f"only a lone host can move, but the cluster has {len(roster.hosts)}; omit the address")
-    return roster.with_host(replace(roster.hosts[0], address=address, is_address_fixed=True))
+    [host] = roster.hosts
+    if host.is_address_fixed:
+        raise Refused(f"{host.name} was started with --bind {host.address}; restart it with --bind {address}")
+    return roster.with_host(replace(host, address=address))

@@ -9,7 +9,7 @@ from zmq.utils import z85
 from dws.auth.keys import ClusterKeys
 from dws.errors import ConfigError, TimedOut
 from dws.host.joining.admission import address_error, with_invitation
-from dws.host.joining.first_address import choose_address, with_address
+from dws.host.joining.first_address import choose_address, needs_address, with_address
 from dws.host.joining.invitation import SECRET_BYTES, Invitation
 from dws.host.joining.network import connection_error, interface_addresses, listening
 from dws.host.link.client import fetch_reports
@@ -26,7 +26,7 @@ def invite(store: RosterStore, expires_at: float, address: str = "") -> tuple[In
     secret = token_bytes(SECRET_BYTES)
     # The invitation is stored first, because the store's connection ends when its balancer moves.
     roster = store.change(lambda roster: with_invitation(roster, secret, expires_at, time.time()))
-    if not address and len(roster.hosts) == 1 and not roster.hosts[0].is_address_fixed:
+    if not address and needs_address(roster):
         address = choose_address(interface_addresses())
     moved = publish_address(store, address) if address else None
     hosts = sorted(roster.hosts, key=lambda host: (not host.runs_balancer, host.state != HostState.ACTIVE))

@@ -38,11 +38,11 @@ def survival(seen: Snapshot) -> Survival:
     for host in hosts:
         if host not in silent and (outage := _outage(seen, status, host)):
             outages[outage].append(host)
-    failure = f"the failure of any one {'more ' if silent else ''}host"
+    one_host = "one more host" if silent else "one host"
     if not outages:
-        return Survival(f"The cluster survives {failure}.", survives_any_host=True)
+        return Survival(f"The cluster survives the failure of any {one_host}.", survives_any_host=True)
     effects = ", and ".join(f"without {_names(them, 'or')} {outage}" for outage, them in outages.items())
-    return Survival(f"Every page keeps a copy after {failure}, but {effects}.")
+    return Survival(f"Every page keeps a copy if {one_host} fails, but {effects}.")
 
 
 def _present_failure(seen: Snapshot, status: ClusterStatus) -> str:

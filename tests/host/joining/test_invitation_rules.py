@@ -110,6 +110,8 @@ def test_operator_is_asked_for_an_unclear_address(addresses):
         choose_address(("eth0", address) for address in addresses)
 
 
-def test_host_with_peers_cannot_move():
+def test_host_with_peers_or_with_bind_cannot_move():
+    with pytest.raises(Refused, match="restart it with --bind"):
+        with_address(INVITING, "10.0.0.9")
     with pytest.raises(Refused, match="only a lone host"):
         with_address(JOINED, "10.0.0.9")
