@@ -16,9 +16,8 @@ from tests.waiting import until
 API_ROOT: Final = "/srv/authority-api.pem"
 ISSUING_ROOT: Final = "/srv/authority-root.pem"
 _DIRECTORY: Final = f"https://{OUTSIDE}:14000/dir"
-#: The flags, and the same as settings, that make dws use this authority instead of Let's Encrypt.
+#: The flags that make dws use this authority instead of Let's Encrypt.
 FLAGS: Final = f"--acme-directory {_DIRECTORY} --acme-ca {API_ROOT}"
-SETTINGS: Final = f'acme_directory = "{_DIRECTORY}"\nacme_ca = "{API_ROOT}"\n'
 _DNS_API: Final = f"{OUTSIDE}:8055"
 _NO_DELAYS: Final = {"PEBBLE_VA_NOSLEEP": "1", "PEBBLE_WFE_NONCEREJECT": "0"}
 

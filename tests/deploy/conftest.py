@@ -35,9 +35,7 @@ def wheels(tmp_path_factory: pytest.TempPathFactory) -> Path:
         [built] = (ROOT / "dist").glob(f"dws_cluster-{dws.__version__}-*.whl")
         wheel = shutil.copy(built, tmp_path_factory.mktemp("built"))
     pip = [sys.executable, "-m", "pip", "--python", PYTHON]
-    subprocess.run(
-        [*pip, "wheel", "-q", "-w", directory, f"{wheel}[http,etcd]", "flask", "django"], check=True
-    )
+    subprocess.run([*pip, "wheel", "-q", "-w", directory, f"{wheel}[http]", "flask", "django"], check=True)
     return directory
 
 

@@ -6,14 +6,18 @@ from tests.deploy.pages import Page
 PAGE = Page("operations/install.md")
 
 
+def install_program(host: Host) -> None:
+    """Fill /opt/dws, which all hosts share."""
+    apt, *lines, link = PAGE.commands("Install")[0].splitlines()
+    assert apt.startswith("apt ") and link.startswith("ln ")
+    host.run("\n".join(["cd wheels", *lines]), PIP_NO_INDEX="1", PIP_FIND_LINKS=".")
+
+
 def install(host: Host, is_first: bool) -> None:
     program, units = PAGE.commands("Install")
-    lines = program.splitlines()
-    assert lines[0].startswith("apt ") and " pip " not in lines[-1]
-    # All have one /opt/dws, so one installs it.
-    mine = "\n".join(lines[1:] if is_first else lines[-1:])
-    host.run(f"cd wheels\n{mine}", PIP_NO_INDEX="1", PIP_FIND_LINKS=".")
-    host.run(units)
+    if is_first:
+        install_program(host)
+    host.run(f"{program.splitlines()[-1]}\n{units}")
 
 
 def give_keys(balancer: Host, others: list[Host]) -> None:

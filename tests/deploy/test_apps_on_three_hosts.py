@@ -1,6 +1,6 @@
 """docs/guides/apps.md, followed on three hosts: a Django project and the guestbook, beside the site's pages.
 
-A browser clicks through all of it while one host after the other is switched off and on again, and then
+A browser clicks through all of it while the leader's host is switched off and on again, and the next one
 loses its power. It comes to a gateway on a fourth host that stays on, in place of an address that moves.
 
 The guestbook keeps its entries in the cluster. The polls are in SQLite, in a directory of this machine that
@@ -9,16 +9,14 @@ all three hosts share. It stands for a database server, which is no part of dws 
 
 import json
 import shutil
-from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from tests.deploy.hosts import Host, Hosts
-from tests.deploy.installing import copy_keys, install
-from tests.deploy.pages import Page, configure
-from tests.deploy.several import PAGE as PAGE_OF_SEVERAL
-from tests.deploy.several import of, set_up
+from tests.deploy.installing import install_program
+from tests.deploy.pages import Page
+from tests.deploy.several import SURVIVES, join, leader, needs_etcd, survives
 from tests.deploy.visitor import Visitor
 from tests.waiting import until
 
@@ -33,12 +31,15 @@ POLLS = ROOT / "tests" / "apps" / "polls_site"
 KEPT = 500
 
 
-def set_up_front(front: Host, other: Host) -> None:
-    """A gateway alone, with the settings that all have."""
-    install(front, is_first=False)
-    configure(front, of(front, PAGE_OF_SEVERAL.settings("Settings")[0]))
-    copy_keys(other, front)
-    front.run("systemctl enable --now dws-gateway")
+def set_up(first: Host, others: list[Host], front: Host) -> None:
+    """The front host joins last, so it gets no vote. Its gateway is the visitor's."""
+    install_program(first)
+    first.run("/opt/dws/bin/dws setup")
+    for host in others:
+        join(first, host)
+    until(lambda: survives(first), SURVIVES)
+    front.run(f"mkdir /etc/dws; echo DWS_HTTP_BIND={front.address} > /etc/dws/dws.env")
+    join(first, front)
 
 
 def add_apps(hosts: list[Host]) -> None:
@@ -99,26 +100,22 @@ def check(visitor: Visitor, host: Host) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-@pytest.mark.skipif(not shutil.which("etcdctl"), reason="there is no etcd (Debian: etcd-server, etcd-client)")
+@needs_etcd
 def test_a_visitor_notices_no_host_that_is_away(hosts: Hosts, tmp_path: Path) -> None:
     front, *others = hosts.values()
-    set_up(others)
-    set_up_front(front, others[0])
+    set_up(others[0], others[1:], front)
     add_apps(others)
     until(lambda: is_whole(front), "all processes of both apps are there")
 
     visitor = Visitor(f"http://{front.address}:8080")
-    with ExitStack() as stack:
-        for host in others:
-            stack.callback(host.close)
-        with visitor.visiting(front.net, tmp_path):
-            visitor.goes_on(2)
-            for host in others:
-                host.switch_off()
-                come_back(host, visitor, front)
-            assert not visitor.unsure
-            for host in others:
-                host.close()
-                come_back(host, visitor, front)
-        print(f"{visitor.rounds} rounds; what may have failed: {visitor.unsure}")
-        check(visitor, front)
+    with visitor.visiting(front.net, tmp_path):
+        visitor.goes_on(2)
+        host = hosts[leader(front)]
+        host.switch_off()
+        come_back(host, visitor, front)
+        assert not visitor.unsure
+        host = hosts[leader(front)]
+        host.close()
+        come_back(host, visitor, front)
+    print(f"{visitor.rounds} rounds; what may have failed: {visitor.unsure}")
+    check(visitor, front)

@@ -1,41 +1,39 @@
 """docs/guides/one-server.md, followed word for word: from an empty host to HTTPS, and on to three hosts.
 
 The hosts reach only each other. Therefore `dws setup --acme` also gets the test authority's flags, curl is
-told where the domain points, pip has its packages in a directory, and apt and scp are stand-ins.
+told where the domain points, pip has its packages in a directory, and a stand-in for apt only starts
+etcd.service, as Debian's package does.
 """
 
 import json
 import re
-from collections.abc import Iterator
-from contextlib import contextmanager
+import shutil
 from pathlib import Path
 
 import pytest
 
-from tests.deploy.authority import FLAGS, ISSUING_ROOT, SETTINGS, authority, point
+from tests.deploy.authority import FLAGS, ISSUING_ROOT, authority, point
 from tests.deploy.conftest import ROOT, SHARED
 from tests.deploy.hosts import Host, Hosts
-from tests.deploy.pages import Page, configure
+from tests.deploy.pages import Page
+from tests.deploy.several import ETCDS_PACKAGE, SURVIVES, needs_etcd, survives
 from tests.pebble import needs_pebble
 from tests.waiting import until
 
-#: The public addresses. Each host also has one in the guide's private network.
-ADDRESSES = {"one": "192.0.2.10", "two": "192.0.2.11", "three": "192.0.2.12"}
+#: The fourth host is the visitor, until it replaces the first.
+ADDRESSES = {"one": "192.0.2.10", "two": "192.0.2.11", "three": "192.0.2.12", "four": "192.0.2.13"}
 HAVE_DISKS = True
 GUIDE = Page("guides/one-server.md")
 INSTALL, *_ = GUIDE.commands("Install and deploy")
 DOMAIN = "www.example.org"
 SITE = ROOT / "examples" / "site"
 INDEX = (SITE / "index.html").read_text("utf-8")
-STAND_INS = {"apt": "exit 0", "scp": f'cp "{SHARED}/$1" "$2"'}
-
-
-def prepare(host: Host, private_address: str) -> None:
-    for name, script in STAND_INS.items():
-        host.run(f"printf '#!/bin/sh\\n%s\\n' '{script}' | install /dev/stdin /usr/local/bin/{name}")
-    drop_in = "/etc/systemd/network/10-test.network.d"
-    host.run(f"mkdir {drop_in}; printf '[Network]\\nAddress={private_address}/24\\n' > {drop_in}/own.conf")
-    host.run(f"ip address add {private_address}/24 dev host0")
+AVAILABILITY = Page("operations/high-availability.md")
+NAMES = ("dws.example.org", "s3.dws.example.org", "console.dws.example.org")
+CONSOLE, S3 = re.findall(r"https://\S+/", GUIDE.section("Use S3 and the console"))
+APT = f"#!/bin/sh\n{ETCDS_PACKAGE}\nsystemctl enable --now etcd\n"
+MOUNT = "mkdir -p /srv/second /mnt/second; mount --bind /srv/second /mnt/second"
+MEMORY_MAX_MIB = 200
 
 
 def follow(host: Host, commands: str) -> str:
@@ -52,9 +50,20 @@ def visit(visitor: Host, gateway: str, url: str, flags: str = "") -> str:
 
 
 def public_ports(host: Host) -> set[int]:
-    """Return the TCP ports that listen on an address other than loopback and the private network."""
+    """Return the TCP ports that listen on an address other than loopback."""
     listeners = [line.split()[3].rpartition(":") for line in host.run("ss -Hltn").splitlines()]
-    return {int(port) for address, _, port in listeners if not address.startswith(("127.", "10.0.0."))}
+    return {int(port) for address, _, port in listeners if not address.startswith("127.")}
+
+
+def credentials(printed: str) -> dict[str, str]:
+    return dict(re.findall(r"^([A-Z_]+)=(\S+)$", printed, re.M))
+
+
+def s3(visitor: Host, gateway: Host, key: dict[str, str], name: str, flags: str = "") -> str:
+    """Return the body and the status of a request for an object."""
+    user = f"{key['AWS_ACCESS_KEY_ID']}:{key['AWS_SECRET_ACCESS_KEY']}"
+    signed = f"--aws-sigv4 aws:amz:us-east-1:s3 -u {user} -H 'x-amz-content-sha256: UNSIGNED-PAYLOAD'"
+    return visit(visitor, gateway.address, f"{S3}photos/{name}", f"{signed} -w ' %{{http_code}}' {flags}")
 
 
 def findings(host: Host) -> list[str]:
@@ -63,7 +72,7 @@ def findings(host: Host) -> list[str]:
 
 
 def installed_state(host: Host) -> str:
-    return host.run("sha256sum /etc/dws/*; systemctl show -p MainPID -p NRestarts 'dws-*' | sort")
+    return host.run("sha256sum /etc/dws/*; pgrep -u dws -f 'host run|serve (bal|web|gate)|etcd'")
 
 
 def test_the_guide_has_at_most_five_commands() -> None:
@@ -73,7 +82,8 @@ def test_the_guide_has_at_most_five_commands() -> None:
     assert re.fullmatch(rf"dws deploy .* --domain {DOMAIN}", commands[-1])
 
 
-def go_online(first: Host, visitor: Host) -> None:
+def go_online(first: Host, visitor: Host) -> dict[str, str]:
+    """Return the variables of the admin key."""
     *install, setup, deploy = INSTALL.splitlines()
     follow(first, "\n".join(install))
     first.run("systemd-run --unit=other-server --service-type=exec python3 -m http.server -d /srv 80")
@@ -81,7 +91,9 @@ def go_online(first: Host, visitor: Host) -> None:
     assert "port 80 is in use by python3" in first.attempt(f"{setup} {FLAGS}").stdout
     first.run("test ! -e /etc/dws; systemctl stop other-server")
 
-    follow(first, setup)
+    printed = follow(first, setup)
+    print(printed)
+    assert all(f"https://{name}\n" in printed and re.search(rf" {name} +A ", printed) for name in NAMES)
     [url] = re.findall(r"https?://\S+", follow(first, deploy))
     assert url == f"https://{DOMAIN}/" and url in GUIDE.section("Install and deploy")
     assert json.loads(first.run("dws cert ls --json"))[0]["state"] == "valid"
@@ -89,6 +101,7 @@ def go_online(first: Host, visitor: Host) -> None:
     assert visit(first, "[::1]", url) == INDEX
     redirect = visit(visitor, first.address, f"http://{DOMAIN}/docs/", "-o /dev/null -w '%{redirect_url}'")
     assert redirect == f"{url}docs/"
+    return credentials(printed)
 
 
 def check_safe_defaults(first: Host, visitor: Host) -> None:
@@ -115,24 +128,28 @@ def deploy_with_wrong_dns(first: Host, elsewhere: Host) -> None:
 def deploy_from_elsewhere(first: Host, laptop: Host) -> None:
     heading = "Deploy from another computer"
     on_server, on_laptop = GUIDE.commands(heading)
-    configure(first, *GUIDE.settings(heading))
-    [token] = re.findall(r"^DWS_TOKEN=(\S+)$", follow(first, on_server), re.M)
+    token = credentials(follow(first, on_server))["DWS_TOKEN"]
     until(lambda: visit(laptop, first.address, "https://dws.example.org/health"), "the gateway has its name")
     laptop.run(f"echo {first.address} dws.example.org >> /etc/hosts; cp -r /opt/dws/share/dws/site .")
     variables = {"PATH": "/opt/dws/bin:/usr/bin", "SSL_CERT_FILE": ISSUING_ROOT}
     assert f"https://{DOMAIN}/" in laptop.run(on_laptop.replace("=TOKEN", f"={token}"), **variables)
 
 
-def add_console(first: Host, visitor: Host) -> None:
-    heading = "Add the console"
-    configure(first, GUIDE.settings(heading)[0] + SETTINGS)
-    [token] = re.findall(r"^DWS_TOKEN=(\S+)$", follow(first, *GUIDE.commands(heading)), re.M)
-    [url] = re.findall(r"https://\S+/", GUIDE.section(heading))
-    until(lambda: "<title>" in visit(visitor, first.address, url), "the console has its certificate")
+def check_serving(visitor: Host, gateway: Host, key: dict[str, str], name: str) -> None:
+    """Use the site, the console and S3 through one host."""
+    until(lambda: visit(visitor, gateway.address, f"https://{DOMAIN}/") == INDEX, "the site is up")
+    until(lambda: "<title>" in visit(visitor, gateway.address, CONSOLE), "the console is up")
+    until(lambda: s3(visitor, gateway, key, name, f"-X PUT -d {name}") == " 200", "S3 stores an object")
+    assert s3(visitor, gateway, key, name) == f"{name} 200"
+
+
+def use_s3_and_console(first: Host, visitor: Host, token: str) -> None:
+    key = credentials(follow(first, *GUIDE.commands("Use S3 and the console")))
+    check_serving(visitor, first, key, "first")
 
     def call(route: str, flags: str = "") -> dict:
         signed_in = f"--oauth2-bearer {token} {flags}"
-        return json.loads(visit(visitor, first.address, f"'{url}api/{route}'", signed_in))
+        return json.loads(visit(visitor, first.address, f"'{CONSOLE}api/{route}'", signed_in))
 
     # These need a directory and a child process, which the unit's sandbox must allow.
     visitor.run("""printf '{"files": [{"path": "/index.html", "size": 3}]}\\nnew' > deploy-body""")
@@ -144,56 +161,101 @@ def add_console(first: Host, visitor: Host) -> None:
 
 def run_setup_again(first: Host) -> None:
     before = installed_state(first)
-    follow(first, INSTALL.splitlines()[-2])
+    assert not credentials(follow(first, INSTALL.splitlines()[-2]))
     assert "does not overwrite it" in first.attempt("dws setup --acme other@example.org").stdout
     assert "need 2 live web servers" in first.attempt("dws setup --copies 2").stdout
     assert installed_state(first) == before
 
 
-@contextmanager
-def rebooted(host: Host) -> Iterator[None]:
-    host.switch_off()
-    with host:
-        yield
+def join(member: Host, new: Host, invite: str, setup: str) -> str:
+    """The hosts share one /opt/dws, so dws is installed on the new host already."""
+    invitation = member.run(f"{invite.strip()} 2>/dev/null").strip()
+    printed = new.run(setup.replace("INVITATION", invitation))
+    print(printed)
+    assert all(re.search(rf" {name} +A ", printed) for name in NAMES) and not credentials(printed)
+    assert not new.attempt(f"grep -rlF {invitation} /etc /var/lib/dws /var/log").stdout
+    return printed
 
 
-def grow(first: Host, others: list[Host]) -> None:
-    """The hosts share one /opt/dws, so dws is installed on the others already."""
-    open_up, join, raise_copies = GUIDE.commands("Grow to three hosts")
-    # Unlike a deploy, a put can request a number of copies.
-    first.run("dws put /opt/dws/share/dws/site --to /put")
-    follow(first, open_up)
-    first.run(f"install -D -m 600 /etc/dws/keys {SHARED}/root@10.0.0.1:/etc/dws/keys")
-    for host in others:
-        follow(host, join)
-    follow(first, raise_copies)
+def grow_under_load(first: Host, second: Host, third: Host, visitor: Host, token: str) -> None:
+    second.run("apt install etcd-server")
+    third.run("apt install etcd-server; etcdctl put used yes")
+    assert visitor.disk
+    shutil.copy(Path(__file__).with_name("load.py"), visitor.disk / "srv")
+    variables = f"-E SSL_CERT_FILE={ISSUING_ROOT} -E DWS_TOKEN={token}"
+    visitor.run(f"systemd-run --unit=load {variables} python3 /srv/load.py https://{NAMES[0]} /srv/stop")
+    until(lambda: first.attempt("dws get /load/0 -o -").returncode == 0, "the load has begun")
+    commands = GUIDE.commands("Grow to three hosts")
+    assert [len(each.splitlines()) for each in commands] == [1, 1]
+    assert "2 copies" in join(first, second, *commands)
+    join(second, third, *commands)
+    until(lambda: survives(third), SURVIVES)
+    visitor.run("touch /srv/stop")
+    until(lambda: visitor.attempt("systemctl is-active load").returncode, "the load has checked its pages")
+    print(logged := visitor.run("journalctl --sync; journalctl -o cat -u load"))
+    assert "nothing lost" in logged
+    states = [host.attempt("systemctl is-active etcd").stdout.strip() for host in (first, second, third)]
+    assert states == ["inactive", "inactive", "active"], "only an etcd with data keeps running"
+    third.run("systemctl disable --now etcd")
+    assert public_ports(third) == {80, 443, *range(5600, 5606), 5610, 5611}
+    until(lambda: not findings(second), "dws doctor finds nothing")
 
-    def has_two_copies() -> bool:
-        status = json.loads(first.run("dws status --json"))
-        none, one, two, more = status["page_copies"]
-        # The configuration and the files that protect pages are on all three servers.
-        return none == one == 0 < more < two
 
-    until(has_two_copies, "every page has two copies")
-    until(lambda: not findings(first), "dws doctor finds nothing")
-    assert [public_ports(host) for host in (first, *others)] == [{80, 443, 9001}, set(), set()]
+def check_idle_memory(host: Host) -> None:
+    until(lambda: host.run("pgrep -c -u dws").strip() == "5", "only the agent and its four nodes run")
+    sizes = host.run("for pid in $(pgrep -u dws); do cat /proc/$pid/smaps_rollup; done")
+    rss, pss = (sum(map(int, re.findall(rf"^{it}: +(\d+)", sizes, re.M))) // 1024 for it in ("Rss", "Pss"))
+    print(f"idle memory of {host.name}: {pss} MiB PSS, {rss} MiB as a sum of RSS")
+    assert pss <= MEMORY_MAX_MIB
 
 
-def lose_first_web_server(first: Host, second: Host, visitor: Host) -> None:
-    first.run(f"systemctl stop dws-webserver@{first.name}")
-    # The new gateway has nothing in its cache, so the certificate and the pages come from the second copies.
-    follow(second, GUIDE.commands("Survive the loss of the first host")[0])
-    assert public_ports(second) == {80, 443}
-    for gateway in (first, second):
-        until(lambda it=gateway: visit(visitor, it.address, f"https://{DOMAIN}/") == INDEX, "the site is up")
-    first.run("mkdir new; echo new > new/index.html; dws deploy new --to /www")
-    assert visit(visitor, second.address, f"https://{DOMAIN}/") == "new\n"
+def add_disk(host: Host) -> None:
+    [command] = GUIDE.commands("Add a disk")
+    assert "mount the disk" in host.attempt(command).stdout
+    assert "holds other files" in host.attempt("dws setup --disk /srv").stdout
+    assert "4 web servers" in host.run(f"{MOUNT}; {command}")
+
+
+def switch_off_in_turn(members: list[Host], visitor: Host, key: dict[str, str]) -> None:
+    """The last host comes back without its second disk."""
+    for host in members:
+        until(lambda host=host: survives(host), SURVIVES)
+        host.switch_off()
+        for other in members:
+            if other is not host:
+                check_serving(visitor, other, key, f"{other.name}-without-{host.name}")
+        host.__enter__()
+    last = members[-1]
+    until(lambda: "/mnt/second/dws is missing" in last.attempt("dws host ls").stdout, "the disk is missed")
+    check_serving(visitor, last, key, "without-a-disk")
+    last.run(MOUNT)
+    until(lambda: not findings(last), "the disk is back in use")
+
+
+def replace_dead_host(dead: Host, survivors: list[Host], new: Host, key: dict[str, str]) -> None:
+    remove, invite, setup = "".join(AVAILABILITY.commands("Replace a lost host")).splitlines()
+    before = [installed_state(host) for host in survivors]
+    dead.close()
+    print(survivors[0].run(remove.replace("NAME", dead.name)))
+    join(survivors[0], new, invite, setup)
+    until(lambda: survives(new), SURVIVES)
+    assert s3(survivors[0], new, key, "first") == "first 200"
+    assert [installed_state(host) for host in survivors] == before
+
+
+def lose_data_directory(host: Host) -> None:
+    host.run("systemctl stop dws; mount -t tmpfs none /var/lib/dws")
+    assert host.attempt("systemctl start dws").returncode
+    assert "mount its disk" in host.attempt("dws setup").stdout
+    assert not host.run("ls -A /var/lib/dws; umount /var/lib/dws")
 
 
 def start_over(host: Host) -> None:
     """Remove dws, try the setup for a reverse proxy, and remove dws again."""
     follow(host, GUIDE.commands("Remove dws from a host")[0])
-    assert "1 web server, 1 copy" in host.run("dws setup")
+    host.run("systemd-run --wait --unit=first-boot dws setup --hostname dws.example.org; journalctl --sync")
+    logged = host.run("journalctl -o cat -u first-boot")
+    assert "1 web server, 1 copy" in logged and not credentials(logged)
     assert public_ports(host) == set()
     follow(host, INSTALL.splitlines()[-1])
     host.run(f"curl -f http://127.0.0.1:8080/_dws/tls/ask?domain={DOMAIN}")
@@ -204,28 +266,34 @@ def start_over(host: Host) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 @needs_pebble
+@needs_etcd
 def test_from_an_empty_host_to_https_and_three_hosts(hosts: Hosts, tmp_path: Path) -> None:
-    first, second, third = hosts.values()
-    url = f"https://{DOMAIN}/"
+    first, second, third, fourth = hosts.values()
     back_up, restore = GUIDE.commands("What one disk does not protect against")
-    for number, host in enumerate(hosts.values(), 1):
-        prepare(host, f"10.0.0.{number}")
-    with authority([first, second, third], tmp_path):
-        go_online(first, third)
-        check_safe_defaults(first, third)
-        deploy_with_wrong_dns(first, third)
-        deploy_from_elsewhere(first, third)
-        add_console(first, third)
+    for host in hosts.values():
+        host.run(f"install /dev/stdin /usr/local/bin/apt <<'END'\n{APT}END")
+    with authority([*hosts.values()], tmp_path):
+        admin = go_online(first, fourth)
+        use_s3_and_console(first, fourth, admin["DWS_TOKEN"])
+        deploy_from_elsewhere(first, fourth)
+        check_safe_defaults(first, fourth)
+        deploy_with_wrong_dns(first, fourth)
         run_setup_again(first)
         follow(first, back_up)
         first.run(f"tar -C / -cf {SHARED}/saved.tar srv/backup etc/dws")
-        with rebooted(first):
-            until(lambda: visit(third, first.address, url) == INDEX, "the site is up again")
-            grow(first, [second, third])
-            lose_first_web_server(first, second, third)
+        grow_under_load(first, second, third, fourth, admin["DWS_TOKEN"])
+    assert admin["AWS_SECRET_ACCESS_KEY"] not in first.run("journalctl")
+    for host in (third, second, first):
+        check_idle_memory(host)
+    add_disk(third)
+    switch_off_in_turn([first, second, third], fourth, admin)
+    replace_dead_host(first, [second, third], fourth, admin)
 
-    # The authority has stopped, so the certificate can come only from the backup.
-    start_over(third)
-    third.run(f"tar -C / -xf {SHARED}/saved.tar")
-    follow(third, restore)
-    until(lambda: visit(second, third.address, url) == INDEX, "a new server has the restored site")
+    third.close()
+    second.run("systemctl stop dws")
+    lose_data_directory(fourth)
+    start_over(fourth)
+    # The authority has stopped, so the certificates can come only from the backup.
+    fourth.run(f"tar -C / -xf {SHARED}/saved.tar")
+    follow(fourth, restore)
+    check_serving(second, fourth, admin, "restored")

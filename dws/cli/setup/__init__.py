@@ -1,1 +1,1 @@
-"""The `dws setup` command, which installs dws on this host as systemd services."""
+"""The `dws setup` command, which installs dws on this host as a systemd service."""

@@ -1,19 +1,19 @@
-"""Validation of the flags of `dws setup`, and the defaults that this host supplies for them."""
+"""Validation of the flags of `dws setup`."""
 
-import re
-import socket
+import os
 from ipaddress import ip_address
+from pathlib import Path
 from typing import Final
 
 from dws.cli.settings import Settings
-from dws.cli.setup.services import BALANCER_PORT
 from dws.errors import ConfigError
+from dws.host.roster import DEFAULT_PORT
 from dws.protocol.addresses import split_list, split_netloc
 from dws.settings.parsers import parse_endpoints
 from patterns.address import Address, plain_host
 
-#: The names that are valid as the instance of a systemd unit without escaping.
-_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
+#: The directories that dws.service cannot see, or sees only a temporary version of.
+_HIDDEN: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp", "/dev")
 
 
 def checked_setting(key: str, flag: str | None) -> str:
@@ -44,27 +44,14 @@ def _as_endpoint(text: str) -> str:
     if "://" in text:
         return text
     host, port = split_netloc(text)
-    return f"tcp://{text}" if port else Address(host, BALANCER_PORT).endpoint
+    return f"tcp://{text}" if port else Address(host, DEFAULT_PORT).endpoint
 
 
-def address_towards(endpoints: str) -> str:
-    """Return the address of this host from which it reaches the first endpoint. Nothing is sent."""
-    first = Address.parse(split_list(endpoints)[0])
-    try:
-        family, kind, _, _, target = socket.getaddrinfo(first.host, first.port, type=socket.SOCK_DGRAM)[0]
-        with socket.socket(family, kind) as probe:
-            probe.connect(target)
-            return str(probe.getsockname()[0])
-    except OSError as error:
-        raise ConfigError(f"--join: cannot reach {first.host}: {error.strerror}") from None
-
-
-def webserver_name(flag: str) -> str:
-    """Return the name for a new web server. The default is the first label of the host name."""
-    name = flag or socket.gethostname().partition(".")[0]
-    if not _NAME.fullmatch(name):
-        raise ConfigError(
-            f"invalid web server name {name!r}: pass --name with up to 64 letters, digits, dots, hyphens or"
-            " underscores"
-        )
-    return name
+def checked_disk(flag: Path) -> Path:
+    """Return the absolute path of a --disk. Raise ConfigError if the service could not be given that path."""
+    path = Path(os.path.abspath(flag))
+    if not str(path).isprintable() or set(str(path)) & set(',"\\%'):
+        raise ConfigError(f'--disk: {str(path)!r} has one of , " \\ % or a control character; choose another')
+    if hidden := next(filter(path.resolve().is_relative_to, _HIDDEN), None):
+        raise ConfigError(f"--disk: the service's sandbox hides {hidden}; mount the disk below /mnt or /srv")
+    return path

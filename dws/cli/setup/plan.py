@@ -1,4 +1,4 @@
-"""The decision of what `dws setup` does on this host. Every refusal happens here, before any change."""
+"""What `dws setup` does on a host with a service for each node. It refuses before it changes anything."""
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -6,12 +6,14 @@ from dws.auth.keys import admin_key
 from dws.cli.nodes.https_settings import https_settings
 from dws.cli.settings import SYSTEM_FILE, Settings
 from dws.cli.setup import services, settings_file, system
-from dws.cli.setup.options import address_towards, webserver_name
-from dws.cli.setup.services import BALANCER, BALANCER_PORT, GATEWAY, WEBSERVER
-from dws.cli.setup.settings_file import ACME_CA_FILE, ENVIRONMENT_FILE, KEYS_FILE, ONE_COPY, Options
+from dws.cli.setup.services import BALANCER, GATEWAY, WEBSERVER
+from dws.cli.setup.settings_file import ACME_CA_FILE, ENVIRONMENT_FILE, KEYS_FILE, Options
 from dws.errors import ConfigError, DwsError, NotAllowed, TimedOut, Unreachable
-from dws.protocol.addresses import split_list
+from dws.host.joining.network import address_towards
+from dws.host.names import host_name
+from dws.host.roster import DEFAULT_PORT
 from dws.protocol.messages import ALIVE, ClusterStatus
+from dws.runtime.endpoints import endpoints_of
 from dws.sdk.client import connect
 from patterns.address import Address, plain_host
 
@@ -34,19 +36,20 @@ class Plan(NamedTuple):
 
 def make_plan(options: Options) -> Plan:
     """Return the files and services that result from the options. Raise DwsError if they cannot work."""
-    is_new = not SYSTEM_FILE.exists()
-    if is_new:
-        old_text = settings_file.created(system.read(system.SHIPPED / "dws.toml"), options)
-    else:
-        old_text = system.read(SYSTEM_FILE)
+    if options.invitation or options.disks or options.peers or options.hostname:
+        raise ConfigError(
+            "--hostname, --disk, --peers and invitations need dws.service, and do not work with a service for"
+            " each node. Run `dws setup --convert` on an existing host, or join a new one with an invitation"
+        )
+    old_text = settings_text(options.join, bool(options.acme))
     old = settings_file.settings_of(old_text)
-    _check_keys(old, options, is_new)
+    _check_keys(old, options)
     enabled = system.enabled_units()
     if options.join and BALANCER in enabled:
         raise ConfigError("--join is for a new host, but this host runs the balancer of its own cluster")
     if options.join and not options.private_address and not old.is_set("serve.bind"):
-        options = options._replace(private_address=address_towards(options.join))
-    own_balancer = Address(options.private_address, old.of("balancer").get("serve.port") or BALANCER_PORT)
+        options = options._replace(private_address=_address_towards(options.join))
+    own_balancer = Address(options.private_address, old.of("balancer").get("serve.port") or DEFAULT_PORT)
     text = settings_file.with_options(old_text, options, own_balancer.endpoint)
     settings = settings_file.settings_of(text)
     gateway = services.gateway_values(settings)
@@ -58,22 +61,38 @@ def make_plan(options: Options) -> Plan:
     if options.name and WEBSERVER + options.name not in units:
         raise ConfigError(f"--name cannot rename or add a web server; this host runs {', '.join(units)}")
     for unit in units:
-        held = [it.port for it in services.listeners_of(unit, old)] if system.is_active(unit) else []
-        # For a port that the service holds already, port 0 still tests the address.
-        listeners = services.listeners_of(unit, settings)
-        services.check_ports(unit, [Address(it.host, 0) if it.port in held else it for it in listeners])
+        held = services.listeners_of(unit, old) if system.is_active(unit) else []
+        services.check_ports(unit, services.listeners_of(unit, settings), held)
     if options.join and not enabled:
         _check_join(settings, units[0].removeprefix(WEBSERVER))
     if options.copies:
-        _check_copies(old, options.copies, BALANCER in enabled)
-    return Plan(text, _environment(options, is_new and BALANCER in units), _acme_ca(options), units)
+        check_copies(old, options.copies, BALANCER in enabled)
+    return Plan(text, _environment(options), acme_ca_text(options), units)
+
+
+def settings_text(balancer: str, is_https: bool) -> str:
+    """Return the text of dws.toml, or that of a new one with these values."""
+    if SYSTEM_FILE.exists():
+        return system.read(SYSTEM_FILE)
+    return settings_file.created(system.read(system.SHIPPED / "dws.toml"), balancer, is_https)
+
+
+def _first_balancer(setting: str) -> Address:
+    return Address.parse(endpoints_of(setting)[0])
+
+
+def _address_towards(balancers: str) -> str:
+    try:
+        return address_towards(_first_balancer(balancers))
+    except Unreachable as error:
+        raise ConfigError(f"--join: cannot reach {error}") from None
 
 
 def client_for(settings: Settings, timeout_s: float = _TIMEOUT_S) -> "Client":
     return connect(settings.get("balancer"), key=admin_key(settings.get("keys")), timeout_s=timeout_s)
 
 
-def _check_keys(settings: Settings, options: Options, is_new: bool) -> None:
+def _check_keys(settings: Settings, options: Options) -> None:
     """Raise ConfigError if a key file is missing and a new one would not belong to the cluster."""
     if (keys := settings.get("keys")) is None:
         raise ConfigError(
@@ -82,33 +101,31 @@ def _check_keys(settings: Settings, options: Options, is_new: bool) -> None:
         )
     if options.join and not keys.exists():
         raise ConfigError(f"--join needs the cluster's key file: copy {KEYS_FILE} from a host of the cluster")
-    if not (is_new or keys.exists()):
+    if not keys.exists():
         raise ConfigError(f"the key file {keys} is missing: restore it from a backup or from another host")
 
 
 def _first_units(settings: Settings, options: Options) -> list[str]:
     """Return the services for a host that has none. The settings decide, since an interrupted run may have
     written them."""
-    webserver = WEBSERVER + webserver_name(options.name)
-    balancer = Address.parse(split_list(settings.get("balancer"))[0])
+    webserver = WEBSERVER + host_name(options.name)
+    balancer = _first_balancer(settings.get("balancer"))
     if options.join or balancer.host != plain_host(settings.of("balancer").get("serve.bind")):
         return [webserver]
     return [BALANCER, webserver, GATEWAY]
 
 
-def _environment(options: Options, is_new_cluster: bool) -> str:
+def _environment(options: Options) -> str:
     text = system.read(ENVIRONMENT_FILE)
-    others = [line for line in text.splitlines() if line not in ONE_COPY]
-    if is_new_cluster:
-        return "".join(f"{line}\n" for line in (*ONE_COPY, *others))
     if not options.copies:
         return text
-    if any(line.strip().startswith("DWS_COPIES=") for line in others):
+    text = settings_file.without_one_copy(text)
+    if "DWS_COPIES" in settings_file.variables_of(text):
         raise ConfigError(f"{ENVIRONMENT_FILE} sets DWS_COPIES, which overrides --copies; remove that line")
-    return "".join(f"{line}\n" for line in others)
+    return text
 
 
-def _acme_ca(options: Options) -> str:
+def acme_ca_text(options: Options) -> str:
     installed = system.read(ACME_CA_FILE)
     if options.acme_ca is None:
         return installed
@@ -122,7 +139,7 @@ def _acme_ca(options: Options) -> str:
 
 def _check_join(settings: Settings, name: str) -> None:
     try:
-        status = _status(settings)
+        status = status_of(settings)
     except NotAllowed:
         raise NotAllowed(
             f"the balancer at {settings.get('balancer')} refuses the keys in {settings.get('keys')}: copy"
@@ -137,16 +154,16 @@ def _check_join(settings: Settings, name: str) -> None:
         raise ConfigError(f"the cluster already has a web server named {name}; choose another with --name")
 
 
-def _check_copies(settings: Settings, copies: int, runs_balancer: bool) -> None:
-    if not runs_balancer:
+def check_copies(settings: Settings, copies: int, has_balancer: bool) -> None:
+    if not has_balancer:
         raise ConfigError("--copies changes a running cluster: use it on the balancer's host, after --join")
-    if (live := sum(server.state == ALIVE for server in _status(settings).servers)) < copies:
+    if (live := sum(server.state == ALIVE for server in status_of(settings).servers)) < copies:
         raise DwsError(
             f"{copies} copies need {copies} live web servers, but the cluster has {live}, so uploads would"
             " fail; add hosts with `dws setup --join` first"
         )
 
 
-def _status(settings: Settings) -> ClusterStatus:
+def status_of(settings: Settings) -> ClusterStatus:
     with client_for(settings) as client:
         return client.status()

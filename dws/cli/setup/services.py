@@ -4,7 +4,7 @@ import http.client
 import time
 from collections.abc import Iterable
 from contextlib import closing, suppress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import psutil
 
@@ -14,6 +14,7 @@ from dws.cli.session import Session
 from dws.cli.settings import Settings
 from dws.cli.setup import system
 from dws.errors import ConfigError, DwsError, Refused
+from dws.host.roster import DEFAULT_PORT
 from dws.https.settings import HTTP_PORT, HTTPS_PORT, HttpsSettings
 from dws.protocol.messages import ALIVE, ClusterStatus
 from dws.supervisor.options import BALANCER_PORTS
@@ -22,13 +23,14 @@ from patterns.address import Address
 if TYPE_CHECKING:
     from dws.sdk.client import Client
 
+#: The service that runs all nodes of a host. Each of the other services runs one node.
+HOST: Final = "dws"
 BALANCER: Final = "dws-balancer"
 GATEWAY: Final = "dws-gateway"
 #: A web server's unit is this prefix and the server's name.
 WEBSERVER: Final = "dws-webserver@"
-BALANCER_PORT: Final = 5600
 
-_START_TIMEOUT_S: Final = 120.0
+START_TIMEOUT_S: Final = 120.0
 _PROBE_TIMEOUT_S: Final = 2.0
 _POLL_S: Final = 0.2
 
@@ -40,44 +42,55 @@ def gateway_values(settings: Settings) -> Values:
     return resolve(session, "gateway")
 
 
+class Front(NamedTuple):
+    """Where a gateway listens."""
+
+    https: HttpsSettings
+    main: Address
+    dashboard: Address | None
+
+    @classmethod
+    def of(cls, values: Values) -> "Front":
+        # The authority's root certificate affects no port, and may not be installed yet.
+        https = https_settings("gateway", values | {"acme_ca": None}, has_keys=True)
+        main = Address(values["bind"], gateway_port(values.get("port"), values, https))
+        return cls(https, main, Address.parse(values["dashboard"]) if values["dashboard"] else None)
+
+    @property
+    def listeners(self) -> list[Address]:
+        public = [Address(self.main.host, it) for it in (self.main.port, self.https.redirect_port) if it > 0]
+        return [*public, self.dashboard] if self.dashboard else public
+
+    @property
+    def plain(self) -> Address | None:
+        """Where the gateway serves its dashboard and health checks without TLS, if anywhere."""
+        return self.dashboard or (None if self.https.is_https or not self.main.port else self.main)
+
+
+def role_of(unit: str) -> str:
+    return unit.removeprefix("dws-").partition("@")[0]
+
+
 def listeners_of(unit: str, settings: Settings) -> list[Address]:
-    """Return where a service listens. A port that the service picks by itself is left out."""
-    get = settings.of(unit.removeprefix("dws-").partition("@")[0]).get
-    ports, dashboard = [], ""
+    """Return where a node's service listens. A port that the service picks by itself is left out."""
+    if unit == GATEWAY:
+        return Front.of(gateway_values(settings)).listeners
+    get, ports = settings.of(role_of(unit)).get, []
     if unit == BALANCER:
-        ports = [(get("serve.port") or BALANCER_PORT) + offset for offset in range(BALANCER_PORTS)]
+        ports = [(get("serve.port") or DEFAULT_PORT) + offset for offset in range(BALANCER_PORTS)]
     elif unit.startswith(WEBSERVER):
         ports = [get("serve.port") or 0, get("serve.jobs_port")]
-    elif unit == GATEWAY:
-        https, port = gateway_front(settings)
-        ports, dashboard = [port, https.redirect_port], get("serve.dashboard")
-    listeners = [Address(get("serve.bind"), port) for port in ports if port > 0]
-    return [*listeners, Address.parse(dashboard)] if dashboard else listeners
+    return [Address(get("serve.bind"), port) for port in ports if port > 0]
 
 
-def plain_http_listener(settings: Settings) -> Address | None:
-    """Return where the gateway serves its dashboard and health checks without TLS, if anywhere."""
-    get = settings.of("gateway").get
-    if dashboard := get("serve.dashboard"):
-        return Address.parse(dashboard)
-    https, port = gateway_front(settings)
-    return None if https.is_https or not port else Address(get("serve.bind"), port)
-
-
-def gateway_front(settings: Settings) -> tuple[HttpsSettings, int]:
-    """Return the gateway's HTTPS settings and its main port."""
-    # The authority's root certificate affects no port, and may not be installed yet.
-    values = gateway_values(settings) | {"acme_ca": None}
-    https = https_settings("gateway", values, has_keys=True)
-    return https, gateway_port(values["port"], values, https)
-
-
-def check_ports(unit: str, listeners: Iterable[Address]) -> None:
-    """Raise DwsError if a service could not listen on these addresses. Port 0 tests only the host."""
+def check_ports(unit: str, listeners: Iterable[Address], held: Iterable[Address] = ()) -> None:
+    """Raise DwsError if a service could not listen on these addresses. It already has the `held` ports."""
     from dws.httpd.server import listen
 
+    held_ports = {each.port for each in held}
     for listener in listeners:
-        port = listener.port
+        # Port 0 still tests the address.
+        port = 0 if listener.port in held_ports else listener.port
         try:
             listen(listener.host, port).close()
         except Refused:
@@ -99,18 +112,18 @@ def _program_on(port: int) -> str:
 
 def wait_until_ready(units: list[str], settings: Settings, client: "Client") -> ClusterStatus:
     """Wait until the services work. Raise DwsError with a service's log if it exits or takes too long."""
-    deadline = time.monotonic() + _START_TIMEOUT_S
+    deadline = time.monotonic() + START_TIMEOUT_S
     for unit in units:
         while not _is_ready(unit, settings, client):
             if exited := next(filter(system.has_exited, units), ""):
-                raise _start_error(exited, "exited")
+                raise start_error(exited, "exited")
             if time.monotonic() > deadline:
-                raise _start_error(unit, f"is not ready after {_START_TIMEOUT_S:.0f} s")
+                raise start_error(unit, f"is not ready after {START_TIMEOUT_S:.0f} s")
             time.sleep(_POLL_S)
     return client.status()
 
 
-def _start_error(unit: str, what: str) -> DwsError:
+def start_error(unit: str, what: str) -> DwsError:
     return DwsError(
         f"{unit} {what}. Fix the cause, and run `dws setup` again. The last lines of `journalctl -u {unit}`"
         f" are:\n{system.log_tail(unit)}"
@@ -119,7 +132,7 @@ def _start_error(unit: str, what: str) -> DwsError:
 
 def _is_ready(unit: str, settings: Settings, client: "Client") -> bool:
     try:
-        if unit == GATEWAY and (plain := plain_http_listener(settings)):
+        if unit == GATEWAY and (plain := Front.of(gateway_values(settings)).plain):
             with closing(http.client.HTTPConnection(str(plain), timeout=_PROBE_TIMEOUT_S)) as connection:
                 connection.request("GET", "/_dws/readyz")
                 return connection.getresponse().status == http.HTTPStatus.OK

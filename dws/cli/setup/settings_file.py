@@ -3,33 +3,38 @@
 A later run changes a setting only if it is unset or still has the value that the first run gave it.
 """
 
+import re
 import tomllib
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from dws.cli.settings import SYSTEM_FILE, Settings
 from dws.cli.setup.toml_edit import toml_text, values_of, with_value
 from dws.errors import ConfigError
+from dws.host.directory import HostDirectory
 from dws.protocol.config import PROXY, Config
 
+DIRECTORY: Final = HostDirectory(Path("/var/lib/dws"))
 KEYS_FILE: Final = SYSTEM_FILE.with_name("keys")
 ACME_CA_FILE: Final = SYSTEM_FILE.with_name("acme-ca.pem")
 ENVIRONMENT_FILE: Final = SYSTEM_FILE.with_name("dws.env")
 
-#: Lines of dws.env, which only the services read. With `copies = 1` in dws.toml, `dws put` would request one
-#: copy explicitly, and its pages would keep one copy when the cluster grows.
+#: The lines in dws.env of a lone host that has a service for each node.
 ONE_COPY: Final = (
     "# This cluster stores one copy of each page. `dws setup --copies 2` removes this line and the next.",
     "DWS_COPIES=1",
 )
 
 _LOOPBACK: Final = "127.0.0.1"
+_GATEWAY_BIND: Final = "serve.gateway.bind"
 _INITIAL: Final[dict[str, object]] = {
     "keys": str(KEYS_FILE),
     "serve.webserver.http_port": -1,
     "serve.gateway.mode": PROXY,
-    "serve.gateway.bind": _LOOPBACK,
 }
+#: The values that `dws setup` writes by itself, and that a later flag may therefore replace.
+_REPLACEABLE: Final[dict[str, object]] = {_GATEWAY_BIND: _LOOPBACK, "serve.no_http": True}
 #: A reverse proxy publishes the gateway's port, so the dashboard gets another.
 _BEHIND_PROXY: Final[dict[str, object]] = {
     "serve.gateway.trust_proxy": [_LOOPBACK],
@@ -45,57 +50,89 @@ class Options(NamedTuple):
     acme_ca: Path | None = None
     private_address: str = ""
     join: str = ""
-    """The endpoints of the cluster to join."""
+    """The endpoints of a cluster to join with a copy of its key file."""
+    invitation: str = ""
+    hostname: str = ""
+    peers: str = ""
+    place: str = ""
+    disks: tuple[Path, ...] = ()
     name: str = ""
     copies: int = 0
 
 
-def settings_of(text: str) -> Settings:
+def settings_of(text: str, variables: Mapping[str, str] | None = None) -> Settings:
     """Parse and validate a settings file. The caller's environment is ignored, as it is by the services."""
     try:
-        return Settings({}, tomllib.loads(text), str(SYSTEM_FILE))
+        return Settings(variables or {}, tomllib.loads(text), str(SYSTEM_FILE))
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"{SYSTEM_FILE} is not valid TOML: {error}") from None
 
 
-def created(template: str, options: Options) -> str:
+def variables_of(environment_text: str) -> dict[str, str]:
+    """Return the `DWS_` variables in the text of dws.env."""
+    lines = re.findall(r"^[ \t]*(DWS_\w+)[ \t]*=(.*)", environment_text, re.M)
+    return {name: value.strip().strip("\"'") for name, value in lines}
+
+
+def without_one_copy(environment_text: str) -> str:
+    return "".join(f"{line}\n" for line in environment_text.splitlines() if line not in ONE_COPY)
+
+
+def created(template: str, balancer: str, is_https: bool) -> str:
     """Return a new settings file, based on the commented one that comes with the systemd units."""
-    for key, value in (_INITIAL if options.acme else _INITIAL | _BEHIND_PROXY).items():
+    for key, value in ({"balancer": balancer} | _INITIAL | ({} if is_https else _BEHIND_PROXY)).items():
         template = with_value(template, key, value)
     return template
 
 
-def with_options(text: str, options: Options, own_balancer: str) -> str:
+def with_options(text: str, options: Options, own_balancer: str = "", is_https: bool = False) -> str:
     """Return the settings file with the options applied. Raise ConfigError if one conflicts with the file.
 
     Args:
-        own_balancer: The endpoint of a balancer that listens on `options.private_address`.
+        own_balancer: The endpoint of a separate balancer service that listens on `options.private_address`.
+        is_https: True if the cluster's shared settings make every gateway serve HTTPS.
     """
     current = values_of(text)
     # The settings that a flag names must take its value. Those that it only implies yield to an edit.
     named: dict[str, object] = {
         "balancer": options.join,
+        "place": options.place,
         "serve.bind": options.private_address,
+        "serve.balancer.peers": options.peers,
+        "serve.gateway.hostname": options.hostname,
         "serve.gateway.acme": options.acme,
         "serve.gateway.acme_directory": options.acme_directory,
         "serve.gateway.acme_ca": options.acme_ca and str(ACME_CA_FILE),
     }
     if options.copies != current.get("config.copies", Config().copies):
         named["config.copies"] = options.copies
-    implied: dict[str, object] = {}
-    if options.acme and "serve.gateway.acme" not in current:
-        implied |= {"serve.gateway.bind": "::", "serve.gateway.dashboard": f"{_LOOPBACK}:8080"}
-    if options.private_address and not options.join:
-        implied["balancer"] = own_balancer
     named = {key: value for key, value in named.items() if value}
-    for key, value in (implied | named).items():
+    for key, value in (_implied(current, options, own_balancer, is_https) | named).items():
         if current.get(key) == value:
             continue
-        if current.get(key) in (None, _INITIAL.get(key)):
+        if current.get(key) in (None, _REPLACEABLE.get(key)):
             text = with_value(text, key, value)
         elif key in named:
             raise ConfigError(
                 f"{SYSTEM_FILE} sets {key} to {toml_text(current[key])}, and dws setup does not overwrite it."
-                f" To use {toml_text(value)}, edit the file and run: systemctl restart 'dws-*'"
+                f" To use {toml_text(value)}, edit the file and run: systemctl restart 'dws*'"
             )
+    listed = settings_of(text).get("serve.disks")
+    if new := [path for path in dict.fromkeys(options.disks) if path not in listed]:
+        text = with_value(text, "serve.disks", [str(path) for path in (*listed, *new)])
     return text
+
+
+def _implied(
+    current: Mapping[str, object], options: Options, own_balancer: str, is_https: bool
+) -> dict[str, object]:
+    implied: dict[str, object] = {}
+    if options.private_address and own_balancer:
+        implied["balancer"] = own_balancer
+    if options.private_address and "serve.bind" not in current and not is_https:
+        implied[_GATEWAY_BIND] = _LOOPBACK
+    if options.acme:
+        implied["serve.no_http"] = None
+    if options.acme and "serve.gateway.acme" not in current:
+        implied |= {_GATEWAY_BIND: "::", "serve.gateway.dashboard": f"{_LOOPBACK}:8080"}
+    return implied

@@ -1,12 +1,16 @@
 """The changes that `dws setup` makes to the operating system: a user, files and systemd services."""
 
+import fcntl
 import os
 import shutil
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
+from dws.cli import output
 from dws.errors import ConfigError, DwsError
 from dws.runtime.optional_dependencies import has_tokens, how_to_install, is_installed
 from dws.stores.atomic_files import write_atomic
@@ -15,11 +19,12 @@ from dws.stores.atomic_files import write_atomic
 PREFIX: Final = Path("/opt/dws")
 SHIPPED: Final = PREFIX / "share/dws/systemd"
 USER: Final = "dws"
+UNITS: Final = Path("/etc/systemd/system")
 
-_UNITS: Final = Path("/etc/systemd/system")
 _COMMAND: Final = Path("/usr/local/bin/dws")
 #: This directory exists only if systemd is the init system; see sd_booted(3).
 _SYSTEMD_RUNS: Final = Path("/run/systemd/system")
+_LOCK: Final = Path("/run/dws-setup.lock")
 _LOG_LINES: Final = 10
 
 
@@ -28,7 +33,7 @@ def check_host() -> None:
     if os.geteuid() != 0:
         raise DwsError("dws setup must run as root, because it creates a user and systemd services; use sudo")
     if not _SYSTEMD_RUNS.is_dir():
-        raise DwsError("dws setup needs systemd, which is not running here; use `dws cluster run` instead")
+        raise DwsError("dws setup needs systemd, which is not running here; use `dws host run` instead")
     if Path(sys.prefix).resolve() != PREFIX.resolve() or not SHIPPED.is_dir():
         raise ConfigError(
             f"the systemd services run {PREFIX}/bin/dws, but this dws is in {sys.prefix} or is an editable"
@@ -40,12 +45,24 @@ def check_host() -> None:
         raise DwsError(f"the user {USER} cannot run {PREFIX}/bin/dws; run: chmod -R a+rX {PREFIX}")
 
 
+@contextmanager
+def only_setup() -> Iterator[None]:
+    """Keep a second `dws setup` from running at the same time."""
+    _LOCK.touch(0o600)
+    with _LOCK.open() as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise DwsError("another `dws setup` is running on this host; wait until it has ended") from None
+        yield
+
+
 def install() -> None:
     """Create the user, the systemd units and the `dws` command, as far as they are missing."""
     _run("systemd-sysusers", str(SHIPPED / "dws.sysusers"))
     for unit in SHIPPED.glob("*.service"):
-        if not os.path.lexists(_UNITS / unit.name):
-            write(_UNITS / unit.name, unit.read_text("utf-8"))
+        if not os.path.lexists(UNITS / unit.name):
+            write(UNITS / unit.name, unit.read_text("utf-8"))
     systemctl("daemon-reload")
     if not os.path.lexists(_COMMAND):
         _COMMAND.parent.mkdir(parents=True, exist_ok=True)
@@ -62,6 +79,31 @@ def write(path: Path, text: str) -> None:
     write_atomic(path, text, mode=path.stat().st_mode & 0o777 if path.exists() else 0o644, keep_owner=True)
 
 
+def update(path: Path, text: str) -> bool:
+    """Write a file and tell the user, unless the file has this text. Return True if it was written."""
+    if text == read(path):
+        return False
+    path.parent.mkdir(exist_ok=True)
+    write(path, text)
+    output.say(f"wrote {path}")
+    return True
+
+
+def link(path: Path, target: Path) -> None:
+    """Atomically make `path` a symbolic link to `target`."""
+    partial = path.with_name(f"{path.name}.new")
+    partial.unlink(missing_ok=True)
+    partial.symlink_to(target)
+    partial.replace(path)
+
+
+def give_directory(path: Path) -> None:
+    """Make the services' user the owner of a directory and of its entries, without following their links."""
+    path.mkdir(mode=0o750, exist_ok=True)
+    entries = (str(each) for each in path.iterdir() if each.name != "lost+found")
+    _run("chown", "--no-dereference", f"{USER}:{USER}", str(path.resolve()), *entries)
+
+
 def give_to_services(path: Path) -> None:
     """Make the user that runs the services the owner of a file, and let that user enter its directory."""
     shutil.chown(path, USER, USER)
@@ -70,17 +112,17 @@ def give_to_services(path: Path) -> None:
 
 
 def enabled_units() -> list[str]:
-    """Return the dws services that start at boot, such as `dws-webserver@web-1`."""
-    return sorted(path.stem for path in (_UNITS / "multi-user.target.wants").glob("dws-*.service"))
+    """Return the services of single nodes that start at boot, such as `dws-webserver@web-1`."""
+    return sorted(path.stem for path in (UNITS / "multi-user.target.wants").glob("dws-*.service"))
 
 
 def is_active(unit: str) -> bool:
-    return _property(unit, "ActiveState") == "active"
+    return unit_property(unit, "ActiveState") == "active"
 
 
 def has_exited(unit: str) -> bool:
     """Return True if the service's process has ended, even if systemd is about to restart it."""
-    return _property(unit, "SubState") in ("auto-restart", "failed", "dead")
+    return unit_property(unit, "SubState") in ("auto-restart", "failed", "dead")
 
 
 def log_tail(unit: str) -> str:
@@ -91,7 +133,7 @@ def systemctl(*arguments: str) -> str:
     return _run("systemctl", *arguments)
 
 
-def _property(unit: str, name: str) -> str:
+def unit_property(unit: str, name: str) -> str:
     return systemctl("show", "--value", f"--property={name}", unit)
 
 

@@ -21,11 +21,11 @@ def with_value(text: str, key: str, value: object) -> str:
     """Return `text` with the dotted `key` set to `value`, and all other values unchanged.
 
     The new line replaces the key's line or its commented-out example, or else starts the key's table. Raises
-    ConfigError if the layout does not allow that, as with an inline table.
+    ConfigError if the layout does not allow that, as with an inline table. None removes the key.
     """
     table, _, name = key.rpartition(".")
     lines = text.splitlines()
-    line = f"{name} = {toml_text(value)}"
+    line = "" if value is None else f"{name} = {toml_text(value)}"
     if (rows := _rows_of(lines, table)) is None:
         lines += ["", f"[{table}]", line]
     else:
@@ -35,10 +35,12 @@ def with_value(text: str, key: str, value: object) -> str:
         else:
             lines.insert(rows.start, line)
     changed = "\n".join([*lines, ""])
+    expected = {name: each for name, each in (values_of(text) | {key: value}).items() if each is not None}
     with suppress(tomllib.TOMLDecodeError):
-        if values_of(changed) == values_of(text) | {key: value}:
+        if values_of(changed) == expected:
             return changed
-    raise ConfigError(f"cannot change {key} in the settings file; set it to {toml_text(value)} in an editor")
+    remedy = "remove it" if value is None else f"set it to {toml_text(value)}"
+    raise ConfigError(f"cannot change {key} in the settings file; {remedy} in an editor")
 
 
 def toml_text(value: object) -> str:

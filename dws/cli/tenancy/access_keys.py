@@ -21,6 +21,7 @@ from dws.tenancy.validation import is_bucket
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
+    from dws.sdk.config_calls import Credentials
     from dws.tenancy.records import AccessKey
 
 _Prefixes = tuple[str, ...]
@@ -93,13 +94,18 @@ def create(
         if session.json:
             output.emit_json(key.document | {"secret": made.secret, "token": made.token})
         else:
-            output.data(f"AWS_ACCESS_KEY_ID={shlex.quote(key.id)}")
-            output.data(f"AWS_SECRET_ACCESS_KEY={shlex.quote(made.secret)}")
-            output.data(f"DWS_TOKEN={shlex.quote(made.token)}")
+            print_credentials(made)
         until = f"until {output.time_text(key.expires_at)} UTC" if key.expires_at else "until it is revoked"
         output.say(f"created the access key {key.name}: {output.printable(key.grants_text)}, {until}")
         output.say("save the secret now; it cannot be shown again")
         _warn_of_missing_buckets(client, Principal.of_key(FrontEnd.HTTP, key))
+
+
+def print_credentials(made: "Credentials") -> None:
+    """Print a new access key as variables for a shell."""
+    output.data(f"AWS_ACCESS_KEY_ID={shlex.quote(made.key.id)}")
+    output.data(f"AWS_SECRET_ACCESS_KEY={shlex.quote(made.secret)}")
+    output.data(f"DWS_TOKEN={shlex.quote(made.token)}")
 
 
 @access_key.command(epilog="\b\nExamples:\n  dws access-key ls\n")

@@ -1,0 +1,54 @@
+"""The files that tie a host's directory to dws.service. Every function can be repeated."""
+
+import os
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+from dws.auth.keys import ClusterKeys
+from dws.cli.settings import SYSTEM_FILE
+from dws.cli.setup import system
+from dws.cli.setup.services import BALANCER, GATEWAY, HOST
+from dws.cli.setup.settings_file import DIRECTORY, KEYS_FILE, settings_of
+from dws.protocol.addresses import split_list
+
+#: Lets the service write to its disks. Its existence shows that the host's directory was once complete.
+DROP_IN: Final = system.UNITS / f"{HOST}.service.d/setup.conf"
+#: /etc/dws/keys is only a link, so a backup of /etc/dws needs this copy.
+SAVED_KEYS: Final = KEYS_FILE.with_name("keys.saved")
+
+
+def is_host() -> bool:
+    """Return True if this machine has dws.service, has begun to get it, or has the settings for it."""
+    balancers = split_list(settings_of(system.read(SYSTEM_FILE)).get("balancer"))
+    return DROP_IN.exists() or DIRECTORY.roster_file.exists() or DIRECTORY.balancers_url in balancers
+
+
+def provided_keys() -> Path | None:
+    """Return the key file that the operator has put into /etc/dws or restored there, if any."""
+    return next(filter(Path.exists, (KEYS_FILE, SAVED_KEYS)), None)
+
+
+def adopt_keys(source: Path) -> None:
+    """Copy a key file into the host's directory, where the service can replace it during a rotation."""
+    DIRECTORY.path.mkdir(exist_ok=True)
+    ClusterKeys.load(source).save(DIRECTORY.keys)
+
+
+def hand_over(keys: Path = KEYS_FILE) -> None:
+    """Give the host's complete directory to the service, and make `keys` a link to its key file."""
+    system.give_directory(DIRECTORY.path)
+    SAVED_KEYS.parent.mkdir(exist_ok=True)
+    ClusterKeys.load(DIRECTORY.keys).save(SAVED_KEYS)
+    if keys.resolve() != DIRECTORY.keys.resolve():
+        system.link(keys, DIRECTORY.keys)
+    system.give_to_services(keys)
+    # Scripts that restart these services keep working, and nobody starts a second node by mistake.
+    for unit in (BALANCER, GATEWAY):
+        system.link(system.UNITS / f"{unit}.service", Path(f"{HOST}.service"))
+
+
+def drop_in_text(disks: Iterable[Path]) -> str:
+    # With the minus sign, the service also starts while a disk is missing.
+    paths = "".join(f'ReadWritePaths="-{os.path.realpath(disk)}"\n' for disk in disks)
+    return f"# Written by `dws setup`. Make your own changes with `systemctl edit dws`.\n[Service]\n{paths}"

@@ -1,0 +1,149 @@
+"""What `dws setup` does on a host with dws.service. It refuses here, before it changes anything."""
+
+from pathlib import Path
+from typing import NamedTuple
+
+from zmq.utils import z85
+
+from dws.auth.keys import ClusterKeys
+from dws.cli.hosts.run_checks import check_address, check_settings
+from dws.cli.hosts.run_settings import host_options
+from dws.cli.session import Session
+from dws.cli.settings import SYSTEM_FILE
+from dws.cli.setup import host_files, plan, services, settings_file, system
+from dws.cli.setup.services import HOST, Front
+from dws.cli.setup.settings_file import ACME_CA_FILE, DIRECTORY, ENVIRONMENT_FILE, Options, settings_of
+from dws.errors import ConfigError, Refused, WrongCluster
+from dws.host.agent.founding import check_unused
+from dws.host.agent.options import LOOPBACK, HostOptions
+from dws.host.agent.own_changes import check_options, planned_move
+from dws.host.agent.roster_feed import unpublished
+from dws.host.agent.shared_settings import gateway_values
+from dws.host.agent.wanted import gateway_settings
+from dws.host.disks import refuse_other_files, refuse_overlap
+from dws.host.etcd.seats import own_entry
+from dws.host.joining.admission import port_range
+from dws.host.joining.invitation import Invitation
+from dws.host.roster import DEFAULT_PORT, Host, Roster
+from dws.settings.declarations import uses_cluster_certificates
+from dws.stores.mounts import refuse_unmounted
+from dws.supervisor.node_group import GATEWAY
+from patterns.address import Address
+
+
+class HostPlan(NamedTuple):
+    files: dict[Path, str]
+    """The text of each file that the service reads at its start."""
+    host: HostOptions
+    """The options that `dws host run` gets from those files."""
+
+
+def make_host_plan(options: Options) -> HostPlan:
+    """Return the files that result from the options. Raise DwsError if the host could not run with them."""
+    roster = DIRECTORY.roster()
+    shared = roster.settings if roster else {}
+    is_https = bool(options.acme) or uses_cluster_certificates(gateway_values(shared))
+    old_text = plan.settings_text(DIRECTORY.balancers_url, is_https)
+    # The roster holds the copies, and the address of a host that joins.
+    address = options.private_address
+    if options.invitation and (roster is None or this_host(roster).address == address):
+        address = ""
+    written = options._replace(copies=0, join="", private_address=address)
+    text = settings_file.with_options(old_text, written, is_https=is_https)
+    host = service_options(text, system.read(ENVIRONMENT_FILE), options.acme_ca)
+    check_address(host)
+    check_settings(DIRECTORY, host, shared)
+    if roster:
+        _check_member(roster, options, host)
+    else:
+        _check_new(options, host)
+    _check_disks(options.disks, host.disks)
+    if options.copies:
+        _check_copies(old_text, options.copies, roster)
+    held = []
+    if system.is_active(HOST):
+        held = _gateway_listeners(service_options(old_text, system.read(ENVIRONMENT_FILE)), shared)
+    services.check_ports(HOST, _gateway_listeners(host, shared | unpublished(DIRECTORY, host.shared)), held)
+    files = {ACME_CA_FILE: plan.acme_ca_text(options), SYSTEM_FILE: text}
+    return HostPlan(files | {host_files.DROP_IN: host_files.drop_in_text(host.disks)}, host)
+
+
+def service_options(settings_text: str, environment_text: str, acme_ca: Path | None = None) -> HostOptions:
+    """Return the options of dws.service with these files. `acme_ca` is a file that is not installed yet."""
+    session = Session()
+    variables = settings_file.variables_of(environment_text) | {"DWS_KEYS": str(DIRECTORY.keys)}
+    session.settings = settings_of(settings_text, variables)
+    if acme_ca:
+        session.flags["serve.acme_ca"] = str(acme_ca)
+    return host_options(session, DIRECTORY, (), rebuild=False)
+
+
+def this_host(roster: Roster) -> Host:
+    if host := own_entry(DIRECTORY, roster):
+        return host
+    raise Refused(
+        f"this host was removed from its cluster. To join again, empty {DIRECTORY.path} and the host's other"
+        " disks, and use a new invitation"
+    )
+
+
+def _gateway_listeners(host: HostOptions, shared: dict[str, str]) -> list[Address]:
+    return Front.of(gateway_settings(host, shared)).listeners if GATEWAY in host.nodes else []
+
+
+def _check_member(roster: Roster, options: Options, host: HostOptions) -> None:
+    entry = this_host(roster)
+    if options.join and not set(options.join.split(",")) & set(roster.balancers):
+        raise ConfigError("--join is for a new host, but this host belongs to a cluster with other balancers")
+    if options.name not in ("", entry.name):
+        raise ConfigError(f"--name cannot rename a host; this one is called {entry.name}")
+    check_options(roster, entry, host, unpublished(DIRECTORY, host.shared))
+    planned_move(roster, entry, host, has_address=True)
+    _check_invitation(options.invitation)
+
+
+def _check_new(options: Options, host: HostOptions) -> None:
+    if options.join:
+        raise ConfigError(
+            f"{SYSTEM_FILE} is for dws.service, so --join needs the output of `dws host invite`"
+        )
+    check_unused(DIRECTORY)
+    _check_invitation(options.invitation)
+    if options.invitation:
+        return
+    if host_files.DROP_IN.exists():
+        raise Refused(
+            f"this host was set up before, but {DIRECTORY.roster_file} is missing: mount its disk. If the"
+            f" data is lost, use --join INVITATION, or delete {host_files.DROP_IN} to start an empty cluster"
+        )
+    ports = port_range(host.port or DEFAULT_PORT, 1 + len(host.disks))
+    services.check_ports(HOST, [Address(host.bind or host.address or LOOPBACK, port) for port in ports])
+
+
+def _check_invitation(invitation: str) -> None:
+    if not (invitation and (keys := host_files.provided_keys())):
+        return
+    if ClusterKeys.load(keys).identity.public != z85.encode(Invitation.parse(invitation).cluster_key):
+        raise WrongCluster(
+            f"{keys} belongs to another cluster than the invitation. To give that cluster up, run `systemctl"
+            f" stop {HOST}`, and move {keys.parent} and {DIRECTORY.path} away"
+        )
+
+
+def _check_disks(given: tuple[Path, ...], listed: tuple[Path, ...]) -> None:
+    refuse_overlap([DIRECTORY.balancer, DIRECTORY.gateway, DIRECTORY.etcd, *listed])
+    for path in given:
+        refuse_overlap([DIRECTORY.webserver, path])
+        refuse_unmounted(path)
+        if not path.parent.is_dir():
+            raise ConfigError(f"--disk: {path.parent} is missing: mount the disk, or create that directory")
+        refuse_other_files(path)
+
+
+def _check_copies(settings_text: str, copies: int, roster: Roster | None) -> None:
+    plan.check_copies(settings_of(settings_text), copies, has_balancer=system.is_active(HOST))
+    if roster and copies < roster.copies:
+        raise ConfigError(
+            f"--copies only raises the copies, and the cluster keeps {roster.copies}. To lower them, set"
+            f" `copies` in {SYSTEM_FILE} and run: systemctl restart {HOST}"
+        )

@@ -1,0 +1,171 @@
+"""`dws setup` on a host with dws.service. After an interruption at any step, it can run again."""
+
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from dws.auth.keys import ClusterKeys, admin_key
+from dws.cli import output
+from dws.cli.setup import host_files, packaged_etcd, report, system
+from dws.cli.setup.host_plan import HostPlan, make_host_plan, this_host
+from dws.cli.setup.services import HOST, START_TIMEOUT_S, Front, start_error
+from dws.cli.setup.settings_file import DIRECTORY, Options
+from dws.errors import DwsError
+from dws.host.agent.founding import found
+from dws.host.agent.options import HostOptions
+from dws.host.agent.shared_settings import PEERS
+from dws.host.agent.wanted import gateway_settings
+from dws.host.etcd.seats import can_vote
+from dws.host.joining.join import join
+from dws.host.overview.health import is_settled, problems_of
+from dws.host.overview.observe import observe
+from dws.host.overview.snapshot import Snapshot
+from dws.host.overview.survival import survival
+from dws.host.roster import DEFAULT_PORT, VOTERS, HostState, Roster
+from dws.host.roster_store import RosterStore
+from dws.sdk.client import connect
+from dws.supervisor.node_group import GATEWAY
+
+#: Exists from a change of the settings until the restart, so that an interruption does not lose the restart.
+_NEEDS_RESTART: Final = Path("/run/dws-setup.restart")
+_REQUEST_TIMEOUT_S: Final = 10.0
+_SETTLE_TIMEOUT_S: Final = 90.0
+_POLL_S: Final = 0.5
+
+
+def set_up(options: Options) -> None:
+    plan = make_host_plan(options)
+    saved = DIRECTORY.roster()
+    if not (can_vote() or PEERS in plan.host.shared or (saved and saved.external_peers)):
+        output.warn(
+            "etcd is not installed, and high availability needs it on three hosts. To add it now or later,"
+            " run: apt install etcd-server && dws setup"
+        )
+    system.install()
+    roster = saved or _found_or_join(options, plan.host)
+    if options.invitation:
+        # Only now is it known whether the cluster serves HTTPS.
+        plan = make_host_plan(options)
+    if options.copies:
+        with _open_roster() as store:
+            store.change(lambda roster: replace(roster, wanted_copies=options.copies))
+    _start(plan, options, roster)
+    seen = _wait_until_ready(options.copies)
+    if not seen.roster.external_peers:
+        packaged_etcd.disable_if_unused()
+    with _open_roster() as store:
+        _report(store, _settled(store, seen) if options.invitation else seen, plan.host, options)
+
+
+def _found_or_join(options: Options, host: HostOptions) -> Roster:
+    name, port = options.name or host.name, host.port or DEFAULT_PORT
+    address = host.address or options.private_address
+    if options.invitation:
+        return join(DIRECTORY, options.invitation, name=name, address=address, port=port)
+    if keys := host_files.provided_keys():
+        host_files.adopt_keys(keys)
+    return found(DIRECTORY, name, address, port)
+
+
+def _start(plan: HostPlan, options: Options, roster: Roster) -> None:
+    host_files.hand_over()
+    has_changes = any(text != system.read(path) for path, text in plan.files.items())
+    # The sandbox lets the service write only to the disks that exist when it starts.
+    has_new_disk = not all(map(Path.exists, options.disks))
+    if has_changes or has_new_disk or this_host(roster).can_vote != can_vote():
+        _NEEDS_RESTART.touch()
+    for disk in options.disks:
+        system.give_directory(disk)
+    for path, text in plan.files.items():
+        system.update(path, text)
+    system.systemctl("daemon-reload")
+    system.systemctl("enable", "--quiet", "--no-reload", HOST)
+    if _NEEDS_RESTART.exists() or not system.is_active(HOST):
+        output.say(f"starting {HOST}.service")
+        system.systemctl("restart", HOST)
+        _NEEDS_RESTART.unlink(missing_ok=True)
+
+
+@contextmanager
+def _open_roster() -> Iterator[RosterStore]:
+    key = admin_key(DIRECTORY.keys)
+    with connect(DIRECTORY.balancers_url, key=key, timeout_s=_REQUEST_TIMEOUT_S) as client:
+        yield RosterStore(client, ClusterKeys.load(DIRECTORY.keys))
+
+
+def _wait_until_ready(copies: int) -> Snapshot:
+    """Wait until this host works. Raise DwsError with its log if it exits or takes too long."""
+    deadline = time.monotonic() + START_TIMEOUT_S
+    while True:
+        try:
+            with _open_roster() as store:
+                seen = observe(store)
+            if not (obstacle := _obstacle(seen, copies)):
+                return seen
+        except DwsError as error:
+            obstacle = str(error)
+        if system.has_exited(HOST):
+            raise start_error(HOST, "exited")
+        if time.monotonic() > deadline:
+            raise start_error(HOST, f"is not ready after {START_TIMEOUT_S:.0f} s: {obstacle}")
+        time.sleep(_POLL_S)
+
+
+def _obstacle(seen: Snapshot, copies: int) -> str:
+    """Return what keeps this host from being ready, or ""."""
+    host = this_host(seen.roster)
+    if seen.status:
+        if seen.status.copies < copies:
+            return f"the cluster does not keep {copies} copies yet"
+        # A full disk is no failure of the start. It is the usual reason for adding another.
+        servers = [replace(server, disk_full=False) for server in seen.status.servers]
+        seen = replace(seen, status=replace(seen.status, servers=servers))
+    if problems := problems_of(host, seen):
+        return "; ".join(problems)
+    return "it is still starting" if host.state is HostState.JOINING or not seen.nodes_of(host) else ""
+
+
+def _settled(store: RosterStore, seen: Snapshot) -> Snapshot:
+    """Give the cluster some time to take this host into use, and return its state after that."""
+    output.say("waiting for the cluster to copy its pages and to share out its roles")
+    deadline = time.monotonic() + _SETTLE_TIMEOUT_S
+    while _is_improving(seen) and time.monotonic() < deadline:
+        time.sleep(_POLL_S)
+        seen = observe(store, seen.roster)
+    return seen
+
+
+def _is_improving(seen: Snapshot) -> bool:
+    """Return True if the cluster will soon survive more failures without the operator's help."""
+    roster, status = seen.roster, seen.status
+    if status is None:
+        return True
+    if seen.silent:
+        return False
+    if status.copies < (roster.wanted_copies or 2) or status.repair.missing:
+        return True
+    candidates = sum(bool(host.can_vote or roster.external_peers) for host in roster.hosts)
+    if candidates < VOTERS:
+        return status.copies > 1 and status.page_copies[1] > 0
+    return len(status.balancers) < VOTERS or not is_settled(seen)
+
+
+def _report(store: RosterStore, seen: Snapshot, host: HostOptions, options: Options) -> None:
+    status = seen.status or store.client.status()
+    gateway = gateway_settings(host, seen.roster.settings) if GATEWAY in host.nodes else None
+    report.running(status, Front.of(gateway) if gateway else None, this_host(seen.roster).address)
+    if gateway:
+        report.public_urls(gateway)
+    if options.hostname:
+        report.first_admin_key(store.client)
+    for each in seen.roster.hosts:
+        for problem in problems_of(each, seen):
+            output.warn(f"{each.name}: {problem}")
+    if seen.waiting_for:
+        output.say(f"The cluster is waiting for {seen.waiting_for}. `dws host ls` shows the progress.")
+    output.say(survival(seen).sentence)
+    output.say(f"next: {report.next_step(status)}")
