@@ -14,8 +14,8 @@ from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
+from os import urandom  # `secrets` would load OpenSSL into every web server, which takes 4 MiB
 from pathlib import Path
-from secrets import token_bytes
 from typing import Any, Final, Self
 
 import zmq
@@ -126,12 +126,12 @@ class ClusterKeys:
 
     @classmethod
     def new(cls, now: datetime) -> Self:
-        return cls(KeyPair.of(token_bytes(_SECRET_BYTES)), (Secret(token_bytes(_SECRET_BYTES), now),))
+        return cls(KeyPair.of(urandom(_SECRET_BYTES)), (Secret(urandom(_SECRET_BYTES), now),))
 
     def rotated(self, now: datetime, overlap: timedelta) -> Self:
         """Return these keys with a new secret added, and the old secrets set to expire after `overlap`. Nodes
         start to use the new secret after half that time, which leaves time to distribute the file."""
-        new = Secret(token_bytes(_SECRET_BYTES), now + overlap / 2)
+        new = Secret(urandom(_SECRET_BYTES), now + overlap / 2)
         before = (replace(secret, until=min(secret.until, now + overlap)) for secret in self.valid(now))
         return type(self)(self.identity, (new, *before))
 

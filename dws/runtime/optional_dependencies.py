@@ -3,7 +3,6 @@
 The suggested install command names the packages and not dws itself, so it works however dws was installed.
 """
 
-import importlib.metadata
 import importlib.util
 import shlex
 import sys
@@ -40,6 +39,8 @@ def how_to_install() -> str:
 
 
 def _packages() -> list[str]:
+    import importlib.metadata  # loaded on demand, to save memory in every node
+
     try:
         requirements = importlib.metadata.requires(_DISTRIBUTION) or []
     except importlib.metadata.PackageNotFoundError:
