@@ -51,16 +51,22 @@ class Session:
     @property
     def balancer(self) -> str:
         endpoint: str = self.settings.get("balancer", self.flags.get("balancer"))
-        return host.balancers_url if (host := self.host_of_keys) else endpoint
+        return host.balancers_url if not self._given_balancer and (host := self.host_of_keys) else endpoint
+
+    @property
+    def _given_balancer(self) -> str:
+        return self.settings.given("balancer", self.flags.get("balancer")) or ""
 
     @property
     def host_of_keys(self) -> "HostDirectory | None":
-        """The directory of `dws host run` that holds the key file, unless a setting names the balancer."""
-        if self.settings.given("balancer", self.flags.get("balancer")) or self.keys is None:
+        """The directory of `dws host run` that holds the key file, unless a setting names other balancers."""
+        if self.keys is None:
             return None
         from dws.host.directory import HostDirectory
 
         directory = HostDirectory(self.keys.resolve().parent)
+        if self._given_balancer and directory.balancers_url not in self._given_balancer.split(","):
+            return None
         files = directory.identity_file, directory.balancers_file
         return directory if all(map(os.path.isfile, files)) else None
 

@@ -248,7 +248,7 @@ def app(
     """
     if reload and session.flags.get("serve.port"):
         raise click.UsageError("--reload cannot be used with --port, because old and new processes overlap")
-    values = resolve(session, "app", pairs)
+    values = resolve(session, "app", pairs) | _on_host(session)
     check_announced(values["advertise"] or values["bind"])
     try:
         prefix = normalize_prefix(at)
@@ -351,6 +351,19 @@ def etcd(
     if host_data:
         run_seat(HostDirectory(host_data), member, data, cluster, bind)
     run(member, data, cluster, bind=bind)
+
+
+def _on_host(session: Session) -> Values:
+    """Return the balancers and the address for an app that uses the key file of `dws host run`."""
+    if (directory := session.host_of_keys) is None:
+        return {}
+    values: Values = {"balancer": session.balancer}
+    if not session.settings.of("app").given("serve.bind", session.flags.get("serve.bind")):
+        from dws.host.etcd.seats import own_entry
+
+        if (roster := directory.roster()) and (host := own_entry(directory, roster)):
+            values["bind"] = host.address
+    return values
 
 
 def _front_end_values(session: Session, role: str, pairs: tuple[str, ...]) -> Values:

@@ -32,6 +32,8 @@ _PROBLEM_MAX_CHARS: Final = 500
 def write_node_files(directory: HostDirectory, options: HostOptions, roster: Roster, host: Host) -> None:
     """Bring the files that the nodes read in line with the roster, which must be saved first."""
     _update(directory.balancers_file, "".join(f"{each}\n" for each in balancer_endpoints(roster, options)))
+    # Other users need this file, to connect with a client key.
+    directory.balancers_file.chmod(0o644)
     if roots := roster.settings.get(ACME_CA):
         _update(directory.acme_ca_file, roots)
     # A balancer that is about to stop must not be told to lead alone.
