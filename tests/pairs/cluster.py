@@ -10,6 +10,8 @@ import dws
 from dws.access.exposure import guarded_prefix
 from dws.auth.keys import ClusterKeys, admin_key
 from dws.cli.program import program
+from dws.host.directory import save_document
+from dws.nodes.directives import Directives
 from dws.protocol.config import Config
 from dws.protocol.messages import ALIVE, DEAD, PageVersion
 from dws.protocol.names import CONFIG_PREFIX, LOCKS
@@ -40,6 +42,8 @@ class Cluster:
         self.is_full = False
         self._nodes: dict[str, NodeProcess] = {}
         self._balancer = ""
+        self._directives = directory / "directives.json"
+        save_document(self._directives, Directives(CONFIG.copies))
         self._admin: dws.Client | None = None
 
     @property
@@ -113,6 +117,23 @@ class Cluster:
         self._kill(names)
         self._await_servers()
 
+    def replace_server(self, old: str, new: str, *, is_dead: bool) -> None:
+        """Take the steps of `dws host remove` after another host has joined."""
+        self._await_repair()
+        self.servers.insert(self.servers.index(old), new)
+        self.start_servers([new])
+        if not is_dead:
+            self.command("node", "drain", old)
+        self._kill([old])
+        self.servers.remove(old)
+        self._await_servers()
+        self.admin.forget(old)
+        self._await_repair()
+
+    def change_copies(self, copies: int) -> None:
+        save_document(self._directives, Directives(copies))
+        until(lambda: (now := self.admin.status()).copies == copies and not now.repair.missing, "the copies")
+
     def set_full(self, is_full: bool) -> None:
         """Restart the live web servers with or without a disk quota that they already exceed."""
         self._await_repair()
@@ -156,6 +177,7 @@ class Cluster:
         arguments = [role, "--data", str(data), "--keys", str(self.key_file), "--bind", "127.0.0.1", *flags]
         arguments += config_flags(CONFIG)
         arguments += BALANCER_FLAGS if role == "balancer" else ["--balancer", self._balancer]
+        arguments += ["--directives", str(self._directives)] if role == "balancer" else []
         log = self.directory / f"{name}.log"
         self._nodes[name] = NodeProcess(name, role, arguments, data, log, Backoff())
         self._nodes[name].start()

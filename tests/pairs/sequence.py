@@ -9,7 +9,7 @@ from random import Random
 from tests.pairs.cluster import Cluster
 from tests.pairs.invariants import INVARIANTS
 from tests.pairs.model import Model
-from tests.pairs.operations import buckets, disasters, files, sites
+from tests.pairs.operations import buckets, disasters, files, membership, sites
 from tests.pairs.step import Operation, Step
 
 BUCKET_NAMES = ("shop", "blog")
@@ -19,6 +19,8 @@ OPERATIONS = [
     for each in vars(module).values()
     if isinstance(each, Operation)
 ]
+MEMBERSHIP_CHANGES = {it: it.weight for it in (membership.replace_server, membership.lower_and_raise_copies)}
+MEMBERSHIP_CHANGE_SHARE = 0.04
 
 
 def run_sequence(seed: int, step_count: int, directory: Path) -> None:
@@ -34,6 +36,10 @@ def run_sequence(seed: int, step_count: int, directory: Path) -> None:
             name = BUCKET_NAMES[number] if is_setup else random.choices(BUCKET_NAMES, (3, 1))[0]
             step = Step(number, cluster, model, name, Random(random.random()))
             take(step, buckets.create_bucket if is_setup else draw(step, weights))
+            # These changes leave the model as it is, so one check covers both operations.
+            if cluster.is_healthy and step.random.random() < MEMBERSHIP_CHANGE_SHARE:
+                step.notes.clear()
+                take(step, draw(step, MEMBERSHIP_CHANGES))
             check(step)
 
 
