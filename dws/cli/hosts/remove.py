@@ -46,7 +46,7 @@ def remove(session: Session, /, name: str, force: bool, no_wait: bool, cancel: b
     if cancel and (force or no_wait):
         raise click.UsageError("--cancel cannot be combined with --force or --no-wait")
     with open_roster(session) as store:
-        host = _named(store.read(), name)
+        host = _named(_read(store), name)
         if cancel:
             _cancel(store, name)
             state = "staying"
@@ -57,6 +57,14 @@ def remove(session: Session, /, name: str, force: bool, no_wait: bool, cancel: b
                 output.say(f"{host.name} still has the cluster's key file and pages; erase its disks")
             state = "leaving" if no_wait else "removed"
     session.print_result({"name": host.name, "state": state}, f"{host.name} is {state}; see `dws host ls`")
+
+
+def _read(store: RosterStore) -> Roster:
+    try:
+        return store.read()
+    except (Unreachable, TimedOut, TryAgain):
+        output.say("a removal needs a leading balancer; if none can return, see `dws host recover --help`")
+        raise
 
 
 def _named(roster: Roster, name: str) -> Host:
