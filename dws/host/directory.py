@@ -1,5 +1,6 @@
 """The files in a host's data directory."""
 
+import os
 from pathlib import Path
 from typing import TypeVar
 
@@ -55,6 +56,15 @@ class HostDirectory:
 
     def save_roster(self, roster: Roster) -> None:
         save_document(self.roster_file, roster)
+
+
+def directory_of_keys(key_file: Path) -> HostDirectory | None:
+    """Return the directory of the host whose key file this is, or is a link to."""
+    for file in (key_file.absolute(), key_file.resolve()):
+        directory = HostDirectory(file.parent)
+        if directory.keys == file and os.access(directory.identity_file, os.F_OK):
+            return directory
+    return None
 
 
 def load_document(file: Path, kind: type[_Document]) -> _Document | None:

@@ -13,6 +13,7 @@ from dws.host.overview.observe import observe
 from dws.host.overview.snapshot import Snapshot
 from dws.host.overview.survival import survival
 from dws.host.roster import Host
+from dws.protocol.messages import DEAD, JOINING
 
 #: The default wait for a leader is short, because the command is most needed when there is none.
 _TIMEOUT: Final = "5s"
@@ -23,7 +24,7 @@ class _Disk(msgspec.Struct):
 
     name: str
     path: str | None
-    state: str | None = None
+    state: str | None
     bytes_stored: int | None = None
     bytes_free: int | None = None
 
@@ -64,7 +65,7 @@ def ls(session: Session, /) -> int:
         "survives_any_host": verdict.survives_any_host,
     }  # fmt: skip
     notes = [f"{entry.name}: {problem}" for entry in entries for problem in entry.problems]
-    if seen.waiting_for:
+    if seen.waiting_for and seen.status:
         notes.append(f"Waiting for {seen.waiting_for}.")
     headings = ("NAME", "ADDRESS", "VERSION", "ROLES", ">DISKS", ">USED", ">FREE", "HEALTH")
     table = output.table(headings, map(_row, entries))
@@ -83,9 +84,10 @@ def _entry(host: Host, seen: Snapshot) -> _Entry:
 
 def _disk(name: str, host: Host, seen: Snapshot) -> _Disk:
     path = next((it.path for it in seen.nodes_of(host) if (it.role, it.name) == ("webserver", name)), None)
-    if server := seen.server(name):
+    server = seen.server(name)
+    if server and server.state not in (DEAD, JOINING):
         return _Disk(name, path, server.state, server.bytes_stored, server.bytes_free)
-    return _Disk(name, path)
+    return _Disk(name, path, server.state if server else None)
 
 
 def _row(entry: _Entry) -> list[str]:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from dws.errors import NotAllowed, Refused
 from dws.host.link.messages import Redeem
 from dws.host.roster import DISKS_OFFSET, HOSTS_MAX, Host, HostState, OpenInvitation, Roster
-from dws.protocol.addresses import endpoint_error, is_loopback, is_wildcard
+from dws.protocol.addresses import endpoint_error, host_error, is_loopback, is_wildcard
 from patterns.address import Address
 
 _INVITATIONS_MAX: Final = 2 * HOSTS_MAX
@@ -55,7 +55,8 @@ def address_error(address: str, port: int) -> str | None:
     """Return why other hosts could not connect to a host with this address and base port, or None."""
     if is_wildcard(address):
         return f"other hosts cannot connect to {address}; choose one of this machine's own addresses"
-    return endpoint_error(Address(address, port).endpoint, ports=len(port_range(port)))
+    endpoint = Address(address, port).endpoint
+    return host_error(address) or endpoint_error(endpoint, ports=len(port_range(port)))
 
 
 def port_range(port: int, disks: int = 1) -> range:

@@ -20,6 +20,9 @@ def observe(store: RosterStore, saved: Roster | None = None) -> Snapshot:
     except DwsError as error:
         if saved is None:
             raise
-        roster, problem = newest_roster(saved, store.keys, _AGENT_TIMEOUT_S), str(error)
+        roster, problem = saved, str(error)
     reports = fetch_reports(roster.hosts, store.keys, _AGENT_TIMEOUT_S)
+    if problem and any(report.generation > roster.generation for report in reports.values()):
+        roster = newest_roster(roster, store.keys, _AGENT_TIMEOUT_S)
+        reports = fetch_reports(roster.hosts, store.keys, _AGENT_TIMEOUT_S)
     return Snapshot(roster, reports, status, problem, store.keys.fingerprint())
