@@ -35,7 +35,7 @@ _FLAGS: Final = (
     # Detect a dead leader in half a second. Pre-vote keeps a returning member from forcing an election.
     *("--heartbeat-interval", "100", "--election-timeout", "500", "--pre-vote"),
     # etcd keeps log entries in memory until the next snapshot, and some have hundreds of kilobytes.
-    *("--snapshot-count", "5000", "--quota-backend-bytes", str(QUOTA_BYTES)),
+    *("--snapshot-count", "1000", "--quota-backend-bytes", str(QUOTA_BYTES)),
     *("--logger", "zap", "--log-outputs", "stderr", "--log-level", "warn"),
 )
 
@@ -206,4 +206,5 @@ def _environment() -> dict[str, str]:
     }
     if architecture := _GO_ARCHITECTURES.get(platform.machine()):
         environment["ETCD_UNSUPPORTED_ARCH"] = architecture
-    return environment
+    # Collecting garbage twice as often saves a fifth of the memory, and costs a fifth more CPU time.
+    return {"GOGC": "50"} | environment
