@@ -21,7 +21,7 @@ class Network:
         self.listed = [{"ID": n, "name": f"m{n}", "clientURLs": [f"http://127.0.0.1:{n}"]} for n in (1, 2)]
         self._tried: list[int] = []
 
-    def call(self, link: MemberLink, path: str, body: Any, kind: Any, *timeouts_s: float) -> Any:
+    def call(self, link: MemberLink, path: str, kind: Any) -> Any:
         port = link.address.port
         if path == "kv/txn":
             self._tried.append(port)
@@ -44,7 +44,7 @@ class Network:
 @pytest.fixture
 def network(monkeypatch: pytest.MonkeyPatch) -> Network:
     network = Network()
-    monkeypatch.setattr(MemberLink, "call", lambda *arguments: network.call(*arguments))
+    monkeypatch.setattr(MemberLink, "call", lambda link, path, _, kind, *__: network.call(link, path, kind))
     monkeypatch.setattr(MemberLink, "metrics", lambda *_: b"")
     return network
 
@@ -59,6 +59,7 @@ def network(monkeypatch: pytest.MonkeyPatch) -> Network:
         pytest.param({"clientURLs": ["http://127.0.0.1:3"]}, {}, "down", [1], id="unreachable"),
         pytest.param({"clientURLs": ["http://127.0.0.1:1"]}, {}, "unknown", [1], id="URL of another member"),
         pytest.param({"clientURLs": ["https://127.0.0.1:2", "unix://x"]}, {}, "unknown", [1], id="scheme"),
+        pytest.param({"clientURLs": ["http://a b:2"]}, {}, "unknown", [1], id="invalid host"),
         pytest.param({}, {"header": {"cluster_id": 8, "member_id": 2}}, "unknown", [1], id="other cluster"),
     ],
 )

@@ -187,7 +187,8 @@ def _response_error(detail: str) -> DwsError:
     if "space exceeded" in decoded.message:
         return Full(
             f"etcd is full ({decoded.message}). `etcdctl alarm list` shows where; compact and defragment it"
-            " (`etcdctl compact REVISION`, `etcdctl defrag --cluster`), then `etcdctl alarm disarm`"
+            " (`etcdctl compact REVISION`, `etcdctl defrag --cluster`), then `etcdctl alarm disarm`."
+            " An etcd that `dws host run` manages does this by itself"
         )
     if "not supported for learner" in decoded.message:
         return Unavailable(decoded.message, was_sent=False)

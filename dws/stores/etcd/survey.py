@@ -15,10 +15,11 @@ from dws.errors import DwsError, Unreachable
 from dws.protocol.etcd_states import MemberState
 from dws.stores.etcd.address import EtcdAddress
 from dws.stores.etcd.connection import AnyReply, Body, MemberLink, Reply, probe_read
-from patterns.address import Address
+from patterns.address import Address, is_ip
 
 _TIMEOUT_S: Final = 2.0
 _URLS_PER_MEMBER_MAX: Final = 4
+_HOST_NAME: Final = re.compile(r"[\w-]{1,63}(\.[\w-]{1,63})*\.?", re.ASCII)
 _QUOTA: Final = re.compile(rb"^etcd_server_quota_backend_bytes (\d+(?:\.\d+)?(?:e\+\d\d)?)$", re.MULTILINE)
 _QUOTA_EVERY_S: Final = 600.0
 
@@ -190,6 +191,6 @@ def _addresses(urls: Iterable[str], scheme: str) -> list[Address]:
             address = Address.parse(url)
         except ValueError:
             continue  # such as the path of a Unix socket
-        if url.startswith(f"{scheme}://"):
+        if url.startswith(f"{scheme}://") and (is_ip(address.host) or _HOST_NAME.fullmatch(address.host)):
             addresses.append(address)
     return addresses
