@@ -83,3 +83,17 @@ def test_saved_members_are_used_only_for_the_same_peers_and_cluster(network: Net
 def test_damaged_file_of_members_is_ignored(network: Network, tmp_path: Path) -> None:
     (tmp_path / "etcd-members.json").write_text("{")
     assert network.start_balancer(tmp_path) == (["healthy", "healthy"], [1, 2])
+
+
+def test_member_that_starts_during_the_probes_keeps_its_configured_address(
+    network: Network, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def call(link: MemberLink, path: str, kind: Any) -> Any:
+        if path == "cluster/member/list":
+            network.statuses[3] = network.statuses[2]  # port 3 is a proxy for member 2
+        return Network.call(network, link, path, kind)
+
+    monkeypatch.setattr(network, "call", call)
+    watch = MemberWatch(Etcd.parse("etcd://127.0.0.1:1,127.0.0.1:3"), tmp_path)
+    watch._refresh()
+    assert watch.members[1].endpoint == "http://127.0.0.1:3"

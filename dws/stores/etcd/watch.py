@@ -68,9 +68,9 @@ class MemberWatch:
 
     def _refresh(self) -> bool:
         """Probe the members and apply the result. Return True if no probe has failed."""
-        given, known = self._etcd.address.addresses, self._known
+        given = self._etcd.address.addresses
         try:
-            survey = self._surveyor.survey(given, list(known.voters.values()), known.cluster_id)
+            survey = self._survey(given)
         except DwsError as error:
             # The operator notices already report an etcd that does not work.
             _log.debug("cannot list the members of etcd: %s", error)
@@ -85,6 +85,14 @@ class MemberWatch:
             self.members = [self._status(each) for each in survey.members]
         self._has_failed = has_failed
         return not has_failed
+
+    def _survey(self, given: list[Address]) -> Survey:
+        saved, cluster_id = list(self._known.voters.values()), self._known.cluster_id
+        survey = self._surveyor.survey(given, saved, cluster_id)
+        if any(each.status and each.address not in given + saved for each in survey.members):
+            # The member may have started just after its given address was probed, which takes precedence.
+            survey = self._surveyor.survey(given, saved, cluster_id)
+        return survey
 
     def _follow(self, given: list[Address], survey: Survey) -> None:
         voters = [each for each in survey.members if not each.is_learner]
