@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from dws.cli.setup import options, services, system
-from dws.cli.setup.settings_file import Options, created, settings_of, with_options
+from dws.cli.setup import options, report, services, system
+from dws.cli.setup.settings_file import DIRECTORY, Options, created, settings_of, with_options
 from dws.cli.setup.toml_edit import values_of, with_value
 from dws.errors import ConfigError, DwsError
 from patterns.address import Address
@@ -25,7 +25,7 @@ def not_root(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def first_run(flags: Options) -> str:
-    return with_options(created(TEMPLATE, flags), flags, OWN_BALANCER)
+    return with_options(created(TEMPLATE, DIRECTORY.balancers_url, bool(flags.acme)), flags, OWN_BALANCER)
 
 
 def listeners(text: str) -> set[tuple[str, int]]:
@@ -62,7 +62,7 @@ def test_only_https_opens_public_ports() -> None:
 
 
 def test_a_private_address_moves_the_nodes_but_not_the_gateway() -> None:
-    text = with_options(first_run(Options()), Options(private_address="10.0.0.1"), OWN_BALANCER)
+    text = with_options(with_value(first_run(Options()), "balancer", None), Options(private_address="10.0.0.1"), OWN_BALANCER)
     assert values_of(text)["balancer"] == OWN_BALANCER
     assert {port for host, port in listeners(text) if host != "10.0.0.1"} == {8080, 8090}
 
@@ -72,6 +72,17 @@ def test_a_second_run_keeps_edits() -> None:
     assert with_options(edited, HTTPS, OWN_BALANCER) == edited
     with pytest.raises(ConfigError, match=r'sets serve\.gateway\.acme to "ann@example\.org"'):
         with_options(edited, Options(acme="bob@example.org"), OWN_BALANCER)
+
+
+def test_disks_add_up_over_several_runs() -> None:
+    first, second = Path("/mnt/a"), Path("/mnt/b")
+    text = with_options(first_run(Options(disks=(first,))), Options(disks=(second, first, second)))
+    assert settings_of(text).get("serve.disks") == (first, second)
+
+
+def test_dns_records_never_name_a_private_address() -> None:
+    [record] = report.dns_records(("dws.example.org",), ["127.0.0.1", "10.0.0.1", "fe80::1%eth0"])
+    assert record.split(None, 2) == ["dws.example.org", "A", "(this host's public address)"]
 
 
 def test_the_default_number_of_copies_is_not_written() -> None:
@@ -105,7 +116,12 @@ def test_join_accepts_an_address_or_an_endpoint(typed: str, endpoint: str) -> No
         (["setup", "--private-address", "10.0.0.1/24"], "is not an IP address"),
         (["setup", "--private-address", "0.0.0.0"], "other hosts cannot connect"),
         (["setup", "--join", "http://10.0.0.1"], "--join: "),
-        (["setup", "--name", "a/b"], "invalid web server name"),
+        (["setup", "--name", "a/b"], "invalid host name"),
+        (["setup", "--join", ""], "--join is empty"),
+        (["setup", "--hostname", "10.0.0.1"], "--hostname: "),
+        (["setup", "--disk", "/tmp/disk"], "sandbox hides /tmp"),
+        (["setup", "--disk", "/mnt/a,b"], "choose another"),
+        (["setup", "--convert", "--copies", "2"], "--convert keeps the settings"),
         (["--keys", "mine", "setup"], "--keys does not apply"),
     ],
 )

@@ -1,4 +1,4 @@
-"""The pages on monitoring, backup and maintenance, followed word for word on three hosts that have a site.
+"""The pages on monitoring, backup and maintenance, followed on three hosts with a service for each node.
 
 A third web server runs beside the balancer; every host finds the balancer by a name.
 """
@@ -61,7 +61,7 @@ def back_up_and_restore(host: Host) -> None:
 
 
 def restart(host: Host, other: Host) -> None:
-    host.run(PAGE.commands("Restart a host")[0])
+    host.run(PAGE.commands("Restart a host")[0].replace("dws-1", host.name))
     host.run(f"systemctl restart dws-webserver@{host.name}")
     until(lambda: is_healthy(other), f"{host.name} is back")
 
@@ -70,14 +70,14 @@ def add_one(host: Host) -> None:
     host.run(f"systemctl enable --now {NEW_SERVER}")
     until(lambda: has_live(host, 3), "the new server is alive")
     # It ends when old copies were dropped, a minute after the last change.
-    host.run(PAGE.commands("Add a web server")[0].strip() + " --no-wait")
+    host.run(PAGE.commands("Add a host or a disk")[1].strip() + " --no-wait")
     until(lambda: all(server["pages"] for server in servers(host)), "it gets old pages")
 
 
 def take_away(host: Host, other: Host) -> None:
-    drain, stop, forget = PAGE.commands("Remove a web server")
+    drain, forget = PAGE.commands("Remove a disk")[0].replace("dws-1-disk2", host.name).splitlines()
     other.run(drain)
-    host.run(stop)
+    host.run(f"systemctl disable --now dws-webserver@{host.name}")
     until(lambda: other.attempt(forget).returncode == 0, f"{host.name} is forgotten")
     until(lambda: is_healthy(other), "nobody misses it")
 
@@ -85,8 +85,7 @@ def take_away(host: Host, other: Host) -> None:
 def lose_a_disk(host: Host) -> None:
     unit = f"dws-webserver@{host.name}"
     host.run(f"systemctl stop {unit}; rm -r /var/lib/dws/webserver/{host.name}; systemctl start {unit}")
-    [documented] = PAGE.commands("Replace a lost disk")
-    forget = re.compile(re.sub(r"web-1|\d+$", r"\\S+", documented.strip()))
+    forget = re.compile(r"dws node forget \S+ --number \d+")
     until(lambda: has_live(host, 2), "it has joined as a new server")
     told = until(lambda: forget.search(host.attempt("dws doctor").stdout), "advice to forget the dead one")
     host.run(told[0])
@@ -100,12 +99,9 @@ def move_the_balancer(hosts: list[Host], to: Host) -> None:
         configure(host, f'balancer = "tcp://{NAME}:5600"')
         host.run("systemctl restart 'dws-*'")
     until(lambda: is_healthy(to), "all find the balancer by its name")
-    leave, arrive = PAGE.commands("Move the balancer")
     old = hosts[0]
-    old.run(leave)
-    old.run("cp balancer.tar.gz wheels")
-    to.run("cp wheels/balancer.tar.gz .")
-    to.run(arrive)
+    old.run("systemctl disable --now dws-balancer; tar -C / -cf wheels/balancer.tar var/lib/dws/balancer")
+    to.run("tar -C / -xf wheels/balancer.tar; systemctl enable --now dws-balancer")
     for host in hosts:
         host.run(f"echo '192.0.2.11 {NAME}' > /etc/hosts")
     until(lambda: is_healthy(to), "all have followed it")

@@ -9,7 +9,7 @@ from dws.cli.setup.settings_file import ONE_COPY
 from tests.deploy.hosts import Host, Hosts
 from tests.deploy.installing import PAGE as INSTALLING
 from tests.deploy.installing import give_keys, install, install_program
-from tests.deploy.pages import configure
+from tests.deploy.pages import Page, configure
 from tests.deploy.several import ETCDS_PACKAGE, PAGE, SURVIVES, needs_etcd, survives
 from tests.waiting import until
 
@@ -109,10 +109,12 @@ def test_script_for_separate_services_works_on_new_hosts(empty: list[Host]) -> N
     first, second, _ = empty
     first.run("/opt/dws/bin/dws setup")
     join_by_address(first, second)
-    for units in ("dws-gateway", "'dws-*'", "'dws*'"):
+    _, update = Page("operations/maintenance.md").commands("Update")[0].split("\n", 1)
+    for restart in ("systemctl restart dws-gateway", "systemctl restart 'dws-*'", update):
         old = first.run("systemctl show --value -p MainPID dws")
-        first.run(f"systemctl restart {units}; dws get /page -o - --timeout 60")
+        first.run(f"{restart}\ndws get /page -o - --timeout 60")
         assert first.run("systemctl show --value -p MainPID dws") != old
+    assert "serve gateway" not in first.run("ps -o args --ppid 1")
 
 
 def start_etcd(host: Host) -> None:

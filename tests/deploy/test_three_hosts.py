@@ -11,7 +11,6 @@ import pytest
 
 from tests.deploy.hosts import Host, Hosts
 from tests.deploy.installing import PAGE, give_keys, install
-from tests.deploy.operations import PAGE as MAINTENANCE
 from tests.deploy.operations import operate
 from tests.deploy.pages import configure
 from tests.waiting import until
@@ -53,12 +52,9 @@ def run_whole_cluster(host: Host) -> None:
 
 
 def rebuild(host: Host) -> None:
-    """The catalog is gone with its directory. The page's commands come from a shell of root's."""
-    stop, *foreground = MAINTENANCE.commands("Rebuild a lost catalog")[0].splitlines()
-    host.run("\n".join([stop, "rm -r /var/lib/dws/balancer", "cat > rebuild <<'END'", *foreground, "END"]))
-    host.run("systemd-run --unit=rebuild --working-directory=/root -E HOME=/root sh -e rebuild")
+    host.run("systemctl stop dws-balancer; rm -r /var/lib/dws/balancer/*")
+    host.run("systemd-run --unit=rebuild --uid=dws dws serve balancer --data /var/lib/dws/balancer --rebuild")
     until(lambda: "the catalog is rebuilt" in host.run("journalctl -u rebuild"), "the catalog is rebuilt")
-    # Like Ctrl-C this reaches all that the shell runs.
     host.run("systemctl kill --signal=INT rebuild")
     until(lambda: host.attempt("systemctl is-active rebuild").returncode != 0, "the rebuild ends")
     host.run("systemctl start dws-balancer")

@@ -43,7 +43,7 @@ def hand_over(keys: Path = KEYS_FILE) -> None:
     if keys.resolve() != DIRECTORY.keys.resolve():
         system.link(keys, DIRECTORY.keys)
     system.give_to_services(keys)
-    # Scripts that restart these services keep working, and nobody starts a second node by mistake.
+    # Scripts that restart these services keep working.
     for unit in (BALANCER, GATEWAY):
         system.link(system.UNITS / f"{unit}.service", Path(f"{HOST}.service"))
 
