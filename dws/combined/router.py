@@ -10,9 +10,11 @@ from functools import lru_cache
 from typing import Final
 
 from dws.combined.settings import CombinedSettings
+from dws.errors import DwsError
 from dws.gateway.process import FrontEndApp
 from dws.http.gateway import Gateway
 from dws.httpd.exchange import Exchange
+from dws.https.plain_http import CHALLENGES, answer_challenge
 from dws.protocol.addresses import host_name
 
 _CACHED_HOSTS: Final = 256
@@ -45,7 +47,18 @@ class Router(FrontEndApp):
         return self._for_host(request.known.host) is sites and sites.begin(request, request)
 
     async def __rsgi__(self, request: Exchange, _: Exchange) -> None:
-        await self._for_host(request.known.host).__rsgi__(request, request)
+        front_end = self._for_host(request.known.host)
+        is_challenge = front_end is not self._sites and request.path.startswith(CHALLENGES)
+        if not (is_challenge and await self._answer_challenge(request)):
+            await front_end.__rsgi__(request, request)
+
+    async def _answer_challenge(self, request: Exchange) -> bool:
+        """Answer an ACME challenge on the main port, where a proxy may send it. The sites do this too."""
+        try:
+            return await answer_challenge(request, self._sites.link.client)
+        except DwsError as error:
+            self._sites.pipeline.send_failure(request, error)
+            return True
 
     def on_certificate(self, expiry: datetime) -> None:
         self._sites.on_certificate(expiry)

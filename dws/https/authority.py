@@ -4,6 +4,7 @@ All calls block, and the libraries are large, so gateways use this module only t
 """
 
 import logging
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -217,8 +218,9 @@ class Authority:
 def retry_after_s(header: str, now: float) -> float:
     """Return the delay in a Retry-After header, which has seconds or a date. It is 0 if there is none."""
     try:
-        is_seconds = header.strip().isdecimal()
-        return float(int(header)) if is_seconds else max(0.0, parsedate_to_datetime(header).timestamp() - now)
+        if header.strip().isdecimal():
+            return min(float(header), sys.float_info.max)  # JSON has no infinity
+        return max(0.0, parsedate_to_datetime(header).timestamp() - now)
     except (ValueError, OverflowError):
         return 0.0
 

@@ -24,7 +24,7 @@ from dws.runtime.child_command import child_command
 from dws.runtime.processes import node_environment
 
 #: The child outlives its last session by this long, so that a series of orders or reviews starts it once.
-_IDLE_S: Final = 2.0
+_IDLE_S: Final = 10.0
 #: A step has several HTTP requests, each with a timeout of its own. This one only ends a hang.
 _REPLY_TIMEOUT_S: Final = 600.0
 

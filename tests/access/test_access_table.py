@@ -1,12 +1,15 @@
 """The status that real gateways return for each credential, bucket state, name, action and front end.
 
 Each credential gets its own bucket in each state, and sends REQUESTS to it in order. Every new operation
-belongs in REQUESTS. The expected statuses are in access_table.txt.
+belongs in REQUESTS. The expected statuses are in access_table.txt. In the cluster with keys, every second
+bucket is reached through one gateway that serves all front ends by host name.
 """
 
 import json
 import time
+from contextlib import contextmanager, nullcontext
 from datetime import UTC, datetime, timedelta
+from itertools import cycle
 from typing import NamedTuple
 
 import pytest
@@ -14,11 +17,13 @@ from botocore.credentials import Credentials
 
 from dws.auth import tokens
 from dws.auth.keys import ClusterKeys
+from dws.runtime.processes import Backoff, NodeProcess
 from dws.s3.auth import access_keys
 from dws.tenancy.records import Grant, LockSettings
 from tests.access.tables import assert_table
 from tests.console.cluster import ConsoleCluster, deploy_body, fetch
 from tests.s3.keyed_cluster import Sender, deletions_xml
+from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -141,12 +146,15 @@ class User(NamedTuple):
     token: str = ""
     s3_key: tuple[str, str] | None = None
 
-    def send(self, request, content, bucket):
+    def send(self, request, content, bucket, combined_url=""):
         front_end, method, target = request.replace("BUCKET", bucket).split()[:3]
         body, headers = (content, {}) if isinstance(content, str) else ("", content)
         body = body.replace("BUCKET", bucket).encode() or None
         headers = {name: value.replace("BUCKET", bucket) for name, value in headers.items()}
         url = self.cluster.node("gateway" if front_end == "http" else front_end)["endpoint"]
+        if combined_url:
+            url = combined_url
+            headers.setdefault("Host", "localhost" if front_end == "http" else f"{front_end}.localhost")
         if front_end == "s3" and self.s3_key:
             sender = Sender(url.removeprefix("http://"), Credentials(*self.s3_key))
             return sender(f"{method} {target}", body, headers).status
@@ -187,10 +195,30 @@ def create_bucket(admin, owner, state, bucket):
         assert owner.send("s3 PUT /BUCKET?policy", POLICY, bucket) == 204
 
 
+@contextmanager
+def combined_gateway(cluster):
+    data = cluster.data / "combined"
+    arguments = ["gateway", "--name", "combined", "--hostname", "localhost", "--mode", "proxy", "--port", "0"]
+    arguments += ["-b", cluster.endpoint, "--keys", str(cluster.data / "keys"), "--data", str(data)]
+    node = NodeProcess("combined", "gateway", arguments, data, data.with_suffix(".log"), Backoff())
+    node.start()
+    try:
+        until(node.announced, "the combined gateway starts")
+        yield node.endpoint
+    finally:
+        node.terminate()
+        node.wait(time.monotonic() + 60)
+
+
 def columns_of(data, credentials, *, has_keys):
     private = ",".join(f"/setting-{it}/" for it in credentials)
     flags = ["--s3-port", "0", *(["--keys", "--set", f"private={private}"] if has_keys else [])]
-    with ConsoleCluster(data, *flags) as cluster, cluster.client() as admin:
+    with (
+        ConsoleCluster(data, *flags) as cluster,
+        cluster.client() as admin,
+        combined_gateway(cluster) if has_keys else nullcontext("") as combined_url,
+    ):
+        urls = cycle(["", combined_url])
         owner = named_user(cluster, admin, "owner", write=["/"]) if has_keys else None
         for credential in credentials:
             column = [credential]
@@ -201,7 +229,8 @@ def columns_of(data, credentials, *, has_keys):
                 bucket = f"{state}-{credential}"
                 user = user_for(cluster, admin, credential, bucket)
                 create_bucket(admin, owner or user, state, bucket)
-                column += (str(user.send(*request, bucket)) for request in REQUESTS.items())
+                url = next(urls)
+                column += (str(user.send(*request, bucket, url)) for request in REQUESTS.items())
             yield column
 
 

@@ -1,0 +1,53 @@
+"""The names of a gateway that also serves S3 and the console, and the options that it refuses."""
+
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from dws.cli.program import program
+from dws.combined.settings import CombinedSettings
+from dws.protocol.public_names import public_names
+
+
+def settings(**given):
+    return CombinedSettings(name="g", balancer="", bind="::", advertise="", port=443, keys=Path("k"), **given)
+
+
+def test_urls_omit_the_default_port():
+    assert public_names("a.test").urls(443, True)["console"] == "https://console.a.test"
+    assert public_names("localhost").urls(443, False)["s3"] == "http://s3.localhost:443"
+
+
+def test_given_names_replace_the_derived_ones():
+    given = settings(hostname="a.test", s3_hosts=("files.test",), console_hosts=("ui.test",))
+    assert set(given.reserved_hosts) == set(given.certificate_hosts) == {"a.test", "files.test", "ui.test"}
+
+
+def test_name_of_an_extra_port_stays_free_for_a_site():
+    given = settings(hostname="localhost", s3_port=9000, s3_hosts=("www.test",), sites={"www.test": "/www"})
+    assert "www.test" not in given.reserved_hosts
+    assert set(given.certificate_hosts) == {"www.test"}
+
+
+def test_plain_gateway_orders_no_certificates_for_other_front_ends():
+    assert settings(s3_hosts=("s3.test",), console_hosts=("ui.test",)).certificate_hosts == ()
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        ("--hostname a.test", "require a cluster with keys"),
+        ("--console-port 0", "require a cluster with keys"),
+        ("--hostname 127.0.0.1", "is an IP address"),
+        ("--s3-region eu", "requires --hostname or --s3-port"),
+        ("--s3-port 0 --console-hostname a.test", "requires --hostname or --console-port"),
+        ("--keys k --hostname a.test --console-hostname A.test.", "both the sites and the console"),
+        ("--keys k --hostname a.test --s3-domain console.a.test", "both S3 and the console"),
+        ("--keys k --hostname a.test --mode proxy --site s3.a.test=/a", "both the sites and S3"),
+    ],
+)
+def test_contradicting_options_are_refused(flags, message):
+    result = CliRunner().invoke(program, ["serve", "gateway", *flags.split()], env={"DWS_CONFIG": ""})
+    assert result.exit_code != 0
+    assert message in result.stderr
