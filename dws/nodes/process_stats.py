@@ -1,11 +1,16 @@
 """Resource usage of the current process, reported as node counters. Prometheus metrics rely on the keys."""
 
 import errno
+import os
 import resource
 import time
 from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
 
-import psutil
+
+def _resident_bytes() -> int:
+    # Importing psutil for this would cost every node a megabyte.
+    return int(Path("/proc/self/statm").read_bytes().split()[1]) * resource.getpagesize()
 
 
 class ProcessStats(Mapping[str, int]):
@@ -13,12 +18,11 @@ class ProcessStats(Mapping[str, int]):
     no file descriptor is free for a reading, "open files" reports the limit and other values report 0."""
 
     def __init__(self) -> None:
-        process = psutil.Process()
         self._read: dict[str, Callable[[], int]] = {
             "cpu ms": lambda: int(1000 * time.process_time()),
             "clock ms": lambda: int(1000 * time.time()),
-            "resident bytes": lambda: int(process.memory_info().rss),
-            "open files": process.num_fds,
+            "resident bytes": _resident_bytes,
+            "open files": lambda: len(os.listdir("/proc/self/fd")),
             "open files at most": lambda: int(resource.getrlimit(resource.RLIMIT_NOFILE)[0]),
         }
 

@@ -10,7 +10,6 @@ name: "/index.html". Times are seconds since 1970.
 """
 
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
-from hmac import compare_digest
 from typing import Annotated, Final, Self, TypeVar
 from urllib.parse import quote
 from zlib import crc32
@@ -153,6 +152,8 @@ class Release(Struct, frozen=True, omit_defaults=True):
     """The token in the URL of a named preview. It passes to the next release with that name."""
 
     def has_secret(self, given: bytes) -> bool:
+        from hmac import compare_digest  # loaded on demand, so that web servers do not load OpenSSL
+
         return any(it and compare_digest(it.encode(), given) for it in (self.secret, self.preview_secret))
 
 

@@ -8,8 +8,6 @@ from collections.abc import Iterable
 from typing import Final
 from urllib.parse import quote, urlsplit
 
-import idna
-
 from dws.errors import BadName, BadRequest
 from dws.protocol.addresses import idna_name
 from dws.protocol.names import normalize_prefix, site_name_error
@@ -105,6 +103,8 @@ def checked_host(text: str) -> str:
 
 def unicode_host(host: str) -> str:
     """Return a domain's host name for display, with its Punycode labels decoded."""
+    import idna  # loaded on demand, to save memory in every node
+
     return ".".join(idna.decode(label) if label.startswith("xn--") else label for label in host.split("."))
 
 
