@@ -6,7 +6,7 @@ from typing import Any, cast
 import pytest
 
 from dws import errors
-from dws.protocol.messages import AppStatus, ClusterStatus
+from dws.protocol.messages import AppStatus, ClusterStatus, FrontEndStatus, Maintained
 from tests.app_processes import app
 from tests.cli.fake_client import FakeClient, Run
 
@@ -93,6 +93,20 @@ def test_node_resume_and_forget(run: Run, client: FakeClient) -> None:
     client.raises = errors.TooFewServers("without web-1 there is 1")
     result = run("node", "drain", "web-1")
     assert result.exit_code == 1 and "without web-1 there is 1" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("server", "gateway", "meant"),
+    [("alive", "dead", "the gateway"), ("dead", "dead", "web-1"), ("dead", "alive", "web-1")],
+)
+def test_node_forget_of_a_shared_name_prefers_a_dead_web_server(
+    run: Run, client: Any, statuses: list[Any], server: str, gateway: str, meant: str
+) -> None:
+    status = drained(0, server)
+    status.front_ends = [FrontEndStatus("web-1", "gateway", "host", "http://host", {}, "", gateway, 9.0)]
+    statuses.append(status)
+    client.forget_front_end = lambda name: Maintained(0, "the gateway", "forgotten", False, 0, 0)
+    assert run("node", "forget", "web-1").stdout == f"{meant} is forgotten\n"
 
 
 def with_apps(*apps: AppStatus, uptime_s: float = 60.0) -> ClusterStatus:

@@ -71,9 +71,11 @@ export const showFeed = (feed, points) => {
   fill("apps", feed.apps, "", 8, buildApp, showApp);
   $("balancers-card").hidden = !cluster.balancers.length;
   fill("balancers", cluster.balancers, "", 4, buildBalancer, (parts, balancer) => showBalancer(parts, balancer, cluster.log));
-  $("front-ends-card").hidden = !feed.front_ends.length;
-  write($("front-ends-note"), feed.front_ends_total > feed.front_ends.length ? `${feed.front_ends.length} of ${feed.front_ends_total} shown: unhealthy first` : "");
-  fill("front-ends", feed.front_ends, "", 5, buildFrontEnd, showFrontEnd);
+  // During an upgrade, the feed may come from an older gateway at the same address.
+  const frontEnds = feed.front_ends || [];
+  $("front-ends-card").hidden = !frontEnds.length;
+  write($("front-ends-note"), feed.front_ends_total > frontEnds.length ? `${frontEnds.length} of ${feed.front_ends_total} shown: unhealthy first` : "");
+  fill("front-ends", frontEnds, "", 5, buildFrontEnd, showFrontEnd);
   fill("hot", feed.hot, "No recent visits.", 4, buildHot, (parts, page) => {
     write(parts.name, page.name); write(parts.visits, count(page.visits)); write(parts.sent, bytes(page.bytes)); write(parts.on, count(page.servers));
     write(parts.copies, page.copies ? `hot: ${page.copies[0]} of ${page.copies[1]} copies` : "");
