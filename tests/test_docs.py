@@ -26,6 +26,8 @@ from dws.cli import exits
 from dws.cli.nodes.whole_cluster import run as run_cluster
 from dws.cli.program import program
 from dws.cli.settings import FILE_VARIABLE, SETTINGS, Settings
+from dws.gateway.metrics.exposition import request_metrics
+from dws.gateway.metrics.request_counts import RequestCounts
 from dws.protocol.namespace import Kind
 from loadgen.cli import cli as loadgen
 
@@ -132,7 +134,8 @@ def test_the_table_of_metrics_is_the_gateways() -> None:
     source = (ROOT / "dws/http/monitoring/prometheus.py").read_text("utf-8")
     rows = re.findall(r"^\| (`dws_.+?) \|", (ROOT / "docs" / "reference/http.md").read_text("utf-8"), re.M)
     told = {re.sub(r"_(total|info)$", "", name) for row in rows for name in re.findall(r"dws_\w+", row)}
-    assert told == set(re.findall(r'"(dws_\w+)"', source))
+    of_apis = {it.name for role in ("s3", "console") for it in request_metrics(RequestCounts(), role, "")}
+    assert told == of_apis | set(re.findall(r'"(dws_\w+)"', source))
 
 
 def test_the_table_of_page_kinds_matches_the_namespace() -> None:
