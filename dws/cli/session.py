@@ -3,7 +3,6 @@
 Settings are loaded on first use, so that an invalid dws.toml does not break `dws --help`.
 """
 
-import os
 from collections.abc import Callable
 from functools import cached_property, partial, reduce
 from pathlib import Path
@@ -62,13 +61,13 @@ class Session:
         """The directory of `dws host run` that holds the key file, unless a setting names other balancers."""
         if self.keys is None:
             return None
-        from dws.host.directory import HostDirectory
+        from dws.host.directory import directory_of_keys
 
-        directory = HostDirectory(self.keys.resolve().parent)
+        if (directory := directory_of_keys(self.keys)) is None:
+            return None
         if self._given_balancer and directory.balancers_url not in self._given_balancer.split(","):
             return None
-        files = directory.identity_file, directory.balancers_file
-        return directory if all(map(os.path.isfile, files)) else None
+        return directory if directory.balancers_file.exists() else None
 
     @property
     def gateway(self) -> str:

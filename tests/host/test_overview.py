@@ -127,4 +127,5 @@ def test_hosts_report_their_problems_without_a_leader():
     del seen.reports["c"]
     assert [health_of(host, seen) for host in seen.roster.hosts] == ["unknown", "degraded", "unreachable"]
     assert "key file differs" in problems_of(seen.roster.named("b"), seen)[0]
+    assert "dws host recover" in problems_of(seen.roster.named("c"), seen)[0]
     assert_vulnerable(seen, "2 of its 3 hosts answered, but no leader did")

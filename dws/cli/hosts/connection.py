@@ -27,7 +27,7 @@ def host_directory(session: Session) -> HostDirectory | None:
 
 
 @contextmanager
-def open_roster(session: Session) -> Iterator[RosterStore]:
+def open_roster(session: Session, **client_options: object) -> Iterator[RosterStore]:
     """Connect to the cluster with its key file, and yield the store of its roster."""
     if directory := host_directory(session):
         if not directory.roster_file.exists():
@@ -38,5 +38,5 @@ def open_roster(session: Session) -> Iterator[RosterStore]:
         raise click.UsageError("this command needs the cluster's key file: use --data DIR or --keys FILE")
     # The key file outranks a client key from the environment, which may not be an admin key.
     session.flags.setdefault("keys", str(session.keys))
-    with session.client() as client:
+    with session.client(**client_options) as client:
         yield RosterStore(client, ClusterKeys.load(session.keys))

@@ -8,6 +8,7 @@ import msgspec
 from dws.cli import exits, output
 from dws.cli.hosts.connection import host_command, host_directory, open_roster
 from dws.cli.session import Session
+from dws.host.directory import directory_of_keys
 from dws.host.overview.health import health_of, is_leader, problems_of, roles_of
 from dws.host.overview.observe import observe
 from dws.host.overview.snapshot import Snapshot
@@ -53,8 +54,8 @@ def ls(session: Session, /) -> int:
     """
     if session.timeout_s is None:
         session.flags["timeout_s"] = _TIMEOUT
-    directory = host_directory(session)
-    with open_roster(session) as store:
+    with open_roster(session, on_silence=None) as store:
+        directory = host_directory(session) or (directory_of_keys(session.keys) if session.keys else None)
         seen = observe(store, directory.roster() if directory else None)
     if seen.error:
         output.warn(f"{output.printable(seen.error)}; showing the list that the hosts have saved")

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from dws.auth.keys import ClusterKeys
 from dws.errors import Refused, Unreachable
-from dws.host.directory import HostDirectory
+from dws.host.directory import directory_of_keys
 from dws.host.link.client import as_node, ask, fetch_reports
 from dws.host.link.messages import Failure, ReplaceKeys
 from dws.host.roster import Host, Roster
@@ -28,22 +28,13 @@ def rotate_keys(path: Path, now: datetime, overlap: timedelta) -> Sequence[Host]
     """Rotate the keys in a file. If the file is a host's, do that on all hosts, and return them."""
     old = ClusterKeys.load(path)
     rotated = old.rotated(now, overlap)
-    directory = _directory_of(path)
+    directory = directory_of_keys(path)
     roster = directory.roster() if directory else None
     if roster is None or _is_alone(roster, now):
         rotated.save(path)
         return roster.hosts if roster else ()
     with connect(",".join(roster.balancers), key=old.node(now), timeout_s=_TIMEOUT_S) as client:
         return distribute(RosterStore(client, old), rotated, path, _TIMEOUT_S)
-
-
-def _directory_of(key_file: Path) -> HostDirectory | None:
-    """Return the host directory that has this key file, or the target of this link."""
-    for file in (key_file.absolute(), key_file.resolve()):
-        directory = HostDirectory(file.parent)
-        if directory.keys == file and directory.roster_file.exists():
-            return directory
-    return None
 
 
 def _is_alone(roster: Roster, now: datetime) -> bool:

@@ -42,9 +42,12 @@ def problems_of(host: Host, seen: Snapshot) -> list[str]:
     report = seen.reports.get(host.id)
     if report is None:
         remedy = "repeat its --join" if host.state is HostState.JOINING else "start it"
+        # A removal needs a leader.
+        is_removable = seen.status is not None or not host.runs_balancer
+        command = f"dws host remove {host.name}" if is_removable else "dws host recover"
         return [
             f"no answer at {host.agent}; {remedy}, or check its firewall and its key file. If it will not"
-            f" return: dws host remove {host.name}"
+            f" return: {command}"
         ]
     stopped = {(node.role, node.name): node.problem for node in report.nodes if node.problem}
     problems = [f"{role} {name}: {problem}" for (role, name), problem in stopped.items()]

@@ -20,8 +20,9 @@ def test_hosts_work_after_a_key_rotation_and_are_listed_without_a_leader(hosts, 
     assert link.is_symlink() and first.directory.keys.read_text() == link.read_text() != old
     first.stop()
 
-    done = second.command("host", "ls", "--json", "--timeout", "1s", check=False)
-    assert done.returncode == 4
+    balancer = first.entry.balancer.endpoint
+    done = second.command("host", "ls", "--json", "-b", balancer, "--timeout", "1s", check=False)
+    assert done.returncode == 4 and len(done.stderr.splitlines()) == 1
     assert [host["health"] for host in json.loads(done.stdout)["hosts"]] == ["unreachable", "unknown"]
 
     first.start()
