@@ -109,6 +109,9 @@ def test_script_for_separate_services_works_on_new_hosts(empty: list[Host]) -> N
     first, second, _ = empty
     first.run("/opt/dws/bin/dws setup")
     join_by_address(first, second)
+    first.run("systemctl enable --now dws-s3")
+    until(lambda: f"{first.address}:9000" in listeners(first), "the S3 gateway listens")
+    assert "Start etcd first" in first.attempt(PAGE.commands("Use your own etcd")[0]).stdout
     _, update = Page("operations/maintenance.md").commands("Update")[0].split("\n", 1)
     for restart in ("systemctl restart dws-gateway", "systemctl restart 'dws-*'", update):
         old = first.run("systemctl show --value -p MainPID dws")

@@ -31,7 +31,7 @@ INDEX = (SITE / "index.html").read_text("utf-8")
 AVAILABILITY = Page("operations/high-availability.md")
 NAMES = ("dws.example.org", "s3.dws.example.org", "console.dws.example.org")
 CONSOLE, S3 = re.findall(r"https://\S+/", GUIDE.section("Use S3 and the console"))
-APT = f"#!/bin/sh\n{ETCDS_PACKAGE}\nsystemctl enable --now etcd\n"
+APT = f"#!/bin/sh\n{ETCDS_PACKAGE}echo 127.0.0.1 localhost > /etc/hosts; systemctl enable --now etcd\n"
 MOUNT = "mkdir -p /srv/second /mnt/second; mount --bind /srv/second /mnt/second"
 MEMORY_MAX_MIB = 200
 

@@ -1,6 +1,5 @@
 """The files that tie a host's directory to dws.service. Every function can be repeated."""
 
-import os
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
@@ -49,6 +48,9 @@ def hand_over(keys: Path = KEYS_FILE) -> None:
 
 
 def drop_in_text(disks: Iterable[Path]) -> str:
+    """Return the drop-in with these disks added. A dropped disk stays, because it runs until drained."""
+    old = [line for line in system.read(DROP_IN).splitlines(keepends=True) if line.startswith("ReadWrite")]
     # With the minus sign, the service also starts while a disk is missing.
-    paths = "".join(f'ReadWritePaths="-{os.path.realpath(disk)}"\n' for disk in disks)
+    new = [f'ReadWritePaths="-{disk.resolve()}"\n' for disk in disks]
+    paths = "".join(dict.fromkeys(old + new))
     return f"# Written by `dws setup`. Make your own changes with `systemctl edit dws`.\n[Service]\n{paths}"

@@ -1,5 +1,6 @@
 """What `dws setup` does on a host with dws.service. It refuses here, before it changes anything."""
 
+from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
@@ -13,7 +14,7 @@ from dws.cli.settings import SYSTEM_FILE
 from dws.cli.setup import host_files, plan, services, settings_file, system
 from dws.cli.setup.services import HOST, Front
 from dws.cli.setup.settings_file import ACME_CA_FILE, DIRECTORY, ENVIRONMENT_FILE, Options, settings_of
-from dws.errors import ConfigError, Refused, WrongCluster
+from dws.errors import ConfigError, Refused, Unreachable, WrongCluster
 from dws.host.agent.founding import check_unused
 from dws.host.agent.options import LOOPBACK, HostOptions
 from dws.host.agent.own_changes import check_options, planned_move
@@ -21,11 +22,13 @@ from dws.host.agent.roster_feed import unpublished
 from dws.host.agent.shared_settings import gateway_values
 from dws.host.agent.wanted import gateway_settings
 from dws.host.disks import refuse_other_files, refuse_overlap
+from dws.host.etcd.admin import EtcdAdmin
 from dws.host.etcd.seats import own_entry
 from dws.host.joining.admission import port_range
 from dws.host.joining.invitation import Invitation
 from dws.host.roster import DEFAULT_PORT, Host, Roster
 from dws.settings.declarations import uses_cluster_certificates
+from dws.stores.etcd import NO_PEERS
 from dws.stores.mounts import refuse_unmounted
 from dws.supervisor.node_group import GATEWAY
 from patterns.address import Address
@@ -58,6 +61,8 @@ def make_host_plan(options: Options) -> HostPlan:
     else:
         _check_new(options, host)
     _check_disks(options.disks, host.disks)
+    if options.peers not in ("", NO_PEERS):
+        _check_peers(options.peers)
     if options.copies:
         _check_copies(old_text, options.copies, roster)
     held = []
@@ -138,6 +143,14 @@ def _check_disks(given: tuple[Path, ...], listed: tuple[Path, ...]) -> None:
         if not path.parent.is_dir():
             raise ConfigError(f"--disk: {path.parent} is missing: mount the disk, or create that directory")
         refuse_other_files(path)
+
+
+def _check_peers(peers: str) -> None:
+    try:
+        with closing(EtcdAdmin(peers)) as etcd:
+            etcd.members()
+    except Unreachable as error:
+        raise Unreachable(f"--peers: {error}. Start etcd first, or the cluster would stop") from None
 
 
 def _check_copies(settings_text: str, copies: int, roster: Roster | None) -> None:
