@@ -5,7 +5,7 @@ from typing import Final
 import click
 
 from dws.auth.keys import ClusterKeys, admin_key
-from dws.cli import exits
+from dws.cli import exits, output
 from dws.cli.hosts.connection import host_command, host_directory
 from dws.cli.prompts import confirm, preview, require_terminal, yes_option
 from dws.cli.session import Session
@@ -46,7 +46,6 @@ def recover(session: Session, /, yes: bool) -> int:
         roster = newest_roster(saved, keys, _TIMEOUT_S)
         if (host := own_entry(directory, roster)) is None:
             raise Refused("this host was removed from the cluster; recover on another host")
-        new = recovered(roster, host)
         _check_no_leader(directory, roster)
         has_catalog = host.runs_balancer and (directory.balancer / CATALOG_NAME).exists()
         up = {host.id, *fetch_reports(roster.hosts, keys, _TIMEOUT_S)}
@@ -56,7 +55,9 @@ def recover(session: Session, /, yes: bool) -> int:
         lost = [it.name for it in roster.hosts if it.id not in up]
         if not yes and not _is_confirmed(session, host.name, lost):
             return exits.FAILED
-        directory.save_roster(new)
+        directory.save_roster(recovered(roster, host))
+    if roster.external_peers:
+        output.warn("the cluster leaves your etcd and starts its own; remove `peers` from its settings")
     text = f"{host.name} is now the only balancer. Start it"
     text += "" if has_catalog else " once with `dws host run --rebuild`, because it has no catalog"
     text += "".join(f", then run `dws host remove {name}`" for name in lost)

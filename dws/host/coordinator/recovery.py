@@ -4,7 +4,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dws.errors import Refused
 from dws.host.coordinator.votes import without_etcd
 from dws.host.roster import Host, HostState, Roster
 
@@ -13,10 +12,8 @@ _GENERATIONS_SKIPPED: Final = 1_000_000
 
 
 def recovered(roster: Roster, survivor: Host) -> Roster:
-    """Return the roster in which `survivor` runs the only balancer, without etcd. No host is removed."""
-    if roster.external_peers:
-        raise Refused("this cluster uses an etcd that dws does not manage; restore that etcd's majority")
-    roster = roster.with_host(replace(survivor, state=HostState.ACTIVE))
+    """Return the roster in which `survivor` runs the only balancer, without any etcd. No host is removed."""
+    roster = replace(roster, external_peers="").with_host(replace(survivor, state=HostState.ACTIVE))
     hosts = tuple(replace(host, runs_balancer=host.id == survivor.id) for host in roster.hosts)
     # The saved roster may list an invitation as open that has been used since.
     return without_etcd(

@@ -14,6 +14,7 @@ from dws.host.etcd.admin import EtcdAdmin
 from dws.host.etcd.member import Member
 from dws.host.etcd.seats import peers_of
 from dws.host.link.client import fetch_reports
+from dws.host.report import HostReport
 from dws.host.roster import Host, Roster
 from dws.host.roster_store import RosterStore
 from dws.protocol.messages import LEADING, ClusterStatus
@@ -40,6 +41,8 @@ class Coordinator:
         self._directory = directory
         self._host_id = host_id
         self._store = store
+        self._silent: set[str] = set()
+        """The leaving hosts that did not answer. Steps in quick succession do not wait for them again."""
         self._idle_generation = 0
         self._idle_until = 0.0
         self._log_at = 0.0
@@ -59,7 +62,10 @@ class Coordinator:
             if self._log_at:
                 _log.warning("still waiting for %s", self.waiting_for)
             self._log_at = now + _LOG_WAITING_S
-        return _AFTER_STEP_S if has_acted else _POLL_S
+        if has_acted:
+            return _AFTER_STEP_S
+        self._silent.clear()
+        return _POLL_S
 
     def _step(self, reasons: list[str]) -> bool:
         """Return True after a step. Add whatever holds up other steps to `reasons`."""
@@ -69,14 +75,19 @@ class Coordinator:
         if host is None or not host.runs_balancer or is_idle:
             return False
         if _leads(host, status := self._store.client.status()):
-            # The key file is read again, because it changes when the keys are rotated.
-            reports = fetch_reports(roster.hosts, ClusterKeys.load(self._directory.keys), REPORT_TIMEOUT_S)
-            seen = steps.Observation(roster, status, reports, self._members(roster, reasons))
+            seen = steps.Observation(roster, status, self._reports(roster), self._members(roster, reasons))
             if self._store.read() != roster or self._take_first(seen, reasons):
                 return True
         if not reasons and not any(each.state.is_leaving for each in roster.hosts):
             self._idle_generation, self._idle_until = roster.generation, time.monotonic() + _IDLE_S
         return False
+
+    def _reports(self, roster: Roster) -> dict[str, HostReport]:
+        hosts = [host for host in roster.hosts if host.id not in self._silent]
+        # The key file is read again, because it changes when the keys are rotated.
+        reports = fetch_reports(hosts, ClusterKeys.load(self._directory.keys), REPORT_TIMEOUT_S)
+        self._silent |= {host.id for host in hosts if host.state.is_leaving and host.id not in reports}
+        return reports
 
     def _members(self, roster: Roster, reasons: list[str]) -> tuple[Member, ...]:
         if not roster.etcd_id:
