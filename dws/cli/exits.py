@@ -9,6 +9,7 @@ from typing import Final
 import click
 
 from dws import errors
+from dws.protocol.addresses import FILE
 from dws.protocol.error_table import report_of
 
 OK: Final = 0
@@ -82,6 +83,8 @@ def line_of(error: BaseException) -> str:
         return where + error.strerror
     hint = next((_HINTS[kind] for kind in type(error).__mro__ if kind in _HINTS), "")
     text = str(error) or type(error).__name__
+    if type(error) is errors.Unreachable and FILE in text:
+        hint = "run `dws host ls` to see which hosts are up"
     return f"{text}{' ' if text.endswith('?') else '; '}{hint}" if hint else text
 
 

@@ -12,6 +12,7 @@ import click
 
 from dws.cli import output
 from dws.cli.local_path import PATH_TEXT
+from dws.protocol.addresses import FILE
 from dws.settings.declarations import DECLARED, Setting
 
 if TYPE_CHECKING:
@@ -144,9 +145,9 @@ class Session:
             output.data(text)
 
     def _report_silence(self, limit_s: float) -> None:
+        hint = "" if FILE in self.balancer else " Use -b or DWS_BALANCER to choose another balancer"
         output.say(
-            f"dws: no answer from {self.balancer} yet; trying for {limit_s:.0f} s; is the cluster running?"
-            " Use -b or DWS_BALANCER to choose another balancer"
+            f"dws: no answer from {self.balancer} yet; trying for {limit_s:.0f} s; is the cluster running?{hint}"
         )
 
 

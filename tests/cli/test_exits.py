@@ -159,3 +159,8 @@ def test_put_does_not_take_a_destination_for_the_whole_disk(
     result = run("put", "site", "/")
     assert result.exit_code == 2
     assert "--to /" in result.stderr
+
+
+def test_silent_balancers_from_a_file_suggest_host_ls() -> None:
+    line = exits.line_of(errors.Unreachable("no answer from tcp://a:5600 (from file:///data/balancers)"))
+    assert "dws host ls" in line and "DWS_BALANCER" not in line

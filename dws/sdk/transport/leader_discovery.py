@@ -63,10 +63,13 @@ class LeaderDiscovery(LeaderTracker):
 
     def no_answer(self, tried_s: float) -> str:
         """Return the error message for a call that got no reply from the leader for `tried_s` seconds."""
+        where = self.given
+        if self.addresses.has_file:
+            where = f"{','.join(self.addresses.endpoints)} (from {self.given})"
         if self.others_stand_by:
             said = self.why_leaderless
-            text = f"no leading balancer at {self.given}, or it is not responding (tried for {tried_s:.0f} s)"
+            text = f"no leading balancer at {where}, or it is not responding (tried for {tried_s:.0f} s)"
             return f"{text}; a standby balancer reports: {said}" if said else text
-        if "," in self.given:
-            return f"no answer from {self.given} for {tried_s:.0f} s: is a balancer running there?"
-        return f"no answer from the balancer at {self.given} for {tried_s:.0f} s: is it running there?"
+        if "," in where:
+            return f"no answer from {where} for {tried_s:.0f} s: is a balancer running there?"
+        return f"no answer from the balancer at {where} for {tried_s:.0f} s: is it running there?"
