@@ -8,8 +8,10 @@ from contextlib import closing
 from http.client import HTTPConnection, HTTPException
 
 import pytest
+from msgspec.structs import replace
 
 from dws.cli import exits
+from dws.host.agent.founding import found
 from dws.host.roster import VOTERS
 from tests.host.real_hosts import HTTP_PORT, RealHost, RealHosts
 from tests.waiting import until
@@ -75,8 +77,10 @@ def wait_until_highly_available(host: RealHost) -> None:
 
 def test_cluster_grows_under_load_and_replaces_a_host_without_restarts(hosts: RealHosts) -> None:
     # The first invitation moves this host, as it does with one that listens on 127.0.0.1.
-    first = hosts.new().start("--bind", f"{hosts.network}.1", bind=False)
-    gateway = first.nodes()["gateway"]
+    first = hosts.new()
+    roster = found(first.directory)
+    first.directory.save_roster(roster.with_host(replace(first.entry, address=f"{hosts.network}.1")))
+    gateway = first.start(bind=False).nodes()["gateway"]
     with closing(Load(first)) as load:
         second = hosts.new().start("--join", first.invite("--address", first.address))
         third = hosts.join(first)

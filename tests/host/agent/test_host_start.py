@@ -2,6 +2,8 @@
 
 import itertools
 import socket
+import subprocess
+import sys
 import tomllib
 from contextlib import suppress
 from pathlib import Path
@@ -140,3 +142,24 @@ def test_restart_does_not_undo_a_change_by_another_host(tmp_path: Path, caplog) 
     assert "the newer value applies" in caplog.text
     assert hostname_after_start({key: "third.test"}) == "third.test"
     assert hostname_after_start({}) == "third.test"
+
+
+def test_key_file_of_a_host_leads_commands_to_its_balancers(tmp_path: Path) -> None:
+    found(directory := HostDirectory(tmp_path), "a")
+    directory.balancers_file.write_text("tcp://192.0.2.1:5600\n")
+    keys = str(directory.keys)
+    assert session_with(DWS_KEYS=keys).balancer == directory.balancers_url
+    assert session_with(DWS_KEYS=keys, DWS_BALANCER="tcp://other:5600").balancer == "tcp://other:5600"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("modules", "heavy"),
+    [
+        ("dws.cli.hosts.run", {"asyncio", "cryptography", "psutil", "requests", "rich"}),
+        ("dws.cli.nodes.serve, dws.nodes.webserver", {"_hashlib", "psutil", "ssl"}),
+    ],
+)
+def test_idle_processes_load_no_heavy_libraries(modules: str, heavy: set[str]) -> None:
+    command = [sys.executable, "-c", f"import sys, {modules}; print(*sys.modules)"]
+    assert not heavy & set(subprocess.check_output(command, text=True).split())
