@@ -65,7 +65,9 @@ class LeaderDiscovery(LeaderTracker):
         """Return the error message for a call that got no reply from the leader for `tried_s` seconds."""
         where = self.given
         if self.addresses.has_file:
-            where = f"{','.join(self.addresses.endpoints)} (from {self.given})"
+            where = self.given
+        if self.addresses.has_file:
+            where = f"{','.join(self.addresses.endpoints)} (from {where})"
         if self.others_stand_by:
             said = self.why_leaderless
             text = f"no leading balancer at {where}, or it is not responding (tried for {tried_s:.0f} s)"
