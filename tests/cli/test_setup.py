@@ -62,7 +62,9 @@ def test_only_https_opens_public_ports() -> None:
 
 
 def test_a_private_address_moves_the_nodes_but_not_the_gateway() -> None:
-    text = with_options(with_value(first_run(Options()), "balancer", None), Options(private_address="10.0.0.1"), OWN_BALANCER)
+    text = with_options(
+        with_value(first_run(Options()), "balancer", None), Options(private_address="10.0.0.1"), OWN_BALANCER
+    )
     assert values_of(text)["balancer"] == OWN_BALANCER
     assert {port for host, port in listeners(text) if host != "10.0.0.1"} == {8080, 8090}
 

@@ -1,7 +1,7 @@
 """Hosts with a service for each node keep working with `dws setup`, and convert to dws.service in place."""
 
 import json
-from collections.abc import Iterator
+import re
 
 import pytest
 
@@ -20,14 +20,15 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800), needs_etcd]
 
 
 @pytest.fixture
-def empty(hosts: Hosts) -> Iterator[list[Host]]:
+def empty(hosts: Hosts) -> list[Host]:
     """Hosts that have only the program. They have no disks, so a power cut empties them."""
     if hosts["one"].attempt("test -e /opt/dws/bin/dws").returncode:
         install_program(hosts["one"])
-    yield [*hosts.values()]
-    for host in hosts.values():
-        host.close()
-        host.__enter__()
+    else:
+        for host in hosts.values():
+            host.close()
+            host.__enter__()
+    return [*hosts.values()]
 
 
 def identity(host: Host) -> object:
@@ -152,6 +153,18 @@ def test_hosts_with_the_operators_etcd_convert_one_by_one(empty: list[Host]) -> 
     until(lambda: survives(first), SURVIVES)
 
     for host in empty:
-        host.run("systemctl kill --signal=KILL etcd; systemctl stop etcd")
-    second.run(PAGE.commands("Recover from a lost majority")[0].replace(" recover ", " recover --yes "))
-    until(lambda: third.attempt("dws get /page -o -").stdout == "text\n", "the cluster works without etcd")
+        host.run("systemctl kill --signal=KILL etcd; systemctl stop etcd; rm -r /var/lib/etcd/default")
+    for host in empty:
+        start_etcd(host)
+    recover_from_lost_etcd_data(empty)
+
+
+def recover_from_lost_etcd_data(hosts: list[Host]) -> None:
+    def applied_entries(host: Host) -> int:
+        pattern = r"this catalog has applied (\d+) entries"
+        return int(until(lambda: re.findall(pattern, host.run("journalctl -u dws")), "a refusal")[-1])
+
+    newest = max(hosts, key=applied_entries)
+    newest.run(PAGE.commands("Recover from a lost majority")[0].replace(" recover ", " recover --yes "))
+    until(lambda: survives(newest), SURVIVES)
+    assert {host.run("dws get /page -o -") for host in hosts} == {"text\n"}

@@ -149,9 +149,9 @@ def _is_improving(seen: Snapshot) -> bool:
     if status.copies < (roster.wanted_copies or 2) or status.repair.missing:
         return True
     candidates = sum(bool(host.can_vote or roster.external_peers) for host in roster.hosts)
-    if candidates < VOTERS:
-        return status.copies > 1 and status.page_copies[1] > 0
-    return len(status.balancers) < VOTERS or not is_settled(seen)
+    if candidates < VOTERS <= len(roster.hosts):
+        return False  # the operator must install etcd
+    return not is_settled(seen) or len(status.balancers) < VOTERS <= candidates
 
 
 def _report(store: RosterStore, seen: Snapshot, host: HostOptions, options: Options) -> None:

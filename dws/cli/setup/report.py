@@ -72,8 +72,8 @@ def dns_records(names: tuple[str, ...], addresses: Iterable[str]) -> list[str]:
 
 
 def first_admin_key(client: Client) -> None:
-    """Create an admin access key and print it, unless the cluster has one or the output is logged."""
-    if _prints_to_journal() or any(it.key.admin or it.key.name == _ADMIN for it in client.access_keys()):
+    """Create an admin access key and print it, unless the cluster has any key or the output is logged."""
+    if _prints_to_journal() or client.access_keys():
         output.say("to get a key for S3 and the console, run: dws access-key create NAME --admin")
         return
     made = client.create_access_key(_ADMIN, admin=True)
