@@ -146,9 +146,8 @@ class Session:
 
     def _report_silence(self, limit_s: float) -> None:
         hint = "" if FILE in self.balancer else " Use -b or DWS_BALANCER to choose another balancer"
-        output.say(
-            f"dws: no answer from {self.balancer} yet; trying for {limit_s:.0f} s; is the cluster running?{hint}"
-        )
+        text = f"no answer from {self.balancer} yet; trying for {limit_s:.0f} s; is the cluster running?"
+        output.say(f"dws: {text}{hint}")
 
 
 def _remember(key: str, ctx: click.Context, _param: click.Parameter, value: object) -> None:
