@@ -40,7 +40,7 @@ def wheels(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def hosts(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Hosts]:
+def booted(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Hosts]:
     directory = tmp_path_factory.mktemp("hosts")
     with ExitStack() as stack:
         try:
@@ -68,3 +68,14 @@ def hosts(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureReque
         for wheel in request.getfixturevalue("wheels").iterdir():
             (directory / "wheels" / wheel.name).hardlink_to(wheel)
         yield up
+
+
+@pytest.fixture
+def hosts(booted: Hosts) -> Iterator[Hosts]:
+    """The module's hosts. They lose their power after each test, which empties those without disks."""
+    with ExitStack() as stack:
+        for host in booted.values():
+            if not host.is_on:
+                host.__enter__()
+            stack.callback(host.close)
+        yield booted

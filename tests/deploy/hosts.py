@@ -150,6 +150,10 @@ class Host:
         self.close()
 
     @property
+    def is_on(self) -> bool:
+        return self._nspawn.poll() is None
+
+    @property
     def log(self) -> str:
         return self._log.read_text("utf-8", "replace")
 
@@ -175,6 +179,8 @@ class Host:
 
     def _leader(self) -> int:
         """Its PID 1, by its id here; 0 if there is none yet. systemd-nspawn has other children before."""
+        if not self.is_on:
+            return 0
         with suppress(psutil.Error):
             children = psutil.Process(self._nspawn.pid).children()
             return next((child.pid for child in children if child.name() == "systemd"), 0)

@@ -21,13 +21,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800), needs_etcd]
 
 @pytest.fixture
 def empty(hosts: Hosts) -> list[Host]:
-    """Hosts that have only the program. They have no disks, so a power cut empties them."""
+    """Hosts that have only the program."""
     if hosts["one"].attempt("test -e /opt/dws/bin/dws").returncode:
         install_program(hosts["one"])
-    else:
-        for host in hosts.values():
-            host.close()
-            host.__enter__()
     return [*hosts.values()]
 
 
