@@ -3,14 +3,24 @@
 import json
 import subprocess
 import sys
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
 from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
+import zmq
 
+from dws.runtime.endpoints import bind_in_a_row
 from dws.runtime.processes import node_environment
 from tests.waiting import until
+
+
+@contextmanager
+def silent_balancer() -> Iterator[str]:
+    with zmq.Context() as context, ExitStack() as stack:
+        sockets = [stack.enter_context(context.socket(kind)) for kind in (zmq.ROUTER, zmq.ROUTER, zmq.SUB)]
+        yield f"tcp://127.0.0.1:{bind_in_a_row(sockets, '127.0.0.1', 0)}"
 
 
 @pytest.mark.slow
@@ -18,11 +28,14 @@ def test_workers_answer_log_no_signature_and_end_at_a_signal(tmp_path: Path) -> 
     log, announced = tmp_path / "access.log", tmp_path / "node.json"
     flags = ["--port", "0", "--workers", "2", "--data", tmp_path, "--access-log", log]
     command = [sys.executable, "-m", "dws", "serve", "s3", *flags]
-    with subprocess.Popen(command, env=node_environment()) as door:
+    with (
+        silent_balancer() as balancer,
+        subprocess.Popen([*command, "--balancer", balancer], env=node_environment()) as door,
+    ):
         try:
             until(announced.exists, "the door's node.json")
             address = json.loads(announced.read_text())["endpoint"].removeprefix("http://")
-            for target, status in (("/_dws/livez", 200), ("/health", 403), ("/a?X-Amz-Signature=kept", 400)):
+            for target, status in (("/_dws/livez", 200), ("/health", 503), ("/a?X-Amz-Signature=kept", 400)):
                 with closing(HTTPConnection(address)) as connection:
                     connection.request("GET", target)
                     assert connection.getresponse().status == status
