@@ -65,8 +65,6 @@ class LeaderDiscovery(LeaderTracker):
         """Return the error message for a call that got no reply from the leader for `tried_s` seconds."""
         where = self.given
         if self.addresses.has_file:
-            where = self.given
-        if self.addresses.has_file:
             where = f"{','.join(self.addresses.endpoints)} (from {where})"
         if self.others_stand_by:
             said = self.why_leaderless
