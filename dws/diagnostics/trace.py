@@ -140,7 +140,9 @@ class Trace:
         self._depth = 0
         self._pending: dict[int, _Request] = {}
         self._expired: dict[int, _Request] = {}
-        self._first_id, self._last_id = 1 << 64, -1
+        self._requests = 0
+        self._numbers: dict[int, int] = {}
+        """Maps the ids of recent requests to their numbers in the trace. The ids may have gaps."""
         # Failed items map to (peer, reason). Received items map to their peer: if one is requested again, the
         # peer's data was bad.
         self._failed: dict[Hashable, tuple[str, str]] = {}
@@ -158,7 +160,8 @@ class Trace:
         """Add a request to the trace. `is_on_the_way` is False if a full queue kept it from being sent."""
         content = _decoded(_decode_request, body)
         peer = self._peers.get(endpoint, endpoint)
-        self._first_id, self._last_id = min(self._first_id, request_id), max(self._last_id, request_id)
+        self._requests += 1
+        _remember(self._numbers, {request_id: self._requests})
         step = self._step(SENT if is_on_the_way else NOT_SENT, now, request_id, endpoint, content)
         step.control_bytes, step.data_bytes = HEADER_BYTES + len(body), data_bytes
         step.note = self._retry_note(content, peer)
@@ -257,7 +260,7 @@ class Trace:
 
     def _step(self, kind: str, now: float, request_id: int, endpoint: str, content: Any) -> TraceStep:
         # A peer can send any id, so ids outside the range that this client used get the number 0.
-        number = request_id - self._first_id + 1 if self._first_id <= request_id <= self._last_id else 0
+        number = self._numbers.get(request_id, 0)
         peer = self._peers.get(endpoint, endpoint)
         tag = _tag(content)
         return TraceStep(kind, now - self.began, number, request_id, peer, endpoint, tag, content, 0, 0)
@@ -265,7 +268,7 @@ class Trace:
     def _follow_up(self, request: _Request, kind: str, now: float, content: Any) -> TraceStep:
         """Create the trace row for the reply to, or the timeout of, an earlier request."""
         step = self._step(kind, now, request.step.id, request.step.endpoint, content)
-        step.took_s = now - request.sent_at
+        step.request, step.took_s = request.step.request, now - request.sent_at
         return step
 
     def _leg(self, step: TraceStep) -> RequestStats:
