@@ -24,8 +24,9 @@ def is_healthy(host: Host) -> bool:
 
 
 def servers(host: Host) -> list[dict[str, Any]]:
-    found: list[dict[str, Any]] = json.loads(host.run("dws status --json"))["servers"]
-    return found
+    """Return the web servers, or none while the balancer does not answer."""
+    done = host.attempt("dws status --json 2>/dev/null")
+    return [] if done.returncode else json.loads(done.stdout)["servers"]
 
 
 def has_live(host: Host, count: int) -> bool:

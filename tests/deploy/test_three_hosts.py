@@ -11,7 +11,7 @@ import pytest
 
 from tests.deploy.hosts import Host, Hosts
 from tests.deploy.installing import PAGE, give_keys, install
-from tests.deploy.operations import operate
+from tests.deploy.operations import has_live, operate
 from tests.deploy.pages import configure
 from tests.waiting import until
 
@@ -32,10 +32,6 @@ def documented_ports() -> dict[str, set[int]]:
     for host, cell in rows:
         ports.setdefault(host, set()).update(int(port) for port in re.findall(r"\d{4}", cell))
     return ports
-
-
-def live_web_servers(host: Host) -> int:
-    return host.attempt("dws status --timeout 5").stdout.count(" alive ")
 
 
 def state(host: Host, unit: str) -> list[str]:
@@ -77,7 +73,7 @@ def test_from_nothing_to_a_site_and_through_all_that_it_meets(hosts: Hosts) -> N
     balancer.run(on_balancer)
     for host in others:
         host.run(on_others.replace("web-1", host.name))
-    until(lambda: live_web_servers(others[0]) == 2, "both web servers are alive")
+    until(lambda: has_live(others[0], 2), "both web servers are alive")
     others[0].run(put)
     site, dashboard = re.findall(r"http://192.0.2.10:8080/[\w/]*", PAGE.section("Start"))
     page = (ROOT / "examples" / "site" / "index.html").read_text("utf-8").strip()
@@ -94,7 +90,7 @@ def test_from_nothing_to_a_site_and_through_all_that_it_meets(hosts: Hosts) -> N
         assert state(host, unit) == STEADY, host.run(f"journalctl -u {unit}")
 
     rebuild(balancer)
-    until(lambda: live_web_servers(others[0]) == 2, "both web servers follow the new catalog")
+    until(lambda: has_live(others[0], 2), "both web servers follow the new catalog")
     assert others[0].fetched(site).strip() == page
     assert state(balancer, "dws-balancer") == STEADY
 
