@@ -33,7 +33,9 @@ def read_directives(file: Path, config: Config) -> tuple[Config, str]:
     try:
         directives = msgspec.json.decode(file.read_bytes(), type=Directives)
         if directives.copies != config.copies:
-            config = Config(**asdict(config) | {"copies": directives.copies})
+            fields = asdict(config)
+            fields["copies"] = directives.copies
+            config = Config(**fields)  # validates, which `replace` does not in every version of msgspec
     except (OSError, msgspec.DecodeError, ConfigError) as error:
         raise ConfigError(f"cannot use the directives in {file}: {error}") from None
     return config, directives.peers
@@ -78,7 +80,7 @@ class DirectivesWatcher:
             _log.info("the members of etcd have changed: now using %s", peers)
         elif old != new:
             if new:
-                # A missing library or an unusable certificate must not stop a balancer that is serving.
+                # An unusable certificate must not stop a balancer that is serving.
                 Etcd(new).close()
             _log.info("reopening the catalog, to %s", f"share it through {peers}" if new else "run alone")
             self._node.stop()
