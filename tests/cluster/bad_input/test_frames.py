@@ -120,7 +120,7 @@ def test_malformed_requests_are_counted(cluster: ClusterUnderTest, line: Line) -
 
 def test_fields_of_a_later_version_are_passed_over(to_clients: Line, to_pages: Line) -> None:
     for line in (to_clients, to_pages):
-        assert isinstance(line.ask(["ping", {"new": [1, None]}, bytes(FRAME_MAX_BYTES // 2)]), Pong)
+        assert isinstance(line.ask(["ping", False, {"new": [1, None]}, bytes(FRAME_MAX_BYTES // 2)]), Pong)
 
 
 def test_noise(line: Line, seed: int) -> None:
