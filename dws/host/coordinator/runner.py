@@ -8,7 +8,9 @@ from typing import Final
 from dws.auth.keys import ClusterKeys
 from dws.errors import DwsError
 from dws.host.coordinator import steps
+from dws.host.coordinator.obstacles import Obstacles
 from dws.host.coordinator.plan import plan
+from dws.host.coordinator.votes import ETCD_MAJORITY
 from dws.host.directory import HostDirectory
 from dws.host.etcd.admin import EtcdAdmin
 from dws.host.etcd.member import Member
@@ -43,19 +45,20 @@ class Coordinator:
         self._store = store
         self._silent: set[str] = set()
         """The leaving hosts that did not answer. Steps in quick succession do not wait for them again."""
+        self._obstacles = Obstacles()
         self._idle_generation = 0
         self._idle_until = 0.0
         self._log_at = 0.0
 
     def step(self) -> float:
         """Take at most one step, and return the pause before the next call."""
-        reasons: list[str] = []
+        reasons: dict[str, str] = {}
         try:
             has_acted = self._step(reasons)
         except (DwsError, OSError) as error:
-            has_acted, reasons = False, [f"the cluster to answer ({error})"]
-        self.waiting_for = "; ".join(dict.fromkeys(reasons))
+            has_acted, reasons = False, {"the cluster to answer": str(error)}
         now = time.monotonic()
+        self.waiting_for = self._obstacles.describe(reasons, now)
         if has_acted or not reasons:
             self._log_at = 0.0
         elif now >= self._log_at:
@@ -67,8 +70,8 @@ class Coordinator:
         self._silent.clear()
         return _POLL_S
 
-    def _step(self, reasons: list[str]) -> bool:
-        """Return True after a step. Add whatever holds up other steps to `reasons`."""
+    def _step(self, reasons: dict[str, str]) -> bool:
+        """Return True after a step. Add whatever holds up other steps to `reasons`, with its error."""
         roster = self._store.read()
         host = roster.host(self._host_id)
         is_idle = roster.generation == self._idle_generation and time.monotonic() < self._idle_until
@@ -89,26 +92,26 @@ class Coordinator:
         self._silent |= {host.id for host in hosts if host.state.is_leaving and host.id not in reports}
         return reports
 
-    def _members(self, roster: Roster, reasons: list[str]) -> tuple[Member, ...]:
+    def _members(self, roster: Roster, reasons: dict[str, str]) -> tuple[Member, ...]:
         if not roster.etcd_id:
             return ()
         try:
             with self._etcd(roster) as etcd:
                 return etcd.members()
         except DwsError as error:
-            reasons.append(f"etcd to answer ({error})")
+            reasons[ETCD_MAJORITY] = str(error)
             return ()
 
-    def _take_first(self, seen: steps.Observation, reasons: list[str]) -> bool:
+    def _take_first(self, seen: steps.Observation, reasons: dict[str, str]) -> bool:
         """Try the planned steps until one succeeds, so that a stuck change does not hold up the others."""
         for step in plan(seen):
             if isinstance(step, steps.Wait):
-                reasons.append(step.text)
+                reasons.setdefault(step.text, "")
                 continue
             try:
                 self._take(step, seen.roster)
             except DwsError as error:
-                reasons.append(f"another attempt at {step.text} ({error})")
+                reasons[f'the step "{step.text}"'] = str(error)
             else:
                 _log.info("%s", step.text)
                 return True

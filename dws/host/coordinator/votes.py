@@ -6,6 +6,7 @@ until then a failed attempt can be thrown away.
 """
 
 from collections import Counter
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -22,6 +23,8 @@ from dws.host.coordinator.steps import (
 )
 from dws.host.etcd.member import Member
 from dws.host.roster import VOTERS, Host, HostState, Roster, Seat
+
+ETCD_MAJORITY: Final = "a majority of the etcd members to answer"
 
 
 def plan_votes(seen: Observation) -> Steps:
@@ -106,7 +109,7 @@ def _missing_voters(seen: Observation) -> Steps:
 
 def _plan_members(seen: Observation, wanted: list[Host]) -> Steps:
     if not _keeps_majority(seen):
-        yield Wait("a majority of the etcd members to answer")
+        yield Wait(ETCD_MAJORITY)
         return
     seats = {host: host.seat for host in seen.roster.hosts if host.seat}
     if strays := [it for it in seen.members if it.peer_url not in map(peer_url, seats)]:
@@ -176,7 +179,7 @@ def _retire_balancer(seen: Observation, host: Host, wanted: list[Host]) -> Steps
     # learner while a voter is down.
     is_working = host.balancer.endpoint in live and (member is None or member.is_healthy)
     if len(late) == len(wanted) or (late and is_working):
-        yield Wait(f"the balancer on {', '.join(late) or 'another host'}, before that on {host.name} stops")
+        yield Wait(f"a balancer on {', '.join(late) or 'another host'} to replace the one on {host.name}")
     else:
         stopped = seen.roster.with_host(replace(host, runs_balancer=False))
         yield Save(f"stopping the balancer on {host.name}", stopped)
