@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from dws.diagnostics.findings import problem
-from dws.host.overview.findings import host_findings, with_host_remedy
+from dws.host.overview.findings import adapted_to_hosts, host_findings
 from dws.host.report import NodeReport
 from dws.host.roster import HostState
 from tests.host.test_overview import cluster
@@ -38,7 +38,7 @@ def test_healthy_hosts_have_no_findings():
         (two_hosts(HostState.LEAVING, waiting_for="pages"), "notice host-leaving", "waiting for pages"),
         (two_hosts(HostState.LEAVING, answers=False), "problem host-leaving", "dws host remove b"),
         (two_hosts(nodes=(NodeReport("webserver", "b0", "/d is empty"),)), "problem host-degraded", "/d is"),
-        (three_hosts(copies=3), "notice not-highly-available", "uploads stop"),
+        (three_hosts(copies=3), "notice not-highly-available", "at most 2"),
     ],
 )
 def test_each_trouble_has_one_finding(seen, kind, words):
@@ -62,8 +62,14 @@ def test_three_hosts_without_etcd_are_told_to_install_it():
 
 def test_remedy_for_a_dead_node_depends_on_its_host():
     def remedy(name, seen):
-        return with_host_remedy(problem("dead", name, "is dead", "unchanged"), seen).next
+        return adapted_to_hosts([problem("dead", name, "is dead", "unchanged")], seen)[0].next
 
-    assert "dws host remove b" in remedy("b0", two_hosts(answers=False))
     assert "journalctl -u dws" in remedy("b0", two_hosts())
     assert remedy("without-a-host", two_hosts()) == "unchanged"
+
+
+def test_host_that_is_down_is_reported_once_and_not_for_each_node():
+    seen = two_hosts(answers=False)
+    nodes = [("not-synced", "b0"), ("front-end-dead", "b"), ("damaged", "b0"), ("suspect", "a0")]
+    found = [*host_findings(seen), *(problem(code, name, "", "") for code, name in nodes)]
+    assert [each.code for each in adapted_to_hosts(found, seen)] == ["host-down", "damaged", "suspect"]

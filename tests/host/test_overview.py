@@ -1,11 +1,12 @@
 """The health of hosts, and the sentence about the failures that a cluster survives."""
 
+import re
 from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
-from dws.host.overview.health import health_of, is_settled, problems_of
+from dws.host.overview.health import health_of, is_settled, problems_of, recovery_advice
 from dws.host.overview.snapshot import Snapshot
 from dws.host.overview.survival import survival
 from dws.host.report import HostReport, NodeReport
@@ -108,7 +109,7 @@ def test_silent_host_is_a_risk_until_its_copies_are_replaced():
     del seen.reports["d"]
     assert_vulnerable(seen, "still counts on d")
     seen.status.servers[-1].state = "dead"
-    assert survival(seen).sentence == "The cluster survives the failure of any one more host."
+    assert survival(seen).sentence == "The cluster survives the failure of any one of the running hosts."
     assert "dws host remove d" in problems_of(seen.roster.named("d"), seen)[0]
 
 
@@ -127,5 +128,23 @@ def test_hosts_report_their_problems_without_a_leader():
     del seen.reports["c"]
     assert [health_of(host, seen) for host in seen.roster.hosts] == ["unknown", "degraded", "unreachable"]
     assert "key file differs" in problems_of(seen.roster.named("b"), seen)[0]
-    assert "dws host recover" in problems_of(seen.roster.named("c"), seen)[0]
+    assert "dws host remove" not in problems_of(seen.roster.named("c"), seen)[0]
     assert_vulnerable(seen, "2 of its 3 hosts answered, but no leader did")
+
+
+@pytest.mark.parametrize(
+    ("names", "silent", "advice"),
+    [
+        ("abc", "c", ""),
+        ("abc", "abc", ""),
+        ("abcd", "ab", "Bring back 1 of the hosts a, b, .* on c."),
+        ("abcd", "abc", "Bring back 2 of the hosts a, b, c, .* on d."),
+        ("ab", "a", "Bring back a, .* on b."),
+    ],
+)
+def test_recovery_is_advised_only_if_a_majority_is_silent(names, silent, advice):
+    seen = cluster(names)
+    for name in silent:
+        del seen.reports[name]
+    assert re.fullmatch(advice, recovery_advice(replace(seen, status=None)))
+    assert not recovery_advice(seen)

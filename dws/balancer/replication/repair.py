@@ -134,7 +134,7 @@ class Repair:
         left_bytes = sum(group.size_bytes for group in missing)
         queue = self._missing
         pages_s, bytes_s = queue.meter.rates(now)
-        settling = f"{self._settling} is still syncing" if self._settling else ""
+        settling = f"{self._settling} is still syncing, or has just failed" if self._settling else ""
         why = settling or queue.why or self.replicas.awaiting(now)
         return RepairStatus(
             missing=sum(group.pages for group in missing),

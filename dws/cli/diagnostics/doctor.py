@@ -16,14 +16,14 @@ import click
 
 from dws.cli import exits, output
 from dws.cli.diagnostics import app_findings, release_findings, tenancy_findings
-from dws.cli.diagnostics.host_survey import own_host, survey_hosts
+from dws.cli.diagnostics.host_survey import survey_hosts
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.diagnostics.doctor import examine
 from dws.diagnostics.findings import Finding, Observations, ServerProbe, notice
 from dws.errors import DwsError, Unreachable
 from dws.gateway.sites import checks as site_checks
-from dws.host.overview.findings import with_host_remedy
+from dws.host.overview.findings import adapted_to_hosts
 from dws.protocol.messages import DEAD, ClusterStatus, ServerStatus, to_plain
 from dws.runtime.endpoints import endpoints_of
 
@@ -73,7 +73,7 @@ def doctor(session: Session, /) -> int:
         )  # fmt: skip
     found = examine(seen)
     if hosts.snapshot is not None:
-        found = [with_host_remedy(finding, hosts.snapshot) for finding in found]
+        found = adapted_to_hosts(found, hosts.snapshot)
     problems = [finding for finding in found if finding.level == "problem"]
     notices = [finding for finding in found if finding.level != "problem"]
     plain = {"healthy": not problems, "problems": to_plain(problems), "notices": to_plain(notices)}
@@ -85,7 +85,7 @@ def _first_status(session: Session, client: "Client") -> ClusterStatus:
     try:
         return client.status()
     except Unreachable:
-        if own_host(session):
+        if session.host_of_keys:
             output.warn("no balancer leads; `dws host ls` shows which hosts and nodes are down")
         raise
 

@@ -7,7 +7,6 @@ from dws.auth.keys import ClusterKeys
 from dws.cli.session import Session
 from dws.diagnostics.findings import Finding, notice
 from dws.errors import DwsError
-from dws.host.directory import HostDirectory
 from dws.host.overview.findings import host_findings
 from dws.host.overview.observe import observe
 from dws.host.overview.snapshot import Snapshot
@@ -25,12 +24,6 @@ class HostSurvey(NamedTuple):
     snapshot: Snapshot | None = None
 
 
-def own_host(session: Session) -> HostDirectory | None:
-    """Return the host directory whose key file and list of balancers the session uses, if any."""
-    directory = HostDirectory(session.keys.resolve().parent) if session.keys else None
-    return directory if directory and directory.balancers_url == session.balancer else None
-
-
 def survey_hosts(session: Session, status: ClusterStatus) -> HostSurvey:
     """Ask the agents of all hosts. If that is not possible, return only a notice."""
     if session.key is None:
@@ -43,7 +36,7 @@ def survey_hosts(session: Session, status: ClusterStatus) -> HostSurvey:
                 return HostSurvey()
             if session.keys is None:
                 return _unchecked("that needs the cluster's key file", on_hosts)
-            directory = own_host(session)
+            directory = session.host_of_keys
             store = RosterStore(client, ClusterKeys.load(session.keys))
             snapshot = observe(store, directory.roster() if directory else None)
     except (DwsError, OSError) as error:

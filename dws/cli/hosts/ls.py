@@ -9,7 +9,7 @@ from dws.cli import exits, output
 from dws.cli.hosts.connection import host_command, host_directory, open_roster
 from dws.cli.session import Session
 from dws.host.directory import directory_of_keys
-from dws.host.overview.health import health_of, is_leader, problems_of, roles_of
+from dws.host.overview.health import health_of, is_leader, problems_of, recovery_advice, roles_of
 from dws.host.overview.observe import observe
 from dws.host.overview.snapshot import Snapshot
 from dws.host.overview.survival import survival
@@ -68,6 +68,8 @@ def ls(session: Session, /) -> int:
     notes = [f"{entry.name}: {problem}" for entry in entries for problem in entry.problems]
     if seen.waiting_for and seen.status:
         notes.append(f"Waiting for {seen.waiting_for}.")
+    if advice := recovery_advice(seen):
+        notes.append(advice)
     headings = ("NAME", "ADDRESS", "VERSION", "ROLES", ">DISKS", ">USED", ">FREE", "HEALTH")
     table = output.table(headings, map(_row, entries))
     session.print_result(document, "\n".join((table, "", *map(output.printable, (*notes, verdict.sentence)))))

@@ -1,6 +1,6 @@
 """The rules of `dws doctor` for a cluster of hosts."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from msgspec.structs import replace
@@ -13,6 +13,8 @@ from dws.host.roster import VOTERS, Host, HostState
 
 #: The findings about a node that does not run. On a host, the agent restarts it, and not the operator.
 _NODE_DOWN: Final = frozenset({"dead", "balancer-away", "front-end-dead", "front-end-stopped"})
+#: The findings about a web server that has stopped, until the balancer considers it dead.
+_NODE_SILENT: Final = frozenset({"suspect", "not-synced", "not-reached"})
 _DRAIN: Final = frozenset({"draining", "drained"})
 
 
@@ -20,17 +22,21 @@ def host_findings(seen: Snapshot) -> list[Finding]:
     return [*(each for host in seen.roster.hosts for each in _of_host(host, seen)), *_availability(seen)]
 
 
-def with_host_remedy(finding: Finding, seen: Snapshot) -> Finding:
-    """Return a finding about a node with a remedy that works on the node's host, if it has a host."""
+def adapted_to_hosts(findings: Iterable[Finding], seen: Snapshot) -> list[Finding]:
+    """Return the findings with remedies that work on hosts, and without the effects of a host being down."""
+    return [adapted for each in findings if (adapted := _adapted(each, seen))]
+
+
+def _adapted(finding: Finding, seen: Snapshot) -> Finding | None:
     host = next((it for it in seen.roster.hosts if finding.where in (it.name, *it.servers)), None)
     if host is None:
         return finding
+    if host in seen.silent and finding.code in _NODE_DOWN | _NODE_SILENT:
+        return None
     if host.state.is_leaving and finding.code in _NODE_DOWN | _DRAIN:
         return replace(finding, next=_follow_removal(host))
     if finding.code not in _NODE_DOWN:
         return finding
-    if host in seen.silent:
-        return replace(finding, next=_revive(host))
     if any(node.problem for node in seen.nodes_of(host) if node.name == finding.where):
         return replace(finding, next=f"solve the problem that the host {host.name} reports")
     return replace(finding, next=f"{_read_log(host)}, and check the firewalls between the hosts")
@@ -75,8 +81,9 @@ def _availability(seen: Snapshot) -> Iterator[Finding]:
         step = f"wait for {seen.waiting_for or 'the other balancers'}; `dws host ls` shows the progress"
         yield problem("not-highly-available", "cluster", text, step)
     else:
-        # Either another finding names the cause, or the operator has chosen the number of copies.
-        step = "solve the other problems; the cluster also needs at least 2 copies, and fewer than its hosts"
+        step = "solve the other problems, and wait until all pages have their copies"
+        if seen.status and not 2 <= seen.status.copies < len(active):
+            step = f"set `copies` to at least 2 and at most {len(active) - 1}"
         yield notice("not-highly-available", "cluster", text, step)
 
 

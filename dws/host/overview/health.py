@@ -42,13 +42,9 @@ def problems_of(host: Host, seen: Snapshot) -> list[str]:
     report = seen.reports.get(host.id)
     if report is None:
         remedy = "repeat its --join" if host.state is HostState.JOINING else "start it"
+        text = f"no answer at {host.agent}; {remedy}, or check its firewall and its key file"
         # A removal needs a leader.
-        is_removable = seen.status is not None or not host.runs_balancer
-        command = f"dws host remove {host.name}" if is_removable else "dws host recover"
-        return [
-            f"no answer at {host.agent}; {remedy}, or check its firewall and its key file. If it will not"
-            f" return: {command}"
-        ]
+        return [f"{text}. If it will not return: dws host remove {host.name}" if seen.status else text]
     stopped = {(node.role, node.name): node.problem for node in report.nodes if node.problem}
     problems = [f"{role} {name}: {problem}" for (role, name), problem in stopped.items()]
     # The agent knows why a node is not running, so the balancer's view would only repeat the effect.
@@ -59,6 +55,21 @@ def problems_of(host: Host, seen: Snapshot) -> list[str]:
             "its key file differs from the one used here; `dws keys rotate` on a host gives all the same file"
         )
     return problems
+
+
+def recovery_advice(seen: Snapshot) -> str:
+    """Return what to do if no balancer leads because too many voting hosts are silent, and otherwise ""."""
+    voters = [host for host in seen.roster.hosts if host.runs_balancer]
+    silent = [host.name for host in voters if host in seen.silent]
+    missing = len(voters) // 2 + 1 - (len(voters) - len(silent))
+    survivors = [host.name for host in (*voters, *seen.roster.hosts) if host not in seen.silent]
+    if seen.status or missing <= 0 or not survivors:
+        return ""
+    needed = " and ".join(silent) if missing == len(silent) else f"{missing} of the hosts {', '.join(silent)}"
+    return (
+        f"Bring back {needed}, and the cluster resumes by itself. Only if that is impossible, use `dws host"
+        f" recover` on {survivors[0]}."
+    )
 
 
 def is_settled(seen: Snapshot) -> bool:

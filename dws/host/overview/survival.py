@@ -38,7 +38,7 @@ def survival(seen: Snapshot) -> Survival:
     for host in hosts:
         if host not in silent and (outage := _outage(seen, status, host)):
             outages[outage].append(host)
-    one_host = "one more host" if silent else "one host"
+    one_host = "one of the running hosts" if silent else "one host"
     if not outages:
         return Survival(f"The cluster survives the failure of any {one_host}.", survives_any_host=True)
     effects = ", and ".join(f"without {_names(them, 'or')} {outage}" for outage, them in outages.items())
