@@ -41,9 +41,12 @@ def _endpoints_in(path: Path) -> list[str]:
         status = path.stat()
         if not S_ISREG(status.st_mode) or status.st_size > _FILE_MAX_BYTES:
             raise ConfigError(f"{problem}: expected a regular file of at most {_FILE_MAX_BYTES:,} bytes")
-        lines = [line.partition("#")[0].strip() for line in path.read_text("utf-8", "replace").splitlines()]
+        text = path.read_text("utf-8-sig", "replace")
     except OSError as error:
         raise ConfigError(f"{problem}: {error.strerror}") from None
+    if "\0" in text:
+        raise ConfigError(f"{problem}: it is not UTF-8 text; save it with that encoding")
+    lines = [line.partition("#")[0].strip() for line in text.splitlines()]
     expected = f"expected one endpoint per line, such as {EXAMPLE}"
     for number, line in enumerate(lines, 1):
         if line and endpoint_error(line, ports=1 + BEATS_OFFSET):

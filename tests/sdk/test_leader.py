@@ -102,8 +102,14 @@ def test_waiting_call_follows_a_changed_file(leader: AnyBalancer, tmp_path: Path
 
 @pytest.mark.parametrize(
     ("content", "said"),
-    [(None, "No such file"), (b"\n", "is empty"), (b"\n\xff", "line 2 is invalid"), (bytes(5000), "at most")],
-    ids=["missing", "empty", "invalid", "large"],
+    [
+        (None, "No such file"),
+        ("# only a comment\r\n".encode("utf-8-sig"), "is empty"),
+        (b"\n\xff", "line 2 is invalid"),
+        ("tcp://a:5600".encode("utf-16"), "not UTF-8"),
+        (bytes(5000), "at most"),
+    ],
+    ids=["missing", "empty", "invalid", "utf-16", "large"],
 )
 def test_unusable_file_of_balancers_is_refused(tmp_path: Path, content: bytes | None, said: str) -> None:
     if content is not None:
