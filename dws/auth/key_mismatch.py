@@ -53,7 +53,9 @@ def _text(found: Handshake, endpoint: str, key: ClientKey | None) -> str:
     where = f"the cluster at {endpoint}"
     hint = "to get a key, run `dws keys show ROLE` on a cluster host"
     return {
-        Handshake.WANTS_KEY: f"{where} requires a key, but no key was given; {hint}",
+        Handshake.WANTS_KEY: (
+            f"{where} requires a key, but no key was given; {hint}, or name its key file with --keys"
+        ),
         Handshake.HAS_NO_KEYS: f"{where} has no keys, but a {role} key was given; connect without it",
         Handshake.OTHER_SERVER: f"this {role} key is of another cluster, not the one at {endpoint}; {hint}",
         Handshake.UNKNOWN_KEY: f"{where} rejected this {role} key: it is expired or invalid; {hint}",

@@ -3,6 +3,7 @@
 Settings are loaded on first use, so that an invalid dws.toml does not break `dws --help`.
 """
 
+import os
 from collections.abc import Callable
 from functools import cached_property, partial, reduce
 from pathlib import Path
@@ -91,8 +92,14 @@ class Session:
 
     @property
     def keys(self) -> Path | None:
+        """The cluster's key file. The default is that of the host in DWS_DATA, unless a balancer is set."""
         path: Path | None = self.settings.get("keys", self.flags.get("keys"))
-        return path
+        if path or self._given_balancer or not (data := self.settings.get("serve.data")):
+            return path
+        from dws.host.directory import HostDirectory
+
+        directory = HostDirectory(data)
+        return directory.keys if os.access(directory.balancers_file, os.F_OK) else None
 
     @cached_property
     def key(self) -> "ClientKey | None":

@@ -150,6 +150,10 @@ def test_key_file_of_a_host_leads_commands_to_its_balancers(tmp_path: Path) -> N
     keys = str(directory.keys)
     assert session_with(DWS_KEYS=keys).balancer == directory.balancers_url
     assert session_with(DWS_KEYS=keys, DWS_BALANCER="tcp://other:5600").balancer == "tcp://other:5600"
+    by_data = session_with(DWS_DATA=str(tmp_path))
+    assert (by_data.keys, by_data.balancer) == (directory.keys, directory.balancers_url)
+    assert session_with(DWS_DATA=str(tmp_path), DWS_BALANCER="tcp://other:5600").keys is None
+    assert session_with(DWS_DATA=str(directory.webserver)).keys is None
 
 
 @pytest.mark.slow
