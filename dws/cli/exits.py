@@ -26,7 +26,7 @@ MEANINGS: Final = {
     OK: "success",
     FAILED: "general failure, or broken pipe",
     USAGE: "invalid arguments, settings or page names; nothing was sent",
-    NOT_FOUND: "page, bucket, access key or domain not found",
+    NOT_FOUND: "page, bucket, access key, domain or host not found",
     UNREACHABLE: "cluster unreachable, timed out, or outcome unknown",
     CONFLICT: "precondition failed, or checksum mismatch",
     NOT_ALLOWED: "the key is missing, invalid, or lacks permission",

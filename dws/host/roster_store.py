@@ -5,6 +5,7 @@ is therefore signed with a key that only the key file provides.
 """
 
 import hmac
+import time
 from collections.abc import Callable
 from typing import Final
 
@@ -21,20 +22,25 @@ from dws.sdk.client import Client
 
 _ATTEMPTS: Final = 20
 _WRITE_TIMEOUT_S: Final = 10.0
+_POLL_S: Final = 0.2
 
 
 class RosterStore:
     """Reads and changes the roster. Each thread needs its own store.
 
     `known` is the newest roster seen so far. If the page is missing or older, as in a new cluster or after a
-    rebuild of the catalog, the store writes that roster back.
+    rebuild of the catalog, the store writes that roster back. If it knows none, it waits up to `wait_s` for
+    the page to appear.
     """
 
-    def __init__(self, client: Client, keys: ClusterKeys, known: Roster | None = None) -> None:
+    def __init__(
+        self, client: Client, keys: ClusterKeys, known: Roster | None = None, *, wait_s: float = 0.0
+    ) -> None:
         self.client = client
         self.keys = keys
         self.known = known
         self._signing_key = blake3(keys.identity.secret, derive_key_context="dws roster 1").digest()
+        self._wait_until = time.monotonic() + wait_s
         self._version = ABSENT
         self._stored: Roster | None = None
 
@@ -61,6 +67,9 @@ class RosterStore:
 
     def _newest(self) -> Roster:
         [page] = self.client.stat([ROSTER_PAGE])
+        while not (page or self.known) and time.monotonic() < self._wait_until:
+            time.sleep(_POLL_S)
+            [page] = self.client.stat([ROSTER_PAGE])
         version = page.record.version if page else ABSENT
         if version != self._version or self._stored is None:
             # The content may be newer than the version. A write then fails its condition, and is repeated.

@@ -32,7 +32,7 @@ _STOP_WITHIN_S: Final = 10.0
 _Node = TypeVar("_Node", bound=RestartableProcess)
 
 
-def lock_directory(data: Path) -> IO[str]:
+def lock_directory(data: Path, remedy: str = "stop it, or choose another directory") -> IO[str]:
     """Create `data`, and exclude other supervisors from it until the returned file is closed."""
     data.mkdir(parents=True, exist_ok=True)
     file = (data / LOCK_FILE).open("a")
@@ -40,8 +40,7 @@ def lock_directory(data: Path) -> IO[str]:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         file.close()
-        text = f"a cluster is already running in {data}; stop it, or choose another directory"
-        raise Refused(text) from None
+        raise Refused(f"a cluster is already running in {data}; {remedy}") from None
     return file
 
 

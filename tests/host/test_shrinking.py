@@ -16,7 +16,9 @@ def survives_any_host(host):
 @pytest.mark.timeout(900)
 def test_pages_survive_the_removal_of_the_leader_and_a_lost_majority(hosts):
     pages = {f"/docs/{number}": b"%d" % number for number in range(12)}
-    first = hosts.new().start("--name", "a", "--set", "dead_s=4")
+    first = hosts.new().start("--name", "a", "--set", "dead_s=4", wait=False)
+    # A script invites the next host without waiting for the first one's nodes.
+    until(first.directory.balancers_file.exists, "the cluster is founded")
     second, third = hosts.join(first, "--name", "b"), hosts.join(first, "--name", "c")
     with first.client() as client:
         for name, content in pages.items():
@@ -24,12 +26,13 @@ def test_pages_survive_the_removal_of_the_leader_and_a_lost_majority(hosts):
     first.wait_for_roster(lambda roster: len(roster.balancers) == 3, "three balancers")
     until(lambda: survives_any_host(first), "high availability")
 
-    assert "a is removed" in first.command("host", "remove", "a").stdout
+    removal = first.command("host", "remove", "a")
+    assert "a is removed" in removal.stdout and "not highly available" in removal.stderr
     assert first.process.wait(120) == 7
 
     third.kill()
     recover = ("host", "recover", "--yes", "--data", str(second.directory.path))
-    assert "already running" in second.command(*recover, check=False).stderr
+    assert "stop this host first" in second.command(*recover, check=False).stderr
     second.stop()
     assert "dws host remove c" in second.command(*recover).stdout
     second.start()

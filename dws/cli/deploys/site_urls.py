@@ -63,7 +63,7 @@ class SiteUrls:
 
     @cached_property
     def _fallback(self) -> str:
-        """The base URL of a site without a domain. The cluster does not know its gateways, so without a
+        """The base URL of a site without a domain. A gateway may be behind a proxy, so without a
         configured URL this is a web server's HTTP endpoint, or else empty."""
         if self.gateway:
             return self.gateway

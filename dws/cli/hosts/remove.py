@@ -10,12 +10,14 @@ from dws.cli import output
 from dws.cli.hosts.connection import host_command, open_roster
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session
-from dws.errors import NotFound, Refused, TimedOut, TryAgain, Unavailable, Unreachable
+from dws.errors import NotConfigured, Refused, TimedOut, TryAgain, Unavailable, Unreachable
 from dws.host.coordinator.removal import begin_removal
 from dws.host.coordinator.runner import REPORT_TIMEOUT_S
 from dws.host.coordinator.steps import Observation
 from dws.host.link.client import fetch_reports
-from dws.host.roster import Host, HostState, Roster
+from dws.host.overview.observe import observe
+from dws.host.overview.survival import survival
+from dws.host.roster import VOTERS, Host, HostState, Roster
 from dws.host.roster_store import RosterStore
 
 _POLL_S: Final = 1.0
@@ -26,7 +28,7 @@ _STALLED_S: Final = 120.0
 @click.command(
     epilog="""\b
 Examples:
-  dws host remove dws-3              move its pages and its vote, and wait until it is gone
+  dws host remove dws-3              move its pages, and wait until it is gone
   dws host remove dws-3 --cancel     keep the host after all
 """
 )
@@ -38,8 +40,9 @@ Examples:
 def remove(session: Session, /, name: str, force: bool, no_wait: bool, cancel: bool) -> None:
     """Remove a live or dead host from the cluster.
 
-    A live host keeps serving until other hosts have taken over its pages and its vote. It then stops, and
-    keeps its files. First take its address out of your DNS records.
+    A live host keeps serving until other hosts have taken over its pages. It then stops, and keeps its files.
+    First take its address out of your DNS records. If it has a vote, a host without one takes it over. With
+    fewer than three hosts left, the cluster is no longer highly available.
 
     Ctrl-C stops waiting, but the removal continues. Run the command again to keep waiting.
     """
@@ -55,6 +58,7 @@ def remove(session: Session, /, name: str, force: bool, no_wait: bool, cancel: b
             if not no_wait:
                 _wait(store, host)
                 output.say(f"{host.name} still has the cluster's key file and pages; erase its disks")
+                output.say(output.printable(survival(observe(store, store.known)).sentence))
             state = "leaving" if no_wait else "removed"
     session.print_result({"name": host.name, "state": state}, f"{host.name} is {state}; see `dws host ls`")
 
@@ -69,7 +73,8 @@ def _read(store: RosterStore) -> Roster:
 
 def _named(roster: Roster, name: str) -> Host:
     if (host := roster.named(name)) is None:
-        raise NotFound(f"unknown host {name!r}; the hosts are {', '.join(it.name for it in roster.hosts)}")
+        names = ", ".join(it.name for it in roster.hosts)
+        raise NotConfigured(f"unknown host {name!r}; the hosts are {names}")
     return host
 
 
@@ -80,8 +85,15 @@ def _begin(store: RosterStore, name: str, force: bool) -> None:
         return begin_removal(seen, _named(roster, name), force=force)
 
     before = store.read()
-    if (copies := store.change(edit).copies) < before.copies:
-        output.warn(f"the number of copies of each page falls to {copies} until another host joins")
+    after = store.change(edit)
+    if after.copies < before.copies:
+        output.warn(f"the number of copies of each page falls to {after.copies} until another host joins")
+    if _count_staying(after) < VOTERS <= _count_staying(before):
+        output.warn("only two hosts remain, so the cluster is not highly available until another host joins")
+
+
+def _count_staying(roster: Roster) -> int:
+    return sum(not host.state.is_leaving for host in roster.hosts)
 
 
 def _cancel(store: RosterStore, name: str) -> None:
@@ -124,4 +136,5 @@ def _progress(store: RosterStore, host: Host) -> str | None:
     if not current.state.is_leaving:
         raise Refused(f"the removal of {host.name} was cancelled")
     reports = fetch_reports([it for it in roster.hosts if it.runs_balancer], store.keys, REPORT_TIMEOUT_S)
-    return f"waiting for {max((it.waiting_for for it in reports.values()), default='') or 'the next step'}"
+    awaited = max((it.waiting_for for it in reports.values()), default="")
+    return f"waiting for {awaited}" if awaited else "in progress"

@@ -49,6 +49,7 @@ def run(session: Session, /, rebuild: bool, pairs: tuple[str, ...]) -> int:
 
     --hostname, --https, the --acme options, --peers and the [config] table (except limits on disk and memory)
     apply to the whole cluster. Give them on any one host. They stay in force until a host gives a new value.
+    A change restarts the affected nodes on all hosts.
     """
     directory = _directory(session)
     options = host_options(session, directory, pairs, rebuild)
@@ -101,9 +102,11 @@ def _show(agent: Agent, directory: HostDirectory, options: HostOptions) -> None:
     urls = {role: url for role in (GATEWAY, S3, CONSOLE) if (url := agent.nodes.endpoint(role))}
     if url := urls.pop(GATEWAY, ""):
         urls = _gateway_urls(url, gateway_settings(options, agent.roster.settings)) | urls
+    roster = agent.roster
+    print_line(f"host       {agent.host_name}, in a cluster of {output.counted(len(roster.hosts), 'host')}")
     for role, text in urls.items():
         print_line(f"{'site' if role == GATEWAY else role:<10} {text}")
-    if (roster := agent.roster).wanted_copies > roster.copies:
+    if roster.wanted_copies > roster.copies:
         print_line(f"copies     {roster.copies}, and {roster.wanted_copies} once there are as many disks")
     print_line(f"up: try `dws --keys {shlex.quote(str(directory.keys))} status`")
 

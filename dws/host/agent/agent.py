@@ -71,6 +71,10 @@ class Agent:
         """The roster that is saved and in effect."""
         self.nodes = HostNodes(options.rebuild)
 
+    @property
+    def host_name(self) -> str:
+        return self._host.name
+
     def run(self, on_up: Callable[[], None]) -> bool:
         """Run until a signal that `interrupts.noted` records. Return False if a node had to be killed.
 
