@@ -94,22 +94,29 @@ class Standby:
         return sum(now - at < _HEARD_S for at in self._heard_at.values())
 
     def _decided(self, event: DecisionsApplied, now: float) -> Effects:
-        for decision in event.decisions:
-            self._follow(decision, now)
-        return []
+        return [effect for decision in event.decisions for effect in self._follow(decision, now)]
 
-    def _follow(self, decision: Decision, now: float) -> None:
+    def _follow(self, decision: Decision, now: float) -> Effects:
         holders = [number for number, inventory in self.catalog.inventories.items() if inventory.strays]
         self.catalog.apply(decision, holders, now)
         if decision.server is not None:
             self._know(decision.server)
         forgotten = self._by_number.pop(decision.forget, None)
-        if forgotten is not None:
-            del self._by_id[forgotten.id]
-            self._heard_at.pop(forgotten.number, None)
-            self._sync.stop(forgotten.number)
-            while not self.catalog.forget(forgotten.number, _FORGET_PAGES):
-                pass
+        return [] if forgotten is None else self._forget(forgotten)
+
+    def _forget(self, server: Server) -> Effects:
+        del self._by_id[server.id]
+        self._heard_at.pop(server.number, None)
+        self._sync.stop(server.number)
+        while not self.catalog.forget(server.number, _FORGET_PAGES):
+            pass
+        # After a failover, its last registration would bring the server back under a new number.
+        return self._release(server.id)
+
+    def _release(self, server_id: bytes) -> Effects:
+        """Answer a server's held registration, if there is one."""
+        held = self._held.pop(server_id, None)
+        return [] if held is None else [Answer(held.token, not_leading())]
 
     def _know(self, known: KnownServer) -> None:
         if known.server not in self._by_id:
@@ -124,11 +131,8 @@ class Standby:
             hello.server not in self._held and len(self._held) >= SERVERS_MAX
         ):
             return [Answer(event.token, not_leading())]
-        effects: Effects = []
-        before = self._held.pop(hello.server, None)
-        if before is not None:
-            # The server is no longer waiting for the reply to its previous Hello.
-            effects.append(Answer(before.token, not_leading()))
+        # The server is no longer waiting for the reply to its previous Hello.
+        effects = self._release(hello.server)
         self._held[hello.server] = event
         server = self._by_id.get(hello.server)
         if server is not None and (hello.incarnation != server.incarnation or not server.is_at(hello)):

@@ -163,7 +163,8 @@ def test_a_forgotten_server_is_forgotten() -> None:
     scene.answer(scene.standby, scene.beat(1.2), 1.2)
     scene.standby.handle(decided(1, page), 1.3)
     scene.standby.handle(decided(2, server=KnownServer(2, b"b" * 16, "web-2")), 1.4)
-    scene.standby.handle(decided(3, forget=1), 1.5)
+    assert only(scene.standby.handle(decided(3, forget=1), 1.5), Answer).token == 1
+    assert scene.standby.held() == [], "a failover would register the server again"
     assert scene.standby.catalog.pages["/a"].holders == ()
     assert scene.beat(1.6) == [] and scene.standby.catalog.inventories[1].change_number == -1
     scene.standby.check()
