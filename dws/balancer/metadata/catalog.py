@@ -39,14 +39,23 @@ from dws.balancer.metadata.name_index import NameIndex
 from dws.balancer.metadata.placement_groups import (
     CONFIG_COPIES,
     GUARD_COPIES,
+    LOG_COPIES,
     GroupKey,
     PlacementGroup,
     PlacementGroups,
 )
 from dws.balancer.metadata.tenants import Tenants
-from dws.protocol.limits import MANIFEST_BUCKETS
+from dws.protocol.limits import INLINE_MAX_BYTES, MANIFEST_BUCKETS
 from dws.protocol.messages import Record
-from dws.protocol.names import CONFIG_PREFIX, MASK_64, RESERVATIONS_PREFIX, bucket_of, page_key, record_hash
+from dws.protocol.names import (
+    CONFIG_PREFIX,
+    MASK_64,
+    RESERVATIONS_PREFIX,
+    UNLISTED_PREFIXES,
+    bucket_of,
+    page_key,
+    record_hash,
+)
 from dws.stores.interface import CatalogEntry, Decision, PageChange, StoredRevision
 from dws.tenancy.history import folder_of
 
@@ -65,6 +74,8 @@ def _copies_of(record: Record) -> int:
         return record.copies
     if record.name.startswith(CONFIG_PREFIX):
         return CONFIG_COPIES
+    if record.name.startswith(UNLISTED_PREFIXES) and record.size <= INLINE_MAX_BYTES:
+        return LOG_COPIES
     return GUARD_COPIES if record.size <= FILE_MAX_BYTES and guarded_prefix(record.name) else 0
 
 

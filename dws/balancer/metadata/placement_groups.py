@@ -17,7 +17,9 @@ from msgspec import Struct
 #: enough, but every server gets a copy, so that a rebuild from any server finds them.
 CONFIG_COPIES: Final = -1
 GUARD_COPIES: Final = -2
-EVERYWHERE: Final = (CONFIG_COPIES, GUARD_COPIES)
+#: Audit entries and ACME state go to every server too, because nobody can upload a lost one again.
+LOG_COPIES: Final = -3
+EVERYWHERE: Final = (CONFIG_COPIES, GUARD_COPIES, LOG_COPIES)
 
 
 class GroupKey(NamedTuple):
