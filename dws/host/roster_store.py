@@ -22,6 +22,7 @@ from dws.sdk.client import Client
 
 _ATTEMPTS: Final = 20
 _WRITE_TIMEOUT_S: Final = 10.0
+_START_S: Final = 30.0
 _POLL_S: Final = 0.2
 
 
@@ -29,18 +30,21 @@ class RosterStore:
     """Reads and changes the roster. Each thread needs its own store.
 
     `known` is the newest roster seen so far. If the page is missing or older, as in a new cluster or after a
-    rebuild of the catalog, the store writes that roster back. If it knows none, it waits up to `wait_s` for
-    the page to appear.
+    rebuild of the catalog, the store writes that roster back.
+
+    A new or recovered cluster stores its roster only after its nodes have started. The first read therefore
+    waits a while for `awaited_generation`.
     """
 
     def __init__(
-        self, client: Client, keys: ClusterKeys, known: Roster | None = None, *, wait_s: float = 0.0
+        self, client: Client, keys: ClusterKeys, known: Roster | None = None, *, awaited_generation: int = 0
     ) -> None:
         self.client = client
         self.keys = keys
         self.known = known
         self._signing_key = blake3(keys.identity.secret, derive_key_context="dws roster 1").digest()
-        self._wait_until = time.monotonic() + wait_s
+        self._awaited_generation = awaited_generation
+        self._wait_until = time.monotonic() + _START_S
         self._version = ABSENT
         self._stored: Roster | None = None
 
@@ -65,15 +69,18 @@ class RosterStore:
                 return edited
         raise Conflict(f"other hosts changed the list of hosts {_ATTEMPTS} times in a row; try again")
 
-    def _newest(self) -> Roster:
+    def _refresh(self) -> int:
+        """Read the page if it has changed. Return its generation, or 0 if it holds no roster."""
         [page] = self.client.stat([ROSTER_PAGE])
-        while not (page or self.known) and time.monotonic() < self._wait_until:
-            time.sleep(_POLL_S)
-            [page] = self.client.stat([ROSTER_PAGE])
         version = page.record.version if page else ABSENT
         if version != self._version or self._stored is None:
             # The content may be newer than the version. A write then fails its condition, and is repeated.
             self._stored, self._version = self._fetch() if page else None, version
+        return self._stored.generation if self._stored else 0
+
+    def _newest(self) -> Roster:
+        while self._refresh() < self._awaited_generation and time.monotonic() < self._wait_until:
+            time.sleep(_POLL_S)
         if self._stored and self.known and self._stored.id != self.known.id:
             raise WrongCluster("the balancer belongs to another cluster of hosts, which has the same keys")
         self.known = max(filter(None, (self._stored, self.known)), key=lambda it: it.generation, default=None)

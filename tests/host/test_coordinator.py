@@ -1,6 +1,7 @@
 """The coordinator's plan, run against a model of agents, etcd and the balancer."""
 
 import random
+from contextlib import nullcontext
 from itertools import count
 from types import SimpleNamespace
 
@@ -14,7 +15,8 @@ from dws.host.coordinator.removal import begin_removal
 from dws.host.etcd.member import Member
 from dws.host.report import HostReport, NodeReport
 from dws.host.roster import Host, HostState, Roster
-from dws.protocol.messages import ALIVE, AWAY, DEAD, DRAINING, FOLLOWING, BalancerStatus
+from dws.protocol.limits import REBUILD_EPOCH_STEP
+from dws.protocol.messages import ALIVE, AWAY, DEAD, DRAINING, FOLLOWING, JOINING, BalancerStatus
 
 
 class Cluster:
@@ -96,7 +98,7 @@ class Cluster:
             for name in sorted(self.balancers)
         ]
         status = SimpleNamespace(
-            servers=list(self.servers.values()), balancers=balancers, front_ends=[],
+            servers=list(self.servers.values()), balancers=balancers, front_ends=[], epoch=1,
             page_copies=[self.pages_without_copy], repair=SimpleNamespace(text=""),
         )  # fmt: skip
         reports = {
@@ -233,6 +235,28 @@ def test_removal_of_a_last_copy_needs_force():
         cluster.remove("h2")
     cluster.remove("h2", force=True)
     assert (cluster.settle(), len(cluster.roster.hosts), cluster.roster.copies) == ([], 1, 1)
+
+
+@pytest.mark.parametrize(
+    ("states", "epoch", "reason"),
+    [
+        ([ALIVE, ALIVE, JOINING], 2, "last copy"),
+        ([ALIVE, JOINING, JOINING], 2, ""),
+        ([ALIVE, ALIVE], REBUILD_EPOCH_STEP + 1, "the rebuild of the catalog has missed"),
+        ([ALIVE, ALIVE], 2, ""),
+    ],
+)
+def test_removal_considers_a_web_server_that_the_balancer_has_not_seen(states, epoch, reason):
+    cluster = Cluster().grow(2)
+    cluster.down.add("h3")
+    cluster.pages_without_copy = 1
+    seen = cluster.observe()
+    seen.status.epoch = epoch
+    del seen.status.servers[len(states) :]
+    for server, state in zip(seen.status.servers, states, strict=True):
+        server.state = state
+    with pytest.raises(Refused, match=reason) if reason else nullcontext():
+        assert begin_removal(seen, seen.roster.named("h3"), force=False).named("h3").state.is_leaving
 
 
 def disturb(cluster, rng):

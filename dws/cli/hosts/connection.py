@@ -3,7 +3,6 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
 
 import click
 
@@ -14,8 +13,6 @@ from dws.host.directory import HostDirectory
 from dws.host.roster_store import RosterStore
 from dws.settings.declarations import DECLARED
 
-#: A new cluster stores its roster only after its web server has started.
-_FOUNDING_S: Final = 30.0
 _DATA = DECLARED["serve.data"]._replace(
     help="The directory of `dws host run`, which supplies the balancers and the key file."
 )
@@ -41,6 +38,7 @@ def open_roster(session: Session, **client_options: object) -> Iterator[RosterSt
         raise click.UsageError("this command needs the cluster's key file: use --data DIR or --keys FILE")
     # The key file outranks a client key from the environment, which may not be an admin key.
     session.flags.setdefault("keys", str(session.keys))
-    wait_s = _FOUNDING_S if session.host_of_keys else 0.0
+    saved = own.roster() if (own := session.host_of_keys) else None
+    generation = saved.generation if saved else 0
     with session.client(**client_options) as client:
-        yield RosterStore(client, ClusterKeys.load(session.keys), wait_s=wait_s)
+        yield RosterStore(client, ClusterKeys.load(session.keys), awaited_generation=generation)

@@ -1,5 +1,7 @@
 """`dws host recover`: continue on one host after the majority, or the only balancer, was lost."""
 
+import shlex
+from collections.abc import Iterator
 from typing import Final
 
 import click
@@ -58,11 +60,19 @@ def recover(session: Session, /, yes: bool) -> int:
         directory.save_roster(recovered(roster, host))
     if roster.external_peers:
         output.warn("the cluster leaves your etcd and starts its own; remove `peers` from its settings")
-    text = f"{host.name} is now the only balancer. Start it"
-    text += "" if has_catalog else " once with `dws host run --rebuild`, because it has no catalog"
-    text += "".join(f", then run `dws host remove {name}`" for name in lost)
+    text = "\n".join([f"{host.name} is now the only balancer.", *_next_steps(directory, lost, has_catalog)])
     session.print_result({"name": host.name, "lost": lost, "needs_rebuild": not has_catalog}, text)
     return exits.OK
+
+
+def _next_steps(directory: HostDirectory, lost: list[str], has_catalog: bool) -> Iterator[str]:
+    if has_catalog:
+        yield "Start it."
+    else:
+        yield "It has no catalog. Start all other hosts that still have their disks, and then run this once"
+        yield f"as the directory's owner: dws host run --data {shlex.quote(str(directory.path))} --rebuild"
+    for name in lost:
+        yield f"If {name} will not return, remove it afterwards: dws host remove {name}"
 
 
 def _check_no_leader(directory: HostDirectory, roster: Roster) -> None:

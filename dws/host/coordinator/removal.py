@@ -6,7 +6,8 @@ from dws.diagnostics.doctor import is_emptied
 from dws.errors import Refused
 from dws.host.coordinator.steps import DrainServer, ForgetGateway, ForgetNode, Observation, Save, Steps, Wait
 from dws.host.roster import Host, HostState, Roster
-from dws.protocol.messages import ALIVE, DEAD, ServerStatus
+from dws.protocol.limits import REBUILD_EPOCH_STEP
+from dws.protocol.messages import ALIVE, DEAD, JOINING, ServerStatus
 
 
 def begin_removal(seen: Observation, host: Host, *, force: bool) -> Roster:
@@ -55,11 +56,19 @@ def _needed_for_pages(seen: Observation, roster: Roster, host: Host, force: bool
             f"{roster.copies} copies need {roster.copies} live web servers, but only {live} would remain."
             " First add a host, or bring back or remove those that are down"
         )
-    if DEAD in states and seen.status.page_copies[0] and not force:
-        return (
-            f"it may have the last copy of pages that have no live copy ({seen.status.page_copies[0]:,})."
-            " Bring it back, or accept the loss of these pages with --force"
-        )
+    return "" if force else _may_have_last_copies(seen, host, states)
+
+
+def _may_have_last_copies(seen: Observation, host: Host, states: set[str]) -> str:
+    remedy = "Bring it back, or accept the loss of these pages with --force"
+    was_rebuilt = seen.status.epoch >= REBUILD_EPOCH_STEP
+    if was_rebuilt and not states and host.state is HostState.ACTIVE:
+        return f"it may have pages that the rebuild of the catalog has missed. {remedy}"
+    # After a start, the balancer counts every server as joining, and knows no copies until they have synced.
+    answering = (it for it in seen.roster.hosts if it.id in seen.reports)
+    is_synced = all(server.state != JOINING for it in answering for server in seen.servers_of(it))
+    if (lost := seen.status.page_copies[0]) and (DEAD in states or (JOINING in states and is_synced)):
+        return f"it may have the last copy of pages that have no live copy ({lost:,}). {remedy}"
     return ""
 
 
