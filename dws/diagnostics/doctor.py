@@ -52,6 +52,7 @@ CLOCK_S: Final = 5.0
 CLOCK_PROBLEM_S: Final = 300.0
 _DAY_S: Final = 86_400
 
+_BRING_BACK: Final = "bring the unavailable servers back; `dws stat NAME` shows which servers stored a page"
 _KEYS_FIRST: Final = "the balancer is refusing keys, which may be the cause: solve that problem first"
 
 
@@ -339,15 +340,20 @@ def _copies(status: ClusterStatus) -> Iterator[Finding]:
     where = f"; unavailable servers: {', '.join(absent)}" if absent else ""
     what = "pages or kept versions" if status.kept_versions else "pages"
     if none:
-        yield problem(
-            "no-copy", "cluster", f"{none:,} {what} have no live copy and cannot be read{where}",
-            "bring the unavailable servers back; `dws stat NAME` shows which servers stored a page",
-        )  # fmt: skip
+        text = f"{none:,} {what} have no live copy and cannot be read{where}"
+        yield problem("no-copy", "cluster", text, _BRING_BACK if absent else _loss_remedy(status))
     if few:
         yield problem(
             "too-few-copies", "cluster", f"{few:,} {what} have fewer live copies than required{where}",
             _repair_remedy(status),
         )  # fmt: skip
+
+
+def _loss_remedy(status: ClusterStatus) -> str:
+    step = "no server is missing, so restore them from a backup with `dws restore`, or upload them again"
+    if status.kept_versions:
+        step += "; a lost version then counts until its history period ends, or until `dws history --purge`"
+    return step
 
 
 def _single_copy(seen: Observations) -> Iterator[Finding]:
