@@ -33,7 +33,7 @@ Examples:
 @click.option(
     "--hostname", metavar="NAME",
     help="Accept deploys at this name, and serve S3 at s3.NAME and the console at console.NAME. If the"
-    " cluster has no access key yet, create an admin key and print it.",
+    " cluster has no access key yet, and its key file was not restored, create an admin key and print it.",
 )  # fmt: skip
 @click.option("--acme-directory", metavar="URL", help="The ACME directory.  [default: Let's Encrypt]")
 @click.option(

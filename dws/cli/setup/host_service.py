@@ -40,6 +40,8 @@ _POLL_S: Final = 0.5
 def set_up(options: Options) -> None:
     plan = make_host_plan(options)
     saved = DIRECTORY.roster()
+    # An existing key file suggests a restore, and a new access key would take the name of the restored one.
+    may_restore = saved is None and host_files.provided_keys() is not None
     if not (can_vote() or PEERS in plan.host.shared or (saved and saved.external_peers)):
         output.warn(
             "etcd is not installed, and high availability needs it on three hosts. To add it now or later,"
@@ -58,7 +60,8 @@ def set_up(options: Options) -> None:
     if not seen.roster.external_peers:
         packaged_etcd.disable_if_unused()
     with _open_roster() as store:
-        _report(store, _settled(store, seen) if options.invitation else seen, plan.host, options)
+        seen = _settled(store, seen) if options.invitation else seen
+        _report(store, seen, plan.host, options, may_restore)
 
 
 def _found_or_join(options: Options, host: HostOptions) -> Roster:
@@ -154,14 +157,16 @@ def _is_improving(seen: Snapshot) -> bool:
     return not is_settled(seen) or len(status.balancers) < VOTERS <= candidates
 
 
-def _report(store: RosterStore, seen: Snapshot, host: HostOptions, options: Options) -> None:
+def _report(
+    store: RosterStore, seen: Snapshot, host: HostOptions, options: Options, may_restore: bool
+) -> None:
     status = seen.status or store.client.status()
     gateway = gateway_settings(host, seen.roster.settings) if GATEWAY in host.nodes else None
     report.running(status, Front.of(gateway) if gateway else None, this_host(seen.roster).address)
     if gateway:
         report.public_urls(gateway)
     if options.hostname:
-        report.first_admin_key(store.client)
+        report.first_admin_key(store.client, may_create=not may_restore)
     for each in seen.roster.hosts:
         for problem in problems_of(each, seen):
             output.warn(f"{each.name}: {problem}")

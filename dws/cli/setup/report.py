@@ -71,9 +71,9 @@ def dns_records(names: tuple[str, ...], addresses: Iterable[str]) -> list[str]:
     return [f"{name:<{width}}  {kind:<4}  {target}" for name in names for kind, target in targets.items()]
 
 
-def first_admin_key(client: Client) -> None:
+def first_admin_key(client: Client, *, may_create: bool) -> None:
     """Create an admin access key and print it, unless the cluster has any key or the output is logged."""
-    if _prints_to_journal() or client.access_keys():
+    if not may_create or _prints_to_journal() or client.access_keys():
         output.say("to get a key for S3 and the console, run: dws access-key create NAME --admin")
         return
     made = client.create_access_key(_ADMIN, admin=True)
