@@ -147,7 +147,7 @@ def test_an_outage_of_the_authority_raises_an_alert_while_the_certificate_works(
     assert all(later - earlier >= 1.9 for earlier, later in pairwise(attempts)), "no backoff"
     if shutil.which("promtool"):
         alert = "DwsHostCertificate" + ("Expiring" if "expiring" in series else "Expired")
-        cases = {"rule_files": [str(RULES)], "tests": [for_promtool({series: 1}, {alert: 1})]}
+        cases = {"rule_files": [str(RULES)], "tests": [for_promtool([({series: 1}, {alert: 1})])]}
         (tmp_path / "cases.yml").write_text(json.dumps(cases))
         subprocess.run(["promtool", "test", "rules", tmp_path / "cases.yml"], check=True)
 

@@ -59,8 +59,10 @@ def started(data: Path) -> Iterator[Members]:
     running = Members(data)
     for node in running.nodes:
         node.start()
-    yield running
-    running.stop()
+    try:
+        yield running
+    finally:
+        running.stop()
 
 
 @pytest.fixture(scope="module")

@@ -32,7 +32,9 @@ GROUPS = {
     "a server lives and fails": ["hang", "partition --rounds 3", "full-disk"],
     "disks": ["corrupt --set garbage_s=30", "power"],
     "the balancer": ["balancer --rounds 2", "balancer-crash", "balancer-disk"],
-    "one of several balancers is gone": [f"leader --rounds 2 {SHARING}", "leader-host", "split --rounds 2"],
+    "one of several balancers is gone": [f"leader --rounds 2 {SHARING}", "leader-host"],
+    # This drill relays all of the balancers' traffic itself, and starves beside two other clusters.
+    "the leader is cut off": ["split --rounds 2"],
     "any process of several balancers' cluster dies": [f"random --rounds 8 --balancers 3 {SHARING}"],
     "a host is switched off": ["hosts --rounds 3"],
     "two hosts cannot talk": ["pair"],

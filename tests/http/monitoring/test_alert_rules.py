@@ -77,21 +77,21 @@ CASES: list[tuple[dict[str, int], dict[str, int]]] = [
 ]
 
 
-def for_promtool() -> dict[str, Any]:
+def for_promtool(cases) -> dict[str, Any]:
     """Return a single test with one cluster per case, because promtool is slow to start a test."""
     series = [
         {
             "series": name.replace("{", f'{{job="dws",case="{case}",instance="{gateway}",'),
             "values": f"0+{value}x20" if "_total{" in name else f"{value}+0x20",
         }
-        for case, (changed, _) in enumerate(CASES)
+        for case, (changed, _) in enumerate(cases)
         for name, value in (HEALTHY | changed).items()
         for gateway in ("one", "two")
     ]
     firing = 'count by (alertname, case) (ALERTS{alertstate="firing"})'
     samples = [
         {"labels": f'{{alertname="{name}",case="{case}"}}', "value": count}
-        for case, (_, alerts) in enumerate(CASES)
+        for case, (_, alerts) in enumerate(cases)
         for name, count in alerts.items()
     ]
     checks = [
@@ -104,7 +104,7 @@ def for_promtool() -> dict[str, Any]:
 @pytest.mark.skipif(not shutil.which("promtool"), reason="needs promtool (Debian: prometheus)")
 def test_each_trouble_that_lasts_has_its_alert_and_no_other(tmp_path: Path) -> None:
     file = tmp_path / "cases.yml"
-    file.write_text(json.dumps({"rule_files": [str(RULES)], "tests": [for_promtool()]}))
+    file.write_text(json.dumps({"rule_files": [str(RULES)], "tests": [for_promtool(CASES)]}))
     command = ["promtool", "test", "rules", str(file)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
