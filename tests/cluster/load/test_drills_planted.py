@@ -51,7 +51,8 @@ LEASE = Planted(
     breaks="a balancer answers only while no other can lead",
     module="dws/balancer/ha/election.py",
     old="            if now < self._serves_until:\n",
-    new="            if self._serves_until:\n",
+    # It must not step down either, or a slow machine makes too few requests while two balancers answer.
+    new="            self._unanswered_since = None\n            if self._serves_until:\n",
 )
 STALE = Planted(
     name="confirm a change, and keep the page",
@@ -137,6 +138,14 @@ def test_a_leader_that_is_cut_off_and_answers_on_is_found_out(
     plant: Plant, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """By the history of those who come to it while others write elsewhere."""
+    await_requests = stage.Stage.await_requests
+
+    def await_more_requests(self: stage.Stage, when: str) -> None:
+        # A new client must happen to ask the old leader for a page that has changed during the partition.
+        for _ in range(3 if when == "during the partition" else 1):
+            await_requests(self, when)
+
+    monkeypatch.setattr(stage.Stage, "await_requests", await_more_requests)
     plant(LEASE)
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     report = tmp_path / "report.json"
