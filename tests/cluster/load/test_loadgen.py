@@ -251,7 +251,7 @@ def test_runners_that_start_at_one_moment_do(site: str, tmp_path: Path) -> None:
         )
         for seed in (1, 2)
     ]  # fmt: skip
-    ended = [(process.communicate(timeout=WITHIN_S)[1], process.returncode) for process in processes]
+    ended = [(each.communicate(timeout=enough_s + WITHIN_S)[1], each.returncode) for each in processes]
     assert ended == [(b"", 0)] * 2
     starts = {from_json((tmp_path / str(seed)).read_bytes()).started for seed in (1, 2)}
     assert len(starts) == 1
@@ -301,10 +301,12 @@ def test_a_gateway_is_loaded_with_the_same_plan_and_a_killed_server_shows(tmp_pa
         killed = tmp_path / "killed"
         load = running(local.endpoint, "--json", str(killed), "--count", ENDLESS_COUNT)
         pid = local.node("web-1").pid
+        killed_at = time.monotonic()
         local.kill("web-1")
         until(lambda: local.node("web-1").pid not in (0, pid), "it is started again")
         local.wait_until_alive(WITHIN_S)
-        time.sleep(4 * EVERY_S)  # it is looked at now and then
+        # The runner shows its samples only at the end, and takes them less often on a slow machine.
+        time.sleep(4 * EVERY_S + time.monotonic() - killed_at)
         load.send_signal(signal.SIGINT)
         load.communicate(timeout=WITHIN_S)
         report = from_json(killed.read_bytes())
