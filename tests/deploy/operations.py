@@ -76,7 +76,7 @@ def add_one(host: Host) -> None:
 
 
 def take_away(host: Host, other: Host) -> None:
-    drain, forget = PAGE.commands("Remove a disk")[0].replace("dws-1-disk2", host.name).splitlines()
+    drain, forget = "".join(PAGE.commands("Remove a disk")).replace("dws-1-disk2", host.name).splitlines()
     other.run(drain)
     host.run(f"systemctl disable --now dws-webserver@{host.name}")
     until(lambda: other.attempt(forget).returncode == 0, f"{host.name} is forgotten")
