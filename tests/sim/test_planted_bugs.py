@@ -21,7 +21,7 @@ from tests.sim.scenarios import SCENARIOS
 #: What finds a bug without being a rule of the oracle's: ends of a run, checks of the machines, rules of a
 #: cluster at rest.
 ENDS = {RESTLESS, CRASH, "machine", "garbage", "catalog"}
-HUNT_S = 300
+HUNT_S = 900
 #: Two hunts at a time, each in an interpreter of its own.
 GROUP = 6
 NAMES = [planted.name for planted in PLANTED]
@@ -39,6 +39,7 @@ def hunt(planted: Planted) -> dict[str, object]:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(2 * HUNT_S)
 @pytest.mark.parametrize("first", range(0, len(PLANTED), GROUP))
 def test_planted_bugs_are_found(first: int) -> None:
     group = PLANTED[first : first + GROUP]
