@@ -92,7 +92,7 @@ class Session:
 
     @property
     def keys(self) -> Path | None:
-        """The cluster's key file. The default is that of the host in DWS_DATA, unless a balancer is set."""
+        """The cluster's key file. Unless a balancer is set, it defaults to a host's DWS_DATA/keys."""
         path: Path | None = self.settings.get("keys", self.flags.get("keys"))
         if path or self._given_balancer or not (data := self.settings.get("serve.data")):
             return path

@@ -110,11 +110,11 @@ class Standby:
         self._sync.stop(server.number)
         while not self.catalog.forget(server.number, _FORGET_PAGES):
             pass
-        # After a failover, its last registration would bring the server back under a new number.
+        # A new leader replays pending registrations, which would add the forgotten server again.
         return self._release(server.id)
 
     def _release(self, server_id: bytes) -> Effects:
-        """Answer a server's held registration, if there is one."""
+        """Reject the registration that a web server has pending at this standby, if there is one."""
         held = self._held.pop(server_id, None)
         return [] if held is None else [Answer(held.token, not_leading())]
 

@@ -63,8 +63,10 @@ class SiteUrls:
 
     @cached_property
     def _fallback(self) -> str:
-        """The base URL of a site without a domain. A gateway may be behind a proxy, so without a
-        configured URL this is a web server's HTTP endpoint, or else empty."""
+        """The base URL of a site without a domain: the configured URL, a web server's HTTP endpoint, or "".
+
+        A gateway's own address is not used, because visitors may reach that gateway only through a proxy.
+        """
         if self.gateway:
             return self.gateway
         with self._session.client() as client:

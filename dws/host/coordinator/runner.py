@@ -71,7 +71,7 @@ class Coordinator:
         return _POLL_S
 
     def _step(self, reasons: dict[str, str]) -> bool:
-        """Return True after a step. Add whatever holds up other steps to `reasons`, with its error."""
+        """Return True if a step was taken. Record each obstacle in `reasons`, mapped to its error or ""."""
         roster = self._store.read()
         host = roster.host(self._host_id)
         is_idle = roster.generation == self._idle_generation and time.monotonic() < self._idle_until
