@@ -6,6 +6,7 @@ unknown `DWS_` variable may belong to another program, so it causes only a warni
 
 import copy
 import os
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final, Self, get_origin
@@ -18,12 +19,12 @@ from dws.protocol.config import Config
 from dws.settings.declarations import DECLARED, ROLES, Setting, as_text, config_setting
 from dws.settings.parsers import parse_bool
 from dws.settings.paths import parse_path
+from dws.settings.variables import PREFIX, own_variables
 
 FILE_NAME: Final = "dws.toml"
 FILE_VARIABLE: Final = "DWS_CONFIG"
 SYSTEM_FILE: Final = Path("/etc/dws") / FILE_NAME
 
-_PREFIX: Final = "DWS_"
 #: The similarity at which an unknown variable counts as a typo, such as DWS_COPYS for DWS_COPIES.
 _TYPO_SIMILARITY: Final = 0.7
 
@@ -61,7 +62,7 @@ class Settings:
 
     def __init__(self, environ: Mapping[str, str], table: Mapping[str, Any], file: str = FILE_NAME) -> None:
         """Validate `table`, the parsed contents of `file`."""
-        self._environ = environ
+        self._environ = own_variables(environ)
         self._file = file
         self._role = ""
         self._table = _flat(table, file)
@@ -93,14 +94,14 @@ class Settings:
 
     def warnings(self) -> list[str]:
         """Return a warning for each environment variable that looks like a misspelled setting."""
-        known = {setting.variable.removeprefix(_PREFIX) for setting in SETTINGS.values()}
-        known.add(FILE_VARIABLE.removeprefix(_PREFIX))
+        known = {setting.variable.removeprefix(PREFIX) for setting in SETTINGS.values()}
+        known.add(FILE_VARIABLE.removeprefix(PREFIX))
         found = []
         for variable in sorted(self._environ):
-            name = variable.removeprefix(_PREFIX)
+            name = variable.removeprefix(PREFIX)
             if name != variable and name not in known:
                 near = _close(name, known, _TYPO_SIMILARITY)
-                found += [f"unknown variable {variable}; did you mean {_PREFIX}{each}?" for each in near]
+                found += [f"unknown variable {variable}; did you mean {PREFIX}{each}?" for each in near]
         return found
 
     def get(self, key: str, flag: Any = None) -> Any:
@@ -113,7 +114,6 @@ class Settings:
         setting = SETTINGS[key]
         if flag is not None:
             return _parsed(setting, flag, setting.flag)
-        # An empty variable counts as unset, as in systemd unit files.
         if text := self._environ.get(setting.variable):
             return _parsed(setting, text, setting.variable)
         for name in (_with_role(key, self._role), key):
@@ -158,8 +158,11 @@ def find_file(environ: Mapping[str, str], directory: Path) -> Path | None:
             return parse_path(named) if named else None
         except ValueError as error:
             raise ConfigError(f"{FILE_VARIABLE}: {error}") from None
-    home = environ.get("XDG_CONFIG_HOME") or (environ["HOME"] + "/.config" if environ.get("HOME") else None)
-    paths = [directory / FILE_NAME, *([Path(home) / "dws" / FILE_NAME] if home else []), SYSTEM_FILE]
+    home = environ.get("HOME") or environ.get("USERPROFILE")
+    own = environ.get("XDG_CONFIG_HOME") or (home and f"{home}/.config")
+    paths = [directory / FILE_NAME, *([Path(own) / "dws" / FILE_NAME] if own else [])]
+    if sys.platform != "win32":  # there, any user can create that directory
+        paths.append(SYSTEM_FILE)
     return next((path for path in paths if _is_file(path)), None)
 
 

@@ -38,6 +38,7 @@ class HostDirectory:
         self.directives_file = path / "directives.json"
         self.acme_ca_file = path / "acme-ca.pem"
         self.published_file = path / "published.json"
+        self.provisioned_file = path / "provisioned.json"
         self.founding_file = path / "founding"
         self.balancer = path / "balancer"
         self.webserver = path / "webserver"

@@ -233,3 +233,15 @@ def _prefix(text: str) -> str:
     if reason := site_name_error(f"{prefix}/index.html"):
         raise ValueError(f"invalid site prefix {text.strip()!r}: it {reason}")
     return prefix
+
+
+def parse_buckets(text: str) -> tuple[str, ...]:
+    """Parse the names of new buckets, which are separated by commas, semicolons or white space."""
+    from dws.tenancy.validation import NEW_BUCKET_RULE, is_dns_bucket  # loaded on demand, for a faster start
+
+    names = tuple(dict.fromkeys(re.findall(r"[^\s,;]+", text)))
+    for name in names:
+        if not is_dns_bucket(name):
+            hint = "; to make a bucket public, use `dws bucket set NAME --public`" if ":" in name else ""
+            raise ValueError(f"invalid bucket name {name[:80]!r}: it must have {NEW_BUCKET_RULE}{hint}")
+    return names

@@ -7,6 +7,7 @@ import click
 
 from dws.cli import exits, output
 from dws.cli.hosts.run_checks import check_address, check_new_host, check_settings
+from dws.cli.hosts.run_provisions import check_minio_variables, hide_secrets
 from dws.cli.hosts.run_settings import given, host_flags, host_options
 from dws.cli.nodes.node_settings import Values
 from dws.cli.session import Session, pass_session
@@ -50,10 +51,15 @@ def run(session: Session, /, rebuild: bool, pairs: tuple[str, ...]) -> int:
     --hostname, --https, the --acme options, --peers and the [config] table (except limits on disk and memory)
     apply to the whole cluster. Give them on any one host. They stay in force until a host gives a new value.
     A change restarts the affected nodes on all hosts.
+
+    DWS_ROOT_USER and DWS_ROOT_PASSWORD (or DWS_ROOT_PASSWORD_FILE) set an admin key for S3 and the console.
+    DWS_BUCKETS lists private buckets to create.
     """
     directory = _directory(session)
     options = host_options(session, directory, pairs, rebuild)
     invitation = _invitation(session)
+    check_minio_variables(options.provisions, is_founding=not (invitation or directory.roster_file.exists()))
+    hide_secrets()
     check_address(options)
     if not directory.roster_file.exists():
         check_new_host(directory, options, is_joining=bool(invitation))

@@ -8,6 +8,7 @@ from typing import Any, Final
 import click
 
 from dws.cli import output
+from dws.cli.hosts.run_provisions import read_provisions
 from dws.cli.nodes.node_settings import Values, resolve, setting_flags
 from dws.cli.session import Decorator, Session
 from dws.cli.settings import CONFIG_FIELDS
@@ -79,6 +80,7 @@ def host_options(
         nodes=_nodes(session, pairs),
         config={name: text for name, text in config.items() if name in LOCAL_CONFIG},
         shared=_shared(session, config),
+        provisions=read_provisions(session.settings),
     )
 
 

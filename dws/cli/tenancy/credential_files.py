@@ -24,15 +24,22 @@ _PLACEHOLDER: Final = re.compile(r"\$\{.+\}|\$\(.+\)|\$[A-Z]+(_[A-Z0-9]+)*|\{\{.
 _JSON_FIELD: Final = re.compile(r'"(\w+)"\s*:\s*"((?:[^"\\]|\\/)*)"')
 
 
-def read_credentials(file: IO[bytes]) -> tuple[str, str]:
-    """Return the id and secret in an environment, INI, JSON or CSV file. No error quotes the file."""
+def credential_text(file: IO[bytes], description: str) -> str:
+    """Return the text of a small file in UTF-8 or UTF-16. `description` names the file in an error."""
     data = file.read(_FILE_MAX_BYTES + 1)
     if len(data) > _FILE_MAX_BYTES:
-        raise ConfigError(
-            f"the file to import is too large for credentials (limit: {_FILE_MAX_BYTES:,} bytes)"
-        )
+        raise ConfigError(f"{description} is too large for credentials (limit: {_FILE_MAX_BYTES:,} bytes)")
     is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    text = "\n".join(data.decode("utf-16" if is_utf16 else "utf-8-sig", "replace").splitlines())
+    return "\n".join(data.decode("utf-16" if is_utf16 else "utf-8-sig", "replace").splitlines())
+
+
+def is_placeholder(secret: str) -> bool:
+    return _PLACEHOLDER.fullmatch(secret) is not None
+
+
+def read_credentials(file: IO[bytes]) -> tuple[str, str]:
+    """Return the id and secret in an environment, INI, JSON or CSV file. No error quotes the file."""
+    text = credential_text(file, "the file to import")
     fields = list(_fields_of(text.replace("\N{NO-BREAK SPACE}", " ")))
     ids, secrets = (
         {value for name, value in fields if value and _normalized(name) in names}
@@ -45,7 +52,7 @@ def read_credentials(file: IO[bytes]) -> tuple[str, str]:
             f"the file to import has no {'secret' if ids else 'access key id'}: it needs the lines"
             " AWS_ACCESS_KEY_ID=… and AWS_SECRET_ACCESS_KEY=…, or such columns or JSON fields"
         )
-    if _PLACEHOLDER.fullmatch(secret := secrets.pop()):
+    if is_placeholder(secret := secrets.pop()):
         raise ConfigError("the file to import has a variable or a placeholder instead of the secret itself")
     return ids.pop(), secret
 

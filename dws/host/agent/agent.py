@@ -20,6 +20,7 @@ from dws.host.agent.nodes import HostNodes, write_node_files
 from dws.host.agent.options import HostOptions
 from dws.host.agent.output import FailureLog
 from dws.host.agent.own_changes import OwnChanges, check_options, planned_move
+from dws.host.agent.provisioner import Provisioner
 from dws.host.agent.roster_feed import RosterFeed, unpublished
 from dws.host.agent.server import AgentServer
 from dws.host.agent.wanted import Situation, wanted_nodes
@@ -61,6 +62,8 @@ class Agent:
         changes = _own_changes(directory, options, saved, self._host)
         self._disks = Disks(directory, self._host.name, options.port or self._host.port, options.disks)
         self._feed = RosterFeed(directory, saved, changes, self._disks, options.shared)
+        self._provisioner = Provisioner(directory, self._keyring.keys.identity, options.provisions)
+        self._is_provisioned = False
         self._server: AgentServer | None = None
         self._bind = ""
         self._report = HostReport(host_id=self._host.id, version=dws.__version__, generation=0)
@@ -98,6 +101,7 @@ class Agent:
             self._repeat("dws-roster", partial(self._feed.step, self._new_store()))
             self._repeat("dws-coordinator", coordinator.step)
             self._repeat("dws-etcd-upkeep", Upkeep(self._directory).step)
+            self._repeat("dws-provisioner", partial(self._provisioner.step, self._client))
             self._supervise(coordinator, on_up)
             _log.info("stopping")
             self._stopping.set()
@@ -110,7 +114,8 @@ class Agent:
                 with self._applying.attempt():
                     self._adopt(roster)
                     round_at = 0.0
-            if time.monotonic() >= round_at or not self.nodes.are_up:
+            has_news = self._is_provisioned != self._provisioner.is_done
+            if time.monotonic() >= round_at or not self.nodes.are_up or has_news:
                 round_at = time.monotonic() + _ROUND_S
                 with self._checking.attempt():
                     self._reconcile(coordinator.waiting_for)
@@ -121,7 +126,8 @@ class Agent:
 
     @property
     def _is_up(self) -> bool:
-        return self._feed.has_read and self.nodes.are_up and self._host.state is HostState.ACTIVE
+        is_active = self._feed.has_read and self._host.state is HostState.ACTIVE
+        return is_active and self._is_provisioned and self.nodes.are_up
 
     def _adopt(self, roster: Roster) -> None:
         """Put a roster into effect. It is saved first, so that no restart undoes what the nodes were told."""
@@ -156,24 +162,28 @@ class Agent:
         if self.nodes.is_rebuilding and self._feed.has_read:
             self.nodes.finish_rebuild()
         lost_seat = seat.id if seat and seats.has_lost_data(directory, seat) else ""
+        # This is read first, so that the host is never up before its front ends have started.
+        is_provisioned = self._provisioner.is_done
         situation = Situation(
             directory=directory, options=self._options, roster=self.roster, host=self._host, bind=self._bind,
             disks=self._disks.check(self._feed.take_servers()), has_lost_seat=bool(lost_seat),
             has_lost_catalog=_has_lost_catalog(directory) and not self.nodes.is_rebuilding,
+            delays_front_ends=self._provisioner.delays_front_ends,
         )  # fmt: skip
         self.nodes.match(wanted_nodes(situation))
+        self._is_provisioned = is_provisioned
         self._report = HostReport(
             host_id=self._host.id, version=dws.__version__, generation=self.roster.generation,
             nodes=self.nodes.reports(), lost_seat=lost_seat, waiting_for=waiting_for,
         )  # fmt: skip
         seats.remove_former_seats(directory, seat)
 
-    def _repeat(self, name: str, step: Callable[[], float]) -> None:
-        """Call `step` in a new thread until the agent stops. `step` returns the pause after a call."""
+    def _repeat(self, name: str, step: Callable[[], float | None]) -> None:
+        """Call `step` in a thread until the agent stops. `step` returns the next pause, or None to end."""
 
         def loop() -> None:
-            pause_s = 0.0
-            while not self._stopping.wait(pause_s):
+            pause_s: float | None = 0.0
+            while pause_s is not None and not self._stopping.wait(pause_s):
                 try:
                     pause_s = step()
                 except Exception:

@@ -5,6 +5,8 @@ from typing import Final
 
 from msgspec import Struct
 
+from dws.tenancy.provisioning import Provisions
+
 LOOPBACK: Final = "127.0.0.1"
 
 
@@ -33,3 +35,4 @@ class HostOptions(Struct, frozen=True, kw_only=True):
     nodes: dict[str, dict[str, object]] = {}
     config: dict[str, str] = {}
     shared: dict[str, str] = {}
+    provisions: Provisions = Provisions()

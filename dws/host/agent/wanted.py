@@ -50,13 +50,15 @@ class Situation(Struct, frozen=True, kw_only=True):
     disks: Sequence[DiskState]
     has_lost_catalog: bool = False
     has_lost_seat: bool = False
+    delays_front_ends: bool = False
 
 
 def wanted_nodes(situation: Situation) -> list[WantedNode]:
     """Return the host's nodes, in the order in which they should start."""
     if situation.host.state is HostState.STOPPING:
         return []
-    return [*_etcd(situation), *_balancer(situation), *_webservers(situation), *_front_ends(situation)]
+    front_ends = () if situation.delays_front_ends else _front_ends(situation)
+    return [*_etcd(situation), *_balancer(situation), *_webservers(situation), *front_ends]
 
 
 def balancer_endpoints(roster: Roster, options: HostOptions) -> list[str]:

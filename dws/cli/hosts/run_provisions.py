@@ -1,0 +1,107 @@
+"""Reads the root login and the buckets of `dws host run` from its settings. No error quotes the password."""
+
+import os
+from typing import Final
+
+from dws.cli import output
+from dws.cli.settings import Settings
+from dws.cli.tenancy.credential_files import credential_text, is_placeholder
+from dws.errors import BadRequest, ConfigError
+from dws.runtime.optional_dependencies import how_to_install, is_installed
+from dws.settings.declarations import DECLARED
+from dws.tenancy.provisioning import Provisions, RootLogin
+from dws.tenancy.validation import check_credentials
+
+_USER: Final = "serve.root_user"
+_PASSWORD: Final = "serve.root_password"
+#: The variables of MinIO's and Bitnami's images, and the settings that replace them.
+_MINIO: Final = {
+    "MINIO_ROOT_USER": _USER,
+    "MINIO_ROOT_PASSWORD": _PASSWORD,
+    "MINIO_ACCESS_KEY": _USER,
+    "MINIO_SECRET_KEY": _PASSWORD,
+    "MINIO_ROOT_USER_FILE": f"{_USER}_file",
+    "MINIO_ROOT_PASSWORD_FILE": f"{_PASSWORD}_file",
+    "MINIO_DEFAULT_BUCKETS": "serve.buckets",
+}
+
+
+def read_provisions(settings: Settings) -> Provisions:
+    """Return the root login and the buckets. Raises ConfigError."""
+    return Provisions(_root_login(settings), settings.get("serve.buckets"))
+
+
+def hide_secrets() -> None:
+    """Remove the secrets from this process's environment, so that no child process inherits them."""
+    own = (DECLARED[key].variable for key in (_PASSWORD, "serve.cluster_secret"))
+    for variable in (*own, *(name for name, key in _MINIO.items() if key == _PASSWORD)):
+        os.environ.pop(variable, None)
+
+
+def check_minio_variables(provisions: Provisions, *, is_founding: bool) -> None:
+    """Warn of MinIO's variables. Raise ConfigError if they would leave a new cluster without a login."""
+    renames = [
+        f"{variable} to {DECLARED[key].variable}"
+        for variable, key in _MINIO.items()
+        if os.environ.get(variable)
+        and not (provisions.buckets if key == "serve.buckets" else provisions.root)
+    ]
+    if renames:
+        text = f"dws does not read MinIO's variables; rename {' and '.join(renames)}"
+        if is_founding and not provisions.root:
+            raise ConfigError(f"{text}. If they are meant for another program, unset them for this command")
+        output.warn(text)
+
+
+def _root_login(settings: Settings) -> RootLogin | None:
+    user, password = value_or_file(settings, _USER), value_or_file(settings, _PASSWORD)
+    if not (user or password):
+        return None
+    if not (user and password):
+        missing = DECLARED[_PASSWORD if user else _USER].variable
+        raise ConfigError(
+            f"the root key needs a user and a password, and neither has a default; set {missing} or"
+            f" {missing}_FILE"
+        )
+    try:
+        check_credentials(user, password)
+    except BadRequest as error:
+        raise ConfigError(
+            f"invalid DWS_ROOT_USER (the id) or DWS_ROOT_PASSWORD (the secret): {error}"
+        ) from None
+    if is_placeholder(password):
+        raise ConfigError(
+            "DWS_ROOT_PASSWORD is an unexpanded variable or a placeholder; set the password itself"
+        )
+    if password[0] == password[-1] and password[0] in "'\"":
+        raise ConfigError(
+            "DWS_ROOT_PASSWORD is in quotes, which `--env-file` and the lists in compose files keep as a part"
+            " of the value; remove them"
+        )
+    if not is_installed():
+        raise ConfigError(f"DWS_ROOT_USER: {how_to_install()}")
+    return RootLogin(user, password)
+
+
+def value_or_file(settings: Settings, key: str) -> str:
+    """Return a setting, or the content of the file that its `_file` setting names.
+
+    The file's mode is not checked, because container runtimes mount secrets as 0444 or 0644 by default.
+    """
+    variable, path = DECLARED[key].variable, settings.get(f"{key}_file")
+    value: str = settings.get(key)
+    if path is None:
+        return value
+    if value:
+        raise ConfigError(f"both {variable} and {variable}_FILE are set; remove one of them")
+    try:
+        with path.open("rb") as file:
+            text = credential_text(file, f"{variable}_FILE: {path}").strip()
+    except OSError as error:
+        # A path that does not exist may be the password itself, in the wrong variable.
+        shown = path if os.path.lexists(path) or (path.is_absolute() and len(path.parts) > 2) else "its file"
+        advice = f"; let user {os.getuid()} read it" if isinstance(error, PermissionError) else ""
+        raise ConfigError(f"{variable}_FILE: cannot read {shown}: {error.strerror}{advice}") from None
+    if len(text.splitlines()) != 1:
+        raise ConfigError(f"{variable}_FILE: {path} must have one line, but has {len(text.splitlines())}")
+    return text

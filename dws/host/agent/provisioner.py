@@ -1,0 +1,123 @@
+"""Creates the root key and the buckets of a host's settings, once per start.
+
+Every write is conditional. If several hosts start together, one succeeds and the others find nothing to do.
+"""
+
+import logging
+import time
+from typing import Final
+
+import msgspec
+from blake3 import blake3
+from msgspec import Struct
+from msgspec.structs import replace
+
+from dws.errors import IntegrityError, NotConfigured
+from dws.host.agent.output import FailureLog
+from dws.host.directory import HostDirectory, load_document, save_document
+from dws.protocol.messages import ABSENT
+from dws.sdk.audited import put_audited
+from dws.sdk.client import Client, calls_of
+from dws.sdk.transport.thread_runner import complete
+from dws.tenancy.audit import AuditEntry
+from dws.tenancy.provisioning import AUTHOR, ROOT_KEY_NAME, Provisions, RootLogin, plan_root_key
+from dws.tenancy.records import KEYS, AccessKey, extra_of, page_of, setting_of
+from patterns.zeromq.curve import KeyPair
+
+_log = logging.getLogger("dws.host")
+
+_RETRY_S: Final = 0.5
+#: Shorter failures are normal while the cluster starts.
+_START_S: Final = 10.0
+
+
+class _Applied(Struct, frozen=True):
+    """The values that a host last applied. The digest reveals nothing to a reader without the key file."""
+
+    root_digest: str = ""
+    buckets: tuple[str, ...] = ()
+
+
+class Provisioner:
+    """Brings the cluster in line with `wanted`. Call `step` until `is_done`."""
+
+    def __init__(self, directory: HostDirectory, identity: KeyPair, wanted: Provisions) -> None:
+        self._file = directory.provisioned_file
+        self._identity = identity
+        self._wanted = wanted
+        self._before = load_document(self._file, _Applied) or _Applied()
+        self._after = _Applied(self._digest(wanted.root) if wanted.root else "", wanted.buckets)
+        self._started_at = time.monotonic()
+        self._failures = FailureLog("apply DWS_ROOT_USER and DWS_BUCKETS", _START_S)
+        self.is_done = self._before == self._after == _Applied()
+
+    @property
+    def delays_front_ends(self) -> bool:
+        """True while clients must not reach this host, because a health check would pass too early.
+
+        With unchanged values, the delay is limited, so that a gateway can still report an outage.
+        """
+        is_starting = time.monotonic() < self._started_at + _START_S
+        return not self.is_done and (is_starting or self._after not in (self._before, _Applied()))
+
+    def step(self, client: Client) -> float | None:
+        """Make one attempt. Return the pause before the next one, or None if nothing is left to do."""
+        if not self.is_done:
+            with self._failures.attempt():
+                self._apply(client)
+                self.is_done = True
+        return None if self.is_done else _RETRY_S
+
+    def _apply(self, client: Client) -> None:
+        if self._wanted.root:
+            self._apply_root(client, self._wanted.root)
+        elif self._before.root_digest:
+            _log.warning(
+                "this host no longer sets DWS_ROOT_USER, but the cluster keeps that key; to end it, run"
+                " `dws access-key revoke %s`", ROOT_KEY_NAME,
+            )  # fmt: skip
+        for name in self._wanted.buckets:
+            try:
+                client.bucket(name)
+            except NotConfigured:
+                client.create_bucket(name, by=AUTHOR)
+                _log.info("created the private bucket %s", name)
+        if self._after != self._before:
+            save_document(self._file, self._after)
+
+    def _apply_root(self, client: Client, login: RootLogin) -> None:
+        from dws.auth.sealing import seal, unseal  # needs an optional dependency
+
+        def secret_of(key: AccessKey) -> str:
+            try:
+                return unseal(key.sealed_secret, self._identity)
+            except IntegrityError:
+                return ""
+
+        records = list(client.list(KEYS))
+        keys = {key.name: key for key in map(setting_of, records) if isinstance(key, AccessKey)}
+        was_applied = self._before.root_digest == self._after.root_digest
+        plan = plan_root_key(login, keys.values(), secret_of, was_applied=was_applied)
+        if plan.warning:
+            _log.warning(plan.warning)
+        if not plan.must_store:
+            return
+        now, public_key = time.time(), self._identity.public
+        sealed = seal(login.password, public_key)
+        root = AccessKey(ROOT_KEY_NAME, login.user, sealed, public_key.decode(), admin=True, created_at=now)
+        revoked = [replace(keys[name], sealed_secret=b"", revoked_at=now) for name in plan.replaces]
+        extras = {page_of(key): extra_of(key) for key in (root, *revoked)}
+        versions = {record.name: record.version for record in records}
+        detail = ", replaces ".join([root.grants_text, *plan.replaces])
+        complete(
+            put_audited(
+                calls_of(client), dict.fromkeys(extras, b""),
+                AuditEntry(now, AUTHOR, "access-key create", root.name, detail),
+                conditions={page: versions.get(page, ABSENT) for page in extras}, extras=extras,
+            )
+        )  # fmt: skip
+        _log.info("set the access key %s from DWS_ROOT_USER and DWS_ROOT_PASSWORD", root.name)
+
+    def _digest(self, login: RootLogin) -> str:
+        key = blake3(self._identity.secret, derive_key_context="dws root login 1").digest()
+        return blake3(msgspec.json.encode(login), key=key).hexdigest()

@@ -1,0 +1,24 @@
+"""Tells dws's own environment variables from those that only share their prefix."""
+
+import re
+from collections.abc import Mapping
+from typing import Final
+
+PREFIX: Final = "DWS_"
+#: Kubernetes sets these in every pod of a namespace that has a service named `dws` or `dws-…`.
+_SERVICE_LINK: Final = re.compile(
+    r"""(?x)
+      \w+_PORT=(tcp|udp|sctp)://
+    | \w+_PORT_\d+_(TCP|UDP|SCTP)(_PROTO|_PORT|_ADDR)?=
+    | \w+_SERVICE_(HOST|PORT\w*)=
+    """
+)
+
+
+def own_variables(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that are meant for dws. An empty one counts as unset, as in systemd unit files."""
+    return {
+        name: text
+        for name, text in environ.items()
+        if name.startswith(PREFIX) and text and not _SERVICE_LINK.match(f"{name}={text}")
+    }
