@@ -20,7 +20,6 @@ from dws.httpd.exchange import Exchange
 from dws.httpd.headers import NO_STORE, NOSNIFF, READS, HttpError
 from dws.protocol.urls import HEALTH_PATHS, METRICS
 
-_OWN_PATHS: Final = HEALTH_PATHS | {METRICS}
 _METRICS_TYPE: Final = ("content-type", "text/plain; version=0.0.4; charset=utf-8")
 #: The status that nginx logs for a client that left before the response.
 _CLIENT_LEFT: Final = 499
@@ -40,6 +39,8 @@ class ApiFrontEnd(FrontEndApp):
     role: ClassVar[str]
     module: ClassVar[str]
     """The module that `build` imports."""
+    own_paths: ClassVar[frozenset[str]] = HEALTH_PATHS | {METRICS}
+    """The paths that are answered without the API."""
 
     def __init__(self, link: ClusterLink, name: str, counts: RequestCounts) -> None:
         self.link = link
@@ -79,7 +80,7 @@ class ApiFrontEnd(FrontEndApp):
         return render(request_metrics(self._counts, self.role, self._name))
 
     async def __rsgi__(self, request: Exchange, _: Exchange) -> None:
-        if request.path not in _OWN_PATHS or request.method not in READS or self.may_be_content(request):
+        if request.path not in self.own_paths or request.method not in READS or self.may_be_content(request):
             await self._serve(request)
         elif request.path == METRICS:
             await self._send_metrics(request)

@@ -1,5 +1,7 @@
 """The health checks of gateways, S3 gateways, consoles and web servers. They need no credential."""
 
+from typing import Final
+
 import msgspec
 
 from dws.errors import DwsError
@@ -9,6 +11,12 @@ from dws.httpd.exchange import Exchange
 from dws.httpd.headers import TEXT_HEADERS
 from dws.protocol.messages import Ping
 from dws.protocol.urls import HEALTH, LIVE
+
+_MINIO_LIVE: Final = "/minio/health/live"
+#: S3 gateways also answer these paths, for the probes and scripts that were written for MinIO.
+MINIO_HEALTH_PATHS: Final = frozenset(
+    {_MINIO_LIVE, "/minio/health/ready", "/minio/health/cluster", "/minio/health/cluster/read"}
+)
 
 
 async def readiness_problem(link: ClusterLink) -> str:
@@ -21,8 +29,13 @@ async def readiness_problem(link: ClusterLink) -> str:
 
 
 async def answer_health_check(request: Exchange, path: str, name: str, link: ClusterLink) -> None:
-    """Respond to one of HEALTH_PATHS for a process that is ready whenever the balancer replies."""
-    problem = "" if path == LIVE else await readiness_problem(link)
+    """Respond to a health check for a process that is ready whenever the balancer replies."""
+    if path in MINIO_HEALTH_PATHS and "maintenance=true" in request.query_string:
+        # At MinIO, 200 promises that the host can be stopped, and 412 says that it cannot.
+        text = "this check cannot tell whether the host can be stopped safely; see `dws status`\n"
+        request.response_str(412, [*TEXT_HEADERS], text)
+        return
+    problem = "" if path in (LIVE, _MINIO_LIVE) else await readiness_problem(link)
     accepts_json = "application/json" in request.headers.get("accept", "").lower()
     send_health(request, name, problem, as_json=path == HEALTH or (path == LIVE and accepts_json))
 

@@ -6,12 +6,13 @@ from contextlib import ExitStack
 from dws.errors import ConfigError
 from dws.gateway.api_front_end import Api, ApiFrontEnd
 from dws.gateway.auth.csrf import own_hosts
+from dws.gateway.health import MINIO_HEALTH_PATHS
 from dws.gateway.link import ClusterLink
 from dws.gateway.metrics.request_counts import RequestCounts
 from dws.gateway.process import Process
 from dws.gateway.settings import ProcessSettings
 from dws.httpd.exchange import Exchange
-from dws.protocol.urls import HEALTH, LIVE, READY
+from dws.protocol.urls import HEALTH, METRICS
 from dws.runtime.optional_dependencies import has_tokens, how_to_install
 from dws.s3.virtual_hosts import VirtualHosts
 
@@ -36,6 +37,7 @@ class S3GatewaySettings(ProcessSettings, frozen=True, kw_only=True):
 class S3FrontEnd(ApiFrontEnd):
     role = "s3"
     module = "dws.s3.application"
+    own_paths = ApiFrontEnd.own_paths | MINIO_HEALTH_PATHS
 
     def __init__(self, link: ClusterLink, settings: S3GatewaySettings, counts: RequestCounts) -> None:
         super().__init__(link, settings.name, counts)
@@ -49,13 +51,16 @@ class S3FrontEnd(ApiFrontEnd):
         return build_gateway(self.link, self._hosts, self._settings.s3_region, own_hosts(self._settings.host))
 
     def may_be_content(self, request: Exchange) -> bool:
-        host = request.headers.get("host", "")
-        may_be_signed = "authorization" in request.headers or bool(request.query_string)
+        host, path, query = request.headers.get("host", ""), request.path, request.query_string
+        is_minio_path = path in MINIO_HEALTH_PATHS
+        # MinIO's health checks have parameters of their own. Any parameter of /health may ask for a listing.
+        has_s3_query = "Signature=" in query if is_minio_path else bool(query)
+        is_for_s3 = has_s3_query or "authorization" in request.headers
         if self._hosts.bucket_in(host):
             # NAME.localhost may also be the gateway itself.
-            return may_be_signed or request.path not in (LIVE, READY) or not self._hosts.is_ambiguous(host)
-        # No bucket is named _dws. One may be named health, but listing it takes a signature.
-        return request.path == HEALTH and may_be_signed
+            return is_for_s3 or path in (HEALTH, METRICS) or not self._hosts.is_ambiguous(host)
+        # A bucket may be named health or minio, but not _dws.
+        return is_for_s3 and (is_minio_path or path == HEALTH)
 
 
 class S3Process(Process[S3GatewaySettings]):

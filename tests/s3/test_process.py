@@ -35,7 +35,13 @@ def test_workers_answer_log_no_signature_and_end_at_a_signal(tmp_path: Path) -> 
         try:
             until(announced.exists, "the door's node.json")
             address = json.loads(announced.read_text())["endpoint"].removeprefix("http://")
-            for target, status in (("/_dws/livez", 200), ("/health", 503), ("/a?X-Amz-Signature=kept", 400)):
+            for target, status in (
+                ("/_dws/livez", 200),
+                ("/minio/health/live", 200),
+                ("/health", 503),
+                ("/minio/health/cluster", 503),
+                ("/a?X-Amz-Signature=kept", 400),
+            ):
                 with closing(HTTPConnection(address)) as connection:
                     connection.request("GET", target)
                     assert connection.getresponse().status == status
