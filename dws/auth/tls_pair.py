@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from dws.auth.pem import der_of, pem_blocks, read_pem
 from dws.errors import ConfigError
-from dws.stores.memory_file import memory_file
+from dws.stores.memory_file import secret_path
 
 #: OpenSSL's error reasons for a private key that does not match the certificate.
 _KEY_MISMATCH: Final = ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED")
@@ -66,12 +66,10 @@ class TlsPair:
     def context(self) -> ssl.SSLContext:
         """Return a server context that presents this certificate."""
         context = server_context()
-        # Python loads keys only from files, and this key must not reach a disk.
-        with memory_file("tls") as file:
-            file.write((self.chain + self.key).encode())
-            file.flush()
+        # Python loads keys only from files, and this key must not reach a server's disk.
+        with secret_path((self.chain + self.key).encode()) as path:
             try:
-                context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password="")
+                context.load_cert_chain(path, password="")
             except OSError as error:
                 raise self._unusable(error) from None
         return context

@@ -13,7 +13,6 @@
 - A page's locked older versions precede its current version, oldest first.
 """
 
-import fcntl
 import os
 import secrets
 import shutil
@@ -36,6 +35,7 @@ from dws.protocol.messages import ObjectLock
 from dws.protocol.namespace import DATA
 from dws.stores.atomic_files import write_atomic
 from dws.stores.store_directory import make_private
+from patterns.zeromq.portable import lock_file, sync_path
 
 FORMAT: Final = 1
 #: The format of a backup that has locks. Older releases refuse it, because they would restore without them.
@@ -382,9 +382,9 @@ def writable(directory: Path) -> Iterator[WritableArchive]:
     for path in (manifests, directory / "objects", directory / "incoming"):
         path.mkdir(parents=True, exist_ok=True)
     make_private(directory)
-    with (directory / "lock").open("wb") as lock:
+    with (directory / "lock").open("ab") as lock:
         try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_file(lock.fileno())
         except BlockingIOError:
             raise ConfigError(f"another `dws backup` is writing to {directory}") from None
         # Delete the leftovers of an interrupted backup.
@@ -415,11 +415,7 @@ def _sync(paths: Iterable[Path | str]) -> None:
 
 def _fsync(paths: Iterable[Path | str]) -> None:
     for path in paths:
-        descriptor = os.open(path, os.O_RDONLY)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
+        sync_path(path)
 
 
 def _check_head(file: BinaryIO) -> BackupHeader:

@@ -9,6 +9,7 @@ from typing import Final
 import click
 
 from dws import errors
+from dws.cli import windows
 from dws.protocol.addresses import FILE
 from dws.protocol.error_table import report_of
 
@@ -106,7 +107,12 @@ def guarded(run: Callable[[], int | None], program: str = "dws") -> int:
         print(error.format_message(), file=sys.stderr)
         return USAGE
     except (errors.DwsError, click.ClickException, OSError) as error:
-        print(f"{program}: error: {line_of(error)}", file=sys.stderr)
+        if windows.is_broken_pipe(error):
+            _silence_stdout()
+            return FAILED
+        line = line_of(error)
+        hint = windows.git_bash_hint(line) if code_of(error) == USAGE else ""
+        print(f"{program}: error: {line}{hint}", file=sys.stderr)
         return code_of(error)
     except Exception as error:
         import traceback

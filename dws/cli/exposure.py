@@ -5,7 +5,6 @@ not a secret scanner.
 """
 
 import errno
-import os
 import re
 import sys
 from collections.abc import Iterable, Sequence
@@ -16,6 +15,7 @@ from dws.diagnostics.findings import Finding
 from dws.gateway.sites import checks as site_checks
 from dws.protocol.limits import KIB
 from dws.sdk.inputs.file_scan import PlannedFile, hidden_among, names_text
+from patterns.zeromq.portable import is_foreground_job
 
 _SECRET_NAME: Final = re.compile(r"\.env(rc|[._-].*)?|.*\.(env|p12|pfx)")
 _SAMPLE_NAME: Final = re.compile(r"\b(example|sample|template|dist)\b")
@@ -75,7 +75,7 @@ def is_interactive() -> bool:
     if not all(stream and stream.isatty() for stream in (sys.stdin, sys.stdout, sys.stderr)):
         return False
     try:
-        return os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
+        return is_foreground_job(sys.stdin.fileno())
     except OSError as error:
         return error.errno == errno.ENOTTY  # not the controlling terminal, so a read cannot suspend the job
 

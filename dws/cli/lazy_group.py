@@ -1,6 +1,7 @@
 """A click group that imports each subcommand on first use."""
 
-from collections.abc import Mapping
+import sys
+from collections.abc import Collection, Mapping
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
@@ -15,11 +16,16 @@ class LazyGroup(click.Group):
 
     Args:
         sections: The commands under each heading of the help, as name: (module in dws.cli, summary).
+        linux_only: The commands that other systems can neither run nor import.
     """
 
-    def __init__(self, sections: Mapping[str, Mapping[str, tuple[str, str]]], **options: Any) -> None:
+    def __init__(
+        self, sections: Mapping[str, Mapping[str, tuple[str, str]]], linux_only: Collection[str] = (),
+        **options: Any,
+    ) -> None:  # fmt: skip
         super().__init__(**options)
         self._sections = sections
+        self._unavailable = () if sys.platform == "linux" else linux_only
         self._modules: dict[str, str] = {}
         for section in sections.values():
             for name, (module, summary) in section.items():
@@ -29,6 +35,13 @@ class LazyGroup(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in self._modules:
             return None
+        if cmd_name in self._unavailable:
+            if ctx.resilient_parsing:
+                return None  # a shell is asking for completions
+            raise click.ClickException(
+                f"`{ctx.command_path} {cmd_name}` needs Linux; run it on a Linux host or in a container."
+                " On this system, dws works as a client"
+            )
         command: click.Command = getattr(import_module(self._modules[cmd_name]), cmd_name.replace("-", "_"))
         return command
 

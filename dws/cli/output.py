@@ -25,17 +25,24 @@ class _TransientLine:
     def __init__(self) -> None:
         self._lock = threading.RLock()
         self._is_drawn = False
+        self._width = 0
 
     def draw(self, text: str) -> None:
         with self._lock:
             self._is_drawn = True
-            print(f"\r{text}\x1b[K", end="", file=sys.stderr, flush=True)
+            self._replace(text)
 
     def erase(self) -> None:
         with self._lock, suppress(OSError):  # the terminal may have been closed
             if self._is_drawn:
                 self._is_drawn = False
-                print("\r\x1b[K", end="", file=sys.stderr, flush=True)
+                self._replace("")
+
+    def _replace(self, text: str) -> None:
+        # Windows' classic console would print an escape sequence as text.
+        line = f"\r{text:{self._width}}\r" if sys.platform == "win32" else f"\r{text}\x1b[K"
+        self._width = len(text)
+        print(line, end="", file=sys.stderr, flush=True)
 
     def echo(self, text: str, *, err: bool = False, nl: bool = True) -> None:
         with self._lock:

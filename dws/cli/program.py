@@ -1,5 +1,6 @@
 """The top-level `dws` command group, with its global options and lazily loaded subcommands."""
 
+import os
 import sys
 from collections.abc import Sequence
 from typing import Any, Final, NoReturn
@@ -78,10 +79,18 @@ class Program(LazyGroup):
     def main(self, args: Sequence[str] | None = None, *_: Any, **extra: Any) -> NoReturn:
         """Run the command line and exit. `extra` is passed to click; tests use it to inject a Session."""
         extra |= {"prog_name": "dws", "complete_var": "_DWS_COMPLETE", "standalone_mode": False}
+        # click would expand wildcards and variables in every argument, even in page names and --exclude.
+        extra["windows_expand_args"] = False
         for stream in (sys.stdout, sys.stderr):
             # A page name may contain characters that the terminal's encoding lacks.
             if reconfigure := getattr(stream, "reconfigure", None):
                 reconfigure(errors="backslashreplace")
+                if sys.platform == "win32" and "PYTHONIOENCODING" not in os.environ:
+                    reconfigure(encoding="utf-8", errors="backslashreplace", newline="\n")
+        if sys.platform == "darwin":
+            from patterns.zeromq.process import open_many_files
+
+            open_many_files()
 
         def run() -> int | None:
             result = click.Group.main(self, args, **extra)
@@ -93,6 +102,7 @@ class Program(LazyGroup):
 @click.group(
     cls=Program,
     sections=_SECTIONS,
+    linux_only=("setup", "cluster", "serve", "sim"),
     invoke_without_command=True,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
     epilog=f"""\b

@@ -18,6 +18,7 @@ import click
 
 from dws.cli import output
 from dws.cli.session import Session
+from patterns.zeromq.portable import is_foreground_job
 
 if TYPE_CHECKING:
     from dws.sdk.client import Progress
@@ -210,6 +211,6 @@ def _is_stdout_a_file() -> bool:
 
 def _is_in_foreground() -> bool:
     try:
-        return os.tcgetpgrp(sys.stderr.fileno()) == os.getpgrp()
+        return is_foreground_job(sys.stderr.fileno())
     except OSError:
         return True  # not the controlling terminal, so no shell shares it

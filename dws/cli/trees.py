@@ -4,6 +4,7 @@ A prefix matches whole segments: /docs covers the page /docs and everything unde
 """
 
 import os
+import sys
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final
@@ -13,6 +14,7 @@ from dws.errors import BadName, DwsError
 from dws.primitives.digest_set import DigestSet
 from dws.protocol.names import check_name, name_error, page_key
 from dws.protocol.namespace import SYSTEM, kind_of
+from dws.sdk.inputs.local_names import file_identity, is_link, nearest_existing, windows_name_error
 
 #: A page name, and its path relative to the target directory.
 Target = tuple[str, str]
@@ -67,20 +69,21 @@ def _unfit(targets: Callable[[], Iterable[Target]], directory: Path) -> dict[Tar
     """Return the reason for each page that cannot be saved as a file. Of /a and /a/b, /a is rejected."""
     checker = _PathChecker(directory)
     unfit: dict[Target, str] = {}
-    first: dict[str, str] = {}
-    contested = _contested(path for _, path in targets())
+    first: dict[str, Target] = {}
+    identity = file_identity(directory)
+    contested = _contested(identity(path) for _, path in targets())
     for name, path in targets():
-        before = first.setdefault(path, name) if path in contested else name
+        file = identity(path)
+        before = first.setdefault(file, (name, path))[0] if file in contested else name
         if before != name:
             unfit[name, path] = f"{name} and {before} would both be saved as {path}"
         elif error := checker.error(path):
             unfit[name, path] = f"{name}: {error}"
     for name, path in targets():
-        parent = path.rpartition("/")[0]
+        parent = identity(path).rpartition("/")[0]
         while parent and (name, path) not in unfit:
-            if parent in first:
-                above = first[parent], parent
-                unfit.setdefault(above, f"{first[parent]} would be a file, but {name} needs a folder there")
+            if above := first.get(parent):
+                unfit.setdefault(above, f"{above[0]} would be a file, but {name} needs a folder there")
             parent = parent.rpartition("/")[0]
     return unfit
 
@@ -101,8 +104,8 @@ class _PathChecker:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        existing = next(path for path in (directory, *directory.absolute().parents) if path.exists())
-        self._name_max = os.pathconf(existing, "PC_NAME_MAX")
+        if sys.platform != "win32":
+            self._name_max = os.pathconf(nearest_existing(directory), "PC_NAME_MAX")
         self._folders: dict[str, str] = {"": ""}
 
     def error(self, path: str) -> str:
@@ -118,7 +121,7 @@ class _PathChecker:
             parent, _, name = path.rpartition("/")
             error = self._folder_error(parent) or self._name_error(name)
             folder = self._directory / path
-            if not error and folder.is_symlink():
+            if not error and os.path.lexists(folder) and is_link(folder.lstat()):
                 # The link could point anywhere, and page names are untrusted.
                 error = f"{folder} is a symbolic link, which is not followed; remove it first"
             elif not error and folder.exists() and not folder.is_dir():
@@ -127,6 +130,8 @@ class _PathChecker:
         return self._folders[path]
 
     def _name_error(self, name: str) -> str:
+        if sys.platform == "win32":
+            return windows_name_error(name)
         try:
             size = len(os.fsencode(name))
         except UnicodeEncodeError:

@@ -11,11 +11,13 @@ from typing import IO, Any, Final, Literal, NotRequired, TypedDict, cast
 from fsspec import AbstractFileSystem
 from fsspec.callbacks import DEFAULT_CALLBACK, Callback
 from fsspec.core import get_compression
+from fsspec.utils import stringify_path
 
 from dws.access.exposure import stage_of
 from dws.apps.cluster import shared_client
 from dws.errors import BadName
 from dws.filesystem import urls
+from dws.filesystem.local_targets import check_targets
 from dws.filesystem.os_errors import os_error, os_errors
 from dws.filesystem.reading import PageFile, stale_cache_error
 from dws.filesystem.writing import CompressedWriter, FileWriter, PageTransaction, kept_metadata
@@ -262,6 +264,17 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
         AbstractFileSystem.put(plan := _TransferPlan(self), lpath, rpath, recursive, maxdepth=maxdepth)
         super().put(*plan.in_safe_order(), callback=callback, **options)
 
+    def get(
+        self, rpath: _Paths, lpath: _Paths, recursive: bool = False, callback: Callback = DEFAULT_CALLBACK,
+        maxdepth: int | None = None, **options: Any,
+    ) -> None:  # fmt: skip
+        if not (isinstance(rpath, list) and isinstance(lpath, list)):
+            lpath = stringify_path(lpath)
+            AbstractFileSystem.get(plan := _TransferPlan(self), rpath, lpath, recursive, maxdepth=maxdepth)
+            check_targets([(str(name), str(path)) for name, path in plan.pairs], self.isdir)
+            rpath, lpath = [name for name, _ in plan.pairs], [path for _, path in plan.pairs]
+        super().get(rpath, lpath, callback=callback, **options)
+
     def copy(
         self, path1: _Paths, path2: _Paths, recursive: bool = False, maxdepth: int | None = None,
         on_error: str | None = None, **options: Any,
@@ -381,23 +394,23 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
 
 class _TransferPlan:
-    """A stand-in for a file system, which notes the transfers that fsspec's `put` or `copy` would make."""
+    """A stand-in for a file system, which notes the transfers of fsspec's `put`, `get` or `copy`."""
 
     def __init__(self, fs: AbstractFileSystem) -> None:
         self._fs = fs
-        self._pairs: list[tuple[LocalPath, LocalPath]] = []
+        self.pairs: list[tuple[LocalPath, LocalPath]] = []
 
     def __getattr__(self, name: str) -> object:
         return getattr(self._fs, name)
 
     def put_file(self, source: LocalPath, target: LocalPath, **_options: object) -> None:
-        self._pairs.append((source, target))
+        self.pairs.append((source, target))
 
-    cp_file = put_file
+    cp_file = get_file = put_file
 
     def in_safe_order(self) -> tuple[list[LocalPath], list[LocalPath]]:
         """Return the sources and the targets, with `_headers` files before the pages that they protect."""
-        pairs = sorted(self._pairs, key=lambda pair: self._fs._stage(pair[1]))
+        pairs = sorted(self.pairs, key=lambda pair: self._fs._stage(pair[1]))
         return [source for source, _ in pairs], [target for _, target in pairs]
 
 

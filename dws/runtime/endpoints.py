@@ -3,6 +3,7 @@
 import json
 import os
 import random
+import sys
 from contextlib import suppress
 from pathlib import Path
 from stat import S_ISREG
@@ -31,8 +32,14 @@ def endpoints_of(text: str) -> list[str]:
         raise ConfigError(error)
     found = []
     for item in split_list(text):
-        found += _endpoints_in(Path(item.removeprefix(FILE))) if item.startswith(FILE) else [item]
+        found += _endpoints_in(_path_of(item)) if item.startswith(FILE) else [item]
     return list(dict.fromkeys(found))
+
+
+def _path_of(url: str) -> Path:
+    path = url.removeprefix(FILE)
+    has_drive = sys.platform == "win32" and path[2:3] == ":"  # as in file:///C:/dws/balancers
+    return Path(path[1:] if has_drive else path)
 
 
 def _endpoints_in(path: Path) -> list[str]:

@@ -24,8 +24,8 @@ def local_user() -> str:
     """Return `user@host` for this process, the default author of changes."""
     try:
         name = getpass.getuser()
-    except (KeyError, OSError):  # in a container, the user may have no name
-        name = str(os.getuid())
+    except (KeyError, OSError, ImportError):  # in a container or a Windows service, the user may have no name
+        name = str(os.getuid()) if hasattr(os, "getuid") else "unknown"
     return f"{name}@{socket.gethostname()}"
 
 

@@ -11,11 +11,13 @@ import tempfile
 import warnings
 from collections.abc import Callable, Mapping
 from functools import partial
-from pathlib import Path
 from types import TracebackType
+from typing import cast
 
 from dws.protocol.extras import pack_extra
+from dws.protocol.limits import CHUNK_BYTES
 from dws.sdk.inputs.arguments import check_copies, check_expiry, check_page_name, check_version
+from dws.sdk.inputs.sources import OpenFile
 from dws.sdk.results import PutResult
 
 
@@ -52,15 +54,17 @@ class PageWriter(io.BufferedRandom):
         self._exception_at_open = sys.exception()
         self.result: PutResult | None = None
         """The result of the put, once the page is stored."""
-        super().__init__(tempfile.TemporaryFile(buffering=0, prefix="dws-"))  # noqa: SIM115
+        # On Windows, this is a wrapper that has the methods of a raw file.
+        super().__init__(cast(io.RawIOBase, tempfile.TemporaryFile(buffering=0, prefix="dws-")))  # noqa: SIM115
         self._is_ready = True
 
     def commit(self) -> None:
         """Store the page and close the file, even while an exception is being handled. See `Client.put`."""
         try:
             self.flush()
-            # This path opens the temporary file, although that has no name.
-            self.result = self._put({self._page_name: Path(f"/proc/self/fd/{self.fileno()}")})
+            is_large = self.raw.seek(0, os.SEEK_END) > CHUNK_BYTES
+            self.raw.seek(0)
+            self.result = self._put({self._page_name: OpenFile(self.raw) if is_large else self.raw.readall()})
         finally:
             self.discard()
 

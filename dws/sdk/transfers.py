@@ -26,10 +26,19 @@ from dws.errors import OverBound
 from dws.protocol.extras import pack_extra
 from dws.protocol.limits import BATCH_MAX_BYTES, CHUNK_BYTES, SLOW_BYTES_S
 from dws.protocol.messages import Span
-from dws.sdk.inputs.sources import BufferedSource, BytesSource, Fetch, SizedStream, checked_chunk, fetch_from
+from dws.sdk.inputs.sources import (
+    BufferedSource,
+    BytesSource,
+    Fetch,
+    OpenFile,
+    SizedStream,
+    checked_chunk,
+    fetch_from,
+)
 from dws.sdk.results import OnProgress, Progress
 from dws.sdk.transport.dispatcher import Dispatcher
 from patterns.pieces import Chunk
+from patterns.zeromq.portable import read_at
 
 Extra = Mapping[str, str] | Callable[[], Mapping[str, str]]
 Source = bytes | Path | BinaryIO | SizedStream | AsyncIterable[bytes] | Span | Sequence[Span]
@@ -244,10 +253,12 @@ async def items_of(
     if len(pages) == 1:
         [(name, source)] = pages.items()
         if isinstance(source, Path) and source.stat().st_size > CHUNK_BYTES:
-            file = files.enter_context(source.open("rb", buffering=0))
+            source = OpenFile(files.enter_context(source.open("rb", buffering=0)))
+        if isinstance(source, OpenFile):
+            file = source.file
 
             async def fetch(offset: int, length: int) -> bytes:
-                return await runner.offload(lambda: os.pread(file.fileno(), length, offset))
+                return await runner.offload(lambda: read_at(file.fileno(), length, offset))
 
             size = os.fstat(file.fileno()).st_size
             digest = await _digest_of(fetch, size) if has_expiry else b""

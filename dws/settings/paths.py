@@ -5,6 +5,7 @@ Linux accepts such a text as a relative path, so a command would otherwise write
 
 import os
 import re
+import sys
 from pathlib import Path
 from typing import Final
 
@@ -17,10 +18,14 @@ _REMOTE: Final = re.compile(
 )
 #: `host:path`, as scp and rclone take it. Files often have such names, so only a new directory is refused.
 _HOST_AND_PATH: Final = re.compile(r"[\w.-]+:(?!\d)")
+#: A drive or a network share, which Windows opens like any other path.
+_WINDOWS_ROOT: Final = re.compile(r"[A-Za-z]:|\\\\")
 
 
 def parse_path_text(text: str, *, is_directory: bool = False) -> str:
     """Return a local path with a leading `~` expanded, which a shell omits in `--data=~/dws`."""
+    if sys.platform == "win32" and _WINDOWS_ROOT.match(text):
+        return text
     exists = os.path.lexists(text)
     if _REMOTE.match(text) or (is_directory and not exists and _HOST_AND_PATH.match(text)):
         shown = re.sub(r"(//[^/:]*):[^/]*@", r"\1:***@", text)

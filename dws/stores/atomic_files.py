@@ -1,6 +1,7 @@
 """Atomic replacement of small files, which stay complete even after a power loss."""
 
 import os
+import sys
 from pathlib import Path
 
 from dws.stores.store_directory import sync_directory, sync_file
@@ -15,11 +16,11 @@ def write_atomic(path: Path, text: str, *, mode: int = 0o666, keep_owner: bool =
     partial = path.with_name(path.name + ".new")
     # A temporary file left by a crash may have a different mode.
     partial.unlink(missing_ok=True)
-    with open(os.open(partial, os.O_CREAT | os.O_EXCL | os.O_WRONLY, mode), "w", encoding="utf-8") as file:
-        if keep_owner and path.exists():
+    with open(partial, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
+        if sys.platform != "win32" and keep_owner and path.exists():
             had = path.stat()
             os.fchown(file.fileno(), had.st_uid, had.st_gid)
-        file.write(text)
+        file.write(text.encode())
         file.flush()
         # Sync before the rename, because a file system may persist the name long before the content.
         sync_file(file.fileno(), partial)

@@ -2,7 +2,12 @@
 
 import ctypes
 import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import BinaryIO, Final
+
+from patterns.zeromq.interrupts import scratch
 
 _MFD_CLOEXEC: Final = 1
 
@@ -14,3 +19,20 @@ def memory_file(label: str) -> BinaryIO:
     if descriptor < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     return os.fdopen(descriptor, "w+b")
+
+
+@contextmanager
+def secret_path(content: bytes) -> Iterator[str]:
+    """Yield a path from which a library can read `content`. Raises OSError.
+
+    On Linux, the content reaches no disk. Other systems keep it in a private temporary directory meanwhile.
+    """
+    if sys.platform == "linux":
+        with memory_file("secret") as file:
+            file.write(content)
+            file.flush()
+            yield f"/proc/self/fd/{file.fileno()}"
+    else:
+        with scratch("dws-") as directory:
+            (directory / "secret").write_bytes(content)
+            yield str(directory / "secret")

@@ -1,15 +1,16 @@
 """Directory helpers shared by the page store and the catalog: create, lock, sync, and open LMDB."""
 
 import errno
-import fcntl
 import logging
 import os
 import stat
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from dws import __version__
 from dws.errors import ConfigError, DwsError, Refused
+from patterns.zeromq.portable import lock_file, read_at
 
 if TYPE_CHECKING:
     import lmdb
@@ -37,13 +38,18 @@ class ReadOnly(DwsError):
 def sync_file(descriptor: int, path: Path) -> None:
     """Make a file's content and size durable. Raises SyncFailed on any error."""
     try:
-        os.fdatasync(descriptor)
+        if sys.platform == "linux":
+            os.fdatasync(descriptor)
+        else:
+            os.fsync(descriptor)
     except OSError as error:
         raise SyncFailed(f"cannot sync {path}: {error}") from error
 
 
 def sync_directory(path: Path) -> None:
     """Make a directory's entries durable. Raises SyncFailed if the fsync fails."""
+    if sys.platform == "win32":
+        return  # Windows cannot open a directory
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
@@ -69,6 +75,8 @@ def make_private(directory: Path) -> None:
 
     A directory that only its group can use stays as it is, because an operator has chosen that.
     """
+    if sys.platform == "win32":
+        return  # the directory inherits the access list of its parent, and its mode means nothing
     mode = directory.stat().st_mode
     if mode & stat.S_IRWXO:
         try:
@@ -91,16 +99,16 @@ class DirectoryLock:
         path = directory / LOCK_NAME
         self._file = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
         try:
-            fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_file(self._file)
         except OSError as error:
-            holder = os.pread(self._file, 32, 0).decode("ascii", "replace").strip()
+            holder = read_at(self._file, 32, 0).decode("ascii", "replace").strip()
             os.close(self._file)
             if isinstance(error, BlockingIOError):
                 raise Refused(f"{directory} is in use by process {holder or '(unknown)'}") from None
             raise
         make_private(directory)
         os.ftruncate(self._file, 0)
-        os.pwrite(self._file, b"%d\n" % os.getpid(), 0)
+        os.write(self._file, b"%d\n" % os.getpid())
 
     def close(self) -> None:
         """Release the lock. The file is kept, because deleting it would race with the next holder."""

@@ -4,6 +4,8 @@ import re
 from math import inf
 from typing import Final
 
+import zmq
+
 from patterns.address import PORT_MAX, ipv6_error
 
 _ENDPOINT: Final = re.compile(r"tcp://(?P<host>[^/\s]+):(?P<port>\d+|\*)|ipc://(?P<path>\S+)")
@@ -40,11 +42,13 @@ def to_connect(endpoint: object) -> str:
 
 
 def _match(endpoint: object) -> re.Match[str] | None:
-    """Return the parts of an endpoint, or None. Raise ValueError if it has a malformed IPv6 address."""
+    """Return the parts of an endpoint, or None. Raise ValueError for bad IPv6 or an unusable transport."""
     if not isinstance(endpoint, str):
         return None
     if endpoint.startswith("tcp://") and (error := ipv6_error(endpoint)):
         raise ValueError(error)
+    if endpoint.startswith("ipc://") and not zmq.has("ipc"):
+        raise ValueError(f"this system cannot use {endpoint!r}; use an endpoint such as tcp://127.0.0.1:5555")
     return _ENDPOINT.fullmatch(endpoint)
 
 

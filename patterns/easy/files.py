@@ -17,7 +17,6 @@ Built on `patterns/transfer.py`, `patterns/pieces.py`, `patterns/line.py` and `p
 """
 
 import asyncio
-import fcntl
 import os
 from collections.abc import Sequence
 from pathlib import Path
@@ -29,6 +28,7 @@ from patterns.easy.service import AsyncClient, Service
 from patterns.line import Line, Share
 from patterns.pieces import Chunk, Pieces
 from patterns.transfer import Transfer
+from patterns.zeromq.portable import lock_file, read_at
 
 CHUNK_BYTES: Final = 1 << 20
 CREDIT_BYTES: Final = 8 << 20
@@ -61,16 +61,19 @@ class FileServer(Service):
         with self._path(name).open("rb") as file:
             if os.fstat(file.fileno()).st_mtime_ns != changed_ns:
                 raise ValueError(f"{name!r} was modified during the download")
-            part = os.pread(file.fileno(), min(length, CHUNK_BYTES), offset)
+            part = read_at(file.fileno(), min(length, CHUNK_BYTES), offset)
             if len(part) < length:
                 raise ValueError(f"cannot read {length} bytes at offset {offset} of {name!r}")
             return part
 
     def _path(self, name: str) -> Path:
-        path = (self._directory / name).resolve()
-        if not path.is_relative_to(self._directory) or not path.is_file():
-            raise FileNotFoundError(f"no such file: {name!r}")
-        return path
+        path = self._directory / name
+        # Check the drive first: to resolve \\host\share, Windows would log in at that host.
+        if path.drive == self._directory.drive:
+            path = path.resolve()
+            if path.is_relative_to(self._directory) and path.is_file():
+                return path
+        raise FileNotFoundError(f"no such file: {name!r}")
 
 
 class _FileClient(AsyncClient):
@@ -113,7 +116,7 @@ async def fetch_async(
 def _try_lock(file: BinaryIO, path: Path) -> bool:
     """Lock a partly downloaded file. Return False if another download holds it or has just finished it."""
     try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        lock_file(file.fileno())
         return os.path.samestat(path.stat(), os.fstat(file.fileno()))
     except (BlockingIOError, FileNotFoundError):
         return False

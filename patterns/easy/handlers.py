@@ -21,6 +21,7 @@ from patterns.easy.keys import Key, keys_of
 from patterns.easy.loops import AsyncioLoop, Loop, ThreadLoop, Work
 from patterns.easy.servers import Threaded
 from patterns.easy.values import Call, GiveUp, pack_error, pack_value, unpack_call
+from patterns.zeromq.portable import SIGNAL_CHECK_S
 
 _log: Final = logging.getLogger("patterns.easy")
 
@@ -162,13 +163,20 @@ class _Threads:
 
     def work(self) -> None:
         # `ThreadHost.run` also calls this, for handlers that must run in the caller's thread.
-        while (call := self._todo.get()) is not None and not self._stopped:
+        while (call := self._next_call()) is not None and not self._stopped:
             current_job.set(call.job)
             try:
                 outcome = call.run()
             except JobAborted:
                 outcome = _ABORTED
             _deliver(self.loop, call.done, outcome)
+
+    def _next_call(self) -> _QueuedCall | None:
+        while True:
+            try:
+                return self._todo.get(timeout=SIGNAL_CHECK_S)
+            except queue.Empty:
+                continue
 
     def stop(self) -> None:
         """Stop the threads. Handlers that are already running continue, but their results are discarded."""

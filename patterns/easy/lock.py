@@ -42,6 +42,7 @@ from patterns.errors import RemoteError
 from patterns.mutex.coordinator import RELEASE, REQUEST, Coordinator, Member
 from patterns.mutex.interface import HELD, IDLE, MEMBER_MAX, Effect, Granted, Message, Send, pack, parse
 from patterns.zeromq.forks import ReconnectsAfterFork
+from patterns.zeromq.portable import result_of
 from patterns.zeromq.service import Service as Router
 
 #: A request is a client id, which survives reconnects, and a message whose realm identifies the lock. The
@@ -300,7 +301,7 @@ class Lock(ReconnectsAfterFork):
         entered: Future[int] = Future()
         try:
             self._loop.do(lambda: self._work.request(entered))
-            return entered.result(max(0.0, deadline - time.monotonic()))
+            return result_of(entered, max(0.0, deadline - time.monotonic()))
         except TimeoutError:
             self._abandon()
             raise _not_acquired(self._name, timeout_s, self._work.reason()) from None

@@ -19,6 +19,8 @@ import zmq
 
 from patterns.easy.keys import Keys
 from patterns.easy.kinds import WrongServer
+from patterns.zeromq.loop_readers import readers_of
+from patterns.zeromq.portable import SIGNAL_CHECK_S, make_wakeup
 from patterns.zeromq.reactor import Handler, Reactor
 from patterns.zeromq.sockets import is_readable
 
@@ -96,8 +98,8 @@ class ThreadLoop:
         # Mark the future as running, so that cancelling a waiting task does not cancel it.
         self._released.set_running_or_notify_cancel()
         self._failure: BaseException | None = None
-        self._wakeup_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
-        self._reactor.add(self._wakeup_fd, self._run_actions, 1)
+        self._wakeup = make_wakeup()
+        self._reactor.add(self._wakeup.descriptor, self._run_actions, 1)
         try:
             work.open(self)
         except BaseException:
@@ -119,7 +121,7 @@ class ThreadLoop:
             if self._ended:
                 raise _closed(self._failure)
             self._actions.append(action)
-            os.eventfd_write(self._wakeup_fd, 1)
+            self._wakeup.set()
 
     def wake(self) -> None:
         with suppress(RuntimeError, WrongServer):  # the loop has already ended
@@ -130,7 +132,8 @@ class ThreadLoop:
 
     def wait(self) -> None:
         """Block until the loop has ended, and raise the exception that ended it, if any."""
-        self._thread.join()
+        while self._thread.is_alive():
+            self._thread.join(SIGNAL_CHECK_S)
         if isinstance(self._failure, WrongServer):
             raise _closed(self._failure)
         failure, self._failure = self._failure, None
@@ -154,7 +157,7 @@ class ThreadLoop:
             self.wait()
 
     def _run_actions(self, _limit: int) -> int:
-        os.eventfd_read(self._wakeup_fd)
+        self._wakeup.clear()
         while self._actions:
             self._actions.popleft()()
         return 0
@@ -178,7 +181,7 @@ class ThreadLoop:
 
     def _release(self) -> None:
         self._reactor.close()
-        os.close(self._wakeup_fd)
+        self._wakeup.close()
         self.context.destroy(linger=0)
 
 
@@ -195,6 +198,7 @@ class AsyncioLoop:
         self._work = work
         self._on_end = on_end
         self._loop = asyncio.get_running_loop()
+        self._readers = readers_of(self._loop)
         self.ended = self._loop.create_future()
         self._handlers: dict[Socket, tuple[int, Handler]] = {}
         self._failure: Exception | None = None
@@ -211,10 +215,10 @@ class AsyncioLoop:
     def add(self, socket: Socket, handler: Handler) -> None:
         descriptor = int(socket.getsockopt(zmq.FD))
         self._handlers[socket] = descriptor, handler
-        self._loop.add_reader(descriptor, self._wake)
+        self._readers.add_reader(descriptor, self._wake)
 
     def remove(self, socket: Socket) -> None:
-        self._loop.remove_reader(self._handlers.pop(socket)[0])
+        self._readers.remove_reader(self._handlers.pop(socket)[0])
 
     def do(self, action: Callable[[], object]) -> None:
         if self._has_ended:

@@ -39,6 +39,7 @@ from patterns.easy.servers import Server
 from patterns.easy.values import unpack
 from patterns.errors import RemoteError
 from patterns.zeromq.forks import ReconnectsAfterFork
+from patterns.zeromq.portable import wait_steps
 
 #: Request types in addition to a subscriber's: a heartbeat (member id and frame), and a leave (member id).
 _HERE: Final = b"h"
@@ -272,7 +273,9 @@ class Presence(ReconnectsAfterFork):
         limit = None if timeout_s is None else seconds("timeout_s", timeout_s)
         self._reconnect_if_forked()
         with self._updated:
-            self._updated.wait_for(lambda: self._roster.changes or self._roster.is_closed, limit)
+            for step_s in wait_steps(limit):
+                if self._updated.wait_for(lambda: self._roster.changes or self._roster.is_closed, step_s):
+                    break
             change = self._roster.take()
             if change is None and self._roster.is_closed:
                 self._work.check()

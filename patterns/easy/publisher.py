@@ -48,6 +48,7 @@ from patterns.easy.loops import AsyncioLoop, Loop, ThreadLoop
 from patterns.easy.values import Value, pack, unpack
 from patterns.errors import RemoteError
 from patterns.zeromq.forks import ReconnectsAfterFork
+from patterns.zeromq.portable import wait_steps
 from patterns.zeromq.service import Service as Router
 
 if TYPE_CHECKING:
@@ -574,11 +575,13 @@ class Subscriber(ReconnectsAfterFork, Generic[Value]):
 
     def _receive(self, deadline: float) -> bool:
         """Wait for the next batch of updates. Return False if none arrives before the deadline."""
-        try:
-            delivery = self._deliveries.get(
-                timeout=None if deadline == inf else max(0.0, deadline - time.monotonic())
-            )
-        except queue.Empty:
+        for step_s in wait_steps(None if deadline == inf else max(0.0, deadline - time.monotonic())):
+            try:
+                delivery = self._deliveries.get(timeout=step_s)
+                break
+            except queue.Empty:
+                continue
+        else:
             return False
         if delivery is None:
             self._deliveries.put(None)

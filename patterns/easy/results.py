@@ -8,6 +8,7 @@ from typing import Final, Generic, NamedTuple, NoReturn, cast
 
 from patterns.easy.arguments import seconds
 from patterns.easy.values import Value, unpack_outcome
+from patterns.zeromq.portable import result_of
 
 RESULT_S: Final = 3600.0
 
@@ -52,7 +53,7 @@ class Job(Generic[Value]):
     def result(self, timeout_s: float = RESULT_S) -> Value:
         """Wait for the task's return value. Raises HandlerError if the job failed, or TimeoutError."""
         try:
-            outcome = self._outcome.result(seconds("timeout_s", timeout_s))
+            outcome = result_of(self._outcome, seconds("timeout_s", timeout_s))
         except TimeoutError:
             raise TimeoutError(f"no result within {timeout_s:g} s; the job was not cancelled") from None
         return cast(Value, unpack_outcome(outcome))

@@ -46,6 +46,7 @@ from patterns.easy.loops import AsyncioLoop, Loop, ThreadLoop
 from patterns.easy.values import Value, pack_call, unpack_outcome
 from patterns.errors import RemoteError
 from patterns.zeromq.forks import ReconnectsAfterFork
+from patterns.zeromq.portable import result_of
 from patterns.zeromq.service import Service as Router
 
 #: Request types: the first byte of a request. _HELLO checks that the service is alive and gets its load.
@@ -333,7 +334,7 @@ class Client(ReconnectsAfterFork):
         number = next(self._numbers)
         self._loop.do(lambda: self._work.call(number, call))
         try:
-            return future.result()
+            return result_of(future)
         except KeyboardInterrupt:
             self._loop.do(lambda: self._work.forget(number))
             raise

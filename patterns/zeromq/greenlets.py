@@ -5,12 +5,9 @@ gevent's event loop, or it stops all of them. gevent is imported only if the pro
 """
 
 import os
-import select
 import sys
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from select import epoll
+from types import ModuleType
+from typing import Any, Final
 
 #: The event mask with which gevent's loop watches for readability.
 _READ: Final = 1
@@ -23,11 +20,10 @@ def threads_are_greenlets() -> bool:
     return monkey is not None and bool(monkey.is_module_patched("threading"))
 
 
-def make_epoll() -> "epoll":
-    """Return a new epoll instance, even if gevent has removed `select.epoll`."""
+def unpatched(module: ModuleType, name: str) -> Any:
+    """Return a module's own attribute, even if gevent has removed it. Raises AttributeError."""
     monkey = sys.modules.get("gevent.monkey")
-    kind: type[epoll] = select.epoll if monkey is None else monkey.get_original("select", "epoll")
-    return kind()
+    return getattr(module, name) if monkey is None else monkey.get_original(module.__name__, name)
 
 
 def wait_cooperatively(descriptor: int, timeout_s: float) -> None:
@@ -41,6 +37,13 @@ def wait_cooperatively(descriptor: int, timeout_s: float) -> None:
     else:
         # Yield anyway, so that a steady flow of messages cannot starve other greenlets.
         gevent.sleep(0)
+    park_if_forked(pid)
+
+
+def park_if_forked(pid: int) -> None:
+    """Block this greenlet forever, unless it still runs in the process `pid`."""
     # A fork copies waiting greenlets, unlike threads. The copies must never use the parent's sockets.
     while os.getpid() != pid:
+        import gevent
+
         gevent.sleep(_PARKED_S)

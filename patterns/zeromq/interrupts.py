@@ -10,8 +10,8 @@ A program calls `begin` first to install the handlers. Libraries must not call i
   or `wait`, and then shuts down gracefully. No other code is interrupted.
 
 A watchdog thread forces an immediate exit if the shutdown takes too long or another signal arrives. It learns
-of signals through a pipe (signal.set_wakeup_fd), so it works even if the main thread is blocked forever on a
-lock, a disk or a peer. The exit code is always INTERRUPTED.
+of signals through a socket (signal.set_wakeup_fd), so it works even if the main thread is blocked forever on
+a lock, a disk or a peer. The exit code is always INTERRUPTED. Descendants are killed only on Linux.
 """
 
 import os
@@ -25,10 +25,13 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
+from patterns.zeromq.portable import STOP_SIGNALS
+
 if TYPE_CHECKING:
     from pathlib import Path  # keep imports before `begin` to a minimum
+    from socket import socket
 
-SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+SIGNALS: Final = STOP_SIGNALS
 INTERRUPTED: Final = 130
 
 #: Grace period for shutdown inside `noted`. It exceeds the time that programs wait for their child processes.
@@ -40,7 +43,7 @@ _TOGETHER_S: Final = 0.5
 _KILLED_WITHIN_S: Final = 5.0
 _ROUNDS: Final = 3
 _POLL_INTERVAL_S: Final = 0.05
-#: Written to the watchdog's pipe to cancel the watchdog. No signal has this number.
+#: Written to the watchdog's socket to cancel the watchdog. No signal has this number.
 _CANCEL_WATCHDOG: Final = 0
 
 _Handlers = dict[signal.Signals, Any]
@@ -80,7 +83,7 @@ def take(handler: Callable[[int, FrameType | None], object]) -> None:
     for number in SIGNALS:
         # Leave SIGHUP ignored under nohup(1). A shell's background jobs also start with SIGINT ignored, but
         # an explicit SIGINT should still stop them.
-        if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:
+        if number.name != "SIGHUP" or signal.getsignal(number) != signal.SIG_IGN:
             signal.signal(number, handler)
 
 
@@ -233,29 +236,31 @@ def _watchdog(in_order_s: float) -> Iterator[None]:
     if _program.says is None:
         yield
         return
-    read, write = os.pipe()
-    os.set_blocking(write, False)
+    from socket import socketpair
+
+    read, write = socketpair()
+    write.setblocking(False)
     threading.Thread(target=_run_watchdog, args=(read, write, in_order_s), daemon=True).start()
-    before = signal.set_wakeup_fd(write, warn_on_full_buffer=False)
+    before = signal.set_wakeup_fd(write.fileno(), warn_on_full_buffer=False)
     try:
         yield
     finally:
         signal.set_wakeup_fd(before)
-        os.write(write, bytes([_CANCEL_WATCHDOG]))
+        write.send(bytes([_CANCEL_WATCHDOG]))
 
 
-def _run_watchdog(read: int, write: int, in_order_s: float) -> None:
+def _run_watchdog(read: "socket", write: "socket", in_order_s: float) -> None:
     """Wait for a signal, then force an exit after the grace period or on a second signal."""
-    if os.read(read, 1) == bytes([_CANCEL_WATCHDOG]):
-        os.close(read)
-        os.close(write)
+    if read.recv(1) == bytes([_CANCEL_WATCHDOG]):
+        read.close()
+        write.close()
         return
     time.sleep(_TOGETHER_S)
     if select.select([read], [], [], 0)[0]:
-        os.read(read, 1 << 16)
+        read.recv(1 << 16)
     until = time.monotonic() + in_order_s
     while (left_s := until - time.monotonic()) > 0:
-        if select.select([read], [], [], left_s)[0] and os.read(read, 1) != bytes([_CANCEL_WATCHDOG]):
+        if select.select([read], [], [], left_s)[0] and read.recv(1) != bytes([_CANCEL_WATCHDOG]):
             break
     end_now()
 
@@ -266,6 +271,8 @@ def _handlers() -> _Handlers:
 
 def _silence_closed_streams() -> None:
     """Redirect stdout and stderr to /dev/null if their reader is gone, so that writes cannot fail."""
+    if sys.platform != "linux":
+        return  # Windows has no poll, and that of macOS reports an error for every terminal
     poll = select.poll()
     for fd in (1, 2):
         poll.register(fd, 0)
@@ -282,6 +289,8 @@ def _restore_handlers(before: _Handlers) -> None:
 
 def _kill_descendants() -> None:
     """Send SIGKILL to all descendant processes, repeating until none is left or the timeout passes."""
+    if sys.platform != "linux":
+        return
     give_up = time.monotonic() + _KILLED_WITHIN_S
     while (found := _descendants(os.getpid())) and time.monotonic() < give_up:
         for pid in found:
@@ -294,6 +303,8 @@ def _kill_descendants() -> None:
 
 def _descendants(root: int) -> list[int]:
     """Return the pids of live descendants, parents first, so that no parent can restart a killed child."""
+    if sys.platform != "linux":
+        return []
     children: dict[int, list[int]] = {}
     for name in os.listdir("/proc"):
         if name.isdigit():

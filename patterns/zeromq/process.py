@@ -18,13 +18,19 @@ a descriptor for one of its internal sockets.
 
 import ctypes
 import os
-import resource
+import sys
+from collections.abc import Callable
 from typing import Final
 
 #: Smaller blocks are allocated from the heap, which reuses them. mallopt allows at most 32 MiB.
 IN_HEAP_BYTES: Final = 4 << 20
 #: Free memory that a heap keeps, enough for a few transfer windows. Any excess is returned to the kernel.
 KEPT_BYTES: Final = 64 << 20
+
+#: macOS starts with 256 open files. It reports no hard limit, but may refuse more than OPEN_MAX.
+_MACOS_FILES_MAX: Final = 10_240
+#: The fixed limit of Windows' C library. Sockets do not count.
+_WINDOWS_FILES_MAX: Final = 8192
 
 # From malloc.h.
 _M_TRIM_THRESHOLD: Final = -1
@@ -43,6 +49,8 @@ def be_scheduled_in_batches() -> bool:
 
     Return False if that is not permitted, or if a non-default policy was already set, for example with chrt.
     """
+    if sys.platform != "linux":
+        return False
     if os.sched_getscheduler(0) != os.SCHED_OTHER:
         return False
     try:
@@ -54,7 +62,7 @@ def be_scheduled_in_batches() -> bool:
 
 def keep_freed_memory() -> bool:
     """Make malloc keep freed memory for reuse. Return False and change nothing if libc is not glibc."""
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    mallopt = _glibc_function("mallopt")
     if mallopt is None:
         return False
     return bool(mallopt(_M_MMAP_THRESHOLD, IN_HEAP_BYTES)) and bool(mallopt(_M_TRIM_THRESHOLD, KEPT_BYTES))
@@ -62,12 +70,21 @@ def keep_freed_memory() -> bool:
 
 def release_freed_memory() -> None:
     """Return the free memory inside malloc's heaps to the kernel. Do nothing if libc is not glibc."""
-    if (malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
+    if (malloc_trim := _glibc_function("malloc_trim")) is not None:
         malloc_trim(0)
 
 
+def _glibc_function(name: str) -> Callable[..., int] | None:
+    return getattr(ctypes.CDLL(None), name, None) if sys.platform == "linux" else None
+
+
 def open_many_files() -> int:
-    """Raise the soft limit on open files to the hard limit, and return that limit."""
-    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
-    return hard_limit
+    """Raise the soft limit on open files as far as the system allows, and return the new limit."""
+    if sys.platform == "win32":
+        return _WINDOWS_FILES_MAX
+    import resource
+
+    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    limit = max(soft_limit, min(hard_limit, _MACOS_FILES_MAX)) if sys.platform == "darwin" else hard_limit
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard_limit))
+    return limit

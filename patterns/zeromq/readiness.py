@@ -4,10 +4,11 @@ zmq.Poller checks every socket on each call, at 0.6 µs per socket. This poller 
 descriptors and checks only sockets that may have new messages. The descriptors are edge-triggered, and any
 send or receive on a socket can consume its notification. A socket that was used must therefore be checked
 before the next wait, and the code that uses it must report the use.
+
+Systems without epoll use `SelectPoller`, whose cost does grow.
 """
 
 import os
-import select
 import time
 from collections.abc import Callable
 from typing import Any, Final
@@ -15,12 +16,13 @@ from typing import Any, Final
 import zmq
 from zmq import zmq_poll
 
-from patterns.zeromq.greenlets import make_epoll, threads_are_greenlets, wait_cooperatively
+from patterns.zeromq.greenlets import threads_are_greenlets, wait_cooperatively
+from patterns.zeromq.portable import READABLE, SelectPoller, make_poller
 from patterns.zeromq.sockets import is_readable
 
 Source = zmq.Socket[bytes] | int
 
-_READABLE: Final = int(zmq.POLLIN)
+_POLLIN: Final = int(zmq.POLLIN)
 #: Interval between checks of all sockets. It limits the delay caused by an unreported use.
 _CHECK_ALL_S: Final = 1.0
 
@@ -39,7 +41,7 @@ class Readiness:
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        self._epoll = make_epoll()
+        self._epoll = make_poller()
         self._pid = os.getpid()
         self._check_all_at = 0.0
         self._by_descriptor: dict[int, Any] = {}
@@ -57,7 +59,7 @@ class Readiness:
         then skip the socket while it is idle; other sockets are checked before every wait.
         """
         descriptor = source if isinstance(source, int) else int(source.getsockopt(zmq.FD))
-        self._epoll.register(descriptor, select.EPOLLIN)
+        self._epoll.register(descriptor, READABLE)
         self._by_descriptor[descriptor] = source
         self._descriptors[source] = descriptor
         if not isinstance(source, int):
@@ -94,7 +96,7 @@ class Readiness:
             # An unreported use is a bug. This turns the resulting hang into a delay of one second.
             to_check |= self._reported
             self._check_all_at = now + _CHECK_ALL_S
-        found: list[Any] = [socket for socket, _ in zmq_poll([(socket, _READABLE) for socket in to_check], 0)]
+        found: list[Any] = [socket for socket, _ in zmq_poll([(socket, _POLLIN) for socket in to_check], 0)]
         to_check.clear()
         return found
 
@@ -106,7 +108,8 @@ class Readiness:
         """
         known = {None, *found}
         timeout_s = 0 if found else timeout_s
-        if threads_are_greenlets():
+        # gevent has patched the calls that a SelectPoller makes, but not epoll.
+        if threads_are_greenlets() and not isinstance(self._epoll, SelectPoller):
             wait_cooperatively(self._epoll.fileno(), timeout_s)
             timeout_s = 0
         # Fetch all events, or a request could time out although its reply has already arrived.

@@ -37,7 +37,7 @@ _READABLE: Final = int(zmq.POLLIN)
 def make_context() -> "zmq.Context[zmq.Socket[bytes]]":
     """Return a ZeroMQ context whose limit on open sockets is raised above libzmq's default."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    context.set(zmq.MAX_SOCKETS, SOCKETS_MAX)
+    context.set(zmq.MAX_SOCKETS, min(SOCKETS_MAX, int(context.get(zmq.SOCKET_LIMIT))))
     return context
 
 

@@ -7,7 +7,7 @@ from typing import Final
 
 import click
 
-from dws.cli import exits, exposure, output, prompts, released, times
+from dws.cli import exits, exposure, output, prompts, released, times, windows
 from dws.cli.deploys.certificate_wait import wait_for_certificates
 from dws.cli.deploys.site_urls import SiteUrls
 from dws.cli.files.uploads import tree_options
@@ -44,7 +44,10 @@ Examples:
 """
 )
 @click.argument("directory", metavar="DIR", type=LocalPath(path_type=Path, exists=True, file_okay=False))
-@click.option("--to", metavar="SITE", required=True, help="Path prefix of the site, such as /blog or /.")
+@click.option(
+    "--to", metavar="SITE", required=True, callback=windows.check_target,
+    help="Path prefix of the site, such as /blog or /.",
+)  # fmt: skip
 @click.option("--preview", is_flag=True, help="Do not activate the release; print a secret preview URL.")
 @click.option(
     "--preview-name", metavar="NAME",

@@ -88,8 +88,8 @@ def get(
     its checksum is verified. With -r, files get the modification time of their pages.
 
     If some pages cannot be saved as files, they are listed and nothing is written. This happens if a name is
-    too long, or if both /a and /a/b exist, so that `a` would be both a file and a directory. Use --skip-unfit
-    to download the other pages.
+    too long or not allowed on this system, if the file system takes /a and /A for one file, or if both /a and
+    /a/b exist, so that `a` would be both a file and a directory. Use --skip-unfit to download the others.
 
     --at and --version read from the bucket's history; see `dws history`.
     """
@@ -109,7 +109,7 @@ def get(
         if to == "-":
             return _to_stdout(client, [(name, versions[name]) for name in names])
         with ProgressBar("find the pages") as bar:
-            if len(versions) == 1 and to is not None and not to.endswith("/") and not Path(to).is_dir():
+            if len(versions) == 1 and to and not to.endswith(("/", os.sep)) and not Path(to).is_dir():
                 [(name, version)] = versions.items()
                 plan = _Plan(Path(), [PageFile(name, -1, to, version=version)], set())
             else:
@@ -210,7 +210,11 @@ def atomic_file(target: Path, modified: float = 0.0) -> Iterator[BinaryIO]:
             yield file
         if 0 < modified < _MTIME_MAX:
             os.utime(partial, (modified, modified))
-        os.replace(partial, target)
+        try:
+            os.replace(partial, target)
+        except PermissionError as error:
+            text = "cannot be replaced, because it is protected or another program has it open"
+            raise PermissionError(error.errno, text, target) from error
     except BaseException:
         partial.unlink(missing_ok=True)
         raise

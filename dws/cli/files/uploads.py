@@ -1,5 +1,6 @@
 """The `dws put` command, which uploads files and directories as pages."""
 
+import os
 import sys
 import time
 from collections.abc import Iterable, Sequence
@@ -7,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from dws.cli import exits, exposure, output, prompts, released, times
+from dws.cli import exits, exposure, output, prompts, released, times, windows
 from dws.cli.files import mirror
 from dws.cli.files.undo_notes import UndoNote
 from dws.cli.local_path import PATH_TEXT
@@ -52,7 +53,10 @@ Examples:
 """
 )
 @click.argument("paths", metavar="PATH...", type=PATH_TEXT, nargs=-1, required=True)
-@click.option("--to", metavar="PREFIX", help="Target prefix, or the page name if PATH is -.  [default: /]")
+@click.option(
+    "--to", metavar="PREFIX", callback=windows.check_target,
+    help="Target prefix, or the page name if PATH is -.  [default: /]",
+)  # fmt: skip
 @tree_options
 @click.option("--delete", is_flag=True, help="Remove pages under PREFIX that have no local file (prompts).")
 @prompts.yes_option
@@ -100,7 +104,8 @@ def put(
     _headers files, which can set Basic-Auth passwords, are stored first and removed last. If the upload takes
     a password off some pages, those are replaced or removed first, so their old content is never public.
     """
-    if "/" in paths[1:]:
+    paths = tuple(windows.expand_wildcards(paths))
+    if "/" in paths[1:] or os.sep in paths[1:]:
         raise click.UsageError("/ as a source would upload every file on this host; did you mean --to /?")
     condition = _condition(if_absent, if_version)
     if delete:

@@ -9,6 +9,7 @@ from patterns.zeromq import interrupts
 
 _COMMANDS: Final = {
     "run": ("hosts.run", "Run everything that this host needs."),
+    "ready": ("hosts.ready", "Check that this host is serving."),
     "invite": ("hosts.invite", "Print an invitation with which another host can join."),
     "ls": ("hosts.ls", "List the hosts, and say which failures the cluster survives."),
     "remove": ("hosts.remove", "Remove a live or dead host from the cluster."),
@@ -19,6 +20,7 @@ _COMMANDS: Final = {
 @click.group(
     cls=LazyGroup,
     sections={"Commands": _COMMANDS},
+    linux_only=("run", "ready", "recover"),
     epilog="""\b
 Examples:
   dws host run --data /srv/dws               start a cluster, or restart this host

@@ -24,11 +24,11 @@ from dws.protocol.messages import ObjectLock, Span
 from dws.protocol.names import check_name
 from dws.protocol.namespace import DATA, Kind, Kinds, kinds_below
 from dws.protocol.places import parse_place
-from dws.sdk.inputs.sources import SizedStream
+from dws.sdk.inputs.sources import OpenFile, SizedStream
 
 LocalPath = str | PathLike[str]
 
-_PLAIN_SOURCES: Final = (bytes, bytearray, memoryview, Path)
+_PLAIN_SOURCES: Final = (bytes, bytearray, memoryview, Path, OpenFile)
 
 
 def checked_key(key: str | ClientKey | None) -> Callable[[], ClientKey] | None:

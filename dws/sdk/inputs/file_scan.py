@@ -17,6 +17,7 @@ from dws.protocol.limits import GIB, PAGE_MAX_BYTES
 from dws.protocol.names import check_name, name_error
 from dws.protocol.namespace import SYSTEM, kind_of
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns
+from dws.sdk.inputs.local_names import composed, is_link
 
 #: The exclude patterns for hidden files: names that start with a dot, except `.well-known`.
 HIDDEN_PATTERNS: Final = (".*", "!.well-known", "**/.well-known/**/.*")
@@ -94,15 +95,17 @@ class _Scanner:
 
     def add(self, path: str, prefix: str) -> None:
         """Scan a path that the user gave. Raises OSError if it does not exist."""
-        info = os.stat(path) if self._follow_links or path.endswith("/") else os.lstat(path)
-        if stat.S_ISDIR(info.st_mode):
+        info = os.stat(path) if self._follow_links or path.endswith(("/", os.sep)) else os.lstat(path)
+        if stat.S_ISDIR(info.st_mode) and not is_link(info):
             self._walk(Path(path), prefix, "", info)
-        elif not self._excluded.names(Path(path).name):
-            self._take(f"{prefix}/{Path(path).name}", Path(path), info)
+        elif not self._excluded.names(name := composed(Path(path).name)):
+            self._take(f"{prefix}/{name}", Path(path), info)
 
     def _walk(self, directory: Path, prefix: str, inside: str, info: os.stat_result) -> None:
         """Add every file below `directory`, including hidden ones. `inside` is the directory's path relative
         to the scan root: empty, or ending with a slash."""
+        if not info.st_ino:
+            info = directory.stat()  # on Windows, a directory entry has no inode number
         identity = info.st_dev, info.st_ino
         if identity in self._ancestors:
             parent = _display(self._ancestors[identity])
@@ -116,23 +119,24 @@ class _Scanner:
             return
         self._ancestors[identity] = directory
         for entry in ordered:
-            path = Path(entry.path)
-            relative = inside + entry.name + ("/" if self._is_directory(entry) else "")
+            path, name = Path(entry.path), composed(entry.name)
+            relative = inside + name + ("/" if self._is_directory(entry) else "")
             if self._excluded.names(relative):
                 self._on_excluded(relative)
                 continue
             try:
-                found = entry.stat(follow_symlinks=self._follow_links)
+                # `entry.stat` would not follow a Windows junction.
+                found = os.stat(entry) if self._follow_links else entry.stat(follow_symlinks=False)
             except OSError as error:
                 if entry.is_symlink():
                     self._add_error(path, f"is a broken symbolic link: {error.strerror}")
                 elif not isinstance(error, FileNotFoundError):  # a file that was just deleted is skipped
                     self._add_error(path, str(error.strerror))
                 continue
-            if stat.S_ISDIR(found.st_mode):
-                self._walk(path, f"{prefix}/{entry.name}", f"{inside}{entry.name}/", found)
+            if stat.S_ISDIR(found.st_mode) and not is_link(found):
+                self._walk(path, f"{prefix}/{name}", f"{inside}{name}/", found)
             else:
-                self._take(f"{prefix}/{entry.name}", path, found)
+                self._take(f"{prefix}/{name}", path, found)
         del self._ancestors[identity]
 
     def _is_directory(self, entry: "os.DirEntry[str]") -> bool:
@@ -151,7 +155,7 @@ class _Scanner:
 
 def _file_error(name: str, file: Path, info: os.stat_result) -> str | None:
     """Return the reason why this file cannot be stored as a page, or None if it can."""
-    if stat.S_ISLNK(info.st_mode):
+    if is_link(info):
         return "is a symbolic link; enable following links to store its target, or exclude it"
     if not stat.S_ISREG(info.st_mode):
         return "is not a regular file"

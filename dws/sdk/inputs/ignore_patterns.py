@@ -7,11 +7,24 @@
     !keep.bak   include this file, although an earlier pattern excluded it
 
 Unlike in .gitignore, a pattern may start with `#`. Nothing below an excluded directory can be included again.
+On Windows, a backslash also separates directories, unless it escapes a bracket.
 """
 
+import re
+import sys
 from collections.abc import Sequence
 
 from dws.errors import ConfigError
+from dws.sdk.inputs.local_names import composed
+
+
+def _gitignore_line(pattern: str) -> str:
+    if sys.platform == "win32":
+        # Such a pattern would match nothing, and so the files would be published.
+        if re.match(r"!?[A-Za-z]:", pattern):
+            raise ConfigError(f"cannot exclude {pattern!r}: write it relative to the uploaded directory")
+        pattern = re.sub(r"^\.\\|\\(?![\[\]])", "/", pattern)
+    return composed(f"\\{pattern}" if pattern.startswith("#") else pattern)
 
 
 class IgnorePatterns:
@@ -23,7 +36,7 @@ class IgnorePatterns:
             return
         from pathspec import GitIgnoreSpec  # imported lazily, because most uploads exclude nothing
 
-        lines = [f"\\{pattern}" if pattern.startswith("#") else pattern for pattern in patterns]
+        lines = [_gitignore_line(pattern) for pattern in patterns]
         for pattern, line in zip(patterns, lines, strict=True):
             try:
                 is_empty = all(each.include is None for each in GitIgnoreSpec.from_lines([line]).patterns)
@@ -35,7 +48,7 @@ class IgnorePatterns:
 
     def names(self, path: str, *, is_directory: bool = False) -> bool:
         """Return True if the patterns match this relative path itself, ignoring its parent directories."""
-        return self._spec is not None and self._spec.match_file(f"{path}/" if is_directory else path)
+        return self._spec is not None and self._spec.match_file(composed(path) + "/" * is_directory)
 
     def covers(self, path: str) -> bool:
         """Return True if the patterns match this file or one of its parent directories."""

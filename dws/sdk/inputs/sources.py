@@ -6,6 +6,7 @@ A source's `read` never blocks. The thread or task that called `put` does the sl
 from collections import deque
 from collections.abc import AsyncIterable, Awaitable, Callable
 from contextlib import AbstractContextManager
+from io import IOBase
 from typing import Any, Protocol
 
 from msgspec import Struct
@@ -23,6 +24,12 @@ class SizedStream(Struct):
 
     stream: Readable | AsyncIterable[bytes]
     size: int
+
+
+class OpenFile(Struct):
+    """The whole content of an open binary file. Unlike a stream, it can be read again if a server fails."""
+
+    file: IOBase
 
 
 class BytesSource:

@@ -8,6 +8,7 @@ import asyncio
 import random
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 import zmq
@@ -19,6 +20,7 @@ from dws.sdk.transport.trace_hooks import PENDING_MAX, Observer, make_calls
 from patterns.errors import LocalError
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.curve import Secure
+from patterns.zeromq.loop_readers import readers_of
 from patterns.zeromq.sockets import is_readable, make_context
 
 #: Called once, with the decoded reply or a DwsError.
@@ -50,6 +52,7 @@ class LoopCalls:
         observer: Observer | None = None,
     ) -> None:
         self.loop = loop
+        self._readers = readers_of(loop)
         self._owns_context = context is None
         self.context = context or make_context()
         first_id = (rng or random).getrandbits(63)
@@ -130,9 +133,9 @@ class LoopCalls:
     def _socket_changed(self, socket: "zmq.Socket[bytes]", added: bool) -> None:
         descriptor = int(socket.getsockopt(zmq.FD))
         if added:
-            self.loop.add_reader(descriptor, self._readable, socket)
+            self._readers.add_reader(descriptor, partial(self._readable, socket))
         else:
-            self.loop.remove_reader(descriptor)
+            self._readers.remove_reader(descriptor)
             self._scheduled.discard(socket)
 
     def _schedule(self, socket: "zmq.Socket[bytes]") -> None:

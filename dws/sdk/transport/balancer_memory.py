@@ -4,7 +4,6 @@ The list is only a hint, so a node runs on if the file cannot be read or written
 `balancer` setting with which it was learned, so an operator can point the node elsewhere.
 """
 
-import fcntl
 import logging
 import threading
 from pathlib import Path
@@ -16,6 +15,7 @@ from dws.client.known_balancers import Learned
 from dws.errors import DwsError
 from dws.protocol.addresses import split_list
 from dws.stores.atomic_files import write_atomic
+from patterns.zeromq.portable import lock_file
 
 _log = logging.getLogger("dws.balancers")
 
@@ -65,8 +65,8 @@ class BalancerMemory:
         text = msgspec.json.encode(_Content(self._setting, learned)).decode()
         try:
             # The workers of a gateway share the directory.
-            with self._path.with_suffix(".lock").open("a") as lock:
-                fcntl.flock(lock, fcntl.LOCK_EX)
+            with self._path.with_suffix(".lock").open("ab") as lock:
+                lock_file(lock.fileno(), wait=True)
                 write_atomic(self._path, text + "\n")
             self.saved = learned
         except (OSError, DwsError) as error:

@@ -5,6 +5,7 @@ The load estimates that arrive with a renewal are passed on to the process's dir
 """
 
 import os
+import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -17,8 +18,11 @@ from dws.errors import Unreachable
 from dws.protocol.messages import Held
 from dws.sdk.transport.leader_rpc import LeaderCalls
 
-#: A clock that keeps running while the host is suspended, as the balancer's time does.
-lease_clock: Final = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+# This clock keeps running while the host is suspended, as the balancer's time does.
+if sys.platform == "win32":
+    lease_clock: Final = time.monotonic
+else:
+    lease_clock: Final = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
 class LeaseKeeper:

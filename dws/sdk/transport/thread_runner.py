@@ -32,6 +32,7 @@ from dws.sdk.transport.leader_discovery import LeaderDiscovery
 from dws.sdk.transport.trace_hooks import Observer, make_calls
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.curve import Secure
+from patterns.zeromq.portable import Wakeup, make_wakeup
 from patterns.zeromq.readiness import Readiness
 from patterns.zeromq.sockets import is_readable, make_context
 
@@ -45,7 +46,7 @@ _LOST_S: Final = 5.0
 
 #: Keeps the contexts and sockets of open runners from being garbage-collected. The collector finalizes a
 #: dropped client's parts in any order, and terminating a context before its sockets are closed hangs forever.
-_held: Final[set[tuple[Any, Readiness]]] = set()
+_held: Final[set[tuple[Any, Readiness, Wakeup]]] = set()
 
 
 def complete(call: Coroutine[Any, Any, Result]) -> Result:
@@ -83,9 +84,9 @@ class Runner(Dispatcher):
         self._owns_context = context is None
         self._context = context or make_context()
         self._readiness = readiness = Readiness()
-        self._wakeup_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
-        """An eventfd that wakes the polling thread."""
-        readiness.add(self._wakeup_fd)
+        self._wakeup = make_wakeup()
+        """Wakes the polling thread."""
+        readiness.add(self._wakeup.descriptor)
         secure: Secure | None = None if key is None else lambda socket: key().secure(socket)
         if isinstance(key, RotatingKey):
             secure = key.secure
@@ -104,7 +105,7 @@ class Runner(Dispatcher):
         """One wake-up queue per thread that waits while another thread polls, in arrival order."""
         self._has_coalesced = False
         """True once any call was queued to be batched with others. Until then, that queue is not checked."""
-        _held.add((self._context, readiness))
+        _held.add((self._context, readiness, self._wakeup))
         self._closing = threading.Event()
         super().__init__(balancers, directory, rng, on_silence, key)
         if isinstance(key, RotatingKey):
@@ -142,10 +143,10 @@ class Runner(Dispatcher):
 
     def _close_descriptors(self) -> None:
         """Close the epoll and wake-up descriptors. If a thread is polling, it closes them afterwards."""
-        if self._poller is None and (self._context, self._readiness) in _held:
-            _held.remove((self._context, self._readiness))
+        if self._poller is None and (self._context, self._readiness, self._wakeup) in _held:
+            _held.remove((self._context, self._readiness, self._wakeup))
             self._readiness.close()
-            os.close(self._wakeup_fd)
+            self._wakeup.close()
 
     def run(self, operation: Operation) -> Any:
         return complete(self.result(operation))
@@ -206,7 +207,7 @@ class Runner(Dispatcher):
         finally:
             # Do this before waiting for the lock, because Ctrl-C can interrupt that wait.
             if is_nested:
-                os.eventfd_write(self._wakeup_fd, 1)
+                self._wakeup.set()
             elif self._poller == thread:
                 self._poller = None
             with self.lock:
@@ -273,7 +274,7 @@ class Runner(Dispatcher):
         is_drained = True
         for source in found:
             if type(source) is int:
-                os.eventfd_read(source)
+                self._wakeup.clear()
             else:
                 is_drained &= self._receive(source)
         now = time.monotonic()
@@ -307,7 +308,7 @@ class Runner(Dispatcher):
     def _wake_poller(self) -> None:
         if self._sleeps_until > -inf:
             self._sleeps_until = -inf
-            os.eventfd_write(self._wakeup_fd, 1)
+            self._wakeup.set()
 
     def _reschedule(self) -> None:
         if self._poller is not None and self._wake_at() < self._sleeps_until:

@@ -1,0 +1,45 @@
+"""The handling of the arguments and pipes of Windows' shells. It changes nothing on other systems."""
+
+import errno
+import os
+import re
+import stat
+import sys
+from collections.abc import Iterable, Iterator
+
+import click
+
+
+def expand_wildcards(paths: Iterable[str]) -> Iterator[str]:
+    """Yield the local paths with `*` and `?` expanded, which cmd and PowerShell leave to the program."""
+    for path in paths:
+        if sys.platform == "win32" and ("*" in path or "?" in path):
+            import glob
+
+            # Brackets are ordinary characters on Windows, as in `pages\[slug]\*.js`.
+            yield from sorted(glob.glob(path.replace("[", "[[]"))) or [path]
+        else:
+            yield path
+
+
+def check_target(_ctx: click.Context, _param: click.Parameter, prefix: str | None) -> str | None:
+    """Refuse a backslash in the value of --to, where it would become a part of each page's name."""
+    if sys.platform == "win32" and prefix and "\\" in prefix:
+        raise click.BadParameter("page names use forward slashes; write " + prefix.replace("\\", "/"))
+    return prefix
+
+
+def is_broken_pipe(error: BaseException) -> bool:
+    """Return True if the reader of stdout has exited, which Windows reports as an invalid argument."""
+    if sys.platform == "win32" and isinstance(error, OSError) and error.errno == errno.EINVAL:
+        # The C library's `write` sets neither of these, unlike the calls that take paths or sockets.
+        is_from_write = error.filename is None and getattr(error, "winerror", None) is None
+        return is_from_write and stat.S_ISFIFO(os.fstat(1).st_mode)
+    return False
+
+
+def git_bash_hint(message: str) -> str:
+    """Return a hint if an error message quotes a path that Git Bash may have made of a page name, or ""."""
+    if sys.platform == "win32" and "MSYSTEM" in os.environ and re.search(r"\b[A-Za-z]:/", message):
+        return "\nGit Bash turns arguments such as /blog into Windows paths; run: export MSYS_NO_PATHCONV=1"
+    return ""
