@@ -4,7 +4,7 @@ Only missing records are stored, so a restore never revives a revoked key or a r
 before all pages, so that no private page is ever public. Their quotas come after the pages, because a bucket
 may hold more than its quota. So do access keys and domains, which give access to the pages.
 
-The one record that a restore changes is that of a removed bucket whose pages it brings back.
+A restore changes only the records of unused buckets, and of removed buckets whose pages it brings back.
 A restored bucket deletes nothing that its folder already has, and its history begins with the restore.
 """
 
@@ -22,6 +22,7 @@ from dws.backup.archive import BackupEntry
 from dws.backup.foreign_buckets import folders_opened_by, foreign_buckets
 from dws.backup.restore_guards import GuardCheck
 from dws.backup.restore_plan import Outcome, PlannedRestore, RestoreJob
+from dws.backup.unused_buckets import unused_buckets
 from dws.diagnostics.doctor_tenancy import LIFTED_QUOTA_BYTES, foreign_key_findings
 from dws.errors import IntegrityError, Refused
 from dws.primitives.grouping import grouped
@@ -49,6 +50,7 @@ from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange, changed
 from dws.tenancy.config import ClusterConfig, is_in_site, top_folder
 from dws.tenancy.history import can_have_history, folder_of, history_of
+from dws.tenancy.lifecycle import applies_selective_rules, selective_rules_refusal
 from dws.tenancy.records import (
     ROOT,
     AccessKey,
@@ -122,6 +124,7 @@ class ConfigRestore:
             if name in folders or self._job.is_wanted(bucket_page(name)) or self._job.is_wanted(f"/{name}/")
         ]
         self._reopen(folders - self._foreign, live)
+        unused = {it.name: self._buckets.pop(it.name) for it in self._replaceable_buckets(live)}
         actions = {name: self._bucket_action(self._saved[name]) for name in self._wanted_buckets}
         missing = {
             it: self._saved[it].for_another_cluster() for it in actions if actions[it] == Outcome.STORE
@@ -132,11 +135,20 @@ class ConfigRestore:
         for name in filter(is_bucket, sorted((folders | new.keys()) - self._buckets.keys())):
             if _is_open(planned, name) and not _is_open(self._saved, name):
                 new[name] = replace(new.get(name) or Bucket(name, created_at=time.time()), public=False)
-        refused = self._store_config({page_of(bucket): extra_of(bucket) for bucket in new.values()})
+        versions = {bucket_page(name): live.bucket_versions[name] for name in unused}
+        refused = self._store_config({page_of(it): extra_of(it) for it in new.values()}, versions)
+        self._buckets |= unused
         self._buckets |= {name: bucket for name, bucket in new.items() if page_of(bucket) not in refused}
         self._warn_of_expiry()
         for name, action in actions.items():
             yield self._outcome(bucket_page(name), action, refused)
+
+    def _replaceable_buckets(self, live: ClusterConfig) -> Iterator[Bucket]:
+        """Yield the cluster's unused buckets whose names belong to other buckets in the backup."""
+        names = (set(self._wanted_buckets) & live.buckets.keys()) - self._foreign
+        pairs = ((live.buckets[name], self._saved_config.bucket(name)) for name in names)
+        others = (own for own, saved in pairs if saved and saved.created_at != own.created_at)
+        return unused_buckets(self._client, others)
 
     def _reopen(self, folders: set[str], live: ClusterConfig) -> None:
         """Reopen the removed buckets that get their pages back, or the next bucket of that name gets them."""
@@ -230,7 +242,7 @@ class ConfigRestore:
             own = replace(self._buckets[saved.name], history_since=saved.history_since, lineage=saved.lineage)
             return Outcome.SAME if own in (saved, _lifted(saved)) else Outcome.KEPT
         # Storing a public bucket must not publish pages that the cluster's `/` keeps private.
-        would_publish = (saved.public or saved.public_prefixes) and not _is_open(self._buckets, saved.name)
+        would_publish = (saved.public or saved.opened_prefixes) and not _is_open(self._buckets, saved.name)
         return Outcome.KEPT if would_publish and self._has_pages(saved.name) else Outcome.STORE
 
     def _has_pages(self, folder: str) -> bool:
@@ -257,6 +269,10 @@ class ConfigRestore:
                 " pages that its folder already has; set them with `dws bucket set`"
             )
             return replace(bucket, lifecycle=())
+        if saved.selective_rules and not applies_selective_rules(self._job.status.dws_version):
+            refusal = selective_rules_refusal(["the balancer"])
+            self._warn_once(f"some rules of the bucket {name!r} are not restored: {refusal}")
+            return bucket.without_selective_rules()
         return bucket
 
     def _warn_of_expiry(self) -> None:
@@ -264,8 +280,8 @@ class ConfigRestore:
         for name in self._wanted_buckets:
             for rule in history_of(self._buckets, name).lifecycle:
                 if 0 < rule.expire_at <= time.time():
-                    prefix = f"/{name}/{rule.prefix}"
-                    self._warn_once(f"a lifecycle rule whose date has passed removes all pages of {prefix}")
+                    pages = f"{'the matching' if rule.has_filter else 'all'} pages of /{name}/{rule.prefix}"
+                    self._warn_once(f"a lifecycle rule whose date has passed removes {pages}")
 
     def _apply_quotas(self, current: Mapping[str, Record]) -> None:
         """Replace the lifted quotas with those of the backup, also if an interrupted restore left them."""

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from dws.balancer.core.clock import Clock
 from dws.balancer.core.effects import Ask, Connect, Rebuilt
 from dws.balancer.core.events import Answered, Beaten, ClientAsked, Event, ServerAsked, Tick, Unanswered
-from dws.balancer.history.rebuilding import rebuilt_pages, with_history_from
+from dws.balancer.history.rebuilding import disables_rules, rebuilt_pages, rebuilt_record
 from dws.balancer.recovery.closure import CLOSED, stamp_of
 from dws.errors import TryAgain, WrongCluster
 from dws.protocol.config import Config
@@ -54,6 +54,11 @@ _HISTORY_LOST: Final = (
     " or locks: every page that was removed within the history period is back, in its newest version, and"
     " `dws history` lists the other versions. A default retention starts again in governance mode."
     " `dws restore DIR --overwrite` sets locks from a backup"
+)
+_RULES_DISABLED: Final = (
+    "lifecycle rules that filter by tag or keep the newest versions are now disabled, because a rebuild can"
+    " bring back removed tags and deleted versions: check the objects, then enable the rules with an S3"
+    " client. `dws bucket show` lists them"
 )
 _CHECK_CONFIG: Final = (
     "buckets, access keys and domains are pages too, so a failed change may have taken effect, or a change"
@@ -268,12 +273,13 @@ class Rebuild:
         highest = list(self._records.values())
         hellos = [source.hello for source in self._sources.values()]
         _, remembered = max((hello.start_epoch, hello.buckets_stamp) for hello in hellos)
+        warnings = [Log("warning", _RULES_DISABLED)] if any(map(disables_rules, highest)) else []
         if stamp_of(record.version for record in highest if bucket_named_by(record.name)) < remembered:
             # The history depends on the missing settings, so the balancer adds it once it has them.
-            result = self._result([with_history_from(it, wall) for it in highest], [], remembered, wall)
-            return [Log("warning", _HISTORY_LOST), Log("error", CLOSED), result]
+            result = self._result([rebuilt_record(it, wall) for it in highest], [], remembered, wall)
+            return [*warnings, Log("warning", _HISTORY_LOST), Log("error", CLOSED), result]
         records, history = rebuilt_pages(highest, self._older.values(), wall)
-        warnings = [Log("warning", _HISTORY_LOST)] if history or records != highest else []
+        warnings += [Log("warning", _HISTORY_LOST)] if history or records != highest else []
         return [*warnings, self._result(records, history, b"", wall)]
 
     def _check_source(self, source: _Source, now: float) -> Effects:

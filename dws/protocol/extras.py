@@ -6,6 +6,7 @@ has equal bytes, and its size limit is a simple length check. Empty metadata is 
 
 from collections.abc import Mapping
 from typing import Final
+from urllib.parse import parse_qsl
 
 import msgspec
 
@@ -38,6 +39,12 @@ def pack_extra(pairs: object) -> bytes:
 
 def unpack_extra(packed: bytes) -> dict[str, str]:
     return _decode(packed) if packed else {}
+
+
+def tags_in(packed: bytes) -> tuple[tuple[str, str], ...]:
+    """Return the S3 tags in encoded user metadata as (key, value) pairs."""
+    text = unpack_extra(packed).get(TAGS)
+    return tuple(parse_qsl(text, keep_blank_values=True)) if text else ()
 
 
 def with_tags(packed: bytes, tags: str) -> bytes:

@@ -139,6 +139,8 @@ HISTORY_LEVEL: Final = 4
 ERASE_LEVEL: Final = 5
 #: The lowest feature level at which a web server stores control records although it is full.
 CONTROL_LEVEL: Final = 5
+#: The lowest feature level that supports lifecycle rules with tags, sizes or a number of versions to keep.
+SELECTIVE_RULES_LEVEL: Final = 6
 #: The most earlier periods that are remembered for a version that was restored again and again.
 PERIODS_MAX: Final = 16
 #: How long before its expiry an operator's own certificate causes warnings. certbot renews 30 days before

@@ -65,7 +65,7 @@ class Operation(NamedTuple):
         handler: None for GetObject and HeadObject, which the ObjectReader handles.
         parameters: The query parameters that it accepts.
         enforced: The preconditions that it enforces.
-        allows_anonymous: True if it needs no signature in a bucket that was made public.
+        allows_anonymous: True if it needs no signature where a bucket lets everyone read or list.
         note: How it differs from S3, for the compatibility table in the documentation.
     """
 
@@ -94,7 +94,7 @@ OPERATIONS: Final = {
         note="Succeeds for an existing bucket. Accepts any region.",
     ),
     ("HEAD", "bucket", ""): Operation(
-        "HeadBucket", buckets.head_bucket, (ANY_WITH_VALUE,), scope=_Scope.ANY_PART
+        "HeadBucket", buckets.head_bucket, (ANY_WITH_VALUE,), scope=_Scope.ANY_PART, allows_anonymous=True
     ),
     ("DELETE", "bucket", ""): Operation("DeleteBucket", buckets.delete_bucket),
     # Clients ask for a bucket's location before they use any of its objects.
@@ -105,7 +105,7 @@ OPERATIONS: Final = {
     ("GET", "bucket", ""): Operation(
         "ListObjects ListObjectsV2", listing.list_objects,
         (*_LISTING, "list-type", "marker", "continuation-token", "start-after", "fetch-owner"),
-        scope=_Scope.LISTED_PREFIX,
+        scope=_Scope.LISTED_PREFIX, allows_anonymous=True,
     ),
     ("GET", "bucket", "versions"): Operation(
         "ListObjectVersions", version_listing.list_versions, (*_LISTING, "key-marker", "version-id-marker"),
@@ -165,11 +165,12 @@ OPERATIONS: Final = {
         "PutObjectLockConfiguration", bucket_lock.put_lock_configuration
     ),
     ("GET", "bucket", "lifecycle"): Operation(
-        "GetBucketLifecycle GetBucketLifecycleConfiguration", bucket_lifecycle.get_lifecycle
+        "GetBucketLifecycle GetBucketLifecycleConfiguration", bucket_lifecycle.get_lifecycle,
+        ("withUpdatedAt",),
     ),
     ("PUT", "bucket", "lifecycle"): Operation(
         "PutBucketLifecycle PutBucketLifecycleConfiguration", bucket_lifecycle.put_lifecycle,
-        note="Refuses transitions, and filters by tag or size.",
+        note="Refuses transitions.",
     ),
     ("DELETE", "bucket", "lifecycle"): Operation("DeleteBucketLifecycle", bucket_lifecycle.delete_lifecycle),
     ("GET", "object", "retention"): Operation("GetObjectRetention", retention.get_retention, (_VERSION,)),
@@ -192,7 +193,7 @@ OPERATIONS: Final = {
     ("GET", "bucket", "policy"): Operation("GetBucketPolicy", policies.get_policy),
     ("PUT", "bucket", "policy"): Operation(
         "PutBucketPolicy", policies.put_policy,
-        note="Only `s3:GetObject` for everyone, on the bucket or prefixes."
+        note="Only `s3:GetObject` and `s3:ListBucket` for everyone, on the bucket or prefixes."
     ),
     ("DELETE", "bucket", "policy"): Operation("DeleteBucketPolicy", policies.delete_policy),
     ("GET", "bucket", "policyStatus"): Operation("GetBucketPolicyStatus", policies.get_policy_status),

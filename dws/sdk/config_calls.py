@@ -38,6 +38,7 @@ from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.config import ClusterConfig, quota_of, top_folder
 from dws.tenancy.history import NO_HISTORY, HistoryPolicy, can_have_history, folder_of, history_of
+from dws.tenancy.lifecycle import applies_selective_rules, selective_rules_refusal
 from dws.tenancy.records import ROOT, AccessKey, Bucket, Domain, LifecycleRule, LockSettings, Setting
 
 _QUOTA_MAX_BYTES: Final = (1 << 63) - 1
@@ -191,6 +192,10 @@ class ConfigCalls(ClientCalls):
         if quota_bytes is not None:
             bucket = replace(bucket, quota_bytes=_checked_quota(quota_bytes))
         bucket = bucket_history.changed(bucket, change, before, now)
+        if bucket.selective_rules - (stored or first).selective_rules:
+            # An older balancer would store the rules and never apply them.
+            if not applies_selective_rules((await self.status()).dws_version):
+                raise selective_rules_refusal(["the balancer"])
         detail = _bucket_text(public, quota_bytes, is_site, change)
         await self._change(bucket, version, by, "bucket set", name, detail)
         return bucket

@@ -8,34 +8,34 @@ from dws.errors import NotFound, Refused, Unavailable
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import LIST_MAX_ENTRIES, LOCATE_MAX_NAMES
 from dws.protocol.messages import Locate, Located, Versions, View
-from dws.protocol.names import is_in_releases, site_of
+from dws.protocol.names import site_of
 from dws.protocol.releases import blob_name, is_state, missing_blobs, read_manifest, read_state, state_name
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import versions_of
 from dws.sdk.undo_plan import UndoChange
-from dws.tenancy.history import folder_of, history_of
-from dws.tenancy.records import Bucket
+from dws.tenancy.history import folder_of
+from dws.tenancy.lifecycle import current_due_at
+from dws.tenancy.records import LifecycleRule
 
 
-def check_lifecycle(changes: Sequence[UndoChange], buckets: Mapping[str, Bucket], now: float) -> list[str]:
+def check_lifecycle(
+    changes: Sequence[UndoChange], rules: Mapping[str, LifecycleRule], now: float
+) -> list[str]:
     """Return a warning for each bucket whose lifecycle rules will remove restored pages again.
 
     Raises Refused if a rule would do so at once. A stolen key can leave such a rule behind.
+
+    Args:
+        rules: The rule that would first remove a restored page, by page name.
     """
-    rules = {name: history_of(buckets, name).lifecycle for name, it in buckets.items() if it.lifecycle}
     warnings: dict[str, str] = {}
-    for change in (each for each in changes if rules and each.version and not is_in_releases(each.name)):
-        bucket = folder_of(change.name)
-        for rule in rules.get(bucket, ()):
-            prefix = f"/{bucket}/{rule.prefix}"
-            if not (rule.expire_s or rule.expire_at) or not change.name.startswith(prefix):
-                continue
-            advice = f"`dws bucket show {bucket}` lists the rules, and `dws bucket set` removes them"
-            if 0 < rule.expire_at <= now:
-                raise Refused(f"a lifecycle rule whose date has passed would remove {prefix} again; {advice}")
-            warnings.setdefault(
-                bucket, f"a lifecycle rule will remove the restored pages of {prefix}; {advice}"
-            )
+    for name in (each.name for each in changes if each.version and each.name in rules):
+        bucket, rule = folder_of(name), rules[name]
+        prefix = f"/{bucket}/{rule.prefix}"
+        advice = f"`dws bucket show {bucket}` lists the rules, and `dws bucket set` removes them"
+        if current_due_at(rule, now) <= now:
+            raise Refused(f"a lifecycle rule whose date has passed would remove {prefix} again; {advice}")
+        warnings.setdefault(bucket, f"a lifecycle rule will remove the restored pages of {prefix}; {advice}")
     return list(warnings.values())
 
 

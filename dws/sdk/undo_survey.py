@@ -24,7 +24,8 @@ from dws.sdk.undo_guards import UndoGuards
 from dws.sdk.undo_plan import UndoChange, change_for
 from dws.tenancy.audit import entry_of, first_page_at
 from dws.tenancy.history import folder_of, history_of
-from dws.tenancy.records import ROOT, Bucket
+from dws.tenancy.lifecycle import Candidate, covers, expiry_of, noncurrent_due_at
+from dws.tenancy.records import ROOT, Bucket, LifecycleRule
 
 _FORGOTTEN: Final = "the version of that time was purged or has expired; `dws history` lists the others"
 _UNCERTAIN: Final = "a version of that time may have been purged or expired; if there was none, use `dws rm`"
@@ -75,6 +76,7 @@ class UndoSurvey:
         self._covers = covers
         self._max_changes = max_changes
         self._is_balancer_old = False
+        self._expiring: dict[str, LifecycleRule] = {}
         self.transition: Transition | None = None
         """The guards before and after the changes that were last found, if those affect any."""
 
@@ -93,7 +95,7 @@ class UndoSurvey:
             changes = [it for it in changes if it.name not in left and _state_of(it.name) not in left]
             # `check_releases` judges the files of releases.
             left = {it: left[it] for it in left if is_state(it) or not is_in_releases(it)}
-        warnings = [*_left_warnings(left), *check_lifecycle(changes, self._buckets, now)]
+        warnings = [*_left_warnings(left), *check_lifecycle(changes, self._expiring, now)]
         await check_releases(self._client, changes, self._at)
         guards = UndoGuards(self._client, self._buckets, self._target, self._at, changes)
         if changes and not allow_public:
@@ -112,6 +114,7 @@ class UndoSurvey:
         """Return the pages that have changed, those that must stay, and the balancer's time."""
         changes: list[UndoChange] = []
         left, now = {}, 0.0
+        self._expiring.clear()
         async for reply in self._replies(View.CHANGED):
             now, self._is_balancer_old = reply.now, reply.forgotten is None
             for page in (it for it in reply.versions if self._covers(folder_of(it.name))):
@@ -119,9 +122,15 @@ class UndoSurvey:
                     left[page.name] = _MISDATED
                 else:
                     changes.append(change_for(page))
+                    self._note_expiry(page, now)
             left.update({it: _FORGOTTEN for it in reply.forgotten or () if self._is_own(folder_of(it))})
             self._check_count(len(changes) + len(left))
         return changes, left, now
+
+    def _note_expiry(self, page: PageVersion, now: float) -> None:
+        rules = self._policy(folder_of(page.name)).lifecycle
+        if rules and page.record and (expiry := expiry_of(rules, Candidate.of(page.record), now)):
+            self._expiring[page.name] = expiry.rule
 
     def _is_own(self, folder: str) -> bool:
         """Return True if a folder's history reaches the time, and no earlier bucket had its name then."""
@@ -160,7 +169,9 @@ class UndoSurvey:
     def _lasts(self, page: PageVersion, now: float) -> bool:
         """Return True if a version is an S3 object of this bucket that no lifecycle rule would delete now."""
         policy = self._policy(folder_of(page.name))
-        is_due = page.revision.until + policy.noncurrent_s(page.name) <= now
+        rules = (it for it in policy.lifecycle if page.record and covers(it, Candidate.of(page.record)))
+        # The version may be among the newest ones. If it is not, the rule deletes it again.
+        is_due = any(noncurrent_due_at(rule, page.revision, newer_count=0) <= now for rule in rules)
         return not (is_due or policy.is_inherited(page.version) or is_in_releases(page.name))
 
     async def _replies(self, view: View) -> AsyncIterator[VersionList]:

@@ -32,6 +32,8 @@ from dws.tenancy.records import (
 
 PERIOD_MAX_S: Final = longest_years_s(YEARS_MAX)
 _RULE_ID_MAX: Final = 255
+_KEEP_NONCURRENT_MAX: Final = 10_000
+_SIZE_MAX_BYTES: Final = 2**63 - 1
 
 
 class HistoryChange(Struct, frozen=True):
@@ -157,6 +159,7 @@ def _checked_lock(settings: LockSettings) -> LockSettings:
 def _checked_rules(rules: Sequence[LifecycleRule], bucket: Bucket) -> tuple[LifecycleRule, ...]:
     for rule in rules:
         _check_rule(rule)
+        _check_filter(rule)
         # A stored rule with an invalid prefix must not block changes to the other rules.
         if all(rule.prefix != stored.prefix for stored in bucket.lifecycle):
             check_prefix(rule.prefix)
@@ -169,18 +172,44 @@ def _checked_rules(rules: Sequence[LifecycleRule], bucket: Bucket) -> tuple[Life
 def _check_rule(rule: LifecycleRule) -> None:
     if not isinstance(rule, LifecycleRule):
         raise TypeError(f"lifecycle: expected LifecycleRule objects, not {type(rule).__name__}")
-    flags = (type(rule.id), type(rule.prefix), type(rule.is_enabled), type(rule.expire_markers))
-    if flags != (str, str, bool, bool):
+    values = (rule.id, rule.prefix, rule.is_enabled, rule.expire_markers, rule.has_legacy_prefix)
+    if tuple(map(type, values)) != (str, str, bool, bool, bool):
         raise TypeError("a lifecycle rule's id and prefix must be str, and its flags must be bool")
     for age_s in (rule.expire_s, rule.noncurrent_s, rule.abort_s):
         _check_seconds("an age in a lifecycle rule", age_s)
     if type(rule.expire_at) is not int or not 0 <= rule.expire_at <= TIME_MAX:
         raise BadRequest(f"expire_at must be whole seconds since 1970, got {rule.expire_at!r}")
-    if not (rule.expire_s or rule.expire_at or rule.noncurrent_s or rule.expire_markers or rule.abort_s):
+    if type(count := rule.keep_noncurrent) is not int or not 0 <= count <= _KEEP_NONCURRENT_MAX:
+        raise BadRequest(
+            f"a lifecycle rule can keep 0 to {_KEEP_NONCURRENT_MAX:,} noncurrent versions, got {count!r}"
+        )
+    if not (rule.expires_anything or rule.abort_s):
         raise BadRequest("a lifecycle rule needs at least one action")
     if len(rule.id) > _RULE_ID_MAX or len(rule.prefix) > NAME_MAX_BYTES:
         limits = f"{_RULE_ID_MAX} characters, and its prefix {NAME_MAX_BYTES:,}"
         raise BadRequest(f"the id of a lifecycle rule may have {limits}")
+
+
+def _check_filter(rule: LifecycleRule) -> None:
+    if type(rule.tags) is not tuple or not all(map(_is_tag, rule.tags)):
+        raise TypeError('the tags of a lifecycle rule must be a tuple of pairs, such as (("state", "old"),)')
+    if len({key for key, _ in rule.tags if key}) < len(rule.tags):
+        raise BadRequest("the tags of a lifecycle rule must have different keys, and no empty one")
+    lower, upper = rule.larger_than_bytes, rule.smaller_than_bytes
+    for size in (lower, upper):
+        if size is not None and (type(size) is not int or not 0 <= size <= _SIZE_MAX_BYTES):
+            raise BadRequest(f"a size in a lifecycle rule must be a whole number of bytes, got {size!r}")
+    if upper is not None and upper <= (lower or 0):
+        raise BadRequest(f"a lifecycle rule's upper size limit must exceed {lower or 0:,}, got {upper:,}")
+    if rule.has_filter and (rule.expire_markers or rule.abort_s):
+        raise BadRequest(
+            "a lifecycle rule that filters by tag or size cannot remove delete markers or abort uploads;"
+            " put that action into a rule with only a prefix"
+        )
+
+
+def _is_tag(tag: object) -> bool:
+    return type(tag) is tuple and tuple(map(type, tag)) == (str, str)
 
 
 def _check_seconds(what: str, seconds: int) -> None:

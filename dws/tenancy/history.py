@@ -9,6 +9,7 @@ from msgspec import Struct
 from dws.errors import Refused
 from dws.protocol.names import RELEASES_FOLDER
 from dws.protocol.namespace import kind_of
+from dws.tenancy.lifecycle import covers_name
 from dws.tenancy.records import ENABLED, FOREVER, ROOT, Bucket, LifecycleRule, LockSettings
 
 #: The history of a new bucket.
@@ -53,9 +54,8 @@ class HistoryPolicy(Struct, frozen=True):
         return max(self.since, now - self.keep_s) if self.keep_s else None
 
     def noncurrent_s(self, name: str) -> float:
-        """Return the age at which a lifecycle rule deletes a page's noncurrent versions, or infinity."""
-        key = name[1:].partition("/")[2]
-        rules = (it for it in self.lifecycle if it.noncurrent_s and key.startswith(it.prefix))
+        """Return the lowest age at which a rule may delete a page's noncurrent versions, or infinity."""
+        rules = (it for it in self.lifecycle if it.expires_noncurrent and covers_name(it, name))
         return min((rule.noncurrent_s for rule in rules), default=inf) if self.versioning else inf
 
     def is_inherited(self, version: int) -> bool:

@@ -29,6 +29,9 @@ _ROOT_PAGE: Final = f"{CONFIG_PREFIX}root"
 #: The start of an access key's bearer token. It also lets secret scanners recognize one.
 TOKEN_PREFIX: Final = "dwskey:"
 _DOCUMENT: Final = "config"
+#: A bucket's selective lifecycle rules by position. Versions before 0.5.0 ignore unknown fields, and would
+#: apply such a rule to all pages if it were in the main document. Later versions always write this entry.
+_SELECTIVE: Final = "selective"
 #: The stored `history_s` of a bucket that never deletes old versions.
 FOREVER: Final = -1
 #: The states of S3 versioning. A bucket that was never set to the first one has "".
@@ -124,6 +127,11 @@ class LifecycleRule(Struct, frozen=True, omit_defaults=True):
         noncurrent_s: Delete an S3 version this long after it was replaced. The bucket's history still has it.
         expire_markers: Delete an S3 delete marker once it is the only entry that S3 lists for its page.
         abort_s: Abort an S3 multipart upload this long after it began.
+        tags: Apply only to the versions that have all of these S3 tags, which are (key, value) pairs.
+        larger_than_bytes: Apply only to the versions above this size. Likewise `smaller_than_bytes`.
+        keep_noncurrent: Keep this many of a page's newest noncurrent versions. The others are deleted after
+            `noncurrent_s`, or at once if that is 0.
+        has_legacy_prefix: True if an S3 client gave the prefix without a Filter, and expects it back so.
     """
 
     id: str = ""
@@ -134,6 +142,30 @@ class LifecycleRule(Struct, frozen=True, omit_defaults=True):
     noncurrent_s: _Duration = 0
     expire_markers: bool = False
     abort_s: _Duration = 0
+    tags: tuple[tuple[str, str], ...] = ()
+    larger_than_bytes: int | None = None
+    smaller_than_bytes: int | None = None
+    keep_noncurrent: Annotated[int, Meta(ge=0)] = 0
+    has_legacy_prefix: bool = msgspec.field(default=False, name="v1")
+
+    @property
+    def has_filter(self) -> bool:
+        """True if the rule depends on the tags or the size of a version."""
+        return bool(self.tags) or self.larger_than_bytes is not None or self.smaller_than_bytes is not None
+
+    @property
+    def is_selective(self) -> bool:
+        """True if the rule spares some of the versions that have its prefix and its age."""
+        return self.has_filter or bool(self.keep_noncurrent)
+
+    @property
+    def expires_noncurrent(self) -> bool:
+        return bool(self.noncurrent_s or self.keep_noncurrent)
+
+    @property
+    def expires_anything(self) -> bool:
+        """True if the rule removes pages, versions or delete markers."""
+        return bool(self.expire_s or self.expire_at or self.expires_noncurrent or self.expire_markers)
 
 
 class CorsRule(Struct, frozen=True, omit_defaults=True):
@@ -194,7 +226,8 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
             bucket gets a domain.
         public_prefixes: The starts of the page names, without the leading `/BUCKET/`, that anyone may read
             even if `public` is not True.
-        policy: The S3 bucket policy that set `public` or `public_prefixes`, as JSON. It is only displayed.
+        listable_prefixes: The key prefixes that anyone may list over S3. "" is the whole bucket.
+        policy: The S3 bucket policy that set `public` or these prefixes, as JSON. It is only displayed.
         creator: BY_ADMIN or BY_KEY. It is empty for a plain folder, and in the records of version 0.2.0.
         lineage: None unless a bucket of this name has been retired or succeeded by another.
     """
@@ -217,6 +250,7 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
     creator: str = ""
     lock_limits: LockLimits | None = None
     lineage: Lineage | None = None
+    listable_prefixes: tuple[str, ...] = ()
 
     @property
     def identity(self) -> Identity:
@@ -251,9 +285,31 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
         """True if it has a setting that only an administrator or a named access key can make."""
         return self.public is False or bool(self.quota_bytes) or self.history_s is not None
 
+    @property
+    def selective_rules(self) -> set[LifecycleRule]:
+        return {rule for rule in self.lifecycle if rule.is_selective}
+
+    def without_selective_rules(self) -> "Bucket":
+        return replace(self, lifecycle=tuple(rule for rule in self.lifecycle if not rule.is_selective))
+
+    def after_rebuild(self) -> "Bucket":
+        """Return these settings with the lifecycle rules disabled that a rebuilt catalog could mislead.
+
+        A rebuild brings back removed tags, and deleted versions, which would count as the newest ones.
+        """
+        rules = (
+            replace(it, is_enabled=False) if it.tags or it.keep_noncurrent else it for it in self.lifecycle
+        )
+        return replace(self, lifecycle=tuple(rules))
+
+    @property
+    def opened_prefixes(self) -> tuple[str, ...]:
+        """The key prefixes that anyone may read or list, whatever `public` says."""
+        return self.public_prefixes + self.listable_prefixes
+
     def with_visibility(self, public: bool | None) -> "Bucket":
         """Return these settings with one visibility for the whole bucket, which replaces any policy."""
-        return replace(self, public=public, public_prefixes=(), policy="")
+        return replace(self, public=public, public_prefixes=(), listable_prefixes=(), policy="")
 
     def retired(self) -> "Bucket":
         """Return a removed bucket with all its grants ended."""
@@ -400,6 +456,7 @@ class SealedPair(Struct, frozen=True):
 
 Setting = Bucket | AccessKey | Domain | HostCertificate
 _Setting = TypeVar("_Setting", bound=Setting)
+_decode_rules = msgspec.json.Decoder(dict[int, LifecycleRule]).decode
 
 
 def token_of(key_id: str, secret: str) -> str:
@@ -422,12 +479,23 @@ def page_of(setting: Setting) -> str:
 
 def extra_of(setting: Setting) -> dict[str, str]:
     """Return the user metadata of the page that stores a record."""
-    return {_DOCUMENT: msgspec.json.encode(setting).decode()}
+    documents: dict[str, object] = {_DOCUMENT: setting}
+    if isinstance(setting, Bucket):
+        selective = {at: rule for at, rule in enumerate(setting.lifecycle) if rule.is_selective}
+        documents = {_DOCUMENT: setting.without_selective_rules(), _SELECTIVE: selective}
+    return {key: msgspec.json.encode(document).decode() for key, document in documents.items()}
+
+
+def writer_knows_selective_rules(extra: Mapping[str, str]) -> bool:
+    """Return True if the user metadata of a bucket's page was written by dws 0.5.0 or later."""
+    return _SELECTIVE in extra
 
 
 def check_bucket_size(bucket: Bucket, what: str) -> None:
     """Raise BadRequest if a bucket's settings are too large to store. `what` starts the message."""
-    if (size_bytes := len(msgspec.json.encode(bucket))) > _BUCKET_MAX_BYTES:
+    # Disabled rules take more space, and a rebuild must be able to store them.
+    size_bytes = sum(len(document.encode()) for document in extra_of(bucket.after_rebuild()).values())
+    if size_bytes > _BUCKET_MAX_BYTES:
         raise BadRequest(
             f"{what}: the bucket's lifecycle rules, CORS rules, policy and tags would take {size_bytes:,}"
             f" bytes together (limit: {_BUCKET_MAX_BYTES:,})"
@@ -446,7 +514,17 @@ def bucket_in(name: str, extra: Mapping[str, str]) -> Bucket:
 
     An unreadable bucket counts as private and keeps all versions, so damage publishes or deletes nothing.
     """
-    return _decoded(bucket_page(name), extra, Bucket) or Bucket(name, public=False, history_s=FOREVER)
+    bucket = _decoded(bucket_page(name), extra, Bucket)
+    try:
+        selective = _decode_rules(extra.get(_SELECTIVE, "{}"))
+    except msgspec.DecodeError:
+        selective = None
+    if bucket is None or selective is None:
+        return Bucket(name, public=False, history_s=FOREVER)
+    rules = bucket.lifecycle
+    for at, rule in selective.items():
+        rules = (*rules[:at], rule, *rules[at:])
+    return replace(bucket, lifecycle=rules)
 
 
 def stored_bucket(name: str, record: Record) -> Bucket:

@@ -4,10 +4,11 @@ One step of one walk is made per tick. A rule takes the same steps as an S3 clie
 stays in the bucket's history, and it cannot delete a locked version. The S3 gateway applies `abort_s`.
 
 The age of a version is the time since it became current. If that is unknown, the first walk starts its age.
+A page is examined and removed in one tick, and never while a write to it or to its tags is pending.
 """
 
 from collections.abc import Collection, Iterator
-from itertools import islice
+from itertools import chain, islice
 from math import inf
 from typing import Final
 
@@ -19,18 +20,20 @@ from dws.balancer.core.clock import Clock
 from dws.balancer.history.background import NAMES_PER_STEP, BackgroundWriter
 from dws.balancer.history.guards import GUARDS_PER_STEP, Write, is_needed
 from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.entries import kept_key
 from dws.balancer.metadata.version_listing import names_from, order_names, revisions_of
 from dws.protocol.effects import Effects
 from dws.protocol.messages import Action, Revision, Step
 from dws.protocol.namespace import RELEASES, kind_of
+from dws.tenancy.lifecycle import Candidate, age_start, covers, current_due_at, expiry_of, noncurrent_due_at
 from dws.tenancy.records import LifecycleRule
 
 #: A walk is repeated after this share of the rule's shortest age, within the two limits that follow.
 _PAUSE_SHARE: Final = 1 / 24
 _PAUSE_MIN_S: Final = 1.0
 _PAUSE_MAX_S: Final = 3_600.0
-#: The pause for a rule whose date has passed, which removes every new page.
-_PAST_DATE_PAUSE_S: Final = 60.0
+#: The pause for a rule that waits for no age: its date has passed, or it only limits the number of versions.
+_NO_AGE_PAUSE_S: Final = 60.0
 
 
 class _Walk(Struct):
@@ -71,7 +74,7 @@ class Lifecycle:
             (bucket, rule): self._walks.get((bucket, rule)) or _Walk()
             for bucket, policy in tenants.tracked.items()
             for rule in policy.lifecycle
-            if rule.expire_s or rule.expire_at or rule.noncurrent_s or rule.expire_markers
+            if rule.expires_anything
         }
         self._due = min((walk.due for walk in self._walks.values()), default=inf)
 
@@ -114,32 +117,48 @@ class Lifecycle:
         latest = next(listed, None)
         if latest is None:
             return
-        has_expired = latest.is_current and _has_expired(name, latest, rule, at)
+        has_expired = latest.is_current and self._has_expired(name, latest, rule, at)
         if has_expired and not (guarded_prefix(name) and is_needed(name, self._catalog, writes)):
             yield Step(Action.REMOVE, name)
             return
-        is_alone = True
-        for revision in listed:
-            is_alone = False
-            if not rule.noncurrent_s:
-                break
+        if (second := next(listed, None)) is not None:
+            if rule.expires_noncurrent:
+                yield from self._noncurrent_steps(name, chain([second], listed), rule, at)
+        elif latest.is_marker and self._covers(rule, name, latest):
+            if rule.expire_markers or 0 < rule.expire_s <= at - latest.since:
+                yield Step(Action.DELETE, name, latest.version)
+
+    def _has_expired(self, name: str, current: Revision, rule: LifecycleRule, at: float) -> bool:
+        since = age_start(current, at)
+        # Most pages are too young, and their catalog entries need not be unpacked.
+        is_due = current_due_at(rule, since) <= at
+        return is_due and expiry_of([rule], self._candidate(name, current), since) is not None
+
+    def _noncurrent_steps(
+        self, name: str, newest_first: Iterator[Revision], rule: LifecycleRule, at: float
+    ) -> Iterator[Step]:
+        newer_count = 0
+        for revision in (each for each in newest_first if self._covers(rule, name, each)):
             is_locked = revision.lock is not None and revision.lock.protects(at)
-            if revision.until + rule.noncurrent_s <= at and not is_locked:
+            if noncurrent_due_at(rule, revision, newer_count) <= at and not is_locked:
                 yield Step(Action.DELETE, name, revision.version)
-        is_old = 0 < rule.expire_s <= at - latest.since
-        if latest.is_marker and is_alone and (rule.expire_markers or is_old):
-            yield Step(Action.DELETE, name, latest.version)
+            newer_count += not revision.is_marker
 
+    def _covers(self, rule: LifecycleRule, name: str, revision: Revision) -> bool:
+        """Return True if a revision passes the rule's filter. A delete marker has neither tags nor a size."""
+        if not rule.has_filter:
+            return True
+        return not revision.is_marker and covers(rule, self._candidate(name, revision))
 
-def _has_expired(name: str, current: Revision, rule: LifecycleRule, at: float) -> bool:
-    # A site that lost some files of its releases would be broken. Deploys remove old releases.
-    if kind_of(name) in RELEASES:
-        return False
-    return 0 < rule.expire_at <= at or 0 < rule.expire_s <= at - (current.since or current.noticed_at or at)
+    def _candidate(self, name: str, revision: Revision) -> Candidate:
+        entry = self._catalog.pages[name if revision.is_current else kept_key(name, revision.version)]
+        return Candidate(name, entry.size, entry.packed_extra)
 
 
 def _pause_s(rule: LifecycleRule, at: float) -> float:
     pauses_s = [age_s * _PAUSE_SHARE for age_s in (rule.expire_s, rule.noncurrent_s) if age_s]
     if rule.expire_at:
-        pauses_s.append(rule.expire_at - at if rule.expire_at > at else _PAST_DATE_PAUSE_S)
+        pauses_s.append(rule.expire_at - at if rule.expire_at > at else _NO_AGE_PAUSE_S)
+    if rule.keep_noncurrent and not rule.noncurrent_s:
+        pauses_s.append(_NO_AGE_PAUSE_S)
     return max(_PAUSE_MIN_S, min([*pauses_s, _PAUSE_MAX_S]))

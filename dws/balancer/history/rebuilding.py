@@ -19,17 +19,25 @@ from dws.tenancy.history import HistoryPolicy
 from dws.tenancy.records import bucket_in, bucket_named_by, extra_of
 
 
-def with_history_from(record: Record, wall: float) -> Record:
+def rebuilt_record(record: Record, wall: float) -> Record:
     """Return a page's record. If it has the settings of a bucket with history, that history begins at `wall`.
 
-    Otherwise an undo to an earlier time would find nothing to change, and report success.
+    Otherwise an undo to an earlier time would find nothing to change, and report success. The lifecycle rules
+    that depend on lost changes are disabled.
     """
     if (name := bucket_named_by(record.name)) is None:
         return record
     bucket = bucket_in(name, record.extra)
-    if not bucket.history_since:
-        return record
-    return replace(record, packed_extra=pack_extra(extra_of(replace(bucket, history_since=wall))))
+    rebuilt = replace(bucket.after_rebuild(), history_since=wall if bucket.history_since else 0.0)
+    return record if rebuilt == bucket else replace(record, packed_extra=pack_extra(extra_of(rebuilt)))
+
+
+def disables_rules(record: Record) -> bool:
+    """Return True if a page has the settings of a bucket with lifecycle rules that a rebuild disables."""
+    if (name := bucket_named_by(record.name)) is None:
+        return False
+    bucket = bucket_in(name, record.extra)
+    return bucket != bucket.after_rebuild()
 
 
 def rebuilt_pages(
@@ -44,7 +52,7 @@ def rebuilt_pages(
         if policy.is_inherited(record.version):
             inherited.append(record)
             continue
-        current.append(with_history_from(record, wall))
+        current.append(rebuilt_record(record, wall))
         if revision := rebuilt_revision(record.version, policy, wall, is_current=True):
             history.append(StoredRevision(record.name, revision))
     for record in chain(older, inherited):

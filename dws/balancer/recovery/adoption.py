@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from dws.balancer.history.rebuilding import rebuilt_revision, with_history_from
+from dws.balancer.history.rebuilding import rebuilt_record, rebuilt_revision
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.tenants import Tenants
 from dws.protocol.messages import Record, Revision
@@ -46,7 +46,7 @@ class Adoption:
         change = PageChange(name, self._current(name), [], [])
         if found and self._becomes_current(found[-1], policy):
             self._retire(name, change, policy)
-            self.decision.puts.append(newest := with_history_from(found.pop(), at))
+            self.decision.puts.append(newest := rebuilt_record(found.pop(), at))
             change.current = newest.version
             if revision := rebuilt_revision(newest.version, policy, at, is_current=True):
                 change.revisions.append(revision)

@@ -13,12 +13,25 @@ from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
 from dws.errors import ErrorReason, OverBound, Refused
 from dws.protocol.extras import is_extra, unpack_extra
-from dws.protocol.limits import BUCKET_NAMES_MAX, CONFIG_LEVEL, CONFIG_MAX_PAGES, HISTORY_LEVEL
+from dws.protocol.limits import (
+    BUCKET_NAMES_MAX,
+    CONFIG_LEVEL,
+    CONFIG_MAX_PAGES,
+    HISTORY_LEVEL,
+    SELECTIVE_RULES_LEVEL,
+)
 from dws.protocol.messages import ABSENT, ANY, DEAD, FOLLOWING, BalancerStatus, Error, PutPage, Reserve
 from dws.protocol.names import AUDIT_PREFIX, ROSTER_PAGE
 from dws.protocol.namespace import SYSTEM, Kind, kind_of
 from dws.tenancy.history import history_of
-from dws.tenancy.records import Bucket, bucket_in, bucket_named_by
+from dws.tenancy.lifecycle import applies_selective_rules, selective_rules_refusal
+from dws.tenancy.records import (
+    Bucket,
+    LifecycleRule,
+    bucket_in,
+    bucket_named_by,
+    writer_knows_selective_rules,
+)
 
 _NAMES_SHOWN: Final = 20
 
@@ -42,6 +55,11 @@ def admit_config(
     if error := _limit_error(records, catalog):
         return error
     running = [it for it in servers if it.incarnation and it.liveness != DEAD]
+    if any(it.selective_rules - _selective_rules(it.name, catalog) for it in _buckets_in(records)):
+        old = [it.name for it in running if it.level < SELECTIVE_RULES_LEVEL]
+        old += [it.name for it in balancers() if not applies_selective_rules(it.dws_version)]
+        if old:
+            return Error.of(selective_rules_refusal(old))
     untracked = {it.name: it for it in _buckets_in(records) if it.name not in catalog.tenants.tracked}
     if any(history_of(untracked, name).is_tracked for name in untracked):
         old = [it.name for it in running if it.level < HISTORY_LEVEL]
@@ -86,6 +104,9 @@ def _damage_error(request: Reserve, records: list[PutPage], catalog: Catalog) ->
         if page.expires or request.keep_s or not (is_deliberate or _is_harmless_copy(page, catalog)):
             text = f"{page.name} is part of the cluster's configuration, which an ordinary put cannot change"
             return Error(Refused.code, f"{text}; leave out /_dws/, or use `dws backup` and `dws restore`")
+        name = bucket_named_by(page.name)
+        if name and _selective_rules(name, catalog) and not writer_knows_selective_rules(_extra_in(page)):
+            return _old_client(f"some lifecycle rules of the bucket {name!r}", "0.5.0")
     for bucket in _buckets_in(records):
         stored = catalog.tenants.buckets.get(bucket.name)
         if stored and not stored.removed_at and stored.lock_limits and not bucket.lock_limits:
@@ -110,7 +131,16 @@ def _is_harmless_copy(page: PutPage, catalog: Catalog) -> bool:
 def _buckets_in(records: list[PutPage]) -> Iterator[Bucket]:
     for page in records:
         if (name := bucket_named_by(page.name)) is not None:
-            yield bucket_in(name, unpack_extra(page.packed_extra) if is_extra(page.packed_extra) else {})
+            yield bucket_in(name, _extra_in(page))
+
+
+def _extra_in(page: PutPage) -> dict[str, str]:
+    return unpack_extra(page.packed_extra) if is_extra(page.packed_extra) else {}
+
+
+def _selective_rules(name: str, catalog: Catalog) -> set[LifecycleRule]:
+    """Return the selective lifecycle rules that a bucket has now."""
+    return catalog.tenants.buckets.get(name, Bucket(name)).selective_rules
 
 
 def _upgrade_first(features: str, nodes: list[str]) -> Error:

@@ -159,11 +159,12 @@ def _changed_rules(flags: RetentionFlags, bucket: Bucket) -> list[LifecycleRule]
         raise Refused(f"no lifecycle rule has the prefix {prefix!r}; `dws bucket show` lists the rules")
     if flags.clear_lifecycle:
         rules = [rule for rule in rules if flags.prefix is not None and rule.prefix != prefix]
-    cleared = dict.fromkeys(flags.ages, 0) | ({} if flags.expire_s is None else {"expire_at": 0})
-    rules = [replace(rule, **cleared) if rule.prefix == prefix else rule for rule in rules]
+    rules = [_without_actions(rule, flags) if rule.prefix == prefix else rule for rule in rules]
     if added:
         check_prefix(prefix)
-        own = next((at for at, rule in enumerate(rules) if rule.prefix == prefix and rule.is_enabled), None)
+        _check_not_overridden([rule for rule in rules if rule.prefix == prefix and rule.is_enabled], flags)
+        plain = (at for at, rule in enumerate(rules) if rule.is_enabled and not rule.has_filter)
+        own = next((at for at in plain if rules[at].prefix == prefix), None)
         if own is None:
             rules.append(replace(LifecycleRule(prefix=prefix), **added))
         else:
@@ -172,6 +173,27 @@ def _changed_rules(flags: RetentionFlags, bucket: Bucket) -> list[LifecycleRule]
     if not (added or flags.clear_lifecycle) and rules and tuple(rules) == bucket.lifecycle:
         output.warn("no lifecycle rule changed; to change the rule of a prefix, name it with --prefix")
     return rules
+
+
+def _without_actions(rule: LifecycleRule, flags: RetentionFlags) -> LifecycleRule:
+    """Return a rule without the actions that the flags replace. Only `off` ends a selective action."""
+    if flags.expire_s == 0 or (flags.expire_s and not rule.has_filter):
+        rule = replace(rule, expire_s=0, expire_at=0)
+    if flags.noncurrent_s == 0 or (flags.noncurrent_s and not rule.is_selective):
+        rule = replace(rule, noncurrent_s=0, keep_noncurrent=0)
+    return rule if flags.abort_s is None else replace(rule, abort_s=0)
+
+
+def _check_not_overridden(rules: list[LifecycleRule], flags: RetentionFlags) -> None:
+    """Raise Refused if a new age would remove the versions that a selective rule of its prefix spares."""
+    for rule in rules:
+        overrides_current = flags.expire_s and (rule.expire_s or rule.expire_at)
+        if overrides_current or (flags.noncurrent_s and rule.expires_noncurrent):
+            flag = "--expire" if overrides_current else "--expire-noncurrent"
+            raise Refused(
+                f"{flag} would also remove what the rule {_rule_text(rule)!r} keeps; change the rules with"
+                f" an S3 client, or first end that one with `{flag} off`"
+            )
 
 
 def check_prefix_matches(client: "Client", flags: RetentionFlags, name: str) -> None:
@@ -272,19 +294,31 @@ def s3_settings(info: "BucketInfo") -> Iterator[tuple[str, str]]:
         notes = "".join([f" (rule {rule.id})"] * bool(rule.id) + [" (disabled)"] * (not rule.is_enabled))
         if problem := prefix_problem(rule.prefix):
             notes += f" (its prefix {rule.prefix!r} {problem})"
-        yield "lifecycle", f"/{info.name}/{rule.prefix}…: {', '.join(_actions(rule))}{notes}"
+        yield "lifecycle", f"/{info.name}/{_rule_text(rule)}{notes}"
 
 
 def settings_of(info: "BucketInfo") -> Bucket:
     return info.settings or Bucket(info.name)
 
 
+def _rule_text(rule: LifecycleRule) -> str:
+    sizes = (("larger", rule.larger_than_bytes), ("smaller", rule.smaller_than_bytes))
+    conditions = [f"tagged {key}={value}" for key, value in rule.tags]
+    conditions += [f"{side} than {size:,} bytes" for side, size in sizes if size is not None]
+    only = f" if {' and '.join(conditions)}" if conditions else ""
+    return f"{rule.prefix}…{only}: {', '.join(_actions(rule))}"
+
+
 def _actions(rule: LifecycleRule) -> list[str]:
+    spared = f" except the newest {rule.keep_noncurrent:,}" if rule.keep_noncurrent else ""
+    noncurrent = f"expire noncurrent versions{spared}"
     ages = (
-        ("expire pages", rule.expire_s), ("expire noncurrent versions", rule.noncurrent_s),
+        ("expire pages", rule.expire_s), (noncurrent, rule.noncurrent_s),
         ("abort incomplete uploads", rule.abort_s),
     )  # fmt: skip
     actions = [f"{action} after {period_text(age_s)}" for action, age_s in ages if age_s]
+    if rule.keep_noncurrent and not rule.noncurrent_s:
+        actions.append(noncurrent)
     if rule.expire_at:
         actions.append(f"expire all pages from {moment_text(rule.expire_at)}")
     return actions + ["remove expired delete markers"] * rule.expire_markers

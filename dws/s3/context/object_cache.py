@@ -6,6 +6,7 @@ slow writers down, none is taken while each object is read only once, as during 
 of a version's lock or tags ends its entry like any other write. Requests for a version id do not come here.
 """
 
+import time
 from sys import getsizeof
 from typing import Final
 
@@ -19,10 +20,13 @@ from dws.primitives.cache import Section
 from dws.protocol.limits import KIB
 from dws.protocol.messages import Record, Revision, View
 from dws.s3.context.locks import lock_headers
+from dws.s3.wire.expiration import expiration_header
 from dws.s3.wire.metadata import etag_of, stored_metadata
 from dws.s3.wire.storage_classes import restore_headers
 from dws.s3.wire.tags import TAG_COUNT, stored_tags
 from dws.s3.wire.version_ids import VERSION_ID, id_of
+from dws.tenancy.lifecycle import Candidate, age_start, expiry_of
+from dws.tenancy.records import Bucket, LifecycleRule
 
 #: Estimated memory of the Python objects of one entry, and of one header field, without their text.
 _ENTRY_BYTES: Final = KIB
@@ -36,6 +40,8 @@ class CachedObject(Struct, frozen=True, gc=False):
     record: Record
     fields: dict[str, str]
     lookup: Lookup
+    rules: tuple[LifecycleRule, ...]
+    """The bucket's lifecycle rules at the time when `fields` were made."""
 
 
 class ObjectCache:
@@ -43,20 +49,22 @@ class ObjectCache:
         self._link = link
         self._objects: Section[str, CachedObject] = Section(link.cache)
 
-    async def find(self, name: str, *, is_versioned: bool = False) -> CachedObject | None:
+    async def find(self, name: str, bucket: Bucket) -> CachedObject | None:
         """Return the current version of the object with this page name, or None. Raises DwsError."""
-        cached = self._objects.get(name)
+        cached, is_versioned, rules = self._objects.get(name), bool(bucket.versioning), bucket.lifecycle
         if cached is not None and (VERSION_ID in cached.fields) == is_versioned:
-            if self._link.lease.covers((cached.lookup,)):
+            if cached.rules == rules and self._link.lease.covers((cached.lookup,)):
                 return cached
         lookup = await self._link.lookups.locate(name)
         if (page := lookup.pages.get(name)) is None:
             return None
         record = await self._link.lookups.record(page)
-        fields = fields_of(record, await self._revision(page) if is_versioned else None)
+        # Only the revision has a version's age. The record's time may be the date of an uploaded file.
+        needs_revision = is_versioned or (rules and expiry_of(rules, Candidate.of(record), time.time()))
+        fields = fields_of(record, await self._revision(page) if needs_revision else None, bucket)
         size_bytes = _ENTRY_BYTES + 2 * (getsizeof(name) + len(record.packed_extra))
         size_bytes += _FIELD_BYTES * len(fields)
-        cached = CachedObject(page, record, fields, lookup)
+        cached = CachedObject(page, record, fields, lookup, rules)
         if page.holders:
             self._objects.put(name, cached, size_bytes)
         return cached
@@ -72,8 +80,8 @@ class ObjectCache:
         self._objects.drop(name)
 
 
-def fields_of(record: Record, revision: Revision | None) -> dict[str, str]:
-    """Return the headers of a response with a whole object. `revision` is None without versioning."""
+def fields_of(record: Record, revision: Revision | None, bucket: Bucket) -> dict[str, str]:
+    """Return the headers of a response with a whole object. Versioning and expiry need `revision`."""
     fields = stored_metadata(record).pairs | {
         "etag": f'"{etag_of(record)}"',
         "last-modified": http_date(record.modified // 1),
@@ -84,4 +92,8 @@ def fields_of(record: Record, revision: Revision | None) -> dict[str, str]:
     }
     if tags := stored_tags(record):
         fields[TAG_COUNT] = str(len(tags))
-    return fields | {VERSION_ID: id_of(revision)} | lock_headers(revision.lock) if revision else fields
+    if revision and revision.is_current:
+        fields |= expiration_header(bucket.lifecycle, Candidate.of(record), age_start(revision, time.time()))
+    if revision and bucket.versioning:
+        fields |= {VERSION_ID: id_of(revision)} | lock_headers(revision.lock)
+    return fields

@@ -12,11 +12,13 @@ from typing import Final, NamedTuple
 from dws.errors import TryAgain, Unreachable
 from dws.gateway.content.conditional import http_date
 from dws.gateway.link import ClusterLink
+from dws.protocol.extras import pack_extra
 from dws.protocol.messages import ANY, NULL_VERSION, ObjectLock, PageVersion, Record, Revision, Step, View
 from dws.s3.context.request import S3Request
 from dws.s3.wire.checksums import CHECKSUM_TYPE, FULL_OBJECT
 from dws.s3.wire.conditions import UNCONDITIONAL, WriteCondition, sent_condition, version_to_replace
 from dws.s3.wire.errors import S3Error
+from dws.s3.wire.expiration import expiration_header
 from dws.s3.wire.metadata import ETAG, Metadata
 from dws.s3.wire.names import BUCKETS, check_bucket, name_of
 from dws.s3.wire.version_ids import DELETE_MARKER, LATEST, VERSION_ID, format_id, id_of, no_such_version
@@ -24,6 +26,7 @@ from dws.sdk.paging import pages_of
 from dws.sdk.results import PutResult
 from dws.sdk.transfers import Source
 from dws.tenancy.config import ClusterConfig
+from dws.tenancy.lifecycle import Candidate
 from dws.tenancy.records import ENABLED, Bucket
 
 #: How long a read is retried, so that it outlasts a restart of the balancer, and the pause in between.
@@ -51,7 +54,7 @@ class StoredObject(NamedTuple):
 
 
 class Written(NamedTuple):
-    """The modification time of a new page, and the response header with its version id, if it has one."""
+    """The modification time of a new page, and the response headers with its version id and its expiry."""
 
     modified: float
     headers: list[tuple[str, str]]
@@ -188,7 +191,11 @@ class Storage:
         # `aws s3 sync` would upload the file every time.
         if (is_object and request.settings.versioning) or (result := await write(metadata.pairs)).skipped:
             result = await write(metadata.pairs | {"again": repr(now)})
-        return Written(now, new_version_headers(request, result.version) if is_object else [])
+        headers = new_version_headers(request, result.version) if is_object else []
+        if is_object and (rules := request.settings.lifecycle):
+            stored = Candidate(name, result.bytes, pack_extra(metadata.pairs))
+            headers += expiration_header(rules, stored, time.time()).items()
+        return Written(now, headers)
 
     async def put_body(
         self, request: S3Request, name: str, metadata: Metadata, *, condition: int = ANY, expires: int = 0,

@@ -24,6 +24,7 @@ from dws.s3.wire.arguments import parse_part_number
 from dws.s3.wire.checksums import CHECKSUM_TYPE
 from dws.s3.wire.conditions import evaluate_read
 from dws.s3.wire.errors import S3Error
+from dws.s3.wire.expiration import EXPIRATION
 from dws.s3.wire.metadata import OVERRIDES, checksums_of, overrides_of
 from dws.s3.wire.names import name_of
 from dws.s3.wire.part_layout import PartLayout
@@ -34,8 +35,8 @@ from dws.sdk.transport.page_fetcher import RangeReader
 #: A read starts again if the object is replaced between the metadata lookup and the data request.
 _ATTEMPTS: Final = 16
 _IN_304: Final = ("etag", "last-modified", "cache-control", "expires", VERSION_ID)
-#: As in S3, the right to get an object does not reveal its tags or its lock.
-_NOT_FOR_ANONYMOUS: Final = (TAG_COUNT, "x-amz-object-lock-")
+#: As in S3, the right to get an object does not reveal its tags or its lock. An expiry can reveal a tag.
+_NOT_FOR_ANONYMOUS: Final = (TAG_COUNT, EXPIRATION, "x-amz-object-lock-")
 
 
 class ObjectReader:
@@ -68,7 +69,7 @@ class ObjectReader:
             return await self._read_anonymously(request, name)
         if version != LATEST and (settings.versioning or version != NULL_VERSION):
             return await self._read_version(request, version)
-        if (found := await self._objects.find(name, is_versioned=bool(settings.versioning))) is None:
+        if (found := await self._objects.find(name, settings)) is None:
             if not settings.versioning:
                 raise await self._storage.not_found(request.bucket, request.key)
             # This reports a delete marker, or else reads a version that was stored in the meantime.
@@ -83,7 +84,7 @@ class ObjectReader:
             raise S3Error("InvalidRequest", "a request with response-* parameters must be signed")
         if not (version := await self._anonymous.readable_version(request.permissions.config, name)):
             raise await self._storage.not_found(request.bucket, request.key)
-        found = await self._objects.find(name, is_versioned=bool(request.settings.versioning))
+        found = await self._objects.find(name, request.settings)
         if found is None or found.record.version != version:
             raise replaced(name)
         fields = {it: value for it, value in found.fields.items() if not it.startswith(_NOT_FOR_ANONYMOUS)}
@@ -92,7 +93,7 @@ class ObjectReader:
     async def _read_version(self, request: S3Request, version: int) -> None:
         """Send a version that may not be current. The balancer confirms each time that S3 still lists it."""
         record, revision = await self._storage.require_object(request.settings, request.key, version)
-        await self._respond(request, record, fields_of(record, revision), None)
+        await self._respond(request, record, fields_of(record, revision, request.settings), None)
 
     async def _respond(
         self, request: S3Request, record: Record, whole: dict[str, str], page: LocatedPage | None

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from dws.errors import NotFound
+from dws.errors import Conflict, NotFound
 from dws.protocol.messages import Action, Step
 from dws.s3.context.request import S3Request
 from dws.s3.context.responses import respond_xml
@@ -45,12 +45,24 @@ async def _replace_object_tags(storage: Storage, request: S3Request, tags: Tags)
     if tags != stored_tags(record):
         step = Step(Action.TAG, record.name, record.version, tags=encoded(tags))
         try:
-            await storage.revise(request, [step], bypass_governance=False)
+            await _commit_tags(storage, request, step)
         except NotFound:
             # Without a version id, the tags count as set just before the write that replaced the version.
             if request.version != LATEST:
                 raise no_such_version(request.key, request.version) from None
     return found.version_headers
+
+
+async def _commit_tags(storage: Storage, request: S3Request, step: Step) -> None:
+    """Store tags. Raises S3Error if the object has just been removed, as a rule may do for its old tags."""
+    if request.version == LATEST:
+        try:
+            await storage.revise(request, [replace(step, condition=step.version)], bypass_governance=False)
+        except Conflict:
+            await storage.require_object(request.settings, request.key)
+        else:
+            return
+    await storage.revise(request, [step], bypass_governance=False)
 
 
 async def get_bucket_tags(storage: Storage, request: S3Request) -> None:

@@ -6,7 +6,7 @@ from typing import Final
 from urllib.parse import parse_qsl
 from xml.etree.ElementTree import Element
 
-from dws.protocol.extras import TAGS
+from dws.protocol.extras import TAGS, tags_in
 from dws.protocol.messages import Record
 from dws.s3.wire.errors import S3Error
 from dws.s3.wire.xml import children, element, fields, malformed, parse_document, required
@@ -27,8 +27,7 @@ def encoded(tags: Tags) -> str:
 
 
 def stored_tags(record: Record) -> Tags:
-    text = record.extra.get(TAGS)
-    return tuple(parse_qsl(text, keep_blank_values=True)) if text else ()
+    return tags_in(record.packed_extra)
 
 
 def sent_tags(headers: Mapping[str, str]) -> Tags:
