@@ -10,6 +10,7 @@ A client key holds the cluster's public key and one role's secret key. Other rol
 
 import binascii
 import stat
+import sys
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
@@ -206,11 +207,22 @@ class ClusterKeys:
         return "\n".join([*lines, ""])
 
 
+def _is_exposed(path: Path) -> bool:
+    """Return True if a file allows more than access by its owner and reading by its group."""
+    mode = path.stat().st_mode
+    # Kubernetes' fsGroup makes each file of a volume group-writable, and each directory setgid.
+    is_group_volume = path.resolve().parent.stat().st_mode & stat.S_ISGID
+    return bool(mode & stat.S_IRWXO or (mode & stat.S_IWGRP and not is_group_volume))
+
+
 def _secret_text(path: Path) -> str:
     """Return the text of a key file. Raise ConfigError if it is unreadable or other users have access."""
     try:
-        if path.stat().st_mode & (stat.S_IRWXG | stat.S_IRWXO):
-            raise ConfigError(f"{path} is accessible to other users; run: chmod 600 {path}")
+        if sys.platform != "win32" and _is_exposed(path):
+            raise ConfigError(
+                f"{path} is accessible to other users; mount it with mode 0440 if it is a container's secret,"
+                f" or else run: chmod 600 {path}"
+            )
         return path.read_text("utf-8-sig")
     except OSError as error:
         raise ConfigError(f"cannot read the keys in {path}: {error.strerror}") from None

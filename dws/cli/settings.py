@@ -1,7 +1,7 @@
 """The resolution of settings: a flag overrides the environment, which overrides dws.toml and the default.
 
 An unknown key or an invalid value in dws.toml raises a ConfigError that names the key and the file. An
-unknown `DWS_` variable may belong to another program, so it causes only a warning, if it looks like a typo.
+unknown `DWS_` variable may belong to another program, so it causes at most a warning.
 """
 
 import copy
@@ -16,10 +16,10 @@ import msgspec
 from dws.errors import ConfigError
 from dws.primitives.units import parse_duration, parse_size
 from dws.protocol.config import Config
+from dws.runtime.variables import PREFIX, own_variables
 from dws.settings.declarations import DECLARED, ROLES, Setting, as_text, config_setting
 from dws.settings.parsers import parse_bool
 from dws.settings.paths import parse_path
-from dws.settings.variables import PREFIX, own_variables
 
 FILE_NAME: Final = "dws.toml"
 FILE_VARIABLE: Final = "DWS_CONFIG"
@@ -94,15 +94,19 @@ class Settings:
 
     def warnings(self) -> list[str]:
         """Return a warning for each environment variable that looks like a misspelled setting."""
-        known = {setting.variable.removeprefix(PREFIX) for setting in SETTINGS.values()}
-        known.add(FILE_VARIABLE.removeprefix(PREFIX))
-        found = []
-        for variable in sorted(self._environ):
-            name = variable.removeprefix(PREFIX)
-            if name != variable and name not in known:
-                near = _close(name, known, _TYPO_SIMILARITY)
-                found += [f"unknown variable {variable}; did you mean {PREFIX}{each}?" for each in near]
-        return found
+        return [f"unknown variable {name}; did you mean {near}?" for name, near in self._unknown() if near]
+
+    def unknown_variables(self) -> list[str]:
+        """Return the `DWS_` variables that neither are a setting nor look like one."""
+        return [name for name, near in self._unknown() if not near]
+
+    def _unknown(self) -> Iterator[tuple[str, str]]:
+        """Yield each unknown variable with the variable that it resembles, or with ""."""
+        known = {FILE_VARIABLE, *(setting.variable for setting in SETTINGS.values())}
+        for variable in sorted(self._environ.keys() - known):
+            names = (each.removeprefix(PREFIX) for each in known)
+            near = _close(variable.removeprefix(PREFIX), names, _TYPO_SIMILARITY)
+            yield variable, PREFIX + near[0] if near else ""
 
     def get(self, key: str, flag: Any = None) -> Any:
         """Return the setting's value. `flag` is the value from the command line, or None if there is none."""
@@ -122,7 +126,10 @@ class Settings:
         return None
 
     def is_set(self, key: str) -> bool:
-        return bool(self._environ.get(SETTINGS[key].variable)) or key in self._table
+        return self.has_variable(key) or key in self._table
+
+    def has_variable(self, key: str) -> bool:
+        return SETTINGS[key].variable in self._environ
 
     def own(self, key: str) -> Any:
         """Return a setting from this node type's own table in dws.toml, such as `[serve.gateway]`, or None.

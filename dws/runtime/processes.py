@@ -20,6 +20,7 @@ from msgspec import Struct
 import dws
 from dws.errors import ConfigError
 from dws.runtime.endpoints import announced_endpoint, withdraw
+from dws.runtime.variables import is_setting
 
 # The size at which a log is rotated, and the number of old logs that are kept.
 LOG_MAX_BYTES: Final = 16 << 20
@@ -249,11 +250,7 @@ class NodeProcess(RestartableProcess):
 
 def node_environment() -> dict[str, str]:
     """Return a child node's environment. DWS_* settings are removed, so only its arguments configure it."""
-    kept = {key: value for key, value in os.environ.items() if not _is_setting(key)}
+    kept = {key: value for key, value in os.environ.items() if not is_setting(key)}
     package = str(Path(dws.__file__).resolve().parent.parent)
     path = [package, *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
     return kept | {"DWS_CONFIG": "", "PYTHONPATH": os.pathsep.join(dict.fromkeys(path))}
-
-
-def _is_setting(variable: str) -> bool:
-    return variable.startswith("DWS_") and not variable.startswith("DWS_TEST_")

@@ -45,7 +45,18 @@ def test_the_file_is_for_its_owner_alone_and_is_read_back(tmp_path: Path) -> Non
     assert ClusterKeys.load(path) == keys
 
 
-@pytest.mark.parametrize("mode", [0o640, 0o604, 0o644])
+@pytest.mark.parametrize(("mode", "directory_mode"), [(0o440, 0o755), (0o640, 0o755), (0o660, 0o2770)])
+def test_key_file_may_be_shared_with_a_containers_group(
+    tmp_path: Path, mode: int, directory_mode: int
+) -> None:
+    path, keys = tmp_path / "keys", ClusterKeys.new(NOW)
+    keys.save(path)
+    path.chmod(mode)
+    tmp_path.chmod(directory_mode)
+    assert ClusterKeys.load(path) == keys
+
+
+@pytest.mark.parametrize("mode", [0o660, 0o604, 0o644])
 def test_a_file_that_others_may_read_is_refused(tmp_path: Path, mode: int) -> None:
     path = tmp_path / "keys"
     ClusterKeys.new(NOW).save(path)

@@ -131,7 +131,7 @@ def test_the_nearest_variable_is_named(variable: str, near: str) -> None:
 
 @pytest.mark.parametrize(
     "variable",
-    ["DWS_CONFIG", "DWS_SEED_OF_MINE", "DWS_HOST", "DWS_PID", "DWS_HOME", "DWS_VERSION", "DWSCOPYS", "COPYS",
+    ["DWS_CONFIG", "DWS_SEED_OF_MINE", "DWS_PID", "DWS_HOME", "DWS_VERSION", "DWSCOPYS", "COPYS",
      "DWS_TEST_SEED", "DWS_TEST_FAMILY", "DWS_SCREENSHOTS", "DWS_WRITE_TRANSCRIPTS", "DWS_WRITE_VECTORS",
      "DWS_SIM_SEEDS", "DWS_SIM_FIRST", *(setting.variable for setting in SETTINGS.values())],
 )  # fmt: skip

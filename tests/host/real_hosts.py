@@ -25,6 +25,7 @@ class RealHost:
         self.directory = HostDirectory(data)
         self.address = address
         self.process: subprocess.Popen[bytes] | None = None
+        self.variables: dict[str, str] = {}
         self._log = data.with_suffix(".log")
         self._log_from = 0
 
@@ -47,7 +48,8 @@ class RealHost:
         with self._log.open("ab") as log:
             self._log_from = log.tell()
             command = [*_DWS, "host", "run", *own, *flags]
-            self.process = subprocess.Popen(command, stdout=log, stderr=log, env=node_environment())
+            variables = node_environment() | self.variables
+            self.process = subprocess.Popen(command, stdout=log, stderr=log, env=variables)
         if wait:
             self.wait_for_log("\nup: ")
         return self

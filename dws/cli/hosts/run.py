@@ -8,7 +8,7 @@ import click
 from dws.cli import exits, output
 from dws.cli.hosts.run_checks import check_address, check_new_host, check_settings
 from dws.cli.hosts.run_provisions import check_minio_variables, hide_secrets
-from dws.cli.hosts.run_settings import given, host_flags, host_options
+from dws.cli.hosts.run_settings import check_variables, given, host_flags, host_options
 from dws.cli.nodes.node_settings import Values
 from dws.cli.session import Session, pass_session
 from dws.errors import ConfigError
@@ -59,6 +59,7 @@ def run(session: Session, /, rebuild: bool, pairs: tuple[str, ...]) -> int:
     options = host_options(session, directory, pairs, rebuild)
     invitation = _invitation(session)
     check_minio_variables(options.provisions, is_founding=not (invitation or directory.roster_file.exists()))
+    check_variables(session, options)
     hide_secrets()
     check_address(options)
     if not directory.roster_file.exists():

@@ -3,19 +3,22 @@
 A host reads the same keys as `dws serve`, so the settings file of single nodes keeps its meaning.
 """
 
+import socket
 from typing import Any, Final
 
 import click
 
 from dws.cli import output
-from dws.cli.hosts.run_provisions import read_provisions
+from dws.cli.hosts.run_provisions import read_provisions, value_or_file
 from dws.cli.nodes.node_settings import Values, resolve, setting_flags
+from dws.cli.nodes.unused_variables import warn_of_unused
 from dws.cli.session import Decorator, Session
 from dws.cli.settings import CONFIG_FIELDS
 from dws.errors import ConfigError
 from dws.host.agent.options import HostOptions
 from dws.host.agent.shared_settings import ACME_CA, GATEWAY_KEYS, LOCAL_CONFIG, PEERS
 from dws.host.directory import HostDirectory
+from dws.host.joining.host_list import host_list
 from dws.protocol.addresses import split_list
 from dws.protocol.config import PROXY
 from dws.settings.declarations import DECLARED, HOST, as_text, declared_for
@@ -67,9 +70,14 @@ def host_options(
         raise ConfigError("--port 0: a host needs fixed ports, because the other hosts remember them")
     config = _given_config(session, pairs)
     balancers = split_list(given(session, "balancer") or "")
+    address, secret = plain_host(advertise or bind), value_or_file(session.settings, "serve.cluster_secret")
+    hosts = host_list(given(session, "serve.hosts") or (), secret, address, socket.gethostname())
+    if hosts and given(session, "serve.join"):
+        raise ConfigError("--hosts and --join are two ways to find a cluster; remove one of them")
     return HostOptions(
         name=given(session, "serve.name", BALANCER) or "",
-        address=plain_host(advertise or bind),
+        address=hosts.own if hosts else address,
+        hosts=hosts,
         bind=plain_host(bind) if advertise else "",
         port=port or 0,
         place=given(session, "place"),
@@ -109,10 +117,21 @@ def _nodes(session: Session, pairs: tuple[str, ...]) -> dict[str, Values]:
     return nodes
 
 
-def _refuse_gateway_flags(session: Session) -> None:
+def check_variables(session: Session, options: HostOptions) -> None:
+    """Warn of the variables that this host does not use."""
+    unused = set() if GATEWAY in options.nodes else _gateway_keys()
+    unused -= {each.key for role in (S3, CONSOLE) if role in options.nodes for each in declared_for(role)}
+    warn_of_unused(session.settings, "dws host run --no-http", DECLARED.keys() - unused)
+
+
+def _gateway_keys() -> set[str]:
+    """Return the keys of the settings that apply only to a host with a gateway."""
     keys = {each.key for each in declared_for(GATEWAY) if WEBSERVER not in each.roles}
-    keys = (keys | {"serve.http_bind", "serve.http_port"}) - {"serve.mode", *GATEWAY_KEYS}
-    if unused := keys & session.flags.keys():
+    return (keys | {"serve.http_bind", "serve.http_port"}) - {"serve.mode", *GATEWAY_KEYS}
+
+
+def _refuse_gateway_flags(session: Session) -> None:
+    if unused := _gateway_keys() & session.flags.keys():
         raise click.UsageError(f"{DECLARED[min(unused)].flag} needs the gateway, which --no-http turns off")
 
 

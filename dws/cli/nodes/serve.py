@@ -13,6 +13,7 @@ import click
 from dws.cli.local_path import LocalPath
 from dws.cli.nodes.https_settings import gateway_port, https_settings
 from dws.cli.nodes.node_settings import Values, build, check_http_files, node_options, resolve
+from dws.cli.nodes.unused_variables import warn_of_unused
 from dws.cli.session import Decorator, Session, pass_session, stacked
 from dws.errors import ConfigError
 from dws.https.settings import HttpsSettings
@@ -74,7 +75,7 @@ def balancer(
     """
     if directives and session.flags.keys() & {"config.copies", "serve.peers"}:
         raise click.UsageError("--directives sets the copies and the peers: leave out --copies and --peers")
-    values = resolve(session, "balancer", pairs)
+    values = _node_values(session, "balancer", pairs)
     record = _recording(session, values)
     _check_storage_node(values)
     # Unlike a web server, the balancer announces its address to nobody, so it may bind to 0.0.0.0.
@@ -106,7 +107,7 @@ def webserver(session: Session, /, lifeline: int | None, pairs: tuple[str, ...])
 
     It stores pages in its data directory, which also holds its permanent identity in the cluster.
     """
-    values = resolve(session, "webserver", pairs)
+    values = _node_values(session, "webserver", pairs)
     record = _recording(session, values)
     if not values["name"]:
         raise click.UsageError("a web server needs a name: use --name web-1 or DWS_NAME")
@@ -248,7 +249,7 @@ def app(
     """
     if reload and session.flags.get("serve.port"):
         raise click.UsageError("--reload cannot be used with --port, because old and new processes overlap")
-    values = resolve(session, "app", pairs) | _on_host(session)
+    values = _node_values(session, "app", pairs) | _on_host(session)
     check_announced(values["advertise"] or values["bind"])
     try:
         prefix = normalize_prefix(at)
@@ -353,6 +354,14 @@ def etcd(
     run(member, data, cluster, bind=bind)
 
 
+def _node_values(session: Session, role: str, pairs: tuple[str, ...]) -> Values:
+    """Return the settings of a node, and warn of the variables that it does not use."""
+    values = resolve(session, role, pairs)
+    used = [setting.key for setting in declared_for(role) if not is_unused(setting, role, values)]
+    warn_of_unused(session.settings, f"dws serve {role}", used)
+    return values
+
+
 def _on_host(session: Session) -> Values:
     """Return the balancers and the address for an app that uses the key file of `dws host run`."""
     if (directory := session.host_of_keys) is None:
@@ -368,7 +377,7 @@ def _on_host(session: Session) -> Values:
 
 def _front_end_values(session: Session, role: str, pairs: tuple[str, ...]) -> Values:
     """Return the validated settings of a gateway or a console, with its name and its HTTPS settings."""
-    values = resolve(session, role, pairs)
+    values = _node_values(session, role, pairs)
     https = https_settings(role, values, has_keys=values["keys"] is not None)
     check_http_files(values)
     return values | {"name": values["name"] or role, "https": https}

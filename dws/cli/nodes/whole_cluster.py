@@ -1,24 +1,37 @@
 """`dws cluster run`: run a whole cluster on this host, in the foreground."""
 
+import os
 import shlex
 import sys
 from functools import partial
 from pathlib import Path
-from typing import cast
+from typing import Final, cast
 
 import click
 
-from dws.cli import exits
+from dws.cli import exits, output
 from dws.cli.local_path import PATH_TEXT, LocalPath
 from dws.cli.nodes.https_settings import gateway_port, https_settings
 from dws.cli.nodes.node_settings import check_http_files, node_options, resolve
+from dws.cli.nodes.unused_variables import warn_of_unused
 from dws.cli.session import Session
+from dws.cli.settings import Settings
+from dws.errors import ConfigError
 from dws.host.directory import HostDirectory
-from dws.settings.declarations import CLUSTER
+from dws.settings.declarations import CLUSTER, DECLARED, declared_for
 from dws.settings.parsers import parse_port
+from dws.stores.store_directory import LOCK_NAME
 from dws.supervisor.options import KEYS_FILE, ClusterOptions
 from dws.supervisor.supervisor import Supervisor
 from patterns.zeromq import interrupts
+
+_DEFAULT_DATA: Final = Path("dws-data")
+#: The settings that this command takes only as flags. A variable that is meant for another node, such as
+#: DWS_BIND, must not open a cluster without keys to the network.
+_ONLY_FLAGS: Final = {"serve.bind": "--host"} | {
+    f"serve.{name}": DECLARED[f"serve.{name}"].flag
+    for name in ("advertise", "port", "http_port", "s3_port", "console_port", "no_http", "record")
+}
 
 
 @click.group(
@@ -55,8 +68,9 @@ Examples:
     " the first one. Repeatable.",
 )  # fmt: skip
 @click.option(
-    "--data", default="./dws-data", show_default=True, metavar="DIR", type=LocalPath(path_type=Path),
-    help="The directory for the pages, the catalog, the logs and cluster.json.",
+    "--data", metavar="DIR", type=LocalPath(path_type=Path),
+    help="The directory for the pages, the catalog, the logs and cluster.json."
+    "  [env DWS_DATA; default ./dws-data]",
 )  # fmt: skip
 @click.option(
     "--host", default="127.0.0.1", show_default=True, metavar="ADDRESS", help="The address to listen on."
@@ -113,8 +127,8 @@ Examples:
 @node_options(CLUSTER)
 @click.make_pass_decorator(Session, ensure=True)
 def run(
-    session: Session, /, webservers: int, balancers: int, places: tuple[str, ...], data: Path, host: str,
-    advertise: str, port: int, webserver_port: int, http_port: int | None, s3_port: int | None,
+    session: Session, /, webservers: int, balancers: int, places: tuple[str, ...], data: Path | None,
+    host: str, advertise: str, port: int, webserver_port: int, http_port: int | None, s3_port: int | None,
     console_port: int | None,
     no_http: bool, site: Path | None, restart: str, rebuild: bool, record: Path | None, keys: str | None,
     pairs: tuple[str, ...],
@@ -124,6 +138,8 @@ def run(
     Pages persist in the data directory, and are served again after a restart. The exit codes are those of
     `dws --help`.
     """
+    _check_variables(session.settings)
+    data = data or _default_data(session.settings)
     if HostDirectory(data).identity_file.exists():
         raise click.UsageError(f"{data} is the directory of a host; start it with `dws host run`")
     settings, values = session.settings, resolve(session, CLUSTER, pairs)
@@ -182,6 +198,32 @@ def run(
             return exits.OK if supervisor.stop() else exits.FAILED
         finally:
             supervisor.stop()
+
+
+def _check_variables(settings: Settings) -> None:
+    for key in filter(settings.has_variable, ("serve.root_password", "serve.root_password_file")):
+        raise ConfigError(
+            f"{DECLARED[key].variable} would not protect this cluster; use `dws host run`, or unset it"
+        )
+    used = ["keys", "place", "serve.data", *(setting.key for setting in declared_for(CLUSTER))]
+    warn_of_unused(settings, "dws cluster run", used, _ONLY_FLAGS)
+
+
+def _default_data(settings: Settings) -> Path:
+    """Return DWS_DATA, unless that would abandon the cluster in ./dws-data or take another node's place."""
+    if not settings.has_variable("serve.data"):
+        return _DEFAULT_DATA
+    data: Path = settings.get("serve.data")
+    if data.resolve() == _DEFAULT_DATA.resolve():
+        return data
+    if any(_DEFAULT_DATA.glob("*")):
+        reason = f"./{_DEFAULT_DATA} already has data"
+    elif any(map(os.path.exists, (HostDirectory(data).identity_file, data / LOCK_NAME))):
+        reason = f"{data} belongs to a host or a single node"
+    else:
+        return data
+    output.warn(f"using ./{_DEFAULT_DATA} instead of DWS_DATA, because {reason}; choose with --data DIR")
+    return _DEFAULT_DATA
 
 
 def _port(session: Session, role: str, flag: int | None) -> int | None:

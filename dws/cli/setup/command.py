@@ -5,15 +5,17 @@ from pathlib import Path
 
 import click
 
+from dws.cli import output
 from dws.cli.local_path import LocalPath
 from dws.cli.session import Session, pass_session
 from dws.cli.settings import SYSTEM_FILE
 from dws.cli.setup import conversion, host_files, host_service, node_services, system
 from dws.cli.setup import options as flags
-from dws.cli.setup.settings_file import Options
+from dws.cli.setup.settings_file import ENVIRONMENT_FILE, Options
 from dws.errors import ConfigError, Refused
 from dws.host.joining.invitation import Invitation, looks_like_invitation
 from dws.host.names import host_name
+from dws.runtime.variables import own_variables
 
 
 @click.command(
@@ -100,6 +102,8 @@ def setup(
     )
     if convert and options != Options(name=options.name):
         raise click.UsageError("--convert keeps the settings; give the other flags in a second `dws setup`")
+    if names := ", ".join(sorted(own_variables(os.environ))):
+        output.warn(f"the services do not get {names} from this shell; they read {ENVIRONMENT_FILE}")
     system.check_host()
     # The services must be able to read the new files, whatever root's umask is.
     os.umask(0o022)

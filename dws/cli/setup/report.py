@@ -18,7 +18,6 @@ from dws.protocol.messages import ALIVE, ClusterStatus
 from dws.protocol.public_names import public_names
 from dws.sdk.client import Client
 
-_ADMIN: Final = "admin"
 _LABELS: Final = {"gateway": "deploys", "s3": "S3", "console": "console"}
 
 
@@ -76,8 +75,10 @@ def first_admin_key(client: Client, *, may_create: bool) -> None:
     if not may_create or _prints_to_journal() or client.access_keys():
         output.say("to get a key for S3 and the console, run: dws access-key create NAME --admin")
         return
-    made = client.create_access_key(_ADMIN, admin=True)
-    output.say(f"created the access key {_ADMIN}; save the secret now, because it cannot be shown again:")
+    # A backup of another cluster may be restored here, so the name must differ from that cluster's.
+    name = f"admin-{client.status().cluster.hex()[:6]}"
+    made = client.create_access_key(name, admin=True)
+    output.say(f"created the access key {name}; save the secret now, because it cannot be shown again:")
     print_credentials(made)
 
 

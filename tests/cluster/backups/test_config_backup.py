@@ -20,9 +20,11 @@ from dws.protocol.releases import blob_name
 from dws.protocol.roles import ADMIN, READ, WRITE
 from dws.sdk.client import Client
 from dws.sdk.config_calls import BucketInfo
-from dws.tenancy.records import AccessKey, extra_of, page_of
+from dws.tenancy.provisioning import AUTHOR
+from dws.tenancy.records import AccessKey, LifecycleRule, extra_of, page_of
 from tests.cluster.conftest import ClusterUnderTest, running_cluster
 from tests.cluster.operation.test_keys import new_keys
+from tests.waiting import until
 
 PAGES = {"/shop/a": b"a" * 600, "/shop/b": b"b" * 600, "/blog/a": b"blog"}
 
@@ -115,6 +117,28 @@ def test_everything_is_restored_even_above_the_quota(
     code, result = dws_json(running, "restore", tmp_path, role=WRITE)
     assert (code, result["stored"], result["kept"]) == (0, 0, 0)
     assert len(client.audit_log()) == len(restored)
+
+
+@pytest.mark.parametrize("use", ["none", "created by hand", "made private", "has history"])
+def test_restore_replaces_the_settings_of_a_hosts_bucket_only_while_it_is_unused(
+    running: ClusterUnderTest, client: Client, tmp_path: Path, use: str
+) -> None:
+    saved = client.set_bucket("shop", public=True, lifecycle=[LifecycleRule("old", expire_s=86_400)])
+    back_up(running, tmp_path)
+    wipe(client)
+    own = client.create_bucket("shop", by="" if use == "created by hand" else AUTHOR)
+    if use == "made private":
+        client.set_bucket("shop", public=False)
+    elif use == "has history":
+        client.put({"/shop/private": b"1"})
+        client.remove(["/shop/private"])
+
+    assert dws_json(running, "restore", tmp_path)[0] == 0
+    expected = saved if use == "none" else own
+    assert replace(client.bucket("shop").settings, history_since=expected.history_since) == expected
+    assert names(client, "/shop/") == ["/shop/a", "/shop/b"]
+    client.set_bucket("shop", history_s=0)
+    until(lambda: not client.bucket("shop").kept_versions, "the history is purged for the next test")
 
 
 def test_every_kind_that_is_backed_up_is_restored(

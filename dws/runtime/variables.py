@@ -15,10 +15,15 @@ _SERVICE_LINK: Final = re.compile(
 )
 
 
+def is_setting(variable: str) -> bool:
+    """Return True if a variable's name is that of a setting, or could be."""
+    return variable.startswith(PREFIX) and not variable.startswith(f"{PREFIX}TEST_")
+
+
 def own_variables(environ: Mapping[str, str]) -> dict[str, str]:
     """Return the variables that are meant for dws. An empty one counts as unset, as in systemd unit files."""
     return {
         name: text
         for name, text in environ.items()
-        if name.startswith(PREFIX) and text and not _SERVICE_LINK.match(f"{name}={text}")
+        if is_setting(name) and text and not _SERVICE_LINK.match(f"{name}={text}")
     }
