@@ -168,6 +168,11 @@ class LifecycleRule(Struct, frozen=True, omit_defaults=True):
         return bool(self.expire_s or self.expire_at or self.expires_noncurrent or self.expire_markers)
 
 
+#: The harmless rule that older versions see in place of the selective ones. If they saw none, they would
+#: confirm a request to remove all rules without attempting a write, which the balancer could refuse.
+_PLACEHOLDER_RULE: Final = LifecycleRule("more rules need dws 0.5.0", is_enabled=False, abort_s=7 * 86_400)
+
+
 class CorsRule(Struct, frozen=True, omit_defaults=True):
     """The cross-origin requests that browsers may send to a bucket at the S3 gateway.
 
@@ -482,7 +487,8 @@ def extra_of(setting: Setting) -> dict[str, str]:
     documents: dict[str, object] = {_DOCUMENT: setting}
     if isinstance(setting, Bucket):
         selective = {at: rule for at, rule in enumerate(setting.lifecycle) if rule.is_selective}
-        documents = {_DOCUMENT: setting.without_selective_rules(), _SELECTIVE: selective}
+        plain = setting.without_selective_rules().lifecycle + ((_PLACEHOLDER_RULE,) if selective else ())
+        documents = {_DOCUMENT: replace(setting, lifecycle=plain), _SELECTIVE: selective}
     return {key: msgspec.json.encode(document).decode() for key, document in documents.items()}
 
 
@@ -521,7 +527,7 @@ def bucket_in(name: str, extra: Mapping[str, str]) -> Bucket:
         selective = None
     if bucket is None or selective is None:
         return Bucket(name, public=False, history_s=FOREVER)
-    rules = bucket.lifecycle
+    rules = tuple(rule for rule in bucket.lifecycle if rule != _PLACEHOLDER_RULE)
     for at, rule in selective.items():
         rules = (*rules[:at], rule, *rules[at:])
     return replace(bucket, lifecycle=rules)

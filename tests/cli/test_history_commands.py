@@ -210,6 +210,21 @@ def test_lifecycle_flags_change_only_their_own_rule(sh: Shell, real: dws.Client)
     assert sh.json("bucket set cycle --clear-lifecycle")["lifecycle"] == []
 
 
+def test_lifecycle_flags_never_widen_a_selective_rule(sh: Shell, real: dws.Client) -> None:
+    rules = (LifecycleRule(expire_s=60, tags=(("k", "v"),)), LifecycleRule(keep_noncurrent=2))
+    real.set_bucket(real.create_bucket("picky").name, versioning="enabled", lifecycle=rules)
+    assert "/picky/… if tagged k=v: expire pages after" in sh("bucket show picky").stdout
+    assert "tagged k=v" in sh("bucket set picky --expire 1d", 1).stderr
+    assert "except the newest 2" in sh("bucket set picky --expire-noncurrent 1d", 1).stderr
+    sh("bucket set picky --abort-uploads 1h")
+    assert real.bucket("picky").history.lifecycle == (
+        rules[0],
+        LifecycleRule(keep_noncurrent=2, abort_s=3_600),
+    )
+    sh("bucket set picky --expire off --expire-noncurrent off")
+    assert real.bucket("picky").history.lifecycle == (LifecycleRule(abort_s=3_600),)
+
+
 def test_a_mistyped_lifecycle_prefix_is_refused(sh: Shell, real: dws.Client) -> None:
     real.create_bucket("typed")
     real.put({"/typed/logs/a": b"a"})

@@ -4,10 +4,13 @@ import pytest
 
 from dws.s3.operations.bucket_lifecycle import parse_rules, rule_xml
 from dws.s3.wire.errors import S3Error
+from dws.s3.wire.xml import element
 from dws.tenancy.records import LifecycleRule
 
 DAY_S = 86_400
 DAYS = "<Expiration><Days>1</Days></Expiration>"
+TAG = "<Tag><Key>k</Key><Value>&amp;</Value></Tag>"
+NEWER = element("NoncurrentVersionExpiration", element("NewerNoncurrentVersions", "{}"))
 
 
 def parsed(rules: str) -> tuple[LifecycleRule, ...]:
@@ -18,9 +21,28 @@ def rule(content: str) -> LifecycleRule:
     return parsed(f"<Rule><Status>Enabled</Status>{content}</Rule>")[0]
 
 
-@pytest.mark.parametrize("form", ["{}", "<Filter>{}</Filter>", "<Filter><And>{}</And></Filter>"])
+@pytest.mark.parametrize(
+    "form", ["{}", "<Filter/>{}", "<Filter>{}</Filter>", "<Filter><And>{}</And></Filter>"]
+)
 def test_every_form_of_a_prefix(form: str) -> None:
-    assert rule(form.format("<Prefix> a/</Prefix>") + DAYS) == LifecycleRule(prefix=" a/", expire_s=DAY_S)
+    found = rule(form.format("<Prefix> a/</Prefix>") + DAYS)
+    assert found == LifecycleRule(prefix=" a/", expire_s=DAY_S, has_legacy_prefix=form.endswith("{}"))
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        "<Prefix></Prefix>",
+        "<Prefix>a</Prefix>",
+        f"<Filter>{TAG}</Filter>",
+        "<Filter><ObjectSizeGreaterThan>0</ObjectSizeGreaterThan></Filter>",
+        f"<Filter><And>{TAG}<Tag><Key>l</Key><Value></Value></Tag></And></Filter>",
+        f"<Filter><And><Prefix>a</Prefix>{TAG}<ObjectSizeLessThan>9</ObjectSizeLessThan></And></Filter>",
+        "<Prefix>a</Prefix>" + NEWER.format(2),
+    ],
+)
+def test_rule_is_returned_as_it_was_sent(content: str) -> None:
+    assert rule_xml(rule(content)) == f"<Rule><Status>Enabled</Status>{content}</Rule>"
 
 
 def test_times_are_rounded_up_to_days() -> None:
@@ -33,16 +55,17 @@ def test_times_are_rounded_up_to_days() -> None:
     ("content", "code", "named"),
     [
         ("<Transition><Days>1</Days></Transition>", "NotImplemented", "Transition"),
-        ("<Filter><Tag/></Filter>", "NotImplemented", "Tag"),
-        ("<Filter><And><Prefix/><ObjectSizeLessThan/></And></Filter>", "NotImplemented", "ObjectSize"),
+        ("<Filter><Tag/></Filter>", "MalformedXML", "Key"),
+        ("<Filter><And><Prefix/><ObjectSizeLessThan/></And></Filter>", "InvalidArgument", "ObjectSize"),
         ("<Filter><Prefix><Key>a</Key></Prefix></Filter>", "NotImplemented", "Key"),
-        (
-            "<NoncurrentVersionExpiration><NewerNoncurrentVersions/></NoncurrentVersionExpiration>",
-            "NotImplemented",
-            "NewerNoncurrentVersions",
-        ),
+        (NEWER.format(-1), "InvalidArgument", "NewerNoncurrentVersions"),
+        (NEWER.format(0), "MalformedXML", "NoncurrentDays"),
+        (f"<Filter><Prefix/>{TAG}</Filter>", "MalformedXML", "one And"),
+        (f"<Filter><And>{TAG}{TAG}</And></Filter>", "InvalidTag", "same key"),
+        (f"<Filter><And><Tags>{TAG}</Tags></And></Filter>", "NotImplemented", "Tags"),
+        ("<Filter><And>logs/</And></Filter>", "MalformedXML", "And"),
         ("<Filter>logs/</Filter>", "MalformedXML", "Filter"),
-        ("<Filter/><Prefix>a</Prefix>", "MalformedXML", "Prefix"),
+        (f"<Filter>{TAG}</Filter><Prefix>a</Prefix>", "MalformedXML", "Prefix"),
         (DAYS * 2, "MalformedXML", "Expiration"),
         ("<AbortIncompleteMultipartUpload/>", "MalformedXML", "DaysAfterInitiation"),
         ("<Expiration><Days>0</Days></Expiration>", "InvalidArgument", "Days"),

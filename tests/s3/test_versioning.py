@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from datetime import UTC, datetime, timedelta
+from email.utils import parsedate_to_datetime
 from functools import partial
 from math import inf
 from typing import Any
@@ -333,6 +334,43 @@ def test_parallel_settings_of_a_stateless_key(cluster: KeyedCluster, clients: di
     assert code(s3.get_bucket_lifecycle_configuration) == "NoSuchLifecycleConfiguration"
     s3.delete_bucket()
     assert code(s3.put_bucket_versioning, VersioningConfiguration=ENABLED) == "NoSuchBucket"
+
+
+@pytest.mark.parametrize("body", [b"small", LARGE], ids=len)
+@pytest.mark.parametrize("fixture", ["plain", "s3"])
+def test_expiration_header_follows_rules_and_tags(
+    request: pytest.FixtureRequest, fixture: str, body: bytes
+) -> None:
+    api = request.getfixturevalue(fixture)
+    sizes = {"ObjectSizeGreaterThan": len(body) - 1, "ObjectSizeLessThan": len(body) + 1}
+    selection = {"And": {"Tags": [{"Key": "k", "Value": "v"}], **sizes}}
+    rules = [ENABLED | {"ID": 'a "b"', "Filter": selection, "Expiration": {"Days": 1}}]
+    api.put_bucket_lifecycle_configuration(LifecycleConfiguration={"Rules": rules})
+    assert api.get_bucket_lifecycle_configuration()["Rules"] == rules
+    upload = {"Key": "c", "UploadId": api.create_multipart_upload(Key="c", Tagging="k=v")["UploadId"]}
+    part = {"PartNumber": 1, "ETag": api.upload_part(**upload, PartNumber=1, Body=body)["ETag"]}
+    responses = [
+        api.put_object(Key="a", Body=body, Tagging="k=v"),
+        api.copy_object(Key="b", CopySource=f"{api.bucket}/a"),
+        api.complete_multipart_upload(**upload, MultipartUpload={"Parts": [part]}),
+        *(api.head_object(Key=key) for key in "aabb"),
+    ]
+    assert all(it["Expiration"].endswith('GMT", rule-id="a%20%22b%22"') for it in responses)
+    assert "Expiration" not in api.put_object(Key="d", Tagging="k=v")
+    api.delete_object_tagging(Key="a")
+    assert "Expiration" not in api.head_object(Key="a")
+    api.delete_bucket_lifecycle()
+    assert "Expiration" not in api.head_object(Key="b")
+
+
+def test_expiration_counts_from_the_upload_and_names_a_listed_rule(cluster: KeyedCluster, plain: Api) -> None:
+    name = f"/{plain.bucket}/a"
+    cluster.admin.set_bucket(plain.bucket, lifecycle=[LifecycleRule(expire_s=3_600)])
+    cluster.admin.put({name: b""}, modified={name: 5.0})
+    [stored] = cluster.admin.version_listing(name).versions
+    _, date, _, rule_id, _ = plain.head_object(Key="a")["Expiration"].split('"')
+    assert 3_600 <= parsedate_to_datetime(date).timestamp() - stored.revision.since <= 3_601
+    assert [it["ID"] for it in plain.get_bucket_lifecycle_configuration()["Rules"]] == [rule_id]
 
 
 def test_lifecycle_rules_end_uploads(cluster: KeyedCluster, plain: Api) -> None:

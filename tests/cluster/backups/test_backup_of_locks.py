@@ -134,7 +134,7 @@ def test_a_new_cluster_gets_each_version_with_its_own_lock(
     source: ClusterUnderTest, target: ClusterUnderTest, old: Client, new: Client, tmp_path: Path
 ) -> None:
     fill(old, "exact")
-    rules = (LifecycleRule(noncurrent_s=DAY_S),)
+    rules = (LifecycleRule(expire_at=1, tags=(("k", "v"),)), LifecycleRule(noncurrent_s=DAY_S))
     old.set_bucket("exact", quota_bytes=10, lifecycle=rules)
     dws(source, "backup", tmp_path)
     before = time.time()

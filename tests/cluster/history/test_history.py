@@ -163,6 +163,8 @@ def test_an_undo_that_a_lifecycle_rule_would_reverse_is_announced_or_refused(cli
     client.remove(["/ruled/logs/a"])
     client.set_bucket("ruled", lifecycle=[LifecycleRule(prefix="other/", expire_at=1)])
     assert client.undo("/ruled/", good, dry_run=True).warnings == []
+    client.set_bucket("ruled", lifecycle=[LifecycleRule(expire_at=1, larger_than_bytes=1)])
+    assert client.undo("/ruled/", good, dry_run=True).warnings == []
     client.set_bucket("ruled", lifecycle=[LifecycleRule(prefix="logs/", expire_s=86_400)])
     assert "will remove the restored pages" in client.undo("/ruled/", good, dry_run=True).warnings[0]
     client.set_bucket("ruled", lifecycle=[LifecycleRule(expire_at=1)])

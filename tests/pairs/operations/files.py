@@ -124,8 +124,13 @@ def purge_history(step: Step) -> None:
 
 @operation(3, bucket_exists, accepts_uploads)
 def expire_after_90_days(step: Step) -> None:
-    """The rule stays in force and must remove nothing, because no upload is that old."""
-    step.cluster.admin.set_bucket(step.bucket.name, lifecycle=[LifecycleRule(expire_s=90 * DAY_S)])
+    """The rules stay in force and must remove nothing, because no upload is that old, tagged or large."""
+    rules = [
+        LifecycleRule(expire_s=90 * DAY_S),
+        LifecycleRule(expire_at=DAY_S, tags=(("state", "deleted"),)),
+        LifecycleRule(expire_at=DAY_S, larger_than_bytes=QUOTA_BYTES),
+    ]
+    step.cluster.admin.set_bucket(step.bucket.name, lifecycle=rules)
 
 
 @operation(4, bucket_exists, accepts_uploads)
@@ -136,7 +141,9 @@ def expire_now(step: Step) -> None:
     paths = [path for path in removable_paths(step) if path != HEADERS]
     prefix = step.pick("prefix", ["", "_", *(path[0] for path in paths)])
     due = [path for path in paths if path.startswith(prefix)]
-    admin.set_bucket(bucket.name, lifecycle=[LifecycleRule(prefix=prefix, expire_at=DAY_S)])
+    limit_bytes = QUOTA_BYTES if step.number % 2 else None  # every file is smaller
+    rule = LifecycleRule(prefix=prefix, expire_at=DAY_S, smaller_than_bytes=limit_bytes)
+    admin.set_bucket(bucket.name, lifecycle=[rule])
     until(lambda: not any(admin.stat([bucket.folder + path for path in due])), f"{due} to expire")
     admin.set_bucket(bucket.name, lifecycle=[])
     for path in due:

@@ -1,0 +1,92 @@
+"""What lifecycle rules with filters cover, and how they are validated and stored."""
+
+import json
+from typing import Any
+
+import pytest
+
+from dws.balancer.history.rebuilding import disables_rules, rebuilt_record
+from dws.errors import BadRequest
+from dws.protocol.extras import with_tags
+from dws.tenancy.bucket_history import HistoryChange, changed
+from dws.tenancy.lifecycle import Candidate, expiry_of
+from dws.tenancy.records import Bucket, LifecycleRule, bucket_in, extra_of
+from tests.tenancy.test_config import stored
+
+PAGE = Candidate("/b/logs/a", 10, with_tags(b"", "k=v%26&empty="))
+TAGGED = LifecycleRule(expire_s=1, tags=(("k", "v&"),))
+RULES = (
+    TAGGED,
+    LifecycleRule(expire_s=9),
+    LifecycleRule(expire_s=2, larger_than_bytes=0),
+    LifecycleRule(expire_s=2, smaller_than_bytes=5),
+    LifecycleRule(noncurrent_s=1, keep_noncurrent=2),
+)
+
+
+def bucket_with(*rules: LifecycleRule) -> Bucket:
+    return changed(Bucket("b"), HistoryChange(lifecycle=rules), {}, 0.0)
+
+
+@pytest.mark.parametrize(
+    ("fields", "expires"),
+    [
+        ({"tags": (("empty", ""), ("k", "v&")), "prefix": "logs/"}, True),
+        ({"tags": (("k", "v&"),), "prefix": "b"}, False),
+        ({"tags": (("k", "v&"), ("other", ""))}, False),
+        ({"tags": (("K", "v&"),)}, False),
+        ({"tags": (("k", ""),)}, False),
+        ({"larger_than_bytes": 9, "smaller_than_bytes": 11}, True),
+        ({"larger_than_bytes": 10}, False),
+        ({"smaller_than_bytes": 10}, False),
+        ({"is_enabled": False}, False),
+    ],
+)
+def test_page_must_meet_every_condition(fields: dict[str, Any], expires: bool) -> None:
+    assert bool(expiry_of([LifecycleRule(expire_s=1, **fields)], PAGE, 100)) == expires
+
+
+def test_earliest_rule_decides() -> None:
+    assert expiry_of(reversed(RULES), PAGE, 100) == (101, TAGGED)
+
+
+@pytest.mark.parametrize(
+    ("fields", "cause"),
+    [
+        ({"tags": {"k": "v"}}, "tuple of pairs"),
+        ({"tags": ("ke", "va")}, "tuple of pairs"),
+        ({"tags": (("k", "1"), ("k", "2"))}, "different keys"),
+        ({"larger_than_bytes": 1.5}, "whole number"),
+        ({"smaller_than_bytes": 0}, "must exceed 0"),
+        ({"larger_than_bytes": 5, "smaller_than_bytes": 5}, "must exceed 5"),
+        ({"larger_than_bytes": 0, "abort_s": 1}, "only a prefix"),
+        ({"tags": TAGGED.tags, "expire_markers": True}, "only a prefix"),
+        ({"keep_noncurrent": -1}, "can keep 0 to"),
+    ],
+)
+def test_invalid_rule_is_refused(fields: dict[str, Any], cause: str) -> None:
+    with pytest.raises((BadRequest, TypeError), match=cause):
+        bucket_with(LifecycleRule(expire_s=1, **fields))
+
+
+def test_document_that_older_versions_read_has_no_selective_rule() -> None:
+    extra = extra_of(bucket_with(*RULES))
+    plain, placeholder = json.loads(extra["config"])["lifecycle"]
+    assert plain == {"expire_s": 9}
+    assert not LifecycleRule(**placeholder).expires_anything
+    assert bucket_in("b", extra).lifecycle == RULES
+    assert bucket_in("b", {"config": extra["config"]}).lifecycle == (RULES[1],)
+    assert bucket_in("b", extra | {"selective": "damaged"}).lifecycle == ()
+
+
+def test_rebuild_disables_the_rules_that_depend_on_lost_changes() -> None:
+    before = stored(bucket_with(*RULES))
+    after = rebuilt_record(before, 100.0)
+    assert [it.is_enabled for it in bucket_in("b", after.extra).lifecycle] == [False, True, True, True, False]
+    assert disables_rules(before) and not disables_rules(after)
+
+
+def test_size_limit_leaves_room_to_disable_the_rules() -> None:
+    with pytest.raises(BadRequest, match="too many lifecycle rules"):
+        for count in range(100):
+            rebuilt_record(stored(bucket_with(*[TAGGED] * count)), 100.0)
