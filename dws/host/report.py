@@ -20,6 +20,7 @@ class HostReport(Struct, frozen=True, kw_only=True):
         lost_seat: The id of the host's seat in etcd, if the member has voted and its data is gone.
         waiting_for: What keeps the coordinator on this host from finishing a change, if anything.
         keys_fingerprint: Equal on hosts whose key files have the same content.
+        is_up: True if the host has finished its start and its join, and its nodes are running.
     """
 
     host_id: str
@@ -29,3 +30,4 @@ class HostReport(Struct, frozen=True, kw_only=True):
     lost_seat: str = ""
     waiting_for: str = ""
     keys_fingerprint: str = ""
+    is_up: bool = False

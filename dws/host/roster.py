@@ -21,6 +21,8 @@ VOTERS: Final = 3
 _AGENT_OFFSET: Final = 3
 _ETCD_CLIENT_OFFSET: Final = 4
 _ETCD_PEER_OFFSET: Final = 5
+#: The port at which the hosts in --hosts find each other.
+DISCOVERY_OFFSET: Final = 6
 #: The first disk's two ports begin here, and those of the other disks follow.
 DISKS_OFFSET: Final = 10
 

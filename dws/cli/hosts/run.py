@@ -19,6 +19,7 @@ from dws.host.agent.output import print_line
 from dws.host.agent.wanted import gateway_settings
 from dws.host.directory import HostDirectory
 from dws.host.etcd.seats import own_entry
+from dws.host.joining.discovery import discover
 from dws.host.joining.join import join
 from dws.host.roster import DEFAULT_PORT, Roster
 from dws.protocol.public_names import LOCALHOST, public_names
@@ -45,8 +46,8 @@ Examples:
 def run(session: Session, /, rebuild: bool, pairs: tuple[str, ...]) -> int:
     """Run everything that this host needs.
 
-    An empty directory becomes a new cluster with its key file at DIR/keys, or joins one with --join. The host
-    runs until Ctrl-C or SIGTERM, and logs to standard output.
+    An empty directory becomes a new cluster with its key file at DIR/keys, or joins one with --join or
+    --hosts. The host runs until Ctrl-C or SIGTERM, and logs to standard output.
 
     --hostname, --https, the --acme options, --peers and the [config] table (except limits on disk and memory)
     apply to the whole cluster. Give them on any one host. They stay in force until a host gives a new value.
@@ -65,9 +66,9 @@ def run(session: Session, /, rebuild: bool, pairs: tuple[str, ...]) -> int:
     if not directory.roster_file.exists():
         check_new_host(directory, options, is_joining=bool(invitation))
     with lock_directory(directory.path):
+        log_to(sys.stdout, session.settings.get("log_level", session.flags.get("log_level")), "agent | ")
         roster = _found_or_join(directory, options, invitation)
         check_settings(directory, options, roster.settings)
-        log_to(sys.stdout, session.settings.get("log_level", session.flags.get("log_level")), "agent | ")
         try:
             agent = Agent(directory, options, roster)
             with interrupts.noted():
@@ -102,7 +103,14 @@ def _found_or_join(directory: HostDirectory, options: HostOptions, invitation: s
     port = options.port or DEFAULT_PORT
     if invitation:
         return join(directory, invitation, name=options.name, address=options.address, port=port)
-    return found(directory, options.name, options.address, port)
+    if saved:
+        return saved
+    if options.hosts:
+        if joined := discover(directory, options.hosts, name=options.name, bind=options.bind, port=port):
+            return joined
+    roster = found(directory, options.name, options.address, port)
+    print_line(f"founded a new cluster, because {directory.path} was empty")
+    return roster
 
 
 def _show(agent: Agent, directory: HostDirectory, options: HostOptions) -> None:

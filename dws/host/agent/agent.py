@@ -29,6 +29,7 @@ from dws.host.directory import HostDirectory
 from dws.host.disks import Disks
 from dws.host.etcd import seats
 from dws.host.etcd.upkeep import Upkeep
+from dws.host.joining.discovery import discovery_server
 from dws.host.report import HostReport
 from dws.host.roster import Host, HostState, Roster
 from dws.host.roster_store import RosterStore
@@ -64,7 +65,7 @@ class Agent:
         self._feed = RosterFeed(directory, saved, changes, self._disks, options.shared)
         self._provisioner = Provisioner(directory, self._keyring.keys.identity, options.provisions)
         self._is_provisioned = False
-        self._server: AgentServer | None = None
+        self._servers = ExitStack()
         self._bind = ""
         self._report = HostReport(host_id=self._host.id, version=dws.__version__, generation=0)
         self._stopping = threading.Event()
@@ -91,7 +92,7 @@ class Agent:
         with ExitStack() as stack:
             url, key = self._directory.balancers_url, self._keyring.key
             self._client = stack.enter_context(Client(url, key=key, timeout_s=_REQUEST_TIMEOUT_S))
-            stack.callback(self._close_server)
+            stack.enter_context(self._servers)
             stack.callback(self.nodes.stop)
             stack.callback(self._stopping.set)
             self._listen(_own_entry(self._directory, self._feed.roster))
@@ -140,19 +141,18 @@ class Agent:
         self.roster, self._host = roster, host
 
     def _listen(self, host: Host) -> None:
-        """Move the agent's server to the host's address."""
-        self._close_server()
-        bind = address(self._options.bind or host.address)
-        self._server = AgentServer(
-            self._directory, Address(bind, host.agent.port), lambda: self._report,
-            lambda: nullcontext(self._new_store()),
-        )  # fmt: skip
+        """Move the agent's servers to the host's address."""
+        self._servers.close()
+        directory, bind = self._directory, address(self._options.bind or host.address)
+        at = Address(bind, host.agent.port)
+        self._servers.callback(AgentServer(directory, at, lambda: self._report, self._open_store).close)
+        if hosts := self._options.hosts:
+            server = discovery_server(directory, hosts.secret, bind, host.port, self._open_store)
+            self._servers.callback(server.close)
         self._bind = bind
 
-    def _close_server(self) -> None:
-        server, self._server = self._server, None
-        if server is not None:
-            server.close()
+    def _open_store(self) -> nullcontext[RosterStore]:
+        return nullcontext(self._new_store())
 
     def _new_store(self) -> RosterStore:
         return RosterStore(self._client, self._keyring.keys, self._feed.roster)
@@ -174,7 +174,7 @@ class Agent:
         self._is_provisioned = is_provisioned
         self._report = HostReport(
             host_id=self._host.id, version=dws.__version__, generation=self.roster.generation,
-            nodes=self.nodes.reports(), lost_seat=lost_seat, waiting_for=waiting_for,
+            nodes=self.nodes.reports(), lost_seat=lost_seat, waiting_for=waiting_for, is_up=self._is_up,
         )  # fmt: skip
         seats.remove_former_seats(directory, seat)
 

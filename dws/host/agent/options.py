@@ -5,6 +5,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from dws.host.joining.host_list import HostList
 from dws.tenancy.provisioning import Provisions
 
 LOOPBACK: Final = "127.0.0.1"
@@ -35,4 +36,5 @@ class HostOptions(Struct, frozen=True, kw_only=True):
     nodes: dict[str, dict[str, object]] = {}
     config: dict[str, str] = {}
     shared: dict[str, str] = {}
+    hosts: HostList | None = None
     provisions: Provisions = Provisions()

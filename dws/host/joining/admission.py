@@ -33,9 +33,17 @@ def with_invitation(roster: Roster, secret: bytes, expires_at: float, now: float
 
 
 def admitted(roster: Roster, request: Redeem, now: float) -> Roster:
-    """Return the roster with the new host. That host may repeat its request until it is active."""
+    """Return the roster with the invited host, and with its invitation marked as used."""
     host_id = host_id_of(request.join_secret)
     invitation = _usable_invitation(roster, request.invitation_secret, host_id, now)
+    used = replace(invitation, used_by=host_id)
+    invitations = tuple(used if each == invitation else each for each in roster.invitations)
+    return replace(with_new_host(roster, request), invitations=invitations)
+
+
+def with_new_host(roster: Roster, request: Redeem) -> Roster:
+    """Return the roster with a host that may join. That host may repeat its request until it is active."""
+    host_id = host_id_of(request.join_secret)
     if (earlier := roster.host(host_id)) and earlier.state != HostState.JOINING:
         raise Refused(f"this host has joined before. {_if_reinstalled(earlier)}")
     others = roster.without_host(host_id)
@@ -46,9 +54,7 @@ def admitted(roster: Roster, request: Redeem, now: float) -> Roster:
         raise Refused(error)
     for other in others.hosts:
         _check_addresses(host, other)
-    used = replace(invitation, used_by=host_id)
-    invitations = tuple(used if each == invitation else each for each in roster.invitations)
-    return replace(roster.with_host(host), invitations=invitations)
+    return roster.with_host(host)
 
 
 def address_error(address: str, port: int) -> str | None:

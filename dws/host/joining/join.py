@@ -25,7 +25,7 @@ from dws.host.names import host_name
 from dws.host.roster import DEFAULT_PORT, Roster
 from dws.stores.store_directory import make_directory
 from patterns.address import Address, plain_host
-from patterns.zeromq.curve import KeyPair, dial
+from patterns.zeromq.curve import KeyPair, Secure, dial
 from patterns.zeromq.handshake import Handshake, look
 
 _HANDSHAKE_TIMEOUT_S: Final = 3.0
@@ -45,14 +45,22 @@ def join(
     invitation = Invitation.parse(invitation_text)
     if roster := _earlier_roster(directory, invitation):
         return roster
+    request = join_request(directory, name, address, port, invitation.secret)
+    attempt = partial(_redeem_at, z85.encode(invitation.cluster_key), request)
+    return save_welcome(directory, _first_welcome(invitation.agents, attempt, timeout_s))
+
+
+def join_request(directory: HostDirectory, name: str, address: str, port: int, secret: bytes = b"") -> Redeem:
+    """Return the request to join, with an invitation's `secret`. The directory can then no longer found."""
     if error := address_error(address or "localhost", port):
         raise ConfigError(error)
-    request = Redeem(
+    return Redeem(
         name=host_name(name), may_rename=not name, address=plain_host(address), port=port,
-        invitation_secret=invitation.secret, join_secret=_join_secret(directory),
+        invitation_secret=secret, join_secret=_join_secret(directory),
     )  # fmt: skip
-    attempt = partial(_redeem_at, z85.encode(invitation.cluster_key), request)
-    welcome = _first_welcome(invitation.agents, attempt, timeout_s)
+
+
+def save_welcome(directory: HostDirectory, welcome: Welcome) -> Roster:
     ClusterKeys.parse(welcome.key_file, "the cluster's reply").save(directory.keys)
     directory.save_roster(welcome.roster)
     return welcome.roster
@@ -110,11 +118,15 @@ def _redeem_at(cluster_key: bytes, request: Redeem, agent: Address) -> Welcome:
     handshake = look(agent.host, agent.port, cluster_key, secure, _HANDSHAKE_TIMEOUT_S)
     if handshake in (Handshake.OTHER_SERVER, Handshake.HAS_NO_KEYS):
         raise WrongCluster(f"the invitation is for another cluster than the one at {agent}")
-    reply = None
-    if handshake is Handshake.GOOD:
-        request = replace(request, address=request.address or address_towards(agent))
-        with listening(request.address, port_range(request.port)):
-            reply = ask({agent: request}, secure, _REPLY_TIMEOUT_S).get(agent)
+    if handshake is not Handshake.GOOD:
+        raise Unreachable(f"{agent} does not answer")
+    return ask_to_join(agent, secure, replace(request, address=request.address or address_towards(agent)))
+
+
+def ask_to_join(agent: Address, secure: Secure, request: Redeem) -> Welcome:
+    """Send the request while this host's ports are open for the cluster's test. Raises DwsError."""
+    with listening(request.address, port_range(request.port)):
+        reply = ask({agent: request}, secure, _REPLY_TIMEOUT_S).get(agent)
     if isinstance(reply, Failure):
         raise from_code(reply.code, reply.text)
     if not isinstance(reply, Welcome):

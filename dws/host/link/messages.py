@@ -1,6 +1,7 @@
 """The messages on an agent's port, which are JSON in the frames of `patterns.request_reply`.
 
 Anyone who knows the cluster's public key may send `Redeem`. All other requests need the node key.
+The discovery port answers `GetRoster` and `Redeem`, but only with the key from the cluster secret.
 """
 
 from typing import Final

@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 
 import msgspec
 import pytest
@@ -14,6 +15,8 @@ from dws.auth.keys import ClusterKeys
 from dws.errors import DwsError, NotAllowed, Refused, TimedOut, WrongCluster
 from dws.host.agent.server import AgentServer
 from dws.host.directory import HostDirectory
+from dws.host.joining import discovery
+from dws.host.joining.host_list import HostList
 from dws.host.joining.inviting import invite
 from dws.host.joining.join import join
 from dws.host.joining.network import listening
@@ -218,3 +221,33 @@ def test_rotation_that_fails_on_one_host_can_be_repeated(hosts, monkeypatch, fai
         hosts.rotate()
     hosts.rotate()
     assert ClusterKeys.load(file) == hosts.keys
+
+
+@pytest.fixture
+def listed(hosts):
+    """Open the discovery port of the first host, and return the list of a second host."""
+    first, secret = hosts.directory(1), "s" * 32
+    first.save_roster(hosts.roster)
+    with closing(
+        discovery.discovery_server(first, secret, hosts.address(1), PORT, lambda: nullcontext(hosts))
+    ):
+        yield HostList(hosts.address(2), (hosts.address(1),), secret)
+
+
+def test_listed_host_joins_again_only_after_its_predecessor_is_removed(hosts, listed, monkeypatch):
+    monkeypatch.setattr(discovery, "_ASK_S", HANG_S)
+    discover = partial(discovery.discover, hosts=listed, name="h2", bind="", port=PORT, timeout_s=0)
+    lost = discover(hosts.directory(2)).named("h2")
+    with pytest.raises(TimedOut, match="dws host remove h2"):
+        discover(hosts.directory(3))
+    hosts.change(lambda roster: roster.without_host(lost.id))
+    assert discover(hosts.directory(3)).named("h2").id != lost.id
+    assert ClusterKeys.load(hosts.directory(3).keys) == hosts.keys
+
+
+def test_host_with_another_secret_neither_joins_nor_founds(hosts, listed, monkeypatch):
+    monkeypatch.setattr(discovery, "_ASK_S", 0.3)
+    mistyped = replace(listed, secret="t" * 32)
+    with pytest.raises(TimedOut, match="the same DWS_HOSTS, DWS_CLUSTER_SECRET"):
+        discovery.discover(hosts.directory(2), mistyped, name="h2", bind="", port=PORT, timeout_s=0)
+    assert len(hosts.roster.hosts) == 1 and not hosts.directory(2).path.exists()
