@@ -14,8 +14,11 @@ from dws.protocol.names import normalize_prefix, site_name_error
 from dws.tenancy.records import ROOT
 from patterns.address import bracketed
 
-NEW_BUCKET_RULE: Final = "3 to 63 lowercase letters and digits, with hyphens or single dots between them"
-_NEW_BUCKET: Final = re.compile(r"(?!.*\.\.)[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
+NEW_BUCKET_RULE: Final = (
+    "3 to 63 lowercase letters and digits, with hyphens or single dots between them, and must not look like"
+    " an IP address"
+)
+_NEW_BUCKET: Final = re.compile(r"(?!.*(\.\.|\.-|-\.)|\d+(\.\d+){3}$)[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
 _BUCKET_MAX_BYTES: Final = 255
 _KEY_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
 #: An id must not contain the separators of an S3 signature or of a bearer token.

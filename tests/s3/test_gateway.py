@@ -201,7 +201,7 @@ def test_an_access_key_ends_with_its_time_or_its_secret_and_cannot_be_widened() 
 
 def test_other_web_sites_write_only_where_signatures_count() -> None:
     for line in ("PUT /own/a", "POST /own?delete", "OPTIONS /own/a"):
-        wire = signed(line, {"origin": "https://other.example"})
+        wire = signed(line, {"origin": "https://other.example", "access-control-request-method": "PUT"})
         without, with_keys = Visit(wire, None), Visit(wire)
         assert (without.code, with_keys.code) == ("AccessDenied", "")
         assert b"allow-origin" in with_keys.answer and b"allow-origin" not in without.answer

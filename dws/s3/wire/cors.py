@@ -50,13 +50,13 @@ def response_headers(
 
 
 def preflight_headers(rules: Sequence[CorsRule], fields: Mapping[str, str]) -> Headers:
-    """Return the headers that answer an OPTIONS request. Raises S3Error if the bucket's rules forbid it."""
-    if not rules:
-        return [*_OPEN_PREFLIGHT]
+    """Return the headers that answer an OPTIONS request. Raises S3Error unless it is an allowed preflight."""
     method = fields.get("access-control-request-method", "")
     asked = fields.get("access-control-request-headers", "").lower().replace(",", " ").split()
     if not (method and fields.get("origin")):
         raise S3Error("BadRequest", "a preflight request needs Origin and Access-Control-Request-Method")
+    if not rules:
+        return [*_OPEN_PREFLIGHT]
     if len(asked) > _ASKED_MAX or not all(map(TOKEN.fullmatch, asked)):
         raise S3Error(
             "BadRequest", f"Access-Control-Request-Headers must list up to {_ASKED_MAX} header names"

@@ -46,7 +46,12 @@ def target_of(exchange: Exchange, host_bucket: str) -> Target:
 
 def _parse_query(text: str) -> dict[str, str]:
     pairs = parse_qsl(text, keep_blank_values=True, errors="strict", max_num_fields=_PARAMETERS_MAX)
-    if len(query := dict(pairs)) < len(pairs):
+    query = dict(pairs)
+    if query.get("events", "").startswith("s3:"):
+        # This is MinIO's ListenBucketNotification. With any other error code, mc also cancels its copying.
+        text = "listening for bucket events is not supported; run `mc mirror` without --watch, on a timer"
+        raise S3Error("NotImplemented", text)
+    if len(query) < len(pairs):
         raise S3Error("InvalidArgument", "the query string contains a duplicate parameter")
     return query
 
