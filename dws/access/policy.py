@@ -8,7 +8,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from dws.access.principal import Action, FrontEnd, Principal
-from dws.access.visibility import Visibility, stored_visibility, visibility
+from dws.access.visibility import Visibility, is_listable, stored_visibility, visibility
 from dws.protocol.names import RESERVED_PREFIX
 from dws.protocol.releases import DEPLOY
 from dws.tenancy.config import DEFAULTS, ClusterConfig, is_in_site, top_folder
@@ -60,7 +60,7 @@ def decide(
 def decide_for_any(principal: Principal, action: Action, bucket: str, config: ClusterConfig) -> Denial | None:
     """Return None if an action is allowed in at least a part of a bucket."""
     folder = f"/{bucket}/"
-    opened = (folder + prefix for prefix in config.buckets.get(bucket, DEFAULTS).public_prefixes)
+    opened = (folder + prefix for prefix in config.buckets.get(bucket, DEFAULTS).opened_prefixes)
     for part in opened if principal.is_anonymous else principal.prefixes(action):
         if part.startswith(folder) and not decide(principal, action, part, config):
             return None
@@ -93,8 +93,11 @@ def _is_open(principal: Principal, action: Action, name: str, config: ClusterCon
     if principal.front_end is FrontEnd.HTTP:
         return visibility(config, name).is_open
     # A signed S3 request bypasses site passwords, so it needs a grant even for a public object.
-    is_unsigned_get = principal.front_end is FrontEnd.S3 and principal.is_anonymous and action is Action.READ
-    return is_unsigned_get and visibility(config, name) is Visibility.PUBLIC
+    if principal.front_end is not FrontEnd.S3 or not principal.is_anonymous:
+        return False
+    if action is Action.LIST:
+        return is_listable(config, name)
+    return visibility(config, name) is Visibility.PUBLIC
 
 
 def _decide_without_keys(

@@ -40,6 +40,13 @@ def stored_visibility(buckets: Mapping[str, Bucket], name: str) -> Visibility:
     return Visibility.PRIVATE if is_private else Visibility.UNDECIDED
 
 
+def is_listable(config: ClusterConfig, name: str) -> bool:
+    """Return True if a bucket's policy or ACL lets anyone list the pages that start with `name` over S3."""
+    folder, _, key = name[1:].partition("/")
+    is_granted = key.startswith(config.buckets.get(folder, DEFAULTS).listable_prefixes)
+    return is_granted and visibility(config, name) is not Visibility.CLOSED
+
+
 def published_at(config: ClusterConfig, folder: str) -> list[str]:
     """Return the domains on which anyone can read at least a part of a folder. `/` means top-level files."""
     hosts = []

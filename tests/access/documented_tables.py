@@ -35,7 +35,7 @@ def key_with(front_end=S3, **grants):
 #: Each row has its label, front end, action, name below /b/, and the arguments of `config_with`.
 ROWS = [
     ("Read or list private files over HTTP or S3", HTTP, Action.READ, "f", PRIVATE),
-    ("List a public bucket over S3, or read it with a signature", S3, Action.LIST, "", PUBLIC),
+    ("List or read a public bucket over S3, with a signature", S3, Action.LIST, "", PUBLIC),
     ("Read and share files and their history in the console", CONSOLE, Action.READ, "f", PRIVATE),
     ("Store and remove files and unlocked S3 versions", HTTP, Action.WRITE, "f", PUBLIC),
     ("… in a private bucket, over S3", S3, Action.WRITE, "f", PRIVATE),

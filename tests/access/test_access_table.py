@@ -27,7 +27,7 @@ from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 
-#: plain: a folder without settings. domain: private, with a domain. policy: a policy opens `a/`.
+#: plain: a folder without settings. domain: private, with a domain. policy: a policy opens and lists `a/`.
 #: setting: public, but in the balancer's `private` setting. locked: private, with Object Lock.
 #: own: created through S3 by a key that is not an admin key.
 #: reused: removed and created again since the credential was made.
@@ -54,7 +54,11 @@ HOLD = "<LegalHold><Status>{}</Status></LegalHold>"
 STATEMENT = {
     "Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Resource": "arn:aws:s3:::BUCKET/a/*",
 }  # fmt: skip
-POLICY = json.dumps({"Statement": [STATEMENT]})
+LISTING = STATEMENT | {
+    "Action": "s3:ListBucket", "Resource": "arn:aws:s3:::BUCKET",
+    "Condition": {"StringEquals": {"s3:prefix": "a/"}},
+}  # fmt: skip
+POLICY = json.dumps({"Statement": [STATEMENT, LISTING]})
 
 
 def lock_headers(mode):
@@ -106,6 +110,8 @@ REQUESTS = {
     "s3 GET /BUCKET?location": "",
     "s3 GET /BUCKET": "",
     "s3 GET /BUCKET?prefix=a%2F": "",
+    "s3 GET /BUCKET?versions&prefix=a%2F": "",
+    "s3 GET /BUCKET//a/f": "",
     "s3 GET /BUCKET?versioning": "",
     "s3 PUT /BUCKET/s3": "x",
     "s3 PUT /BUCKET/a/s3": "x",

@@ -14,7 +14,7 @@ _TABLE = re.compile(r"(<!-- generated: operations -->\n)(?:\|.*\n)*")
 def rows() -> Iterator[tuple[str, str, str]]:
     """Yield the name of each operation, whether it is supported, and a note."""
     for operation in OPERATIONS.values():
-        anonymous = "Needs no signature in a public bucket." if operation.allows_anonymous else ""
+        anonymous = "A policy or ACL can allow it without a signature." if operation.allows_anonymous else ""
         yield from (
             (name, "Yes", f"{operation.note} {anonymous}".strip()) for name in operation.names.split()
         )

@@ -3,7 +3,7 @@
 import pytest
 
 from dws.access.visibility import Visibility, visibility
-from dws.s3.operations.policies import public_prefixes
+from dws.s3.operations.policies import public_access
 from dws.s3.wire.errors import S3Error
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import Bucket
@@ -23,7 +23,9 @@ READ = {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Resource
         ({"Action": "s3:GetBucketLocation"}, "NotImplemented"),
         ({"Effect": "Deny"}, "NotImplemented"),
         ({"Principal": {"AWS": "arn:aws:iam::1:root"}}, "NotImplemented"),
-        ({"Action": ["s3:GetObject", "s3:ListBucket"]}, "NotImplemented"),
+        ({"Action": ["s3:GetObject", "s3:ListBucket"]}, "MalformedPolicy"),
+        ({"Action": ["s3:GetObject", "s3:PutObject"]}, "NotImplemented"),
+        ({"Condition": {"StringEquals": {"s3:prefix": "a/"}}}, "NotImplemented"),
         ({"Action": "s3:*"}, "NotImplemented"),
         ({"Condition": {"IpAddress": {"aws:SourceIp": "192.0.2.0/24"}}}, "NotImplemented"),
         ({"NotResource": f"{ARN}/secret/*"}, "NotImplemented"),
@@ -42,9 +44,35 @@ READ = {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Resource
 def test_statements(change: dict, result: list[str] | str) -> None:
     for statement in (READ | change, [READ | change]):
         try:
-            assert public_prefixes({"Version": "2012-10-17", "Statement": statement}, "b") == result
+            access = public_access({"Version": "2012-10-17", "Statement": statement}, "b")
+            assert (list(access.readable), access.listable) == (result, ())
         except S3Error as error:
             assert error.code == result
+
+
+@pytest.mark.parametrize(
+    ("condition", "result"),
+    [
+        ({}, ("",)),
+        ({"StringEquals": {"s3:prefix": ["a/", "b"]}}, ("a/", "b")),
+        ({"StringLike": {"s3:prefix": "a/*"}}, ("a/",)),
+        ({"StringEquals": {"s3:prefix": "*"}}, "NotImplemented"),
+        ({"StringEquals": {"s3:prefix": []}}, "NotImplemented"),
+        ({"StringLike": {"s3:prefix": "*/a/*"}}, "NotImplemented"),
+        ({"StringNotEquals": {"s3:prefix": "a/"}}, "NotImplemented"),
+        ({"StringEquals": {"s3:prefix": "", "s3:delimiter": "/"}}, "NotImplemented"),
+        ({"StringLike": {"s3:prefix": "*"}, "Bool": {"aws:SecureTransport": "true"}}, "NotImplemented"),
+        ({"StringEquals": {"s3:prefix": 1}}, "MalformedPolicy"),
+        (None, "NotImplemented"),
+    ],
+    ids=ascii,
+)
+def test_condition_limits_a_listing_or_is_refused(condition: object, result: tuple[str, ...] | str) -> None:
+    statement = READ | {"Action": "s3:ListBucket", "Resource": ARN, "Condition": condition}
+    try:
+        assert public_access({"Statement": statement}, "b") == ((), result)
+    except S3Error as error:
+        assert error.code == result
 
 
 @pytest.mark.parametrize(
@@ -52,7 +80,7 @@ def test_statements(change: dict, result: list[str] | str) -> None:
 )
 def test_a_policy_without_the_right_shape(policy: dict) -> None:
     with pytest.raises(S3Error) as caught:
-        public_prefixes(policy, "b")
+        public_access(policy, "b")
     assert caught.value.code == "MalformedPolicy"
 
 

@@ -99,7 +99,8 @@ def test_acl_policy_and_command_are_one_setting(cluster: KeyedCluster, s3: Api) 
         acl = s3.get_bucket_acl()
         s3.put_bucket_acl(AccessControlPolicy={"Grants": acl["Grants"], "Owner": acl["Owner"]})
         assert (statuses(cluster, f"{s3.bucket}/a"), views(s3)) == ((200, 200), (True, True))
-        assert json.loads(s3.get_bucket_policy()["Policy"]) == json.loads(policy(s3.bucket))
+        statements = json.loads(s3.get_bucket_policy()["Policy"])["Statement"]
+        assert statements[:1] == json.loads(policy(s3.bucket))["Statement"]
         assert cluster.admin.bucket(s3.bucket).public
         make_private()
         assert (statuses(cluster, f"{s3.bucket}/a"), views(s3)) == ((403, 401), (False, False))

@@ -61,4 +61,4 @@ class ControlAllowance:
 
 
 def _is_closed(bucket: Bucket) -> bool:
-    return bucket.public is False and not bucket.public_prefixes
+    return bucket.public is False and not bucket.opened_prefixes

@@ -301,6 +301,8 @@ def _print_settings(session: Session, client: "Client", name: str, shows_site: b
     )
     if info.published_at and not info.public:
         output.say(f"it is published at {', '.join(info.published_at)}, where anyone can read it")
+    for listing in _listing_texts(info):
+        output.say(output.printable(listing))
     period = {"off": "no history", "forever": "its history forever"}.get(
         text := bucket_retention.history_text(info)
     )
@@ -344,11 +346,15 @@ def _quota_text(info: "BucketInfo") -> str:
 
 def _readers_text(info: "BucketInfo", keys: "list[AccessKey]") -> str:
     if info.public:
-        return "anyone"
+        return "; ".join(["anyone", *_listing_texts(info)])
     hosts, names = ", ".join(info.published_at), ", ".join(_reading_keys(info, keys))
     parts = [f"anyone in /{info.name}/{prefix}*" for prefix in settings_of(info).public_prefixes]
     parts += [f"anyone, published at {hosts}"] * bool(hosts) + [f"keys {names}"] * bool(names)
-    return "; ".join(parts) or "nobody yet"
+    return "; ".join(parts + _listing_texts(info)) or "nobody yet"
+
+
+def _listing_texts(info: "BucketInfo") -> list[str]:
+    return [f"anyone can list /{info.name}/{prefix}*" for prefix in settings_of(info).listable_prefixes]
 
 
 def _document(info: "BucketInfo", keys: "list[AccessKey]") -> dict[str, object]:
@@ -365,5 +371,6 @@ def _document(info: "BucketInfo", keys: "list[AccessKey]") -> dict[str, object]:
         "removed": _is_removed(info),
         "site": bool(settings_of(info).is_site),
         "public_prefixes": list(settings_of(info).public_prefixes),
+        "listable_prefixes": list(settings_of(info).listable_prefixes),
         "tags": dict(settings_of(info).tags),
     } | bucket_retention.settings_json(info)

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from dws.access.principal import Action
-from dws.access.visibility import published_at, visibility
+from dws.access.visibility import is_listable, published_at, visibility
 from dws.console.api.call import Call, Document
 from dws.console.requests.parameters import Parameters
 from dws.errors import NotConfigured
@@ -63,13 +63,15 @@ def folder_document(call: Call, folder: str) -> Document:
     """Describe the settings that apply to the files in a folder, or to one file."""
     config = call.services.watch.config
     bucket = folder_of(folder)
-    policy, opened = history_of(config.buckets, bucket), config.buckets.get(bucket, DEFAULTS).public_prefixes
+    policy, settings = history_of(config.buckets, bucket), config.buckets.get(bucket, DEFAULTS)
+    inner = (name for it in settings.listable_prefixes if (name := f"/{bucket}/{it}").startswith(folder))
     return {
         "path": folder,
         "may_write": call.caller.may(Action.WRITE, folder),
         "public": visibility(config, folder).is_open,
         "published_at": published_at(config, folder),
-        "public_prefixes": [it for it in opened if f"/{bucket}/{it}".startswith(folder)],
+        "public_prefixes": [it for it in settings.public_prefixes if f"/{bucket}/{it}".startswith(folder)],
+        "listable": any(is_listable(config, name) for name in (folder, *inner)),
         "history_s": _period(policy),
         "is_versioned": policy.versioning == ENABLED,
     }

@@ -69,7 +69,7 @@ class Authenticator:
         """Verify the signature of a request's head, or of its form. Raises S3Error or DwsError."""
         signature = _form_signature(form.fields) if form else _head_signature(exchange, target)
         if signature is None:
-            if exchange.method not in READS or not (target.key or "location" in target.query):
+            if exchange.method not in READS or not target.bucket:
                 raise S3Error("AccessDenied", NOT_SIGNED)
             return Authenticated(Permissions(await self.current_config(), _ANONYMOUS), UNSIGNED_PAYLOAD, None)
         config = await self.current_config()

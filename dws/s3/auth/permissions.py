@@ -12,9 +12,9 @@ from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import Bucket
 
 NOT_SIGNED: Final = (
-    "the request is not signed. A listing or a write always needs a signature, and so does a read unless the"
-    " object was made public with `dws bucket set --public` or a bucket policy. Create an access key with"
-    " `dws access-key create`; a cluster without authentication keys accepts any access key"
+    "the request is not signed. Without a signature, you can only read public objects, and list what a bucket"
+    " policy or ACL lets everyone list. Create an access key with `dws access-key create`; a cluster without"
+    " authentication keys accepts any access key"
 )
 
 
@@ -38,9 +38,9 @@ class Permissions(Struct, frozen=True):
     def allows(self, action: Action, bucket: str) -> bool:
         return not decide(self.principal, action, f"/{bucket}/", self.config)
 
-    def allows_part_of(self, bucket: str) -> bool:
-        """Return True if the sender may read at least some objects of the bucket."""
-        return not decide_for_any(self.principal, Action.READ, bucket, self.config)
+    def allows_part_of(self, bucket: str, action: Action = Action.READ) -> bool:
+        """Return True if the action is allowed for at least some objects of the bucket."""
+        return not decide_for_any(self.principal, action, bucket, self.config)
 
     def check_part_of(self, action: Action, bucket: str) -> None:
         _enforce(decide_for_any(self.principal, action, bucket, self.config))

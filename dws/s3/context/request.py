@@ -17,6 +17,7 @@ from dws.s3.auth.authentication import Authenticated
 from dws.s3.wire.bodies import Body, RawBody
 from dws.s3.wire.checksums import BodyCheck
 from dws.s3.wire.form_parser import Form
+from dws.s3.wire.names import normalize_key
 from dws.s3.wire.signatures import joined
 from dws.s3.wire.targets import Target, headers_in
 from dws.s3.wire.version_ids import parse_id
@@ -38,16 +39,18 @@ class S3Request:
         self.exchange = exchange
         self.id = request_id
         self.method = exchange.method
-        self.bucket, self.key, self.query, self.is_virtual = target
+        self.bucket, sent_key, self.query, self.is_virtual = target
+        self.key = normalize_key(sent_key)
         self.permissions, self._payload, self._chain = sender
         self.sender, self.form = self.permissions.principal, form
         writes = self.method not in READS
         if self.key:
             self.permissions.check(Action.WRITE if writes else Action.READ, self.bucket, self.key)
-        elif self.bucket or writes:
+        elif writes:
             # A PUT may be a CreateBucket of an existing bucket, which changes nothing.
-            action = Action.WRITE if writes and self.method != "PUT" else Action.READ
-            self.permissions.check_part_of(action, self.bucket)
+            self.permissions.check_part_of(Action.READ if self.method == "PUT" else Action.WRITE, self.bucket)
+        elif self.bucket and not self.permissions.allows_part_of(self.bucket, Action.LIST):
+            self.permissions.check_part_of(Action.READ, self.bucket)
         self.headers = _effective_headers(exchange.headers, self.query) if form is None else form.headers()
         self._raw_body = raw_body
 

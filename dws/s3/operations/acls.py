@@ -8,11 +8,12 @@ from collections.abc import Mapping
 from typing import Final
 from xml.etree.ElementTree import Element
 
+from dws.access.principal import Action
 from dws.access.visibility import Visibility
 from dws.s3.context.request import S3Request
 from dws.s3.context.responses import ACCOUNT, OWNER, OWNER_ID, respond_xml
 from dws.s3.context.storage import Storage
-from dws.s3.operations.visibility import make_private, publish
+from dws.s3.operations.visibility import PUBLIC_READ, make_private, publish
 from dws.s3.wire.errors import S3Error
 from dws.s3.wire.xml import SETTINGS_MAX_BYTES, children, element, fields, parse_document
 
@@ -35,11 +36,21 @@ async def get_bucket_acl(storage: Storage, request: S3Request) -> None:
 
 
 async def put_bucket_acl(storage: Storage, request: S3Request) -> None:
-    if await _is_public_acl(request):
-        await publish(storage, request, [""])
-    else:
+    if not await _is_public_acl(request):
         await make_private(storage, request)
+    elif not _restates_public(request):
+        await publish(storage, request, PUBLIC_READ)
     request.respond(200)
+
+
+def _restates_public(request: S3Request) -> bool:
+    """Return True if a public ACL only confirms that a bucket is public, and must not open its listing.
+
+    GetBucketAcl reports READ for every public bucket, and tools write that document back. A sender who may
+    not change the bucket's visibility can also confirm it with a header.
+    """
+    may_change = request.permissions.allows(Action.CHANGE_VISIBILITY, request.bucket)
+    return bool(request.settings.public) and not (may_change and _parse_headers(request.headers))
 
 
 async def get_object_acl(storage: Storage, request: S3Request) -> None:

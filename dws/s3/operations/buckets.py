@@ -16,7 +16,7 @@ from dws.s3.context.storage import Storage
 from dws.s3.operations.acls import asks_for_public
 from dws.s3.operations.bucket_settings import change_settings, retry_conflicts
 from dws.s3.operations.tagging import replace_bucket_tags
-from dws.s3.operations.visibility import publish
+from dws.s3.operations.visibility import PUBLIC_READ, publish
 from dws.s3.wire.arguments import parse_count, parse_token, token_after
 from dws.s3.wire.errors import S3Error
 from dws.s3.wire.names import BUCKETS, PARTS, UPLOADS, check_new_bucket
@@ -92,7 +92,7 @@ async def create_bucket(storage: Storage, request: S3Request) -> None:
     if is_new and tags:
         await replace_bucket_tags(storage, request, tags)
     if is_new and wants_public and permissions.allows(Action.CHANGE_VISIBILITY, bucket):
-        await publish(storage, request, [""])
+        await publish(storage, request, PUBLIC_READ)
     settings = (await storage.current_config()).bucket(bucket) or Bucket(bucket)
     if lock is not None and settings.object_lock is None:
         raise _exists(
@@ -124,6 +124,7 @@ async def _create_private(storage: Storage, request: S3Request, lock: LockSettin
 
 
 async def head_bucket(storage: Storage, request: S3Request) -> None:
+    request.permissions.check_part_of(Action.LIST, request.bucket)
     await storage.require_bucket(request.bucket)
     request.respond(200, [("x-amz-bucket-region", storage.region)] if storage.region else [])
 

@@ -20,7 +20,7 @@ from dws.s3.wire.checksums import asked_checksum, checksum_xml, new_hash, typed_
 from dws.s3.wire.conditions import check_source
 from dws.s3.wire.errors import S3Error
 from dws.s3.wire.metadata import ETAG, NOT_COPIED, Metadata, checksums_of, copied_metadata, etag_of
-from dws.s3.wire.names import check_bucket, name_of
+from dws.s3.wire.names import check_bucket, name_of, normalize_key
 from dws.s3.wire.part_layout import PART_CHECKSUMS, PART_SIZES
 from dws.s3.wire.tags import sent_tags, stored_tags
 from dws.s3.wire.version_ids import LATEST, id_of, parse_id
@@ -119,6 +119,7 @@ async def source_of(storage: Storage, request: S3Request) -> CopySource:
     except UnicodeError:
         raise S3Error("InvalidArgument", f"{COPY_SOURCE} is not valid UTF-8") from None
     check_bucket(bucket)
+    key = normalize_key(key)
     request.permissions.check(Action.READ, bucket, key)
     version = parse_id(unquote(version_id))
     try:

@@ -21,7 +21,7 @@ from dws.s3.context.responses import respond_xml
 from dws.s3.context.storage import Storage
 from dws.s3.wire.conditions import UNCONDITIONAL, WriteCondition, sent_condition, version_to_replace
 from dws.s3.wire.errors import S3Error, s3_error
-from dws.s3.wire.names import name_of
+from dws.s3.wire.names import name_of, normalize_key
 from dws.s3.wire.version_ids import DELETE_MARKER, LATEST, VERSION_ID, format_id, no_such_version, parse_id
 from dws.s3.wire.xml import element, fields, malformed, parse
 from dws.tenancy.records import ENABLED
@@ -39,12 +39,16 @@ class _Deletion(Struct):
         marker_id: The id of the delete marker that was added or deleted, if any.
     """
 
-    key: str
+    sent_key: str
     version_id: str | None
     condition: WriteCondition
     step: Step | None = None
     marker_id: str | None = None
     error: S3Error | None = None
+
+    @property
+    def key(self) -> str:
+        return normalize_key(self.sent_key)
 
 
 async def delete_object(storage: Storage, request: S3Request) -> None:
@@ -140,7 +144,7 @@ def _keep_guards(request: S3Request, decided: Sequence[_Deletion], pending: Sequ
 
 
 def _result_xml(deletion: _Deletion) -> str:
-    named, marker_id = fields(Key=deletion.key, VersionId=deletion.version_id), deletion.marker_id
+    named, marker_id = fields(Key=deletion.sent_key, VersionId=deletion.version_id), deletion.marker_id
     if deletion.error is not None:
         return element("Error", named, fields(Code=deletion.error.code, Message=str(deletion.error)))
     marker = fields(DeleteMarker=True, DeleteMarkerVersionId=marker_id) if marker_id else ""

@@ -1,29 +1,21 @@
 """ListObjects and ListObjectsV2. A response normally takes one balancer request."""
 
-from typing import NamedTuple
-
 from dws.errors import OverBound
 from dws.protocol.limits import NAME_MAX_BYTES
 from dws.protocol.messages import Listing, Record
 from dws.protocol.namespace import OBJECTS
+from dws.s3.auth.anonymous import listable_records
 from dws.s3.context.request import S3Request
 from dws.s3.context.responses import OWNER, respond_xml
 from dws.s3.context.storage import Storage
+from dws.s3.operations.listing_scan import ListingRange, scan
 from dws.s3.wire.arguments import key_encoder, limit_of, parse_token, token_after
 from dws.s3.wire.errors import S3Error
 from dws.s3.wire.metadata import etag_of
 from dws.s3.wire.names import key_of, span_of
 from dws.s3.wire.storage_classes import listed_class
 from dws.s3.wire.xml import element, escaped, fields, timestamp
-
-
-class ListingRange(NamedTuple):
-    """What a listing request selects. `prefix` and `after` are page names."""
-
-    prefix: str
-    after: str
-    delimiter: str
-    limit: int
+from dws.sdk.paging import pages_of
 
 
 async def list_objects(storage: Storage, request: S3Request) -> None:
@@ -54,19 +46,20 @@ def requested_range(request: S3Request, after: str) -> ListingRange:
     """Return the range of a listing that continues after the object key `after`. Raises S3Error."""
     query = request.query
     limit, delimiter = limit_of(query, "max-keys"), query.get("delimiter", "")
-    if delimiter.endswith(" ") or len(delimiter) > NAME_MAX_BYTES:
-        # A trailing space would match the space that is appended to the name of a folder marker.
-        text = f"the delimiter must not end in a space or be longer than {NAME_MAX_BYTES:,} characters"
-        raise S3Error("InvalidArgument", text)
+    if len(delimiter) > NAME_MAX_BYTES:
+        raise S3Error("InvalidArgument", f"the delimiter is too long (limit: {NAME_MAX_BYTES:,} characters)")
     return ListingRange(*span_of(request.bucket, query.get("prefix", ""), after), delimiter, limit)
 
 
 async def list_page(storage: Storage, request: S3Request, after: str) -> tuple[Listing, str | None]:
     """Return one batch of an S3 listing and, if more results follow, its last object key or folder."""
     bucket = request.bucket
-    prefix, after, delimiter, limit = requested_range(request, after)
-    listing = Listing([], False)
-    if limit and len(prefix) <= NAME_MAX_BYTES:
+    prefix, after, delimiter, limit = wanted = requested_range(request, after)
+    if not limit or len(prefix) > NAME_MAX_BYTES:
+        listing = Listing([], False)
+    elif request.sender.is_anonymous or wanted.needs_scan:
+        listing = await _scanned_page(storage, request, wanted)
+    else:
         try:
             # Releases are hidden, so that `aws s3 sync --delete` does not remove them.
             listing = await storage.client.listing(
@@ -77,6 +70,20 @@ async def list_page(storage: Storage, request: S3Request, after: str) -> tuple[L
     if not (listing.records or listing.folders):
         await storage.require_bucket(bucket)
     return listing, key_of(bucket, listing.last) if listing.more else None
+
+
+async def _scanned_page(storage: Storage, request: S3Request, wanted: ListingRange) -> Listing:
+    pager = pages_of(storage.client, wanted.prefix, OBJECTS, after=wanted.after)
+
+    async def next_records() -> list[Record]:
+        records = await pager.next_records()
+        if request.sender.is_anonymous:
+            return await listable_records(storage.link, request.permissions, records)
+        return records
+
+    entries, more = await scan(request.bucket, wanted, pager, next_records)
+    folders = [it for it in entries if isinstance(it, str)]
+    return Listing([it for it in entries if not isinstance(it, str)], more, folders)
 
 
 def head_xml(request: S3Request, is_truncated: bool) -> str:

@@ -8,14 +8,8 @@ from dws.protocol.namespace import OBJECTS
 from dws.s3.context.request import S3Request
 from dws.s3.context.responses import OWNER, respond_xml
 from dws.s3.context.storage import Storage
-from dws.s3.operations.listing import (
-    ListingRange,
-    folder_xml,
-    head_xml,
-    list_page,
-    object_xml,
-    requested_range,
-)
+from dws.s3.operations.listing import folder_xml, head_xml, list_page, object_xml, requested_range
+from dws.s3.operations.listing_scan import ListingRange, scan
 from dws.s3.wire.arguments import key_encoder
 from dws.s3.wire.errors import S3Error
 from dws.s3.wire.names import key_of
@@ -37,7 +31,8 @@ async def list_versions(storage: Storage, request: S3Request) -> None:
     if id_marker and not marker:
         raise S3Error("InvalidArgument", "version-id-marker requires a key-marker")
     if request.settings.versioning:
-        entries, is_truncated = await _versions(storage, requested_range(request, marker), after_version)
+        wanted = requested_range(request, marker)
+        entries, is_truncated = await _versions(storage, bucket, wanted, after_version)
     else:
         entries, is_truncated = await _null_versions(storage, request, marker)
     markers = fields(KeyMarker=encode(marker), VersionIdMarker=id_marker)
@@ -60,11 +55,15 @@ async def _null_versions(storage: Storage, request: S3Request, marker: str) -> t
     return _merged(versions, listing.folders), listing.more
 
 
-async def _versions(storage: Storage, wanted: ListingRange, after_version: int) -> tuple[list[_Entry], bool]:
+async def _versions(
+    storage: Storage, bucket: str, wanted: ListingRange, after_version: int
+) -> tuple[list[_Entry], bool]:
     """Return the entries of one response in order, and True if more follow."""
     prefix, after, delimiter, limit = wanted
     if not limit or len(prefix) > NAME_MAX_BYTES:
         return [], False
+    if wanted.needs_scan:
+        return await _scanned_versions(storage, bucket, wanted, after_version)
     if delimiter and after.startswith(prefix) and (cut := after.find(delimiter, len(prefix))) >= 0:
         # A marker inside a folder continues after that folder.
         after, after_version = after[: cut + len(delimiter)], LATEST
@@ -82,6 +81,18 @@ async def _versions(storage: Storage, wanted: ListingRange, after_version: int) 
         return entries, True
     text = "the listing would skip over too many deleted objects or website releases: use a longer prefix"
     raise S3Error("InvalidArgument", text)
+
+
+async def _scanned_versions(
+    storage: Storage, bucket: str, wanted: ListingRange, after_version: int
+) -> tuple[list[_Entry], bool]:
+    request = Versions(wanted.prefix, View.LISTED, wanted.limit, wanted.after, after_version)
+    pager = versions_of(storage.client, request, OBJECTS)
+
+    async def next_versions() -> list[PageVersion]:
+        return (await pager.next()).versions
+
+    return await scan(bucket, wanted, pager, next_versions)
 
 
 def _merged(versions: list[PageVersion], folders: list[str]) -> list[_Entry]:

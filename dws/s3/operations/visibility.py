@@ -3,7 +3,7 @@
 A bucket has one visibility. Its ACL and its policy are two views of it, so the latest change of either wins.
 """
 
-from collections.abc import Sequence
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -16,35 +16,51 @@ from dws.s3.wire.errors import S3Error
 from dws.tenancy.records import Bucket
 
 
-async def publish(storage: Storage, request: S3Request, prefixes: Sequence[str], policy: str = "") -> None:
-    """Open exactly these key prefixes to anonymous readers. "" is the whole bucket. Raises S3Error."""
-    permissions = request.permissions
+class PublicAccess(NamedTuple):
+    """The key prefixes that anyone may read, and those that anyone may list. "" is the whole bucket."""
+
+    readable: tuple[str, ...] = ()
+    listable: tuple[str, ...] = ()
+
+    def __str__(self) -> str:
+        parts = {"public": self.readable, "listable": self.listable}
+        texts = (f"{label}: {'*, '.join(prefixes)}*" for label, prefixes in parts.items() if prefixes)
+        return "; ".join(texts) or "no public access"
+
+
+#: What the bucket ACL `public-read` grants.
+PUBLIC_READ: Final = PublicAccess(("",), ("",))
+
+
+async def publish(storage: Storage, request: S3Request, access: PublicAccess, policy: str = "") -> None:
+    """Give anonymous readers exactly this access. Raises S3Error."""
+    permissions, prefixes = request.permissions, access.readable + access.listable
     for prefix in prefixes:
         if permissions.visibility(request.bucket, prefix) is Visibility.CLOSED:
             text = "cannot be made public, because the balancer's `private` setting covers it"
             raise S3Error("AccessDenied", f"{f'/{request.bucket}/{prefix}'!r} {text}")
 
     def plan(settings: Bucket) -> Bucket:
-        if "" in prefixes:
-            wanted = replace(settings.with_visibility(True), policy=policy)
+        if "" in access.readable:
+            wanted = settings.with_visibility(True)
         else:
             # Only a named access key can still use a private bucket. For others, the default of `/` returns.
             closed = False if permissions.allows(Action.MAKE_PRIVATE, request.bucket) else None
             public = closed if settings.public or prefixes else settings.public
-            wanted = replace(settings, public=public, public_prefixes=tuple(prefixes), policy=policy)
+            wanted = replace(settings, public=public, public_prefixes=access.readable)
+        wanted = replace(wanted, listable_prefixes=access.listable, policy=policy)
         if wanted != settings:
             permissions.check(Action.CHANGE_VISIBILITY, request.bucket, settings=settings)
         return wanted
 
-    opened = ", ".join(f"{prefix}*" for prefix in prefixes)
-    await store_settings(storage, request, plan, f"public: {opened}" if opened else "no public access")
+    await store_settings(storage, request, plan, str(access))
 
 
 async def make_private(storage: Storage, request: S3Request) -> None:
     """Do what `dws bucket set --private` does. Raises S3Error."""
 
     def plan(settings: Bucket) -> Bucket:
-        if settings.public is False and not settings.public_prefixes:
+        if settings.public is False and not settings.opened_prefixes:
             return settings
         request.permissions.check(Action.MAKE_PRIVATE, request.bucket)
         return settings.with_visibility(False)

@@ -27,14 +27,22 @@ def check_new_bucket(bucket: str) -> None:
         raise S3Error("InvalidBucketName", f"the name of a new bucket must have {NEW_BUCKET_RULE}")
 
 
-def _unchecked_name(bucket: str, key: str) -> str:
+def normalize_key(sent: str) -> str:
+    """Return a key without its leading slashes, as MinIO stores it. Call this before any access check.
+
+    A key that has only slashes stays invalid, because an empty key would address the bucket itself.
+    """
+    return sent.lstrip("/") or sent
+
+
+def unchecked_name(bucket: str, key: str) -> str:
     """Map an S3 object key to a page name without validation, so that a listing can start at any string."""
     return f"/{bucket}/{key} " if _ends_blank(key) else f"/{bucket}/{key}"
 
 
 def name_of(bucket: str, key: str) -> str:
     """Return the name of the page that stores an S3 object. Raises S3Error if the object key is invalid."""
-    name = _unchecked_name(bucket, key)
+    name = unchecked_name(bucket, key)
     if problem := site_name_error(name) if key else "is empty":
         is_long = len(name.encode(errors="replace")) > NAME_MAX_BYTES
         code = "KeyTooLongError" if is_long else "InvalidArgument"
@@ -50,7 +58,7 @@ def key_of(bucket: str, name: str) -> str:
 def span_of(bucket: str, prefix: str, after: str) -> tuple[str, str]:
     """Convert a listing's key prefix and start-after key to the corresponding page names."""
     start = f"/{bucket}/{prefix}"
-    first = _unchecked_name(bucket, after)
+    first = unchecked_name(bucket, after)
     if _ends_blank(prefix):
         # The page named exactly `start` has a key with one space fewer, which does not match the prefix.
         first = max(first, start)

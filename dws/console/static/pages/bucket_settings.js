@@ -65,7 +65,7 @@ export function bucketSettingsDialog(bucket) {
     const deleted = changed.history_s ? `the versions that were replaced or deleted more than ${period(changed.history_s)} ago` : "all earlier versions";
     fill(consequences,
       changed.public && message("warn", `Anyone will be able to read every file in ${bucket.name}.`),
-      "public" in changed && bucket.public_prefixes.length > 0 && message("warn", "This replaces the bucket's S3 policy."),
+      "public" in changed && (bucket.public_prefixes.length > 0 || bucket.listable) && message("warn", "This replaces the bucket's S3 policy."),
       isShorter && message("warn", checkbox(`Delete ${deleted}. This cannot be undone.`, input("purge", {type: "checkbox", required: true}))));
     consequences.hidden = !consequences.children.length;
   };

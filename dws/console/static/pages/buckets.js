@@ -33,10 +33,12 @@ function row(bucket, session) {
   ];
 }
 
-export function visibility({public: isPublic, published_at: hosts, public_prefixes: prefixes}) {
-  if (isPublic) return pill("public", "warn");
-  if (hosts.length) return pill(`published at ${hosts[0]}${hosts.length > 1 ? ` and ${hosts.length - 1} more` : ""}`, "warn wrapping");
-  return prefixes.length ? pill("partly public", "warn") : pill("private", "good");
+export function visibility({public: isPublic, published_at: hosts, public_prefixes: prefixes, listable}) {
+  const listing = listable ? ", listable" : "";
+  if (isPublic) return pill(`public${listing}`, "warn");
+  if (hosts.length) return pill(`published at ${hosts[0]}${hosts.length > 1 ? ` and ${hosts.length - 1} more` : ""}${listing}`, "warn wrapping");
+  if (prefixes.length) return pill(`partly public${listing}`, "warn");
+  return listable ? pill("names are public", "warn") : pill("private", "good");
 }
 
 function usage({size_bytes: sizeBytes, quota_bytes: quotaBytes, kept_bytes: keptBytes}) {

@@ -1,0 +1,189 @@
+"""What scripts and applications that were written for MinIO rely on, on one real cluster with keys."""
+
+import json
+import os
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from dws import Site
+from dws.gateway.health import MINIO_HEALTH_PATHS
+from dws.protocol.config import Config
+from dws.protocol.names import reservation_name
+from dws.tenancy.records import token_of
+from tests.console.cluster import fetch
+from tests.s3.boto import Api, code, connect
+from tests.s3.daily_work import program
+from tests.s3.keyed_cluster import WITHIN_S, deletions_xml, keyed_cluster
+
+pytestmark = pytest.mark.slow
+
+PUBLIC_READ = {"x-amz-acl": "public-read"}
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    config = Config(private=("/site/closed/",))
+    with keyed_cluster(tmp_path_factory.mktemp("minio"), config=config, console_port=0) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def root(cluster):
+    return cluster.named(admin=True)
+
+
+@pytest.fixture
+def s3(cluster, root):
+    with closing(connect(root)) as client:
+        yield Api(client, cluster.bucket())
+
+
+def listed(root, target):
+    """Return the keys and common prefixes that an anonymous reader gets, or the error code."""
+    response = root.unsigned(f"GET {target}")
+    return response.code or response.texts("Key") + response.texts("CommonPrefixes/{*}Prefix")
+
+
+def test_usual_script_works_with_mc(root, tmp_path):
+    mc, user, password = program("mc"), root.credentials.access_key, root.credentials.secret_key
+    environment = {
+        "PATH": os.environ["PATH"], "HOME": str(tmp_path), "S3_ENDPOINT": f"http://{root.address}",
+        "ROOT_USER": user, "ROOT_PASSWORD": password, "MC_HOST_guest": f"http://{root.address}",
+        "MC_HOST_root": f"http://{user}:{password}@{root.address}",
+    }  # fmt: skip
+
+    def run(*command, status=0):
+        done = subprocess.run(
+            command, env=environment, cwd=tmp_path, capture_output=True, text=True, timeout=2 * WITHIN_S,
+            check=False,
+        )  # fmt: skip
+        assert done.returncode == status, done.stdout + done.stderr
+        return done.stdout + done.stderr
+
+    if "minio" not in run(mc, "--version").lower():
+        pytest.skip("this mc is not MinIO's client")
+    run("sh", Path(__file__).with_name("minio_setup.sh"))
+    for folder in ("media/", "uploads/public/"):
+        assert "hello.txt" in run(mc, "ls", f"guest/{folder}")
+        assert root.unsigned(f"GET /{folder}hello.txt").body == b"hello\n"
+    assert listed(root, "/uploads") == root.unsigned("GET /uploads/secret.txt").code == "AccessDenied"
+    for permission in ("upload", "public"):
+        assert "presigned URL" in run(mc, "anonymous", "set", permission, "root/media", status=1)
+    assert "not supported" in run(mc, "watch", "root/media")
+
+    assert root("PUT /logs?acl", headers=PUBLIC_READ).status == 200
+    for bucket, prefix in (("media", ""), ("uploads", "public/"), ("logs", "")):
+        assert "download" in run(mc, "anonymous", "get", f"root/{bucket}/{prefix}")
+        run(mc, "anonymous", "set", "none", f"root/{bucket}/{prefix}")
+        assert listed(root, f"/{bucket}?prefix={prefix}") == "AccessDenied"
+        assert root.unsigned(f"GET /{bucket}/{prefix}hello.txt").status == 403
+
+
+def test_health_checks_and_a_bucket_named_minio_both_work(root):
+    assert root("PUT /minio", headers=PUBLIC_READ).status == 200
+    for path in MINIO_HEALTH_PATHS:
+        assert root(f"PUT {path}", b"object").status == 200
+        assert root(f"GET {path}").body == root.unsigned(root.presign(f"GET {path}")).body == b"object"
+        assert root.unsigned(f"GET {path}").body == b"ok\n"
+    assert root.unsigned("GET /health/live", headers={"host": "minio.s3.localhost"}).body == b"object"
+    assert root.unsigned("GET /minio/health/cluster?maintenance=true").status == 412
+
+
+def test_listing_takes_an_explicit_grant(cluster, root, s3):
+    bucket = f"/{s3.bucket}"
+    s3.put("a")
+    cluster.admin.set_bucket(s3.bucket, public=True)
+    for setting in ("acl", "policy"):
+        assert not root(f"PUT {bucket}?{setting}", root(f"GET {bucket}?{setting}").body).code
+        assert listed(root, bucket) == "AccessDenied"
+    assert cluster.stateless(("/",))(f"PUT {bucket}?acl", headers=PUBLIC_READ).status == 200
+    assert listed(root, bucket) == "AccessDenied"
+    s3.put_bucket_acl(ACL="public-read")
+    assert listed(root, bucket) == ["a"]
+    assert {listed(root, f"{bucket}?{it}") for it in ("versions", "uploads", "policy")} == {"AccessDenied"}
+
+    statement = {"Effect": "Allow", "Principal": "*", "Action": "s3:ListBucket"}
+    only_listing = json.dumps({"Statement": statement | {"Resource": f"arn:aws:s3:::{s3.bucket}"}})
+    for close in (
+        s3.delete_bucket_policy,
+        lambda: s3.put_bucket_acl(ACL="private"),
+        lambda: cluster.admin.set_bucket(s3.bucket, public=False),
+    ):
+        s3.put_bucket_policy(Policy=only_listing)
+        assert (listed(root, bucket), root.unsigned(f"GET {bucket}/a").status) == (["a"], 403)
+        assert s3.get_bucket_policy_status()["PolicyStatus"]["IsPublic"]
+        close()
+        assert listed(root, bucket) == "AccessDenied"
+
+
+def test_command_line_and_console_show_who_can_list(cluster, root, s3):
+    s3.put_bucket_acl(ACL="public-read")
+    flags = ["--balancer", cluster.nodes.endpoint, "--keys", cluster.nodes.options.keys]
+    table = subprocess.check_output([sys.executable, "-m", "dws", "bucket", "ls", *flags], timeout=WITHIN_S)
+    assert f"anyone can list /{s3.bucket}/*" in table.decode()
+
+    console = next(node.endpoint for node in cluster.nodes.nodes if node.role == "console")
+    token = token_of(root.credentials.access_key, root.credentials.secret_key)
+    for bucket, is_listable in ((s3.bucket, True), (cluster.bucket(public=True), False)):
+        folder = fetch(
+            f"{console}/api/folder?path=/{bucket}/", "GET", None, {"Authorization": f"Bearer {token}"}
+        )
+        assert folder.json["listable"] is is_listable
+
+
+def test_anonymous_listing_reveals_no_part_of_a_hidden_name(cluster, root, tmp_path):
+    admin, password = cluster.admin, b"\n  Basic-Auth: ann:secret\n"
+    admin.create_bucket("site", is_site=True)
+    hidden = ["app/data", "closed/f", "gone", "m/secret.html", "staff/ ", "staff/pay", "www/plain"]
+    admin.put({f"/site/{key}": b"" for key in ("a", "z/f", *hidden)})
+    admin.put({"/site/_headers": b"/m/secret" + password, "/site/staff/_headers": b"/*" + password})
+    admin.put({reservation_name("/site/app/"): b""})
+    (tmp_path / "index.html").write_text("home")
+    (tmp_path / "_headers").write_bytes(b"/*" + password)
+    Site(admin, "/site/www").deploy(tmp_path)
+    assert not (root("DELETE /site/gone").code or root("PUT /site?acl", headers=PUBLIC_READ).code)
+
+    assert listed(root, "/site?list-type=2") == ["a", "z/f"]
+    assert listed(root, "/site?delimiter=/") == ["a", "z/"]
+    for query in ("prefix=m/secre&delimiter=t", "prefix=www/&delimiter=-", "prefix=www/_dws-releases/"):
+        assert listed(root, f"/site?{query}") == []
+    assert root.unsigned("GET /site?max-keys=1").texts("NextMarker") == ["a"]
+    assert listed(root, "/site?max-keys=1&marker=a") == ["z/f"]
+    assert root.unsigned("GET /site?max-keys=1&prefix=a").texts("IsTruncated") == ["false"]
+
+
+def test_leading_slashes_of_a_key_are_dropped_before_the_access_check(cluster, root, s3):
+    bucket, app = s3.bucket, cluster.named(objects=[f"/{s3.bucket}/in/"])
+    assert root(f"DELETE /{bucket}//").code == "InvalidArgument"
+    assert [app(f"PUT /{bucket}//{key}", b"data").status for key in ("in/a", "out")] == [200, 403]
+    s3.copy_object(Key="//in/b", CopySource={"Bucket": bucket, "Key": "/in/a"})
+    upload = {"Key": "/in/c", "UploadId": s3.create_multipart_upload(Key="/in/c")["UploadId"]}
+    part = {"PartNumber": 1, "ETag": s3.upload_part(**upload, PartNumber=1, Body=b"data")["ETag"]}
+    s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": [part]})
+    assert {s3.read(key) for key in ("/in/a", "in/a", "/in/b", "/in/c")} == {b"data"}
+    assert app(f"POST /{bucket}?delete", deletions_xml("/in/a")).texts("Deleted/{*}Key") == ["/in/a"]
+    assert root(f"GET /{bucket}").texts("Key") == ["in/b", "in/c"]
+
+
+def test_space_as_delimiter_does_not_match_folder_markers(s3):
+    s3.put_bucket_versioning(VersioningConfiguration={"Status": "Enabled"})
+    for key in ("a b", "a c", "d/", "d/ e", "f/"):
+        s3.put(key)
+    for call, field in ((s3.list_objects_v2, "Contents"), (s3.list_object_versions, "Versions")):
+        found = call(Delimiter=" ")
+        assert [it["Key"] for it in found[field]] == ["d/", "f/"]
+        assert [it["Prefix"] for it in found["CommonPrefixes"]] == ["a ", "d/ "]
+
+
+def test_invalid_and_unsupported_requests_get_their_error_codes(root, s3):
+    for name in ("192.168.5.4", "foo.-bar", "foo-.bar", "foo..bar", "ab"):
+        assert code(s3.client.create_bucket, Bucket=name) == "InvalidBucketName"
+    assert root("PUT /1.2.3.4.5").status == 200
+    for path in ("/", f"/{s3.bucket}"):
+        assert root.unsigned(f"OPTIONS {path}").code == "BadRequest"
+        response = root(f"GET {path}?events=s3:ObjectCreated:*&events=s3:ObjectRemoved:*&ping=10")
+        assert response.code == "NotImplemented" and b"--watch" in response.body
