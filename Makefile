@@ -16,6 +16,12 @@ PYTEST  = env PYTHONDONTWRITEBYTECODE= PYTHONHASHSEED=1 $(BIN)/python -m pytest 
 # Use more test processes than cores, because the tests mostly wait. With work stealing, each process starts with a
 # contiguous share of the tests, so tests that share a fixture stay together.
 SPREAD  = --dist worksteal -n 4
+# The code that also runs on macOS and Windows.
+CLIENT  = patterns/easy $(filter-out %/lifeline.py,$(wildcard patterns/zeromq/*.py)) \
+          $(addprefix dws/,auth backup client deploy filesystem sdk settings runtime/dns.py runtime/endpoints.py) \
+          $(addprefix dws/stores/,atomic_files.py memory_file.py store_directory.py) \
+          $(addprefix dws/cli/,*.py backups deploys diagnostics files tenancy versions) \
+          $(patsubst %,dws/cli/%.py,hosts/invite hosts/ls hosts/remove nodes/keys nodes/maintenance nodes/rebalance)
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
@@ -77,9 +83,11 @@ fuzz: $(STAMPS)/collected ## try fresh seeds for FUZZ_S=600 seconds, and add tho
 slow-machine: $(STAMPS)/collected ## run the fast tests with all cores busy; TESTS='-m slow tests/sim' selects other tests
 	@$(BIN)/python tests/slow_machine.py $(PYTEST) $(SPREAD) $(or $(TESTS),-m 'not slow')
 
-check: $(STAMPS)/check ## run ruff on everything, and mypy --strict on patterns/, dws/ and the new modules of loadgen/
+check: $(STAMPS)/check ## run ruff on everything, and mypy --strict on patterns/, dws/ and the new modules of loadgen/, with clients also as macOS and Windows
 	@$(BIN)/ruff check .
 	@$(BIN)/mypy --strict patterns dws loadgen tests/patterns/easy_types.py
+	@printf '%s\n' darwin win32 | xargs -P 2 -I SYSTEM $(BIN)/mypy --platform SYSTEM --cache-dir .mypy_cache/SYSTEM \
+	    --follow-imports silent --no-warn-unreachable $(CLIENT)
 
 clean: ## remove .venv, caches and build products; keeps dws-data
 	rm -rf $(VENV) build patterns/build dist bench.json bench.html *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis

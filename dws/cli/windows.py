@@ -22,11 +22,11 @@ def expand_wildcards(paths: Iterable[str]) -> Iterator[str]:
             yield path
 
 
-def check_target(_ctx: click.Context, _param: click.Parameter, prefix: str | None) -> str | None:
-    """Refuse a backslash in the value of --to, where it would become a part of each page's name."""
-    if sys.platform == "win32" and prefix and "\\" in prefix:
-        raise click.BadParameter("page names use forward slashes; write " + prefix.replace("\\", "/"))
-    return prefix
+def page_prefix(text: str) -> str:
+    """Return a prefix of page names. Refuse a Windows path, which would become a part of each name."""
+    if sys.platform == "win32" and ("\\" in text or re.match(r"[A-Za-z]:/", text)):
+        raise click.BadParameter(f"{text} is a Windows path; write a page prefix such as /docs/api")
+    return text
 
 
 def is_broken_pipe(error: BaseException) -> bool:

@@ -239,6 +239,7 @@ def _watchdog(in_order_s: float) -> Iterator[None]:
     from socket import socketpair
 
     read, write = socketpair()
+    read.setblocking(True)  # even if the program has set a default timeout
     write.setblocking(False)
     threading.Thread(target=_run_watchdog, args=(read, write, in_order_s), daemon=True).start()
     before = signal.set_wakeup_fd(write.fileno(), warn_on_full_buffer=False)

@@ -197,7 +197,7 @@ def read_at(descriptor: int, length: int, offset: int) -> bytes:
 def lock_file(descriptor: int, *, wait: bool = False) -> None:
     """Lock a file exclusively until it is closed. Raise BlockingIOError if it is already locked.
 
-    With `wait`, wait for the lock instead. Windows gives up with an OSError after ten seconds.
+    With `wait`, wait for the lock instead. Windows gives up after ten seconds.
     """
     if sys.platform == "win32":
         import msvcrt
@@ -207,7 +207,7 @@ def lock_file(descriptor: int, *, wait: bool = False) -> None:
         os.lseek(descriptor, 0, os.SEEK_SET)
         try:
             msvcrt.locking(descriptor, msvcrt.LK_LOCK if wait else msvcrt.LK_NBLCK, 1)
-        except PermissionError as error:
+        except OSError as error:
             raise BlockingIOError("the file is locked") from error
         finally:
             os.lseek(descriptor, position, os.SEEK_SET)

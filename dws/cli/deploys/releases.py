@@ -45,7 +45,7 @@ Examples:
 )
 @click.argument("directory", metavar="DIR", type=LocalPath(path_type=Path, exists=True, file_okay=False))
 @click.option(
-    "--to", metavar="SITE", required=True, callback=windows.check_target,
+    "--to", metavar="SITE", required=True, type=windows.page_prefix,
     help="Path prefix of the site, such as /blog or /.",
 )  # fmt: skip
 @click.option("--preview", is_flag=True, help="Do not activate the release; print a secret preview URL.")
@@ -309,7 +309,7 @@ def _report_activation(session: Session, site: str, change: Activation) -> None:
 
 @contextmanager
 def _site(session: Session, prefix: str) -> Iterator[Site]:
-    prefix = f"{checked_site(prefix)}/"
+    prefix = f"{checked_site(windows.page_prefix(prefix))}/"
     if session.gateway:
         token, timeout_s = session.settings.get("token"), session.timeout_s or GATEWAY_TIMEOUT_S
         yield Site.via_gateway(session.gateway, prefix, token, timeout_s=timeout_s, on_notice=_notify)

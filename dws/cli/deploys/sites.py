@@ -2,13 +2,13 @@
 
 import click
 
-from dws.cli import output
+from dws.cli import output, windows
 from dws.cli.session import Session, client_command
 from dws.sdk.site_calls import SiteInfo
 
 
 @click.command(epilog="\b\nExamples:\n  dws sites\n  dws sites /customers --json\n")
-@click.argument("prefix", metavar="[PREFIX]", default="/")
+@click.argument("prefix", metavar="[PREFIX]", default="/", type=windows.page_prefix)
 @client_command
 def sites(session: Session, /, prefix: str) -> None:
     """List the sites with their domains, releases, sizes and traffic.

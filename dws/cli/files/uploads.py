@@ -54,7 +54,7 @@ Examples:
 )
 @click.argument("paths", metavar="PATH...", type=PATH_TEXT, nargs=-1, required=True)
 @click.option(
-    "--to", metavar="PREFIX", callback=windows.check_target,
+    "--to", metavar="PREFIX", type=windows.page_prefix,
     help="Target prefix, or the page name if PATH is -.  [default: /]",
 )  # fmt: skip
 @tree_options

@@ -12,8 +12,7 @@ from dws.cli.progress import ProgressBar
 from dws.cli.session import Session
 from dws.errors import NotConfigured, Refused, TimedOut, TryAgain, Unavailable, Unreachable
 from dws.host.coordinator.removal import begin_removal
-from dws.host.coordinator.runner import REPORT_TIMEOUT_S
-from dws.host.coordinator.steps import Observation
+from dws.host.coordinator.steps import REPORT_TIMEOUT_S, Observation
 from dws.host.link.client import fetch_reports
 from dws.host.overview.observe import observe
 from dws.host.overview.survival import survival

@@ -9,7 +9,7 @@ import click
 
 from dws.access.policy import has_ended
 from dws.access.principal import Action, FrontEnd, Principal
-from dws.cli import output
+from dws.cli import output, windows
 from dws.cli.local_path import LocalPath
 from dws.cli.session import Session, client_command, client_options, pass_session
 from dws.cli.tenancy.credential_files import read_credentials
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from dws.tenancy.records import AccessKey
 
 _Prefixes = tuple[str, ...]
-_grant_option = partial(click.option, metavar="PREFIX", multiple=True)
+_grant_option = partial(click.option, metavar="PREFIX", type=windows.page_prefix, multiple=True)
 
 
 @click.group(

@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dws.cli import output
+from dws.cli import output, windows
 from dws.cli.session import Session, client_command, client_options, pass_session
 from dws.cli.tenancy.certificates import certificate_document, explain_certificates
 from dws.cli.times import keep_seconds
@@ -39,7 +39,7 @@ Examples:
 """
 )
 @click.argument("host")
-@click.option("--to", metavar="PREFIX", help="Serve the pages under PREFIX.")
+@click.option("--to", metavar="PREFIX", type=windows.page_prefix, help="Serve the pages under PREFIX.")
 @click.option("--redirect-to", metavar="URL", help="Redirect every request to the same path under URL.")
 @client_command
 def add(session: Session, /, host: str, to: str | None, redirect_to: str | None) -> None:

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from dws.cli import output
+from dws.cli import output, windows
 from dws.cli.session import Decorator, Session, json_option, keys_option, pass_session
 from dws.cli.times import seconds_up_to
 from dws.errors import ConfigError
@@ -30,8 +30,9 @@ def _prefixes(_context: click.Context, parameter: click.Parameter, texts: _Prefi
 
 def _prefix_option(flag: str, meaning: str) -> Decorator:
     return click.option(
-        flag, metavar="PREFIX", multiple=True, callback=_prefixes, help=f"{meaning}; repeatable."
-    )
+        flag, metavar="PREFIX", type=windows.page_prefix, multiple=True, callback=_prefixes,
+        help=f"{meaning}; repeatable.",
+    )  # fmt: skip
 
 
 @click.command(

@@ -10,6 +10,7 @@ from dws.errors import DwsError
 from dws.host.coordinator import steps
 from dws.host.coordinator.obstacles import Obstacles
 from dws.host.coordinator.plan import plan
+from dws.host.coordinator.steps import REPORT_TIMEOUT_S
 from dws.host.coordinator.votes import ETCD_MAJORITY
 from dws.host.directory import HostDirectory
 from dws.host.etcd.admin import EtcdAdmin
@@ -28,7 +29,6 @@ _POLL_S: Final = 1.0
 #: How often a cluster with nothing to do is examined, unless its roster changes.
 _IDLE_S: Final = 10.0
 _LOG_WAITING_S: Final = 60.0
-REPORT_TIMEOUT_S: Final = 2.0
 
 
 class Coordinator:

@@ -1,6 +1,7 @@
 """What the coordinator observes, and the steps that it can take. Every step is safe to repeat."""
 
 from collections.abc import Iterator, Mapping
+from typing import Final
 
 from msgspec import Struct
 
@@ -8,6 +9,9 @@ from dws.host.etcd.member import Member
 from dws.host.report import HostReport
 from dws.host.roster import Host, Roster
 from dws.protocol.messages import AWAY, ClusterStatus, ServerStatus
+
+#: How long an observation waits for the hosts' reports.
+REPORT_TIMEOUT_S: Final = 2.0
 
 
 class Observation(Struct, frozen=True):
