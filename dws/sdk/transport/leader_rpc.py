@@ -36,6 +36,8 @@ class _BalancerRequest(Struct, eq=False):
     message: object
     ends_at: float
     replied: Replied
+    epoch: int = 0
+    """The leader's election term when the request was last sent, or 0 if it was unknown."""
 
     def __call__(self, body: "memoryview | None", frame: "zmq.Frame | None") -> None:
         calls = self.calls
@@ -76,7 +78,7 @@ class LeaderCalls(LoopCalls):
         self.is_heard = False
         """True if the balancer has replied since the last periodic check for timeouts."""
         self._heard_at = 0.0
-        self._incarnation = 0
+        self._incarnation = self._epoch = 0
         self._closed = False
 
     @property
@@ -151,6 +153,7 @@ class LeaderCalls(LoopCalls):
     def _send_to_leader(self, pending: _BalancerRequest, now: float) -> None:
         for endpoint, probe in self.balancers.due_probes(now):
             self._send_probe(endpoint, probe)
+        pending.epoch = self.directory.epoch
         left_s = pending.ends_at - now
         message = self.balancers.wrapped(pending.message, left_s)
         super().send(pending.endpoint, message, left_s, pending)
@@ -169,6 +172,12 @@ class LeaderCalls(LoopCalls):
                 # A restart loses the pending requests. Operations resend theirs after a short timeout.
                 self._calls.requester.hasten(lambda replied: type(replied) is _BalancerRequest)
             self._incarnation = self.balancers.incarnation
+        if self._epoch != self.directory.epoch:
+            self._epoch = self.directory.epoch
+            # A standby that has forwarded a request to the old leader keeps waiting for that leader's reply.
+            self._calls.requester.hasten(
+                lambda replied: type(replied) is _BalancerRequest and 0 < replied.epoch < self._epoch
+            )
         super()._expire()
 
     def _send_probe(self, endpoint: str, probe: Ping | Relay) -> None:

@@ -1,6 +1,7 @@
 """An HTTP process's questions go to the balancer that leads, and wait while there is none."""
 
 import asyncio
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -44,6 +45,21 @@ def test_all_that_waits_for_a_dead_leader_is_answered_by_the_next_one() -> None:
 def test_a_leader_that_cannot_be_reached_is_asked_by_way_of_one_that_reaches_it() -> None:
     with AnyBalancer(None) as cut_off, AnyBalancer(cut_off.endpoint, relays=True) as standby:
         assert ask(cut_off.endpoint, standby.endpoint, times=5) == [EPOCH] * 5
+
+
+def test_request_that_waits_at_a_relay_is_resent_to_the_next_leader() -> None:
+    async def main(relay: AnyBalancer, leader: AnyBalancer) -> Any:
+        with closing(LeaderCalls(asyncio.get_running_loop(), leader.endpoint)) as calls:
+            calls.directory.epoch = EPOCH - 1
+            calls.balancers.relay = relay.endpoint
+            waiting = calls.ask(leader.endpoint, Ping(), WITHIN_S)
+            # The client returns to the direct route, and a lookup there reveals the new election term.
+            calls.balancers.relay = ""
+            calls.directory.epoch = EPOCH
+            return await waiting
+
+    with AnyBalancer(None) as relay, AnyBalancer(leads_after=0) as leader:
+        assert asyncio.run(main(relay, leader)).epoch == EPOCH
 
 
 def test_without_a_leader_a_question_ends_in_its_time() -> None:
