@@ -324,6 +324,29 @@ def test_a_member_that_owes_an_answer_is_passed_over(
             first.result()
 
 
+@pytest.mark.parametrize(("later_s", "tried"), [(1.0, "abb"), (6.0, "abab")])
+def test_busy_member_is_preferred_to_one_that_was_just_unreachable(
+    etcd: Callable[..., Etcd], monkeypatch: pytest.MonkeyPatch, later_s: float, tried: str
+) -> None:
+    hosts, clock = [], [100.0]
+
+    def call(link: Any, *_: Any) -> None:
+        hosts.append(link.address.host[0])
+        if hosts == ["a", "b"]:
+            # A second request starts while the first is in flight.
+            clock[0] += later_s
+            with pytest.raises(Unreachable):
+                store.transact(WRITE, PATIENT_S)
+        raise Unavailable("failed", was_sent=link.address.host == "b.invalid")
+
+    monkeypatch.setattr("dws.stores.etcd.connection.MemberLink.call", call)
+    monkeypatch.setattr("dws.stores.etcd.failover.time.monotonic", lambda: clock[0])
+    store = etcd("a.invalid:1", "b.invalid:1")
+    with pytest.raises(Unreachable):
+        store.transact(WRITE, PATIENT_S)
+    assert "".join(hosts) == tried
+
+
 def test_a_read_is_asked_of_the_next(member: Callable[..., Member], etcd: Callable[..., Etcd]) -> None:
     without_leader, one = member((503, told("etcdserver: no leader", 14))), member()
     etcd(without_leader, one).transact(READ, PATIENT_S)

@@ -1,9 +1,9 @@
 """The choice of the etcd member that gets a request.
 
 Requests go to the member on this host if there is one, otherwise to the member that last responded. A member
-with outstanding requests is skipped in favour of a less busy one. A dead host does not even refuse
-connections, so each member gets only a share of the timeout to connect. Once connected, it gets all the
-remaining time, because a response depends on the disks and links of a majority.
+with outstanding requests is skipped in favour of a less busy one, unless that one was just unreachable.
+A dead host does not even refuse connections, so each member gets only a share of the timeout to connect. Once
+connected, it gets all the remaining time, because a response depends on the disks and links of a majority.
 
 A failed read is retried on the next member. A write is not retried once it was sent, because it may still
 take effect; the caller handles that case.
@@ -24,6 +24,8 @@ from patterns.zeromq.resolver import addresses_of
 #: The interval between probes of the local member after it failed, and the timeout of each probe.
 _LOCAL_RETRY_S: Final = 10.0
 _LOCAL_PROBE_S: Final = 0.1
+#: How long a member is tried last after a failed connect. This outlasts the failover from its host.
+_AVOIDED_S: Final = 5.0
 
 
 class _Member:
@@ -31,6 +33,7 @@ class _Member:
         self.link = MemberLink(address, cluster)
         self.is_local = _is_local(address.host)
         self.is_last_resort = False
+        self.avoided_until = 0.0
         self.in_flight = 0
         """The number of requests in flight to this etcd member."""
 
@@ -78,7 +81,9 @@ class Failover:
             except Unavailable as error:
                 failures.append(f"{member.link.address}: {error}")
                 self._put_last(member)
-                if error.was_sent and not may_repeat:
+                if not error.was_sent:
+                    member.avoided_until = time.monotonic() + _AVOIDED_S
+                elif not may_repeat:
                     break
             finally:
                 untried.remove(member)
@@ -92,8 +97,11 @@ class Failover:
                 member.link.close()
 
     def _least_busy(self, members: list[_Member]) -> _Member:
+        now = time.monotonic()
         with self._lock:
-            member = min(members, key=lambda each: (each.is_last_resort, each.in_flight))
+            member = min(
+                members, key=lambda each: (each.is_last_resort, now < each.avoided_until, each.in_flight)
+            )
             member.in_flight += 1
         return member
 
