@@ -8,7 +8,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -39,6 +39,17 @@ def wheels(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
+@contextmanager
+def _in_memory(directory: Path) -> Iterator[Path]:
+    """Mount a tmpfs. On a shared disk, another test's writes could stall all etcd members at once."""
+    directory.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "tmpfs", directory], check=True)
+    try:
+        yield directory
+    finally:
+        subprocess.run(["umount", "--lazy", directory], check=True)
+
+
 @pytest.fixture(scope="module")
 def booted(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Hosts]:
     directory = tmp_path_factory.mktemp("hosts")
@@ -56,10 +67,11 @@ def booted(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequ
                 "/root/wheels": directory / "wheels",
                 SHARED: directory / "shared",
             }
-            have_disks = getattr(request.module, "HAVE_DISKS", False)
+            has_disks = getattr(request.module, "HAVE_DISKS", False)
+            disks = stack.enter_context(_in_memory(directory / "disks")) if has_disks else None
             up = {
                 name: stack.enter_context(
-                    Host(name, address, net, directory, shared, directory / name if have_disks else None)
+                    Host(name, address, net, directory, shared, disks / name if disks else None)
                 )
                 for name, address in request.module.ADDRESSES.items()
             }
@@ -79,3 +91,7 @@ def hosts(booted: Hosts) -> Iterator[Hosts]:
                 host.__enter__()
             stack.callback(host.close)
         yield booted
+        for host in booted.values():
+            if host.is_on:
+                # pytest shows this output only if the test has failed.
+                print(host.attempt("journalctl --unit 'dws*' --lines 40 --output short-precise").stdout)
