@@ -870,6 +870,7 @@ PLANTED = [
         new="Clock(None, 0.0,",
         found_by={"kept", "locked", RESTLESS},
         said={**WRONG_CLOCK, "fault_s": 0.4},
+        first=2,
     ),
     Planted(
         name="a-standby-misses-changes-of-locks",
