@@ -1,0 +1,49 @@
+# The image of one dws host; see docs/guides/containers.md.
+#
+#     docker build -f Containerfile -t dws .
+#     podman build --format docker -t dws .      (Podman's default format has no health check)
+
+# The base must be Debian 12 or later.
+ARG BASE=debian:bookworm-slim
+
+FROM ${BASE} AS runtime
+RUN apt-get update \
+    && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends \
+        ca-certificates etcd-server python3 tini \
+    && apt-get clean \
+    && rm -rf /var/lib/apt/lists/* /var/cache/debconf/*-old /var/lib/dpkg/*-old \
+    && useradd --uid 10001 --user-group --no-log-init --home-dir /nonexistent dws \
+    # The mode lets a container with any --user write to a new volume.
+    && install -d -o dws -g dws -m 1777 /data
+
+FROM runtime AS build
+RUN apt-get update && apt-get install -y --no-install-recommends binutils python3-pip
+COPY . /src
+RUN python3 -m venv --without-pip /opt/dws \
+    && python3 -m pip --python /opt/dws/bin/python install --no-cache-dir '/src[http]' \
+    # Debug symbols are much of the size of these libraries.
+    && cd /opt/dws/lib/python3*/site-packages \
+    && strip --strip-unneeded _awscrt*.so _brotli*.so cryptography/hazmat/bindings/*.so \
+        httptools/parser/*.so lmdb/*.so nacl/*.so uvloop/*.so zstandard/*.so \
+    # rich depends on this large syntax highlighter, which dws never loads.
+    && rm -r [Pp]ygments* /opt/dws/bin/pygmentize \
+    && chmod -R a+rX /opt/dws
+
+FROM runtime
+LABEL org.opencontainers.image.title="dws" \
+      org.opencontainers.image.description="A replicated server for S3 buckets and web sites" \
+      org.opencontainers.image.licenses="MIT"
+COPY --from=build /opt/dws /opt/dws
+# These are not variables, because Kubernetes overwrites DWS_S3_PORT beside a service named dws-s3.
+RUN install -d /etc/dws \
+    && printf '[serve]\nhttp_bind = "0.0.0.0"\ns3_port = 9000\nconsole_port = 9001\n' > /etc/dws/dws.toml
+ENV PATH=/opt/dws/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
+    DWS_DATA=/data
+# Kubernetes can verify runAsNonRoot only for a numeric user.
+USER 10001:10001
+VOLUME /data
+EXPOSE 8080 9000 9001
+HEALTHCHECK --interval=15s --timeout=15s --start-period=2m CMD ["dws", "host", "ready"]
+# tini reaps the worker processes that a killed node leaves behind.
+ENTRYPOINT ["tini", "-s", "--", "dws"]
+CMD ["host", "run"]

@@ -1,0 +1,176 @@
+"""The container image and both compose files, with MinIO's client and restic at the published ports."""
+
+import json
+import os
+import shutil
+import time
+from pathlib import Path
+
+import pytest
+
+from tests.container.engine import ROOT, Engine, missing
+from tests.waiting import until
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
+
+ADDED_MAX_BYTES = 150_000_000
+#: Every published port differs from the one in the container.
+S3, CONSOLE, SITES = (f"http://localhost:{port}" for port in (19000, 19001, 18080))
+S3_OF_SECOND_HOST = "http://localhost:9100"
+VARIABLES = {
+    "DWS_ROOT_USER": "admin", "DWS_BUCKETS": "backups", "DWS_CLUSTER_SECRET": "0123456789abcdef" * 2,
+    "S3_PORT": 19000, "CONSOLE_PORT": 19001, "SITES_PORT": 18080,
+}  # fmt: skip
+
+
+class Project:
+    """An unchanged copy of a compose file, its .env file, and the clients."""
+
+    def __init__(self, engine: Engine, name: str) -> None:
+        self.engine = engine
+        self.directory = engine.directory / name
+        self.directory.mkdir()
+        self.file = Path(shutil.copy(ROOT / "deploy/compose" / f"{name}.yaml", self.directory))
+        self.password = "first-password"
+        self.containers: list[str] = []
+
+    def up(self) -> None:
+        variables = VARIABLES | {"DWS_ROOT_PASSWORD": self.password}
+        (self.directory / ".env").write_text("".join(f"{key}={value}\n" for key, value in variables.items()))
+        self.engine.compose(self.file, "up", "-d")
+        self.containers = sorted(self.engine.run("podman", "ps", "--all", "--format={{.Names}}").split())
+        assert self.containers
+
+    def wait(self, condition, what: str) -> None:
+        """Wait with long pauses, because each check starts several processes."""
+        until(lambda: condition() or time.sleep(1), what, within_s=400)
+
+    def log(self, container: str) -> str:
+        done = self.engine.attempt("podman", "logs", container)
+        return done.stdout + done.stderr
+
+    def wait_for_log(self, container: str, text: str) -> None:
+        self.wait(lambda: text in self.log(container), f"{text!r} from {container}")
+
+    def is_healthy(self, container: str) -> bool:
+        return self.engine.attempt("podman", "healthcheck", "run", container).returncode == 0
+
+    def wait_until_healthy(self) -> None:
+        for container in self.containers:
+            self.wait_for_log(container, "\nup: ")
+            self.wait(lambda name=container: self.is_healthy(name), f"{container} to be healthy")
+
+    def wait_until_redundant(self) -> None:
+        def is_redundant() -> bool:
+            done = self.engine.attempt("podman", "exec", self.containers[-1], "dws", "host", "ls", "--json")
+            return done.returncode == 0 and json.loads(done.stdout)["survives_any_host"]
+
+        self.wait(is_redundant, "the cluster to survive the loss of any host")
+
+    def dws(self, *arguments: str) -> str:
+        return self.engine.run("podman", "exec", self.containers[-1], "dws", *arguments)
+
+    def addresses(self) -> set[str]:
+        template = "--format={{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}"
+        return set(self.engine.run("podman", "inspect", template, *self.containers).split())
+
+    def curl(self, *arguments: str) -> str:
+        return self.engine.run("curl", "-sS", "--fail-with-body", "--retry", "8", *arguments)
+
+    def restic(self, *arguments: object, endpoint: str = S3) -> str:
+        return self.engine.run(
+            "restic", "--no-cache", "-r", f"s3:{endpoint}/backups", *arguments, RESTIC_PASSWORD="restic",
+            AWS_ACCESS_KEY_ID="admin", AWS_SECRET_ACCESS_KEY=self.password,
+        )  # fmt: skip
+
+    def fill(self, content: str) -> None:
+        script = ROOT / "tests/s3/minio_setup.sh"
+        self.engine.run("sh", script, S3_ENDPOINT=S3, ROOT_USER="admin", ROOT_PASSWORD=self.password)
+        (self.directory / "file").write_text(content)
+        self.restic("init")
+        self.restic("backup", self.directory / "file")
+
+    def check_data(self, content: str, endpoint: str = S3) -> None:
+        assert self.curl(f"{endpoint}/media/hello.txt") == "hello\n"
+        is_equal = self.restic("dump", "latest", self.directory / "file", endpoint=endpoint) == content
+        assert is_equal, "restic restored other content"
+
+    def recreate(self) -> None:
+        """Replace all containers by ones with new addresses and a new root password."""
+        before = self.addresses()
+        self.engine.run("podman", "stop", *self.containers)
+        self.engine.run("podman", "rm", *self.containers)
+        self.password = "second-password"
+        self.up()
+        self.wait_until_healthy()
+        assert self.addresses().isdisjoint(before)
+
+
+def check_image(engine: Engine) -> None:
+    image, base = (engine.inspect("image", name) for name in ("dws", "base"))
+    assert image["Size"] - base["Size"] <= ADDED_MAX_BYTES
+    assert image["User"] == "10001:10001"
+    assert image["Healthcheck"]["Test"] == ["CMD", "dws", "host", "ready"]
+
+
+def check_console(project: Project) -> None:
+    headers = ("-H", f"Authorization: Bearer dwskey:admin:{project.password}", "-H", f"Origin: {CONSOLE}")
+    assert json.loads(project.curl(*headers, f"{CONSOLE}/api/session"))["gateway_url"] == SITES
+    request = json.dumps({"name": "/uploads/secret.txt", "valid_s": 3600})
+    link = json.loads(project.curl(*headers, "--json", request, f"{CONSOLE}/api/links"))
+    assert project.curl(CONSOLE + link["url"]) == "secret\n"
+
+
+def check_one_host(project: Project, content: str) -> None:
+    project.up()
+    project.wait_until_healthy()
+    assert project.engine.inspect("container", *project.containers)["HostConfig"]["ReadonlyRootfs"]
+    project.fill(content)
+    project.recreate()
+    project.check_data(content)
+    check_console(project)
+    assert project.curl(f"{SITES}/media/hello.txt") == "hello\n"
+    assert "alive" in project.dws("status")
+    # The live displays must work without the package that the Containerfile removes.
+    project.engine.run("podman", "exec", *project.containers, "python", "-c", "import rich.live, rich.table")
+
+
+def check_three_hosts(project: Project, content: str) -> None:
+    project.up()
+    project.wait_until_healthy()
+    project.wait_until_redundant()
+    project.fill(content)
+    project.recreate()
+    project.wait_until_redundant()
+
+    # The host that founded the cluster loses its volume.
+    first = project.containers[0]
+    project.engine.run("podman", "rm", "--force", "--time=0", first)
+    project.engine.run("podman", "volume", "rm", "dws-cluster_data-1")
+    project.up()
+    project.wait_for_log(first, "dws host remove dws-1")
+    assert not project.is_healthy(first)
+    project.check_data(content, S3_OF_SECOND_HOST)
+    project.dws("--timeout", "2m", "host", "remove", "dws-1", "--no-wait")
+    project.wait_until_healthy()
+    assert project.curl(f"{S3}/media/hello.txt") == "hello\n"
+
+
+def test_compose_files_keep_their_data_when_the_containers_are_recreated(tmp_path: Path) -> None:
+    """This is a single test, so that parallel pytest processes do not each build the image."""
+    if lacking := missing():
+        pytest.skip(f"containers need {', '.join(lacking)}")
+    engine = Engine(tmp_path)
+    engine.build_base()
+    engine.build()
+    check_image(engine)
+    content = os.urandom(1 << 20).hex()
+    with engine.isolated():
+        for name, check in (("one-host", check_one_host), ("three-hosts", check_three_hosts)):
+            project = Project(engine, name)
+            try:
+                check(project, content)
+            finally:
+                print(*map(project.log, project.containers), sep="\n")
+                engine.run("podman", "rm", "--all", "--force", "--time=0")
+    shutil.rmtree(tmp_path / "storage")
