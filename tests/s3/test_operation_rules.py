@@ -115,7 +115,7 @@ def test_the_metadata_cache_is_bounded_in_bytes() -> None:
         cache = object_cache.ObjectCache(Mock(cache=Cache(MIB // 4), lookups=lookups))
         before = tracemalloc.get_traced_memory()[0]
         for number in range(50):
-            await cache.find(f"/bucket/{number}")
+            await cache.find(f"/bucket/{number}", Bucket("bucket"))
         return tracemalloc.get_traced_memory()[0] - before
 
     tracemalloc.start()
