@@ -27,16 +27,15 @@ RUN python3 -m venv --without-pip /opt/dws \
         httptools/parser/*.so lmdb/*.so nacl/*.so uvloop/*.so zstandard/*.so \
     # rich depends on this large syntax highlighter, which dws never loads.
     && rm -r [Pp]ygments* /opt/dws/bin/pygmentize \
-    && chmod -R a+rX /opt/dws
+    && chmod -R a+rX /opt/dws \
+    && install -D -m 644 /src/deploy/container/dws.toml /etc/dws/dws.toml
 
 FROM runtime
 LABEL org.opencontainers.image.title="dws" \
       org.opencontainers.image.description="A replicated server for S3 buckets and web sites" \
       org.opencontainers.image.licenses="MIT"
 COPY --from=build /opt/dws /opt/dws
-# These are not variables, because Kubernetes overwrites DWS_S3_PORT beside a service named dws-s3.
-RUN install -d /etc/dws \
-    && printf '[serve]\nhttp_bind = "0.0.0.0"\ns3_port = 9000\nconsole_port = 9001\n' > /etc/dws/dws.toml
+COPY --from=build /etc/dws /etc/dws
 ENV PATH=/opt/dws/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
     DWS_DATA=/data
 # Kubernetes can verify runAsNonRoot only for a numeric user.

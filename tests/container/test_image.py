@@ -3,8 +3,10 @@
 import json
 import os
 import shutil
+import sys
 import time
 from pathlib import Path
+from subprocess import CompletedProcess
 
 import pytest
 
@@ -34,6 +36,10 @@ class Project:
         self.password = "first-password"
         self.containers: list[str] = []
 
+    @property
+    def token(self) -> str:
+        return f"dwskey:admin:{self.password}"
+
     def up(self) -> None:
         variables = VARIABLES | {"DWS_ROOT_PASSWORD": self.password}
         (self.directory / ".env").write_text("".join(f"{key}={value}\n" for key, value in variables.items()))
@@ -62,13 +68,13 @@ class Project:
 
     def wait_until_redundant(self) -> None:
         def is_redundant() -> bool:
-            done = self.engine.attempt("podman", "exec", self.containers[-1], "dws", "host", "ls", "--json")
+            done = self.dws("host", "ls", "--json")
             return done.returncode == 0 and json.loads(done.stdout)["survives_any_host"]
 
         self.wait(is_redundant, "the cluster to survive the loss of any host")
 
-    def dws(self, *arguments: str) -> str:
-        return self.engine.run("podman", "exec", self.containers[-1], "dws", *arguments)
+    def dws(self, *arguments: str) -> CompletedProcess[str]:
+        return self.engine.attempt("podman", "exec", self.containers[-1], "dws", *arguments)
 
     def addresses(self) -> set[str]:
         template = "--format={{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}"
@@ -114,7 +120,7 @@ def check_image(engine: Engine) -> None:
 
 
 def check_console(project: Project) -> None:
-    headers = ("-H", f"Authorization: Bearer dwskey:admin:{project.password}", "-H", f"Origin: {CONSOLE}")
+    headers = ("-H", f"Authorization: Bearer {project.token}", "-H", f"Origin: {CONSOLE}")
     assert json.loads(project.curl(*headers, f"{CONSOLE}/api/session"))["gateway_url"] == SITES
     request = json.dumps({"name": "/uploads/secret.txt", "valid_s": 3600})
     link = json.loads(project.curl(*headers, "--json", request, f"{CONSOLE}/api/links"))
@@ -130,7 +136,12 @@ def check_one_host(project: Project, content: str) -> None:
     project.check_data(content)
     check_console(project)
     assert project.curl(f"{SITES}/media/hello.txt") == "hello\n"
-    assert "alive" in project.dws("status")
+    assert "404" in project.engine.attempt("curl", "-fsS", f"{SITES}/_dws/status").stderr
+    site = ROOT / "examples/site"
+    deploy = (sys.executable, "-P", "-m", "dws", "deploy", site, "--to", "/www/", "--gateway", SITES)
+    project.engine.run(*deploy, DWS_TOKEN=project.token)
+    assert project.curl("--location", f"{SITES}/www") == (site / "index.html").read_text()
+    assert "alive" in project.dws("status").stdout
     # The live displays must work without the package that the Containerfile removes.
     project.engine.run("podman", "exec", *project.containers, "python", "-c", "import rich.live, rich.table")
 
@@ -151,7 +162,9 @@ def check_three_hosts(project: Project, content: str) -> None:
     project.wait_for_log(first, "dws host remove dws-1")
     assert not project.is_healthy(first)
     project.check_data(content, S3_OF_SECOND_HOST)
-    project.dws("--timeout", "2m", "host", "remove", "dws-1", "--no-wait")
+    # A removal is refused until the remaining hosts have recovered from the loss.
+    removal = ("--timeout", "2m", "host", "remove", "dws-1", "--no-wait")
+    project.wait(lambda: project.dws(*removal).returncode == 0, "the removal to begin")
     project.wait_until_healthy()
     assert project.curl(f"{S3}/media/hello.txt") == "hello\n"
 

@@ -6,7 +6,7 @@ import sys
 import click
 
 from dws.cli import exits, output
-from dws.cli.hosts.run_checks import check_address, check_new_host, check_settings
+from dws.cli.hosts.run_checks import check_address, check_new_host, check_settings, check_writable
 from dws.cli.hosts.run_provisions import check_minio_variables, hide_secrets
 from dws.cli.hosts.run_settings import check_variables, given, host_flags, host_options
 from dws.cli.nodes.node_settings import Values
@@ -63,6 +63,7 @@ def run(session: Session, /, rebuild: bool, pairs: tuple[str, ...]) -> int:
     check_variables(session, options)
     hide_secrets()
     check_address(options)
+    check_writable(directory)
     if not directory.roster_file.exists():
         check_new_host(directory, options, is_joining=bool(invitation))
     with lock_directory(directory.path):

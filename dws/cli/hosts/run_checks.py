@@ -1,5 +1,6 @@
 """The checks of `dws host run`, which keep a mistake from founding a cluster or reaching other hosts."""
 
+import os
 from collections.abc import Iterable
 
 from dws.cli.nodes.https_settings import gateway_port, https_settings
@@ -31,6 +32,16 @@ def check_address(options: HostOptions) -> None:
         raise ConfigError(error)
     if (bind := options.bind or options.address) and (reason := fault_of_port(bind, 0)):
         raise ConfigError(f"cannot listen on {bind}: {reason}; --bind must be an address of this machine")
+
+
+def check_writable(directory: HostDirectory) -> None:
+    """Raise Refused if the directory exists but is not writable, as is common for a container's mount."""
+    if directory.path.is_dir() and not os.access(directory.path, os.W_OK | os.X_OK):
+        raise Refused(
+            f"user {os.getuid()} cannot write to {directory.path}, which belongs to user"
+            f" {directory.path.stat().st_uid}; mount it read-write and run `chown -R {os.getuid()}` on it, or"
+            " run dws as its owner"
+        )
 
 
 def check_settings(directory: HostDirectory, options: HostOptions, shared: dict[str, str]) -> None:

@@ -45,6 +45,7 @@ def refusal(host: RealHost, *flags: str, toml: str = "") -> str:
     [
         (["--join", ""], "--join is empty"),
         (["--bind", "0.0.0.0"], "--http-bind"),
+        (["--hosts", "a,b"], "needs a DWS_CLUSTER_SECRET"),
         (["--port", "0"], "fixed ports"),
         (["--name", "a b"], "invalid host name"),
         (["--rebuild"], "not the directory of a host"),
@@ -66,6 +67,13 @@ def test_port_in_use_founds_no_cluster(hosts: RealHosts) -> None:
     host = hosts.new()
     with socket.create_server((host.address, 0)) as taken:
         assert "another --http-port" in refusal(host, "--http-port", str(taken.getsockname()[1]))
+
+
+def test_unwritable_directory_is_refused_with_a_remedy(hosts: RealHosts, monkeypatch) -> None:
+    host = hosts.new()
+    host.directory.path.mkdir()
+    monkeypatch.setattr("os.access", lambda *_: False)  # root may write anywhere
+    assert "chown -R" in refusal(host)
 
 
 def test_directory_of_another_command_is_refused(hosts: RealHosts) -> None:
