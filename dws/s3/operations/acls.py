@@ -50,7 +50,8 @@ def _restates_public(request: S3Request) -> bool:
     not change the bucket's visibility can also confirm it with a header.
     """
     may_change = request.permissions.allows(Action.CHANGE_VISIBILITY, request.bucket)
-    return bool(request.settings.public) and not (may_change and _parse_headers(request.headers))
+    is_public = request.permissions.visibility(request.bucket) is Visibility.PUBLIC
+    return is_public and not (may_change and _parse_headers(request.headers))
 
 
 async def get_object_acl(storage: Storage, request: S3Request) -> None:
