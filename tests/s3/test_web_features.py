@@ -135,10 +135,16 @@ def test_a_policy_opens_only_its_prefix_and_only_current_versions(cluster: Keyed
     assert json.loads(s3.get_bucket_policy()["Policy"]) == json.loads(policy(s3.bucket, "media/"))
 
 
-def test_a_policy_for_a_prefix_closes_the_rest_of_a_folder(cluster: KeyedCluster, client: Any) -> None:
+def test_deleting_the_policy_closes_a_folder_without_settings(cluster: KeyedCluster, client: Any) -> None:
     s3 = Api(client, new_name())
     cluster.admin.put({f"/{s3.bucket}/a": b""})
     s3.delete_bucket_policy()
+    assert statuses(cluster, f"{s3.bucket}/a") == (403, 401)
+
+
+def test_a_policy_for_a_prefix_closes_the_rest_of_a_folder(cluster: KeyedCluster, client: Any) -> None:
+    s3 = Api(client, new_name())
+    cluster.admin.put({f"/{s3.bucket}/a": b""})
     assert statuses(cluster, f"{s3.bucket}/a") == (403, 200)
     s3.put_bucket_policy(Policy=policy(s3.bucket, "media/"))
     assert statuses(cluster, f"{s3.bucket}/a") == (403, 401)

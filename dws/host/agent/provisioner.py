@@ -80,7 +80,7 @@ class Provisioner:
             try:
                 client.bucket(name)
             except NotConfigured:
-                client.create_bucket(name, by=AUTHOR)
+                client.create_bucket(name, public=False, by=AUTHOR)
                 _log.info("created the private bucket %s", name)
         if self._after != self._before:
             save_document(self._file, self._after)

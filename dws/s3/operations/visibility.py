@@ -46,7 +46,8 @@ async def publish(storage: Storage, request: S3Request, access: PublicAccess, po
         else:
             # Only a named access key can still use a private bucket. For others, the default of `/` returns.
             closed = False if permissions.allows(Action.MAKE_PRIVATE, request.bucket) else None
-            public = closed if settings.public or prefixes else settings.public
+            is_undecided = permissions.visibility(request.bucket) is Visibility.UNDECIDED
+            public = closed if settings.public or prefixes or is_undecided else settings.public
             wanted = replace(settings, public=public, public_prefixes=access.readable)
         wanted = replace(wanted, listable_prefixes=access.listable, policy=policy)
         if wanted != settings:
