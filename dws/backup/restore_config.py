@@ -59,6 +59,7 @@ from dws.tenancy.records import (
     HostCertificate,
     LockSettings,
     Setting,
+    bucket_named_by,
     bucket_page,
     extra_of,
     page_of,
@@ -354,7 +355,21 @@ class ConfigRestore:
         if action == Outcome.KEPT:
             kept = _description(self._entries[page])
             self._job.reporter.say(f"dws: keeping the cluster's {kept}, not the backup's")
+            if missing := self._missing_settings(page):
+                self._job.reporter.warn(f"the {kept} lack the backup's {missing}; set them again")
         return PlannedRestore(self._entries[page], Outcome.REFUSED if page in refused else action)
+
+    def _missing_settings(self, page: str) -> str:
+        """Return the names of the settings that a page's bucket has only in the backup, or ""."""
+        name = bucket_named_by(page) or ""
+        own, saved = (buckets.get(name, Bucket(name)) for buckets in (self._buckets, self._saved))
+        settings = {
+            "versioning": (own.versioning, saved.versioning),
+            "Object Lock": (own.object_lock, saved.object_lock),
+            "lifecycle rules": (own.lifecycle, saved.lifecycle),
+            "CORS rules": (own.cors, saved.cors),
+        }
+        return ", ".join(label for label, (now, before) in settings.items() if before and not now)
 
     def _store_config(
         self,

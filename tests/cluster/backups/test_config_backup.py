@@ -375,3 +375,12 @@ def test_rule_files_in_a_new_bucket_are_reported_until_it_is_a_site(
     client.add_domain("new.example", to="/new")
     assert client.create_bucket("new").is_site and client.create_bucket("blog").is_site
     assert "always a site" in dws(running, "bucket", "set", "/", "--no-site").stderr
+
+
+def test_restore_names_the_settings_that_an_existing_bucket_lacks(
+    running: ClusterUnderTest, client: Client, tmp_path: Path
+) -> None:
+    client.set_bucket("shop", lifecycle=[LifecycleRule(abort_s=86_400)])
+    back_up(running, tmp_path)
+    client.set_bucket("shop", lifecycle=[])
+    assert "'shop' lack the backup's lifecycle rules;" in dws(running, "restore", tmp_path).stderr
