@@ -74,6 +74,7 @@ def test_usual_script_works_with_mc(root, tmp_path):
     for permission in ("upload", "public"):
         assert "presigned URL" in run(mc, "anonymous", "set", permission, "root/media", status=1)
     assert "not supported" in run(mc, "watch", "root/media")
+    assert "dws access-key create" in run(mc, "admin", "user", "add", "root", "app", "app-secret", status=1)
 
     assert root("PUT /logs?acl", headers=PUBLIC_READ).status == 200
     for bucket, prefix in (("media", ""), ("uploads", "public/"), ("logs", "")):
@@ -118,6 +119,17 @@ def test_listing_takes_an_explicit_grant(cluster, root, s3):
         assert s3.get_bucket_policy_status()["PolicyStatus"]["IsPublic"]
         close()
         assert listed(root, bucket) == "AccessDenied"
+
+
+@pytest.mark.parametrize(("prefix", "warns"), [("", True), ("public/", False)])
+def test_domain_that_publishes_more_than_the_policy_causes_a_warning(cluster, s3, prefix, warns):
+    resource = f"arn:aws:s3:::{s3.bucket}/public/*"
+    statement = {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Resource": resource}
+    s3.put_bucket_policy(Policy=json.dumps({"Statement": statement}))
+    flags = ["--balancer", cluster.nodes.endpoint, "--keys", cluster.nodes.options.keys]
+    command = ["domain", "add", f"{s3.bucket}.example.org", "--to", f"/{s3.bucket}/{prefix}"]
+    done = subprocess.run([sys.executable, "-m", "dws", *flags, *command], capture_output=True, check=True)
+    assert (b"opens only some prefixes" in done.stderr) == warns
 
 
 def test_command_line_and_console_show_who_can_list(cluster, root, s3):

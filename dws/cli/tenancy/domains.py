@@ -4,14 +4,18 @@ from typing import TYPE_CHECKING
 
 import click
 
+from dws.access.visibility import stored_visibility
 from dws.cli import output, windows
 from dws.cli.session import Session, client_command, client_options, pass_session
 from dws.cli.tenancy.certificates import certificate_document, explain_certificates
 from dws.cli.times import keep_seconds
 from dws.tenancy.certificates import CertificateInfo, CertificateState
+from dws.tenancy.config import ClusterConfig, top_folder
+from dws.tenancy.records import BUCKETS
 from dws.tenancy.validation import unicode_host
 
 if TYPE_CHECKING:
+    from dws.sdk.client import Client
     from dws.tenancy.records import Domain
 
 
@@ -57,6 +61,18 @@ def add(session: Session, /, host: str, to: str | None, redirect_to: str | None)
         output.say(f"{_host_text(added)} {output.printable(_target_text(added))}")
         if added.prefix and not client.listing(added.prefix, limit=1).records:
             output.warn(f"there are no pages under {output.printable(added.prefix)} yet")
+        if added.prefix and _overrides_policy(client, added.prefix):
+            output.warn(
+                f"this domain publishes all of {output.printable(added.prefix)}, although the bucket's policy"
+                f" opens only some prefixes; to undo that, run `dws domain rm {added.host}`"
+            )
+
+
+def _overrides_policy(client: "Client", prefix: str) -> bool:
+    """Return True if a prefix is private in a bucket whose policy opens other prefixes."""
+    buckets = ClusterConfig(client.list(BUCKETS)).buckets
+    bucket = buckets.get(top_folder(prefix))
+    return bool(bucket and bucket.public_prefixes) and not stored_visibility(buckets, prefix).is_open
 
 
 @domain.command(epilog="\b\nExamples:\n  dws domain ls\n")

@@ -38,6 +38,9 @@ def target_of(exchange: Exchange, host_bucket: str) -> Target:
         raise S3Error("InvalidURI", "the path or the query is not valid UTF-8") from None
     except ValueError:
         raise S3Error("InvalidURI", f"too many query parameters (limit: {_PARAMETERS_MAX})") from None
+    if path.startswith("minio/admin/") and "madmin-go" in exchange.headers.get("user-agent", ""):
+        text = "`mc admin` is not supported; use `dws access-key create`, `dws bucket set` or `dws status`"
+        raise S3Error("NotImplemented", text)
     if host_bucket:
         return Target(host_bucket, path, query, is_virtual=True)
     bucket, _, key = path.partition("/")
