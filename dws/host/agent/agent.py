@@ -16,6 +16,7 @@ from typing import Final
 import dws
 from dws.auth.keyring import Keyring
 from dws.errors import ConfigError, Refused
+from dws.host.agent.formation import Formation
 from dws.host.agent.nodes import HostNodes, write_node_files
 from dws.host.agent.options import HostOptions
 from dws.host.agent.output import FailureLog
@@ -31,7 +32,7 @@ from dws.host.etcd import seats
 from dws.host.etcd.upkeep import Upkeep
 from dws.host.joining.discovery import discovery_server
 from dws.host.report import HostReport
-from dws.host.roster import Host, HostState, Roster
+from dws.host.roster import VOTERS, Host, HostState, Roster
 from dws.host.roster_store import RosterStore
 from dws.sdk.client import Client
 from dws.stores.store_directory import CATALOG_NAME
@@ -55,7 +56,9 @@ class HostRemoved(Exception):
 class Agent:
     """Runs the host in a locked directory. Raises DwsError if the options do not fit the saved roster."""
 
-    def __init__(self, directory: HostDirectory, options: HostOptions, saved: Roster) -> None:
+    def __init__(
+        self, directory: HostDirectory, options: HostOptions, saved: Roster, *, is_new: bool = False
+    ) -> None:
         self._directory = directory
         self._options = options
         self._keyring = Keyring(directory.keys)
@@ -65,6 +68,8 @@ class Agent:
         self._feed = RosterFeed(directory, saved, changes, self._disks, options.shared)
         self._provisioner = Provisioner(directory, self._keyring.keys.identity, options.provisions)
         self._is_provisioned = False
+        listed_count = 1 + len(options.hosts.others) if options.hosts else 0
+        self._formation = Formation(saved, is_awaited=is_new and listed_count >= VOTERS)
         self._servers = ExitStack()
         self._bind = ""
         self._report = HostReport(host_id=self._host.id, version=dws.__version__, generation=0)
@@ -103,6 +108,7 @@ class Agent:
             self._repeat("dws-coordinator", coordinator.step)
             self._repeat("dws-etcd-upkeep", Upkeep(self._directory).step)
             self._repeat("dws-provisioner", partial(self._provisioner.step, self._client))
+            self._repeat("dws-formation", partial(self._formation.step, self._new_store()))
             self._supervise(coordinator, on_up)
             _log.info("stopping")
             self._stopping.set()
@@ -128,7 +134,7 @@ class Agent:
     @property
     def _is_up(self) -> bool:
         is_active = self._feed.has_read and self._host.state is HostState.ACTIVE
-        return is_active and self._is_provisioned and self.nodes.are_up
+        return is_active and self._is_provisioned and self._formation.is_done and self.nodes.are_up
 
     def _adopt(self, roster: Roster) -> None:
         """Put a roster into effect. It is saved first, so that no restart undoes what the nodes were told."""

@@ -1,0 +1,31 @@
+"""A new host waits for a highly available cluster, but only once and for a limited time."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from dws.host.agent import formation
+from dws.host.overview.survival import Survival
+
+
+@pytest.mark.parametrize(
+    ("is_awaited", "checks", "is_done", "warns"),
+    [
+        (False, [(1, False)], True, False),
+        (True, [(1, False), (119, False)], False, False),
+        (True, [(1, False), (2, True), (200, False)], True, False),
+        (True, [(120, False)], True, True),
+    ],
+)
+def test_wait_ends_when_any_host_may_fail_or_at_its_deadline(
+    monkeypatch, caplog, is_awaited, checks, is_done, warns
+):
+    world = SimpleNamespace(now=0, survives=False)
+    monkeypatch.setattr(formation, "time", SimpleNamespace(monotonic=lambda: world.now))
+    monkeypatch.setattr(formation, "observe", lambda store, saved: None)
+    monkeypatch.setattr(formation, "survival", lambda seen: Survival("One copy.", world.survives))
+    wait = formation.Formation(None, is_awaited=is_awaited)
+    for now, survives in checks:
+        world.now, world.survives = now, survives
+        assert (wait.step(None) is None) == wait.is_done
+    assert (wait.is_done, "One copy." in caplog.text) == (is_done, warns)
