@@ -76,6 +76,14 @@ _EXIT_CODES = "\n".join(f"  {code:>3}  {meaning}" for code, meaning in exits.MEA
 class Program(LazyGroup):
     """The top-level group, which exits with a code from exits.py."""
 
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        is_for_minio = args[0] in ("server", "minio") and any("/" in each for each in args)
+        if is_for_minio and not ctx.resilient_parsing:
+            ctx.fail("this is MinIO's command; remove the container's command, and mount its volume at /data")
+        return super().resolve_command(ctx, args)
+
     def main(self, args: Sequence[str] | None = None, *_: Any, **extra: Any) -> NoReturn:
         """Run the command line and exit. `extra` is passed to click; tests use it to inject a Session."""
         extra |= {"prog_name": "dws", "complete_var": "_DWS_COMPLETE", "standalone_mode": False}

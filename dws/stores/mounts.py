@@ -9,6 +9,7 @@ from dws.errors import Refused
 
 _EXPECTED: Final = Path("/etc/fstab")
 _MOUNTED: Final = Path("/proc/self/mounts")
+_MOUNT_INFO: Final = Path("/proc/self/mountinfo")
 _ESCAPE: Final = re.compile(r"\\([0-7]{3})")
 
 
@@ -20,6 +21,14 @@ def refuse_unmounted(directory: Path) -> None:
             f"{directory} belongs on the disk at {expected}, which is not mounted: mount it, or remove it"
             f" from {_EXPECTED}"
         )
+
+
+def is_anonymous_volume(directory: Path) -> bool:
+    """Return True if the directory is a volume that Docker or Podman has created for one container."""
+    if not os.access(_MOUNT_INFO, os.R_OK):
+        return False
+    source_and_target = rf"/[0-9a-f]{{64}}/_data {re.escape(str(directory))} "
+    return re.search(source_and_target, os.fsdecode(_MOUNT_INFO.read_bytes())) is not None
 
 
 def _mount_point(directory: Path, table: Path) -> Path | None:

@@ -67,6 +67,12 @@ def test_invalid_variables_found_no_cluster_and_reveal_no_password(
     assert not Path("host").exists()
 
 
+def test_command_and_data_of_minio_are_recognized() -> None:
+    assert "remove the container's command" in dws("server /data --console-address :9001", {}).stderr
+    Path("host/.minio.sys").mkdir(parents=True)
+    assert "mc mirror" in dws("host run --data host --rebuild", {}).stderr
+
+
 @pytest.mark.parametrize("service", ["DWS", "DWS_S3", "DWS_CONSOLE", "DWS_HTTP"])
 def test_variables_of_a_kubernetes_service_count_as_unset(service: str) -> None:
     links = {
@@ -88,6 +94,7 @@ def test_variables_of_a_kubernetes_service_count_as_unset(service: str) -> None:
         ("serve balancer", "DWS_BUCKETS", "DWS_BUCKETS has no effect on `dws serve balancer`"),
         ("serve webserver", "DWS_ZZZ", "unknown variable DWS_ZZZ"),
         ("host run --data host --no-http --rebuild", "DWS_S3_PORT", "DWS_S3_PORT has no effect"),
+        ("host run --data host --rebuild", "MINIO_BROWSER", "MINIO_BROWSER has no effect"),
     ],
 )
 def test_server_commands_report_unused_variables(command: str, variable: str, message: str) -> None:

@@ -21,6 +21,7 @@ _PROGRAMS = (
 _HANG_S = 1200
 #: These settings work without systemd. Unlike Docker, Podman would give a read-only container a /tmp.
 _RUN_FLAGS = "--cgroups=no-conmon --cgroup-parent=. --read-only-tmpfs=false"
+RUN = ("podman", "run", "--rm", "--pull=never", *_RUN_FLAGS.split())
 _ENGINE_CONF = """
 [containers]
 default_ulimits = []

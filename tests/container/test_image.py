@@ -10,7 +10,7 @@ from subprocess import CompletedProcess
 
 import pytest
 
-from tests.container.engine import ROOT, Engine, missing
+from tests.container.engine import ROOT, RUN, Engine, missing
 from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
@@ -119,6 +119,32 @@ def check_image(engine: Engine) -> None:
     assert image["Healthcheck"]["Test"] == ["CMD", "dws", "host", "ready"]
 
 
+def check_misplaced_volume(engine: Engine) -> None:
+    done = engine.attempt(*RUN, "--volume=old:/export", "dws")
+    assert done.returncode and "mount an empty named volume at /data" in done.stderr
+
+
+def check_backup(project: Project) -> None:
+    """Back up and restore with the commands of the container guide."""
+    engine, backup = project.engine, project.directory / "backup"
+    engine.run("install", "-d", "-o", "10001", backup)
+    engine.run("podman", "cp", f"{project.containers[0]}:/data/keys", project.directory / "keys")
+
+    def beside(command: str) -> None:
+        [name] = project.containers
+        shared = (f"--network=container:{name}", f"--volumes-from={name}:ro")
+        engine.run(*RUN, *shared, f"--volume={backup}:/backup", "dws", command, "/backup")
+
+    beside("backup")
+    engine.run("podman", "rm", "--force", "--time=0", *project.containers)
+    engine.run("podman", "volume", "rm", "dws_data")
+    mounts = ("--volume=dws_data:/data", f"--volume={project.directory}/keys:/keys:ro")
+    engine.run(*RUN, *mounts, "--user=0", "--entrypoint=install", "dws", "-odws", "-m600", "/keys", "/data")
+    project.up()
+    project.wait_until_healthy()
+    beside("restore")
+
+
 def check_console(project: Project) -> None:
     headers = ("-H", f"Authorization: Bearer {project.token}", "-H", f"Origin: {CONSOLE}")
     assert json.loads(project.curl(*headers, f"{CONSOLE}/api/session"))["gateway_url"] == SITES
@@ -144,6 +170,8 @@ def check_one_host(project: Project, content: str) -> None:
     assert "alive" in project.dws("status").stdout
     # The live displays must work without the package that the Containerfile removes.
     project.engine.run("podman", "exec", *project.containers, "python", "-c", "import rich.live, rich.table")
+    check_backup(project)
+    project.check_data(content)
 
 
 def check_three_hosts(project: Project, content: str) -> None:
@@ -179,6 +207,7 @@ def test_compose_files_keep_their_data_when_the_containers_are_recreated(tmp_pat
     check_image(engine)
     content = os.urandom(1 << 20).hex()
     with engine.isolated():
+        check_misplaced_volume(engine)
         for name, check in (("one-host", check_one_host), ("three-hosts", check_three_hosts)):
             project = Project(engine, name)
             try:

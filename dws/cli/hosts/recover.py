@@ -43,7 +43,7 @@ def recover(session: Session, /, yes: bool) -> int:
     directory = host_directory(session)
     if directory is None or (saved := directory.roster()) is None:
         raise click.UsageError("pass the data directory of `dws host run` with --data DIR")
-    with lock_directory(directory.path, "stop this host first (`systemctl stop dws`)"):
+    with lock_directory(directory.path, "stop this host first (`systemctl stop dws`, or its container)"):
         keys = ClusterKeys.load(directory.keys)
         roster = newest_roster(saved, keys, _TIMEOUT_S)
         if (host := own_entry(directory, roster)) is None:

@@ -1,13 +1,15 @@
 """`dws host run`: run all nodes of this host, in the foreground."""
 
+import os
 import shlex
 import sys
 
 import click
 
 from dws.cli import exits, output
-from dws.cli.hosts.run_checks import check_address, check_new_host, check_settings, check_writable
-from dws.cli.hosts.run_provisions import check_minio_variables, hide_secrets
+from dws.cli.hosts.run_checks import check_address, check_directory, check_new_host, check_settings
+from dws.cli.hosts.run_minio import check_minio_variables, check_minio_volumes
+from dws.cli.hosts.run_provisions import hide_secrets
 from dws.cli.hosts.run_settings import check_variables, given, host_flags, host_options
 from dws.cli.nodes.node_settings import Values
 from dws.cli.session import Session, pass_session
@@ -59,19 +61,22 @@ def run(session: Session, /, rebuild: bool, pairs: tuple[str, ...]) -> int:
     directory = _directory(session)
     options = host_options(session, directory, pairs, rebuild)
     invitation = _invitation(session)
-    check_minio_variables(options.provisions, is_founding=not (invitation or directory.roster_file.exists()))
+    is_new = not os.path.exists(directory.roster_file)
+    check_minio_variables(options.provisions, is_founding=is_new and not invitation)
+    if is_new:
+        check_minio_volumes(directory.path)
     check_variables(session, options)
     hide_secrets()
     check_address(options)
-    check_writable(directory)
-    if not directory.roster_file.exists():
+    check_directory(directory)
+    if is_new:
         check_new_host(directory, options, is_joining=bool(invitation))
     with lock_directory(directory.path):
         log_to(sys.stdout, session.settings.get("log_level", session.flags.get("log_level")), "agent | ")
         roster = _found_or_join(directory, options, invitation)
         check_settings(directory, options, roster.settings)
         try:
-            agent = Agent(directory, options, roster)
+            agent = Agent(directory, options, roster, is_new=is_new)
             with interrupts.noted():
                 is_clean = agent.run(lambda: _show(agent, directory, options))
         except HostRemoved as removed:
@@ -111,6 +116,8 @@ def _found_or_join(directory: HostDirectory, options: HostOptions, invitation: s
             return joined
     roster = found(directory, options.name, options.address, port)
     print_line(f"founded a new cluster, because {directory.path} was empty")
+    if not options.provisions.root:
+        print_line("to get a login for S3 and the console, set DWS_ROOT_USER and DWS_ROOT_PASSWORD")
     return roster
 
 

@@ -3,6 +3,7 @@
 import os
 from collections.abc import Iterable
 
+from dws.cli import output
 from dws.cli.nodes.https_settings import gateway_port, https_settings
 from dws.cli.nodes.node_settings import Values, check_http_files
 from dws.cli.settings import Settings
@@ -17,6 +18,7 @@ from dws.host.joining.admission import address_error, port_range
 from dws.host.roster import DEFAULT_PORT
 from dws.protocol.addresses import is_wildcard
 from dws.runtime.optional_dependencies import how_to_install, is_installed
+from dws.stores.mounts import is_anonymous_volume
 from dws.supervisor.node_group import GATEWAY
 from dws.supervisor.options import fault_of_port
 
@@ -34,8 +36,13 @@ def check_address(options: HostOptions) -> None:
         raise ConfigError(f"cannot listen on {bind}: {reason}; --bind must be an address of this machine")
 
 
-def check_writable(directory: HostDirectory) -> None:
-    """Raise Refused if the directory exists but is not writable, as is common for a container's mount."""
+def check_directory(directory: HostDirectory) -> None:
+    """Raise Refused if the directory is not writable. Warn if a container's successor would not get it."""
+    if is_anonymous_volume(directory.path):
+        output.warn(
+            f"{directory.path} is an anonymous volume, so a new container would start without this data; to"
+            f" keep it, mount a named volume there, as with `-v dws-data:{directory.path}`"
+        )
     if directory.path.is_dir() and not os.access(directory.path, os.W_OK | os.X_OK):
         raise Refused(
             f"user {os.getuid()} cannot write to {directory.path}, which belongs to user"

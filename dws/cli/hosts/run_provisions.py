@@ -3,7 +3,7 @@
 import os
 from typing import Final
 
-from dws.cli import output
+from dws.cli.hosts.run_minio import MINIO_SECRETS
 from dws.cli.settings import Settings
 from dws.cli.tenancy.credential_files import credential_text, is_placeholder
 from dws.errors import BadRequest, ConfigError
@@ -14,16 +14,6 @@ from dws.tenancy.validation import check_credentials
 
 _USER: Final = "serve.root_user"
 _PASSWORD: Final = "serve.root_password"
-#: The variables of MinIO's and Bitnami's images, and the settings that replace them.
-_MINIO: Final = {
-    "MINIO_ROOT_USER": _USER,
-    "MINIO_ROOT_PASSWORD": _PASSWORD,
-    "MINIO_ACCESS_KEY": _USER,
-    "MINIO_SECRET_KEY": _PASSWORD,
-    "MINIO_ROOT_USER_FILE": f"{_USER}_file",
-    "MINIO_ROOT_PASSWORD_FILE": f"{_PASSWORD}_file",
-    "MINIO_DEFAULT_BUCKETS": "serve.buckets",
-}
 
 
 def read_provisions(settings: Settings) -> Provisions:
@@ -34,23 +24,8 @@ def read_provisions(settings: Settings) -> Provisions:
 def hide_secrets() -> None:
     """Remove the secrets from this process's environment, so that no child process inherits them."""
     own = (DECLARED[key].variable for key in (_PASSWORD, "serve.cluster_secret"))
-    for variable in (*own, *(name for name, key in _MINIO.items() if key == _PASSWORD)):
+    for variable in (*own, *MINIO_SECRETS):
         os.environ.pop(variable, None)
-
-
-def check_minio_variables(provisions: Provisions, *, is_founding: bool) -> None:
-    """Warn of MinIO's variables. Raise ConfigError if they would leave a new cluster without a login."""
-    renames = [
-        f"{variable} to {DECLARED[key].variable}"
-        for variable, key in _MINIO.items()
-        if os.environ.get(variable)
-        and not (provisions.buckets if key == "serve.buckets" else provisions.root)
-    ]
-    if renames:
-        text = f"dws does not read MinIO's variables; rename {' and '.join(renames)}"
-        if is_founding and not provisions.root:
-            raise ConfigError(f"{text}. If they are meant for another program, unset them for this command")
-        output.warn(text)
 
 
 def _root_login(settings: Settings) -> RootLogin | None:
@@ -100,8 +75,10 @@ def value_or_file(settings: Settings, key: str) -> str:
     except OSError as error:
         # A path that does not exist may be the password itself, in the wrong variable.
         shown = path if os.path.lexists(path) or (path.is_absolute() and len(path.parts) > 2) else "its file"
-        advice = f"; let user {os.getuid()} read it" if isinstance(error, PermissionError) else ""
-        raise ConfigError(f"{variable}_FILE: cannot read {shown}: {error.strerror}{advice}") from None
+        advice = "give its full path, such as /run/secrets/NAME"
+        if isinstance(error, PermissionError):
+            advice = f"let user {os.getuid()} read it"
+        raise ConfigError(f"{variable}_FILE: cannot read {shown}: {error.strerror}; {advice}") from None
     if len(text.splitlines()) != 1:
         raise ConfigError(f"{variable}_FILE: {path} must have one line, but has {len(text.splitlines())}")
     return text
