@@ -12,7 +12,7 @@ from blake3 import blake3
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.errors import IntegrityError, NotConfigured
+from dws.errors import IntegrityError
 from dws.host.agent.output import FailureLog
 from dws.host.directory import HostDirectory, load_document, save_document
 from dws.protocol.messages import ABSENT
@@ -20,14 +20,15 @@ from dws.sdk.audited import put_audited
 from dws.sdk.client import Client, calls_of
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.audit import AuditEntry
+from dws.tenancy.config import ClusterConfig
 from dws.tenancy.provisioning import AUTHOR, ROOT_KEY_NAME, Provisions, RootLogin, plan_root_key
-from dws.tenancy.records import KEYS, AccessKey, extra_of, page_of, setting_of
+from dws.tenancy.records import BUCKETS, KEYS, AccessKey, extra_of, page_of, setting_of
 from patterns.zeromq.curve import KeyPair
 
 _log = logging.getLogger("dws.host")
 
 _RETRY_S: Final = 0.5
-#: Shorter failures are normal while the cluster starts.
+#: The time that a cluster may need to start. Failures are logged only if they last longer.
 _START_S: Final = 10.0
 
 
@@ -76,10 +77,9 @@ class Provisioner:
                 "this host no longer sets DWS_ROOT_USER, but the cluster keeps that key; to end it, run"
                 " `dws access-key revoke %s`", ROOT_KEY_NAME,
             )  # fmt: skip
+        config = ClusterConfig(client.list(BUCKETS) if self._wanted.buckets else ())
         for name in self._wanted.buckets:
-            try:
-                client.bucket(name)
-            except NotConfigured:
+            if config.bucket(name) is None:
                 client.create_bucket(name, public=False, by=AUTHOR)
                 _log.info("created the private bucket %s", name)
         if self._after != self._before:

@@ -69,6 +69,16 @@ def test_hosts_that_start_together_make_each_change_once(tmp_path: Path) -> None
         assert [it.key.id for it in client.access_keys() if it.is_valid] == ["renamed"]
 
 
+def test_listed_folder_becomes_private_but_a_public_bucket_stays_public(tmp_path: Path) -> None:
+    with running_cluster(tmp_path, keys=new_keys(tmp_path / "keys")) as cluster, cluster.client() as client:
+        client.put({"/folder/a": b"a"})
+        client.create_bucket("media", public=True)
+        identity, wanted = ClusterKeys.load(tmp_path / "keys").identity, Provisions(None, ("folder", "media"))
+        provisioner = Provisioner(HostDirectory(tmp_path), identity, wanted)
+        until(lambda: provisioner.step(client) is None, "the buckets exist")
+        assert [(it.public, it.pages) for it in map(client.bucket, wanted.buckets)] == [(False, 1), (True, 0)]
+
+
 def login_status(host: RealHost, password: str) -> int:
     """Return the status of a console login, or 0 if the port is closed."""
     headers = {"host": "console.localhost", "authorization": f"Bearer {token_of(LOGIN.user, password)}"}
