@@ -20,10 +20,15 @@ def is_setting(variable: str) -> bool:
     return variable.startswith(PREFIX) and not variable.startswith(f"{PREFIX}TEST_")
 
 
+def is_service_link(name: str, text: str) -> bool:
+    """Return True if a variable is one that Kubernetes sets for a service."""
+    return _SERVICE_LINK.match(f"{name}={text}") is not None
+
+
 def own_variables(environ: Mapping[str, str]) -> dict[str, str]:
     """Return the variables that are meant for dws. An empty one counts as unset, as in systemd unit files."""
     return {
         name: text
         for name, text in environ.items()
-        if is_setting(name) and text and not _SERVICE_LINK.match(f"{name}={text}")
+        if is_setting(name) and text and not is_service_link(name, text)
     }

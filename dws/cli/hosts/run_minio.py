@@ -6,6 +6,7 @@ from typing import Final
 
 from dws.cli import output
 from dws.errors import ConfigError, Refused
+from dws.runtime.variables import is_service_link
 from dws.stores.mounts import is_anonymous_volume
 from dws.tenancy.provisioning import Provisions
 
@@ -20,8 +21,6 @@ _RENAMED: Final = {
     "MINIO_DEFAULT_BUCKETS": "DWS_BUCKETS",
 }
 MINIO_SECRETS: Final = tuple(old for old, new in _RENAMED.items() if new == "DWS_ROOT_PASSWORD")
-#: Kubernetes sets variables with these prefixes beside a service named minio.
-_SERVICE_LINKS: Final = ("MINIO_PORT", "MINIO_SERVICE_")
 #: The usual places for MinIO's data, apart from /data.
 _MOUNT_POINTS: Final = ("/export", "/data1", "/mnt/data", "/bitnami/minio/data")
 
@@ -39,7 +38,7 @@ def check_minio_variables(provisions: Provisions, *, is_founding: bool) -> None:
             raise ConfigError(f"{text}. If they are meant for another program, unset them for this command")
         output.warn(text)
     for name in sorted(os.environ.keys() - _RENAMED.keys()):
-        if name.startswith("MINIO_") and not name.startswith(_SERVICE_LINKS):
+        if name.startswith("MINIO_") and not is_service_link(name, os.environ[name]):
             output.warn(f"{name} has no effect on dws")
 
 

@@ -4,7 +4,6 @@ Joins run in a second thread, so that a slow balancer does not make this host lo
 """
 
 import logging
-import os
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -26,6 +25,7 @@ from dws.runtime.endpoints import bind
 from patterns.address import Address
 from patterns.request_reply import Replier
 from patterns.zeromq.curve import Secure
+from patterns.zeromq.portable import make_wakeup
 from patterns.zeromq.reactor import Reactor
 from patterns.zeromq.service import Service
 from patterns.zeromq.sockets import make_context, make_socket
@@ -57,22 +57,21 @@ class LinkServer:
             stack.callback(socket.close)
             bind(socket, address.host, address.port)
             self._service = Service(socket, Replier(), self._receive, self._reject, knows_users=True)
-            self._wakeup_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-            stack.callback(os.close, self._wakeup_fd)
+            self._wakeup = stack.enter_context(closing(make_wakeup()))
             self._worker = ThreadPoolExecutor(1, "dws-join")
             stack.callback(self._worker.shutdown, cancel_futures=True)
             self._reactor = Reactor(lambda: None, lambda _now: None, longest_wait_s=_IDLE_WAIT_S)
             stack.callback(self._reactor.close)
             self._reactor.add(zap.socket, zap.drain, _QUEUE_MAX)
             self._reactor.add(socket, self._service.drain, _QUEUE_MAX)
-            self._reactor.add(self._wakeup_fd, self._finish_joins, 1)
+            self._reactor.add(self._wakeup.descriptor, self._finish_joins, 1)
             self._resources = stack.pop_all()
         self._thread = threading.Thread(target=self._reactor.run, name="dws-agent-server", daemon=True)
         self._thread.start()
 
     def close(self) -> None:
         self._reactor.stop()
-        os.eventfd_write(self._wakeup_fd, 1)
+        self._wakeup.set()
         self._thread.join()
         self._resources.close()
 
@@ -90,10 +89,10 @@ class LinkServer:
         else:
             join = self._worker.submit(self._answer, request, sender)
             self._joins[join] = peer, frame
-            join.add_done_callback(lambda _join: os.eventfd_write(self._wakeup_fd, 1))
+            join.add_done_callback(lambda _join: self._wakeup.set())
 
     def _finish_joins(self, _limit: int) -> None:
-        os.eventfd_read(self._wakeup_fd)
+        self._wakeup.clear()
         for join in [each for each in self._joins if each.done()]:
             self._reply(*self._joins.pop(join), join.result)
 
