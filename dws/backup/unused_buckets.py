@@ -12,7 +12,7 @@ from dws.tenancy.records import BY_ADMIN, Bucket
 
 
 def unused_buckets(client: Client, buckets: Iterable[Bucket]) -> Iterator[Bucket]:
-    """Yield those of the cluster's `buckets` that are still as a host created them."""
+    """Yield the buckets that were created from DWS_BUCKETS, and are still empty and unchanged."""
     empty = [it for it in buckets if _has_defaults(it) and not client.has_versions(f"/{it.name}/")]
     if not empty:
         return

@@ -37,7 +37,7 @@ def check_address(options: HostOptions) -> None:
 
 
 def check_directory(directory: HostDirectory) -> None:
-    """Raise Refused if the directory is not writable. Warn if a container's successor would not get it."""
+    """Raise Refused if the directory is not writable. Warn if it is an anonymous container volume."""
     if is_anonymous_volume(directory.path):
         output.warn(
             f"{directory.path} is an anonymous volume, so a new container would start without this data; to"

@@ -147,7 +147,7 @@ class Agent:
         self.roster, self._host = roster, host
 
     def _listen(self, host: Host) -> None:
-        """Move the agent's servers to the host's address."""
+        """Close the agent and discovery ports, and open them again at the host's current address."""
         self._servers.close()
         directory, bind = self._directory, address(self._options.bind or host.address)
         at = Address(bind, host.agent.port)

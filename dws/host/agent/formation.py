@@ -1,6 +1,6 @@
-"""The wait of a new host in --hosts until its cluster is highly available.
+"""Delays the readiness of a new host that uses --hosts until its cluster is highly available.
 
-People try a failure as soon as all containers are healthy. Until etcd and the standby balancers are set up,
+Users test a failover as soon as all containers are healthy. Until etcd and the standby balancers are set up,
 the loss of the first host would stop the cluster.
 """
 
@@ -16,7 +16,7 @@ from dws.host.roster_store import RosterStore
 _log = logging.getLogger("dws.host")
 
 _POLL_S: Final = 1.0
-#: Some clusters never get there, such as one that keeps a single copy.
+#: Some clusters never become highly available, such as one that keeps a single copy.
 _WAIT_MAX_S: Final = 120.0
 
 

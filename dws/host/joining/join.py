@@ -51,7 +51,7 @@ def join(
 
 
 def join_request(directory: HostDirectory, name: str, address: str, port: int, secret: bytes = b"") -> Redeem:
-    """Return the request to join, with an invitation's `secret`. The directory can then no longer found."""
+    """Mark the directory as joining, and return the join request. `secret` is that of an invitation."""
     if error := address_error(address or "localhost", port):
         raise ConfigError(error)
     return Redeem(

@@ -28,7 +28,7 @@ from dws.tenancy.config import ClusterConfig
 
 #: Estimated memory of an entry's Python objects, and of each page that it has found.
 _ENTRY_BYTES: Final = KIB
-#: The most pages in one lookup. The rest of it is for the files in the folders above them.
+#: The maximum number of listed pages per lookup. It leaves room for the rule files of their parent folders.
 _PAGES_MAX: Final = LOCATE_MAX_NAMES // 4
 #: How many folders of one listing are looked up at the same time.
 _LOOKUPS_MAX: Final = 32

@@ -59,7 +59,7 @@ class ObjectCache:
         if (page := lookup.pages.get(name)) is None:
             return None
         record = await self._link.lookups.record(page)
-        # Only the revision has a version's age. The record's time may be the date of an uploaded file.
+        # Expiry counts from the upload time in the revision. The record may have the file's own date.
         needs_revision = is_versioned or (rules and expiry_of(rules, Candidate.of(record), time.time()))
         fields = fields_of(record, await self._revision(page) if needs_revision else None, bucket)
         size_bytes = _ENTRY_BYTES + 2 * (getsizeof(name) + len(record.packed_extra))

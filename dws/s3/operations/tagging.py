@@ -54,7 +54,7 @@ async def _replace_object_tags(storage: Storage, request: S3Request, tags: Tags)
 
 
 async def _commit_tags(storage: Storage, request: S3Request, step: Step) -> None:
-    """Store tags. Raises S3Error if the object has just been removed, as a rule may do for its old tags."""
+    """Store tags. Raise S3Error if the object was removed meanwhile, for example by a lifecycle rule."""
     if request.version == LATEST:
         try:
             await storage.revise(request, [replace(step, condition=step.version)], bypass_governance=False)

@@ -32,7 +32,7 @@ def windows_name_error(name: str) -> str:
 
 
 def composed(name: str) -> str:
-    """Return a local name as links and keyboards spell it. macOS often stores `é` as `e` and an accent."""
+    """Return a file name in Unicode form NFC on macOS, which often stores `é` as `e` and an accent."""
     return unicodedata.normalize("NFC", name) if sys.platform == "darwin" else name
 
 
