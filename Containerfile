@@ -9,7 +9,7 @@ ARG BASE=debian:bookworm-slim
 FROM ${BASE} AS runtime
 RUN apt-get update \
     && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends \
-        ca-certificates etcd-server python3 tini \
+        ca-certificates etcd-server libnghttp2-14 python3 tini \
     && apt-get clean \
     && rm -rf /var/lib/apt/lists/* /var/cache/debconf/*-old /var/lib/dpkg/*-old \
     && useradd --uid 10001 --user-group --no-log-init --home-dir /nonexistent dws \

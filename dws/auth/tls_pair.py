@@ -133,7 +133,6 @@ def server_context() -> ssl.SSLContext:
     """Return a context with the TLS settings of every dws server, and no certificate yet."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.options |= ssl.OP_NO_RENEGOTIATION
-    context.set_alpn_protocols(["http/1.1"])
     return context
 
 

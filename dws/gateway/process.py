@@ -182,4 +182,5 @@ class Process(ABC, Generic[_Settings]):
                 front_end, listener, on_listening, certificate=certificate,
                 on_certificate=front_end.on_certificate, extra_ports=extra_ports, on_ending=on_ending,
                 context_for=https.context_for if https.has_store else None,
+                offers_http2=not settings.no_http2,
             )  # fmt: skip

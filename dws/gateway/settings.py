@@ -32,6 +32,7 @@ class ProcessSettings(Struct, frozen=True, kw_only=True):
     data: Path | None = None
     tls_cert: Path | None = None
     tls_key: Path | None = None
+    no_http2: bool = False
     https: HttpsSettings = HttpsSettings()
     keys: Path | None = None
     place: str = ""

@@ -1,53 +1,41 @@
-"""One HTTP connection. Its requests are handled in order, within memory and time limits.
-
-Reading pauses while a request body is not consumed, or while the client does not accept earlier responses.
-"""
+"""One client connection: TLS, the choice between HTTP/1.1 and HTTP/2, backpressure, and closing."""
 
 import asyncio
 import logging
 import select
 import ssl
 import struct
-from collections import deque
-from itertools import pairwise
-from socket import SO_LINGER, SOL_SOCKET
+from socket import IPPROTO_TCP, SO_LINGER, SOL_SOCKET, TCP_NOTSENT_LOWAT
 from typing import Final, Protocol, cast
 
-from dws.httpd.exchange import Exchange, ServerContext
 from dws.httpd.headers import HttpError
-from dws.httpd.parser import RequestParser
+from dws.httpd.http1 import Http1
+from dws.httpd.http2 import Http2
+from dws.httpd.interfaces import SLICE_BYTES, Dispatcher, HttpProtocol
 from dws.httpd.tls import Tls
-from dws.httpd.writer import PIECE_BYTES, ResponseWriter
+from dws.httpd.writer import ResponseWriter
 from dws.protocol.limits import KIB
 from patterns.address import bracketed
 
 _log = logging.getLogger("dws.http.connection")
 
-#: The timeout for a TLS handshake plus request head, for the next head on a keep-alive connection, and for a
-#: response to a client that has closed its side.
-IDLE_S: Final = 10.0
 #: How long input is discarded after the last response, which a TCP reset could destroy (RFC 9112, 9.6).
 LINGER_S: Final = 5.0
 _SHUTDOWN_LINGER_S: Final = 0.5
-#: Input is parsed in slices of this size, which limits the number of queued pipelined requests.
-_SLICE_BYTES: Final = 16 * KIB
-#: Parsing pauses while this much of a request body is buffered. It is the size of one read in uvloop.
-_UNREAD_MAX_BYTES: Final = 250 * KIB
-#: The slices and requests that one connection may process before it yields to the others.
-_TURN_STEPS: Final = range(64)
+#: The unsent bytes that the kernel may hold for an HTTP/2 client. By default it takes megabytes of one
+#: response, and every later response would have to wait behind them.
+_UNSENT_MAX_BYTES: Final = 64 * KIB
 _NO_LINGER: Final = struct.pack("ii", 1, 0)
 _PLAIN_HTTP: Final = "plain HTTP request sent to an HTTPS port; use a URL that starts with https://"
 
 
-class Scheduler(ServerContext, Protocol):
+class Scheduler(Dispatcher, Protocol):
     """The interface that a connection needs from the process-wide scheduler of HTTP connections."""
 
-    now: float
     tls: ssl.SSLContext | None
     connections: "set[Connection]"
 
     def schedule(self, connection: "Connection") -> None: ...
-    def begin(self, exchange: Exchange) -> None: ...
 
 
 class Connection(asyncio.Protocol):
@@ -64,19 +52,17 @@ class Connection(asyncio.Protocol):
         self.host = bracketed(host)
         self.port = port
         self.tls = Tls(service.tls) if service.tls is not None else None
-        self.left = asyncio.Event()
+        self.is_at_eof = False
+        self.active_at = service.now
+        """The time of the last output. Input does not count, because a client could send a head slowly."""
+        self._left = asyncio.Event()
         self._socket = socket
-        self._parser = RequestParser(self)
-        self._unparsed: deque[bytes] = deque()
-        self._current: Exchange | None = None
-        #: The time of the last output. Input does not count, because a client could send a head very slowly.
-        self._active_at = service.now
+        #: This is None again once the connection is closing.
+        self._protocol: HttpProtocol | None = None
+        self._is_negotiated = False
         self._is_due = False
-        self._has_more = False
         self._is_paused = False
-        self._is_at_eof = False
         self._is_ending = False
-        self._is_closing = False
         self._is_lingering = False
 
     # -- called by the transport ---------------------------------------------------------------------
@@ -84,35 +70,31 @@ class Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self.writer = ResponseWriter(self._transport, self._socket, self.tls)
+        self._protocol = Http1(self, self._left)
         self.service.connections.add(self)
 
     def connection_lost(self, _: Exception | None) -> None:
         self.service.connections.discard(self)
-        self._stop_input()
+        self.stop_input()
         self.writer.discard()
-        self.left.set()
+        self._left.set()
 
     def data_received(self, data: bytes) -> None:
         # A TLS client can keep sending after its close_notify. OpenSSL would buffer those bytes forever.
-        if self._is_closing or self._is_at_eof:
+        if self._protocol is None or self.is_at_eof:
             return
         if self.tls is not None:
             data = self._decrypted(self.tls, data)
-        if len(data) > _SLICE_BYTES:
-            # Bytes that are known to belong to a body contain no requests, so they need no slicing.
-            body_bytes = self._parser.body_left_bytes - sum(map(len, self._unparsed))
-            first_bytes = max(_SLICE_BYTES, min(body_bytes, _UNREAD_MAX_BYTES))
-            starts = [0, *range(first_bytes, len(data), _SLICE_BYTES), len(data)]
-            self._unparsed.extend(data[start:end] for start, end in pairwise(starts))
-            self._pause(True)
-        elif data:
-            self._unparsed.append(data)
+        if data:
+            self._protocol.receive(data)
+            if len(data) > SLICE_BYTES:
+                self._pause(True)
         self.wake()
 
     def eof_received(self) -> bool:
         """Handle a half-close. The connection stays open, because the client may still read responses."""
-        self._is_at_eof = True
-        self._active_at = self.service.now
+        self.is_at_eof = True
+        self.active_at = self.service.now
         self.wake()
         return True
 
@@ -121,13 +103,14 @@ class Connection(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self.writer.unblock()
-        self._active_at = self.service.now
+        self.active_at = self.service.now
         self.wake()
 
     def _decrypted(self, tls: Tls, data: bytes) -> bytes:
         if not tls.is_begun and data[:1].isalpha():
             self.tls = self.writer.tls = None
-            self._parser.refuse(HttpError(400, _PLAIN_HTTP))
+            self._change_protocol(plain := Http1(self, self._left))
+            plain.parser.refuse(HttpError(400, _PLAIN_HTTP))
             return b""
         try:
             data = tls.decrypt(data)
@@ -137,16 +120,23 @@ class Connection(asyncio.Protocol):
             self.abort()
             return b""
         self._transport.write(tls.pending())
+        if data and not self._is_negotiated and not self._transport.is_closing():
+            self._is_negotiated = True
+            if tls.is_http2:
+                socket = self._transport.get_extra_info("socket")
+                socket.setsockopt(IPPROTO_TCP, TCP_NOTSENT_LOWAT, _UNSENT_MAX_BYTES)
+                self._change_protocol(Http2(self))
         if tls.has_ended:
             self.eof_received()
         return data
 
-    # -- called by its exchanges ---------------------------------------------------------------------
+    def _change_protocol(self, protocol: HttpProtocol) -> None:
+        self.stop_input()
+        self._protocol = protocol
+        if self._is_ending:
+            protocol.end()
 
-    def write(self, data: bytes | memoryview) -> None:
-        self.writer.add(data)
-        if not self._is_due:
-            self.wake()
+    # -- called by its protocol ----------------------------------------------------------------------
 
     def has_client_closed(self) -> bool:
         """Return True if the client has closed or reset its side of the connection.
@@ -154,14 +144,11 @@ class Connection(asyncio.Protocol):
         The transport reports a close only after everything before it has been read, and not at all while
         reading is paused. The kernel knows earlier, so this asks the kernel.
         """
-        if self._is_at_eof or self._transport.is_closing():
+        if self.is_at_eof or self._transport.is_closing():
             return True
         poll = select.poll()
         poll.register(self._socket, select.POLLRDHUP)
         return bool(poll.poll(0))
-
-    def switch(self, exchange: Exchange) -> bool:
-        return self._parser.switch(exchange)
 
     def wake(self) -> None:
         """Ask the scheduler to process this connection's input and output in its next batch."""
@@ -169,89 +156,63 @@ class Connection(asyncio.Protocol):
             self._is_due = True
             self.service.schedule(self)
 
+    def stop_input(self) -> None:
+        """Drop the unfinished requests, and close the connection once the queued output is sent."""
+        if self._protocol is not None:
+            protocol, self._protocol = self._protocol, None
+            protocol.stop()
+
     # -- called by the service -----------------------------------------------------------------------
 
     def parse(self) -> None:
-        """Parse the first slice of input if the connection is between requests. `advance` does the rest."""
-        if self._unparsed and self._current is None and not self._parser.requests:
-            self._parser.feed(self._unparsed.popleft())
+        if self._protocol is not None:
+            self._protocol.parse()
 
     def advance(self) -> None:
-        """Parse buffered input and start each request once the previous one has its response."""
-        requests = self._parser.requests
-        self._has_more = False
-        for _ in _TURN_STEPS:
-            current = self._current
-            if current is not None and current.is_answered:
-                if not current.keep_alive:
-                    self._stop_input()
-                current = self._current = None
-            if requests:
-                if current is not None:
-                    return
-                if self.writer.waiting_bytes >= PIECE_BYTES:
-                    break
-                self._current = current = requests.popleft()
-                if self._is_ending:
-                    current.keep_alive = False
-                self.service.begin(current)
-            elif self._unparsed:
-                if current is not None and len(current.unread) >= _UNREAD_MAX_BYTES:
-                    return
-                self._parser.feed(self._unparsed.popleft())
-            else:
-                if self._is_at_eof:
-                    self._parser.end()
-                    self.left.set()
-                if current is None and (self._is_at_eof or self._is_ending):
-                    self._stop_input()
-                return
-        self._has_more = True
+        if self._protocol is not None:
+            self._protocol.advance()
 
     def flush(self) -> None:
         """Send buffered output, then resume reading, wait or close the connection."""
         self._is_due = False
-        writer = self.writer
+        protocol, writer = self._protocol, self.writer
+        has_more = protocol is not None and protocol.flush()
         if writer.waiting_bytes:
-            self._active_at = self.service.now
+            self.active_at = self.service.now
             writer.flush()
-        if self._unparsed or self._is_paused:
-            self._pause(bool(self._unparsed))
+        if protocol is not None and protocol.unparsed:
+            self._pause(True)
+        elif self._is_paused:
+            self._pause(False)
         if writer.is_blocked:
             return
-        current = self._current
-        if writer.waiting_bytes or self._has_more or (current is not None and current.is_answered):
+        if writer.waiting_bytes or has_more:
             self.wake()
-        elif self._is_closing:
+        elif self._protocol is None:
             self._linger()
 
     def tick(self, now: float) -> None:
         """Close the connection if the client has exceeded a timeout."""
         if self._transport.is_closing():
             return
-        idle_s = now - self._active_at
         if self.writer.is_blocked:
             if self.writer.is_stalled(now):
                 self.abort()
         elif self._is_lingering:
-            if idle_s > (_SHUTDOWN_LINGER_S if self._is_ending else LINGER_S):
+            if now - self.active_at > (_SHUTDOWN_LINGER_S if self._is_ending else LINGER_S):
                 self.abort()
-        elif idle_s > IDLE_S and (self._current is None or self._is_at_eof):
-            self._stop_input()
-            self.wake()
+        elif self._protocol is not None:
+            self._protocol.tick(now)
 
     def end(self) -> None:
-        """Close the connection after the response in progress."""
+        """Close the connection after the responses in progress."""
         self._is_ending = True
-        if self._parser.is_switched:
-            # After a protocol switch, the response lasts until the input ends.
-            self._parser.end()
-        if self._current is not None:
-            self._current.keep_alive = False
+        if self._protocol is not None:
+            self._protocol.end()
         self.wake()
 
     def abort(self) -> None:
-        self._stop_input()
+        self.stop_input()
         self._transport.abort()
 
     def reset(self) -> None:
@@ -268,24 +229,15 @@ class Connection(asyncio.Protocol):
             else:
                 self._transport.resume_reading()
 
-    def _stop_input(self) -> None:
-        self._is_closing = True
-        if self._current is not None:
-            self._current.is_answered = True
-            self._current = None
-        self._parser.end()
-        self._parser.requests.clear()
-        self._unparsed.clear()
-
     def _linger(self) -> None:
         if self._transport.is_closing():
             return
         if not self._is_lingering:
             self._is_lingering = True
-            self._active_at = self.service.now
+            self.active_at = self.service.now
             if self.tls is not None:
                 self._transport.write(self.tls.close_notify())
             if not self._transport.is_closing():
                 self._transport.write_eof()
-        if self._is_at_eof and not self.writer.is_blocked:
+        if self.is_at_eof and not self.writer.is_blocked:
             self._transport.close()

@@ -23,11 +23,11 @@ from dws.httpd.headers import (
 )
 from dws.httpd.request_fields import HeaderFields, KnownFields, RawFields, header_fields, text_of
 from dws.httpd.tls import Tls
-from dws.httpd.writer import PIECE_BYTES, ClientGone, FileRange, FileSlices, ResponseWriter
+from dws.httpd.writer import ClientGone, FileRange, FileSlices
 
 _log = logging.getLogger("dws.http.exchange")
 
-_CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
+CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 
 class ServerContext(Protocol):
@@ -39,23 +39,44 @@ class ServerContext(Protocol):
     def end_of_head(self) -> bytes: ...
 
 
+class Output(Protocol):
+    """The queue of a response's bytes. `ResponseWriter` describes the methods."""
+
+    def add(self, part: bytes | memoryview | FileRange) -> None: ...
+    async def wait_writable(self) -> None: ...
+    async def drained(self) -> None: ...
+
+
 class Channel(Protocol):
-    """The interface that a request handler needs from its HTTP connection."""
+    """What carries an exchange: an HTTP/1.1 connection, or one stream of an HTTP/2 connection."""
 
     host: str
     port: int
     tls: Tls | None
-    left: asyncio.Event
-    writer: ResponseWriter
 
     @property
     def service(self) -> ServerContext: ...
-    def write(self, data: bytes | memoryview) -> None: ...
+    @property
+    def writer(self) -> Output: ...
+    @property
+    def left(self) -> asyncio.Event: ...
+    def send_continue(self) -> None: ...
+    def write(self, data: bytes | memoryview, /) -> None: ...
     def has_client_closed(self) -> bool: ...
     def switch(self, exchange: "Exchange") -> bool: ...
     def wake(self) -> None: ...
     def abort(self) -> None: ...
-    def reset(self) -> None: ...
+
+    def start_response(
+        self, exchange: "Exchange", lines: bytes, size_bytes: int | None, body: bytes | memoryview
+    ) -> None:
+        """Queue a serialized head and the start of a body. `size_bytes` is the whole body's, if known."""
+
+    def truncate(self, exchange: "Exchange", *, has_length: bool) -> None:
+        """End an unfinished response in a way that the client cannot take for a complete one."""
+
+    async def wait_for_buffers(self) -> None:
+        """Wait until the response may buffer megabytes, which few per connection may. Raises ClientGone."""
 
 
 class Exchange(Struct, eq=False):
@@ -65,7 +86,7 @@ class Exchange(Struct, eq=False):
         raw_path: The path as received, except that bytes outside ASCII are percent-encoded.
         path: The path, percent-decoded once, with U+FFFD for invalid UTF-8.
         known: The headers that serving a static file depends on. `headers` has all of them.
-        keep_alive: True if the connection can be reused for another request.
+        keep_alive: True if an HTTP/1.1 connection can be reused for another request.
         refusal: The error to respond with, if the request could not be parsed.
         site: The prefix of the site that the request belongs to, for the access log. The application sets it.
         extra_lines: Serialized headers that the application wants in the response, whatever that will be.
@@ -132,8 +153,8 @@ class Exchange(Struct, eq=False):
 
     def send_continue(self) -> None:
         """Send 100 Continue if the client expects it."""
-        if self.http_version == "1.1" and self.headers.get("expect", "").lower() == "100-continue":
-            self.connection.write(_CONTINUE)
+        if self.http_version != "1.0" and self.headers.get("expect", "").lower() == "100-continue":
+            self.connection.send_continue()
 
     def __aiter__(self) -> Self:
         if not (self.is_received or self.is_answered or self.stream):
@@ -282,28 +303,12 @@ class Exchange(Struct, eq=False):
         return head
 
     def _write(self, status: int, head: ResponseHead, body: bytes | memoryview) -> None:
-        connection, lines = self.connection, head.lines + self.extra_lines
-        service = connection.service
+        connection, service = self.connection, self.connection.service
         size_bytes = head.length if self._has_body(status) else 0
-        self.status = status
-        self.sent_bytes = body_bytes = len(body) if size_bytes else 0
-        if size_bytes is None:
-            if self.http_version == "1.1":
-                lines += b"transfer-encoding: chunked\r\n"
-            else:
-                self.keep_alive = False
-        if not (self.keep_alive and self.is_received):
-            self.keep_alive = False
-            lines += b"connection: close\r\n"
-        elif self.http_version == "1.0":
-            lines += b"connection: keep-alive\r\n"
         if not size_bytes:
-            connection.write(lines + service.end_of_head())
-        elif body_bytes < PIECE_BYTES:
-            connection.write(b"".join((lines, service.end_of_head(), body)))
-        else:
-            connection.write(lines + service.end_of_head())
-            connection.write(body)
+            body = b""
+        self.status, self.sent_bytes = status, len(body)
+        connection.start_response(self, head.lines, size_bytes, body)
         if service.access_log is not None:
             service.access_log.record(self, connection.host, status, size_bytes)
 
@@ -334,7 +339,7 @@ class Stream:
         self._finish(is_complete=not self._left_bytes)
 
     def abort(self) -> None:
-        """Abort an unfinished response by closing the connection."""
+        """Abort an unfinished response."""
         self._finish(is_complete=False)
 
     def _finish(self, *, is_complete: bool) -> None:
@@ -343,10 +348,7 @@ class Stream:
             return
         exchange.is_answered, exchange.stream = True, None
         if not is_complete:
-            exchange.keep_alive = False
-            if self._left_bytes is None and exchange.http_version == "1.0":
-                # Here a normal close marks the end of the body, so it would look complete.
-                self._connection.reset()
+            self._connection.truncate(exchange, has_length=self._left_bytes is not None)
         elif self._is_chunked:
             self._connection.write(b"0\r\n\r\n")
         self._connection.wake()

@@ -6,6 +6,7 @@ ignores Upgrade offers until `switch` is called, and percent-encodes non-ASCII r
 
 import re
 from collections import deque
+from functools import cache
 from typing import Final
 from urllib.parse import unquote
 
@@ -13,19 +14,33 @@ import httptools
 
 from dws.httpd.exchange import Channel, Exchange
 from dws.httpd.headers import HttpError
-from dws.httpd.request_fields import NO_FIELDS, RawFields, checked_fields, origin_form
-from dws.protocol.limits import KIB
+from dws.httpd.request_fields import NO_FIELDS, RawFields, checked_fields, head_too_large, origin_form
+from dws.protocol.limits import FIELD_OVERHEAD_BYTES, HEAD_MAX_BYTES
 
-#: The size limit for the request line and headers together. A larger request gets 431.
-HEAD_MAX_BYTES: Final = 64 * KIB
-#: The overhead counted for each name and each value, as in HTTP/2, since short headers also use memory.
-_OVERHEAD_BYTES: Final = 16
-_TOO_LARGE: Final = f"request line and headers too large (limit: {HEAD_MAX_BYTES:,} bytes)"
+#: The overhead counted for each name and each value.
+_OVERHEAD_BYTES: Final = FIELD_OVERHEAD_BYTES // 2
 _UNKNOWN_METHOD: Final = "unsupported HTTP method"
 _REQUEST_LINE: Final = re.compile(rb"[A-Z-]+ ")
 _METHOD_MAX_BYTES: Final = 20
 _SLASH: Final = ord("/")
 _NON_ASCII: Final = re.compile(rb"[\x80-\xff]")
+
+
+def quoted_target(target: bytes) -> bytes:
+    """Percent-encode the bytes of a request target that are not ASCII."""
+    return target if target.isascii() else _NON_ASCII.sub(lambda byte: b"%%%02X" % ord(byte[0]), target)
+
+
+# Only the few methods that httptools knows are cached, because the others raise an error.
+@cache
+def check_method(method: bytes) -> None:
+    """Raise HttpError for a method that the parser refuses."""
+    if method == b"CONNECT" or not _REQUEST_LINE.fullmatch(method + b" "):
+        raise HttpError(501, _UNKNOWN_METHOD)
+    try:
+        httptools.HttpRequestParser(None).feed_data(method + b" / HTTP/1.1\r\n")
+    except httptools.HttpParserError:
+        raise HttpError(501, _UNKNOWN_METHOD) from None
 
 
 class RequestParser:
@@ -63,7 +78,7 @@ class RequestParser:
         while self._incoming is None and not data.isascii() and not self._has_ended:
             line, end, data = data.partition(b"\n")
             if _REQUEST_LINE.match(self._line_start + line):
-                line = _NON_ASCII.sub(lambda byte: b"%%%02X" % ord(byte[0]), line)
+                line = quoted_target(line)
             self._parse(line + end)
         self._parse(data)
 
@@ -97,7 +112,7 @@ class RequestParser:
                 if self._buffered_bytes:
                     self._line_start = (self._line_start + data).rpartition(b"\n")[2][:_METHOD_MAX_BYTES]
                     if self._buffered_bytes + _OVERHEAD_BYTES * len(self._fields) > HEAD_MAX_BYTES:
-                        self.refuse(HttpError(431, _TOO_LARGE))
+                        self.refuse(head_too_large())
                 return
 
     def refuse(self, refusal: HttpError) -> None:
@@ -152,7 +167,7 @@ class RequestParser:
             return  # this is the synthetic head from _without_upgrade
         parser, target, fields = self._parser, self._target, self._fields
         if len(target) + len(b"".join(fields)) + _OVERHEAD_BYTES * len(fields) > HEAD_MAX_BYTES:
-            raise HttpError(431, _TOO_LARGE)
+            raise head_too_large()
         method, version = parser.get_method().decode(), parser.get_http_version()
         known = checked_fields(version, fields)
         if method == "CONNECT":

@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from dws.httpd.headers import HttpError
 from dws.protocol.addresses import host_name
+from dws.protocol.limits import HEAD_MAX_BYTES
 
 _HOST: Final = re.compile(rb"(\[[\w:.%~-]+\]|[\w.~%!$&'()*+,;=-]*)(:\d*)?")
 _ABSOLUTE: Final = re.compile(rb"https?://([^/?#]+)/?(.*)", re.IGNORECASE)
@@ -69,6 +70,10 @@ _KNOWN_NAMES: Final = tuple(name.replace("_", "-") for name in KnownFields.__str
 RawFields = list[bytes]
 #: Selects the values of the known fields from a request's raw fields, which are followed by one None.
 _Selector = Callable[[list[bytes | None]], tuple[bytes | None, ...]]
+
+
+def head_too_large() -> HttpError:
+    return HttpError(431, f"request line and headers too large (limit: {HEAD_MAX_BYTES:,} bytes)")
 
 
 def text_of(value: bytes) -> str:

@@ -23,6 +23,7 @@ from dws.auth.tls_pair import server_context
 from dws.errors import ConfigError, Refused
 from dws.httpd.certificates import Certificate, ExpiryReminder
 from dws.httpd.connection import Connection
+from dws.httpd.nghttp2 import api as nghttp2
 from dws.httpd.service import HttpService
 from dws.runtime.optional_dependencies import how_to_install, is_installed
 from patterns.address import Address, plain_host
@@ -156,6 +157,7 @@ async def serve_http(
     context_for: ContextFinder | None = None,
     extra_ports: Sequence[ExtraPort] = (),
     on_ending: Callable[[], None] = lambda: None,
+    offers_http2: bool = True,
 ) -> None:
     """Serve an application (see service.py) until SIGINT or SIGTERM, then close the listeners.
 
@@ -170,10 +172,14 @@ async def serve_http(
     service = HttpService(app, loop)
     services = {listener: service} | {it.listener: HttpService(it.app, loop, it.label) for it in extra_ports}
     with_tls = [service, *(services[it.listener] for it in extra_ports if it.shares_tls)]
+    has_http2 = offers_http2 and bool(certificate or context_for) and _can_speak_http2()
+    protocols = ["h2", "http/1.1"] if has_http2 else ["http/1.1"]
 
     def use(default: ssl.SSLContext | None) -> None:
+        if default is not None:
+            default.set_alpn_protocols(protocols)
         for each in with_tls:
-            each.tls = _selecting(context_for, default) if context_for else default
+            each.tls = _selecting(context_for, default, protocols) if context_for else default
 
     use(None)
     reloader = _CertificateReloader(certificate, with_tls, use, on_certificate) if certificate else None
@@ -208,12 +214,27 @@ def tune_gc() -> None:
     gc.set_threshold(_COLLECT_EVERY)
 
 
-def _selecting(context_for: ContextFinder, default: ssl.SSLContext | None) -> ssl.SSLContext:
+def _can_speak_http2() -> bool:
+    try:
+        nghttp2.load()
+    except OSError as error:
+        _log.warning(
+            "HTTP/2 is off, so pages load more slowly: %s; install the library (Debian and Ubuntu:"
+            " `apt install libnghttp2-14`) and restart, or pass --no-http2", error,
+        )  # fmt: skip
+        return False
+    return True
+
+
+def _selecting(
+    context_for: ContextFinder, default: ssl.SSLContext | None, protocols: list[str]
+) -> ssl.SSLContext:
     """Return a context that hands each handshake to the context of its host name, or else to `default`."""
 
     def select(session: ssl.SSLObject | ssl.SSLSocket, name: str | None, _: object) -> int | None:
         if (context := (context_for(name) if name else None) or default) is None:
             return ssl.ALERT_DESCRIPTION_UNRECOGNIZED_NAME
+        context.set_alpn_protocols(protocols)
         session.context = context
         return None
 

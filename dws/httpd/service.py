@@ -13,15 +13,19 @@ import ssl
 from collections.abc import Callable
 from email.utils import formatdate
 from time import time
-from typing import Any
+from typing import Any, Final
 
 from dws.httpd.access_log import AccessLog
+from dws.httpd.budget import SharedBudget
 from dws.httpd.connection import Connection
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import ALLOW, TEXT_HEADERS
 from dws.httpd.writer import ClientGone
 
 _log = logging.getLogger("dws.http.service")
+
+#: The HTTP/2 responses that may hold large buffers beyond each connection's own share.
+SPARE_BUFFERS: Final = 32
 
 
 class HttpService:
@@ -32,6 +36,7 @@ class HttpService:
         self.tls: ssl.SSLContext | None = None
         """The TLS context for new connections."""
         self.access_log: AccessLog | None = getattr(app, "access_log", None)
+        self.spare_buffers = SharedBudget(SPARE_BUFFERS, "too many concurrent large downloads")
         self._app = app
         self._begin: Callable[[Exchange, Exchange], bool] = getattr(app, "begin", lambda scope, proto: False)
         self._loop = loop
@@ -52,8 +57,7 @@ class HttpService:
     def tick(self, now: float) -> None:
         """Update the clock and check connection timeouts. Must be called at least once a second."""
         self.now = now
-        for connection in list(self.connections):
-            connection.tick(now)
+        _for_each(list(self.connections), lambda connection: connection.tick(now))
 
     def schedule(self, connection: Connection) -> None:
         if not self._due:
@@ -68,14 +72,7 @@ class HttpService:
         """
         due, self._due = self._due, []
         for step in (Connection.parse, Connection.advance, Connection.flush):
-            for connection in due:
-                try:
-                    step(connection)
-                except ConnectionError:
-                    connection.abort()
-                except Exception:
-                    _log.exception("internal error on the connection from %s", connection.host)
-                    connection.abort()
+            _for_each(due, step)
 
     def begin(self, exchange: Exchange) -> None:
         """Pass a request to the application, or send the error response if it could not be parsed."""
@@ -105,3 +102,15 @@ class HttpService:
             _log.exception("%s %s", exchange.method, ascii(exchange.path[:200]))
         finally:
             exchange.finish()
+
+
+def _for_each(connections: list[Connection], step: Callable[[Connection], None]) -> None:
+    """Run a step on each connection, and abort those on which it fails."""
+    for connection in connections:
+        try:
+            step(connection)
+        except ConnectionError:
+            connection.abort()
+        except Exception:
+            _log.exception("internal error on the connection from %s", connection.host)
+            connection.abort()

@@ -21,6 +21,11 @@ class Tls:
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._session = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
 
+    @property
+    def is_http2(self) -> bool:
+        """True if the client has chosen HTTP/2 in the handshake (ALPN)."""
+        return self._session.selected_alpn_protocol() == "h2"
+
     def decrypt(self, data: bytes) -> bytes:
         """Decrypt received bytes and advance the TLS handshake. Raises ssl.SSLError.
 

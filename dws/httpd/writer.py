@@ -21,7 +21,7 @@ PIECE_BYTES: Final = 64 * KIB
 #: The bytes sent to one client before yielding to other connections.
 _TURN_BYTES: Final = 2 * MIB
 #: A client that accepts no bytes for this long is disconnected.
-_STALLED_S: Final = 60.0
+STALLED_S: Final = 60.0
 
 #: Byte ranges of files, as (path, start, end).
 FileSlices = Iterable[tuple[Path, int, int]]
@@ -38,7 +38,7 @@ class FileRange:
         self._slices = iter(slices)
         self._left_bytes = size_bytes
         self._path, self._start, self._end = next(self._slices)
-        self._descriptor = os.open(self._path, os.O_RDONLY)
+        self._descriptor: int | None = os.open(self._path, os.O_RDONLY)
 
     def __len__(self) -> int:
         return self._left_bytes
@@ -47,16 +47,16 @@ class FileRange:
         """Send as many bytes as the socket accepts now, and return their number."""
         size_bytes = min(self._left_in_file(), _TURN_BYTES)
         try:
-            sent = os.sendfile(socket, self._descriptor, self._start, size_bytes)
+            sent = os.sendfile(socket, self._open(), self._start, size_bytes)
         except BlockingIOError:
             return 0
         self._start += sent
         self._left_bytes -= sent
         return sent
 
-    def read(self) -> bytes:
-        size_bytes = min(self._left_in_file(), PIECE_BYTES)
-        piece = os.pread(self._descriptor, size_bytes, self._start)
+    def read(self, max_bytes: int = PIECE_BYTES) -> bytes:
+        size_bytes = min(self._left_in_file(), max_bytes)
+        piece = os.pread(self._open(), size_bytes, self._start)
         if not piece and len(self):
             raise OSError(f"{self._path} was truncated while it was being sent")
         self._start += len(piece)
@@ -64,15 +64,22 @@ class FileRange:
         return piece
 
     def _left_in_file(self) -> int:
-        """Return the unsent bytes of the open file, after moving on to the next file if there are none."""
+        """Return the unsent bytes of the current file, after moving on to the next one if there are none."""
         if self._start == self._end and self._left_bytes:
+            self.close()
             self._path, self._start, self._end = next(self._slices)
-            finished, self._descriptor = self._descriptor, os.open(self._path, os.O_RDONLY)
-            os.close(finished)
         return self._end - self._start
 
+    def _open(self) -> int:
+        if self._descriptor is None:
+            self._descriptor = os.open(self._path, os.O_RDONLY)
+        return self._descriptor
+
     def close(self) -> None:
-        os.close(self._descriptor)
+        """Close the current file. The next read opens it again."""
+        if self._descriptor is not None:
+            os.close(self._descriptor)
+            self._descriptor = None
 
 
 class ResponseWriter:
@@ -96,6 +103,11 @@ class ResponseWriter:
     def add(self, part: bytes | memoryview | FileRange) -> None:
         self._waiting.append(part)
         self.waiting_bytes += len(part)
+
+    def send(self, piece: bytes) -> None:
+        """Send a piece without queueing it, for a caller that keeps its own queues and heeds `is_blocked`."""
+        if not self._transport.is_closing():
+            self._sent_bytes += self._write(piece)
 
     def flush(self) -> None:
         """Send queued output until the socket is full or it is another connection's turn. Raises OSError."""
@@ -182,7 +194,7 @@ class ResponseWriter:
         progress = (self._sent_bytes, self._transport.get_write_buffer_size(), with_kernel)
         if progress != self._progress:
             self._progress, self._progress_at = progress, now
-        return now - self._progress_at >= _STALLED_S
+        return now - self._progress_at >= STALLED_S
 
     def discard(self) -> None:
         while self._waiting:

@@ -40,6 +40,7 @@ class HttpSettings(Struct, frozen=True):
     access_log: AccessLogSettings = AccessLogSettings()
     workers: int = 1
     cache_bytes: int = CACHE_BYTES
+    no_http2: bool = False
 
 
 class EndpointProcessSettings(Struct, frozen=True):

@@ -154,3 +154,8 @@ CACHE_MIN_BYTES: Final = 32 * MIB
 
 #: How long the status shows that an upload was refused for lack of space, unless it would fit again.
 REFUSAL_MEMORY_S: Final = 900.0
+
+#: The size limit for an HTTP request line and headers together. A larger request gets 431.
+HEAD_MAX_BYTES: Final = 64 * KIB
+#: The overhead counted for each header field (RFC 9113, 6.5.2), since short headers also use memory.
+FIELD_OVERHEAD_BYTES: Final = 32

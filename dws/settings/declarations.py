@@ -118,6 +118,8 @@ DECLARATIONS: Final = (
         "Serve HTTPS with this PEM file, which holds the certificate and its chain.", _HTTP_PORTS),
     Setting("serve.tls_key", "DWS_TLS_KEY", "--tls-key FILE", parse_path, None,
         "The PEM file with the certificate's private key.", _HTTP_PORTS),
+    Setting("serve.no_http2", "DWS_NO_HTTP2", "--no-http2", parsers.parse_bool, False,
+        "Offer only HTTP/1.1 to HTTPS clients.", _HTTP_PORTS),
     Setting("serve.acme", "DWS_ACME", "--acme EMAIL", parsers.parse_email, "",
         "Serve HTTPS, and order and renew a certificate for every domain. This accepts the authority's terms"
         " of service, with EMAIL as the contact. Requires keys.", _GATEWAYS),

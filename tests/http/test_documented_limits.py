@@ -24,7 +24,7 @@ LIMITS = {
     "Writes waiting": UPLOADS.calls,
     "Concurrent large": UPLOADS.streams,
     "Upload data buffered": UPLOADS.collected_bytes,
-    "Time in which a client accepts no": writer._STALLED_S,
+    "Time in which a client accepts no": writer.STALLED_S,
     "Time to finish responses": server._GRACE_S,
     "Open dashboards": routes.SUBSCRIBERS_MAX,
     "Memory for the cache": CACHE_BYTES,

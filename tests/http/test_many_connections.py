@@ -20,7 +20,7 @@ WITHIN_S = 60.0
 
 #: Where nothing is asked for, nobody is let go: what the test sees does not depend on how long it takes.
 APP = """
-from dws.httpd import connection
+from dws.httpd import http1
 from dws.httpd import server
 from patterns.zeromq.process import prepare_process
 
@@ -29,7 +29,7 @@ class App:
     def __rsgi_del__(self, loop): pass
     async def __rsgi__(self, scope, proto): proto.response_str(200, [], "here")
 
-connection.IDLE_S = 3600.0
+http1.IDLE_S = 3600.0
 prepare_process()
 server.run_http(App(), server.listen("127.0.0.1", 0), lambda port: print(port, flush=True))
 """

@@ -31,6 +31,7 @@ RECEIVERS = {
     "app": ([AppNodeSettings], {"data"}),
 }
 SHARED = {
+    "no_http2": True,
     "log_level": "debug", "mode": "proxy", "max_stale_s": 1.5, "listings": True, "access_log": "-",
     "tls_cert": Path("my cert.pem"), "tls_key": Path("key.pem"),
     "trust_proxy": ("10.0.0.0/8", "127.0.0.1/32"), "access_log_site": True,

@@ -106,6 +106,7 @@ class ObjectReader:
             await self._send(request, page, result, headers)
         else:
             span = Span(record.name, record.version, result.start, result.end)
+            await request.exchange.connection.wait_for_buffers()
             async with open_span(self._storage.link, span) as reader:
                 await _stream(request, result.status, headers, reader)
 
@@ -117,6 +118,7 @@ class ObjectReader:
             body = self._bodies.cached(page, "") or (await self._bodies.load(page, ""))[0]
             request.respond(status, headers, body[start:end])
             return
+        await request.exchange.connection.wait_for_buffers()
         with self._bodies.streaming(page.name):
             await _stream(request, status, headers, await self._bodies.open(page, start, end))
 
