@@ -7,6 +7,7 @@ from dws.auth.keyring import Keyring
 from dws.gateway.auth.key_use import KeyUseLog
 from dws.gateway.auth.permission import Permission
 from dws.gateway.content.bodies import Bodies
+from dws.gateway.local_calls import LocalCalls
 from dws.gateway.settings import ProcessSettings
 from dws.gateway.sites.site_files import SiteFiles
 from dws.primitives.cache import Cache
@@ -14,7 +15,6 @@ from dws.sdk.async_client import AsyncClient
 from dws.sdk.transport.asyncio_runner import LoopRunner
 from dws.sdk.transport.balancer_watch import POLL_EVERY_S, BalancerWatch
 from dws.sdk.transport.config_watch import ConfigWatch
-from dws.sdk.transport.leader_rpc import LeaderCalls
 from dws.sdk.transport.lease_keeper import LeaseKeeper
 from dws.sdk.transport.lookup_batcher import LookupBatcher
 from dws.sdk.transport.page_fetcher import PageFetcher
@@ -28,8 +28,7 @@ class ClusterLink:
         self.balancer = settings.balancer
         self.keyring = keyring
         self.key = keyring.key if keyring else None
-        secure = keyring.secure if keyring else None
-        self.calls = LeaderCalls(self.loop, self.balancer, secure, settings.max_stale_s, settings.place)
+        self.calls = LocalCalls(self.loop, self.balancer, keyring, settings.max_stale_s, settings.place)
         leader = self.calls.balancers
         leader.watch = BalancerWatch(self.calls.context, leader.addresses, self.key, settings.data)
         self.balancers = leader.watch

@@ -11,7 +11,7 @@ import os
 import random
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, get_args
@@ -29,11 +29,12 @@ from dws.nodes.process_stats import ProcessStats
 from dws.nodes.reactor_calls import reactor_calls
 from dws.nodes.space_samples import SpaceSamples
 from dws.protocol import messages
-from dws.protocol.addresses import split_list
+from dws.protocol.addresses import is_wildcard, split_list
 from dws.protocol.config import Config
 from dws.protocol.effects import Answer, Effects, Log
 from dws.protocol.limits import FRAME_MAX_BYTES
-from dws.protocol.messages import Dropped, Error, Fetch, Read, encode
+from dws.protocol.messages import Dropped, Error, Fetch, LocalSocketIs, Ping, Read, encode
+from dws.protocol.roles import NODE
 from dws.runtime.endpoints import (
     BEATS_OFFSET,
     advertised,
@@ -43,6 +44,7 @@ from dws.runtime.endpoints import (
     with_offset,
     withdraw,
 )
+from dws.runtime.local_socket import bind_local, remove_sockets
 from dws.runtime.optional_dependencies import how_to_install, is_installed
 from dws.stores.interface import GOOD, UNREADABLE, OpResult
 from dws.stores.pages.consistency_check import walk
@@ -75,11 +77,12 @@ from dws.webserver.events import (
 from dws.webserver.integrity import Inspection
 from dws.webserver.registration import Endpoints
 from dws.webserver.webserver import WebServer
-from patterns.address import Address
+from patterns.address import Address, is_ip, plain_host
 from patterns.errors import RemoteError
 from patterns.heartbeat import Beater
 from patterns.request_reply import NO_REALM, Replier, Requester
 from patterns.zeromq import interrupts
+from patterns.zeromq.curve import listen_unencrypted
 from patterns.zeromq.reactor import Reactor
 from patterns.zeromq.service import Service
 from patterns.zeromq.sockets import make_context, make_socket
@@ -333,10 +336,25 @@ class _Sockets:
         self.beats = make_socket(
             context, zmq.PUB, frame_max_bytes=FRAME_MAX_BYTES, hwm=16, secure=security.connecting
         )
+        self._data = settings.data
+        # If the advertised address leads through a proxy or a tunnel, gateways must not bypass that.
+        is_direct = is_wildcard(settings.bind) or not is_ip(host) or host == plain_host(settings.bind)
+        self.local = self._bind_local(security) if is_direct else None
+
+    def _bind_local(self, security: SocketSecurity) -> LocalSocketIs | None:
+        if security.keyring is not None:
+            listen_unencrypted(self.pages, NODES)
+        try:
+            return bind_local(self.pages, self._data)
+        except (OSError, zmq.ZMQError) as error:
+            _log.warning("gateways on this host will use TCP: no Unix socket in %s: %s", self._data, error)
+            return None
 
     def close(self) -> None:
         for socket in (self.beats, self.jobs, self.pages):
             socket.close(0)
+        with suppress(OSError):  # the disk may have failed; the next start removes the socket too
+            remove_sockets(self._data)
 
 
 class _StateMachine:
@@ -510,6 +528,8 @@ class WebServerNode:
         elif type(message) is Read:
             answer, payload = self.server.read(message)
             self._service.reply(peer, frame, encode(answer), payload)
+        elif type(message) is Ping and message.wants_local_socket and self._offers_local_socket():
+            self._service.reply(peer, frame, encode(self._sockets.local))
         else:
             try:
                 token = self._service.replier.defer(peer, frame)
@@ -518,6 +538,9 @@ class WebServerNode:
                 return
             buffer: Any = data.buffer if data is not None else memoryview(b"")
             self._handle(PeerAsked(peer, token, message, buffer))
+
+    def _offers_local_socket(self) -> bool:
+        return self._sockets.local is not None and (self._keyring is None or self._service.user == NODE)
 
     def _refuse(self, peer: bytes, frame: bytes, reason: str) -> None:
         self.server.counters[f"refused: {reason}"] += 1

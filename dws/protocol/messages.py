@@ -1049,6 +1049,14 @@ class Erasing(_Message, tag="erasing"):
 
 class Ping(_Message, tag="ping"):
     wants_balancers: bool = False  # if set, a balancer of level 6 or later replies with BalancersAre
+    wants_local_socket: bool = False  # if set by a node, a web server may reply with LocalSocketIs
+
+
+class LocalSocketIs(_Message, tag="local-socket-is"):
+    """The Unix socket on which a web server also accepts requests, from the nodes of its own host."""
+
+    network: Text  # identifies the server's host and network namespace
+    path: bytes
 
 
 class BalancersAre(_Message, tag="balancers-are"):
@@ -1797,7 +1805,7 @@ PageRequest = (
 )  # fmt: skip
 PageReply = (
     Fetched | ReadData | DigestList | Staged | Committed | Unstaged | SumsAre | ManifestPage | Verified
-    | NodeStatsAre | Counted | Pong | Error | ChangesAre | Reached | Assembled | Wiped
+    | NodeStatsAre | Counted | Pong | Error | ChangesAre | Reached | Assembled | Wiped | LocalSocketIs
 )  # fmt: skip
 AppReply = AppTold | Error
 Job = Copy | Drop

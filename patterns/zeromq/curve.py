@@ -42,6 +42,22 @@ def listen(socket: "zmq.Socket[bytes]", own: KeyPair, domain: str) -> None:
     """Configure CURVE encryption on a server socket. The ZAP (authentication) handler vets each client."""
     socket.setsockopt(zmq.CURVE_SECRETKEY, own.secret)
     socket.setsockopt(zmq.CURVE_SERVER, 1)
+    _authenticate(socket, domain)
+
+
+def dial_unencrypted(socket: "zmq.Socket[bytes]", own: KeyPair) -> None:
+    """Authenticate by sending the secret key itself. Use this only on a Unix socket of the key's owner."""
+    socket.setsockopt(zmq.PLAIN_USERNAME, own.public)
+    socket.setsockopt(zmq.PLAIN_PASSWORD, z85.decode(own.secret))
+
+
+def listen_unencrypted(socket: "zmq.Socket[bytes]", domain: str) -> None:
+    """Make the socket's later binds accept `dial_unencrypted`. Its earlier binds keep their encryption."""
+    socket.setsockopt(zmq.PLAIN_SERVER, 1)
+    _authenticate(socket, domain)
+
+
+def _authenticate(socket: "zmq.Socket[bytes]", domain: str) -> None:
     socket.setsockopt(zmq.ZAP_DOMAIN, domain.encode())
     # Without this option, a context with no ZAP handler would accept every peer.
     socket.setsockopt(_ZAP_ENFORCE_DOMAIN, 1)

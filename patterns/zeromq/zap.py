@@ -24,6 +24,8 @@ NOBODY: Final = KeyPair.of(bytes(31) + b"\x01")
 _ENDPOINT: Final = "inproc://zeromq.zap.01"
 _VERSION: Final = b"1.0"
 _CURVE: Final = b"CURVE"
+_PLAIN: Final = b"PLAIN"
+_KEY_BYTES: Final = 32
 _GOOD: Final = b"200"
 #: Not a valid ZAP status, so libzmq disconnects at once and the peer reconnects. The standard status for a
 #: temporary error, "300", usually leaves both sides waiting for the handshake timeout.
@@ -36,13 +38,21 @@ def answered(request: Sequence[bytes], admit: Admit) -> list[bytes]:
     """Decide a ZeroMQ authentication (ZAP) request with the `admit` callback. Return the reply frames."""
     _, number, domain, address, _, mechanism, *credentials = request
     user, status = "", _HANG_UP
-    if mechanism == _CURVE and credentials:
-        public = z85.encode(credentials[0])
+    if public := _proven_key(mechanism, credentials):
         if public == NOBODY.public:
             status = _REFUSED
         elif user := admit(domain.decode(), public, plain_host(address.decode(errors="replace"))):
             status = _GOOD
     return [_VERSION, number, status, b"", user.encode(), b""]
+
+
+def _proven_key(mechanism: bytes, credentials: Sequence[bytes]) -> bytes | None:
+    """Return the public key whose secret key the peer has, or None if it has proven none."""
+    if mechanism == _CURVE and credentials:
+        return bytes(z85.encode(credentials[0]))
+    if mechanism == _PLAIN and len(credentials) == 2 and len(credentials[1]) == _KEY_BYTES:
+        return KeyPair.of(credentials[1]).public
+    return None
 
 
 class ZapHandler:

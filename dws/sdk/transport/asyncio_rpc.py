@@ -90,9 +90,10 @@ class LoopCalls:
         self, endpoint: str, message: Any, timeout_s: float, replied: Replied, data: bytes | None = None
     ) -> None:
         """Send a request with an optional data frame, and pass the undecoded reply to `replied`."""
+        route = self.route(endpoint, message)
         try:
-            self._calls.call(endpoint, encode(message), replied, time.monotonic() + timeout_s, data)
-            socket = self._calls.link(endpoint)
+            self._calls.call(route, encode(message), replied, time.monotonic() + timeout_s, data)
+            socket = self._calls.link(route)
         except zmq.ZMQError as error:
             raise Unreachable(f"cannot connect to {endpoint!r}: {error}") from None
         except LocalError:
@@ -102,6 +103,10 @@ class LoopCalls:
             self._schedule(socket)
         if self._timer is None:
             self._timer = self.loop.call_later(_EXPIRE_EVERY_S, self._expire)
+
+    def route(self, endpoint: str, message: object) -> str:
+        """Return the endpoint through which a message for the node at `endpoint` is sent."""
+        return endpoint
 
     def ask(self, endpoint: str, message: Any, timeout_s: float) -> "asyncio.Future[Any]":
         """Send a request and return a future for its reply. An error reply or timeout raises a DwsError."""
