@@ -8,6 +8,7 @@ import os
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Final
 
 from msgspec import Struct
 
@@ -18,6 +19,8 @@ from loadgen.bench.figures import Result, conclude
 from loadgen.bench.growth import measure_growth
 from loadgen.bench.history import HISTORY_STAGES
 from loadgen.bench.long_tail import LONG_TAIL_STAGES
+from loadgen.bench.one_host.http2 import HTTP2_STAGES
+from loadgen.bench.one_host.large_files import LARGE_FILE_STAGES
 from loadgen.bench.run import SMALL, Run, Say, Sizes, make_machine, write_noise
 from loadgen.bench.s3 import S3_STAGES
 from loadgen.bench.s3_transfers import S3_TRANSFER_STAGES
@@ -25,6 +28,11 @@ from loadgen.bench.stages import STAGES, measure_round
 from loadgen.bench.tenants import TENANT_STAGES
 from loadgen.connecting import own_cluster
 from patterns.zeromq import interrupts
+
+ALL_STAGES: Final = (
+    *STAGES, *BROWSER_STAGES, *LONG_TAIL_STAGES, *TENANT_STAGES, *CERTIFICATE_STAGES,
+    *HTTP2_STAGES, *LARGE_FILE_STAGES, *S3_STAGES, *S3_TRANSFER_STAGES, *HISTORY_STAGES,
+)  # fmt: skip
 
 
 class Options(Struct, frozen=True, kw_only=True):
@@ -64,8 +72,7 @@ def _measure(run: Run, options: Options) -> None:
     for number in range(1, options.rounds + 1):
         run.say(f"round {number} of {options.rounds}")
         run.begin_round(number)
-        web_stages = (*BROWSER_STAGES, *LONG_TAIL_STAGES, *TENANT_STAGES, *CERTIFICATE_STAGES)
-        measure_round(run, (*STAGES, *web_stages, *S3_STAGES, *S3_TRANSFER_STAGES, *HISTORY_STAGES))
+        measure_round(run, ALL_STAGES)
         if run.wants(*table.GROWTH):
             measure_growth(run)
         run.end_round()

@@ -1,11 +1,11 @@
-"""Measurement of several servers with wrk in alternating turns, so that other load affects all alike."""
+"""Measurement of several servers in alternating turns, so that other load affects all alike."""
 
 from array import array
 from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
 from statistics import median
-from typing import Final
+from typing import Final, Protocol, TypeVar
 
 from loadgen.bench.driving import DriverFailed, Measured
 from loadgen.bench.peers import Asked, Wrk
@@ -15,6 +15,7 @@ from loadgen.bench.traffic import Traffic
 
 #: The name and process id of each process whose CPU time is reported.
 Processes = Sequence[tuple[str, int]]
+_T = TypeVar("_T")
 
 CONNECTIONS: Final = 32
 _TURN_S: Final = 1
@@ -65,12 +66,24 @@ end
 """
 
 
+class LoadSource(Protocol):
+    """A program that sends the requests of the row `key` to the server that consists of `processes`."""
+
+    program: str
+    key: str
+    processes: Processes
+
+    def send(self, connections: int, count: int = 0) -> Asked: ...
+
+
 class Sender:
     """A sender of one traffic to one server. Each call continues where the previous one ended.
 
     Args:
         key: The row that is measured. It also names the files that are written to `directory`.
     """
+
+    program = "wrk"
 
     def __init__(self, key: str, url: str, traffic: Traffic, processes: Processes, directory: Path) -> None:
         self.key = key
@@ -96,8 +109,13 @@ class Sender:
         return result
 
 
+def in_turn(run: Run, sides: Sequence[_T], turn: int = 0) -> Sequence[_T]:
+    """Return the sides of a comparison in an order that is reversed with each round and each turn."""
+    return sides[:: -1 if (run.round + turn) % 2 else 1]
+
+
 def compare(
-    run: Run, senders: Sequence[Sender], connections: int = CONNECTIONS, *, requests_max: int = 0
+    run: Run, senders: Sequence[LoadSource], connections: int = CONNECTIONS, *, requests_max: int = 0
 ) -> None:
     """Measure each sender's row, and record its rate and CPU time. A row in µs gets the median latency.
 
@@ -110,17 +128,17 @@ def compare(
     cpu_s: dict[str, dict[str, float]] = defaultdict(lambda: defaultdict(float))
     with run.watched():
         for turn in range(turns):
-            for sender in senders[:: -1 if (run.round + turn) % 2 else 1]:
-                before_s = _cpu_s(sender.processes)
+            for sender in in_turn(run, senders, turn):
+                before_s = _cpu_s(sender)
                 results[sender.key].append(sender.send(connections, requests_max // turns))
-                for name, after_s in _cpu_s(sender.processes).items():
+                for name, after_s in _cpu_s(sender).items():
                     cpu_s[sender.key][name] += after_s - before_s[name]
     for sender in senders:
         _record(run, sender.key, results[sender.key], cpu_s[sender.key])
 
 
-def _cpu_s(processes: Processes) -> dict[str, float]:
-    return {**cpu_of(processes), "wrk": cpu_of_ended()}
+def _cpu_s(sender: LoadSource) -> dict[str, float]:
+    return {**cpu_of(sender.processes), sender.program: cpu_of_ended()}
 
 
 def _record(run: Run, key: str, turns: Sequence[Asked], cpu_s: dict[str, float]) -> None:

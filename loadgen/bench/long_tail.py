@@ -11,17 +11,19 @@ from uuid import uuid4
 from xml.etree import ElementTree
 
 from dws.protocol.limits import KIB
+from dws.supervisor.supervisor import Supervisor
 from loadgen.bench import table
 from loadgen.bench.bucket import Bucket
 from loadgen.bench.comparison import CONNECTIONS, Processes, Sender, compare
 from loadgen.bench.driving import DriverFailed
+from loadgen.bench.one_host.servers import DwsHost
 from loadgen.bench.response_checks import check_files, check_statuses
 from loadgen.bench.run import Run
 from loadgen.bench.s3 import dws_bucket, weed_bucket
 from loadgen.bench.site_files import write_files
 from loadgen.bench.stages import Stages, nodes_of
 from loadgen.bench.traffic import Browsers, Traffic, draw_each_once, draw_evenly
-from loadgen.bench.web_servers import Server, WebCluster, nginx_files, nginx_proxy, web_cluster
+from loadgen.bench.web_servers import Server, nginx_files, nginx_proxy, web_cluster
 from patterns.zeromq import interrupts
 
 _IMAGE_BYTES: Final = 32 * KIB
@@ -47,14 +49,14 @@ def _images(paths: Sequence[str], size_bytes: int) -> dict[str, bytes]:
 
 
 def _store(
-    paths: Sequence[str], size_bytes: int, cluster: WebCluster | None, nginx_root: Path | None
+    paths: Sequence[str], size_bytes: int, clusters: Sequence[Supervisor | DwsHost], nginx_root: Path | None
 ) -> None:
     with ExitStack() as stack:
-        client = stack.enter_context(cluster.supervisor.client(timeout_s=60)) if cluster else None
+        clients = [stack.enter_context(cluster.client(timeout_s=60)) for cluster in clusters]
         for start in range(0, len(paths), _BATCH_FILES):
             interrupts.check()
             images = _images(paths[start : start + _BATCH_FILES], size_bytes)
-            if client:
+            for client in clients:
                 client.put(images)
             if nginx_root:
                 write_files(nginx_root, images)
@@ -62,19 +64,25 @@ def _store(
 
 
 def measure_long_tail(run: Run, directory: Path) -> None:
-    run.say("the long tail: a dws proxy gateway with 2 web servers, and nginx in front of nginx")
+    run.say("the long tail: a dws host, a proxy gateway with 2 web servers, and nginx in front of nginx")
     paths = _image_paths("images", run.sizes.disk_pages)
     with ExitStack() as stack:
         servers: dict[str, Server] = {}
-        cluster = root = None
+        clusters: list[Supervisor | DwsHost] = []
+        root = None
         if run.wants("nginx-tail"):
             root = directory / "files"
             origin = stack.enter_context(nginx_files(run, directory / "origin", root))
             servers["nginx-tail"] = stack.enter_context(nginx_proxy(directory / "nginx", origin))
         if run.wants("tail"):
             cluster = stack.enter_context(web_cluster(run, directory))
+            clusters.append(cluster.supervisor)
             servers["tail"] = stack.enter_context(cluster.proxy_gateway("proxy"))
-        _store(paths, _IMAGE_BYTES, cluster, root)
+        if run.wants("host-tail"):
+            host = stack.enter_context(DwsHost(run, directory / "host"))
+            clusters.append(host)
+            servers["host-tail"] = Server(host.url, host.processes)
+        _store(paths, _IMAGE_BYTES, clusters, root)
         senders = []
         for key, server in servers.items():
             browsers = Browsers(server.url, _GALLERIES)
@@ -98,14 +106,16 @@ def measure_first_reads(run: Run, directory: Path) -> None:
     warm_up_paths = _image_paths("warm-up", _WARM_UP_FILES)
     with ExitStack() as stack:
         servers: dict[str, Server] = {}
-        cluster = root = None
+        clusters: list[Supervisor | DwsHost] = []
+        root = None
         if run.wants("nginx-first-read"):
             root = directory / "files"
             servers["nginx-first-read"] = stack.enter_context(nginx_files(run, directory / "nginx", root))
         if run.wants("first-read"):
             cluster = stack.enter_context(web_cluster(run, directory))
+            clusters.append(cluster.supervisor)
             servers["first-read"] = cluster.web_server()
-        _store([*warm_up_paths, *paths], size_bytes, cluster, root)
+        _store([*warm_up_paths, *paths], size_bytes, clusters, root)
         senders = []
         for key, server in servers.items():
             browsers = Browsers(server.url, _GALLERIES)

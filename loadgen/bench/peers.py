@@ -17,7 +17,7 @@ import sys
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from types import TracebackType
@@ -232,7 +232,9 @@ class Child:
                 process.wait()
         self._processes = []
 
-    def _run(self, command: Sequence[str], log: Path, cwd: Path) -> None:
+    def _run(
+        self, command: Sequence[str], log: Path, cwd: Path, environment: Mapping[str, str] | None = None
+    ) -> None:
         """Started in a session of its own: Ctrl-C reaches us alone, and we close it."""
         with log.open("ab") as output:
             self._processes.append(
@@ -242,6 +244,7 @@ class Child:
                     stdout=output,
                     stderr=output,
                     cwd=cwd,
+                    env=environment,
                     start_new_session=True,
                 )
             )
@@ -526,11 +529,22 @@ def answers(url: str, status: int = 0) -> bool:
         return False
 
 
-def _run_to_its_end(command: Sequence[str], within_s: float) -> "subprocess.CompletedProcess[str]":
+def output_of(command: Sequence[str], environment: Mapping[str, str] | None = None) -> str:
+    """Run a command and return its standard output. Raises Missing if the command fails."""
+    done = _run_to_its_end(command, _BENCHMARK_S, environment)
+    if done.returncode:
+        raise Missing(f"{Path(command[0]).name} failed: {(done.stderr or done.stdout).strip()[-300:]}")
+    return done.stdout
+
+
+def _run_to_its_end(
+    command: Sequence[str], within_s: float, environment: Mapping[str, str] | None = None
+) -> "subprocess.CompletedProcess[str]":
     """Missing if it takes longer. Killed if we are interrupted: of a signal's own effect it would tell us."""
     with subprocess.Popen(
-        command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, start_new_session=True
-    ) as process:
+        command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, start_new_session=True,
+        env=environment,
+    ) as process:  # fmt: skip
         until = time.monotonic() + within_s
         try:
             while True:

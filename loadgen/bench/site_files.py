@@ -1,7 +1,7 @@
 """The files of the real site that the browser rows request."""
 
 import gzip
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -39,9 +39,11 @@ def html_pages(files: Mapping[str, bytes]) -> list[str]:
     return [path for path in files if destination_of(path) == "document" and not path.endswith(".txt")]
 
 
-def precompress(files: Mapping[str, bytes]) -> dict[str, bytes]:
-    """Return the gzip encoding of each text file that it makes smaller, by the file's own path."""
-    encoded = {path: gzip.compress(body, 6) for path, body in files.items() if path.endswith(_TEXT_SUFFIXES)}
+def precompress(
+    files: Mapping[str, bytes], compress: Callable[[bytes], bytes] = lambda body: gzip.compress(body, 6)
+) -> dict[str, bytes]:
+    """Return the compressed form of each text file that gets smaller, by the file's own path."""
+    encoded = {path: compress(body) for path, body in files.items() if path.endswith(_TEXT_SUFFIXES)}
     return {path: body for path, body in encoded.items() if len(body) < len(files[path])}
 
 

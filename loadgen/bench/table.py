@@ -102,7 +102,17 @@ BROWSERS_HTTPS: Final = {
     "https-proxy": ("dws proxy gateway with keys: 40% revalidate, HTTPS", "requests/s"),
     "https-nginx": ("nginx, one worker: 40% revalidate, HTTPS", "requests/s"),
 }
+HTTP2: Final = {
+    "host-h2": ("dws host: browser requests over HTTP/2", "requests/s"),
+    "caddy-h2": ("Caddy, one thread: browser requests over HTTP/2", "requests/s"),
+}
+LARGE_FILES: Final = {
+    f"{server}-{direction}": (f"{title}: CPU time for a 512 MiB {direction}load by s5cmd", "s")
+    for direction in ("up", "down")
+    for server, title in (("host", "dws host"), ("minio", "MinIO"))
+}
 LONG_TAIL: Final = {
+    "host-tail": ("dws host: 20,000 images of 32 KiB", "requests/s"),
     "tail": ("dws proxy gateway: 20,000 images of 32 KiB", "requests/s"),
     "nginx-tail": ("nginx proxying to nginx: 20,000 images of 32 KiB", "requests/s"),
 }
@@ -200,6 +210,7 @@ GROWTH: Final = {
 ROUNDS: Final = {
     **BARE, **CLUSTER, **CALLERS, **WEED, **HTTP_DWS, **HTTP_NGINX, **APPS_DWS, **APPS_PEER, **BROWSERS,
     **BROWSERS_HTTPS, **LONG_TAIL, **FIRST_READS, **S3_LONG_TAIL, **TENANTS, **CERTIFICATES,
+    **HTTP2, **LARGE_FILES,
 }  # fmt: skip
 ALL: Final = {
     **ROUNDS, **KEYED, **S3_DWS, **S3_WEED, **_S3_TRANSFERS, **S3_HUGE, **HISTORY, **VERSIONS, **GROWTH,
@@ -223,6 +234,12 @@ ALIASES: Final = {
     "weed-s3-get": "weed-s3-tail",
 }
 
+_ONE_HOST_GOALS: Final = (
+    Goal("host-h2", "caddy-h2", 0.8, "HTTP/2 requests per second vs Caddy with one thread"),
+    Goal("host-down", "minio-down", 2.5, "512 MiB download: server CPU time vs MinIO", at_most=True),
+    Goal("host-up", "minio-up", 1.6, "512 MiB upload: server CPU time vs MinIO", at_most=True),
+    Goal("host-tail", "nginx-tail", 0.3, "the long tail: one host vs nginx proxying to nginx"),
+)
 _SITE_GOALS: Final = tuple(
     Goal(f"{server}-{kind}", f"nginx-{kind}", 0.7, f"browsers, {title}: {site} vs nginx")
     for server, site in (("browser", "ordinary pages"), ("released", "a released site"))
@@ -274,6 +291,7 @@ _CALLS: Final = (
     Goal("task-put", "alone-put", 1, "writes by one task vs the protocol without Client", aim=True),
 )
 GOALS: Final = (
+    *_ONE_HOST_GOALS,
     Goal("lookup-1", "weed-lookup", 1.5, "lookups, one name per request, vs SeaweedFS"),
     Goal("lookup-10", "weed-lookup", 10, "names looked up, ten per request, vs SeaweedFS"),
     Goal("read-1", "weed-read", 1.5, "4 KiB reads, one page per request, vs weed benchmark"),
@@ -339,6 +357,9 @@ def _sides(*goals: Goal) -> tuple[str, ...]:
 
 #: For --only: what to say for several keys at once.
 GROUPS: Final = {
+    "one-host": _sides(*_ONE_HOST_GOALS),
+    "http2": tuple(HTTP2),
+    "large-files": tuple(LARGE_FILES),
     "bare": tuple(BARE),
     "cluster": tuple(CLUSTER),
     "weed": tuple(WEED),

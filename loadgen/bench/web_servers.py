@@ -18,7 +18,9 @@ from loadgen.bench.stages import nodes_of, proxy_gateway
 
 # By default nginx closes a connection after 1,000 requests. That would cost it handshakes that dws is spared.
 _KEEP_ALIVE: Final = "keepalive_requests 100000000;"
+# With its default buffers of 4 KiB, nginx needs many system calls to pass on one image.
 _PROXY_PASS: Final = """\
+proxy_buffer_size 64k; proxy_buffers 8 64k;
 location / { proxy_pass http://origin; proxy_http_version 1.1; proxy_set_header Connection ""; }"""
 
 

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from loadgen.bench import browsers, certificates, history, long_tail, s3, s3_transfers, stages, table, tenants
+from loadgen.bench import stages, table
+from loadgen.bench.bench import ALL_STAGES
 from loadgen.bench.driving import DriverFailed, drive, serving, together
 from loadgen.bench.figures import Machine, Result
 from loadgen.bench.jobs import Appends, Chunks, Commits, Done, Echoes, Lookups
@@ -76,13 +77,7 @@ def test_every_goal_and_group_names_keys_that_are_measured() -> None:
     for goal in table.GOALS:
         assert goal.subject in table.ALL and (not goal.peer or goal.peer in table.ALL)
     assert {key for keys in table.GROUPS.values() for key in keys} <= set(table.ALL)
-    all_stages = (*stages.STAGES, *browsers.BROWSER_STAGES, *long_tail.LONG_TAIL_STAGES, *s3.S3_STAGES)
-    all_stages += history.HISTORY_STAGES + s3_transfers.S3_TRANSFER_STAGES
-    staged = [
-        key
-        for keys, _ in (*all_stages, *tenants.TENANT_STAGES, *certificates.CERTIFICATE_STAGES)
-        for key in keys
-    ]
+    staged = [key for keys, _ in ALL_STAGES for key in keys]
     assert sorted(staged) == sorted(table.ALL.keys() - table.GROWTH.keys())
     assert len(table.goals_of(list(table.ALL))) == len(table.GOALS)
     assert not table.goals_of(["lookup-1"])

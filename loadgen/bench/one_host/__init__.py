@@ -1,0 +1,1 @@
+"""Comparisons of a default single host with the servers that users would otherwise pick."""

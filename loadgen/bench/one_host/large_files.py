@@ -1,0 +1,99 @@
+"""The CPU time that a dws host and MinIO need while s5cmd uploads and downloads a large file."""
+
+import filecmp
+import os
+from pathlib import Path
+from typing import Final
+
+from dws.protocol.limits import MIB
+from loadgen.bench import table
+from loadgen.bench.comparison import in_turn
+from loadgen.bench.driving import DriverFailed
+from loadgen.bench.one_host.servers import ACCESS_KEY, DwsHost, MinIO, private_environment
+from loadgen.bench.peers import find, output_of
+from loadgen.bench.quiet import cpu_of
+from loadgen.bench.run import Run
+from loadgen.bench.stages import Stages
+from patterns.zeromq import interrupts
+
+_BUCKET: Final = "s3://bench"
+#: Work that a server does within this time after a transfer counts as part of the transfer.
+_SETTLE_S: Final = 1.0
+
+
+class _Transfers:
+    """The transfers to and from one server."""
+
+    def __init__(self, run: Run, server: DwsHost | MinIO, s5cmd: str, directory: Path) -> None:
+        self._run = run
+        self._url = server.s3_url
+        self._processes = server.processes
+        # Without retries, a failed request fails the measurement.
+        self._command = [s5cmd, "--endpoint-url", server.s3_url, "--retry-count", "0"]
+        self._download = directory / "download.bin"
+        self._environment = private_environment(directory) | {
+            "AWS_ACCESS_KEY_ID": ACCESS_KEY,
+            "AWS_SECRET_ACCESS_KEY": server.secret_key,
+            "AWS_REGION": "us-east-1",
+            "AWS_EC2_METADATA_DISABLED": "true",
+        }
+
+    def measure(self, file: Path, warm_up_file: Path) -> tuple[float, float]:
+        """Return the server's CPU seconds for the upload of `file`, and for its first download."""
+        self._s5cmd("mb", _BUCKET)
+        self._s5cmd("cp", warm_up_file, f"{_BUCKET}/warm-up")
+        upload_s = self._measure_copy(file, f"{_BUCKET}/large")
+        self._s5cmd("cp", f"{_BUCKET}/warm-up", self._download)
+        self._download.unlink()
+        download_s = self._measure_copy(f"{_BUCKET}/large", self._download)
+        if not filecmp.cmp(file, self._download, shallow=False):
+            raise DriverFailed(f"the file downloaded from {self._url} differs from the uploaded one")
+        self._download.unlink()
+        return upload_s, download_s
+
+    def _measure_copy(self, source: str | Path, target: str | Path) -> float:
+        os.sync()
+        interrupts.sleep(_SETTLE_S)
+        with self._run.watched():
+            before_s = self._cpu_s()
+            self._s5cmd("cp", source, target)
+            interrupts.sleep(_SETTLE_S)
+            return self._cpu_s() - before_s
+
+    def _cpu_s(self) -> float:
+        if not (by_process := cpu_of(self._processes)):
+            raise DriverFailed(f"a process of the server at {self._url} exited during the measurement")
+        return sum(by_process.values())
+
+    def _s5cmd(self, *arguments: str | Path) -> None:
+        output_of([*self._command, *map(str, arguments)], self._environment)
+
+
+def _write_random(path: Path, size_bytes: int) -> Path:
+    """Write a file in which nothing repeats, so that no server can save work by recognizing a chunk."""
+    with path.open("wb") as file:
+        for _ in range(size_bytes // MIB):
+            interrupts.check()
+            file.write(os.urandom(MIB))
+    return path
+
+
+def measure_large_files(run: Run, directory: Path) -> None:
+    run.say("s5cmd copies a large file: a dws host, and MinIO")
+    s5cmd = find("s5cmd", "conda-forge package s5cmd")
+    file = _write_random(directory / "large.bin", run.sizes.large_bytes // 2)
+    # At full size, this file is as large as the gateway's cache.
+    warm_up_file = _write_random(directory / "warm-up.bin", run.sizes.large_bytes // 4)
+    kinds: list[tuple[str, type[DwsHost | MinIO]]] = [("host", DwsHost), ("minio", MinIO)]
+    for prefix, kind in in_turn(run, kinds):
+        keys = f"{prefix}-up", f"{prefix}-down"
+        if not run.wants(*keys):
+            continue
+        with kind(run, directory / prefix) as server:
+            used_s = _Transfers(run, server, s5cmd, directory).measure(file, warm_up_file)
+        for key, cpu_s in zip(keys, used_s, strict=True):
+            if run.wants(key):
+                run.note(key, cpu_s)
+
+
+LARGE_FILE_STAGES: Final[Stages] = ((tuple(table.LARGE_FILES), measure_large_files),)

@@ -1,0 +1,177 @@
+"""A dws host, Caddy and MinIO as child processes, which use only loopback ports and their own directories."""
+
+import os
+import random
+import secrets
+import socket
+import sys
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Final
+
+import dws
+from dws.auth.keys import admin_key
+from dws.host.directory import HostDirectory
+from dws.runtime.processes import node_environment, tls_flags
+from loadgen.bench.comparison import Processes
+from loadgen.bench.peers import Child, Missing, answers, find, free_port, output_of
+from loadgen.bench.run import Run
+
+#: The paths of a certificate and of its key.
+Certificate = tuple[Path, Path]
+
+LOOPBACK: Final = "127.0.0.1"
+ACCESS_KEY: Final = "benchmark"
+_DWS: Final = (sys.executable, "-P", "-m", "dws")
+_HOST_PORTS: Final = 12
+#: Below the ports that Linux assigns to outgoing connections.
+_FIRST_PORTS: Final = range(20_000, 32_000, _HOST_PORTS)
+
+# HTTP/3 is off, because its UDP packets would not pass through the relay that adds the round-trip time.
+_CADDYFILE: Final = """\
+{{
+    admin off
+    auto_https off
+    skip_install_trust
+    ocsp_stapling off
+    servers {{
+        protocols h1 h2
+    }}
+}}
+https://:{port} {{
+    bind 127.0.0.1
+    tls "{certificate[0]}" "{certificate[1]}"
+    root * "{root}"
+    {directives}
+    file_server {{
+        precompressed br
+        disable_canonical_uris
+    }}
+}}
+"""
+
+
+class DwsHost(Child):
+    """`dws host run` with its defaults: keys, one web server and therefore one copy, and one gateway process.
+
+    With a certificate, the host serves HTTPS.
+    """
+
+    def __init__(self, run: Run, directory: Path, certificate: Certificate | None = None) -> None:
+        super().__init__()
+        run.result.versions["dws"] = dws.__version__
+        self._data = HostDirectory(directory)
+        self._tls_flags = tls_flags(*certificate) if certificate else ()
+        self._first_port = _free_port_range(_HOST_PORTS + 2)
+        self.port = self._first_port + _HOST_PORTS
+        scheme = "https" if certificate else "http"
+        self.url = f"{scheme}://{LOOPBACK}:{self.port}"
+        self.s3_url = f"{scheme}://{LOOPBACK}:{self.port + 1}"
+        self.secret_key = secrets.token_hex(20)
+
+    def _start(self) -> None:
+        log = self._data.path.with_suffix(".log")
+        command = [*_DWS, "host", "run", "--data", str(self._data.path), "--port", str(self._first_port)]
+        command += ["--http-bind", LOOPBACK, "--http-port", str(self.port), "--s3-port", str(self.port + 1)]
+        root_key = {"DWS_ROOT_USER": ACCESS_KEY, "DWS_ROOT_PASSWORD": self.secret_key}
+        self._run([*command, *self._tls_flags], log, log.parent, node_environment() | root_key)
+        self._await(lambda: b"\nup: " in log.read_bytes(), log)
+
+    @property
+    def processes(self) -> Processes:
+        """The agent. Its nodes are its children, so their CPU time is counted with its own."""
+        return [("dws host", self._processes[0].pid)]
+
+    def client(self, timeout_s: float) -> dws.Client:
+        return dws.connect(self._data.balancers_url, key=admin_key(self._data.keys), timeout_s=timeout_s)
+
+    def deploy(self, site: Path) -> None:
+        """Publish a directory as a release, in a folder with the directory's name."""
+        command = [*_DWS, "deploy", str(site), "--to", f"/{site.name}", "--keys", str(self._data.keys)]
+        output_of([*command, "--balancer", self._data.balancers_url], node_environment())
+
+
+class Caddy(Child):
+    """Caddy's file server over HTTPS, without an access log. It prefers the `.br` sibling of a file.
+
+    Args:
+        directives: Further lines for the site's block in the Caddyfile.
+        one_thread: Whether to limit Caddy to one core, like a dws gateway with one process.
+    """
+
+    def __init__(
+        self,
+        run: Run,
+        directory: Path,
+        root: Path,
+        certificate: Certificate,
+        *,
+        directives: str = "",
+        one_thread: bool = False,
+    ) -> None:
+        super().__init__()
+        self._program = find("caddy", "Debian package caddy")
+        self._directory = directory
+        self._environment = private_environment(directory) | ({"GOMAXPROCS": "1"} if one_thread else {})
+        run.result.versions["Caddy"] = output_of([self._program, "version"], self._environment).split()[0]
+        self.port = free_port()
+        self.url = f"https://{LOOPBACK}:{self.port}"
+        self._config = _CADDYFILE.format(
+            port=self.port, certificate=certificate, root=root, directives=directives
+        )
+
+    def _start(self) -> None:
+        self._directory.mkdir(exist_ok=True)
+        (self._directory / "Caddyfile").write_text(self._config, "utf-8")
+        log = self._directory / "caddy.log"
+        self._run([self._program, "run", "--config", "Caddyfile"], log, self._directory, self._environment)
+        self._await(lambda: b"serving initial configuration" in log.read_bytes(), log)
+
+    @property
+    def processes(self) -> Processes:
+        return [("caddy", self._processes[0].pid)]
+
+
+class MinIO(Child):
+    """MinIO on one directory, without its console and its check for updates."""
+
+    def __init__(self, run: Run, directory: Path) -> None:
+        super().__init__()
+        self._program = find("minio", "conda-forge package minio-server")
+        self._directory = directory
+        self._address = f"{LOOPBACK}:{free_port()}"
+        self.s3_url = f"http://{self._address}"
+        self.secret_key = secrets.token_hex(20)
+        self._environment = private_environment(directory) | {
+            "MINIO_ROOT_USER": ACCESS_KEY,
+            "MINIO_ROOT_PASSWORD": self.secret_key,
+            "MINIO_UPDATE": "off",
+            "MINIO_BROWSER": "off",
+        }
+        run.result.versions["MinIO"] = output_of([self._program, "--version"], self._environment).split()[2]
+
+    def _start(self) -> None:
+        self._directory.mkdir(exist_ok=True)
+        log = self._directory / "minio.log"
+        command = [self._program, "server", "--address", self._address, "data"]
+        self._run(command, log, self._directory, self._environment)
+        self._await(lambda: answers(f"{self.s3_url}/minio/health/cluster", 200), log)
+
+    @property
+    def processes(self) -> Processes:
+        return [("minio", self._processes[0].pid)]
+
+
+def private_environment(home: Path) -> dict[str, str]:
+    """Return an environment in which a program finds none of the user's settings, credentials or proxies."""
+    return {"PATH": os.environ.get("PATH", os.defpath), "HOME": str(home)}
+
+
+def _free_port_range(count: int) -> int:
+    """Return the first of `count` consecutive free ports."""
+    for first in random.sample(_FIRST_PORTS, len(_FIRST_PORTS)):
+        with suppress(OSError), ExitStack() as probes:
+            for port in range(first, first + count):
+                probes.enter_context(socket.socket()).bind((LOOPBACK, port))
+            return first
+    raise Missing(f"{count} consecutive free ports between {_FIRST_PORTS.start} and {_FIRST_PORTS.stop}")
