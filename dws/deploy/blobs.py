@@ -10,13 +10,16 @@ from typing import Final, NamedTuple
 
 from blake3 import blake3
 
+from dws.access.site_rules import FILE_MAX_BYTES, NO_RULES, Rules
+from dws.deploy.hashed_assets import is_hashed_asset, overrides_lifetime
 from dws.errors import NotFound, OverBound, SourceChanged
 from dws.primitives.grouping import grouped
 from dws.protocol import releases
 from dws.protocol.limits import LOCATE_MAX_NAMES
 from dws.protocol.messages import ABSENT, PageStat, Span
 from dws.protocol.names import check_path
-from dws.protocol.releases import File, Release, blob_name, claim_name
+from dws.protocol.releases import File, Release, SiteState, blob_name, claim_name
+from dws.protocol.urls import HEADERS
 from dws.sdk.calls import ClientCalls
 from dws.sdk.inputs.sources import SizedStream
 from dws.sdk.paging import pages_of
@@ -46,8 +49,7 @@ class ReleaseBlobs:
         await self._put({self._name(blake3(blob).digest()): blob for blob in blobs})
 
     async def store_large(self, digest: bytes, source: Path | SizedStream) -> None:
-        """Upload a large file, named by its hash, unless it is stored. Raises Conflict if two uploads race.
-        """
+        """Upload a large file, named by its hash, unless it is stored. Raises Conflict if uploads race."""
         name = self._name(digest)
         [present] = await self._client.stat([name])
         # Never replace a valid copy, because `source` may not match `digest`.
@@ -84,8 +86,7 @@ class ReleaseBlobs:
             return await self._check(manifest, None)
 
     async def survey(self, manifests: set[bytes]) -> tuple[list[str], list[bytes]]:
-        """Return the stored files that none of these releases uses, and the hashes of files that they lack.
-        """
+        """Return the stored files that none of these releases uses, and the hashes of files they lack."""
         parts = await self._parts(*manifests)
         files = {file.digest async for _, file in self._files(parts)}
         unseen = {self._name(digest): digest for digest in manifests | parts | files}
@@ -99,8 +100,35 @@ class ReleaseBlobs:
 
     async def has_any(self, manifest: bytes, paths: list[str]) -> bool:
         """Return True if a release has a file at one of `paths`. Raises NotFound if its file list is lost."""
+        return bool(await self._files_at(manifest, paths))
+
+    async def changed_assets(self, manifest: bytes, state: SiteState) -> list[str]:
+        """Return the paths to which a new release gives other content than browsers have cached for good."""
+        published = {each.manifest for each in state.releases if each.manifest and each.shown_at}
+        if not published:
+            return []
+        parts = await self._parts(manifest)
+        active = await self._parts(state.current.manifest) if state.current and state.hides_pages else set()
+        new = {path: file async for path, file in self._files(parts - active) if is_hashed_asset(path)}
+        async for path, file in self._files(active - parts if new else ()):
+            if new.get(path) == file:
+                del new[path]
+        earlier = await self._parts(*published) - parts if new else ()
+        changed = {path async for path, file in self._files(earlier) if new.get(path, file) != file}
+        rules = await self._header_rules(manifest) if changed else NO_RULES
+        return sorted(
+            it for it in changed if not overrides_lifetime(dict(rules.headers(it)), rules.removed(it))
+        )
+
+    async def _header_rules(self, manifest: bytes) -> Rules:
+        files = await self._files_at(manifest, [f"/{HEADERS}"])
+        if not files or files[0].size > FILE_MAX_BYTES:
+            return NO_RULES
+        return Rules.parse(headers=await self._client.get(self._name(files[0].digest)))
+
+    async def _files_at(self, manifest: bytes, paths: list[str]) -> list[File]:
         [index] = [releases.read_manifest(data) async for data in self._read([manifest])]
-        return any([path in paths async for path, _ in self._files(set(map(index.part_of, paths)))])
+        return [file async for path, file in self._files(set(map(index.part_of, paths))) if path in paths]
 
     async def _put(self, blobs: Mapping[str, Source], conditions: Mapping[str, int] | None = None) -> None:
         """Store blobs under the deploy's claim, except those that replace one, which a release may need."""

@@ -214,6 +214,8 @@ class Deploy:
             answer = take(self._link, publish)
             if not answer.lacking:
                 self.lost_front_page = answer.lost_front_page
+                for warning in answer.warnings:
+                    self._report(warning)
                 return answer.state
             self._check_unchanged(answer.lacking)
         raise Conflict("uploaded files kept disappearing from the cluster; no release was made, so retry")

@@ -41,6 +41,7 @@ from dws.protocol.releases import Digest, Release, SiteState, state_name
 from dws.sdk.all_calls import AllCalls
 from dws.sdk.audited import put_audited
 from dws.sdk.calls import IsWanted
+from dws.sdk.inputs.file_scan import names_text
 from dws.sdk.inputs.sources import SizedStream
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.records import ROOT, Domain
@@ -165,6 +166,7 @@ class StepResult(Struct, frozen=True):
     waits for the lock. `lacking` has the digests of missing files. `may_adopt` is True if the site has pages
     that were stored without a deploy, so an `Adopt` request can try to copy the missing files from them.
     `lost_front_page` is True if a new release has no index page, although visitors got one until then.
+    `warnings` are other messages for the user about a new release.
     """
 
     state: SiteState = SiteState()
@@ -173,6 +175,7 @@ class StepResult(Struct, frozen=True):
     may_adopt: bool = False
     lost_front_page: bool = False
     domains: list[Domain] = []
+    warnings: list[str] = []
 
 
 class ReleaseStore:
@@ -266,6 +269,7 @@ class ReleaseStore:
             new = replace(new, message=step.message, preview_name=step.preview_name)
         earlier = None if before.shown else await self._pages.as_release(now)
         lost_front_page = not await self._has_front_page(new) and await self._has_front_page(before.current)
+        warnings = await self._asset_warnings(step.manifest, before)
 
         def published(state: SiteState) -> SiteState:
             state = replace(state, keep=step.keep or state.keep)
@@ -286,7 +290,20 @@ class ReleaseStore:
 
         state = await self._change(published, step.by, "deploy", detail, fence)
         await self._claim.end()
-        return StepResult(state, lost_front_page=lost_front_page)
+        return StepResult(state, lost_front_page=lost_front_page, warnings=warnings)
+
+    async def _asset_warnings(self, manifest: bytes, state: SiteState) -> list[str]:
+        try:
+            changed = await self._blobs.changed_assets(manifest, state)
+        except (NotFound, Unavailable, IntegrityError) as error:
+            # A damaged release must not prevent the deploy that replaces it.
+            return [f"cannot compare the hashed assets with those of earlier releases: {error}"]
+        warning = (
+            f"hashed assets have new content under their old names: {names_text(changed)}; browsers may keep"
+            " the old content for a year, so rename these files. If they change in place, also set"
+            " `Cache-Control: no-cache` for them in _headers"
+        )
+        return [warning] if changed else []
 
     async def _discard_inherited(self, manifest: bytes) -> None:
         """Delete the files of an interrupted deploy that the new release does not need.
@@ -363,8 +380,7 @@ class ReleaseStore:
         return {self._fence: (await self._client.put({self._fence: secrets.token_bytes(16)})).version}
 
     async def _state(self) -> tuple[SiteState, int]:
-        """Return the site's list of releases and the version of the page that stores it, for compare-and-set.
-        """
+        """Return the site's list of releases and the version of its page, for compare-and-set."""
         # The version is read first, so it is never newer than the state. This stat also evicts an outdated
         # cached location, so the state is current even if stale reads are allowed.
         record = await self._record(state_name(self._site))

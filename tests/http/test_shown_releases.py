@@ -6,12 +6,14 @@ import time
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from tempfile import mkdtemp
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 import pytest
 from blake3 import blake3
 
+import dws
 from dws.protocol.config import PROXY
 from dws.protocol.names import format_version
 from dws.protocol.releases import (
@@ -30,6 +32,8 @@ from tests.http.released_site import Build, Hosting
 pytest.importorskip("werkzeug")
 pytestmark = pytest.mark.slow
 
+HASHED = "/assets/index-B0nP39Vb.js"
+FOR_GOOD = "max-age=31536000, immutable"
 LOCKED = b"/*\n  Basic-Auth: a:b\n"
 
 
@@ -240,3 +244,66 @@ def test_a_gateway_serves_the_parts_of_a_page_that_it_served(site: Site) -> None
             link.request("GET", f"{site.prefix}/a.js", headers={"cookie": cookie, "sec-fetch-dest": "script"})
             answer = link.getresponse()
             assert (answer.status, answer.read()) == (200, b"one")
+
+
+def test_hashed_asset_is_immutable_only_under_its_own_name_in_the_active_release(site: Site) -> None:
+    def caching(path: str = HASHED, **fields: str) -> tuple[int, str]:
+        answer = site.get(path, **fields)
+        return answer.status, answer.headers["cache-control"]
+
+    site.put({site.prefix + HASHED: b"uploaded"})
+    assert caching() == (200, "no-cache")
+    rules = f"/latest.js {HASHED} 200\n/spa/* /index.html 200\n/moved/* /:splat 301".encode()
+    site.deploy({HASHED: b"one", "/index.html": b"app", "/404.html": b"none", "/_redirects": rules})
+    assert caching() == (200, FOR_GOOD)
+    assert caching(range="bytes=1-") == (206, FOR_GOOD)
+    assert caching(if_none_match=site.get(HASHED).headers["etag"]) == (304, FOR_GOOD)
+    assert caching("/latest.js") == caching(f"/spa{HASHED}") == (200, "no-cache")
+    assert caching(f"/moved{HASHED}") == (301, "no-cache")
+    assert caching(f"/missing{HASHED}") == (404, "no-cache")
+    assert caching(accept="text/html") == (200, "no-cache")  # This response sets the release cookie.
+    site.deploy({HASHED: b"draft"}, is_shown=False)
+    preview = site.get("/_dws-releases/preview/secret2").cookie
+    assert caching(cookie=preview) == (200, "private, no-cache")
+    site.deploy({"/index.html": b"without assets"})
+    assert caching() == (200, "private, no-cache")
+
+
+def test_site_rules_override_the_lifetime_of_a_hashed_asset(site: Site) -> None:
+    for rule, expected in {
+        b"X-Other: 1": [FOR_GOOD],
+        b"Cache-Control: max-age=60": ["max-age=60"],
+        b"! Cache-Control": None,
+        b"Expires: 0": ["no-cache"],
+        b"Basic-Auth: a:b": ["private, no-cache"],
+        b"Basic-Auth: a:b\n  Cache-Control: public, max-age=60": ["private, no-cache"],
+    }.items():
+        site.deploy({HASHED: b"one", "/_headers": b"/*\n  " + rule})
+        assert site.get(HASHED, authorization="Basic YTpi").headers.get_all("cache-control") == expected, rule
+
+
+@pytest.mark.parametrize("way", ["direct", "gateway"])
+def test_deploy_warns_when_a_hashed_name_gets_new_content(
+    cluster: RealCluster, tmp_path: Path, way: str
+) -> None:
+    def warns(files: dict[str, str], *, preview: bool = False) -> bool:
+        notices.clear()
+        build = Path(mkdtemp(dir=tmp_path))
+        (build / "assets").mkdir()
+        for path, text in (files | {"/index.html": build.name}).items():
+            (build / path[1:]).write_text(text)
+        site.deploy(build, preview=preview)
+        return any(f"old names: {HASHED};" in each for each in notices)
+
+    notices: list[str] = []
+    with cluster.client() as client:
+        site = dws.Site(client, "/direct", on_notice=notices.append)
+        if way == "gateway":
+            site = dws.Site.via_gateway(cluster.gateway, "/gateway", "", on_notice=notices.append)
+        assert not warns({HASHED: "draft"}, preview=True)
+        assert not warns({HASHED: "one"})
+        assert warns({HASHED: "two"})
+        assert not warns({HASHED: "two"})
+        assert not warns({})
+        assert warns({HASHED: "three"}, preview=True)
+        assert not warns({HASHED: "four", "/_headers": "/assets/*\n  Cache-Control: no-cache"})

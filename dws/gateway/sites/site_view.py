@@ -18,6 +18,7 @@ from dws.access.basic_auth import AuthFiles, auth_rule_for, names_above, states_
 from dws.access.replaced_pages import was_served
 from dws.access.site_rules import NO_RULES, FolderRules, Rules
 from dws.client.lookup import LocatedPage, Lookup
+from dws.deploy.hashed_assets import is_hashed_asset
 from dws.gateway.content.release_affinity import (
     Visitor,
     choice_expiry,
@@ -65,6 +66,7 @@ class ReleasedFile(Struct, frozen=True, gc=False):
         has_previews: True if a cookie can select a preview.
         precompressed: The storage names of the file's .br, .zst and .gz variants by encoding, or None if the
             page was uploaded directly.
+        is_hashed: True if the page is a file of a release that a bundler has named after its content.
     """
 
     cookies: tuple[str, ...]
@@ -72,6 +74,7 @@ class ReleasedFile(Struct, frozen=True, gc=False):
     pins_visitors: bool
     has_previews: bool
     precompressed: dict[str, str] | None
+    is_hashed: bool
 
 
 class _Choice(NamedTuple):
@@ -172,7 +175,8 @@ class SiteView:
                 for encoding, suffix in SUFFIXES.items()
                 if (blob := await self._files.blob_of(choice.site, choice.release, name + suffix))
             }
-        return ReleasedFile(cookies, removals, bool(pinning), has_previews, precompressed)
+        is_hashed = choice is not None and is_hashed_asset(name.removeprefix(choice.site))
+        return ReleasedFile(cookies, removals, bool(pinning), has_previews, precompressed, is_hashed)
 
     async def folder(self, prefix: str) -> Folder | None:
         """Return the directory listing of `prefix` in a deployed site, or None outside such sites."""

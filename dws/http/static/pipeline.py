@@ -334,6 +334,7 @@ class Pipeline:
                 raise replaced(variant.source.name) from None
             self.visits.add(target, began, end - start, not start)
             return
+        await request.connection.wait_for_buffers()
         with self._bodies.streaming(variant.source.name):
             reader = await self._bodies.open(variant.source, start, end)
             # Read the first chunk before sending the head, while a failure can still get an error status.

@@ -13,6 +13,7 @@ from dws.access.site_rules import NO_RULES
 from dws.access.visibility import visibility
 from dws.client.download import replaced
 from dws.client.lookup import LocatedPage
+from dws.deploy.hashed_assets import overrides_lifetime
 from dws.gateway.content.bodies import PAGE_MAX, TEXT_MAX
 from dws.gateway.content.conditional import (
     ConditionResult,
@@ -160,7 +161,7 @@ def response_headers(
         # Last-Modified must not be later than Date (RFC 9110, 8.8.2.1).
         representation = replace(representation, modified=time())
     own, removed = variant.site_headers, variant.removed_headers
-    headers = page_headers(representation, result, own, removed, immutable=target.is_exact)
+    headers = page_headers(representation, result, own, removed, immutable=_is_immutable(target, variant))
     if target.released is not None:
         is_html = bare_type(representation.content_type) == "text/html"
         headers = _with_cookies(headers, target.released, is_html, "set-cookie" not in removed)
@@ -169,6 +170,16 @@ def response_headers(
     if target.status != 200:
         headers = [each for each in headers if each[0] not in _VALIDATORS]
     return headers
+
+
+def _is_immutable(target: PageTarget, variant: Variant) -> bool:
+    """Return True if caches may keep a response for good, provided that the page is public."""
+    released, removed = target.released, variant.removed_headers
+    if released is None or not released.is_hashed or target.is_substitute:
+        return target.is_exact
+    # A shared cache could hand the cookie of this release to visitors long after the next deploy.
+    cookies = released.cookie_removals if "set-cookie" in removed else released.cookies
+    return not cookies and not overrides_lifetime(dict(variant.site_headers), removed)
 
 
 def _with_cookies(headers: Headers, released: ReleasedFile, is_html: bool, may_pin: bool) -> Headers:
