@@ -22,6 +22,7 @@ from dws.httpd.nghttp2.session import (
     PingAnswered,
     RequestReceived,
     Session,
+    StreamClosed,
 )
 from dws.httpd.writer import PIECE_BYTES, STALLED_S
 from dws.protocol.limits import KIB, MIB
@@ -32,6 +33,10 @@ _log = logging.getLogger("dws.http.http2")
 KEEP_ALIVE_S: Final = 75.0
 #: How long a shutdown waits for requests that the client sent before it saw the announcement.
 _ANNOUNCEMENT_S: Final = 1.0
+#: How long the rest of a request body is discarded after its response, until a reset tells the client to stop
+#: sending (RFC 9113, 8.1). curl 7 drops a response that arrives together with that reset.
+DISCARD_S: Final = 5.0
+_DISCARD_WINDOW_BYTES: Final = 1024 * MIB
 #: The shortest turn of a response, which is one frame of the default size.
 _TURN_MIN_BYTES: Final = 16 * KIB
 #: The writes to one client, and the turns in one write, before the connection yields to the others.
@@ -62,6 +67,8 @@ class Http2:
         self._blocked: dict[int, None] = {}
         #: The streams that hold or wait for large buffers, in order.
         self._buffering: dict[Http2Stream, Claim] = {}
+        #: The streams whose response ended before their request, and when to reset them.
+        self._answered_early: dict[int, float] = {}
         self._spare_window_bytes = UPLOAD_WINDOWS_BYTES
         self._sent_at = service.now
         self._idle_deadline = service.now + IDLE_S
@@ -136,6 +143,8 @@ class Http2:
                     exchange.end_body()
                 else:
                     self._cancel(stream, exchange)
+            elif isinstance(event, StreamClosed):
+                self._answered_early.pop(event.stream_id, None)
 
     def _reopen_receive_window(self, stream: Http2Stream, exchange: Exchange) -> None:
         read_bytes = exchange.received_bytes - len(exchange.unread)
@@ -238,8 +247,9 @@ class Http2:
         if exchange.is_received:
             self._close(stream)
         else:
-            # This tells the client to keep the response, and to stop sending the request (RFC 9113, 8.1).
-            self._reset(stream, exchange, ErrorCode.NO_ERROR)
+            self._cancel(stream, exchange)
+            self._answered_early[stream.id] = self._service.now + DISCARD_S
+            self._session.set_receive_window(stream.id, _DISCARD_WINDOW_BYTES)
 
     def _reset(self, stream: Http2Stream, exchange: Exchange, code: ErrorCode) -> None:
         self._session.serialize()
@@ -269,6 +279,10 @@ class Http2:
         self._grant_buffers()
         if self._announcement_deadline is not None and now >= self._announcement_deadline:
             self._end_announcement()
+        for stream_id in [each for each, deadline in self._answered_early.items() if now >= deadline]:
+            del self._answered_early[stream_id]
+            self._session.reset(stream_id, ErrorCode.NO_ERROR)
+            self.connection.wake()
         if not self._open and now > self._idle_deadline:
             self._terminate(ErrorCode.NO_ERROR)
         for stream, exchange in list(self._open.values()):

@@ -42,7 +42,8 @@ def exchange_of(request: RequestReceived, channel: Channel) -> Exchange:
         fields = _http1_fields(fields, pseudo.get(b":authority"), has_body=request.has_body)
         known, refusal = checked_fields("1.1", fields), None
     except HttpError as error:
-        known, refusal = NO_FIELDS, error.with_traceback(None)
+        # The original's traceback would form a reference cycle that holds the whole connection.
+        known, refusal = NO_FIELDS, HttpError(error.status, error.text)
     return Exchange(
         channel, method.decode("latin-1"), _VERSION, path, unquote(path) if "%" in path else path, query,
         known, fields, refusal=refusal, is_received=not request.has_body,

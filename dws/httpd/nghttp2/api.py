@@ -76,6 +76,7 @@ _FUNCTIONS: Final[dict[str, tuple[object, ...]]] = {
     "session_callbacks_new": (c_int, POINTER(c_void_p)),
     "session_callbacks_set_on_begin_frame_callback": (None, c_void_p, c_void_p),
     "session_callbacks_set_on_header_callback": (None, c_void_p, c_void_p),
+    "session_callbacks_set_on_invalid_header_callback": (None, c_void_p, c_void_p),
     "session_callbacks_set_on_data_chunk_recv_callback": (None, c_void_p, c_void_p),
     "session_callbacks_set_on_frame_recv_callback": (None, c_void_p, c_void_p),
     "session_callbacks_set_on_stream_close_callback": (None, c_void_p, c_void_p),

@@ -22,7 +22,7 @@ STREAMS_MAX: Final = 100
 INITIAL_WINDOW_BYTES: Final = 65_535
 #: Only the windows of the streams limit memory. The connection's window is reopened as bytes arrive, so that
 #: an upload that nobody reads cannot hold up the others.
-_CONNECTION_WINDOW_BYTES: Final = 32 * MIB
+_CONNECTION_WINDOW_BYTES: Final = 1024 * MIB
 #: A head over HEAD_MAX_BYTES gets an error response. At this size, its stream is reset instead.
 _HEAD_RESET_BYTES: Final = 2 * HEAD_MAX_BYTES
 #: This many header fields count as one more control frame, since HPACK can encode each in a single byte.
@@ -211,8 +211,14 @@ def _on_header(
     session._head_bytes = head_bytes = session._head_bytes + name_bytes + value_bytes + FIELD_OVERHEAD_BYTES
     if head_bytes > _HEAD_RESET_BYTES:
         return api.ERR_TEMPORAL_CALLBACK_FAILURE
-    session._fields += name, value
+    session._fields += name, value.strip()
     return 0
+
+
+@api.header_callback
+def _on_invalid_header(*_: object) -> int:
+    # Some versions would otherwise drop the field, which might be a precondition.
+    return api.ERR_TEMPORAL_CALLBACK_FAILURE
 
 
 @api.data_chunk_callback
@@ -283,6 +289,7 @@ def _callbacks_and_options() -> tuple[c_void_p, c_void_p]:
     _check(library.nghttp2_session_callbacks_new(byref(callbacks)))
     library.nghttp2_session_callbacks_set_on_begin_frame_callback(callbacks, _on_begin_frame)
     library.nghttp2_session_callbacks_set_on_header_callback(callbacks, _on_header)
+    library.nghttp2_session_callbacks_set_on_invalid_header_callback(callbacks, _on_invalid_header)
     library.nghttp2_session_callbacks_set_on_data_chunk_recv_callback(callbacks, _on_data_chunk)
     library.nghttp2_session_callbacks_set_on_frame_recv_callback(callbacks, _on_frame)
     library.nghttp2_session_callbacks_set_on_stream_close_callback(callbacks, _on_stream_close)
@@ -291,4 +298,7 @@ def _callbacks_and_options() -> tuple[c_void_p, c_void_p]:
     _check(library.nghttp2_option_new(byref(options)))
     library.nghttp2_option_set_no_auto_window_update(options, 1)
     library.nghttp2_option_set_max_send_header_block_length(options, _RESPONSE_HEAD_MAX_BYTES)
+    # Some clients send spaces around a value, which HTTP/1.1 allows. Versions before 1.50 lack this option.
+    if allow := getattr(library, "nghttp2_option_set_no_rfc9113_leading_and_trailing_ws_validation", None):
+        allow(options, 1)
     return callbacks, options

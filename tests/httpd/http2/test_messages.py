@@ -3,6 +3,7 @@
 import pytest
 from hyperframe.frame import DataFrame, RstStreamFrame
 
+from dws.httpd.http2 import DISCARD_S
 from dws.protocol.limits import KIB
 
 INTERNAL_ERROR = "500 internal server error; see the server log $"
@@ -36,21 +37,12 @@ TOO_LARGE = "431 request line and headers too large (limit: 65,536 bytes) $"
         (
             "GET /",
             [],
-            {"authority": "u@h"},
+            {"authority": "h:x"},
             "400 the Host header is not a valid ASCII host name or address $",
         ),
         ("GET now", [], {"scheme": "ftp"}, "400 the request's scheme is neither https nor http $"),
         ("GET /now", [("x", "a" * 33 * KIB)] * 2, {}, TOO_LARGE),
         ("GET /now", [("x", "a" * 4000)] * 10_000, {}, "!2"),
-        ("GET /now", [("host", "h"), ("host", "other")], {}, "!1"),
-        ("GET /now", [], {"authority": None}, "!1"),
-        ("GET /now", [], {"method": None}, "!1"),
-        ("GET now", [], {}, "!1"),
-        ("GET /now", [("Upper", "a")], {}, "!1"),
-        ("GET /now", [("x", "a\r\ny: b")], {}, "!1"),
-        ("GET /now", [("x", "a\0b")], {}, "!1"),
-        ("GET /now", [("transfer-encoding", "chunked")], {}, "!1"),
-        ("PUT /", [("content-length", "5")], {}, "!1"),
     ],
 )
 def test_request_gets_its_answer_and_leaves_the_connection_usable(
@@ -60,8 +52,28 @@ def test_request_gets_its_answer_and_leaves_the_connection_usable(
     assert peer.ask("GET /now").summary == "200 now $"
 
 
+@pytest.mark.parametrize(
+    ("request_line", "fields", "pseudo"),
+    [
+        ("GET /now", [("host", "h"), ("host", "other")], {}),
+        ("GET /now", [], {"authority": None}),
+        ("GET /now", [], {"method": None}),
+        ("GET now", [], {}),
+        ("GET /now", [("Upper", "a")], {}),
+        ("GET /now", [("x", "a\r\ny: b")], {}),
+        ("GET /now", [("x", "a\0b")], {}),
+        ("GET /now", [("transfer-encoding", "chunked")], {}),
+        ("PUT /", [("content-length", "5")], {}),
+    ],
+)
+def test_malformed_request_is_a_protocol_error(peer, request_line, fields, pseudo):
+    response = peer.ask(request_line, *fields, **pseudo)
+    # Depending on its version, nghttp2 ends the stream or the connection.
+    assert (response.summary, [code for _, code in peer.goaways]) in [("!1", []), ("", [1])]
+
+
 def test_handler_sees_the_fields_of_an_http1_request(peer):
-    peer.ask("PUT /held", ("cookie", "a=1"), ("x", "y"), ("cookie", "b=2"), has_body=True, authority="h:8")
+    peer.ask("PUT /held", ("cookie", "a=1"), ("x", " y "), ("cookie", "b=2"), has_body=True, authority="h:8")
     (exchange,) = peer.app.held
     expected = {"cookie": "a=1; b=2", "x": "y", "host": "h:8", "transfer-encoding": "chunked"}
     assert dict(exchange.headers.items()) == expected
@@ -87,8 +99,12 @@ def test_upload_can_wait_for_continue_and_end_with_trailers(peer):
     assert response.summary == "100 200 ab $"
 
 
-def test_early_response_stops_the_upload_without_an_error(peer):
-    assert peer.ask("PUT /now", ("expect", "100-continue"), has_body=True).summary == "200 now $ !0"
+def test_body_is_discarded_for_a_while_after_an_early_response(peer):
+    finished, endless = peer.ask("PUT /now", has_body=True), peer.ask("PUT /now", has_body=True)
+    assert not peer.upload(1, bytes(500 * KIB))
+    assert finished.summary == endless.summary == "200 now $"
+    peer.after(DISCARD_S + 1)
+    assert (finished.summary, endless.summary) == ("200 now $", "200 now $ !0")
 
 
 @pytest.mark.parametrize(

@@ -111,7 +111,7 @@ def test_stream_beyond_the_limit_is_refused(peer):
 
 FLOODS = {
     "resets": lambda peer: [peer.head("GET /held"), RstStreamFrame(peer.last_id, ErrorCode.CANCEL)],
-    "provoked resets": lambda peer: [peer.head("GET /held", ("Upper", "a"))],
+    "provoked resets": lambda peer: [peer.head("GET /held", ("x", "a\nb"))],
     "pings": lambda peer: [PingFrame()],
     "settings": lambda peer: [SettingsFrame()],
     "priorities": lambda peer: [PriorityFrame(1)],
@@ -211,7 +211,7 @@ def test_interleaved_downloads_arrive_whole(loop, seed):
 def malformed(rng, peer):
     """Return a valid request, a frame with random contents, or one of those with a few wrong bytes."""
     if rng.random() < 0.6:
-        target = rng.choice(["GET /now", "GET /video?150000", "PUT /", "GET /stream", "GET /large"])
+        target = rng.choice(["GET /now", "GET /video?150000", "PUT /", "GET /stream", "GET /large", "BREW /"])
         data = bytearray(peer.head(target, ("cookie", "a"), has_body=rng.random() < 0.4))
     else:
         kind, size = rng.choice(
