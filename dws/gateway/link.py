@@ -7,6 +7,7 @@ from dws.auth.keyring import Keyring
 from dws.gateway.auth.key_use import KeyUseLog
 from dws.gateway.auth.permission import Permission
 from dws.gateway.content.bodies import Bodies
+from dws.gateway.content.local_files import LocalFiles
 from dws.gateway.local_calls import LocalCalls
 from dws.gateway.settings import ProcessSettings
 from dws.gateway.sites.site_files import SiteFiles
@@ -39,7 +40,8 @@ class ClusterLink:
         self.lease = LeaseKeeper(self.calls, self.balancer)
         self.watch = ConfigWatch(self.calls, self.balancer, self.lookups)
         self.cache = Cache(settings.cache_bytes)
-        self.fetcher = PageFetcher(self.runner, self.cache)
+        self._local_files = LocalFiles(self.calls.data_directory)
+        self.fetcher = PageFetcher(self.runner, self.cache, self._local_files.read)
         self.bodies = Bodies(self.cache, self.lookups, self.fetcher)
         self.site_files = SiteFiles(self.cache, self.lookups, self.fetcher)
         self.key_use = KeyUseLog(self.client)
@@ -59,6 +61,7 @@ class ClusterLink:
     def close(self) -> None:
         self._poll_timer.cancel()
         self.balancers.close()
+        self._local_files.close()
         self.runner.close()
 
     def _poll_balancers(self) -> None:

@@ -42,6 +42,7 @@ class _Server:
         self.ask_at = 0.0
         self.local_endpoint = ""
         """The endpoint of the Unix socket, while it is connected."""
+        self.data: Path | None = None
         self.tcp_uploads: deque[bytes] = deque(maxlen=_UPLOADS_MAX)
         """The batch ids of the latest uploads that began over TCP."""
 
@@ -83,6 +84,12 @@ class LocalCalls(LeaderCalls):
                 server.ask_at = inf
         return endpoint
 
+    def data_directory(self, number: int) -> Path | None:
+        """Return the data directory of the web server with this number, if its Unix socket is connected."""
+        known = self.directory.servers.get(number)
+        server = self._servers.get(known.endpoint) if known else None
+        return server.data if server and server.local_endpoint else None
+
     def _on_offer(self, server: _Server, reply: object) -> None:
         server.ask_at = time.monotonic() + (_REPLY_TIMEOUT_S if isinstance(reply, DwsError) else _RETRY_S)
         try:
@@ -108,7 +115,7 @@ class LocalCalls(LeaderCalls):
         except zmq.ZMQError:
             directory.close()
             raise
-        server.ask_at = inf
+        server.ask_at, server.data = inf, path.parent.parent
         _, monitor, _ = self._connections[socket]
         self.loop.add_reader(monitor.socket.fileno(), self._on_connection_event, socket, endpoint)
         self._on_connection_event(socket, endpoint)

@@ -4,6 +4,9 @@ Eviction follows S3-FIFO (Yang et al., SOSP 2023). A new entry starts in a proba
 main queue only if it is read again. A scan through rarely wanted pages therefore passes through the probation
 queue without evicting popular entries. A hit only increments a counter.
 
+Page content and metadata have separate queues, and the larger group gives way. A route takes a fraction of a
+body's memory but is as expensive to get again, so a stream of bodies must not push the routes out.
+
 The cache knows nothing about freshness. An entry is either keyed by content, so that it never changes, or it
 carries the lookups that it was made from, which its reader checks (see dws/client/lease.py).
 """
@@ -17,7 +20,7 @@ from msgspec import Struct
 
 #: The memory that an entry takes besides its key and value, including the record of its eviction.
 ENTRY_BYTES: Final = 400
-#: The probation queue's share of the budget. It also holds the chunks that downloads read ahead.
+#: The probation queue's share of its group. It also holds the chunks that downloads read ahead.
 _PROBATION_SHARE: Final = 0.25
 #: The share of the budget that may be pinned, so that slow clients cannot displace everything else.
 _PINNED_SHARE: Final = 0.5
@@ -35,6 +38,7 @@ class _Entry(Struct, eq=False, gc=False):
 
     remove: Callable[..., object]
     key: Hashable
+    queues: "_Queues"
     size_bytes: int = 0
     hits: int = 0
     pins: int = 0
@@ -45,6 +49,62 @@ class _ValueEntry(_Entry, Generic[Value], eq=False, gc=False):
     value: Value | None = None
 
 
+class _Queues:
+    """The eviction order of a group of unpinned entries."""
+
+    def __init__(self) -> None:
+        self.size_bytes = 0
+        self._probation_bytes = 0
+        self._probation: OrderedDict[_Entry, None] = OrderedDict()
+        self._main: OrderedDict[_Entry, None] = OrderedDict()
+        self._ghosts: OrderedDict[int, bool] = OrderedDict()
+        """The hashes of the keys last evicted from probation. If such a key returns, it skips probation."""
+
+    def add(self, entry: _Entry) -> None:
+        if self._ghosts and not entry.is_main:
+            entry.is_main = self._ghosts.pop(hash(entry.key), False)
+        (self._main if entry.is_main else self._probation)[entry] = None
+        self.count(entry, entry.size_bytes)
+
+    def remove(self, entry: _Entry) -> None:
+        del (self._main if entry.is_main else self._probation)[entry]
+        self.count(entry, -entry.size_bytes)
+
+    def count(self, entry: _Entry, size_bytes: int) -> None:
+        self.size_bytes += size_bytes
+        if not entry.is_main:
+            self._probation_bytes += size_bytes
+
+    def pop(self) -> _Entry:
+        """Remove and return the entry to evict next. There must be one."""
+        while True:
+            is_probation_full = self._probation_bytes > self.size_bytes * _PROBATION_SHARE
+            entry = self._advance_probation() if is_probation_full else self._advance_main()
+            if entry is not None:
+                self.size_bytes -= entry.size_bytes
+                return entry
+
+    def _advance_probation(self) -> _Entry | None:
+        entry, _ = self._probation.popitem(last=False)
+        self._probation_bytes -= entry.size_bytes
+        if entry.hits >= _PROMOTION_HITS:
+            entry.hits, entry.is_main = 1, True
+            self._main[entry] = None
+            return None
+        self._ghosts[hash(entry.key)] = True
+        while len(self._ghosts) > len(self._probation) + len(self._main):
+            self._ghosts.popitem(last=False)
+        return entry
+
+    def _advance_main(self) -> _Entry | None:
+        entry, _ = self._main.popitem(last=False)
+        if not entry.hits:
+            return entry
+        entry.hits = min(entry.hits, _PASSES_MAX) - 1
+        self._main[entry] = None
+        return None
+
+
 class Cache:
     """The memory budget and the eviction order that several sections share. Use it from one thread."""
 
@@ -52,11 +112,7 @@ class Cache:
         self.limit_bytes = limit_bytes
         self.used_bytes = 0
         self._pinned_bytes = 0
-        self._probation_bytes = 0
-        self._probation: OrderedDict[_Entry, None] = OrderedDict()
-        self._main: OrderedDict[_Entry, None] = OrderedDict()
-        self._ghosts: OrderedDict[int, bool] = OrderedDict()
-        """The hashes of the keys last evicted from probation. If such a key returns, it skips probation."""
+        self._content, self._metadata = _Queues(), _Queues()
 
     def split_off(self, share: float) -> "Cache":
         """Move a share of the budget to a new cache, whose entries this one's traffic cannot evict."""
@@ -72,12 +128,8 @@ class Cache:
         self.used_bytes += entry.size_bytes
         if entry.pins:
             self._pinned_bytes += entry.size_bytes
-        elif entry.is_main or (self._ghosts and self._ghosts.pop(hash(entry.key), False)):
-            entry.is_main = True
-            self._main[entry] = None
         else:
-            self._probation[entry] = None
-            self._probation_bytes += entry.size_bytes
+            entry.queues.add(entry)
         if self.used_bytes > self.limit_bytes:
             self._evict()
 
@@ -86,57 +138,33 @@ class Cache:
         self.used_bytes += size_bytes
         if entry.pins:
             self._pinned_bytes += size_bytes
-        elif not entry.is_main:
-            self._probation_bytes += size_bytes
+        else:
+            entry.queues.count(entry, size_bytes)
         if self.used_bytes > self.limit_bytes:
             self._evict()
 
     def _evict(self) -> None:
-        while self.used_bytes > self.limit_bytes and (self._probation or self._main):
-            if self._probation_bytes > self.limit_bytes * _PROBATION_SHARE or not self._main:
-                self._advance_probation()
-            else:
-                self._advance_main()
+        content, metadata = self._content, self._metadata
+        while self.used_bytes > self.limit_bytes and (content.size_bytes or metadata.size_bytes):
+            entry = (content if content.size_bytes > metadata.size_bytes else metadata).pop()
+            self.used_bytes -= entry.size_bytes
+            entry.remove(entry.key)
 
     def _subtract(self, entry: _Entry) -> None:
         """Undo `_add`, so that the entry can be changed or dropped."""
         self.used_bytes -= entry.size_bytes
         if entry.pins:
             self._pinned_bytes -= entry.size_bytes
-        elif entry.is_main:
-            del self._main[entry]
         else:
-            del self._probation[entry]
-            self._probation_bytes -= entry.size_bytes
-
-    def _advance_probation(self) -> None:
-        entry, _ = self._probation.popitem(last=False)
-        self._probation_bytes -= entry.size_bytes
-        if entry.hits >= _PROMOTION_HITS:
-            entry.hits, entry.is_main = 1, True
-            self._main[entry] = None
-            return
-        self.used_bytes -= entry.size_bytes
-        entry.remove(entry.key)
-        self._ghosts[hash(entry.key)] = True
-        while len(self._ghosts) > len(self._probation) + len(self._main):
-            self._ghosts.popitem(last=False)
-
-    def _advance_main(self) -> None:
-        entry, _ = self._main.popitem(last=False)
-        if entry.hits:
-            entry.hits = min(entry.hits, _PASSES_MAX) - 1
-            self._main[entry] = None
-        else:
-            self.used_bytes -= entry.size_bytes
-            entry.remove(entry.key)
+            entry.queues.remove(entry)
 
 
 class Section(Generic[Key, Value]):
     """One kind of cached values, such as page bodies by digest. Sizes include the key and the value."""
 
-    def __init__(self, cache: Cache) -> None:
+    def __init__(self, cache: Cache, *, is_content: bool = False) -> None:
         self._cache = cache
+        self._queues = cache._content if is_content else cache._metadata
         self._entries: dict[Key, _ValueEntry[Value]] = {}
         self._remove = self._entries.pop
 
@@ -198,7 +226,7 @@ class Section(Generic[Key, Value]):
         """Return the key's entry, new or existing, uncounted. The caller must add it to the cache again."""
         entry = self._entries.get(key)
         if entry is None:
-            entry = self._entries[key] = _ValueEntry(self._remove, key)
+            entry = self._entries[key] = _ValueEntry(self._remove, key, self._queues)
         else:
             self._cache._subtract(entry)
         return entry

@@ -39,6 +39,12 @@ class WrongBytes(IntegrityError):
         self.source = source
 
 
+def chunk_digest(digests: bytes, offset: int) -> bytes:
+    """Return the digest of the chunk at `offset`, given the concatenated digests of all chunks."""
+    begin = offset // CHUNK_BYTES * 32
+    return digests[begin : begin + 32]
+
+
 class PageReading:
     """The state of one page download: which pieces to request next, and which chunks are verified.
 
@@ -132,8 +138,7 @@ class PageReading:
     def _digest(self, offset: int) -> bytes:
         if self._page.size <= CHUNK_BYTES:
             return self._page.digest
-        begin = offset // CHUNK_BYTES * 32
-        return self.digests[begin : begin + 32]
+        return chunk_digest(self.digests, offset)
 
     def check(self) -> None:
         self._pieces.check()

@@ -35,6 +35,18 @@ def test_entries_that_are_no_longer_read_make_way_for_a_new_working_set() -> Non
         assert hits[-1] == 70, name
 
 
+@pytest.mark.parametrize("is_content", [True, False])
+def test_content_and_metadata_can_each_keep_half_of_the_budget(is_content: bool) -> None:
+    cache = Cache(100 * 1_000)
+    kept, scanned = Section(cache, is_content=is_content), Section(cache, is_content=not is_content)
+    for key in range(100):
+        read(kept, key)
+    assert len(kept) == 100
+    for key in range(1_000):
+        read(scanned, key)
+    assert (len(kept), len(scanned)) == (50, 50)
+
+
 def test_sections_share_one_budget() -> None:
     cache = Cache(10 * 1_000)
     first, second = Section(cache), Section(cache)

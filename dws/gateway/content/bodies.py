@@ -29,6 +29,8 @@ PAGE_MAX: Final = 256 * KIB
 TEXT_MAX: Final = 8 * MIB
 #: Concurrent streams of large pages from other servers. Each buffers a few MiB.
 STREAMS_MAX: Final = 512
+#: A fetch into the cache may use an old list of replicas: it looks the page up itself if the copy has moved.
+_REPLICAS_AGE_S: Final = 60.0
 
 
 class TooManyStreams(TryAgain):
@@ -45,7 +47,7 @@ class Bodies:
         self._lookups = lookups
         self._fetcher = fetcher
         self.local: LocalStore | None = None
-        self._bodies: LoadingSection[tuple[bytes, str], bytes] = LoadingSection(cache)
+        self._bodies: LoadingSection[tuple[bytes, str], bytes] = LoadingSection(cache, is_content=True)
         self._is_utf8: Section[tuple[bytes, str], bool] = Section(cache)
         self._image_types: Section[bytes, str] = Section(cache)
         busy = f"too many concurrent large downloads (limit: {STREAMS_MAX}); retry later"
@@ -80,7 +82,7 @@ class Bodies:
             stored = await local.body(await self._lookups.record(page)) if local else None
             if stored is None:
                 is_fetched = True
-                stored = await self._fetcher.whole(await self._lookups.replicas(page))
+                stored = await self._fetcher.whole(await self._lookups.replicas(page, _REPLICAS_AGE_S))
             return stored, len(stored)
 
         return await self._bodies.load((page.digest, compression), produce), is_fetched

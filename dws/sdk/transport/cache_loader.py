@@ -11,8 +11,8 @@ from dws.primitives.cache import Cache, Key, Section, Value
 class LoadingSection(Section[Key, Value]):
     """A cache section that loads missing values. Use it only on the event loop's thread."""
 
-    def __init__(self, cache: Cache) -> None:
-        super().__init__(cache)
+    def __init__(self, cache: Cache, *, is_content: bool = False) -> None:
+        super().__init__(cache, is_content=is_content)
         self._waiting: dict[Key, list[asyncio.Future[Value]]] = {}
 
     async def load(self, key: Key, produce: Callable[[], Awaitable[tuple[Value, int]]]) -> Value:

@@ -82,10 +82,11 @@ class LookupBatcher:
             await self.locate(first, tuple(others))
         return locations.confirms(versions, time.monotonic())
 
-    async def replicas(self, page: LocatedPage) -> Page:
-        """Return the page with its servers in the order in which to try them. Raises DwsError."""
+    async def replicas(self, page: LocatedPage, age_s: float = REPLICAS_AGE_S) -> Page:
+        """Return the page with its servers in the order in which to try them. The servers are looked up again
+        if their list is older than `age_s`. Raises DwsError."""
         now = time.monotonic()
-        if now - page.located_at > REPLICAS_AGE_S:
+        if now - page.located_at > age_s:
             found = (await self.locate(page.name)).pages.get(page.name)
             if found is None or found.version != page.version:
                 raise replaced(page.name)

@@ -7,6 +7,8 @@ distant server gets enough read-ahead to fill the link.
 
 import asyncio
 import time
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 import msgspec
@@ -17,6 +19,7 @@ from dws.client.page_stream import StreamPage
 from dws.errors import NotFound
 from dws.primitives.cache import Cache, Section
 from dws.protocol.limits import CHUNK_BYTES, KIB
+from dws.protocol.page_reading import chunk_digest
 from dws.sdk.transport.asyncio_runner import LoopRunner
 from patterns.pieces import Chunk
 
@@ -29,6 +32,8 @@ _FAR_BYTES: Final = 256 * KIB
 _DIGEST_BYTES: Final = 32
 
 _Key = tuple[str, int, int]
+#: Returns the chunk of a page with this offset and digest from the host's own disks, or None.
+ReadLocal = Callable[[Page, int, bytes], Awaitable[bytes | None]]
 
 
 class _PageInfo(Struct):
@@ -45,18 +50,23 @@ class _PendingChunk(Struct):
     task: "asyncio.Task[Chunk]"
     is_asked: bool = False
     wanted_until: int = 0
+    should_cache: bool = True
 
 
 class PageFetcher:
     """A reader of exact page versions. Its methods raise DwsError. Use it only on the event loop's thread."""
 
-    def __init__(self, runner: LoopRunner, cache: Cache) -> None:
+    def __init__(self, runner: LoopRunner, cache: Cache, read_local: ReadLocal | None = None) -> None:
         self._loop = runner.loop
         self._runner = runner
         self._directory = runner.directory
         self._known: Section[tuple[str, int], _PageInfo] = Section(cache)
-        self._chunks: Section[_Key, Chunk] = Section(cache)
+        self._chunks: Section[_Key, Chunk] = Section(cache, is_content=True)
         self._pending: dict[_Key, _PendingChunk] = {}
+        self._read_local = read_local
+        self._read_once: OrderedDict[_Key, bool] = OrderedDict()
+        """The latest chunks that were read from a local disk and not cached."""
+        self._read_once_max = cache.limit_bytes // CHUNK_BYTES
 
     def open(self, page: Page, start: int, end: int) -> "RangeReader":
         """Return a reader for the bytes from `start` to `end` (exclusive) of a page."""
@@ -133,13 +143,29 @@ class PageFetcher:
         return min(_AHEAD_MAX, 2 + line.window_bytes // CHUNK_BYTES)
 
     def _on_fetched(self, key: _Key, done: "asyncio.Task[Chunk]") -> None:
-        del self._pending[key]
+        pending = self._pending.pop(key)
         # The waiting requests get the error. Reading it here keeps asyncio from logging it as lost.
-        if not done.cancelled() and done.exception() is None:
+        if not done.cancelled() and done.exception() is None and pending.should_cache:
             self._chunks.put(key, done.result(), len(key[0]) + len(done.result()))
+
+    def _is_read_again(self, key: _Key) -> bool:
+        """Record a read from a local disk. Return True if the chunk was read there shortly before."""
+        if self._read_once.pop(key, False):
+            return True
+        self._read_once[key] = True
+        if len(self._read_once) > self._read_once_max:
+            self._read_once.popitem(last=False)
+        return False
 
     async def _fetch(self, page: Page, offset: int) -> Chunk:
         known = self._known.get((page.name, page.version)) or _PageInfo(page)
+        # The first chunk always comes from the web server, which counts it as a visit.
+        if offset and known.digests and self._read_local is not None:
+            if chunk := await self._read_local(known.page, offset, chunk_digest(known.digests, offset)):
+                # The operating system caches the disk, so only popular chunks are worth a second copy.
+                key = (page.name, page.version, offset)
+                self._pending[key].should_cache = self._is_read_again(key)
+                return chunk
         operation = StreamPage(
             self._directory, time.monotonic(), _TIMEOUT_S, page.name, msgspec.structs.replace(known.page),
             span=(offset, offset + 1), digests=known.digests,

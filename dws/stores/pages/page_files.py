@@ -25,6 +25,11 @@ def file_name(key: bytes) -> str:
     return f"{key[9:].hex()}-{key[1:9].hex()}"
 
 
+def page_path(data: Path, key: bytes) -> Path:
+    """Return the path of the page with this record key in a web server's data directory."""
+    return data / f"pages/{key[0]:02x}/{file_name(key)}"
+
+
 class _Open:
     """An open page file, with the number of threads that are reading it."""
 

@@ -66,6 +66,15 @@ def _fragments(directory: Path, inode: int, modified_ns: int) -> tuple[Sequence[
     return array("Q", (int(it[1], 16) for it in names)), array("Q", (int(it[2], 16) for it in names))
 
 
+def read_range(page: Path, start: int, end: int) -> bytes:
+    """Return a byte range of a page, or less if it is truncated, and leave no file open. Raises OSError."""
+    parts = []
+    for piece in slices_of(page, start, end):
+        with piece.path.open("rb", buffering=0) as file:
+            parts.append(os.pread(file.fileno(), piece.size, piece.start))
+    return b"".join(parts)
+
+
 def has_size(page: Path, size_bytes: int, start: int, end: int) -> bool:
     """Return True if the files with a range of a page of `size_bytes` have valid sizes. Raises OSError."""
     return all(

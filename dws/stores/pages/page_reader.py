@@ -7,7 +7,6 @@ process sees a commit as soon as it is durable; other processes see it once the 
 
 import errno
 import logging
-import os
 import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
@@ -24,7 +23,7 @@ from dws.stores.interface import GOOD, NOT_THERE, UNREADABLE, WRONG, Part
 from dws.stores.pages.disk_reads import DirectReadCheck, DiskProbe, DiskReads, evict_from_cache
 from dws.stores.pages.page_files import PageFiles
 from dws.stores.pages.page_index import Layer, PendingIndex
-from dws.stores.pages.page_layout import FileSlice, has_size
+from dws.stores.pages.page_layout import FileSlice, has_size, read_range
 from dws.stores.pages.page_tables import PageTables, change_key, find_tables, inline_key, record_key
 from dws.stores.pages.segments import SegmentReader, unpack_extent
 from dws.stores.store_directory import SEGMENTS_NAME, STORE_NAME
@@ -220,12 +219,10 @@ class PageReader:
         expected = digests or record.digest
         if digests and blake3(digests).digest() != record.list_digest:
             return False
+        path = self._files.path(record_key(record.name, record.version))
         try:
             for chunk in chunks:
-                digest = blake3()
-                for piece in self.file_slices(record, *_chunk_range(record, chunk)):
-                    with piece.path.open("rb", buffering=0) as file:
-                        digest.update(os.pread(file.fileno(), piece.size, piece.start))
+                digest = blake3(read_range(path, *_chunk_range(record, chunk)))
                 if digest.digest() != expected[chunk * 32 : chunk * 32 + 32]:
                     return False
         except OSError:
