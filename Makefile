@@ -62,7 +62,7 @@ wheels: wheel ## also build dist/dws_patterns-….whl, which contains only patte
 
 # Exit status 1 means a missed target, 3 a missing program to compare with, and 4 a machine too busy for reliable
 # results.
-bench: $(STAMPS)/bench ## benchmark against SeaweedFS and nginx (about 25 minutes; BENCH='--growth' adds 10)
+bench: $(STAMPS)/bench ## benchmark against Caddy, MinIO, nginx and SeaweedFS (about 35 minutes)
 	@$(BIN)/python -m loadgen bench --rounds 3 --seconds 2 --json bench.json --html bench.html $(BENCH)
 
 test: $(STAMPS)/collected ## run the fast tests in four processes

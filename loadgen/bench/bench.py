@@ -21,6 +21,7 @@ from loadgen.bench.history import HISTORY_STAGES
 from loadgen.bench.long_tail import LONG_TAIL_STAGES
 from loadgen.bench.one_host.http2 import HTTP2_STAGES
 from loadgen.bench.one_host.large_files import LARGE_FILE_STAGES
+from loadgen.bench.one_host.page_loads import PAGE_LOAD_STAGES
 from loadgen.bench.run import SMALL, Run, Say, Sizes, make_machine, write_noise
 from loadgen.bench.s3 import S3_STAGES
 from loadgen.bench.s3_transfers import S3_TRANSFER_STAGES
@@ -30,7 +31,7 @@ from loadgen.connecting import own_cluster
 from patterns.zeromq import interrupts
 
 ALL_STAGES: Final = (
-    *STAGES, *BROWSER_STAGES, *LONG_TAIL_STAGES, *TENANT_STAGES, *CERTIFICATE_STAGES,
+    *STAGES, *BROWSER_STAGES, *LONG_TAIL_STAGES, *TENANT_STAGES, *CERTIFICATE_STAGES, *PAGE_LOAD_STAGES,
     *HTTP2_STAGES, *LARGE_FILE_STAGES, *S3_STAGES, *S3_TRANSFER_STAGES, *HISTORY_STAGES,
 )  # fmt: skip
 

@@ -159,7 +159,8 @@ class _SiteBenchmark:
             root = self._directory / "nginx-root"
             write_files(root / _NGINX.folder, self._files)
             write_files(root / _NGINX.folder, self._compressed, ".gz")
-            with nginx_files(self._run, self._directory / "nginx", root, self._pem) as server:
+            directory = self._directory / "nginx"
+            with nginx_files(self._run, directory, root, self._pem, precompressed=True) as server:
                 yield server
         elif kind == "web server":
             yield self._running_cluster().web_server()

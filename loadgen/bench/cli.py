@@ -26,11 +26,12 @@ _DATA_HELP: Final = (
     epilog=f"""\b
 Examples:
   dws-loadgen bench --json bench.json --html bench.html
+  dws-loadgen bench --only one-host
   dws-loadgen bench --only reads --rounds 3
   dws-loadgen bench --only lookup-1 --only weed-lookup
   dws-loadgen bench --only browsers --site ./public
   dws-loadgen bench --only growth
-  dws-loadgen bench --small --rounds 1 --show-unbelieved     (a two-minute smoke test)
+  dws-loadgen bench --small --rounds 1 --show-unbelieved     (a smoke test)
 
 \b
 Keys for --only:
@@ -115,12 +116,12 @@ def bench(
     show_unbelieved: bool, data: Path | None, site: Path | None, json_path: Path | None,
     html_path: Path | None,
 ) -> int:  # fmt: skip
-    """Benchmark dws against SeaweedFS and nginx.
+    """Benchmark dws against Caddy, MinIO, nginx and SeaweedFS.
 
     Everything runs on this machine. Each round measures bare sockets and disk, then a dws cluster of one
     balancer and four web servers, then the other servers, and with --growth also growing clusters. Each is
     stopped before the next one starts, except for browser traffic and the long tail, where the servers take
-    turns of one second. Results are medians over all rounds.
+    turns. The group one-host measures `dws host run` with its defaults. Results are medians over all rounds.
 
     The machine must be otherwise idle. If other processes use too much CPU, the results are marked as
     unreliable and no ratios are printed.

@@ -109,6 +109,11 @@ class Sender:
         return result
 
 
+def turn_count(run: Run) -> int:
+    """Return how many turns each side gets in a round: one for each second of `--seconds`."""
+    return max(1, round(run.seconds / _TURN_S))
+
+
 def in_turn(run: Run, sides: Sequence[_T], turn: int = 0) -> Sequence[_T]:
     """Return the sides of a comparison in an order that is reversed with each round and each turn."""
     return sides[:: -1 if (run.round + turn) % 2 else 1]
@@ -123,7 +128,7 @@ def compare(
         requests_max: If given, each sender sends its first requests, at most this many, and none of them
             twice. The turns then last as long as that takes.
     """
-    turns = max(1, round(run.seconds / _TURN_S))
+    turns = turn_count(run)
     results: dict[str, list[Asked]] = defaultdict(list)
     cpu_s: dict[str, dict[str, float]] = defaultdict(lambda: defaultdict(float))
     with run.watched():

@@ -102,6 +102,15 @@ BROWSERS_HTTPS: Final = {
     "https-proxy": ("dws proxy gateway with keys: 40% revalidate, HTTPS", "requests/s"),
     "https-nginx": ("nginx, one worker: 40% revalidate, HTTPS", "requests/s"),
 }
+PAGE_LOADS: Final = {
+    "host-visit": ("dws host: first visit in Chromium", "ms"),
+    "caddy-visit": ("Caddy: first visit in Chromium", "ms"),
+    "host-revisit": ("dws host: second visit", "ms"),
+    "caddy-revisit": ("Caddy: second visit, new files", "ms"),
+    "caddy-revisit-old": ("Caddy: second visit, files that are a month old", "ms"),
+    "host-bundled": ("dws host: second visit, a bundler's file names", "ms"),
+    "caddy-bundled": ("Caddy: second visit, a bundler's file names", "ms"),
+}
 HTTP2: Final = {
     "host-h2": ("dws host: browser requests over HTTP/2", "requests/s"),
     "caddy-h2": ("Caddy, one thread: browser requests over HTTP/2", "requests/s"),
@@ -210,7 +219,7 @@ GROWTH: Final = {
 ROUNDS: Final = {
     **BARE, **CLUSTER, **CALLERS, **WEED, **HTTP_DWS, **HTTP_NGINX, **APPS_DWS, **APPS_PEER, **BROWSERS,
     **BROWSERS_HTTPS, **LONG_TAIL, **FIRST_READS, **S3_LONG_TAIL, **TENANTS, **CERTIFICATES,
-    **HTTP2, **LARGE_FILES,
+    **PAGE_LOADS, **HTTP2, **LARGE_FILES,
 }  # fmt: skip
 ALL: Final = {
     **ROUNDS, **KEYED, **S3_DWS, **S3_WEED, **_S3_TRANSFERS, **S3_HUGE, **HISTORY, **VERSIONS, **GROWTH,
@@ -235,6 +244,10 @@ ALIASES: Final = {
 }
 
 _ONE_HOST_GOALS: Final = (
+    Goal("host-visit", "caddy-visit", 1.1, "first visit: time vs Caddy", at_most=True),
+    Goal("host-revisit", "caddy-revisit", 1.5, "second visit, new files: time vs Caddy", at_most=True),
+    Goal("host-revisit", "caddy-revisit-old", 1.5, "the same with old files", at_most=True, aim=True),
+    Goal("host-bundled", "caddy-bundled", 1.5, "second visit, bundled site: time vs Caddy", at_most=True),
     Goal("host-h2", "caddy-h2", 0.8, "HTTP/2 requests per second vs Caddy with one thread"),
     Goal("host-down", "minio-down", 2.5, "512 MiB download: server CPU time vs MinIO", at_most=True),
     Goal("host-up", "minio-up", 1.6, "512 MiB upload: server CPU time vs MinIO", at_most=True),
@@ -358,6 +371,7 @@ def _sides(*goals: Goal) -> tuple[str, ...]:
 #: For --only: what to say for several keys at once.
 GROUPS: Final = {
     "one-host": _sides(*_ONE_HOST_GOALS),
+    "page-loads": tuple(PAGE_LOADS),
     "http2": tuple(HTTP2),
     "large-files": tuple(LARGE_FILES),
     "bare": tuple(BARE),

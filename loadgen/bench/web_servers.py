@@ -68,9 +68,15 @@ def web_cluster(run: Run, directory: Path, keys: Path | None = None) -> Iterator
 
 
 @contextmanager
-def nginx_files(run: Run, directory: Path, root: Path, pem: Path | None = None) -> Iterator[Server]:
-    """Run nginx on the files below `root`, preferring their `.gz` siblings. With `pem`, it uses HTTPS."""
-    with Nginx(directory, root, pem, http_config=f"gzip_static on; gzip_vary on; {_KEEP_ALIVE}") as nginx:
+def nginx_files(
+    run: Run, directory: Path, root: Path, pem: Path | None = None, *, precompressed: bool = False
+) -> Iterator[Server]:
+    """Run nginx on the files below `root`. With `pem`, it uses HTTPS.
+
+    With `precompressed`, nginx prefers a file's `.gz` sibling, which costs a system call if there is none.
+    """
+    config = _KEEP_ALIVE + ("gzip_static on; gzip_vary on;" if precompressed else "")
+    with Nginx(directory, root, pem, http_config=config) as nginx:
         run.result.versions["nginx"] = nginx.version
         yield Server(nginx.https_url or nginx.url, [("nginx", nginx.pid)])
 

@@ -24,6 +24,7 @@ from loadgen.bench.traffic import Browsers, draw_by_zipf
 _CONNECTIONS: Final = 8
 _STREAMS: Final = 10
 _TURN_REQUESTS: Final = 8_000
+#: The quality that dws uses, so that both servers send bodies of the same size.
 _BROTLI_QUALITY: Final = 5
 _MICROSECONDS: Final = {"us": 1, "ms": 1_000, "s": 1_000_000}
 _SUMMARY: Final = re.compile(

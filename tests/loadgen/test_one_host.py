@@ -1,0 +1,95 @@
+"""The comparisons of one dws host with Caddy and MinIO, and their refusal of wrong responses."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from loadgen.bench import table
+from loadgen.bench.bench import ALL_STAGES
+from loadgen.bench.driving import DriverFailed
+from loadgen.bench.figures import Machine, Result
+from loadgen.bench.one_host import http2
+from loadgen.bench.one_host.chromium import PageLoad
+from loadgen.bench.one_host.page_loads import check_page_load
+from loadgen.bench.run import SMALL, Run
+from loadgen.bench.site_files import write_files
+from loadgen.bench.stages import measure_round
+
+H2LOAD_OUTPUT = """\
+TLS Protocol: TLSv1.3
+Application protocol: h2
+
+finished in 250.00ms, 3200.00 req/s, 6.25MB/s
+requests: 800 total, 800 started, 800 done, 800 succeeded, 0 failed, 0 errored, 0 timeout
+status codes: 800 2xx, 0 3xx, 0 4xx, 0 5xx
+traffic: 1.56MB (1638400) total, 23.44KB (24000) headers (space savings 85.00%), 1.53MB (1600000) data
+"""
+
+
+def measure(directory: Path, *only: str) -> Result:
+    keys = table.chosen(only, growth=False)
+    result = Result(Machine(2, "", "", 0.0), 1, 0, {}, [table.series_of(key) for key in keys])
+    write_files(directory / "site", {"/index.html": b"<p>Hello</p>" * 200, "/a b.png": bytes(range(256))})
+    measure_round(Run(result, keys, directory, SMALL, print, directory / "site"), ALL_STAGES)
+    return result
+
+
+@pytest.mark.parametrize(("duration", "rate"), [("250.00ms", 3_200), ("2.00s", 400), ("800us", 1_000_000)])
+def test_h2load_output_gives_the_rate_and_the_body_bytes(duration: str, rate: int) -> None:
+    result = http2.parse_h2load(H2LOAD_OUTPUT.replace("250.00ms", duration))
+    assert (result.requests_per_s, result.bytes) == (rate, 1_600_000)
+
+
+@pytest.mark.parametrize(
+    ("right", "wrong", "message"),
+    [
+        ("protocol: h2", "protocol: http/1.1", "could not negotiate HTTP/2"),
+        ("800 2xx, 0 3xx", "799 2xx, 1 3xx", "only 799 of"),
+        ("800 succeeded", "700 succeeded", "only 700 of"),
+        ("finished in", "", "no summary"),
+    ],
+)
+def test_h2load_run_with_wrong_responses_is_refused(right: str, wrong: str, message: str) -> None:
+    with pytest.raises(DriverFailed, match=message):
+        http2.parse_h2load(H2LOAD_OUTPUT.replace(right, wrong))
+
+
+@pytest.mark.parametrize(
+    ("fault", "message"),
+    [
+        ({"shown_images": 79}, "showed 79 images"),
+        ({"protocols": {"h2", "http/1.1"}}, "over http/1.1"),
+        ({"image_sources": ["revalidated"] * 79 + ["cached"]}, "79 revalidated, 1 cached"),
+    ],
+)
+def test_page_load_that_differs_from_its_row_is_refused(fault: dict[str, object], message: str) -> None:
+    load = PageLoad(300.0, {"h2"}, 80, ["revalidated"] * 80)
+    check_page_load("the page", load, "revalidated")
+    with pytest.raises(DriverFailed, match=message):
+        check_page_load("the page", replace(load, **fault), "revalidated")
+
+
+def test_missing_programs_are_named_with_packages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert measure(tmp_path, "page-loads", "caddy-h2", "large-files").missing == [
+        "chromium (Debian package chromium)",
+        "caddy (Debian package caddy)",
+        "s5cmd (conda-forge package s5cmd)",
+    ]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("group", "programs"), [("http2", ["h2load", "caddy"]), ("large-files", ["s5cmd", "minio"])]
+)
+def test_real_servers_give_a_figure_for_each_row(
+    group: str, programs: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if not all(map(shutil.which, programs)):
+        pytest.skip(f"needs {' and '.join(programs)}")
+    monkeypatch.setattr(http2, "_TURN_REQUESTS", 80)
+    result = measure(tmp_path, group)
+    assert result.missing == []
+    assert all(len(series.rates) == 1 for series in result.series)
