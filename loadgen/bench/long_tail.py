@@ -95,7 +95,7 @@ def measure_long_tail(run: Run, directory: Path) -> None:
 def _warm_up_and_compare(run: Run, senders: Sequence[Sender], file_count: int) -> None:
     for sender in senders:
         # A count and not a duration, so that a slow server's cache is as full as a fast server's.
-        sender.send(CONNECTIONS, file_count // 4)
+        sender.send(CONNECTIONS, file_count)
     compare(run, senders)
 
 
