@@ -323,7 +323,7 @@ class ClusterUnderTest:
 
     def copy_data(self, name: str, to: str) -> None:
         """A copy of a node's directory as it is on disk; of a node that is stopped, paused or idle."""
-        left_out = shutil.ignore_patterns("*-lock", "LOCK", "node.json")
+        left_out = shutil.ignore_patterns("*-lock", "LOCK", "node.json", "socket")
         shutil.copytree(self.data(name), self.directory / to, ignore=left_out)
 
 
