@@ -2,7 +2,7 @@
 
 Each credential gets its own bucket in each state, and sends REQUESTS to it in order. Every new operation
 belongs in REQUESTS. The expected statuses are in access_table.txt. In the cluster with keys, every second
-bucket is reached through one gateway that serves all front ends by host name.
+bucket is reached through one gateway that serves all front ends by host name, half of them over HTTP/2.
 """
 
 import json
@@ -22,6 +22,7 @@ from dws.s3.auth import access_keys
 from dws.tenancy.records import Grant, LockSettings
 from tests.access.tables import assert_table
 from tests.console.cluster import ConsoleCluster, deploy_body, fetch
+from tests.http.protocols import HTTP1, HTTP2, flags_for
 from tests.s3.keyed_cluster import Sender, deletions_xml
 from tests.waiting import until
 
@@ -162,7 +163,8 @@ class User(NamedTuple):
             url = combined_url
             headers.setdefault("Host", "localhost" if front_end == "http" else f"{front_end}.localhost")
         if front_end == "s3" and self.s3_key:
-            sender = Sender(url.removeprefix("http://"), Credentials(*self.s3_key))
+            scheme, address = url.split("://")
+            sender = Sender(address, Credentials(*self.s3_key), scheme=scheme)
             return sender(f"{method} {target}", body, headers).status
         headers |= {"Authorization": f"Bearer {self.token}"} if self.token else {}
         return fetch(url + target, method, body, headers).status
@@ -202,11 +204,12 @@ def create_bucket(admin, owner, state, bucket):
 
 
 @contextmanager
-def combined_gateway(cluster):
-    data = cluster.data / "combined"
-    arguments = ["gateway", "--name", "combined", "--hostname", "localhost", "--mode", "proxy", "--port", "0"]
+def combined_gateway(cluster, protocol):
+    data = cluster.data / protocol
+    arguments = ["gateway", "--name", protocol, "--hostname", "localhost", "--mode", "proxy", "--port", "0"]
     arguments += ["-b", cluster.endpoint, "--keys", str(cluster.data / "keys"), "--data", str(data)]
-    node = NodeProcess("combined", "gateway", arguments, data, data.with_suffix(".log"), Backoff())
+    arguments += flags_for(protocol, cluster.data.parent)
+    node = NodeProcess(protocol, "gateway", arguments, data, data.with_suffix(".log"), Backoff())
     node.start()
     try:
         until(node.announced, "the combined gateway starts")
@@ -222,9 +225,10 @@ def columns_of(data, credentials, *, has_keys):
     with (
         ConsoleCluster(data, *flags) as cluster,
         cluster.client() as admin,
-        combined_gateway(cluster) if has_keys else nullcontext("") as combined_url,
+        combined_gateway(cluster, HTTP1) if has_keys else nullcontext("") as http1_url,
+        combined_gateway(cluster, HTTP2) if has_keys else nullcontext("") as http2_url,
     ):
-        urls = cycle(["", combined_url])
+        urls = cycle(["", http1_url, "", http2_url])
         owner = named_user(cluster, admin, "owner", write=["/"]) if has_keys else None
         for credential in credentials:
             column = [credential]

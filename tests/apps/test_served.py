@@ -9,7 +9,6 @@ from hashlib import sha256
 from itertools import repeat
 from pathlib import Path
 from threading import Event, Thread
-from urllib.parse import urlsplit
 
 import pytest
 
@@ -17,6 +16,7 @@ from dws import __version__
 from dws.protocol.names import format_version
 from tests.apps.served import ServedApp
 from tests.apps.tried import PART
+from tests.http.protocols import HTTP1, PROTOCOLS, connect, flags_for
 from tests.http.real_cluster import RealCluster, eventually
 
 pytestmark = pytest.mark.slow
@@ -24,16 +24,15 @@ pytest.importorskip("werkzeug")
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
+def cluster(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[RealCluster]:
     data = tmp_path_factory.mktemp("apps") / "data"
-    with RealCluster(data, "--http-mode", "proxy", webservers=2, site=None) as running:
+    flags = flags_for(getattr(request, "param", HTTP1), data.parent)
+    with RealCluster(data, "--http-mode", "proxy", *flags, webservers=2, site=None) as running:
         with running.client() as client:
             client.put({"/index.html": b"the site", "/shop/hidden.html": b"a page"})
         yield running
-
-
-def connect(url: str) -> http.client.HTTPConnection:
-    return http.client.HTTPConnection(urlsplit(url).netloc, timeout=60)
 
 
 def ask(url: str, path: str, method: str = "GET", body: object = None) -> tuple[int, bytes]:
@@ -59,6 +58,7 @@ def answering(cluster: RealCluster, count: int) -> set[int]:
     return set(eventually(lambda: len(seen := pids(cluster)) == count and seen, f"{count} processes answer"))
 
 
+@pytest.mark.parametrize("cluster", PROTOCOLS, indirect=True)
 def test_an_app_is_a_part_of_the_site(cluster: RealCluster, tmp_path: Path) -> None:
     with ServedApp(cluster, tmp_path / "log", "tried:app", "/shop", "--workers", "2"):
         answered(cluster, "/shop/x")
@@ -84,6 +84,7 @@ def test_an_app_is_a_part_of_the_site(cluster: RealCluster, tmp_path: Path) -> N
         connection.close()
 
 
+@pytest.mark.parametrize("cluster", PROTOCOLS, indirect=True)
 def test_bodies_and_answers_stream(cluster: RealCluster, tmp_path: Path) -> None:
     parts = 2000
     with ServedApp(cluster, tmp_path / "log", "tried:app", "/shop") as app:

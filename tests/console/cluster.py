@@ -6,10 +6,11 @@ from contextlib import closing
 from typing import NamedTuple
 from urllib.parse import quote, urlencode, urlsplit
 
-from tests.http.real_cluster import WITHIN_S, RealCluster
+from tests.http.protocols import connect
+from tests.http.real_cluster import RealCluster
 
 #: A file name that would run or break a command if it were ever treated as markup or as shell code.
-NASTY = "<img src=x onerror=alert(1)> \"it's\" $(id) & 100% #1?.txt"
+NASTY = '<img src=x onerror=alert(1)> "it\'s" $(id) & 100% #1?.txt'
 
 
 class ConsoleCluster(RealCluster):
@@ -33,7 +34,7 @@ class Reply(NamedTuple):
 
 def fetch(url, method="GET", body=None, headers=None):
     parts = urlsplit(url)
-    with closing(http.client.HTTPConnection(parts.netloc, timeout=WITHIN_S)) as connection:
+    with closing(connect(url)) as connection:
         connection.request(method, f"{parts.path}?{parts.query}".removesuffix("?"), body, headers or {})
         response = connection.getresponse()
         is_endless = "event-stream" in response.headers.get("content-type", "")

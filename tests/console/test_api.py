@@ -8,9 +8,7 @@ import subprocess
 import sys
 import time
 from contextlib import ExitStack, closing
-from http.client import HTTPConnection
 from itertools import count
-from urllib.parse import urlsplit
 
 import pytest
 
@@ -21,6 +19,7 @@ from dws.deploy.store import TakeTurn
 from dws.protocol.limits import MIB
 from dws.protocol.names import LOCKS
 from tests.console.cluster import NASTY, Api, ConsoleCluster, deploy_body, fetch
+from tests.http.protocols import PROTOCOLS, connect, flags_for
 from tests.http.real_cluster import ROOT, eventually
 
 pytestmark = pytest.mark.slow
@@ -29,9 +28,10 @@ SECRET = b"the secret of customer B"
 _numbers = count()
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
-    with ConsoleCluster(tmp_path_factory.mktemp("console") / "data", "--keys") as running:
+@pytest.fixture(scope="module", params=PROTOCOLS)
+def cluster(request, tmp_path_factory):
+    data = tmp_path_factory.mktemp("console") / "data"
+    with ConsoleCluster(data, "--keys", *flags_for(request.param, data.parent)) as running:
         with running.client() as client:
             client.create_bucket("bbb")
             client.put({"/bbb/secret.txt": SECRET, "/bbb/gone.txt": SECRET})
@@ -219,7 +219,7 @@ def test_stalled_downloads_block_no_other_file_or_customer(cluster, client, api,
     with ExitStack() as stack:
         statuses = []
         for url in [first] * 65 + [second] * 9:
-            visitor = HTTPConnection(urlsplit(cluster.console).netloc, timeout=60)
+            visitor = connect(cluster.console)
             stack.enter_context(closing(visitor)).request("GET", url)
             statuses.append(stack.enter_context(visitor.getresponse()).status)
         assert statuses == [200] * 64 + [503] + [200] * 8 + [503]
@@ -341,12 +341,18 @@ def test_a_deploy_that_is_cancelled_while_it_waits_for_the_lock_publishes_nothin
 ):
     link, spool = ClientLink(client, bucket[:-1]), cluster.data / "console" / "deploys"
     with DeployLock(link, print).held(TakeTurn("0" * 32, "someone else")):
-        connection = HTTPConnection(urlsplit(cluster.console).netloc)
+        connection = connect(cluster.console)
         connection.request("POST", f"/api/deploys?site={bucket}", deploy_body({"/a": b"a"}), api.headers)
         eventually(lambda: client.stat([bucket[:-1] + LOCKS[1]])[0], "the deploy waits for the lock")
         connection.close()
     eventually(lambda: not list(spool.iterdir()), "the deploy has ended")
     assert dws.Site(client, bucket).releases() == []
+
+
+def test_deploy_warns_about_a_hashed_asset_with_new_content(api, bucket):
+    for content in (b"one", b"two"):
+        made = api.ok("POST", "deploys", deploy_body({"/_nuxt/B0nP39Vb.js": content}), site=bucket)
+    assert "/_nuxt/B0nP39Vb.js" in made["warnings"][0]
 
 
 def test_a_quota_refuses_uploads_and_deploys(cluster, api, bucket):

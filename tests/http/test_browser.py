@@ -43,7 +43,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
 
 @pytest.fixture(scope="module")
 def chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator["Browser"]:
-    driver = start(tmp_path_factory.mktemp("profile"), {"browser": "ALL", "performance": "ALL"})
+    logs = {"browser": "ALL", "performance": "ALL"}
+    driver = start(tmp_path_factory.mktemp("profile"), logs, ["--ignore-certificate-errors"])
     try:
         driver.set_page_load_timeout(30)
         yield Browser(driver)

@@ -21,6 +21,7 @@ from dws.gateway.content.bodies import TEXT_MAX
 from dws.protocol.config import MODES
 from dws.protocol.names import format_version
 from tests.gateway.auth.test_basic_auth import basic
+from tests.http.protocols import HTTP1, HTTP2, connect, flags_for
 from tests.http.real_cluster import ROOT, WITHIN_S, RealCluster
 from tests.http.test_browser import Browser, browser, chromium  # noqa: F401, fixtures
 
@@ -73,7 +74,7 @@ class Answer(NamedTuple):
 def ask(url: str, method: str = "GET", **fields: str) -> Answer:
     """Follows a redirect as clients do: without the password, if it leads to another server."""
     host = urlsplit(url).netloc
-    connection = http.client.HTTPConnection(host, timeout=WITHIN_S)
+    connection = connect(url)
     try:
         headers = {name.replace("_", "-"): value for name, value in fields.items()}
         connection.request(method, url.partition(host)[2], headers=headers)
@@ -119,14 +120,18 @@ def exact(cluster: RealCluster, name: str) -> str:
         return f"/_dws/version/{client.status().cluster.hex()}/{format_version(stat.record.version)}{name}"
 
 
-@pytest.fixture(scope="module", params=MODES)
+@pytest.fixture(
+    scope="module", params=[*((mode, HTTP1) for mode in MODES), ("redirect", HTTP2)], ids="-".join
+)
 def cluster(request, tmp_path_factory) -> Iterator[RealCluster]:
+    mode, protocol = request.param
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("DWS_LISTINGS", "yes")
-        if request.param == "proxy":
+        if mode == "proxy":
             patch.setenv("DWS_SITES", "www.example.org=/www")
         data = tmp_path_factory.mktemp("hosted") / "data"
-        with RealCluster(data, "--http-mode", request.param, webservers=2, site=None) as running:
+        flags = flags_for(protocol, data.parent)
+        with RealCluster(data, "--http-mode", mode, *flags, webservers=2, site=None) as running:
             yield running
 
 

@@ -4,11 +4,11 @@ import gzip
 import http.client
 from collections.abc import Iterator
 from random import Random
-from urllib.parse import urlsplit
 
 import pytest
 
 from dws.protocol.limits import CHUNK_BYTES, MIB
+from tests.http.protocols import PROTOCOLS, connect, flags_for
 from tests.http.real_cluster import RealCluster, eventually
 
 pytest.importorskip("werkzeug")
@@ -29,13 +29,16 @@ PAGES = {
 }
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
+@pytest.fixture(scope="module", params=PROTOCOLS)
+def cluster(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[RealCluster]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("DWS_SITES", "www.example.org=/www,docs.example.org=/docs")
         data = tmp_path_factory.mktemp("proxy") / "data"
-        places = "--place", "north", "--place", "south", "--set", "near_s=1h"
-        with RealCluster(data, "--http-mode", "proxy", *places, webservers=2, site=None) as running:
+        flags = ["--place", "north", "--place", "south", "--set", "near_s=1h"]
+        flags += flags_for(request.param, data.parent)
+        with RealCluster(data, "--http-mode", "proxy", *flags, webservers=2, site=None) as running:
             with running.client() as client:
                 client.put(PAGES)
                 client.put({"/www/large.bin": LARGE})
@@ -45,7 +48,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
 def ask(
     cluster: RealCluster, path: str, host: str = "www.example.org", method: str = "GET", **fields: str
 ) -> tuple[int, http.client.HTTPMessage, bytes]:
-    connection = http.client.HTTPConnection(urlsplit(cluster.gateway).netloc, timeout=30)
+    connection = connect(cluster.gateway)
     try:
         headers = {key.replace("_", "-"): value for key, value in fields.items()}
         connection.request(method, path, headers={"Host": host, **headers})

@@ -10,7 +10,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any, Self
 from unittest.mock import AsyncMock, Mock
@@ -23,13 +23,17 @@ from dws.http.uploads import UploadHandler
 from dws.protocol.limits import CHUNK_BYTES, MIB
 from tests.cluster.conftest import QUICK, ClusterUnderTest, until
 from tests.cluster.storage.half_stored import HalfStored
+from tests.http import certificates
+from tests.http.protocols import HTTP2, PROTOCOLS, connect
 
 WITHIN_S = 30.0
 PAGE_MAX_BYTES = 16 * MIB
 
 APP = """
 import json, sys
+from pathlib import Path
 from dws.httpd.bodies import BodyLimits
+from dws.httpd.certificates import Certificate
 from dws.httpd.server import listen, run_http
 from dws.http.uploads import UploadBounds, UploadHandler
 from dws.sdk.async_client import AsyncClient
@@ -47,7 +51,8 @@ class App:
     def __rsgi_del__(self, loop): self.runner.close()
     async def __rsgi__(self, scope, proto): await self.uploads.handle(scope)
 
-run_http(App(), listen("127.0.0.1", 0), lambda port: print(port, flush=True))
+certificate = Certificate(*map(Path, sys.argv[3:])) if sys.argv[3:] else None
+run_http(App(), listen("127.0.0.1", 0), lambda port: print(port, flush=True), certificate=certificate)
 """
 
 
@@ -99,10 +104,10 @@ class Wire:
 class Front:
     """A process that answers uploads. `bounds` are UploadBounds' fields, and ask_s, its client's time-out."""
 
-    def __init__(self, balancer: str, **bounds: Any) -> None:
+    def __init__(self, balancer: str, *tls_files: Path, **bounds: Any) -> None:
         environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
         self.process = subprocess.Popen(
-            [sys.executable, "-c", APP, balancer, json.dumps(bounds)],
+            [sys.executable, "-c", APP, balancer, json.dumps(bounds), *tls_files],
             stdout=subprocess.PIPE, text=True, env=environment,
         )  # fmt: skip
         assert self.process.stdout is not None
@@ -152,6 +157,22 @@ class Front:
             self.process.stdout.close()
 
 
+class Http2Front(Front):
+    def ask(self, line: str, *headers: str, body: bytes | tuple[bytes, ...] | None = None) -> Answer:
+        with closing(connect(f"https://127.0.0.1:{self.port}")) as connection:
+            connection.putrequest(*line.split())
+            for header in headers:
+                connection.putheader(*header.split(":", 1))
+            if isinstance(body, bytes):
+                connection.putheader("content-length", len(body))
+            connection.endheaders(body)
+            response = connection.getresponse()
+            return Answer(response.status, dict(response.headers), response.read().decode())
+
+    def put_chunked(self, name: str, *parts: bytes) -> Answer:
+        return self.ask(f"PUT {name}", body=parts)
+
+
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
     running = ClusterUnderTest(tmp_path_factory.mktemp("uploads"), QUICK)
@@ -167,6 +188,21 @@ def front(running: ClusterUnderTest) -> Iterator[Front]:
     front = Front(running.endpoint, body={"page_max_bytes": PAGE_MAX_BYTES})
     yield front
     front.stop()
+
+
+@pytest.fixture(scope="module")
+def http2_front(running: ClusterUnderTest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Front]:
+    tls = certificates.made(tmp_path_factory.mktemp("tls"))
+    front = Http2Front(
+        running.endpoint, tls / "one.pem", tls / "one.key", body={"page_max_bytes": PAGE_MAX_BYTES}
+    )
+    yield front
+    front.stop()
+
+
+@pytest.fixture(params=PROTOCOLS)
+def any_front(request: pytest.FixtureRequest, front: Front, http2_front: Front) -> Front:
+    return http2_front if request.param == HTTP2 else front
 
 
 @pytest.fixture(scope="module")
@@ -234,12 +270,12 @@ BODIES = {
 @pytest.mark.parametrize("body", BODIES.values(), ids=BODIES)
 @pytest.mark.parametrize("chunked", [False, True], ids=["sized", "chunked"])
 def test_a_page_is_stored_twice_and_told_by_its_digest(
-    running: ClusterUnderTest, front: Front, body: bytes, chunked: bool
+    running: ClusterUnderTest, any_front: Front, body: bytes, chunked: bool
 ) -> None:
-    name = f"/kinds/{len(body)}-{chunked}.html"
+    name = f"/kinds/{any_front.port}/{len(body)}-{chunked}.html"
     pieces = [body[start : start + 300_000] for start in range(0, len(body), 300_000)]
     for status in (201, 204):
-        answer = front.put_chunked(name, *pieces) if chunked else front.put(name, body)
+        answer = any_front.put_chunked(name, *pieces) if chunked else any_front.put(name, body)
         assert (answer.status, answer.headers["etag"]) == (status, etag(body)), answer.text
         assert answer.headers["content-location"] == name
     running.check_stored(name, body)
@@ -304,10 +340,10 @@ def test_names_come_percent_encoded(running: ClusterUnderTest, front: Front) -> 
         assert client.get("/ünï/a b%") == b"x"
 
 
-def test_pages_are_removed(running: ClusterUnderTest, front: Front) -> None:
-    front.put("/gone", b"x")
-    assert front.ask("DELETE /gone").status == 204
-    answer = front.ask("DELETE /gone")
+def test_pages_are_removed(running: ClusterUnderTest, any_front: Front) -> None:
+    any_front.put("/gone", b"x")
+    assert any_front.ask("DELETE /gone").status == 204
+    answer = any_front.ask("DELETE /gone")
     assert (answer.status, answer.text) == (404, "no such page: /gone\n")
     assert running.holders("/gone") == []
 
@@ -315,21 +351,21 @@ def test_pages_are_removed(running: ClusterUnderTest, front: Front) -> None:
 # -- conditions
 
 
-def test_conditional_writes(front: Front) -> None:
+def test_conditional_writes(any_front: Front) -> None:
     name, old, new = "/conditional", b"old", b"new"
-    assert front.put(name, old, f"If-Match: {etag(old)}").status == 412
-    assert front.put(name, old, "If-Match: *").status == 412
-    assert front.put(name, old, "If-None-Match: *").status == 201
-    assert front.put(name, new, "If-None-Match: *").status == 412
-    assert front.put(name, new, f"If-Match: {etag(new)}").status == 412
-    assert front.put(name, new, f"If-Match: W/{etag(old)}").status == 412
-    assert front.put(name, new, f"If-None-Match: {etag(old)}").status == 412
-    assert front.put(name, new, "If-Unmodified-Since: Thu, 01 Jan 2015 00:00:00 GMT").status == 412
-    assert front.put(name, new, f'If-Match: "other", {etag(old)}').status == 204
-    assert front.put(name, old, "If-Match: *").status == 204
-    assert front.ask(f"DELETE {name}", f"If-Match: {etag(new)}").status == 412
-    assert front.ask(f"DELETE {name}", f"If-Match: {etag(old)}").status == 204
-    assert front.ask(f"DELETE {name}", f"If-Match: {etag(old)}").status == 412
+    assert any_front.put(name, old, f"If-Match: {etag(old)}").status == 412
+    assert any_front.put(name, old, "If-Match: *").status == 412
+    assert any_front.put(name, old, "If-None-Match: *").status == 201
+    assert any_front.put(name, new, "If-None-Match: *").status == 412
+    assert any_front.put(name, new, f"If-Match: {etag(new)}").status == 412
+    assert any_front.put(name, new, f"If-Match: W/{etag(old)}").status == 412
+    assert any_front.put(name, new, f"If-None-Match: {etag(old)}").status == 412
+    assert any_front.put(name, new, "If-Unmodified-Since: Thu, 01 Jan 2015 00:00:00 GMT").status == 412
+    assert any_front.put(name, new, f'If-Match: "other", {etag(old)}').status == 204
+    assert any_front.put(name, old, "If-Match: *").status == 204
+    assert any_front.ask(f"DELETE {name}", f"If-Match: {etag(new)}").status == 412
+    assert any_front.ask(f"DELETE {name}", f"If-Match: {etag(old)}").status == 204
+    assert any_front.ask(f"DELETE {name}", f"If-Match: {etag(old)}").status == 412
 
 
 @pytest.mark.parametrize("method", ["PUT", "DELETE"])
@@ -345,11 +381,11 @@ def test_conditional_writes(front: Front) -> None:
     ],
 )
 def test_empty_and_repeated_preconditions_are_not_dropped(
-    running: ClusterUnderTest, front: Front, method: str, fields: list[str], status: int
+    running: ClusterUnderTest, any_front: Front, method: str, fields: list[str], status: int
 ) -> None:
-    front.put("/guarded", b"old")
+    any_front.put("/guarded", b"old")
     body = b"new" if method == "PUT" else None
-    assert front.ask(f"{method} /guarded", *fields, body=body).status == status
+    assert any_front.ask(f"{method} /guarded", *fields, body=body).status == status
     if status != 204:
         running.check_stored("/guarded", b"old")
 
@@ -405,8 +441,8 @@ def test_a_body_is_not_asked_for_in_vain(front: Front) -> None:
         ("DELETE /dir/", 400, "slash"),
     ],
 )
-def test_names_that_are_none(front: Front, line: str, status: int, said: str) -> None:
-    answer = front.ask(line, body=b"")
+def test_names_that_are_none(any_front: Front, line: str, status: int, said: str) -> None:
+    answer = any_front.ask(line, body=b"")
     assert answer.status == status
     assert said in answer.text
     assert answer.headers["content-type"] == "text/plain; charset=utf-8"
@@ -436,10 +472,10 @@ def test_a_wrong_head_is_answered_though_its_body_does_not_come(impatient: Front
     assert impatient.ask("PUT /wrong", "Content-Length: 1", "Content-Encoding: br").status == 415
 
 
-def test_a_chunked_body_that_is_too_large(running: ClusterUnderTest, front: Front) -> None:
+def test_a_chunked_body_that_is_too_large(running: ClusterUnderTest, any_front: Front) -> None:
     parts = [bytes(MIB)] * (PAGE_MAX_BYTES // MIB + 4)
     try:
-        assert front.put_chunked("/endless", *parts).status == 413
+        assert any_front.put_chunked("/endless", *parts).status == 413
     except OSError:
         pass  # it has had enough
     assert running.holders("/endless") == []

@@ -5,7 +5,6 @@ import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from datetime import UTC, datetime
-from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any, NamedTuple
 from xml.etree import ElementTree
@@ -20,6 +19,7 @@ from dws.s3.auth.access_keys import issue
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor
 from dws.tenancy.records import Grant
+from tests.http.protocols import connect
 
 WITHIN_S = 60.0
 
@@ -44,6 +44,7 @@ class Sender(NamedTuple):
     address: str
     credentials: Credentials
     name: str = ""
+    scheme: str = "http"
 
     def __call__(self, line: str, body: Any = b"", headers: dict[str, str] | None = None) -> Response:
         method, target = line.split()
@@ -54,7 +55,7 @@ class Sender(NamedTuple):
         return self.unsigned(line, body, dict(request.headers))
 
     def unsigned(self, line: str, body: Any = b"", headers: dict[str, str] | None = None) -> Response:
-        with closing(HTTPConnection(self.address, timeout=WITHIN_S)) as connection:
+        with closing(connect(f"{self.scheme}://{self.address}")) as connection:
             connection.request(*line.split(), body, headers or {})
             response = connection.getresponse()
             return Response(response.status, response.read(), response.getheader("etag", ""))

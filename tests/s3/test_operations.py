@@ -10,21 +10,25 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from functools import partial
-from http.client import HTTPConnection
+from io import BytesIO
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
 import psutil
 import pytest
+from botocore.awsrequest import AWSPreparedRequest, AWSResponse
 from botocore.config import Config
 from botocore.exceptions import ClientError
+from urllib3 import HTTPResponse
 
 import dws
 from dws.protocol.limits import MIB
 from dws.s3.wire.names import PARTS, UPLOADS
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor
+from tests.http import protocols
+from tests.http.protocols import PROTOCOLS, flags_for
 from tests.http.real_cluster import RealCluster, eventually
 
 pytestmark = pytest.mark.slow
@@ -32,9 +36,12 @@ pytestmark = pytest.mark.slow
 DATA = random.Random(0).randbytes(3 * MIB + 5)
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
-    with RealCluster(tmp_path_factory.mktemp("s3") / "data", "--s3-port", "0", site=None) as cluster:
+@pytest.fixture(scope="module", params=PROTOCOLS)
+def cluster(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[RealCluster]:
+    data = tmp_path_factory.mktemp("s3") / "data"
+    with RealCluster(data, "--s3-port", "0", *flags_for(request.param, data.parent), site=None) as cluster:
         yield cluster
 
 
@@ -55,7 +62,19 @@ def connect_to(url: str) -> closing[Any]:
         "s3", endpoint_url=url, region_name="dws", aws_access_key_id="any",
         aws_secret_access_key="any", config=Config(proxies={}, signature_version="s3v4"),
     )  # fmt: skip
+    if url.startswith("https:"):
+        client.meta.events.register("before-send", send_over_http2)
     return closing(client)
+
+
+def send_over_http2(request: AWSPreparedRequest, **_: object) -> AWSResponse:
+    """Send a request in place of botocore's own transport, which has only HTTP/1.1."""
+    body = request.body.read() if hasattr(request.body, "read") else request.body
+    with closing(protocols.connect(request.url)) as connection:
+        connection.request(request.method, "/" + request.url.split("/", 3)[3], body, request.headers)
+        answer = connection.getresponse()
+        content = HTTPResponse(BytesIO(answer.read()), preload_content=False)
+        return AWSResponse(request.url, answer.status, answer.getheaders(), content)
 
 
 @pytest.fixture
@@ -85,8 +104,8 @@ def refused(code: str) -> Iterator[None]:
 def visit(cluster: RealCluster, path: str, method: str = "GET") -> tuple[int, str, bytes]:
     url = cluster.gateway + path
     for _ in range(3):
-        _, _, host, rest = url.split("/", 3)
-        with closing(HTTPConnection(host, timeout=60)) as connection:
+        rest = url.split("/", 3)[3]
+        with closing(protocols.connect(url)) as connection:
             connection.request(method, f"/{rest}")
             answer = connection.getresponse()
             if not (url := answer.getheader("location", "")):
@@ -448,7 +467,7 @@ def test_a_precondition_is_enforced_or_refused(
     s3.put_object(**at, Body=b"kept")
     # boto3 cannot send a header twice.
     url = urlsplit(s3.generate_presigned_url(operation, at))
-    with closing(HTTPConnection(url.netloc, timeout=60)) as connection:
+    with closing(protocols.connect(url.geturl())) as connection:
         connection.putrequest(METHODS[operation], f"{url.path}?{url.query}")
         for name, value in (*headers, ("Content-Length", "0")):
             connection.putheader(name, value)
@@ -527,7 +546,7 @@ def test_part_that_arrives_after_the_abort_is_not_kept(s3: Any, bucket: str, pag
         s3.abort_multipart_upload(**upload)
         yield b"x"
 
-    with closing(HTTPConnection(url.netloc, timeout=60)) as connection:
+    with closing(protocols.connect(url.geturl())) as connection:
         connection.request("PUT", f"{url.path}?{url.query}", body(), {"content-length": str(32 * MIB + 1)})
         assert b"NoSuchUpload" in connection.getresponse().read()
     assert not list(pages.list(f"{PARTS}{bucket}/"))
