@@ -8,6 +8,7 @@ from contextlib import ExitStack, asynccontextmanager, closing, contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from subprocess import Popen
+from unittest.mock import Mock
 
 import pytest
 import zmq
@@ -105,9 +106,12 @@ def test_gateway_follows_a_killed_server_to_its_new_socket(tmp_path, keys, has_k
                     await await_transport(calls, endpoint, "ipc")
                     assert await calls.ask(endpoint, FETCH, TIMEOUT_S) == Fetched([NOT_HELD])
                     assert len(os.listdir(tmp_path / "socket")) == 1
+                    calls.directory.servers[1] = Mock(endpoint=endpoint)
+                    assert calls.data_directory(1) == tmp_path
                     process.send_signal(stop)
                     process.wait(TIMEOUT_S)
                 await await_transport(calls, endpoint, "tcp")
+                assert calls.data_directory(1) is None
 
     asyncio.run(check())
     assert not os.listdir(tmp_path / "socket")
