@@ -204,7 +204,7 @@ def _keep(directory: Path, keep: Path | None, say: Callable[[str], None]) -> Non
     """What a failed drill leaves behind."""
     logs = directory / "logs"
     if keep is not None:
-        left_out = shutil.ignore_patterns("*-lock", "LOCK", _KEYS, "browser")
+        left_out = shutil.ignore_patterns("*-lock", "LOCK", _KEYS, "browser", "socket")
         shutil.copytree(directory, keep, dirs_exist_ok=True, ignore=left_out)
         say(f"the nodes' directories are kept in {keep}")
     elif logs.is_dir():
