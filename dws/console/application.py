@@ -102,6 +102,7 @@ class Console:
             raise HttpError(405, f"only the paths below {_API} accept this method", (("allow", "GET, HEAD"),))
         elif path.startswith(f"{LINKS}/"):
             request.operation = "link"
+            await request.connection.wait_for_slot()
             with Claim(self._unverified, 1):
                 download = await services.links.verified(request)
             await services.links.send(request, download)

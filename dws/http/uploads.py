@@ -182,6 +182,7 @@ class UploadHandler:
     async def _put(self, head: _UploadRequest, reader: BodyReader, request: Exchange) -> None:
         condition = await self._condition(head)
         hasher = blake3()
+        await reader.wait_for_slot()
         # Claim memory as bytes arrive, so that a large Content-Length alone cannot starve other requests.
         with Claim(self._collected_bytes, 0, folder_of(head.name)) as collected:
             first = b"".join(await reader.up_to(CHUNK_BYTES, collected.add))

@@ -9,9 +9,10 @@ from msgspec import Struct
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import HttpError
 from dws.httpd.writer import ClientGone
-from dws.protocol.limits import MIB, PAGE_MAX_BYTES
+from dws.protocol.limits import KIB, MIB, PAGE_MAX_BYTES
 
 _DRAIN_BYTES: Final = 16 * MIB
+_SMALL_BYTES: Final = 256 * KIB
 
 
 class BodyLimits(Struct, frozen=True, kw_only=True):
@@ -63,6 +64,15 @@ class BodyReader:
         self._interrupted = error
         if self._limit is not None:
             self._limit.reschedule(0.0)
+
+    async def wait_for_slot(self) -> None:
+        """Let a large body wait for the earlier uploads of its connection. Raises HttpError."""
+        if self.is_begun or self._request.is_received or 0 <= self.length <= _SMALL_BYTES:
+            return
+        try:
+            await self._request.connection.wait_for_slot()
+        except ClientGone:
+            raise HttpError(400, "the request was cancelled before its body was read") from None
 
     async def next(self) -> bytes:
         """Return the next bytes, or b"" at the end. Raises HttpError if the body is cut off or too slow."""

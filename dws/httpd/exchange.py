@@ -75,6 +75,9 @@ class Channel(Protocol):
     def truncate(self, exchange: "Exchange", *, has_length: bool) -> None:
         """End an unfinished response in a way that the client cannot take for a complete one."""
 
+    async def wait_for_slot(self) -> None:
+        """Wait until few enough transfers of this connection use a scarce resource. Raises ClientGone."""
+
     async def wait_for_buffers(self) -> None:
         """Wait until the response may buffer megabytes, which few per connection may. Raises ClientGone."""
 

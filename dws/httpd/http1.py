@@ -64,6 +64,9 @@ class Http1:
         self.writer.add(data)
         self._connection.wake()
 
+    async def wait_for_slot(self) -> None:
+        """Return at once, because the connection has only one request at a time."""
+
     async def wait_for_buffers(self) -> None:
         """Return at once, because the connection has only one response at a time."""
 

@@ -48,6 +48,8 @@ _EVENTS_AT_ONCE: Final = 64
 UPLOAD_WINDOWS_BYTES: Final = 16 * MIB
 #: The responses of one connection that can always hold large buffers at once.
 BUFFERING_STREAMS: Final = 8
+#: The large uploads and share links of one connection that run at once. A hundred would exceed their limits.
+_SLOTS: Final = 8
 
 
 class Http2:
@@ -67,6 +69,8 @@ class Http2:
         self._blocked: dict[int, None] = {}
         #: The streams that hold or wait for large buffers, in order.
         self._buffering: dict[Http2Stream, Claim] = {}
+        #: The streams that hold or wait for a slot, in order.
+        self._slot_queue: list[Http2Stream] = []
         #: The streams whose response ended before their request, and when to reset them.
         self._answered_early: dict[int, float] = {}
         self._spare_window_bytes = UPLOAD_WINDOWS_BYTES
@@ -81,6 +85,12 @@ class Http2:
         if not stream.is_closed:
             self._ready[stream.id] = None
             self.connection.wake()
+
+    def request_slot(self, stream: Http2Stream) -> bool:
+        """Queue a stream for a slot, which it keeps until it closes. Return True if it has the slot."""
+        if stream not in self._slot_queue:
+            self._slot_queue.append(stream)
+        return stream in self._slot_queue[:_SLOTS]
 
     def request_buffers(self, stream: Http2Stream) -> None:
         self._buffering[stream] = Claim(self._service.spare_buffers)
@@ -269,6 +279,10 @@ class Http2:
         self._blocked.pop(stream.id, None)
         self._spare_window_bytes += stream.extra_window_bytes
         self._idle_deadline = self._service.now + KEEP_ALIVE_S
+        if stream in self._slot_queue:
+            self._slot_queue.remove(stream)
+            if len(self._slot_queue) >= _SLOTS:
+                self._slot_queue[_SLOTS - 1].offer_slot()
         if stream in self._buffering:
             self._buffering.pop(stream).release()
             self._grant_buffers()

@@ -17,6 +17,7 @@ class StreamOwner(Protocol):
     connection: ClientConnection
 
     def wake(self, stream: "Http2Stream") -> None: ...
+    def request_slot(self, stream: "Http2Stream") -> bool: ...
     def request_buffers(self, stream: "Http2Stream") -> None: ...
 
 
@@ -106,6 +107,12 @@ class Http2Stream:
         self._discard()
         self.wake()
 
+    async def wait_for_slot(self) -> None:
+        while not (self.is_closed or self._owner.request_slot(self)):
+            await self._change()
+        if self.is_closed:
+            raise ClientGone
+
     async def wait_for_buffers(self) -> None:
         if not (self.may_buffer or self.is_closed):
             self._owner.request_buffers(self)
@@ -146,6 +153,9 @@ class Http2Stream:
         if self.waiting_bytes < PIECE_BYTES:
             self._notify()
         return piece
+
+    def offer_slot(self) -> None:
+        self._notify()
 
     def allow_buffers(self) -> None:
         self.may_buffer = True

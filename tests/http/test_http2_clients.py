@@ -1,5 +1,6 @@
 """Real clients get the same answers over HTTP/2 as over HTTP/1.1, and can use all streams of a connection."""
 
+import json
 import re
 import subprocess
 from contextlib import ExitStack, closing
@@ -7,14 +8,16 @@ from hashlib import sha256
 from random import Random
 
 import pytest
+from botocore.credentials import Credentials
 
 import dws
 from dws.gateway.content.bodies import PAGE_MAX, STREAMS_MAX
 from dws.protocol.limits import MIB
 from tests import chromium
-from tests.console.cluster import ConsoleCluster
+from tests.console.cluster import Api, ConsoleCluster, fetch
 from tests.http.protocols import HTTP2, connect, flags_for
 from tests.http.real_cluster import WITHIN_S
+from tests.s3.keyed_cluster import Sender
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -146,3 +149,24 @@ def test_galleries_with_more_images_than_the_gateway_can_stream_load_whole(clust
         for visitor in visitors * 100:
             response = visitor.getresponse()
             assert (response.status, len(response.read())) == (200, PAGE_MAX + 1)
+
+
+def statuses_at_once(*arguments):
+    """Send 100 requests on one connection, and return their statuses."""
+    report = json.loads(run("nghttp", "--no-verify-peer", "--null-out", "--har=-", *arguments).stdout)
+    return [entry["response"]["status"] for entry in report["log"]["entries"]]
+
+
+def test_hundred_share_links_load_on_one_connection(cluster):
+    link = Api(cluster.console).ok("POST", "links", name="/photos/a.jpg", valid_s=600)["url"]
+    assert statuses_at_once("--multiply=100", cluster.console + link) == [200] * 100
+
+
+@pytest.mark.parametrize(("node", "status"), [("gateway", 201), ("s3", 200)])
+def test_hundred_uploads_succeed_on_one_connection(cluster, tmp_path, node, status):
+    (photo := tmp_path / "photo").write_bytes(content := FILES["video.mp4"][: MIB + 1])
+    url, paths = cluster.node(node)["endpoint"], [f"/photos/{node}-{number}" for number in range(100)]
+    signer = Sender(url.removeprefix("https://"), Credentials("any", "any"))
+    urls = [url + (signer.presign(f"PUT {it}").split()[1] if node == "s3" else it) for it in paths]
+    assert statuses_at_once("-H:method: PUT", f"--data={photo}", *urls) == [status] * 100
+    assert fetch(cluster.gateway + paths[-1]).body == content

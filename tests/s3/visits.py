@@ -112,6 +112,7 @@ class Visit:
     async def _play(self, door: S3Gateway, wire: bytes, read_bytes: int) -> None:
         service = SimpleNamespace(end_of_head=lambda: b"\r\n", access_log=None)
         channel: Any = SimpleNamespace(service=service, write=self.answer.extend, wake=lambda: None)
+        channel.wait_for_slot = AsyncMock()
         parser = RequestParser(channel)
         head, end, body = wire.partition(b"\r\n\r\n")
         parser.feed(head + end)

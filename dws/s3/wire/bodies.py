@@ -90,6 +90,7 @@ class RawBody:
 
     async def _up_to(self, size_bytes: int) -> list[bytes]:
         try:
+            await self._reader.wait_for_slot()
             return await self._reader.up_to(size_bytes, self._count)
         except HttpError as error:
             raise S3Error(_CODES[error.status], error.text) from None
