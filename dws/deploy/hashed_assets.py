@@ -26,6 +26,11 @@ _IN_BUNDLER_FOLDER: Final = re.compile(
 )
 #: Vite shares its folder with files that people have named.
 _IN_VITE_FOLDER: Final = re.compile(r"/assets/[^/]+-([\w-]{8})\Z", re.ASCII)
+#: Vite's default entry point. Three in four of its hashes begin with one of these letters.
+_VITE_ENTRY: Final = re.compile(r"/assets/index-([BCD][\w-]{7})\.(js|css)\Z", re.ASCII)
+_WORD: Final = r"([A-Za-z][hlrt]?[aeiouy][a-z]+|[AEIOUaeiou][a-z]{2,})"
+_CODE: Final = r"([A-Z]{2,}\d*|[vV]?\d+)"
+_ONE_OR_TWO_WORDS: Final = re.compile(rf"({_WORD}|{_CODE})([-_]?({_WORD}|{_CODE}))?")
 _HEX: Final = re.compile(r"[0-9a-f]+")
 #: A change between letters and digits, or of case other than after a word's initial.
 _CHANGE: Final = re.compile(r"(?=[a-z][A-Z0-9]|[A-Z][0-9]|[0-9][A-Za-z]|[A-Z]{2}[a-z])")
@@ -42,6 +47,8 @@ def is_hashed_asset(path: str) -> bool:
     if extension not in _EXTENSIONS:
         return False
     if _IN_BUNDLER_FOLDER.search(stem):
+        return True
+    if (entry := _VITE_ENTRY.search(path)) and not _ONE_OR_TWO_WORDS.fullmatch(entry[1]):
         return True
     found = _IN_VITE_FOLDER.search(stem)
     return found is not None and _looks_random(found[1], is_code=extension in ("js", "mjs", "css"))
