@@ -14,7 +14,7 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
 from dws.auth.keys import ClusterKeys
-from dws.httpd.parser import RequestParser
+from dws.httpd.http1 import Http1
 from dws.protocol.limits import MIB
 from dws.s3.addressing import Addressing
 from dws.s3.auth.access_keys import issue
@@ -111,9 +111,11 @@ class Visit:
 
     async def _play(self, door: S3Gateway, wire: bytes, read_bytes: int) -> None:
         service = SimpleNamespace(end_of_head=lambda: b"\r\n", access_log=None)
-        channel: Any = SimpleNamespace(service=service, write=self.answer.extend, wake=lambda: None)
-        channel.wait_for_slot = AsyncMock()
-        parser = RequestParser(channel)
+        connection: Any = SimpleNamespace(
+            service=service, tls=None, writer=SimpleNamespace(add=self.answer.extend), host="::1", port=9,
+            wake=lambda: None, pull=lambda size_bytes: b"",
+        )  # fmt: skip
+        parser = Http1(connection, asyncio.Event()).parser
         head, end, body = wire.partition(b"\r\n\r\n")
         parser.feed(head + end)
         task = asyncio.create_task(door.handle(exchange := parser.requests[0]))
