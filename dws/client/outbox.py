@@ -1,6 +1,7 @@
 """Splits the pages of one upload attempt into data messages, and tracks which must be resent."""
 
 from collections import deque
+from collections.abc import Callable
 from typing import Any, Protocol
 
 from blake3 import blake3
@@ -40,6 +41,8 @@ class PutItem(Struct):
     has_late_extra: bool = False
     """True if the user metadata is known only once the page's stream has been read to its end."""
     lock: ObjectLock | None = None
+    on_digest: Callable[[bytes], None] | None = None
+    """Called with a digest that was unknown, once the page has been read."""
 
 
 class _Sent(Struct):
@@ -182,6 +185,8 @@ class Outbox:
                 self._hashes[index] = blake3()
             self._hashes[index].update(data)
             self._sizes[index] = offset + len(data)
+            if is_last and item.on_digest is not None:
+                item.on_digest(self._digest(index))
         return data, is_last
 
     def failed(self, serial: int) -> None:

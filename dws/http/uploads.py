@@ -10,6 +10,7 @@ waits for 100 Continue sends nothing unnecessarily.
 If a client disconnects before the response, its write never undoes later writes by other clients.
 """
 
+import asyncio
 import logging
 import time
 from collections.abc import AsyncIterator, Callable
@@ -33,7 +34,7 @@ from dws.protocol.messages import ABSENT, ANY, Record
 from dws.protocol.names import is_content_type, site_name_error
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.inputs.content_types import content_type
-from dws.sdk.inputs.sources import SizedStream
+from dws.sdk.inputs.sources import HashedStream
 from dws.tenancy.history import folder_of
 
 _log = logging.getLogger(__name__)
@@ -181,20 +182,20 @@ class UploadHandler:
 
     async def _put(self, head: _UploadRequest, reader: BodyReader, request: Exchange) -> None:
         condition = await self._condition(head)
-        hasher = blake3()
+        digests: list[bytes] = []
         await reader.wait_for_slot()
         # Claim memory as bytes arrive, so that a large Content-Length alone cannot starve other requests.
         with Claim(self._collected_bytes, 0, folder_of(head.name)) as collected:
             first = b"".join(await reader.up_to(CHUNK_BYTES, collected.add))
-            hasher.update(first)
             if len(first) <= CHUNK_BYTES:
+                digests.append(blake3(first).digest())
                 copies, is_new = await self._store(head, first, condition, request)
             else:
                 with Claim(self._streams, 0, collected.owner) as slot:
                     await slot.wait_for_one(self._bounds.wait_s)
-                    stream = SizedStream(_chunks(first, reader, hasher), head.length)
+                    stream = HashedStream(_chunks(first, reader), head.length, digests.append)
                     copies, is_new = await self._store(head, stream, condition, request)
-        headers = [NO_STORE, ("etag", f'"{hasher.hexdigest()}"'), ("content-location", head.url)]
+        headers = [NO_STORE, ("etag", f'"{digests[0].hex()}"'), ("content-location", head.url)]
         if not is_new:
             request.response_empty(204, headers)
             return
@@ -203,7 +204,7 @@ class UploadHandler:
         request.response_str(201, headers, text)
 
     async def _store(
-        self, head: _UploadRequest, body: bytes | SizedStream, condition: int, request: Exchange
+        self, head: _UploadRequest, body: bytes | HashedStream, condition: int, request: Exchange
     ) -> tuple[int, bool]:
         """Store a page durably. Return the number of copies, and True if the page is new."""
         is_new = condition == ABSENT
@@ -224,12 +225,14 @@ class UploadHandler:
         return result.copies, is_new
 
 
-async def _chunks(first: bytes, reader: BodyReader, hasher: blake3) -> AsyncIterator[bytes]:
-    """Yield `first`, then the rest of the request body. Only the rest is added to `hasher`."""
+async def _chunks(first: bytes, reader: BodyReader) -> AsyncIterator[bytes]:
+    """Yield `first`, then the rest of the request body."""
     yield first
+    reader.reads_blocks = True
     while chunk := await reader.next():
-        hasher.update(chunk)
         yield chunk
+        if len(chunk) > CHUNK_BYTES // 4:
+            await asyncio.sleep(0)  # such a chunk was read without waiting, so other requests need a turn
 
 
 def _send_error(request: Exchange, status: int, text: str, more: tuple[tuple[str, str], ...] = ()) -> None:

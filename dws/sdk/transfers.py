@@ -30,6 +30,7 @@ from dws.sdk.inputs.sources import (
     BufferedSource,
     BytesSource,
     Fetch,
+    HashedStream,
     OpenFile,
     SizedStream,
     checked_chunk,
@@ -266,7 +267,8 @@ async def items_of(
         if not isinstance(source, (*_BYTES, Path, Span, list, tuple)):
             sized = source if isinstance(source, SizedStream) else SizedStream(source, -1)
             fed = BufferedSource(_fetch_of(runner, name, sized.stream), runner.lock, rereadable=False)
-            return [PutItem(name, fed, sized.size)]
+            on_digest = source.on_digest if isinstance(source, HashedStream) else None
+            return [PutItem(name, fed, sized.size, on_digest=on_digest)]
     return await runner.offload(_read_whole, pages)
 
 

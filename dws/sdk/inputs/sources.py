@@ -26,6 +26,12 @@ class SizedStream(Struct):
     size: int
 
 
+class HashedStream(SizedStream):
+    """A stream whose owner needs its digest too. `put` calls `on_digest` when it has read the stream."""
+
+    on_digest: Callable[[bytes], None]
+
+
 class OpenFile(Struct):
     """The whole content of an open binary file. Unlike a stream, it can be read again if a server fails."""
 
