@@ -10,7 +10,6 @@ waits for 100 Continue sends nothing unnecessarily.
 If a client disconnects before the response, its write never undoes later writes by other clients.
 """
 
-import asyncio
 import logging
 import time
 from collections.abc import AsyncIterator, Callable
@@ -228,11 +227,8 @@ class UploadHandler:
 async def _chunks(first: bytes, reader: BodyReader) -> AsyncIterator[bytes]:
     """Yield `first`, then the rest of the request body."""
     yield first
-    reader.reads_blocks = True
     while chunk := await reader.next():
         yield chunk
-        if len(chunk) > CHUNK_BYTES // 4:
-            await asyncio.sleep(0)  # such a chunk was read without waiting, so other requests need a turn
 
 
 def _send_error(request: Exchange, status: int, text: str, more: tuple[tuple[str, str], ...] = ()) -> None:

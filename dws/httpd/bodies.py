@@ -43,8 +43,6 @@ class BodyReader:
         self.length = length
         self.received = 0
         self.ended = False
-        self.reads_blocks = False
-        """Set this to let chunks grow to a MiB. They then end at multiples of a MiB where possible."""
         self._request = request
         self._chunks: AsyncIterator[bytes] | None = None
         self._bounds = bounds
@@ -105,8 +103,6 @@ class BodyReader:
         try:
             if self._interrupted is not None:
                 raise self._interrupted
-            if self.reads_blocks and self._request.pull(MIB - self.received % MIB):
-                return await anext(chunks)
             async with asyncio.timeout(max(0.0, min(left_s, bounds.idle_s))) as self._limit:
                 chunk = await anext(chunks, b"")
         except TimeoutError:
@@ -140,7 +136,8 @@ class BodyReader:
         self.ended = True
 
     async def up_to(self, size_bytes: int, keep: Callable[[int], None] = lambda size: None) -> list[bytes]:
-        """Return chunks until the body ends or exceeds `size_bytes`. `keep` accounts for their memory."""
+        """Return body chunks until the body ends or exceeds `size_bytes`. `keep` accounts for their memory.
+        """
         parts = []
         while self.received <= size_bytes and not self.is_complete:
             chunk = await self.next()

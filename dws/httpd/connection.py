@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import os
 import select
 import ssl
 import struct
@@ -63,7 +62,6 @@ class Connection(asyncio.Protocol):
         self._is_negotiated = False
         self._is_due = False
         self._is_paused = False
-        self._is_pulled = False
         self._is_ending = False
         self._is_lingering = False
 
@@ -140,26 +138,6 @@ class Connection(asyncio.Protocol):
 
     # -- called by its protocol ----------------------------------------------------------------------
 
-    def pull(self, size_bytes: int) -> bytes:
-        """Return up to `size_bytes` from an unencrypted socket, without waiting.
-
-        The transport, which would read and copy them in small pieces, pauses until a call returns nothing.
-        """
-        data = b""
-        if size_bytes and self.tls is None and not self._transport.is_closing():
-            try:
-                data = os.read(self._socket, size_bytes)
-            except BlockingIOError:
-                pass  # the transport waits for more
-            except OSError:
-                self.abort()
-        if data:
-            self._pause(True)
-        elif self._is_pulled:
-            self.wake()
-        self._is_pulled = bool(data)
-        return data
-
     def has_client_closed(self) -> bool:
         """Return True if the client has closed or reset its side of the connection.
 
@@ -202,7 +180,7 @@ class Connection(asyncio.Protocol):
         if writer.waiting_bytes:
             self.active_at = self.service.now
             writer.flush()
-        if protocol is not None and (protocol.unparsed or self._is_pulled):
+        if protocol is not None and protocol.unparsed:
             self._pause(True)
         elif self._is_paused:
             self._pause(False)

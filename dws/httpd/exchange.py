@@ -60,12 +60,6 @@ class Channel(Protocol):
     def writer(self) -> Output: ...
     @property
     def left(self) -> asyncio.Event: ...
-    def pull(self, size_bytes: int) -> None:
-        """Read up to `size_bytes` of the body at once, if they have arrived and the protocol allows it.
-
-        No more of the body may arrive until the next call. A size of 0 resumes ordinary reading.
-        """
-
     def send_continue(self) -> None: ...
     def write(self, data: bytes | memoryview, /) -> None: ...
     def has_client_closed(self) -> bool: ...
@@ -126,7 +120,6 @@ class Exchange(Struct, eq=False):
     sent_bytes: int = 0
     _headers: HeaderFields | None = None
     _is_broken: bool = False
-    _has_pulled: bool = False
     _arrived: asyncio.Event | None = None
 
     @property
@@ -178,20 +171,11 @@ class Exchange(Struct, eq=False):
                 raise StopAsyncIteration
             if self._is_broken:
                 raise ClientGone
-            if self._has_pulled:
-                self.pull(0)
             self._arrived = asyncio.Event()
             await self._arrived.wait()
         part, self.unread = bytes(self.unread), b""
         self.connection.wake()
         return part
-
-    def pull(self, size_bytes: int) -> bool:
-        """Try to get more of the body without waiting (see `Channel.pull`). Return True if any is unread."""
-        if not (self.unread or self.is_received):
-            self._has_pulled = size_bytes > 0
-            self.connection.pull(size_bytes)
-        return bool(self.unread)
 
     def add_body(self, part: bytes) -> None:
         self.received_bytes += len(part)

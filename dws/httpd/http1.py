@@ -70,16 +70,6 @@ class Http1:
     async def wait_for_buffers(self) -> None:
         """Return at once, because the connection has only one response at a time."""
 
-    def pull(self, size_bytes: int) -> None:
-        parser = self.parser
-        size_bytes = min(size_bytes, parser.body_left_bytes)
-        if size_bytes and self.unparsed:
-            parser.feed(self.unparsed.popleft())
-        elif data := self._connection.pull(size_bytes):
-            parser.feed(data)
-        if not parser.body_left_bytes:
-            self._connection.pull(0)
-
     def has_client_closed(self) -> bool:
         return self._connection.has_client_closed()
 

@@ -66,9 +66,6 @@ class Http2Stream:
                 self._left.set()
         return self._left
 
-    def pull(self, size_bytes: int) -> None:
-        """Do nothing, because the other streams need the connection's input too."""
-
     def has_client_closed(self) -> bool:
         return self._is_cancelled or self._owner.connection.has_client_closed()
 

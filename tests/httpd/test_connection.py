@@ -13,10 +13,8 @@ import pytest
 import uvloop
 
 from dws.httpd.access_log import AccessLog
-from dws.httpd.bodies import BodyLimits, BodyReader
 from dws.httpd.connection import LINGER_S, Connection
 from dws.httpd.exchange import Exchange
-from dws.httpd.headers import HttpError
 from dws.httpd.interfaces import IDLE_S
 from dws.httpd.service import HttpService
 from dws.httpd.tls import Tls
@@ -283,68 +281,6 @@ def test_requests_behind_a_large_body_are_parsed_in_slices(wire: Wire) -> None:
     wire.send(ask("PUT /held", f"Content-Length: {100 * KIB}"), "a" * 50 * KIB, "a" * 50 * KIB + NOW * 5000)
     assert len(wire.app.held[0].unread) == 100 * KIB
     assert 0 < len(wire.connection._protocol.parser.requests) <= 16 * KIB // len(NOW)
-
-
-class Upload:
-    """A request with a body of 8 bytes, of which the first 4 were pulled from a real socket."""
-
-    def __init__(self, loop: asyncio.AbstractEventLoop, server: socket.socket, client: socket.socket) -> None:
-        self.server, self.client = server, client
-        self.wire = Wire(loop, server.fileno())
-        self.wire.send(ask("PUT /held", "Content-Length: 8"))
-        [self.exchange] = self.wire.app.held
-        self.reader = BodyReader(self.exchange, 8, BodyLimits())
-        self.reader.reads_blocks = True
-        client.sendall(b"abcd")
-        assert self.next() == b"abcd"
-        assert (self.wire.send(), self.wire.is_paused) == ("", True)
-
-    def next(self) -> bytes:
-        return self.wire.loop.run_until_complete(self.reader.next())
-
-
-@pytest.fixture
-def upload(loop: asyncio.AbstractEventLoop) -> Iterator[Upload]:
-    server, client = socket.socketpair()
-    with server, client:
-        server.setblocking(False)
-        yield Upload(loop, server, client)
-
-
-def test_pulling_leaves_the_next_request_to_the_transport(upload: Upload) -> None:
-    upload.client.sendall(b"efgh" + NOW.encode())
-    assert (upload.next(), upload.next()) == (b"efgh", b"")
-    upload.exchange.response_str(200, [], "held")
-    assert upload.wire.send(upload.server.recv(999).decode()) == ok("held") + ok("now")
-    assert not upload.wire.is_paused
-
-
-@pytest.mark.parametrize("read", [BodyReader.next, BodyReader.drain])
-def test_the_transport_resumes_when_a_pulled_body_is_awaited(upload: Upload, read: Any) -> None:
-    task = upload.wire.loop.create_task(read(upload.reader))
-    assert (upload.wire.send(), upload.wire.is_paused) == ("", False)
-    upload.wire.send("efgh")
-    assert task.done() and upload.reader.is_complete
-
-
-def test_pulling_does_not_overtake_unparsed_input(upload: Upload) -> None:
-    upload.exchange.pull(0)
-    upload.wire.connection.data_received(b"ef")
-    upload.client.sendall(b"gh")
-    assert upload.exchange.pull(4)
-    assert upload.next() + upload.next() == b"efgh"
-
-
-def test_the_transport_resumes_after_an_early_response_to_a_pulled_body(upload: Upload) -> None:
-    upload.exchange.response_str(200, [], "early")
-    assert (upload.wire.send(), upload.wire.is_paused) == (ok("early", CLOSE) + "$", False)
-
-
-def test_a_reset_truncates_a_pulled_body(upload: Upload) -> None:
-    upload.server.sendall(b"unread input turns the client's close into a reset")
-    upload.client.close()
-    with pytest.raises(HttpError, match="ended after 4 bytes"):
-        upload.next()
 
 
 def test_requests_wait_while_answers_are_not_taken(wire: Wire) -> None:

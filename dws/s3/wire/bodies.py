@@ -81,7 +81,7 @@ class RawBody:
     async def start_streaming(self) -> None:
         """Wait for one of the slots for large bodies. Further reads then count towards no memory limit."""
         await self._slot.wait_for_one(self._limits.wait_s)
-        self._has_slot = self._reader.reads_blocks = True
+        self._has_slot = True
 
     def close(self) -> None:
         self._limits.readers.remove(self._reader)
