@@ -1,12 +1,16 @@
 """A page load in a newly started headless Chromium, which can reach only this host."""
 
 import base64
+import ctypes
 import hashlib
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
 import msgspec
+import psutil
 
 from loadgen.bench.driving import DriverFailed
 from loadgen.bench.one_host.servers import LOOPBACK, private_environment
@@ -27,6 +31,8 @@ _LOAD_TIMEOUT_S: Final = 60
 _IDLE_SAMPLE_S: Final = 0.25
 _IDLE_SAMPLES_MAX: Final = 40
 _IDLE_CPU_S: Final = 0.03
+_EXIT_TIMEOUT_S: Final = 5
+_PR_SET_CHILD_SUBREAPER: Final = 36
 
 # The Resource Timing standard gives a transfer size of 0 for a cache hit, and of 300 for a revalidation.
 _REPORT_SCRIPT: Final = """
@@ -79,7 +85,7 @@ class Chromium:
             self._driver, env=private_environment(profile), popen_kw={"start_new_session": True}
         )
         try:
-            with Chrome(options, service) as browser:
+            with _adopting_orphans(), Chrome(options, service) as browser:
                 self.version = browser.capabilities["browserVersion"]
                 browser.set_page_load_timeout(_LOAD_TIMEOUT_S)
                 browser.get("about:blank")
@@ -91,6 +97,19 @@ class Chromium:
                 return load
         except WebDriverException as error:
             raise DriverFailed(f"Chromium could not load {url}: {error.msg}") from error
+
+
+@contextmanager
+def _adopting_orphans() -> Iterator[None]:
+    """Adopt and await the processes that outlive the browser. Their CPU time would count as foreign load."""
+    prctl, own = ctypes.CDLL(None).prctl, psutil.Process()
+    earlier = set(own.children())
+    prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+    try:
+        yield
+    finally:
+        psutil.wait_procs(set(own.children()) - earlier, _EXIT_TIMEOUT_S)
+        prctl(_PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
 
 
 def _wait_until_idle(pid: int) -> None:
