@@ -41,8 +41,8 @@ class Scheduler(Dispatcher, Protocol):
 class Connection(asyncio.Protocol):
     """The asyncio protocol for one client, given its socket descriptor and the client's host and port.
 
-    Transport callbacks only buffer input. The scheduler in service.py calls `advance` and `flush` to do the
-    remaining work.
+    Transport callbacks only buffer input. The scheduler in service.py does the remaining work, by calling
+    `protocol` and then `flush`.
     """
 
     writer: ResponseWriter
@@ -58,7 +58,7 @@ class Connection(asyncio.Protocol):
         self._left = asyncio.Event()
         self._socket = socket
         #: This is None again once the connection is closing.
-        self._protocol: HttpProtocol | None = None
+        self.protocol: HttpProtocol | None = None
         self._is_negotiated = False
         self._is_due = False
         self._is_paused = False
@@ -70,7 +70,7 @@ class Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self.writer = ResponseWriter(self._transport, self._socket, self.tls)
-        self._protocol = Http1(self, self._left)
+        self.protocol = Http1(self, self._left)
         self.service.connections.add(self)
 
     def connection_lost(self, _: Exception | None) -> None:
@@ -81,12 +81,12 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         # A TLS client can keep sending after its close_notify. OpenSSL would buffer those bytes forever.
-        if self._protocol is None or self.is_at_eof:
+        if self.protocol is None or self.is_at_eof:
             return
         if self.tls is not None:
             data = self._decrypted(self.tls, data)
         if data:
-            self._protocol.receive(data)
+            self.protocol.receive(data)
             if len(data) > SLICE_BYTES:
                 self._pause(True)
         self.wake()
@@ -132,7 +132,7 @@ class Connection(asyncio.Protocol):
 
     def _change_protocol(self, protocol: HttpProtocol) -> None:
         self.stop_input()
-        self._protocol = protocol
+        self.protocol = protocol
         if self._is_ending:
             protocol.end()
 
@@ -158,24 +158,16 @@ class Connection(asyncio.Protocol):
 
     def stop_input(self) -> None:
         """Drop the unfinished requests, and close the connection once the queued output is sent."""
-        if self._protocol is not None:
-            protocol, self._protocol = self._protocol, None
+        if self.protocol is not None:
+            protocol, self.protocol = self.protocol, None
             protocol.stop()
 
     # -- called by the service -----------------------------------------------------------------------
 
-    def parse(self) -> None:
-        if self._protocol is not None:
-            self._protocol.parse()
-
-    def advance(self) -> None:
-        if self._protocol is not None:
-            self._protocol.advance()
-
     def flush(self) -> None:
         """Send buffered output, then resume reading, wait or close the connection."""
         self._is_due = False
-        protocol, writer = self._protocol, self.writer
+        protocol, writer = self.protocol, self.writer
         has_more = protocol is not None and protocol.flush()
         if writer.waiting_bytes:
             self.active_at = self.service.now
@@ -188,7 +180,7 @@ class Connection(asyncio.Protocol):
             return
         if writer.waiting_bytes or has_more:
             self.wake()
-        elif self._protocol is None:
+        elif self.protocol is None:
             self._linger()
 
     def tick(self, now: float) -> None:
@@ -201,14 +193,14 @@ class Connection(asyncio.Protocol):
         elif self._is_lingering:
             if now - self.active_at > (_SHUTDOWN_LINGER_S if self._is_ending else LINGER_S):
                 self.abort()
-        elif self._protocol is not None:
-            self._protocol.tick(now)
+        elif self.protocol is not None:
+            self.protocol.tick(now)
 
     def end(self) -> None:
         """Close the connection after the responses in progress."""
         self._is_ending = True
-        if self._protocol is not None:
-            self._protocol.end()
+        if self.protocol is not None:
+            self.protocol.end()
         self.wake()
 
     def abort(self) -> None:

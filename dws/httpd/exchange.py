@@ -210,11 +210,20 @@ class Exchange(Struct, eq=False):
         if self._send_head(status, headers, len(body) if body or self._has_body(status) else None, body):
             self.is_answered = True
 
-    def response_prepared(self, status: int, head: ResponseHead, body: bytes | memoryview = b"") -> None:
-        """Send a response whose head was already serialized for this status and body."""
-        if not self.is_answered:
-            self._write(status, head, body)
-            self.is_answered = True
+    def response_prepared(
+        self, status: int, head: ResponseHead, body: bytes | memoryview = b"", is_complete: bool = True
+    ) -> None:
+        """Send a response, or only its start, whose head was already serialized for this status and body."""
+        if self.is_answered:
+            return
+        connection, service = self.connection, self.connection.service
+        size_bytes = head.length if self._has_body(status) else 0
+        if not size_bytes:
+            body = b""
+        self.status, self.sent_bytes, self.is_answered = status, len(body), is_complete
+        connection.start_response(self, head.lines, size_bytes, body)
+        if service.access_log is not None:
+            service.access_log.record(self, connection.host, status, size_bytes)
 
     def response_file_range(self, status: int, headers: Headers, slices: FileSlices, size_bytes: int) -> None:
         """Send byte ranges of files, which total `size_bytes`, as one body. Raises OSError, with nothing
@@ -302,18 +311,8 @@ class Exchange(Struct, eq=False):
             _log.error("%s %s: %s", self.method, ascii(self.path[:200]), error)
             self.fail()
             return None
-        self._write(status, head, body)
+        self.response_prepared(status, head, body, is_complete=False)
         return head
-
-    def _write(self, status: int, head: ResponseHead, body: bytes | memoryview) -> None:
-        connection, service = self.connection, self.connection.service
-        size_bytes = head.length if self._has_body(status) else 0
-        if not size_bytes:
-            body = b""
-        self.status, self.sent_bytes = status, len(body)
-        connection.start_response(self, head.lines, size_bytes, body)
-        if service.access_log is not None:
-            service.access_log.record(self, connection.host, status, size_bytes)
 
 
 class Stream:

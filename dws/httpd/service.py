@@ -26,6 +26,7 @@ _log = logging.getLogger("dws.http.service")
 
 #: The HTTP/2 responses that may hold large buffers beyond each connection's own share.
 SPARE_BUFFERS: Final = 32
+_PARSE, _ADVANCE, _FLUSH = range(3)
 
 
 class HttpService:
@@ -57,7 +58,11 @@ class HttpService:
     def tick(self, now: float) -> None:
         """Update the clock and check connection timeouts. Must be called at least once a second."""
         self.now = now
-        _for_each(list(self.connections), lambda connection: connection.tick(now))
+        for connection in list(self.connections):
+            try:
+                connection.tick(now)
+            except Exception as error:
+                _abort(connection, error)
 
     def schedule(self, connection: Connection) -> None:
         if not self._due:
@@ -71,8 +76,19 @@ class HttpService:
         each stage is done for all connections before the next one begins.
         """
         due, self._due = self._due, []
-        for step in (Connection.parse, Connection.advance, Connection.flush):
-            _for_each(due, step)
+        for stage in _PARSE, _ADVANCE, _FLUSH:
+            for connection in due:
+                try:
+                    if stage == _FLUSH:
+                        connection.flush()
+                    elif connection.protocol is None:
+                        continue
+                    elif stage == _PARSE:
+                        connection.protocol.parse()
+                    else:
+                        connection.protocol.advance()
+                except Exception as error:
+                    _abort(connection, error)
 
     def begin(self, exchange: Exchange) -> None:
         """Pass a request to the application, or send the error response if it could not be parsed."""
@@ -104,13 +120,7 @@ class HttpService:
             exchange.finish()
 
 
-def _for_each(connections: list[Connection], step: Callable[[Connection], None]) -> None:
-    """Run a step on each connection, and abort those on which it fails."""
-    for connection in connections:
-        try:
-            step(connection)
-        except ConnectionError:
-            connection.abort()
-        except Exception:
-            _log.exception("internal error on the connection from %s", connection.host)
-            connection.abort()
+def _abort(connection: Connection, error: Exception) -> None:
+    if not isinstance(error, ConnectionError):
+        _log.error("internal error on the connection from %s", connection.host, exc_info=error)
+    connection.abort()

@@ -280,7 +280,7 @@ def test_a_large_body_is_passed_on_as_it_was_read(wire: Wire, length: str) -> No
 def test_requests_behind_a_large_body_are_parsed_in_slices(wire: Wire) -> None:
     wire.send(ask("PUT /held", f"Content-Length: {100 * KIB}"), "a" * 50 * KIB, "a" * 50 * KIB + NOW * 5000)
     assert len(wire.app.held[0].unread) == 100 * KIB
-    assert 0 < len(wire.connection._protocol.parser.requests) <= 16 * KIB // len(NOW)
+    assert 0 < len(wire.connection.protocol.parser.requests) <= 16 * KIB // len(NOW)
 
 
 def test_requests_wait_while_answers_are_not_taken(wire: Wire) -> None:

@@ -232,7 +232,7 @@ def test_malformed_frames_cause_no_crash_hang_or_leak(loop, seed, caplog):
     try:
         for _ in range(300):
             peer = Peer(loop, rng.choice([0, 100, 2**20]), other=first)
-            session = weakref.ref(peer.connection._protocol._session)
+            session = weakref.ref(peer.connection.protocol._session)
             for _ in range(10):
                 data = b"".join(malformed(rng, peer) for _ in range(rng.randint(1, 4)))
                 cut = rng.randrange(len(data))
