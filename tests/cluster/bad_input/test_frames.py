@@ -121,7 +121,7 @@ def test_malformed_requests_are_counted(cluster: ClusterUnderTest, line: Line) -
 def test_fields_of_a_later_version_are_passed_over(to_clients: Line, to_pages: Line) -> None:
     for line in (to_clients, to_pages):
         later_fields = [{"new": [1, None]}, bytes(FRAME_MAX_BYTES // 2)]
-    assert isinstance(line.ask(["ping", False, False, *later_fields]), Pong)
+        assert isinstance(line.ask(["ping", False, False, *later_fields]), Pong)
 
 
 def test_noise(line: Line, seed: int) -> None:
