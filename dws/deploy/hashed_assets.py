@@ -36,6 +36,7 @@ _HEX: Final = re.compile(r"[0-9a-f]+")
 _CHANGE: Final = re.compile(r"(?=[a-z][A-Z0-9]|[A-Z][0-9]|[0-9][A-Za-z]|[A-Z]{2}[a-z])")
 _READABLE: Final = re.compile(
     r"[A-Za-z][aeiou][a-z]{2}|[A-Za-z][a-z][aeiou][a-z]|[AEIOU][a-z]{3}|[A-Z][aeiou][a-z]"  # a word
+    r"|[BCDFGPST][hlr][aeiouy]|[a-z]OS"  # a product name, as in iOS17Pro
     r"|\d{3}|\dx\d|\dp?x\Z|[vV]\d+\Z"  # a number, a size or a version
     r"|\A([A-Z]?|[a-z]{3})([A-Z][a-z]+)+\Z"  # camel case, as in the font style XBdCnObl
 )

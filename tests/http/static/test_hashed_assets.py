@@ -17,6 +17,7 @@ OTHERS = """
     /assets/a-iPhone15.png /assets/a-IMG_1234.jpg /assets/a-DSC01234.jpg /assets/a-1024x768.png
     /assets/a-en-US-v2.js /assets/a-getIsSsr.js /assets/a-Q1FY24v2.png /assets/a-i18nUtil.js
     /assets/a-IE11-fix.css /assets/a-20240101.js /assets/user-4f3a9c1b.png /assets/yt-dQw4w9WgXcQ.jpg
+    /assets/icon-iOS17Pro.png /assets/a-M3Pro-4K.jpg /assets/a-iOS17-XL.png /assets/a-macOS14b.css
     /assets/own/a-B0nP39Vb.js /my-assets/a-B0nP39Vb.js /a-B0nP39Vb.js /assets/a-B0nP39Vb.html
     /assets/a-B0nP39Vb.js.map /_nuxt/builds/latest.json /_nuxt/manifest.js /_app/version.json /_app/env.js
     /_next/static/service-worker/sw.js /_next/static/build/_buildManifest.js /_astro/remote_Z1x9kQ.webp
