@@ -64,7 +64,7 @@ class Keyed(RealCluster):
         head, text = "", answer
         while text.startswith("HTTP/"):
             head, _, text = text.partition("\n\n")
-        status = re.findall(r"^HTTP/1\.1 (\d+)", head, re.MULTILINE)[-1]
+        status = re.findall(r"^HTTP/[\d.]+ (\d+)", head, re.MULTILINE)[-1]
         fields = (line.partition(": ") for line in head.splitlines())
         return int(status), {name.lower(): value for name, _, value in fields if value}, text
 
