@@ -73,6 +73,9 @@ class Keyring:
 
     def role_of(self, public: bytes) -> str | None:
         """Return the role of a public key, or None if the key is unknown or has expired."""
+        if public not in self._roles:
+            # The key may be from a rotation since the last refresh.
+            self._next_refresh_at = 0.0
         self.refresh()
         return self._roles.get(public)
 

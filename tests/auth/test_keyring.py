@@ -98,6 +98,13 @@ def test_a_clients_key_ends_on_connections_that_are_open(
     assert not says(keyring, NODE, Status()), "who is connected as a node stays one"
 
 
+def test_new_key_is_accepted_right_after_a_rotation(tmp_path, keyring, keys) -> None:
+    keyring.refresh()
+    rotated = keys.rotated(NOW, DAY)
+    rotated.save(tmp_path / "keys")
+    assert not says(keyring, user(keyring, rotated, "read"), Status())
+
+
 def test_a_file_that_went_bad_changes_nothing(
     tmp_path: Path, keyring: Keyring, keys: ClusterKeys, clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:
