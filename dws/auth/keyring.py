@@ -74,7 +74,7 @@ class Keyring:
     def role_of(self, public: bytes) -> str | None:
         """Return the role of a public key, or None if the key is unknown or has expired."""
         if public not in self._roles:
-            # The key may be from a rotation since the last refresh.
+            # Check the key file now, because a rotation may have just added this key.
             self._next_refresh_at = 0.0
         self.refresh()
         return self._roles.get(public)
@@ -131,7 +131,7 @@ class Keyring:
         return self.keys.node(self._now())
 
     def refresh(self) -> None:
-        """Reload the key file if it changed, and drop expired keys. This runs at most once a second."""
+        """Reload the key file if it changed, and drop expired keys. This does nothing until it is due."""
         now = time.monotonic()
         if now < self._next_refresh_at:
             return
