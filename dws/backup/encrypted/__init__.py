@@ -1,0 +1,1 @@
+"""Encrypted backups. docs/design/backups.md explains their format."""
