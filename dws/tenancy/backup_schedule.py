@@ -1,0 +1,163 @@
+"""The records of the backups that a cluster makes by itself: the schedule, a request, and the latest run.
+
+Each record is a JSON document in the user metadata of a page, so the balancer reads it from its catalog.
+"""
+
+from datetime import datetime, time, timedelta, timezone, tzinfo
+from typing import Final, Self, TypeVar
+
+import msgspec
+from msgspec import Struct
+
+from dws.protocol.messages import ABSENT, Record
+from dws.protocol.names import BACKUP_PREFIX
+
+SCHEDULE_PAGE: Final = f"{BACKUP_PREFIX}schedule"
+REQUEST_PAGE: Final = f"{BACKUP_PREFIX}request"
+RUN_PAGE: Final = f"{BACKUP_PREFIX}run"
+#: The pages that `ScheduleState.of` takes, in its order.
+STATE_PAGES: Final = (SCHEDULE_PAGE, REQUEST_PAGE, RUN_PAGE)
+
+_DOCUMENT: Final = "json"
+
+
+class DailyTime(Struct, frozen=True):
+    """A time of day in a time zone.
+
+    Attributes:
+        zone: A name such as Europe/Berlin, or "" for a fixed offset.
+        offset_s: The offset from UTC. With a zone, it applies only on a host that does not know the zone.
+    """
+
+    hour: int
+    minute: int
+    zone: str = ""
+    offset_s: int = 0
+
+    def __post_init__(self) -> None:
+        if not (0 <= self.hour < 24 and 0 <= self.minute < 60 and abs(self.offset_s) < 86_400):
+            raise ValueError("the time of day must be from 00:00 to 23:59")
+
+    def __str__(self) -> str:
+        return f"{self.hour:02d}:{self.minute:02d} {self.zone or self._tzinfo()}"
+
+    def next_after(self, at: float) -> float:
+        """Return the first occurrence after a Unix time. Each day has one, even if the clocks change."""
+        zone = self._tzinfo()
+        today, clock = datetime.fromtimestamp(at, zone).date(), time(self.hour, self.minute)
+        times = (datetime.combine(today + timedelta(days), clock, zone).timestamp() for days in range(-1, 3))
+        return next(each for each in times if each > at)
+
+    def _tzinfo(self) -> tzinfo:
+        fixed = timezone(timedelta(seconds=self.offset_s))
+        if not self.zone:
+            return fixed
+        # Imported late, because every balancer imports this module.
+        from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+        try:
+            return ZoneInfo(self.zone)
+        except (ZoneInfoNotFoundError, ValueError, OSError):
+            return fixed
+
+
+class BackupSchedule(Struct, frozen=True):
+    """Where and when the cluster makes its daily backup, and how many backups it keeps."""
+
+    target: str
+    at: DailyTime
+    keep_daily: int
+    keep_weekly: int
+    keep_monthly: int
+    set_at: float
+
+    def __str__(self) -> str:
+        kept = f"{self.keep_daily} daily, {self.keep_weekly} weekly and {self.keep_monthly} monthly"
+        return f"every day at {self.at}, keeping {kept} backups"
+
+
+class RunOptions(Struct, frozen=True):
+    """The options of `dws backup-schedule run`, which are also the record of its request."""
+
+    force_prune: bool = False
+    verify: bool = False
+
+
+class Run(Struct, frozen=True):
+    """One attempt at a backup. It is stored when the attempt starts, and again when it ends.
+
+    Attributes:
+        schedule_version: The version of the schedule's page that the run follows.
+        request_version: The version of the last request that had been made when the run started.
+        keys: The fingerprint of the key file that the run saves, or "" in a cluster without keys.
+        ended_at: 0 until the run has ended.
+        backup: The name of the backup, if one was stored.
+        error: Why the run failed, or "".
+        is_final: True if another attempt would have the same result.
+        is_interrupted: True if the run ended because its balancer died or stopped leading.
+    """
+
+    schedule_version: int
+    request_version: int
+    keys: str
+    host: str
+    started_at: float
+    attempt: int = 1
+    options: RunOptions = RunOptions()
+    ended_at: float = 0.0
+    backup: str = ""
+    error: str = ""
+    is_final: bool = False
+    is_interrupted: bool = False
+
+    def __post_init__(self) -> None:
+        if not (0 <= self.started_at < 1e11 and self.attempt >= 1):
+            raise ValueError("the start time or the attempt is out of range")
+
+
+class ScheduleState(Struct, frozen=True):
+    """The three records with the versions of their pages. A missing or unreadable record is None."""
+
+    schedule: BackupSchedule | None = None
+    schedule_version: int = ABSENT
+    request: RunOptions | None = None
+    request_version: int = ABSENT
+    run: Run | None = None
+    run_version: int = ABSENT
+
+    @classmethod
+    def of(cls, schedule: Record | None, request: Record | None, run: Record | None) -> Self:
+        return cls(*_decoded(schedule, BackupSchedule), *_decoded(request, RunOptions), *_decoded(run, Run))
+
+    @property
+    def last_run(self) -> Run | None:
+        """The latest run of the current schedule, which may not have ended yet."""
+        return self.run if self.run and self.run.schedule_version == self.schedule_version else None
+
+    @property
+    def waiting_request(self) -> RunOptions | None:
+        """The request for which no run has started yet. A change of the schedule cancels it."""
+        served = self.run.request_version if self.run else ABSENT
+        return self.request if self.request_version > max(served, self.schedule_version) else None
+
+
+_Document = TypeVar("_Document", BackupSchedule, RunOptions, Run)
+
+
+def schedule_of(record: Record | None) -> BackupSchedule | None:
+    """Decode the schedule's page. Return None if the schedule is off."""
+    return _decoded(record, BackupSchedule)[0]
+
+
+def extra_of(document: BackupSchedule | RunOptions | Run) -> dict[str, str]:
+    """Return the user metadata that stores a record."""
+    return {_DOCUMENT: msgspec.json.encode(document).decode()}
+
+
+def _decoded(record: Record | None, kind: type[_Document]) -> tuple[_Document | None, int]:
+    if record is None:
+        return None, ABSENT
+    try:
+        return msgspec.json.decode(record.extra.get(_DOCUMENT, ""), type=kind), record.version
+    except msgspec.DecodeError:
+        return None, record.version
