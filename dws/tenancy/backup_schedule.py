@@ -14,7 +14,7 @@ from dws.protocol.names import BACKUP_PREFIX
 
 SCHEDULE_PAGE: Final = f"{BACKUP_PREFIX}schedule"
 REQUEST_PAGE: Final = f"{BACKUP_PREFIX}request"
-RUN_PAGE: Final = f"{BACKUP_PREFIX}run"
+RUN_PAGE: Final = f"{BACKUP_PREFIX}runs/attempt"
 #: The pages that `ScheduleState.of` takes, in its order.
 STATE_PAGES: Final = (SCHEDULE_PAGE, REQUEST_PAGE, RUN_PAGE)
 
@@ -70,6 +70,7 @@ class BackupSchedule(Struct, frozen=True):
     keep_weekly: int
     keep_monthly: int
     set_at: float
+    cluster: bytes
 
     def __str__(self) -> str:
         kept = f"{self.keep_daily} daily, {self.keep_weekly} weekly and {self.keep_monthly} monthly"
@@ -126,8 +127,9 @@ class ScheduleState(Struct, frozen=True):
     run_version: int = ABSENT
 
     @classmethod
-    def of(cls, schedule: Record | None, request: Record | None, run: Record | None) -> Self:
-        return cls(*_decoded(schedule, BackupSchedule), *_decoded(request, RunOptions), *_decoded(run, Run))
+    def of(cls, cluster: bytes, schedule: Record | None, request: Record | None, run: Record | None) -> Self:
+        version = schedule.version if schedule else ABSENT
+        return cls(schedule_of(schedule, cluster), version, *_decoded(request, RunOptions), *_decoded(run, Run))
 
     @property
     def last_run(self) -> Run | None:
@@ -137,16 +139,17 @@ class ScheduleState(Struct, frozen=True):
     @property
     def waiting_request(self) -> RunOptions | None:
         """The request for which no run has started yet. A change of the schedule cancels it."""
-        served = self.run.request_version if self.run else ABSENT
+        served = self.last_run.request_version if self.last_run else ABSENT
         return self.request if self.request_version > max(served, self.schedule_version) else None
 
 
 _Document = TypeVar("_Document", BackupSchedule, RunOptions, Run)
 
 
-def schedule_of(record: Record | None) -> BackupSchedule | None:
-    """Decode the schedule's page. Return None if the schedule is off."""
-    return _decoded(record, BackupSchedule)[0]
+def schedule_of(record: Record | None, cluster: bytes) -> BackupSchedule | None:
+    """Decode the schedule's page. Return None if the schedule is off, or was copied from another cluster."""
+    schedule, _ = _decoded(record, BackupSchedule)
+    return schedule if schedule and schedule.cluster == cluster else None
 
 
 def extra_of(document: BackupSchedule | RunOptions | Run) -> dict[str, str]:
