@@ -31,6 +31,11 @@ def has_acme() -> bool:
     return importlib.util.find_spec("acme") is not None
 
 
+def has_backups() -> bool:
+    """Return True if the packages for encrypted backups are installed. Older installations lack them."""
+    return all(importlib.util.find_spec(it) is not None for it in ("botocore", "pyrage", "nacl", "zstandard"))
+
+
 def how_to_install() -> str:
     packages = _packages()
     # If there is no package metadata, dws is running from a source checkout.

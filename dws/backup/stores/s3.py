@@ -1,0 +1,153 @@
+"""A backup store under a prefix of an S3 bucket."""
+
+import math
+import threading
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import UTC, datetime
+from typing import Final
+
+from dws.backup.stores.interface import DefaultRetention, StoredObject, StoreError
+from dws.backup.stores.s3_access import S3Access, S3Location
+from dws.backup.stores.s3_client import Document, RetryPolicy, S3Client, content_md5
+from dws.backup.stores.s3_failures import NotSupported
+from dws.errors import ConfigError, IntegrityError
+
+#: S3's limit for one page of a listing, and for one bulk deletion.
+_MAX_KEYS: Final = 1000
+_DAY_S: Final = 86_400
+
+
+class S3Store:
+    """A `Store` in S3. With `as_of`, it is a read-only view of a versioned bucket at that Unix time."""
+
+    def __init__(
+        self,
+        location: S3Location,
+        access: S3Access,
+        as_of: float | None = None,
+        *,
+        retries: RetryPolicy | None = None,
+    ) -> None:
+        self.location = str(location)
+        self._root = f"{location.prefix}/" if location.prefix else ""
+        self._as_of = as_of
+        self._view: dict[str, Document] | None = None
+        self._view_lock = threading.Lock()
+        self._client = S3Client(location.bucket, access, retries or RetryPolicy())
+
+    def list(self, folder: str = "") -> Iterator[StoredObject]:
+        prefix = self._root + folder
+        if self._as_of is None:
+            pages = self._pages("list_objects_v2", prefix, "ContinuationToken")
+            entries = (entry for page in pages for entry in page.get("Contents", ()))
+        else:
+            entries = (entry for key, entry in self._versions(self._as_of).items() if key.startswith(prefix))
+        for entry in entries:
+            # Consoles represent a new folder as an empty object whose key ends with a slash.
+            if not entry["Key"].endswith("/"):
+                name = entry["Key"].removeprefix(self._root)
+                yield StoredObject(name, entry["Size"], entry["LastModified"].timestamp())
+
+    def get(self, name: str, offset: int = 0, length: int | None = None) -> bytes:
+        action = f"read {self.location}/{name}"
+        parameters = {"Key": self._root + name}
+        if self._as_of is not None:
+            version = self._versions(self._as_of).get(self._root + name)
+            if version is None:
+                raise IntegrityError(f"cannot {action}: the object is missing at the time of --as-of")
+            parameters["VersionId"] = version["VersionId"]
+        if length is not None:
+            # HTTP has no empty range.
+            parameters["Range"] = f"bytes={offset}-{offset + max(length, 1) - 1}"
+        elif offset:
+            parameters["Range"] = f"bytes={offset}-"
+        response = self._client.call(action, "get_object", **parameters)
+        data: bytes = response["Body"]
+        # A proxy may ignore the range, and send the whole object.
+        return (data if "ContentRange" in response else data[offset:])[:length]
+
+    def put(self, name: str, data: bytes) -> None:
+        action = f"write {self.location}/{name}"
+        self._change(action, "put_object", Key=self._root + name, Body=data, ContentMD5=content_md5(data))
+
+    def delete(self, names: Sequence[str]) -> None:
+        for start in range(0, len(names), _MAX_KEYS):
+            objects = [{"Key": self._root + name} for name in names[start : start + _MAX_KEYS]]
+            action = f"delete objects in {self.location}"
+            self._change(action, "delete_objects", Delete={"Objects": objects, "Quiet": True})
+
+    def default_retention(self) -> DefaultRetention | None:
+        action = f"read the Object Lock settings of {self.location}"
+        try:
+            response = self._client.call(action, "get_object_lock_configuration")
+        except NotSupported:
+            return None
+        rule = response.get("ObjectLockConfiguration", {}).get("Rule", {}).get("DefaultRetention", {})
+        days = rule.get("Days", 0) + 365 * rule.get("Years", 0)
+        return DefaultRetention(rule["Mode"], days * _DAY_S) if days else None
+
+    def retain(self, name: str, mode: str, until: float) -> None:
+        action, key = f"extend the Object Lock of {self.location}/{name}", self._root + name
+        wanted: Document = {"Mode": mode, "RetainUntilDate": datetime.fromtimestamp(math.ceil(until), UTC)}
+        try:
+            self._change(action, "put_object_retention", Key=key, Retention=wanted)
+        except StoreError as refusal:
+            # Stores refuse to shorten a lock or to change its mode, each with a different error code.
+            try:
+                lock = self._client.call(action, "get_object_retention", Key=key).get("Retention", {})
+            except StoreError:
+                raise refusal from None
+            if "RetainUntilDate" in lock and lock["RetainUntilDate"].timestamp() >= until:
+                return
+            if lock.get("Mode", mode) == mode:
+                raise
+            self._change(action, "put_object_retention", Key=key, Retention=wanted | {"Mode": lock["Mode"]})
+
+    def close(self) -> None:
+        self._client.close()
+
+    def _change(self, action: str, operation: str, **parameters: object) -> None:
+        if self._as_of is not None:
+            raise ConfigError(f"cannot {action}: the view of an earlier time is read-only")
+        self._client.call(action, operation, **parameters)
+
+    def _pages(self, operation: str, prefix: str, *markers: str) -> Iterator[Document]:
+        """Yield the pages of a listing. `markers` names the parameters that continue it."""
+        action = f"list {self.location}"
+        position: dict[str, str] = {}
+        while True:
+            page = self._client.call(action, operation, Prefix=prefix, MaxKeys=_MAX_KEYS, **position)
+            yield page
+            if not page["IsTruncated"]:
+                return
+            following = {marker: value for marker in markers if (value := page.get(f"Next{marker}"))}
+            if not following or following == position:
+                raise StoreError(f"cannot {action}: the store did not say where its listing continues")
+            position = following
+
+    def _versions(self, as_of: float) -> dict[str, Document]:
+        with self._view_lock:
+            if self._view is None:
+                action = f"read the versioning state of {self.location}"
+                if not self._client.call(action, "get_bucket_versioning").get("Status"):
+                    raise ConfigError(f"--as-of needs a bucket with versioning, and {self.location} has none")
+                pages = self._pages("list_object_versions", self._root, "KeyMarker", "VersionIdMarker")
+                self._view = versions_at(pages, as_of)
+            return self._view
+
+
+def versions_at(pages: Iterable[Document], as_of: float) -> dict[str, Document]:
+    """Return the version that each key had at a Unix time, given the pages of a listing of versions.
+
+    S3 lists the newest version first, and its times are whole seconds. botocore separates the delete markers
+    from the versions, so their order within a second may be unknown. The object then counts as present.
+    """
+    newest: dict[str, tuple[tuple[float, bool], Document | None]] = {}
+    for page in pages:
+        for kind in ("Versions", "DeleteMarkers"):
+            for entry in page.get(kind, ()):
+                key, modified = entry["Key"], entry["LastModified"].timestamp()
+                rank = (modified, entry.get("IsLatest", False))
+                if modified <= as_of and (key not in newest or rank > newest[key][0]):
+                    newest[key] = (rank, entry if kind == "Versions" else None)
+    return {key: entry for key, (_, entry) in newest.items() if entry is not None}

@@ -1,0 +1,159 @@
+"""Requests to one S3 bucket through botocore, with timeouts, bounded retries and explained errors."""
+
+import base64
+import hashlib
+import os
+import random
+import tempfile
+import threading
+import time
+from contextlib import ExitStack, closing
+from http import HTTPStatus
+from pathlib import Path
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from botocore.client import BaseClient
+from botocore.config import Config
+from botocore.exceptions import BotoCoreError, ClientError
+from botocore.parsers import ResponseParserError
+from botocore.session import Session
+
+from dws.backup.stores.s3_access import S3Access
+from dws.backup.stores.s3_failures import REQUEST_ERRORS, diagnose
+from dws.errors import ConfigError
+
+#: A request or a response, as botocore represents it.
+Document: TypeAlias = dict[str, Any]
+
+_MAX_CONNECTIONS: Final = 16
+_READ_BYTES: Final = 256 << 10
+
+
+class RetryPolicy(NamedTuple):
+    """The limits of one request. The delay between its attempts doubles each time."""
+
+    attempts: int = 8
+    first_delay_s: float = 0.25
+    #: An attempt fails if the store is silent for this long.
+    timeout_s: float = 30.0
+    #: No attempt starts later than this after the first failure.
+    retry_for_s: float = 60.0
+    #: A download that still makes progress fails after this long.
+    download_s: float = 1800.0
+
+
+class S3Client:
+    """A thread-safe client of one bucket. It ignores this host's `AWS_` variables and profiles."""
+
+    def __init__(self, bucket: str, access: S3Access, policy: RetryPolicy) -> None:
+        self._bucket = bucket
+        self._store_name = access.endpoint or "Amazon S3"
+        self._policy = policy
+        self._closed = threading.Event()
+        with ExitStack() as stack:
+            ca_file = None
+            if access.ca_pem:
+                ca_file = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dws-")), "ca.pem")
+                ca_file.write_text(access.ca_pem, "ascii")
+            self._client = stack.enter_context(closing(_create_client(access, ca_file, policy.timeout_s)))
+            self._resources = stack.pop_all()
+
+    def call(self, action: str, operation: str, **parameters: object) -> Document:
+        """Run an idempotent operation of botocore. A `Body` in the response is returned as bytes.
+
+        `action` completes the error message "cannot …".
+        """
+        attempts, deadline = 0, float("inf")
+        while True:
+            try:
+                return self._attempt(operation, parameters)
+            except REQUEST_ERRORS as error:
+                cause, detail = diagnose(error)
+                delay_s = self._policy.first_delay_s * 2**attempts * random.uniform(0.5, 1)
+                attempts += 1
+                deadline = min(deadline, time.monotonic() + self._policy.retry_for_s)
+                is_last = attempts >= self._policy.attempts or time.monotonic() + delay_s > deadline
+                if not cause.is_transient or is_last or self._closed.wait(delay_s):
+                    tried = f" after {attempts} attempts" if attempts > 1 else ""
+                    message = f"cannot {action} at {self._store_name}{tried}: {cause.text} ({detail})"
+                    raise cause.error_type(message) from error
+
+    def close(self) -> None:
+        """Close the connections, and end the retries of other threads."""
+        self._closed.set()
+        self._resources.close()
+
+    def _attempt(self, operation: str, parameters: Document) -> Document:
+        try:
+            response: Document = getattr(self._client, operation)(Bucket=self._bucket, **parameters)
+        except ClientError as error:
+            status = error.response["ResponseMetadata"]["HTTPStatusCode"]
+            if "Range" in parameters and status == HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE:
+                return {"Body": b""}
+            raise
+        # botocore would take any well-formed web page for an empty listing.
+        if operation.startswith("list_") and "IsTruncated" not in response:
+            raise ResponseParserError("the response is not a listing")
+        # A bulk deletion reports its failures in a successful response.
+        for failure in response.get("Errors", ()):
+            if failure.get("Code") != "NoSuchKey":
+                raise ClientError({"Error": failure}, operation)
+        if "Body" in response:
+            response["Body"] = self._download(response)
+        return response
+
+    def _download(self, response: Document) -> bytes:
+        deadline = time.monotonic() + self._policy.download_s
+        chunks = []
+        with closing(response["Body"]) as body:
+            while chunk := body.read(_READ_BYTES):
+                chunks.append(chunk)
+                if time.monotonic() > deadline:
+                    raise TimeoutError(f"the download took more than {self._policy.download_s:g} s")
+        return b"".join(chunks)
+
+
+def content_md5(data: bytes) -> str:
+    """Return a Content-MD5 header. Object Lock needs a checksum, and every store accepts this one."""
+    return base64.b64encode(hashlib.md5(data, usedforsecurity=False).digest()).decode()
+
+
+def _create_client(access: S3Access, ca_file: Path | None, timeout_s: float) -> BaseClient:
+    # Each setting gets its default and no variable. AWS_DEFAULTS_MODE could query instance metadata.
+    settings = {name: (None, None, it[2], it[3]) for name, it in Session.SESSION_VARIABLES.items()}
+    settings["config_file"] = settings["credentials_file"] = (None, None, os.devnull, None)
+    config = Config(
+        signature_version="s3v4",
+        connect_timeout=timeout_s,
+        read_timeout=timeout_s,
+        # botocore's own retries do not cover the body of a download.
+        retries={"mode": "standard", "total_max_attempts": 1},
+        max_pool_connections=_MAX_CONNECTIONS,
+        ignore_configured_endpoint_urls=True,
+        # The signature covers Content-MD5, and backups are authenticated, so one hash of a body is enough.
+        request_checksum_calculation="when_required",
+        response_checksum_validation="when_required",
+        s3={"addressing_style": "path" if access.endpoint else "auto", "payload_signing_enabled": False},
+    )
+    try:
+        client = Session(session_vars=settings).create_client(
+            "s3",
+            region_name=access.region,
+            endpoint_url=access.endpoint or None,
+            verify=str(ca_file) if ca_file else True,
+            aws_access_key_id=access.access_key_id,
+            aws_secret_access_key=access.secret_access_key,
+            aws_session_token=access.session_token or None,
+            config=config,
+        )
+    except (BotoCoreError, ValueError) as error:
+        raise ConfigError(f"AWS_ENDPOINT_URL or AWS_REGION is invalid: {error}") from error
+    for operation in ("DeleteObjects", "PutObjectRetention"):
+        client.meta.events.register_last(f"before-call.s3.{operation}", _use_content_md5)
+    return client
+
+
+def _use_content_md5(params: Document, **_: object) -> None:
+    """Replace botocore's CRC32 checksum of a request, which older stores refuse."""
+    params["context"].pop("checksum", None)
+    params["headers"]["Content-MD5"] = content_md5(params["body"])

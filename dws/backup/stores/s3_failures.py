@@ -1,0 +1,125 @@
+"""The causes of failed requests to an S3 store, and which of them are worth a retry."""
+
+from typing import Final, NamedTuple
+
+from botocore import exceptions
+from botocore.parsers import ResponseParserError
+from urllib3.exceptions import HTTPError
+
+from dws.backup.stores.interface import StoreDenied, StoreError
+from dws.errors import DwsError, IntegrityError
+
+#: Everything that a request can raise. botocore lets some of urllib3's errors through while it reads a body.
+REQUEST_ERRORS: Final = (
+    exceptions.BotoCoreError,
+    exceptions.ClientError,
+    ResponseParserError,
+    HTTPError,
+    OSError,
+)
+_MAX_DETAIL_LENGTH: Final = 400
+
+
+class NotSupported(StoreError):
+    """The store lacks a feature, or the bucket does not use it."""
+
+
+class Cause(NamedTuple):
+    """An explanation for the user, and the exception that carries it."""
+
+    text: str
+    is_transient: bool = False
+    error_type: type[DwsError] = StoreError
+
+
+_FULL: Final = Cause("the store is full, or a quota is used up; add space, or keep fewer backups")
+_THROTTLED: Final = Cause("the store is throttling requests; try again later", True)
+_SLOW: Final = Cause("the store is too slow, and the request timed out", True)
+_BROKEN: Final = Cause("the connection to the store broke, or damaged the data", True)
+_FAILING: Final = Cause("the store is unavailable, or has an internal error", True)
+_UNREACHABLE: Final = Cause("the store is unreachable; check AWS_ENDPOINT_URL and the network", True)
+_UNTRUSTED: Final = Cause("the store's TLS certificate is not valid; for a private CA, set AWS_CA_BUNDLE")
+_NO_TLS: Final = Cause("the store does not use TLS on this port; check the scheme of AWS_ENDPOINT_URL")
+_NOT_S3: Final = Cause("the response is not from an S3 API; check the scheme and port of AWS_ENDPOINT_URL")
+_EXPIRED: Final = Cause("the credentials have expired; replace them")
+_DENIED: Final = Cause("access is denied; check the permissions of the credentials", error_type=StoreDenied)
+_UNSUPPORTED: Final = Cause("the store or the bucket lacks this feature", error_type=NotSupported)
+_REFUSED: Final = Cause("the store refused the request")
+
+_CODES: Final = {
+    _FULL: "QuotaExceeded InsufficientStorage XMinioStorageFull XMinioAdminBucketQuotaExceeded",
+    _THROTTLED: "SlowDown Throttling TooManyRequests RequestLimitExceeded",
+    _SLOW: "RequestTimeout",
+    _BROKEN: "BadDigest IncompleteBody",
+    _FAILING: "InternalError OperationAborted",
+    _EXPIRED: "ExpiredToken TokenRefreshRequired",
+    _DENIED: "AccessDenied",
+    _UNSUPPORTED: "NotImplemented ObjectLockConfigurationNotFoundError NoSuchObjectLockConfiguration",
+    Cause("the credentials are wrong, revoked or expired; check AWS_ACCESS_KEY_ID and AWS_ENDPOINT_URL"): (
+        "InvalidAccessKeyId Unauthorized"
+    ),
+    Cause("the credentials are wrong; check AWS_SECRET_ACCESS_KEY"): "SignatureDoesNotMatch",
+    Cause("the credentials are wrong or expired; check AWS_SESSION_TOKEN"): "InvalidToken InvalidTokenId",
+    Cause("the clocks of this host and the store differ too much; synchronize them"): "RequestTimeTooSkewed",
+    Cause("the bucket does not exist; create it, or check its name and AWS_ENDPOINT_URL"): "NoSuchBucket",
+    Cause("the bucket is in another region; set AWS_REGION"): (
+        "AuthorizationHeaderMalformed PermanentRedirect InvalidRegion IllegalLocationConstraintException"
+    ),
+    Cause("the object is archived; restore it in the store to a storage class with instant access"): (
+        "InvalidObjectState"
+    ),
+    Cause("the object is missing", error_type=IntegrityError): "NoSuchKey NoSuchVersion",
+}
+_BY_CODE: Final = {code: cause for cause, codes in _CODES.items() for code in codes.split()}
+_BY_STATUS: Final = {
+    403: _DENIED,
+    405: _UNSUPPORTED,
+    408: _SLOW,
+    413: Cause("the upload is too large for the store or its proxy; raise the limit on request bodies"),
+    429: _THROTTLED,
+    501: _UNSUPPORTED,
+    504: _SLOW,
+    507: _FULL,
+}
+
+
+def diagnose(error: Exception) -> tuple[Cause, str]:
+    """Return the cause of one of the REQUEST_ERRORS, and the store's or the library's message on one line."""
+    if isinstance(error, exceptions.ClientError):
+        fields = error.response.get("Error", {})
+        status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
+        code, message = fields.get("Code") or str(status), fields.get("Message") or "no message"
+        cause, detail = _cause_of_response(status, code, message.lower()), f"{code}: {message}"
+    else:
+        detail = str(getattr(error, "kwargs", {}).get("error", error))
+        cause = _cause_without_response(error, detail)
+    return cause, "".join(it if it.isprintable() else " " for it in detail[:_MAX_DETAIL_LENGTH])
+
+
+def _cause_of_response(status: int, code: str, message: str) -> Cause:
+    cause = _BY_CODE.get(code) or _BY_STATUS.get(status)
+    if cause is _DENIED:
+        # Some stores, such as Garage and Backblaze B2, have no error codes for these causes.
+        if "quota" in message or "cap exceeded" in message:
+            return _FULL
+        if "expired" in message:
+            return _EXPIRED
+    if cause is not None:
+        return cause
+    if status >= 500:
+        return _FAILING
+    return _NOT_S3 if code.isdigit() else _REFUSED
+
+
+def _cause_without_response(error: Exception, detail: str) -> Cause:
+    if "CERTIFICATE_VERIFY_FAILED" in detail or "doesn't match" in detail:
+        return _UNTRUSTED
+    if "WRONG_VERSION_NUMBER" in detail or "record layer failure" in detail:
+        return _NO_TLS
+    if isinstance(error, ResponseParserError):
+        return _NOT_S3
+    if isinstance(error, exceptions.ParamValidationError):
+        return _REFUSED
+    if isinstance(error, exceptions.ConnectionError) and not isinstance(error, exceptions.SSLError):
+        return _UNREACHABLE
+    return _SLOW if isinstance(error, TimeoutError) or "timed out" in detail else _BROKEN
