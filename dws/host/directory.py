@@ -39,6 +39,7 @@ class HostDirectory:
         self.acme_ca_file = path / "acme-ca.pem"
         self.published_file = path / "published.json"
         self.provisioned_file = path / "provisioned.json"
+        self.recovery_file = path / "recovery.json"
         self.founding_file = path / "founding"
         self.balancer = path / "balancer"
         self.webserver = path / "webserver"

@@ -42,7 +42,6 @@ class RosterStore:
         self.client = client
         self.keys = keys
         self.known = known
-        self._signing_key = blake3(keys.identity.secret, derive_key_context="dws roster 1").digest()
         self._awaited_generation = awaited_generation
         self._wait_until = time.monotonic() + _START_S
         self._version = ABSENT
@@ -94,7 +93,7 @@ class RosterStore:
     def _fetch(self) -> Roster | None:
         """Return the roster in the page, or None if the page must be written again."""
         try:
-            signature, _, body = self.client.get(ROSTER_PAGE).partition(b"\n")
+            page = self.client.get(ROSTER_PAGE)
         except NotFound:
             return None
         except Unavailable:
@@ -102,18 +101,26 @@ class RosterStore:
             if self.known is not None and len(self.known.hosts) == 1:
                 return None
             raise
-        is_authentic = hmac.compare_digest(signature, self._signature(body))
-        return msgspec.json.decode(body, type=Roster) if is_authentic else None
+        return signed_roster(page, self.keys)
 
     def _write(self, roster: Roster) -> bool:
         """Store the roster. Return False if another writer was first."""
         body = msgspec.json.encode(roster)
-        pages = {ROSTER_PAGE: self._signature(body) + b"\n" + body}
+        pages = {ROSTER_PAGE: _signature(body, self.keys) + b"\n" + body}
         try:
             self.client.put(pages, conditions={ROSTER_PAGE: self._version}, timeout_s=_WRITE_TIMEOUT_S)
         except Conflict:
             return False
         return True
 
-    def _signature(self, body: bytes) -> bytes:
-        return blake3(body, key=self._signing_key).hexdigest().encode()
+
+def signed_roster(page: bytes, keys: ClusterKeys) -> Roster | None:
+    """Return the roster in the content of its page, or None if these keys did not sign it."""
+    signature, _, body = page.partition(b"\n")
+    is_authentic = hmac.compare_digest(signature, _signature(body, keys))
+    return msgspec.json.decode(body, type=Roster) if is_authentic else None
+
+
+def _signature(body: bytes, keys: ClusterKeys) -> bytes:
+    signing_key = blake3(keys.identity.secret, derive_key_context="dws roster 1").digest()
+    return blake3(body, key=signing_key).hexdigest().encode()

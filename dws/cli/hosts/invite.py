@@ -10,6 +10,7 @@ from dws.cli.hosts.connection import host_command, open_roster
 from dws.cli.session import Session
 from dws.cli.times import seconds_up_to
 from dws.host.joining import inviting
+from dws.host.recovery_record import refuse_unfinished_recovery
 from dws.protocol.addresses import is_loopback
 
 _EXPIRES_MAX_S: Final = 7 * 86_400
@@ -41,6 +42,8 @@ def invite(session: Session, /, expires_s: float, address: str) -> None:
     """
     expires_at = time.time() + expires_s
     with open_roster(session) as store:
+        if directory := session.host_of_keys:
+            refuse_unfinished_recovery(directory)
         invitation, moved = inviting.invite(store, expires_at, address)
     if moved:
         output.say(f"{moved.name} now listens on {moved.address}. Clients use {moved.balancer.endpoint}.")

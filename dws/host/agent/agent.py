@@ -31,6 +31,7 @@ from dws.host.disks import Disks
 from dws.host.etcd import seats
 from dws.host.etcd.upkeep import Upkeep
 from dws.host.joining.discovery import discovery_server
+from dws.host.recovery_record import unfinished_recovery
 from dws.host.report import HostReport
 from dws.host.roster import VOTERS, Host, HostState, Roster
 from dws.host.roster_store import RosterStore
@@ -68,6 +69,7 @@ class Agent:
         self._feed = RosterFeed(directory, saved, changes, self._disks, options.shared)
         self._provisioner = Provisioner(directory, self._keyring.keys.identity, options.provisions)
         self._is_provisioned = False
+        self._unfinished_recovery = unfinished_recovery(directory)
         listed_count = 1 + len(options.hosts.others) if options.hosts else 0
         self._formation = Formation(saved, is_awaited=is_new and listed_count >= VOTERS)
         self._servers = ExitStack()
@@ -85,7 +87,7 @@ class Agent:
         return self._host.name
 
     def run(self, on_up: Callable[[], None]) -> bool:
-        """Run until a signal that `interrupts.noted` records. Return False if a node had to be killed.
+        """Run until `stop` or a signal that `interrupts.noted` records. Return False if a node was killed.
 
         Args:
             on_up: Called once, when the host serves.
@@ -107,16 +109,24 @@ class Agent:
             self._repeat("dws-roster", partial(self._feed.step, self._new_store()))
             self._repeat("dws-coordinator", coordinator.step)
             self._repeat("dws-etcd-upkeep", Upkeep(self._directory).step)
-            self._repeat("dws-provisioner", partial(self._provisioner.step, self._client))
+            self._repeat("dws-provisioner", self._provision)
             self._repeat("dws-formation", partial(self._formation.step, self._new_store()))
             self._supervise(coordinator, on_up)
             _log.info("stopping")
             self._stopping.set()
             return self.nodes.stop()
 
+    def stop(self) -> None:
+        """Make `run` return. Any thread may call this."""
+        self._stopping.set()
+
+    def _provision(self) -> float | None:
+        # A restore never replaces a record, so new buckets would shadow those of the backup.
+        return _TICK_S if self._unfinished_recovery else self._provisioner.step(self._client)
+
     def _supervise(self, coordinator: Coordinator, on_up: Callable[[], None]) -> None:
         round_at, was_up = 0.0, False
-        while not interrupts.is_noted():
+        while not (interrupts.is_noted() or self._stopping.is_set()):
             if (roster := self._feed.roster) != self.roster:
                 with self._applying.attempt():
                     self._adopt(roster)
@@ -134,7 +144,8 @@ class Agent:
     @property
     def _is_up(self) -> bool:
         is_active = self._feed.has_read and self._host.state is HostState.ACTIVE
-        return is_active and self._is_provisioned and self._formation.is_done and self.nodes.are_up
+        has_content = self._is_provisioned and not self._unfinished_recovery
+        return is_active and has_content and self._formation.is_done and self.nodes.are_up
 
     def _adopt(self, roster: Roster) -> None:
         """Put a roster into effect. It is saved first, so that no restart undoes what the nodes were told."""
@@ -168,6 +179,8 @@ class Agent:
         if self.nodes.is_rebuilding and self._feed.has_read:
             self.nodes.finish_rebuild()
         lost_seat = seat.id if seat and seats.has_lost_data(directory, seat) else ""
+        if self._unfinished_recovery:
+            self._unfinished_recovery = unfinished_recovery(directory)
         # This is read first, so that the host is never up before its front ends have started.
         is_provisioned = self._provisioner.is_done
         situation = Situation(
@@ -175,6 +188,7 @@ class Agent:
             disks=self._disks.check(self._feed.take_servers()), has_lost_seat=bool(lost_seat),
             has_lost_catalog=_has_lost_catalog(directory) and not self.nodes.is_rebuilding,
             delays_front_ends=self._provisioner.delays_front_ends,
+            unfinished_recovery=self._unfinished_recovery,
         )  # fmt: skip
         self.nodes.match(wanted_nodes(situation))
         self._is_provisioned = is_provisioned

@@ -3,13 +3,14 @@
 The roster is written last, and no node starts without it. So an interrupted founding is simply repeated.
 """
 
+from collections.abc import Mapping
 from secrets import token_hex
 from typing import Final
 
 from dws.auth.keys import ClusterKeys
 from dws.errors import Refused
 from dws.host.agent.options import LOOPBACK
-from dws.host.agent.shared_settings import HOSTNAME
+from dws.host.agent.shared_settings import HOSTNAME, with_settings
 from dws.host.directory import HostDirectory, Identity
 from dws.host.names import host_name
 from dws.host.roster import DEFAULT_PORT, Host, HostState, Roster
@@ -38,16 +39,25 @@ def check_unused(directory: HostDirectory) -> None:
             )
 
 
-def found(directory: HostDirectory, name: str = "", address: str = "", port: int = DEFAULT_PORT) -> Roster:
-    """Found a cluster without starting it, unless the directory has one. An existing key file is kept."""
-    if roster := directory.roster():
-        return roster
+def founder_identity(directory: HostDirectory) -> Identity:
+    """Return the directory's identity or a new one. Raise Refused if it has begun to join a cluster."""
     identity = directory.identity() or Identity(token_hex(8))
     if identity.is_invited:
         raise Refused(
             f"{directory.path} has not finished joining a cluster: give --join again. To start a new cluster"
             " instead, empty the directory"
         )
+    return identity
+
+
+def found(
+    directory: HostDirectory, name: str = "", address: str = "", port: int = DEFAULT_PORT,
+    settings: Mapping[str, str] | None = None,
+) -> Roster:  # fmt: skip
+    """Found a cluster without starting it, unless the directory has one. An existing key file is kept."""
+    if roster := directory.roster():
+        return roster
+    identity = founder_identity(directory)
     host = Host(
         id=identity.host_id, name=host_name(name), address=address or LOOPBACK, port=port,
         is_address_fixed=bool(address), state=HostState.ACTIVE, runs_balancer=True,
@@ -56,6 +66,6 @@ def found(directory: HostDirectory, name: str = "", address: str = "", port: int
     directory.save_identity(identity)
     ClusterKeys.load_or_make(directory.keys)
     write_atomic(directory.founding_file, "This file lets the balancer create an empty catalog.\n")
-    roster = Roster(id=token_hex(8), hosts=(host,), settings={HOSTNAME: LOCALHOST})
+    roster = with_settings(Roster(id=token_hex(8), hosts=(host,)), {HOSTNAME: LOCALHOST, **(settings or {})})
     directory.save_roster(roster)
     return roster

@@ -51,13 +51,16 @@ class Situation(Struct, frozen=True, kw_only=True):
     has_lost_catalog: bool = False
     has_lost_seat: bool = False
     delays_front_ends: bool = False
+    unfinished_recovery: str = ""
 
 
 def wanted_nodes(situation: Situation) -> list[WantedNode]:
     """Return the host's nodes, in the order in which they should start."""
     if situation.host.state is HostState.STOPPING:
         return []
-    front_ends = () if situation.delays_front_ends else _front_ends(situation)
+    # During a recovery, the front ends are listed with a problem, so that reports say why they do not run.
+    is_delayed = situation.delays_front_ends and not situation.unfinished_recovery
+    front_ends = () if is_delayed else _front_ends(situation)
     return [*_etcd(situation), *_balancer(situation), *_webservers(situation), *front_ends]
 
 
@@ -139,7 +142,8 @@ def _front_end(
     if is_wildcard(str(values["bind"])):
         values.setdefault("advertise", situation.options.address or situation.host.name)
     data = situation.directory.path / role
-    return WantedNode(role, name, data, _arguments(situation, role, name, data, values), file_text=file_text)
+    arguments = _arguments(situation, role, name, data, values)
+    return WantedNode(role, name, data, arguments, situation.unfinished_recovery, file_text)
 
 
 def _addresses(situation: Situation) -> dict[str, object]:
