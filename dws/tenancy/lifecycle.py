@@ -8,6 +8,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from dws.errors import ErrorReason, Refused
+from dws.primitives.versions import is_at_least
 from dws.protocol.extras import tags_in
 from dws.protocol.messages import Record, Revision
 from dws.protocol.namespace import RELEASES, kind_of
@@ -82,8 +83,8 @@ def expiry_of(rules: Iterable[LifecycleRule], current: Candidate, since: float) 
 
 
 def applies_selective_rules(dws_version: str) -> bool:
-    """Return True if a balancer of this version applies selective rules. The first versions report ""."""
-    return bool(dws_version) and not dws_version.startswith(("0.2.", "0.3.", "0.4."))
+    """Return True if a balancer of this version applies selective rules."""
+    return is_at_least(dws_version, (0, 5))
 
 
 def selective_rules_refusal(old_nodes: list[str]) -> Refused:

@@ -1,7 +1,8 @@
 """Refuses writes to the configuration that are accidental, or that the cluster cannot honour yet.
 
 A deliberate change adds an audit entry in the same batch. A program that copies pages does not, so it may
-only add the records that are missing. The roster of hosts is changed by conditional writes instead.
+only add the records that are missing. The roster of hosts and the records of backups, which the cluster
+updates by itself, can be changed by conditional writes instead.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -21,7 +22,7 @@ from dws.protocol.limits import (
     SELECTIVE_RULES_LEVEL,
 )
 from dws.protocol.messages import ABSENT, ANY, DEAD, FOLLOWING, BalancerStatus, Error, PutPage, Reserve
-from dws.protocol.names import AUDIT_PREFIX, ROSTER_PAGE
+from dws.protocol.names import AUDIT_PREFIX, BACKUP_PREFIX, ROSTER_PAGE
 from dws.protocol.namespace import SYSTEM, Kind, kind_of
 from dws.tenancy.history import history_of
 from dws.tenancy.lifecycle import applies_selective_rules, selective_rules_refusal
@@ -100,7 +101,8 @@ def _damage_error(request: Reserve, records: list[PutPage], catalog: Catalog) ->
     if any(page.condition != ABSENT and page.name in catalog.packed for page in entries):
         return Error(Refused.code, "an entry of the audit log cannot be replaced")
     for page in records:
-        is_deliberate = entries or (page.name == ROSTER_PAGE and page.condition != ANY)
+        is_automatic = page.name == ROSTER_PAGE or page.name.startswith(BACKUP_PREFIX)
+        is_deliberate = entries or (is_automatic and page.condition != ANY)
         if page.expires or request.keep_s or not (is_deliberate or _is_harmless_copy(page, catalog)):
             text = f"{page.name} is part of the cluster's configuration, which an ordinary put cannot change"
             return Error(Refused.code, f"{text}; leave out /_dws/, or use `dws backup` and `dws restore`")

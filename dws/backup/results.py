@@ -1,0 +1,64 @@
+"""Stores the result of a backup in the cluster, where `dws status`, the console and the metrics read it."""
+
+import socket
+import time
+from typing import Final
+
+from msgspec.structs import replace
+
+from dws.backup.create import BackupResult
+from dws.errors import Conflict, ErrorReason, Refused
+from dws.protocol.messages import ABSENT
+from dws.sdk.client import Client
+from dws.tenancy.backup_results import (
+    MANUAL_RESULTS_PAGE,
+    SCHEDULED_RESULTS_PAGE,
+    RunResult,
+    records_backups,
+    results_in,
+)
+
+_ATTEMPTS: Final = 5
+_WRITE_TIMEOUT_S: Final = 15.0
+
+
+def record_run(
+    client: Client, target: str, started_at: float, outcome: BackupResult | str, *, is_scheduled: bool,
+    host: str = "",
+) -> None:  # fmt: skip
+    """Record a run that has just ended. A backup with problems counts as a failure.
+
+    Args:
+        outcome: The new backup, or the text of the error that ended the run.
+        host: The host that ran the backup. The default is this host.
+
+    Raises:
+        DwsError: The run was not recorded. This includes NotAllowed for a key without the admin role, and
+            Refused with the reason OLD_NODE for an older cluster.
+    """
+    run = _with_outcome(RunResult(started_at, time.time(), target, host or socket.gethostname()), outcome)
+    name = SCHEDULED_RESULTS_PAGE if is_scheduled else MANUAL_RESULTS_PAGE
+    status = client.status()
+    if not records_backups(status.dws_version):
+        raise Refused("the balancer is older than dws 0.5.0", reason=ErrorReason.OLD_NODE)
+    for _ in range(_ATTEMPTS):
+        [page] = client.stat([name])
+        results = results_in(page.record if page else None, status.cluster).after(run)
+        try:
+            client.put(
+                {name: b""}, conditions={name: page.record.version if page else ABSENT},
+                extras={name: results.extra}, timeout_s=_WRITE_TIMEOUT_S,
+            )  # fmt: skip
+        except Conflict:
+            continue
+        return
+    raise Conflict(f"other backups stored their results first, {_ATTEMPTS} times in a row")
+
+
+def _with_outcome(run: RunResult, outcome: BackupResult | str) -> RunResult:
+    if isinstance(outcome, str):
+        return replace(run, error=outcome or "the cause is unknown")
+    return replace(
+        run, name=outcome.name, pages=outcome.end.pages, size_bytes=outcome.end.bytes,
+        new_bytes=outcome.new_bytes, error="; ".join(outcome.problems),
+    )  # fmt: skip

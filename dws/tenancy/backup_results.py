@@ -1,0 +1,92 @@
+"""The results of the cluster's latest backups.
+
+Scheduled and manual backups have a page each, so that one kind never hides the failures of the other. A
+record is its page's user metadata, so the balancer can return it while all web servers are down.
+"""
+
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from dws.primitives.versions import is_at_least
+from dws.protocol.messages import Record
+from dws.protocol.names import BACKUP_PREFIX
+
+SCHEDULED_RESULTS_PAGE: Final = f"{BACKUP_PREFIX}results/scheduled"
+MANUAL_RESULTS_PAGE: Final = f"{BACKUP_PREFIX}results/manual"
+
+_DOCUMENT: Final = "json"
+#: With these limits, two runs fit in a page's user metadata even if JSON escapes every character.
+_TARGET_MAX_BYTES: Final = 300
+_HOST_MAX_BYTES: Final = 64
+_ERROR_MAX_BYTES: Final = 900
+
+
+class RunResult(Struct, frozen=True):
+    """One finished attempt to make a backup. Times are Unix timestamps.
+
+    Attributes:
+        name: The name of the new backup, or "" if the run ended without one.
+        error: Why the run failed, or "" if it succeeded. It can name any customer's pages.
+    """
+
+    started_at: float
+    finished_at: float
+    target: str
+    host: str
+    name: str = ""
+    pages: int = 0
+    size_bytes: int = 0
+    new_bytes: int = 0
+    error: str = ""
+
+
+class LatestResults(Struct, frozen=True):
+    """The last run and the last successful run of one kind of backup.
+
+    Attributes:
+        cluster: The ID of the cluster that was backed up, in hexadecimal.
+    """
+
+    cluster: str
+    last: RunResult | None = None
+    last_good: RunResult | None = None
+
+    def after(self, run: RunResult) -> "LatestResults":
+        """Return the results after the end of `run`."""
+        run = replace(
+            run,
+            target=_one_line(run.target, _TARGET_MAX_BYTES),
+            host=_one_line(run.host, _HOST_MAX_BYTES),
+            error=_one_line(run.error, _ERROR_MAX_BYTES),
+        )
+        return LatestResults(self.cluster, run, self.last_good if run.error else run)
+
+    @property
+    def extra(self) -> dict[str, str]:
+        return {_DOCUMENT: msgspec.json.encode(self).decode()}
+
+
+def results_in(record: Record | None, cluster: bytes) -> LatestResults:
+    """Decode a page. It has no results if it is missing, is unreadable or describes another cluster.
+
+    The `dws restore` of versions before 0.5.0 copies these pages from one cluster to another.
+    """
+    empty = LatestResults(cluster.hex())
+    try:
+        found = msgspec.json.decode(record.extra.get(_DOCUMENT, ""), type=LatestResults) if record else empty
+    except msgspec.DecodeError:
+        return empty
+    return found if found.cluster == empty.cluster else empty
+
+
+def records_backups(dws_version: str) -> bool:
+    """Return True if a balancer of this version keeps the records of backups."""
+    return is_at_least(dws_version, (0, 5))
+
+
+def _one_line(text: str, max_bytes: int) -> str:
+    encoded = "".join(it if it.isprintable() else " " for it in text).encode()
+    return encoded[:max_bytes].decode(errors="ignore") + "…" * (len(encoded) > max_bytes)
