@@ -230,3 +230,34 @@ groups:
         annotations:
           summary: "{{ $labels.server }} cannot reach {{ $labels.other }}"
           description: The balancer reaches both servers. Check the firewalls between them.
+
+      - alert: DwsBackupFailed
+        expr: >-
+          max without (instance, state) (dws_backup_state{state="failed"}) == 1
+          and max without (instance) (dws_backup_scheduled) == 1
+        for: 15m
+        labels:
+          severity: critical
+        annotations:
+          summary: The last scheduled backup failed
+          description: Run dws doctor for the cause. After you have removed it, run dws backup-schedule run.
+
+      - alert: DwsBackupOverdue
+        expr: max without (instance, state) (dws_backup_state{state="overdue"}) == 1
+        for: 15m
+        labels:
+          severity: critical
+        annotations:
+          summary: A scheduled backup has not started, or has not ended, in time
+          description: Run dws doctor, and read the log of the leading balancer, which starts the backups.
+
+      - alert: DwsManualBackupStale
+        expr: >-
+          max without (instance, state) (dws_backup_state{state=~"failed|old"}) == 1
+          and max without (instance) (dws_backup_scheduled) == 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: The cluster has no backup schedule, and its last backup failed or is over 8 days old
+          description: Run dws doctor. Check the job that runs dws backup, or use dws backup-schedule instead.

@@ -53,6 +53,7 @@ class Observations(Struct):
     site_findings: list[Finding] = []  # findings about sites, app reservations and the configuration
     on_hosts: bool = False  # True if `dws host run` runs the cluster
     host_findings: Sequence[Finding] = ()
+    backup_findings: Sequence[Finding] = ()
 
     @property
     def leader(self) -> str:

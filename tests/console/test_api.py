@@ -83,7 +83,7 @@ FOR_CUSTOMER_B = {
     "POST domains": SITE | {"host": "evil.test"}, "DELETE domains": {"host": "bbb.test"},
     "POST certificate-retries": {"host": "bbb.test"},
     "GET keys": {}, "POST keys": {"name": "evil", "admin": True}, "DELETE keys": {"name": "boss"},
-    "GET audit": {}, "GET doctor": {}, "GET events": {},
+    "GET audit": {}, "GET backup": {}, "GET doctor": {}, "GET events": {},
 }  # fmt: skip
 ALL_ROUTES = [f"{method} {path[len('/api/') :]}" for path, handlers in ROUTES.items() for method in handlers]
 

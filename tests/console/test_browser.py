@@ -449,7 +449,7 @@ def test_the_cluster_page_has_the_dashboard_and_the_findings(console, cluster, c
     console.sign_in(cluster.admin)
     for _ in range(2):
         console.click("Cluster")
-        console.sees("web-1", "2 / 2", "empty.test", "dws domain rm empty.test")
+        console.sees("web-1", "2 / 2", "empty.test", "dws domain rm empty.test", "not scheduled")
         eventually(lambda: console.all("#live.good"), "the dashboard is live")
         console.click("Files")
         assert "Servers alive" not in console.text

@@ -71,7 +71,7 @@ def s3(visitor: Host, gateway: Host, key: dict[str, str], name: str, flags: str 
 
 def findings(host: Host) -> list[str]:
     report = json.loads(host.attempt("dws doctor --json").stdout)
-    return [finding["code"] for finding in report["problems"] + report["notices"]]
+    return [it["code"] for it in report["problems"] + report["notices"] if it["code"] != "backup-none"]
 
 
 def installed_state(host: Host) -> str:
@@ -157,7 +157,7 @@ def use_s3_and_console(first: Host, visitor: Host, token: str) -> None:
     # These need a directory and a child process, which the unit's sandbox must allow.
     visitor.run("""printf '{"files": [{"path": "/index.html", "size": 3}]}\\nnew' > deploy-body""")
     assert call("deploys?site=/www&preview=true", "--data-binary @deploy-body")["is_new"]
-    assert [notice["code"] for notice in call("doctor")["notices"]] == ["single-copy"]
+    assert [notice["code"] for notice in call("doctor")["notices"]] == ["single-copy", "backup-none"]
     [domain] = call("site?site=/www")["domains"]
     assert (domain["url"], domain["certificate"]["state"]) == (f"https://{DOMAIN}/", "valid")
 

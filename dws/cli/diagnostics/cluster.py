@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from dws.cli import exits, output, released
+from dws.cli.diagnostics.backup_survey import BackupSurvey, survey_backups
 from dws.cli.session import Session, client_command
 from dws.diagnostics.app_summary import AppSummary, summarize_apps
 from dws.diagnostics.doctor import is_emptied
@@ -59,7 +60,7 @@ Examples:
 @click.option("-w", "--watch", is_flag=True, help="Refresh every second. With --json, print JSON Lines.")
 @client_command
 def status(session: Session, /, watch: bool) -> int:
-    """Show the cluster's pages, copies and servers.
+    """Show the cluster's pages, servers and last backup.
 
     The `free` column is the space available for uploads: the free disk space or the remaining quota, minus a
     reserve (free_reserve, 5 % by default).
@@ -71,16 +72,17 @@ def status(session: Session, /, watch: bool) -> int:
         return StatusWatch(session).run()
     with session.client() as client:
         status, relay = client.status(), client.relay
-    session.print_result(_status_json(status, relay), status_text(status, relay))
+        backups = survey_backups(client, status)
+    session.print_result(_status_json(status, relay, backups), status_text(status, relay, backups.text))
     return exits.OK
 
 
-def _status_json(status: ClusterStatus, relay: str) -> dict[str, Any]:
+def _status_json(status: ClusterStatus, relay: str, backups: BackupSurvey) -> dict[str, Any]:
     plain: dict[str, Any] = to_plain(status)
-    return plain | {"relay": relay}
+    return plain | {"relay": relay, "backup": to_plain(backups.health)}
 
 
-def status_text(status: ClusterStatus, relay: str = "") -> str:
+def status_text(status: ClusterStatus, relay: str = "", backup_text: str = "") -> str:
     """Format the report of `dws status`. `relay` is the balancer that forwarded the request, if any."""
     states = [server.state for server in status.servers]
     apps = summarize_apps(status.apps)
@@ -94,6 +96,7 @@ def status_text(status: ClusterStatus, relay: str = "") -> str:
             f" {status.open_batches:,} uploads open, {status.garbage:,} obsolete copies to delete",
             f"servers   {summary}",
             *(f"version   {line}" for line in _versions_text(status)),
+            *([f"backup    {output.printable(backup_text)}"] if backup_text else []),
             *([f"balancers {balancers}"] if (balancers := _balancers_text(status)) else []),
             *([f"etcd      {etcd}"] if (etcd := etcd_summary(status.etcd)) else []),
             *([f"relay     {relay_text(status.balancers, relay)}"] if relay else []),
@@ -413,9 +416,10 @@ class StatusWatch:
             self._replied_at = self._clock()
         except DwsError as error:
             return self._error_report(error)
+        backups = survey_backups(client, self._last)
         if self._session.json:
-            return output.to_json(_status_json(self._last, client.relay))
-        return f"{self._session.balancer}\n{status_text(self._last, client.relay)}"
+            return output.to_json(_status_json(self._last, client.relay, backups))
+        return f"{self._session.balancer}\n{status_text(self._last, client.relay, backups.text)}"
 
     def _error_report(self, error: DwsError) -> str:
         since = self._clock() - (self._started_at if self._replied_at is None else self._replied_at)

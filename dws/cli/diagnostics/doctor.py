@@ -16,6 +16,7 @@ import click
 
 from dws.cli import exits, output
 from dws.cli.diagnostics import app_findings, release_findings, tenancy_findings
+from dws.cli.diagnostics.backup_survey import survey_backups
 from dws.cli.diagnostics.host_survey import survey_hosts
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
@@ -56,8 +57,8 @@ def doctor(session: Session, /) -> int:
     """Check the cluster for problems and suggest how to fix them.
 
     Requests the status from the balancer twice, and connects from this host to each web server and its HTTP
-    endpoint. Also checks the `_headers` and `_redirects` files of sites, and buckets, access keys and
-    domains. With the key file, it checks each host of `dws host run` too.
+    endpoint. Also checks the `_headers` and `_redirects` files of sites, buckets, access keys, domains and
+    the last backup. With the key file, it checks each host of `dws host run` too.
     """
     with session.client() as client, ProgressBar("doctor"):
         first = _first_status(session, client)
@@ -70,6 +71,7 @@ def doctor(session: Session, /) -> int:
         seen = Observations(
             first, last, probes, balancers, session.key is not None, _hidden_pages(client, last),
             client.relay, clock_s, _site_findings(session, last), hosts.on_hosts, hosts.findings,
+            survey_backups(client, last).findings,
         )  # fmt: skip
     found = examine(seen)
     if hosts.snapshot is not None:

@@ -27,6 +27,7 @@ ROUTES: Final[dict[str, dict[str, Handler]]] = {
     "/api/certificate-retries": {"POST": sites.retry_certificate},
     "/api/keys": {"GET": access.list_keys, "POST": access.create_key, "DELETE": access.revoke_key},
     "/api/audit": {"GET": access.audit_log},
+    "/api/backup": {"GET": cluster.backup},
     "/api/doctor": {"GET": cluster.doctor},
     "/api/events": {"GET": cluster.events},
 }

@@ -20,6 +20,7 @@ from prometheus_client.core import (
     Metric,
 )
 
+from dws.diagnostics.backup_health import BackupHealth, BackupState
 from dws.diagnostics.doctor_etcd import spare_failures
 from dws.gateway.metrics.exposition import render
 from dws.http.monitoring.buckets import BucketSize
@@ -127,6 +128,7 @@ def exposition(
     certificate_end_s: float | None = None,
     buckets: Sequence[BucketSize] = (),
     certificates: Sequence[CertificateInfo] = (),
+    backups: BackupHealth | None = None,
 ) -> bytes:
     """Render all metrics as Prometheus text. `status` is None if the balancer did not reply."""
     text = "1 if the balancer responded to this scrape."
@@ -139,6 +141,7 @@ def exposition(
         *_node_metrics(stats),
         _certificate_metric(stats, gateway, certificate_end_s),
         *_host_certificate_metrics(certificates),
+        *(_backup_metrics(backups) if backups else ()),
         *(ProcessCollector(registry=None).collect() if redirects.workers == 1 else _worker_metrics()),
     ]
     return render(families)
@@ -155,6 +158,22 @@ def _host_certificate_metrics(infos: Sequence[CertificateInfo]) -> Iterator[Metr
         if info.certificate is not None:
             expiries.add_metric([info.host], info.certificate.not_after)
     yield from (states, expiries)
+
+
+def _backup_metrics(health: BackupHealth) -> Iterator[Metric]:
+    """Yield the state and the times of the backups. Metrics may be public, so they include no text."""
+    text = "1 for the current state of the cluster's backups, 0 for the other states."
+    states = GaugeMetricFamily("dws_backup_state", text, labels=["state"])
+    _add_states(states, [], BackupState, health.state)
+    yield states
+    text = "1 if the cluster has a backup schedule. The other backup metrics then ignore manual backups."
+    yield GaugeMetricFamily("dws_backup_scheduled", text, float(health.is_scheduled))
+    for name, backup, run in (
+        ("dws_backup_last_run_timestamp_seconds", "last backup", health.last),
+        ("dws_backup_last_success_timestamp_seconds", "last successful backup", health.last_good),
+    ):
+        text = f"Unix time at which the {backup} ended, or 0."
+        yield GaugeMetricFamily(name, text, run.finished_at if run else 0)
 
 
 def _worker_metrics() -> Iterator[Metric]:

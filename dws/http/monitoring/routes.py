@@ -17,6 +17,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
+from dws.diagnostics.backup_health import HEALTH_PAGES, BackupHealth, backup_health, can_report_backups
 from dws.errors import DwsError, Unreachable
 from dws.http.monitoring.buckets import BucketSize, query_bucket_sizes
 from dws.http.monitoring.counters import GatewayStats
@@ -32,6 +33,8 @@ from dws.protocol.messages import (
     NodeStatsAre,
     RecentChoice,
     ServerStatus,
+    Stat,
+    Stated,
     Status,
     Usage,
     to_plain,
@@ -83,6 +86,7 @@ class StatsSnapshot(Struct):
     stats: list[NodeStatsAre]
     buckets: list[BucketSize]
     certificates: list[CertificateInfo]
+    backups: BackupHealth | None
 
 
 class MonitoringRoutes:
@@ -177,10 +181,24 @@ class MonitoringRoutes:
         self._hide_private_sites(stats, config)
         buckets = await query_bucket_sizes(self._ask_balancer, config) if config else []
         stats += [balancer] if balancer else []
+        backups = await self._query_backups(status)
         self._snapshot = StatsSnapshot(
-            time.monotonic(), status, stats, buckets, await self._query_certificates()
+            time.monotonic(), status, stats, buckets, await self._query_certificates(), backups
         )
         return self._snapshot
+
+    async def _query_backups(self, status: ClusterStatus) -> BackupHealth | None:
+        """Return the health of the backups. The status is still shown if their records cannot be read."""
+        if not can_report_backups(status):
+            return None
+        try:
+            reply = await self._ask_balancer(Stat(list(HEALTH_PAGES)))
+        except DwsError as error:
+            reply = error
+        if isinstance(reply, Stated):
+            return backup_health(status, reply.pages, time.time())
+        _log.debug("the metrics lack the backups: %s", reply)
+        return None
 
     async def _query_certificates(self) -> list[CertificateInfo]:
         """Return the states of the certificates. The status is still shown if they cannot be read."""
@@ -198,7 +216,7 @@ class MonitoringRoutes:
         for each in stats:
             each.sites = each.sites and [traffic for traffic in each.sites if traffic[0] in shown]
 
-    async def _ask_balancer(self, request: Status | Usage) -> object:
+    async def _ask_balancer(self, request: Stat | Status | Usage) -> object:
         return await self._calls.ask(self._balancer, request, _QUERY_TIMEOUT_S)
 
     async def _query_status(self) -> ClusterStatus:
@@ -351,8 +369,9 @@ class MonitoringRoutes:
             snapshot = None
         status, stats = (snapshot.status, snapshot.stats) if snapshot else (None, [])
         buckets, certificates = (snapshot.buckets, snapshot.certificates) if snapshot else ([], [])
+        backups = snapshot.backups if snapshot else None
         body = exposition(
-            status, stats, self.name, self.redirects, self.certificate_end_s, buckets, certificates
+            status, stats, self.name, self.redirects, self.certificate_end_s, buckets, certificates, backups
         )
         request.response_bytes(200, [*_FRESH, ("content-type", CONTENT_TYPE)], body + more)
 

@@ -29,13 +29,15 @@ INODES = 'dws_server_inodes{server="web-1"}'
 FREE_INODES = 'dws_server_free_inodes{server="web-1"}'
 FULL_IN = 'dws_server_full_in_seconds{server="web-1"}'
 S3_OK = 'dws_s3_requests_total{operation="GetObject",status="200"}'
+BACKUP = 'dws_backup_state{state="ok"}'
+SCHEDULED = "dws_backup_scheduled{}"
 #: The value of each gauge, and the increase per minute of each counter.
 HEALTHY = {
     "up{}": 1, "dws_balancer_up{}": 1, "dws_shared_log_trouble{}": 0, "dws_copies_wanted{}": 2,
     'dws_server_stored_bytes{server="web-1"}': 89, FREE: 11, ALIVE: 1, AWAY: 0, NO_COPY: 0, ONE_COPY: 0,
     END: 22 * DAY_S, CLOCK: -1, HOST: 1, FRONT_END: 0, MEMBER: 0, ETCD_SIZE: 80,
     ETCD_SIZE.replace("size", "quota"): 100, INODES: 100, FREE_INODES: 10, FULL_IN: 7 * DAY_S,
-    "dws_refused_upload_bytes{}": 0, S3_OK: 100,
+    "dws_refused_upload_bytes{}": 0, S3_OK: 100, BACKUP: 1, SCHEDULED: 1,
 }  # fmt: skip
 #: What two gateways tell otherwise than of a healthy cluster → all alerts, and how many of each.
 CASES: list[tuple[dict[str, int], dict[str, int]]] = [
@@ -74,6 +76,12 @@ CASES: list[tuple[dict[str, int], dict[str, int]]] = [
     ({"dws_refused_upload_bytes{}": 5}, {"DwsUploadsRefused": 1}),
     ({S3_OK.replace("200", "503"): 6}, {"DwsS3Errors": 2}),
     ({S3_OK.replace("200", status): 5 for status in ("404", "500", "501")}, {}),
+    ({BACKUP.replace("ok", "failed"): 1}, {"DwsBackupFailed": 1}),
+    ({BACKUP.replace("ok", "overdue"): 1}, {"DwsBackupOverdue": 1}),
+    ({BACKUP.replace("ok", "failed"): 1, SCHEDULED: 0}, {"DwsManualBackupStale": 1}),
+    ({BACKUP.replace("ok", "old"): 1, SCHEDULED: 0}, {"DwsManualBackupStale": 1}),
+    ({BACKUP.replace("ok", "none"): 1, BACKUP.replace("ok", "old"): 0, SCHEDULED: 0}, {}),
+    ({BACKUP.replace("ok", it): int(it == "pending") for it in ("pending", "failed", "overdue")}, {}),
 ]
 
 

@@ -1,13 +1,14 @@
-// The findings of `dws doctor`, above the dashboard that the gateways also serve.
+// The findings of `dws doctor` and the last backup, above the dashboard that the gateways also serve.
 
 import {get} from "../api.js";
 import {dws} from "../commands.js";
 import {$} from "../dashboard/dom.js";
 import {startDashboard} from "../dashboard/feed.js";
+import {bytes, many} from "../dashboard/format.js";
 import {EventStream} from "../event_stream.js";
 import {emptyState, loader} from "../lists.js";
-import {button, card, command, el, fill, heading, note, pill, text} from "../ui.js";
-import {exactDate} from "../wording.js";
+import {button, card, command, details, el, fill, heading, note, pill, text} from "../ui.js";
+import {date, exactDate} from "../wording.js";
 
 export function clusterPage({signal}) {
   const stop = startDashboard(query => new EventStream(`/api/events${query}`));
@@ -16,8 +17,32 @@ export function clusterPage({signal}) {
     stop();
     $("live-panels").hidden = true;
   });
-  const content = el("div"), check = () => fill(content, loader(() => get("doctor"), findings));
-  return [heading("Cluster"), card("Health", button("Check again", check), check(), command(dws("doctor")))];
+  const health = el("div"), backup = el("div");
+  const check = () => {
+    fill(health, loader(() => get("doctor"), findings));
+    fill(backup, loader(() => get("backup"), lastBackup));
+  };
+  check();
+  return [
+    heading("Cluster"),
+    card("Health", button("Check again", check), health, command(dws("doctor"))),
+    card("Backup", null, backup, command(dws("status"))),
+  ];
+}
+
+const BACKUP_TONES = {ok: "good", failed: "bad", overdue: "bad"};
+
+function lastBackup({backup}) {
+  if (!backup) return emptyState("The balancer cannot report on backups. It is older than dws 0.5.0, or it cannot reach etcd.");
+  const good = backup.last_good;
+  return [
+    el("div", {class: "finding"}, pill(backup.state, BACKUP_TONES[backup.state] ?? "warn"), text(backup.text)),
+    details([
+      ["Last success", good ? date(good.finished_at) : "never"],
+      good && ["Contents", `${many(good.pages, "page", "pages")}, ${bytes(good.size_bytes)}`],
+      ["Next backup", backup.is_scheduled ? `due on ${date(backup.due_at)}` : "not scheduled"],
+    ]),
+  ];
 }
 
 const findings = ({problems, notices}) => [

@@ -1,0 +1,44 @@
+"""What `dws status` and `dws doctor` can find out about the cluster's backups. A read key is enough."""
+
+import time
+from typing import TYPE_CHECKING, NamedTuple
+
+from dws.diagnostics.backup_health import (
+    HEALTH_PAGES,
+    BackupHealth,
+    backup_findings,
+    backup_health,
+    can_report_backups,
+)
+from dws.diagnostics.findings import Finding, notice
+from dws.errors import DwsError
+from dws.protocol.messages import ClusterStatus
+
+if TYPE_CHECKING:
+    from dws.sdk.client import Client
+
+
+class BackupSurvey(NamedTuple):
+    """The health of the backups, or the error that hides it. An older cluster reports neither."""
+
+    health: BackupHealth | None = None
+    error: str = ""
+
+    @property
+    def text(self) -> str:
+        return self.health.text if self.health else self.error
+
+    @property
+    def findings(self) -> list[Finding]:
+        if self.error:
+            return [notice("backup-unchecked", "cluster", self.error, "run `dws doctor` again")]
+        return list(backup_findings(self.health)) if self.health else []
+
+
+def survey_backups(client: "Client", status: ClusterStatus) -> BackupSurvey:
+    if not can_report_backups(status):
+        return BackupSurvey()
+    try:
+        return BackupSurvey(backup_health(status, client.stat(HEALTH_PAGES), time.time()))
+    except DwsError as error:
+        return BackupSurvey(error=f"the backups were not checked: {error}")
