@@ -9,6 +9,7 @@ from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from typing import Final
 
 from dws.primitives.units import is_plain_number, parse_period
+from dws.tenancy.backup_schedule import DailyTime
 
 _TICK: Final = timedelta(microseconds=1)
 _EXAMPLES: Final = "10m, '2h ago', 18:00, 'yesterday 18:00' or '2026-12-24 18:00 UTC'"
@@ -39,6 +40,17 @@ def parse_moment(text: str, now: float) -> float:
     if at < 0:
         raise ValueError(f"{text!r} is before the year 1970")
     return at
+
+
+def parse_daily_time(text: str, now: float) -> DailyTime:
+    """Parse a time of day, which is in UTC unless a zone follows. Raise ValueError with the cause."""
+    match = re.fullmatch(_CALENDAR, " ".join(text.split()))
+    if not match or not match["hour"] or match["day"] or int(match["second"] or 0):
+        raise ValueError(f"{text!r} is not a time of day, such as 03:00 or '03:00 Europe/Berlin'")
+    zone = _zone(match["zone"] or "UTC")
+    offset = datetime.fromtimestamp(now, zone).utcoffset() or timedelta()
+    name = "" if isinstance(zone, timezone) else str(zone)
+    return DailyTime(int(match["hour"]), int(match["minute"]), name, int(offset.total_seconds()))
 
 
 def _rounded_up(at: float) -> datetime:

@@ -44,6 +44,7 @@ _SECTIONS: Final = {
         "history": ("versions.history", "List the versions and removals of a page or folder, or purge them."),
         "undo": ("versions.undo", "Bring a page or folder back to an earlier time."),
         "backup": ("backups.backup", "Back up every page of a running cluster."),
+        "backup-schedule": ("backups.schedule", "Make the cluster back itself up every day."),
         "restore": ("backups.restore", "Restore pages from a backup."),
     },
     "Setup and operation": {

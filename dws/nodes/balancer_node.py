@@ -35,10 +35,12 @@ from dws.nodes.front_end_keeper import FrontEndKeeper
 from dws.nodes.map_writer import MapWriter
 from dws.nodes.process_stats import ProcessStats
 from dws.nodes.reactor_calls import reactor_calls
+from dws.protocol.addresses import is_wildcard
 from dws.protocol.config import Config
 from dws.protocol.effects import Answer, Log
 from dws.protocol.limits import FRAME_MAX_BYTES
 from dws.protocol.messages import FRONT_END_TOPIC, encode
+from dws.protocol.names import BACKUP_KEY_PAGE
 from dws.runtime.endpoints import (
     SERVERS_OFFSET,
     announce,
@@ -55,6 +57,7 @@ from patterns.zeromq.service import Service
 from patterns.zeromq.sockets import make_context, make_socket
 
 if TYPE_CHECKING:
+    from dws.nodes.backup_launcher import BackupLauncher
     from dws.nodes.recording import RecordSettings
     from dws.recording.recorder import Recorder
 
@@ -207,6 +210,7 @@ class BalancerNode:
         """The socket and process counters, for status reports."""
         self._links: dict[int, _Link] = {}
         self._keeper = FrontEndKeeper(settings.data, self.front, self._calls, time.monotonic())
+        self._backups: BackupLauncher | None = None
         self._log = make_log(self._context, self.handle, used, self.endpoint)
         self.front.log_refusal = self._log.refusal
         self._reactor.add(self._beats, self._drain_beats, config.round_beats, is_told=True)
@@ -275,6 +279,8 @@ class BalancerNode:
         try:
             self._log.close()
         finally:
+            if self._backups is not None:
+                self._backups.close()
             if self._map_writer is not None:
                 self._map_writer.close()
             for number in list(self._links):
@@ -355,9 +361,23 @@ class BalancerNode:
                 self._perform_by[type(step)](step)
             self.handle(Tick(time.time()))
             self._keeper.poll(now)
+            self._poll_backups(now)
             self.on_tick(now)
         if self._map_writer is not None:
             self._map_writer.on_round(now)
+
+    def _poll_backups(self, now: float) -> None:
+        """Run the backup schedule while leading. A cluster without a backup key never loads that code."""
+        if not isinstance(self.machine, Balancer):
+            return
+        if self._backups is None and BACKUP_KEY_PAGE in self.machine.catalog.pages:
+            from dws.nodes.backup_launcher import BackupLauncher
+
+            own = self._settings
+            address = Address("127.0.0.1" if is_wildcard(own.bind) else own.bind, own.port).endpoint
+            self._backups = BackupLauncher(own.name, address, own.data, own.keys, self._security.keyring)
+        if self._backups is not None:
+            self._backups.poll(self.machine.catalog, self.cluster, now)
 
     def _wake_at(self) -> float:
         wake_at = self.machine.wake_at()

@@ -14,7 +14,7 @@ from dws.protocol.names import BACKUP_PREFIX
 
 SCHEDULE_PAGE: Final = f"{BACKUP_PREFIX}schedule"
 REQUEST_PAGE: Final = f"{BACKUP_PREFIX}request"
-RUN_PAGE: Final = f"{BACKUP_PREFIX}runs/attempt"
+RUN_PAGE: Final = f"{BACKUP_PREFIX}run"
 #: The pages that `ScheduleState.of` takes, in its order.
 STATE_PAGES: Final = (SCHEDULE_PAGE, REQUEST_PAGE, RUN_PAGE)
 
@@ -52,7 +52,7 @@ class DailyTime(Struct, frozen=True):
         fixed = timezone(timedelta(seconds=self.offset_s))
         if not self.zone:
             return fixed
-        # Imported late, because every balancer imports this module.
+        # Imported late, because few schedules name a zone.
         from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
         try:
@@ -129,7 +129,9 @@ class ScheduleState(Struct, frozen=True):
     @classmethod
     def of(cls, cluster: bytes, schedule: Record | None, request: Record | None, run: Record | None) -> Self:
         version = schedule.version if schedule else ABSENT
-        return cls(schedule_of(schedule, cluster), version, *_decoded(request, RunOptions), *_decoded(run, Run))
+        return cls(
+            schedule_of(schedule, cluster), version, *_decoded(request, RunOptions), *_decoded(run, Run)
+        )
 
     @property
     def last_run(self) -> Run | None:

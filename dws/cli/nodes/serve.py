@@ -303,6 +303,17 @@ def acme_client(settings: str, log_level: str, lifeline: int | None) -> None:
     serve_sessions(decode_argument(settings, HttpsSettings))
 
 
+@serve.command("backup-worker", hidden=True)
+@_child_options
+def backup_worker(settings: str, log_level: str, lifeline: int | None) -> None:
+    """Make one scheduled backup. The leading balancer starts this when a backup is due."""
+    _prepare_process(log_level, lifeline)
+    from dws.backup.schedule.worker import carry_out
+    from dws.nodes.backup_launcher import WorkerSettings
+
+    carry_out(decode_argument(settings, WorkerSettings))
+
+
 @serve.command("http-worker", hidden=True)
 @click.argument("role", type=click.Choice(["gateway", "http", "s3"]))
 @click.argument("worker")

@@ -1,0 +1,125 @@
+"""Reading, setting and ending the backup schedule, and requesting a backup. Each change is audited."""
+
+import os
+import time
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from dws.balancer.backup_scheduler import PAUSE_MAX_S, is_resumed
+from dws.errors import (
+    Conflict,
+    ErrorReason,
+    NotConfigured,
+    Refused,
+    TimedOut,
+    TryAgain,
+    Unreachable,
+)
+from dws.primitives.versions import is_at_least
+from dws.protocol.messages import ANY, ClusterStatus
+from dws.sdk.audited import put_audited
+from dws.sdk.client import Client, calls_of
+from dws.sdk.transport.thread_runner import complete
+from dws.tenancy.audit import AuditEntry
+from dws.tenancy.backup_schedule import (
+    REQUEST_PAGE,
+    SCHEDULE_PAGE,
+    STATE_PAGES,
+    BackupSchedule,
+    Run,
+    RunOptions,
+    ScheduleState,
+    extra_of,
+)
+
+_POLL_S: Final = 0.25
+#: How long a caller waits while no backup is seen running.
+_PATIENCE_S: Final = PAUSE_MAX_S + 120.0
+
+
+def read_state(client: Client, cluster: bytes = b"") -> ScheduleState:
+    """Return the schedule, the request and the latest run. Passing the cluster's id saves a request."""
+    records = [page.record if page else None for page in client.stat(STATE_PAGES)]
+    return ScheduleState.of(cluster or client.status().cluster, *records)
+
+
+def require_schedule(state: ScheduleState) -> BackupSchedule:
+    """Return the schedule, or raise NotConfigured."""
+    if state.schedule is None:
+        raise NotConfigured(
+            "this cluster has no backup schedule; create one with `dws backup-schedule set s3://BUCKET/PREFIX`"
+        )
+    return state.schedule
+
+
+def check_balancers(status: ClusterStatus) -> None:
+    """Raise Refused if a balancer that leads, or may lead later, would ignore a schedule."""
+    versions = {it.name: it.dws_version for it in status.balancers} or {"the balancer": status.dws_version}
+    if old := [name for name, version in versions.items() if not is_at_least(version, (0, 5))]:
+        raise Refused(
+            f"scheduled backups need dws 0.5.0 or later on every balancer; first upgrade {', '.join(old)}",
+            reason=ErrorReason.OLD_NODE,
+        )
+
+
+def store_schedule(client: Client, schedule: BackupSchedule, sealed_access: bytes) -> None:
+    """Replace the schedule. The leading balancer then starts a backup."""
+    entry = _entry("set", schedule, str(schedule))
+    _store(client, SCHEDULE_PAGE, sealed_access, extra_of(schedule), ANY, entry)
+
+
+def end_schedule(client: Client) -> BackupSchedule | None:
+    """Turn the schedule off, and drop its credentials. Return it, or None if there was none."""
+    state = read_state(client)
+    if state.schedule is not None:
+        # The page stays, because a rebuild of the catalog can bring a removed page back.
+        _store(client, SCHEDULE_PAGE, b"", {}, state.schedule_version, _entry("off", state.schedule))
+    return state.schedule
+
+
+def run_now(client: Client, options: RunOptions, on_start: Callable[[Run], None]) -> Run:
+    """Have the cluster make a backup, after any that is running. Return the run when it has ended."""
+    state = read_state(client)
+    schedule = require_schedule(state)
+    if other := state.waiting_request:
+        options = RunOptions(options.force_prune or other.force_prune, options.verify or other.verify)
+    entry = _entry(
+        "run", schedule, ("--force-prune " * options.force_prune + "--verify" * options.verify).strip()
+    )
+    # A page with unchanged content would keep its version.
+    _store(client, REQUEST_PAGE, os.urandom(16), extra_of(options), state.request_version, entry)
+    return _await_run(client, schedule, read_state(client, schedule.cluster).request_version, on_start)
+
+
+def _await_run(
+    client: Client, schedule: BackupSchedule, request_version: int, on_start: Callable[[Run], None]
+) -> Run:
+    reported, give_up_at, cause = None, time.monotonic() + _PATIENCE_S, ""
+    while time.monotonic() < give_up_at:
+        time.sleep(_POLL_S)
+        try:
+            state, cause = read_state(client, schedule.cluster), "the leading balancer's log has the cause"
+        except (Unreachable, TimedOut, TryAgain) as error:
+            cause = str(error)  # another balancer may be taking over
+            continue
+        if state.schedule != schedule:
+            raise Conflict("the backup was cancelled, because the schedule was changed or turned off")
+        run = state.last_run
+        if run and not run.ended_at:
+            give_up_at = time.monotonic() + _PATIENCE_S
+            if run != reported:
+                on_start(reported := run)
+        elif run and run.request_version >= request_version and not is_resumed(run):
+            return run
+    raise TimedOut(f"the backup is still requested, but has not run for {_PATIENCE_S:.0f} s; {cause}")
+
+
+def _entry(command: str, schedule: BackupSchedule, detail: str = "") -> AuditEntry:
+    return AuditEntry(time.time(), "", f"backup-schedule {command}", schedule.target, detail)
+
+
+def _store(
+    client: Client, page: str, content: bytes, extra: Mapping[str, str], version: int, entry: AuditEntry
+) -> None:
+    calls = calls_of(client)
+    complete(put_audited(calls, {page: content}, entry, conditions={page: version}, extras={page: extra}))

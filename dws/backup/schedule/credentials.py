@@ -1,0 +1,42 @@
+"""The content of the schedule's page: the store's address and credentials, tied to the schedule.
+
+Admin keys can read and write that page. Its content is therefore encrypted and authenticated with a key that
+only the key file provides, and repeats the schedule. An admin key can neither read the credentials, nor send
+the hosts to another address, nor shorten the retention. A cluster without keys has nothing to encrypt with.
+"""
+
+import msgspec
+from blake3 import blake3
+from nacl.exceptions import CryptoError
+from nacl.secret import SecretBox
+
+from dws.auth.keys import ClusterKeys
+from dws.backup.stores.s3_access import S3Access
+from dws.errors import ConfigError
+from dws.tenancy.backup_schedule import BackupSchedule
+
+
+def seal_access(schedule: BackupSchedule, access: S3Access, keys: ClusterKeys | None) -> bytes:
+    """Return the content of a schedule's page."""
+    document = msgspec.json.encode((schedule, access))
+    return bytes(_box(keys).encrypt(document)) if keys else document
+
+
+def unseal_access(schedule: BackupSchedule, content: bytes, keys: ClusterKeys | None) -> S3Access:
+    """Return the access to a schedule's target. Raise ConfigError unless `seal_access` made the content."""
+    refusal = ConfigError(
+        "the backup schedule was not made with this cluster's key file; run `dws backup-schedule set` again"
+    )
+    try:
+        document = _box(keys).decrypt(content) if keys else content
+        sealed_for, access = msgspec.json.decode(document, type=tuple[BackupSchedule, S3Access])
+    except (CryptoError, ValueError, msgspec.DecodeError):
+        raise refusal from None
+    if sealed_for != schedule:
+        raise refusal
+    return access
+
+
+def _box(keys: ClusterKeys) -> SecretBox:
+    # A rotation keeps the identity.
+    return SecretBox(blake3(keys.identity.secret, derive_key_context="dws backup schedule 1").digest())

@@ -1,0 +1,196 @@
+"""The `dws backup-schedule` commands, which make the cluster back itself up every day."""
+
+import time
+from typing import Any, Final
+
+import click
+from msgspec.structs import replace
+
+from dws.auth.keys import ClusterKeys
+from dws.backup.schedule import control
+from dws.backup.stores.s3_access import S3Access, S3Location
+from dws.balancer.backup_scheduler import next_start
+from dws.cli import exits, output
+from dws.cli.moments import parse_daily_time
+from dws.cli.session import Decorator, Session, client_command
+from dws.errors import ConfigError, NotAllowed
+from dws.runtime.optional_dependencies import has_backups, how_to_install
+from dws.tenancy.backup_schedule import BackupSchedule, DailyTime, Run, RunOptions
+
+_DEFAULT: Final = BackupSchedule(
+    "", DailyTime(3, 0), keep_daily=7, keep_weekly=4, keep_monthly=12, set_at=0.0, cluster=b""
+)
+
+
+@click.group(
+    "backup-schedule",
+    epilog="""\b
+Examples:
+  dws backup-schedule set s3://backups/dws    back up now, and then every day
+  dws backup-schedule show                    show the schedule and the last run
+  dws backup-schedule run                     back up now, and wait for the result
+""",
+)
+def backup_schedule() -> None:
+    """Make the cluster back itself up every day.
+
+    The host of the leading balancer runs each backup. If that host dies, the next leader resumes the backup.
+    """
+
+
+def _keep_option(flag: str, periods: str, default: int, least: int = 0) -> Decorator:
+    text = f"Keep the newest backup of each of N {periods}.  [default: {default}]"
+    return click.option(flag, metavar="N", type=click.IntRange(least, 10_000), help=text)
+
+
+@backup_schedule.command(
+    "set",
+    epilog="""\b
+Examples:
+  dws backup-schedule set s3://backups/dws
+  dws backup-schedule set s3://backups/dws --at '01:30 Europe/Berlin' --keep-monthly 24
+""",
+)
+@click.argument("target")
+@click.option(
+    "--at",
+    metavar="TIME",
+    type=lambda text: parse_daily_time(text, time.time()),
+    help=f"The time of day, in UTC unless a time zone follows.  [default: {_DEFAULT.at}]",
+)
+@_keep_option("--keep-daily", "days", _DEFAULT.keep_daily, least=1)
+@_keep_option("--keep-weekly", "weeks", _DEFAULT.keep_weekly)
+@_keep_option("--keep-monthly", "months", _DEFAULT.keep_monthly)
+@client_command
+def set_schedule(session: Session, /, target: str, **options: Any) -> None:
+    """Set or change the schedule, and start a backup.
+
+    TARGET is s3://BUCKET/PREFIX. The store's address and credentials come from the AWS_ variables. They are
+    tested, and then stored in the cluster, encrypted with its key file. Run this command where that file is,
+    after `dws backup-key`. When you change a schedule, the options that you leave out keep their values.
+    """
+    location, keys = _location(target), _key_file(session)
+    if not has_backups():
+        raise ConfigError(how_to_install())
+    from dws.backup.schedule.target import checked_access
+
+    access = S3Access.from_environment()
+    given = {name: value for name, value in options.items() if value is not None}
+    with session.client() as client:
+        status = client.status()
+        control.check_balancers(status)
+        before = control.read_state(client, status.cluster).schedule or _DEFAULT
+        schedule = replace(before, target=str(location), set_at=time.time(), cluster=status.cluster, **given)
+        control.store_schedule(client, schedule, checked_access(client, schedule, access, keys))
+    session.print_result(_schedule_json(schedule), _schedule_text(schedule))
+    output.say("a backup starts now; `dws backup-schedule show` shows its result")
+    if keys is None:
+        output.warn(
+            "this cluster has no keys, so anyone who can connect to it can read the store's credentials"
+        )
+
+
+@backup_schedule.command(epilog="\b\nExamples:\n  dws backup-schedule show\n")
+@client_command
+def show(session: Session, /) -> None:
+    """Show the schedule, the last run and the time of the next one."""
+    with session.client() as client:
+        state = control.read_state(client)
+    schedule, last = control.require_schedule(state), state.last_run
+    lines = [_schedule_text(schedule)]
+    if last:
+        lines.append(f"last run: {_run_text(last)}")
+    next_at = max(next_start(state), time.time())
+    lines.append(f"next run: {output.time_text(next_at)} UTC")
+    document = _schedule_json(schedule) | {"last_run": _run_json(last) if last else None, "next_at": next_at}
+    session.print_result(document, "\n".join(lines))
+
+
+@backup_schedule.command(epilog="\b\nExamples:\n  dws backup-schedule off\n")
+@client_command
+def off(session: Session, /) -> None:
+    """End the schedule, stop its running backup, and forget the credentials. The backups stay."""
+    with session.client() as client:
+        ended = control.end_schedule(client)
+    text = f"the schedule is off; the backups in {ended.target} stay" if ended else "there is no schedule"
+    session.print_result({"ended": _schedule_json(ended) if ended else None}, output.printable(text))
+
+
+@backup_schedule.command(
+    epilog="""\b
+Examples:
+  dws backup-schedule run
+  dws backup-schedule run --force-prune    after you have removed most pages on purpose
+"""
+)
+@click.option(
+    "--force-prune",
+    is_flag=True,
+    help="Delete old backups even if the new one has lost most pages or has an incomplete site.",
+)
+@click.option("--verify", is_flag=True, help="First verify the checksums of all data already in the store.")
+@client_command
+def run(session: Session, /, force_prune: bool, verify: bool) -> int:
+    """Make the cluster back up now, and wait for the result.
+
+    A backup that is already running finishes first. The backup continues if you interrupt this command.
+    The exit code is 1 if no backup was stored, and 5 if one was stored but has a problem.
+    """
+    with session.client() as client:
+        ended = control.run_now(client, RunOptions(force_prune, verify), lambda it: output.say(_run_text(it)))
+    if session.json or not ended.error:
+        session.print_result(_run_json(ended), _run_text(ended))
+    if not ended.error:
+        return exits.OK
+    output.say(f"dws: error: {_run_text(ended)}")
+    return exits.CONFLICT if ended.backup else exits.FAILED
+
+
+def _location(target: str) -> S3Location:
+    if "://" not in target:
+        raise ConfigError(
+            f"the target must be s3://BUCKET/PREFIX, not {target!r}, because any host may run the backup;"
+            " to back up into a directory, run `dws backup DIR` from cron or a systemd timer"
+        )
+    return S3Location.parse(target)
+
+
+def _key_file(session: Session) -> ClusterKeys | None:
+    keys = ClusterKeys.load(session.keys) if session.keys else None
+    if session.key and (keys is None or keys.identity.public != session.key.server):
+        raise NotAllowed(
+            "setting the backup schedule needs the cluster's key file, not only a client key; run this"
+            " command on a host of the cluster, or pass --keys FILE"
+        )
+    return keys
+
+
+def _schedule_text(schedule: BackupSchedule) -> str:
+    return output.printable(f"the cluster backs up to {schedule.target} {schedule}")
+
+
+def _schedule_json(schedule: BackupSchedule) -> dict[str, object]:
+    return {
+        "target": schedule.target, "at": str(schedule.at), "keep_daily": schedule.keep_daily,
+        "keep_weekly": schedule.keep_weekly, "keep_monthly": schedule.keep_monthly,
+    }  # fmt: skip
+
+
+def _run_text(run: Run) -> str:
+    if not run.ended_at:
+        text = f"a backup has been running on {run.host} since {output.time_text(run.started_at)} UTC"
+    elif run.backup:
+        took = output.duration_text(max(0.0, run.ended_at - run.started_at))
+        text = f"{run.host} stored the backup {run.backup} in {took}"
+    else:
+        text = f"the backup failed on {run.host} at {output.time_text(run.ended_at)} UTC"
+    if run.attempt > 1:
+        text += f" (attempt {run.attempt})"
+    return output.printable(f"{text}: {run.error}" if run.error else text)
+
+
+def _run_json(run: Run) -> dict[str, object]:
+    return {
+        "host": run.host, "attempt": run.attempt, "started_at": run.started_at,
+        "ended_at": run.ended_at or None, "backup": run.backup or None, "error": run.error or None,
+    }  # fmt: skip

@@ -1,0 +1,81 @@
+"""The time of a backup schedule, the protection of its credentials, and the check for old balancers."""
+
+from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from dws.auth.keys import ClusterKeys
+from dws.backup.schedule.control import check_balancers
+from dws.backup.schedule.credentials import seal_access, unseal_access
+from dws.backup.stores.s3_access import S3Access
+from dws.cli.moments import parse_daily_time
+from dws.errors import ConfigError, Refused
+from dws.protocol.messages import BalancerStatus
+from dws.tenancy.backup_schedule import BackupSchedule, DailyTime, extra_of, schedule_of
+
+NOW = datetime(2026, 1, 1, tzinfo=UTC)
+KEYS = ClusterKeys.new(NOW)
+SCHEDULE = BackupSchedule("s3://backups", DailyTime(3, 0), 7, 4, 12, 1.0, b"ours")
+ACCESS = S3Access(access_key_id="the-id", secret_access_key="the-secret")
+
+
+@pytest.mark.parametrize(
+    ("text", "shown", "after", "expected"),
+    [
+        (" 3:00 ", "03:00 UTC", "01-01T03:00", "01-02T03:00"),
+        ("03:00:00z", "03:00 UTC", "01-01T02:59", "01-01T03:00"),
+        ("03:00+05:30", "03:00 UTC+05:30", "01-01T00:00", "01-01T21:30"),
+        ("02:30 europe/berlin", "02:30 Europe/Berlin", "07-01T00:00", "07-01T00:30"),
+        ("02:30 Europe/Berlin", "02:30 Europe/Berlin", "03-28T01:30", "03-29T01:30"),  # the clocks skip it
+        ("02:30 Europe/Berlin", "02:30 Europe/Berlin", "10-25T00:30", "10-26T01:30"),  # the clocks repeat it
+    ],
+)
+def test_daily_time_occurs_once_a_day(text, shown, after, expected):
+    daily = parse_daily_time(text, NOW.timestamp())
+    after, expected = (datetime.fromisoformat(f"2026-{it}Z").timestamp() for it in (after, expected))
+    assert (str(daily), daily.next_after(after)) == (shown, expected)
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("", "not a time of day"), ("3", "not a time of day"), ("today 03:00", "not a time of day"),
+        ("24:00", "00:00 to 23:59"), ("3:00 pm", "24-hour clock"), ("03:00 CST", "ambiguous time zone"),
+    ],
+)  # fmt: skip
+def test_unclear_time_is_refused(text, cause):
+    with pytest.raises(ValueError, match=cause):
+        parse_daily_time(text, 0)
+
+
+def test_host_that_lacks_the_time_zone_uses_the_stored_offset():
+    assert DailyTime(3, 0, "Mars/Olympus", 3600).next_after(0) == 7200
+
+
+def test_schedule_copied_from_another_cluster_is_ignored():
+    page = SimpleNamespace(extra=extra_of(SCHEDULE), version=1)
+    assert (schedule_of(page, b"ours"), schedule_of(page, b"another")) == (SCHEDULE, None)
+
+
+def test_credentials_are_encrypted_and_survive_a_key_rotation():
+    content = seal_access(SCHEDULE, ACCESS, KEYS)
+    assert b"the-" not in content
+    assert unseal_access(SCHEDULE, content, KEYS.rotated(NOW, timedelta())) == ACCESS
+
+
+@pytest.mark.parametrize(
+    ("changes", "sealed_with"),
+    [({"target": "s3://other"}, KEYS), ({"keep_monthly": 0}, KEYS), ({}, None), ({}, ClusterKeys.new(NOW))],
+)
+def test_schedule_written_without_the_key_file_is_refused(changes, sealed_with):
+    with pytest.raises(ConfigError, match="not made with this cluster's key file"):
+        unseal_access(replace(SCHEDULE, **changes), seal_access(SCHEDULE, ACCESS, sealed_with), KEYS)
+
+
+@pytest.mark.parametrize(("peers", "named"), [({}, "the balancer"), ({"a": "0.5.0", "b": "0.4.0"}, "b")])
+def test_schedule_is_refused_while_a_balancer_is_too_old(peers, named):
+    balancers = [BalancerStatus(name, "", "following", dws_version=it) for name, it in peers.items()]
+    with pytest.raises(Refused, match=f"first upgrade {named}$"):
+        check_balancers(SimpleNamespace(balancers=balancers, dws_version=peers.get("a", "0.4.0")))
