@@ -1,0 +1,80 @@
+"""A real MinIO server on loopback, and helpers for using any S3 server as a backup store."""
+
+import os
+import secrets
+import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+
+from dws.backup.stores.s3_access import S3Access
+from dws.backup.stores.s3_client import RetryPolicy, S3Client
+from loadgen.bench.peers import answers
+from tests.acme_server import free_port
+from tests.waiting import until
+
+
+class S3Server(NamedTuple):
+    """A server's address, with one access key."""
+
+    access: S3Access
+
+    @classmethod
+    def at(cls, url: str, key_id: str, secret: str) -> "S3Server":
+        return cls(S3Access(endpoint=url, access_key_id=key_id, secret_access_key=secret))
+
+    @property
+    def environment(self) -> dict[str, str]:
+        """The variables that point a command at this server, whatever the user's own settings are."""
+        return {
+            "AWS_ENDPOINT_URL": self.access.endpoint,
+            "AWS_ENDPOINT_URL_S3": self.access.endpoint,
+            "AWS_ACCESS_KEY_ID": self.access.access_key_id,
+            "AWS_SECRET_ACCESS_KEY": self.access.secret_access_key,
+            "AWS_SESSION_TOKEN": "",
+            "AWS_EC2_METADATA_DISABLED": "true",
+        }
+
+    def client(self, bucket: str) -> closing[S3Client]:
+        return closing(S3Client(bucket, self.access, RetryPolicy()))
+
+    def call(self, bucket: str, operation: str, **parameters: Any) -> dict[str, Any]:
+        with self.client(bucket) as client:
+            return client.call(operation, operation, **parameters)
+
+    def bucket(self, lock_days: int = 0) -> str:
+        """Create a bucket and return its name. With `lock_days`, it has a default compliance retention."""
+        name = f"b{secrets.token_hex(6)}"
+        self.call(name, "create_bucket", ObjectLockEnabledForBucket=bool(lock_days))
+        if lock_days:
+            self.set_retention(name, lock_days)
+        return name
+
+    def set_retention(self, bucket: str, days: int) -> None:
+        rule = {"DefaultRetention": {"Mode": "COMPLIANCE", "Days": days}}
+        settings = {"ObjectLockEnabled": "Enabled", "Rule": rule}
+        self.call(bucket, "put_object_lock_configuration", ObjectLockConfiguration=settings)
+
+
+@contextmanager
+def minio_server(directory: Path) -> Iterator[S3Server]:
+    """Run MinIO and yield it with its root key. Skip the test if MinIO is not installed."""
+    if not shutil.which("minio"):
+        pytest.skip("needs minio (conda-forge: minio-server)")
+    directory.mkdir(exist_ok=True)
+    address, secret = f"127.0.0.1:{free_port()}", secrets.token_hex(16)
+    environment = {
+        "PATH": os.environ["PATH"], "HOME": str(directory), "MINIO_UPDATE": "off", "MINIO_BROWSER": "off",
+        "MINIO_ROOT_USER": "root", "MINIO_ROOT_PASSWORD": secret,
+    }  # fmt: skip
+    command = ["minio", "server", "--quiet", "--address", address, directory / "data"]
+    with subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL) as process:
+        try:
+            until(lambda: answers(f"http://{address}/minio/health/cluster", 200), "MinIO is ready")
+            yield S3Server.at(f"http://{address}", "root", secret)
+        finally:
+            process.kill()
