@@ -19,7 +19,7 @@ from dws.tenancy.backup_schedule import SCHEDULE_PAGE, BackupSchedule, RunOption
 
 #: How long to wait for the store's lock. That of a dead host becomes stale well within this time.
 _LOCK_WAIT_S: Final = 300.0
-_LOCK_POLL_S: Final = 10.0
+_LOCK_POLL_S: Final = 5.0
 
 
 def checked_access(

@@ -17,10 +17,10 @@ from dws.auth.keys import ClusterKeys
 from dws.backup.create import BackupResult
 from dws.backup.results import record_run
 from dws.backup.schedule.control import read_state, require_schedule
+from dws.backup.targets import check_libraries
 from dws.balancer.backup_scheduler import BackUp, RecordFailure, RefreshKey
 from dws.errors import Conflict, DwsError
 from dws.nodes.backup_launcher import WorkerSettings
-from dws.runtime.optional_dependencies import has_backups, how_to_install
 from dws.sdk.client import Client, Progress
 from dws.tenancy.backup_schedule import RUN_PAGE, BackupSchedule, Run, extra_of
 
@@ -89,11 +89,10 @@ def _attempt(
 ) -> BackupResult | str:
     """Make a backup. Return it, or the text of the error."""
     _log.info("starting the backup to %s, attempt %d", schedule.target, run.attempt)
-    if not has_backups():
-        return how_to_install()
-    from dws.backup.schedule.target import back_up_to_target
-
     try:
+        check_libraries()
+        from dws.backup.schedule.target import back_up_to_target
+
         return back_up_to_target(client, schedule, run.options, keys, _Heartbeat())
     except (DwsError, OSError) as error:
         return str(error) or type(error).__name__

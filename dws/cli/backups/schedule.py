@@ -9,12 +9,12 @@ from msgspec.structs import replace
 from dws.auth.keys import ClusterKeys
 from dws.backup.schedule import control
 from dws.backup.stores.s3_access import S3Access, S3Location
+from dws.backup.targets import check_libraries
 from dws.balancer.backup_scheduler import next_start
 from dws.cli import exits, output
 from dws.cli.moments import parse_daily_time
 from dws.cli.session import Decorator, Session, client_command
 from dws.errors import ConfigError, NotAllowed
-from dws.runtime.optional_dependencies import has_backups, how_to_install
 from dws.tenancy.backup_schedule import BackupSchedule, DailyTime, Run, RunOptions
 
 _DEFAULT: Final = BackupSchedule(
@@ -70,8 +70,7 @@ def set_schedule(session: Session, /, target: str, **options: Any) -> None:
     after `dws backup-key`. When you change a schedule, the options that you leave out keep their values.
     """
     location, keys = _location(target), _key_file(session)
-    if not has_backups():
-        raise ConfigError(how_to_install())
+    check_libraries()
     from dws.backup.schedule.target import checked_access
 
     access = S3Access.from_environment()
