@@ -1,4 +1,4 @@
-"""A backup directory: content-addressed page data, and one manifest per backup.
+"""A plain backup directory: content-addressed page data, and one manifest per backup.
 
     DIR/manifests/20261219T205047Z.jsonl    one version per line, between a header and a footer
     DIR/objects/3f/3fa9…                    page content, named by its BLAKE3 digest
@@ -19,20 +19,20 @@ import shutil
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from datetime import UTC, datetime, time, timedelta
 from pathlib import Path
 from typing import BinaryIO, Final, TypeVar
 
 import msgspec
 from blake3 import blake3
-from msgspec import Struct
 
 from dws.access.exposure import guarded_prefix
+from dws.backup.interface import BackupReader, BackupRunning, BackupWriter, Download
+from dws.backup.manifest import BackupEntry, BackupFooter, BackupHeader
+from dws.backup.reporter import Reporter
+from dws.client.download import Page
 from dws.errors import ConfigError, DwsError, IntegrityError
 from dws.primitives.digest_set import DigestSet
 from dws.protocol.limits import MIB
-from dws.protocol.messages import ObjectLock
-from dws.protocol.namespace import DATA
 from dws.stores.atomic_files import write_atomic
 from dws.stores.store_directory import make_private
 from patterns.zeromq.portable import lock_file, sync_path
@@ -42,10 +42,6 @@ FORMAT: Final = 1
 LOCKS_FORMAT: Final = 2
 #: The format of a backup that lacks a guard's content. Older releases would restore its pages unprotected.
 LOST_GUARD_FORMAT: Final = 3
-#: The kinds that are backed up as ordinary pages. The configuration and the logs have steps of their own.
-CONTENT_KINDS: Final = frozenset(kind for kind in DATA if kind.is_backed_up)
-#: A backup is named after its time, so names sort chronologically.
-_NAME: Final = "%Y%m%dT%H%M%SZ"
 #: New objects are synced in groups. Eight parallel syncs take a tenth of the time of sequential ones.
 _WAITING_MAX: Final = 1000
 _SYNCS: Final = 8
@@ -58,81 +54,16 @@ _WRITE_BUFFER_BYTES: Final = 4096
 _Line = TypeVar("_Line")
 
 
-class BackupHeader(Struct):
-    """The first line of a backup manifest: the format version, and the cluster id in hex."""
-
-    dws_backup: int
-    cluster: str
-
-
-class BackupLock(Struct, omit_defaults=True):
-    """The Object Lock of a version. Unlike an ObjectLock, it is written with its field names."""
-
-    mode: str = ""
-    retain_until: float = 0.0
-    legal_hold: bool = False
-
-    @property
-    def object_lock(self) -> ObjectLock:
-        return ObjectLock(self.mode, self.retain_until, self.legal_hold)
-
-
-class BackupEntry(Struct, omit_defaults=True):
-    """One version of a page in a backup manifest. `version` is formatted as in `dws stat`. `copies` is the
-    requested replica count (0: the cluster default). `expires` is a Unix time (0: never)."""
-
-    name: str
-    version: str
-    size: int
-    digest: str
-    content_type: str
-    modified: float
-    copies: int
-    expires: int = 0
-    extra: dict[str, str] = {}
-    lock: BackupLock | None = None
-    is_current: bool = True
-
-    def has_expired(self, now: float) -> bool:
-        return 0 < self.expires <= now
-
-
-class BackupFooter(Struct):
-    """The last line of a backup manifest: the number and size of its current pages, and what else it has.
-
-    Attributes:
-        one_moment: True if the backup is a consistent snapshot of the cluster.
-        history: Whether the backup includes the buckets' history. No backup does.
-        locked_versions: The number of older versions that it has all the same, because they were locked.
-        omitted_versions: The number of the cluster's other older versions, or None if it was not recorded.
-        unreadable: The number of listed versions whose content the cluster could not provide.
-    """
-
-    pages: int
-    bytes: int
-    one_moment: bool
-    history: bool = False
-    locked_versions: int = 0
-    locked_bytes: int = 0
-    omitted_versions: int | None = None
-    omitted_bytes: int | None = None
-    unreadable: int = 0
-
-
-class Archive:
-    """A read-only view of a backup directory.
-
-    Attributes:
-        on_read: Called with the number of manifest lines read since the last call, to show progress.
-    """
+class Archive(BackupReader):
+    """A read-only view of a backup directory."""
 
     def __init__(self, directory: Path) -> None:
+        super().__init__(str(directory))
         self.directory = directory
         self._manifests = directory / "manifests"
         self._objects = directory / "objects"
         self._baseline = directory / "baseline"
         self._objects_text = str(self._objects)
-        self.on_read: Callable[[int], None] = lambda lines: None
 
     def backups(self) -> list[str]:
         """Return the backup names, oldest first. Raises ConfigError if this is not a backup directory."""
@@ -140,25 +71,7 @@ class Archive:
             raise ConfigError(f"{self.directory} is not a backup directory; create one with `dws backup`")
         return sorted(path.stem for path in self._manifests.glob("[0-9]*.jsonl"))
 
-    def chosen(self, at: str = "") -> str:
-        """Return the newest backup, or the newest taken at or before the time `at`. Raises ConfigError."""
-        backups = self.backups()
-        if not backups:
-            raise ConfigError(f"{self.directory} has no backup yet")
-        if not at:
-            return backups[-1]
-        until = _until(at)
-        by_then = [backup for backup in backups if backup <= until]
-        if not by_then:
-            raise ConfigError(f"{self.directory} has no backup from {at} or earlier; oldest: {backups[0]}")
-        return by_then[-1]
-
-    def entries(self, backup: str) -> Iterator[BackupEntry]:
-        """Yield the current pages of a backup. Raises DwsError if its manifest is damaged or incomplete."""
-        return (entry for entry in self.versions(backup) if entry.is_current)
-
     def versions(self, backup: str) -> Iterator[BackupEntry]:
-        """Yield the same as `entries`, and also the locked older versions."""
         decode = msgspec.json.Decoder(BackupEntry).decode
         with self._manifest(backup).open("rb") as file:
             _check_head(file)
@@ -175,7 +88,6 @@ class Archive:
                 raise DwsError(f"{file.name} lists {number - 1:,} pages, but its footer says {expected:,}")
 
     def end(self, backup: str) -> BackupFooter:
-        """Return the footer of a backup's manifest."""
         with self._manifest(backup).open("rb") as file:
             _check_head(file)
             file.seek(max(file.tell(), file.seek(0, os.SEEK_END) - _END_MAX_BYTES))
@@ -183,7 +95,6 @@ class Archive:
             return _decoded(msgspec.json.Decoder(BackupFooter).decode, last, file)
 
     def cluster(self, backup: str) -> str:
-        """Return the id, in hex, of the cluster that a backup was made of."""
         with self._manifest(backup).open("rb") as file:
             return _check_head(file).cluster
 
@@ -193,7 +104,6 @@ class Archive:
             yield from (entry for entry in self.versions(backup) if not self.has(entry.digest))
 
     def baseline(self) -> str:
-        """Return the name of the backup that new backups are compared with, or "" if none is set."""
         return self._baseline.read_text("ascii", "replace").strip() if self._baseline.exists() else ""
 
     def _manifest(self, backup: str) -> Path:
@@ -214,23 +124,24 @@ class Archive:
         return f"{self._objects_text}/{digest[:2]}/{digest}"
 
     def check(self, digest: str) -> Path:
-        """Return the path of the content file with this digest. Raises IntegrityError if missing or damaged.
-        """
+        """Return the path of the file with this digest. Raises IntegrityError if missing or damaged."""
         path = self.path(digest)
         with _expecting_file(path):
             _check_digest(path, blake3().update_mmap(path).hexdigest(), digest)
         return path
 
     def read(self, digest: str) -> bytes:
-        """Return the backed-up content with this digest. Raises IntegrityError if missing or damaged."""
         path = self._file(digest)
         with _expecting_file(path), open(path, "rb", buffering=0) as file:
             data = file.readall()
         _check_digest(path, blake3(data).hexdigest(), digest)
         return data
 
+    def large_source(self, digest: str) -> Path:
+        return self.check(digest)
 
-class WritableArchive(Archive):
+
+class WritableArchive(Archive, BackupWriter):
     """A backup directory that this process has locked for writing. Create one with `writable`."""
 
     def __init__(self, directory: Path) -> None:
@@ -238,7 +149,26 @@ class WritableArchive(Archive):
         self._incoming = directory / "incoming"
         self._waiting: dict[str, str] = {}
         self._waiting_bytes = 0
-        self.new_bytes = 0
+        self._draft = self._incoming / "manifest"
+
+    def prepare(self, reporter: Reporter, *, verify: bool) -> None:
+        if verify:
+            reporter.begin("count the files", unit="file")
+            reporter.begin("verify", sum(1 for _ in self.digests()), unit="file")
+        for digest in self.digests() if verify else self._sample():
+            try:
+                reporter.advance(1, self.check(digest).stat().st_size)
+            except IntegrityError as error:
+                self.damaged.append(digest)
+                reporter.warn(f"{error}; moved to {self.set_aside(digest)}")
+
+    def _sample(self) -> list[str]:
+        """Return the digests in a random one of the up to 256 folders."""
+        folders = list(self._objects.glob("??"))
+        return os.listdir(secrets.choice(folders)) if folders else []
+
+    def unrepaired(self) -> list[str]:
+        return [digest for digest in self.damaged if not self.has(digest)]
 
     def has(self, digest: str) -> bool:
         return digest in self._waiting or super().has(digest)
@@ -247,7 +177,6 @@ class WritableArchive(Archive):
         return Path(self._waiting[digest]).read_bytes() if digest in self._waiting else super().read(digest)
 
     def add(self, data: bytes) -> str:
-        """Store page content, unless the backup directory already has it, and return its digest."""
         digest: str = blake3(data).hexdigest()
         if not self.has(digest):
             path = f"{self._incoming}/{digest}"
@@ -256,16 +185,15 @@ class WritableArchive(Archive):
             self._queue(path, digest, len(data))
         return digest
 
-    def new_path(self) -> Path:
-        """Return a new temporary path in the backup directory, for content to be added with `take`."""
-        return self._incoming / secrets.token_hex(8)
-
-    def take(self, path: Path, digest: str, size: int) -> None:
-        """Move a temporary file (from `new_path`) into the backup directory, named by its content digest."""
-        if self.has(digest):
+    def receive(self, download: Download) -> Page:
+        path = self._incoming / "download"
+        with path.open("wb") as file:
+            page = download(file)
+        if self.has(digest := page.digest.hex()):
             path.unlink()
         else:
-            self._queue(str(path), digest, size)
+            self._queue(str(path.replace(self._incoming / digest)), digest, page.size)
+        return page
 
     def _queue(self, path: str, digest: str, size: int) -> None:
         self._waiting[digest] = path
@@ -286,59 +214,39 @@ class WritableArchive(Archive):
         self._waiting.clear()
         self._waiting_bytes = 0
 
-    def write_manifest(self, cluster: str, entries: Iterator[BackupEntry]) -> tuple[Path, BackupFooter]:
-        """Write a backup's page list to a temporary file. Return its path and totals, to pass to `finish`."""
+    def write_manifest(
+        self, cluster: str, entries: Iterator[BackupEntry]
+    ) -> tuple[BackupHeader, BackupFooter]:
         encode = msgspec.json.Encoder().encode
-        path = self.new_path()
-        end = BackupFooter(0, 0, False)
-        with path.open("xb") as file:
-            file.write(encode(BackupHeader(FORMAT, cluster)) + b"\n")
-            needed_format = FORMAT
+        head, end = BackupHeader(FORMAT, cluster), BackupFooter(0, 0, False)
+        with self._draft.open("wb") as file:
+            file.write(encode(head) + b"\n")
             for entry in entries:
                 file.write(encode(entry) + b"\n")
+                end.count(entry)
                 if entry.lock is not None:
-                    needed_format = max(needed_format, LOCKS_FORMAT)
+                    head.dws_backup = max(head.dws_backup, LOCKS_FORMAT)
                 if guarded_prefix(entry.name) and not self.has(entry.digest):
-                    needed_format = LOST_GUARD_FORMAT
-                if entry.is_current:
-                    end.pages += 1
-                    end.bytes += entry.size
-                else:
-                    end.locked_versions += 1
-                    end.locked_bytes += entry.size
-            file.seek(0)
-            file.write(encode(BackupHeader(needed_format, cluster)))  # it has the same length
-        return path, end
+                    head.dws_backup = LOST_GUARD_FORMAT
+        return head, end
 
-    def finish(self, manifest: Path, end: BackupFooter) -> str:
-        """Complete a backup: fsync its content files, then publish its manifest. Return its name."""
-        with manifest.open("ab") as file:
+    def finish(self, head: BackupHeader, end: BackupFooter) -> str:
+        with self._draft.open("r+b") as file:
+            file.write(msgspec.json.encode(head))  # it has the same length in every format
+            file.seek(0, os.SEEK_END)
             file.write(msgspec.json.encode(end) + b"\n")
         self._flush()
         # Sync every folder, because the backup may use objects that an interrupted run has added.
-        _sync([*self._objects.iterdir(), self._objects, manifest])
-        backup = datetime.now(UTC).strftime(_NAME)
-        # The new backup must sort last even if the clock went back, or `keep` would delete it.
-        if backup <= (newest := max(self.backups(), default="")):
-            backup = (datetime.fromisoformat(newest) + timedelta(seconds=1)).strftime(_NAME)
-        manifest.replace(self._manifest(backup))
+        _sync([*self._objects.iterdir(), self._objects, self._draft])
+        backup = self._new_name()
+        self._draft.replace(self._manifest(backup))
         _sync([self._manifests])
         return backup
 
     def set_baseline(self, backup: str) -> None:
-        """Durably store the name of the backup that later backups are compared with."""
         write_atomic(self._baseline, f"{backup}\n")
 
-    def keep(self, count: int) -> int:
-        """Delete all but the newest `count` backups, and unused content. Return how many were deleted.
-
-        The last backup that has a page which one of those could not read stays too.
-        """
-        backups = self.backups()
-        kept = {*backups[-count:], *self._last_with_unreadable(backups[-count:])}
-        old = [backup for backup in backups if backup not in kept]
-        if not old:
-            return 0
+    def _delete(self, old: list[str], kept: set[str]) -> None:
         needed = DigestSet(bytes.fromhex(entry.digest) for backup in kept for entry in self.versions(backup))
         for backup in old:
             self._manifest(backup).unlink()
@@ -346,18 +254,6 @@ class WritableArchive(Archive):
         for digest in self.digests():
             if bytes.fromhex(digest) not in needed:
                 self.path(digest).unlink()
-        return len(old)
-
-    def _last_with_unreadable(self, partial: list[str]) -> Iterator[str]:
-        """Yield the newest backups that have the pages which the `partial` backups could not read."""
-        lacking = {entry.name for backup in partial for entry in self.unreadable(backup) if entry.is_current}
-        for backup in reversed(self.backups()):
-            if not lacking:
-                return
-            found = {it.name for it in self.entries(backup) if it.name in lacking and self.has(it.digest)}
-            if found:
-                lacking -= found
-                yield backup
 
     def set_aside(self, digest: str) -> Path:
         """Move a corrupt backed-up page to `damaged/`, so it can be saved again. Return its new path."""
@@ -386,7 +282,7 @@ def writable(directory: Path) -> Iterator[WritableArchive]:
         try:
             lock_file(lock.fileno())
         except BlockingIOError:
-            raise ConfigError(f"another `dws backup` is writing to {directory}") from None
+            raise BackupRunning(f"another `dws backup` is writing to {directory}") from None
         # Delete the leftovers of an interrupted backup.
         shutil.rmtree(directory / "incoming")
         (directory / "incoming").mkdir()
@@ -432,14 +328,3 @@ def _decoded(decode: Callable[[bytes], _Line], line: bytes, file: BinaryIO, numb
     except msgspec.DecodeError as error:
         where = f"{file.name}, line {number}" if number else f"{file.name}, last line"
         raise DwsError(f"{where} is not a valid backup manifest line: {error}") from None
-
-
-def _until(text: str) -> str:
-    """Convert an ISO time (UTC by default) to a backup name. A date alone means the end of that day."""
-    try:
-        moment = datetime.fromisoformat(text.strip())
-    except ValueError:
-        raise ConfigError(f"invalid time {text!r}: use the form 2026-12-18 or 2026-12-18T14:30") from None
-    if len(text.strip()) <= len("2026-12-18"):
-        moment = datetime.combine(moment, time.max)
-    return (moment if moment.tzinfo else moment.replace(tzinfo=UTC)).astimezone(UTC).strftime(_NAME)

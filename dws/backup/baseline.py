@@ -7,7 +7,9 @@ pages is not accepted, so later runs are still compared with the good backup, no
 import time
 from collections.abc import Iterable
 
-from dws.backup.archive import CONTENT_KINDS, Archive, BackupEntry
+from dws.backup.interface import Backups
+from dws.backup.manifest import CONTENT_KINDS, BackupEntry
+from dws.errors import DwsError
 from dws.primitives.digest_set import DigestSet
 from dws.protocol.names import RELEASES_FOLDER, page_key
 from dws.protocol.namespace import kind_of
@@ -15,7 +17,7 @@ from dws.protocol.releases import state_name
 from dws.protocol.temporary_pages import is_temporary
 
 
-def baseline_for(archive: Archive, backup: str) -> str | None:
+def baseline_for(archive: Backups, backup: str) -> str | None:
     """Return the name of the backup against which a new backup is checked for lost pages, or None.
 
     This is the last accepted backup. If that is unknown or was deleted, it is the one with the most pages.
@@ -27,12 +29,33 @@ def baseline_for(archive: Archive, backup: str) -> str | None:
     return max(others, key=lambda each: (archive.end(each).pages, each), default=None)
 
 
-def describe_loss(archive: Archive, baseline: str, backup: str) -> str:
+def describe_loss(archive: Backups, baseline: str, backup: str) -> str:
     """Return a message if `backup` lacks more than half of the pages of `baseline`, else an empty string."""
     lost, total = count_lost(archive.entries(baseline), archive.entries(backup), time.time())
     if 2 * lost <= total:
         return ""
     return f"backup {backup} lacks {lost:,} of the {total:,} pages of backup {baseline}"
+
+
+def missing_baseline(archive: Backups) -> str:
+    """Return a message if the last accepted backup is gone and no newer one exists, else an empty string."""
+    baseline = archive.baseline()
+    if baseline[:1].isdigit() and baseline > archive.chosen():
+        return f"the newest backup, {baseline}, is missing from {archive.location}"
+    return ""
+
+
+def doubt_about_newest(archive: Backups) -> str:
+    """Return the reason why the newest backup may be the wrong one to restore, or an empty string."""
+    backup = archive.chosen()
+    try:
+        baseline = archive.baseline()
+        if baseline == backup or baseline not in archive.backups():
+            return missing_baseline(archive)
+        loss = describe_loss(archive, baseline, backup)
+    except DwsError as error:
+        return f"backup {backup} cannot be compared with the last good backup: {error}"
+    return loss and f"{loss}; `--at {baseline}` restores that one"
 
 
 def count_lost(old: Iterable[BackupEntry], new: Iterable[BackupEntry], now: float) -> tuple[int, int]:

@@ -1,4 +1,4 @@
-"""Creation of a backup, which copies every page of a running cluster into a directory.
+"""Creation of a backup, which copies every page of a running cluster into a directory or an S3 bucket.
 
 A backup lists the pages, and then saves each one whole, in the version that it has when it is downloaded.
 The backup is a point-in-time snapshot only if no page changed during the listing. To get such a snapshot,
@@ -13,17 +13,21 @@ In a bucket with Object Lock, a backup lists versions instead of pages, and save
 import time
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import suppress
+from functools import lru_cache, partial
 from itertools import chain
 from math import inf
 
+from blake3 import blake3
 from msgspec import Struct, structs
 
-from dws.backup.archive import CONTENT_KINDS, BackupEntry, BackupFooter, BackupLock, WritableArchive
 from dws.backup.baseline import baseline_for, describe_loss
+from dws.backup.interface import BackupReader, BackupWriter
 from dws.backup.locked_versions import locked_buckets, versions_to_save
-from dws.backup.missing_blobs import IncompleteSite, SiteBlobs, check_backup
+from dws.backup.manifest import CONTENT_KINDS, BackupEntry, BackupFooter, BackupLock, is_tied_to_cluster
+from dws.backup.missing_blobs import IncompleteSite, SiteBlobs, incomplete_site
 from dws.backup.reporter import Reporter
-from dws.errors import DwsError, IntegrityError, NotFound, Refused, Unavailable
+from dws.backup.retention import Retention
+from dws.errors import Conflict, DwsError, IntegrityError, NotFound, Refused, Unavailable
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import ObjectLock, Record
@@ -39,47 +43,94 @@ _ROUNDS_MAX = 5
 _REPEATS_MAX_S = 60.0
 #: How often a site's state is read again because a deploy removed blobs that the previous state needs.
 _STATE_RETRIES_MAX = 10
+#: How many of a site's release and file lists stay in memory, where a deploy cannot remove them.
+_CACHED_PAGES = 32
+#: How often a download starts again because the page was replaced meanwhile.
+_RESTARTS_MAX = 3
 
 
 class BackupResult(Struct, frozen=True):
     """A new backup, and what was found while it was created.
 
     Attributes:
-        damaged: The digests of the archive's files that failed verification.
+        lost: The damaged objects that older backups now lack.
         loss: A warning if the backup lacks most pages of the last good one, or else "".
         deleted: The number of older backups that were deleted.
-        is_accepted: True if the backup may take the place of older ones.
+        is_prune_refused: True if older backups were kept because the new one may not take their place.
     """
 
     name: str
     end: BackupFooter
-    damaged: list[str]
+    new_bytes: int
+    lost: list[str]
     incomplete: list[IncompleteSite]
     loss: str
     deleted: int
-    is_accepted: bool
+    is_prune_refused: bool
+
+    @property
+    def problems(self) -> list[str]:
+        """The reasons why the run does not count as a success. Page names in them are not escaped."""
+        found = [site.text(f"backup {self.name}") for site in self.incomplete]
+        if count := self.end.unreadable:
+            found.append(
+                f"the backup lacks {count:,} unreadable version{'s' * (count > 1)}; `dws doctor` shows the"
+                " cause. Pruning spares the last backup that has each such page"
+            )
+        if self.lost:
+            found.append(
+                f"older backups need files that are missing or damaged ({len(self.lost):,}, such as"
+                f" {self.lost[0]}); the new backup does not. `dws restore --verify` lists the affected pages"
+            )
+        if self.is_prune_refused:
+            cause = f"{self.loss}, so " if self.loss else ""
+            found.append(f"{cause}no old backup was deleted; run once with --force-prune to delete them")
+        return found
 
 
 def back_up(
-    client: Client, archive: WritableArchive, reporter: Reporter, *, keep: int | None, force_prune: bool,
+    client: Client, archive: BackupWriter, reporter: Reporter, *, keep: Retention | None, force_prune: bool,
     verify: bool,
 ) -> BackupResult:  # fmt: skip
-    """Create a backup. If it is good, or with `force_prune`, delete all but the newest `keep` backups."""
-    damaged = _quarantine_damaged(archive, reporter) if verify else []
-    name, end = _Saver(client, archive, reporter).run()
+    """Create a backup. If it is good, or with `force_prune`, delete the backups that `keep` does not keep."""
+    archive.prepare(reporter, verify=verify)
+    saver = _Saver(client, archive, reporter)
+    name, end = saver.run()
     reporter.begin("check the backup", unit="line")
     archive.on_read = reporter.advance
-    incomplete = list(check_backup(archive, name, lambda state: True))
     loss = _loss_since_baseline(archive, name)
-    is_accepted = force_prune or not (incomplete or loss)
+    is_accepted = force_prune or not (saver.incomplete or loss)
     if is_accepted:
         archive.set_baseline(name)
+    # The locks come first, so that a failure to prune cannot let them expire.
+    archive.protect(reporter)
     reporter.begin("delete old backups", unit="line")
-    deleted = archive.keep(keep) if keep and is_accepted else 0
-    return BackupResult(name, end, damaged, incomplete, loss, deleted, is_accepted)
+    try:
+        deleted = archive.keep(keep) if keep and is_accepted else 0
+    except IntegrityError as error:
+        raise IntegrityError(
+            f"backup {name} is complete, but no old backup was deleted, because {error}; repair that file,"
+            " or delete the snapshots of the backups that `dws restore --verify` cannot read"
+        ) from None
+    has_surplus = keep is not None and keep.kept(archive.backups()) != set(archive.backups())
+    return BackupResult(
+        name, end, archive.new_bytes, archive.unrepaired(), saver.incomplete, loss, deleted,
+        is_prune_refused=has_surplus and not is_accepted,
+    )  # fmt: skip
 
 
-def _loss_since_baseline(archive: WritableArchive, name: str) -> str:
+def prune(archive: BackupWriter, keep: Retention, *, force: bool) -> int:
+    """Delete old backups without making a new one, which a full store would refuse. Return their number."""
+    newest = archive.chosen()
+    if newest != archive.baseline() and not force:
+        raise Conflict(
+            f"the newest backup, {newest}, may have lost most pages or have an incomplete site, so no old"
+            " backup was deleted; add --force-prune to delete them"
+        )
+    return archive.keep(keep)
+
+
+def _loss_since_baseline(archive: BackupWriter, name: str) -> str:
     """Compare the new backup `name` with the last good one. Return a warning if over half of that backup's
     pages are gone or the comparison fails, and "" otherwise."""
     try:
@@ -92,24 +143,10 @@ def _loss_since_baseline(archive: WritableArchive, name: str) -> str:
         return f"backup {name} cannot be compared with the earlier backups: {error}"
 
 
-def _quarantine_damaged(archive: WritableArchive, reporter: Reporter) -> list[str]:
-    """Verify every file in the archive, quarantine the damaged ones, and return their digests."""
-    damaged = []
-    reporter.begin("count the files", unit="file")
-    reporter.begin("verify", sum(1 for _ in archive.digests()), unit="file")
-    for digest in archive.digests():
-        try:
-            reporter.advance(1, archive.check(digest).stat().st_size)
-        except IntegrityError as error:
-            damaged.append(digest)
-            reporter.warn(f"{error}; moved to {archive.set_aside(digest)}")
-    return damaged
-
-
 class _Saver:
     """Copies the pages of a cluster into an archive."""
 
-    def __init__(self, client: Client, archive: WritableArchive, reporter: Reporter) -> None:
+    def __init__(self, client: Client, archive: BackupWriter, reporter: Reporter) -> None:
         self._client = client
         self._archive = archive
         self._reporter = reporter
@@ -117,6 +154,8 @@ class _Saver:
         """The versions whose download has failed, which later rounds do not try again."""
         self._lacking = 0
         """The number of entries without content in the current round."""
+        self.incomplete: list[IncompleteSite] = []
+        """The sites that lack files in the current round."""
 
     def run(self) -> tuple[str, BackupFooter]:
         """Write a backup, and return its name and footer."""
@@ -128,25 +167,24 @@ class _Saver:
                 raise Refused(f"cannot back up: {before.closed}")
             self._reporter.begin(label, before.pages, before.bytes_visible)
             entries = self._entries(locked_buckets(self._client) if before.dws_version else set())
-            manifest, end = self._archive.write_manifest(before.cluster.hex(), self._counted(entries))
+            head, end = self._archive.write_manifest(before.cluster.hex(), self._counted(entries))
             end.unreadable = self._lacking
             after = self._client.status()
             end.omitted_versions = max(0, after.kept_versions - end.locked_versions)
             end.omitted_bytes = max(0, after.kept_bytes - end.locked_bytes)
             end.one_moment = (before.epoch, before.decision) == (after.epoch, after.decision)
             if end.one_moment or rounds == _ROUNDS_MAX or time.monotonic() > repeat_until:
-                return self._archive.finish(manifest, end), end
-            manifest.unlink()
+                return self._archive.finish(head, end), end
             repeat_until = min(repeat_until, time.monotonic() + _REPEATS_MAX_S)
 
     def _counted(self, entries: Iterator[BackupEntry]) -> Iterator[BackupEntry]:
-        self._lacking = 0
+        self._lacking, self.incomplete = 0, []
         for entry in entries:
             self._lacking += bool(self._unreadable) and not self._archive.has(entry.digest)
             yield entry
 
     def _entries(self, locked: set[str]) -> Iterator[BackupEntry]:
-        """Save every page's content to the backup directory, and yield the page's index entry.
+        """Save every page's content to the archive, and yield the page's index entry.
 
         `locked` has the names of the buckets with Object Lock.
         """
@@ -163,16 +201,27 @@ class _Saver:
                 yield entry
         # The configuration comes last, so that a bucket created meanwhile has its settings in the backup.
         for prefix in TENANCY_PREFIXES:
-            # The roster describes this cluster's hosts, and would be wrong wherever the backup is restored.
-            yield from self._save_pages(it for it in self._client.list(prefix) if it.name != ROSTER_PAGE)
+            yield from self._save_pages(self._restorable(self._client.list(prefix)))
+
+    def _restorable(self, records: Iterable[Record]) -> Iterator[Record]:
+        """Yield the records that a restore may store, and pass the roster to the archive separately."""
+        for record in records:
+            if record.name == ROSTER_PAGE:
+                try:
+                    self._archive.attach_roster(partial(self._client.get, ROSTER_PAGE))
+                except (NotFound, Unavailable, IntegrityError) as error:
+                    self._reporter.warn(f"the backup lacks the hosts' shared settings: {error}")
+            if not is_tied_to_cluster(record.name):
+                yield record
 
     def _rest_of_site(self, blobs: SiteBlobs, state: BackupEntry) -> Iterator[BackupEntry]:
         """Complete the backup of a deployed site: save the files of its releases that are not saved yet.
 
         Yield their backup index entries, and finally `state`, the entry of the page that lists the releases.
         """
+        problem = yield from self._missed_blobs(blobs, state)
         for _ in range(_STATE_RETRIES_MAX):
-            if (yield from self._missed_blobs(blobs, state)):
+            if problem is None:
                 break
             # A deploy may have removed the missing files from the cluster, so try the current release list.
             [page] = self._client.stat([state.name])
@@ -182,28 +231,46 @@ class _Saver:
             if record.digest.hex() == state.digest:
                 break
             state = _entry(record)
+            problem = yield from self._missed_blobs(blobs, state)
+        if problem:
+            self.incomplete.append(problem)
         yield state
 
-    def _missed_blobs(self, blobs: SiteBlobs, state: BackupEntry) -> Generator[BackupEntry, None, bool]:
+    def _missed_blobs(
+        self, blobs: SiteBlobs, state: BackupEntry
+    ) -> Generator[BackupEntry, None, IncompleteSite | None]:
         """Download the files that a site's releases need and the backup still lacks, and yield their index
-        entries. Return True if the backup then has every file of those releases."""
+        entries. Return what the backup then lacks of those releases, or None."""
+        read = lru_cache(_CACHED_PAGES)(self._read)
         # Each pass goes one level down: manifests, their parts, the files.
         while True:
             try:
-                releases = read_state(self._archive.read(state.digest))
-                missing = set().union(*blobs.missing(self._archive, releases).values())
-            except (IntegrityError, Refused):
-                return False  # check_backup reports the error
+                releases = read_state(read(state.name, state.digest))
+                missing = blobs.missing(self._archive, releases, read)
+            except (IntegrityError, Refused) as error:
+                return IncompleteSite(blobs.site, str(error))
             if not missing:
-                return True
-            needed, count = sorted(missing - blobs.digests), len(blobs.digests)
+                return None
+            needed, count = sorted(set().union(*missing.values()) - blobs.digests), len(blobs.digests)
             pages = zip(needed, self._client.stat(blob_name(blobs.site, it) for it in needed), strict=True)
             records = (page.record for digest, page in pages if page and page.record.digest == digest)
             for entry in self._save_pages(records):
                 blobs.add(entry)
                 yield entry
             if len(blobs.digests) == count:
-                return False
+                return incomplete_site(blobs.site, releases, missing)
+
+    def _read(self, name: str, digest: str) -> bytes:
+        """Return a saved page's content. It comes from the cluster if the archive cannot decrypt it."""
+        if isinstance(self._archive, BackupReader):
+            return self._archive.read(digest)
+        try:
+            data = self._client.get(name)
+        except (NotFound, Unavailable) as error:
+            raise IntegrityError(f"cannot read {name}: {error}") from None
+        if blake3(data).hexdigest() != digest:
+            raise IntegrityError(f"{name} kept changing during the backup")
+        return data
 
     def _save_pages(self, listed: Iterable[Record]) -> Iterator[BackupEntry]:
         """Save these pages to the archive, and yield an index entry for each page that still exists."""
@@ -252,7 +319,7 @@ class _Saver:
                         added.add(bytes.fromhex(self._archive.add(data)))
         return lacking.keys() - added
 
-    def _download(self, listed: Record, version: int = 0) -> Record | None:
+    def _download(self, listed: Record, version: int = 0, restarts: int = 0) -> Record | None:
         """Save a version of a page, by default the current one. Return its record, or None if it is gone.
 
         An unreadable version is reported, and keeps its entry, so that a restore knows what is missing.
@@ -261,16 +328,19 @@ class _Saver:
             self._archive.add(b"")  # so the configuration is saved even if it has no live copy
         if not listed.size or (listed.name, listed.version) in self._unreadable:
             return listed
-        path = self._archive.new_path()
+        download = partial(self._client.download, listed.name, on_progress=self._reporter, version=version)
         try:
-            page = self._client.download(listed.name, path, on_progress=self._reporter, version=version)
+            page = self._archive.receive(download)
         except NotFound:
             return None
         except (Unavailable, IntegrityError) as error:
+            if not version and restarts < _RESTARTS_MAX:
+                [now] = self._client.stat([listed.name])
+                if now is None or now.record.version != listed.version:
+                    return self._download(now.record, restarts=restarts + 1) if now else None
             self._unreadable.add((listed.name, listed.version))
             self._reporter.warn(f"cannot read {listed.name} ({format_version(listed.version)}): {error}")
             return listed
-        self._archive.take(path, page.digest.hex(), page.size)
         if page.version == listed.version:
             return listed
         [found] = self._client.stat([listed.name])

@@ -9,7 +9,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
-from dws.backup.archive import Archive, BackupEntry
+from dws.backup.interface import BackupReader, Backups
+from dws.backup.manifest import BackupEntry
 from dws.errors import IntegrityError, NotFound, Refused
 from dws.primitives.grouping import grouped
 from dws.protocol.names import RELEASES_FOLDER
@@ -18,6 +19,10 @@ from dws.sdk.client import Client
 
 #: Manifest parts that are fetched with one request. Each has up to 1 MiB.
 _PARTS_AT_ONCE: Final = 32
+
+
+#: Takes the name and the digest of a page in a backup, and returns its content or raises IntegrityError.
+ReadPage = Callable[[str, str], bytes]
 
 
 class IncompleteSite(NamedTuple):
@@ -30,7 +35,7 @@ class IncompleteSite(NamedTuple):
         return f"site {self.site}/ is incomplete in {where}: {self.reason}"
 
 
-def _incomplete(site: str, state: SiteState, missing: dict[int, set[bytes]]) -> IncompleteSite | None:
+def incomplete_site(site: str, state: SiteState, missing: dict[int, set[bytes]]) -> IncompleteSite | None:
     if not missing:
         return None
     numbers = ", ".join(f"{number} (shown)" if number == state.shown else str(number) for number in missing)
@@ -62,13 +67,17 @@ class SiteBlobs:
             self.digests.add(digest)
         return entry.name == state_name(site)
 
-    def missing(self, archive: Archive, state: SiteState) -> dict[int, set[bytes]]:
+    def missing(self, archive: Backups, state: SiteState, read: ReadPage) -> dict[int, set[bytes]]:
         """Return, by release, the digests missing from the backup. A bad manifest raises IntegrityError."""
         present = {digest for digest in self.digests if archive.has(digest.hex())}
-        return missing_blobs(state, present, lambda some: ((each, archive.read(each.hex())) for each in some))
+        return missing_blobs(
+            state, present, lambda some: ((it, read(blob_name(self.site, it), it.hex())) for it in some)
+        )
 
 
-def check_backup(archive: Archive, backup: str, is_wanted: Callable[[str], bool]) -> Iterator[IncompleteSite]:
+def check_backup(
+    archive: BackupReader, backup: str, is_wanted: Callable[[str], bool]
+) -> Iterator[IncompleteSite]:
     """Yield each site whose releases lack files in a backup. `is_wanted` filters by page name."""
     blobs = SiteBlobs()
     for entry in archive.entries(backup):
@@ -76,7 +85,8 @@ def check_backup(archive: Archive, backup: str, is_wanted: Callable[[str], bool]
             continue
         try:
             state = read_state(archive.read(entry.digest))
-            if found := _incomplete(blobs.site, state, blobs.missing(archive, state)):
+            missing = blobs.missing(archive, state, lambda name, digest: archive.read(digest))
+            if found := incomplete_site(blobs.site, state, missing):
                 yield found
         except (IntegrityError, Refused) as error:
             yield IncompleteSite(blobs.site, str(error))
@@ -98,7 +108,9 @@ def check_site(client: Client, site: str) -> IncompleteSite | None:
     except IntegrityError as error:
         return IncompleteSite(site, str(error))
     # A deploy may have dropped a release during the check, and removed its blobs.
-    return _incomplete(site, after, {number: missing[number] for number in missing if after.release(number)})
+    return incomplete_site(
+        site, after, {number: missing[number] for number in missing if after.release(number)}
+    )
 
 
 def _current_state(client: Client, site: str) -> SiteState:

@@ -7,13 +7,12 @@ is never switched from its current release to an incomplete one.
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
-from pathlib import Path
 from typing import Final, TypeVar
 
 from msgspec import structs
 
 from dws.access.exposure import storing_stages
-from dws.backup.archive import CONTENT_KINDS, BackupEntry
+from dws.backup.manifest import CONTENT_KINDS, BackupEntry
 from dws.backup.missing_blobs import IncompleteSite, check_backup, check_site, missing_in_cluster
 from dws.backup.restore_config import ConfigRestore
 from dws.backup.restore_locks import LockRestore
@@ -27,6 +26,8 @@ from dws.protocol.names import MULTIPART_UPLOADS, epoch_of, site_of
 from dws.protocol.namespace import kind_of
 from dws.protocol.releases import is_state, pack_state, read_state
 from dws.sdk.batching import grouped_by_size
+from dws.sdk.inputs.sources import SizedStream
+from dws.sdk.transfers import Source
 
 #: Maximum attempts to compare and store a batch when another client keeps changing one of its pages.
 _TRIES_MAX: Final = 5
@@ -41,6 +42,7 @@ class Restore:
     def __init__(self, job: RestoreJob) -> None:
         self._job = job
         self._client = job.client
+        job.archive.select(job.backup)
         self.config = ConfigRestore(job)
         self._locks = LockRestore(job, self.config, self._upload)
         self.incomplete: set[str] = set()
@@ -223,10 +225,24 @@ class Restore:
         return versions
 
     def _put(self, plan: Sequence[PlannedRestore], copies: int) -> dict[str, int]:
+        needed = (it for it in plan if it.action == Outcome.STORE and not it.has_other_settings)
+        self._job.archive.prefetch(page.entry.digest for page in needed)
         sources = dict(self._sources(plan))
         pages = {page.entry.name: page for page in plan if page.entry.name in sources}
         if not pages:
             return {}
+        try:
+            return self._put_sources(pages, sources, copies)
+        except IntegrityError as error:
+            # A stream is verified while it is uploaded, and is the only page of its put.
+            if not isinstance(sources.get(plan[0].entry.name), SizedStream):
+                raise
+            self._note_damaged(plan[0], error)
+            return {}
+
+    def _put_sources(
+        self, pages: dict[str, PlannedRestore], sources: dict[str, Source], copies: int
+    ) -> dict[str, int]:
         lockable = (name for name in pages if self.config.object_lock(name) is not None)
         stored = self._client.put(
             sources,
@@ -244,7 +260,7 @@ class Restore:
                 self._job.reporter.say(f"release {page.state.shown} of {site_of(name)}/ is active")
         return dict.fromkeys(pages, stored.version)
 
-    def _sources(self, plan: Sequence[PlannedRestore]) -> Iterator[tuple[str, bytes | Path | Span]]:
+    def _sources(self, plan: Sequence[PlannedRestore]) -> Iterator[tuple[str, Source]]:
         """Yield the name and content of each page to upload. If the backup's copy of a page is corrupt, give
         a warning instead and set the page's action to DAMAGED."""
         for page in plan:
@@ -253,10 +269,13 @@ class Restore:
             try:
                 yield page.entry.name, self._source(page)
             except IntegrityError as error:
-                page.action = Outcome.DAMAGED
-                self._job.reporter.warn(f"{page.entry.name}: {error}")
+                self._note_damaged(page, error)
 
-    def _source(self, page: PlannedRestore) -> bytes | Path | Span:
+    def _note_damaged(self, page: PlannedRestore, error: IntegrityError) -> None:
+        page.action = Outcome.DAMAGED
+        self._job.reporter.warn(f"{page.entry.name}: {error}")
+
+    def _source(self, page: PlannedRestore) -> Source:
         """Return a page's content from the backup, for uploading. Raise IntegrityError if it is unusable."""
         entry, state = page.entry, page.state
         if state:
@@ -271,7 +290,8 @@ class Restore:
         if is_state(entry.name):
             saved = read_state(content := self._job.archive.read(entry.digest))
             return pack_state(saved.without_versions()) if saved.replaced_version else content
-        return (self._job.archive.check if entry.size > CHUNK_BYTES else self._job.archive.read)(entry.digest)
+        archive = self._job.archive
+        return archive.large_source(entry.digest) if entry.size > CHUNK_BYTES else archive.read(entry.digest)
 
 
 def _expiry(entry: BackupEntry) -> int:

@@ -18,8 +18,8 @@ from msgspec.structs import replace
 from dws.access.basic_auth import headers_files_for
 from dws.access.exposure import guarded_prefix, is_headers_file
 from dws.access.visibility import stored_visibility
-from dws.backup.archive import BackupEntry
 from dws.backup.foreign_buckets import folders_opened_by, foreign_buckets
+from dws.backup.manifest import BackupEntry, is_tied_to_cluster
 from dws.backup.restore_guards import GuardCheck
 from dws.backup.restore_plan import Outcome, PlannedRestore, RestoreJob
 from dws.backup.unused_buckets import unused_buckets
@@ -36,7 +36,6 @@ from dws.protocol.names import (
     MULTIPART_UPLOADS,
     RELEASES_FOLDER,
     RESERVED_PREFIX,
-    ROSTER_PAGE,
     S3_BUCKETS,
     UNLISTED_PREFIXES,
     is_in_releases,
@@ -104,8 +103,8 @@ class ConfigRestore:
             self._guards[name] = entry
         if name.startswith(MULTIPART_UPLOADS):
             self.uploads.append(entry)
-        # A backup that an older release has made includes the roster of hosts.
-        if kind_of(name) is Kind.CONFIG and name != ROSTER_PAGE:
+        # A backup that an older release has made includes the pages that are tied to its cluster.
+        if kind_of(name) is Kind.CONFIG and not is_tied_to_cluster(name):
             self._entries[name] = entry
         elif kind_of(name) is Kind.LOG and self._job.is_wanted(name):
             self._logs[next(filter(name.startswith, UNLISTED_PREFIXES))].append(entry)

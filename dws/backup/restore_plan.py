@@ -3,11 +3,13 @@
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import cached_property
+from typing import Final
 
 from msgspec import Struct
 
 from dws.auth.keys import ClientKey
-from dws.backup.archive import Archive, BackupEntry
+from dws.backup.interface import BackupReader
+from dws.backup.manifest import BackupEntry
 from dws.backup.reporter import Reporter
 from dws.protocol.limits import REBUILD_EPOCH_STEP
 from dws.protocol.messages import ABSENT, DEAD, ClusterStatus
@@ -45,12 +47,19 @@ class Outcome(StrEnum):
     FOREIGN = "foreign"
 
 
+#: The outcomes that make a restore incomplete.
+LEFT_OUT: Final = {
+    Outcome.DIFFERS, Outcome.DAMAGED, Outcome.REFUSED, Outcome.WITHHELD, Outcome.WEAKER, Outcome.UNLOCKABLE,
+    Outcome.FOREIGN,
+}  # fmt: skip
+
+
 @dataclass(frozen=True)
 class RestoreJob:
     """A backup, the cluster that it is restored into, and the options of `dws restore`."""
 
     client: Client
-    archive: Archive
+    archive: BackupReader
     backup: str
     reporter: Reporter
     prefixes: tuple[str, ...] = ()

@@ -45,6 +45,10 @@ _SECTIONS: Final = {
         "undo": ("versions.undo", "Bring a page or folder back to an earlier time."),
         "backup": ("backups.backup", "Back up every page of a running cluster."),
         "backup-schedule": ("backups.schedule", "Make the cluster back itself up every day."),
+        "backup-key": (
+            "backups.backup_key",
+            "Create the recovery key of encrypted backups, and print it once.",
+        ),
         "restore": ("backups.restore", "Restore pages from a backup."),
     },
     "Setup and operation": {

@@ -16,7 +16,7 @@ import msgspec
 from dws.errors import ConfigError
 from dws.primitives.units import parse_duration, parse_size
 from dws.protocol.config import Config
-from dws.runtime.variables import PREFIX, own_variables
+from dws.runtime.variables import BACKUP_KEY_VARIABLE, PREFIX, own_variables
 from dws.settings.declarations import DECLARED, ROLES, Setting, as_text, config_setting
 from dws.settings.parsers import parse_bool
 from dws.settings.paths import parse_path
@@ -102,7 +102,7 @@ class Settings:
 
     def _unknown(self) -> Iterator[tuple[str, str]]:
         """Yield each unknown variable with the variable that it resembles, or with ""."""
-        known = {FILE_VARIABLE, *(setting.variable for setting in SETTINGS.values())}
+        known = {FILE_VARIABLE, BACKUP_KEY_VARIABLE, *(setting.variable for setting in SETTINGS.values())}
         for variable in sorted(self._environ.keys() - known):
             names = (each.removeprefix(PREFIX) for each in known)
             near = _close(variable.removeprefix(PREFIX), names, _TYPO_SIMILARITY)

@@ -5,6 +5,8 @@ from collections.abc import Mapping
 from typing import Final
 
 PREFIX: Final = "DWS_"
+#: This variable holds the recovery key. It is no setting, because no settings file may store it.
+BACKUP_KEY_VARIABLE: Final = f"{PREFIX}BACKUP_KEY"
 #: Kubernetes sets these in every pod of a namespace that has a service named `dws` or `dws-…`.
 _SERVICE_LINK: Final = re.compile(
     r"""(?x)

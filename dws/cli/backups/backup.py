@@ -1,64 +1,114 @@
-"""The `dws backup` command, which copies every page of a running cluster into a directory."""
+"""The `dws backup` command, which copies every page of a running cluster to a directory or to S3."""
 
-from pathlib import Path
+from functools import partial
+from typing import TYPE_CHECKING
 
 import click
 
-from dws.backup.archive import BackupFooter, writable
-from dws.backup.create import back_up
+from dws.backup.create import BackupResult, back_up, prune
+from dws.backup.interface import BackupWriter
+from dws.backup.manifest import BackupFooter
+from dws.backup.retention import Retention
+from dws.backup.targets import Target, open_writer
 from dws.cli import exits, output
-from dws.cli.local_path import LocalPath
+from dws.cli.backups.backup_key import cluster_keys
+from dws.cli.backups.options import TARGET
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
+from dws.sdk.client import Client
+
+if TYPE_CHECKING:
+    from dws.backup.encrypted.keys import WriteKey
+
+_count_option = partial(click.option, metavar="N", type=click.IntRange(min=1))
 
 
 @click.command(
     epilog="""\b
 Examples:
+  dws backup s3://backups/dws          back up to the store that the AWS_ variables name
   dws backup /srv/backup               back up all pages, downloading only new content
   dws backup /srv/backup --keep 30     also delete all but the newest 30 backups
   dws backup /srv/backup --verify      check the existing data first, and replace damaged files
 """
 )
-@click.argument("directory", metavar="DIR", type=LocalPath(path_type=Path, file_okay=False))
-@click.option("--keep", metavar="N", type=click.IntRange(min=1), help="Delete all but the newest N backups.")
+@click.argument("target", type=TARGET)
+@click.option(
+    "--encrypt", is_flag=True, help="Encrypt the backups in a new directory. S3 is always encrypted."
+)
+@_count_option("--keep", help="Keep the newest N backups. Backups that no --keep option keeps are deleted.")
+@_count_option("--keep-daily", help="Keep the newest backup of each of N days.")
+@_count_option("--keep-weekly", help="Keep the newest backup of each of N weeks.")
+@_count_option("--keep-monthly", help="Keep the newest backup of each of N months.")
 @click.option(
     "--force-prune",
     is_flag=True,
     help="With --keep: delete old backups even if the new one has lost most pages or has an incomplete site.",
 )
-@click.option("--verify", is_flag=True, help="First verify the checksums of all data already in DIR.")
+@click.option("--prune-only", is_flag=True, help="With --keep: make no backup, and only delete old ones.")
+@click.option("--verify", is_flag=True, help="First verify the checksums of all data already in TARGET.")
 @client_command
-def backup(session: Session, /, directory: Path, keep: int | None, force_prune: bool, verify: bool) -> int:
+def backup(
+    session: Session, /, target: Target, encrypt: bool, keep: int | None, keep_daily: int | None,
+    keep_weekly: int | None, keep_monthly: int | None, force_prune: bool, prune_only: bool, verify: bool,
+) -> int:  # fmt: skip
     """Back up every page of a running cluster.
+
+    TARGET is a directory or s3://BUCKET/PREFIX. For S3, set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and
+    AWS_ENDPOINT_URL, and first create the recovery key with `dws backup-key`. To let the cluster make a
+    backup every day, use `dws backup-schedule`.
 
     The backup includes buckets, access keys (with encrypted secrets), domains and the audit log. It has
     each page's Object Lock, and the older versions that are still locked. It does not include the rest of the
     buckets' history, and says how many versions it leaves out.
 
-    Backups are incremental: content that DIR already has is not downloaded again. `dws restore` restores
+    Backups are incremental: content that TARGET already has is not downloaded again. `dws restore` restores
     pages with their modification times and content types. An interrupted backup does not affect earlier
     backups; run the same command again to resume it.
 
-    DIR is closed to other users. Versions that cannot be read are named and left out, with exit code 5.
+    An unencrypted directory is closed to other users. Versions that cannot be read are named and left out,
+    with exit code 5.
 
     If a deployed site lacks files, or if --keep is given and the new backup lacks more than half of the pages
     of the last good backup, no old backup is deleted and the exit code is 5.
     """
-    if force_prune and not keep:
-        raise click.UsageError("--force-prune requires --keep")
-    with writable(directory) as archive, session.client() as client, ProgressBar("backup") as bar:
-        result = back_up(client, archive, bar, keep=keep, force_prune=force_prune, verify=verify)
-        lost = [digest for digest in result.damaged if not archive.has(digest)]
-        is_prune_refused = keep is not None and not result.is_accepted and len(archive.backups()) > keep
+    counts = keep or 0, keep_daily or 0, keep_weekly or 0, keep_monthly or 0
+    retention = Retention(*counts) if any(counts) else None
+    if (force_prune or prune_only) and retention is None:
+        raise click.UsageError(f"{'--force-prune' if force_prune else '--prune-only'} requires --keep")
+    if prune_only and verify:
+        raise click.UsageError("--prune-only cannot be combined with --verify")
+    with (
+        session.client() as client,
+        open_writer(target, partial(_write_key, session, client), encrypt=encrypt) as archive,
+    ):
+        if retention and prune_only:
+            deleted = prune(archive, retention, force=force_prune)
+            session.print_result({"deleted": deleted}, f"deleted {output.counted(deleted, 'older backup')}")
+            return exits.OK
+        with ProgressBar("backup") as bar:
+            result = back_up(client, archive, bar, keep=retention, force_prune=force_prune, verify=verify)
+        _report(session, archive, result)
+    if retention and result.loss and not result.is_prune_refused:
+        output.warn(result.loss)
+    return exits.CONFLICT if result.problems else exits.OK
+
+
+def _write_key(session: Session, client: Client) -> "WriteKey":
+    from dws.backup.key_record import load_write_key  # plain backups work without its libraries
+
+    return load_write_key(client, cluster_keys(session))
+
+
+def _report(session: Session, archive: BackupWriter, result: BackupResult) -> None:
     name, end, incomplete = result.name, result.end, result.incomplete
     if session.json:
         output.emit_json(
             {
                 "backup": name, "pages": end.pages, "bytes": end.bytes, "one_moment": end.one_moment,
-                "new_bytes": archive.new_bytes, "damaged": len(result.damaged), "deleted": result.deleted,
+                "new_bytes": archive.new_bytes, "damaged": len(archive.damaged), "deleted": result.deleted,
                 "incomplete_sites": [f"{each.site}/" for each in incomplete],
-                "prune_refused": is_prune_refused, **history_json(end),
+                "prune_refused": result.is_prune_refused, **history_json(end),
                 "unreadable": [{"name": it.name, "version": it.version} for it in archive.unreadable(name)],
             }
         )  # fmt: skip
@@ -72,20 +122,8 @@ def backup(session: Session, /, directory: Path, keep: int | None, force_prune: 
         output.data(history_text(end))
     if not end.one_moment:
         output.warn("pages kept changing during the backup, so it may contain only part of a multi-page put")
-    if end.unreadable:
-        output.warn(
-            f"the backup lacks {output.counted(end.unreadable, 'unreadable version')}; `dws doctor` shows the"
-            " cause. --keep spares the last backup that has each such page"
-        )
-    if lost:
-        output.warn(f"{len(lost):,} damaged backup files are not in the cluster, so older backups lack them")
-    for site in incomplete:
-        output.warn(output.printable(site.text(f"backup {name}")))
-    if keep and result.loss:
-        output.warn(result.loss)
-    if is_prune_refused:
-        output.say("dws: error: no old backup was deleted; run once with --force-prune to delete them")
-    return exits.CONFLICT if lost or end.unreadable or incomplete or is_prune_refused else exits.OK
+    for problem in result.problems:
+        output.warn(output.printable(problem))
 
 
 def history_json(end: BackupFooter) -> dict[str, int | None]:

@@ -2,29 +2,27 @@
 
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
 import click
 
-from dws.backup.archive import Archive, BackupFooter
-from dws.backup.baseline import describe_loss
+from dws.backup.baseline import doubt_about_newest
+from dws.backup.manifest import BackupFooter
 from dws.backup.restore import Restore
-from dws.backup.restore_plan import Outcome, PlannedRestore, RestoreJob
+from dws.backup.restore_plan import LEFT_OUT, Outcome, PlannedRestore, RestoreJob
+from dws.backup.targets import Target, is_encrypted, open_reader
 from dws.cli import exits, output, trees
 from dws.cli.backups.backup import history_json, history_text
-from dws.cli.local_path import LocalPath
+from dws.cli.backups.inspection import list_backups, verify_backups
+from dws.cli.backups.options import TARGET, reading_options, recovery_key
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
-from dws.errors import DwsError
 from dws.tenancy.validation import checked_bucket
 
 #: The key under which the older versions that were stored are counted.
 _OLDER: Final = "stored_versions"
-_LEFT_OUT: Final = {
-    Outcome.DIFFERS, Outcome.DAMAGED, Outcome.REFUSED, Outcome.WITHHELD, Outcome.WEAKER, Outcome.UNLOCKABLE,
-    Outcome.FOREIGN,
-}  # fmt: skip
 
 
 @click.command(
@@ -34,9 +32,11 @@ Examples:
   dws restore /srv/backup                    restore missing pages from the newest backup
   dws restore /srv/backup /docs --overwrite  revert /docs and the pages under /docs/
   dws restore /srv/backup --at 2026-12-18 --dry-run
+  dws restore s3://backups/dws /shop/images  restore one folder, with the key in DWS_BACKUP_KEY
+  dws restore s3://backups/dws --verify      read and check all backups
 """
 )
-@click.argument("directory", metavar="DIR", type=LocalPath(path_type=Path, file_okay=False))
+@click.argument("target", type=TARGET)
 @click.argument("prefixes", metavar="[PREFIX...]", nargs=-1)
 @click.option("--at", metavar="TIME", help="Use the newest backup made at or before this date or time (UTC).")
 @click.option("--overwrite", is_flag=True, help="Replace pages that differ, and set missing locks.")
@@ -48,12 +48,18 @@ Examples:
 )  # fmt: skip
 @click.option("--dry-run", is_flag=True, help="Show what would be done, without changing anything.")
 @click.option("--list", "lists", is_flag=True, help="List the backups.")
+@click.option("--verify", is_flag=True, help="Read and check all backups, or the one that --at selects.")
+@reading_options
 @client_command
 def restore(
-    session: Session, /, directory: Path, prefixes: tuple[str, ...], at: str | None, overwrite: bool,
-    permanent: bool, allow_public: bool, merged: tuple[str, ...], dry_run: bool, lists: bool,
+    session: Session, /, target: Target, prefixes: tuple[str, ...], at: str | None, overwrite: bool,
+    permanent: bool, allow_public: bool, merged: tuple[str, ...], dry_run: bool, lists: bool, verify: bool,
+    backup_key: Path | None, as_of: float | None,
 ) -> int:  # fmt: skip
     """Restore pages from a backup.
+
+    TARGET is a directory or s3://BUCKET/PREFIX. Encrypted backups need the recovery key. --list and --verify
+    need no cluster. To recover a whole cluster on an empty host, use `dws setup --from-backup`.
 
     Missing pages are restored with their content type, modification time and number of copies. Pages that
     have changed since the backup are left alone and cause exit code 5, unless --overwrite replaces them.
@@ -77,17 +83,25 @@ def restore(
     The exit code is also 5 if such pages, locks or records are left out, or if a deployed site lacks files,
     in the backup or after the restore.
     """
-    archive = Archive(directory)
-    if lists:
-        return _list(session, archive)
-    for prefix in prefixes:
+    if verify and (lists or prefixes or overwrite or permanent or allow_public or merged or dry_run):
+        raise click.UsageError("--verify checks whole backups and restores nothing; it can only take --at")
+    if backup_key and not is_encrypted(target):
+        raise click.UsageError(f"{target} has no encrypted backups, so --backup-key does not apply")
+    for prefix in () if lists else prefixes:
         trees.check_name_or_prefix(prefix, True)
-    backup = archive.chosen(at or "")
-    end = archive.end(backup)
-    with session.client() as client, ProgressBar("check the backup", unit="line", prints_data=dry_run) as bar:
+    key = recovery_key(backup_key) if is_encrypted(target) else None
+    with open_reader(target, key, as_of=as_of, prefixes=prefixes) as archive, ExitStack() as stack:
+        if lists:
+            return list_backups(session, archive)
+        if verify:
+            return verify_backups(session, archive, at)
+        backup = archive.chosen(at or "")
+        end = archive.end(backup)
+        client = stack.enter_context(session.client())
+        bar = stack.enter_context(ProgressBar("check the backup", unit="line", prints_data=dry_run))
         archive.on_read = bar.advance
-        if not at:
-            _warn_of_loss(archive, backup)
+        if not at and (doubt := doubt_about_newest(archive)):
+            output.warn(doubt)
         job = RestoreJob(
             client, archive, backup, bar, prefixes, overwrite=overwrite, permanent=permanent,
             allow_public=allow_public, dry_run=dry_run, key=session.key, timeout_s=session.timeout_s,
@@ -112,50 +126,7 @@ def restore(
             f"the expiry, number of copies, type or tags of {output.pages_text(restorer.other_settings)}"
             " differ from the backup; --overwrite restores them"
         )
-    return exits.CONFLICT if restorer.incomplete or counts.keys() & _LEFT_OUT else exits.OK
-
-
-def _warn_of_loss(archive: Archive, backup: str) -> None:
-    """Warn if `backup` lacks over half of the pages of the last good backup, and suggest that one."""
-    baseline = archive.baseline()
-    try:
-        if baseline != backup and baseline in archive.backups():
-            if loss := describe_loss(archive, baseline, backup):
-                output.warn(f"{loss}; `--at {baseline}` restores that one")
-    except DwsError as error:
-        output.warn(f"backup {backup} cannot be compared with backup {baseline}: {error}")
-
-
-def _list(session: Session, archive: Archive) -> int:
-    backups = {backup: archive.end(backup) for backup in archive.backups()}
-    if session.json:
-        output.emit_json_list(
-            {"backup": name, "pages": end.pages, "bytes": end.bytes, "one_moment": end.one_moment}
-            | history_json(end)
-            | {"unreadable_versions": end.unreadable}
-            for name, end in backups.items()
-        )
-    elif backups:
-        rows = [
-            (
-                name, f"{end.pages:,}", output.bytes_text(end.bytes),
-                _versions_text(end.locked_versions, end.locked_bytes),
-                _versions_text(end.omitted_versions, end.omitted_bytes),
-            )
-            for name, end in backups.items()
-        ]  # fmt: skip
-        output.data(output.table(["backup", ">pages", ">bytes", ">locked versions", ">left out"], rows))
-        output.say("backups do not include history, except for older versions that are locked")
-        for name, end in backups.items():
-            if end.unreadable:
-                output.warn(f"backup {name} lacks {output.counted(end.unreadable, 'unreadable version')}")
-    return exits.OK
-
-
-def _versions_text(count: int | None, size_bytes: int | None) -> str:
-    if count is None:
-        return "unknown"
-    return f"{count:,} ({output.bytes_text(size_bytes or 0)})" if count else "0"
+    return exits.CONFLICT if restorer.incomplete or counts.keys() & LEFT_OUT else exits.OK
 
 
 def _counted_as(page: PlannedRestore) -> str:

@@ -1,0 +1,90 @@
+"""Stores a manifest as runs of lines, so that a backup uploads only the lines that have changed."""
+
+import sqlite3
+from collections import Counter
+from collections.abc import Iterable
+from concurrent.futures import Executor
+from functools import partial
+from typing import Final
+
+import msgspec
+from blake3 import blake3
+
+from dws.backup.encrypted.layout import LISTS, Line, ListInfo, Run, Snapshot, new_name
+from dws.backup.encrypted.metadata import MetadataStore
+from dws.backup.encrypted.parallel import THREADS, Uploads
+from dws.backup.encrypted.scratch import Table
+from dws.protocol.limits import MIB
+from dws.tenancy.history import folder_of
+
+_LIST_BYTES: Final = MIB
+_REUSED_MIN_LINES: Final = 32
+
+
+def reusable_lists(snapshot: Snapshot) -> set[str]:
+    """Return the lists of a backup that the next one may refer to.
+
+    The lines of short and of mostly outdated lists are stored again. Reading a manifest therefore takes no
+    more work after a thousand backups than after a few.
+    """
+    used: Counter[str] = Counter()
+    for run in snapshot.runs:
+        used[run.list_name] += run.count
+    return {name for name in used if used[name] >= max(_REUSED_MIN_LINES, snapshot.lists[name].lines / 2)}
+
+
+class ListWriter:
+    """Writes one manifest. After `flush`, `runs` and `lists` describe it for its snapshot."""
+
+    def __init__(self, metadata: MetadataStore, database: sqlite3.Connection, pool: Executor) -> None:
+        self.runs: list[Run] = []
+        self.lists: dict[str, ListInfo] = {}
+        self._metadata = metadata
+        self._uploads = Uploads(pool, THREADS)
+        self._offered: dict[str, ListInfo] = {}
+        self._positions = Table(database, "positions", tuple[str, int])
+        """The list and the number of each offered line, by the line's hash."""
+        self._begin_list()
+
+    def _begin_list(self) -> None:
+        self._name = new_name(LISTS)
+        self._lines: list[msgspec.Raw] = []
+        self._folders: set[str] = set()
+        self._size_bytes = 0
+
+    def offer(self, name: str, info: ListInfo, lines: Iterable[Line]) -> None:
+        """Let the manifest refer to the lines of a stored list."""
+        self._offered[name] = info
+        for number, line in enumerate(lines):
+            self._positions[_hash(msgspec.json.encode(line))] = name, number
+
+    def append(self, line: Line) -> None:
+        encoded = msgspec.json.encode(line)
+        if position := self._positions.get(_hash(encoded)):
+            name, number = position
+            self.lists[name] = self._offered[name]
+        else:
+            name, number = self._name, len(self._lines)
+            self._lines.append(msgspec.Raw(encoded))
+            self._folders.add(folder_of(line.entry.name))
+            self._size_bytes += len(encoded)
+            if self._size_bytes >= _LIST_BYTES:
+                self._end_list()
+        if self.runs and (last := self.runs[-1]).list_name == name and last.first + last.count == number:
+            last.count += 1
+        else:
+            self.runs.append(Run(name, number, 1))
+
+    def flush(self) -> None:
+        if self._lines:
+            self._end_list()
+        self._uploads.wait()
+
+    def _end_list(self) -> None:
+        self.lists[self._name] = ListInfo(len(self._lines), sorted(self._folders))
+        self._uploads.start(partial(self._metadata.put, self._name, self._lines))
+        self._begin_list()
+
+
+def _hash(encoded: bytes) -> str:
+    return blake3(encoded).hexdigest(20)

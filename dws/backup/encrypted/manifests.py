@@ -1,0 +1,88 @@
+"""The manifests of encrypted backups, which both the write key and the recovery key can read."""
+
+import sqlite3
+from collections.abc import Iterable, Iterator, Set
+from concurrent.futures import Executor
+from functools import lru_cache, partial
+
+from dws.backup.encrypted.layout import BASELINE, SNAPSHOTS, Chunk, Line, Snapshot, is_object
+from dws.backup.encrypted.metadata import MetadataStore
+from dws.backup.encrypted.parallel import run_ahead
+from dws.backup.encrypted.scratch import Rows, Table
+from dws.backup.interface import Backups
+from dws.backup.manifest import BackupEntry, BackupFooter
+from dws.errors import IntegrityError
+from dws.tenancy.history import folder_of
+
+
+class EncryptedBackups(Backups):
+    """The backups in a store. With `folders`, they seem to have pages only in these top-level folders."""
+
+    def __init__(
+        self, metadata: MetadataStore, database: sqlite3.Connection, pool: Executor,
+        folders: Set[str] | None = None,
+    ) -> None:  # fmt: skip
+        super().__init__(metadata.store.location)
+        self._metadata = metadata
+        self._store = metadata.store
+        self._pool = pool
+        self._folders = folders
+        self._sizes = self._list()
+        """The size of each object in the store."""
+        self._contents = Table(database, "contents", list[Chunk])
+        """The location of content, by digest."""
+        self._rows = Rows(database, "lines", Line)
+        self._first_rows: dict[str, int] = {}
+        """The row at which each downloaded list starts."""
+        self._snapshot = lru_cache(2)(lambda backup: metadata.get(SNAPSHOTS + backup, Snapshot))
+
+    def _list(self) -> dict[str, int]:
+        return {each.name: each.size_bytes for each in self._store.list() if is_object(each.name)}
+
+    def _names(self, folder: str) -> list[str]:
+        return sorted(name for name in self._sizes if name.startswith(folder))
+
+    def backups(self) -> list[str]:
+        return [name.removeprefix(SNAPSHOTS) for name in self._names(SNAPSHOTS)]
+
+    def end(self, backup: str) -> BackupFooter:
+        return self._snapshot(backup).end
+
+    def cluster(self, backup: str) -> str:
+        return self._snapshot(backup).cluster
+
+    def baseline(self) -> str:
+        return self._metadata.get(BASELINE, str) if BASELINE in self._sizes else ""
+
+    def versions(self, backup: str) -> Iterator[BackupEntry]:
+        return (line.entry for line in self._lines(backup))
+
+    def unreadable(self, backup: str) -> Iterator[BackupEntry]:
+        if self.end(backup).unreadable:
+            yield from (line.entry for line in self._lines(backup) if line.chunks is None)
+
+    def _lines(self, backup: str) -> Iterator[Line]:
+        snapshot, folders = self._snapshot(backup), self._folders
+        wanted = {
+            name for name, info in snapshot.lists.items() if folders is None or folders & set(info.folders)
+        }
+        for _, error in self._download_lists(wanted):
+            raise error
+        for run in snapshot.runs:
+            if run.list_name in wanted:
+                lines = self._rows.read(self._first_rows[run.list_name] + run.first, run.count)
+                yield from (it for it in lines if folders is None or folder_of(it.entry.name) in folders)
+                self.on_read(run.count)
+
+    def _download_lists(self, names: Iterable[str]) -> Iterator[tuple[str, IntegrityError]]:
+        """Download the lists that are not downloaded yet, and yield those that are missing or damaged."""
+        new = [name for name in names if name not in self._first_rows]
+        for name, download in run_ahead(self._pool, partial(self._metadata.get, kind=list[Line]), new, 3):
+            try:
+                lines = download.result()
+            except IntegrityError as error:
+                yield name, error
+                continue
+            self._first_rows[name] = self._rows.count
+            for line in lines:
+                self._rows.append(line)

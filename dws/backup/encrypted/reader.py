@@ -1,0 +1,126 @@
+"""Reads the content of encrypted backups, and downloads only the blocks that hold it."""
+
+import sqlite3
+from collections.abc import Iterable, Iterator, Set
+from concurrent.futures import Executor
+from functools import lru_cache
+from itertools import islice
+from typing import Final
+
+import msgspec
+import zstandard
+from blake3 import blake3
+
+from dws.backup.encrypted.keys import RecoveryKey
+from dws.backup.encrypted.layout import CHUNK_MAX_BYTES, SHARED_BLOCK_BYTES, SNAPSHOTS, Block, Chunk
+from dws.backup.encrypted.manifests import EncryptedBackups
+from dws.backup.encrypted.metadata import MetadataStore
+from dws.backup.encrypted.parallel import run_ahead
+from dws.backup.interface import BackupReader
+from dws.backup.stores.interface import Store
+from dws.errors import ConfigError, IntegrityError
+from dws.sdk.inputs.sources import SizedStream
+
+#: Neighbouring pages may have been saved on many different days, each in a block of that day.
+_CACHED_BLOCKS: Final = 256
+_CHUNKS_AHEAD: Final = 3
+
+
+class EncryptedReader(EncryptedBackups, BackupReader):
+    """Encrypted backups, opened with the recovery key. It never writes to the store."""
+
+    def __init__(
+        self, store: Store, key: RecoveryKey, database: sqlite3.Connection, pool: Executor,
+        folders: Set[str] | None = None,
+    ) -> None:  # fmt: skip
+        super().__init__(MetadataStore(store, key.write_key()), database, pool, folders)
+        self._key = key
+        self._shared_block = lru_cache(_CACHED_BLOCKS)(lambda block: pool.submit(self._read_block, block))
+        if not self.backups():
+            raise ConfigError(
+                f"{self.location} has no backup; check the path. If backups were deleted from a bucket with"
+                " Object Lock or versioning, --as-of TIME reads the bucket as it was before"
+            )
+        self._metadata.check_key(self._names(SNAPSHOTS), "use the key that `dws backup-key` printed for them")
+
+    def select(self, backup: str) -> None:
+        self._contents.clear()
+        for line in self._lines(backup):
+            if line.chunks is not None:
+                self._contents[line.entry.digest] = line.chunks
+
+    def has(self, digest: str) -> bool:
+        return digest in self._contents
+
+    def key_file(self, backup: str) -> str:
+        encrypted = self._snapshot(backup).key_file
+        return self._key.decrypt(encrypted).decode() if encrypted else ""
+
+    def roster(self, backup: str) -> bytes:
+        encrypted = self._snapshot(backup).roster
+        return encrypted and self._key.decrypt(encrypted)
+
+    def copy_id(self, digest: str) -> bytes:
+        return blake3(msgspec.json.encode((digest, self._contents.get(digest)))).digest()
+
+    def prefetch(self, digests: Iterable[str]) -> None:
+        firsts = (chunks[0] for chunks in map(self._contents.get, digests) if chunks)
+        blocks = dict.fromkeys(chunk.block for chunk in firsts if chunk.size_bytes < SHARED_BLOCK_BYTES)
+        for block in islice(blocks, _CACHED_BLOCKS // 2):
+            self._shared_block(block)
+
+    def read(self, digest: str) -> bytes:
+        return b"".join(self._parts(self._chunks(digest)))
+
+    def check(self, digest: str) -> None:
+        hasher = blake3()
+        for part in self._parts(self._chunks(digest)):
+            hasher.update(part)
+        if hasher.hexdigest() != digest:
+            raise IntegrityError("its chunks do not add up to the content that the cluster had")
+
+    def large_source(self, digest: str) -> bytes | SizedStream:
+        chunks = self._chunks(digest)
+        if len(chunks) == 1:
+            return self.read(digest)
+        return SizedStream(_PartStream(self._parts(chunks)), sum(chunk.size_bytes for chunk in chunks))
+
+    def _chunks(self, digest: str) -> list[Chunk]:
+        if (chunks := self._contents.get(digest)) is None:
+            raise IntegrityError("its content is missing, because the cluster could not read it")
+        return chunks
+
+    def _parts(self, chunks: list[Chunk]) -> Iterator[bytes]:
+        if len(chunks) == 1 and chunks[0].size_bytes < SHARED_BLOCK_BYTES:
+            yield self._cut(chunks[0], self._shared_block(chunks[0].block).result())
+            return
+        for chunk, block in run_ahead(
+            self._pool, lambda it: self._read_block(it.block), chunks, _CHUNKS_AHEAD
+        ):
+            yield self._cut(chunk, block.result())
+
+    def _cut(self, chunk: Chunk, block: bytes) -> bytes:
+        data = block[chunk.start : chunk.start + chunk.size_bytes]
+        # age does not prove who has encrypted a block. The digest in the authenticated manifest does.
+        if blake3(data).hexdigest() != chunk.digest:
+            raise IntegrityError(f"{self.location}/{chunk.block.pack} is damaged: it holds other content")
+        return data
+
+    def _read_block(self, block: Block) -> bytes:
+        encrypted = self._store.get(block.pack, block.offset, block.length)
+        try:
+            with zstandard.ZstdDecompressor().stream_reader(self._key.decrypt(encrypted)) as stream:
+                return stream.read(CHUNK_MAX_BYTES)
+        except (IntegrityError, zstandard.ZstdError):
+            cause = "truncated" if len(encrypted) < block.length else "altered"
+            raise IntegrityError(f"{self.location}/{block.pack} is damaged: it is {cause}") from None
+
+
+class _PartStream:
+    """A stream for `put`, which accepts parts of any size."""
+
+    def __init__(self, parts: Iterator[bytes]) -> None:
+        self._parts = parts
+
+    def read(self, length: int, /) -> bytes:
+        return next(self._parts, b"")

@@ -1,0 +1,70 @@
+"""Temporary tables on disk, which keep memory use independent of the number of pages."""
+
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from typing import Generic, TypeVar
+
+import msgspec
+
+from dws.errors import DwsError
+
+_Value = TypeVar("_Value")
+
+
+@contextmanager
+def scratch_database() -> Iterator[sqlite3.Connection]:
+    """Open a database in an unlinked file, so that even a killed process leaves no page names behind."""
+    try:
+        with closing(sqlite3.connect("")) as database:
+            database.executescript("PRAGMA journal_mode = OFF; PRAGMA cache_size = -16384")
+            yield database
+    except sqlite3.OperationalError as error:
+        remedy = "set TMPDIR to a writable directory with 1.5 KB of free space per page"
+        raise DwsError(f"cannot write the backup's temporary index: {error}; {remedy}") from error
+
+
+class Table(Generic[_Value]):
+    """A mapping from strings to values in a scratch database."""
+
+    def __init__(self, database: sqlite3.Connection, name: str, kind: type[_Value]) -> None:
+        self._execute = database.execute
+        self._name = name
+        self._decode = msgspec.msgpack.Decoder(kind).decode
+        self._execute(f"CREATE TABLE {name} (key TEXT PRIMARY KEY, value BLOB)")
+
+    def __contains__(self, key: str) -> bool:
+        return self._execute(f"SELECT 1 FROM {self._name} WHERE key = ?", (key,)).fetchone() is not None
+
+    def __setitem__(self, key: str, value: _Value) -> None:
+        self._execute(f"REPLACE INTO {self._name} VALUES (?, ?)", (key, msgspec.msgpack.encode(value)))
+
+    def get(self, key: str) -> _Value | None:
+        row = self._execute(f"SELECT value FROM {self._name} WHERE key = ?", (key,)).fetchone()
+        return self._decode(row[0]) if row else None
+
+    def clear(self) -> None:
+        self._execute(f"DELETE FROM {self._name}")
+
+
+class Rows(Generic[_Value]):
+    """A list of values in a scratch database."""
+
+    def __init__(self, database: sqlite3.Connection, name: str, kind: type[_Value]) -> None:
+        self._execute = database.execute
+        self._name = name
+        self._decode = msgspec.msgpack.Decoder(kind).decode
+        self.count = 0
+        self._execute(f"CREATE TABLE {name} (number INTEGER PRIMARY KEY, value BLOB)")
+
+    def append(self, value: _Value) -> None:
+        self._execute(f"INSERT INTO {self._name} VALUES (?, ?)", (self.count, msgspec.msgpack.encode(value)))
+        self.count += 1
+
+    def read(self, first: int, count: int) -> Iterator[_Value]:
+        query = f"SELECT value FROM {self._name} WHERE number >= ? ORDER BY number LIMIT ?"
+        return (self._decode(value) for (value,) in self._execute(query, (first, count)))
+
+    def clear(self) -> None:
+        self._execute(f"DELETE FROM {self._name}")
+        self.count = 0

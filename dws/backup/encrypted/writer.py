@@ -1,0 +1,288 @@
+"""Writes and prunes encrypted backups, without being able to read their content."""
+
+import random
+import sqlite3
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Executor
+from functools import partial
+from typing import BinaryIO, Final, cast
+
+from blake3 import blake3
+from msgspec.structs import replace
+
+from dws.backup.encrypted.layout import (
+    BASELINE,
+    FORMAT,
+    JOURNAL,
+    LISTS,
+    LOCKS,
+    PACKS,
+    SNAPSHOTS,
+    Chunk,
+    JournalEntry,
+    Line,
+    PackInfo,
+    Snapshot,
+    is_leftover,
+    is_object,
+)
+from dws.backup.encrypted.lists import ListWriter, reusable_lists
+from dws.backup.encrypted.lock import WriterLock
+from dws.backup.encrypted.manifests import EncryptedBackups
+from dws.backup.encrypted.metadata import MetadataStore
+from dws.backup.encrypted.object_lock import extend_locks
+from dws.backup.encrypted.packer import ContentStream, Packer
+from dws.backup.encrypted.parallel import run_ahead
+from dws.backup.encrypted.scratch import Rows
+from dws.backup.interface import BackupRunning, BackupWriter, Download
+from dws.backup.manifest import BackupEntry, BackupFooter, BackupHeader
+from dws.backup.reporter import Reporter
+from dws.client.download import Page
+from dws.errors import IntegrityError
+from dws.primitives.digest_set import DigestSet
+
+#: Content is uploaded again if less than this share of its pack is in use, so that the pack can be deleted.
+_REUSED_MIN_SHARE: Final = 0.25
+_SAMPLED_OLD_PACKS: Final = 2
+_PACKS_AHEAD: Final = 2
+
+
+class EncryptedWriter(EncryptedBackups, BackupWriter):
+    """Writes one backup to a store whose lock this process holds."""
+
+    def __init__(
+        self, metadata: MetadataStore, lock: WriterLock, database: sqlite3.Connection, pool: Executor
+    ) -> None:
+        super().__init__(metadata, database, pool)
+        self._lock = lock
+        self._packer = Packer(metadata, self._contents, pool)
+        self._lists = ListWriter(metadata, database, pool)
+        self._draft = Rows(database, "draft", BackupEntry)
+        self._reusable: dict[str, PackInfo] = {}
+        self._bad_packs: set[str] = set()
+        self._roster = b""
+        remedy = "use another prefix or directory, or `dws backup-key --existing --replace` with that key"
+        metadata.check_key(self._names(SNAPSHOTS), remedy)
+
+    def prepare(self, reporter: Reporter, *, verify: bool) -> None:
+        self._store.delete(
+            [it.name for it in self._store.list() if is_leftover(it.name) and not it.name.startswith(LOCKS)]
+        )
+        # After a mass deletion was undone, only the baseline knows the content.
+        recent = sorted({self.baseline(), *self.backups()[-1:]} & set(self.backups()))
+        snapshots = list(self._intact_snapshots(recent, reporter))
+        packs = {name: info for snapshot in snapshots for name, info in snapshot.packs.items()}
+        self._bad_packs = {name for it in snapshots for name in it.damaged if name in self._sizes}
+        if verify:
+            others = self._intact_snapshots(set(self.backups()) - set(recent), reporter)
+            self._check_packs(
+                {name: info for it in others for name, info in it.packs.items()} | packs, reporter
+            )
+        else:
+            sample = random.sample(sorted(packs), min(len(packs), _SAMPLED_OLD_PACKS))
+            sample += (name for name, info in packs.items() if self._sizes.get(name) != info.size_bytes)
+            self._check_packs({name: packs[name] for name in sample}, reporter)
+        self._reusable = {
+            name: info
+            for name, info in packs.items()
+            if name not in self._bad_packs and info.used_bytes >= info.content_bytes * _REUSED_MIN_SHARE
+        }
+        reporter.begin("read the last backup", unit="line")
+        for snapshot in snapshots:
+            self._reuse(snapshot, reporter)
+        self._resume(reporter, verify)
+
+    def _note_damage(self, name: str, error: IntegrityError, reporter: Reporter) -> None:
+        if name not in self.damaged:
+            self.damaged.append(name)
+            reporter.warn(str(error))
+
+    def _intact_snapshots(self, backups: Iterable[str], reporter: Reporter) -> Iterator[Snapshot]:
+        for backup in backups:
+            try:
+                yield self._snapshot(backup)
+            except IntegrityError as error:
+                self._note_damage(SNAPSHOTS + backup, error, reporter)
+
+    def _check_packs(self, packs: dict[str, PackInfo], reporter: Reporter) -> None:
+        reporter.begin("verify", len(packs), unit="file")
+        for name, check in run_ahead(
+            self._pool, lambda it: self._read_back(it, packs[it]), packs, _PACKS_AHEAD
+        ):
+            try:
+                check.result()
+            except IntegrityError as error:
+                self._bad_packs.add(name)
+                self._note_damage(name, error, reporter)
+            reporter.advance(1, packs[name].size_bytes)
+
+    def _read_back(self, pack: str, info: PackInfo) -> None:
+        data = self._store.get(pack, 0, info.size_bytes + 1)
+        if blake3(data).hexdigest() != info.digest:
+            cause = "truncated" if len(data) < info.size_bytes else "altered"
+            raise IntegrityError(f"{self.location}/{pack} is damaged: it is {cause}")
+
+    def _reuse(self, snapshot: Snapshot, reporter: Reporter) -> None:
+        """Make the content and the manifest lines of a backup available to the new one."""
+        for name, error in self._download_lists(snapshot.lists):
+            self._note_damage(name, error, reporter)
+        reusable = reusable_lists(snapshot)
+        for name, info in snapshot.lists.items():
+            if name in self._first_rows:
+                lines = list(self._rows.read(self._first_rows[name], info.lines))
+                for line in lines:
+                    if line.chunks:
+                        self._reuse_content(line.entry.digest, line.chunks)
+                if name in reusable:
+                    self._lists.offer(name, info, lines)
+                reporter.advance(info.lines)
+
+    def _reuse_content(self, digest: str, chunks: list[Chunk]) -> None:
+        usable = [chunk for chunk in chunks if chunk.block.pack in self._reusable]
+        for chunk in usable:
+            self._contents[chunk.digest] = [chunk]
+        if 1 < len(chunks) == len(usable):
+            self._contents[digest] = chunks
+
+    def _resume(self, reporter: Reporter, verify: bool) -> None:
+        """Make the content that interrupted runs have uploaded available to the new backup."""
+        large: dict[str, list[Chunk]] = {}
+        read = partial(self._metadata.get, kind=JournalEntry)
+        for _, download in run_ahead(self._pool, read, self._names(JOURNAL), _PACKS_AHEAD):
+            try:
+                journal = download.result()
+                is_doubtful = (
+                    journal.pack in self._bad_packs
+                    or self._sizes.get(journal.pack) != journal.info.size_bytes
+                )
+                if verify or is_doubtful:
+                    self._read_back(journal.pack, journal.info)
+            except IntegrityError as error:
+                reporter.warn(f"a part of an interrupted backup is uploaded again, because {error}")
+                continue
+            self._reusable[journal.pack] = journal.info
+            for digest, chunks in journal.contents.items():
+                if len(chunks) == 1:
+                    self._reuse_content(digest, chunks)
+                else:
+                    large[digest] = chunks  # its other packs may not be known yet
+        for digest, chunks in large.items():
+            self._reuse_content(digest, chunks)
+
+    def has(self, digest: str) -> bool:
+        return self._packer.has(digest)
+
+    def add(self, data: bytes) -> str:
+        stream, digest = ContentStream(self._packer), blake3(data).hexdigest()
+        stream.write(data)
+        stream.finish(digest)
+        return digest
+
+    def receive(self, download: Download) -> Page:
+        stream = ContentStream(self._packer)
+        page = download(cast(BinaryIO, stream))  # a download calls only `write`
+        stream.finish(page.digest.hex())
+        return page
+
+    def attach_roster(self, read: Callable[[], bytes]) -> None:
+        self._roster = self._metadata.key.encrypt(read())
+
+    def write_manifest(
+        self, cluster: str, entries: Iterator[BackupEntry]
+    ) -> tuple[BackupHeader, BackupFooter]:
+        end = BackupFooter(0, 0, False)
+        self._draft.clear()
+        for entry in entries:
+            self._draft.append(entry)
+            end.count(entry)
+        return BackupHeader(FORMAT, cluster), end
+
+    def finish(self, head: BackupHeader, end: BackupFooter) -> str:
+        self._packer.flush()
+        self.new_bytes = self._packer.new_bytes
+        packs = self._write_lists()
+        snapshot = Snapshot(
+            head.cluster, end, self._lists.runs, self._lists.lists, packs, self._metadata.key.key_file,
+            self._roster, sorted(self._bad_packs),
+        )  # fmt: skip
+        self._check_uploads(snapshot)
+        backup = self._new_name()
+        self._metadata.put(SNAPSHOTS + backup, snapshot)
+        self._snapshot(backup)  # reads it back
+        self._store.delete(self._names(JOURNAL))
+        self._sizes = self._list()
+        return backup
+
+    def _write_lists(self) -> dict[str, PackInfo]:
+        """Upload the new lines of the draft, and return the packs that its lines refer to."""
+        used_bytes: Counter[str] = Counter()
+        seen = DigestSet()
+        for entry in self._draft.read(0, self._draft.count):
+            chunks = self._contents.get(entry.digest)
+            self._lists.append(Line(entry, chunks))
+            for chunk in chunks or ():
+                used_bytes[chunk.block.pack] += chunk.size_bytes * seen.add(bytes.fromhex(chunk.digest))
+        self._lists.flush()
+        known = self._reusable | self._packer.packs
+        return {name: replace(known[name], used_bytes=used) for name, used in used_bytes.items()}
+
+    def _check_uploads(self, snapshot: Snapshot) -> None:
+        """Read back the new lists and one new pack, and check that the store has all that a backup needs."""
+        try:
+            for _, error in self._download_lists(snapshot.lists):
+                raise error
+            if new := self._packer.packs:
+                self._read_back(*random.choice(list(new.items())))
+        except IntegrityError as error:
+            # Other uploads may be damaged too, so the next run must not build on them.
+            self._store.delete([each.name for each in self._store.list(JOURNAL)])
+            raise IntegrityError(f"the store does not return what was just uploaded: {error}") from None
+        self._refresh()
+        lost = [name for name, info in snapshot.packs.items() if self._sizes.get(name) != info.size_bytes]
+        for name in (*lost, *(snapshot.lists.keys() - self._sizes.keys())):
+            raise IntegrityError(f"{self.location}/{name} was deleted or changed meanwhile; back up again")
+
+    def _refresh(self) -> None:
+        """List the store again. Raise BackupRunning unless all that is listed is this writer's to change."""
+        known = set(self.backups())
+        self._sizes = self._list()
+        self._lock.confirm()
+        listed = {it.name.removeprefix(SNAPSHOTS) for it in self._store.list(SNAPSHOTS) if is_object(it.name)}
+        if listed - known:
+            raise BackupRunning(f"this backup stalled, and another one was written to {self.location}")
+
+    def baseline(self) -> str:
+        try:
+            return super().baseline()
+        except IntegrityError:
+            return ""  # the backup with the most pages takes its place, and this run writes it again
+
+    def set_baseline(self, backup: str) -> None:
+        self._metadata.put(BASELINE, backup)
+
+    def protect(self, reporter: Reporter) -> None:
+        snapshots = self._intact_snapshots(self.backups(), reporter)
+        needed = {*self._names(SNAPSHOTS), BASELINE, *_needed_by(snapshots)}
+        extend_locks(self._metadata, needed, self._pool, reporter)
+
+    def _saved_entries(self, backup: str) -> Iterator[BackupEntry]:
+        return (
+            line.entry
+            for line in self._lines(backup)
+            if line.entry.is_current
+            and line.chunks is not None
+            and all(chunk.block.pack in self._sizes for chunk in line.chunks)
+        )
+
+    def _delete(self, old: list[str], kept: set[str]) -> None:
+        needed = _needed_by(map(self._snapshot, kept))
+        self._refresh()
+        # Whatever refers to a pack goes first, so a kill leaves only objects that the next pruning deletes.
+        self._store.delete([*(SNAPSHOTS + backup for backup in old), *self._names(JOURNAL)])
+        self._store.delete([name for name in self._names(LISTS) + self._names(PACKS) if name not in needed])
+        self._sizes = self._list()
+
+
+def _needed_by(snapshots: Iterable[Snapshot]) -> set[str]:
+    return {name for snapshot in snapshots for name in (*snapshot.lists, *snapshot.packs)}

@@ -1,0 +1,215 @@
+"""The operations on the backups in one place, and the rules that plain and encrypted backups share."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator
+from datetime import UTC, datetime, time, timedelta
+from pathlib import Path
+from typing import BinaryIO, Final
+
+from dws.backup.manifest import BackupEntry, BackupFooter, BackupHeader
+from dws.backup.reporter import Reporter
+from dws.backup.retention import Retention
+from dws.client.download import Page
+from dws.errors import ConfigError
+from dws.sdk.inputs.sources import SizedStream
+
+#: A backup is named after its time, so names sort chronologically.
+_NAME: Final = "%Y%m%dT%H%M%SZ"
+
+#: Writes a page's content to a stream, and returns the page.
+Download = Callable[[BinaryIO], Page]
+
+
+class BackupRunning(ConfigError):
+    """Another process is writing backups to the same place."""
+
+
+class Backups(ABC):
+    """The manifests of the backups in one place.
+
+    Attributes:
+        location: The path or URL, for messages.
+        on_read: Called with the number of manifest lines read since the last call, to show progress.
+    """
+
+    def __init__(self, location: str) -> None:
+        self.location = location
+        self.on_read: Callable[[int], None] = lambda lines: None
+
+    @abstractmethod
+    def backups(self) -> list[str]:
+        """Return the backup names, oldest first."""
+
+    @abstractmethod
+    def versions(self, backup: str) -> Iterator[BackupEntry]:
+        """Yield the same as `entries`, and also the locked older versions."""
+
+    @abstractmethod
+    def end(self, backup: str) -> BackupFooter:
+        """Return the footer of a backup's manifest."""
+
+    @abstractmethod
+    def cluster(self, backup: str) -> str:
+        """Return the id, in hex, of the cluster that a backup was made of."""
+
+    @abstractmethod
+    def unreadable(self, backup: str) -> Iterator[BackupEntry]:
+        """Yield the versions that a backup lists without content, because the cluster could not read them."""
+
+    @abstractmethod
+    def baseline(self) -> str:
+        """Return the name of the backup that new backups are compared with, or "" if none is set."""
+
+    @abstractmethod
+    def has(self, digest: str) -> bool:
+        """Return True if the content with this digest is stored."""
+
+    def chosen(self, at: str = "") -> str:
+        """Return the newest backup, or the newest taken at or before the time `at`. Raises ConfigError."""
+        backups = self.backups()
+        if not backups:
+            raise ConfigError(f"{self.location} has no backup yet")
+        if not at:
+            return backups[-1]
+        until = _until(at)
+        by_then = [backup for backup in backups if backup <= until]
+        if not by_then:
+            raise ConfigError(f"{self.location} has no backup from {at} or earlier; oldest: {backups[0]}")
+        return by_then[-1]
+
+    def entries(self, backup: str) -> Iterator[BackupEntry]:
+        """Yield the current pages of a backup. Raises DwsError if its manifest is damaged or incomplete."""
+        return (entry for entry in self.versions(backup) if entry.is_current)
+
+
+class BackupReader(Backups):
+    """Backups with their content. Reading content that is missing or damaged raises IntegrityError."""
+
+    def select(self, backup: str) -> None:
+        """Choose the backup whose content is read from now on."""
+
+    def prefetch(self, digests: Iterable[str]) -> None:
+        """Announce the content that is read next, so that it can be downloaded in parallel."""
+
+    def key_file(self, backup: str) -> str:
+        """Return the text of the cluster's key file, or "" if the backup does not have it."""
+        return ""
+
+    def roster(self, backup: str) -> bytes:
+        """Return the page with the cluster's hosts and shared settings, or b"" if the backup lacks it."""
+        return b""
+
+    def copy_id(self, digest: str) -> bytes:
+        """Return a hash that is equal in two backups if they share one stored copy of this content."""
+        return bytes.fromhex(digest)
+
+    @abstractmethod
+    def read(self, digest: str) -> bytes:
+        """Return the content with this digest."""
+
+    @abstractmethod
+    def check(self, digest: str) -> object:
+        """Read and verify content of any size."""
+
+    @abstractmethod
+    def large_source(self, digest: str) -> bytes | Path | SizedStream:
+        """Return content of any size for `put`. A stream reports damage only when it is read."""
+
+
+class BackupWriter(Backups):
+    """Backups that this process has locked for writing.
+
+    Attributes:
+        new_bytes: The size of the content that was added.
+        damaged: The names of the stored objects that were found to be missing or damaged.
+    """
+
+    def __init__(self, location: str) -> None:
+        super().__init__(location)
+        self.new_bytes = 0
+        self.damaged: list[str] = []
+
+    @abstractmethod
+    def prepare(self, reporter: Reporter, *, verify: bool) -> None:
+        """Check a sample of the stored content, or with `verify` all. Damaged content will be saved again."""
+
+    @abstractmethod
+    def add(self, data: bytes) -> str:
+        """Store content, unless it is stored already, and return its digest."""
+
+    @abstractmethod
+    def receive(self, download: Download) -> Page:
+        """Store content of any size."""
+
+    @abstractmethod
+    def write_manifest(
+        self, cluster: str, entries: Iterator[BackupEntry]
+    ) -> tuple[BackupHeader, BackupFooter]:
+        """Write the draft of a manifest in place of any earlier draft. Pass the result to `finish`."""
+
+    @abstractmethod
+    def finish(self, head: BackupHeader, end: BackupFooter) -> str:
+        """Make the added content durable, and then publish the manifest. Return the backup's name."""
+
+    @abstractmethod
+    def set_baseline(self, backup: str) -> None:
+        """Durably store the name of the backup that later backups are compared with."""
+
+    @abstractmethod
+    def _delete(self, old: list[str], kept: set[str]) -> None:
+        """Delete the `old` backups, and then the content that no `kept` backup needs."""
+
+    def attach_roster(self, read: Callable[[], bytes]) -> None:
+        """Save the roster for a recovery, if the format has a place for it."""
+
+    def protect(self, reporter: Reporter) -> None:
+        """Extend the Object Lock of all backups, if their store has one."""
+
+    def unrepaired(self) -> list[str]:
+        """Return the damaged objects that older backups still lack after a new backup."""
+        return self.damaged
+
+    def keep(self, retention: Retention | int) -> int:
+        """Delete the backups that `retention` does not keep, or all but the newest N. Return their number.
+
+        The last backup that has a page which a kept backup could not read stays too.
+        """
+        backups = self.backups()
+        kept = (Retention(last=retention) if isinstance(retention, int) else retention).kept(backups)
+        kept |= set(self._last_with_unreadable(kept))
+        old = [backup for backup in backups if backup not in kept]
+        if old:
+            self._delete(old, kept)
+        return len(old)
+
+    def _last_with_unreadable(self, partial: Iterable[str]) -> Iterator[str]:
+        """Yield the newest backups that have the pages which the `partial` backups could not read."""
+        lacking = {entry.name for backup in partial for entry in self.unreadable(backup) if entry.is_current}
+        for backup in reversed(self.backups()):
+            if not lacking:
+                return
+            if found := {it.name for it in self._saved_entries(backup) if it.name in lacking}:
+                lacking -= found
+                yield backup
+
+    def _saved_entries(self, backup: str) -> Iterator[BackupEntry]:
+        """Yield the current pages of a backup whose content is stored."""
+        return (entry for entry in self.entries(backup) if self.has(entry.digest))
+
+    def _new_name(self) -> str:
+        backup = datetime.now(UTC).strftime(_NAME)
+        # The new backup must sort last even if the clock went back, or `keep` would delete it.
+        if backup <= (newest := max(self.backups(), default="")):
+            backup = (datetime.fromisoformat(newest) + timedelta(seconds=1)).strftime(_NAME)
+        return backup
+
+
+def _until(text: str) -> str:
+    """Convert an ISO time (UTC by default) to a backup name. A date alone means the end of that day."""
+    try:
+        moment = datetime.fromisoformat(text.strip())
+    except ValueError:
+        raise ConfigError(f"invalid time {text!r}: use the form 2026-12-18 or 2026-12-18T14:30") from None
+    if len(text.strip()) <= len("2026-12-18"):
+        moment = datetime.combine(moment, time.max)
+    return (moment if moment.tzinfo else moment.replace(tzinfo=UTC)).astimezone(UTC).strftime(_NAME)

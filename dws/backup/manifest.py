@@ -1,0 +1,89 @@
+"""What the manifest of a backup says, in every format: a header, one entry per version, and a footer."""
+
+from typing import Final
+
+from msgspec import Struct
+
+from dws.protocol.messages import ObjectLock
+from dws.protocol.names import BACKUP_PREFIX, ROSTER_PAGE
+from dws.protocol.namespace import DATA
+
+#: The kinds that are backed up as ordinary pages. The configuration and the logs have steps of their own.
+CONTENT_KINDS: Final = frozenset(kind for kind in DATA if kind.is_backed_up)
+
+
+def is_tied_to_cluster(name: str) -> bool:
+    """Return True for the configuration that would be wrong in any other cluster, and is never restored.
+
+    The roster lists this cluster's hosts. A restored schedule would let a test cluster prune real backups.
+    """
+    return name == ROSTER_PAGE or name.startswith(BACKUP_PREFIX)
+
+
+class BackupHeader(Struct):
+    """The first line of a backup manifest: the format version, and the cluster id in hex."""
+
+    dws_backup: int
+    cluster: str
+
+
+class BackupLock(Struct, omit_defaults=True):
+    """The Object Lock of a version. Unlike an ObjectLock, it is written with its field names."""
+
+    mode: str = ""
+    retain_until: float = 0.0
+    legal_hold: bool = False
+
+    @property
+    def object_lock(self) -> ObjectLock:
+        return ObjectLock(self.mode, self.retain_until, self.legal_hold)
+
+
+class BackupEntry(Struct, omit_defaults=True):
+    """One version of a page in a backup manifest. `version` is formatted as in `dws stat`. `copies` is the
+    requested replica count (0: the cluster default). `expires` is a Unix time (0: never)."""
+
+    name: str
+    version: str
+    size: int
+    digest: str
+    content_type: str
+    modified: float
+    copies: int
+    expires: int = 0
+    extra: dict[str, str] = {}
+    lock: BackupLock | None = None
+    is_current: bool = True
+
+    def has_expired(self, now: float) -> bool:
+        return 0 < self.expires <= now
+
+
+class BackupFooter(Struct):
+    """The last line of a backup manifest: the number and size of its current pages, and what else it has.
+
+    Attributes:
+        one_moment: True if the backup is a consistent snapshot of the cluster.
+        history: Whether the backup includes the buckets' history. No backup does.
+        locked_versions: The number of older versions that it has all the same, because they were locked.
+        omitted_versions: The number of the cluster's other older versions, or None if it was not recorded.
+        unreadable: The number of listed versions whose content the cluster could not provide.
+    """
+
+    pages: int
+    bytes: int
+    one_moment: bool
+    history: bool = False
+    locked_versions: int = 0
+    locked_bytes: int = 0
+    omitted_versions: int | None = None
+    omitted_bytes: int | None = None
+    unreadable: int = 0
+
+    def count(self, entry: BackupEntry) -> None:
+        if entry.is_current:
+            self.pages += 1
+            self.bytes += entry.size
+        else:
+            self.locked_versions += 1
+            self.locked_bytes += entry.size

@@ -1,0 +1,74 @@
+"""A store whose objects are the files of a local or mounted directory."""
+
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from dws.backup.stores.interface import DefaultRetention, StoredObject, StoreError
+from dws.errors import IntegrityError
+from dws.stores.atomic_files import write_atomic
+from dws.stores.store_directory import SyncFailed, sync_directory
+
+
+class DirectoryStore:
+    """A `Store` in a directory. An interrupted `put` leaves a file whose name ends with `.new`."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self.location = str(directory)
+
+    def list(self, folder: str = "") -> Iterator[StoredObject]:
+        if not (self._directory / folder).is_dir():
+            return
+        with self._reporting("list", folder), os.scandir(self._directory / folder) as files:
+            for file in files:
+                if file.is_dir(follow_symlinks=False):
+                    if file.name != "lost+found":  # a disk's root has this folder, which only root can read
+                        yield from self.list(f"{folder}{file.name}/")
+                    continue
+                with suppress(FileNotFoundError):  # another process has just deleted its lock
+                    status = file.stat()
+                    yield StoredObject(folder + file.name, status.st_size, status.st_mtime)
+
+    def get(self, name: str, offset: int = 0, length: int | None = None) -> bytes:
+        with self._reporting("read", name):
+            try:
+                with (self._directory / name).open("rb") as file:
+                    file.seek(offset)
+                    return file.read(length)
+            except FileNotFoundError:
+                raise IntegrityError(f"{self.location}/{name} is missing") from None
+
+    def put(self, name: str, data: bytes) -> None:
+        path = self._directory / name
+        with self._reporting("write", name):
+            if not path.parent.is_dir():
+                path.parent.mkdir(parents=True, exist_ok=True)
+                sync_directory(self._directory)
+            write_atomic(path, data)
+
+    def delete(self, names: Sequence[str]) -> None:
+        with self._reporting("delete files in", ""):
+            paths = [self._directory / name for name in names]
+            for path in paths:
+                path.unlink(missing_ok=True)
+            for folder in filter(Path.is_dir, {path.parent for path in paths}):
+                sync_directory(folder)
+
+    def default_retention(self) -> DefaultRetention | None:
+        return None
+
+    def retain(self, name: str, mode: str, until: float) -> None:
+        raise StoreError(f"cannot lock {self.location}/{name}: a directory has no Object Lock")
+
+    def close(self) -> None:
+        """Do nothing, because no file stays open."""
+
+    @contextmanager
+    def _reporting(self, action: str, name: str) -> Iterator[None]:
+        try:
+            yield
+        except (OSError, SyncFailed) as error:
+            cause = getattr(error, "strerror", None) or error
+            raise StoreError(f"cannot {action} {self.location}/{name}: {cause}") from error

@@ -1,0 +1,84 @@
+"""Opens the backups in a directory or an S3 bucket, in the format that they have.
+
+The libraries for encryption and S3 are loaded on demand, because plain backups work without them.
+"""
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from dws.backup.archive import Archive, writable
+from dws.backup.encrypted.layout import LOCKS, SNAPSHOTS
+from dws.backup.interface import BackupReader, BackupWriter
+from dws.backup.stores.directory import DirectoryStore
+from dws.backup.stores.interface import Store
+from dws.backup.stores.s3_access import S3Access, S3Location
+from dws.errors import ConfigError
+from dws.runtime import optional_dependencies
+
+if TYPE_CHECKING:
+    from dws.backup.encrypted.keys import RecoveryKey, WriteKey
+
+Target = Path | S3Location
+
+
+def is_encrypted(target: Target) -> bool:
+    """Return True for an S3 location, and for a directory that has been used for encrypted backups."""
+    return not isinstance(target, Path) or any((target / it).is_dir() for it in (SNAPSHOTS, LOCKS))
+
+
+def check_libraries() -> None:
+    """Raise ConfigError unless the libraries for encrypted backups are installed."""
+    if not optional_dependencies.has_backups():
+        raise ConfigError(
+            f"encrypted backups need the same packages as HTTP. {optional_dependencies.how_to_install()}"
+        )
+
+
+def open_reader(
+    target: Target, recovery_key: "RecoveryKey | None", *, as_of: float | None = None,
+    prefixes: Sequence[str] = (), access: S3Access | None = None,
+) -> AbstractContextManager[BackupReader]:  # fmt: skip
+    """Open backups for reading.
+
+    Args:
+        as_of: A Unix time. A bucket with versioning is read as it was then.
+        prefixes: If given, the reader may leave out the entries that a restore of these does not need.
+        access: The default is that of the `AWS_` variables.
+    """
+    if isinstance(target, Path):
+        if as_of is not None:
+            raise ConfigError("--as-of needs an S3 bucket with versioning; use --at to choose a backup")
+        if not is_encrypted(target):
+            return nullcontext(Archive(target))
+    if recovery_key is None:
+        raise ConfigError(
+            f"the backups in {target} are encrypted; put the recovery key in DWS_BACKUP_KEY, or name its file"
+            " with --backup-key"
+        )
+    from dws.backup.encrypted.opening import reading
+
+    return reading(_store(target, access, as_of), recovery_key, prefixes)
+
+
+def open_writer(
+    target: Target, write_key: "Callable[[], WriteKey]", *, encrypt: bool = False,
+    access: S3Access | None = None,
+) -> AbstractContextManager[BackupWriter]:  # fmt: skip
+    """Lock a target for one backup. `access` defaults to the `AWS_` variables. May raise BackupRunning."""
+    if isinstance(target, Path) and not (encrypt or is_encrypted(target)):
+        return writable(target)
+    check_libraries()
+    from dws.backup.encrypted.opening import writing
+
+    key = write_key()
+    return writing(_store(target, access, None), key)
+
+
+def _store(target: Target, access: S3Access | None, as_of: float | None) -> Store:
+    if isinstance(target, Path):
+        return DirectoryStore(target)
+    from dws.backup.stores.s3 import S3Store
+
+    return S3Store(target, access or S3Access.from_environment(), as_of)
