@@ -39,6 +39,8 @@ def recover(session: Session, /, yes: bool) -> int:
     Use this only if two of the three voting hosts, or the only balancer, are gone for good. Stop this host
     first. It then becomes the only balancer, and the other surviving hosts follow it. Afterwards, remove the
     lost hosts and invite new ones.
+
+    If all hosts are lost, use `dws setup --from-backup` or `dws host run --from-backup` instead.
     """
     directory = host_directory(session)
     if directory is None or (saved := directory.roster()) is None:

@@ -3,13 +3,19 @@
 import os
 import shlex
 import sys
+from collections.abc import Callable
+from pathlib import Path
 
 import click
 
+from dws.backup.recovery.plan import RecoveryPlan, RecoveryRequest
+from dws.backup.targets import Target
 from dws.cli import exits, output
+from dws.cli.hosts.from_backup import pending_recovery, recovery_options, recovery_request
 from dws.cli.hosts.run_checks import check_address, check_directory, check_new_host, check_settings
 from dws.cli.hosts.run_minio import check_minio_variables, check_minio_volumes
 from dws.cli.hosts.run_provisions import hide_secrets
+from dws.cli.hosts.run_recovery import RecoveryThread
 from dws.cli.hosts.run_settings import check_variables, given, host_flags, host_options
 from dws.cli.nodes.node_settings import Values
 from dws.cli.session import Session, pass_session
@@ -23,6 +29,7 @@ from dws.host.directory import HostDirectory
 from dws.host.etcd.seats import own_entry
 from dws.host.joining.discovery import discover
 from dws.host.joining.join import join
+from dws.host.recovery_record import refuse_unfinished_recovery
 from dws.host.roster import DEFAULT_PORT, Roster
 from dws.protocol.public_names import LOCALHOST, public_names
 from dws.runtime.log_format import log_to
@@ -37,6 +44,7 @@ Examples:
   dws host run --data /srv/dws               a new cluster, with its sites at http://127.0.0.1:8080
   dws host run --data /srv/dws --acme admin@example.org --hostname dws.example.org
   dws host run --data /srv/dws --join INVITATION --disk /mnt/second/dws
+  dws host run --data /srv/dws --from-backup s3://backups/dws
 """
 )
 @host_flags()
@@ -44,8 +52,12 @@ Examples:
     "--rebuild", is_flag=True,
     help="Rebuild a lost catalog from the pages on the web servers; see `dws serve balancer --help`.",
 )  # fmt: skip
+@recovery_options
 @pass_session
-def run(session: Session, /, rebuild: bool, pairs: tuple[str, ...]) -> int:
+def run(
+    session: Session, /, rebuild: bool, pairs: tuple[str, ...], from_backup: Target | None, at: str | None,
+    as_of: float | None, backup_key: Path | None, allow_incomplete: bool,
+) -> int:  # fmt: skip
     """Run everything that this host needs.
 
     An empty directory becomes a new cluster with its key file at DIR/keys, or joins one with --join or
@@ -61,27 +73,58 @@ def run(session: Session, /, rebuild: bool, pairs: tuple[str, ...]) -> int:
     directory = _directory(session)
     options = host_options(session, directory, pairs, rebuild)
     invitation = _invitation(session)
+    request = recovery_request(from_backup, at, as_of, backup_key, allow_incomplete)
     is_new = not os.path.exists(directory.roster_file)
-    check_minio_variables(options.provisions, is_founding=is_new and not invitation)
+    check_minio_variables(options.provisions, is_founding=is_new and not (invitation or request))
     if is_new:
         check_minio_volumes(directory.path)
     check_variables(session, options)
-    hide_secrets()
     check_address(options)
     check_directory(directory)
+    recovery = _recovery(directory, request, is_new, is_joining=bool(invitation or options.hosts))
+    hide_secrets()
     if is_new:
-        check_new_host(directory, options, is_joining=bool(invitation))
+        check_new_host(directory, options, recovery.settings if recovery else {}, is_joining=bool(invitation))
     with lock_directory(directory.path):
         log_to(sys.stdout, session.settings.get("log_level", session.flags.get("log_level")), "agent | ")
+        if recovery and is_new:
+            recovery.found(options.name, options.address, options.port or DEFAULT_PORT)
         roster = _found_or_join(directory, options, invitation)
         check_settings(directory, options, roster.settings)
         try:
             agent = Agent(directory, options, roster, is_new=is_new)
-            with interrupts.noted():
-                is_clean = agent.run(lambda: _show(agent, directory, options))
+            return _serve(agent, recovery, lambda: _show(agent, directory, options))
         except HostRemoved as removed:
             output.say(f"dws: {removed}")
             return exits.REMOVED
+
+
+def _recovery(
+    directory: HostDirectory, request: RecoveryRequest | None, is_new: bool, is_joining: bool
+) -> RecoveryPlan | None:
+    if request and is_joining:
+        raise ConfigError(
+            "--from-backup starts a cluster, so it excludes --join and --hosts; recover one host without"
+            " them, and add the other hosts afterwards"
+        )
+    # An existing host may run without the flag, because `dws setup` recovers through dws.service.
+    if not request and (is_new or is_joining):
+        refuse_unfinished_recovery(directory)
+    return pending_recovery(directory, request, directory.keys) if request else None
+
+
+def _serve(agent: Agent, recovery: RecoveryPlan | None, on_up: Callable[[], None]) -> int:
+    """Run the host until it stops, and return the exit code."""
+    thread = RecoveryThread(recovery, agent.stop) if recovery else None
+    with interrupts.noted():
+        if thread:
+            thread.start()
+        is_clean = agent.run(on_up)
+        if thread and thread.error and not interrupts.is_noted():
+            raise thread.error
+    if thread and (thread.is_alive() or thread.error):
+        output.say("dws: the recovery was interrupted; repeat the command to continue it")
+        return exits.INTERRUPTED
     return exits.OK if is_clean else exits.FAILED
 
 

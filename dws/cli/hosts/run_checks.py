@@ -64,17 +64,23 @@ def check_settings(directory: HostDirectory, options: HostOptions, shared: dict[
     _http_ports(values if ACME_CA in changes else values | {"acme_ca": None})
 
 
-def check_new_host(directory: HostDirectory, options: HostOptions, is_joining: bool) -> None:
-    """Raise DwsError unless all nodes of a new host can start. An existing host runs those that it can."""
+def check_new_host(
+    directory: HostDirectory, options: HostOptions, recovered: dict[str, str], is_joining: bool
+) -> None:
+    """Raise DwsError unless all nodes of a new host can start. An existing host runs those that it can.
+
+    Args:
+        recovered: The shared settings that the host takes from a backup.
+    """
     if options.rebuild:
         raise ConfigError(f"--rebuild: {directory.path} is not the directory of a host; check --data")
     check_unused(directory)
     if not is_joining:  # these checks depend on the cluster's settings and on the address that a join chooses
-        check_settings(directory, options, {})
+        check_settings(directory, options, recovered)
         ports = port_range(options.port or DEFAULT_PORT, 1 + len(options.disks))
         _check_free(options.bind or options.address or LOOPBACK, ports, "--bind or --port")
     if GATEWAY in options.nodes:
-        values = gateway_settings(options, options.shared)
+        values = gateway_settings(options, recovered | options.shared)
         check_http_files(values)
         port, redirect_port = _http_ports(values | {"acme_ca": None})
         _check_free(str(values["bind"]), [port], "--http-port")

@@ -8,6 +8,7 @@ from dws.cli.settings import Settings
 from dws.cli.tenancy.credential_files import credential_text, is_placeholder
 from dws.errors import BadRequest, ConfigError
 from dws.runtime.optional_dependencies import how_to_install, is_installed
+from dws.runtime.variables import BACKUP_KEY_VARIABLE
 from dws.settings.declarations import DECLARED
 from dws.tenancy.provisioning import Provisions, RootLogin
 from dws.tenancy.validation import check_credentials
@@ -24,7 +25,7 @@ def read_provisions(settings: Settings) -> Provisions:
 def hide_secrets() -> None:
     """Remove the secrets from this process's environment, so that no child process inherits them."""
     own = (DECLARED[key].variable for key in (_PASSWORD, "serve.cluster_secret"))
-    for variable in (*own, *MINIO_SECRETS):
+    for variable in (*own, BACKUP_KEY_VARIABLE, *MINIO_SECRETS):
         os.environ.pop(variable, None)
 
 

@@ -5,7 +5,9 @@ from pathlib import Path
 
 import click
 
+from dws.backup.targets import Target
 from dws.cli import output
+from dws.cli.hosts.from_backup import recovery_options, recovery_request
 from dws.cli.local_path import LocalPath
 from dws.cli.session import Session, pass_session
 from dws.cli.settings import SYSTEM_FILE
@@ -15,7 +17,7 @@ from dws.cli.setup.settings_file import ENVIRONMENT_FILE, Options
 from dws.errors import ConfigError, Refused
 from dws.host.joining.invitation import Invitation, looks_like_invitation
 from dws.host.names import host_name
-from dws.runtime.variables import own_variables
+from dws.runtime.variables import BACKUP_KEY_VARIABLE, own_variables
 
 
 @click.command(
@@ -25,6 +27,7 @@ Examples:
   dws setup                           a new cluster, for a reverse proxy on this host
   dws setup --join INVITATION         on a new host, after `dws host invite` on another
   dws setup --disk /mnt/second/dws    also store pages on another disk
+  dws setup --from-backup s3://backups/dws
 """
 )
 @click.option(
@@ -68,11 +71,13 @@ Examples:
     help="Replace the services of single nodes, such as dws-balancer, by dws.service. The data, the keys and"
     " the settings stay.",
 )  # fmt: skip
+@recovery_options
 @pass_session
 def setup(
     session: Session, /, acme: str | None, hostname: str | None, acme_directory: str | None,
     acme_ca: Path | None, private_address: str | None, join: str | None, disks: tuple[Path, ...], name: str,
-    place: str | None, copies: int | None, peers: str | None, convert: bool,
+    place: str | None, copies: int | None, peers: str | None, convert: bool, from_backup: Target | None,
+    at: str | None, as_of: float | None, backup_key: Path | None, allow_incomplete: bool,
 ) -> None:  # fmt: skip
     """Set up this host as a server, with keys, settings and systemd services.
 
@@ -85,6 +90,9 @@ def setup(
         raise click.UsageError(f"{given} does not apply to dws setup, which uses {SYSTEM_FILE}")
     if join == "":
         raise ConfigError("--join is empty; run `dws host invite` on a host of the cluster")
+    request = recovery_request(from_backup, at, as_of, backup_key, allow_incomplete)
+    if request and (join or convert):
+        raise click.UsageError("--from-backup starts a cluster, so it excludes --join and --convert")
     invitation = Invitation.parse(join).line() if join and looks_like_invitation(join) else ""
     options = Options(
         acme=flags.checked_setting("serve.acme", acme),
@@ -102,7 +110,7 @@ def setup(
     )
     if convert and options != Options(name=options.name):
         raise click.UsageError("--convert keeps the settings; give the other flags in a second `dws setup`")
-    if names := ", ".join(sorted(own_variables(os.environ))):
+    if names := ", ".join(sorted(own_variables(os.environ).keys() - {BACKUP_KEY_VARIABLE})):
         output.warn(f"the services do not get {names} from this shell; they read {ENVIRONMENT_FILE}")
     system.check_host()
     # The services must be able to read the new files, whatever root's umask is.
@@ -113,6 +121,11 @@ def setup(
         elif conversion.is_unfinished():
             raise Refused("the conversion of this host was interrupted; finish it with `dws setup --convert`")
         if host_files.is_host() or not (options.join or SYSTEM_FILE.exists() or system.enabled_units()):
-            host_service.set_up(options)
+            host_service.set_up(options, request)
+        elif request:
+            raise Refused(
+                f"--from-backup needs an empty host, but this one has services or a {SYSTEM_FILE} for single"
+                " nodes; remove them, or use `dws restore`"
+            )
         else:
             node_services.set_up(options)

@@ -92,9 +92,7 @@ def check_further(host: Host, options: HostOptions, roster: Roster) -> None:
     if roster.named(host.name):
         raise Refused(f"the cluster already has a host named {host.name}; choose another with --name")
     if is_loopback(host.address):
-        raise Refused(
-            f"set `bind` in [serve] of {SYSTEM_FILE} to an address that the other hosts can reach"
-        )
+        raise Refused(f"set `bind` in [serve] of {SYSTEM_FILE} to an address that the other hosts can reach")
     if host.runs_balancer and not roster.external_peers:
         raise Refused("the cluster does not use this host's balancer: systemctl disable --now dws-balancer")
     shared = shared_settings.settings_of(roster) | {shared_settings.COPIES: str(roster.copies)}

@@ -41,10 +41,14 @@ class HostPlan(NamedTuple):
     """The options that `dws host run` gets from those files."""
 
 
-def make_host_plan(options: Options) -> HostPlan:
-    """Return the files that result from the options. Raise DwsError if the host could not run with them."""
+def make_host_plan(options: Options, recovered: dict[str, str] | None = None) -> HostPlan:
+    """Return the files that result from the options. Raise DwsError if the host could not run with them.
+
+    Args:
+        recovered: The shared settings that a new host takes from a backup.
+    """
     roster = DIRECTORY.roster()
-    shared = roster.settings if roster else {}
+    shared = roster.settings if roster else recovered or {}
     is_https = bool(options.acme) or uses_cluster_certificates(gateway_values(shared))
     old_text = plan.settings_text(DIRECTORY.balancers_url, is_https)
     # The roster holds the copies, and the address of a host that joins.
@@ -119,7 +123,7 @@ def _check_new(options: Options, host: HostOptions) -> None:
     if host_files.DROP_IN.exists():
         raise Refused(
             f"this host was set up before, but {DIRECTORY.roster_file} is missing: mount its disk. If the"
-            f" data is lost, use --join INVITATION, or delete {host_files.DROP_IN} to start an empty cluster"
+            f" data is lost, use --join INVITATION, or delete {host_files.DROP_IN} to start a new cluster"
         )
     ports = port_range(host.port or DEFAULT_PORT, 1 + len(host.disks))
     services.check_ports(HOST, [Address(host.bind or host.address or LOOPBACK, port) for port in ports])

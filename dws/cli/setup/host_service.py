@@ -9,7 +9,11 @@ from typing import Final
 from msgspec.structs import replace
 
 from dws.auth.keys import ClusterKeys, admin_key
+from dws.backup.recovery.completion import complete
+from dws.backup.recovery.plan import RecoveryPlan, RecoveryRequest
 from dws.cli import output
+from dws.cli.hosts.from_backup import pending_recovery, report_recovered
+from dws.cli.progress import ProgressBar
 from dws.cli.setup import host_files, packaged_etcd, report, system
 from dws.cli.setup.host_plan import HostPlan, make_host_plan, this_host
 from dws.cli.setup.services import HOST, START_TIMEOUT_S, Front, start_error
@@ -25,6 +29,7 @@ from dws.host.overview.health import is_settled, problems_of
 from dws.host.overview.observe import observe
 from dws.host.overview.snapshot import Snapshot
 from dws.host.overview.survival import survival
+from dws.host.recovery_record import refuse_unfinished_recovery
 from dws.host.roster import DEFAULT_PORT, VOTERS, HostState, Roster
 from dws.host.roster_store import RosterStore
 from dws.sdk.client import connect
@@ -37,8 +42,13 @@ _SETTLE_TIMEOUT_S: Final = 90.0
 _POLL_S: Final = 0.5
 
 
-def set_up(options: Options) -> None:
-    plan = make_host_plan(options)
+def set_up(options: Options, request: RecoveryRequest | None) -> None:
+    recovery = None
+    if request:
+        recovery = pending_recovery(DIRECTORY, request, host_files.provided_keys() or DIRECTORY.keys)
+    else:
+        refuse_unfinished_recovery(DIRECTORY)
+    plan = make_host_plan(options, recovery.settings if recovery else None)
     saved = DIRECTORY.roster()
     # An existing key file suggests a restore, and a new access key would take the name of the restored one.
     may_restore = saved is None and host_files.provided_keys() is not None
@@ -48,7 +58,7 @@ def set_up(options: Options) -> None:
             " run: apt install etcd-server && dws setup"
         )
     system.install()
-    roster = saved or _found_or_join(options, plan.host)
+    roster = saved or _found_or_join(options, plan.host, recovery)
     if options.invitation:
         # Only now is it known whether the cluster serves HTTPS.
         plan = make_host_plan(options)
@@ -56,6 +66,10 @@ def set_up(options: Options) -> None:
         with _open_roster() as store:
             store.change(lambda roster: replace(roster, wanted_copies=options.copies))
     _start(plan, options, roster)
+    if recovery:
+        with ProgressBar("recover") as bar:
+            complete(recovery, bar)
+        report_recovered(recovery)
     seen = _wait_until_ready(options.copies)
     if not seen.roster.external_peers:
         packaged_etcd.disable_if_unused()
@@ -64,11 +78,13 @@ def set_up(options: Options) -> None:
         _report(store, seen, plan.host, options, may_restore)
 
 
-def _found_or_join(options: Options, host: HostOptions) -> Roster:
+def _found_or_join(options: Options, host: HostOptions, recovery: RecoveryPlan | None) -> Roster:
     name, port = options.name or host.name, host.port or DEFAULT_PORT
     address = host.address or options.private_address
     if options.invitation:
         return join(DIRECTORY, options.invitation, name=name, address=address, port=port)
+    if recovery:
+        return recovery.found(name, address, port)
     if keys := host_files.provided_keys():
         host_files.adopt_keys(keys)
     return found(DIRECTORY, name, address, port)

@@ -1,0 +1,1 @@
+"""The recovery of a whole cluster from a backup, on an empty host."""

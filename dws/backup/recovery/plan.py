@@ -1,0 +1,128 @@
+"""The part of a recovery that precedes the start of the nodes. Only `RecoveryPlan.found` writes anything."""
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from dws.auth.keys import ClusterKeys
+from dws.backup.baseline import doubt_about_newest
+from dws.backup.interface import BackupReader
+from dws.backup.stores.s3_access import S3Access
+from dws.backup.targets import Target, open_reader
+from dws.errors import Refused, WrongCluster
+from dws.host.agent.founding import check_unused, found, founder_identity
+from dws.host.agent.shared_settings import COPIES
+from dws.host.directory import HostDirectory, save_document
+from dws.host.recovery_record import RecoveryRecord, recovery_of
+from dws.host.roster import Roster
+from dws.host.roster_store import signed_roster
+from dws.stores.store_directory import make_directory
+
+if TYPE_CHECKING:
+    from dws.backup.encrypted.keys import RecoveryKey
+
+
+@dataclass(frozen=True)
+class RecoveryRequest:
+    """The backup that the operator asks for."""
+
+    target: Target
+    at: str = ""
+    as_of: float | None = None
+    recovery_key_file: Path | None = None
+    allow_incomplete: bool = False
+
+    @property
+    def place(self) -> str:
+        """The target in a form that does not depend on the working directory."""
+        return str(self.target.resolve() if isinstance(self.target, Path) else self.target)
+
+
+@dataclass(frozen=True)
+class RecoveryPlan:
+    """A backup that can be read, and the host that it is recovered on.
+
+    Attributes:
+        keys: The key file for the host, or None if it gets a new one.
+        settings: The settings that the hosts of the lost cluster shared. Empty if the backup has none.
+    """
+
+    directory: HostDirectory
+    request: RecoveryRequest
+    record: RecoveryRecord
+    access: S3Access | None
+    recovery_key: "RecoveryKey | None"
+    keys: ClusterKeys | None
+    settings: dict[str, str]
+
+    def found(self, name: str, address: str, port: int) -> Roster:
+        """Found a cluster with the backup's keys and settings. It serves nothing before `complete`."""
+        make_directory(self.directory.path)
+        self.directory.save_identity(founder_identity(self.directory))
+        save_document(self.directory.recovery_file, self.record)
+        if self.keys:
+            self.keys.save(self.directory.keys)
+        return found(self.directory, name, address, port, self.settings)
+
+
+def earlier_recovery(directory: HostDirectory, request: RecoveryRequest) -> RecoveryRecord | None:
+    """Return this recovery's record, or None for an empty host. Raise Refused if the host has other data."""
+    record = recovery_of(directory)
+    remedy = "Recover into an empty directory, or add the backup's pages to this cluster with `dws restore`"
+    if record is None:
+        if directory.roster():
+            raise Refused(f"--from-backup needs an empty host, but {directory.path} has a cluster. {remedy}")
+        check_unused(directory)
+    elif record.target != request.place or request.at not in ("", record.at, record.backup):
+        raise Refused(f"{directory.path} has the data of backup {record.backup} in {record.target}. {remedy}")
+    return record
+
+
+def plan_recovery(
+    directory: HostDirectory, request: RecoveryRequest, recovery_key: "RecoveryKey | None", key_file: Path
+) -> RecoveryPlan:
+    """Choose and check the backup. `key_file` is where the operator may have put the cluster's key file."""
+    record = earlier_recovery(directory, request)
+    as_of = record.as_of if record and request.as_of is None else request.as_of
+    access = None if isinstance(request.target, Path) or not recovery_key else S3Access.from_environment()
+    with open_reader(request.target, recovery_key, as_of=as_of, access=access) as reader:
+        if record is None:
+            record = RecoveryRecord(target=request.place, backup=_chosen(reader, request.at), at=request.at)
+        elif record.backup not in reader.backups():
+            raise Refused(
+                f"{request.place} no longer has backup {record.backup}, with which this recovery began; to"
+                f" recover another backup, stop this host and empty {directory.path}"
+            )
+        keys = _cluster_keys(reader.key_file(record.backup), key_file)
+        settings = _shared_settings(reader.roster(record.backup), keys)
+    record = replace(record, as_of=as_of)
+    return RecoveryPlan(directory, request, record, access, recovery_key, keys, settings)
+
+
+def _chosen(reader: BackupReader, at: str) -> str:
+    """Return the backup to recover. The newest one is no safe default if it followed a mass deletion."""
+    backup = reader.chosen(at)
+    reader.end(backup)  # a wrong key must not be reported as a doubt about this backup
+    if not at and (doubt := doubt_about_newest(reader)):
+        raise Refused(f"{doubt}. To recover the newest backup anyway, use `--at {backup}`")
+    return backup
+
+
+def _cluster_keys(saved_text: str, key_file: Path) -> ClusterKeys | None:
+    """Return the backup's key file or the host's, whichever was rotated last."""
+    own = ClusterKeys.load(key_file) if key_file.exists() else None
+    saved = ClusterKeys.parse(saved_text, "the backup's key file") if saved_text else None
+    if not (own and saved):
+        return own or saved
+    if own.identity.public != saved.identity.public:
+        raise WrongCluster(f"{key_file} belongs to another cluster than the backup; move it away")
+    return max(own, saved, key=lambda keys: keys.secrets[0].used_from)
+
+
+def _shared_settings(roster_page: bytes, keys: ClusterKeys | None) -> dict[str, str]:
+    """Return the lost cluster's settings, except its etcd, which is lost too or still in use."""
+    if keys is None or (roster := signed_roster(roster_page, keys)) is None:
+        return {}
+    return roster.settings | ({COPIES: str(roster.wanted_copies)} if roster.wanted_copies else {})

@@ -1,0 +1,70 @@
+"""The flag --from-backup, which `dws setup` and `dws host run` share."""
+
+import os
+import shlex
+from pathlib import Path
+
+import click
+
+from dws.backup.recovery.plan import RecoveryPlan, RecoveryRequest, earlier_recovery, plan_recovery
+from dws.backup.targets import Target
+from dws.cli import output
+from dws.cli.backups.options import TARGET, reading_options, recovery_key
+from dws.cli.session import stacked
+from dws.host.agent.shared_settings import ACME_CA
+from dws.host.directory import HostDirectory
+
+recovery_options = stacked(
+    click.option(
+        "--from-backup", metavar="TARGET", type=TARGET,
+        help="Recover a lost cluster on this empty host, from s3://BUCKET/PREFIX or a directory. Repeat the"
+        " command to continue after an interruption. A finished recovery is not repeated.",
+    ),
+    click.option("--at", metavar="TIME", help="Recover the newest backup made at or before this time (UTC)."),
+    reading_options,
+    click.option("--allow-incomplete", is_flag=True, help="Serve even if some pages cannot be recovered."),
+)  # fmt: skip
+
+
+def recovery_request(
+    target: Target | None, at: str | None, as_of: float | None, key_file: Path | None, allow_incomplete: bool
+) -> RecoveryRequest | None:
+    """Return what the flags ask for, or None without --from-backup."""
+    if target is not None:
+        return RecoveryRequest(target, at or "", as_of, key_file, allow_incomplete)
+    if allow_incomplete or (at, as_of, key_file) != (None, None, None):
+        raise click.UsageError("--at, --as-of, --backup-key and --allow-incomplete need --from-backup")
+    return None
+
+
+def pending_recovery(directory: HostDirectory, request: RecoveryRequest, keys: Path) -> RecoveryPlan | None:
+    """Check the backup and announce its recovery. Return None if this host has already recovered it."""
+    earlier = earlier_recovery(directory, request)
+    if earlier and earlier.is_finished:
+        output.say(f"backup {earlier.backup} is already recovered here, so you can leave out --from-backup")
+        plan = None
+    else:
+        plan = plan_recovery(directory, request, recovery_key(request.recovery_key_file), keys)
+        output.say(f"recovering backup {plan.record.backup} from {request.place}")
+        output.say(output.printable(_settings_text(plan)))
+    # Child processes must not inherit the store's credentials.
+    for variable in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"):
+        os.environ.pop(variable, None)
+    return plan
+
+
+def _settings_text(plan: RecoveryPlan) -> str:
+    if not plan.settings:
+        return "the backup has no settings of hosts, so give flags such as --acme and --hostname again"
+    values = (f"{key}={text}" for key, text in plan.settings.items() if key != ACME_CA)
+    return f"the backup's settings apply unless you give others: {', '.join(values)}"
+
+
+def report_recovered(plan: RecoveryPlan) -> None:
+    command = "backup" if isinstance(plan.request.target, Path) else "backup-schedule set"
+    output.say(f"recovered backup {plan.record.backup}")
+    output.say("access keys that were revoked after this backup work again; see `dws access-key ls`")
+    output.say(
+        "This cluster makes no backups yet. If it replaces the lost one and is not a rehearsal, run:"
+        f" dws {command} {shlex.quote(plan.request.place)}"
+    )
