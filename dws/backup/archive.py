@@ -42,6 +42,7 @@ FORMAT: Final = 1
 LOCKS_FORMAT: Final = 2
 #: The format of a backup that lacks a guard's content. Older releases would restore its pages unprotected.
 LOST_GUARD_FORMAT: Final = 3
+MANIFESTS: Final = "manifests"
 #: New objects are synced in groups. Eight parallel syncs take a tenth of the time of sequential ones.
 _WAITING_MAX: Final = 1000
 _SYNCS: Final = 8
@@ -60,7 +61,7 @@ class Archive(BackupReader):
     def __init__(self, directory: Path) -> None:
         super().__init__(str(directory))
         self.directory = directory
-        self._manifests = directory / "manifests"
+        self._manifests = directory / MANIFESTS
         self._objects = directory / "objects"
         self._baseline = directory / "baseline"
         self._objects_text = str(self._objects)
@@ -272,7 +273,7 @@ def writable(directory: Path) -> Iterator[WritableArchive]:
 
     Raises ConfigError if another process has locked it, or if it is neither empty nor a backup directory.
     """
-    manifests = directory / "manifests"
+    manifests = directory / MANIFESTS
     if not manifests.is_dir() and directory.exists() and any(directory.iterdir()):
         raise ConfigError(f"{directory} is not empty and not a backup directory; use a new or empty one")
     for path in (manifests, directory / "objects", directory / "incoming"):

@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from dws.backup.archive import Archive, writable
+from dws.backup.archive import MANIFESTS, Archive, writable
 from dws.backup.encrypted.layout import LOCKS, SNAPSHOTS
 from dws.backup.interface import BackupReader, BackupWriter
 from dws.backup.stores.directory import DirectoryStore
@@ -25,7 +25,9 @@ Target = Path | S3Location
 
 def is_encrypted(target: Target) -> bool:
     """Return True for an S3 location, and for a directory that has been used for encrypted backups."""
-    return not isinstance(target, Path) or any((target / it).is_dir() for it in (SNAPSHOTS, LOCKS))
+    if not isinstance(target, Path):
+        return True
+    return not (target / MANIFESTS).is_dir() and any((target / it).is_dir() for it in (SNAPSHOTS, LOCKS))
 
 
 def check_libraries() -> None:

@@ -12,6 +12,7 @@ A change of format adds a file, with the same pages, and keeps the others.
 | page-3-catalog-4 | 0.2.0 | a stopped cluster without web-3, which also has HISTORY |
 | page-4 | 0.2.0 | only a stopped `web-1`, in which the page FRAGMENTED is a directory of fragments |
 | backup-2 | 0.2.0 | a backup of that cluster |
+| backup-4 | 0.5.0 | two encrypted backups of a restore of backup-2; the second also has ADDED |
 """
 
 import tarfile
@@ -26,6 +27,10 @@ OF_SEVERAL = _EARLIER / "page-3-catalog-2.tar.xz"
 BACKUP = _EARLIER / "backup-1.tar.xz"
 WITH_HISTORY = _EARLIER / "page-3-catalog-4.tar.xz"
 BACKUP_WITH_LOCKS = _EARLIER / "backup-2.tar.xz"
+ENCRYPTED_BACKUP = _EARLIER / "backup-4.tar.xz"
+#: Its recovery key, whose 32 bytes are all 0x42.
+PUBLIC_TEST_KEY = "AGE-SECRET-KEY-1GFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPQ4EGAEX"
+ADDED = {"/in-two-blocks.txt": b"0123456789" * 420_000}
 WITH_FRAGMENTS = _EARLIER / "page-4.tar.xz"
 #: The name, version and content of a page made of three parts.
 FRAGMENTED = "/joined", 2, b"a" * 1_100_000 + b"b" * 10 + b"c" * 300_000

@@ -8,7 +8,10 @@ from pathlib import Path
 import pytest
 
 import dws
+from dws.auth.keys import ClusterKeys
 from dws.backup.archive import Archive
+from dws.backup.encrypted.keys import RecoveryKey
+from dws.backup.targets import open_reader
 from dws.errors import Refused
 from dws.protocol.messages import Record
 from dws.protocol.names import RESERVED_PREFIX, epoch_of
@@ -20,16 +23,19 @@ from dws.stores.pages import page_tables
 from dws.stores.pages.consistency_check import look, walk
 from dws.stores.pages.page_store import LmdbPageStore
 from tests.stores.earlier_stores import (
+    ADDED,
     ARCHIVES,
     BACKUP,
     BACKUP_WITH_LOCKS,
     CURRENT,
     DRAINED,
+    ENCRYPTED_BACKUP,
     FRAGMENTED,
     HISTORY,
     LEFT_ON_DRAINED,
     OF_SEVERAL,
     PAGES,
+    PUBLIC_TEST_KEY,
     WEBSERVERS,
     WITH_FRAGMENTS,
     WITH_HISTORY,
@@ -111,6 +117,20 @@ def test_every_locked_version_is_in_the_backup_with_locks(tmp_path: Path) -> Non
     locked = [(archive.read(it.digest), it.lock.object_lock) for it in archive.versions(backup) if it.lock]
     assert locked == [it for versions in HISTORY.values() for it in versions if it and it[1]]
     assert (archive.end(backup).locked_versions, archive.end(backup).omitted_versions) == (2, 4)
+
+
+def test_pages_locks_and_the_key_file_are_in_the_encrypted_backups(tmp_path: Path) -> None:
+    unpack(ENCRYPTED_BACKUP, tmp_path)
+    with open_reader(tmp_path / "backup", RecoveryKey.parse(PUBLIC_TEST_KEY)) as reader:
+        for backup, added in zip(reader.backups(), ({}, ADDED), strict=True):
+            reader.select(backup)
+            entries = (it for it in reader.entries(backup) if not it.name.startswith(RESERVED_PREFIX))
+            assert {entry.name: reader.read(entry.digest) for entry in entries} == PAGES | CURRENT | added
+            locked = [
+                (reader.read(it.digest), it.lock.object_lock) for it in reader.versions(backup) if it.lock
+            ]
+            assert locked == [it for versions in HISTORY.values() for it in versions if it and it[1]]
+            assert ClusterKeys.parse(reader.key_file(backup), "the backup").secrets
 
 
 def test_a_page_of_fragments_is_whole(tmp_path: Path) -> None:

@@ -70,7 +70,7 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
             [it.name for it in self._store.list() if is_leftover(it.name) and not it.name.startswith(LOCKS)]
         )
         # After a mass deletion was undone, only the baseline knows the content.
-        recent = sorted({self.baseline(), *self.backups()[-1:]} & set(self.backups()))
+        recent = sorted({self.baseline(), *self.backups()[-1:]} - {""})
         snapshots = list(self._intact_snapshots(recent, reporter))
         packs = {name: info for snapshot in snapshots for name, info in snapshot.packs.items()}
         self._bad_packs = {name for it in snapshots for name in it.damaged if name in self._sizes}

@@ -71,6 +71,7 @@ def test_a_backup_during_deploys_restores_a_complete_site(
     dws: Dws, client: Client, monkeypatch: pytest.MonkeyPatch, settings: dict[str, int], moment: str
 ) -> None:
     deploy(client, b"0", **settings)
+    Path("key").write_text(dws("backup-key").stdout)
     listing, numbers = Client.list, count(1)
 
     def list_during_deploys(self: Client, prefix: str = "/", **options: Any) -> Iterator[Record]:
@@ -86,6 +87,8 @@ def test_a_backup_during_deploys_restores_a_complete_site(
     with monkeypatch.context() as patched:
         patched.setattr(Client, "list", list_during_deploys)
         assert not json.loads(dws("backup saved --json").stdout)["one_moment"]
+        dws("backup encrypted --encrypt")
+    dws("restore encrypted --verify --backup-key key")
     archive = Archive(Path("saved"))
     names = [entry.name for entry in archive.entries(archive.chosen())]
     assert len(names) == len(set(names))
@@ -109,6 +112,8 @@ def test_backup_restore_and_doctor_report_an_incomplete_site(dws: Dws, client: C
 
     report = json.loads(dws("backup saved --keep 1 --json", 5).stdout)
     assert (report["incomplete_sites"], report["deleted"]) == (["/blog/"], 0)
+    dws("backup-key")
+    assert json.loads(dws("backup encrypted --encrypt --json", 5).stdout)["incomplete_sites"] == ["/blog/"]
     problems = {each["code"]: each for each in json.loads(dws("doctor --json", 1).stdout)["problems"]}
     assert "1 stored file is missing from release 1 (shown)" in problems["site-incomplete"]["text"]
     assert "/blog/ is incomplete in backup" in dws("restore saved --dry-run", 5).stderr

@@ -1,0 +1,56 @@
+"""One writer at a time, also after a writer has died or stalled."""
+
+import os
+import socket
+
+import pytest
+
+from dws.backup.encrypted import lock
+from dws.backup.encrypted.layout import LOCKS, new_name
+from dws.backup.encrypted.metadata import MetadataStore
+from dws.backup.encrypted.opening import writing
+from dws.backup.interface import BackupRunning
+from tests.backup.memory_store import KEY, MemoryStore, Warnings, back_up, backups_in, restored, stage
+
+UNUSED_PID = 2**22 + 1
+
+
+@pytest.fixture(autouse=True)
+def no_backoff(monkeypatch):
+    monkeypatch.setattr(lock, "_BACKOFF_MAX_S", 0)
+
+
+@pytest.mark.parametrize(
+    ("is_local", "is_alive", "age_s", "is_refused"),
+    [(True, True, 0, True), (True, False, 0, False), (False, False, 119, True), (False, False, 120, False)],
+)
+def test_a_lock_holds_until_it_is_stale_or_its_process_is_known_to_be_dead(
+    is_local, is_alive, age_s, is_refused
+):
+    store, name, pid = MemoryStore(), new_name(LOCKS), os.getpid() if is_alive else UNUSED_PID
+    holder = lock.Holder(socket.gethostname(), lock._pid_space() if is_local else "elsewhere", pid)
+    MetadataStore(store, KEY.write_key()).put(name, holder)
+    store.now += age_s
+    if is_refused:
+        with pytest.raises(BackupRunning, match=f"process {pid} on"):
+            back_up(store, {})
+    else:
+        back_up(store, {})
+    assert store.names(LOCKS) == [name] * is_refused
+
+
+def test_a_stalled_writer_neither_publishes_nor_prunes_after_a_takeover():
+    store = MemoryStore()
+    for data in (b"1", b"2"):
+        back_up(store, {"/a": data})
+    with writing(store, KEY.write_key()) as stalled:
+        stalled.prepare(Warnings(), verify=False)
+        store.now += lock.STALE_S
+        with writing(store, KEY.write_key()) as successor:
+            with pytest.raises(BackupRunning, match="took over"):
+                stalled.finish(*stage(stalled, {}))
+            store.now += lock.STALE_S
+            successor.finish(*stage(successor, {"/a": b"3"}))
+        with pytest.raises(BackupRunning, match="another one was written"):
+            stalled.keep(1)
+    assert [restored(store, backup)["/a"] for backup in backups_in(store)] == [b"1", b"2", b"3"]
