@@ -13,7 +13,7 @@ from dws.tenancy.backup_schedule import RUN_PAGE, SCHEDULE_PAGE, BackupSchedule,
 CLUSTER = b"c" * 16
 STATUS = ClusterStatus(CLUSTER, 1, 1, "", 2, 0, 0, [0] * 4, 0, 0, 1.0, 0, [], {}, dws_version="0.5.0")
 VERSION = 7
-EMPTY_PAGE = Record("/a", VERSION, 0, bytes(32), b"", 2, "", 0.0)
+EMPTY_PAGE = Record("/a", VERSION, bytes(16), 0, bytes(32), b"", "", 0.0, 1)
 
 
 def at(hour):

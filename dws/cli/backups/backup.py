@@ -1,13 +1,17 @@
 """The `dws backup` command, which copies every page of a running cluster to a directory or to S3."""
 
+import time
+from contextlib import ExitStack
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
 from dws.backup.create import BackupResult, back_up, prune
-from dws.backup.interface import BackupWriter
+from dws.backup.interface import BackupRunning, BackupWriter
 from dws.backup.manifest import BackupFooter
+from dws.backup.results import record_run
 from dws.backup.retention import Retention
 from dws.backup.targets import Target, open_writer
 from dws.cli import exits, output
@@ -15,6 +19,7 @@ from dws.cli.backups.backup_key import cluster_keys
 from dws.cli.backups.options import TARGET
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
+from dws.errors import DwsError, ErrorReason, NotAllowed, Unreachable
 from dws.sdk.client import Client
 
 if TYPE_CHECKING:
@@ -71,6 +76,8 @@ def backup(
 
     If a deployed site lacks files, or if --keep is given and the new backup lacks more than half of the pages
     of the last good backup, no old backup is deleted and the exit code is 5.
+
+    The result is recorded for `dws status`, unless your key has only the read or write role.
     """
     counts = keep or 0, keep_daily or 0, keep_weekly or 0, keep_monthly or 0
     retention = Retention(*counts) if any(counts) else None
@@ -78,20 +85,38 @@ def backup(
         raise click.UsageError(f"{'--force-prune' if force_prune else '--prune-only'} requires --keep")
     if prune_only and verify:
         raise click.UsageError("--prune-only cannot be combined with --verify")
-    with (
-        session.client() as client,
-        open_writer(target, partial(_write_key, session, client), encrypt=encrypt) as archive,
-    ):
+    with session.client() as client, ExitStack() as stack:
+        open_target = partial(open_writer, target, partial(_write_key, session, client), encrypt=encrypt)
         if retention and prune_only:
-            deleted = prune(archive, retention, force=force_prune)
+            deleted = prune(stack.enter_context(open_target()), retention, force=force_prune)
             session.print_result({"deleted": deleted}, f"deleted {output.counted(deleted, 'older backup')}")
             return exits.OK
-        with ProgressBar("backup") as bar:
-            result = back_up(client, archive, bar, keep=retention, force_prune=force_prune, verify=verify)
+        started_at = time.time()
+        try:
+            archive = stack.enter_context(open_target())
+            with ProgressBar("backup") as bar:
+                result = back_up(client, archive, bar, keep=retention, force_prune=force_prune, verify=verify)
+        except (DwsError, OSError) as error:
+            # A backup that is already running records its own result.
+            if not isinstance(error, BackupRunning | Unreachable):
+                _record(client, target, started_at, exits.line_of(error))
+            raise
+        _record(client, target, started_at, result)
         _report(session, archive, result)
     if retention and result.loss and not result.is_prune_refused:
         output.warn(result.loss)
     return exits.CONFLICT if result.problems else exits.OK
+
+
+def _record(client: Client, target: Target, started_at: float, outcome: BackupResult | str) -> None:
+    """Store the outcome in the cluster, if that is possible. The backup does not depend on it."""
+    shown = str(target.absolute() if isinstance(target, Path) else target)
+    try:
+        record_run(client, shown, started_at, outcome, is_scheduled=False)
+    except DwsError as error:
+        # A read key and an older cluster are normal, and cron would mail a warning about them every night.
+        if not isinstance(error, NotAllowed) and error.reason != ErrorReason.OLD_NODE:
+            output.warn(f"the result was not recorded, so `dws status` does not show this backup: {error}")
 
 
 def _write_key(session: Session, client: Client) -> "WriteKey":
