@@ -132,7 +132,7 @@ class BackupScheduler:
                 self._saved_keys = task.keys
             return ""
         self._paused_until, self._pause_s = now + self._pause_s, min(2 * self._pause_s, PAUSE_MAX_S)
-        how = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
+        how = f"was killed by signal {-code}" if code < 0 else "failed; see its balancer's log"
         cause = f"the backup process on {self._host} {kill.reason if kill else how}"
         if isinstance(task, BackUp):
             self._crash = task.run, cause

@@ -374,8 +374,8 @@ class BalancerNode:
             from dws.nodes.backup_launcher import BackupLauncher
 
             own = self._settings
-            address = Address("127.0.0.1" if is_wildcard(own.bind) else own.bind, own.port).endpoint
-            self._backups = BackupLauncher(own.name, address, own.data, own.keys, self._security.keyring)
+            endpoint = Address("127.0.0.1" if is_wildcard(own.bind) else own.bind, own.port).endpoint
+            self._backups = BackupLauncher(own.name, endpoint, own.data, own.keys, self._security.keyring)
         if self._backups is not None:
             self._backups.poll(self.machine.catalog, self.cluster, now)
 

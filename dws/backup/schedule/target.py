@@ -2,11 +2,14 @@
 
 import time
 from contextlib import suppress
+from datetime import UTC, datetime
 from typing import Final
+
+from msgspec.structs import replace
 
 from dws.auth.keys import ClusterKeys
 from dws.backup.create import BackupResult, back_up
-from dws.backup.interface import BackupRunning
+from dws.backup.interface import BackupRunning, BackupWriter
 from dws.backup.key_record import load_write_key
 from dws.backup.reporter import Reporter
 from dws.backup.retention import Retention
@@ -48,21 +51,28 @@ def back_up_to_target(
     """Wait for the store's lock, make a backup, and delete those that the schedule does not keep."""
     access = unseal_access(schedule, client.get(SCHEDULE_PAGE), keys)
     location, write_key = S3Location.parse(schedule.target), load_write_key(client, keys)
-    keep = Retention(daily=schedule.keep_daily, weekly=schedule.keep_weekly, monthly=schedule.keep_monthly)
-    give_up_at = time.monotonic() + _LOCK_WAIT_S
+    give_up_at, is_waiting = time.monotonic() + _LOCK_WAIT_S, False
     while True:
         try:
             with open_writer(location, lambda: write_key, access=access) as writer:
-                return back_up(
-                    client,
-                    writer,
-                    reporter,
-                    keep=keep,
-                    force_prune=options.force_prune,
-                    verify=options.verify,
-                )
+                return _back_up(client, writer, schedule, options, reporter)
         except BackupRunning as error:
             if time.monotonic() > give_up_at:
                 raise
-            reporter.say(f"waiting for the store's lock: {error}")
+            if not is_waiting:
+                reporter.say(f"waiting for the store's lock: {error}")
+            is_waiting = True
             time.sleep(_LOCK_POLL_S)
+
+
+def _back_up(
+    client: Client, writer: BackupWriter, schedule: BackupSchedule, options: RunOptions, reporter: Reporter
+) -> BackupResult:
+    # All of today's backups stay. Otherwise a key rotation after a break-in would delete the last good one.
+    today = datetime.now(UTC).date()
+    earlier = sum(datetime.fromisoformat(name).date() >= today for name in writer.backups())
+    keep = Retention(earlier + 1, schedule.keep_daily, schedule.keep_weekly, schedule.keep_monthly)
+    force_prune = options.force_prune
+    result = back_up(client, writer, reporter, keep=keep, force_prune=force_prune, verify=options.verify)
+    # Nobody reads this run's warnings, so a mass deletion is a failure even if nothing was due for pruning.
+    return replace(result, is_prune_refused=True) if result.loss and not force_prune else result

@@ -136,7 +136,7 @@ class _Heartbeat:
         self.advance()
 
     def say(self, text: str) -> None:
-        _log.info("%r", text)
+        _log.info("%s", text)
 
     def warn(self, text: str) -> None:
-        _log.warning("%r", text)
+        _log.warning("%r", text)  # a page name may contain control characters

@@ -12,6 +12,7 @@ from dws.backup.stores.s3_access import S3Access, S3Location
 from dws.backup.targets import check_libraries
 from dws.balancer.backup_scheduler import next_start
 from dws.cli import exits, output
+from dws.cli.backups.backup_key import cluster_keys
 from dws.cli.moments import parse_daily_time
 from dws.cli.session import Decorator, Session, client_command
 from dws.errors import ConfigError, NotAllowed
@@ -108,7 +109,10 @@ def show(session: Session, /) -> None:
 @backup_schedule.command(epilog="\b\nExamples:\n  dws backup-schedule off\n")
 @client_command
 def off(session: Session, /) -> None:
-    """End the schedule, stop its running backup, and forget the credentials. The backups stay."""
+    """End the schedule.
+
+    A running backup is stopped, and the cluster forgets the store's credentials. The backups stay.
+    """
     with session.client() as client:
         ended = control.end_schedule(client)
     text = f"the schedule is off; the backups in {ended.target} stay" if ended else "there is no schedule"
@@ -155,8 +159,8 @@ def _location(target: str) -> S3Location:
 
 
 def _key_file(session: Session) -> ClusterKeys | None:
-    keys = ClusterKeys.load(session.keys) if session.keys else None
-    if session.key and (keys is None or keys.identity.public != session.key.server):
+    keys = cluster_keys(session)
+    if session.key and keys is None:
         raise NotAllowed(
             "setting the backup schedule needs the cluster's key file, not only a client key; run this"
             " command on a host of the cluster, or pass --keys FILE"

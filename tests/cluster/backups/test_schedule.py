@@ -58,7 +58,7 @@ def test_schedule_records_a_crash_and_keeps_the_guard_against_mass_deletion(clus
     running = cluster(1, copies=1)
     monkeypatch.setenv("DWS_BALANCER", running.endpoint)
     assert "dws backup-key" in dws("backup-schedule", "set", target, code=2)
-    dws("backup-key")
+    monkeypatch.setenv("DWS_BACKUP_KEY", dws("backup-key").strip())
     assert "cron" in dws("backup-schedule", "set", "/srv/backup", code=2)
     assert "temporary" in dws("backup-schedule", "set", target, code=2, AWS_SESSION_TOKEN="token")
     dws("backup-schedule", "set", target, code=1, AWS_SECRET_ACCESS_KEY="wrong")
@@ -75,12 +75,14 @@ def test_schedule_records_a_crash_and_keeps_the_guard_against_mass_deletion(clus
             await_run(client, lambda run: run.ended_at)
             assert "killed by signal 9" in dws("status")
         assert "24 monthly" in dws("backup-schedule", "set", target)
-        await_run(client, lambda run: run.backup)
+        good = await_run(client, lambda run: run.backup)
 
         client.remove(list(pages))
         assert "--force-prune" in dws("backup-schedule", "run", code=5)
         name = json.loads(dws("backup-schedule", "run", "--force-prune", "--verify", "--json"))["backup"]
         assert name in dws("backup-schedule", "show")
+        is_next_day = name[:8] != good.backup[:8]
+        assert good.backup in dws("restore", target, "--list") or is_next_day
         dws("backup-schedule", "off")
         assert client.get(SCHEDULE_PAGE) == b""
         actions = [it.action.removeprefix("backup-schedule ") for it in client.audit_log()]
