@@ -19,6 +19,7 @@ from loadgen.bench.figures import Result, conclude
 from loadgen.bench.growth import measure_growth
 from loadgen.bench.history import HISTORY_STAGES
 from loadgen.bench.long_tail import LONG_TAIL_STAGES
+from loadgen.bench.one_host.backups import BACKUP_STAGES
 from loadgen.bench.one_host.http2 import HTTP2_STAGES
 from loadgen.bench.one_host.large_files import LARGE_FILE_STAGES
 from loadgen.bench.one_host.page_loads import PAGE_LOAD_STAGES
@@ -32,7 +33,7 @@ from patterns.zeromq import interrupts
 
 ALL_STAGES: Final = (
     *STAGES, *BROWSER_STAGES, *LONG_TAIL_STAGES, *TENANT_STAGES, *CERTIFICATE_STAGES, *PAGE_LOAD_STAGES,
-    *HTTP2_STAGES, *LARGE_FILE_STAGES, *S3_STAGES, *S3_TRANSFER_STAGES, *HISTORY_STAGES,
+    *HTTP2_STAGES, *LARGE_FILE_STAGES, *S3_STAGES, *S3_TRANSFER_STAGES, *HISTORY_STAGES, *BACKUP_STAGES,
 )  # fmt: skip
 
 

@@ -164,6 +164,25 @@ VERSIONS: Final = {
     for kind, title in (("read", "read"), ("list", "list the folder of"))
     for size, count in (("one", "1 version"), ("many", "100,000 versions"))
 }
+BACKUP_PAGES: Final = {
+    "backup-requests": ("first backup of 100,000 pages: requests", "requests"),
+    "backup-first": ("first backup of 100,000 pages: uploaded", "MB"),
+    "backup-first-time": ("first backup of 100,000 pages: time", "s"),
+    "backup-next": ("backup after 1% changed: uploaded", "MB"),
+    "backup-next-time": ("backup after 1% changed: time", "s"),
+    "restore-folder": ("restore of one folder in 100: downloaded", "MB"),
+}
+BACKUP_MIXED: Final = {
+    f"{side}-mixed{suffix}": (f"{program} backup of 1 GiB of mixed files: {title}", unit)
+    for suffix, title, unit in (("", "time", "s"), ("-size", "uploaded", "MB"))
+    for side, program in (("backup", "dws"), ("restic", "restic"))
+}
+BACKUP_MEMORY: Final = {
+    f"{command}-{size}": (f"{command} of a {title} file: peak memory", "MB")
+    for command in ("backup", "restore")
+    for size, title in (("small", "1 MiB"), ("medium", "256 MiB"), ("large", "2 GiB"))
+}
+_BACKUPS: Final = {**BACKUP_PAGES, **BACKUP_MIXED, **BACKUP_MEMORY}
 APPS_DWS: Final = {
     "app": ("dws: hello-world WSGI app through a proxy gateway, wrk -t1 -c32", "requests/s"),
     "app-p99": ("dws: hello-world app at half its maximum rate: p99", "µs"),
@@ -222,7 +241,8 @@ ROUNDS: Final = {
     **PAGE_LOADS, **HTTP2, **LARGE_FILES,
 }  # fmt: skip
 ALL: Final = {
-    **ROUNDS, **KEYED, **S3_DWS, **S3_WEED, **_S3_TRANSFERS, **S3_HUGE, **HISTORY, **VERSIONS, **GROWTH,
+    **ROUNDS, **KEYED, **S3_DWS, **S3_WEED, **_S3_TRANSFERS, **S3_HUGE, **HISTORY, **VERSIONS, **_BACKUPS,
+    **GROWTH,
 }  # fmt: skip
 #: Keys of earlier releases, which --only still accepts, and the rows that replaced them.
 ALIASES: Final = {
@@ -354,6 +374,12 @@ GOALS: Final = (
     ),
     Goal("s3-list", "", 50, "total CPU to list 1,000 objects, in ms", at_most=True),
     Goal("s3-list-folders", "", 50, "total CPU to list 1,000 folders, in ms", at_most=True),
+    Goal("backup-requests", "", 1000, "requests for a first backup of 100,000 pages", at_most=True),
+    Goal("backup-next", "backup-first", 0.05, "upload after 1% changed vs the first backup", at_most=True),
+    Goal("restore-folder", "backup-first", None, "download for one folder in 100 vs the whole backup"),
+    Goal("backup-mixed", "restic-mixed", 1.5, "backup of mixed files: time vs restic", at_most=True),
+    Goal("backup-large", "backup-medium", 1.25, "backup memory, 2 GiB vs 256 MiB", at_most=True),
+    Goal("restore-large", "restore-medium", 1.25, "restore memory, 2 GiB vs 256 MiB", at_most=True),
     Goal("grow-lookup-many", "grow-lookup-few", 1.5, "lookup CPU at 1,000,000 vs 1,000 pages", at_most=True),
     Goal("grow-memory", "", 400, "balancer memory per page, in bytes", at_most=True),
     Goal("grow-sync", "", 200_000, "page copies synchronised per second"),
@@ -406,6 +432,8 @@ GROUPS: Final = {
     "certificates": tuple(CERTIFICATES),
     "history": tuple(HISTORY),
     "versions": tuple(VERSIONS),
+    "backup": tuple(_BACKUPS),
+    "backup-time": tuple(BACKUP_MIXED),
     "s3": (*S3_DWS, *S3_WEED, *S3_LONG_TAIL, *_S3_TRANSFERS),
     "s3-large": tuple(_S3_TRANSFERS),
     "s3-huge": tuple(S3_HUGE),

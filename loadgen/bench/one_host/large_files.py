@@ -9,7 +9,7 @@ from dws.protocol.limits import MIB
 from loadgen.bench import table
 from loadgen.bench.comparison import in_turn
 from loadgen.bench.driving import DriverFailed
-from loadgen.bench.one_host.servers import ACCESS_KEY, DwsHost, MinIO, private_environment
+from loadgen.bench.one_host.servers import DwsHost, MinIO, s3_environment
 from loadgen.bench.peers import find, output_of
 from loadgen.bench.quiet import cpu_of
 from loadgen.bench.run import Run
@@ -31,12 +31,7 @@ class _Transfers:
         # Without retries, a failed request fails the measurement.
         self._command = [s5cmd, "--endpoint-url", server.s3_url, "--retry-count", "0"]
         self._download = directory / "download.bin"
-        self._environment = private_environment(directory) | {
-            "AWS_ACCESS_KEY_ID": ACCESS_KEY,
-            "AWS_SECRET_ACCESS_KEY": server.secret_key,
-            "AWS_REGION": "us-east-1",
-            "AWS_EC2_METADATA_DISABLED": "true",
-        }
+        self._environment = s3_environment(server, directory)
 
     def measure(self, file: Path, warm_up_file: Path) -> tuple[float, float]:
         """Return the server's CPU seconds for the upload of `file`, and for its first download."""
@@ -69,7 +64,7 @@ class _Transfers:
         output_of([*self._command, *map(str, arguments)], self._environment)
 
 
-def _write_random(path: Path, size_bytes: int) -> Path:
+def write_random(path: Path, size_bytes: int) -> Path:
     """Write a file in which nothing repeats, so that no server can save work by recognizing a chunk."""
     with path.open("wb") as file:
         for _ in range(size_bytes // MIB):
@@ -81,9 +76,9 @@ def _write_random(path: Path, size_bytes: int) -> Path:
 def measure_large_files(run: Run, directory: Path) -> None:
     run.say("s5cmd copies a large file: a dws host, and MinIO")
     s5cmd = find("s5cmd", "conda-forge package s5cmd")
-    file = _write_random(directory / "large.bin", run.sizes.large_bytes // 2)
+    file = write_random(directory / "large.bin", run.sizes.large_bytes // 2)
     # At full size, this file is as large as the gateway's cache.
-    warm_up_file = _write_random(directory / "warm-up.bin", run.sizes.large_bytes // 4)
+    warm_up_file = write_random(directory / "warm-up.bin", run.sizes.large_bytes // 4)
     kinds: list[tuple[str, type[DwsHost | MinIO]]] = [("host", DwsHost), ("minio", MinIO)]
     for prefix, kind in in_turn(run, kinds):
         keys = f"{prefix}-up", f"{prefix}-down"

@@ -22,7 +22,7 @@ Certificate = tuple[Path, Path]
 
 LOOPBACK: Final = "127.0.0.1"
 ACCESS_KEY: Final = "benchmark"
-_DWS: Final = (sys.executable, "-P", "-m", "dws")
+DWS: Final = (sys.executable, "-P", "-m", "dws")
 _HOST_PORTS: Final = 12
 #: Below the ports that Linux assigns to outgoing connections.
 _FIRST_PORTS: Final = range(20_000, 32_000, _HOST_PORTS)
@@ -71,7 +71,7 @@ class DwsHost(Child):
 
     def _start(self) -> None:
         log = self._data.path.with_suffix(".log")
-        command = [*_DWS, "host", "run", "--data", str(self._data.path), "--port", str(self._first_port)]
+        command = [*DWS, "host", "run", "--data", str(self._data.path), "--port", str(self._first_port)]
         command += ["--http-bind", LOOPBACK, "--http-port", str(self.port), "--s3-port", str(self.port + 1)]
         root_key = {"DWS_ROOT_USER": ACCESS_KEY, "DWS_ROOT_PASSWORD": self.secret_key}
         self._run([*command, *self._tls_flags], log, log.parent, node_environment() | root_key)
@@ -82,12 +82,18 @@ class DwsHost(Child):
         """The agent. Its nodes are its children, so their CPU time is counted with its own."""
         return [("dws host", self._processes[0].pid)]
 
+    @property
+    def client_variables(self) -> dict[str, str]:
+        """The variables with which a dws command manages this host."""
+        python = {name: value for name, value in node_environment().items() if name.startswith("PYTHON")}
+        return python | {"DWS_BALANCER": self._data.balancers_url, "DWS_KEYS": str(self._data.keys)}
+
     def client(self, timeout_s: float) -> dws.Client:
         return dws.connect(self._data.balancers_url, key=admin_key(self._data.keys), timeout_s=timeout_s)
 
     def deploy(self, site: Path) -> None:
         """Publish a directory as a release, in a folder with the directory's name."""
-        command = [*_DWS, "deploy", str(site), "--to", f"/{site.name}", "--keys", str(self._data.keys)]
+        command = [*DWS, "deploy", str(site), "--to", f"/{site.name}", "--keys", str(self._data.keys)]
         output_of([*command, "--balancer", self._data.balancers_url], node_environment())
 
 
@@ -147,6 +153,7 @@ class MinIO(Child):
             "MINIO_ROOT_PASSWORD": self.secret_key,
             "MINIO_UPDATE": "off",
             "MINIO_BROWSER": "off",
+            "MINIO_PROMETHEUS_AUTH_TYPE": "public",
         }
         run.result.versions["MinIO"] = output_of([self._program, "--version"], self._environment).split()[2]
 
@@ -165,6 +172,17 @@ class MinIO(Child):
 def private_environment(home: Path) -> dict[str, str]:
     """Return an environment in which a program finds none of the user's settings, credentials or proxies."""
     return {"PATH": os.environ.get("PATH", os.defpath), "HOME": str(home)}
+
+
+def s3_environment(server: DwsHost | MinIO, home: Path) -> dict[str, str]:
+    """Return a private environment for an S3 client of this server."""
+    return private_environment(home) | {
+        "AWS_ENDPOINT_URL": server.s3_url,
+        "AWS_ACCESS_KEY_ID": ACCESS_KEY,
+        "AWS_SECRET_ACCESS_KEY": server.secret_key,
+        "AWS_REGION": "us-east-1",
+        "AWS_EC2_METADATA_DISABLED": "true",
+    }
 
 
 def _free_port_range(count: int) -> int:

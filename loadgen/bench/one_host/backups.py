@@ -1,0 +1,207 @@
+"""Encrypted backups of a dws host to MinIO: requests, traffic, memory, and the time against restic."""
+
+import os
+import random
+import re
+import secrets
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection
+from pathlib import Path
+from typing import Final, NamedTuple
+from urllib.parse import urlsplit
+
+import dws
+from dws.protocol.limits import BATCH_MAX_PAGES, KIB, MIB
+from loadgen.bench import bucket, table
+from loadgen.bench.comparison import in_turn
+from loadgen.bench.driving import DriverFailed
+from loadgen.bench.one_host.large_files import write_random
+from loadgen.bench.one_host.servers import ACCESS_KEY, DWS, DwsHost, MinIO, s3_environment
+from loadgen.bench.peers import find, output_of
+from loadgen.bench.run import Run
+from loadgen.bench.site_files import html_pages, read_site, write_files
+from loadgen.bench.stages import Stages
+from patterns.zeromq import interrupts
+
+_TARGET: Final = f"s3://{bucket.NAME}/dws"
+_TIMEOUT_S: Final = 300.0
+_FOLDERS: Final = 100
+_EXCERPT_BYTES: Final = 4 * KIB
+#: Each kind of file, its share of the bytes, its median size, and whether it is text.
+_MIX: Final = (
+    ("html", 0.15, 12 * KIB, True),
+    ("jpg", 0.35, 200 * KIB, False),
+    ("log", 0.15, 8 * MIB, True),
+    ("mp4", 0.35, 48 * MIB, False),
+)
+_COUNTERS: Final = ("total", "traffic_received_bytes", "traffic_sent_bytes")
+
+
+class _Cost(NamedTuple):
+    """The cost of one command. The store counts the requests and the traffic."""
+
+    elapsed_s: float
+    memory_mb: float
+    requests: float
+    uploaded_mb: float
+    downloaded_mb: float
+
+
+class _Testbed:
+    """A dws host with a recovery key, and an empty bucket in MinIO."""
+
+    def __init__(self, run: Run, directory: Path, host: DwsHost, client: dws.Client, store: MinIO) -> None:
+        self.client = client
+        self.store_url = store.s3_url
+        self._run = run
+        self._memory_file = directory / "memory"
+        self._time = [find("time", "Debian package time"), "--format=%M", f"--output={self._memory_file}"]
+        self._environment = host.client_variables | s3_environment(store, directory)
+        self._environment["RESTIC_PASSWORD"] = secrets.token_hex()
+        self._environment["DWS_BACKUP_KEY"] = self.output_of(*DWS, "backup-key").strip()
+        bucket.Bucket(store.s3_url, ACCESS_KEY, store.secret_key).ask("PUT", "")
+
+    def output_of(self, *command: str) -> str:
+        return output_of(command, self._environment)
+
+    def measure(self, *command: str) -> _Cost:
+        os.sync()
+        before = self._counters()
+        with self._run.watched():
+            began = time.monotonic()
+            self.output_of(*self._time, *command)
+            elapsed_s = time.monotonic() - began
+        requests, received, sent = (new - old for old, new in zip(before, self._counters(), strict=True))
+        if not requests:
+            raise DriverFailed("MinIO's metrics show no requests; the benchmark needs MinIO 2025 or later")
+        memory_bytes = int(self._memory_file.read_text("ascii")) * KIB
+        return _Cost(elapsed_s, memory_bytes / 1e6, requests, received / 1e6, sent / 1e6)
+
+    def back_up(self) -> _Cost:
+        return self.measure(*DWS, "backup", _TARGET)
+
+    def restore(self, folder: str) -> _Cost:
+        """Remove a folder, measure its restore, and check the restored pages."""
+        before = self._digests(folder)
+        self.client.remove(list(before))
+        cost = self.measure(*DWS, "restore", _TARGET, folder)
+        if self._digests(folder) != before:
+            raise DriverFailed(f"the restored pages of {folder} differ from the original ones")
+        return cost
+
+    def _digests(self, folder: str) -> dict[str, bytes]:
+        return {record.name: record.digest for record in self.client.list(folder)}
+
+    def _counters(self) -> list[float]:
+        with closing(HTTPConnection(urlsplit(self.store_url).netloc, timeout=_TIMEOUT_S)) as connection:
+            connection.request("GET", "/minio/metrics/v3/api/requests")
+            metrics = connection.getresponse().read().decode()
+        samples = re.findall(r"^minio_api_requests_(\w+)\{.*\} (\S+)$", metrics, re.MULTILINE)
+        return [sum(float(value) for name, value in samples if name == wanted) for wanted in _COUNTERS]
+
+
+@contextmanager
+def _testbed(run: Run, directory: Path) -> Iterator[_Testbed]:
+    with (
+        MinIO(run, directory / "minio") as store,
+        DwsHost(run, directory / "host") as host,
+        host.client(_TIMEOUT_S) as client,
+    ):
+        yield _Testbed(run, directory, host, client, store)
+
+
+class _Texts:
+    """A source of unique texts that compress like real ones, because they are excerpts of a real site."""
+
+    def __init__(self, run: Run) -> None:
+        site = read_site(run.site)
+        self._html = b"".join(site[path] for path in html_pages(site))
+        self._random = random.Random(1)
+
+    def draw(self, size_bytes: int) -> bytes:
+        text = bytearray(self._random.randbytes(8).hex(), "ascii")
+        while len(text) < size_bytes:
+            start = self._random.randrange(len(self._html))
+            text += self._html[start : start + _EXCERPT_BYTES]
+        return bytes(text[:size_bytes])
+
+
+def _note(run: Run, figures: dict[str, float]) -> None:
+    for key in filter(run.wants, figures):
+        run.note(key, figures[key])
+
+
+def _put_pages(client: dws.Client, names: Sequence[str], texts: _Texts) -> None:
+    for start in range(0, len(names), BATCH_MAX_PAGES):
+        interrupts.check()
+        client.put({name: texts.draw(KIB) for name in names[start : start + BATCH_MAX_PAGES]})
+
+
+def measure_small_pages(run: Run, directory: Path) -> None:
+    count, texts = run.sizes.listed_objects, _Texts(run)
+    run.say(f"backups of {count:,} small pages")
+    names = sorted(f"/site-{number % _FOLDERS}/page-{number}.html" for number in range(count))
+    with _testbed(run, directory) as testbed:
+        _put_pages(testbed.client, names, texts)
+        first = testbed.back_up()
+        _put_pages(testbed.client, random.Random(1).sample(names, count // 100), texts)
+        second = testbed.back_up()
+        folder = testbed.restore("/site-50/")
+    figures = {
+        "backup-requests": first.requests,
+        "backup-first": first.uploaded_mb,
+        "backup-first-time": first.elapsed_s,
+        "backup-next": second.uploaded_mb,
+        "backup-next-time": second.elapsed_s,
+        "restore-folder": folder.downloaded_mb,
+    }
+    _note(run, figures)
+
+
+def _write_mixed_files(root: Path, total_bytes: int, texts: _Texts) -> None:
+    sizes, number = random.Random(1), 0
+    for kind, share, median_bytes, is_text in _MIX:
+        left_bytes = round(total_bytes * share)
+        while left_bytes:
+            interrupts.check()
+            size_bytes = min(left_bytes, round(median_bytes * sizes.lognormvariate(0, 1)))
+            content = texts.draw(size_bytes) if is_text else os.urandom(size_bytes)
+            write_files(root, {f"{number % _FOLDERS}/{number}.{kind}": content})
+            left_bytes -= size_bytes
+            number += 1
+
+
+def measure_mixed_files(run: Run, directory: Path) -> None:
+    run.say("a backup of mixed files: dws, and restic")
+    program, files = find("restic", "conda-forge package restic"), directory / "files"
+    _write_mixed_files(files, run.sizes.large_bytes, _Texts(run))
+    with _testbed(run, directory) as testbed:
+        run.result.versions["restic"] = testbed.output_of(program, "version").split()[1]
+        restic = (program, "--repo", f"s3:{testbed.store_url}/{bucket.NAME}/restic")
+        testbed.output_of(*restic, "init")
+        testbed.output_of(*DWS, "put", str(files), "--to", "/files")
+        commands = [("backup", (*DWS, "backup", _TARGET)), ("restic", (*restic, "backup", str(files)))]
+        for side, command in in_turn(run, commands):
+            cost = testbed.measure(*command)
+            _note(run, {f"{side}-mixed": cost.elapsed_s, f"{side}-mixed-size": cost.uploaded_mb})
+
+
+def measure_memory(run: Run, directory: Path) -> None:
+    run.say("the memory of a backup and a restore, by the size of the file")
+    sizes = {"small": MIB, "medium": run.sizes.large_bytes // 4, "large": run.sizes.large_bytes * 2}
+    with _testbed(run, directory) as testbed:
+        for size, size_bytes in sizes.items():
+            file = write_random(directory / "file.bin", size_bytes)
+            testbed.output_of(*DWS, "put", str(file), "--to", f"/{size}/")
+            file.unlink()
+            backup, restore = testbed.back_up(), testbed.restore(f"/{size}/")
+            _note(run, {f"backup-{size}": backup.memory_mb, f"restore-{size}": restore.memory_mb})
+
+
+BACKUP_STAGES: Final[Stages] = (
+    (tuple(table.BACKUP_PAGES), measure_small_pages),
+    (tuple(table.BACKUP_MIXED), measure_mixed_files),
+    (tuple(table.BACKUP_MEMORY), measure_memory),
+)
