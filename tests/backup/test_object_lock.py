@@ -1,0 +1,132 @@
+"""Backups in a bucket with Object Lock survive all deletions and overwrites that the cluster's key allows."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from dws.backup.stores.interface import StoreError
+from dws.runtime.processes import node_environment
+from dws.tenancy.records import LockSettings
+from tests.cluster.conftest import running_cluster
+from tests.minio_server import S3Server, minio_server
+from tests.s3.keyed_cluster import keyed_cluster
+from tests.waiting import until
+
+pytestmark = pytest.mark.slow
+
+#: The permissions that the guide asks for.
+ACTIONS = """ListBucket GetObject PutObject DeleteObject GetBucketObjectLockConfiguration GetObjectRetention
+    PutObjectRetention GetBucketVersioning ListBucketVersions GetObjectVersion"""
+
+
+class Vault(NamedTuple):
+    """A bucket with one day of compliance retention, its owner's key, and the key that the cluster has."""
+
+    bucket: str
+    owner: S3Server
+    cluster: S3Server
+
+
+def limited_minio_user(minio: S3Server, bucket: str, home: Path) -> S3Server:
+    if not shutil.which("mc"):
+        pytest.skip("needs mc (conda-forge: minio-client)")
+    statement = {
+        "Effect": "Allow",
+        "Action": [f"s3:{it}" for it in ACTIONS.split()],
+        "Resource": [f"arn:aws:s3:::{bucket}", f"arn:aws:s3:::{bucket}/*"],
+    }
+    (home / "policy.json").write_text(json.dumps({"Version": "2012-10-17", "Statement": [statement]}))
+    url = minio.access.endpoint.replace("//", f"//root:{minio.access.secret_access_key}@")
+    environment = {"PATH": os.environ["PATH"], "HOME": str(home), "MC_HOST_store": url, "MC_UPDATE": "off"}
+    for command in (
+        "user add store cluster password",
+        "policy create store backups policy.json",
+        "policy attach store backups --user cluster",
+    ):
+        subprocess.run(["mc", "admin", *command.split()], cwd=home, env=environment, check=True)
+    return S3Server.at(minio.access.endpoint, "cluster", "password")
+
+
+@pytest.fixture(params=["minio", "dws"])
+def vault(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Vault]:
+    if request.param == "minio":
+        with minio_server(tmp_path / "store") as minio:
+            bucket = minio.bucket(lock_days=1)
+            yield Vault(bucket, minio, limited_minio_user(minio, bucket, tmp_path))
+    else:
+        with keyed_cluster(tmp_path / "store") as store:
+            bucket = store.bucket()
+            store.admin.set_bucket(bucket, object_lock=LockSettings("compliance", 86_400))
+            owner = store.admin.create_access_key("owner", admin=True)
+            cluster = store.admin.create_access_key("cluster", write=[f"/{bucket}/"])
+            keys = (S3Server.at(f"http://{store.address}", it.key.id, it.secret) for it in (owner, cluster))
+            yield Vault(bucket, *keys)
+
+
+def lock_ends(vault: Vault) -> dict[str, datetime]:
+    with vault.owner.client(vault.bucket) as client:
+        keys = [it["Key"] for it in client.call("list", "list_objects_v2")["Contents"]]
+        locks = {key: client.call("read", "get_object_retention", Key=key)["Retention"] for key in keys}
+    return {key: lock["RetainUntilDate"] for key, lock in locks.items()}
+
+
+def delete_and_overwrite(vault: Vault) -> None:
+    with vault.cluster.client(vault.bucket) as client:
+        listing = client.call("list", "list_object_versions")
+        shorter = {"Mode": "GOVERNANCE", "RetainUntilDate": datetime.now(UTC) + timedelta(hours=1)}
+        for it in listing["Versions"]:
+            version = {"Key": it["Key"], "VersionId": it["VersionId"], "BypassGovernanceRetention": True}
+            with pytest.raises(StoreError):
+                client.call("shorten", "put_object_retention", Retention=shorter, **version)
+            with pytest.raises(StoreError):
+                client.call("delete", "delete_object", **version)
+        for it in listing["DeleteMarkers"]:
+            with suppress(StoreError):  # markers have no lock, but a store's policy may protect them
+                client.call("undelete", "delete_object", Key=it["Key"], VersionId=it["VersionId"])
+        for key in {it["Key"] for it in listing["Versions"]}:
+            client.call("overwrite", "put_object", Key=key, Body=b"overwritten")
+            client.call("delete", "delete_object", Key=key)
+        assert "Contents" not in client.call("list", "list_objects_v2")
+
+
+def test_locked_backups_restore_after_everything_was_deleted(vault: Vault, tmp_path: Path) -> None:
+    target = f"s3://{vault.bucket}/dws"
+    old, new = {"/files/old": os.urandom(500_000)}, {"/files/new": b"new"}
+    with running_cluster(tmp_path) as cluster, cluster.client() as client:
+        environment = node_environment() | vault.cluster.environment | {"DWS_BALANCER": cluster.endpoint}
+
+        def dws(*arguments: str) -> str:
+            return subprocess.check_output(
+                [sys.executable, "-m", "dws", *arguments], env=environment, text=True
+            )
+
+        environment["DWS_BACKUP_KEY"] = dws("backup-key")
+        client.put(old)
+        dws("backup", target)
+        [reused_pack] = (key for key in lock_ends(vault) if "/packs/" in key)
+
+        # A longer period has the same effect as the passing of time: the old locks end too soon.
+        vault.owner.set_retention(vault.bucket, 10)
+        client.put(new)
+        dws("backup", target, "--keep", "1")
+        ends = lock_ends(vault)
+        assert reused_pack in ends
+        assert min(ends.values()) > datetime.now(UTC) + timedelta(days=9)
+
+        as_of = int(time.time()) + 1
+        until(lambda: time.time() > as_of + 1, "a later second")
+        client.remove([*old, *new])
+        delete_and_overwrite(vault)
+
+        dws("restore", target, "--as-of", datetime.fromtimestamp(as_of, UTC).isoformat())
+        assert {it.name: client.get(it.name) for it in client.list("/files/")} == old | new
