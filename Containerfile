@@ -23,10 +23,17 @@ RUN python3 -m venv --without-pip /opt/dws \
     && python3 -m pip --python /opt/dws/bin/python install --no-cache-dir '/src[http]' \
     # Debug symbols are much of the size of these libraries.
     && cd /opt/dws/lib/python3*/site-packages \
-    && strip --strip-unneeded _awscrt*.so _brotli*.so cryptography/hazmat/bindings/*.so \
+    && strip --strip-unneeded _awscrt*.so _brotli*.so blake3/*.so cryptography/hazmat/bindings/*.so \
         httptools/parser/*.so lmdb/*.so nacl/*.so uvloop/*.so zstandard/*.so \
     # rich depends on this large syntax highlighter, which dws never loads.
     && rm -r [Pp]ygments* /opt/dws/bin/pygmentize \
+    # botocore describes hundreds of services, and backups need only S3. Without the package's metadata, pip
+    # installs it in full again if a derived image asks for it.
+    && find botocore/data -mindepth 1 -maxdepth 1 -type d ! -name s3 -exec rm -r {} + \
+    && rm -r botocore-*.dist-info \
+    && gzip botocore/data/endpoints.json \
+    # zstandard's second backend is for PyPy.
+    && rm -f zstandard/_cffi*.so \
     && chmod -R a+rX /opt/dws \
     && install -D -m 644 /src/deploy/container/dws.toml /etc/dws/dws.toml
 
@@ -38,6 +45,8 @@ COPY --from=build /opt/dws /opt/dws
 COPY --from=build /etc/dws /etc/dws
 ENV PATH=/opt/dws/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
     DWS_DATA=/data
+# Backups keep a temporary index, and the root file system may be read-only.
+ENV SQLITE_TMPDIR=/data
 # Kubernetes can verify runAsNonRoot only for a numeric user.
 USER 10001:10001
 VOLUME /data

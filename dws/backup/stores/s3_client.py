@@ -4,12 +4,10 @@ import base64
 import hashlib
 import os
 import random
-import tempfile
 import threading
 import time
 from contextlib import ExitStack, closing
 from http import HTTPStatus
-from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from botocore.client import BaseClient
@@ -21,6 +19,7 @@ from botocore.session import Session
 from dws.backup.stores.s3_access import S3Access
 from dws.backup.stores.s3_failures import REQUEST_ERRORS, diagnose
 from dws.errors import ConfigError
+from dws.stores.memory_file import secret_path
 
 #: A request or a response, as botocore represents it.
 Document: TypeAlias = dict[str, Any]
@@ -51,10 +50,7 @@ class S3Client:
         self._policy = policy
         self._closed = threading.Event()
         with ExitStack() as stack:
-            ca_file = None
-            if access.ca_pem:
-                ca_file = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dws-")), "ca.pem")
-                ca_file.write_text(access.ca_pem, "ascii")
+            ca_file = stack.enter_context(secret_path(access.ca_pem.encode())) if access.ca_pem else None
             self._client = stack.enter_context(closing(_create_client(access, ca_file, policy.timeout_s)))
             self._resources = stack.pop_all()
 
@@ -118,7 +114,7 @@ def content_md5(data: bytes) -> str:
     return base64.b64encode(hashlib.md5(data, usedforsecurity=False).digest()).decode()
 
 
-def _create_client(access: S3Access, ca_file: Path | None, timeout_s: float) -> BaseClient:
+def _create_client(access: S3Access, ca_file: str | None, timeout_s: float) -> BaseClient:
     # Each setting gets its default and no variable. AWS_DEFAULTS_MODE could query instance metadata.
     settings = {name: (None, None, it[2], it[3]) for name, it in Session.SESSION_VARIABLES.items()}
     settings["config_file"] = settings["credentials_file"] = (None, None, os.devnull, None)
@@ -140,7 +136,7 @@ def _create_client(access: S3Access, ca_file: Path | None, timeout_s: float) -> 
             "s3",
             region_name=access.region,
             endpoint_url=access.endpoint or None,
-            verify=str(ca_file) if ca_file else True,
+            verify=ca_file or True,
             aws_access_key_id=access.access_key_id,
             aws_secret_access_key=access.secret_access_key,
             aws_session_token=access.session_token or None,
