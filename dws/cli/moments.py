@@ -6,10 +6,12 @@ a change therefore selects the state just after the change, and `before TIME` th
 
 import re
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from dws.primitives.units import is_plain_number, parse_period
-from dws.tenancy.backup_schedule import DailyTime
+
+if TYPE_CHECKING:
+    from dws.tenancy.backup_schedule import DailyTime
 
 _TICK: Final = timedelta(microseconds=1)
 _EXAMPLES: Final = "10m, '2h ago', 18:00, 'yesterday 18:00' or '2026-12-24 18:00 UTC'"
@@ -42,8 +44,10 @@ def parse_moment(text: str, now: float) -> float:
     return at
 
 
-def parse_daily_time(text: str, now: float) -> DailyTime:
+def parse_daily_time(text: str, now: float) -> "DailyTime":
     """Parse a time of day, which is in UTC unless a zone follows. Raise ValueError with the cause."""
+    from dws.tenancy.backup_schedule import DailyTime  # imported late, to keep `dws ls --help` fast
+
     match = re.fullmatch(_CALENDAR, " ".join(text.split()))
     if not match or not match["hour"] or match["day"] or int(match["second"] or 0):
         raise ValueError(f"{text!r} is not a time of day, such as 03:00 or '03:00 Europe/Berlin'")
