@@ -62,7 +62,7 @@ _SECTIONS: Final = {
         "completion": ("completion", "Print a shell's completion script."),
     },
     "Diagnostics": {
-        "status": ("diagnostics.cluster", "Show the cluster's pages, copies and servers."),
+        "status": ("diagnostics.cluster", "Show the cluster's pages, servers and last backup."),
         "doctor": ("diagnostics.doctor", "Check the cluster for problems and suggest how to fix them."),
         "why": ("diagnostics.cluster", "Show which server would serve a page, and why."),
         "trace": ("diagnostics.trace", "Run an operation and show each message that it sends and receives."),

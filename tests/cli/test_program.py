@@ -30,7 +30,7 @@ def test_help_states_the_purpose_and_then_lists_every_command_once_by_task(run: 
     assert "websites" in purpose
     groups = [re.findall(r"^  (\S+)", section, re.MULTILINE) for section in sections]
     assert [name for group in groups for name in group] == COMMANDS
-    assert len(COMMANDS) == 33 and max(map(len, groups)) <= 8
+    assert len(COMMANDS) == 35 and max(map(len, groups)) <= 8
 
 
 @pytest.mark.parametrize("group", ["node", "serve", "cluster", "sim", "trace"])
@@ -43,7 +43,7 @@ def test_a_group_without_a_command_shows_its_help_and_no_more(run: Run, group: s
 @pytest.mark.parametrize(
     ("typed", "says"),
     [
-        ("bakup", "'bakup'. Did you mean 'backup'? See `dws --help`"),
+        ("restor", "'restor'. Did you mean 'restore'? See `dws --help`"),
         ("sim fuz", "'fuz'. Did you mean 'fuzz'? See `dws sim --help`"),
         ("xyzzy", "'xyzzy'; see `dws --help`"),
     ],
