@@ -43,7 +43,7 @@ def test_a_group_without_a_command_shows_its_help_and_no_more(run: Run, group: s
 @pytest.mark.parametrize(
     ("typed", "says"),
     [
-        ("restor", "'restor'. Did you mean 'restore'? See `dws --help`"),
+        ("deplyo", "'deplyo'. Did you mean 'deploy'? See `dws --help`"),
         ("sim fuz", "'fuz'. Did you mean 'fuzz'? See `dws sim --help`"),
         ("xyzzy", "'xyzzy'; see `dws --help`"),
     ],
