@@ -219,7 +219,7 @@ def test_another_key_can_neither_read_nor_write():
     before = dict(store.objects)
     with pytest.raises(NotAllowed, match=f"wrong recovery key: .* {KEY.write_key().id}"):
         restored(store, key=other)
-    with pytest.raises(NotAllowed, match="wrong recovery key"):
+    with writing(store, KEY.write_key()), pytest.raises(NotAllowed, match="wrong recovery key"):
         back_up(store, {}, keep=1, key=other)
     assert store.objects == before
 

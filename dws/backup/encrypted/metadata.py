@@ -45,7 +45,7 @@ class MetadataStore:
     def check_key(self, names: Iterable[str], remedy: str) -> None:
         """Raise NotAllowed if these objects were written with another key, and none of them with this one."""
         other = ""
-        for name in names:
+        for name in sorted(names, reverse=True):  # a running backup may be deleting the oldest
             if header := _HEADER.match(self.store.get(name, 0, _HEADER_MAX_BYTES)):
                 if (other := header[2].decode()) == self.key.id:
                     return

@@ -38,14 +38,18 @@ def _needed_folders(prefixes: Sequence[str]) -> set[str] | None:
 def writing(store: Store, key: WriteKey) -> Iterator[EncryptedWriter]:
     metadata = MetadataStore(store, key)
     with closing(store):
-        _check_ours(store)
+        _check_ours(metadata)
         with WriterLock(metadata) as lock, scratch_database() as database, request_pool() as pool:
             yield EncryptedWriter(metadata, lock, database, pool)
 
 
-def _check_ours(store: Store) -> None:
-    """Raise ConfigError if a store without backups has other files."""
-    if not any(is_object(each.name) for each in store.list(SNAPSHOTS)):
+def _check_ours(metadata: MetadataStore) -> None:
+    """Raise DwsError if the store has backups for another key, or has no backups but other files."""
+    store = metadata.store
+    if snapshots := [each.name for each in store.list(SNAPSHOTS) if is_object(each.name)]:
+        remedy = "use another prefix or directory, or `dws backup-key --existing --replace` with that key"
+        metadata.check_key(snapshots, remedy)
+    else:
         for name, size_bytes, _ in store.list():
             if size_bytes and not (is_object(name) or is_leftover(name)):  # a folder marker is empty
                 raise ConfigError(

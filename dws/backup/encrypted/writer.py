@@ -62,8 +62,6 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
         self._reusable: dict[str, PackInfo] = {}
         self._bad_packs: set[str] = set()
         self._roster = b""
-        remedy = "use another prefix or directory, or `dws backup-key --existing --replace` with that key"
-        metadata.check_key(self._names(SNAPSHOTS), remedy)
 
     def prepare(self, reporter: Reporter, *, verify: bool) -> None:
         self._store.delete(

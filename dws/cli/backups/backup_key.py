@@ -66,7 +66,10 @@ def backup_key(session: Session, /, replace: bool, existing: bool, backup_key: P
         install_key(client, key, keys, replace=replace)
     output.say(f"this is recovery key {key_id}; keep it away from the cluster, because it is not shown again")
     if had_key:
-        output.warn("earlier backups need the old key; send new backups, and any schedule, to a new prefix")
+        output.warn(
+            "earlier backups need the old key, and new ones need a new prefix or directory; if the cluster"
+            " has a schedule, run `dws backup-schedule set` with a new prefix"
+        )
 
 
 def cluster_keys(session: Session) -> ClusterKeys | None:
