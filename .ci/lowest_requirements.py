@@ -26,6 +26,8 @@ def main() -> None:
     requirements = [*cluster["dependencies"], *patterns["dependencies"]]
     for extra in RUNTIME_EXTRAS:
         requirements += cluster["optional-dependencies"][extra]
+    # The test needs boto3. Without a pin, pip tries hundreds of releases to find the one for this botocore.
+    requirements += [it.replace("botocore", "boto3") for it in requirements if it.startswith("botocore")]
     print(*sorted({pinned(requirement) for requirement in requirements}), sep="\n")
 
 

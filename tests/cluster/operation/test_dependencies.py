@@ -28,6 +28,7 @@ from dws.runtime.processes import node_environment
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor
 from tests.cluster.conftest import close_shared_clients
+from tests.minio_server import S3Server
 
 pytestmark = pytest.mark.slow
 
@@ -48,12 +49,12 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Supervisor]:
         yield cluster
 
 
-def run(cluster: Supervisor, program: str, *arguments: str) -> str:
+def run(cluster: Supervisor, program: str, *arguments: str, **variables: str) -> str:
     """Run `dws` or `loadgen` against the cluster, and return its output."""
     environment = node_environment() | {"DWS_BALANCER": cluster.endpoint, "DWS_KEYS": str(cluster.keys)}
     done = subprocess.run(
-        [sys.executable, "-m", program, *arguments], env=environment, capture_output=True, text=True,
-        check=False,
+        [sys.executable, "-m", program, *arguments], env=environment | variables, capture_output=True,
+        text=True, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr
     return done.stdout
@@ -101,6 +102,19 @@ def test_the_s3_gateway_stores_objects(served: Supervisor) -> None:
         for algorithm in ("CRC32", "CRC32C", "CRC64NVME"):
             client.put_object(Bucket="bucket", Key=algorithm, Body=TEXT, ChecksumAlgorithm=algorithm)
             assert client.get_object(Bucket="bucket", Key=algorithm)["Body"].read() == TEXT
+
+
+def test_an_encrypted_backup_in_s3_can_be_read(served: Supervisor) -> None:
+    with served.client(timeout_s=WITHIN_S) as client:
+        client.create_bucket("backups")
+        made = client.create_access_key("backups", objects=["/backups/"])
+    variables = S3Server.at(served.s3_url, made.key.id, made.secret).environment
+    variables["DWS_BACKUP_KEY"] = run(served, "dws", "backup-key")
+    run(served, "dws", "backup", "s3://backups", **variables)
+    with served.client(timeout_s=WITHIN_S) as client:
+        client.remove(["/index.html"])
+        run(served, "dws", "restore", "s3://backups", "/index.html", **variables)
+        assert client.get("/index.html") == TEXT
 
 
 @pytest.mark.parametrize("module", ["dws.apps.asgi_websocket", "dws.stores.etcd", "watchfiles"])
