@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 
-def until(condition: Callable[[], Any], what: str, within_s: float = 120.0) -> Any:
+def until(condition: Callable[[], Any], what: str, within_s: float = 120.0, every_s: float = 0.01) -> Any:
     """The condition's first true value; fails, saying what was waited for, when the time is over."""
     give_up = time.monotonic() + within_s
     children_cpu_s = os.times().children_user
@@ -15,7 +15,7 @@ def until(condition: Callable[[], Any], what: str, within_s: float = 120.0) -> A
         assert time.monotonic() < give_up, f"waited {within_s:g} s in vain: {what}"
         # A condition that runs a command would otherwise take a whole core from the processes under test.
         before_s, children_cpu_s = children_cpu_s, os.times().children_user
-        time.sleep(0.01 + min(2 * (children_cpu_s - before_s), 1.0))
+        time.sleep(every_s + min(2 * (children_cpu_s - before_s), 1.0))
     return value
 
 

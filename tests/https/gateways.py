@@ -19,11 +19,14 @@ from dws.runtime.processes import Backoff, NodeProcess
 from dws.sdk.client import Client
 from dws.tenancy.orders import ORDERS, Order, order_of
 from patterns.address import Address
+from tests.acme_server import AcmeServer
 from tests.cluster.conftest import ClusterUnderTest, running_cluster
 from tests.cluster.operation.test_keys import new_keys
 from tests.waiting import until
 
 WITHIN_S = 60.0
+#: The pause between requests while a test waits for a timer. Each handshake costs milliseconds of CPU time.
+IDLE_PAUSE_S = 0.2
 PAGES = {"/shop/index.html": b"<title>shop</title>", "/blog/index.html": b"<title>blog</title>"}
 
 
@@ -62,19 +65,29 @@ def secure_visit(address: tuple[str, int], host: str, root: Path, path: str = "/
             return None
         return result if result.serial != unlike else None
 
-    return until(attempt, f"a new certificate for {host} at {address}")
+    return until(attempt, f"a new certificate for {host} at {address}", every_s=IDLE_PAUSE_S)
 
 
 @contextmanager
-def steady_visits(address: tuple[str, int], host: str, root: Path) -> Iterator[list[tuple[float, object]]]:
-    """Keep visiting a site on new connections. Yield a list of each visit's end time, and status or error."""
+def steady_visits(
+    address: tuple[str, int], host: str, authority: AcmeServer
+) -> Iterator[list[tuple[float, object]]]:
+    """Keep visiting a site on new connections. Yield a list of each visit's end time, and status or error.
+
+    Visits are frequent for two seconds after each step of an order, when the certificate may be replaced.
+    """
     results: list[tuple[float, object]] = []
     done = threading.Event()
 
     def run() -> None:
+        visited_at = 0.0
         while not done.wait(0.01):
+            now = time.monotonic()
+            if now > authority.accepted_at + 2 and now < visited_at + IDLE_PAUSE_S:
+                continue
+            visited_at = now
             try:
-                outcome: object = visit(address, host, "/", root).status
+                outcome: object = visit(address, host, "/", authority.root).status
             except (OSError, HTTPException) as error:
                 outcome = error
             results.append((time.time(), outcome))

@@ -23,7 +23,7 @@ from patterns.address import Address
 from tests import chromium
 from tests.acme_server import CHALLENGE, DOWNLOAD, FINALIZE, NEW_ACCOUNT, NEW_ORDER, free_port
 from tests.http.monitoring.test_alert_rules import RULES, for_promtool
-from tests.https.gateways import PAGES, Site, running_site, secure_visit, steady_visits, visit
+from tests.https.gateways import IDLE_PAUSE_S, PAGES, Site, running_site, secure_visit, steady_visits, visit
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -95,7 +95,7 @@ def test_a_renewal_survives_the_death_of_its_gateway_at_each_step(authority, sit
     site.client.add_domain(SHOP, to="/shop")
     serial = secure_visit(front, SHOP, authority.root).serial
 
-    with steady_visits(front, SHOP, authority.root) as visits:
+    with steady_visits(front, SHOP, authority) as visits:
         for step in (NEW_ACCOUNT, NEW_ORDER, CHALLENGE, FINALIZE, DOWNLOAD):
             killed: list[str] = []
 
@@ -131,11 +131,12 @@ def test_an_outage_of_the_authority_raises_an_alert_while_the_certificate_works(
     old, attempts = site.client.certificates()[0].certificate, []
     authority.before = lambda path: attempts.append(time.time()) or (503, {}, b"down for maintenance")
 
-    with steady_visits(address, SHOP, authority.root) as visits:
+    with steady_visits(address, SHOP, authority) as visits:
         overdue = r'dws_host_certificate_state\{.*state="expir.*\}'
         [series] = until(
             lambda: re.findall(overdue, visit(dashboard, "localhost", "/_dws/metrics").body.decode()),
             "the metrics report the failed renewal",
+            every_s=IDLE_PAUSE_S,
         )
         assert "HTTP status 503" in site.dws("doctor").stdout
         until(lambda: time.time() > old.not_after - 6, "most of the renewal period has passed")

@@ -82,7 +82,11 @@ def test_a_certificate_from_another_authority_is_reported_and_kept(boulder, site
     with ExitStack() as stack:
         other = BoulderModel(tmp_path / "other", stack)
         address = site.gateway(1, *other.flags, "--redirect-port", other.http_port)
-        until(lambda: site.client.certificates()[0].cause == "otherAuthority", "the gateway notices it")
+        until(
+            lambda: site.client.certificates()[0].cause == "otherAuthority",
+            "the gateway notices it",
+            every_s=0.2,
+        )
         assert f"dws cert renew {SHOP}" in " ".join(site.dws("doctor").output.split())
         assert (secure_visit(address, SHOP, boulder.root).serial, other.requests) == (serial, [])
         site.client.renew_certificate(SHOP)
