@@ -17,6 +17,7 @@ import pytest
 
 from dws.errors import NotFound
 from dws.runtime.processes import NodeProcess
+from dws.sim.consistency.operations import OK, HistoryOp
 from loadgen import cli
 from loadgen.drill import cluster as drill_cluster
 from loadgen.drill import faults, stage
@@ -131,6 +132,18 @@ def test_the_last_good_copy_is_one_too_many(cluster: Make, plant: Plant, bug: Pl
         until(lambda: running.status().page_copies == [1, 0, 0, 0], "the page has no copy left")
 
 
+def has_stale_read(history: list[HistoryOp]) -> bool:
+    """Return True if a read saw a put that had been replaced before the read began."""
+    writes = [it for it in history if it.writes and it.outcome == OK]
+    stored_s = {page: it.returned_s for it in writes if it.kind == "put" for page in it.writes.items()}
+    return any(
+        name in write.writes and stored_s[name, put] < write.invoked_s and write.returned_s < read.invoked_s
+        for read in history
+        for name, put in read.reads.items() & stored_s.keys()
+        for write in writes
+    )
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(not shutil.which("etcd"), reason="there is no etcd (Debian: etcd-server)")
@@ -144,6 +157,9 @@ def test_a_leader_that_is_cut_off_and_answers_on_is_found_out(
         # A new client must happen to ask the old leader for a page that has changed during the partition.
         for _ in range(3 if when == "during the partition" else 1):
             await_requests(self, when)
+        # The planted leader never steps down. Once it has done harm, do not wait for the drill's timeouts.
+        history = self.workload.history
+        self.watch._trouble = lambda: "a stale read" if has_stale_read(history[:]) else self.cluster.ended()
 
     monkeypatch.setattr(stage.Stage, "await_requests", await_more_requests)
     plant(LEASE)
