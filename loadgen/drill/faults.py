@@ -218,6 +218,8 @@ class Corrupt(Fault):
             raise NotObserved(
                 "the surplus copies may already have been removed; allow more time with --set garbage_s=30"
             )
+        # Only a timer runs now. The full load returns before the surplus copies are checked and removed.
+        stage.workload.light_until_s = begun + 0.9 * stage.cluster.config.garbage_s
         within_s = WITHIN_S + 2 * stage.cluster.config.garbage_s
         stage.watch.until(lambda told: not told.repair.surplus, "surplus copies to be removed", within_s)
         stage.await_repaired(goal=False)

@@ -14,7 +14,11 @@ from loadgen.connecting import connect
 from loadgen.drill.report import Copies
 from patterns.zeromq import interrupts
 
-_EVERY_S: Final = 0.004
+#: The pause between two status requests is a share of the time waited so far, within these bounds. The share
+#: limits the error of a measured time.
+_PAUSE_SHARE: Final = 0.05
+_PAUSE_MIN_S: Final = 0.004
+_PAUSE_MAX_S: Final = 0.05
 #: The balancer's answer is waited for so long at a time.
 _ANSWER_S: Final = 1.0
 _COPIES_KEPT: Final = 10_000
@@ -71,7 +75,7 @@ class Watch:
         each: Callable[[ClusterStatus], None] = lambda told: None,
     ) -> float:
         """When the condition was first seen to hold, by the clock. Raises NotObserved."""
-        give_up = self._clock() + within_s
+        began = self._clock()
         while True:
             told = self.look()
             now = self._clock()
@@ -81,11 +85,11 @@ class Watch:
                     return now
             if trouble := self._trouble():
                 raise NotObserved(f"while waiting for {what}: {trouble}")
-            if now > give_up:
+            if now > began + within_s:
                 raise NotObserved(
                     f"timed out after {within_s:g} s waiting for {what}; {_state_text(self.last)}"
                 )
-            interrupts.sleep(_EVERY_S)
+            interrupts.sleep(min(max(_PAUSE_SHARE * (now - began), _PAUSE_MIN_S), _PAUSE_MAX_S))
 
 
 def counts(copies: Copies) -> tuple[int, int, int, int]:

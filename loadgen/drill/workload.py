@@ -50,7 +50,7 @@ _FAMILY: Final = 3
 _PRELOAD_PAGES: Final = 40
 _PRELOAD_BATCH_BYTES: Final = 8 * MIB
 _SIZES: Final = (40, 700, 4_000, 30_000, 300_000)
-#: Between two downloads of the large page.
+#: Between two downloads of the large page, and between two requests of a light load.
 _REST_S: Final = 0.2
 _NEWCOMER_EVERY_S: Final = 0.05
 #: Callers of one client pause at random: in step, none would begin while another's lookup is under way.
@@ -138,6 +138,8 @@ class Workload:
         """Where threads are, in turn, and how one gets there; to be set before the start."""
         self.excused = Tally()
         """Requests that the last `excusing` has kept out of `tally`."""
+        self.light_until_s = 0.0
+        """Until this time, by `now`, each thread makes only a few requests per second."""
         self.wrong: list[str] = []
         """Wrong bytes and lost pages that readers met."""
         self.failure: BaseException | None = None
@@ -262,7 +264,9 @@ class Workload:
             while not self._stop.is_set():
                 job(client, rng, number)
                 self._note_served(client)
-                if self.shape.rest_s:
+                if self.now() < self.light_until_s:
+                    self._stop.wait(_REST_S)
+                elif self.shape.rest_s:
                     self._stop.wait(self.shape.rest_s)
 
     def _share(
