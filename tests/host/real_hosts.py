@@ -73,9 +73,9 @@ class RealHost:
                     found[Path(words[words.index("--data") + 1]).name] = child
         return found
 
-    def command(self, *arguments: str, check: bool = True) -> subprocess.CompletedProcess[str]:
-        """Run `dws ARGUMENTS` on this host."""
-        variables = node_environment() | {"DWS_KEYS": str(self.directory.keys)}
+    def command(self, *arguments: str, check: bool = True, **given: str) -> subprocess.CompletedProcess[str]:
+        """Run `dws ARGUMENTS` on this host, with the `given` variables."""
+        variables = node_environment() | {"DWS_KEYS": str(self.directory.keys)} | given
         done = subprocess.run(
             [*_DWS, *arguments], capture_output=True, text=True, env=variables, timeout=180, check=False
         )

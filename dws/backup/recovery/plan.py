@@ -19,6 +19,7 @@ from dws.host.recovery_record import RecoveryRecord, recovery_of
 from dws.host.roster import Roster
 from dws.host.roster_store import signed_roster
 from dws.stores.store_directory import make_directory
+from dws.tenancy.records import CERTIFICATES, KEYS
 
 if TYPE_CHECKING:
     from dws.backup.encrypted.keys import RecoveryKey
@@ -96,6 +97,11 @@ def plan_recovery(
                 f" recover another backup, stop this host and empty {directory.path}"
             )
         keys = _cluster_keys(reader.key_file(record.backup), key_file)
+        if not (keys or request.allow_incomplete) and _has_secrets(reader, record.backup):
+            raise Refused(
+                f"backup {record.backup} lacks the key file that decrypts its access keys and certificates;"
+                f" copy the lost cluster's key file to {key_file}, or give them up with --allow-incomplete"
+            )
         settings = _shared_settings(reader.roster(record.backup), keys)
     record = replace(record, as_of=as_of)
     return RecoveryPlan(directory, request, record, access, recovery_key, keys, settings)
@@ -108,6 +114,10 @@ def _chosen(reader: BackupReader, at: str) -> str:
     if not at and (doubt := doubt_about_newest(reader)):
         raise Refused(f"{doubt}. To recover the newest backup anyway, use `--at {backup}`")
     return backup
+
+
+def _has_secrets(reader: BackupReader, backup: str) -> bool:
+    return any(entry.name.startswith((KEYS, CERTIFICATES)) for entry in reader.entries(backup))
 
 
 def _cluster_keys(saved_text: str, key_file: Path) -> ClusterKeys | None:
