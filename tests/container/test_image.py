@@ -11,6 +11,7 @@ from subprocess import CompletedProcess
 import pytest
 
 from tests.container.engine import ROOT, RUN, Engine, missing
+from tests.minio_server import S3Server
 from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
@@ -19,6 +20,8 @@ ADDED_MAX_BYTES = 150_000_000
 #: Every published port differs from the one in the container.
 S3, CONSOLE, SITES = (f"http://localhost:{port}" for port in (19000, 19001, 18080))
 S3_OF_SECOND_HOST = "http://localhost:9100"
+#: An address of the engine's own network namespace, which all containers reach.
+STORE = "http://192.0.2.53:9000"
 VARIABLES = {
     "DWS_ROOT_USER": "admin", "DWS_BUCKETS": "backups", "DWS_CLUSTER_SECRET": "0123456789abcdef" * 2,
     "S3_PORT": 19000, "CONSOLE_PORT": 19001, "SITES_PORT": 18080,
@@ -125,24 +128,26 @@ def check_misplaced_volume(engine: Engine) -> None:
 
 
 def check_backup(project: Project) -> None:
-    """Back up and restore with the commands of the container guide."""
-    engine, backup = project.engine, project.directory / "backup"
-    engine.run("install", "-d", "-o", "10001", backup)
-    engine.run("podman", "cp", f"{project.containers[0]}:/data/keys", project.directory / "keys")
+    """Back up to another container, lose the volume, and recover, as in the container guide."""
+    engine, [name], target = project.engine, project.containers, "s3://backups/dws"
 
-    def beside(command: str) -> None:
-        [name] = project.containers
-        shared = (f"--network=container:{name}", f"--volumes-from={name}:ro")
-        engine.run(*RUN, *shared, f"--volume={backup}:/backup", "dws", command, "/backup")
+    def start(container: str, *arguments: str, **variables: str) -> None:
+        engine.run(*RUN, "--detach", "--read-only", f"--name={container}", *arguments, **variables)
+        project.wait_for_log(container, "\nup: ")
 
-    beside("backup")
-    engine.run("podman", "rm", "--force", "--time=0", *project.containers)
+    start("store", "--network=host", f"--env-file={project.directory}/.env", "--volume=store:/data", "dws")
+    store = S3Server.at(STORE, "admin", project.password)
+    access = [f"--env={variable}={value}" for variable, value in store.environment.items()]
+    recovery_key = engine.run("podman", "exec", name, "dws", "backup-key").strip()
+    engine.run("podman", "exec", *access, name, "dws", "backup-schedule", "set", target)
+    engine.run("podman", "exec", name, "dws", "backup-schedule", "run")
+    engine.run("podman", "rm", "--force", "--time=0", name)
     engine.run("podman", "volume", "rm", "dws_data")
-    mounts = ("--volume=dws_data:/data", f"--volume={project.directory}/keys:/keys:ro")
-    engine.run(*RUN, *mounts, "--user=0", "--entrypoint=install", "dws", "-odws", "-m600", "/keys", "/data")
+    flags = ("--hostname=dws", "--volume=dws_data:/data", *access, "--env=DWS_BACKUP_KEY")
+    start("recovery", *flags, "dws", "host", "run", "--from-backup", target, DWS_BACKUP_KEY=recovery_key)
+    engine.run("podman", "rm", "--force", "recovery", "store")
     project.up()
     project.wait_until_healthy()
-    beside("restore")
 
 
 def check_console(project: Project) -> None:

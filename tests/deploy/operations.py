@@ -14,7 +14,6 @@ from tests.waiting import until
 
 PAGE = Page("operations/maintenance.md")
 MONITORING = Page("operations/monitoring.md")
-BACKUP = Page("operations/backup.md")
 NAME = "balancer.example.org"
 NEW_SERVER = "dws-webserver@web-3"
 
@@ -50,14 +49,12 @@ def operate(balancer: Host, first: Host, second: Host, site: str) -> None:
 def back_up_and_restore(host: Host) -> None:
     before = host.run("dws ls /docs")
     assert before.strip()
-    host.run(BACKUP.commands("Back up")[0])
+    host.run("dws backup /srv/backup --keep 30")
     host.run("dws rm -r --yes /docs")
-    everything, of_a_day = BACKUP.commands("Restore")[:2]
-    host.run(everything)
+    host.run("dws restore /srv/backup")
     assert host.run("dws ls /docs") == before
     host.run("echo changed > start.html; dws put start.html --to /docs")
-    today = re.sub(r"--at \S+", f"--at {datetime.now(UTC):%Y-%m-%d}", of_a_day)
-    host.run(today)
+    host.run(f"dws restore /srv/backup /docs --at {datetime.now(UTC):%Y-%m-%d} --overwrite")
     assert "changed" not in host.run("dws get /docs/start.html -o -")
 
 

@@ -9,12 +9,15 @@ import json
 import re
 import shutil
 from collections import Counter
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from dws.backup.encrypted.keys import RecoveryKey
 from tests.deploy.authority import FLAGS, ISSUING_ROOT, authority, point
-from tests.deploy.conftest import ROOT, SHARED
+from tests.deploy.backup_store import backup_store, with_store
+from tests.deploy.conftest import ROOT
 from tests.deploy.hosts import Host, Hosts
 from tests.deploy.pages import Page
 from tests.deploy.several import ETCDS_PACKAGE, SURVIVES, needs_etcd, survives
@@ -26,6 +29,7 @@ ADDRESSES = {"one": "192.0.2.10", "two": "192.0.2.11", "three": "192.0.2.12", "f
 HAVE_DISKS = True
 GUIDE = Page("guides/one-server.md")
 INSTALL, *_ = GUIDE.commands("Install and deploy")
+BACK_UP, RECOVER = map(with_store, GUIDE.commands("What one disk does not protect against"))
 DOMAIN = "www.example.org"
 SITE = ROOT / "examples" / "site"
 INDEX = (SITE / "index.html").read_text("utf-8")
@@ -272,13 +276,39 @@ def start_over(host: Host) -> None:
     follow(host, GUIDE.commands("Remove dws from a host")[0])
 
 
+def back_up(host: Host) -> str:
+    """Schedule the backups, wait for one, and return the recovery key."""
+    [recovery_key] = re.findall(r"^AGE-SECRET-KEY-\w+$", follow(host, BACK_UP), re.M)
+    host.run("dws backup-schedule run")
+    return recovery_key
+
+
+def recover(host: Host, recovery_key: str) -> None:
+    assert host.attempt(RECOVER.replace("RECOVERY_KEY", RecoveryKey.generate().text)).returncode
+    host.run("test ! -e /etc/dws; test ! -e /var/lib/dws")
+    command = RECOVER.replace("RECOVERY_KEY", recovery_key)
+    print(printed := follow(host, command))
+    assert "dws backup-schedule set s3://backups/dws" in printed and "warning" not in printed
+    assert public_ports(host) == {80, 443}
+    before = installed_state(host)
+    assert "already recovered" in follow(host, command)
+    assert installed_state(host) == before
+    assert not host.attempt(f"grep -rlF {recovery_key} /etc /var/lib/dws /var/log").stdout
+
+
+@pytest.fixture
+def store(hosts: Hosts, tmp_path: Path) -> Iterator[None]:
+    with backup_store(hosts["one"], tmp_path / "store"):
+        yield
+
+
 @pytest.mark.slow
+@pytest.mark.usefixtures("store")
 @pytest.mark.timeout(1800)
 @needs_pebble
 @needs_etcd
 def test_from_an_empty_host_to_https_and_three_hosts(hosts: Hosts, tmp_path: Path) -> None:
     first, second, third, fourth = hosts.values()
-    back_up, restore = GUIDE.commands("What one disk does not protect against")
     for host in hosts.values():
         host.run(f"install /dev/stdin /usr/local/bin/apt <<'END'\n{APT}END")
     with authority([*hosts.values()], tmp_path):
@@ -288,8 +318,7 @@ def test_from_an_empty_host_to_https_and_three_hosts(hosts: Hosts, tmp_path: Pat
         check_safe_defaults(first, fourth)
         deploy_with_wrong_dns(first, fourth)
         run_setup_again(first)
-        follow(first, back_up)
-        first.run(f"tar -C / -cf {SHARED}/saved.tar srv/backup etc/dws")
+        recovery_key = back_up(first)
         grow_under_load(first, second, third, fourth, admin["DWS_TOKEN"])
     assert admin["AWS_SECRET_ACCESS_KEY"] not in first.run("journalctl")
     for host in (third, second, first):
@@ -303,6 +332,6 @@ def test_from_an_empty_host_to_https_and_three_hosts(hosts: Hosts, tmp_path: Pat
     lose_data_directory(fourth)
     start_over(fourth)
     # The authority has stopped, so the certificates can come only from the backup.
-    fourth.run(f"tar -C / -xf {SHARED}/saved.tar")
-    follow(fourth, restore)
+    recover(fourth, recovery_key)
     check_serving(second, fourth, admin, "restored")
+    assert s3(second, fourth, admin, "first") == "first 200"

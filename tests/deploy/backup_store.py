@@ -1,0 +1,35 @@
+"""Another dws inside the test hosts' own network, as the store for their backups."""
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from dws.runtime.processes import node_environment
+from tests.deploy.hosts import OUTSIDE, Host
+from tests.waiting import until
+
+_URL, _USER, _PASSWORD = f"http://{OUTSIDE}:9000", "store", "password-of-the-store"
+
+
+def with_store(commands: str) -> str:
+    """Return the commands of a guide with this store in place of the example's."""
+    commands = commands.replace("https://s3.example.net", _URL)
+    return commands.replace("=KEY_ID", f"={_USER}").replace("=SECRET", f"={_PASSWORD}")
+
+
+@contextmanager
+def backup_store(host: Host, directory: Path) -> Iterator[None]:
+    """Run the store, with a bucket named `backups`."""
+    command = [
+        "nsenter", f"--net=/proc/{host.net}/ns/net", sys.executable, "-P", "-m", "dws", "host", "run",
+        "--data", directory, "--http-bind", OUTSIDE, "--s3-port", "9000",
+    ]  # fmt: skip
+    variables = {"DWS_ROOT_USER": _USER, "DWS_ROOT_PASSWORD": _PASSWORD, "DWS_BUCKETS": "backups"}
+    with subprocess.Popen(command, env=node_environment() | variables) as process:
+        try:
+            until(lambda: not host.attempt(f"curl -f {_URL}/_dws/readyz").returncode, "the store is ready")
+            yield
+        finally:
+            process.terminate()
