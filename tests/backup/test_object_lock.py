@@ -26,7 +26,7 @@ pytestmark = pytest.mark.slow
 
 #: The permissions that the guide asks for.
 ACTIONS = """ListBucket GetObject PutObject DeleteObject GetBucketObjectLockConfiguration GetObjectRetention
-    PutObjectRetention GetBucketVersioning ListBucketVersions GetObjectVersion"""
+    PutObjectRetention ListBucketVersions GetObjectVersion"""
 
 
 class Vault(NamedTuple):

@@ -111,8 +111,11 @@ def test_earlier_view_ignores_later_changes(server: S3Server, open_store: Opener
         view.get("added")
     with pytest.raises(ConfigError, match="read-only"):
         view.delete(["replaced"])
+
+    unversioned = server.bucket()
+    server.call(unversioned, "put_object", Key="state")
     with pytest.raises(ConfigError, match="needs a bucket with versioning"):
-        contents(open_store(server.bucket(), as_of=as_of))
+        contents(open_store(unversioned, "", as_of))
 
 
 def test_locks_are_extended_and_never_weakened(server: S3Server, open_store: Opener) -> None:

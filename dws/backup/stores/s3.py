@@ -128,15 +128,25 @@ class S3Store:
     def _versions(self, as_of: float) -> dict[str, Document]:
         with self._view_lock:
             if self._view is None:
-                action = f"read the versioning state of {self.location}"
-                if not self._client.call(action, "get_bucket_versioning").get("Status"):
-                    raise ConfigError(f"--as-of needs a bucket with versioning, and {self.location} has none")
-                pages = self._pages("list_object_versions", self._root, "KeyMarker", "VersionIdMarker")
-                self._view = versions_at(pages, as_of)
+                self._view = _versions_at(self._version_pages(), as_of)
             return self._view
 
+    def _version_pages(self) -> Iterator[Document]:
+        """Yield the listing of all versions. Raise ConfigError if it has only unversioned objects.
 
-def versions_at(pages: Iterable[Document], as_of: float) -> dict[str, Document]:
+        Credentials that are limited to a prefix may not be allowed to ask for the bucket's versioning state.
+        """
+        has_objects = has_versions = False
+        for page in self._pages("list_object_versions", self._root, "KeyMarker", "VersionIdMarker"):
+            entries = [*page.get("Versions", ()), *page.get("DeleteMarkers", ())]
+            has_objects |= bool(entries)
+            has_versions |= any(entry.get("VersionId", "null") != "null" for entry in entries)
+            yield page
+        if has_objects and not has_versions:
+            raise ConfigError(f"--as-of needs a bucket with versioning, but {self.location} has no versions")
+
+
+def _versions_at(pages: Iterable[Document], as_of: float) -> dict[str, Document]:
     """Return the version that each key had at a Unix time, given the pages of a listing of versions.
 
     S3 lists the newest version first, and its times are whole seconds. botocore separates the delete markers

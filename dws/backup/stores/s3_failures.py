@@ -99,7 +99,7 @@ def diagnose(error: Exception) -> tuple[Cause, str]:
 def _cause_of_response(status: int, code: str, message: str) -> Cause:
     cause = _BY_CODE.get(code) or _BY_STATUS.get(status)
     if cause is _DENIED:
-        # Some stores, such as Garage and Backblaze B2, have no error codes for these causes.
+        # Some stores name these causes only in the message, as Garage does for a quota.
         if "quota" in message or "cap exceeded" in message:
             return _FULL
         if "expired" in message:
