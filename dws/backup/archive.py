@@ -47,7 +47,7 @@ MANIFESTS: Final = "manifests"
 _WAITING_MAX: Final = 1000
 _SYNCS: Final = 8
 _WAITING_BYTES_MAX: Final = 256 * MIB
-_END_MAX_BYTES: Final = 4096
+_END_MAX_BYTES: Final = MIB
 _REPORTED_LINES: Final = 1000
 #: With an explicit buffer size, opening a file takes one system call fewer.
 _WRITE_BUFFER_BYTES: Final = 4096

@@ -127,6 +127,7 @@ def prune(archive: BackupWriter, keep: Retention, *, force: bool) -> int:
             f"the newest backup, {newest}, may have lost most pages or have an incomplete site, so no old"
             " backup was deleted; add --force-prune to delete them"
         )
+    archive.set_baseline(newest)
     return archive.keep(keep)
 
 
@@ -168,7 +169,7 @@ class _Saver:
             self._reporter.begin(label, before.pages, before.bytes_visible)
             entries = self._entries(locked_buckets(self._client) if before.dws_version else set())
             head, end = self._archive.write_manifest(before.cluster.hex(), self._counted(entries))
-            end.unreadable = self._lacking
+            end.unreadable, end.private = self._lacking, self._client.private_prefixes()
             after = self._client.status()
             end.omitted_versions = max(0, after.kept_versions - end.locked_versions)
             end.omitted_bytes = max(0, after.kept_bytes - end.locked_bytes)

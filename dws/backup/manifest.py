@@ -68,6 +68,7 @@ class BackupFooter(Struct):
         locked_versions: The number of older versions that it has all the same, because they were locked.
         omitted_versions: The number of the cluster's other older versions, or None if it was not recorded.
         unreadable: The number of listed versions whose content the cluster could not provide.
+        private: The prefixes of the balancer's `private` setting.
     """
 
     pages: int
@@ -79,6 +80,7 @@ class BackupFooter(Struct):
     omitted_versions: int | None = None
     omitted_bytes: int | None = None
     unreadable: int = 0
+    private: tuple[str, ...] = ()
 
     def count(self, entry: BackupEntry) -> None:
         if entry.is_current:

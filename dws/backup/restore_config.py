@@ -38,8 +38,10 @@ from dws.protocol.names import (
     RESERVED_PREFIX,
     S3_BUCKETS,
     UNLISTED_PREFIXES,
+    is_below,
     is_in_releases,
     parse_version,
+    site_of,
 )
 from dws.protocol.namespace import Kind, kind_of
 from dws.sdk.audited import OLD_BALANCER, put_audited
@@ -88,6 +90,10 @@ class ConfigRestore:
         self.guards = GuardCheck(job, self._guards.values())
         self._saved_config = ClusterConfig(map(_record_of, self._entries.values()))
         self._saved = self._saved_config.buckets
+        closed = self._client.private_prefixes()
+        saved_closed = job.archive.end(job.backup).private
+        self._unclosed = [it for it in saved_closed if not any(is_below(it, each) for each in closed)]
+        """The prefixes that the balancer's `private` setting covered in the backup, but not here."""
         self._foreign: set[str] = set()
         self._wanted_buckets: list[str] = []
         self._buckets: dict[str, Bucket] = {}
@@ -194,6 +200,13 @@ class ConfigRestore:
                 " restore it first, if need be with --overwrite or --at, or use --allow-public"
             )
             return True
+        for prefix in self._unclosed:
+            if is_below(name, prefix) or (is_in_releases(name) and is_below(prefix, f"{site_of(name)}/")):
+                self._warn_once(
+                    f"the pages below {prefix} are not restored, because the balancer's `private` setting"
+                    " closed them and does not do so here; add the prefix to it, or use --allow-public"
+                )
+                return True
         if self._loses_passwords(name):
             self._warn_once(
                 f"the pages of the bucket {top_folder(name)!r} are not restored, because it is not a site"

@@ -99,6 +99,19 @@ def test_an_interrupted_backup_resumes_within_a_large_page(small_objects):
     assert restored(store) == pages
 
 
+def test_pruning_spares_the_packs_of_an_interrupted_backup():
+    store = MemoryStore()
+    for _ in range(2):
+        back_up(store, {})
+    store.changes_left = 3  # the lock, the pack and its journal entry
+    with pytest.raises(StoreError):
+        back_up(store, {"/a": b"a"})
+    store.restart()
+    with writing(store, KEY.write_key()) as writer:
+        assert writer.keep(1) == 1
+    assert back_up(store, {"/a": b"a"}).new_bytes == 0
+
+
 def test_small_pages_are_packed_and_only_changes_are_uploaded():
     random, store = Random(1), MemoryStore()
     pages = {f"/shop/{number}": random.randbytes(20) for number in range(5000)}

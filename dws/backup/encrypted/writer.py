@@ -276,8 +276,9 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
     def _delete(self, old: list[str], kept: set[str]) -> None:
         needed = _needed_by(map(self._snapshot, kept))
         self._refresh()
-        # Whatever refers to a pack goes first, so a kill leaves only objects that the next pruning deletes.
-        self._store.delete([*(SNAPSHOTS + backup for backup in old), *self._names(JOURNAL)])
+        needed.update(PACKS + name.removeprefix(JOURNAL) for name in self._names(JOURNAL))
+        # The snapshots go first, so a kill leaves only objects that the next pruning deletes.
+        self._store.delete([SNAPSHOTS + backup for backup in old])
         self._store.delete([name for name in self._names(LISTS) + self._names(PACKS) if name not in needed])
         self._sizes = self._list()
 

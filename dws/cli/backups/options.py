@@ -50,6 +50,14 @@ class _KeyFile(LocalPath):
         return super().convert(value, param, ctx)
 
 
+def _utc_moment(text: str) -> float:
+    """Parse a point in time. Without a zone it is in UTC, like --at and the names of backups."""
+    try:
+        return parse_moment(f"{text} UTC", time.time())
+    except ValueError:
+        return parse_moment(text, time.time())
+
+
 TARGET: Final = _TargetType()
 
 backup_key_option = click.option(
@@ -60,8 +68,8 @@ backup_key_option = click.option(
 reading_options = stacked(
     backup_key_option,
     click.option(
-        "--as-of", metavar="TIME", type=lambda text: parse_moment(text, time.time()),
-        help="Read a bucket with Object Lock as it was at this time, before backups were deleted or altered.",
+        "--as-of", metavar="TIME", type=_utc_moment,
+        help="Read a bucket with Object Lock as it was at this time (UTC), before its backups were deleted.",
     ),
 )  # fmt: skip
 

@@ -91,6 +91,21 @@ def test_a_plain_directory_stays_plain(dws):
     assert "intact" in dws("restore saved --verify").stdout
 
 
+def test_pages_that_the_private_setting_closed_are_not_restored_without_it(dws, client, monkeypatch):
+    Path("site/staff").mkdir(parents=True)
+    Path("site/staff/index.html").write_text("internal")
+    dws("deploy site --to /shop")
+    key = dws("backup-key").stdout
+    with monkeypatch.context() as patch:
+        patch.setattr(Client, "private_prefixes", lambda self: ("/payroll/", "/shop/staff/"))
+        dws("backup saved --encrypt")
+    wipe(client)
+    assert "`private` setting" in dws("restore saved", 5, key=key).stderr
+    assert names(client, "/payroll/") == names(client, "/shop/") == []
+    dws("restore saved --allow-public", key=key)
+    assert client.get_many(list(PAGES)) == PAGES
+
+
 def test_an_admin_key_cannot_get_the_key_file(dws, client):
     assert dws("backup-key", 6, role="admin").stdout == ""
     install_key(client, RecoveryKey.generate(), None)
