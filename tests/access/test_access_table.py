@@ -3,6 +3,8 @@
 Each credential gets its own bucket in each state, and sends REQUESTS to it in order. Every new operation
 belongs in REQUESTS. The expected statuses are in access_table.txt. In the cluster with keys, every second
 bucket is reached through one gateway that serves all front ends by host name, half of them over HTTP/2.
+
+The commands and records of backups belong to no bucket. They are in test_backup_table.py.
 """
 
 import json
@@ -102,6 +104,7 @@ REQUESTS = {
     "console POST /api/deploys?site=/BUCKET/www/": deploy_body({"/index.html": b"x"}).decode(),
     "console GET /api/site?site=/BUCKET/": "",
     "console GET /api/keys": "",
+    "console GET /api/backup": "",
     "s3 GET /BUCKET/f": "",
     "s3 GET /BUCKET/a/f": "",
     "s3 GET /BUCKET/a": "",
