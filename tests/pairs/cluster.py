@@ -9,6 +9,7 @@ from click.testing import CliRunner
 import dws
 from dws.access.exposure import guarded_prefix
 from dws.auth.keys import ClusterKeys, admin_key
+from dws.backup.encrypted.keys import RecoveryKey
 from dws.cli.program import program
 from dws.host.directory import save_document
 from dws.nodes.directives import Directives
@@ -39,6 +40,7 @@ class Cluster:
         self.servers = [f"web-{number + 1}" for number in range(server_count)]
         self.key_file = directory / "keys"
         ClusterKeys.load_or_make(self.key_file)
+        self._recovery_key = RecoveryKey.generate()
         self.is_full = False
         self._nodes: dict[str, NodeProcess] = {}
         self._balancer = ""
@@ -74,6 +76,7 @@ class Cluster:
     def environment(self) -> dict[str, str]:
         """The variables that point a command at this cluster, and at no settings file."""
         settings = {"BALANCER": self._balancer, "KEYS": self.key_file, "TIMEOUT_S": WITHIN_S, "CONFIG": ""}
+        settings["BACKUP_KEY"] = self._recovery_key.text
         return {f"DWS_{name}": str(value) for name, value in settings.items()}
 
     def command(self, *arguments: str | Path, exit_codes: tuple[int, ...] = (0,)) -> str:

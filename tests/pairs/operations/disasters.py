@@ -1,5 +1,6 @@
 """Operations on the whole cluster: dead servers, full disks, rebuilds, backups and restores."""
 
+import json
 from copy import deepcopy
 from pathlib import Path
 
@@ -23,7 +24,7 @@ def open_buckets(step: Step) -> set[str]:
 
 
 def backups(step: Step) -> Path:
-    return step.cluster.directory / "backups"
+    return step.cluster.directory / ("encrypted-backups" if step.model.is_backup_encrypted else "backups")
 
 
 @operation(1.5, is_healthy)
@@ -79,7 +80,15 @@ def rebuild(step: Step) -> None:
 
 @operation(2.5)
 def back_up(step: Step) -> None:
-    step.cluster.command("backup", backups(step))
+    """Four in five backups are encrypted. Each deletes its predecessor, with which it shares content."""
+    cluster, flags = step.cluster, ["--json", "--keep", "1", "--force-prune"]
+    step.model.is_backup_encrypted = step.number % 5 < 4
+    if step.model.is_backup_encrypted:
+        cluster.command("backup-key", "--existing", "--replace")
+        flags.append("--encrypt")
+    made = json.loads(cluster.command("backup", backups(step), *flags))
+    step.notes.append(f"encrypted={step.model.is_backup_encrypted} deleted={made['deleted']}")
+    assert json.loads(cluster.command("status", "--json"))["backup"]["last_good"]["name"] == made["backup"]
     step.model.backup = Model(deepcopy(step.model.buckets), stolen_key=step.model.stolen_key)
 
 
