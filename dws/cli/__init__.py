@@ -5,6 +5,7 @@ command runs, so `dws --help` loads no socket library. `dws --version`, which ot
 does not even load click.
 """
 
+import gc
 import sys
 from collections.abc import Sequence
 from typing import NoReturn
@@ -26,6 +27,10 @@ def main(argv: Sequence[str] | None = None) -> NoReturn:
     except SystemExit as end:
         if argv is None and end.code == interrupts.INTERRUPTED:
             interrupts.leave(interrupts.INTERRUPTED)
+        # Skip the interpreter's last garbage collection, which takes a fifth of a short command's time.
+        # A failed command, or an app that `dws serve` has loaded, may still need its finalizers.
+        if argv is None and not end.code and "serve" not in sys.argv:
+            gc.freeze()
         raise
 
 
