@@ -17,6 +17,8 @@ FLAGS = [
     "--no-first-run", "--disable-background-networking", "--disable-component-update",
     "--disable-default-apps", "--disable-extensions", "--disable-sync", "--no-proxy-server",
     "--hide-scrollbars",
+    # The popups of the address bar are web pages, and loading them doubles the CPU time of a start.
+    "--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup",
 ]  # fmt: skip
 
 
