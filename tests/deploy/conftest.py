@@ -15,6 +15,7 @@ import pytest
 
 import dws
 from tests.deploy.hosts import Host, Hosts, Missing, network
+from tests.deploy.installing import SESSION_DIRECTORY
 
 ROOT = Path(__file__).resolve().parents[2]
 #: A directory that all of them have, as of a file server.
@@ -62,10 +63,13 @@ def booted(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequ
             (directory / "dws").mkdir()
             (directory / "wheels").mkdir()
             (directory / "shared").mkdir()
+            session = tmp_path_factory.getbasetemp() / "session-of-hosts"
+            session.mkdir(exist_ok=True)
             shared = {
                 "/opt/dws": directory / "dws",
                 "/root/wheels": directory / "wheels",
                 SHARED: directory / "shared",
+                SESSION_DIRECTORY: session,
             }
             has_disks = getattr(request.module, "HAVE_DISKS", False)
             disks = stack.enter_context(_in_memory(directory / "disks")) if has_disks else None
