@@ -6,6 +6,7 @@ chance is slow: they have a scenario (scenarios.py) that makes what they forget 
 the time, and does no harm to the code as it is.
 """
 
+import gc
 import importlib.abc
 import importlib.machinery
 import json
@@ -234,6 +235,7 @@ PLANTED = [
         new="if location is None or location.found is None:",
         found_by={"stale"},
         said={"max_stale_s": 0.5, "think_s": 0.1},
+        first=29,
     ),
     Planted(
         name="a-client-remembers-where-its-own-page-was",
@@ -261,6 +263,7 @@ PLANTED = [
         new="        batch.after, effects = self._decisions.submit(decision, done)",
         found_by={"abandoned"},
         said=DYING,
+        first=9,
     ),
     Planted(
         name="an-old-sign-of-life-counts",
@@ -468,6 +471,7 @@ PLANTED = [
         new="            if blake3(page).digest() == b'':",
         found_by={"bytes"},
         said={"servers": 4, "faults": ("rot", "crash"), "fault_s": 0.4, "seconds": 16.0, "large": 0.0},
+        first=5,
     ),
     Planted(
         name="a-reader-checks-no-digest",
@@ -486,7 +490,7 @@ PLANTED = [
         new="        return self._next < self.size and end <= self.size",
         found_by={"credit", "machine"},
         scenario="large",
-        first=9,
+        first=10,
     ),
     Planted(
         name="an-answer-names-no-request",
@@ -531,7 +535,7 @@ PLANTED = [
         new="        self._serves_until = now + 2 * ANSWERS_S",
         found_by={"located", "linearizable", "version-reused", "conflict"},
         said=SEVERAL,
-        first=20,
+        first=30,
     ),
     Planted(
         name="a-word-has-only-a-share-of-its-time",
@@ -608,6 +612,7 @@ PLANTED = [
         new="        if number_of(item) <= position.number:",
         found_by={CRASH},
         said=SEVERAL,
+        first=9,
     ),
     Planted(
         name="an-old-picture-counts-at-once",
@@ -709,6 +714,7 @@ PLANTED = [
         found_by={"linearizable", "batch-whole", "history"},
         said=LEASED,
         scenario="deposed",
+        first=7,
     ),
     Planted(
         name="lease-outlives-a-restart",
@@ -718,6 +724,7 @@ PLANTED = [
         new="self._old_leases_until = now",
         found_by={"linearizable", "batch-whole", "history"},
         said={**LEASED, "faults": ("crash",), "fault_s": 0.4},
+        first=23,
     ),
     Planted(
         name="change-heard-after-the-answer",
@@ -727,6 +734,7 @@ PLANTED = [
         new="self._position().decision",
         found_by={"linearizable", "batch-whole", "history"},
         said=LEASED,
+        first=8,
     ),
     Planted(
         name="overtaken-lookup-is-remembered",
@@ -754,6 +762,7 @@ PLANTED = [
         new="",
         found_by={"located", "linearizable", "version-reused", "presence"},
         said=SEVERAL,
+        first=8,
     ),
     Planted(
         name="joining-a-lookup-that-is-sent",
@@ -870,7 +879,7 @@ PLANTED = [
         new="Clock(None, 0.0,",
         found_by={"kept", "locked", RESTLESS},
         said={**WRONG_CLOCK, "fault_s": 0.4},
-        first=2,
+        first=7,
     ),
     Planted(
         name="a-standby-misses-changes-of-locks",
@@ -954,6 +963,7 @@ def hunt(planted: Planted) -> dict[str, Any]:
 def main(name: str) -> None:
     planted = next(each for each in PLANTED if each.name == name)
     plant(planted)
+    gc.set_threshold(20_000)  # as in `dws sim fuzz`
     print(json.dumps(hunt(planted)))
 
 
