@@ -13,11 +13,12 @@ from dws.backup.stores.s3_access import S3Access
 from dws.backup.targets import Target, open_reader
 from dws.errors import Refused, WrongCluster
 from dws.host.agent.founding import check_unused, found, founder_identity
-from dws.host.agent.shared_settings import COPIES
+from dws.host.agent.shared_settings import COPIES, PRIVATE
 from dws.host.directory import HostDirectory, save_document
 from dws.host.recovery_record import RecoveryRecord, recovery_of
 from dws.host.roster import Roster
 from dws.host.roster_store import signed_roster
+from dws.settings.declarations import as_text
 from dws.stores.store_directory import make_directory
 from dws.tenancy.records import CERTIFICATES, KEYS
 
@@ -47,7 +48,7 @@ class RecoveryPlan:
 
     Attributes:
         keys: The key file for the host, or None if it gets a new one.
-        settings: The settings that the hosts of the lost cluster shared. Empty if the backup has none.
+        settings: The lost cluster's shared settings. A backup without a roster has only `private`.
     """
 
     directory: HostDirectory
@@ -103,6 +104,8 @@ def plan_recovery(
                 f" copy the lost cluster's key file to {key_file}, or give them up with --allow-incomplete"
             )
         settings = _shared_settings(reader.roster(record.backup), keys)
+        if private := reader.end(record.backup).private:
+            settings[PRIVATE] = as_text(private)
     record = replace(record, as_of=as_of)
     return RecoveryPlan(directory, request, record, access, recovery_key, keys, settings)
 

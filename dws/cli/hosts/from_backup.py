@@ -11,7 +11,7 @@ from dws.backup.targets import Target
 from dws.cli import output
 from dws.cli.backups.options import TARGET, reading_options, recovery_key
 from dws.cli.session import stacked
-from dws.host.agent.shared_settings import ACME_CA
+from dws.host.agent.shared_settings import ACME_CA, PRIVATE
 from dws.host.directory import HostDirectory
 
 recovery_options = stacked(
@@ -54,7 +54,7 @@ def pending_recovery(directory: HostDirectory, request: RecoveryRequest, keys: P
 
 
 def _settings_text(plan: RecoveryPlan) -> str:
-    if not plan.settings:
+    if plan.settings.keys() <= {PRIVATE}:
         return "the backup has no settings of hosts, so give flags such as --acme and --hostname again"
     values = (f"{key}={text}" for key, text in plan.settings.items() if key != ACME_CA)
     return f"the backup's settings apply unless you give others: {', '.join(values)}"

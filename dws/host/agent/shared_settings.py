@@ -15,6 +15,7 @@ from dws.settings.declarations import DECLARED
 from dws.stores.etcd import NO_PEERS
 
 COPIES: Final = "config.copies"
+PRIVATE: Final = "config.private"
 PEERS: Final = "serve.peers"
 HOSTNAME: Final = "serve.hostname"
 #: The roster holds the text of this setting's file.

@@ -49,8 +49,9 @@ class Saved(NamedTuple):
 def original(tmp_path_factory: pytest.TempPathFactory) -> Saved:
     directory = tmp_path_factory.mktemp("lost")
     keys, path = new_keys(directory / "keys"), directory / "backup"
-    with running_cluster(directory, webservers=1, copies=1, keys=keys) as lost, lost.client() as client:
-        client.put(PAGES)
+    cluster = running_cluster(directory, webservers=1, copies=1, keys=keys, private="/drafts/,/notes/")
+    with cluster as lost, lost.client() as client:
+        client.put(PAGES | {"/notes/a": b"private"})
         fill(client, "vault")
         client.create_access_key("customer", read=["/vault/"])
         dws(lost, "backup", directory / "plain")
@@ -148,6 +149,7 @@ def test_host_serves_only_after_its_recovery_and_recovers_once(hosts: RealHosts,
     assert {name: page_at(host, name) for name in PAGES} == PAGES
     with host.client() as client:
         assert versions_in(client, "vault") == SAVED
+        assert client.get("/notes/a") == b"private" != page_at(host, "/notes/a")
         assert client.bucket("fresh").settings
         client.remove(["/www/0.txt"])
     host.command("backup", str(saved.path))
