@@ -135,7 +135,8 @@ def check_backup(project: Project) -> None:
         engine.run(*RUN, "--detach", "--read-only", f"--name={container}", *arguments, **variables)
         project.wait_for_log(container, "\nup: ")
 
-    start("store", "--network=host", f"--env-file={project.directory}/.env", "--volume=store:/data", "dws")
+    login = ("--env=DWS_ROOT_USER=admin", f"--env=DWS_ROOT_PASSWORD={project.password}")
+    start("store", "--network=host", *login, "--env=DWS_BUCKETS=backups", "--volume=store:/data", "dws")
     store = S3Server.at(STORE, "admin", project.password)
     access = [f"--env={variable}={value}" for variable, value in store.environment.items()]
     recovery_key = engine.run("podman", "exec", name, "dws", "backup-key").strip()
