@@ -55,7 +55,7 @@ def pending_recovery(directory: HostDirectory, request: RecoveryRequest, keys: P
 
 def _settings_text(plan: RecoveryPlan) -> str:
     if plan.settings.keys() <= {PRIVATE}:
-        return "the backup has no settings of hosts, so give flags such as --acme and --hostname again"
+        return "the backup lacks the hosts' settings, so give flags such as --acme again, and any [config]"
     values = (f"{key}={text}" for key, text in plan.settings.items() if key != ACME_CA)
     return f"the backup's settings apply unless you give others: {', '.join(values)}"
 
