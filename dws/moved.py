@@ -19,6 +19,7 @@ _REGROUPED = {
         roles temporary_pages""",
     ("dws", "dws.sim.consistency"): "history linearization operations",
     ("dws", "dws.webserver"): "copying integrity readback staging",
+    ("dws.backup", "dws.backup.base"): "reporter",
     ("dws.balancer", "dws.balancer.core"): "effects events jobs",
     ("dws.balancer", "dws.balancer.ha"): "followers log log_reader standby",
     ("dws.balancer", "dws.balancer.members"): "apps health load membership policy rejected_hellos server",

@@ -26,9 +26,9 @@ import msgspec
 from blake3 import blake3
 
 from dws.access.exposure import guarded_prefix
-from dws.backup.interface import BackupReader, BackupRunning, BackupWriter, Download
-from dws.backup.manifest import BackupEntry, BackupFooter, BackupHeader
-from dws.backup.reporter import Reporter
+from dws.backup.base.interface import BackupReader, BackupRunning, BackupWriter, Download
+from dws.backup.base.manifest import BackupEntry, BackupFooter, BackupHeader
+from dws.backup.base.reporter import Reporter
 from dws.client.download import Page
 from dws.errors import ConfigError, DwsError, IntegrityError
 from dws.primitives.digest_set import DigestSet

@@ -7,8 +7,8 @@ pages is not accepted, so later runs are still compared with the good backup, no
 import time
 from collections.abc import Iterable
 
-from dws.backup.interface import Backups
-from dws.backup.manifest import CONTENT_KINDS, BackupEntry
+from dws.backup.base.interface import Backups
+from dws.backup.base.manifest import CONTENT_KINDS, BackupEntry
 from dws.errors import DwsError
 from dws.primitives.digest_set import DigestSet
 from dws.protocol.names import RELEASES_FOLDER, page_key

@@ -20,13 +20,13 @@ from math import inf
 from blake3 import blake3
 from msgspec import Struct, structs
 
+from dws.backup.base.interface import BackupReader, BackupWriter
+from dws.backup.base.manifest import CONTENT_KINDS, BackupEntry, BackupFooter, BackupLock, is_tied_to_cluster
+from dws.backup.base.reporter import Reporter
+from dws.backup.base.retention import Retention
 from dws.backup.baseline import baseline_for, describe_loss
-from dws.backup.interface import BackupReader, BackupWriter
 from dws.backup.locked_versions import locked_buckets, versions_to_save
-from dws.backup.manifest import CONTENT_KINDS, BackupEntry, BackupFooter, BackupLock, is_tied_to_cluster
 from dws.backup.missing_blobs import IncompleteSite, SiteBlobs, incomplete_site
-from dws.backup.reporter import Reporter
-from dws.backup.retention import Retention
 from dws.errors import Conflict, DwsError, IntegrityError, NotFound, Refused, Unavailable
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import BATCH_MAX_PAGES

@@ -9,8 +9,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
-from dws.backup.interface import BackupReader, Backups
-from dws.backup.manifest import BackupEntry
+from dws.backup.base.interface import BackupReader, Backups
+from dws.backup.base.manifest import BackupEntry
 from dws.errors import IntegrityError, NotFound, Refused
 from dws.primitives.grouping import grouped
 from dws.protocol.names import RELEASES_FOLDER

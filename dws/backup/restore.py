@@ -12,7 +12,7 @@ from typing import Final, TypeVar
 from msgspec import structs
 
 from dws.access.exposure import storing_stages
-from dws.backup.manifest import CONTENT_KINDS, BackupEntry
+from dws.backup.base.manifest import CONTENT_KINDS, BackupEntry
 from dws.backup.missing_blobs import IncompleteSite, check_backup, check_site, missing_in_cluster
 from dws.backup.restore_config import ConfigRestore
 from dws.backup.restore_locks import LockRestore

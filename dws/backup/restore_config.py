@@ -18,8 +18,8 @@ from msgspec.structs import replace
 from dws.access.basic_auth import headers_files_for
 from dws.access.exposure import guarded_prefix, is_headers_file
 from dws.access.visibility import stored_visibility
+from dws.backup.base.manifest import BackupEntry, is_tied_to_cluster
 from dws.backup.foreign_buckets import folders_opened_by, foreign_buckets
-from dws.backup.manifest import BackupEntry, is_tied_to_cluster
 from dws.backup.restore_guards import GuardCheck
 from dws.backup.restore_plan import Outcome, PlannedRestore, RestoreJob
 from dws.backup.unused_buckets import unused_buckets

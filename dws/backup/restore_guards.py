@@ -6,7 +6,7 @@ A guard may be damaged or expired in the backup, lie outside the restored prefix
 from collections.abc import Iterable
 
 from dws.access.exposure import Guards, Transition, guarded_prefix, may_protect
-from dws.backup.manifest import BackupEntry
+from dws.backup.base.manifest import BackupEntry
 from dws.backup.restore_plan import Outcome, PlannedRestore, RestoreJob
 from dws.errors import IntegrityError, NotFound, Unavailable
 from dws.protocol.names import RESERVATIONS_PREFIX, is_below

@@ -14,8 +14,8 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from dws.backup.base.manifest import BackupEntry
 from dws.backup.locked_versions import listed_versions
-from dws.backup.manifest import BackupEntry
 from dws.backup.restore_config import ConfigRestore
 from dws.backup.restore_plan import Outcome, PlannedRestore, RestoreJob
 from dws.backup.restore_versions import (

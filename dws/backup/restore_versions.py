@@ -13,7 +13,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.backup.manifest import BackupEntry
+from dws.backup.base.manifest import BackupEntry
 from dws.protocol.messages import ABSENT, COMPLIANCE, GOVERNANCE, ObjectLock, PageVersion, Record
 from dws.protocol.names import parse_version
 from dws.protocol.releases import is_state

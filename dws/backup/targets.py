@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from dws.backup.archive import MANIFESTS, Archive, writable
+from dws.backup.base.interface import BackupReader, BackupWriter
 from dws.backup.encrypted.layout import LOCKS, SNAPSHOTS
-from dws.backup.interface import BackupReader, BackupWriter
 from dws.backup.stores.directory import DirectoryStore
 from dws.backup.stores.interface import Store
 from dws.backup.stores.s3_access import S3Access, S3Location

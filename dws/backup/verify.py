@@ -4,10 +4,10 @@ from collections.abc import Iterable, Iterator
 
 from msgspec import Struct
 
+from dws.backup.base.interface import BackupReader
+from dws.backup.base.reporter import Reporter
 from dws.backup.baseline import missing_baseline
-from dws.backup.interface import BackupReader
 from dws.backup.missing_blobs import check_backup
-from dws.backup.reporter import Reporter
 from dws.backup.stores.interface import StoreError
 from dws.errors import DwsError, IntegrityError
 from dws.primitives.digest_set import DigestSet

@@ -4,9 +4,9 @@ import threading
 
 from blake3 import blake3
 
+from dws.backup.base.manifest import BackupEntry
 from dws.backup.encrypted.keys import RecoveryKey
 from dws.backup.encrypted.opening import reading, writing
-from dws.backup.manifest import BackupEntry
 from dws.backup.stores.interface import StoredObject, StoreError
 from dws.errors import IntegrityError
 

@@ -5,11 +5,11 @@ import socket
 
 import pytest
 
+from dws.backup.base.interface import BackupRunning
 from dws.backup.encrypted import lock
 from dws.backup.encrypted.layout import LOCKS, new_name
 from dws.backup.encrypted.metadata import MetadataStore
 from dws.backup.encrypted.opening import writing
-from dws.backup.interface import BackupRunning
 from tests.backup.memory_store import KEY, MemoryStore, Warnings, back_up, backups_in, restored, stage
 
 UNUSED_PID = 2**22 + 1

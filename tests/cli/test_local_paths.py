@@ -66,13 +66,20 @@ def test_paths_within_load_generator_options_refuse_a_url() -> None:
 @pytest.mark.parametrize(
     "target",
     [
-        "s3://offsite/dws", " S3://offsite", "s3:/offsite", "file:///srv", "ftp://me:hunter2@nas/dws",
+        "file:///srv", "ftp://me:hunter2@nas/dws",
         "me@nas:dws", "me@nas:", "me@[::1]:dws", "nas:/srv", "b2:offsite/dws", r"D:\dws", r"\\nas\dws",
     ],
 )  # fmt: skip
 def test_backup_to_a_remote_location_writes_nothing(run: Run, target: str) -> None:
     result = run("backup", target)
     assert result.exit_code == 2 and REFUSAL in result.stderr and "hunter2" not in result.stderr
+    assert not list(Path().iterdir())
+
+
+@pytest.mark.parametrize("target", ["s3:/offsite", " S3://", "https://me:hunter2@nas/dws", "b2:offsite/dws"])
+def test_backup_to_a_malformed_s3_location_shows_the_right_form(run: Run, target: str) -> None:
+    result = run("backup", target)
+    assert result.exit_code == 2 and "s3://BUCKET/PREFIX" in result.stderr and "hunter2" not in result.stderr
     assert not list(Path().iterdir())
 
 

@@ -110,3 +110,4 @@ def update(hosts: list[Host]) -> None:
     for host in reversed(hosts):
         host.run(f"cd wheels; {script}", PIP_NO_INDEX="1", PIP_FIND_LINKS=".")
         until(lambda host=host: host.attempt(wait).returncode == 0, f"all is well after {host.name}'s update")
+        script = re.sub(r".*/pip install .*\n", "", script)  # the hosts share /opt/dws

@@ -17,7 +17,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.backup.manifest import BackupEntry, BackupFooter
+from dws.backup.base.manifest import BackupEntry, BackupFooter
 from dws.protocol.limits import KIB, MIB
 
 FORMAT: Final = 4

@@ -17,9 +17,9 @@ from typing import Final, Self
 import psutil
 from msgspec import Struct
 
+from dws.backup.base.interface import BackupRunning
 from dws.backup.encrypted.layout import LOCKS, is_object, new_name
 from dws.backup.encrypted.metadata import MetadataStore
-from dws.backup.interface import BackupRunning
 from dws.backup.stores.interface import StoreError
 from dws.errors import IntegrityError
 

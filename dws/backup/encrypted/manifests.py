@@ -5,12 +5,12 @@ from collections.abc import Iterable, Iterator, Set
 from concurrent.futures import Executor
 from functools import lru_cache, partial
 
+from dws.backup.base.interface import Backups
+from dws.backup.base.manifest import BackupEntry, BackupFooter
 from dws.backup.encrypted.layout import BASELINE, SNAPSHOTS, Chunk, Line, Snapshot, is_object
 from dws.backup.encrypted.metadata import MetadataStore
 from dws.backup.encrypted.parallel import run_ahead
 from dws.backup.encrypted.scratch import Rows, Table
-from dws.backup.interface import Backups
-from dws.backup.manifest import BackupEntry, BackupFooter
 from dws.errors import IntegrityError
 from dws.tenancy.history import folder_of
 

@@ -11,10 +11,10 @@ from typing import Final
 
 from msgspec import Struct
 
+from dws.backup.base.reporter import Reporter
 from dws.backup.encrypted.layout import RETENTION
 from dws.backup.encrypted.metadata import MetadataStore
 from dws.backup.encrypted.parallel import run_ahead
-from dws.backup.reporter import Reporter
 from dws.backup.stores.interface import DefaultRetention, StoreDenied
 from dws.errors import IntegrityError
 

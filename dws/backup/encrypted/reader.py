@@ -11,12 +11,12 @@ import msgspec
 import zstandard
 from blake3 import blake3
 
+from dws.backup.base.interface import BackupReader
 from dws.backup.encrypted.keys import RecoveryKey
 from dws.backup.encrypted.layout import CHUNK_MAX_BYTES, SHARED_BLOCK_BYTES, SNAPSHOTS, Block, Chunk
 from dws.backup.encrypted.manifests import EncryptedBackups
 from dws.backup.encrypted.metadata import MetadataStore
 from dws.backup.encrypted.parallel import run_ahead
-from dws.backup.interface import BackupReader
 from dws.backup.stores.interface import Store
 from dws.errors import ConfigError, IntegrityError
 from dws.sdk.inputs.sources import SizedStream

@@ -11,6 +11,9 @@ from typing import BinaryIO, Final, cast
 from blake3 import blake3
 from msgspec.structs import replace
 
+from dws.backup.base.interface import BackupRunning, BackupWriter, Download
+from dws.backup.base.manifest import BackupEntry, BackupFooter, BackupHeader
+from dws.backup.base.reporter import Reporter
 from dws.backup.encrypted.layout import (
     BASELINE,
     FORMAT,
@@ -35,9 +38,6 @@ from dws.backup.encrypted.object_lock import extend_locks
 from dws.backup.encrypted.packer import ContentStream, Packer
 from dws.backup.encrypted.parallel import run_ahead
 from dws.backup.encrypted.scratch import Rows
-from dws.backup.interface import BackupRunning, BackupWriter, Download
-from dws.backup.manifest import BackupEntry, BackupFooter, BackupHeader
-from dws.backup.reporter import Reporter
 from dws.client.download import Page
 from dws.errors import IntegrityError
 from dws.primitives.digest_set import DigestSet

@@ -8,10 +8,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from dws.auth.keys import ClusterKeys, admin_key
-from dws.backup.interface import BackupReader
+from dws.backup.base.interface import BackupReader
+from dws.backup.base.reporter import Reporter
 from dws.backup.key_record import install_key
 from dws.backup.recovery.plan import RecoveryPlan
-from dws.backup.reporter import Reporter
 from dws.backup.restore import Restore
 from dws.backup.restore_plan import LEFT_OUT, Outcome, RestoreJob
 from dws.backup.targets import open_reader

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from dws.auth.keys import ClusterKeys
+from dws.backup.base.interface import BackupReader
 from dws.backup.baseline import doubt_about_newest
-from dws.backup.interface import BackupReader
 from dws.backup.stores.s3_access import S3Access
 from dws.backup.targets import Target, open_reader
 from dws.errors import Refused, WrongCluster

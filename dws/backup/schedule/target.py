@@ -8,11 +8,11 @@ from typing import Final
 from msgspec.structs import replace
 
 from dws.auth.keys import ClusterKeys
+from dws.backup.base.interface import BackupRunning, BackupWriter
+from dws.backup.base.reporter import Reporter
+from dws.backup.base.retention import Retention
 from dws.backup.create import BackupResult, back_up
-from dws.backup.interface import BackupRunning, BackupWriter
 from dws.backup.key_record import load_write_key
-from dws.backup.reporter import Reporter
-from dws.backup.retention import Retention
 from dws.backup.schedule.credentials import seal_access, unseal_access
 from dws.backup.stores.s3_access import S3Access, S3Location
 from dws.backup.targets import open_writer

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 
 import click
 
+from dws.backup.base.interface import BackupRunning, BackupWriter
+from dws.backup.base.manifest import BackupFooter
+from dws.backup.base.retention import Retention
 from dws.backup.create import BackupResult, back_up, prune
-from dws.backup.interface import BackupRunning, BackupWriter
-from dws.backup.manifest import BackupFooter
 from dws.backup.results import record_run
-from dws.backup.retention import Retention
 from dws.backup.targets import Target, open_writer
 from dws.cli import exits, output
 from dws.cli.backups.backup_key import cluster_keys

@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from dws.backup.interface import BackupReader
+from dws.backup.base.interface import BackupReader
 from dws.backup.verify import find_damage
 from dws.cli import exits, output
 from dws.cli.backups.backup import history_json

@@ -31,7 +31,10 @@ class _TargetType(click.ParamType[Target]):
     def convert(self, value: str, param: click.Parameter | None, ctx: click.Context | None) -> Target:
         if value.strip().lower().startswith(("s3:", "http://", "https://")):
             return S3Location.parse(value)
-        return Path(os.fsdecode(_DIRECTORY.convert(value, param, ctx)))
+        try:
+            return Path(os.fsdecode(_DIRECTORY.convert(value, param, ctx)))
+        except click.BadParameter as error:
+            self.fail(f"{error.message.rstrip('.')}. For an S3 store, write s3://BUCKET/PREFIX", param, ctx)
 
     def shell_complete(
         self, ctx: click.Context, param: click.Parameter, incomplete: str

@@ -8,8 +8,8 @@ from typing import Final
 
 import click
 
+from dws.backup.base.manifest import BackupFooter
 from dws.backup.baseline import doubt_about_newest
-from dws.backup.manifest import BackupFooter
 from dws.backup.restore import Restore
 from dws.backup.restore_plan import LEFT_OUT, Outcome, PlannedRestore, RestoreJob
 from dws.backup.targets import Target, is_encrypted, open_reader

@@ -6,9 +6,9 @@ from datetime import UTC, datetime, time, timedelta
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from dws.backup.manifest import BackupEntry, BackupFooter, BackupHeader
-from dws.backup.reporter import Reporter
-from dws.backup.retention import Retention
+from dws.backup.base.manifest import BackupEntry, BackupFooter, BackupHeader
+from dws.backup.base.reporter import Reporter
+from dws.backup.base.retention import Retention
 from dws.client.download import Page
 from dws.errors import ConfigError
 from dws.sdk.inputs.sources import SizedStream

@@ -1,0 +1,1 @@
+"""The types and rules that plain and encrypted backups share."""
