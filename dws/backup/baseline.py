@@ -37,21 +37,14 @@ def describe_loss(archive: Backups, baseline: str, backup: str) -> str:
     return f"backup {backup} lacks {lost:,} of the {total:,} pages of backup {baseline}"
 
 
-def missing_baseline(archive: Backups) -> str:
-    """Return a message if the last accepted backup is gone and no newer one exists, else an empty string."""
-    baseline = archive.baseline()
-    if baseline[:1].isdigit() and baseline > archive.chosen():
-        return f"the newest backup, {baseline}, is missing from {archive.location}"
-    return ""
-
-
 def doubt_about_newest(archive: Backups) -> str:
     """Return the reason why the newest backup may be the wrong one to restore, or an empty string."""
     backup = archive.chosen()
     try:
         baseline = archive.baseline()
         if baseline == backup or baseline not in archive.backups():
-            return missing_baseline(archive)
+            newer = [name for name in archive.missing() if name > backup]
+            return f"the newest backup, {newer[-1]}, is missing from {archive.location}" if newer else ""
         loss = describe_loss(archive, baseline, backup)
     except DwsError as error:
         return f"backup {backup} cannot be compared with the last good backup: {error}"

@@ -53,20 +53,24 @@ class BackupResult(Struct, frozen=True):
     """A new backup, and what was found while it was created.
 
     Attributes:
+        missing: The older backups that something other than pruning has deleted.
         lost: The damaged objects that older backups now lack.
         loss: A warning if the backup lacks most pages of the last good one, or else "".
         deleted: The number of older backups that were deleted.
         is_prune_refused: True if older backups were kept because the new one may not take their place.
+        prune_error: The damage that has prevented pruning, or "".
     """
 
     name: str
     end: BackupFooter
     new_bytes: int
+    missing: list[str]
     lost: list[str]
     incomplete: list[IncompleteSite]
     loss: str
     deleted: int
     is_prune_refused: bool
+    prune_error: str
 
     @property
     def problems(self) -> list[str]:
@@ -76,6 +80,16 @@ class BackupResult(Struct, frozen=True):
             found.append(
                 f"the backup lacks {count:,} unreadable version{'s' * (count > 1)}; `dws doctor` shows the"
                 " cause. Pruning spares the last backup that has each such page"
+            )
+        if self.missing:
+            found.append(
+                f"earlier backups, such as {self.missing[-1]}, were deleted from the store; if you did not do"
+                " that, revoke the store's key. Under Object Lock, `dws restore --as-of` still reads them"
+            )
+        if self.prune_error:
+            found.append(
+                f"no old backup was deleted, because {self.prune_error}; in the store, delete snapshots/NAME"
+                " for each backup that `dws restore --verify` cannot read"
             )
         if self.lost:
             found.append(
@@ -90,9 +104,14 @@ class BackupResult(Struct, frozen=True):
 
 def back_up(
     client: Client, archive: BackupWriter, reporter: Reporter, *, keep: Retention | None, force_prune: bool,
-    verify: bool,
+    verify: bool, previous: str = "",
 ) -> BackupResult:  # fmt: skip
-    """Create a backup. If it is good, or with `force_prune`, delete the backups that `keep` does not keep."""
+    """Create a backup. If it is good, or with `force_prune`, delete the backups that `keep` does not keep.
+
+    Args:
+        previous: The last backup that is known to have been stored here. An emptied store cannot tell.
+    """
+    missing = archive.missing() or ([previous] if previous > max(archive.backups(), default="") else [])
     archive.prepare(reporter, verify=verify)
     saver = _Saver(client, archive, reporter)
     name, end = saver.run()
@@ -105,29 +124,28 @@ def back_up(
     # The locks come first, so that a failure to prune cannot let them expire.
     archive.protect(reporter)
     reporter.begin("delete old backups", unit="line")
+    deleted, prune_error = 0, ""
     try:
         deleted = archive.keep(keep) if keep and is_accepted else 0
     except IntegrityError as error:
-        raise IntegrityError(
-            f"backup {name} is complete, but no old backup was deleted, because {error}; repair that file,"
-            " or delete the snapshots of the backups that `dws restore --verify` cannot read"
-        ) from None
+        prune_error = str(error)
     has_surplus = keep is not None and keep.kept(archive.backups()) != set(archive.backups())
     return BackupResult(
-        name, end, archive.new_bytes, archive.unrepaired(), saver.incomplete, loss, deleted,
-        is_prune_refused=has_surplus and not is_accepted,
+        name, end, archive.new_bytes, missing, archive.unrepaired(), saver.incomplete, loss, deleted,
+        is_prune_refused=has_surplus and not is_accepted, prune_error=prune_error,
     )  # fmt: skip
 
 
 def prune(archive: BackupWriter, keep: Retention, *, force: bool) -> int:
     """Delete old backups without making a new one, which a full store would refuse. Return their number."""
     newest = archive.chosen()
-    if newest != archive.baseline() and not force:
-        raise Conflict(
-            f"the newest backup, {newest}, may have lost most pages or have an incomplete site, so no old"
-            " backup was deleted; add --force-prune to delete them"
-        )
-    archive.set_baseline(newest)
+    if newest != archive.baseline():
+        if not force:
+            raise Conflict(
+                f"the newest backup, {newest}, may have lost most pages or have an incomplete site, so no old"
+                " backup was deleted; add --force-prune to delete them"
+            )
+        archive.set_baseline(newest)
     return archive.keep(keep)
 
 

@@ -55,6 +55,15 @@ def record_run(
     raise Conflict(f"other backups stored their results first, {_ATTEMPTS} times in a row")
 
 
+def last_scheduled_backup(client: Client, target: str, cluster: bytes) -> str:
+    """Return the name of the last backup that the schedule is known to have stored in a target, or ""."""
+    [page] = client.stat([SCHEDULED_RESULTS_PAGE])
+    results = results_in(page.record if page else None, cluster)
+    return max(
+        (it.name for it in (results.last, results.last_good) if it and it.target == target), default=""
+    )
+
+
 def _with_outcome(run: RunResult, outcome: BackupResult | str) -> RunResult:
     if isinstance(outcome, str):
         return replace(run, error=outcome or "the cause is unknown")

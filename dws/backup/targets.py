@@ -66,7 +66,7 @@ def open_reader(
 
 def open_writer(
     target: Target, write_key: "Callable[[], WriteKey]", *, encrypt: bool = False,
-    access: S3Access | None = None,
+    access: S3Access | None = None, only_prunes: bool = False,
 ) -> AbstractContextManager[BackupWriter]:  # fmt: skip
     """Lock a target for one backup. `access` defaults to the `AWS_` variables. May raise BackupRunning."""
     if isinstance(target, Path) and not (encrypt or is_encrypted(target)):
@@ -75,7 +75,7 @@ def open_writer(
     from dws.backup.encrypted.opening import writing
 
     key = write_key()
-    return writing(_store(target, access, None), key)
+    return writing(_store(target, access, None), key, only_prunes=only_prunes)
 
 
 def _store(target: Target, access: S3Access | None, as_of: float | None) -> Store:

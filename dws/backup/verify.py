@@ -6,7 +6,6 @@ from msgspec import Struct
 
 from dws.backup.base.interface import BackupReader
 from dws.backup.base.reporter import Reporter
-from dws.backup.baseline import missing_baseline
 from dws.backup.missing_blobs import check_backup
 from dws.backup.stores.interface import StoreError
 from dws.errors import DwsError, IntegrityError
@@ -25,8 +24,9 @@ class Damage(Struct):
 def find_damage(archive: BackupReader, backups: Iterable[str], reporter: Reporter) -> Iterator[Damage]:
     """Yield all damage to these backups. Content that several of them share is read once."""
     try:
-        if missing := missing_baseline(archive):
-            yield Damage(archive.baseline(), "", missing)
+        for backup in archive.missing():
+            yield Damage(backup, "", f"backup {backup} is missing from {archive.location}")
+        archive.baseline()
     except IntegrityError as error:
         yield Damage("", "", str(error))
     intact = DigestSet()

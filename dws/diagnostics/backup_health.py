@@ -92,7 +92,8 @@ def backup_findings(health: BackupHealth) -> Iterator[Finding]:
         case BackupState.OVERDUE:
             level, remedy = problem, "read the leading balancer's log, and try `dws backup-schedule run`"
         case BackupState.FAILED if health.is_scheduled:
-            level, remedy = problem, "remove the cause, and then run `dws backup-schedule run`"
+            level = problem
+            remedy = "remove the cause, and then run `dws backup-schedule run`; `set` stores new credentials"
         case BackupState.FAILED:
             remedy = "remove the cause, and then run `dws backup` again"
         case BackupState.PENDING:

@@ -363,9 +363,9 @@ def _single_copy(seen: Observations) -> Iterator[Finding]:
         where = "a host, then `systemctl restart dws`" if seen.on_hosts else "each balancer, and restart it"
         step = f"set the copies to 2 (--copies, DWS_COPIES or dws.toml) on {where}"
     elif seen.on_hosts:
-        step = "make backups with `dws backup`; add a host with `dws host invite`, which raises the copies"
+        step = "keep backups; add a host with `dws host invite`, which raises the copies"
     else:
-        step = "make backups with `dws backup`; add a web server, then raise the balancer's --copies"
+        step = "keep backups; add a web server, then raise the balancer's --copies"
     text = "stores one copy of each page: if a disk fails, its pages are lost"
     yield notice("single-copy", "cluster", text, step)
 

@@ -80,7 +80,7 @@ def test_a_kill_at_any_request_leaves_all_listed_backups_whole(small_objects):
         store.changes_left = changes
         with suppress(StoreError):
             back_up(store, new, keep=1)
-        assert backups_in(store)
+        assert damage_in(store) == []
         for backup in backups_in(store):
             assert restored(store, backup) == (old if backup == name else new)
         if store.changes_left >= 0:
@@ -156,7 +156,8 @@ def test_damage_is_named_and_spares_earlier_and_later_backups(small_objects, fol
     [damage] = damage_in(store)
     assert damage.backup == second and cause in damage.text and name.removeprefix(folder) in damage.text
     assert restored(store, first) == old
-    assert back_up(store, new, verify=True).damaged == [name]
+    is_deleted_backup = (folder, cause) == ("snapshots/", "missing")
+    assert back_up(store, new, verify=True).unrepaired() == ([] if is_deleted_backup else [name])
     assert restored(store) == new
 
 
@@ -166,7 +167,8 @@ def test_each_run_reads_back_a_sample_and_checks_all_sizes(small_objects):
     [pack] = store.names("packs/")
     store.objects[pack] = store.objects[pack][::-1]
     pages = {"/a": b"a", "/large": Random(1).randbytes(20_000)}
-    assert back_up(store, pages, keep=1).damaged == [pack]
+    writer = back_up(store, pages, keep=1)
+    assert (writer.damaged, writer.unrepaired()) == ([pack], [])
     for name in (packs := store.names("packs/")):
         del store.objects[name]
     assert sorted(back_up(store, pages).damaged) == packs

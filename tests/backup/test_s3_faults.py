@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from dws.backup.stores.interface import StoreDenied, StoreError
+from dws.backup.stores.interface import StoreDenied, StoreError, StoreFull
 from dws.backup.stores.s3 import S3Store
 from dws.backup.stores.s3_access import S3Location
 from dws.backup.stores.s3_client import RetryPolicy
@@ -140,7 +140,8 @@ def test_lasting_faults_are_named_after_bounded_attempts(proxy: Proxy, store: S3
         proxy.faults = deque([fault] * 9)
         with pytest.raises(StoreError, match=f"cannot read {store.location}/pack at http.*{cause}") as caught:
             store.get("pack")
-        assert (type(caught.value), 9 - len(proxy.faults)) == (StoreError, attempts), fault
+        kind = StoreFull if cause == "store is full" else StoreError
+        assert (type(caught.value), 9 - len(proxy.faults)) == (kind, attempts), fault
 
 
 def test_bad_listing_is_never_taken_for_a_complete_one(proxy: Proxy, store: S3Store) -> None:

@@ -2,14 +2,18 @@
 
 import os
 import socket
+import time
 
 import pytest
 
 from dws.backup.base.interface import BackupRunning
+from dws.backup.base.retention import Retention
+from dws.backup.create import prune
 from dws.backup.encrypted import lock
 from dws.backup.encrypted.layout import LOCKS, new_name
 from dws.backup.encrypted.metadata import MetadataStore
 from dws.backup.encrypted.opening import writing
+from dws.backup.stores.interface import StoreFull
 from tests.backup.memory_store import KEY, MemoryStore, Warnings, back_up, backups_in, restored, stage
 
 UNUSED_PID = 2**22 + 1
@@ -37,6 +41,26 @@ def test_a_lock_holds_until_it_is_stale_or_its_process_is_known_to_be_dead(
     else:
         back_up(store, {})
     assert store.names(LOCKS) == [name] * is_refused
+
+
+def test_a_full_store_is_pruned_without_a_lock_unless_a_writer_is_running(monkeypatch):
+    def refuse(name, data):
+        raise StoreFull("full")
+
+    store, key = MemoryStore(), KEY.write_key()
+    store.now = time.time() + 3600
+    for data in (b"1", b"2"):
+        back_up(store, {"/a": data})
+    with writing(store, key):
+        monkeypatch.setattr(store, "put", refuse)
+        with pytest.raises(BackupRunning), writing(store, key, only_prunes=True):
+            pass
+    with pytest.raises(StoreFull):
+        back_up(store, {})
+    with writing(store, key, only_prunes=True) as writer:
+        assert prune(writer, Retention(last=1), force=False) == 1
+        assert writer.missing() == []
+    assert restored(store) == {"/a": b"2"} and len(store.names("packs/")) == 1
 
 
 def test_a_stalled_writer_neither_publishes_nor_prunes_after_a_takeover():

@@ -10,7 +10,7 @@ from dws.backup.base.manifest import BackupEntry, BackupFooter, BackupHeader
 from dws.backup.base.reporter import Reporter
 from dws.backup.base.retention import Retention
 from dws.client.download import Page
-from dws.errors import ConfigError
+from dws.errors import ConfigError, IntegrityError
 from dws.sdk.inputs.sources import SizedStream
 
 #: A backup is named after its time, so names sort chronologically.
@@ -64,6 +64,10 @@ class Backups(ABC):
     def has(self, digest: str) -> bool:
         """Return True if the content with this digest is stored."""
 
+    def missing(self) -> list[str]:
+        """Return the backups that something other than pruning has deleted, if the format can tell."""
+        return []
+
     def chosen(self, at: str = "") -> str:
         """Return the newest backup, or the newest taken at or before the time `at`. Raises ConfigError."""
         backups = self.backups()
@@ -87,6 +91,14 @@ class BackupReader(Backups):
 
     def select(self, backup: str) -> None:
         """Choose the backup whose content is read from now on."""
+
+    def check_manifest(self, backup: str) -> None:
+        """Raise IntegrityError, with a remedy, if a backup's manifest cannot be opened."""
+        try:
+            next(self.versions(backup), None)
+        except IntegrityError as error:
+            remedy = "`dws restore --verify` shows the intact backups, and --at chooses one"
+            raise IntegrityError(f"backup {backup} cannot be read: {error}; {remedy}") from None
 
     def prefetch(self, digests: Iterable[str]) -> None:
         """Announce the content that is read next, so that it can be downloaded in parallel."""
@@ -163,7 +175,7 @@ class BackupWriter(Backups):
         """Save the roster for a recovery, if the format has a place for it."""
 
     def protect(self, reporter: Reporter) -> None:
-        """Extend the Object Lock of all backups, if their store has one."""
+        """Record which backups exist, and extend their Object Lock, if the format and the store can."""
 
     def unrepaired(self) -> list[str]:
         """Return the damaged objects that older backups still lack after a new backup."""

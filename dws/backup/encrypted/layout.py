@@ -6,6 +6,7 @@
     journal/3fa9…               what a pack holds, until a snapshot refers to that pack
     locks/d41d…                 the process that is writing
     baseline                    the name of the last accepted backup
+    inventory                   the backups that must exist, so that a deletion is noticed
     retention                   how long Object Lock protects the objects
 
 Packs, lists and snapshots never change. A snapshot is written after all that it needs, and deleted before.
@@ -28,6 +29,7 @@ SNAPSHOTS: Final = "snapshots/"
 JOURNAL: Final = "journal/"
 LOCKS: Final = "locks/"
 BASELINE: Final = "baseline"
+INVENTORY: Final = "inventory"
 RETENTION: Final = "retention"
 
 #: Larger content is split into chunks of this size. No block is larger.
@@ -36,7 +38,7 @@ CHUNK_MAX_BYTES: Final = 4 * MIB
 SHARED_BLOCK_BYTES: Final = 256 * KIB
 
 _NAME: Final = re.compile(
-    r"(packs|lists|journal|locks)/[0-9a-f]{24}|snapshots/\d{8}T\d{6}Z|baseline|retention"
+    r"(packs|lists|journal|locks)/[0-9a-f]{24}|snapshots/\d{8}T\d{6}Z|baseline|inventory|retention"
 )
 
 

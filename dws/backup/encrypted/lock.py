@@ -1,7 +1,7 @@
 """The lock that admits one writer to a store.
 
 A writer stores a lock object, and then lists the others. Of two writers, at least one therefore sees the
-other, even in a store without conditional writes. The age of a lock is measured by the store's clock alone.
+other, even in a store without conditional writes. The age of a lock is measured by the store's clock.
 """
 
 import logging
@@ -20,7 +20,7 @@ from msgspec import Struct
 from dws.backup.base.interface import BackupRunning
 from dws.backup.encrypted.layout import LOCKS, is_object, new_name
 from dws.backup.encrypted.metadata import MetadataStore
-from dws.backup.stores.interface import StoreError
+from dws.backup.stores.interface import StoreError, StoreFull
 from dws.errors import IntegrityError
 
 STALE_S: Final = 120.0
@@ -57,9 +57,13 @@ def _pid_space() -> str:
 
 
 class WriterLock:
-    """A context manager that holds a store's lock. Entering it may raise BackupRunning."""
+    """A context manager that holds a store's lock. Entering it may raise BackupRunning.
 
-    def __init__(self, metadata: MetadataStore) -> None:
+    With `only_prunes`, a store that is too full for the lock is used without one, unless a writer is running.
+    """
+
+    def __init__(self, metadata: MetadataStore, *, only_prunes: bool) -> None:
+        self._only_prunes = only_prunes
         self._metadata = metadata
         self._store = metadata.store
         self._name = new_name(LOCKS)
@@ -104,12 +108,16 @@ class WriterLock:
 
     def _put(self) -> None:
         with self._writing:
-            self._metadata.put(self._name, self._holder)
+            try:
+                self._metadata.put(self._name, self._holder)
+            except StoreFull:
+                if not self._only_prunes:
+                    raise
 
     def _rival(self) -> str:
         """Delete the abandoned locks. Return a description of another live holder, or ""."""
         locks = {it.name: it.modified for it in self._store.list(LOCKS) if is_object(it.name)}
-        if (now := locks.pop(self._name, None)) is None:
+        if (now := locks.pop(self._name, time.time() if self._only_prunes else None)) is None:
             return "the store does not list this process's lock"
         for name, modified in locks.items():
             if now - modified < STALE_S:

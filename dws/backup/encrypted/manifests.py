@@ -7,7 +7,7 @@ from functools import lru_cache, partial
 
 from dws.backup.base.interface import Backups
 from dws.backup.base.manifest import BackupEntry, BackupFooter
-from dws.backup.encrypted.layout import BASELINE, SNAPSHOTS, Chunk, Line, Snapshot, is_object
+from dws.backup.encrypted.layout import BASELINE, INVENTORY, SNAPSHOTS, Chunk, Line, Snapshot, is_object
 from dws.backup.encrypted.metadata import MetadataStore
 from dws.backup.encrypted.parallel import run_ahead
 from dws.backup.encrypted.scratch import Rows, Table
@@ -53,6 +53,14 @@ class EncryptedBackups(Backups):
 
     def baseline(self) -> str:
         return self._metadata.get(BASELINE, str) if BASELINE in self._sizes else ""
+
+    def missing(self) -> list[str]:
+        expected = self._metadata.get(INVENTORY, set[str]) if INVENTORY in self._sizes else set()
+        # A running backup may have added a snapshot since the first listing.
+        return sorted(expected - set(self.backups()) - self._list_backups())
+
+    def _list_backups(self) -> set[str]:
+        return {it.name.removeprefix(SNAPSHOTS) for it in self._store.list(SNAPSHOTS) if is_object(it.name)}
 
     def versions(self, backup: str) -> Iterator[BackupEntry]:
         return (line.entry for line in self._lines(backup))

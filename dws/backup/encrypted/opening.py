@@ -35,11 +35,15 @@ def _needed_folders(prefixes: Sequence[str]) -> set[str] | None:
 
 
 @contextmanager
-def writing(store: Store, key: WriteKey) -> Iterator[EncryptedWriter]:
+def writing(store: Store, key: WriteKey, *, only_prunes: bool = False) -> Iterator[EncryptedWriter]:
     metadata = MetadataStore(store, key)
     with closing(store):
         _check_ours(metadata)
-        with WriterLock(metadata) as lock, scratch_database() as database, request_pool() as pool:
+        with (
+            WriterLock(metadata, only_prunes=only_prunes) as lock,
+            scratch_database() as database,
+            request_pool() as pool,
+        ):
             yield EncryptedWriter(metadata, lock, database, pool)
 
 

@@ -38,8 +38,8 @@ class EncryptedReader(EncryptedBackups, BackupReader):
         self._shared_block = lru_cache(_CACHED_BLOCKS)(lambda block: pool.submit(self._read_block, block))
         if not self.backups():
             raise ConfigError(
-                f"{self.location} has no backup; check the path. If backups were deleted from a bucket with"
-                " Object Lock or versioning, --as-of TIME reads the bucket as it was before"
+                f"{self.location} has no backup; check the path. To read backups that were deleted from a"
+                " bucket with Object Lock, give --as-of a time (UTC) between a backup and its deletion"
             )
         self._metadata.check_key(self._names(SNAPSHOTS), "use the key that `dws backup-key` printed for them")
 

@@ -17,6 +17,7 @@ from dws.backup.base.reporter import Reporter
 from dws.backup.encrypted.layout import (
     BASELINE,
     FORMAT,
+    INVENTORY,
     JOURNAL,
     LISTS,
     LOCKS,
@@ -28,7 +29,6 @@ from dws.backup.encrypted.layout import (
     PackInfo,
     Snapshot,
     is_leftover,
-    is_object,
 )
 from dws.backup.encrypted.lists import ListWriter, reusable_lists
 from dws.backup.encrypted.lock import WriterLock
@@ -38,6 +38,7 @@ from dws.backup.encrypted.object_lock import extend_locks
 from dws.backup.encrypted.packer import ContentStream, Packer
 from dws.backup.encrypted.parallel import run_ahead
 from dws.backup.encrypted.scratch import Rows
+from dws.backup.stores.interface import StoreFull
 from dws.client.download import Page
 from dws.errors import IntegrityError
 from dws.primitives.digest_set import DigestSet
@@ -62,13 +63,15 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
         self._reusable: dict[str, PackInfo] = {}
         self._bad_packs: set[str] = set()
         self._roster = b""
+        self._needed: set[str] = set()
+        """The objects that the remaining backups need, once `protect` has run."""
 
     def prepare(self, reporter: Reporter, *, verify: bool) -> None:
         self._store.delete(
             [it.name for it in self._store.list() if is_leftover(it.name) and not it.name.startswith(LOCKS)]
         )
         # After a mass deletion was undone, only the baseline knows the content.
-        recent = sorted({self.baseline(), *self.backups()[-1:]} - {""})
+        recent = sorted({self.baseline(), *self.backups()[-1:]} & set(self.backups()))
         snapshots = list(self._intact_snapshots(recent, reporter))
         packs = {name: info for snapshot in snapshots for name, info in snapshot.packs.items()}
         self._bad_packs = {name for it in snapshots for name in it.damaged if name in self._sizes}
@@ -246,8 +249,7 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
         known = set(self.backups())
         self._sizes = self._list()
         self._lock.confirm()
-        listed = {it.name.removeprefix(SNAPSHOTS) for it in self._store.list(SNAPSHOTS) if is_object(it.name)}
-        if listed - known:
+        if self._list_backups() - known:
             raise BackupRunning(f"this backup stalled, and another one was written to {self.location}")
 
     def baseline(self) -> str:
@@ -259,10 +261,28 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
     def set_baseline(self, backup: str) -> None:
         self._metadata.put(BASELINE, backup)
 
+    def missing(self) -> list[str]:
+        try:
+            return super().missing()
+        except IntegrityError:
+            self.damaged.append(INVENTORY)  # this run writes it again
+            return []
+
+    def _write_inventory(self, backups: Iterable[str]) -> None:
+        try:
+            # The operator is asked to delete a damaged snapshot.
+            self._metadata.put(INVENTORY, sorted(it for it in backups if SNAPSHOTS + it not in self.damaged))
+        except StoreFull:
+            self._store.delete([INVENTORY])  # pruning must work in a full store
+
     def protect(self, reporter: Reporter) -> None:
         snapshots = self._intact_snapshots(self.backups(), reporter)
-        needed = {*self._names(SNAPSHOTS), BASELINE, *_needed_by(snapshots)}
-        extend_locks(self._metadata, needed, self._pool, reporter)
+        self._needed = {*self._names(SNAPSHOTS), *_needed_by(snapshots)}
+        extend_locks(self._metadata, self._needed | {BASELINE}, self._pool, reporter)
+        self._write_inventory(self.backups())
+
+    def unrepaired(self) -> list[str]:
+        return [name for name in self.damaged if name in self._needed]
 
     def _saved_entries(self, backup: str) -> Iterator[BackupEntry]:
         return (
@@ -276,6 +296,8 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
     def _delete(self, old: list[str], kept: set[str]) -> None:
         needed = _needed_by(map(self._snapshot, kept))
         self._refresh()
+        self._write_inventory(kept)
+        self._needed = needed
         needed.update(PACKS + name.removeprefix(JOURNAL) for name in self._names(JOURNAL))
         # The snapshots go first, so a kill leaves only objects that the next pruning deletes.
         self._store.delete([SNAPSHOTS + backup for backup in old])

@@ -44,7 +44,7 @@ def complete(plan: RecoveryPlan, reporter: Reporter) -> None:
             if not plan.request.allow_incomplete:
                 raise IntegrityError(
                     f"{text}, so this host serves nothing yet. Repeat the command when the cause is fixed, or"
-                    " with --allow-incomplete to serve the rest"
+                    " with --allow-incomplete to serve the rest. On an empty host, --at chooses a backup"
                 )
             reporter.warn(f"{text}; `dws restore --at` can add missing pages from an earlier backup")
         if plan.recovery_key:

@@ -113,9 +113,9 @@ def plan_recovery(
 def _chosen(reader: BackupReader, at: str) -> str:
     """Return the backup to recover. The newest one is no safe default if it followed a mass deletion."""
     backup = reader.chosen(at)
-    reader.end(backup)  # a wrong key must not be reported as a doubt about this backup
+    reader.check_manifest(backup)
     if not at and (doubt := doubt_about_newest(reader)):
-        raise Refused(f"{doubt}. To recover the newest backup anyway, use `--at {backup}`")
+        raise Refused(f"{doubt}. To recover backup {backup} anyway, use `--at {backup}`")
     return backup
 
 

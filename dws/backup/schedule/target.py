@@ -13,6 +13,7 @@ from dws.backup.base.reporter import Reporter
 from dws.backup.base.retention import Retention
 from dws.backup.create import BackupResult, back_up
 from dws.backup.key_record import load_write_key
+from dws.backup.results import last_scheduled_backup
 from dws.backup.schedule.credentials import seal_access, unseal_access
 from dws.backup.stores.s3_access import S3Access, S3Location
 from dws.backup.targets import open_writer
@@ -73,6 +74,9 @@ def _back_up(
     earlier = sum(datetime.fromisoformat(name).date() >= today for name in writer.backups())
     keep = Retention(earlier + 1, schedule.keep_daily, schedule.keep_weekly, schedule.keep_monthly)
     force_prune = options.force_prune
-    result = back_up(client, writer, reporter, keep=keep, force_prune=force_prune, verify=options.verify)
+    previous = last_scheduled_backup(client, schedule.target, schedule.cluster)
+    result = back_up(
+        client, writer, reporter, keep=keep, force_prune=force_prune, verify=options.verify, previous=previous
+    )
     # Nobody reads this run's warnings, so a mass deletion is a failure even if nothing was due for pruning.
     return replace(result, is_prune_refused=True) if result.loss and not force_prune else result

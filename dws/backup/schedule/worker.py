@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 from typing import Final
 
+import psutil
 from msgspec.structs import replace
 
 from dws.auth.keyring import keyring_of
@@ -58,9 +59,9 @@ def carry_out(settings: WorkerSettings) -> None:
 def _yield_to_nodes() -> None:
     """Lower this process's priority, and make it the kernel's first choice when memory runs out."""
     try:
-        os.nice(_NICENESS)
+        psutil.Process().nice(_NICENESS)
         Path("/proc/self/oom_score_adj").write_text("1000")
-    except OSError as error:
+    except (OSError, psutil.Error) as error:
         _log.warning("cannot lower the priority of the backup process: %s", error)
 
 
@@ -103,7 +104,7 @@ def _ended(run: Run, outcome: BackupResult | str) -> Run:
     if isinstance(outcome, str):
         return replace(run, error=outcome)
     # Unreadable pages may come back with their server. The other problems need an operator.
-    is_final = not outcome.end.unreadable
+    is_final = bool(outcome.missing) or not outcome.end.unreadable
     return replace(run, backup=outcome.name, error="; ".join(outcome.problems), is_final=is_final)
 
 

@@ -1,11 +1,12 @@
 """A store whose objects are the files of a local or mounted directory."""
 
+import errno
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from dws.backup.stores.interface import DefaultRetention, StoredObject, StoreError
+from dws.backup.stores.interface import FULL_REMEDY, DefaultRetention, StoredObject, StoreError, StoreFull
 from dws.errors import IntegrityError
 from dws.stores.atomic_files import write_atomic
 from dws.stores.store_directory import SyncFailed, sync_directory
@@ -46,7 +47,11 @@ class DirectoryStore:
             if not path.parent.is_dir():
                 path.parent.mkdir(parents=True, exist_ok=True)
                 sync_directory(self._directory)
-            write_atomic(path, data)
+            try:
+                write_atomic(path, data)
+            except OSError:
+                path.with_name(f"{path.name}.new").unlink(missing_ok=True)  # or it would keep the disk full
+                raise
 
     def delete(self, names: Sequence[str]) -> None:
         with self._reporting("delete files in", ""):
@@ -70,5 +75,7 @@ class DirectoryStore:
         try:
             yield
         except (OSError, SyncFailed) as error:
-            cause = getattr(error, "strerror", None) or error
-            raise StoreError(f"cannot {action} {self.location}/{name}: {cause}") from error
+            text = f"cannot {action} {self.location}/{name}: {getattr(error, 'strerror', None) or error}"
+            if getattr(error, "errno", 0) in (errno.ENOSPC, errno.EDQUOT):
+                raise StoreFull(f"{text}; {FULL_REMEDY}") from error
+            raise StoreError(text) from error

@@ -1,7 +1,7 @@
 """The operations that encrypted backups need from a store."""
 
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from dws.errors import DwsError
 
@@ -12,6 +12,13 @@ class StoreError(DwsError):
 
 class StoreDenied(StoreError):
     """The store's credentials do not allow a request."""
+
+
+class StoreFull(StoreError):
+    """The store has no space left, or a quota is used up."""
+
+
+FULL_REMEDY: Final = "add space, or delete old backups with `dws backup TARGET --prune-only --keep N`"
 
 
 class StoredObject(NamedTuple):

@@ -6,7 +6,7 @@ from botocore import exceptions
 from botocore.parsers import ResponseParserError
 from urllib3.exceptions import HTTPError
 
-from dws.backup.stores.interface import StoreDenied, StoreError
+from dws.backup.stores.interface import FULL_REMEDY, StoreDenied, StoreError, StoreFull
 from dws.errors import DwsError, IntegrityError
 
 #: Everything that a request can raise. botocore lets some of urllib3's errors through while it reads a body.
@@ -32,7 +32,7 @@ class Cause(NamedTuple):
     error_type: type[DwsError] = StoreError
 
 
-_FULL: Final = Cause("the store is full, or a quota is used up; add space, or keep fewer backups")
+_FULL: Final = Cause(f"the store is full, or a quota is used up; {FULL_REMEDY}", error_type=StoreFull)
 _THROTTLED: Final = Cause("the store is throttling requests; try again later", True)
 _SLOW: Final = Cause("the store is too slow, and the request timed out", True)
 _BROKEN: Final = Cause("the connection to the store broke, or damaged the data", True)
@@ -50,7 +50,9 @@ _CODES: Final = {
     _FULL: "QuotaExceeded InsufficientStorage XMinioStorageFull XMinioAdminBucketQuotaExceeded",
     _THROTTLED: "SlowDown Throttling TooManyRequests RequestLimitExceeded",
     _SLOW: "RequestTimeout",
-    _BROKEN: "BadDigest IncompleteBody",
+    _BROKEN: "BadDigest",
+    # MinIO also answers like this when its disk fills up during an upload.
+    Cause("the connection to the store broke, or the store is full", True): "IncompleteBody",
     _FAILING: "InternalError OperationAborted",
     _EXPIRED: "ExpiredToken TokenRefreshRequired",
     _DENIED: "AccessDenied",

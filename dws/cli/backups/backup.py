@@ -88,7 +88,7 @@ def backup(
     with session.client() as client, ExitStack() as stack:
         open_target = partial(open_writer, target, partial(_write_key, session, client), encrypt=encrypt)
         if retention and prune_only:
-            deleted = prune(stack.enter_context(open_target()), retention, force=force_prune)
+            deleted = prune(stack.enter_context(open_target(only_prunes=True)), retention, force=force_prune)
             session.print_result({"deleted": deleted}, f"deleted {output.counted(deleted, 'older backup')}")
             return exits.OK
         started_at = time.time()
@@ -103,8 +103,10 @@ def backup(
             raise
         _record(client, target, started_at, result)
         _report(session, archive, result)
-    if retention and result.loss and not result.is_prune_refused:
+    if force_prune and result.loss:
         output.warn(result.loss)
+    elif retention and result.loss and not result.is_prune_refused:
+        output.warn(f"{result.loss}; old backups are kept until you run once with --force-prune")
     return exits.CONFLICT if result.problems else exits.OK
 
 
@@ -133,7 +135,7 @@ def _report(session: Session, archive: BackupWriter, result: BackupResult) -> No
                 "backup": name, "pages": end.pages, "bytes": end.bytes, "one_moment": end.one_moment,
                 "new_bytes": archive.new_bytes, "damaged": len(archive.damaged), "deleted": result.deleted,
                 "incomplete_sites": [f"{each.site}/" for each in incomplete],
-                "prune_refused": result.is_prune_refused, **history_json(end),
+                "prune_refused": result.is_prune_refused, "problems": result.problems, **history_json(end),
                 "unreadable": [{"name": it.name, "version": it.version} for it in archive.unreadable(name)],
             }
         )  # fmt: skip

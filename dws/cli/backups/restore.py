@@ -96,6 +96,7 @@ def restore(
         if verify:
             return verify_backups(session, archive, at)
         backup = archive.chosen(at or "")
+        archive.check_manifest(backup)
         end = archive.end(backup)
         client = stack.enter_context(session.client())
         bar = stack.enter_context(ProgressBar("check the backup", unit="line", prints_data=dry_run))
@@ -111,6 +112,7 @@ def restore(
         counts = _show(session, restorer.run()) if dry_run else Counter(map(_counted_as, restorer.run()))
     if not counts and prefixes:
         output.say(f"dws: error: backup {backup} has no pages under {', '.join(prefixes)}")
+        output.say("a deployed site is restored as a whole, so name the site instead of a folder in it")
         return exits.NOT_FOUND
     if not dry_run:
         _report(session, backup, end, counts, restorer)

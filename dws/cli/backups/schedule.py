@@ -181,7 +181,7 @@ def _schedule_json(schedule: BackupSchedule) -> dict[str, object]:
 
 def _run_text(run: Run) -> str:
     if not run.ended_at:
-        text = f"a backup has been running on {run.host} since {output.time_text(run.started_at)} UTC"
+        text = f"a backup is running on {run.host}; it started at {output.time_text(run.started_at)} UTC"
     elif run.backup:
         took = output.duration_text(max(0.0, run.ended_at - run.started_at))
         text = f"{run.host} stored the backup {run.backup} in {took}"
@@ -189,7 +189,7 @@ def _run_text(run: Run) -> str:
         text = f"the backup failed on {run.host} at {output.time_text(run.ended_at)} UTC"
     if run.attempt > 1:
         text += f" (attempt {run.attempt})"
-    return output.printable(f"{text}: {run.error}" if run.error else text)
+    return output.printable(f"{text}{', but' if run.backup else ':'} {run.error}" if run.error else text)
 
 
 def _run_json(run: Run) -> dict[str, object]:

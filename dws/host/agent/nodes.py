@@ -76,6 +76,8 @@ class HostNodes:
         for each in added:
             if not each.problem:
                 self._add(each)
+            elif each.is_waiting:
+                _log.info("the %s waits, because %s", each.role, each.problem)
             elif each.role != WEBSERVER:  # `Disks` logs the problems of web servers
                 _log.error("the %s cannot run: %s", each.role, each.problem)
         with self._starting.attempt():

@@ -29,6 +29,7 @@ class WantedNode(Struct, frozen=True):
     Attributes:
         problem: Why the node must not run now, if there is a reason.
         file_text: The content of a file that the node reads only at its start.
+        is_waiting: True if the problem is expected to pass by itself.
     """
 
     role: str
@@ -37,6 +38,7 @@ class WantedNode(Struct, frozen=True):
     arguments: tuple[str, ...]
     problem: str = ""
     file_text: str = ""
+    is_waiting: bool = False
 
 
 class Situation(Struct, frozen=True, kw_only=True):
@@ -143,7 +145,8 @@ def _front_end(
         values.setdefault("advertise", situation.options.address or situation.host.name)
     data = situation.directory.path / role
     arguments = _arguments(situation, role, name, data, values)
-    return WantedNode(role, name, data, arguments, situation.unfinished_recovery, file_text)
+    problem = situation.unfinished_recovery
+    return WantedNode(role, name, data, arguments, problem, file_text, is_waiting=bool(problem))
 
 
 def _addresses(situation: Situation) -> dict[str, object]:

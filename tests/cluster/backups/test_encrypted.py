@@ -140,6 +140,20 @@ def test_damage_late_in_a_large_page_stores_nothing_of_it_and_spares_the_rest(dw
     assert client.get("/large") == large
 
 
+def test_a_deleted_and_a_damaged_snapshot_are_reported_with_remedies_that_work(dws):
+    key = dws("backup-key").stdout
+    for _ in range(3):
+        dws("backup saved --encrypt")
+    deleted, _, damaged = sorted(Path("saved/snapshots").iterdir())
+    deleted.unlink()
+    damaged.write_bytes(b"junk")
+    assert "--at" in dws("restore saved", 5, key=key).stderr
+    said = dws("backup saved --keep 2 --force-prune", 5).stderr
+    assert f"such as {deleted.name}, were deleted" in said and "delete snapshots/NAME" in said
+    damaged.unlink()
+    assert "deleted 1 " in dws("backup saved --keep 2").stdout
+
+
 def test_nothing_is_pruned_after_a_mass_deletion(dws, client):
     key = dws("backup-key").stdout
     dws("backup saved --encrypt")

@@ -11,7 +11,8 @@ from click.testing import CliRunner
 from dws.auth.keys import ClusterKeys, admin_key
 from dws.backup.key_record import load_write_key
 from dws.backup.schedule.control import read_state
-from dws.backup.stores.s3_access import S3Location
+from dws.backup.stores.s3 import S3Store
+from dws.backup.stores.s3_access import S3Access, S3Location
 from dws.backup.targets import open_writer
 from dws.cli.program import program
 from dws.tenancy.backup_schedule import SCHEDULE_PAGE
@@ -83,10 +84,14 @@ def test_schedule_records_a_crash_and_keeps_the_guard_against_mass_deletion(clus
         assert name in dws("backup-schedule", "show")
         is_next_day = name[:8] != good.backup[:8]
         assert good.backup in dws("restore", target, "--list") or is_next_day
+        with closing(S3Store(S3Location.parse(target), S3Access.from_environment())) as store:
+            store.delete([each.name for each in store.list()])
+        assert f"such as {name}, were deleted" in dws("backup-schedule", "run", code=5)
+        assert "were deleted" in dws("status")
         dws("backup-schedule", "off")
         assert client.get(SCHEDULE_PAGE) == b""
         actions = [it.action.removeprefix("backup-schedule ") for it in client.audit_log()]
-        assert actions[-5:] == ["set", "set", "run", "run", "off"]
+        assert actions[-6:] == ["set", "set", "run", "run", "run", "off"]
 
 
 @pytest.mark.timeout(600)
