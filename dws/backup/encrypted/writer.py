@@ -42,11 +42,14 @@ from dws.backup.stores.interface import StoreFull
 from dws.client.download import Page
 from dws.errors import IntegrityError
 from dws.primitives.digest_set import DigestSet
+from dws.protocol.limits import MIB
 
 #: Content is uploaded again if less than this share of its pack is in use, so that the pack can be deleted.
 _REUSED_MIN_SHARE: Final = 0.25
 _SAMPLED_OLD_PACKS: Final = 2
 _PACKS_AHEAD: Final = 2
+#: A pack is read back in parts, because the allocator keeps the peak memory of each thread.
+_READ_BACK_BYTES: Final = 2 * MIB
 
 
 class EncryptedWriter(EncryptedBackups, BackupWriter):
@@ -119,9 +122,12 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
             reporter.advance(1, packs[name].size_bytes)
 
     def _read_back(self, pack: str, info: PackInfo) -> None:
-        data = self._store.get(pack, 0, info.size_bytes + 1)
-        if blake3(data).hexdigest() != info.digest:
-            cause = "truncated" if len(data) < info.size_bytes else "altered"
+        hasher, size_bytes = blake3(), 0
+        for offset in range(0, info.size_bytes + 1, _READ_BACK_BYTES):
+            hasher.update(part := self._store.get(pack, offset, _READ_BACK_BYTES))
+            size_bytes += len(part)
+        if hasher.hexdigest() != info.digest:
+            cause = "truncated" if size_bytes < info.size_bytes else "altered"
             raise IntegrityError(f"{self.location}/{pack} is damaged: it is {cause}")
 
     def _reuse(self, snapshot: Snapshot, reporter: Reporter) -> None:
