@@ -169,6 +169,7 @@ class _Saver:
         self._client = client
         self._archive = archive
         self._reporter = reporter
+        self._holds_target = archive.is_stored_in(client)
         self._unreadable: set[tuple[str, int]] = set()
         """The versions whose download has failed, which later rounds do not try again."""
         self._lacking = 0
@@ -178,6 +179,8 @@ class _Saver:
 
     def run(self) -> tuple[str, BackupFooter]:
         """Write a backup, and return its name and footer."""
+        if self._holds_target:
+            self._reporter.warn(f"{self._archive.location} is in this cluster, and would be lost with it")
         rounds, repeat_until = 0, inf
         while True:
             rounds += 1
@@ -207,7 +210,7 @@ class _Saver:
 
         `locked` has the names of the buckets with Object Lock.
         """
-        records = self._client.list("/", kinds=CONTENT_KINDS)
+        records = (it for it in self._client.list("/", kinds=CONTENT_KINDS) if self._is_wanted(it.name))
         if locked:
             records = (it for it in records if folder_of(it.name) not in locked)
         versions = chain.from_iterable(self._save_locked_bucket(it) for it in sorted(locked))
@@ -221,6 +224,10 @@ class _Saver:
         # The configuration comes last, so that a bucket created meanwhile has its settings in the backup.
         for prefix in TENANCY_PREFIXES:
             yield from self._save_pages(self._restorable(self._client.list(prefix)))
+
+    def _is_wanted(self, name: str) -> bool:
+        """Return False for the backups' own objects, which would double the size of each backup."""
+        return not (self._holds_target and self._archive.is_own_page(name))
 
     def _restorable(self, records: Iterable[Record]) -> Iterator[Record]:
         """Yield the records that a restore may store, and pass the roster to the archive separately."""
@@ -308,7 +315,7 @@ class _Saver:
         versions = (
             (page.record, page.revision.lock, is_current)
             for page, is_current in versions_to_save(self._client, bucket)
-            if page.record and kind_of(page.name).is_backed_up
+            if page.record and kind_of(page.name).is_backed_up and self._is_wanted(page.name)
         )
         for batch in grouped(versions, BATCH_MAX_PAGES):
             self._download_small((record for record, _, is_current in batch if is_current))

@@ -11,6 +11,7 @@ from dws.backup.base.reporter import Reporter
 from dws.backup.base.retention import Retention
 from dws.client.download import Page
 from dws.errors import ConfigError, IntegrityError
+from dws.sdk.client import Client
 from dws.sdk.inputs.sources import SizedStream
 
 #: A backup is named after its time, so names sort chronologically.
@@ -170,6 +171,14 @@ class BackupWriter(Backups):
     @abstractmethod
     def _delete(self, old: list[str], kept: set[str]) -> None:
         """Delete the `old` backups, and then the content that no `kept` backup needs."""
+
+    def is_stored_in(self, client: Client) -> bool:
+        """Return True if the target is a bucket of this cluster."""
+        return False
+
+    def is_own_page(self, name: str) -> bool:
+        """Return True if a page of the cluster that holds the target is a part of these backups."""
+        return False
 
     def attach_roster(self, read: Callable[[], bytes]) -> None:
         """Save the roster for a recovery, if the format has a place for it."""

@@ -66,7 +66,7 @@ class WriterLock:
         self._only_prunes = only_prunes
         self._metadata = metadata
         self._store = metadata.store
-        self._name = new_name(LOCKS)
+        self.name = new_name(LOCKS)
         self._holder = Holder(socket.gethostname(), _pid_space(), os.getpid())
         self._writing = threading.Lock()
         self._released = threading.Event()
@@ -80,7 +80,7 @@ class WriterLock:
             if not (rival := self._rival()):
                 self._renewer.start()
                 return self
-            self._store.delete([self._name])
+            self._store.delete([self.name])
         raise BackupRunning(
             f"another `dws backup` is writing to {self._store.location} ({rival}); if it has died, its lock"
             f" ends within {STALE_S:.0f} s"
@@ -90,7 +90,7 @@ class WriterLock:
         self._released.set()
         self._renewer.join()
         try:
-            self._store.delete([self._name])
+            self._store.delete([self.name])
         except StoreError as error:
             _log.warning("the backup's lock stays for up to %.0f s: %s", STALE_S, error)
 
@@ -109,7 +109,7 @@ class WriterLock:
     def _put(self) -> None:
         with self._writing:
             try:
-                self._metadata.put(self._name, self._holder)
+                self._metadata.put(self.name, self._holder)
             except StoreFull:
                 if not self._only_prunes:
                     raise
@@ -117,7 +117,7 @@ class WriterLock:
     def _rival(self) -> str:
         """Delete the abandoned locks. Return a description of another live holder, or ""."""
         locks = {it.name: it.modified for it in self._store.list(LOCKS) if is_object(it.name)}
-        if (now := locks.pop(self._name, time.time() if self._only_prunes else None)) is None:
+        if (now := locks.pop(self.name, time.time() if self._only_prunes else None)) is None:
             return "the store does not list this process's lock"
         for name, modified in locks.items():
             if now - modified < STALE_S:

@@ -29,6 +29,7 @@ from dws.backup.encrypted.layout import (
     PackInfo,
     Snapshot,
     is_leftover,
+    is_object,
 )
 from dws.backup.encrypted.lists import ListWriter, reusable_lists
 from dws.backup.encrypted.lock import WriterLock
@@ -43,6 +44,8 @@ from dws.client.download import Page
 from dws.errors import IntegrityError
 from dws.primitives.digest_set import DigestSet
 from dws.protocol.limits import MIB
+from dws.protocol.names import name_error
+from dws.sdk.client import Client
 
 #: Content is uploaded again if less than this share of its pack is in use, so that the pack can be deleted.
 _REUSED_MIN_SHARE: Final = 0.25
@@ -60,6 +63,8 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
     ) -> None:
         super().__init__(metadata, database, pool)
         self._lock = lock
+        self._folder = f"{self.location.removeprefix('s3:/')}/"
+        """The folder of the objects, if the store is a dws cluster."""
         self._packer = Packer(metadata, self._contents, pool)
         self._lists = ListWriter(metadata, database, pool)
         self._draft = Rows(database, "draft", BackupEntry)
@@ -191,6 +196,14 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
         page = download(cast(BinaryIO, stream))  # a download calls only `write`
         stream.finish(page.digest.hex())
         return page
+
+    def is_stored_in(self, client: Client) -> bool:
+        # The lock's name is random, so no other cluster has such a page.
+        page = self._folder + self._lock.name
+        return self.location.startswith("s3:") and not name_error(page) and client.stat([page]) != [None]
+
+    def is_own_page(self, name: str) -> bool:
+        return is_object(name.removeprefix(self._folder))
 
     def attach_roster(self, read: Callable[[], bytes]) -> None:
         self._roster = self._metadata.key.encrypt(read())

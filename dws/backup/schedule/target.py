@@ -37,8 +37,12 @@ def checked_access(
         )
     location, write_key = S3Location.parse(schedule.target), load_write_key(client, keys)
     # A writer checks the target and writes its own lock before it finds that of a running backup.
-    with suppress(BackupRunning), open_writer(location, lambda: write_key, access=access):
-        pass
+    with suppress(BackupRunning), open_writer(location, lambda: write_key, access=access) as writer:
+        if writer.is_stored_in(client):
+            raise ConfigError(
+                f"{location} is in this cluster, and would be lost with it; set AWS_ENDPOINT_URL and the"
+                " credentials to those of another store"
+            )
     return seal_access(schedule, access, keys)
 
 
