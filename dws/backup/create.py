@@ -109,7 +109,7 @@ def back_up(
     """Create a backup. If it is good, or with `force_prune`, delete the backups that `keep` does not keep.
 
     Args:
-        previous: The last backup that is known to have been stored here. An emptied store cannot tell.
+        previous: The last backup that the cluster has recorded for this target, to detect an emptied store.
     """
     missing = archive.missing() or ([previous] if previous > max(archive.backups(), default="") else [])
     archive.prepare(reporter, verify=verify)
@@ -121,7 +121,7 @@ def back_up(
     is_accepted = force_prune or not (saver.incomplete or loss)
     if is_accepted:
         archive.set_baseline(name)
-    # The locks come first, so that a failure to prune cannot let them expire.
+    # Object Lock is extended first, so that a failure to prune cannot let it expire.
     archive.protect(reporter)
     reporter.begin("delete old backups", unit="line")
     deleted, prune_error = 0, ""

@@ -75,7 +75,7 @@ class WriterLock:
     def __enter__(self) -> Self:
         for attempt in range(_ATTEMPTS):
             if attempt:
-                time.sleep(random.uniform(0, _BACKOFF_MAX_S))  # two writers may both have stepped back
+                time.sleep(random.uniform(0, _BACKOFF_MAX_S))  # random, so that two writers take turns
             self._put()
             if not (rival := self._rival()):
                 self._renewer.start()
@@ -96,7 +96,7 @@ class WriterLock:
 
     def confirm(self) -> None:
         """Renew the lock. Raise BackupRunning if it had expired, and another writer is running now."""
-        # A process that only tries to get the lock is a rival for a moment.
+        # Retry, because a process that fails to get the lock has a lock object in the store for a moment.
         for _ in range(_ATTEMPTS * 2):
             self._put()
             if not (rival := self._rival()):

@@ -16,7 +16,7 @@ from dws.tenancy.history import folder_of
 
 
 class EncryptedBackups(Backups):
-    """The backups in a store. With `folders`, they seem to have pages only in these top-level folders."""
+    """The backups in a store. With `folders`, only the entries in these top-level folders are read."""
 
     def __init__(
         self, metadata: MetadataStore, database: sqlite3.Connection, pool: Executor,

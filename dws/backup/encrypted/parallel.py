@@ -24,7 +24,10 @@ def request_pool() -> Iterator[Executor]:
 def run_ahead(
     pool: Executor, call: Callable[[_Item], _Result], items: Iterable[_Item], ahead: int = THREADS
 ) -> Iterator[tuple[_Item, Future[_Result]]]:
-    """Yield each item, in order, with the future of its call. At most `ahead` calls are started early."""
+    """Run `call` for each item in the pool, and yield (item, future) pairs in order.
+
+    At most `ahead` further calls are submitted while the caller handles one pair.
+    """
     started: deque[tuple[_Item, Future[_Result]]] = deque()
     for item in items:
         started.append((item, pool.submit(call, item)))

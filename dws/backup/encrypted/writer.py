@@ -78,7 +78,7 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
         self._store.delete(
             [it.name for it in self._store.list() if is_leftover(it.name) and not it.name.startswith(LOCKS)]
         )
-        # After a mass deletion was undone, only the baseline knows the content.
+        # The baseline is reused too, so that undoing a mass deletion does not upload everything again.
         recent = sorted({self.baseline(), *self.backups()[-1:]} & set(self.backups()))
         snapshots = list(self._intact_snapshots(recent, reporter))
         packs = {name: info for snapshot in snapshots for name, info in snapshot.packs.items()}
@@ -242,7 +242,8 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
             chunks = self._contents.get(entry.digest)
             self._lists.append(Line(entry, chunks))
             for chunk in chunks or ():
-                used_bytes[chunk.block.pack] += chunk.size_bytes * seen.add(bytes.fromhex(chunk.digest))
+                if seen.add(bytes.fromhex(chunk.digest)):
+                    used_bytes[chunk.block.pack] += chunk.size_bytes
         self._lists.flush()
         known = self._reusable | self._packer.packs
         return {name: replace(known[name], used_bytes=used) for name, used in used_bytes.items()}
@@ -260,11 +261,12 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
             raise IntegrityError(f"the store does not return what was just uploaded: {error}") from None
         self._refresh()
         lost = [name for name, info in snapshot.packs.items() if self._sizes.get(name) != info.size_bytes]
-        for name in (*lost, *(snapshot.lists.keys() - self._sizes.keys())):
-            raise IntegrityError(f"{self.location}/{name} was deleted or changed meanwhile; back up again")
+        lost += snapshot.lists.keys() - self._sizes.keys()
+        if lost:
+            raise IntegrityError(f"{self.location}/{lost[0]} was deleted or changed meanwhile; back up again")
 
     def _refresh(self) -> None:
-        """List the store again. Raise BackupRunning unless all that is listed is this writer's to change."""
+        """List the store again. Raise BackupRunning if another writer has started or finished."""
         known = set(self.backups())
         self._sizes = self._list()
         self._lock.confirm()
@@ -289,7 +291,7 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
 
     def _write_inventory(self, backups: Iterable[str]) -> None:
         try:
-            # The operator is asked to delete a damaged snapshot.
+            # Damaged snapshots are left out, so that the operator can delete them without an alarm.
             self._metadata.put(INVENTORY, sorted(it for it in backups if SNAPSHOTS + it not in self.damaged))
         except StoreFull:
             self._store.delete([INVENTORY])  # pruning must work in a full store

@@ -111,7 +111,7 @@ def _await_run(
                 on_start(reported := run)
         elif run and run.request_version >= request_version and not is_resumed(run):
             return run
-    raise TimedOut(f"the backup is still requested, but has not run for {_PATIENCE_S:.0f} s; {cause}")
+    raise TimedOut(f"the backup did not start within {_PATIENCE_S:.0f} s, and stays queued; {cause}")
 
 
 def _entry(command: str, schedule: BackupSchedule, detail: str = "") -> AuditEntry:

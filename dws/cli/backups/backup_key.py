@@ -47,9 +47,7 @@ def backup_key(session: Session, /, replace: bool, existing: bool, backup_key: P
         raise click.UsageError("--backup-key requires --existing; a new key is printed on standard output")
     if (key := recovery_key(backup_key) if existing else RecoveryKey.generate()) is None:
         raise click.UsageError("--existing requires the recovery key in DWS_BACKUP_KEY or --backup-key")
-    keys, key_id = cluster_keys(session), key.write_key().id
-    if session.key and keys is None:
-        raise NotAllowed("`dws backup-key` needs the cluster's key file; run it on a host, or use --keys")
+    keys, key_id = require_cluster_keys(session), key.write_key().id
     with session.client() as client:
         if (had_key := has_write_key(client)) and not replace:
             raise Conflict(
@@ -70,6 +68,17 @@ def backup_key(session: Session, /, replace: bool, existing: bool, backup_key: P
             "earlier backups need the old key, and new ones need a new prefix or directory; if the cluster"
             " has a schedule, run `dws backup-schedule set` with a new prefix"
         )
+
+
+def require_cluster_keys(session: Session) -> ClusterKeys | None:
+    """Return the key file, or None for a cluster without keys. Raise NotAllowed with only a client key."""
+    keys = cluster_keys(session)
+    if session.key and keys is None:
+        raise NotAllowed(
+            "this command needs the cluster's key file, not only a client key; run it on a host of the"
+            " cluster, or pass --keys FILE"
+        )
+    return keys
 
 
 def cluster_keys(session: Session) -> ClusterKeys | None:

@@ -6,16 +6,15 @@ from typing import Any, Final
 import click
 from msgspec.structs import replace
 
-from dws.auth.keys import ClusterKeys
 from dws.backup.schedule import control
 from dws.backup.stores.s3_access import S3Access, S3Location
 from dws.backup.targets import check_libraries
 from dws.balancer.backup_scheduler import next_start
 from dws.cli import exits, output
-from dws.cli.backups.backup_key import cluster_keys
+from dws.cli.backups.backup_key import require_cluster_keys
 from dws.cli.moments import parse_daily_time
 from dws.cli.session import Decorator, Session, client_command
-from dws.errors import ConfigError, NotAllowed
+from dws.errors import ConfigError
 from dws.tenancy.backup_schedule import BackupSchedule, DailyTime, Run, RunOptions
 
 _DEFAULT: Final = BackupSchedule(
@@ -70,7 +69,7 @@ def set_schedule(session: Session, /, target: str, **options: Any) -> None:
     tested, and then stored in the cluster, encrypted with its key file. Run this command where that file is,
     after `dws backup-key`. When you change a schedule, the options that you leave out keep their values.
     """
-    location, keys = _location(target), _key_file(session)
+    location, keys = _location(target), require_cluster_keys(session)
     check_libraries()
     from dws.backup.schedule.target import checked_access
 
@@ -156,16 +155,6 @@ def _location(target: str) -> S3Location:
             " to back up into a directory, run `dws backup DIR` from cron or a systemd timer"
         )
     return S3Location.parse(target)
-
-
-def _key_file(session: Session) -> ClusterKeys | None:
-    keys = cluster_keys(session)
-    if session.key and keys is None:
-        raise NotAllowed(
-            "setting the backup schedule needs the cluster's key file, not only a client key; run this"
-            " command on a host of the cluster, or pass --keys FILE"
-        )
-    return keys
 
 
 def _schedule_text(schedule: BackupSchedule) -> str:
