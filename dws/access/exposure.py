@@ -178,11 +178,15 @@ class Transition(NamedTuple):
         """Return True if a protected page loses its protection."""
         return bool(self.lost_guard(name))
 
-    def widens(self, name: str) -> bool:
-        """Return True if anyone gains access to a page, even if that still takes a password."""
-        if self.before.hiding_state(name) and not self.after.hiding_state(name):
+    def widens(self, name: str, new_name: str = "") -> bool:
+        """Return True if anyone gains access to a page, even if that still takes a password.
+
+        `new_name` is the name that the page has afterwards, if it is moved.
+        """
+        new_name = new_name or name
+        if self.before.hiding_state(name) and not self.after.hiding_state(new_name):
             return True
         if (old := self.before.rule_for(name)) is None:
             return False
-        new = self.after.rule_for(name)
+        new = self.after.rule_for(new_name)
         return new is None or (not new.error and bool(old.error or new.digests - old.digests))

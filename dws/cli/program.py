@@ -20,6 +20,7 @@ _SECTIONS: Final = {
         "get": ("files.downloads", "Download pages to files or to standard output."),
         "ls": ("files.pages", "List pages, sorted by name."),
         "stat": ("files.pages", "Show the metadata of pages and the servers that store them."),
+        "mv": ("files.moves", "Rename or move a page or a folder."),
         "rm": ("files.pages", "Remove pages."),
     },
     "Sites": {

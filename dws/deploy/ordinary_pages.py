@@ -10,12 +10,10 @@ from dws.access.replaced_pages import is_public, public_prefixes, was_public
 from dws.access.visibility import visibility
 from dws.errors import Refused
 from dws.protocol.messages import Record
-from dws.protocol.names import CONFIG_PREFIX
 from dws.protocol.namespace import FILES
 from dws.protocol.releases import Release, SiteState
 from dws.sdk.all_calls import AllCalls
 from dws.sdk.paging import pages_of
-from dws.tenancy.config import ClusterConfig
 
 
 class OrdinaryPages:
@@ -27,7 +25,7 @@ class OrdinaryPages:
         return bool((await self._client.listing(f"{self._site}/", kinds=FILES)).records)
 
     async def public_prefixes(self) -> tuple[str, ...]:
-        return public_prefixes(await self._config(), self._site)
+        return public_prefixes(await self._client._config(), self._site)
 
     async def as_release(self, now: float) -> Release | None:
         """Describe the public pages as a release without a manifest. Return None if there are none."""
@@ -51,7 +49,7 @@ class OrdinaryPages:
             raise Refused(f"{failure}: its pages, stored under {folder} by `dws put`, were deleted")
         if not state.hides_pages:
             return
-        config = await self._config()
+        config = await self._client._config()
         async for record in self._records():
             name = record.name
             if not is_public(config, name):
@@ -69,7 +67,3 @@ class OrdinaryPages:
 
     def _records(self) -> AsyncIterator[Record]:
         return pages_of(self._client, f"{self._site}/", FILES).records()
-
-    async def _config(self) -> ClusterConfig:
-        records = [record async for record in pages_of(self._client, CONFIG_PREFIX).records()]
-        return ClusterConfig(records, await self._client.private_prefixes())

@@ -20,6 +20,7 @@ from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import ABSENT, Versions, View
 from dws.protocol.names import (
     AUDIT_PREFIX,
+    CONFIG_PREFIX,
     KEY_USE_PREFIX,
     MULTIPART_PARTS,
     MULTIPART_UPLOADS,
@@ -300,6 +301,9 @@ class ConfigCalls(ClientCalls):
         folder = folder_of(name)
         settings, _ = await self._bucket_settings(folder if validation.is_bucket(folder) else ROOT)
         return history_of(settings, folder) if can_have_history(name) else NO_HISTORY
+
+    async def _config(self) -> ClusterConfig:
+        return ClusterConfig(await self._records(CONFIG_PREFIX), await self.private_prefixes())
 
     async def private_prefixes(self) -> tuple[str, ...]:
         """Return the balancer's `private` setting, whose prefixes stay closed whatever their buckets say."""

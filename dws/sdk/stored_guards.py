@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from pathlib import Path
-from typing import Final
+from typing import Final, Protocol
 
 from dws.access.basic_auth import names_above
 from dws.access.exposure import Guards, Transition, is_headers_file
@@ -10,6 +10,8 @@ from dws.access.site_rules import FILE_MAX_BYTES
 from dws.errors import IntegrityError, NotFound, Unavailable
 from dws.primitives.grouping import grouped
 from dws.protocol.messages import PageStat
+from dws.tenancy.config import is_in_site
+from dws.tenancy.records import Bucket
 
 #: The guards in one download. Each may have up to FILE_MAX_BYTES.
 _READ_AT_ONCE: Final = 64
@@ -48,3 +50,50 @@ async def upload_transition(
         except (IntegrityError, NotFound, Unavailable) as error:
             warn(f"cannot read a stored _headers file, so its pages count as protected: {error}")
     return Transition(Guards(before), Guards({**before, **uploaded}))
+
+
+class _Client(Protocol):
+    async def stat(self, names: Iterable[str]) -> list[PageStat | None]: ...
+    async def get(self, name: str, *, version: int, end: int) -> bytes: ...
+
+
+class GuardReader:
+    """Downloads versions of guards, each only once.
+
+    Args:
+        origins: For the name and version of a guard that a move would create, the name that it has now.
+    """
+
+    def __init__(
+        self, client: _Client, buckets: Mapping[str, Bucket],
+        origins: Mapping[tuple[str, int], str] | None = None,
+    ) -> None:  # fmt: skip
+        self._client = client
+        self._buckets = buckets
+        self._origins = origins or {}
+        self._contents: dict[tuple[str, int], bytes | None] = {}
+
+    async def current_above(self, names: Iterable[str]) -> dict[str, int]:
+        """Return the current versions of the guards above some pages."""
+        pages = await self._client.stat(guards_above(names))
+        return {it.record.name: it.record.version for it in pages if it}
+
+    async def read(self, versions: Mapping[str, int], closed: Iterable[str] = ()) -> Guards:
+        """Return the protection that these versions give. The `closed` guards count as unreadable."""
+        names = (it for it in versions if versions[it] and self._applies(it))
+        contents = {name: await self._content(name, versions[name]) for name in names}
+        return Guards(contents | dict.fromkeys(filter(self._applies, closed)))
+
+    async def _content(self, name: str, version: int) -> bytes | None:
+        """Return None if a guard is unreadable, and so blocks its pages."""
+        name = self._origins.get((name, version), name)
+        if (name, version) not in self._contents:
+            try:
+                data = await self._client.get(name, version=version, end=FILE_MAX_BYTES + 1)
+            except (IntegrityError, NotFound, Unavailable):
+                data = None
+            self._contents[name, version] = data
+        return self._contents[name, version]
+
+    def _applies(self, guard: str) -> bool:
+        return not is_headers_file(guard) or is_in_site(self._buckets, guard)

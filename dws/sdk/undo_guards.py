@@ -4,19 +4,17 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 
 from dws.access.basic_auth import names_above
-from dws.access.exposure import Guards, Transition, guarded_prefix, is_headers_file
-from dws.access.site_rules import FILE_MAX_BYTES
-from dws.errors import IntegrityError, NotFound, Refused, Unavailable
+from dws.access.exposure import Transition, guarded_prefix, is_headers_file
+from dws.errors import Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import VersionList, Versions, View
 from dws.protocol.names import is_below
 from dws.protocol.releases import is_state
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of, versions_of
-from dws.sdk.stored_guards import guards_above
+from dws.sdk.stored_guards import GuardReader
 from dws.sdk.undo_plan import UndoChange, change_for
 from dws.sdk.undo_publication import check_unpublished
-from dws.tenancy.config import is_in_site
 from dws.tenancy.records import ROOT, Bucket
 
 _OVERRIDE: Final = "use `dws undo --allow-public` to publish it"
@@ -30,19 +28,18 @@ class UndoGuards:
         changes: Sequence[UndoChange],
     ) -> None:  # fmt: skip
         self._client = client
-        self._buckets = buckets
+        self._reader = GuardReader(client, buckets)
         self._folder = target.removesuffix("/") + "/"
         self._at = at
         self._changes = changes
         self._changed = {it.name: it.version for it in changes if guarded_prefix(it.name)}
-        self._contents: dict[tuple[str, int], bytes | None] = {}
 
     async def transition(self, names: Iterable[str]) -> Transition | None:
         """Return the guards of some pages before and after the undo, or None if the undo changes no guard."""
         if not self._changed:
             return None
-        now = await self._current_above(names)
-        return Transition(await self._read(now), await self._read(now | self._changed))
+        now = await self._reader.current_above(names)
+        return Transition(await self._reader.read(now), await self._reader.read(now | self._changed))
 
     async def check_restored(self, left: Iterable[str], purged: Iterable[str]) -> None:
         """Raise Refused if a page would come back without the protection that it had.
@@ -61,8 +58,8 @@ class UndoGuards:
         if not (earlier or closed):
             return
         names = [it.name for it in self._changes if it.version]
-        after = await self._current_above(names) | self._changed
-        change = Transition(await self._read(after | earlier, closed), await self._read(after))
+        after = await self._reader.current_above(names) | self._changed
+        change = Transition(await self._reader.read(after | earlier, closed), await self._reader.read(after))
         for name in filter(change.exposes, names):
             guard = change.lost_guard(name)
             if guard in closed:
@@ -92,7 +89,7 @@ class UndoGuards:
         """Raise Refused if the undo ends a release, and a newer domain would then serve private files."""
         if not (states := {it: version for it, version in self._changed.items() if is_state(it)}):
             return
-        after = await self._read(states)
+        after = await self._reader.read(states)
         planned = {it.name: it.version for it in self._changes}
         for state in (it for it in states if not after.hiding_state(guarded_prefix(it))):
             await check_unpublished(self._client, guarded_prefix(state), planned, domains_since=self._at)
@@ -109,25 +106,3 @@ class UndoGuards:
 
     async def _ask(self, name: str, view: View) -> VersionList:
         return await versions_of(self._client, Versions(name, view, 1, at=self._at, exact=True)).next()
-
-    async def _current_above(self, names: Iterable[str]) -> dict[str, int]:
-        pages = await self._client.stat(guards_above(names))
-        return {it.record.name: it.record.version for it in pages if it}
-
-    async def _content(self, name: str, version: int) -> bytes | None:
-        """Download a version of a guard, once. Return None if it is unreadable, and so blocks its pages."""
-        if (name, version) not in self._contents:
-            try:
-                data = await self._client.get(name, version=version, end=FILE_MAX_BYTES + 1)
-            except (IntegrityError, NotFound, Unavailable):
-                data = None
-            self._contents[name, version] = data
-        return self._contents[name, version]
-
-    async def _read(self, versions: Mapping[str, int], closed: Iterable[str] = ()) -> Guards:
-        names = (it for it in versions if versions[it] and self._applies(it))
-        contents = {name: await self._content(name, versions[name]) for name in names}
-        return Guards(contents | dict.fromkeys(filter(self._applies, closed)))
-
-    def _applies(self, guard: str) -> bool:
-        return not is_headers_file(guard) or is_in_site(self._buckets, guard)

@@ -76,6 +76,7 @@ FOR_CUSTOMER_B = {
     "POST buckets": {"name": "new"}, "PATCH buckets": {"name": "bbb", "public": True},
     "GET folder": FOLDER, "DELETE folder": FOLDER, "GET folder-size": FOLDER, "GET deleted": FOLDER,
     "GET files/": {}, "PUT files/": {}, "DELETE files/": {}, "POST links": FILE | {"valid_s": 60},
+    "POST moves": {"source": "/bbb/secret.txt", "target": "/bbb/moved.txt"},
     "GET versions": FILE, "POST versions": FILE | {"version": "1.1"},
     "GET undo": FOLDER | {"to": 1}, "POST undo": FOLDER | {"to": 1, "plan": ""},
     "GET site": SITE, "PATCH site": SITE | {"release": 1}, "GET site-changes": SITE | {"release": 1},

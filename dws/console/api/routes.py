@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from dws.console.api import access, buckets, cluster, deploys, files, history, sites
+from dws.console.api import access, buckets, cluster, deploys, files, history, moves, sites
 from dws.console.api.call import Handler
 from dws.httpd.headers import HttpError
 
@@ -13,6 +13,7 @@ ROUTES: Final[dict[str, dict[str, Handler]]] = {
     "/api/folder": {"GET": files.list_folder, "DELETE": files.remove_folder},
     "/api/folder-size": {"GET": files.folder_size},
     f"{files.FILES}/": {"GET": files.describe_file, "PUT": files.write_file, "DELETE": files.write_file},
+    "/api/moves": {"POST": moves.move},
     "/api/links": {"POST": files.create_link},
     "/api/versions": {"GET": history.list_versions, "POST": history.restore_version},
     "/api/deleted": {"GET": history.list_deleted},

@@ -27,8 +27,8 @@ _JSON: Final[Headers] = [
 ]
 
 
-def send_json(request: Exchange, document: object) -> None:
-    request.response_bytes(200, _JSON, msgspec.json.encode(document))
+def send_json(request: Exchange, document: object, status: int = 200) -> None:
+    request.response_bytes(status, _JSON, msgspec.json.encode(document))
 
 
 def send_error(request: Exchange, status: int, text: str, more: tuple[tuple[str, str], ...] = ()) -> None:

@@ -1,0 +1,85 @@
+"""The `dws mv` command."""
+
+from posixpath import basename
+
+import click
+
+from dws.cli import output, released, trees
+from dws.cli.progress import ProgressBar
+from dws.cli.session import Session, client_command
+from dws.errors import NotAllowed, NotFound, Refused
+from dws.moves.execution import run_move
+from dws.moves.plan import Plan, size_of
+from dws.moves.rules import Move, NeedsOption, Option
+from dws.moves.survey import plan_move
+from dws.sdk.calls import ClientCalls
+from dws.sdk.client import Client, calls_of
+from dws.sdk.transport.thread_runner import complete
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  dws mv /shop/a.pdf /shop/b.pdf    rename a file
+  dws mv /shop/a.pdf /shop/old/     move a file into a folder
+  dws mv /shop/img /shop/photos     rename a folder
+  dws mv /shop/img /shop/old/       move a folder to /shop/old/img
+"""
+)
+@click.argument("source")
+@click.argument("target")
+@click.option("--merge", is_flag=True, help="Add to an existing folder, or finish an interrupted move.")
+@click.option("--across-buckets", is_flag=True, help="Allow a target in another bucket.")
+@click.option("--allow-public", is_flag=True, help="Let files become public, or lose their password.")
+@click.option("--dry-run", is_flag=True, help="Check the move, but change nothing.")
+@client_command
+def mv(session: Session, /, source: str, target: str, dry_run: bool, **flags: bool) -> None:
+    """Rename or move a page or a folder.
+
+    TARGET is the new name. If only TARGET ends with a slash, SOURCE moves into that folder. The content stays
+    on the web servers, and no file is ever replaced.
+    """
+    for name in (source, target):
+        trees.check_name_or_prefix(name, is_prefix=True)
+    with session.client() as client:
+        move = Move(*_full_names(client, source, target), [option for option in Option if flags[option]])
+        plan = _plan(client, move)
+        if not dry_run:
+            complete(_run(calls_of(client), plan))
+            released.warn_if_hidden(client, [move.target])
+    document = {"source": move.source, "target": move.target, "moved": plan.count, "dry_run": dry_run}
+    text = f"{output.pages_text(plan.count)} from {move.source} to {move.target}"
+    session.print_result(document, output.printable(f"{'would move' if dry_run else 'moved'} {text}"))
+
+
+def _full_names(client: Client, source: str, target: str) -> tuple[str, str]:
+    """Return the old and the new name, with trailing slashes if they are folders."""
+    if not source.endswith("/"):
+        if target.endswith("/"):
+            target += basename(source)
+        if any(client.stat([source])):
+            return source, target
+    return source.removesuffix("/") + "/", target.removesuffix("/") + "/"
+
+
+def _plan(client: Client, move: Move) -> Plan:
+    try:
+        with ProgressBar("check the pages") as bar:
+            return complete(plan_move(calls_of(client), move, on_file=lambda *_: bar.advance()))
+    except NeedsOption as error:
+        raise Refused(f"{error}; to move it anyway, pass --{error.option.replace('_', '-')}") from None
+    except NotFound:
+        released.note_active_release(client, [move.source.removesuffix("/")])
+        raise
+
+
+async def _run(client: ClientCalls, plan: Plan) -> None:
+    try:
+        with ProgressBar("move", plan.count, plan.size_bytes) as bar:
+            async for files in run_move(client, plan):
+                bar.advance(len(files), size_of(files))
+    except NotAllowed:
+        raise
+    except BaseException:
+        output.say("the move is incomplete, but nothing is lost; to finish it, run it again with --merge")
+        raise

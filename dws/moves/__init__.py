@@ -1,0 +1,1 @@
+"""Renaming and moving files and folders, for `dws mv` and the console."""

@@ -1,0 +1,118 @@
+"""Which moves are allowed. This module does no I/O."""
+
+from collections.abc import Collection
+from enum import StrEnum
+from typing import NamedTuple
+
+from dws.access.exposure import Transition
+from dws.access.replaced_pages import is_public
+from dws.errors import BadRequest, Conflict, ErrorReason, Full, Refused
+from dws.protocol.messages import ABSENT, Record
+from dws.protocol.names import check_path, is_below
+from dws.protocol.urls import is_rules_file
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.history import folder_of
+from dws.tenancy.records import ROOT
+
+
+class Option(StrEnum):
+    """What a move does only if the user asks for it."""
+
+    MERGE = "merge"
+    ACROSS_BUCKETS = "across_buckets"
+    ALLOW_PUBLIC = "allow_public"
+
+
+class NeedsOption(Refused):
+    """A move was refused, but `option` would allow it."""
+
+    def __init__(self, option: Option, text: str) -> None:
+        super().__init__(text)
+        self.option = option
+
+
+class Move(NamedTuple):
+    """A request to give a file or a folder the name `target`. The names of folders end with a slash."""
+
+    source: str
+    target: str
+    options: Collection[Option] = ()
+
+    @property
+    def is_folder(self) -> bool:
+        return self.source.endswith("/")
+
+    def includes(self, name: str) -> bool:
+        return name.startswith(self.source) if self.is_folder else name == self.source
+
+    def new_name(self, name: str) -> str:
+        return self.target + name.removeprefix(self.source)
+
+    def require(self, option: Option, reason: str) -> None:
+        if option not in self.options:
+            raise NeedsOption(option, reason)
+
+
+def check_names(move: Move) -> None:
+    for name in (move.source, move.target):
+        if name != ROOT:
+            check_path("", name.removesuffix("/"))
+    if move.is_folder != move.target.endswith("/"):
+        raise BadRequest("the source and the target must both be files, or both be folders that end with /")
+    if move.source == move.target:
+        raise BadRequest(f"{move.source} already has that name")
+    if move.includes(move.target):
+        raise BadRequest(f"cannot move {move.source} into itself")
+
+
+def check_config(move: Move, config: ClusterConfig) -> None:
+    """Refuse a move that would leave a domain without its folder, or hand files to another bucket's keys."""
+    for domain in config.domains.values():
+        if move.includes(domain.prefix):
+            raise Refused(f"the domain {domain.host} serves {domain.prefix}, so that folder cannot be moved")
+    folders = {folder_of(move.source), folder_of(move.target)}
+    # Grants can also name a top-level folder that has no settings.
+    if len(folders) > 1 and (config.keys or any(it in config.buckets for it in folders - {ROOT})):
+        reason = f"{move.target} is in another bucket than {move.source}, so other keys may read it"
+        move.require(Option.ACROSS_BUCKETS, reason)
+
+
+def target_condition(move: Move, record: Record, existing: Record | None) -> int:
+    """Return the version that a file's new name must have when it is written. No content is ever replaced."""
+    name = move.new_name(record.name)
+    check_path("", name)
+    if move.includes(name):
+        raise Refused(f"{record.name} would become {name}, which is inside the source; rename it first")
+    if existing is None:
+        return ABSENT
+    if existing.digest != record.digest:
+        raise Conflict(f"{name} already exists; remove it first, or choose another name")
+    move.require(Option.MERGE, f"{name} already exists, with the same content")
+    return existing.version
+
+
+def exposure(
+    config: ClusterConfig, guards: Transition, apps: Collection[str], name: str, new_name: str
+) -> str:
+    """Return why more people could read a file after a move, or "". `apps` has the prefixes of all apps."""
+    if guards.widens(name, new_name):
+        if guards.before.rule_for(name) is not None:
+            return f"{name} would lose its password from {guards.before.password_file(name)}"
+        return f"a deployed site hides {name} from visitors, but would not hide {new_name}"
+
+    def is_served(page: str) -> bool:
+        return is_public(config, page) and not (is_rules_file(page) or any(is_below(page, it) for it in apps))
+
+    if is_served(new_name) and not is_served(name):
+        return f"visitors cannot read {name}, but {new_name} would be public"
+    return ""
+
+
+def check_quota(move: Move, needed_bytes: int, free_bytes: int) -> None:
+    if needed_bytes > free_bytes:
+        raise Full(
+            f"quota exceeded: the move needs {needed_bytes:,} bytes in the bucket {folder_of(move.target)!r},"
+            f" which has {free_bytes:,} left. A file also counts under its old name during the move, and for"
+            " as long as the history keeps it. Move fewer files, or have the quota raised",
+            reason=ErrorReason.QUOTA,
+        )

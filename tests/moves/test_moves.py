@@ -1,0 +1,258 @@
+"""Moves on a real cluster, through `dws mv` and the console's API."""
+
+import json
+import os
+import subprocess
+import time
+from itertools import count
+
+import pytest
+from click.testing import CliRunner
+
+import dws
+from dws.cli.files.moves import mv
+from dws.cli.session import Session
+from dws.moves.execution import run_move
+from dws.moves.rules import Move, Option
+from dws.moves.survey import plan_move
+from dws.protocol.limits import MIB
+from dws.protocol.names import reservation_name
+from dws.protocol.namespace import OBJECTS
+from dws.sdk.client import calls_of
+from dws.sdk.transport.thread_runner import complete
+from tests.console.cluster import NASTY, Api, ConsoleCluster, deploy_body, fetch
+
+pytestmark = pytest.mark.slow
+
+PASSWORD = b"/*\n  Basic-Auth: ann:secret\n"
+LOCKED = {"a/_headers": PASSWORD, "a/pay": b"pay"}
+_numbers = count()
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    data = tmp_path_factory.mktemp("moves") / "data"
+    with ConsoleCluster(data, "--keys") as running, running.client() as running.admin:
+        yield running
+
+
+class Shop:
+    """A public bucket that is a site, and its customer. Paths are relative to the bucket."""
+
+    def __init__(self, cluster):
+        self.cluster, self.admin = cluster, cluster.admin
+        self.name = self.admin.create_bucket(f"shop-{next(_numbers)}", public=True, is_site=True).name
+        self.folder = f"/{self.name}/"
+        self.use_key(write=[self.folder], deploy=[self.folder])
+
+    def use_key(self, **grants):
+        key = self.admin.create_access_key(f"key-{next(_numbers)}", **grants)
+        self.api = Api(self.cluster.console, key.token)
+
+    def put(self, files):
+        self.admin.put({self.folder + path: content for path, content in files.items()})
+
+    def files(self):
+        found = self.admin.get_many([it.name for it in self.admin.list(self.folder, kinds=OBJECTS)])
+        return {name.removeprefix(self.folder): content for name, content in found.items()}
+
+    def move(self, source, target, **options):
+        return self.api.send(
+            "POST", "moves", source=self.folder + source, target=self.folder + target, **options
+        )
+
+    def visit(self, path, headers=None):
+        return fetch(self.cluster.node("gateway")["endpoint"] + self.folder + path, headers=headers)
+
+    def mv(self, source, target, *flags):
+        environment = {"DWS_BALANCER": self.cluster.endpoint, "DWS_KEYS": str(self.cluster.data / "keys")}
+        arguments = [self.folder + source, self.folder + target, *flags]
+        return CliRunner(env=environment).invoke(mv, arguments, obj=Session())
+
+    def move_with(self, before_write, *options):
+        """Move a/ to b/, and call `before_write` with the number of each put or removal."""
+        calls, numbers = calls_of(self.admin), count()
+
+        class Watched:
+            def __getattr__(self, name):
+                if name in ("put", "remove"):
+                    before_write(next(numbers))
+                return getattr(calls, name)
+
+        async def run():
+            move = Move(f"{self.folder}a/", f"{self.folder}b/", options)
+            return [it async for it in run_move(Watched(), await plan_move(calls, move, on_file=print))]
+
+        complete(run())
+
+
+@pytest.fixture
+def shop(cluster):
+    return Shop(cluster)
+
+
+def test_folder_moves_with_its_empty_files_markers_and_password(shop):
+    files = {"_headers": PASSWORD, NASTY: b"x", "empty": b"", "sub/ ": b"", "deep/é": b"y"}
+    shop.put({f"a/{path}": content for path, content in files.items()} | {"a2": b"stays"})
+    assert shop.move("a/", "b/").json == {"moved": 5}
+    assert shop.files() == {f"b/{path}": content for path, content in files.items()} | {"a2": b"stays"}
+    assert shop.visit("b/empty").status == 401
+
+
+def test_file_keeps_its_metadata(shop):
+    old, expires = shop.folder + "a.txt", int(time.time()) + 9999
+    shop.admin.put(
+        {old: b"x"}, copies=1, content_types={old: "x/y"}, modified={old: 5.0}, expires={old: expires},
+        extras={old: {"k": "v"}},
+    )  # fmt: skip
+    assert shop.move("a.txt", "b.html").status == 200
+    [it] = shop.admin.list(shop.folder)
+    assert (it.copies, it.content_type, it.modified, it.expires, it.extra) == (
+        1,
+        "x/y",
+        5,
+        expires,
+        {"k": "v"},
+    )
+
+
+def test_guessed_content_type_follows_the_new_suffix(shop):
+    shop.put({"a.txt": b"x"})
+    shop.move("a.txt", "a.html")
+    assert shop.visit("a.html").headers["content-type"].startswith("text/html")
+
+
+@pytest.mark.parametrize("size_bytes", [MIB // 3, 9 * MIB])
+def test_large_files_are_not_written_again(shop, size_bytes):
+    def inodes():
+        command = ["find", shop.cluster.data, "-ignore_readdir_race", "-size", f"{size_bytes}c"]
+        return set(subprocess.check_output([*command, "-printf", "%i "]).split())
+
+    shop.put({"a/1": os.urandom(size_bytes), "a/2": os.urandom(size_bytes), "a/small": b"x"})
+    before = inodes()
+    assert shop.move("a/", "b/").status == 200
+    assert len(before) == 4 and inodes() == before
+
+
+def test_outdated_precompressed_file_stays_unused(shop):
+    shop.put({"a/app.js.gz": b"outdated"})
+    shop.put({"a/app.js": b"current"})
+    shop.move("a/", "b/")
+    assert shop.visit("b/app.js", {"Accept-Encoding": "gzip"}).body == b"current"
+
+
+@pytest.mark.parametrize(("files", "source", "target", "status", "text", "option"), [
+    ({"a": b"1", "b": b"2"}, "a", "b", 409, "already exists", None),
+    ({"a": b"1", "b": b"1"}, "a", "b", 409, "same content", "merge"),
+    ({"a": b"1", "b/c": b"2"}, "a", "b", 409, "is a folder", None),
+    ({"a/x": b"1", "b": b"2"}, "a/", "b/", 409, "is a file", None),
+    ({"a/x": b"1", "b/y": b"2"}, "a/", "b/", 409, "already exists", "merge"),
+    ({"a/w": b"1", "a/x": b"1", "b/x": b"2"}, "a/", "b/", 409, "b/x already exists", None),
+    ({"a/x": b"1", "a/a/x": b"1"}, "a/", "", 409, "inside the source", None),
+    ({"a/x": b"1"}, "a/", "a/b/", 400, "into itself", None),
+    ({"a": b"1"}, "a", "a", 400, "already has that name", None),
+    ({"a": b"1"}, "a", "b/", 400, "both be files", None),
+    ({"a": b"1"}, "a", "../other/a", 400, "'..'", None),
+    ({"a": b"1"}, "a", "_dws-releases/state", 400, "reserved", None),
+    ({"a/" + "x" * 900: b"1"}, "a/", "b" * 900 + "/", 400, "bytes long", None),
+    ({"a": b"1"}, "gone", "b", 404, "no such file", None),
+    (LOCKED, "a/pay", "pay", 409, "would lose its password", "allow_public"),
+    (LOCKED, "a/_headers", "b/_headers", 409, "a/pay would lose its password", "allow_public"),
+    ({"_headers": b"/a" + PASSWORD, "a/pay": b"1"}, "a/", "b/", 409, "lose its password", "allow_public"),
+    ({"_headers": b"/a" + PASSWORD}, "_headers", "old.txt", 409, "would be public", "allow_public"),
+    (LOCKED | {"b/_headers": b"/*\n  Basic-Auth: bob:x\n"}, "a/pay", "b/pay", 409, "lose", "allow_public"),
+    ({"_headers": b"/a" + PASSWORD, "a/pay": b"1", "new": b"/*\n  Basic-Auth: bob:x\n"}, "new", "a/_headers",
+     409, "a/pay would lose its password", "allow_public"),
+], ids=lambda value: str(value)[:20])  # fmt: skip
+def test_refused_move_changes_nothing(shop, files, source, target, status, text, option):
+    shop.put(files)
+    reply = shop.move(source, target)
+    assert (reply.status, reply.json.get("option")) == (status, option) and text in reply.json["error"]
+    assert shop.files() == files
+    options = [option] if option else list(Option)
+    assert shop.move(source, target, **dict.fromkeys(options, True)).status == (200 if option else status)
+
+
+def test_move_does_not_publish_the_data_of_an_app_or_a_deployed_site(shop):
+    shop.put({"app/db": b"1", "www/dump": b"2"})
+    shop.admin.put({reservation_name(f"{shop.folder}app/"): b""})
+    shop.api.ok("POST", "deploys", deploy_body({"/index.html": b"x"}), site=f"{shop.folder}www/")
+    for source in ("app/db", "www/dump"):
+        assert shop.move(source, "open").json["option"] == "allow_public"
+        assert shop.move(source, f"{source}2").status == 200
+    assert "is a deployed site" in shop.move("www/", "b/", allow_public=True).json["error"]
+
+
+def test_move_neither_publishes_on_a_domain_nor_takes_its_folder(shop):
+    shop.admin.set_bucket(shop.name, public=False)
+    shop.put({"dump": b"1", "www/a": b"2"})
+    shop.admin.add_domain(f"{shop.name}.test", to=f"{shop.folder}www/")
+    assert shop.move("dump", "www/dump").json["option"] == "allow_public"
+    assert f"{shop.name}.test" in shop.move("www/", "b/").json["error"]
+
+
+def test_move_to_another_bucket_needs_its_grant_and_an_option(shop, cluster):
+    other = Shop(cluster)
+    shop.put({"a": b"1"})
+    names = {"source": f"{shop.folder}a", "target": f"{other.folder}a"}
+    for customer in (shop, other):
+        assert customer.api.send("POST", "moves", **names, across_buckets=True).status == 403
+    shop.use_key(admin=True)
+    assert shop.api.send("POST", "moves", **names).json["option"] == "across_buckets"
+    shop.api.ok("POST", "moves", **names, across_buckets=True)
+    assert (shop.files(), other.files()) == ({}, {"a": b"1"})
+
+
+def test_objects_grant_cannot_move_or_create_a_headers_file(shop):
+    shop.put(LOCKED)
+    shop.use_key(objects=[shop.folder])
+    for names in (("a/", "b/"), ("a/pay", "_headers")):
+        assert shop.move(*names, allow_public=True).status == 403
+    assert shop.files() == LOCKED
+
+
+def test_move_that_exceeds_the_quota_does_not_begin(shop):
+    shop.admin.set_bucket(shop.name, quota_bytes=7 * MIB)
+    shop.put({"a/1": bytes(2 * MIB), "a/2": bytes(2 * MIB)})
+    assert shop.move("a/", "b/").status == 507 and sorted(shop.files()) == ["a/1", "a/2"]
+    shop.admin.set_bucket(shop.name, history_s=0)
+    assert shop.move("a/", "b/").status == 200
+
+
+@pytest.mark.parametrize("writes", range(4))
+def test_interrupted_move_exposes_nothing_and_can_be_finished(shop, writes):
+    def interrupt(number):
+        if number == writes:
+            raise InterruptedError
+
+    shop.put(LOCKED)
+    with pytest.raises(InterruptedError):
+        shop.move_with(interrupt)
+    assert b"pay" in shop.files().values()
+    assert 200 not in (shop.visit("a/pay").status, shop.visit("b/pay").status)
+    assert shop.move("a/", "b/", merge=True).status == 200
+    assert shop.files() == {"b/_headers": PASSWORD, "b/pay": b"pay"}
+
+
+@pytest.mark.parametrize(("writes", "path"), [(1, "a/pay"), (1, "b/pay"), (2, "a/pay"), (2, "a/new")])
+def test_concurrent_write_is_neither_lost_nor_exposed(shop, writes, path):
+    shop.put(LOCKED)
+    with pytest.raises(dws.Conflict):
+        shop.move_with(lambda number: number == writes and shop.put({path: b"newer"}))
+    assert shop.files()[path] == b"newer" and shop.visit(path).status == 401
+
+
+@pytest.mark.parametrize(("source", "target", "result"), [
+    ("a/x", "y", "y"), ("a/x", "b/", "b/x"), ("a", "b", "b/x"), ("a/", "b/", "b/x"), ("a", "b/", "b/a/x"),
+])  # fmt: skip
+def test_command_tells_a_new_name_from_a_target_folder(shop, source, target, result):
+    shop.put({"a/x": b"1"})
+    assert shop.mv(source, target, "--dry-run").stdout.startswith("would move 1 page")
+    assert json.loads(shop.mv(source, target, "--json").stdout)["moved"] == 1
+    assert shop.files() == {result: b"1"}
+
+
+def test_command_names_the_flag_that_allows_a_move(shop):
+    shop.put(LOCKED)
+    assert "pass --allow-public" in str(shop.mv("a/pay", "pay").exception)
+    assert shop.mv("a/pay", "pay", "--allow-public").exit_code == 0
