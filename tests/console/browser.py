@@ -1,7 +1,9 @@
 """Drives the console in Chromium as a user does: by the labels and the text that it shows."""
 
+import os
 import shlex
 from contextlib import suppress
+from pathlib import Path
 from urllib.parse import urlencode
 
 from selenium.common.exceptions import StaleElementReferenceException
@@ -20,9 +22,11 @@ return [...scope.querySelectorAll(selector)].find(
 
 
 class Console:
-    def __init__(self, driver, url):
+    def __init__(self, driver, url, directory):
         self.driver = driver
         self.url = url
+        self.downloads = directory / "downloads"
+        self.screenshots = Path(os.environ.get("DWS_SCREENSHOTS") or directory)
 
     def script(self, code, *arguments):
         return self.driver.execute_script(code, *arguments)
@@ -130,6 +134,19 @@ class Console:
         if words[0] == "dws":
             command.make_parser(command.context_class(command)).parse_args(arguments)
         return words
+
+    def downloaded(self, name):
+        """Wait until the browser has saved a file that is not empty, and return its path."""
+        path = self.downloads / name
+        eventually(lambda: path.exists() and path.stat().st_size, f"{name} is downloaded")
+        return path
+
+    def photograph(self, name):
+        """Check that the page fits a phone and a desktop, and save a screenshot of each."""
+        for width in (390, 1280):
+            self.window(width)
+            assert self.script("return document.documentElement.scrollWidth") <= width, name
+            assert self.driver.save_screenshot(str(self.screenshots / f"{name}-{width}.png"))
 
     def errors(self):
         """Return the browser's errors since the last call, except for responses with an error status."""

@@ -63,3 +63,14 @@ class Api:
 def deploy_body(files):
     listed = [{"path": path, "size": len(content)} for path, content in files.items()]
     return json.dumps({"files": listed}).encode() + b"\n" + b"".join(files.values())
+
+
+def tree(directory, files):
+    for name, content in files.items():
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_bytes(content)
+    return directory
+
+
+def stored(client, prefix):
+    return {it.name.removeprefix(prefix): client.get(it.name) for it in client.list(prefix)}

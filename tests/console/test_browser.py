@@ -6,7 +6,7 @@ Screenshots of every page, wide and narrow, light and dark, stay in DWS_SCREENSH
 import math
 import os
 import time
-from itertools import count, product
+from itertools import product
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -16,78 +16,14 @@ from selenium.webdriver.common.keys import Keys
 import dws
 from dws.protocol.limits import GIB, MIB
 from dws.tenancy.orders import Order
-from tests.chromium import start
-from tests.console.browser import Console
-from tests.console.cluster import NASTY, Api, ConsoleCluster, deploy_body, fetch
+from tests.console.cluster import NASTY, Api, deploy_body, fetch, stored, tree
 from tests.http.real_cluster import SITE, eventually
 
 pytestmark = pytest.mark.slow
 
-MARKUP = "<script>alert(1)</script><b>\"bold\"</b>"
+MARKUP = '<script>alert(1)</script><b>"bold"</b>'
 SVG = b"""<svg xmlns="http://www.w3.org/2000/svg" width="40" height="40" onload="sessionStorage.ran = 1">
 <script>sessionStorage.ran = 1</script><rect width="40" height="40"/></svg>"""
-_numbers = count(1)
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
-    with ConsoleCluster(tmp_path_factory.mktemp("console") / "data", "--keys") as running:
-        with running.client() as client:
-            running.admin = client.create_access_key("admin", admin=True)
-            client.create_bucket("rival")
-            client.put({"/rival/plans.txt": b"secret plans"})
-            client.add_domain("rival.test", to="/rival")
-        yield running
-
-
-@pytest.fixture(scope="module")
-def driver(tmp_path_factory):
-    chromium = start(tmp_path_factory.mktemp("profile"), {"browser": "ALL"})
-    yield chromium
-    chromium.quit()
-
-
-@pytest.fixture
-def client(cluster):
-    with cluster.client() as connected:
-        yield connected
-
-
-@pytest.fixture
-def bucket(client):
-    return f"/{client.create_bucket(f'shop-{next(_numbers)}').name}/"
-
-
-@pytest.fixture
-def customer(client, bucket):
-    return client.create_access_key(bucket[1:-1], write=[bucket], deploy=[bucket])
-
-
-@pytest.fixture
-def console(driver, cluster, tmp_path):
-    page = Console(driver, cluster.console)
-    page.window(1280)
-    page.devtools("Browser.setDownloadBehavior", behavior="allow", downloadPath=str(tmp_path / "downloads"))
-    yield page
-    assert page.errors() == []
-    assert not page.script("return document.querySelector('main script, main b:not(.legend b), img[src=x]')")
-
-
-@pytest.fixture(params=["admin", "customer"])
-def signed_in(request, console, cluster, customer):
-    console.sign_in(cluster.admin if request.param == "admin" else customer)
-    return console
-
-
-def tree(directory, files):
-    for name, content in files.items():
-        (directory / name).parent.mkdir(parents=True, exist_ok=True)
-        (directory / name).write_bytes(content)
-    return directory
-
-
-def stored(client, prefix):
-    return {it.name.removeprefix(prefix): client.get(it.name) for it in client.list(prefix)}
 
 
 def test_signing_in_and_out(console, customer):
