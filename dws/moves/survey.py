@@ -36,7 +36,8 @@ async def plan_move(
             on_file(record.name, move.new_name(record.name))
         targets = await client.stat(move.new_name(it.name) for it in records)
         for record, target in zip(records, targets, strict=True):
-            plan.add(MovedFile(record, rules.target_condition(move, record, target and target.record)))
+            condition = rules.target_condition(move, record, target.record if target else None)
+            plan.add(MovedFile(record, condition))
         if max_files is not None and plan.count > max_files:
             raise OverBound(f"{move.source} has more than {max_files:,} files; move its folders one by one")
     if not plan.count:
