@@ -36,14 +36,15 @@ SHELLS = (
     "patterns.zeromq", "patterns.easy", "patterns.demos", "patterns.bench",
     "dws.stores", "dws.settings", "dws.auth", "dws.runtime", "dws.sdk", "dws.httpd", "dws.nodes",
     "dws.deploy", "dws.supervisor", "dws.https", "dws.http", "dws.apps", "dws.s3", "dws.console",
-    "dws.filesystem", "dws.backup", "dws.gateway", "dws.combined", "dws.host", "dws.cli", "dws.moves",
+    "dws.filesystem", "dws.backup", "dws.gateway", "dws.combined", "dws.host", "dws.cli",
+    "dws.removal", "dws.moves",
 )  # fmt: skip
 #: What lies in a shell's room and is pure: what the machines know of disks, and the machine of the job queue.
 PURE_IN_SHELLS = (
     "dws.stores", "dws.stores.interface", "dws.stores.shared_log", "dws.https.issuance",
     "dws.https.problems", "dws.https.renewal", "dws.stores.catalog.rebuild_state",
     "dws.console.services.traffic", "dws.host.roster", "dws.host.report",
-    "dws.host.coordinator.recovery", "dws.moves.rules",
+    "dws.host.coordinator.recovery", "dws.removal.plan", "dws.moves.rules",
     "dws.host.coordinator.steps", "dws.host.coordinator.plan", "dws.host.coordinator.votes",
     "dws.host.coordinator.removal", "dws.host.etcd.member", "dws.host.etcd.upkeep_policy",
     "dws.host.joining.admission", "dws.host.joining.first_address", "dws.host.joining.invitation",
@@ -56,7 +57,8 @@ PURE_IN_SHELLS = (
 ROOMS = (
     ("stores", "tenancy"), ("access",), ("client", "balancer", "webserver", "diagnostics", "auth", "runtime"),
     ("recording", "settings", "sdk", "httpd"), ("sim", "nodes", "deploy", "supervisor", "https", "moves"),
-    ("gateway", "apps", "host"), ("http", "s3", "backup"), ("console", "filesystem"), ("combined",), ("cli",),
+    ("gateway", "apps", "host", "removal"),
+    ("http", "s3", "backup"), ("console", "filesystem"), ("combined",), ("cli",),
 )  # fmt: skip
 FLOORS = {f"dws.{room}": floor for floor, rooms in enumerate(ROOMS, 1) for room in rooms}
 

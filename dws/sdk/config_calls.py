@@ -17,7 +17,7 @@ from dws.access.visibility import published_at, visibility
 from dws.client.download import ReadPages
 from dws.errors import BadName, BadRequest, ConfigError, Conflict, ErrorReason, NotConfigured, Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES
-from dws.protocol.messages import ABSENT, Versions, View
+from dws.protocol.messages import ABSENT, ANY, Versions, View
 from dws.protocol.names import (
     AUDIT_PREFIX,
     CONFIG_PREFIX,
@@ -41,6 +41,7 @@ from dws.tenancy.config import ClusterConfig, quota_of, top_folder
 from dws.tenancy.history import NO_HISTORY, HistoryPolicy, can_have_history, folder_of, history_of
 from dws.tenancy.lifecycle import applies_selective_rules, selective_rules_refusal
 from dws.tenancy.records import ROOT, AccessKey, Bucket, Domain, LifecycleRule, LockSettings, Setting
+from dws.tenancy.redirects import redirects_of
 
 _QUOTA_MAX_BYTES: Final = (1 << 63) - 1
 _HSTS_MAX_S: Final = 10 * 365 * 86_400
@@ -57,6 +58,7 @@ class BucketInfo(Struct, frozen=True):
         kept_bytes: The size of the replaced and removed versions that it keeps.
         published_at: The domains on which anyone can read at least a part of it, even if it is private.
         inherited_bytes: The history that a removed bucket of its name left. No other field includes it.
+        redirects: The domains that redirect to it, directly or through others.
     """
 
     name: str
@@ -72,6 +74,7 @@ class BucketInfo(Struct, frozen=True):
     published_at: tuple[str, ...] = ()
     inherited_bytes: int = 0
     inherited_versions: int = 0
+    redirects: tuple[Domain, ...] = ()
 
 
 class Credentials(Struct, frozen=True):
@@ -245,7 +248,7 @@ class ConfigCalls(ClientCalls):
         name, size_bytes = info.name, info.size_bytes - info.kept_bytes
         if size_bytes or await self._has_pages(name):
             held = f"{info.pages:,} pages and {size_bytes:,} bytes, counting any unfinished uploads"
-            advice = "`dws rm -r --releases` removes pages and releases"
+            advice = f"`dws bucket rm -r {name}` removes it with its files, domains and keys"
             if not info.pages and size_bytes:
                 folders = (f"{it}{name}/" for it in (MULTIPART_UPLOADS, MULTIPART_PARTS))
                 advice = f"`dws rm -r {shlex.join(folders)}` aborts its unfinished uploads"
@@ -255,9 +258,8 @@ class ConfigCalls(ClientCalls):
             advice = f"delete them with an S3 client, or with `dws history /{name}/ --purge`"
             raise Refused(f"the bucket {name!r} is not empty: it has S3 versions or delete markers; {advice}")
         if info.domains:
-            raise Refused(
-                f"the bucket {name!r} still has the domain {info.domains[0].host}; remove that first"
-            )
+            advice = f"remove that first, or run `dws bucket rm -r {name}`"
+            raise Refused(f"the bucket {name!r} still has the domain {info.domains[0].host}; {advice}")
 
     async def buckets(self) -> list[BucketInfo]:
         """Return every bucket and every other top-level folder by name, and `/` if it has settings.
@@ -318,6 +320,9 @@ class ConfigCalls(ClientCalls):
             raise Refused(OLD_BALANCER, reason=ErrorReason.OLD_NODE) from None
         config = ClusterConfig(await self._records(records.DOMAINS), await self.private_prefixes())
         config.buckets, folders = settings, [ROOT if name == ROOT else f"/{name}/" for name in names]
+        redirects: dict[str, list[Domain]] = {}
+        for redirect in redirects_of(config):
+            redirects.setdefault(top_folder(redirect.folder) or ROOT, []).append(redirect.domain)
         return [
             BucketInfo(
                 name, visibility(config, folder).is_open, quota_of(settings, name),
@@ -325,7 +330,7 @@ class ConfigCalls(ClientCalls):
                 config.domains_by_folder.get(top_folder(folder), []), settings.get(name),
                 history_of(settings, name), used.kept_bytes - used.inherited_bytes,
                 used.kept_versions - used.inherited_versions, tuple(published_at(config, folder)),
-                used.inherited_bytes, used.inherited_versions,
+                used.inherited_bytes, used.inherited_versions, tuple(redirects.get(name, ())),
             )
             for name, folder, used in zip(names, folders, usage, strict=True)
         ]  # fmt: skip
@@ -479,11 +484,18 @@ class ConfigCalls(ClientCalls):
         await self._change(domain, version, by, "domain set", domain.host, f"HSTS {hsts_s} s")
         return domain
 
-    async def remove_domain(self, host: str, *, by: str = "") -> Domain:
-        """Stop serving a domain, and return it. Raises NotFound."""
+    async def remove_domain(self, host: str, *, by: str = "", with_certificate: bool = False) -> Domain:
+        """Stop serving a domain, and return it. Raises NotFound.
+
+        `with_certificate` deletes its certificate in the same write, so that no gateway orders another.
+        """
         domain, version = await self._existing_domain(host)
-        removed = replace(domain, removed_at=time.time())
-        await self._change(removed, version, by, "domain rm", domain.host, domain.target)
+        entry = AuditEntry(time.time(), by, "domain rm", domain.host, domain.target)
+        changes: list[tuple[Setting, int]] = [(replace(domain, removed_at=entry.at), version)]
+        if with_certificate:
+            changes.append((records.HostCertificate(domain.host, removed_at=entry.at), ANY))
+            entry = replace(entry, detail=f"{entry.detail}, with its certificate")
+        await self._change_all(changes, entry)
         return domain
 
     async def _existing_domain(self, host: str) -> tuple[Domain, int]:

@@ -24,9 +24,10 @@ from dws.protocol.names import (
 from dws.protocol.namespace import OBJECTS, RELEASES
 from dws.protocol.releases import Release, SiteState, read_state, state_name
 from dws.sdk.calls import ClientCalls
-from dws.sdk.config_calls import ConfigCalls
 from dws.sdk.paging import pages_of
-from dws.tenancy.config import top_folder
+from dws.tenancy.config import ClusterConfig, top_folder
+from dws.tenancy.records import DOMAINS
+from dws.tenancy.redirects import redirects_of
 
 #: The most listing requests in one search.
 _LISTINGS_MAX: Final = 20
@@ -42,6 +43,7 @@ class SiteInfo(Struct, frozen=True):
         size_bytes: The size of the active release's files, or else of the pages below the prefix. None if
             that is unknown.
         requests: The HTTP requests for its pages since the web servers started, with their `sent_bytes`.
+        redirects: The host names that redirect to its domains, directly or through others.
     """
 
     prefix: str
@@ -50,6 +52,7 @@ class SiteInfo(Struct, frozen=True):
     size_bytes: int | None
     requests: int
     sent_bytes: int
+    redirects: list[str] = []
 
 
 class SiteListing(Struct, frozen=True):
@@ -65,7 +68,11 @@ class SiteCalls(ClientCalls):
         prefix = f"{checked_site(prefix)}/"
         warnings: list[str] = []
         hosts: dict[str, list[str]] = {}
-        for domain in await self._sibling(ConfigCalls).domains():
+        redirects: dict[str, list[str]] = {}
+        config = ClusterConfig(await self._records(DOMAINS))
+        for redirect in redirects_of(config):
+            redirects.setdefault(redirect.serving.prefix, []).append(redirect.domain.host)
+        for domain in config.domains.values():
             if domain.prefix.startswith(prefix):
                 hosts.setdefault(domain.prefix, []).append(domain.host)
         requests, sent_bytes = await self._traffic(warnings)
@@ -90,7 +97,7 @@ class SiteCalls(ClientCalls):
             sites.append(
                 SiteInfo(
                     site, hosts.get(site, []), active.number if active else None, size_bytes, requests[site],
-                    sent_bytes[site],
+                    sent_bytes[site], redirects.get(site, []),
                 )
             )  # fmt: skip
         return SiteListing(sites, warnings)

@@ -82,6 +82,8 @@ FOR_CUSTOMER_B = {
     "GET site": SITE, "PATCH site": SITE | {"release": 1}, "GET site-changes": SITE | {"release": 1},
     "GET site-traffic": SITE, "POST deploys": SITE, "DELETE previews": SITE | {"release": 1},
     "POST domains": SITE | {"host": "evil.test"}, "DELETE domains": {"host": "bbb.test"},
+    "GET bucket-removal": {"name": "bbb"}, "DELETE buckets": {"name": "bbb", "plan": ""},
+    "GET site-removal": SITE, "DELETE site": SITE | {"plan": ""},
     "POST certificate-retries": {"host": "bbb.test"},
     "GET keys": {}, "POST keys": {"name": "evil", "admin": True}, "DELETE keys": {"name": "boss"},
     "GET audit": {}, "GET backup": {}, "GET doctor": {}, "GET events": {},

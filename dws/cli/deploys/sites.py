@@ -33,11 +33,12 @@ def sites(session: Session, /, prefix: str) -> None:
 def _site_json(site: SiteInfo) -> dict[str, object]:
     return {
         "site": site.prefix, "domains": site.domains, "release": site.release, "bytes": site.size_bytes,
-        "requests": site.requests, "sent_bytes": site.sent_bytes,
+        "requests": site.requests, "sent_bytes": site.sent_bytes, "redirects": site.redirects,
     }  # fmt: skip
 
 
 def _row(site: SiteInfo) -> list[str]:
     size = "?" if site.size_bytes is None else output.bytes_text(site.size_bytes)
     traffic = f"{site.requests:,}", output.bytes_text(site.sent_bytes)
-    return [site.prefix, str(site.release or "-"), size, *traffic, ", ".join(site.domains) or "-"]
+    hosts = [*site.domains, *(f"{host} (redirect)" for host in site.redirects)]
+    return [site.prefix, str(site.release or "-"), size, *traffic, ", ".join(hosts) or "-"]

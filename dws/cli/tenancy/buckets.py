@@ -8,7 +8,7 @@ from msgspec.structs import asdict, replace
 from dws.access.policy import is_owner
 from dws.access.principal import Action, FrontEnd, Principal
 from dws.cli import exits, output, prompts
-from dws.cli.session import Session, client_command, client_options, pass_session
+from dws.cli.session import Session, client_command
 from dws.cli.tenancy import bucket_retention
 from dws.cli.tenancy.bucket_retention import RetentionFlags, settings_of
 from dws.diagnostics.doctor_space import purge_command
@@ -220,30 +220,56 @@ def show(session: Session, /, name: str) -> None:
         *(("tag", f"{key}={value}") for key, value in settings_of(info).tags),
         ("readable by", _readers_text(info, keys)),
         *(("domain", f"{domain.host} serves {domain.prefix}") for domain in info.domains),
+        *(("domain", f"{domain.host} redirects to {domain.redirect_to}") for domain in info.redirects),
         *(("access key", f"{key.name}: {key.grants_text}") for key in holders),
     ]
     for label, text in lines:
         output.data(f"{label:<12} {output.printable(text)}")
 
 
-@bucket.command(epilog="\b\nExamples:\n  dws rm -r --releases /shop/ && dws bucket rm shop\n")
+@bucket.command(
+    epilog="""\b
+Examples:
+  dws bucket rm media                remove an empty bucket
+  dws bucket rm -r shop              remove a customer, after confirmation
+  dws bucket rm -r shop --dry-run    only show what would go
+"""
+)
 @click.argument("name")
-@client_options
-@pass_session
-def rm(session: Session, /, name: str) -> None:
-    """Remove a bucket that is empty and has no domains.
+@click.option(
+    "-r", "--recursive", is_flag=True,
+    help="Also remove its files, releases, domains and redirecting domains, and revoke its keys.",
+)  # fmt: skip
+@prompts.dry_run_option
+@prompts.yes_option
+@client_command
+def rm(session: Session, /, name: str, recursive: bool, dry_run: bool, yes: bool) -> int:
+    """Remove an empty bucket, or with -r a customer's bucket with everything that belongs to it.
 
-    Its access keys and tokens lose their access, and a later bucket of the same name does not get its
-    history. `dws bucket reopen` brings it back.
+    With -r, it shows what will go and asks first. If it is interrupted, run it again. A key that also has
+    other grants is not revoked.
+
+    The bucket's access keys and tokens lose their access, and a later bucket of the same name does not get
+    its history. `dws bucket reopen` brings the bucket back.
     """
+    if recursive:
+        # Imported late, so that `--help` does not load the client.
+        from dws.cli.tenancy.bucket_removal import remove_with_contents
+
+        return remove_with_contents(session, name, yes=yes, dry_run=dry_run)
+    if dry_run:
+        raise click.UsageError("--dry-run requires -r")
     with session.client() as client:
         removed = client.remove_bucket(name)
+        if session.json:
+            output.emit_json({"name": removed.name})
         output.say(f"removed the bucket {output.printable(removed.name)}")
         if removed.kept_versions:
             kept = output.bytes_text(removed.kept_bytes)
             output.say(f"its history still keeps {kept}, which `{purge_command(removed.name)}` deletes")
         if holders := _keys_granted(client, settings_of(removed)):
             output.say(f"these access keys no longer have access there: {holders}")
+    return exits.OK
 
 
 @bucket.command(epilog="\b\nExamples:\n  dws bucket reopen shop && dws undo /shop/ --to 1h\n")
@@ -348,6 +374,8 @@ def _readers_text(info: "BucketInfo", keys: "list[AccessKey]") -> str:
     if info.public:
         return "; ".join(["anyone", *_listing_texts(info)])
     hosts, names = ", ".join(info.published_at), ", ".join(_reading_keys(info, keys))
+    if hosts and info.redirects:
+        hosts += "".join(f", {domain.host} (redirect)" for domain in info.redirects)
     parts = [f"anyone in /{info.name}/{prefix}*" for prefix in settings_of(info).public_prefixes]
     parts += [f"anyone, published at {hosts}"] * bool(hosts) + [f"keys {names}"] * bool(names)
     return "; ".join(parts + _listing_texts(info)) or "nobody yet"
@@ -365,6 +393,7 @@ def _document(info: "BucketInfo", keys: "list[AccessKey]") -> dict[str, object]:
         "size_bytes": info.size_bytes,
         "objects": info.pages,
         "domains": [domain.host for domain in info.domains],
+        "redirects": [domain.host for domain in info.redirects],
         "published_at": info.published_at,
         "readers": _reading_keys(info, keys),
         "created_at": info.settings.created_at if info.settings else None,

@@ -8,6 +8,7 @@ from msgspec import Meta
 from dws.access.principal import Action
 from dws.access.visibility import is_listable, published_at, visibility
 from dws.console.api.call import Call, Document
+from dws.console.api.removals import may_delete
 from dws.console.requests.parameters import Parameters
 from dws.errors import NotConfigured
 from dws.sdk.config_calls import BucketInfo
@@ -89,10 +90,13 @@ async def _granted_document(call: Call, folder: str) -> Document:
 
 def _bucket_document(call: Call, info: BucketInfo) -> Document:
     settings = info.settings
+    is_in_use = bool(info.pages or not settings or not settings.removed_at)
     return folder_document(call, f"/{info.name}/") | {
         "name": info.name, "size_bytes": info.size_bytes, "kept_bytes": info.kept_bytes, "files": info.pages,
         "quota_bytes": info.quota_bytes or None, "domains": [domain.host for domain in info.domains],
         "is_removed": bool(settings and settings.removed_at),
+        "redirects": [domain.host for domain in info.redirects],
+        "may_delete": is_in_use and may_delete(call.caller, f"/{info.name}/", is_bucket=True),
     }  # fmt: skip
 
 

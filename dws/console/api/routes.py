@@ -2,14 +2,20 @@
 
 from typing import Final
 
-from dws.console.api import access, buckets, cluster, deploys, files, history, moves, sites
+from dws.console.api import access, buckets, cluster, deploys, files, history, moves, removals, sites
 from dws.console.api.call import Handler
 from dws.httpd.headers import HttpError
 
 #: A path that ends with a slash is followed by a file's name.
 ROUTES: Final[dict[str, dict[str, Handler]]] = {
     "/api/session": {"GET": access.session},
-    "/api/buckets": {"GET": buckets.list_buckets, "POST": buckets.create_bucket, "PATCH": buckets.set_bucket},
+    "/api/buckets": {
+        "GET": buckets.list_buckets,
+        "POST": buckets.create_bucket,
+        "PATCH": buckets.set_bucket,
+        "DELETE": removals.remove_bucket,
+    },
+    "/api/bucket-removal": {"GET": removals.preview_bucket},
     "/api/folder": {"GET": files.list_folder, "DELETE": files.remove_folder},
     "/api/folder-size": {"GET": files.folder_size},
     f"{files.FILES}/": {"GET": files.describe_file, "PUT": files.write_file, "DELETE": files.write_file},
@@ -19,7 +25,12 @@ ROUTES: Final[dict[str, dict[str, Handler]]] = {
     "/api/deleted": {"GET": history.list_deleted},
     "/api/undo": {"GET": history.preview_undo, "POST": history.undo},
     "/api/sites": {"GET": sites.list_sites},
-    "/api/site": {"GET": sites.describe_site, "PATCH": sites.activate_release},
+    "/api/site": {
+        "GET": sites.describe_site,
+        "PATCH": sites.activate_release,
+        "DELETE": removals.remove_site,
+    },
+    "/api/site-removal": {"GET": removals.preview_site},
     "/api/site-changes": {"GET": sites.list_changes},
     "/api/site-traffic": {"GET": sites.traffic},
     "/api/deploys": {"POST": deploys.deploy},

@@ -7,6 +7,7 @@ from urllib.parse import quote, urlsplit
 from dws.access.principal import Action
 from dws.access.visibility import visibility
 from dws.console.api.call import Call, Document
+from dws.console.api.removals import may_delete
 from dws.console.requests.parameters import Parameters
 from dws.console.services.traffic import INTERVAL_S
 from dws.deploy.domains import url_on_domain
@@ -14,12 +15,14 @@ from dws.deploy.site import Activation, ReleaseInfo, Site
 from dws.protocol.names import SITE_DEPTH_MAX
 from dws.protocol.releases import PREVIEW
 from dws.sdk.site_calls import SiteInfo
-from dws.tenancy.certificates import CertificateInfo
+from dws.tenancy.certificates import CertificateInfo, CertificateState
 from dws.tenancy.config import DEFAULTS, top_folder
 from dws.tenancy.records import Domain
+from dws.tenancy.redirects import redirects_of
 from dws.tenancy.validation import checked_host, unicode_host
 
 _LISTED_CHANGES: Final = 500
+_PROBLEMS: Final = (CertificateState.FAILED, CertificateState.EXPIRING, CertificateState.EXPIRED)
 
 
 class SiteName(Parameters):
@@ -50,10 +53,17 @@ async def list_sites(call: Call) -> Document:
         found += listing.sites
         # Other warnings name servers, or sites outside the folder.
         warnings += (it for it in listing.warnings if caller.may(Action.ADMINISTER) or it.startswith(folder))
+    problems = {
+        it.host: {"host": unicode_host(it.host), "state": it.state, "reason": it.reason}
+        for it in await call.client.certificates()
+        if it.state in _PROBLEMS
+    }
     sites = [
         {
             "site": it.prefix, "domains": list(map(unicode_host, it.domains)), "release": it.release,
             "size_bytes": it.size_bytes, "requests": it.requests, "sent_bytes": it.sent_bytes,
+            "redirects": list(map(unicode_host, it.redirects)),
+            "certificate_problems": [problems[at] for at in it.domains + it.redirects if at in problems],
         }
         for it in found
     ]  # fmt: skip
@@ -64,14 +74,20 @@ async def describe_site(call: Call) -> Document:
     prefix = call.caller.checked_site(call.query(SiteName).site)
     (releases, domains), _ = await call.on_site(prefix, lambda site: (site.releases(), site.domains()))
     certificates = {it.host: it for it in await call.client.certificates()} if domains else {}
+    redirects = [
+        it.domain for it in redirects_of(call.caller.config)
+        if it.serving in domains and (it.folder.startswith(prefix) or prefix.startswith(it.folder))
+    ]  # fmt: skip
     may_deploy = call.caller.may(Action.DEPLOY, prefix)
     return {
         "site": prefix,
         "may_deploy": may_deploy,
+        "may_delete": may_delete(call.caller, prefix, is_bucket=False),
         "is_reachable": bool(domains) or visibility(call.caller.config, prefix).is_open,
         "leave_preview_url": site_url(call, domains, f"{quote(prefix[:-1])}{PREVIEW}off"),
         "url": site_url(call, domains, quote(prefix)),
         "domains": [_domain_document(call, it, prefix, certificates.get(it.host)) for it in domains],
+        "redirects": [_domain_document(call, it, "/", certificates.get(it.host)) for it in redirects],
         "releases": [release_document(call, it, domains, may_deploy) for it in reversed(releases)],
     }
 
@@ -159,6 +175,7 @@ def _domain_document(call: Call, domain: Domain, site: str, info: CertificateInf
     return {
         "host": unicode_host(domain.host),
         "prefix": domain.prefix,
+        "redirect_to": domain.redirect_to or None,
         "url": url,
         "certificate": certificate,
     }

@@ -7,6 +7,7 @@ import {BUTTONS, NUMBER, loader, table} from "../lists.js";
 import {actions, button, card, command, el, heading, link, pill, sub} from "../ui.js";
 import {historyText} from "../wording.js";
 import {bucketSettingsDialog, newBucketDialog} from "./bucket_settings.js";
+import {deleteBucketButton} from "./removal.js";
 
 export const NO_FOLDERS = "Your key may not read any files. It can only deploy sites.";
 export const folderLabel = folder => folder.name ?? (folder.path === "/" ? "Top level" : folder.path);
@@ -26,10 +27,12 @@ function row(bucket, session) {
   const name = link(folderLabel(bucket), "files", {path: bucket.path});
   if (bucket.path === "/") return [[name, sub("Files outside the buckets")], "", "", visibility(bucket), historyText(bucket), ""];
   const isCounted = bucket.name !== undefined;
-  const settings = session.is_admin && actions(button("Settings", () => bucketSettingsDialog(bucket), "quiet", `of ${bucket.name}`));
+  const buttons = actions(
+    session.is_admin && button("Settings", () => bucketSettingsDialog(bucket), "quiet", `of ${bucket.name}`), deleteBucketButton(bucket));
+  const hosts = isCounted ? [...bucket.domains, ...bucket.redirects.map(host => `${host} (redirect)`)] : [];
   return [
-    [name, sub(bucket.is_removed ? "Removed; its history remains" : bucket.domains?.join(", "))],
-    isCounted && usage(bucket), isCounted && count(bucket.files), visibility(bucket), historyText(bucket), settings,
+    [name, sub(bucket.is_removed ? "Removed; its history remains" : hosts.join(", "))],
+    isCounted && usage(bucket), isCounted && count(bucket.files), visibility(bucket), historyText(bucket), buttons,
   ];
 }
 

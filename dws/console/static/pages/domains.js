@@ -8,19 +8,19 @@ import {refresh} from "../routing.js";
 import {actions, button, card, command, el, field, input, note, notify, pill, siteLink, sub, text} from "../ui.js";
 import {date} from "../wording.js";
 
-const TONES = {valid: "good", pending: "warn", expiring: "warn", failed: "bad", expired: "bad"};
+export const TONES = {valid: "good", pending: "warn", expiring: "warn", failed: "bad", expired: "bad"};
 
 export function domainsCard(session, site) {
-  const row = ({host, url, prefix, certificate}) => [
-    url ? siteLink(host, url) : text(host),
+  const row = ({host, url, prefix, redirect_to: target, certificate}) => [
+    [url ? siteLink(host, url) : text(host), sub(target && `redirects to ${target}`)],
     pill(certificate?.state ?? "none", TONES[certificate?.state]),
     certificate && [certificate.expires_at && `valid until ${date(certificate.expires_at)}`, sub(certificate.reason), sub(certificate.remedy)],
     session.is_admin && actions(
       certificate?.retry_at && button("Retry", () => retry(host), "quiet", host),
-      button("Remove", () => removeDialog(host, prefix), "quiet red", host)),
+      button("Remove", () => removeDialog(host, target ?? prefix), "quiet red", host)),
   ];
   return card("Domains", session.is_admin && button("Add domain", () => addDialog(site.site)),
-    table(["Domain", "Certificate", "Details", BUTTONS], site.domains.map(row), "This site has no domain."),
+    table(["Domain", "Certificate", "Details", BUTTONS], [...site.domains, ...site.redirects].map(row), "This site has no domain."),
     command(dws("cert", "ls")));
 }
 
@@ -44,10 +44,10 @@ function addDialog(site) {
   });
 }
 
-function removeDialog(host, prefix) {
+function removeDialog(host, target) {
   const line = () => dws("domain", "rm", host);
   openDialog(`Remove ${host}?`, {
-    body: el("p", {class: "text"}, `Visitors will no longer reach ${prefix} on this domain. No files are deleted, and you can add it again.`),
+    body: el("p", {class: "text"}, `Visitors will no longer reach ${target} on this domain. No files are deleted, and you can add it again.`),
     line, submit: "Remove", isDestructive: true,
     run: async () => {
       await remove("domains", {host});

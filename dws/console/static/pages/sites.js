@@ -4,13 +4,20 @@ import {get} from "../api.js";
 import {dws} from "../commands.js";
 import {bytes, count} from "../dashboard/format.js";
 import {NUMBER, loader, table} from "../lists.js";
-import {card, command, heading, link, text, warnings} from "../ui.js";
+import {card, command, el, heading, link, pill, sub, text, warnings} from "../ui.js";
 import {deployZone} from "./deploy.js";
+import {TONES} from "./domains.js";
 
 const COLUMNS = ["Site", "Domains", ["Release", NUMBER], ["Size", NUMBER], ["Requests", NUMBER], ["Sent", NUMBER]];
 
+const problem = ({host, state, reason}) => el("div", {}, pill(`certificate ${state}`, TONES[state]), sub(`${host}: ${reason}`));
+
+const domains = site => [
+  text(site.domains.join(", ") || "–"), sub(site.redirects.map(host => `${host} (redirect)`).join(", ")), site.certificate_problems.map(problem),
+];
+
 const row = each => [
-  link(each.site, "sites", {site: each.site}), text(each.domains.join(", ") || "–"), String(each.release ?? "–"),
+  link(each.site, "sites", {site: each.site}), domains(each), String(each.release ?? "–"),
   bytes(each.size_bytes), count(each.requests), bytes(each.sent_bytes),
 ];
 

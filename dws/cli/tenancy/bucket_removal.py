@@ -1,0 +1,64 @@
+"""`dws bucket rm --recursive`, which shows everything that belongs to a bucket, asks, and removes it."""
+
+from collections.abc import Iterator
+from math import inf
+
+from dws.cli import exits, output, prompts
+from dws.cli.progress import ProgressBar
+from dws.cli.session import Session
+from dws.diagnostics.doctor_space import purge_command
+from dws.removal.executor import carry_out
+from dws.removal.plan import RemovalPlan, Target
+from dws.removal.survey import survey
+from dws.sdk.client import calls_of
+from dws.sdk.transport.thread_runner import complete
+
+
+def remove_with_contents(session: Session, name: str, *, yes: bool, dry_run: bool) -> int:
+    """Return the command's exit code."""
+    target, asks = Target.of_bucket(name), not (yes or dry_run)
+    if asks:
+        prompts.require_terminal("bucket rm -r")
+    with session.client() as client:
+        calls = calls_of(client)
+        with ProgressBar("find the pages"):
+            plan = complete(survey(calls, target))
+        prompts.preview(session, _plan_lines(plan), asks=asks)
+        if asks and not prompts.confirm(f"remove the bucket {target.bucket} with all of this?"):
+            return exits.FAILED
+        if not dry_run:
+            with ProgressBar("remove", plan.contents.pages) as bar:
+                confirmed, plan = plan.fingerprint, complete(survey(calls, target)) if asks else plan
+                complete(carry_out(calls, plan, confirmed, on_removed=bar.advance))
+    if session.json:
+        output.emit_json({"name": target.bucket, "dry_run": dry_run} | plan.document)
+    outcome = f"removed the bucket {target.bucket}; its folder stays private"
+    output.say("nothing was changed" if dry_run else output.printable(outcome))
+    return exits.OK
+
+
+def _plan_lines(plan: RemovalPlan) -> Iterator[str]:
+    contents, name = plan.contents, plan.target.bucket
+    counts = {
+        "file": contents.files, "release": contents.releases, "preview": contents.previews,
+        "earlier S3 version": contents.versions, "unfinished upload": contents.uploads,
+    }  # fmt: skip
+    stored = ", ".join(output.counted(count, noun) for noun, count in counts.items() if count) or "no files"
+    rows = {
+        "revoke key": plan.keys,
+        "remove domain": plan.domains,
+        "remove redirect": plan.redirects,
+        "remove certificate": plan.certificates,
+        "remove site": contents.sites,
+        "release app prefix": contents.apps,
+        "remove bucket": [f"{name} ({output.bytes_text(contents.size_bytes)}): {stored}"],
+        "keep key": [f"{key}, which loses only this bucket" for key in plan.shared_keys],
+        "keep certificate": [f"{host}, which may cover other names" for host in plan.kept_certificates],
+    }
+    if plan.history_s:
+        period = "forever" if plan.history_s == inf else f"for {output.duration_text(plan.history_s)}"
+        rows["keep history"] = [f"{period.removesuffix(' 0 h')}, unless you run `{purge_command(name)}`"]
+    else:
+        rows["no history"] = ["the files cannot be brought back"]
+    for label, texts in rows.items():
+        yield from (f"{label:<19} {text}" for text in texts)

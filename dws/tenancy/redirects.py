@@ -1,0 +1,39 @@
+"""Follows redirecting domains to the sites at which their visitors arrive."""
+
+from posixpath import normpath
+from typing import Final, NamedTuple
+from urllib.parse import unquote, urlsplit
+
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.records import Domain
+
+#: Browsers give up after this many redirects.
+_HOPS_MAX: Final = 20
+
+
+class Redirect(NamedTuple):
+    """A domain that leads, after `hops` redirects, to the domain `serving`, which then shows `folder`."""
+
+    domain: Domain
+    serving: Domain
+    folder: str
+    hops: int
+
+
+def redirects_of(config: ClusterConfig) -> list[Redirect]:
+    """Return the redirects that end in this cluster, the shortest chains first."""
+    found = (_followed(config, it) for it in config.domains.values() if it.redirect_to)
+    return sorted(filter(None, found), key=lambda it: (it.hops, it.domain.host))
+
+
+def _followed(config: ClusterConfig, start: Domain) -> Redirect | None:
+    target, path = start.redirect_to, ""
+    for hops in range(1, _HOPS_MAX + 1):
+        url = urlsplit(target)
+        if (domain := config.domain_of(url.hostname or "")) is None:
+            break
+        target, path = domain.redirect_to, unquote(url.path) + path
+        if domain.prefix:
+            folder = domain.prefix + normpath(f"/{path}").lstrip("/")
+            return Redirect(start, domain, f"{folder.rstrip('/')}/", hops)
+    return None
