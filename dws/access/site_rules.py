@@ -39,6 +39,7 @@ LINES_MAX: Final = 20_000
 LINE_MAX: Final = 8 * KIB
 #: Further errors are counted but not listed. Errors that affect a whole file are listed first.
 ERRORS_MAX: Final = 100
+_TRUNCATED: Final = "the rest is ignored"
 
 REDIRECTS: Final = frozenset({301, 302, 303, 307, 308})
 
@@ -179,6 +180,8 @@ class Rules:
         self.matches_queries = any(rule.parameters for rule in redirects)
         #: The host names that some rules are limited to.
         self.hosts = {rule.origin.partition("://")[2] for rule in redirects if rule.origin}
+        #: True if a file has more rules or lines than are read.
+        self.is_truncated = any(_TRUNCATED in error for error in errors)
         #: One message for each skipped line, with its file, line number and reason.
         self.errors = list(errors[:ERRORS_MAX])
         if len(errors) > ERRORS_MAX:
@@ -367,16 +370,17 @@ class _HeadersFile:
         unread: list[str] = []
         for where, line in _lines("_headers", data, unread, lines_left=LINES_MAX):
             if len(self.blocks) == RULES_MAX and _is_path(line):
-                unread.insert(0, f"{where}: too many paths; the rest is ignored")
+                unread.insert(0, f"{where}: too many paths; {_TRUNCATED}")
                 break
             try:
                 self._parse_line(where, line)
             except ValueError as error:
                 errors.append(f"{where}: {error}")
-        if unread and (len(data) > FILE_MAX_BYTES or any(map(_PASSWORD.search, _decode(data).splitlines()))):
+        text = decode_text(data)
+        if unread and (len(data) > FILE_MAX_BYTES or any(map(_PASSWORD.search, text.splitlines()))):
             reason = "a Basic-Auth rule may be in the unread part, so all pages are blocked"
             self._blocked = unread[0] = f"{unread[0]}; {reason}"
-        elif _WIDE_TEXT.search(_decode(data)):
+        elif _WIDE_TEXT.search(text):
             # This happens when PowerShell appends UTF-16 to a file, for example.
             self._blocked = "_headers: the file mixes text encodings, so all pages are blocked"
             unread.append(self._blocked)
@@ -467,13 +471,13 @@ def _lines(name: str, data: bytes, errors: list[str], lines_left: int) -> Iterat
     if len(data) > FILE_MAX_BYTES:
         errors.append(too_large(name, len(data)))
         return
-    text = _decode(data).replace("\r\n", "\n").replace("\r", "\n")
+    text = decode_text(data)
     for number, line in enumerate(text.split("\n"), 1):
         if not line.strip() or line.lstrip().startswith("#"):
             continue
         where = f"{name}, line {number}"
         if lines_left == 0:
-            errors.insert(0, f"{where}: too many lines; the rest is ignored")
+            errors.insert(0, f"{where}: too many lines; {_TRUNCATED}")
             return
         lines_left -= 1
         if len(line) > LINE_MAX:
@@ -482,8 +486,12 @@ def _lines(name: str, data: bytes, errors: list[str], lines_left: int) -> Iterat
             yield where, line
 
 
+def decode_text(data: bytes) -> str:
+    """Decode a text file as UTF-8, UTF-16 or Windows-1252, and normalize its line ends. Never raises."""
+    return _decode(data).replace("\r\n", "\n").replace("\r", "\n")
+
+
 def _decode(data: bytes) -> str:
-    """Decode a text file as UTF-8, UTF-16 or Windows-1252. Never raises."""
     if data.startswith((b"\xff\xfe", b"\xfe\xff")):
         return data.decode("utf-16", errors="replace")
     if b"\0" in data[:2]:  # UTF-16 without a byte order mark, starting with an ASCII character

@@ -115,16 +115,17 @@ class ReleaseBlobs:
                 del new[path]
         earlier = await self._parts(*published) - parts if new else ()
         changed = {path async for path, file in self._files(earlier) if new.get(path, file) != file}
-        rules = await self._header_rules(manifest) if changed else NO_RULES
+        rules = Rules.parse(headers=await self.rule_file(manifest, f"/{HEADERS}")) if changed else NO_RULES
         return sorted(
             it for it in changed if not overrides_lifetime(dict(rules.headers(it)), rules.removed(it))
         )
 
-    async def _header_rules(self, manifest: bytes) -> Rules:
-        files = await self._files_at(manifest, [f"/{HEADERS}"])
+    async def rule_file(self, manifest: bytes, path: str) -> bytes:
+        """Return the content of a release's rule file. It is empty if the file is absent or too large."""
+        files = await self._files_at(manifest, [path])
         if not files or files[0].size > FILE_MAX_BYTES:
-            return NO_RULES
-        return Rules.parse(headers=await self._client.get(self._name(files[0].digest)))
+            return b""
+        return await self._client.get(self._name(files[0].digest))
 
     async def _files_at(self, manifest: bytes, paths: list[str]) -> list[File]:
         [index] = [releases.read_manifest(data) async for data in self._read([manifest])]

@@ -14,6 +14,9 @@ from typing import Final, Protocol
 
 from blake3 import blake3
 
+from dws.access.site_rules import FILE_MAX_BYTES
+from dws.deploy.project import read_rules
+from dws.deploy.rule_files import RULE_PATHS, RuleChanges, rule_changes, with_old_section
 from dws.deploy.store import (
     STORE_MAX_BYTES,
     TURN_S,
@@ -91,25 +94,66 @@ def take(link: Link, step: Step) -> StepResult:
 
 
 class Contents:
-    """The files and manifest of a release to deploy. The constructor reads every file once to hash it."""
+    """The files and manifest of a release to deploy. The constructor reads every file once to hash it.
 
-    def __init__(self, site: str, plan: Sequence[PlannedFile]) -> None:
-        check_count(len(plan))
+    It also translates `netlify.toml`, and raises BadRequest if that file's protection cannot be applied.
+
+    Args:
+        kept: The files of an earlier release, by path. They stay unless `plan` replaces them.
+        read: Returns the content of a kept file.
+    """
+
+    def __init__(
+        self, site: str, plan: Sequence[PlannedFile], kept: Mapping[str, File] | None = None,
+        read: Callable[[File], bytes] | None = None,
+    ) -> None:  # fmt: skip
         self.site = site
         self.sources: dict[bytes, PlannedFile] = {}
-        files = {}
-        for planned in plan:
-            path = planned.name.removeprefix(site)
+        new = {planned.name.removeprefix(site): planned for planned in plan}
+        check_count(len(new))
+        files = dict(kept or {})
+        written, left_out, self.warnings = _rule_changes(new, files, read)
+        for path, planned in new.items():
             check_path(site, path)
-            files[path] = File(_digest_of(planned.path), planned.size)
-            self.sources[files[path].digest] = planned
-        self.manifest, self.manifest_blobs = pack_manifest(files)
+            if path not in written and path not in left_out:
+                files[path] = File(_digest_of(planned.path), planned.size)
+                self.sources[files[path].digest] = planned
+        for path in left_out:
+            files.pop(path, None)
+        files |= {path: File(blake3(data).digest(), len(data)) for path, data in written.items()}
+        check_count(len(files))
+        self.manifest, blobs = pack_manifest(files)
+        self.manifest_blobs = blobs | {files[path].digest: data for path, data in written.items()}
+        """The blobs that are not on disk: the manifest, its parts and the generated rule files."""
 
     def size_of(self, digest: bytes) -> int:
         return self.sources[digest].size if digest in self.sources else len(self.manifest_blobs[digest])
 
     def among(self, digests: Sequence[bytes]) -> list[bytes]:
         return [each for each in digests if each in self.sources or each in self.manifest_blobs]
+
+
+def _rule_changes(
+    new: Mapping[str, PlannedFile], kept: Mapping[str, File], read: Callable[[File], bytes] | None
+) -> RuleChanges:
+    """Return the changes to a release's rule files. One that replaces a kept one inherits its section."""
+
+    def read_kept(path: str) -> bytes:
+        assert read is not None
+        # The content of a file that is too large is never used.
+        return read(kept[path]) if kept[path].size <= FILE_MAX_BYTES else b" " * (FILE_MAX_BYTES + 1)
+
+    def content(path: str) -> bytes:
+        return written.get(path) or (read_rules(new[path].path) if path in new else read_kept(path))
+
+    written: dict[str, bytes] = {}
+    for path in RULE_PATHS:
+        if path in new and path in kept and (data := with_old_section(path, read_kept(path), content(path))):
+            written[path] = data
+    advice = "to remove them, delete only the lines between the two comments"
+    notes = [f"{path[1:]} keeps its rules from netlify.toml; {advice}" for path in written]
+    changes = rule_changes(new.keys() | kept.keys(), content)
+    return RuleChanges(written | changes.written, changes.left_out, notes + changes.warnings)
 
 
 class DeployLock:
@@ -193,6 +237,8 @@ class Deploy:
 
     def run(self, publish: PublishRelease) -> tuple[SiteState, SiteState]:
         """Run the deploy, and return the site's list of releases from before and after it."""
+        for warning in self._contents.warnings:
+            self._report(warning)
         with DeployLock(self._link, self._report).held(TakeTurn(publish.secret, publish.by)):
             try:
                 before, state = take(self._link, Look()).state, self._publish(publish)

@@ -12,6 +12,7 @@ from msgspec import Struct
 
 from dws.deploy.deploy import CLEANUP_FAILED, ClientLink, Contents, Deploy, DeployLock, Link, not_fatal, take
 from dws.deploy.domains import check_no_private_pages, is_site_public, prepare_domains
+from dws.deploy.project import local_site
 from dws.deploy.release_files import ReleaseFile, download_files, list_files
 from dws.deploy.store import (
     BY_MAX_CHARS,
@@ -29,8 +30,7 @@ from dws.protocol.names import checked_site
 from dws.protocol.releases import Release, SiteState, preview_path
 from dws.sdk.audited import local_user
 from dws.sdk.client import Client, calls_of
-from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, names_text, scan_tree
-from dws.sdk.inputs.ignore_patterns import IgnorePatterns
+from dws.sdk.inputs.file_scan import PlannedFile
 from dws.sdk.results import Progress
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.records import Domain
@@ -169,23 +169,16 @@ class Site:
         self, directory: str | Path, *, exclude: Sequence[str] = (), follow_links: bool = False,
         include_hidden: bool = False,
     ) -> list[PlannedFile]:  # fmt: skip
-        """Return the files of a directory, for `deploy`.
+        """Return the files of a directory and its project's `netlify.toml`, for `deploy`.
 
         Args:
             exclude: Patterns in .gitignore syntax. One such as `!.htaccess` includes a hidden file.
             include_hidden: Include all names that start with a dot. By default, only `.well-known` is.
         """
-        unwanted, left_out = IgnorePatterns(exclude), list[str]()
-        plan = scan_tree(
-            Path(directory), f"{self.prefix}/", follow_links=follow_links, on_excluded=left_out.append,
-            exclude=exclude if include_hidden else (*HIDDEN_PATTERNS, *exclude),
+        return local_site(
+            self.prefix, Path(directory), self._notify, exclude=exclude, follow_links=follow_links,
+            include_hidden=include_hidden,
         )  # fmt: skip
-        if hidden := [path for path in left_out if not unwanted.names(path)]:
-            advice = "to publish them, use --include-hidden (in Python, include_hidden=True)"
-            self._notify(f"left out hidden files: {names_text(hidden)}; {advice}")
-        if not plan:
-            raise DwsError(f"{directory} has no files to deploy; nothing was changed. Did the build fail?")
-        return plan
 
     def releases(self) -> list[ReleaseInfo]:
         """Return the releases that can be activated, oldest first."""

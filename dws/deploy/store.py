@@ -19,9 +19,11 @@ from blake3 import blake3
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from dws.access.netlify_toml import NetlifyToml
 from dws.deploy.blobs import ReleaseBlobs
 from dws.deploy.claim import DeployClaim
 from dws.deploy.ordinary_pages import OrdinaryPages
+from dws.deploy.rule_files import RULE_PATHS, section_of
 from dws.errors import (
     BadName,
     BadRequest,
@@ -38,6 +40,7 @@ from dws.protocol.limits import BATCH_MAX_PAGES, MIB
 from dws.protocol.messages import ABSENT, Record
 from dws.protocol.names import LOCKS
 from dws.protocol.releases import Digest, Release, SiteState, state_name
+from dws.protocol.urls import NETLIFY_TOML
 from dws.sdk.all_calls import AllCalls
 from dws.sdk.audited import put_audited
 from dws.sdk.calls import IsWanted
@@ -270,6 +273,8 @@ class ReleaseStore:
         earlier = None if before.shown else await self._pages.as_release(now)
         lost_front_page = not await self._has_front_page(new) and await self._has_front_page(before.current)
         warnings = await self._asset_warnings(step.manifest, before)
+        warnings += await self._check_translated(step.manifest)
+        warnings += await self._lost_rule_warnings(step.manifest, before.current)
 
         def published(state: SiteState) -> SiteState:
             state = replace(state, keep=step.keep or state.keep)
@@ -304,6 +309,33 @@ class ReleaseStore:
             " `Cache-Control: no-cache` for them in _headers"
         )
         return [warning] if changed else []
+
+    async def _check_translated(self, manifest: bytes) -> list[str]:
+        """Warn of a `netlify.toml` that an older client left in a release, or refuse it if it protects."""
+        if not (data := await self._blobs.rule_file(manifest, f"/{NETLIFY_TOML}")):
+            return []
+        reason = f"this client does not apply {NETLIFY_TOML}"
+        remedy = "upgrade dws where you deploy, or move the rules to _headers and _redirects"
+        if NetlifyToml(data).may_protect:
+            raise Refused(f"nothing was deployed: {reason}, which may protect files; {remedy}")
+        return [f"{reason}; {remedy}"]
+
+    async def _lost_rule_warnings(self, manifest: bytes, active: Release | None) -> list[str]:
+        """Warn if a site is deployed without its `netlify.toml`, which is easy to leave behind."""
+        if active is None or not active.manifest:
+            return []
+        read = self._blobs.rule_file
+        try:
+            had = [path for path in RULE_PATHS if section_of(await read(active.manifest, path))]
+        except (NotFound, Unavailable, IntegrityError) as error:
+            _log.info("cannot read the rules of release %d of %a/: %s", active.number, self._site, error)
+            return []
+        if not had or any([section_of(await read(manifest, path)) for path in RULE_PATHS]):
+            return []
+        return [
+            f"release {active.number} had rules from {NETLIFY_TOML}, but the new one has none, so any"
+            " passwords and redirects from that file are gone. To keep them, deploy again with the file"
+        ]
 
     async def _discard_inherited(self, manifest: bytes) -> None:
         """Delete the files of an interrupted deploy that the new release does not need.

@@ -11,6 +11,7 @@ from dws.protocol.releases import FRONT_PAGES, state_name
 INDEXES: Final = FRONT_PAGES
 INDEX: Final = INDEXES[0]
 HEADERS: Final = "_headers"
+NETLIFY_TOML: Final = "netlify.toml"
 #: The name suffix of the page that records a site's active release.
 STATE: Final = state_name("")
 _NOT_FOUND: Final = "404.html"
@@ -97,8 +98,15 @@ def uncompressed(name: str) -> str:
 
 
 def is_rules_file(name: str) -> bool:
-    """Return True for a `_headers` or `_redirects` file in any folder. These files are never served."""
-    return "/_" in name and uncompressed(name).endswith((f"/{HEADERS}", "/_redirects"))
+    """Return True for `_headers`, `_redirects` or `netlify.toml` in any folder. These are never served."""
+    is_own = "/_" in name and uncompressed(name).endswith((f"/{HEADERS}", "/_redirects"))
+    return is_own or is_netlify_toml(name)
+
+
+def is_netlify_toml(name: str) -> bool:
+    """Return True for a `netlify.toml` in any letter case, also precompressed or with an editor's `.txt`."""
+    name = name.lower()
+    return NETLIFY_TOML in name and uncompressed(name).removesuffix(".txt").endswith(f"/{NETLIFY_TOML}")
 
 
 def is_reserved(path: str) -> bool:

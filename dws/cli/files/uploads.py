@@ -126,6 +126,7 @@ def put(
         check_changeable(page.name)
     if if_version and len(plan) != 1:
         raise click.UsageError(f"--if-version requires exactly one page, got {len(plan):,}")
+    exposure.warn_of_project_rules(paths)
     may_ask = not (yes or dry_run or session.json)
     if not exposure.review(plan, to, _sites(session, (page.name for page in plan)), may_ask=may_ask):
         return exits.FAILED

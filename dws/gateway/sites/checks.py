@@ -1,4 +1,4 @@
-"""Checks of the `_headers` and `_redirects` files of sites, both before upload and in the cluster.
+"""Checks of the rule files of sites, such as `_headers`, both before upload and in the cluster.
 
 A site's root is the prefix of a domain, or one in a gateway's `sites` setting. This module sees only the
 local setting, so it says that a file elsewhere has no effect "unless a gateway has a site there".
@@ -11,11 +11,14 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dws.access.basic_auth import DEPTH_MAX
+from dws.access.netlify_toml import NetlifyToml
 from dws.access.site_rules import FILE_MAX_BYTES, Rules
+from dws.deploy.project import read_rules
 from dws.diagnostics.doctor import Finding
 from dws.errors import DwsError, NotFound
 from dws.protocol.names import CONFIG_PREFIX
 from dws.protocol.namespace import FILES
+from dws.protocol.urls import NETLIFY_TOML, is_netlify_toml
 from dws.sdk.inputs.file_scan import PlannedFile
 from dws.tenancy.config import ClusterConfig, is_in_site, top_folder
 from dws.tenancy.records import Bucket, Domain
@@ -28,14 +31,14 @@ NAMES_MAX: Final = 20_000
 #: Maximum number of rule files to read from the cluster. Files at known site roots come first.
 FILES_MAX: Final = 100
 
-_FILES: Final = ("_headers", "_redirects")
+_FILES: Final = ("_headers", "_redirects", NETLIFY_TOML)
 #: Also matches the wrong case and the `.txt` suffix that editors and file managers tend to add.
-_NAME: Final = re.compile(r"/(_headers|_redirects)(\.txt)?\Z", re.ASCII | re.IGNORECASE)
+_NAME: Final = re.compile(r"/(_headers|_redirects|netlify\.toml)(\.txt)?\Z", re.ASCII | re.IGNORECASE)
 _PASSWORD: Final = re.compile(rb"(?:^|\r)[ \t]*basic-auth\b", re.IGNORECASE | re.MULTILINE)
 
 
 def is_rules_file(name: str) -> bool:
-    """Return True if `name` looks like `_headers` or `_redirects`, even in the wrong case or with `.txt`."""
+    """Return True if `name` looks like a rule file, even in the wrong case or with `.txt`."""
     return _NAME.search(name) is not None
 
 
@@ -63,29 +66,33 @@ def cluster_sites(client: "Client", setting: Mapping[str, str]) -> Sites:
     return Sites(local_sites({**setting, **domains}).roots, config.buckets)
 
 
-def check_files(plan: Iterable[PlannedFile], sites: Sites) -> Iterator[Finding]:
-    """Yield the problems found in the `_headers` and `_redirects` files of an upload plan."""
+def check_files(plan: Iterable[PlannedFile], sites: Sites, *, is_deploy: bool = False) -> Iterator[Finding]:
+    """Yield the problems in the rule files of an upload plan. A deploy checks `netlify.toml` by itself."""
     for name, path, size in plan:
-        if is_rules_file(name):
+        if is_rules_file(name) and not (is_deploy and is_netlify_toml(name)):
             yield from _check(name, str(path), path.read_bytes() if size <= FILE_MAX_BYTES else None, sites)
 
 
 def unserved_hosts(plan: Iterable[PlannedFile], site: str, domains: Iterable[Domain]) -> list[str]:
-    """Return the host names that rules in a site's `_redirects` are limited to, but that do not serve it."""
-    file = next((it for it in plan if it.name == f"{site}/_redirects" and it.size <= FILE_MAX_BYTES), None)
-    hosts, own = Rules.parse(file.path.read_bytes()).hosts if file else set(), {it.host for it in domains}
+    """Return the host names that a site's redirect rules are limited to, but that do not serve it."""
+    hosts, own = set[str](), {it.host for it in domains}
+    for name, path, _ in plan:
+        if name == f"{site}/_redirects":
+            hosts |= Rules.parse(read_rules(path)).hosts
+        elif name == f"{site}/{NETLIFY_TOML}":
+            hosts |= Rules.parse("\n".join(NetlifyToml(read_rules(path)).redirects).encode()).hosts
     return sorted(host for host in hosts if not {host, f"*.{host.partition('.')[2]}"} & own)
 
 
 def check_cluster(client: "Client", sites: Sites) -> list[Finding]:
-    """Check the `_headers` and `_redirects` pages that are stored in the cluster."""
+    """Check the rule files that are stored in the cluster."""
     known = [f"{root}/{file}" for root in sorted(sites.roots) for file in _FILES]
     listed = [record.name for record in islice(client.list(kinds=FILES), NAMES_MAX)]
     return check_pages(client, known + listed, sites)
 
 
 def check_pages(client: "Client", names: Iterable[str], sites: Sites) -> list[Finding]:
-    """Check the `_headers` and `_redirects` pages among `names`.
+    """Check the rule files among `names`.
 
     Stop with a notice at the first unreadable page, because each further one could take a full timeout.
     """
@@ -104,10 +111,27 @@ def check_pages(client: "Client", names: Iterable[str], sites: Sites) -> list[Fi
     return found
 
 
+def check_unapplied(
+    where: str, data: bytes | None, reason: str = "only a deploy applies it"
+) -> Iterator[Finding]:
+    """Yield a finding if a `netlify.toml` that has no effect has rules. `data` is None if it is too large."""
+    advice = "publish the site with `dws deploy`, or move the rules to _headers and _redirects"
+    config = None if data is None else NetlifyToml(data)
+    if config is None or config.may_protect:
+        text = f"{reason}, so any files that it should protect are open"
+        yield Finding("problem", "password-misplaced", where, text, advice)
+    elif config.redirects or config.headers:
+        yield Finding("notice", "rules-misplaced", where, f"{reason}, so its rules have no effect", advice)
+
+
 def _check(name: str, where: str, data: bytes | None, sites: Sites) -> Iterator[Finding]:
-    """Yield the problems of one `_headers` or `_redirects` file. `data` is None if it is too large."""
+    """Yield the problems of one rule file. `data` is None if it is too large."""
     folder, _, file = name.rpartition("/")
     proper = file.lower().removesuffix(".txt")
+    if proper == NETLIFY_TOML:
+        if is_in_site(sites.buckets, name):
+            yield from check_unapplied(where, data)
+        return
     # Removing NUL bytes makes UTF-16 text match as ASCII.
     has_password = proper == "_headers" and _PASSWORD.search((data or b"").replace(b"\0", b""))
     if not is_in_site(sites.buckets, name):

@@ -106,7 +106,7 @@ async def _find_withheld(
     reasons = {}
     for name in names:
         if is_rules_file(name):
-            reasons[name] = "it is a site's _headers or _redirects file"
+            reasons[name] = "it is a site's netlify.toml, _headers or _redirects file"
         elif auth_rule_for(name, found.auth) or auth_rule_for(name, found.stored_auth):
             reasons[name] = "a _headers file gives it a password"
         elif is_in_app or reserved.version(reservation_name(name)):

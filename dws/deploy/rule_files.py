@@ -1,0 +1,123 @@
+"""Makes the `_redirects` and `_headers` files of a release from the deployed ones and from `netlify.toml`.
+
+The translated rules go into a marked section of those files, and `netlify.toml` itself is not stored. So
+servers of every version enforce the rules, and none can serve the file. A later translation replaces the
+section, so a release can be downloaded and deployed again, with or without a `netlify.toml`.
+"""
+
+import re
+from collections.abc import Callable, Collection, Sequence
+from typing import Final, NamedTuple
+
+from dws.access.netlify_toml import NetlifyToml
+from dws.access.site_rules import ERRORS_MAX, FILE_MAX_BYTES, LINES_MAX, RULES_MAX, Rules, decode_text
+from dws.errors import BadRequest
+from dws.protocol.urls import NETLIFY_TOML, is_netlify_toml, uncompressed
+
+RULE_PATHS: Final = ("/_redirects", "/_headers")
+_BEGIN: Final = "# Start of the rules from netlify.toml. A deploy with that file replaces them.\n"
+_END: Final = "# End of the rules from netlify.toml.\n"
+_ROLE: Final = re.compile(r"\srole=", re.IGNORECASE)
+_TARGET: Final = re.compile(r"\s(/|https?://|[0-9]{3}!?(?=\s))")
+#: The maximum number of `netlify.toml` files in a deploy, each of which is parsed.
+_CONFIGS_MAX: Final = 100
+
+
+class RuleChanges(NamedTuple):
+    """The files to write into a release and to leave out of it, by path, and messages for the user."""
+
+    written: dict[str, bytes]
+    left_out: list[str]
+    warnings: list[str]
+
+
+def rule_changes(paths: Collection[str], read: Callable[[str], bytes]) -> RuleChanges:
+    """Return what `netlify.toml` changes among a site's files. Raises BadRequest if protection is lost."""
+    if "/_redirects" in paths:
+        _check_no_roles(read("/_redirects"))
+    changes = RuleChanges({}, sorted(filter(is_netlify_toml, paths)), [])
+    if len(changes.left_out) > _CONFIGS_MAX:
+        raise _refusal(NETLIFY_TOML, [f"there are {len(changes.left_out):,} of them (limit: {_CONFIGS_MAX})"])
+    configs = [path for path in changes.left_out if path == uncompressed(path)]
+    own = f"/{NETLIFY_TOML}"
+    for path in configs:
+        if path != own:
+            reason, remedy = f"is not the site's {own}", "Move or rename it, or leave it out"
+            changes.warnings.append(unapplied(path[1:], NetlifyToml(read(path)), reason, remedy))
+    if own not in paths:
+        return changes
+    config = NetlifyToml(read(own), set(paths).difference(changes.left_out, RULE_PATHS))
+    if config.refusals:
+        raise _refusal(NETLIFY_TOML, config.refusals)
+    for folder in config.publish:
+        if config.may_protect and f"/{folder}/index.html" in paths:
+            raise _refusal(
+                NETLIFY_TOML, [f"its rules are for the folder {folder}"], "Deploy only that folder"
+            )
+    changes.warnings.extend(f"{NETLIFY_TOML}: {text}" for text in _limited(config.warnings))
+    for path, lines in zip(RULE_PATHS, (config.redirects, config.headers), strict=True):
+        data = read(path) if path in paths else b""
+        if lines or section_of(data):
+            changes.written[path] = _with_section(path, data, "".join(f"{line}\n" for line in lines))
+    return changes
+
+
+def section_of(data: bytes) -> str:
+    """Return the rules in a `_redirects` or `_headers` file that came from `netlify.toml`."""
+    return _split(data)[1]
+
+
+def with_old_section(path: str, old: bytes, new: bytes) -> bytes | None:
+    """Add the marked section of a rule file to its replacement. Return None if that is not needed."""
+    section = section_of(old)
+    return _with_section(path, new, section) if section and _BEGIN not in decode_text(new) else None
+
+
+def unapplied(name: str, config: NetlifyToml, reason: str, remedy: str) -> str:
+    """Return a warning that a whole `netlify.toml` is ignored. Raises BadRequest if it may protect files."""
+    if config.may_protect:
+        raise _refusal(name, [f"the file {reason}"], remedy)
+    return f"{name} is ignored, because it {reason}. {remedy}"
+
+
+def _refusal(
+    name: str, reasons: Sequence[str],
+    remedy: str = "Correct or remove that part; a Basic-Auth header can protect the files instead",
+) -> BadRequest:  # fmt: skip
+    failure = f"nothing was deployed, because {name} may protect files and cannot be applied"
+    return BadRequest(f"{failure}: {'; '.join(_limited(reasons))}. {remedy}")
+
+
+def _limited(messages: Sequence[str]) -> list[str]:
+    more = len(messages) - ERRORS_MAX
+    return [*messages[:ERRORS_MAX], f"and {more:,} more"] if more > 0 else [*messages]
+
+
+def _check_no_roles(redirects: bytes) -> None:
+    for number, line in enumerate(decode_text(redirects).split("\n"), 1):
+        rule = f" {line.strip()}".partition(" #")[0].strip()
+        # Before the target, `role=` is a query parameter.
+        if (target := _TARGET.search(rule)) and _ROLE.search(rule, target.end()):
+            raise _refusal("_redirects", [f"line {number}: Role conditions are not supported"])
+
+
+def _split(data: bytes) -> tuple[str, str, str]:
+    """Return the text before, in and after the marked section."""
+    before, _, rest = (decode_text(data).removesuffix("\n") + "\n" if data else "").partition(_BEGIN)
+    section, _, after = rest.partition(_END)
+    return before, section, after
+
+
+def _with_section(path: str, data: bytes, section: str) -> bytes:
+    """Replace or append the marked section. As on Netlify, the file's own rules come first."""
+    before, old, after = _split(data)
+    if old and _END.strip() not in decode_text(data):
+        raise _refusal(NETLIFY_TOML, [f"{path[1:]} lacks the line {_END.strip()!r}"], "Put that line back")
+    merged = f"{before}{_BEGIN}{section}{_END}{after}".encode()
+    rules = Rules.parse(headers=merged) if path == "/_headers" else Rules.parse(redirects=merged)
+    if max(len(data), len(merged)) > FILE_MAX_BYTES or rules.is_truncated:
+        limits = f"{RULES_MAX:,} rules, {LINES_MAX:,} lines or {FILE_MAX_BYTES:,} bytes"
+        raise _refusal(
+            NETLIFY_TOML, [f"with {path[1:]}, it exceeds {limits}"], "Combine rules with wildcards"
+        )
+    return merged
