@@ -10,7 +10,8 @@ from typing import Final, NamedTuple
 from dws.access.principal import Action, FrontEnd, Principal
 from dws.access.visibility import Visibility, is_listable, stored_visibility, visibility
 from dws.protocol.names import RESERVED_PREFIX
-from dws.protocol.releases import DEPLOY
+from dws.protocol.releases import DEPLOY, Release
+from dws.protocol.urls import HEADERS, is_netlify_toml, uncompressed
 from dws.tenancy.config import DEFAULTS, ClusterConfig, is_in_site, top_folder
 from dws.tenancy.history import folder_of
 from dws.tenancy.records import Bucket
@@ -65,6 +66,24 @@ def decide_for_any(principal: Principal, action: Action, bucket: str, config: Cl
         if part.startswith(folder) and not decide(principal, action, part, config):
             return None
     return decide(principal, action, folder, config)
+
+
+def decide_release(
+    principal: Principal, site: str, release: Release, path: str, config: ClusterConfig
+) -> Denial | None:
+    """Return why the content of a file in a release may not be read. A `path` of "" asks for the file list.
+
+    Whoever may deploy a site may read what was deployed. A reader gets neither previews nor passwords.
+    """
+    if not release.manifest:  # This release consists of the plain files.
+        return decide(principal, Action.READ, site, config)
+    if not (denial := decide(principal, Action.DEPLOY, site, config)):
+        return None
+    if not release.shown_at:
+        return denial._replace(text=f"it takes a deploy grant to read a preview: {denial.text}")
+    if uncompressed(path).endswith(f"/{HEADERS}") or is_netlify_toml(path):
+        return denial._replace(text=f"it takes a deploy grant to read a file of passwords: {denial.text}")
+    return decide(principal, Action.READ, site, config)
 
 
 def may_see_version(principal: Principal, name: str, version: int, config: ClusterConfig) -> bool:

@@ -2,11 +2,12 @@
 
 from msgspec import Struct
 
-from dws.access.policy import decide, has_ended, may_see_version
+from dws.access.policy import decide, decide_release, has_ended, may_see_version
 from dws.access.principal import Action, Principal
 from dws.errors import BadName, NotFound
 from dws.httpd.headers import HttpError
 from dws.protocol.names import check_path, checked_site, format_version
+from dws.protocol.releases import Release
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import ROOT
 
@@ -54,6 +55,14 @@ class Caller(Struct, frozen=True):
         if path != ROOT:
             check_path("", path[:-1])
         self.check(action, path)
+
+    def may_read_release(self, site: str, release: Release, path: str = "") -> bool:
+        """Return True if the caller may list a release or, given a path such as `/a.css`, read that file."""
+        return not decide_release(self.principal, site, release, path, self.config)
+
+    def check_release(self, site: str, release: Release, path: str = "") -> None:
+        if denial := decide_release(self.principal, site, release, path, self.config):
+            raise HttpError(403, denial.text)
 
     def checked_site(self, text: str, action: Action = Action.READ) -> str:
         """Return a site's prefix with a trailing slash. Whoever may deploy a site may also see it."""
