@@ -106,14 +106,15 @@ class NetlifyToml:
         self._name_other_fields(where, rule, {"for", "values"})
         try:
             path, values = _location(rule, "for"), _table(rule, "values")
-            _check(headers=path)
+            # The parser is stricter with a path that has a password.
+            _check(headers=f"{path}\n  Basic-Auth: a:b" if _protects(values) else path)
         except ValueError as error:
             return self._skip(where, error, rule)
         self.headers.append(path)
         for name, value in values.items():
             try:
                 line = _header_line(name.strip(), value)
-                _check(headers=f"{path}\n{line}")
+                _check(headers=f"/\n{line}")
                 self.headers.append(line)
             except ValueError as error:
                 self._skip(f"a header in {where}", error, {name: value})
@@ -260,7 +261,7 @@ def _header_line(name: str, value: object) -> str:
     if not all(isinstance(part, str) for part in parts):
         raise ValueError(f"the value of {name[:40]} must be text, in quotation marks")
     separator = " " if _BASIC_AUTH.match(name) else ", "
-    return f"  {name}: {separator.join(' '.join(part.split()) for part in parts)}"
+    return f"  {name}: {separator.join(' '.join(str(part).split()) for part in parts)}"
 
 
 def _check(redirects: str = "", headers: str = "") -> None:
