@@ -11,6 +11,8 @@ from dws.console.requests.authentication import Authenticator
 from dws.console.requests.owners import owner_of
 from dws.console.requests.responses import INERT, send_error, send_json
 from dws.console.services.doctor import Doctor
+from dws.console.services.downloads import Downloads
+from dws.console.services.file_sources import FileSources
 from dws.console.services.links import LINKS, Links
 from dws.console.services.site_runner import SiteRunner
 from dws.console.services.traffic import TrafficHistory
@@ -38,12 +40,15 @@ class Console:
         self, link: ClusterLink, settings: ConsoleSettings, traffic: TrafficHistory, spool: Path | None
     ) -> None:
         client, watch, balancer, permission = link.client, link.watch, link.balancer, link.permission()
+        links, sources = Links(link), FileSources(link)
         self._services = Services(
             client=client,
             watch=watch,
             authenticator=Authenticator(permission, watch),
             uploads=UploadHandler(client, settings.name, permission=permission, send_error=send_error),
-            links=Links(link),
+            links=links,
+            sources=sources,
+            downloads=Downloads(link, links, sources),
             sites=SiteRunner(Client(balancer, key=link.key, place=settings.place)),
             traffic=traffic,
             monitoring=MonitoringRoutes(link.calls, balancer, settings.name),
@@ -105,7 +110,7 @@ class Console:
             await request.connection.wait_for_slot()
             with Claim(self._unverified, 1):
                 download = await services.links.verified(request)
-            await services.links.send(request, download)
+            await services.downloads.send(request, download)
         elif path in self._assets:
             request.operation = "asset"
             self._assets.send(request)

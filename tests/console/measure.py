@@ -62,7 +62,7 @@ def test_measure(tmp_path):
         driver = start(tmp_path / "profile", {"browser": "ALL"})
         try:
             console, process = (
-                Console(driver, cluster.console),
+                Console(driver, cluster.console, tmp_path),
                 psutil.Process(cluster.node("console")["pid"]),
             )
             console.sign_in(client.create_access_key("user", write=["/files/"]))

@@ -10,6 +10,8 @@ from dws.console.requests.authentication import Authenticator
 from dws.console.requests.caller import Caller
 from dws.console.requests.parameters import Parameters, body_of, query_of
 from dws.console.services.doctor import Doctor
+from dws.console.services.downloads import Downloads
+from dws.console.services.file_sources import FileSources
 from dws.console.services.links import Links
 from dws.console.services.site_runner import SiteRunner
 from dws.console.services.traffic import TrafficHistory
@@ -39,6 +41,8 @@ class Services(Struct, frozen=True, kw_only=True):
     authenticator: Authenticator
     uploads: UploadHandler
     links: Links
+    sources: FileSources
+    downloads: Downloads
     sites: SiteRunner
     traffic: TrafficHistory
     monitoring: MonitoringRoutes

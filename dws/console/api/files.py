@@ -1,31 +1,29 @@
 """The API for files and folders."""
 
-import logging
 import time
 from math import ceil
 from typing import Annotated, Final
 
 from msgspec import Meta
 
-from dws.access.basic_auth import states_above
 from dws.access.exposure import guarded_prefix
 from dws.access.principal import Action
 from dws.console.api.buckets import folder_document
 from dws.console.api.call import Call, Document
+from dws.console.api.serving import active_release, public_url
 from dws.console.requests.parameters import Parameters, version_in
-from dws.errors import IntegrityError, NotFound, Refused
+from dws.console.services.file_sources import Entry, ReleaseFiles
+from dws.console.services.folder_pages import Order, Search, first_page, sorted_page
+from dws.console.services.links import Download, Link, pack_selection
+from dws.errors import BadName, BadRequest
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import Record
-from dws.protocol.names import format_version, site_of
-from dws.protocol.namespace import OBJECTS, Kind
-from dws.protocol.releases import read_state
-from dws.sdk.async_client import AsyncClient
-
-_log = logging.getLogger("dws.console")
+from dws.protocol.names import format_version
+from dws.protocol.namespace import OBJECTS
+from dws.sdk.inputs.content_types import content_type
 
 FILES: Final = "/api/files"
 LINK_MAX_S: Final = 7 * 86_400
-_PAGE_ENTRIES: Final = 100
 _COUNTED_FILES_MAX: Final = 100_000
 
 
@@ -33,29 +31,51 @@ class Folder(Parameters):
     path: str
 
 
-class _Listing(Folder):
+class _Source(Parameters, kw_only=True):
+    """The release to read from. Without it, a request is about the stored files."""
+
+    site: str = ""
+    release: int = 0
+
+
+class _Listing(_Source):
+    path: str
     search: str = ""
+    contains: str = ""
+    sort: Order | None = None
     cursor: str = ""
 
 
-class _NewLink(Parameters):
+class _NewLink(_Source):
     name: str
     valid_s: Annotated[int, Meta(ge=1, le=LINK_MAX_S)]
     version: str = ""
+    only: Annotated[list[str], Meta(min_length=1)] | None = None
+    inline: bool = False
 
 
 async def list_folder(call: Call) -> Document:
-    """Return one page of a folder. The cost does not depend on the folder's size."""
+    """Return one page of a folder, or of a search below it."""
     query = call.query(_Listing)
-    call.caller.check_folder(query.path)
-    listing = await call.client.listing(
-        query.path + query.search, after=query.cursor, delimiter="/", limit=_PAGE_ENTRIES, kinds={Kind.FILE}
-    )
-    return folder_document(call, query.path) | {
-        "deployed_site": await _deployed_site(call.client, query.path),
-        "folders": listing.folders,
-        "files": [file_document(record) for record in listing.records],
-        "cursor": listing.last if listing.more else None,
+    path, text = query.path, query.contains.strip()
+    if not path.endswith("/"):
+        raise BadName(f"the folder {path[:80]!r} must end with a slash")
+    source = await call.services.sources.open(call.caller, path, query.site, query.release)
+    after = "" if query.sort else query.cursor
+    entries = source.walk(path + query.search, after, is_recursive=bool(text))
+    search = Search(path, text, after) if text else None
+    if query.sort:
+        page = await sorted_page(entries, search, query.sort, query.cursor)
+    else:
+        page = await first_page(entries, search)
+    active = await active_release(call.client, path)
+    return folder_document(call, path) | {
+        "may_write": not query.release and call.caller.may(Action.WRITE, path),
+        "deployed_site": active and active.site,
+        "deployed_release": active and active.number,
+        "folders": [it.name for it in page.entries if it.is_folder],
+        "files": [_entry_document(it) for it in page.entries if not it.is_folder],
+        "cursor": page.cursor,
     }
 
 
@@ -81,26 +101,42 @@ async def remove_folder(call: Call) -> Document:
 
 
 async def describe_file(call: Call) -> Document:
-    name = _file_name(call, Action.READ)
-    [stat] = await call.client.stat([name])
-    if stat is None:
-        raise NotFound(f"no such file: {name}")
-    return file_document(stat.record) | {"metadata": stat.record.extra}
+    query, name = call.query(_Source), call.request.path.removeprefix(FILES)
+    source = await call.services.sources.open(call.caller, name, query.site, query.release)
+    [file] = await source.files([name])
+    release = (source.site, query.release) if isinstance(source, ReleaseFiles) else None
+    is_live = await active_release(call.client, name) == release
+    return _entry_document(file) | {
+        "metadata": file.record.extra if file.record else {},
+        "is_live": is_live,
+        "public_url": await public_url(call, name) if is_live else None,
+    }
 
 
 async def write_file(call: Call) -> None:
     """Store or remove a file, exactly as a PUT or DELETE at a gateway does."""
-    await call.services.uploads.handle(call.request, _file_name(call, Action.WRITE))
+    call.query(Parameters)
+    name = call.request.path.removeprefix(FILES)
+    call.caller.check_file(name, Action.WRITE)
+    await call.services.uploads.handle(call.request, name)
 
 
 async def create_link(call: Call) -> Document:
+    """Return a link to a file, or to a folder as a zip file."""
     new = await call.body(_NewLink)
-    call.caller.check_file(new.name)
-    key, version = call.caller.principal.key, version_in(new.version)
-    call.caller.check_version(new.name, version)
-    async with await call.client.open(new.name, version=version):
-        expires = ceil(min(time.time() + new.valid_s, call.caller.principal.expires_at))
-        return {"url": call.services.links.url_for(key, new.name, version, expires), "expires_at": expires}
+    is_folder = new.name.endswith("/")
+    if new.version and (is_folder or new.release):
+        raise BadRequest("`version` applies only to a stored file, not to a folder or a release")
+    if new.inline if is_folder else new.only:
+        raise BadRequest("`inline` applies only to a file, and `only` to a folder")
+    link = Link(
+        version=version_in(new.version), site=new.site, release=new.release, inline=new.inline,
+        only=pack_selection(new.only) if new.only else "",
+        expires=ceil(min(time.time() + new.valid_s, call.caller.principal.expires_at)),
+    )  # fmt: skip
+    download = Download(new.name, link, call.caller)
+    await call.services.downloads.check(download)
+    return {"url": call.services.links.url_for(download), "expires_at": link.expires}
 
 
 def file_document(record: Record) -> Document:
@@ -111,24 +147,13 @@ def file_document(record: Record) -> Document:
     }  # fmt: skip
 
 
-def _file_name(call: Call, action: Action) -> str:
-    call.query(Parameters)
-    name = call.request.path.removeprefix(FILES)
-    call.caller.check_file(name, action)
-    return name
-
-
-async def _deployed_site(client: AsyncClient, path: str) -> str | None:
-    """Return the innermost site whose active release hides a folder's files from visitors."""
-    states = [it.record.name for it in await client.stat(states_above(path)) if it and it.live_copies]
-    for name in sorted(states, key=len, reverse=True):
-        try:
-            if read_state(await client.get(name)).hides_pages:
-                return f"{site_of(name)}/"
-        except (IntegrityError, NotFound, Refused) as error:
-            # A damaged site must not keep anyone from their files.
-            _log.warning("cannot read %a: %s", name, error)
-    return None
+def _entry_document(file: Entry) -> Document:
+    if file.record:
+        return file_document(file.record)
+    return {
+        "name": file.name, "size_bytes": file.size_bytes, "content_type": content_type(file.name),
+        "modified_at": file.modified_at,
+    }  # fmt: skip
 
 
 async def _remove_all(call: Call, path: str, *, with_headers: bool) -> int:

@@ -14,7 +14,7 @@ from dws.sdk.transport.config_watch import ConfigWatch
 from dws.tenancy.records import TOKEN_PREFIX, BadToken
 
 _CHALLENGE: Final = (("www-authenticate", 'Bearer realm="dws"'),)
-_KEYLESS: Final = Principal(FrontEnd.CONSOLE, is_keyless=True, author="console")
+KEYLESS: Final = Principal(FrontEnd.CONSOLE, is_keyless=True, author="console")
 
 
 class Authenticator:
@@ -33,7 +33,7 @@ class Authenticator:
         if not permission.has_keys:
             # Reads are checked too, because they return private data.
             permission.check_origin(request)
-            return Caller(await self._watch.current(), _KEYLESS)
+            return Caller(await self._watch.current(), KEYLESS)
         # Basic credentials are refused, because a browser would add them to other sites' requests.
         token = extract_token(fields[0]) if is_bearer(fields) else ""
         if not token.startswith(TOKEN_PREFIX):

@@ -1,0 +1,46 @@
+"""How visitors get a file: from which release, and at which URL."""
+
+import logging
+from typing import NamedTuple
+from urllib.parse import quote
+
+from dws.access.basic_auth import states_above
+from dws.access.visibility import published_at, visibility
+from dws.console.api.call import Call
+from dws.console.api.sites import site_url
+from dws.errors import IntegrityError, NotFound, Refused
+from dws.protocol.names import folders_above, name_error, reservation_name, site_of
+from dws.protocol.releases import read_state
+from dws.protocol.urls import is_rules_file
+from dws.sdk.async_client import AsyncClient
+
+_log = logging.getLogger("dws.console")
+
+
+class ActiveRelease(NamedTuple):
+    site: str
+    number: int
+
+
+async def active_release(client: AsyncClient, name: str) -> ActiveRelease | None:
+    """Return the innermost release that hides a stored file or folder from visitors."""
+    states = [it.record.name for it in await client.stat(states_above(name)) if it and it.live_copies]
+    for page in sorted(states, key=len, reverse=True):
+        try:
+            if (state := read_state(await client.get(page))).hides_pages:
+                return ActiveRelease(f"{site_of(page)}/", state.shown)
+        except (IntegrityError, NotFound, Refused) as error:
+            # A damaged site must not keep anyone from their files.
+            _log.warning("cannot read %a: %s", page, error)
+    return None
+
+
+async def public_url(call: Call, name: str) -> str | None:
+    """Return the URL at which a name is served without a key, on its innermost domain if it has one."""
+    config = call.caller.config
+    named = (config.domains[host] for host in published_at(config, name) if not host.startswith("*."))
+    domains = sorted((it for it in named if name.startswith(it.prefix)), key=lambda it: -len(it.prefix))
+    if is_rules_file(name) or not (domains or visibility(config, name).is_open):
+        return None
+    app_markers = (it for it in map(reservation_name, folders_above(name)) if not name_error(it))
+    return None if any(await call.client.stat(app_markers)) else site_url(call, domains, quote(name))

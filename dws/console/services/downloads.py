@@ -1,0 +1,223 @@
+"""Sends what a link names: a file, with ranges, or a folder as a zip file.
+
+A stored file is untrusted. It is always sandboxed, and never sent with a type that a page can run.
+"""
+
+import asyncio
+import logging
+import sys
+import time
+from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import aclosing
+from typing import Final
+from urllib.parse import quote
+
+from dws.client.download import LocatePages, Page
+from dws.console.requests.owners import owner_of
+from dws.console.requests.responses import INERT
+from dws.console.services.file_sources import Entry, FileSource, FileSources
+from dws.console.services.links import Download, Links
+from dws.console.services.zip_stream import Member, safe_paths, zip_pieces
+from dws.errors import DwsError, NotFound, OverBound, TryAgain
+from dws.gateway.content.conditional import Representation, evaluate_conditions, page_headers
+from dws.gateway.link import ClusterLink
+from dws.httpd.budget import Claim, SharedBudget
+from dws.httpd.exchange import Exchange
+from dws.httpd.headers import Headers, HttpError
+from dws.protocol.limits import CHUNK_BYTES, MIB
+from dws.sdk.inputs.content_types import UNKNOWN_TYPE, content_type
+
+_log = logging.getLogger("dws.console")
+
+#: Downloads have a limit of their own, so that strangers cannot lock users out. Each holds a few chunks.
+_DOWNLOADS_MAX: Final = 72
+#: One popular file leaves room for its owner's other files.
+_FILE_DOWNLOADS_MAX: Final = 64
+_LOOKUP_S: Final = 10.0
+#: The memory for the file lists of all zip files in progress. A zip file ends with that list.
+_ZIP_LISTS_BYTES: Final = 128 * MIB
+_ZIP_MAX_FILES: Final = 100_000
+#: A listed file takes this much memory, and three copies of its name.
+_ZIP_FILE_BYTES: Final = 700
+_FILES_AT_ONCE: Final = 100
+_PREVIEWED_TYPES: Final = ("image/", "video/", "audio/")
+
+
+class Downloads:
+    """The methods raise HttpError or DwsError."""
+
+    def __init__(self, cluster: ClusterLink, links: Links, sources: FileSources) -> None:
+        self._cluster = cluster
+        self._links = links
+        self._sources = sources
+        busy = f"the console has too many downloads in progress (limit: {_DOWNLOADS_MAX}); retry later"
+        self._downloads = SharedBudget(_DOWNLOADS_MAX, busy)
+        self._zip_lists = SharedBudget(_ZIP_LISTS_BYTES, "too many files are being zipped; retry later")
+        self._sending: list[str] = []
+        """The file or folder name of each download in progress."""
+
+    async def check(self, download: Download) -> None:
+        """Raise the error that a download would get now, because a browser would not show its text."""
+        if download.name.endswith("/"):
+            with Claim(self._zip_lists, owner=_owner(download)) as memory:
+                await self._zipped_files(download, memory)
+        else:
+            await self._page(download)
+
+    async def send(self, request: Exchange, download: Download) -> None:
+        if self._sending.count(download.name) >= _FILE_DOWNLOADS_MAX:
+            raise TryAgain(f"too many downloads of this file (limit: {_FILE_DOWNLOADS_MAX}); retry later")
+        with Claim(self._downloads, 1, _owner(download)):
+            self._sending.append(download.name)
+            try:
+                await (self._send_zip if download.name.endswith("/") else self._send_file)(request, download)
+            finally:
+                self._sending.remove(download.name)
+
+    async def _send_file(self, request: Exchange, download: Download) -> None:
+        try:
+            page = await self._page(download)
+        except NotFound:
+            raise HttpError(404, "the file of this link has been deleted") from None
+        shown = Representation(page.size, page.digest.hex(), None, _type_of(download))
+        result = evaluate_conditions(shown, request.known, request.method)
+        standard = (it for it in page_headers(shown, result) if not it[0].startswith("access-control-"))
+        headers = list((dict(standard) | dict(_isolating_headers(download))).items())
+        if result.status in (200, 206):
+            end = result.end if request.method == "GET" else 0
+            await _stream(request, result.status, headers, self._content(page, result.start, end))
+        else:
+            request.response_empty(result.status, headers)
+
+    async def _send_zip(self, request: Exchange, download: Download) -> None:
+        headers = [*_isolating_headers(download), ("content-type", "application/zip")]
+        with Claim(self._zip_lists, owner=_owner(download)) as memory:
+            files = await self._zipped_files(download, memory)
+            members = self._members(download, files if request.method == "GET" else [])
+            try:
+                async with aclosing(zip_pieces(members)) as pieces:
+                    await _stream(request, 200, headers, pieces)
+            except DwsError as error:
+                _log.warning("the zip file of %a is incomplete: %s", download.name, error)
+                raise
+
+    async def _source(self, download: Download) -> FileSource:
+        link = download.link
+        return await self._sources.open(download.caller, download.name, link.site, link.release)
+
+    async def _page(self, download: Download) -> Page:
+        source, name, version = await self._source(download), download.name, download.link.version
+        download.caller.check_version(name, version)
+        if download.link.release:
+            name = (await source.files([name]))[0].page
+        return (await self._locate([name], [version] if version else []))[0]
+
+    async def _zipped_files(self, download: Download, memory: Claim) -> list[Entry]:
+        source, needed_bytes = await self._source(download), 0
+        files: list[Entry] = []
+        async for file in _selected_files(source, (download.name + it for it in download.link.selection)):
+            source.check(file.name)
+            needed_bytes += (size_bytes := _ZIP_FILE_BYTES + 3 * sys.getsizeof(file.name))
+            if len(files) == _ZIP_MAX_FILES or needed_bytes > _ZIP_LISTS_BYTES:
+                raise OverBound(
+                    f"too many files for one zip file (limit: {len(files):,}); download subfolders separately"
+                )
+            memory.add(size_bytes)
+            files.append(file._replace(record=None))
+        if not files:
+            raise NotFound(f"there are no files to download in {download.name}")
+        return files
+
+    async def _members(self, download: Download, files: list[Entry]) -> AsyncIterator[Member]:
+        paths = safe_paths([file.name.removeprefix(download.name) for file in files])
+        for batch in _batches(files):
+            pages = await self._locate(list({file.page for file in batch}), [])
+            # A zip file can take hours, in which its key may be revoked or its bucket given to someone else.
+            await self._links.signer(download.name, download.link)
+            small = pages if sum(page.size for page in pages) <= CHUNK_BYTES else []
+            bodies = await asyncio.gather(*map(self._cluster.fetcher.whole, small))
+            fetched = {page.name: body for page, body in zip(small, bodies, strict=True)}
+            located = {page.name: page for page in pages}
+            for file in batch:
+                page = located[file.page]
+                content = _once(fetched[page.name]) if small else self._content(page, 0, page.size)
+                yield Member(next(paths), page.size, file.modified_at, content)
+
+    async def _locate(self, names: list[str], versions: list[int]) -> list[Page]:
+        runner, deadline = self._cluster.runner, time.monotonic() + _LOOKUP_S
+        pages: list[Page] = await runner.result(LocatePages(runner.directory, deadline, names, versions))
+        return pages
+
+    async def _content(self, page: Page, start: int, end: int) -> AsyncIterator[bytes | memoryview]:
+        reader = self._cluster.fetcher.open(page, start, end)
+        while part := await reader.next():
+            yield part
+
+
+def _owner(download: Download) -> str:
+    return owner_of(download.caller.principal, download.name)
+
+
+def _type_of(download: Download) -> str:
+    """Return the type to send. With `nosniff`, a browser never treats an inline file as anything but PDF."""
+    if download.link.inline:
+        return "application/pdf"
+    kind = content_type(download.name)
+    return kind if kind.startswith(_PREVIEWED_TYPES) else UNKNOWN_TYPE
+
+
+def _isolating_headers(download: Download) -> Headers:
+    name = download.name.rstrip("/").rpartition("/")[2]
+    if download.name.endswith("/"):
+        name = f"{name or 'files'}.zip"
+    headers, disposition = dict(INERT), "attachment"
+    if download.link.inline:
+        headers["content-security-policy"] = "sandbox; default-src 'none'; frame-ancestors 'self'"
+        disposition = "inline"
+    return [*headers.items(), ("content-disposition", f"{disposition}; filename*=UTF-8''{quote(name)}")]
+
+
+async def _selected_files(source: FileSource, names: Iterable[str]) -> AsyncIterator[Entry]:
+    """Yield each file once that is among `names`, or in a folder among them."""
+    files, folder = [], ""
+    for name in sorted(set(names)):
+        source.check(name)
+        if folder and name.startswith(folder):
+            continue
+        if name.endswith("/"):
+            async for file in source.walk(folder := name, is_recursive=True):
+                yield file
+        else:
+            files.append(name)
+    for file in await source.files(files):
+        yield file
+
+
+def _batches(files: Iterable[Entry]) -> Iterator[list[Entry]]:
+    """Group small files, so that they share their requests. A large file is a group by itself."""
+    batch: list[Entry] = []
+    size_bytes = 0
+    for file in files:
+        if batch and (len(batch) == _FILES_AT_ONCE or size_bytes + file.size_bytes > CHUNK_BYTES):
+            yield batch
+            batch, size_bytes = [], 0
+        batch.append(file)
+        size_bytes += file.size_bytes
+    if batch:
+        yield batch
+
+
+async def _once(body: bytes) -> AsyncIterator[bytes]:
+    yield body
+
+
+async def _stream(
+    request: Exchange, status: int, headers: Headers, parts: AsyncIterator[bytes | memoryview]
+) -> None:
+    """Send a body no faster than the client reads it. An error after the first part aborts the response."""
+
+    async def next_part() -> bytes | memoryview:
+        await request.connection.writer.drained()
+        return await anext(parts, b"")
+
+    await request.send_stream(status, headers, await anext(parts, b""), next_part)
