@@ -16,6 +16,7 @@ from dws.httpd.headers import url_path
 from dws.httpd.log_file import LogFile
 from dws.httpd.request_fields import HeaderFields
 from dws.httpd.trusted_proxies import TrustedProxies
+from dws.protocol.addresses import host_name
 from dws.runtime.processes import AccessLogSettings
 from dws.tenancy.records import TOKEN_PREFIX
 
@@ -23,10 +24,14 @@ from dws.tenancy.records import TOKEN_PREFIX
 _FIELD_MAX_CHARS: Final = 1200
 _METHOD_MAX_CHARS: Final = 20
 _SITE_MAX_CHARS: Final = 200
+_HOST_MAX_CHARS: Final = 150
 #: Cache size for each kind of formatted field. Clients send the same values repeatedly.
 _CACHE_SIZE: Final = 512
 
 _UNSAFE: Final = re.compile(r'[^ -~]|["\\]')
+#: The host is not quoted, and ends at the first colon. So spaces and the colons of IPv6 are escaped too.
+_UNSAFE_IN_HOST: Final = re.compile(r"[^a-z0-9._-]")
+_PORT: Final = re.compile(r":([0-9]{1,5})$")
 _PARAMETER: Final = re.compile(r"(?<=[?&;#])([^?&;#=]*)=[^?&;#]*")
 _SECRET_NAME: Final = re.compile(r"token|secret|passw|signature|credential|key$|^(auth|code|pwd|sig)$", re.I)
 _KEY_TOKEN: Final = TOKEN_PREFIX.removesuffix(":")
@@ -46,16 +51,22 @@ class LoggedRequest(Protocol):
     site: str
 
     @property
+    def scheme(self) -> str: ...
+    @property
     def headers(self) -> HeaderFields: ...
 
 
 class AccessLog:
     """A formatter of access log entries. It trusts X-Forwarded-For only from the `proxies` networks.
 
-    With `has_site`, each entry ends with one more field: the request's site.
+    With `has_site`, each entry ends with one more field: the request's site. With `has_host`, it starts with
+    HOST:PORT, as in Apache's vhost_combined format.
     """
 
-    def __init__(self, file: LogFile, proxies: Sequence[str] = (), has_site: bool = False) -> None:
+    def __init__(
+        self, file: LogFile, proxies: Sequence[str] = (), has_site: bool = False, has_host: bool = False
+    ) -> None:
+        self._has_host = has_host
         self._has_site = has_site
         self._append = file.append
         self._visitor = TrustedProxies(proxies).visitor
@@ -72,8 +83,11 @@ class AccessLog:
         referer = fields.get("referer", "")[:_FIELD_MAX_CHARS]
         agent = fields.get("user-agent", "")[:_FIELD_MAX_CHARS]
         site = _format_site(request.site) if self._has_site else ""
+        host = ""
+        if self._has_host:
+            host = _format_host(fields.get("host", "")[:_FIELD_MAX_CHARS], request.scheme)
         self._append(
-            f"{self._visitor(peer, fields)}{self._time}"
+            f"{host}{self._visitor(peer, fields)}{self._time}"
             f"{_format_request(request.method, path, query, request.http_version, status, size_bytes)}"
             f"{_format_client(referer, agent)}{site}\n"
         )
@@ -86,7 +100,7 @@ def access_log_of(settings: AccessLogSettings) -> Iterator[AccessLog | None]:
         yield None
         return
     with LogFile(settings.path) as file:
-        yield AccessLog(file, settings.proxies, settings.has_site)
+        yield AccessLog(file, settings.proxies, settings.has_site, settings.has_host)
 
 
 def time_field(now: float) -> str:
@@ -107,6 +121,15 @@ def _format_request(
 @lru_cache(_CACHE_SIZE)
 def _format_client(referer: str, agent: str) -> str:
     return f' "{_format_field(referer)}" "{_format_field(agent)}"'
+
+
+@lru_cache(_CACHE_SIZE)
+def _format_host(header: str, scheme: str) -> str:
+    """Format the host name and port that the client asked for. A refused request may have any header."""
+    address = header.rpartition("@")[2]
+    name = _UNSAFE_IN_HOST.sub(_escaped, host_name(address))[:_HOST_MAX_CHARS].rstrip("\\")
+    port = _PORT.search(address)
+    return f"{name or '-'}:{port[1] if port else 443 if scheme == 'https' else 80} "
 
 
 @lru_cache(_CACHE_SIZE)

@@ -59,15 +59,18 @@ STANDARD_OUTPUT: Final = "-"
 
 class AccessLogSettings(Struct, frozen=True):
     """The access log settings of a node that serves HTTP. `path` is a file, STANDARD_OUTPUT, or "" for no
-    log. `proxies` lists the trusted proxy networks. With `has_site`, each line ends with the site."""
+    log. `proxies` lists the trusted proxy networks. With `has_site`, each line ends with the site. With
+    `has_host`, it starts with the host name."""
 
     path: str = ""
     proxies: tuple[str, ...] = ()
     has_site: bool = False
+    has_host: bool = False
 
     def __post_init__(self) -> None:
-        if self.has_site and not self.path:
-            raise ConfigError("--access-log-site requires an access log; add --access-log FILE")
+        if (self.has_site or self.has_host) and not self.path:
+            flag = "--access-log-site" if self.has_site else "--access-log-host"
+            raise ConfigError(f"{flag} requires an access log; add --access-log FILE")
 
 
 def tls_flags(cert: Path | None, key: Path | None) -> list[str]:

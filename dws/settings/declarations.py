@@ -139,6 +139,8 @@ DECLARATIONS: Final = (
     Setting("serve.access_log", "DWS_ACCESS_LOG", "--access-log FILE", parse_path_text, "",
         "Log each HTTP request to this file, in the combined format. Use - for standard output.",
         _HTTP_PORTS),
+    Setting("serve.access_log_host", "DWS_ACCESS_LOG_HOST", "--access-log-host", parsers.parse_bool, False,
+        "Start each line of the access log with HOST:PORT, as in the vhost_combined format.", _HTTP_PORTS),
     Setting("serve.access_log_site", "DWS_ACCESS_LOG_SITE", "--access-log-site", parsers.parse_bool, False,
         "End each line of the access log with the request's site, such as /shop/.", _HTTP_PORTS),
     Setting("serve.trust_proxy", "DWS_TRUST_PROXY", "--trust-proxy ADDRESS...", parsers.parse_proxies, (),

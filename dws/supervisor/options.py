@@ -149,9 +149,10 @@ def check(options: ClusterOptions) -> None:
         raise ConfigError(f"--site: {options.site} is not a directory")
     if options.record is not None and options.record.exists() and not options.record.is_dir():
         raise ConfigError(f"--record: {options.record} is not a directory")
-    if options.node_settings.get("access_log_site"):
-        # Raise the nodes' error before any of them starts.
-        AccessLogSettings(str(options.node_settings.get("access_log", options.access_log.path)), (), True)
+    # Raise the nodes' error before any of them starts.
+    given = options.node_settings
+    has_site, has_host = bool(given.get("access_log_site")), bool(given.get("access_log_host"))
+    AccessLogSettings(str(given.get("access_log", options.access_log.path)), (), has_site, has_host)
 
 
 def check_announced(host: str) -> None:
@@ -266,7 +267,7 @@ def node_flags(options: ClusterOptions, role: str, number: int = 1) -> list[str]
     values = {setting.field: getattr(options, setting.field, None) for setting in declared_for(CLUSTER)}
     log, places = options.access_log, options.places
     values |= {"mode": options.http_mode, "access_log": log.path, "trust_proxy": log.proxies}
-    values["access_log_site"] = log.has_site
+    values |= {"access_log_site": log.has_site, "access_log_host": log.has_host}
     values |= options.node_settings
     started_before = {"s3": [options.http_port], "console": [options.http_port, options.s3_port]}
     if any(port is not None for port in started_before.get(role, ())):

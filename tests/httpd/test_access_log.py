@@ -16,12 +16,12 @@ from dws.settings.parsers import parse_proxies
 
 def line_of(
     fields: dict[str, str], proxies: str = "", client: str = "10.0.0.1", has_site: bool = False,
-    **request: str,
+    has_host: bool = False, **request: str,
 ) -> str:  # fmt: skip
-    usual = {"method": "GET", "path": "/", "query_string": "", "http_version": "1.1"}
+    usual = {"method": "GET", "path": "/", "query_string": "", "http_version": "1.1", "scheme": "http"}
     lines: Any = []
     scope = SimpleNamespace(**usual | request, headers=HeaderFields(fields))
-    AccessLog(lines, parse_proxies(proxies), has_site).record(scope, client, 200, 3)
+    AccessLog(lines, parse_proxies(proxies), has_site, has_host).record(scope, client, 200, 3)
     return str(lines[0])
 
 
@@ -65,13 +65,30 @@ def test_the_site_is_the_last_field_on_request(has_site: bool, site: str, end: s
     assert line_of({}, has_site=has_site, site=site).endswith(f' 200 3 "-" "-"{end}\n')
 
 
+@pytest.mark.parametrize(
+    ("host", "scheme", "start"),
+    [
+        ("Shop.Test.", "https", "shop.test:443"),
+        ("shop.test:8080", "https", "shop.test:8080"),
+        ("", "http", "-:80"),
+        ("[::1]", "http", r"\x3A\x3A1:80"),
+        ("me:secret@shop.test", "http", "shop.test:80"),
+        ('a "<\n\x1bä:1 2', "http", r"a\x20\x22\x3C\x0A\x1B\xE4:80"),
+    ],
+)
+def test_the_host_is_the_first_field_on_request(host: str, scheme: str, start: str) -> None:
+    assert line_of({"host": host}, has_host=True, scheme=scheme).startswith(f"{start} 10.0.0.1 - - [")
+    assert line_of({"host": host}).startswith("10.0.0.1 - - [")
+
+
 def test_the_longest_line_fits_a_pipe() -> None:
     long = "abc" + '"' * 9_000
     line = line_of({"referer": long, "user-agent": long}, path=long, method="M" * 9_000)
     assert len(line) < 4096
     assert (line.count('"'), line.count('\\"')) == (6, 0)
-    fields = {"referer": long, "user-agent": long}
-    assert len(line_of(fields, has_site=True, path=long, method="M" * 9_000, site=long)) < 4096
+    fields = {"referer": long, "user-agent": long, "host": long}
+    request = {"path": long, "method": "M" * 9_000, "site": long}
+    assert len(line_of(fields, "", ":".join(["abcd"] * 8), has_site=True, has_host=True, **request)) < 4096
 
 
 @pytest.mark.parametrize(
@@ -93,6 +110,8 @@ def test_the_visitor(proxies: str, client: str, forwarded: str, visitor: str) ->
 def test_bad_settings_name_their_cause(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="--access-log-site requires an access log"):
         AccessLogSettings(has_site=True)
+    with pytest.raises(ConfigError, match="--access-log-host requires an access log"):
+        AccessLogSettings(has_host=True)
     with pytest.raises(ValueError, match="'nginx' is not an address or network"):
         parse_proxies("nginx")
     with pytest.raises(ConfigError, match=r"cannot write the access log .*: Is a directory"):

@@ -20,7 +20,7 @@ from dws.settings.declarations import CLUSTER, declared_for
 from dws.supervisor.options import ClusterOptions, node_flags
 from tests.settings_tables import PAGE, filled
 
-ACCESS_LOG = {"trust_proxy", "access_log_site"}
+ACCESS_LOG = {"trust_proxy", "access_log_site", "access_log_host"}
 #: For each role: its settings structures, and the settings that its command handles in another way.
 RECEIVERS = {
     "balancer": ([BalancerSettings], {"record_max"}),
@@ -34,7 +34,7 @@ SHARED = {
     "no_http2": True,
     "log_level": "debug", "mode": "proxy", "max_stale_s": 1.5, "listings": True, "access_log": "-",
     "tls_cert": Path("my cert.pem"), "tls_key": Path("key.pem"),
-    "trust_proxy": ("10.0.0.0/8", "127.0.0.1/32"), "access_log_site": True,
+    "trust_proxy": ("10.0.0.0/8", "127.0.0.1/32"), "access_log_site": True, "access_log_host": True,
     "public_urls": ("https://a.test", "https://b.test"), "s3_hosts": ("s3.a.test", "s3.b.test"),
     "s3_domains": ("s3.a.test",), "s3_region": "eu-1",
     "sites": {"a.test": "/a,b", "b.test": ""}, "cache_bytes": 2**30, "dashboard": "[::1]:8080",

@@ -92,5 +92,5 @@ def build(kind: type[_Struct], values: Mapping[str, Any], **overrides: object) -
     fields = {**values, **overrides}
     if "access_log" in values:
         path, proxies, has_site = values["access_log"], values["trust_proxy"], values["access_log_site"]
-        fields["access_log"] = AccessLogSettings(path, proxies, has_site)
+        fields["access_log"] = AccessLogSettings(path, proxies, has_site, values["access_log_host"])
     return kind(**{name: fields[name] for name in kind.__struct_fields__ if fields.get(name) is not None})
