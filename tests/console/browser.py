@@ -2,7 +2,7 @@
 
 import os
 import shlex
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from urllib.parse import urlencode
 
@@ -84,7 +84,7 @@ class Console:
         def clicked():
             # A list may be reloaded between finding the element and clicking it.
             with suppress(StaleElementReferenceException):
-                if element := self.script(_FIND, "button, a", label):
+                if element := self.script(_FIND, "button, a, [type=checkbox]", label):
                     element.click()
                     return True
 
@@ -107,6 +107,13 @@ class Console:
 
     def press(self, *keys):
         ActionChains(self.driver).send_keys(*keys).perform()
+
+    @contextmanager
+    def holding(self, key):
+        """Yield a chain of actions, and perform it with a modifier key held down."""
+        actions = ActionChains(self.driver).key_down(key)
+        yield actions
+        actions.key_up(key).perform()
 
     def drop(self, *paths):
         data = {"items": [], "files": list(map(str, paths)), "dragOperationsMask": 1}
@@ -134,6 +141,14 @@ class Console:
         if words[0] == "dws":
             command.make_parser(command.context_class(command)).parse_args(arguments)
         return words
+
+    def sees_admin_command(self, words, within="#notice"):
+        """Check that an administrator sees a command that starts with `words`, and a customer sees none."""
+        if self.all("#navigation a[href^='#/cluster']"):
+            assert self.command(within)[: len(words)] == words
+        else:
+            eventually(lambda: self.all(f"{within} *"), f"{within} has content")
+            assert not self.all(f"{within} [data-kind=command]")
 
     def downloaded(self, name):
         """Wait until the browser has saved a file that is not empty, and return its path."""

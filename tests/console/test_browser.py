@@ -86,11 +86,11 @@ def test_browsing_with_paging_and_search(signed_in, client, bucket):
     console.click("<i>'s/")
     console.click("Show more")
     eventually(lambda: console.rows("Contents") == names, "both pages are shown")
-    assert console.command("#view") == ["dws", "ls", "-l", f"{bucket}<i>'s/"]
-    console.type("search", "14\n")
-    eventually(lambda: console.rows("Contents") == names[140:], "only the matches are shown")
+    console.sees_admin_command(["dws", "ls", "-l", f"{bucket}<i>'s/"], "#view")
+    console.type("search", "9.TXT\n")
+    eventually(lambda: console.rows("Contents") == names[9::10], "only the matches are shown")
     console.type("search", "zz\n")
-    console.sees("No name in this folder starts with")
+    console.sees("No name in this folder or its subfolders contains")
 
 
 def test_dropping_files_and_folders_uploads_them(signed_in, client, bucket, tmp_path):
@@ -124,7 +124,7 @@ def test_a_failed_file_is_retried_alone_and_nothing_is_replaced_unasked(
     console.sees(
         "Uploaded 1 of 3 files", "uota exceeded", "Already exists", "undo this from the history for 7 days"
     )
-    assert console.command("#uploads") == ["dws", "put", *files, "--to", bucket]
+    console.sees_admin_command(["dws", "put", *files, "--to", bucket], "#uploads")
     client.set_bucket(bucket, quota_bytes=0)
     console.click(f"Retry {bucket}large")
     console.sees("Uploaded 2 of 3 files")
@@ -177,17 +177,12 @@ def test_downloading_sharing_and_deleting(signed_in, client, bucket, tmp_path):
     console.go("files", path=bucket)
     console.click(f"Download {NASTY}")
     [saved] = eventually(lambda: list((tmp_path / "downloads").glob("*.txt")), "the download has ended")
-    assert saved.read_bytes() == content and console.command() == ["dws", "get", bucket + NASTY]
+    assert saved.read_bytes() == content
+    console.sees_admin_command(["dws", "get", bucket + NASTY])
     console.click(f"Share {NASTY}")
     console.choose("valid", "1 hour")
-    assert console.command("dialog")[:6] == [
-        "aws",
-        "s3",
-        "presign",
-        f"s3:/{bucket}{NASTY}",
-        "--expires-in",
-        "3600",
-    ]
+    presign = ["aws", "s3", "presign", f"s3:/{bucket}{NASTY}", "--expires-in", "3600"]
+    console.sees_admin_command(presign, "dialog")
     console.click("Create link")
     assert fetch(console.copyable("link")).body == content
     console.click("Close")
@@ -195,7 +190,7 @@ def test_downloading_sharing_and_deleting(signed_in, client, bucket, tmp_path):
     console.sees("You can undo this from the history for 7 days")
     console.confirm("Delete")
     console.sees(f"Deleted {bucket}{NASTY}")
-    assert console.command() == ["dws", "rm", bucket + NASTY]
+    console.sees_admin_command(["dws", "rm", bucket + NASTY])
     client.set_bucket(bucket, history_s=0)
     console.click("Delete old/")
     console.sees("This deletes 2 files", "This cannot be undone")
@@ -211,7 +206,8 @@ def test_restoring_a_version_a_deleted_file_and_a_folder(signed_in, client, buck
     console.click(f"Restore version {dws.protocol.names.format_version(first)}")
     console.confirm("Restore")
     console.sees("Restored")
-    assert client.get(bucket + NASTY) == b"first" and console.command()[:3] == ["dws", "undo", bucket + NASTY]
+    assert client.get(bucket + NASTY) == b"first"
+    console.sees_admin_command(["dws", "undo", bucket + NASTY])
     client.remove([f"{bucket}b"])
     console.go("history", path=bucket)
     console.click(f"Restore {bucket}b")
@@ -228,7 +224,8 @@ def test_restoring_a_version_a_deleted_file_and_a_folder(signed_in, client, buck
     console.sees("brings back 1 file, reverts 1 file and deletes 1 file", NASTY)
     console.confirm("Restore folder")
     console.sees("Undo this")
-    assert stored(client, bucket) == before and console.command()[:4] == ["dws", "undo", bucket, "--to"]
+    assert stored(client, bucket) == before
+    console.sees_admin_command(["dws", "undo", bucket, "--to"])
 
     client.remove([f"{bucket}b", bucket + NASTY])
     console.go("history", path=bucket)

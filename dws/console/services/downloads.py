@@ -125,7 +125,7 @@ class Downloads:
             memory.add(size_bytes)
             files.append(file._replace(record=None))
         if not files:
-            raise NotFound(f"there are no files to download in {download.name}")
+            raise NotFound(f"{download.name} has no files to download; for a deployed site, open its folder")
         return files
 
     async def _members(self, download: Download, files: list[Entry]) -> AsyncIterator[Member]:

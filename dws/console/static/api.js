@@ -7,9 +7,11 @@ const TOKEN = "dws-token";
 const SIGN_OUT_REASON = "dws-sign-out-reason";
 
 export class ApiError extends Error {
-  constructor(status, text) {
+  // `option` names the parameter that would allow a refused request, if there is one.
+  constructor(status, text, option) {
     super(text[0].toUpperCase() + text.slice(1));
     this.status = status;
+    this.option = option;
   }
 }
 
@@ -41,14 +43,14 @@ export const urlOf = (route, query = {}) => {
 export const fileUrl = name => "/api/files" + name.split("/").map(encodeURIComponent).join("/");
 
 function failure(status, body) {
-  let text = `the console responded with status ${status}`;
+  let text = `the console responded with status ${status}`, option;
   try {
-    text = JSON.parse(body).error ?? text;
+    ({error: text = text, option} = JSON.parse(body));
   } catch {
     // A reverse proxy's error page is not JSON, so the status is all that is known.
   }
   if (status === 401 && hasKey()) signOut(text);
-  return new ApiError(status, status === 503 ? `the cluster is busy or unreachable, so try again in a moment (${text})` : text);
+  return new ApiError(status, status === 503 ? `the cluster is busy or unreachable, so try again in a moment (${text})` : text, option);
 }
 
 // Return a successful Response, or throw an ApiError.
@@ -67,9 +69,9 @@ export const post = async (route, body) => (await open(urlOf(route), {method: "P
 export const patch = async (route, body) => (await open(urlOf(route), {method: "PATCH", body})).json();
 
 // Return a file's metadata, or null if it does not exist.
-export async function describeFile(name) {
+export async function describeFile(name, source = {}) {
   try {
-    return await (await open(fileUrl(name))).json();
+    return await (await open(`${fileUrl(name)}?${new URLSearchParams(source)}`)).json();
   } catch (error) {
     if (error.status === 404) return null;
     throw error;

@@ -1,6 +1,7 @@
 // Content that is loaded from the API, with its loading, empty and error states.
 
 import {button, el, fill} from "./ui.js";
+import {loadedPages} from "./visits.js";
 
 const loadingState = () => el("div", {class: "state-message loading", role: "status"}, "Loading…");
 export const emptyState = (...children) => el("div", {class: "state-message"}, el("p", {}, children));
@@ -21,7 +22,7 @@ export function loader(load, render) {
   return node;
 }
 
-// A column is a label, or [label, class]. The first cell of each row is its header.
+// A column is a label, [label, class], or [label, class, {href, direction}] if it sorts. The first cell of each row is its header.
 const columnOf = column => Array.isArray(column) ? column : [column, ""];
 export const NUMBER = "n", DATE = "date";
 export const BUTTONS = ["Actions", "buttons plain"];
@@ -36,28 +37,33 @@ function row(columns, cells) {
 // Return a table of `rows`, or the sentence `empty` if there are none.
 export function table(columns, rows, empty) {
   if (!rows.length) return emptyState(empty);
-  const headers = columns.map(columnOf).map(([label, className]) => el("th", {role: "columnheader", scope: "col", class: className},
-    className === BUTTONS[1] ? el("span", {class: "unseen"}, label) : label));
+  const headers = columns.map(columnOf).map(([label, className, sorting]) => el("th", {role: "columnheader", scope: "col", class: className, "aria-sort": sorting?.direction},
+    className === BUTTONS[1] ? el("span", {class: "unseen"}, label) : sorting ? el("a", {href: sorting.href}, label) : label));
   return el("table", {class: "fold list", role: "table"},
     el("thead", {role: "rowgroup"}, el("tr", {role: "row"}, headers)),
     el("tbody", {role: "rowgroup"}, rows.map(cells => row(columns, cells))));
 }
 
 // Return a table of the API's page `first`, with a button that appends the page `load(cursor)`.
-export function pagedTable(columns, first, load, rowsOf, empty) {
-  const list = el("div"), footer = el("div", {class: "more"});
+// When the user comes back, as many pages are loaded as before. `key` tells apart the tables of one page.
+export function pagedTable(columns, first, load, rowsOf, empty, key = "") {
+  const list = el("div"), footer = el("div", {class: "more"}), remembered = loadedPages();
+  let pages = 0;
   const append = page => {
     const rows = rowsOf(page), body = list.querySelector("tbody");
     if (body) body.append(...rows.map(cells => row(columns, cells)));
     else fill(list, table(columns, rows, page.cursor ? "Nothing was found so far." : empty));
     fill(footer, page.cursor && button("Show more", () => showMore(page.cursor)));
+    pages += 1;
+    if (pages >= (remembered.get(key) ?? 0)) remembered.set(key, pages);
+    else if (page.cursor && remembered === loadedPages()) showMore(page.cursor, {isRestoring: true});
   };
-  const showMore = async cursor => {
+  const showMore = async (cursor, {isRestoring = false} = {}) => {
     const shown = list.querySelectorAll("tbody tr").length;
     fill(footer, loadingState());
     try {
       append(await load(cursor));
-      (list.querySelector(`tbody tr:nth-child(${shown + 1}) :is(a, button)`) ?? footer.querySelector("button"))?.focus();
+      if (!isRestoring) (list.querySelector(`tbody tr:nth-child(${shown + 1}) :is(a, button)`) ?? footer.querySelector("button"))?.focus();
     } catch (error) {
       fill(footer, errorState(error, () => showMore(cursor)));
     }

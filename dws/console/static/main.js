@@ -1,6 +1,7 @@
 // Signs the user in, and shows the page that the address names.
 
 import {get, signOut, takeSignOutReason} from "./api.js";
+import {showCommandsFor} from "./commands.js";
 import {$} from "./dashboard/dom.js";
 import {emptyState, loader} from "./lists.js";
 import {accessPage} from "./pages/access.js";
@@ -14,6 +15,7 @@ import {sitePage} from "./pages/site.js";
 import {sitesPage} from "./pages/sites.js";
 import {currentRoute, hrefOf} from "./routing.js";
 import {button, el, fill, heading} from "./ui.js";
+import {showVisit} from "./visits.js";
 
 // Each page gets {session, parameters, signal}, and returns its content. The signal aborts when the user leaves.
 const PAGES = new Map([
@@ -36,19 +38,19 @@ function show(session) {
   leaving = new AbortController();
   fill($("navigation"), pagesFor(session).map(each =>
     el("a", {href: hrefOf(each), "aria-current": each === page && "page"}, each[0].toUpperCase() + each.slice(1))));
-  fill($("view"), pagesFor(session).includes(page) ? PAGES.get(page)({session, parameters, signal: leaving.signal})
-    : [heading("Not found"), emptyState("There is no such page, or your key may not open it.")]);
+  showVisit($("view"), () => fill($("view"), pagesFor(session).includes(page) ? PAGES.get(page)({session, parameters, signal: leaving.signal})
+    : [heading("Not found"), emptyState("There is no such page, or your key may not open it.")]));
   document.title = `${document.querySelector("h1").textContent} · dws console`;
 }
 
 function start(session) {
+  showCommandsFor(session);
   fill($("account"), el("span", {}, session.key?.name ?? "no keys: local access"), session.key && button("Sign out", () => signOut()));
   addEventListener("dws-refresh", () => { show(session); focusHeading(); });
   addEventListener("hashchange", () => {
     for (const dialog of document.querySelectorAll("dialog")) dialog.close();
     fill($("notice"));
     show(session);
-    scrollTo(0, 0);
     focusHeading();
   });
   show(session);

@@ -1,7 +1,10 @@
 // The console's addresses, such as #/files?path=/shop/, and the parts of file names.
 
-export const hrefOf = (page, parameters) =>
-  `#/${page}${parameters ? "?" + String(new URLSearchParams(parameters)).replaceAll("%2F", "/") : ""}`;
+// Parameters that are null or empty are left out.
+export function hrefOf(page, parameters = {}) {
+  const query = String(new URLSearchParams(Object.entries(parameters).filter(([, value]) => (value ?? "") !== "")));
+  return `#/${page}${query && "?"}${query.replaceAll("%2F", "/")}`;
+}
 
 export function currentRoute() {
   const [, page = "", query = ""] = location.hash.match(/^#\/([^?]*)\??(.*)$/) ?? [];
@@ -16,6 +19,7 @@ export function navigate(href) {
   refresh();
 }
 
+export const isFolder = name => name.endsWith("/");
 export const parentOf = name => name.slice(0, name.lastIndexOf("/", name.length - 2) + 1);
 export const baseName = name => name.slice(parentOf(name).length).replace(/\/$/, "");
 

@@ -1,5 +1,6 @@
 // Small building blocks. Strings always become text nodes, so names and messages are never markup.
 
+import {commandHint} from "./commands.js";
 import {make} from "./dashboard/dom.js";
 import {baseName, hrefOf, parentOf} from "./routing.js";
 
@@ -45,19 +46,29 @@ export const select = (name, options, chosen) =>
 export const details = pairs =>
   el("dl", {class: "details"}, pairs.filter(Boolean).map(([name, value]) => [el("dt", {}, name), el("dd", {class: "text"}, value)]));
 
-export function copyable(label, value) {
+// Return true if the text was copied. Without HTTPS there is no clipboard API, but the older command still works.
+export async function copyText(value) {
+  if (navigator.clipboard) return navigator.clipboard.writeText(value).then(() => true, () => false);
+  const supply = event => {
+    event.clipboardData.setData("text/plain", value);
+    event.preventDefault();
+  };
+  addEventListener("copy", supply);
+  const isCopied = document.execCommand("copy");
+  removeEventListener("copy", supply);
+  return isCopied;
+}
+
+export function copyable(label, value, hint) {
   const code = el("code", {class: "text"}, value);
   const copy = button("Copy", async () => {
     getSelection().selectAllChildren(code);
-    // Without HTTPS there is no clipboard API, and the text is only selected.
-    if (!navigator.clipboard) return;
-    await navigator.clipboard.writeText(value);
-    copy.textContent = "Copied";
+    if (await copyText(value)) copy.textContent = "Copied";
   }, "quiet", label.toLowerCase());
-  return el("div", {class: "copyable", "data-kind": label.toLowerCase()}, el("span", {}, label), code, copy);
+  return el("div", {class: "copyable", "data-kind": label.toLowerCase()}, el("span", {}, label), el("div", {}, code, sub(hint)), copy);
 }
 
-export const command = line => copyable("Command", line);
+export const command = line => line && copyable("Command", line, commandHint());
 
 export const card = (title, controls, ...children) =>
   el("section", {class: "card", "aria-label": title}, el("div", {class: "head"}, el("h2", {}, title), controls), children);

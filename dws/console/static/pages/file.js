@@ -4,33 +4,58 @@ import {describeFile, get} from "../api.js";
 import {dws} from "../commands.js";
 import {bytes} from "../dashboard/format.js";
 import {BUTTONS, DATE, NUMBER, emptyState, loader, pagedTable} from "../lists.js";
-import {baseName} from "../routing.js";
-import {actions, button, card, command, crumbsTo, details, fill, heading, note, pill, sub} from "../ui.js";
+import {baseName, parentOf} from "../routing.js";
+import {actions, button, card, command, copyable, details, fill, heading, note, pill, sub} from "../ui.js";
 import {date, exactDate, hasHistory} from "../wording.js";
-import {deleteFileDialog, download, restoreDialog, shareDialog} from "./file_actions.js";
+import {deleteDialog, download, restoreDialog, shareDialog} from "./file_actions.js";
+import {moveDialog, renameDialog} from "./moving.js";
 import {previewOf} from "./preview.js";
+import {editButtons} from "./site_edits.js";
+import {crumbsOf, mayDeploy, sourceOf} from "./sources.js";
 
 const COLUMNS = ["Became current", "State", ["Size", NUMBER], ["Current until", DATE], BUTTONS];
 
-export function filePage({session, parameters: {name}}) {
-  const buttons = actions(), loadVersions = cursor => get("versions", {name, cursor});
-  const content = loader(() => Promise.all([describeFile(name), loadVersions()]), ([file, first]) => {
+export function filePage({session, parameters}) {
+  const {name} = parameters, source = sourceOf(parameters), buttons = actions();
+  return [
+    heading(baseName(name), {crumbs: crumbsOf(name, session, source), buttons}),
+    source.site ? deployedFile(session, name, source, buttons) : storedFile(session, name, buttons),
+  ];
+}
+
+const deployedFile = (session, name, source, buttons) => loader(() => describeFile(name, source), file => {
+  if (!file) return emptyState(`Release ${source.release} has no such file.`);
+  fill(buttons,
+    file.is_live && mayDeploy(session, source.site) && editButtons(session, file, source),
+    button("Download", () => download(name, source), "primary"));
+  return [card("Preview", null, preview(file, source)), card("Details", null, detailsOf(file), publicUrl(file))];
+});
+
+function storedFile(session, name, buttons) {
+  const loadVersions = cursor => get("versions", {name, cursor});
+  return loader(() => Promise.all([describeFile(name), loadVersions()]), ([file, first]) => {
     const {folder} = first;
     fill(buttons, file && [
-      folder.may_write && button("Delete", () => deleteFileDialog(file, folder)),
+      folder.may_write && [
+        button("Delete", () => deleteDialog([file], folder)),
+        button("Rename", () => renameDialog(name)),
+        button("Move", () => moveDialog(session, [name], parentOf(name))),
+      ],
       button("Share", () => shareDialog(name)),
       button("Download", () => download(name), "primary"),
     ]);
     const rowsOf = page => page.versions.map(version => versionRow(version, folder, file));
     return [
-      card("Preview", null, file ? loader(() => previewOf(file), preview => preview) : emptyState("This file does not exist now.")),
-      file && card("Details", null, detailsOf(file), command(dws("stat", name))),
+      card("Preview", null, file ? preview(file, {version: file.version}) : emptyState("This file does not exist now.")),
+      file && card("Details", null, detailsOf(file), publicUrl(file), command(dws("stat", name))),
       card("Versions", !hasHistory(folder) && note("This folder keeps no history."),
         pagedTable(COLUMNS, first, loadVersions, rowsOf, "No version of this file is kept."), command(dws("history", name))),
     ];
   });
-  return [heading(baseName(name), {crumbs: crumbsTo(name, session, ["Files", "files"]), buttons}), content];
 }
+
+const preview = (file, options) => loader(() => previewOf(file, options), content => content);
+const publicUrl = file => file.public_url && copyable("URL", file.public_url);
 
 const detailsOf = file => details([
   ["Size", `${bytes(file.size_bytes)} (${file.size_bytes.toLocaleString("en")} bytes)`],
@@ -46,6 +71,6 @@ const versionRow = (version, folder, file) => [
   bytes(version.size_bytes),
   !version.is_current && exactDate(version.current_until),
   actions(
-    button("Download", () => download(version.name, version.version), "quiet", `version ${version.version}`),
+    button("Download", () => download(version.name, {version: version.version}), "quiet", `version ${version.version}`),
     !version.is_current && folder.may_write && button("Restore", () => restoreDialog(version, file && folder), "quiet", `version ${version.version}`)),
 ];

@@ -1,22 +1,62 @@
 // Downloading, sharing, deleting and restoring files.
 
-import {fileUrl, get, hasKey, open, post, remove} from "../api.js";
+import {describeFile, fileUrl, get, hasKey, open, post, remove} from "../api.js";
 import {dws, shell} from "../commands.js";
 import {bytes} from "../dashboard/format.js";
 import {openDialog} from "../dialog.js";
-import {baseName, refresh} from "../routing.js";
-import {copyable, el, field, note, notify, select} from "../ui.js";
+import {changeList} from "../lists.js";
+import {baseName, isFolder, refresh} from "../routing.js";
+import {copyText, copyable, el, field, fill, note, notify, select} from "../ui.js";
 import {DAY_S, date, exactDate, files, period, recoveryText} from "../wording.js";
 
-// A download only has to begin within this time.
-const DOWNLOAD_LINK_S = 60;
 const SHARE_PERIODS = [600, 3600, DAY_S, 7 * DAY_S];
+const LISTED_NAMES = 20;
 
-export const temporaryUrl = async (name, version) => (await post("links", {name, version, valid_s: DOWNLOAD_LINK_S})).url;
+export const subjectOf = names => names.length === 1 ? baseName(names[0]) : `${names.length.toLocaleString("en")} items`;
 
-export async function download(name, version) {
-  el("a", {href: await temporaryUrl(name, version), download: ""}).click();
-  notify(`Downloading ${baseName(name)}.`, {line: dws("get", name, version && ["--version", version])});
+// `options` are parameters of POST /api/links. A link lasts a day, because resuming a download or seeking uses it again.
+export const temporaryUrl = async (name, options) => (await post("links", {name, valid_s: DAY_S, ...options})).url;
+
+// A folder is downloaded as a zip file.
+export async function download(name, options = {}) {
+  const {site, version, only = [""]} = options, names = only.map(path => name + path);
+  el("a", {href: await temporaryUrl(name, options), download: ""}).click();
+  const line = !site && names.length <= LISTED_NAMES && dws("get", names.some(isFolder) && "-r", names, version && ["--version", version]);
+  notify(`Downloading ${subjectOf(names) || "all files"}.`, {line, more: site ? [] : await omittedSites(names.filter(isFolder))});
+}
+
+export const downloadSelection = (path, names, source) =>
+  names.length === 1 ? download(names[0], source) : download(path, {...source, only: names.map(name => name.slice(path.length))});
+
+async function omittedSites(folders) {
+  const {sites} = folders.length ? await get("sites") : {sites: []};
+  const omitted = sites.filter(({site, release}) => release && folders.some(folder => site.startsWith(folder))).map(({site}) => site);
+  return omitted.length ? [`The zip file does not include deployed releases. Download them from their own folders: ${omitted.join(", ")}`] : [];
+}
+
+export async function copyPublicUrl(name, source) {
+  const url = (await describeFile(name, source))?.public_url;
+  if (!url) throw new Error(`${baseName(name)} has no public URL: visitors cannot open it, or the console does not know the gateway's address.`);
+  const isCopied = await copyText(url);
+  openDialog(isCopied ? "Copied the public URL" : "Public URL", {body: copyable("URL", url)});
+}
+
+// Run an action for each name that is not `done` yet, so that a dialog can continue after an error.
+export async function workThrough(names, {done, progress, signal}, action) {
+  // `_headers` files go last, the innermost first, so that a file never outlives its password.
+  const isGuard = name => name.endsWith("/_headers");
+  const ordered = [...names.filter(name => !isGuard(name)), ...names.filter(isGuard).sort((a, b) => b.length - a.length)];
+  try {
+    for (const name of ordered.filter(each => !done.has(each))) {
+      signal.throwIfAborted();
+      await action(name);
+      done.add(name);
+      fill(progress, `Done: ${done.size} of ${names.length}.`);
+    }
+  } catch (error) {
+    if (done.size) refresh();
+    throw error;
+  }
 }
 
 export function shareDialog(name) {
@@ -36,32 +76,34 @@ export function shareDialog(name) {
   });
 }
 
-export function deleteFileDialog(file, folder) {
-  const line = () => dws("rm", file.name);
-  openDialog(`Delete ${baseName(file.name)}?`, {
-    body: el("p", {class: "text"}, `This deletes ${file.name} (${bytes(file.size_bytes)}). ${recoveryText(folder)}`),
+// `items` are files ({name, size_bytes}) and folders ({name}) below `folder`.
+export async function deleteDialog(items, folder) {
+  const names = items.map(item => item.name), hasFolders = names.some(isFolder), isOne = names.length === 1;
+  const progress = note(), done = new Set(), sizes = [];
+  for (const item of items) sizes.push(isFolder(item.name) ? await get("folder-size", {path: item.name}) : {...item, files: 1});
+  const total = key => sizes.reduce((sum, each) => sum + each[key], 0), size = bytes(total("size_bytes"));
+  // At the top level, each folder is a bucket with a history of its own.
+  const recovery = recoveryText(isOne && hasFolders ? sizes[0] : folder);
+  const counted = `${sizes.some(each => each.has_more) ? "more than " : ""}${files(total("files"))} (${size})`;
+  const what = !isOne ? counted : hasFolders ? `${counted} in ${names[0]} and its subfolders` : `${names[0]} (${size})`;
+  const line = names.length <= LISTED_NAMES && (() => dws("rm", hasFolders && "-r", names));
+  openDialog(`Delete ${isOne && hasFolders ? "the folder " : ""}${subjectOf(names)}?`, {
+    body: [
+      el("p", {class: "text"}, `This deletes ${what}. ${recovery}`),
+      !isOne && changeList(names.slice(0, LISTED_NAMES).map(name => ["bad", "delete", name.slice(folder.path.length)]), names.length),
+      hasFolders && note("Deployed releases are kept."), progress,
+    ],
     line, submit: "Delete", isDestructive: true,
-    run: async () => {
-      await open(fileUrl(file.name), {method: "DELETE"});
+    run: async signal => {
+      await workThrough(names, {done, progress, signal}, name => isFolder(name) ? remove("folder", {path: name}, signal) : deleteFile(name));
       refresh();
-      notify(`Deleted ${file.name}.`, {line: line()});
+      notify(`Deleted ${isOne ? names[0] : subjectOf(names)}.`, {line: line && line()});
     },
   });
 }
 
-export async function deleteFolderDialog(path) {
-  const folder = await get("folder-size", {path}), line = () => dws("rm", "-r", path);
-  const amount = `${folder.has_more ? "more than " : ""}${files(folder.files)} (${bytes(folder.size_bytes)})`;
-  openDialog(`Delete the folder ${baseName(path)}?`, {
-    body: [el("p", {class: "text"}, `This deletes ${amount} in ${path} and its subfolders. ${recoveryText(folder)}`), note("Deployed releases are kept.")],
-    line, submit: "Delete", isDestructive: true,
-    run: async signal => {
-      const {removed} = await remove("folder", {path}, signal);
-      refresh();
-      notify(`Deleted ${files(removed)} in ${path}.`, {line: line()});
-    },
-  });
-}
+// A file that someone else has deleted in the meantime must not stop the others.
+const deleteFile = name => open(fileUrl(name), {method: "DELETE"}).catch(error => error.status === 404 || Promise.reject(error));
 
 // `folder` is given if the restore replaces a current version.
 export function restoreDialog(version, folder) {

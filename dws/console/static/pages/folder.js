@@ -1,40 +1,56 @@
-// A folder's contents, with search, paging and uploads.
+// A folder's page: its stored files, the files of the release that visitors see there, search and uploads.
 
-import {get} from "../api.js";
 import {dws} from "../commands.js";
-import {draw} from "../dashboard/dom.js";
-import {bytes} from "../dashboard/format.js";
 import {openDialog} from "../dialog.js";
-import {BUTTONS, DATE, NUMBER, loader, pagedTable} from "../lists.js";
+import {loader} from "../lists.js";
 import {acceptDrops, chooseFiles} from "../picking.js";
-import {baseName, hrefOf, isValidPath} from "../routing.js";
-import {actions, button, card, command, crumbsTo, el, field, fill, heading, input, link, linkButton, message, note, notify} from "../ui.js";
+import {hrefOf, isValidPath} from "../routing.js";
+import {actions, button, card, command, el, field, fill, heading, input, link, linkButton, message, note, notify} from "../ui.js";
 import {startUpload} from "../upload_panel.js";
-import {date} from "../wording.js";
 import {visibility} from "./buckets.js";
-import {deleteFileDialog, deleteFolderDialog, download, shareDialog} from "./file_actions.js";
+import {fileList, loadListing} from "./file_list.js";
+import {crumbsOf, maySeeSite, sourceOf, titleOf} from "./sources.js";
 
-const COLUMNS = ["Name", ["Size", NUMBER], ["Modified", DATE], BUTTONS];
-const ICONS = {folder: "M2 4h5l2 2.5h8V16H2z", file: "M4 2h7l4 4v11H4zM11 2v4h4"};
-
-export function folderPage({session, parameters: {path, search = ""}, signal}) {
-  const buttons = actions(), load = cursor => get("folder", {path, search, cursor});
-  let folder = null;
-  const upload = picked => folder?.may_write ? startUpload(folder, picked) : notify("Your key may not upload to this folder.", {tone: "bad"});
-  const list = loader(load, first => {
-    if (!folder) fill(buttons, buttonsFor(first, upload));
-    folder = first;
-    const empty = search ? `No name in this folder starts with “${search}”.`
-      : `This folder is empty.${folder.may_write ? " Drop files or folders here to upload them." : ""}`;
-    return [hiddenBySite(folder), pagedTable(COLUMNS, first, load, rowsOf, empty)];
-  });
-  acceptDrops(signal, upload);
-  addEventListener("dws-uploaded", list.reload, {signal});
+export function folderPage({session, parameters: view, signal}) {
+  const source = sourceOf(view), buttons = actions();
   return [
-    heading(baseName(path) || "Top level", {crumbs: crumbsTo(path, session, ["Files", "files"]), buttons}),
-    card("Contents", searchForm(path, search), list, command(dws("ls", "-l", path))),
+    heading(titleOf(view.path, source), {crumbs: crumbsOf(view.path, session, source), buttons}),
+    source.site ? releaseCard(session, view, source) : storedFolder(session, view, buttons, signal),
   ];
 }
+
+function storedFolder(session, view, buttons, signal) {
+  let folder = null;
+  const upload = picked => {
+    if (!folder?.may_write) return notify("Your key may not upload to this folder.", {tone: "bad"});
+    if (folder.deployed_site) notify("Uploads here do not change the site. To change it, open a deployed file, or deploy a new release.", {tone: "warn"});
+    return startUpload(folder, picked);
+  };
+  const content = loader(() => loadListing(view, {}), listing => {
+    if (!folder) fill(buttons, buttonsFor(listing.first, upload));
+    folder = listing.first;
+    const {deployed_site: site, deployed_release: release} = folder, showsRelease = site && maySeeSite(session, site);
+    const empty = noMatch(view) || `This folder is empty.${folder.may_write ? " Drop files or folders here to upload them." : ""}`;
+    return [
+      showsRelease && releaseCard(session, view, {site, release}),
+      !(showsRelease && listing.isEmpty) && card("Contents", !showsRelease && searchForm(view),
+        hiddenBySite(folder), fileList(session, view, listing, empty), command(dws("ls", "-l", view.path))),
+    ];
+  });
+  acceptDrops(signal, upload);
+  addEventListener("dws-uploaded", content.reload, {signal});
+  return content;
+}
+
+const releaseCard = (session, view, source) => card("Deployed files", searchForm(view), loader(() => loadListing(view, source), listing => {
+  const {site, release} = source, isLive = listing.first.deployed_site === site && listing.first.deployed_release === release;
+  return [
+    note(`These files belong to release ${release} of `, link(site, "sites", {site}), isLive ? ", which is live." : ", which is not live."),
+    fileList(session, view, listing, noMatch(view) || "The release has no files in this folder."),
+  ];
+}));
+
+const noMatch = ({search}) => search && `No name in this folder or its subfolders contains “${search}”.`;
 
 const buttonsFor = (folder, upload) => [
   visibility(folder),
@@ -49,35 +65,13 @@ const buttonsFor = (folder, upload) => [
 const hiddenBySite = ({deployed_site: site}) => site && message("warn",
   "Visitors do not see the files in this folder, because ", link(site, "sites", {site}), " serves a deployed release.");
 
-function searchForm(path, search) {
-  const box = input("search", {type: "search", value: search, placeholder: "Names that start with…", "aria-label": "Search by the start of a name"});
+function searchForm(view) {
+  const box = input("search", {type: "search", value: view.search, placeholder: "Part of a name", "aria-label": "Search this folder and its subfolders"});
   const onsubmit = event => {
     event.preventDefault();
-    location.hash = hrefOf("files", {path, ...box.value && {search: box.value}});
+    location.hash = hrefOf("files", {...view, search: box.value.trim()});
   };
   return el("form", {class: "inline search", role: "search", onsubmit}, box, el("button", {type: "submit"}, "Search"));
-}
-
-function entry(kind, label, parameters) {
-  const icon = draw("svg", {viewBox: "0 0 19 19", class: kind, "aria-hidden": "true"});
-  icon.append(draw("path", {d: ICONS[kind]}));
-  return el("span", {class: "entry"}, icon, link(label, "files", parameters));
-}
-
-function rowsOf(page) {
-  const relative = name => name.slice(page.path.length);
-  const folders = page.folders.map(path => [
-    entry("folder", relative(path), {path}), "", "",
-    page.may_write && actions(button("Delete", () => deleteFolderDialog(path), "quiet red", relative(path))),
-  ]);
-  const files = page.files.map(({name, ...file}) => [
-    entry("file", relative(name), {name}), bytes(file.size_bytes), date(file.modified_at),
-    actions(
-      button("Download", () => download(name), "quiet", relative(name)),
-      button("Share", () => shareDialog(name), "quiet", relative(name)),
-      page.may_write && button("Delete", () => deleteFileDialog({name, ...file}, page), "quiet red", relative(name))),
-  ]);
-  return [...folders, ...files];
 }
 
 function newFolderDialog(path) {

@@ -1,0 +1,78 @@
+// The dialogs that rename and move files and folders.
+
+import {get, post} from "../api.js";
+import {dws} from "../commands.js";
+import {openDialog} from "../dialog.js";
+import {loader, pagedTable} from "../lists.js";
+import {baseName, currentRoute, hrefOf, isFolder, isValidPath, parentOf, refresh} from "../routing.js";
+import {button, checkbox, el, field, fill, input, note, notify} from "../ui.js";
+import {subjectOf, workThrough} from "./file_actions.js";
+
+// The API refuses a risky move, and names the option that would allow it.
+const OPTIONS = {
+  merge: "Add to folders that already exist. No file is replaced.",
+  across_buckets: "Move into the other bucket.",
+  allow_public: "Move all of this, even if files become public or lose their password.",
+};
+
+const slashOf = name => isFolder(name) ? "/" : "";
+
+export function renameDialog(name) {
+  const box = input("name", {required: true, value: baseName(name)});
+  const typed = () => box.value.trim().replace(/\/$/, "");
+  openMoveDialog("Rename", [name], box, field("New name", box), () => parentOf(name) + typed() + slashOf(name));
+  const dot = box.value.lastIndexOf(".");
+  box.setSelectionRange(0, dot > 0 && !isFolder(name) ? dot : box.value.length);
+}
+
+export function moveDialog(session, names, path) {
+  const box = input("folder", {required: true, value: path}), picker = el("div", {class: "picker"});
+  // Without a leading slash, the text names a folder within the current one.
+  const folder = () => `${box.value.trim().startsWith("/") ? "" : path}${box.value.trim()}/`.replace(/\/+/g, "/");
+  const choice = (label, chosen) => button(label, () => {
+    box.value = chosen;
+    box.dispatchEvent(new Event("input", {bubbles: true}));
+    box.focus();
+    browse(chosen);
+  }, "quiet text");
+  const browse = shown => {
+    const load = cursor => get("folder", {path: shown, cursor});
+    const rowsOf = page => page.folders.filter(each => !names.includes(each)).map(each => [choice(`${baseName(each)}/`, each)]);
+    const hasParent = shown !== "/" && session.folders.some(granted => parentOf(shown).startsWith(granted));
+    fill(picker, hasParent && choice(`Up to ${parentOf(shown)}`, parentOf(shown)),
+      loader(load, first => pagedTable([`Folders in ${shown}`], first, load, rowsOf, `${shown} has no other folders.`, `picker ${shown}`)));
+  };
+  browse(path);
+  const body = [field("To the folder", box, "Choose a folder below, or type the name of a new one."), picker];
+  openMoveDialog("Move", names, box, body, name => folder() + baseName(name) + slashOf(name));
+}
+
+function openMoveDialog(verb, names, box, body, targetOf) {
+  const consents = el("div", {class: "stack", hidden: true}), progress = note(), done = new Set();
+  const options = () => [...consents.querySelectorAll(":checked")].map(each => each.name);
+  // A consent holds only for the target for which it was asked.
+  box.addEventListener("input", () => fill(consents).hidden = true);
+  const line = names.length === 1 && (() => dws("mv", names[0], targetOf(names[0]), options().map(each => `--${each.replace("_", "-")}`)));
+  openDialog(`${verb} ${subjectOf(names)}`, {
+    body: [body, progress, consents], line, submit: verb,
+    run: async signal => {
+      const targets = new Map(names.map(name => [name, targetOf(name)]).filter(([name, target]) => name !== target));
+      const allowed = Object.fromEntries(options().map(each => [each, true])), target = targetOf(names[0]);
+      if (!targets.size) throw new Error(`That would change nothing. Choose another ${box.name}.`);
+      if (!isValidPath(isFolder(names[0]) ? target.slice(1, -1) : target.slice(1))) throw new Error("A name cannot be empty, “.” or “..”.");
+      try {
+        await workThrough([...targets.keys()], {done, progress, signal}, source => post("moves", {source, target: targets.get(source), ...allowed}));
+      } catch (error) {
+        if (error.option && !consents.querySelector(`[name=${error.option}]`)) {
+          consents.append(checkbox(OPTIONS[error.option], input(error.option, {type: "checkbox"})));
+          consents.hidden = false;
+        }
+        throw error;
+      }
+      // A file's own page follows the file.
+      if (currentRoute().parameters.name === names[0]) history.replaceState(null, "", hrefOf("files", {name: target}));
+      refresh();
+      notify(`${verb}d ${subjectOf(names)} to ${names.length > 1 ? parentOf(target) : target}.`, {line: line && line()});
+    },
+  });
+}
