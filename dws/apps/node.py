@@ -27,6 +27,7 @@ from msgspec import Struct
 
 from dws import __version__
 from dws.apps.exchange import AppExchange
+from dws.apps.proxy.upstream import Upstream
 from dws.apps.running import Executor
 from dws.auth.keyring import NODES
 from dws.auth.socket_security import SocketSecurity
@@ -101,7 +102,8 @@ class AppNodeSettings(Struct, frozen=True, kw_only=True):
     """Settings of an app worker. `app` is `MODULE:NAME`, and `room` is the number of concurrent requests.
 
     `timeout_s` limits the wait for a response to start, and `stop_s` is the grace period at shutdown. `since`
-    is when the app was first started on this host, which may be before this process started.
+    is when the app was first started on this host, which may be before this process started. A proxy has an
+    `upstream`, and its `app` is that server's URL.
     """
 
     app: str
@@ -117,6 +119,7 @@ class AppNodeSettings(Struct, frozen=True, kw_only=True):
     port: int = 0
     keys: Path | None = None
     place: str = ""
+    upstream: Upstream | None = None
 
 
 class _Proxy:

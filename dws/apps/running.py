@@ -73,7 +73,8 @@ class Threads:
 class Tasks:
     """An executor for ASGI requests. The app counts as stuck while one task blocks the event loop."""
 
-    def __init__(self, loop: "Asgi") -> None:
+    def __init__(self, loop: "Asgi", upstream_url: str = "") -> None:
+        self._upstream_url = upstream_url
         self.begin = loop.begin
         self._soon = loop.soon
         self._pinged_at: float | None = None
@@ -91,4 +92,4 @@ class Tasks:
         self._pinged_at = None
 
     def where(self, exchange: AppExchange) -> str:
-        return ""
+        return f" from the upstream {self._upstream_url}" if self._upstream_url else ""

@@ -24,7 +24,7 @@ TASKS: Final = 256
 def run_worker(settings: AppNodeSettings) -> int:
     """Serve requests until stopped, and return the exit code. Raises ConfigError if the app cannot start."""
     set_host_cluster(settings.balancer, keyring_of(settings.keys), settings.place)
-    loaded = load(settings.app)
+    loaded = _load(settings)
     settings = msgspec.structs.replace(settings, room=settings.room or (TASKS if loaded.is_asgi else THREADS))
     with closing(AppNode(settings)) as node:
         code = _run(node, loaded, settings)
@@ -35,15 +35,24 @@ def run_worker(settings: AppNodeSettings) -> int:
     return code
 
 
+def _load(settings: AppNodeSettings) -> LoadedApp:
+    if settings.upstream is None:
+        return load(settings.app)
+    from dws.apps.proxy.app import ProxyApp
+
+    return LoadedApp(ProxyApp(settings.upstream, settings.timeout_s), is_asgi=True)
+
+
 def _run(node: AppNode, loaded: LoadedApp, settings: AppNodeSettings) -> int:
     address = Address.parse(node.endpoint)
     server = address.host, address.port
     if not loaded.is_asgi:
         wsgi = Wsgi(loaded.call, settings.name, server, settings.room)
         return node.run(Threads(wsgi.handle, settings.room))
-    loop = Asgi(loaded.call, settings.name, server, settings.room)
+    upstream = settings.upstream
+    loop = Asgi(loaded.call, settings.name, server, settings.room, cancels=upstream is not None)
     loop.start()
-    code = node.run(Tasks(loop))
+    code = node.run(Tasks(loop, upstream.url if upstream else ""))
     if code != STUCK:
         loop.stop()
     return code

@@ -31,6 +31,11 @@ def has_acme() -> bool:
     return importlib.util.find_spec("acme") is not None
 
 
+def has_proxy() -> bool:
+    """Return True if the HTTP client of `dws serve proxy` is installed. Older installations lack it."""
+    return importlib.util.find_spec("aiohttp") is not None
+
+
 def has_backups() -> bool:
     """Return True if the packages for encrypted backups are installed. Older installations lack them."""
     return all(importlib.util.find_spec(it) is not None for it in ("botocore", "pyrage", "nacl", "zstandard"))

@@ -22,11 +22,12 @@ from dws.protocol.addresses import host_error, is_loopback, is_wildcard
 from dws.protocol.names import normalize_prefix
 from dws.runtime.child_command import decode_argument
 from dws.runtime.log_format import log_to
-from dws.runtime.optional_dependencies import has_s3, has_tokens, how_to_install, is_installed
+from dws.runtime.optional_dependencies import has_proxy, has_s3, has_tokens, how_to_install, is_installed
 from dws.settings.declarations import declared_for, is_unused
 from dws.supervisor.options import check_announced, check_private
 
 if TYPE_CHECKING:
+    from dws.apps.node import AppNodeSettings
     from dws.nodes.recording import RecordSettings
 
 #: The read end of a pipe that the parent process holds open. The node exits when the pipe closes.
@@ -35,6 +36,25 @@ _lifeline_option = click.option("--lifeline", metavar="FD", type=int, hidden=Tru
 _child_options = stacked(
     click.argument("settings"), click.option("--log-level", default="info"), _lifeline_option
 )
+#: The options that `dws serve app` and `dws serve proxy` share.
+_app_options = stacked(
+    click.option(
+        "--at", metavar="PREFIX", required=True,
+        help="Serve all URLs below this prefix, such as /shop. With /, serve the URLs that have no page.",
+    ),
+    click.option(
+        "--threads", type=click.IntRange(1, 4096), metavar="N",
+        help="The number of concurrent requests per process.  [default 8; 256 for ASGI and proxies]",
+    ),
+    click.option(
+        "--timeout", type=parse_duration, metavar="TIME",
+        help="How long the app may take to start a response.  [default 60s]",
+    ),
+    click.option(
+        "--workers", type=click.IntRange(1, 256), default=1, metavar="N",
+        help="The number of processes.  [default 1]",
+    ),
+)  # fmt: skip
 
 
 def _node_command(role: str) -> Decorator:
@@ -220,22 +240,7 @@ Examples:
 """,
 )
 @click.argument("app", metavar="MODULE:NAME")
-@click.option(
-    "--at", metavar="PREFIX", required=True,
-    help="Serve all URLs below this prefix, such as /shop. With /, the app gets the URLs that have no page.",
-)  # fmt: skip
-@click.option(
-    "--threads", type=click.IntRange(1, 4096), metavar="N",
-    help="The number of concurrent requests per process.  [default 8; 256 for ASGI]",
-)  # fmt: skip
-@click.option(
-    "--timeout", type=parse_duration, metavar="TIME",
-    help="How long the app may take to start a response.  [default 60s]",
-)  # fmt: skip
-@click.option(
-    "--workers", type=click.IntRange(1, 256), default=1, metavar="N",
-    help="The number of processes.  [default 1]",
-)  # fmt: skip
+@_app_options
 @click.option("--reload", is_flag=True, help="Restart when a Python file in the working directory changes.")
 @_node_command("app")
 def app(
@@ -249,28 +254,52 @@ def app(
     """
     if reload and session.flags.get("serve.port"):
         raise click.UsageError("--reload cannot be used with --port, because old and new processes overlap")
-    values = _node_values(session, "app", pairs) | _on_host(session)
-    check_announced(values["advertise"] or values["bind"])
-    try:
-        prefix = normalize_prefix(at)
-    except ValueError as error:
-        raise click.UsageError(f"--at: {error}") from None
-    _prepare_process(values["log_level"], lifeline, values["balancer"])
     from dws.apps.master import run_master
-    from dws.apps.node import AppNodeSettings
 
     module = app.partition(":")[0].rpartition(".")[2]
-    node = build(
-        AppNodeSettings, values, app=app, prefix=prefix, room=threads or 0, timeout_s=timeout or 60.0,
-        name=values["name"] or f"{module}-{socket.gethostname()}-{os.getpid()}", since=time.time(),
-    )  # fmt: skip
+    values = _app_values(session, "app", pairs, at, module)
+    node = _prepare_app(values, lifeline, threads, timeout, app=app)
     return run_master(node, workers, Path.cwd() if reload else None)
+
+
+@serve.command(
+    epilog="""\b
+Examples, for a domain shop.example that serves /shop:
+  dws serve proxy http://127.0.0.1:3000 --at /shop/api                   shop.example/api/x arrives as /api/x
+  dws serve proxy http://127.0.0.1:3000 --at /shop/api --strip-prefix    it arrives as /x
+"""
+)
+@click.argument("url")
+@_app_options
+@click.option("--strip-prefix", is_flag=True, help="Send only the part of the path after the prefix.")
+@_node_command("app")
+def proxy(
+    session: Session, /, url: str, at: str, threads: int | None, timeout: float | None, workers: int,
+    strip_prefix: bool, lifeline: int | None, pairs: tuple[str, ...],
+) -> int:  # fmt: skip
+    """Serve an HTTP backend in any language as a part of a site.
+
+    The proxy is an app that forwards the requests and WebSockets below its prefix to the server at URL. Its
+    default name is proxy-HOST-PID.
+    """
+    from dws.apps.master import run_master
+    from dws.apps.proxy.upstream import parse_upstream
+
+    try:
+        upstream = parse_upstream(url, strip_prefix)
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
+    if not has_proxy():
+        raise ConfigError(how_to_install())
+    values = _app_values(session, "proxy", pairs, at, "proxy")
+    node = _prepare_app(values, lifeline, threads, timeout, app=upstream.url, upstream=upstream)
+    return run_master(node, workers, None)
 
 
 @serve.command("app-worker", hidden=True)
 @_child_options
 def app_worker(settings: str, log_level: str, lifeline: int | None) -> int:
-    """Run one worker process of an app. `dws serve app` starts these."""
+    """Run one worker process of an app. `dws serve app` and `dws serve proxy` start these."""
     from dws.apps.node import AppNodeSettings
     from dws.apps.worker import run_worker
 
@@ -373,11 +402,41 @@ def _node_values(session: Session, role: str, pairs: tuple[str, ...]) -> Values:
     return values
 
 
+def _app_values(session: Session, command: str, pairs: tuple[str, ...], at: str, stem: str) -> Values:
+    """Return the validated settings of an app or a proxy. Its default name starts with `stem`."""
+    values = resolve(session, "app", pairs)
+    on_host = _on_host(session)
+    used = [setting.key for setting in declared_for("app")]
+    warn_of_unused(session.settings, f"dws serve {command}", [*used, "serve.data"] if on_host else used)
+    values |= on_host
+    check_announced(values["advertise"] or values["bind"])
+    try:
+        prefix = normalize_prefix(at)
+    except ValueError as error:
+        raise click.UsageError(f"--at: {error}") from None
+    return values | {
+        "prefix": prefix,
+        "name": values["name"] or f"{stem}-{socket.gethostname()}-{os.getpid()}",
+    }
+
+
+def _prepare_app(
+    values: Values, lifeline: int | None, threads: int | None, timeout_s: float | None, **own: object
+) -> "AppNodeSettings":
+    """Prepare this process to supervise an app, and return the settings of the app's workers."""
+    _prepare_process(values["log_level"], lifeline, values["balancer"])
+    from dws.apps.node import AppNodeSettings
+
+    return build(
+        AppNodeSettings, values, room=threads or 0, timeout_s=timeout_s or 60.0, since=time.time(), **own
+    )
+
+
 def _on_host(session: Session) -> Values:
-    """Return the balancers and the address for an app that uses the key file of `dws host run`."""
+    """Return an app's keys, balancers and address, if --keys or DWS_DATA leads to a `dws host run`."""
     if (directory := session.host_of_keys) is None:
         return {}
-    values: Values = {"balancer": session.balancer}
+    values: Values = {"balancer": session.balancer, "keys": session.keys}
     if not session.settings.of("app").given("serve.bind", session.flags.get("serve.bind")):
         from dws.host.etcd.seats import own_entry
 

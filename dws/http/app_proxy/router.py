@@ -21,11 +21,12 @@ from typing import Any, Final, NamedTuple
 from dws.errors import BadRequest, DwsError, Unreachable
 from dws.gateway.content import builtin_pages
 from dws.gateway.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
-from dws.http.app_proxy.translate import app_request, filter_response_headers, is_retryable
+from dws.http.app_proxy.translate import app_request, is_retryable
 from dws.http.app_proxy.upstream import WINDOW_BYTES, AppConnection
 from dws.http.app_proxy.websocket_tunnel import Tunnel
 from dws.httpd.bodies import BodyLimits, BodyReader
 from dws.httpd.exchange import Exchange
+from dws.httpd.forwarding import filter_response_headers
 from dws.httpd.headers import TEXT_HEADERS, HttpError
 from dws.httpd.trusted_proxies import TrustedProxies
 from dws.httpd.writer import ClientGone

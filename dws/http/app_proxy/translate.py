@@ -1,27 +1,18 @@
-"""Translation of requests and responses between HTTP clients and apps.
+"""Translation of an HTTP client's request into a message for an app.
 
 Headers are handled as RFC 9110 requires of a proxy, and the app receives the client's address and scheme.
 """
 
-from collections.abc import Iterable
 from typing import Final
 
 from dws.httpd.exchange import Exchange
-from dws.httpd.headers import Headers
+from dws.httpd.forwarding import HOP_BY_HOP, PLAIN_OPTIONS, SAFE_METHODS, end_to_end
 from dws.httpd.trusted_proxies import TrustedProxies, says_https
 from dws.protocol.messages import AppRequest
 from patterns.address import bracketed
 
-#: Headers that apply to a single connection and are not forwarded (RFC 9110, 7.6.1).
-_HOP_BY_HOP: Final = frozenset({
-    "connection", "keep-alive", "proxy-connection", "proxy-authenticate", "proxy-authorization", "te",
-    "trailer", "transfer-encoding", "upgrade",
-})  # fmt: skip
 _VIA: Final = ("via", "1.1 dws")
-#: Values of the Connection header that do not name another header.
-_PLAIN_OPTIONS: Final = frozenset({"keep-alive", "Keep-Alive", "close"})
 _WEBSOCKET: Final = frozenset({("connection", "upgrade"), ("upgrade", "websocket")})
-_SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 
 
 def app_request(
@@ -44,7 +35,7 @@ def app_request(
     kept = []
     for field in request.headers.items():
         name = field[0]
-        if name not in _HOP_BY_HOP:
+        if name not in HOP_BY_HOP:
             kept.append(field)
             if name == "host":
                 host = field[1]
@@ -54,8 +45,8 @@ def app_request(
             connection = field[1]
         elif name == "transfer-encoding":
             size = -1
-    if connection and connection not in _PLAIN_OPTIONS:
-        kept = _end_to_end(kept, connection)
+    if connection and connection not in PLAIN_OPTIONS:
+        kept = end_to_end(kept, connection)
     scheme = request.scheme
     if proxies and (proto := request.known.x_forwarded_proto) and proxies.trusts(request.connection.host):
         scheme = "https" if says_https(proto) else "http"
@@ -70,7 +61,7 @@ def app_request(
     # /private/../open was authorized as /open, so an app that routes by the raw path must not see it.
     if "/../" not in f"{request.path}/":
         message.raw_path = request.raw_path
-    if connection and connection not in _PLAIN_OPTIONS and not size:
+    if connection and connection not in PLAIN_OPTIONS and not size:
         message.websocket = is_websocket_upgrade(request)
     return message
 
@@ -96,28 +87,4 @@ def is_websocket_upgrade(request: Exchange) -> bool:
 
 def is_retryable(request: AppRequest) -> bool:
     """Return True if the request has a safe method and no body, so it can be retried."""
-    return not request.size and request.method in _SAFE_METHODS
-
-
-def filter_response_headers(fields: Iterable[tuple[str, str]], *, keeps_length: bool) -> Headers:
-    """Return an app's response headers without hop-by-hop ones. Keep Content-Length if `keeps_length`."""
-    connection = ""
-    lengths: Headers = []
-    kept: Headers = []
-    for name, value in fields:
-        lower = name.lower()
-        if lower == "connection":
-            connection = value
-        elif lower == "content-length":
-            lengths.append((lower, value))
-        elif lower not in _HOP_BY_HOP:
-            kept.append((lower, value))
-    if connection and connection not in _PLAIN_OPTIONS:
-        kept = _end_to_end(kept, connection)
-    return kept + lengths[:1] if keeps_length else kept
-
-
-def _end_to_end(fields: Headers, connection: str) -> Headers:
-    """Return `fields` without the headers that the Connection header value `connection` lists."""
-    named = {name.strip().lower() for name in connection.split(",")}
-    return [field for field in fields if field[0] not in named]
+    return not request.size and request.method in SAFE_METHODS

@@ -10,9 +10,9 @@ from collections import deque
 from contextlib import suppress
 from typing import Final
 
-from dws.http.app_proxy.translate import filter_response_headers
 from dws.http.app_proxy.upstream import WINDOW_BYTES, AppConnection
 from dws.httpd.exchange import Exchange, Stream
+from dws.httpd.forwarding import filter_response_headers
 from dws.httpd.writer import ClientGone
 from dws.protocol.messages import AppBody, AppHead, AppLeave, AppNext, AppPart, AppTaken
 

@@ -29,6 +29,7 @@ from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor
 from tests.cluster.conftest import close_shared_clients
 from tests.minio_server import S3Server
+from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -120,6 +121,19 @@ def test_an_encrypted_backup_in_s3_can_be_read(served: Supervisor) -> None:
 @pytest.mark.parametrize("module", ["dws.apps.asgi_websocket", "dws.stores.etcd", "watchfiles"])
 def test_optional_parts_can_be_imported(module: str) -> None:
     assert import_module(module).__name__ == module
+
+
+def test_a_proxy_forwards_to_its_upstream(served: Supervisor) -> None:
+    """The upstream is the gateway itself, which has a page at the stripped path."""
+    command = [sys.executable, "-m", "dws", "serve", "proxy", served.url, "--at", "/api", "--strip-prefix"]
+    command += ["--balancer", served.endpoint, "--keys", str(served.keys)]
+    with subprocess.Popen(command, env=node_environment()) as proxy:
+        try:
+            until(lambda: request(served, "GET", "/api/", {})[0] == 200, "the proxy", every_s=0.2)
+            assert request(served, "GET", "/api/index.html", {}) == (200, TEXT)
+        finally:
+            proxy.terminate()
+    assert proxy.returncode == 0
 
 
 def test_the_load_generator_runs(served: Supervisor) -> None:

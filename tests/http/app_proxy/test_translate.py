@@ -6,7 +6,8 @@ from urllib.parse import unquote
 
 import pytest
 
-from dws.http.app_proxy.translate import app_request, filter_response_headers, is_retryable
+from dws.http.app_proxy.translate import app_request, is_retryable
+from dws.httpd.forwarding import filter_response_headers
 from dws.httpd.request_fields import HeaderFields, known_fields
 from dws.httpd.trusted_proxies import TrustedProxies
 
