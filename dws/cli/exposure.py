@@ -8,7 +8,7 @@ import errno
 import re
 import sys
 from collections.abc import Iterable, Sequence
-from pathlib import Path
+from pathlib import Path, PurePath
 from typing import Final
 
 from dws.cli import output, prompts
@@ -44,7 +44,7 @@ def review(
     if hidden := hidden_among((page.name for page in plan), to):
         advice = "; use dws put --no-hidden to skip them" if command == "put" else ""
         output.warn(f"including hidden files: {_listed(hidden)}{advice}")
-    secrets = [str(page.path) for page in plan if _is_secret(page)]
+    secrets = [page.origin for page in plan if _is_secret(page)]
     if not secrets:
         return True
     output.warn(
@@ -91,10 +91,11 @@ def is_interactive() -> bool:
 
 
 def _is_secret(page: PlannedFile) -> bool:
-    name = page.path.name.lower()
+    path = PurePath(page.origin)
+    name = path.name.lower()
     if _SECRET_NAME.fullmatch(name):
         return page.size > 0 and not _SAMPLE_NAME.search(name)
-    if not (_KEY_NAME.search(name) or ".ssh" in page.path.parts):
+    if not (_KEY_NAME.search(name) or ".ssh" in path.parts):
         return False
     with page.path.open("rb") as file:
         return _KEY.search(file.read(_KEY_WITHIN_BYTES)) is not None

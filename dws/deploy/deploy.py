@@ -116,7 +116,7 @@ class Contents:
         for path, planned in new.items():
             check_path(site, path)
             if path not in written and path not in left_out:
-                files[path] = File(_digest_of(planned.path), planned.size)
+                files[path] = File(digest_of(planned.path), planned.size)
                 self.sources[files[path].digest] = planned
         for path in left_out:
             files.pop(path, None)
@@ -263,6 +263,8 @@ class Deploy:
                 for warning in answer.warnings:
                     self._report(warning)
                 return answer.state
+            if self._contents.among(answer.lacking) != answer.lacking:
+                raise Refused("the cluster has lost files of the edited release; deploy the whole site again")
             self._check_unchanged(answer.lacking)
         raise Conflict("uploaded files kept disappearing from the cluster; no release was made, so retry")
 
@@ -270,7 +272,7 @@ class Deploy:
         """Raise Conflict if a file is still missing after its upload because it changed on disk."""
         for digest in lacking if self.sent_files else ():
             file = self._contents.sources.get(digest)
-            if file and (_digest_of(file.path), file.path.stat().st_size) != (digest, file.size):
+            if file and (digest_of(file.path), file.path.stat().st_size) != (digest, file.size):
                 raise Conflict(f"{file.name} changed during the deploy; no release was made")
 
     def _send(self, digests: Sequence[bytes]) -> None:
@@ -319,7 +321,7 @@ def batches(sizes: Mapping[bytes, int], now: Callable[[], float]) -> Iterator[li
             limit_bytes = min(max(limit_bytes, _BATCH_MIN_BYTES), STORE_MAX_BYTES)
 
 
-def _digest_of(path: Path) -> bytes:
+def digest_of(path: Path) -> bytes:
     hasher = blake3()
     with path.open("rb", buffering=0) as file:
         while chunk := file.read(CHUNK_BYTES // 16):

@@ -3,28 +3,36 @@
 import logging
 import secrets
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Final, Literal, Self
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from dws.deploy.deploy import CLEANUP_FAILED, ClientLink, Contents, Deploy, DeployLock, Link, not_fatal, take
 from dws.deploy.domains import check_no_private_pages, is_site_public, prepare_domains
+from dws.deploy.edits import edited_contents
+from dws.deploy.preview_links import at_gateway
 from dws.deploy.project import local_site
 from dws.deploy.release_files import ReleaseFile, download_files, list_files
 from dws.deploy.store import (
     BY_MAX_CHARS,
     Look,
+    PublishEdit,
     PublishLabeled,
     PublishRelease,
     RemovePreview,
     Show,
     Sweep,
     TakeTurn,
+    check_active,
     checked_preview_name,
 )
+from dws.deploy.uploads import zipped_site
 from dws.errors import BadRequest, ConfigError, DwsError, Refused
 from dws.protocol.names import checked_site
 from dws.protocol.releases import Release, SiteState, preview_path
@@ -48,6 +56,7 @@ class ReleaseInfo(Struct, frozen=True):
         by: The `user@host` that the deploying client claimed to be, or "" for pages stored without a deploy.
         key_name: The access key that deployed it, as verified by the gateway, or "".
         preview_path: The secret URL path of a preview, which works on every host of the site, or "".
+        preview_url: The secret link to a preview on its own host name, or "" without a preview domain.
     """
 
     number: int
@@ -60,6 +69,7 @@ class ReleaseInfo(Struct, frozen=True):
     size_bytes: int
     preview_name: str
     preview_path: str
+    preview_url: str = ""
 
 
 class DeployResult(Struct, frozen=True):
@@ -101,6 +111,7 @@ class Site:
         self.prefix = checked_site(prefix)
         """The site's prefix without a trailing slash, which is "" for the root."""
         self._connection = client
+        self._gateway_url = ""
         self._notify = on_notice
         self._by = local_user().encode(errors="replace").decode()[:BY_MAX_CHARS]
 
@@ -111,14 +122,16 @@ class Site:
     ) -> Self:  # fmt: skip
         """Return a site that is reached through an HTTP gateway, with a token that may deploy it.
 
-        It cannot add domains, or list and download files.
+        It cannot add domains, or list, download and edit files.
         """
         # Imported late, because loading TLS would slow down a rollback that does not need it.
         from dws.deploy.http_client import GatewayLink
 
         if not url.startswith(("http://", "https://")):
             raise ConfigError(f"invalid gateway URL {url[:80]!r}: it must start with http:// or https://")
-        return cls(GatewayLink(url, checked_site(prefix), token, timeout_s), prefix, on_notice=on_notice)
+        site = cls(GatewayLink(url, checked_site(prefix), token, timeout_s), prefix, on_notice=on_notice)
+        site._gateway_url = url
+        return site
 
     def deploy(
         self, source: str | Path | list[PlannedFile], *, message: str = "", domains: Sequence[str] = (),
@@ -128,21 +141,25 @@ class Site:
         """Publish a directory as a new release. Raises Full if it does not fit in the bucket's quota.
 
         Args:
-            source: A directory, or the result of `scan`.
+            source: A directory, a zip file, or the result of `scan` or `scanning`.
             domains: Host names to serve the site on, which takes the admin role. If the site's top-level
                 folder is new, it becomes a private bucket.
             preview: True to upload the release without activating it. A name, such as a branch, also makes it
                 replace the preview of that name and take over its URL.
             keep: The number of releases to keep from now on.
             grace_s: How long the files of a replaced release are served from now on.
-            include_hidden: As in `scan`. It applies only to a directory.
+            include_hidden: As in `scan`. It does not apply to a list of files.
         """
         if isinstance(domains, str):
             raise TypeError(f"domains: expected a list, such as [{domains[:80]!r}], not a str")
         client = self._client("adding a domain") if domains else None
         if not isinstance(source, list):
-            source = self.scan(source, include_hidden=include_hidden)
-        elif include_hidden:
+            with self.scanning(source, include_hidden=include_hidden) as plan:
+                return self.deploy(
+                    plan, message=message, domains=domains, preview=preview, keep=keep, grace_s=grace_s,
+                    on_progress=on_progress,
+                )  # fmt: skip
+        if include_hidden:
             raise ConfigError("include_hidden does not apply to a list of files; pass it to `scan` instead")
         contents = Contents(self.prefix, source)
         # A new domain must not serve the files of releases that were private.
@@ -156,14 +173,49 @@ class Site:
         _validate(step)
         if client is not None and prepare_domains(client, self.prefix, domains):
             self._notify(f"created a private bucket for {self.prefix}/; `dws bucket set` gives it a quota")
-        run = Deploy(self._link(contents.manifest_blobs), contents, self._notify, on_progress)
-        before, after = run.run(step)
-        new = after.with_secret(step.secret)
-        release = self._describe(after, new or after.kept_release(after.shown))
+        result = self._publish(contents, step, on_progress)
         if client is not None:
-            self._add_domains(client, domains, release)
-        sent = (run.sent_files, run.sent_bytes)
-        return DeployResult(release, new is not None, *sent, run.lost_front_page, before, after)
+            self._add_domains(client, domains, result.release)
+        return replace(result, release=self._with_urls([result.release])[0])
+
+    def edit(
+        self, changes: Mapping[str, bytes | Path], *, message: str = "", based_on: int | None = None
+    ) -> DeployResult:
+        """Publish a copy of the active release in which some files are replaced or added.
+
+        Only those files are sent. Their precompressed copies, such as `/app.js.gz`, are left out.
+
+        Args:
+            changes: The new content, or a local file, for each path such as `/index.html`.
+            based_on: The release in which the changes were made; by default, the one that is active now.
+                If another one is active when the edit commits, Refused is raised and nothing changes.
+        """
+        client, state = self._client("editing a release"), self.state()
+        check_active(state, state.shown if based_on is None else based_on)
+        if not state.hides_pages:
+            raise Refused(f"{self.prefix}/ has no deployed release that is active; deploy a directory first")
+        with TemporaryDirectory(prefix="dws-edit-") as directory:
+            contents = edited_contents(client, self.prefix, self.files(state.shown), changes, Path(directory))
+            secret = secrets.token_hex(16)
+            step = PublishEdit(secret, self._by, contents.manifest, message=message, based_on=state.shown)
+            return self._publish(contents, step, lambda progress: None)
+
+    @contextmanager
+    def scanning(
+        self, source: str | Path, *, exclude: Sequence[str] = (), follow_links: bool = False,
+        include_hidden: bool = False,
+    ) -> Iterator[list[PlannedFile]]:  # fmt: skip
+        """Yield the files of a directory or a zip, as in `scan`. A zip's files exist only in the block."""
+        if not Path(source).is_file():
+            yield self.scan(source, exclude=exclude, follow_links=follow_links, include_hidden=include_hidden)
+            return
+        if follow_links:
+            raise ConfigError("links in a zip cannot be followed; unpack it and deploy the folder instead")
+        with TemporaryDirectory(prefix="dws-zip-") as directory:
+            yield zipped_site(
+                self.prefix, Path(source), Path(directory), self._notify, exclude=exclude,
+                include_hidden=include_hidden,
+            )  # fmt: skip
 
     def scan(
         self, directory: str | Path, *, exclude: Sequence[str] = (), follow_links: bool = False,
@@ -234,7 +286,30 @@ class Site:
 
     def describe(self, state: SiteState) -> list[ReleaseInfo]:
         """Return the releases in the result of `state`."""
-        return [self._describe(state, each) for each in state.kept]
+        return self._with_urls([self._describe(state, each) for each in state.kept])
+
+    def _with_urls(self, infos: list[ReleaseInfo]) -> list[ReleaseInfo]:
+        """Add `preview_url` to the previews. An error is only a notice, because `preview_path` works too."""
+        urls: dict[int, str] = {}
+        if previews := {it.number for it in infos if it.preview_path}:
+            with not_fatal(self._notify, "could not look up the host names of previews"):
+                found = take(self._link(), Look(with_preview_urls=True))
+                urls = {
+                    number: at_gateway(url, self._gateway_url) for number, url in found.preview_urls.items()
+                }
+                for warning in found.warnings if previews - urls.keys() else ():
+                    self._notify(warning)
+        return [replace(it, preview_url=urls.get(it.number, "")) for it in infos]
+
+    def _publish(
+        self, contents: Contents, step: PublishRelease, on_progress: Callable[[Progress], None]
+    ) -> DeployResult:
+        run = Deploy(self._link(contents.manifest_blobs), contents, self._notify, on_progress)
+        before, after = run.run(step)
+        new = after.with_secret(step.secret)
+        release = self._describe(after, new or after.kept_release(after.shown))
+        sent = (run.sent_files, run.sent_bytes)
+        return DeployResult(release, new is not None, *sent, run.lost_front_page, before, after)
 
     def _describe(self, state: SiteState, it: Release) -> ReleaseInfo:
         return ReleaseInfo(

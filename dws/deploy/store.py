@@ -23,6 +23,7 @@ from dws.access.netlify_toml import NetlifyToml
 from dws.deploy.blobs import ReleaseBlobs
 from dws.deploy.claim import DeployClaim
 from dws.deploy.ordinary_pages import OrdinaryPages
+from dws.deploy.preview_links import preview_links
 from dws.deploy.rule_files import RULE_PATHS, section_of
 from dws.errors import (
     BadName,
@@ -36,7 +37,7 @@ from dws.errors import (
     Unavailable,
 )
 from dws.protocol import releases
-from dws.protocol.limits import BATCH_MAX_PAGES, MIB
+from dws.protocol.limits import BATCH_MAX_PAGES, KIB, MIB
 from dws.protocol.messages import ABSENT, Record
 from dws.protocol.names import LOCKS
 from dws.protocol.releases import Digest, Release, SiteState, state_name
@@ -56,6 +57,8 @@ TURN_S: Final = 10.0
 STORE_MAX_BYTES: Final = 8 * MIB
 BY_MAX_CHARS: Final = 100
 MESSAGE_MAX_CHARS: Final = 1_000
+#: A gateway's visitors wait while it parses a `netlify.toml`, so a larger one counts as protecting files.
+_PARSED_MAX_BYTES: Final = 64 * KIB
 #: Accepts every branch name that git does. Surrogates stand for bytes that are not valid UTF-8.
 _PREVIEW_NAME: Final = re.compile(r"[^\x00-\x20\x7f\ud800-\udfff]{1,255}")
 _SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
@@ -73,6 +76,7 @@ class Look(_Step, frozen=True):
     """A deploy step that returns a site's releases, and which of them is active."""
 
     with_domains: bool = False
+    with_preview_urls: bool = False
 
 
 class TakeTurn(_Step, frozen=True):
@@ -123,6 +127,22 @@ class PublishLabeled(PublishRelease, frozen=True, tag="PublishLabeled"):
             checked_preview_name(self.preview_name)
             if not self.is_preview:
                 raise BadRequest("only a preview can have a preview name")
+
+
+class PublishEdit(PublishLabeled, frozen=True, tag="PublishEdit"):
+    """A `PublishRelease` that is refused unless the release `based_on` is active. Gateways do not take it."""
+
+    based_on: int = 0
+
+
+def check_active(state: SiteState, based_on: int) -> None:
+    """Raise Refused if an edit of this release would undo a later deploy or rollback."""
+    if state.shown != based_on:
+        active = f"release {state.shown}" if state.shown else "no release"
+        raise Refused(
+            f"nothing was changed: the edit is based on release {based_on}, but {active} is active now."
+            " Make the edit again in the active release"
+        )
 
 
 def checked_preview_name(name: str) -> str:
@@ -179,6 +199,7 @@ class StepResult(Struct, frozen=True):
     lost_front_page: bool = False
     domains: list[Domain] = []
     warnings: list[str] = []
+    preview_urls: dict[int, str] = {}
 
 
 class ReleaseStore:
@@ -205,8 +226,7 @@ class ReleaseStore:
         try:
             match step:
                 case Look():
-                    domains = await self._domains() if step.with_domains else []
-                    return StepResult((await self._state())[0], domains=domains)
+                    return await self._look(step)
                 case TakeTurn():
                     return StepResult(other=await self._acquire_lock(step))
                 case PublishRelease():
@@ -235,6 +255,14 @@ class ReleaseStore:
         except Conflict:
             raise self._busy() from None
 
+    async def _look(self, step: Look) -> StepResult:
+        domains = await self._domains() if step.with_domains else []
+        state, _ = await self._state()
+        if not step.with_preview_urls:
+            return StepResult(state, domains=domains)
+        urls, warnings = await preview_links(self._client, self._site, state)
+        return StepResult(state, domains=domains, warnings=warnings, preview_urls=urls)
+
     async def _acquire_lock(self, step: TakeTurn) -> str:
         held = await self._record(self._lock_page)
         other = _other_deployer(held, step.secret)
@@ -261,6 +289,7 @@ class ReleaseStore:
             await self._discard_inherited(step.manifest)
         fence = await self._new_fence()
         before, _ = await self._state()
+        _check_base(step, before)
         lacking, files, size_bytes = await self._blobs.check(step.manifest, before.current)
         if lacking:
             may_adopt = not before.hides_pages and await self._pages.exist()
@@ -277,6 +306,7 @@ class ReleaseStore:
         warnings += await self._lost_rule_warnings(step.manifest, before.current)
 
         def published(state: SiteState) -> SiteState:
+            _check_base(step, state)  # A rollback does not wait for the deploy lock.
             state = replace(state, keep=step.keep or state.keep)
             if step.grace_s is not None:
                 state = replace(state.graces_cut(step.grace_s, now), grace_s=step.grace_s)
@@ -316,7 +346,7 @@ class ReleaseStore:
             return []
         reason = f"this client does not apply {NETLIFY_TOML}"
         remedy = "upgrade dws where you deploy, or move the rules to _headers and _redirects"
-        if NetlifyToml(data).may_protect:
+        if len(data) > _PARSED_MAX_BYTES or NetlifyToml(data).may_protect:
             raise Refused(f"nothing was deployed: {reason}, which may protect files; {remedy}")
         return [f"{reason}; {remedy}"]
 
@@ -464,6 +494,12 @@ class ReleaseStore:
 
     def _busy(self) -> TryAgain:
         return TryAgain(f"another deploy is changing the releases of {self._site}/; retry later")
+
+
+def _check_base(step: PublishRelease, state: SiteState) -> None:
+    # A repeated step finds the release that it has made itself.
+    if isinstance(step, PublishEdit) and not state.with_secret(step.secret):
+        check_active(state, step.based_on)
 
 
 def _release_text(release: Release) -> str:

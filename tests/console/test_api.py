@@ -84,6 +84,7 @@ FOR_CUSTOMER_B = {
     "POST domains": SITE | {"host": "evil.test"}, "DELETE domains": {"host": "bbb.test"},
     "GET bucket-removal": {"name": "bbb"}, "DELETE buckets": {"name": "bbb", "plan": ""},
     "GET site-removal": SITE, "DELETE site": SITE | {"plan": ""},
+    "PUT site-file": SITE | {"path": "/index.html", "based_on": 1},
     "POST certificate-retries": {"host": "bbb.test"},
     "GET keys": {}, "POST keys": {"name": "evil", "admin": True}, "DELETE keys": {"name": "boss"},
     "GET audit": {}, "GET backup": {}, "GET doctor": {}, "GET events": {},

@@ -36,6 +36,7 @@ def _grace_seconds(text: str) -> float:
     epilog="""\b
 Examples:
   dws deploy site --to /blog             publish the directory site/ atomically
+  dws deploy site.zip --to /blog         publish the files in a zip
   dws deploy site --to /blog --preview   upload it and print a preview URL
   dws deploy site --to /blog --preview-name feature/x -m "New menu"
   dws deploy site --to /shop --domain shop.example.org
@@ -43,7 +44,7 @@ Examples:
   dws deploy site --to /blog --gateway https://dws.example.org
 """
 )
-@click.argument("directory", metavar="DIR", type=LocalPath(path_type=Path, exists=True, file_okay=False))
+@click.argument("source", metavar="DIR|ZIP", type=LocalPath(path_type=Path, exists=True))
 @click.option(
     "--to", metavar="SITE", required=True, type=windows.page_prefix,
     help="Path prefix of the site, such as /blog or /.",
@@ -74,11 +75,11 @@ Examples:
 @gateway_option
 @client_command
 def deploy(
-    session: Session, /, directory: Path, to: str, preview: bool, keep: int | None, grace_s: float | None,
+    session: Session, /, source: Path, to: str, preview: bool, keep: int | None, grace_s: float | None,
     follow_links: bool, exclude: tuple[str, ...], no_hidden: bool, yes: bool, preview_name: str | None,
     message: str, domains: tuple[str, ...], include_hidden: bool,
 ) -> int:  # fmt: skip
-    """Deploy a directory as a new release of a site.
+    """Deploy a directory or zip as a new release of a site.
 
     Only new content is uploaded. Visitors see the old release until the new one is completely stored, even if
     the deploy is interrupted. Deploys to the same site run one at a time. Files are selected and checked as
@@ -93,7 +94,9 @@ def deploy(
         exclude = (*HIDDEN_PATTERNS, *exclude)
     with _site(session, to) as site:
         prefix = site.prefix
-        plan = site.scan(directory, follow_links=follow_links, exclude=exclude, include_hidden=include_hidden)
+        plan = click.get_current_context().with_resource(
+            site.scanning(source, follow_links=follow_links, exclude=exclude, include_hidden=include_hidden)
+        )
         sites = site_checks.local_sites(session.settings.get("sites") | {"": prefix})
         if not exposure.review(plan, prefix, sites, may_ask=not (yes or session.json), command="deploy"):
             return exits.FAILED
@@ -106,7 +109,7 @@ def deploy(
     wait_for_certificates(session, domains)
     urls = SiteUrls(session, prefix, serving)
     _report(session, prefix, result, urls)
-    if urls.is_port_guessed:
+    if urls.is_port_guessed and not result.release.preview_url:
         output.say("if the gateway has another scheme or port, set DWS_PUBLIC_URL to its URL")
     _report_side_effects(result, message)
     for host in site_checks.unserved_hosts(plan, prefix, serving):
@@ -139,8 +142,8 @@ def _report(session: Session, site: str, result: DeployResult, urls: SiteUrls) -
     size += f"; sent {output.counted(result.sent_files, 'file')}, {output.bytes_text(result.sent_bytes)}"
     size += " including the manifest"
     if made.preview_path:
-        output.data(f"{title} is a preview: {size}\n{output.printable(urls.preview(made.preview_path))}")
-        if not (urls.gateway or urls.live()):
+        output.data(f"{title} is a preview: {size}\n{output.printable(urls.preview(made))}")
+        if not (made.preview_url or urls.gateway or urls.live()):
             output.say("this path works on any host of the site; set DWS_PUBLIC_URL to print its public URL")
         return output.say(output.printable(f"run `dws release {site}/ {made.number}` to activate it"))
     if result.is_new:
@@ -224,7 +227,7 @@ def _list_releases(session: Session, site: Site) -> None:
         (
             str(it.number), it.state, output.time_text(it.made_at), it.by or "(put)", f"{it.files:,}",
             output.bytes_text(it.size_bytes), it.key_name, _summary(it.message), it.preview_name,
-            it.preview_path and urls.preview(it.preview_path),
+            it.preview_path and urls.preview(it),
         )
         for it in infos
     )  # fmt: skip
@@ -327,7 +330,7 @@ def _release_json(release: ReleaseInfo, urls: SiteUrls) -> dict[str, object]:
     return {
         "release": release.number, "state": release.state, "made": release.made_at, "by": release.by,
         "files": release.files, "bytes": release.size_bytes,
-        "preview": urls.preview(release.preview_path) if release.preview_path else None,
+        "preview": urls.preview(release) if release.preview_path else None,
         "preview_name": release.preview_name or None, "key": release.key_name or None,
         "message": release.message,
     }  # fmt: skip

@@ -1,55 +1,83 @@
-"""The API for deploying a site and removing a preview. Both wait for the site's deploy lock."""
+"""The API for deploying a site, editing a file of it and removing a preview. All wait for its deploy lock."""
 
 import asyncio
 import shutil
 import tempfile
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Literal
 
 from msgspec import Meta
 
 from dws.access.principal import Action
 from dws.console.api.call import Call, Document
+from dws.console.api.deploy_review import review
 from dws.console.api.sites import SiteName, SiteRelease, release_document
 from dws.console.requests.owners import owner_of
-from dws.console.services.spool import receive_files
+from dws.console.services.spool import receive_file, receive_files, receive_zip
 from dws.deploy.site import DeployResult, Site
 from dws.deploy.store import MESSAGE_MAX_CHARS
-from dws.errors import BadRequest
+from dws.deploy.uploads import select_files
 from dws.gateway.sites import checks
 from dws.httpd.budget import Claim
-from dws.sdk.inputs.file_scan import PlannedFile, hidden_among, names_text
-from dws.tenancy.records import Domain
+from dws.protocol.names import check_path
+from dws.sdk.inputs.file_scan import PlannedFile, names_text
+
+_Message = Annotated[str, Meta(max_length=MESSAGE_MAX_CHARS)]
 
 
 class _Deploy(SiteName):
-    message: Annotated[str, Meta(max_length=MESSAGE_MAX_CHARS)] = ""
+    message: _Message = ""
     preview: bool = False
     include_hidden: bool = False
+    format: Literal["files", "zip"] = "files"
+    dry_run: bool = False
+
+
+class _Edit(SiteName):
+    path: str
+    based_on: Annotated[int, Meta(ge=1)]
+    message: _Message = ""
 
 
 async def deploy(call: Call) -> Document:
-    query, services = call.query(_Deploy), call.services
+    query, warnings = call.query(_Deploy), list[str]()
     prefix = call.caller.checked_site(query.site, Action.DEPLOY)
+    async with _spool(call) as directory:
+        if query.format == "zip":
+            files = await receive_zip(call.reader, prefix[:-1], directory, warnings.append)
+        else:
+            files = await receive_files(call.reader, prefix[:-1], directory)
+        plan, hidden = selection = await asyncio.to_thread(
+            select_files, prefix[:-1], files, warnings.append, include_hidden=query.include_hidden
+        )
+        warnings += await asyncio.to_thread(_rule_warnings, plan, prefix[:-1])
+        await _check_again(call, prefix)
+        if query.dry_run:
+            return await review(call, prefix, selection) | {"warnings": warnings}
+        if hidden:
+            advice = "to publish them, add include_hidden=true"
+            warnings.append(f"left out hidden files: {names_text(hidden)}; {advice}")
+        return await _publish(
+            call, prefix, warnings, lambda it: it.deploy(plan, message=query.message, preview=query.preview)
+        )
 
-    def publish(site: Site) -> tuple[DeployResult, list[Domain], list[str]]:
-        domains, warnings = site.domains(), _rule_warnings(plan, site.prefix)
-        return site.deploy(plan, message=query.message, preview=query.preview), domains, warnings
 
-    with Claim(services.sites.deploys, 1, owner_of(call.caller.principal)):
-        directory = Path(tempfile.mkdtemp(prefix="dws-deploy-", dir=services.spool))
-        try:
-            plan = await receive_files(call.reader, prefix[:-1], directory)
-            plan, left_out = (plan, []) if query.include_hidden else _without_hidden(plan, prefix)
-            # The key may have been revoked during a long upload.
-            (await services.authenticator.caller_of(call.request)).checked_site(prefix, Action.DEPLOY)
-            (result, domains, warnings), notices = await call.on_site(prefix, publish)
-        finally:
-            await asyncio.to_thread(shutil.rmtree, directory)
-    if result.lost_front_page:
-        warnings.append("the release has no index.html, although the site had one; is this the right folder?")
-    document = release_document(call, result.release, domains, may_deploy=True)
-    return document | {"site": prefix, "is_new": result.is_new, "warnings": left_out + warnings + notices}
+async def edit_file(call: Call) -> Document:
+    query = call.query(_Edit)
+    prefix = call.caller.checked_site(query.site, Action.DEPLOY)
+    check_path(prefix[:-1], query.path)
+
+    def edit(site: Site) -> DeployResult:
+        return site.edit({query.path: local}, message=query.message, based_on=query.based_on)
+
+    async with _spool(call) as directory:
+        local = await receive_file(call.reader, directory)
+        plan = [PlannedFile(prefix[:-1] + query.path, local, local.stat().st_size)]
+        warnings = await asyncio.to_thread(_rule_warnings, plan, prefix[:-1])
+        await _check_again(call, prefix)
+        return await _publish(call, prefix, warnings, edit)
 
 
 async def remove_preview(call: Call) -> Document:
@@ -60,17 +88,35 @@ async def remove_preview(call: Call) -> Document:
     return {"release": number, "warnings": notices}
 
 
-def _without_hidden(plan: list[PlannedFile], prefix: str) -> tuple[list[PlannedFile], list[str]]:
-    """Return the files that are not hidden, and a warning if there are others."""
-    if not (hidden := hidden_among((file.name for file in plan), prefix)):
-        return plan, []
-    warning = f"left out hidden files: {names_text(hidden)}; to publish them, add include_hidden=true"
-    if not (others := [file for file in plan if not hidden_among([file.name], prefix)]):
-        raise BadRequest(f"there are no files to deploy: {warning}")
-    return others, [warning]
+@asynccontextmanager
+async def _spool(call: Call) -> AsyncIterator[Path]:
+    """Claim one of the console's concurrent deploys, and yield a temporary directory for it."""
+    with Claim(call.services.sites.deploys, 1, owner_of(call.caller.principal)):
+        directory = Path(tempfile.mkdtemp(prefix="dws-deploy-", dir=call.services.spool))
+        try:
+            yield directory
+        finally:
+            await asyncio.to_thread(shutil.rmtree, directory)
+
+
+async def _check_again(call: Call, prefix: str) -> None:
+    """Raise HttpError if the key was revoked during a long upload."""
+    (await call.services.authenticator.caller_of(call.request)).checked_site(prefix, Action.DEPLOY)
+
+
+async def _publish(
+    call: Call, prefix: str, warnings: list[str], make_release: Callable[[Site], DeployResult]
+) -> Document:
+    (domains, result), notices = await call.on_site(prefix, lambda it: (it.domains(), make_release(it)))
+    if result.lost_front_page:
+        notices.append("the release has no index.html, although the site had one; is this the right folder?")
+    document = release_document(call, result.release, domains, may_deploy=True)
+    return document | {"site": prefix, "is_new": result.is_new, "warnings": warnings + notices}
 
 
 def _rule_warnings(plan: list[PlannedFile], site: str) -> list[str]:
     """Return the problems in the deploy's `_headers` and `_redirects` files."""
     sites = checks.local_sites({"": site})
-    return [f"{file.name}: {it.text}" for file in plan for it in checks.check_files([file], sites)]
+    return [
+        f"{file.name}: {it.text}" for file in plan for it in checks.check_files([file], sites, is_deploy=True)
+    ]

@@ -34,6 +34,7 @@ ROUTES: Final[dict[str, dict[str, Handler]]] = {
     "/api/site-changes": {"GET": sites.list_changes},
     "/api/site-traffic": {"GET": sites.traffic},
     "/api/deploys": {"POST": deploys.deploy},
+    "/api/site-file": {"PUT": deploys.edit_file},
     "/api/previews": {"DELETE": deploys.remove_preview},
     "/api/domains": {"POST": sites.add_domain, "DELETE": sites.remove_domain},
     "/api/certificate-retries": {"POST": sites.retry_certificate},

@@ -1,17 +1,20 @@
 """Receives the files of a deploy into a temporary directory.
 
 A release stores each file under its hash, which a browser cannot compute, so the files must be read twice.
-The request body is a line of JSON that lists the files, followed by their contents without separators. The
+A folder arrives as a line of JSON that lists the files, followed by their contents without separators. The
 temporary files are numbered: a path from the request never becomes a path on the disk.
 """
 
 import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, Final
 
 from msgspec import Meta
 
 from dws.console.requests.parameters import Parameters, decoded
+from dws.deploy.zip_files import ZipLimits, unpack
 from dws.errors import BadName, BadRequest, Full, OverBound
 from dws.httpd.bodies import BodyReader
 from dws.protocol.limits import GIB, MIB
@@ -37,7 +40,7 @@ async def receive_files(reader: BodyReader, site: str, directory: Path) -> list[
     line, rest = await _first_line(reader)
     plan = _plan(decoded(line, _FileList).files, site, directory)
     unwritten = memoryview(rest)
-    try:
+    with _writing():
         for name, path, size_bytes in plan:
             with path.open("wb") as file:
                 while left_bytes := size_bytes - file.tell():
@@ -45,11 +48,38 @@ async def receive_files(reader: BodyReader, site: str, directory: Path) -> list[
                         raise BadRequest(f"the request body ends in the middle of {name}")
                     await asyncio.to_thread(file.write, unwritten[:left_bytes])
                     unwritten = unwritten[left_bytes:]
-    except OSError as error:
-        raise Full(f"the console cannot store the deploy's files temporarily: {error.strerror}") from None
     if unwritten or await reader.next():
         raise BadRequest("the request body is longer than the files that it lists")
     return sorted(plan)
+
+
+async def receive_file(reader: BodyReader, directory: Path) -> Path:
+    """Write a whole request body to a file in `directory`, and return its path."""
+    path = directory / "body"
+    with _writing(), path.open("wb") as file:
+        while chunk := await reader.next():
+            if reader.received > DEPLOY_MAX_BYTES:
+                limit = f"{DEPLOY_MAX_BYTES // GIB} GiB"
+                raise OverBound(f"the file is too large for the console (limit: {limit}); use `dws deploy`")
+            await asyncio.to_thread(file.write, chunk)
+    return path
+
+
+async def receive_zip(
+    reader: BodyReader, site: str, directory: Path, tell: Callable[[str], None]
+) -> list[PlannedFile]:
+    """Unpack the zip in a request body to `directory`. `tell` receives messages for the user."""
+    packed, limits = await receive_file(reader, directory), ZipLimits(DEPLOY_MAX_FILES, DEPLOY_MAX_BYTES)
+    with _writing():
+        return await asyncio.to_thread(unpack, packed, site, directory, limits, tell)
+
+
+@contextmanager
+def _writing() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise Full(f"the console cannot store the deploy's files temporarily: {error.strerror}") from None
 
 
 async def _first_line(reader: BodyReader) -> tuple[bytes, bytes]:

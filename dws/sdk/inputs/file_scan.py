@@ -32,6 +32,12 @@ class PlannedFile(NamedTuple):
     path: Path
     size: int
 
+    @property
+    def origin(self) -> str:
+        """The local path, for messages. A numbered temporary file, as from a zip, goes by its page name."""
+        is_temporary = self.path.name.isdecimal() and not self.name.endswith(f"/{self.path.name}")
+        return self.name if is_temporary else str(self.path)
+
 
 def hidden_among(names: Iterable[str], to: str = "") -> list[str]:
     """Return the dotfiles and outermost dot-directories in `names`, looking only below the folder `to`."""

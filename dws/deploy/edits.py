@@ -1,0 +1,37 @@
+"""Prepares a release that differs from an earlier one in a few files."""
+
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+
+from dws.deploy.deploy import Contents, digest_of
+from dws.deploy.release_files import ReleaseFile
+from dws.protocol.names import check_path
+from dws.protocol.releases import File, blob_name
+from dws.protocol.urls import SUFFIXES
+from dws.sdk.client import Client
+from dws.sdk.inputs.file_scan import PlannedFile, names_text
+
+
+def edited_contents(
+    client: Client, site: str, base: Iterable[ReleaseFile], changes: Mapping[str, bytes | Path],
+    directory: Path,
+) -> Contents:  # fmt: skip
+    """Return the files of `base` with the changes. `directory` holds the new content during the deploy."""
+    kept = {file.path: File(file.digest, file.size) for file in base}
+    plan, outdated = [], list[str]()
+    for number, (path, content) in enumerate(changes.items()):
+        check_path(site, path)
+        local = content if isinstance(content, Path) else directory / str(number)
+        if not isinstance(content, Path):
+            local.write_bytes(content)
+        plan.append(PlannedFile(site + path, local, local.stat().st_size))
+        # Gateways prefer a precompressed copy, so visitors would still get the old content.
+        copies = kept.keys() & {path + suffix for suffix in SUFFIXES.values()} - changes.keys()
+        if copies and (path not in kept or kept[path].digest != digest_of(local)):
+            outdated += sorted(copies)
+    for path in outdated:
+        del kept[path]
+    contents = Contents(site, plan, kept, lambda file: client.get(blob_name(site, file.digest)))
+    if outdated:
+        contents.warnings.append(f"left out compressed copies of the old content: {names_text(outdated)}")
+    return contents

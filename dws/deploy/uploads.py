@@ -1,0 +1,54 @@
+"""Selects the files to deploy from an unpacked zip, or from a folder that was uploaded to the console."""
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from dws.deploy.project import config_above, uploaded_site
+from dws.deploy.zip_files import ZipLimits, unpack
+from dws.errors import BadRequest
+from dws.protocol.urls import NETLIFY_TOML
+from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, hidden_among, names_text
+from dws.sdk.inputs.ignore_patterns import IgnorePatterns
+
+
+class Selection(NamedTuple):
+    """The files to deploy, and the names of the hidden files and folders that were left out."""
+
+    plan: list[PlannedFile]
+    hidden: list[str]
+
+
+def select_files(
+    site: str, files: list[PlannedFile], tell: Callable[[str], None], *, include_hidden: bool,
+    exclude: Sequence[str] = (),
+) -> Selection:  # fmt: skip
+    """Apply the options of `Site.scan` to a list of files. Raises BadRequest if no file remains."""
+
+    def without(patterns: Sequence[str], plan: list[PlannedFile]) -> list[PlannedFile]:
+        unwanted = IgnorePatterns(patterns)
+        return [file for file in plan if not unwanted.covers(file.name.removeprefix(f"{site}/"))]
+
+    # The patterns apply both to a whole project and to the folder that it publishes.
+    wanted = without(exclude, uploaded_site(site, without(exclude, files), tell))
+    plan = wanted if include_hidden else without((*HIDDEN_PATTERNS, *exclude), wanted)
+    hidden = hidden_among((file.name for file in set(wanted).difference(plan)), site)
+    if not plan:
+        reason = f"left out hidden files: {names_text(hidden)}" if hidden else "all of them are excluded"
+        raise BadRequest(f"there are no files to deploy: {reason}")
+    return Selection(plan, hidden)
+
+
+def zipped_site(
+    site: str, source: Path, directory: Path, tell: Callable[[str], None], *, include_hidden: bool,
+    exclude: Sequence[str],
+) -> list[PlannedFile]:  # fmt: skip
+    """Unpack a local zip to `directory`, and return the files to deploy."""
+    files = unpack(source, site, directory, ZipLimits(), tell)
+    plan, hidden = select_files(site, files, tell, include_hidden=include_hidden, exclude=exclude)
+    if hidden:
+        advice = "to publish them, use --include-hidden (in Python, include_hidden=True)"
+        tell(f"left out hidden files: {names_text(hidden)}; {advice}")
+    if all(file.name != f"{site}/{NETLIFY_TOML}" for file in files) and (config := config_above(source)):
+        tell(f"{config} is not in the zip, so its passwords, headers and redirects are not applied")
+    return plan
