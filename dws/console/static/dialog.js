@@ -10,10 +10,10 @@ import {actions, button, command, el, fill, message} from "./ui.js";
 //   run: the action. It gets a signal that aborts when the dialog is closed. If it throws, the dialog stays open.
 export function openDialog(title, {body, line, submit, isDestructive = false, run}) {
   const abort = new AbortController();
-  const commandBox = el("div", {hidden: !line}), errorBox = el("div", {hidden: true});
+  const commandBox = el("div"), errorBox = el("div", {hidden: true});
   const close = button(submit ? "Cancel" : "Close", () => dialog.close());
   const main = submit && el("button", {type: "submit", class: isDestructive ? "danger" : "primary"}, submit);
-  const showCommand = () => line && fill(commandBox, command(line()));
+  const showCommand = () => { commandBox.hidden = !fill(commandBox, line && command(line())).firstChild; };
   const onsubmit = async event => {
     event.preventDefault();
     if (!main || main.ariaDisabled === "true") return;
@@ -39,4 +39,5 @@ export function openDialog(title, {body, line, submit, isDestructive = false, ru
   document.body.append(dialog);
   dialog.showModal();
   (isDestructive ? close : dialog.querySelector("input, select, textarea") ?? (main || close)).focus();
+  return dialog;
 }

@@ -8,8 +8,8 @@ export const isHidden = ({path}) => path.split("/").some(part => part.startsWith
 // Return the names at the top of the picked paths, with a trailing slash for a folder.
 export const topNames = picked => [...new Set(picked.map(({path}) => path.match(/^[^/]*\/?/)[0]))];
 
-export function chooseFiles({isFolder}, take) {
-  const chooser = el("input", {type: "file", multiple: true, webkitdirectory: isFolder, hidden: true});
+export function chooseFiles({isFolder = false, isSingle = false, accept = null}, take) {
+  const chooser = el("input", {type: "file", multiple: !isSingle, accept, webkitdirectory: isFolder, hidden: true});
   chooser.addEventListener("cancel", () => chooser.remove());
   chooser.addEventListener("change", () => {
     chooser.remove();

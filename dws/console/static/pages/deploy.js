@@ -1,64 +1,152 @@
-// Deploys a dropped or chosen folder as a new release.
+// Deploys a dropped or chosen folder or zip file as a new release, after showing what the site would lose.
 
 import {upload, urlOf} from "../api.js";
-import {dws, gatewayFlags, localPath} from "../commands.js";
+import {localPath, siteCommand} from "../commands.js";
 import {bytes} from "../dashboard/format.js";
 import {openDialog} from "../dialog.js";
-import {acceptDrops, chooseFiles, topNames} from "../picking.js";
+import {changeList} from "../lists.js";
+import {acceptDrops, chooseFiles, isHidden, topNames} from "../picking.js";
 import {hrefOf, navigate} from "../routing.js";
-import {button, checkbox, el, field, input, message, notify} from "../ui.js";
+import {actions, button, checkbox, el, field, fill, input, message, notify, text, warnings} from "../ui.js";
 import {hiddenFilesChoice} from "../upload_panel.js";
 import {files} from "../wording.js";
 
+const RULE_FILE = /(^|\/)(_headers|_redirects|netlify\.toml)$/i;
+const TYPING_PAUSE_MS = 800;
+
 // `site` is null if the user should name it.
 export function deployZone(session, site, signal) {
-  const take = picked => deployDialog(session, site, picked);
+  const isZip = picked => picked.length === 1 && /^[^/]*\.zip$/i.test(picked[0].path);
+  const take = picked => deployDialog(session, site, isZip(picked) ? zipSource(picked[0].file) : folderSource(picked));
   acceptDrops(signal, take);
-  return el("div", {class: "drop"}, el("p", {}, "Drop a folder with an index.html anywhere on this page to deploy it."),
-    button("Choose a folder", () => chooseFiles({isFolder: true}, take)));
+  return el("div", {class: "drop"}, el("p", {}, "Drop a folder or a zip file with an index.html anywhere on this page to deploy it."), actions(
+    button("Choose a folder", () => chooseFiles({isFolder: true}, take)),
+    button("Choose a zip file", () => chooseFiles({isSingle: true, accept: ".zip"}, ([{file}]) => deployDialog(session, site, zipSource(file))))));
 }
 
-function deployDialog(session, site, dropped) {
+// A source has a local name, a size, the files that the browser knows of, and the request body for a query.
+const zipSource = file => ({name: file.name, format: "zip", sizeBytes: file.size, picked: [], body: () => file});
+
+function folderSource(dropped) {
   // A single folder is the site's root, as in `dws deploy DIR`.
   const tops = topNames(dropped), root = tops.length === 1 && tops[0].endsWith("/") ? tops[0] : "";
   const picked = dropped.map(({path, file}) => ({path: path.slice(root.length), file}));
+  const body = query => {
+    const isWanted = each => query.include_hidden || !isHidden(each);
+    // The console warns of an .htaccess by its name. A dry run needs the content of the rule files only.
+    const sent = picked.filter(each => isWanted(each) || /(^|\/)\.htaccess$/.test(each.path)).map(each =>
+      isWanted(each) && (!query.dry_run || RULE_FILE.test(each.path)) ? each : {...each, file: new Blob()});
+    const list = JSON.stringify({files: sent.map(({path, file}) => ({path: `/${path}`, size: file.size}))});
+    // The browser reads the Blob's parts from the disk as it sends them.
+    return new Blob([list, "\n", ...sent.map(({file}) => file)]);
+  };
+  return {name: root || ".", format: "files", sizeBytes: picked.reduce((sum, {file}) => sum + file.size, 0), picked, body};
+}
+
+function deployDialog(session, site, source) {
   // An admin gets no default, because a deploy to / would hide every site that has no release.
   const granted = session.deploy_folders[0];
   const target = input("site", {required: true, value: site ?? (granted === "/" ? "" : granted), placeholder: "/blog"});
-  const text = input("message", {maxlength: "1000", spellcheck: "true"}), isPreview = input("preview", {type: "checkbox"});
-  const hidden = hiddenFilesChoice(picked), progress = el("progress", {value: "0", hidden: true, "aria-label": "Upload"});
-  const line = () => dws("deploy", localPath(root || "."), "--to", target.value.trim() || "SITE", text.value && ["-m", text.value],
-    isPreview.checked && "--preview", hidden.areIncluded() ? "--include-hidden" : hidden.flag(), gatewayFlags(session));
-  openDialog(site ? `Deploy to ${site}` : "Deploy a site", {
+  const description = input("message", {maxlength: "1000", spellcheck: "true"}), isPreview = input("preview", {type: "checkbox"});
+  let hidden = hiddenFilesChoice(source.picked);
+  const hiddenBox = el("div", {hidden: !hidden.control}, hidden.control), progress = progressBar();
+  const choices = () => ({site: target.value.trim(), include_hidden: hidden.areIncluded()});
+  const review = reviewer(source, choices, found => {
+    // Only the console knows the names in a zip.
+    if (hidden.control || !found.hidden.length) return;
+    hidden = hiddenFilesChoice(found.hidden.map(path => ({path})));
+    fill(hiddenBox, hidden.control).hidden = false;
+  });
+  const line = () => siteCommand(target.value.trim(), "deploy", localPath(source.name), "--to", choices().site || "SITE", description.value && ["-m", description.value],
+    isPreview.checked && "--preview", hidden.areIncluded() ? "--include-hidden" : hidden.flag());
+  const dialog = openDialog(site ? `Deploy to ${site}` : "Deploy a site", {
     body: [
-      el("p", {}, `${files(picked.length)}, ${bytes(picked.reduce((sum, {file}) => sum + file.size, 0))}. `,
-        "They replace everything that visitors see there. You can roll back afterwards."),
-      !picked.some(({path}) => /^index\.html?$/.test(path)) && message("warn", "There is no index.html at the top of this folder, so the site would have no front page. Is this the right folder?"),
+      el("p", {class: "text"}, `${source.format === "zip" ? source.name : files(source.picked.length)}, ${bytes(source.sizeBytes)}. `,
+        "This replaces everything that visitors see there. You can roll back afterwards."),
       !site && field("Site", target, "A path such as /blog. In a private bucket, a site needs a domain. Anywhere else, everyone can read it."),
-      field("Message", text, "What has changed? It is shown in the list of releases."),
+      review.box,
+      field("Message", description, "What has changed? It is shown in the list of releases."),
       checkbox("Only make a preview", isPreview, "It gets a secret address, and visitors see no change."),
-      hidden.control, progress,
+      hiddenBox, progress,
     ],
     line, submit: "Deploy",
     run: async signal => {
-      const query = {site: target.value, message: text.value, preview: isPreview.checked, include_hidden: hidden.areIncluded()};
-      const made = await send(query, hidden.chosen(), progress, signal);
+      const query = {...choices(), message: description.value, preview: isPreview.checked};
+      if (!await review.isSettled()) throw new Error("Nothing was deployed yet. Read the warning above, and press Deploy again to continue.");
+      const made = await send(source, query, progress, signal);
       navigate(hrefOf("sites", {site: made.site}));
       const outcome = !made.is_new ? "already has these files" : made.state === "preview" ? "is ready as a preview" : "is live";
       notify(`Release ${made.release} of ${made.site} ${outcome}.`, {line: line(), more: made.warnings});
     },
   });
+  // A review that starts when the field loses the focus could end before the click on Deploy does, unread.
+  let typing;
+  target.addEventListener("input", () => {
+    clearTimeout(typing);
+    typing = setTimeout(() => dialog.open && review.update(), TYPING_PAUSE_MS);
+  });
+  hiddenBox.addEventListener("change", review.update);
+  dialog.addEventListener("close", review.abort);
+  review.update();
 }
 
-// The browser reads the Blob's parts from the disk as it sends them.
-async function send(query, picked, progress, signal) {
-  const list = JSON.stringify({files: picked.map(({path, file}) => ({path: `/${path}`, size: file.size}))});
-  const body = new Blob([list, "\n", ...picked.map(({file}) => file)]);
-  // Without a value, the bar shows that the release is still being stored.
+// Show the result of a dry run for the current choices.
+function reviewer(source, choices, onFound) {
+  const box = el("div", {class: "stack", role: "status", hidden: true});
+  let latest = null;
+  const abort = () => latest?.controller.abort();
+  const run = async review => {
+    const progress = progressBar(), {signal} = review.controller;
+    fill(box, el("p", {class: "note loading"}, "Comparing with the site…"), progress).hidden = false;
+    try {
+      const found = await send(source, {...choices(), dry_run: true}, progress, signal);
+      onFound(found);
+      fill(box, findings(found));
+      return !(found.removed.count || found.unprotected.count || found.changes_password || found.incomplete);
+    } catch (error) {
+      if (!signal.aborted) fill(box, message("bad", text(error.message)));
+      return false;
+    } finally {
+      review.isShown = true;
+    }
+  };
+  const update = () => {
+    const key = JSON.stringify(choices());
+    if (key === latest?.key) return;
+    abort();
+    latest = {key, controller: new AbortController()};
+    box.hidden = true;
+    latest.isHarmless = !choices().site || run(latest);
+  };
+  // Resolve to true if the result was on the screen already, or if it has nothing to warn of.
+  const isSettled = () => {
+    update();
+    return latest.isShown || latest.isHarmless;
+  };
+  return {box, update, abort, isSettled};
+}
+
+const listOf = ({count, paths}, verb) => changeList(paths.map(path => ["bad", verb, path]), count);
+
+const findings = found => [
+  !found.has_front_page && message("warn", "There is no index.html at the top of this folder, so the site would have no front page. Is this the right folder?"),
+  found.unprotected.count > 0 ? [message("bad", `The password would be removed from ${files(found.unprotected.count)}.`), listOf(found.unprotected, "no password")]
+    : found.changes_password && message("warn", "A password of the site would be removed or changed."),
+  found.removed.count > 0 ? [message("warn", `${files(found.removed.count)} of ${found.files_before.toLocaleString("en")} would disappear from the site.`), listOf(found.removed, "removed")]
+    : !found.incomplete && el("p", {}, `The site would have ${files(found.files)}. No file would disappear.`),
+  found.incomplete && message("warn", text(`Files or passwords may disappear. They could not be counted: ${found.incomplete}.`)),
+  warnings(found.warnings),
+];
+
+const progressBar = () => el("progress", {value: "0", hidden: true, "aria-label": "Upload"});
+
+async function send(source, query, progress, signal) {
+  const body = source.body(query);
+  // Without a value, the bar shows that the console is still working.
   const onProgress = sentBytes => sentBytes < body.size ? progress.value = sentBytes / body.size : progress.removeAttribute("value");
   progress.hidden = false;
   try {
-    return JSON.parse(await upload("POST", urlOf("deploys", query), body, {onProgress, signal}));
+    return JSON.parse(await upload("POST", urlOf("deploys", {...query, format: source.format}), body, {onProgress, signal}));
   } finally {
     progress.hidden = true;
   }

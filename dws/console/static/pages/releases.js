@@ -1,11 +1,11 @@
 // A site's releases and previews: their changes, rolling back, publishing and removing.
 
 import {get, patch, remove} from "../api.js";
-import {dws, gatewayFlags} from "../commands.js";
+import {dws, siteCommand} from "../commands.js";
 import {bytes} from "../dashboard/format.js";
 import {openDialog} from "../dialog.js";
 import {BUTTONS, DATE, NUMBER, changeList, loader, table} from "../lists.js";
-import {refresh} from "../routing.js";
+import {hrefOf, refresh} from "../routing.js";
 import {actions, button, card, command, el, note, notify, pill, siteLink, sub, text} from "../ui.js";
 import {date, files} from "../wording.js";
 
@@ -13,13 +13,13 @@ const COLUMNS = ["Release", "State", "Author", ["Deployed", DATE], ["Size", NUMB
 const STATES = {shown: ["live", "good"], earlier: ["earlier"], preview: ["preview", "warn"]};
 const TONES = {added: "good", changed: "warn", removed: "bad"};
 
-export const releasesCard = (session, site) => card("Releases", null,
-  table(COLUMNS, site.releases.map(release => row(session, site, release)), "This site has no releases yet."),
+export const releasesCard = site => card("Releases", null,
+  table(COLUMNS, site.releases.map(release => row(site, release)), "This site has no releases yet."),
   site.leave_preview_url && site.releases.some(release => release.preview_url) && note(
     "After you open a preview, your browser keeps showing it at the site's address until you ", siteLink("leave the preview", site.leave_preview_url), "."),
-  command(dws("releases", site.site, gatewayFlags(session))));
+  command(siteCommand(site.site, "releases", site.site)));
 
-function row(session, site, release) {
+function row(site, release) {
   const subject = `release ${release.release}`, {state} = release;
   return [
     [text(`#${release.release}  ${release.message}`), sub(release.preview_name), previewLink(release)],
@@ -28,38 +28,41 @@ function row(session, site, release) {
     date(release.made_at),
     [bytes(release.size_bytes), sub(files(release.files))],
     actions(
-      button("Changes", () => changesDialog(site.site, release.release), "quiet", `in ${subject}`),
+      (site.may_deploy || state !== "preview") && [
+        release.by && button("Files", () => location.hash = hrefOf("files", {path: site.site, site: site.site, release: release.release}), "quiet", `of ${subject}`),
+        button("Changes", () => changesDialog(site.site, release.release), "quiet", `in ${subject}`),
+      ],
       site.may_deploy && [
-        state === "earlier" && button("Roll back", () => rollBack(session, site.site, release), "quiet", `to ${subject}`),
-        state === "preview" && button("Publish", () => activate(session, site.site, release), "quiet", subject),
-        state === "preview" && button("Remove", () => removeDialog(session, site.site, release), "quiet red", subject),
+        state === "earlier" && button("Roll back", () => rollBack(site.site, release), "quiet", `to ${subject}`),
+        state === "preview" && button("Publish", () => activate(site.site, release), "quiet", subject),
+        state === "preview" && button("Remove", () => removeDialog(site.site, release), "quiet red", subject),
       ]),
   ];
 }
 
 const previewLink = ({preview_url: url, preview_path: path}) => url ? siteLink("Open preview", url, "sub") : sub(path);
-const activateCommand = (session, site, release) =>
-  dws(release.state === "preview" ? "release" : "rollback", site, release.release, gatewayFlags(session));
+const activateCommand = (site, release) =>
+  siteCommand(site, release.state === "preview" ? "release" : "rollback", site, release.release);
 
 // This needs no confirmation, because it deletes nothing.
-async function activate(session, site, release) {
+async function activate(site, release) {
   const {previous, warnings} = await patch("site", {site, release: release.release});
   refresh();
   const reverse = previous ? ` To undo this, roll back to release ${previous}.` : "";
-  notify(`Release ${release.release} is live.${reverse}`, {line: activateCommand(session, site, release), more: warnings});
+  notify(`Release ${release.release} is live.${reverse}`, {line: activateCommand(site, release), more: warnings});
 }
 
-function rollBack(session, site, release) {
-  if (release.by) return activate(session, site, release);
+function rollBack(site, release) {
+  if (release.by) return activate(site, release);
   // The first release of a site that was uploaded as files has no fixed content.
   return openDialog(`Roll back to release ${release.release}?`, {
     body: el("p", {class: "text"}, `This publishes all files in ${site}, including any that were uploaded after the first deploy.`),
-    line: () => activateCommand(session, site, release), submit: "Roll back", isDestructive: true, run: () => activate(session, site, release),
+    line: () => activateCommand(site, release), submit: "Roll back", isDestructive: true, run: () => activate(site, release),
   });
 }
 
-function removeDialog(session, site, {release, files: count}) {
-  const line = () => dws("releases", site, "--remove-preview", release, gatewayFlags(session));
+function removeDialog(site, {release, files: count}) {
+  const line = () => siteCommand(site, "releases", site, "--remove-preview", release);
   openDialog(`Remove preview ${release}?`, {
     body: el("p", {}, `This removes the preview's address and its ${files(count)}. To get it back, you must deploy it again.`),
     line, submit: "Remove", isDestructive: true,

@@ -1,25 +1,40 @@
 // One site: its domains, releases and traffic.
 
 import {get} from "../api.js";
+import {bytes} from "../dashboard/format.js";
 import {loader} from "../lists.js";
-import {actions, card, fill, heading, link, message, siteLink} from "../ui.js";
+import {actions, button, card, el, fill, heading, link, linkButton, message, note, siteLink} from "../ui.js";
+import {files} from "../wording.js";
 import {deployZone} from "./deploy.js";
 import {domainsCard} from "./domains.js";
+import {download} from "./file_actions.js";
 import {releasesCard} from "./releases.js";
+import {deleteSiteButton} from "./removal.js";
 import {trafficCard} from "./traffic.js";
 
 export function sitePage({session, parameters, signal}) {
   const buttons = actions();
   const content = loader(() => get("site", {site: parameters.site}), site => {
-    fill(buttons, site.is_reachable && site.url && siteLink("Visit site", site.url, "button"));
+    fill(buttons, deleteSiteButton(site), site.is_reachable && site.url && siteLink("Visit site", site.url, "button"));
     return [
       !site.is_reachable && message("warn", "Visitors cannot open this site or its previews yet, because it is private and has no domain. ",
         session.is_admin ? "Add a domain below, or make its bucket public." : "Ask your administrator to add a domain."),
-      releasesCard(session, site),
+      filesCard(site),
+      releasesCard(site),
       site.may_deploy && card("Deploy", null, deployZone(session, site.site, signal)),
       domainsCard(session, site),
       trafficCard(site.site),
     ];
   });
   return [heading(parameters.site, {crumbs: link("Sites", "sites"), buttons}), content];
+}
+
+function filesCard({site, releases, may_deploy: mayDeploy}) {
+  // A release without an author consists of the plain files.
+  const live = releases.find(({state, by}) => state === "shown" && by);
+  if (!live) return null;
+  const source = {site, release: live.release};
+  return card("Files", actions(linkButton("Browse files", "files", {path: site, ...source}), button("Download site", () => download(site, source))),
+    el("p", {}, `Release ${live.release} is live, with ${files(live.files)} (${bytes(live.size_bytes)}). `, mayDeploy && "Open a file to edit or replace it."),
+    !mayDeploy && note("Your key may not deploy, so its downloads leave out the _headers files, which hold the site's passwords."));
 }
