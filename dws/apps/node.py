@@ -27,8 +27,8 @@ from msgspec import Struct
 
 from dws import __version__
 from dws.apps.exchange import AppExchange
-from dws.apps.proxy.upstream import Upstream
 from dws.apps.running import Executor
+from dws.apps.upstream import Upstream
 from dws.auth.keyring import NODES
 from dws.auth.socket_security import SocketSecurity
 from dws.errors import BadRequest

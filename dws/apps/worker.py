@@ -21,10 +21,13 @@ THREADS: Final = 8
 TASKS: Final = 256
 
 
-def run_worker(settings: AppNodeSettings) -> int:
-    """Serve requests until stopped, and return the exit code. Raises ConfigError if the app cannot start."""
+def run_worker(settings: AppNodeSettings, built_in: LoadedApp | None = None) -> int:
+    """Serve requests until stopped, and return the exit code. Raises ConfigError if the app cannot start.
+
+    Without a `built_in` app, the app is imported by its name.
+    """
     set_host_cluster(settings.balancer, keyring_of(settings.keys), settings.place)
-    loaded = _load(settings)
+    loaded = built_in or load(settings.app)
     settings = msgspec.structs.replace(settings, room=settings.room or (TASKS if loaded.is_asgi else THREADS))
     with closing(AppNode(settings)) as node:
         code = _run(node, loaded, settings)
@@ -33,14 +36,6 @@ def run_worker(settings: AppNodeSettings) -> int:
         logging.shutdown()
         os._exit(code)
     return code
-
-
-def _load(settings: AppNodeSettings) -> LoadedApp:
-    if settings.upstream is None:
-        return load(settings.app)
-    from dws.apps.proxy.app import ProxyApp
-
-    return LoadedApp(ProxyApp(settings.upstream, settings.timeout_s), is_asgi=True)
 
 
 def _run(node: AppNode, loaded: LoadedApp, settings: AppNodeSettings) -> int:

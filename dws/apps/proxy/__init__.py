@@ -1,4 +1,4 @@
 """`dws serve proxy`: an ASGI app that forwards its requests to one HTTP server, the "upstream".
 
-upstream.py and translate.py decide where a request goes and what it contains. The other modules do the I/O.
+Start reading at app.py. translate.py decides what the upstream receives, and the other modules do the I/O.
 """

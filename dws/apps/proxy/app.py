@@ -9,9 +9,9 @@ from dws.apps.asgi_http import Message, Receive, Send
 from dws.apps.proxy.client import describe, new_connector, new_session
 from dws.apps.proxy.http_relay import relay_request
 from dws.apps.proxy.translate import is_looping, upstream_headers, upstream_path
-from dws.apps.proxy.upstream import Upstream
 from dws.apps.proxy.websocket_relay import relay_websocket
 from dws.apps.reply import UpstreamFailed
+from dws.apps.upstream import Upstream
 
 #: A stalled connection outlives its request's timeout by this much, so that the visitor gets 504, not 502.
 _STALL_MARGIN_S: Final = 30.0

@@ -283,7 +283,7 @@ def proxy(
     default name is proxy-HOST-PID.
     """
     from dws.apps.master import run_master
-    from dws.apps.proxy.upstream import parse_upstream
+    from dws.apps.upstream import parse_upstream
 
     try:
         upstream = parse_upstream(url, strip_prefix)
@@ -305,7 +305,12 @@ def app_worker(settings: str, log_level: str, lifeline: int | None) -> int:
 
     node = decode_argument(settings, AppNodeSettings)
     _prepare_process(log_level, lifeline, node.balancer)
-    return run_worker(node)
+    if node.upstream is None:
+        return run_worker(node)
+    from dws.apps.loading import LoadedApp
+    from dws.apps.proxy.app import ProxyApp
+
+    return run_worker(node, LoadedApp(ProxyApp(node.upstream, node.timeout_s), is_asgi=True))
 
 
 @serve.command(hidden=True)
