@@ -5,6 +5,7 @@ from enum import Enum
 
 from dws.protocol.names import is_below
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
+from dws.tenancy.preview_hosts import parse_preview_host
 from dws.tenancy.records import ROOT, Bucket, Domain
 
 
@@ -27,6 +28,8 @@ def visibility(config: ClusterConfig, name: str, host: str = "") -> Visibility:
         return Visibility.CLOSED
     found = stored_visibility(config.buckets, name)
     domain = config.domain_of(host) if host and not found.is_open else None
+    if domain and domain.is_for_previews and (preview := parse_preview_host(config, host)):
+        domain = preview.domain
     return Visibility.PUBLISHED if domain and _serves(domain, config.buckets, name) else found
 
 

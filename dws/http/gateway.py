@@ -37,6 +37,7 @@ from dws.httpd.certificates import url_of
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import ANY_ORIGIN, NO_STORE, READS, TEXT_HEADERS, Headers, HttpError
 from dws.httpd.server import listen
+from dws.https.previews import PreviewCertificates
 from dws.https.settings import HTTPS_PORT
 from dws.protocol.addresses import host_name
 from dws.protocol.config import REDIRECT
@@ -107,6 +108,7 @@ class Gateway(Application):
         self._apis = apis
         self.observe = stats.observe
         self._settings = settings
+        self._previews = PreviewCertificates(link.client, link.watch)
         self._public_hosts = frozenset(settings.certificate_hosts)
         self._directory = link.calls.directory
         self._reporters: dict[int, VisitReporter] = {}
@@ -194,7 +196,7 @@ class Gateway(Application):
             await self._why(path[len(WHY) - 1 :], request)
             return True
         if path == TLS_ASK:
-            self._answer_tls_ask(request)
+            await self._answer_tls_ask(request)
             return True
         return False
 
@@ -207,15 +209,17 @@ class Gateway(Application):
                 return b"# The metrics of S3 and the console need a token that may read /_dws/.\n"
         return b"".join(api.metrics() for api in self._apis)
 
-    def _answer_tls_ask(self, request: Exchange) -> None:
+    async def _answer_tls_ask(self, request: Exchange) -> None:
         """Tell a reverse proxy whether a name may get a certificate.
 
         A wildcard domain does not count, because any visitor could then cause an unlimited number of orders.
+        The host name of an existing preview counts, within the budget for previews.
         """
         host = host_name(parse_qs(request.query_string).get("domain", [""])[0])
+        is_known = "*" not in host and (host in self.link.watch.config.domains or host in self._public_hosts)
         if not host:
             request.response_str(400, TEXT_HEADERS, "the query must have a host name: ?domain=NAME\n")
-        elif "*" not in host and (host in self.link.watch.config.domains or host in self._public_hosts):
+        elif is_known or await self._previews.admit_for_proxy(host):
             request.response_str(200, TEXT_HEADERS, "ok\n")
         else:
             request.response_str(404, TEXT_HEADERS, "no such domain\n")
@@ -299,6 +303,9 @@ class GatewayProcess(Process[GatewaySettings]):
     def on_listening(self, port: int) -> None:
         _log.info("%s serves %s at %s/", self.settings.name, self.settings.balancer, self.url(port))
         super().on_listening(port)
+
+    def urls(self, port: int) -> dict[str, str]:
+        return {self.role: self.public_url(port)}
 
     def public_port(self, port: int) -> int:
         return next((url.port or HTTPS_PORT for url in self.settings.https_urls), port)

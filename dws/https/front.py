@@ -16,6 +16,7 @@ from dws.auth.keyring import Keyring
 from dws.errors import DwsError, Refused
 from dws.httpd.server import listen
 from dws.https.authority_process import AuthorityProcess
+from dws.https.previews import PreviewCertificates
 from dws.https.settings import NO_PORT, HttpsSettings
 from dws.https.visits import RetryTrigger
 from dws.protocol.addresses import host_name
@@ -104,7 +105,8 @@ class HttpsFront:
         async def update() -> None:
             await store.update(await watch.current(), client)
 
-        self._visits = RetryTrigger(self._own_hosts, client, watch)
+        previews = PreviewCertificates(client, watch)
+        self._visits = RetryTrigger(self._own_hosts, client, watch, previews if self._settings.acme else None)
         jobs = {"update the certificates": update, "retry the orders of visited names": self._visits.report}
         if self._settings.acme and self._is_first:
             from dws.https import issuer, reviewer
@@ -112,8 +114,9 @@ class HttpsFront:
             _log.info("ordering certificates from %s", self._settings.directory)
             self._issuer = issuer.Issuer(
                 self._name, self._settings, self._own_hosts, keyring.identity, client, watch, store,
-                self._authority,
+                self._authority, previews,
             )  # fmt: skip
+            jobs["find the previews that need certificates"] = previews.update
             jobs["order certificates"] = self._issuer.start_due_orders
             reviews = reviewer.Reviewer(self._name, self._settings, store, client, self._authority)
             jobs["check when to renew a certificate"] = reviews.review_next

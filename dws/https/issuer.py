@@ -29,6 +29,7 @@ from dws.https.issuance import (
     Step,
     needs_order,
 )
+from dws.https.previews import PreviewCertificates
 from dws.https.settings import HttpsSettings
 from dws.https.store import CertificateStore
 from dws.protocol.messages import ABSENT
@@ -44,6 +45,8 @@ from patterns.zeromq.curve import KeyPair
 _log = logging.getLogger("dws.https")
 
 _CONCURRENT_ORDERS: Final = 4
+#: A preview's order starts only while fewer orders are running, so that domains never wait for previews.
+_CONCURRENT_PREVIEW_ORDERS: Final = 2
 #: After an error in the cluster, such as a full disk, the gateway leaves the host name alone for this long.
 _ERROR_PAUSE_S: Final = 5.0
 
@@ -52,7 +55,7 @@ _StepBuilder = Callable[[Step, str, str, str], OrderStep]
 
 
 class Issuer:
-    """Orders and renews the certificates of all domains and of `own_hosts`.
+    """Orders and renews the certificates of all domains, of `own_hosts` and of admitted previews.
 
     Use it only on the event loop's thread.
 
@@ -64,6 +67,7 @@ class Issuer:
     def __init__(
         self, name: str, settings: HttpsSettings, own_hosts: Collection[str], identity: KeyPair,
         client: AsyncClient, watch: ConfigWatch, store: CertificateStore, authority: AuthorityProcess,
+        previews: PreviewCertificates,
     ) -> None:  # fmt: skip
         # A backup of another cluster may bring an account whose key this cluster cannot decrypt.
         account = hashlib.sha256(settings.directory.encode() + identity.public).hexdigest()[:32]
@@ -76,6 +80,7 @@ class Issuer:
         self._watch = watch
         self._store = store
         self._authority = authority
+        self._previews = previews
         self._rng = Random()
         self._running: dict[str, asyncio.Task[None]] = {}
 
@@ -94,21 +99,30 @@ class Issuer:
         # In a random order, gateways rarely compete for the same name.
         self._rng.shuffle(orders)
         for order, version in orders:
-            if len(self._running) >= _CONCURRENT_ORDERS:
-                return
-            if (host := order.host) in due and self._applicant.may_claim(order, now):
+            host = order.host
+            limit = _CONCURRENT_PREVIEW_ORDERS if self._is_preview(host) else _CONCURRENT_ORDERS
+            if len(self._running) < limit and host in due and self._applicant.may_claim(order, now):
                 self._running[host] = asyncio.create_task(self._attempt(order, version, due[host]))
 
     def _due(self, config: ClusterConfig) -> dict[str, HostCertificate | None]:
         """Return the names that need an order and have none running here, with their current certificates."""
         usable, now = usable_certificates(config, self._identity.public.decode()), time.time()
-        hosts = {*config.domains, *self._own_hosts} - self._running.keys()
+        budget = self._previews.budget
+        previews = (it for it in budget.hosts if budget.attempting(it, now, is_renewal=it in usable))
+        hosts = {*config.domains, *self._own_hosts, *previews} - self._running.keys()
         current = ((host, certificate_for(usable, host)) for host in hosts)
         return {host: it for host, it in current if needs_order(host, it, now)}
 
+    def _is_preview(self, host: str) -> bool:
+        return host not in self._watch.config.domains and host not in self._own_hosts
+
     async def _attempt(self, order: Order, version: int, current: HostCertificate | None) -> None:
-        for_domain = order.host not in self._own_hosts
+        is_preview = self._is_preview(order.host)
+        for_domain = not is_preview and order.host not in self._own_hosts
         try:
+            if is_preview and not await self._previews.charge_attempt(order.host, is_renewal=bool(current)):
+                await asyncio.sleep(_ERROR_PAUSE_S)
+                return
             old_chain = ""
             if current is not None and current.directory == self._settings.directory:
                 old_chain = self._store.chain_of(current)

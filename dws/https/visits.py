@@ -6,6 +6,7 @@ from collections.abc import Collection
 
 from dws.errors import Conflict
 from dws.https.issuance import after_visit
+from dws.https.previews import PreviewCertificates
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.certificate_calls import read_orders, save_order
 from dws.sdk.transport.config_watch import ConfigWatch
@@ -16,23 +17,31 @@ _log = logging.getLogger("dws.https")
 class RetryTrigger:
     """Collects the visits in one process, which need not be the one that orders certificates.
 
-    Use it only on the event loop's thread.
+    `previews` is None unless the gateway orders certificates. Use it only on the event loop's thread.
     """
 
-    def __init__(self, own_hosts: Collection[str], client: AsyncClient, watch: ConfigWatch) -> None:
+    def __init__(
+        self, own_hosts: Collection[str], client: AsyncClient, watch: ConfigWatch,
+        previews: PreviewCertificates | None,
+    ) -> None:  # fmt: skip
+        self._previews = previews
         self._own_hosts = own_hosts
         self._client = client
         self._watch = watch
         self._visited: set[str] = set()
 
     def note(self, host: str) -> None:
-        """Remember a visit. Only configured names count, so visitors cannot fill the memory."""
+        """Remember a visit. Made-up names cannot fill the memory."""
         if host in self._watch.config.domains or host in self._own_hosts:
             self._visited.add(host)
+        elif self._previews is not None:
+            self._previews.note_visit(host)
 
     async def report(self) -> None:
         """Shorten the backoff of the names that were visited since the last call. Raises DwsError."""
         hosts, self._visited = list(self._visited), set()
+        if self._previews is not None:
+            hosts += await self._previews.admit_visited()
         if not hosts:
             return
         for order, version in await read_orders(self._client, hosts):

@@ -141,6 +141,8 @@ ERASE_LEVEL: Final = 5
 CONTROL_LEVEL: Final = 5
 #: The lowest feature level that supports lifecycle rules with tags, sizes or a number of versions to keep.
 SELECTIVE_RULES_LEVEL: Final = 6
+#: The level from which nodes serve previews on their own host names.
+PREVIEW_HOSTS_LEVEL: Final = 6
 #: The most earlier periods that are remembered for a version that was restored again and again.
 PERIODS_MAX: Final = 16
 #: How long before its expiry an operator's own certificate causes warnings. certbot renews 30 days before

@@ -71,7 +71,7 @@ def claim_name(site: str) -> str:
 
 
 def preview_path(site: str, release: "Release") -> str:
-    return f"{quote(site)}{PREVIEW}{release.preview_secret or release.secret}"
+    return f"{quote(site)}{PREVIEW}{release.link_secret}"
 
 
 class File(Struct, frozen=True, array_like=True, gc=False):
@@ -82,8 +82,7 @@ class File(Struct, frozen=True, array_like=True, gc=False):
 
 
 class ReleaseManifest(Struct, frozen=True):
-    """The index of a release's file list. The list is stored in several pieces, named here by their digests.
-    """
+    """The index of a release's file list, which is stored in pieces that are named by their digests."""
 
     parts: Annotated[tuple[Digest, ...], Meta(min_length=1, max_length=_PARTS_MAX)]
 
@@ -150,6 +149,11 @@ class Release(Struct, frozen=True, omit_defaults=True):
     """The name of the preview, such as a branch. Only the latest release deployed under a name has it."""
     preview_secret: str = ""
     """The token in the URL of a named preview. It passes to the next release with that name."""
+
+    @property
+    def link_secret(self) -> str:
+        """The token in the links to the release's preview."""
+        return self.preview_secret or self.secret
 
     def has_secret(self, given: bytes) -> bool:
         from hmac import compare_digest  # loaded on demand, so that web servers do not load OpenSSL

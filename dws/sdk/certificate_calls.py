@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec.structs import replace
 
-from dws.errors import ConfigError, Conflict, NotConfigured, Refused
+from dws.errors import ConfigError, Conflict, IntegrityError, NotConfigured, Refused
 from dws.protocol.limits import KIB
 from dws.protocol.messages import ABSENT
 from dws.protocol.names import CONFIG_PREFIX
@@ -20,7 +20,8 @@ from dws.tenancy import records, validation
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.certificates import CertificateInfo, certificate_infos
 from dws.tenancy.config import ClusterConfig, wildcard_for
-from dws.tenancy.orders import ORDERS, Order, order_of, orders_of
+from dws.tenancy.orders import ORDERS, PREVIEW_BUDGET, Order, order_of, orders_of
+from dws.tenancy.preview_budget import PreviewBudget
 from dws.tenancy.records import Domain, HostCertificate, SealedPair
 
 if TYPE_CHECKING:
@@ -142,6 +143,17 @@ async def read_orders(client: ClientCalls, hosts: Sequence[str]) -> list[tuple[O
         (order_of(host, stat.record), stat.record.version) if stat else (Order(host), ABSENT)
         for host, stat in zip(hosts, stats, strict=True)
     ]
+
+
+async def read_preview_budget(client: ClientCalls) -> tuple[PreviewBudget, int]:
+    """Return the budget for the certificates of previews, and a page version that is no newer than it."""
+    [stat] = await client.stat([PREVIEW_BUDGET])
+    if stat is None:
+        return PreviewBudget(), ABSENT
+    try:
+        return msgspec.json.decode(await client.get(PREVIEW_BUDGET), type=PreviewBudget), stat.record.version
+    except msgspec.DecodeError as error:
+        raise IntegrityError(f"{PREVIEW_BUDGET} cannot be read: {error}") from None
 
 
 async def save_order(client: ClientCalls, order: Order, version: int) -> int:

@@ -40,6 +40,7 @@ from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.config import ClusterConfig, quota_of, top_folder
 from dws.tenancy.history import NO_HISTORY, HistoryPolicy, can_have_history, folder_of, history_of
 from dws.tenancy.lifecycle import applies_selective_rules, selective_rules_refusal
+from dws.tenancy.preview_hosts import check_preview_domain, knows_preview_hosts, preview_domain_refusal
 from dws.tenancy.records import ROOT, AccessKey, Bucket, Domain, LifecycleRule, LockSettings, Setting
 from dws.tenancy.redirects import redirects_of
 
@@ -419,13 +420,16 @@ class ConfigCalls(ClientCalls):
 
     # -- domains -------------------------------------------------------------------------------------
 
-    async def add_domain(self, host: str, *, to: str = "", redirect_to: str = "", by: str = "") -> Domain:
+    async def add_domain(
+        self, host: str, *, to: str = "", redirect_to: str = "", previews: bool = False, by: str = ""
+    ) -> Domain:
         """Publish the pages below the prefix `to` on a host name, or redirect it to the URL `redirect_to`.
 
         `host` may contain Unicode, or start with `*.` for any one label. Raises Refused if it is taken. The
-        prefix's bucket becomes a site, unless `set_bucket` has said that it is none.
+        prefix's bucket becomes a site, unless `set_bucket` has said that it is none. With `previews`, the
+        wildcard `host` instead gives each preview of every site its own host name.
         """
-        domain, version = await self._planned_domain(host, to, redirect_to)
+        domain, version = await self._planned_domain(host, to, redirect_to, previews)
         if version is not None:
             # In the same write, so that the domain never serves the site without its passwords.
             changes = [(domain, version), *await self._as_site(top_folder(domain.prefix))]
@@ -442,16 +446,27 @@ class ConfigCalls(ClientCalls):
                 return [(replace(bucket, is_site=True), version)]
         return []
 
-    async def check_domain(self, host: str, *, to: str = "", redirect_to: str = "") -> Domain:
+    async def check_domain(
+        self, host: str, *, to: str = "", redirect_to: str = "", previews: bool = False
+    ) -> Domain:
         """Return the domain that `add_domain` would add, or raise its error. This changes nothing."""
-        return (await self._planned_domain(host, to, redirect_to))[0]
+        return (await self._planned_domain(host, to, redirect_to, previews))[0]
 
-    async def _planned_domain(self, host: str, to: str, redirect_to: str) -> tuple[Domain, int | None]:
+    async def _planned_domain(
+        self, host: str, to: str, redirect_to: str, previews: bool
+    ) -> tuple[Domain, int | None]:
         """Return a domain, and the version of the page that it would replace or None if it exists already."""
-        if bool(to) == bool(redirect_to):
+        if previews and (to or redirect_to):
+            raise BadRequest("a preview domain serves the previews of all sites; give it no prefix or URL")
+        if not previews and bool(to) == bool(redirect_to):
             raise BadRequest("a domain needs either a prefix to serve or a URL to redirect to, but not both")
         host, now = validation.checked_host(host), time.time()
-        if to:
+        if previews:
+            check_preview_domain(host)
+            if not knows_preview_hosts((await self.status()).dws_version):
+                raise preview_domain_refusal(["the balancer"])
+            domain = Domain(host, created_at=now)
+        elif to:
             [prefix] = validation.checked_prefixes([to])
             domain = Domain(host, f"{checked_site(prefix)}/", created_at=now)
         else:

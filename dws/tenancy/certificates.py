@@ -74,15 +74,19 @@ def usable_certificates(config: ClusterConfig, public_key: str) -> dict[str, Hos
 def certificate_infos(
     config: ClusterConfig, orders: Mapping[str, Order], public_key: str, now: float
 ) -> list[CertificateInfo]:
-    """Return the state of every domain, and of every other name that has a certificate or an order."""
+    """Return the state of every domain, and of every other name that has a certificate or an order.
+
+    A preview domain needs no certificate of its own, so it is listed only if it has one.
+    """
     usable = usable_certificates(config, public_key)
     others = (host for host, order in orders.items() if order.account and not order.for_domain)
+    for_previews = {host for host, domain in config.domains.items() if domain.is_for_previews}
     infos = []
     for host in sorted({*config.domains, *config.certificates, *others}):
         order = orders.get(host, Order(host))
         if (certificate := certificate_for(usable, host)) is not None:
             infos.append(_with_certificate(host, certificate, order, now))
-        else:
+        elif host in config.certificates or host not in for_previews:
             infos.append(_without_certificate(order, certificate_for(config.certificates, host)))
     return infos
 

@@ -74,6 +74,12 @@ class ClusterConfig:
                 found.setdefault(top_folder(domain.prefix), []).append(domain)
         return found
 
+    @cached_property
+    def preview_domain(self) -> Domain | None:
+        """The newest preview domain, which links use. Earlier ones keep serving the same previews."""
+        domains = (it for it in self.domains.values() if it.is_for_previews)
+        return max(domains, key=lambda it: it.created_at, default=None)
+
     def bucket(self, name: str) -> Bucket | None:
         """Return the settings of a bucket, or None if it has none or was removed."""
         bucket = self.buckets.get(name)

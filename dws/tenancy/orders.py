@@ -1,8 +1,8 @@
 """The stored progress of a certificate order, through which gateways cooperate.
 
 Each host name has one order page. Whoever orders, attaches or removes the host's certificate writes that page
-conditionally, so only one of them succeeds. The page is never removed. It is not part of the configuration,
-so the steps of an order do not make gateways reload anything.
+conditionally, so only one of them succeeds. The page is not part of the configuration, so the steps of an
+order do not make gateways reload anything.
 """
 
 from collections.abc import Iterable
@@ -16,6 +16,7 @@ from dws.protocol.names import ACME_PREFIX
 
 ORDERS: Final = f"{ACME_PREFIX}orders/"
 ACCOUNTS: Final = f"{ACME_PREFIX}accounts/"
+PREVIEW_BUDGET: Final = f"{ACME_PREFIX}previews"
 #: The error kinds for an account that its holder has deactivated, and for any other refusal of the account.
 ACCOUNT_DEACTIVATED: Final = "accountDeactivated"
 ACCOUNT_REJECTED: Final = "accountRejected"

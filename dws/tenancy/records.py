@@ -399,6 +399,8 @@ class AccessKey(Struct, frozen=True, omit_defaults=True):
 class Domain(Struct, frozen=True, omit_defaults=True):
     """A host name that serves the pages below `prefix`, or else redirects to the URL `redirect_to`.
 
+    A wildcard that has neither is a preview domain, which gives each preview its own host name.
+
     Attributes:
         host: The name in lower-case ASCII. A leading `*.` stands for any one label.
         prefix: A page name prefix with a trailing slash, or "" for a redirect.
@@ -414,8 +416,12 @@ class Domain(Struct, frozen=True, omit_defaults=True):
     hsts_s: Annotated[int, Meta(ge=0)] | None = None
 
     @property
+    def is_for_previews(self) -> bool:
+        return not (self.prefix or self.redirect_to)
+
+    @property
     def target(self) -> str:
-        return self.prefix or self.redirect_to
+        return self.prefix or self.redirect_to or "previews"
 
 
 class HostCertificate(Struct, frozen=True, omit_defaults=True):
@@ -549,7 +555,12 @@ def setting_of(record: Record) -> Setting | None:
         return _decoded(page, record.extra, AccessKey)
     if page.startswith(CERTIFICATES):
         return _decoded(page, record.extra, HostCertificate)
-    return _decoded(page, record.extra, Domain) if page.startswith(DOMAINS) else None
+    return domain_in(page, record.extra)
+
+
+def domain_in(page: str, extra: Mapping[str, str]) -> Domain | None:
+    """Decode the user metadata of a page, or return None if the page does not store a domain."""
+    return _decoded(page, extra, Domain) if page.startswith(DOMAINS) else None
 
 
 def _decoded(page: str, extra: Mapping[str, str], kind: type[_Setting]) -> _Setting | None:

@@ -19,6 +19,7 @@ from dws.protocol.limits import (
     CONFIG_LEVEL,
     CONFIG_MAX_PAGES,
     HISTORY_LEVEL,
+    PREVIEW_HOSTS_LEVEL,
     SELECTIVE_RULES_LEVEL,
 )
 from dws.protocol.messages import ABSENT, ANY, DEAD, FOLLOWING, BalancerStatus, Error, PutPage, Reserve
@@ -26,11 +27,13 @@ from dws.protocol.names import AUDIT_PREFIX, BACKUP_PREFIX, ROSTER_PAGE
 from dws.protocol.namespace import SYSTEM, Kind, kind_of
 from dws.tenancy.history import history_of
 from dws.tenancy.lifecycle import applies_selective_rules, selective_rules_refusal
+from dws.tenancy.preview_hosts import knows_preview_hosts, preview_domain_refusal
 from dws.tenancy.records import (
     Bucket,
     LifecycleRule,
     bucket_in,
     bucket_named_by,
+    domain_in,
     writer_knows_selective_rules,
 )
 
@@ -61,6 +64,12 @@ def admit_config(
         old += [it.name for it in balancers() if not applies_selective_rules(it.dws_version)]
         if old:
             return Error.of(selective_rules_refusal(old))
+    domains = filter(None, (domain_in(page.name, _extra_in(page)) for page in records))
+    if any(it.is_for_previews and not it.removed_at for it in domains):
+        old = [it.name for it in running if it.level < PREVIEW_HOSTS_LEVEL]
+        old += [it.name for it in balancers() if not knows_preview_hosts(it.dws_version)]
+        if old:
+            return Error.of(preview_domain_refusal(old))
     untracked = {it.name: it for it in _buckets_in(records) if it.name not in catalog.tenants.tracked}
     if any(history_of(untracked, name).is_tracked for name in untracked):
         old = [it.name for it in running if it.level < HISTORY_LEVEL]

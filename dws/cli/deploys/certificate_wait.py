@@ -1,4 +1,4 @@
-"""The wait for a new domain's certificate, so that the URL which `dws deploy --domain` prints works."""
+"""The wait for the certificate of a new domain or preview, so that the URL of `dws deploy` works."""
 
 import time
 from collections.abc import Iterable
@@ -9,6 +9,7 @@ from dws.cli.session import Session
 from dws.cli.tenancy.certificates import explain_certificates
 from dws.errors import DwsError
 from dws.tenancy.certificates import CertificateInfo, CertificateState
+from dws.tenancy.config import wildcard_for
 from dws.tenancy.validation import checked_host
 
 _TIMEOUT_S: Final = 30.0
@@ -39,7 +40,12 @@ def _settled(session: Session, hosts: set[str]) -> list[CertificateInfo]:
     deadline, is_first = time.monotonic() + _TIMEOUT_S, True
     with session.client() as client:
         while True:
-            infos = [info for info in client.certificates() if info.host in hosts]
+            known = {info.host: info for info in client.certificates()}
+            # A preview is listed only once its order has begun, and never if a wildcard covers it.
+            infos = [
+                known.get(host) or known.get(wildcard_for(host), CertificateInfo(host, CertificateState.NONE))
+                for host in sorted(hosts)
+            ]
             awaited = [info.host for info in infos if _is_awaited(info)]
             if not awaited or time.monotonic() > deadline:
                 return infos

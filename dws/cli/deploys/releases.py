@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
+from urllib.parse import urlsplit
 
 import click
 
@@ -106,7 +107,7 @@ def deploy(
                 preview=preview if preview_name is None else preview_name,
             )  # fmt: skip
         serving = _domains_after_deploy(site)
-    wait_for_certificates(session, domains)
+    wait_for_certificates(session, filter(None, [*domains, urlsplit(result.release.preview_url).hostname]))
     urls = SiteUrls(session, prefix, serving)
     _report(session, prefix, result, urls)
     if urls.is_port_guessed and not result.release.preview_url:

@@ -6,6 +6,8 @@ from urllib.parse import quote, urlsplit
 from dws.cli import output
 from dws.cli.session import Session
 from dws.deploy.domains import url_on_domain
+from dws.deploy.preview_links import at_gateway
+from dws.deploy.site import ReleaseInfo
 from dws.errors import DwsError
 from dws.tenancy.records import Domain
 
@@ -31,8 +33,11 @@ class SiteUrls:
         """Return the URL of the site's front page on each of its domains, except for wildcards."""
         return [self._on(domain, f"{quote(self._site)}/") for domain in self._domains]
 
-    def preview(self, path: str) -> str:
-        """Return the URL of a preview, given its path."""
+    def preview(self, release: ReleaseInfo) -> str:
+        """Return the URL of a preview, on its own host name if it has one."""
+        if release.preview_url:
+            return at_gateway(release.preview_url, self.gateway)
+        path = release.preview_path
         return self._on(self._domains[0], path) if self._domains else self._fallback + path
 
     def _on(self, domain: Domain, path: str) -> str:

@@ -40,22 +40,24 @@ Examples:
   dws domain add shop.example.org --to /shop
   dws domain add '*.example.org' --to /landing
   dws domain add old.example.org --redirect-to https://shop.example.org
+  dws domain add '*.preview.example.org' --previews
 """
 )
 @click.argument("host")
 @click.option("--to", metavar="PREFIX", type=windows.page_prefix, help="Serve the pages under PREFIX.")
 @click.option("--redirect-to", metavar="URL", help="Redirect every request to the same path under URL.")
+@click.option("--previews", is_flag=True, help="Give each preview its own name under the wildcard HOST.")
 @client_command
-def add(session: Session, /, host: str, to: str | None, redirect_to: str | None) -> None:
+def add(session: Session, /, host: str, to: str | None, redirect_to: str | None, previews: bool) -> None:
     """Publish a prefix on a host name, or redirect the host name.
 
     Anyone can read the prefix on this host, even in a private bucket, unless a password or the `private`
     setting protects it. The host shows nothing else of the cluster. Point its DNS record at a gateway.
     """
-    if bool(to) == bool(redirect_to):
-        raise click.UsageError("pass either --to PREFIX or --redirect-to URL")
+    if bool(to) + bool(redirect_to) + previews != 1:
+        raise click.UsageError("pass either --to PREFIX or --redirect-to URL or --previews")
     with session.client() as client:
-        added = client.add_domain(host, to=to or "", redirect_to=redirect_to or "")
+        added = client.add_domain(host, to=to or "", redirect_to=redirect_to or "", previews=previews)
         if session.json:
             output.emit_json(_document(added))
         output.say(f"{_host_text(added)} {output.printable(_target_text(added))}")
@@ -142,7 +144,7 @@ def _host_text(domain: "Domain") -> str:
 
 
 def _target_text(domain: "Domain") -> str:
-    return f"serves {domain.prefix}" if domain.prefix else f"redirects to {domain.redirect_to}"
+    return f"redirects to {domain.redirect_to}" if domain.redirect_to else f"serves {domain.target}"
 
 
 def _hsts_text(domain: "Domain") -> str:
@@ -154,6 +156,7 @@ def _document(domain: "Domain") -> dict[str, object]:
         "host": domain.host,
         "prefix": domain.prefix or None,
         "redirect_to": domain.redirect_to or None,
+        "previews": domain.is_for_previews,
         "hsts_s": domain.hsts_s,
         "created_at": domain.created_at,
     }

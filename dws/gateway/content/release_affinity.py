@@ -21,6 +21,7 @@ _COOKIE: Final = "dws-release-"
 #: The pattern starts with the literal prefix, which is several times faster to search for than a separator.
 _COOKIES: Final = re.compile(rf"{_COOKIE}(?<![^;\s]{_COOKIE})\w{{8}}=[\w-]{{1,64}}".encode())
 _COOKIES_MAX: Final = 16
+_HASH_BYTES: Final = 8
 #: Browsers encode other characters differently, and match a cookie's path against their own encoding.
 _COOKIE_PATH: Final = re.compile(r"[\w/.~-]+", re.ASCII)
 _FRAMES: Final = (b"iframe", b"frame", b"embed", b"object")
@@ -70,6 +71,18 @@ def visitor_of(fields: KnownFields, is_https: bool = False) -> Visitor:
 @lru_cache(1_024)
 def _visitor(navigates: bool | None, is_https: bool, *cookies: bytes) -> Visitor:
     return Visitor(navigates, cookies, is_https)
+
+
+def in_preview(visitor: Visitor, site: str, release: Release) -> Visitor:
+    """Return the visitor as if the browser had only the cookie that selects this preview."""
+    cookie = f"{_cookie_name(site)}={release.link_secret}"
+    return _visitor(visitor.navigates, visitor.is_https, cookie.encode())
+
+
+def has_preview_cookie(visitor: Visitor, site: str) -> bool:
+    """Return True if the browser has entered a preview of a site, even one that was removed since."""
+    # The cookie of an ordinary visitor has a hash, which is shorter than a secret.
+    return len(_cookie_of(visitor, site)) > 2 * _HASH_BYTES
 
 
 def is_navigation(visitor: Visitor, path: str) -> bool:
@@ -129,8 +142,7 @@ def pins_visitors(state: SiteState, now: float) -> bool:
 
 
 def set_cookie(site: str, root: str, value: str, is_https: bool = False) -> str:
-    """Return a Set-Cookie value that pins a browser to a deployed version of `site` (empty `value`: unpin).
-    """
+    """Return a Set-Cookie value that pins a browser to a release of `site` (empty `value`: unpin)."""
     # `root` is the page name prefix that the requested host maps to, so URLs do not contain it.
     folder = site[len(root) :]
     path = folder if _COOKIE_PATH.fullmatch(folder) else "/"
@@ -148,4 +160,4 @@ def _cookie_name(site: str) -> str:
 
 @lru_cache(2_048)
 def _short_hash(text: str) -> str:
-    return blake3(text.encode()).hexdigest(8)
+    return blake3(text.encode()).hexdigest(_HASH_BYTES)

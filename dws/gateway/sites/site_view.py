@@ -24,6 +24,7 @@ from dws.gateway.content.release_affinity import (
     choice_expiry,
     cookie_for,
     cookie_removal,
+    has_preview_cookie,
     pins_visitors,
     releases_for,
     set_cookie,
@@ -189,7 +190,8 @@ class SiteView:
     async def preview(self, path: str, query: str) -> Headers | None:
         """Return redirect headers for a URL that starts or ends previewing an inactive release, else None.
 
-        The redirect leads to the path and query that follow the preview's secret.
+        The redirect leads to the path and query that follow the preview's secret. It clears the browser's
+        HTTP cache, but not its storage, which has the visitor's data.
         """
         root = self._root
         requested, is_address, rest = (root + path).partition(PREVIEW)
@@ -204,7 +206,11 @@ class SiteView:
             if page is not None and (secret == "off" or (await self._files.state(page)).with_secret(secret)):
                 cookie = set_cookie(site, root, "" if secret == "off" else secret, self._visitor.is_https)
                 location = url_path(f"{site[len(root) :]}/{link}") + (f"?{query}" if query else "")
-                return [("location", location), ("set-cookie", cookie), NO_STORE]
+                headers = [("location", location), ("set-cookie", cookie), NO_STORE]
+                # Anyone can link to the `off` URL, so it leaves the cache of an ordinary visitor alone.
+                if secret != "off" or has_preview_cookie(self._visitor, site):
+                    headers.append(("clear-site-data", '"cache"'))
+                return headers
         return None
 
     async def _choose(self, stored: Pages, name: str) -> _Choice | None:

@@ -36,6 +36,7 @@ from dws.gateway.sites.domains import redirect_domain
 from dws.http.app_proxy.router import AppRoute, AppRouter
 from dws.http.app_proxy.translate import is_websocket_upgrade
 from dws.http.static.attribution import assign_site, site_of_host
+from dws.http.static.preview_gate import admit_to_preview
 from dws.http.static.resolver import Resolver
 from dws.http.static.routes import PageTarget, Reply, Route, RouteKey, Variant, route_bytes, variant_bytes
 from dws.http.static.variants import VariantSelector, is_in_future, response_headers
@@ -48,6 +49,7 @@ from dws.httpd.writer import ClientGone
 from dws.primitives.cache import Section
 from dws.protocol.error_table import FAILED_READ_STATUS
 from dws.protocol.urls import STATE, VERSIONS, is_content, is_reserved, is_rules_file
+from dws.tenancy.preview_hosts import parse_preview_host
 from dws.tenancy.records import Domain
 
 _log = logging.getLogger("dws.http.site")
@@ -132,6 +134,8 @@ class Pipeline:
             return "", "", None
         host = host_of(request.known)
         if (domain := config.domain_of(host)) and host != self._hostname:
+            if not domain.prefix and (preview := parse_preview_host(config, host)):
+                return preview.root, host, domain
             return domain.prefix[:-1], host, domain
         return self._sites.get(host, ""), "", None
 
@@ -155,6 +159,7 @@ class Pipeline:
     async def serve(self, request: Exchange, path: str) -> None:
         """Respond to a GET or HEAD request, or to any request for an app. `path` has no dot segments."""
         began, apps, watch, query, retries = monotonic(), self._apps, self._watch, "", 0
+        previewer = None
         try:
             if not watch.is_current():
                 await self.update_config(request, path)
@@ -163,16 +168,21 @@ class Pipeline:
                 fields, is_https = request.known, request.connection.tls is not None
                 if (proto := fields.x_forwarded_proto) and self._proxies.trusts(request.connection.host):
                     is_https = says_https(proto)
+                visitor = visitor_of(fields, is_https)
                 if domain is not None:
-                    if is_https and domain.hsts_s is not None:
+                    if is_https and domain.hsts_s is not None and not request.extra_lines:
                         request.extra_lines = b"strict-transport-security: max-age=%d\r\n" % domain.hsts_s
                     if domain.redirect_to:
                         redirect_domain(request, domain)
                         return
+                    if not domain.prefix:
+                        if previewer is None:
+                            previewer = await admit_to_preview(self._link, request, host, visitor)
+                        visitor = previewer
                 root_app = apps.root_route(root, path) if apps.generation else None
                 key = RouteKey(
-                    root, host, path, query, visitor_of(fields, is_https), request.method in READS,
-                    root_app is not None, apps.generation, watch.generation,
+                    root, host, path, query, visitor, request.method in READS, root_app is not None,
+                    apps.generation, watch.generation,
                 )  # fmt: skip
                 try:
                     # 1. Resolve.

@@ -38,6 +38,8 @@ from dws.protocol.urls import (
     parse_version_path,
 )
 from dws.tenancy.history import folder_of, history_of
+from dws.tenancy.preview_hosts import parse_preview_host
+from dws.tenancy.records import ROOT
 
 #: The expiry time of a route that depends on more than its lookups, and so cannot be reused.
 _UNCACHEABLE: Final = 0.0
@@ -114,6 +116,7 @@ class Resolver:
     ) -> Reply | PageTarget | None:
         """Return the target of a valid URL of a site, and add its access rules to `route`."""
         root, path = key.root, key.path
+        preview = parse_preview_host(self._link.watch.config, key.host)
         own = [] if is_rules_file(name) else [name]
         found = await view.locate(own)
         if (first := found.first(own)) is None:
@@ -123,8 +126,13 @@ class Resolver:
             found = await view.locate(names or [name])
             first = found.first(names)
         # Access is required even to learn that a page does not exist.
-        route.names, route.is_private = (name,), view.is_private
+        route.names, route.is_private = (name,), view.is_private or preview is not None
         self._require_access(route, first or name, found.auth, key.host)
+        if first is None and preview and root and path.startswith(f"{root}/"):
+            # Without a domain of its own, a site links to its pages by their full names.
+            has_domain = preview.domain is not None and preview.domain.prefix != ROOT
+            if not has_domain and await self._exists(view, route, path, key.host):
+                return _redirect(key, route, path.removeprefix(root))
         rules = await view.rules(found)
         origin = f"{'https' if key.visitor.is_https else 'http'}://{key.host}" if key.host else ""
         rule = rules.target(path, key.query, page_exists=first is not None, origin=origin)
@@ -145,6 +153,13 @@ class Resolver:
         elif first is not None:
             return _redirect(key, route, f"{path}/")
         return await self._missing(key, view, route, rules, found.auth)
+
+    async def _exists(self, view: SiteView, route: Route, path: str, host: str) -> bool:
+        """Return True if a full path leads to a page, and add that page's access rules to `route`."""
+        names = candidates(path) + ([] if path.endswith("/") else candidates(f"{path}/"))
+        found = await view.locate(names)
+        self._require_access(route, found.first(names) or path, found.auth, host)
+        return found.first(names) is not None
 
     async def _missing(
         self, key: RouteKey, view: SiteView, route: Route, rules: Rules, auth: AuthFiles
