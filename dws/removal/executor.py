@@ -50,12 +50,20 @@ async def carry_out(
     await put_audited(client, {}, AuditEntry(time.time(), by, action, target.prefix, detail))
     await _remove_pages(client, target, on_removed)
     if target.is_bucket:
-        if plan.settings and plan.settings.versioning:
-            await _delete_s3_versions(client, target)
-        if plan.settings and plan.settings.removed_at:
-            # The folder of a removed bucket was used again. It counts as a bucket only while it has a page.
-            await client.put({S3_BUCKETS + target.bucket: b""})
-        await client.remove_bucket(target.bucket, by=by, by_owner=by_owner)
+        await _remove_emptied_bucket(client, plan, by, by_owner)
+
+
+async def _remove_emptied_bucket(client: AllCalls, plan: RemovalPlan, by: str, by_owner: bool) -> None:
+    settings = plan.settings or Bucket(plan.target.bucket)
+    if settings.versioning:
+        await _delete_s3_versions(client, plan.target)
+    if settings.removed_at:
+        # The folder of a removed bucket was used again. Removing it once more only ends the newer grants.
+        if not plan.target.revokes_keys:
+            return
+        # Without any page, it would not count as a bucket.
+        await client.put({S3_BUCKETS + settings.name: b""})
+    await client.remove_bucket(settings.name, by=by, by_owner=by_owner)
 
 
 async def _make_private(client: AllCalls, name: str, by: str) -> None:

@@ -57,7 +57,7 @@ class Contents(Struct):
         sites: The prefixes that have releases.
         uploads: The number of unfinished S3 uploads.
         versions: The number of noncurrent S3 versions.
-        apps: The prefixes that are reserved for apps.
+        apps: The prefixes that are reserved for apps. Only the removal of a bucket releases them.
     """
 
     pages: int = 0
@@ -90,7 +90,7 @@ class RemovalPlan(Struct, frozen=True, kw_only=True):
     Attributes:
         settings: The record of the target's bucket, if it has one.
         keys: The access keys to revoke, because they grant nothing else.
-        shared_keys: The access keys that lose this bucket, and keep their other grants.
+        shared_keys: The access keys that lose their grants for this bucket, and keep their others.
         redirects: The domains that redirect to the target. Each comes after the one to which it redirects.
         certificates: The attached certificates to delete. An ordered one falls out of use with its domain.
         kept_certificates: The wildcard certificates of the domains. They may also cover other host names.
@@ -172,8 +172,7 @@ def _keys_of(prefix: str, config: ClusterConfig) -> tuple[list[str], list[str]]:
         holder = Principal.of_key(FrontEnd.S3, key)
         granted = [it for some in key.grants.values() for it in some if not has_ended(holder, it, config)]
         inside = [it for it in granted if it.startswith(prefix)]
-        # An admin key, or a grant for `/`, applies to every bucket, including later ones.
-        if inside and not (key.revoked_at or key.admin or ROOT in granted):
+        if inside and not (key.revoked_at or key.admin):
             (own if inside == granted else shared).append(key.name)
     return sorted(own), sorted(shared)
 
@@ -184,7 +183,8 @@ def _check_obstacles(prefix: str, found: Obstacles) -> None:
         remedy = "wait until all retention periods have ended, and release any legal holds"
         raise Locked(f"{failure}: Object Lock protects a version of {found.locked_page}; {remedy}")
     if found.running_app:
-        raise Refused(f"{failure}: an app is running at {found.running_app}; stop it first")
+        remedy = "stop it, and try again a few seconds later"
+        raise Refused(f"{failure}: an app is running at {found.running_app}; {remedy}")
     if found.deploying_site:
         remedy = "try again when it has finished, or after revoking its key"
         raise Refused(f"{failure}: a deploy to {found.deploying_site} is running; {remedy}")

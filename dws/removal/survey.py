@@ -25,6 +25,9 @@ async def survey(client: AllCalls, target: Target) -> RemovalPlan:
     await _survey_pages(client, target, contents, obstacles)
     if history_of(config.buckets, target.bucket).versioning:
         await _survey_versions(client, target, contents, obstacles)
+    async for marker in pages_of(client, names.reservation_name(target.prefix)).records():
+        if (reserved := names.reserved_app_prefix(marker.name)).startswith(target.prefix):
+            contents.apps.append(reserved)
     running = (it.prefix for it in (await client.status()).apps if it.state != DEAD)
     obstacles.running_app = next((it for it in running if names.is_below(it, target.prefix)), "")
     return plan_removal(target, config, contents, obstacles)
@@ -32,10 +35,12 @@ async def survey(client: AllCalls, target: Target) -> RemovalPlan:
 
 async def pages_in(client: AllCalls, target: Target) -> AsyncIterator[list[Record]]:
     """Yield the pages that belong to a target in batches, including those that are stored below /_dws/."""
-    app_marker = names.reservation_name(target.prefix)
-    markers, folders = [app_marker], [target.prefix, f"{app_marker}/"]
+    markers, folders = [], [target.prefix]
+    # A site keeps the markers of its apps. Markers have no history, so an undo would publish the apps' data.
     if target.is_bucket:
-        markers.append(names.S3_BUCKETS + target.bucket)
+        app_marker = names.reservation_name(target.prefix)
+        markers = [app_marker, names.S3_BUCKETS + target.bucket]
+        folders.append(f"{app_marker}/")
         # An upload goes before its parts, so that no new parts start.
         folders += (f"{it}{target.bucket}/" for it in (names.MULTIPART_UPLOADS, names.MULTIPART_PARTS))
     for folder in folders:
@@ -60,8 +65,6 @@ async def _survey_pages(client: AllCalls, target: Target, contents: Contents, ob
                 contents.files += 1
             elif name.startswith(names.MULTIPART_UPLOADS):
                 contents.uploads += 1
-            elif name.startswith(names.RESERVATIONS_PREFIX):
-                contents.apps.append(names.reserved_app_prefix(name))
             elif is_state(name):
                 await _count_releases(client, name, contents)
             # A lock without an expiry was left by a catalog rebuild, and has no holder.

@@ -1,7 +1,7 @@
 """Operations on buckets, their settings and their customers' keys."""
 
 from dws.tenancy.records import LockSettings
-from tests.pairs.model import QUOTA_BYTES, Bucket
+from tests.pairs.model import QUOTA_BYTES, Bucket, Credential
 from tests.pairs.readers import new_key, new_token
 from tests.pairs.step import Step, accepts_uploads, bucket_exists, operation
 from tests.waiting import until
@@ -35,11 +35,20 @@ def create_bucket(step: Step) -> None:
 
 @operation(3, bucket_exists, accepts_uploads, lambda step: not step.bucket.has_object_lock)
 def remove_bucket(step: Step) -> None:
+    """Remove the customer with one command, or step by step, which leaves the key unrevoked."""
     bucket = step.bucket
-    if bucket.has_domain:
-        step.cluster.admin.remove_domain(bucket.domain)
-    empty_folder(step)
-    step.cluster.admin.remove_bucket(bucket.name)
+    if step.flip("recursive"):
+        # The command revokes the customer's own key. This one survives, because it has another grant.
+        shared = step.cluster.admin.create_access_key(f"key-{step.number}", write=[bucket.folder, "/other/"])
+        bucket.former_keys.append(bucket.key)
+        bucket.key = Credential(shared.key.name, shared.token, (shared.key.id, shared.secret))
+        step.cluster.command("bucket", "rm", "--recursive", "--yes", bucket.name)
+        bucket.files, bucket.is_public = {}, False
+    else:
+        if bucket.has_domain:
+            step.cluster.admin.remove_domain(bucket.domain)
+        empty_folder(step)
+        step.cluster.admin.remove_bucket(bucket.name)
     bucket.is_removed, bucket.has_domain = True, False
 
 

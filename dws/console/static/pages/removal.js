@@ -23,7 +23,6 @@ export const deleteSiteButton = ({may_delete: mayDelete, site}) => mayDelete && 
     ...[...plan.redirects, ...plan.domains].map(host => dws("domain", "rm", host)),
     ...plan.certificates.map(host => dws("cert", "rm", host)),
     plan.pages && dws("rm", "-r", "--releases", site),
-    ...plan.apps.map(prefix => dws("rm", `/_dws/apps${prefix.slice(0, -1)}`)),
   ];
   removalDialog(plan, {
     kind: "site", name: site.slice(1, -1), page: "sites", line: lines.filter(Boolean).join(" && "),
@@ -31,7 +30,7 @@ export const deleteSiteButton = ({may_delete: mayDelete, site}) => mayDelete && 
     remarks: [
       plan.files > 0 && plan.sites.length > 0 &&
         message("warn", `The files that were uploaded to ${site} without a deploy are deleted too, because they could otherwise become public. Move them first if you need them.`),
-      note("The bucket and its access keys stay."),
+      note("The bucket and its access keys stay.", plan.apps.length > 0 && " The prefixes of the apps stay reserved."),
     ],
     send: () => remove("site", {site, plan: plan.plan}),
   });
@@ -42,7 +41,7 @@ function summary(plan) {
   const number = (label, value) => value > 0 && [label, count(value)];
   return details([
     names("Access keys", plan.keys), names("Domains", plan.domains), names("Redirects", plan.redirects),
-    names("Certificates", plan.certificates), names("Sites", plan.sites), names("App prefixes", plan.apps),
+    names("Certificates", plan.certificates), names("Sites", plan.sites), names("Data of apps", plan.apps),
     number("Releases", plan.releases), number("Previews", plan.previews), number("Uploaded files", plan.files),
     number("Earlier S3 versions", plan.versions), number("Unfinished uploads", plan.uploads), ["Size", bytes(plan.size_bytes)],
   ]);
@@ -52,7 +51,7 @@ function removalDialog(plan, {kind, name, page, line, history, remarks, send}) {
   const typed = input("confirmation", {required: true});
   const body = [
     el("p", {}, "All of this will be deleted:"), summary(plan), remarks,
-    plan.shared_keys.length > 0 && note(`These keys lose only this bucket: ${plan.shared_keys.join(", ")}.`),
+    plan.shared_keys.length > 0 && note(`These keys lose only their grants for this bucket: ${plan.shared_keys.join(", ")}.`),
     plan.kept_certificates.length > 0 && note(`These certificates stay, because they may cover other names: ${plan.kept_certificates.join(", ")}.`),
     plan.history_s === 0 ? message("warn", "This cannot be undone, because the bucket keeps no history.")
       : note(`${history}${plan.history_s ? ` for ${period(plan.history_s)}` : ""}.`),
