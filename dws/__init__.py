@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from dws.sdk.history_calls import PurgeResult as PurgeResult
     from dws.sdk.site_calls import SiteInfo as SiteInfo
     from dws.sdk.site_calls import SiteListing as SiteListing
+    from dws.sdk.site_calls import TrafficReport as TrafficReport
     from dws.sdk.transport.trace_hooks import Observer as Observer
     from dws.sdk.undo_plan import UndoChange as UndoChange
     from dws.sdk.undo_plan import UndoKind as UndoKind
@@ -80,7 +81,7 @@ _EXPORTS = {
     "dws.sdk.config_calls": "AccessKeyInfo BucketInfo Credentials",
     "dws.sdk.erase_calls": "EraseResult",
     "dws.sdk.history_calls": "HistoryEvent PurgeResult",
-    "dws.sdk.site_calls": "SiteInfo SiteListing",
+    "dws.sdk.site_calls": "SiteInfo SiteListing TrafficReport",
     "dws.sdk.transport.trace_hooks": "Observer",
     "dws.sdk.undo_plan": "UndoChange UndoKind",
     "dws.sdk.undo_survey": "UndoResult",

@@ -132,6 +132,8 @@ _RENAMED = {
     "dws.client.gathering": "dws.client.batching.coalescer",
     "dws.client.joining": "dws.client.batching.put_batcher",
     "dws.client.turns": "dws.client.batching.write_queue",
+    "dws.console.services.traffic": "dws.webserver.traffic_history",
+    "dws.console.services.traffic_sampler": "dws.sdk.site_calls",
     "dws.copyjobs": "dws.webserver.jobs",
     "dws.decided": "dws.client.outcome",
     "dws.decisions": "dws.balancer.core.commit_queue",

@@ -43,7 +43,7 @@ SHELLS = (
 PURE_IN_SHELLS = (
     "dws.stores", "dws.stores.interface", "dws.stores.shared_log", "dws.https.issuance",
     "dws.https.problems", "dws.https.renewal", "dws.stores.catalog.rebuild_state",
-    "dws.console.services.traffic", "dws.host.roster", "dws.host.report",
+    "dws.host.roster", "dws.host.report",
     "dws.host.coordinator.recovery", "dws.removal.plan", "dws.moves.rules",
     "dws.host.coordinator.steps", "dws.host.coordinator.plan", "dws.host.coordinator.votes",
     "dws.host.coordinator.removal", "dws.host.etcd.member", "dws.host.etcd.upkeep_policy",

@@ -15,7 +15,6 @@ from dws.console.services.downloads import Downloads
 from dws.console.services.file_sources import FileSources
 from dws.console.services.links import LINKS, Links
 from dws.console.services.site_runner import SiteRunner
-from dws.console.services.traffic import TrafficHistory
 from dws.console.settings import ConsoleSettings
 from dws.errors import DwsError
 from dws.gateway.link import ClusterLink
@@ -36,9 +35,7 @@ _REQUESTS_MAX: Final = 256
 
 
 class Console:
-    def __init__(
-        self, link: ClusterLink, settings: ConsoleSettings, traffic: TrafficHistory, spool: Path | None
-    ) -> None:
+    def __init__(self, link: ClusterLink, settings: ConsoleSettings, spool: Path | None) -> None:
         client, watch, balancer, permission = link.client, link.watch, link.balancer, link.permission()
         links, sources = Links(link), FileSources(link)
         self._services = Services(
@@ -50,7 +47,6 @@ class Console:
             sources=sources,
             downloads=Downloads(link, links, sources),
             sites=SiteRunner(Client(balancer, key=link.key, place=settings.place)),
-            traffic=traffic,
             monitoring=MonitoringRoutes(link.calls, balancer, settings.name),
             doctor=Doctor(balancer, settings.keys),
             gateway_url=settings.gateway_url,

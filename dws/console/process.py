@@ -2,12 +2,9 @@
 
 import logging
 import shutil
-import time
 from pathlib import Path
 from typing import Final
 
-from dws.console.services.traffic import TrafficHistory
-from dws.console.services.traffic_sampler import sample_traffic
 from dws.console.settings import ConsoleSettings
 from dws.gateway.api_front_end import Api, ApiFrontEnd
 from dws.gateway.link import ClusterLink
@@ -31,18 +28,11 @@ class ConsoleFrontEnd(ApiFrontEnd):
         super().__init__(link, settings.name, counts)
         self._settings = settings
         self._spool = _empty_spool(settings.data, worker) if settings.data else None
-        # Sampling starts now, so that the first visitor already sees the traffic of the past hours.
-        self._traffic = TrafficHistory(time.time())
-        self._sampler = link.loop.create_task(sample_traffic(link.client, self._traffic))
 
     def build(self) -> Api:
         from dws.console.application import Console
 
-        return Console(self.link, self._settings, self._traffic, self._spool)
-
-    def ending(self) -> None:
-        self._sampler.cancel()
-        super().ending()
+        return Console(self.link, self._settings, self._spool)
 
 
 class ConsoleProcess(Process[ConsoleSettings]):

@@ -28,6 +28,7 @@ from dws.nodes.endpoint_process import EndpointProcess, EndpointProcessSettings,
 from dws.nodes.process_stats import ProcessStats
 from dws.nodes.reactor_calls import reactor_calls
 from dws.nodes.space_samples import SpaceSamples
+from dws.nodes.traffic_file import TrafficFile
 from dws.protocol import messages
 from dws.protocol.addresses import is_wildcard, split_list
 from dws.protocol.config import Config
@@ -426,6 +427,7 @@ class WebServerNode:
             settings.data,
         )  # fmt: skip
         self._disk = _DiskThreads(self._context, store, settings.config, used)
+        self._traffic = TrafficFile(settings.data, self.server.book.traffic, time.time())
         self._cpu_share = _CpuShare()
         self._http = self._make_http()
         self.server.counted_elsewhere = {
@@ -483,6 +485,7 @@ class WebServerNode:
             cleanup.callback(self._sockets.close)
             cleanup.callback(self._calls.close)
             cleanup.callback(self._balancers.close)
+            cleanup.callback(self._traffic.close)
             cleanup.callback(self._disk.close)
             if self._http is not None:
                 cleanup.callback(self._http.stop)
@@ -596,6 +599,7 @@ class WebServerNode:
             if self._http is not None:
                 self._http.watch(now)
             self._lifecycle.tick(now)
+            self._traffic.poll(time.time())
         if now >= self._balancers.look_up_at:
             self._balancers.look_up(now)
         self._disk.begin()

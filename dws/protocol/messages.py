@@ -1457,17 +1457,36 @@ class Doubt(_Message, tag="doubt"):
     pages: Annotated[list[tuple[Name, Version]], Meta(min_length=1, max_length=FETCH_MAX_PAGES)]
 
 
+#: The most sites whose traffic a node counts. With the longest names, they still fit in one frame.
+SITES_MAX: Final = 5_000
+#: The traffic of sites, as (prefix with a trailing slash, requests, body bytes).
+SiteTraffic = Annotated[list[tuple[Name, Count, Count]], Meta(max_length=SITES_MAX)]
+#: The most rows in a site's traffic history.
+TRAFFIC_ROWS_MAX: Final = 400
+
+
+class TrafficQuery(_Message):
+    """A request for the last month's traffic of the sites at or below `prefix`."""
+
+    prefix: Name
+    # Top-level folders whose traffic before a Unix time is omitted.
+    since: Annotated[list[tuple[Name, Time]], Meta(max_length=SITES_MAX)]
+
+
+class Traffic(_Message):
+    """A web server's share of the traffic that a TrafficQuery asks for."""
+
+    totals: SiteTraffic
+    # The history of the site at the prefix itself, as (Unix time, requests, body bytes).
+    rows: Annotated[list[tuple[Count, Count, Count]], Meta(max_length=TRAFFIC_ROWS_MAX)]
+
+
 class NodeStats(_Message, tag="node-stats"):
     """A request for a node's counters and its `top` most visited pages."""
 
     # Visits are counted over the current and the previous interval of Config.period_s seconds.
     top: Annotated[int, Meta(ge=0, le=1000)]
-
-
-#: The most sites whose traffic a node counts. With the longest names, they still fit in one frame.
-SITES_MAX: Final = 5_000
-#: The traffic of sites, as (prefix with a trailing slash, requests, body bytes).
-SiteTraffic = Annotated[list[tuple[Name, Count, Count]], Meta(max_length=SITES_MAX)]
+    traffic: TrafficQuery | None = None
 
 
 class NodeStatsAre(_Message, tag="node-stats-are"):
@@ -1481,6 +1500,7 @@ class NodeStatsAre(_Message, tag="node-stats-are"):
     demand: Demand = []  # covers the last `period_s` seconds
     # Totals since the web server started. Sent only if `top` is 0, so that the balancer's polls stay small.
     sites: SiteTraffic | None = None
+    traffic: Traffic | None = None  # replaces `sites` if the request has a TrafficQuery
 
 
 class Visits(_Message, tag="visits"):

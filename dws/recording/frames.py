@@ -209,7 +209,7 @@ def _without_counts(effect: Effect) -> Effect:
         own = replace(message, counters={}, choices=[], lookups=0, apps=[], balancers=[], log="")
         return replace(effect, message=replace(own, front_ends=[], etcd=[]))
     if isinstance(message, NodeStatsAre):
-        bare = replace(message, counters={}, hot=[], hot_last=[], response=[], demand=[])
+        bare = replace(message, counters={}, hot=[], hot_last=[], response=[], demand=[], traffic=None)
         return replace(effect, message=bare)
     if isinstance(message, Because):
         # The next chosen server depends on the number of earlier lookups, which are not recorded.

@@ -621,7 +621,7 @@ class ClientCalls(ClientState):
         `number` selects among servers with the same name, by default the newest. Raises NotFound if none
         matches.
         """
-        await self._runner.result(ReadPages(self._directory, self._deadline(), []))
+        await self._learn_servers()
         with self._runner.lock:
             same = [each for each, known in self._directory.servers.items() if known.name == server]
         if not same or (number and number not in same):
@@ -633,6 +633,10 @@ class ClientCalls(ClientState):
         """Check that the balancer replies. Return a number that grows with each restart or failover."""
         epoch: int = (await self._call(Ping())).epoch
         return epoch
+
+    async def _learn_servers(self) -> None:
+        """Fetch the addresses of the web servers, which `_call` needs to reach one by its number."""
+        await self._runner.result(ReadPages(self._directory, self._deadline(), []))
 
     async def _usage_of(self, folders: list[str]) -> list[FolderUsage]:
         """Return the balancer's size counters for each of these top-level folders."""

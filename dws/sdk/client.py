@@ -195,6 +195,7 @@ class Client(ClientState, ReconnectsAfterFork):
     retry_certificate = _blocking(CertificateCalls.retry_certificate)
     audit_log = _blocking(ConfigCalls.audit_log)
     sites = _blocking(SiteCalls.sites)
+    site_traffic = _blocking(SiteCalls.site_traffic)
     history_policy = _blocking(ConfigCalls.history_policy)
     version_listing = _blocking(VersionCalls.version_listing)
     has_versions = _blocking(VersionCalls.has_versions)

@@ -1,9 +1,10 @@
-"""The client method that lists sites: the prefixes that have a domain or releases.
+"""The client methods that list sites, which are the prefixes with a domain or releases, and their traffic.
 
 The balancer has no index of sites with releases, so they are found by listing page names. That search has a
 limit. Beyond it, only the likely places are checked: top-level folders, domains and sites with traffic.
 """
 
+import time
 from collections import Counter
 from collections.abc import Iterable
 from typing import Final
@@ -12,7 +13,7 @@ from msgspec import Struct
 
 from dws.errors import DwsError, IntegrityError, Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES
-from dws.protocol.messages import DEAD, SUSPECT, Listing
+from dws.protocol.messages import DEAD, SUSPECT, Listing, NodeStats, NodeStatsAre, Traffic
 from dws.protocol.names import (
     RELEASES_FOLDER,
     checked_site,
@@ -23,10 +24,11 @@ from dws.protocol.names import (
 )
 from dws.protocol.namespace import OBJECTS, RELEASES
 from dws.protocol.releases import Release, SiteState, read_state, state_name
+from dws.protocol.traffic import DAY_S, DAYS, INTERVAL_S, INTERVALS, TrafficInterval, by_period, traffic_query
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of
 from dws.tenancy.config import ClusterConfig, top_folder
-from dws.tenancy.records import DOMAINS
+from dws.tenancy.records import BUCKETS, DOMAINS
 from dws.tenancy.redirects import redirects_of
 
 #: The most listing requests in one search.
@@ -42,7 +44,7 @@ class SiteInfo(Struct, frozen=True):
         release: The number of its active release, or None.
         size_bytes: The size of the active release's files, or else of the pages below the prefix. None if
             that is unknown.
-        requests: The HTTP requests for its pages since the web servers started, with their `sent_bytes`.
+        requests: The HTTP requests for its pages in the last 31 days, with their `sent_bytes`.
         redirects: The host names that redirect to its domains, directly or through others.
     """
 
@@ -62,6 +64,20 @@ class SiteListing(Struct, frozen=True):
     warnings: list[str]
 
 
+class TrafficReport(Struct, frozen=True):
+    """A site's traffic over time, oldest first. The last period of each list has not ended yet.
+
+    Attributes:
+        days: The last 31 days in UTC.
+        intervals: The last 24 hours in steps of five minutes.
+        warnings: A sentence for each web server whose counts are missing.
+    """
+
+    days: list[TrafficInterval]
+    intervals: list[TrafficInterval]
+    warnings: list[str]
+
+
 class SiteCalls(ClientCalls):
     async def sites(self, prefix: str = "/") -> SiteListing:
         """Return the sites at or below `prefix`, with their domains, active releases, sizes and traffic."""
@@ -75,7 +91,11 @@ class SiteCalls(ClientCalls):
         for domain in config.domains.values():
             if domain.prefix.startswith(prefix):
                 hosts.setdefault(domain.prefix, []).append(domain.host)
-        requests, sent_bytes = await self._traffic(warnings)
+        requests: Counter[str] = Counter()
+        sent_bytes: Counter[str] = Counter()
+        for site, count, sent in (await self._traffic(prefix, warnings)).totals:
+            requests[site] += count
+            sent_bytes[site] += sent
 
         # With this delimiter, all releases of a site are one entry.
         pages = await self._bounded_listing(prefix, RELEASES_FOLDER[1:])
@@ -102,26 +122,39 @@ class SiteCalls(ClientCalls):
             )  # fmt: skip
         return SiteListing(sites, warnings)
 
-    async def _traffic(self, warnings: list[str]) -> tuple[Counter[str], Counter[str]]:
-        """Return the requests and the bytes sent by site, summed over the web servers that report them."""
-        requests: Counter[str] = Counter()
-        sent_bytes: Counter[str] = Counter()
-        for server in (await self.status()).servers:
+    async def site_traffic(self, site: str) -> TrafficReport:
+        """Return the requests for a site and the bytes sent, by day and in intervals of five minutes."""
+        warnings: list[str] = []
+        rows = (await self._traffic(f"{checked_site(site)}/", warnings)).rows
+        now = time.time()
+        return TrafficReport(
+            by_period(rows, now, DAY_S, DAYS), by_period(rows, now, INTERVAL_S, INTERVALS), warnings
+        )
+
+    async def _traffic(self, prefix: str, warnings: list[str]) -> Traffic:
+        """Return the concatenated shares of the web servers in the traffic at or below `prefix`."""
+        buckets = ClusterConfig(await self._records(BUCKETS)).buckets
+        query = traffic_query(prefix, {name: bucket.grants_since for name, bucket in buckets.items()})
+        traffic = Traffic([], [])
+        servers = (await self.status()).servers
+        await self._learn_servers()
+        for server in servers:
             missing = f"the traffic that {server.name} counted is missing"
             if server.state in (DEAD, SUSPECT):
                 warnings.append(f"{missing}: the server is {server.state}")
                 continue
             try:
-                stats = await self.node_stats(server.name, 0, server.number)
+                stats: NodeStatsAre = await self._call(NodeStats(0, query), server.number)
             except DwsError as error:
                 warnings.append(f"{missing}: {error}")
                 continue
-            if stats.sites is None:
-                warnings.append(f"{missing}: the server runs an older dws version")
-            for site, count, size_bytes in stats.sites or ():
-                requests[site] += count
-                sent_bytes[site] += size_bytes
-        return requests, sent_bytes
+            if stats.traffic is None:
+                warnings.append(f"{server.name} keeps no traffic history: it runs an older dws version")
+            # An older server's totals since its start cannot leave out a removed bucket.
+            share = stats.traffic or Traffic([] if query.since else stats.sites or [], [])
+            traffic.totals += share.totals
+            traffic.rows += share.rows
+        return traffic
 
     async def _bounded_listing(self, prefix: str, delimiter: str) -> Listing:
         """Return the start of a listing, up to the search's limit, without internal pages."""

@@ -9,6 +9,7 @@ from typing import Final
 
 from dws.protocol.limits import DELAY_MAX_S, RESPONSE_BOUNDS_S
 from dws.protocol.messages import SITES_MAX, Visits
+from dws.webserver.traffic_history import TrafficHistory
 
 #: The maximum number of pages tracked per period. Visits to further pages count only in the totals.
 _PAGES_MAX: Final = 200_000
@@ -53,6 +54,7 @@ class LoadStats:
         """The sum of all response times."""
         self._sites: OrderedDict[str, tuple[int, int]] = OrderedDict()
         """The requests and bytes of each site since the start, with the most recently visited site last."""
+        self.traffic = TrafficHistory()
         self._reported: OrderedDict[bytes, int] = OrderedDict()
         self._busy_s = 0.0
         self._busy_pages = 0.0
@@ -106,6 +108,7 @@ class LoadStats:
             if name in self.pages:
                 self.pages[name][2] += times
         for site, times, size_bytes in visits.sites:
+            self.traffic.add(site, times, size_bytes)
             times_before, bytes_before = self._sites.pop(site, (0, 0))
             self._sites[site] = times_before + times, bytes_before + size_bytes
             if len(self._sites) > SITES_MAX:

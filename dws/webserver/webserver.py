@@ -289,9 +289,10 @@ class WebServer:
         age_s = book.period_s - book.left_s(now)
         hot, hot_last = book.hot(request.top), book.hot(request.top, last=True)
         demand = book.demand(request.top, now)
-        sites = None if request.top else book.sites()
+        traffic = book.traffic.answer(request.traffic) if request.traffic else None
+        sites = None if request.top or traffic else book.sites()
         return NodeStatsAre(
-            self.name, book.period_s, age_s, counters, hot, hot_last, book.response, demand, sites
+            self.name, book.period_s, age_s, counters, hot, hot_last, book.response, demand, sites, traffic
         )
 
     # -- jobs -----------------------------------------------------------------------------------------

@@ -1,45 +1,71 @@
-"""Turning the web servers' running totals into traffic over time."""
+"""A site's traffic in the console, across restarts of real processes."""
+
+import os
+import signal
 
 import pytest
 
-from dws.console.services import traffic
-from dws.console.services.traffic import INTERVAL_S, INTERVALS, TrafficHistory
+from dws.nodes.traffic_file import FILE_NAME
+from tests.console.browser import Console
+from tests.console.cluster import Api, ConsoleCluster, fetch
+from tests.http.real_cluster import eventually
+
+pytestmark = pytest.mark.slow
 
 
-def requests_of(history, site, intervals):
-    return [each.requests for each in history.of(site, intervals * INTERVAL_S)]
+def open_shop(client):
+    client.create_bucket("shop")
+    client.put({"/shop/a.bin": bytes(10)})
+    client.add_domain("shop.test", to="/shop")
 
 
-@pytest.mark.parametrize(
-    ("reports", "expected"),
-    [
-        pytest.param([(0, 1, 50)], [0, 0, 0], id="the first report is the baseline"),
-        pytest.param([(0, 1, 50), (0, 1, 53), (2, 1, 60)], [3, 0, 7], id="differences"),
-        pytest.param([(0, 1, 0), (0, 2, 9), (1, 1, 4), (1, 2, 10)], [0, 5, 0], id="two servers"),
-        pytest.param([(0, 1, 50), (1, 1, 2)], [0, 2, 0], id="a restarted server"),
-        pytest.param([(0, 1, 0), (2, 1, 5), (1, 1, 6)], [0, 0, 6], id="the clock goes back"),
-    ],
-)
-def test_requests_by_interval(reports, expected):
-    history = TrafficHistory(0)
-    for interval, server, total in reports:
-        history.add(server, [("/a/", total, 10 * total)], interval * INTERVAL_S)
-    assert requests_of(history, "/a/", 2) == expected
-    assert [each.sent_bytes for each in history.of("/a/", 2 * INTERVAL_S)] == [10 * it for it in expected]
-    assert requests_of(history, "/b/", 2) == [0, 0, 0]
+def visit(cluster):
+    eventually(
+        lambda: fetch(f"{cluster.gateway}/a.bin", headers={"Host": "shop.test"}).status == 200, "it is served"
+    )
 
 
-def test_traffic_is_forgotten_after_a_day():
-    history = TrafficHistory(0)
-    history.add(1, [], 0)
-    history.add(1, [("/a/", 7, 7)], 0)
-    assert requests_of(history, "/a/", INTERVALS - 1) == [7] + [0] * (INTERVALS - 1)
-    assert requests_of(history, "/a/", INTERVALS) == [0] * INTERVALS
+def expect(cluster, key, requests):
+    """Wait until the list of sites, the days and the intervals all have this number of requests."""
+    api = Api(cluster.console, key.token)
+
+    def agree():
+        traffic = api.ok("GET", "site-traffic", site="/shop/")
+        lists = traffic["days"], traffic["intervals"], api.ok("GET", "sites")["sites"]
+        sums = {tuple(sum(row[it] for row in rows) for it in ("requests", "sent_bytes")) for rows in lists}
+        return sums == {(requests, 10 * requests)} and not traffic["warnings"]
+
+    eventually(agree, f"the console shows {requests} requests")
 
 
-def test_the_site_that_was_idle_longest_makes_room(monkeypatch):
-    monkeypatch.setattr(traffic, "SITES_MAX", 2)
-    history = TrafficHistory(0)
-    for totals in ([], [("/a/", 1, 1), ("/b/", 1, 1)], [("/a/", 2, 2), ("/b/", 1, 1), ("/c/", 1, 1)]):
-        history.add(1, totals, 0)
-    assert [requests_of(history, site, 0) for site in ("/a/", "/b/", "/c/")] == [[2], [0], [1]]
+def test_traffic_survives_restarts_but_not_the_removal_of_its_bucket(tmp_path, driver):
+    with ConsoleCluster(tmp_path / "data", "--keys") as cluster, cluster.client() as client:
+        open_shop(client)
+        admin = client.create_access_key("admin", admin=True)
+        customer = client.create_access_key("shop", read=["/shop"])
+        visit(cluster)
+        expect(cluster, customer, 1)
+        [saved] = eventually(lambda: list(cluster.data.glob(f"web-*/{FILE_NAME}")), "the traffic is saved")
+        os.kill(cluster.node(saved.parent.name)["pid"], signal.SIGKILL)
+        expect(cluster, customer, 1)
+        visit(cluster)
+        expect(cluster, customer, 2)
+
+    with ConsoleCluster(tmp_path / "data", "--keys") as cluster, cluster.client() as client:
+        visit(cluster)
+        expect(cluster, customer, 3)
+        console = Console(driver, cluster.console, tmp_path)
+        for key in (admin, customer):
+            console.sign_in(key)
+            console.go("sites", site="/shop/")
+            for choice, length in (("Last 24 hours", "5 minutes"), ("By day", "one day")):
+                console.choose("traffic", choice)
+                console.sees("3 requests and 30 B", f"Each bar is {length}")
+        console.photograph("traffic")
+        assert console.errors() == []
+
+        client.remove_domain("shop.test")
+        client.remove(["/shop/a.bin"])
+        client.remove_bucket("shop")
+        open_shop(client)
+        expect(cluster, admin, 0)

@@ -88,7 +88,7 @@ def test_sites_are_listed_with_domains_releases_and_sizes(cluster: RealCluster) 
         ("/shop/", ["shop.test", "www.shop.test"], None, len(PAGE) + len(LARGE)),
     ]
     _, row = run_dws(cluster, "sites", "shop").splitlines()
-    assert row.startswith("/shop/") and row.endswith("shop.test, www.shop.test")
+    assert row.startswith("/shop/") and row.endswith("shop.test, www.shop.test, old.test (redirect)")
 
 
 def test_the_asyncio_client_lists_sites_with_a_read_key(cluster: RealCluster) -> None:

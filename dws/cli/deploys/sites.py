@@ -15,7 +15,7 @@ def sites(session: Session, /, prefix: str) -> None:
 
     A site is a prefix that has a domain or releases. With PREFIX, only the sites at or below it are listed.
     The size is that of the active release, or else of the pages below the site's prefix. Traffic is the HTTP
-    requests for the site's pages since the web servers started.
+    requests for the site's pages in the last 31 days.
     """
     with session.client() as client:
         listing = client.sites(prefix)

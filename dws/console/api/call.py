@@ -14,7 +14,6 @@ from dws.console.services.downloads import Downloads
 from dws.console.services.file_sources import FileSources
 from dws.console.services.links import Links
 from dws.console.services.site_runner import SiteRunner
-from dws.console.services.traffic import TrafficHistory
 from dws.deploy.site import Site
 from dws.http.monitoring.routes import MonitoringRoutes
 from dws.http.uploads import UploadHandler
@@ -44,7 +43,6 @@ class Services(Struct, frozen=True, kw_only=True):
     sources: FileSources
     downloads: Downloads
     sites: SiteRunner
-    traffic: TrafficHistory
     monitoring: MonitoringRoutes
     doctor: Doctor
     gateway_url: str

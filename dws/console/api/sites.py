@@ -1,6 +1,5 @@
 """The API for sites: their domains, releases and traffic."""
 
-import time
 from typing import Final
 from urllib.parse import quote, urlsplit
 
@@ -8,15 +7,16 @@ from dws.access.principal import Action
 from dws.access.visibility import visibility
 from dws.console.api.call import Call, Document
 from dws.console.api.removals import may_delete
+from dws.console.requests.caller import Caller
 from dws.console.requests.parameters import Parameters
-from dws.console.services.traffic import INTERVAL_S
 from dws.deploy.domains import url_on_domain
+from dws.deploy.preview_links import at_gateway
 from dws.deploy.site import Activation, ReleaseInfo, Site
 from dws.protocol.names import SITE_DEPTH_MAX
 from dws.protocol.releases import PREVIEW
+from dws.protocol.traffic import INTERVAL_S
 from dws.sdk.site_calls import SiteInfo
 from dws.tenancy.certificates import CertificateInfo, CertificateState
-from dws.tenancy.config import DEFAULTS, top_folder
 from dws.tenancy.records import Domain
 from dws.tenancy.redirects import redirects_of
 from dws.tenancy.validation import checked_host, unicode_host
@@ -79,12 +79,15 @@ async def describe_site(call: Call) -> Document:
         if it.serving in domains and (it.folder.startswith(prefix) or prefix.startswith(it.folder))
     ]  # fmt: skip
     may_deploy = call.caller.may(Action.DEPLOY, prefix)
+    previews = [it for it in releases if it.preview_path]
+    leave_path = f"{quote(prefix[:-1])}{PREVIEW}off"
+    has_hosts = bool(previews) and all(it.preview_url for it in previews)
     return {
         "site": prefix,
         "may_deploy": may_deploy,
         "may_delete": may_delete(call.caller, prefix, is_bucket=False),
         "is_reachable": bool(domains) or visibility(call.caller.config, prefix).is_open,
-        "leave_preview_url": site_url(call, domains, f"{quote(prefix[:-1])}{PREVIEW}off"),
+        "leave_preview_url": None if has_hosts else site_url(call, domains, leave_path),
         "url": site_url(call, domains, quote(prefix)),
         "domains": [_domain_document(call, it, prefix, certificates.get(it.host)) for it in domains],
         "redirects": [_domain_document(call, it, "/", certificates.get(it.host)) for it in redirects],
@@ -109,17 +112,16 @@ async def list_changes(call: Call) -> Document:
     """Compare a release with the one that it replaced, or a preview with the active release."""
     query = call.query(SiteRelease)
     prefix = call.caller.checked_site(query.site)
-    return (await call.on_site(prefix, lambda site: _changes(site, query.release)))[0]
+    return (await call.on_site(prefix, lambda site: _changes(call.caller, site, query.release)))[0]
 
 
 async def traffic(call: Call) -> Document:
     prefix = call.caller.checked_site(call.query(SiteName).site)
-    intervals = call.services.traffic.of(prefix, time.time())
-    if not call.caller.may(Action.ADMINISTER):
-        # Earlier traffic is that of a removed bucket of the same name.
-        since = call.caller.config.buckets.get(top_folder(prefix), DEFAULTS).grants_since
-        intervals = [it for it in intervals if it.at >= since]
-    return {"interval_s": INTERVAL_S, "intervals": intervals}
+    found = await call.client.site_traffic(prefix)
+    warnings = found.warnings
+    if warnings and not call.caller.may(Action.ADMINISTER):
+        warnings = ["Some requests may be missing, because a server cannot report its counts at the moment."]
+    return {"interval_s": INTERVAL_S, "intervals": found.intervals, "days": found.days, "warnings": warnings}
 
 
 async def add_domain(call: Call) -> Document:
@@ -143,11 +145,12 @@ async def retry_certificate(call: Call) -> Document:
 def release_document(call: Call, release: ReleaseInfo, domains: list[Domain], may_deploy: bool) -> Document:
     """Describe a release. A preview's URL is a secret, so only those who may deploy get it."""
     path = release.preview_path if may_deploy else ""
+    url = at_gateway(release.preview_url, call.services.gateway_url) or site_url(call, domains, path)
     return {
         "release": release.number, "state": release.state, "made_at": release.made_at, "by": release.by,
         "key": release.key_name or None, "message": release.message, "files": release.files,
         "size_bytes": release.size_bytes, "preview_name": release.preview_name or None,
-        "preview_path": path or None, "preview_url": site_url(call, domains, path) if path else None,
+        "preview_path": path or None, "preview_url": url if path else None,
     }  # fmt: skip
 
 
@@ -181,11 +184,13 @@ def _domain_document(call: Call, domain: Domain, site: str, info: CertificateInf
     }
 
 
-def _changes(site: Site, number: int) -> Document:
+def _changes(caller: Caller, site: Site, number: int) -> Document:
     state = site.state()
     release = state.kept_release(number)
+    prefix = f"{site.prefix}/"
+    caller.check_release(prefix, release)
     base = release.previous if release.shown_at else state.shown
-    is_base_kept = any(it.number == base for it in state.kept)
+    is_base_kept = any(it.number == base and caller.may_read_release(prefix, it) for it in state.kept)
     before = {it.path: it for it in site.files(base)} if is_base_kept else {}
     after = {it.path: it for it in site.files(number)}
     changes: list[Document] = []

@@ -25,7 +25,7 @@ export function sitesPage({session, signal}) {
   const list = loader(() => get("sites"), listing =>
     [warnings(listing.warnings), table(COLUMNS, listing.sites.map(row), "There are no sites yet. A folder becomes a site when you deploy to it or give it a domain.")]);
   return [
-    heading("Sites", {about: "The totals of requests and bytes are counted since the web servers started."}),
+    heading("Sites", {about: "The totals of requests and bytes cover the last 31 days."}),
     card("Sites", null, list, command(dws("sites"))),
     session.deploy_folders.length > 0 && card("Deploy a site", null, deployZone(session, null, signal)),
   ];
