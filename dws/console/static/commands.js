@@ -1,11 +1,21 @@
 // Shell commands that do the same as the console's actions.
+//
+// Most commands need a client key, which customers do not have. For them, such a command is "", and is not shown.
 
 import {DAY_S} from "./wording.js";
 
 const quoted = word => /^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`;
 
 // Nested arrays are flattened, and falsy words are left out.
-export const shell = (...words) => words.flat(2).filter(Boolean).map(String).map(quoted).join(" ");
+const lineOf = words => words.flat(2).filter(Boolean).map(String).map(quoted).join(" ");
+
+let session = null;
+
+export function showCommandsFor(signedIn) {
+  session = signedIn;
+}
+
+export const shell = (...words) => session.is_admin ? lineOf(words) : "";
 
 export const dws = (...words) => shell("dws", ...words);
 
@@ -15,5 +25,12 @@ export const localPath = name => name.startsWith("-") ? `./${name}` : name;
 export const periodArgument = seconds =>
   seconds === "forever" ? seconds : !seconds ? "off" : seconds % DAY_S ? `${seconds}s` : `${seconds / DAY_S}d`;
 
-// Customers have no client key, so their release commands go through the gateway, with DWS_TOKEN.
-export const gatewayFlags = session => !session.is_admin && session.gateway_url ? ["--gateway", session.gateway_url] : [];
+// Return a `dws` command that a customer can also run, through the gateway, if their key may deploy the site.
+export function siteCommand(site, ...words) {
+  if (session.is_admin) return dws(...words);
+  const prefix = `/${site}/`.replace(/\/+/g, "/");
+  const canRun = session.gateway_url && session.deploy_folders.some(folder => prefix.startsWith(folder));
+  return canRun ? lineOf(["dws", ...words, "--gateway", session.gateway_url]) : "";
+}
+
+export const commandHint = () => session && !session.is_admin && `First set DWS_TOKEN to dwskey:${session.key.id}:YOUR_SECRET`;

@@ -50,7 +50,7 @@ function putCommand(path, names, flag) {
   const single = names.filter(name => !name.endsWith("/")), folders = names.filter(name => name.endsWith("/"));
   const lines = folders.map(name => dws("put", localPath(name), "--to", path + name, flag));
   if (single.length) lines.unshift(single.length > 5 ? dws("put", ".", "--to", path, flag) : dws("put", single.map(localPath), "--to", path, flag));
-  return lines.slice(0, 5).join("\n");
+  return lines.filter(Boolean).slice(0, 5).join("\n");
 }
 
 function scheduleRender() {
