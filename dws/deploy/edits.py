@@ -3,8 +3,12 @@
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
+from dws.access.exposure import Guards, Transition, is_headers_file
+from dws.access.site_rules import FILE_MAX_BYTES
 from dws.deploy.deploy import Contents, digest_of
+from dws.deploy.project import read_rules
 from dws.deploy.release_files import ReleaseFile
+from dws.deploy.rule_files import RULE_PATHS, with_old_section
 from dws.protocol.names import check_path
 from dws.protocol.releases import File, blob_name
 from dws.protocol.urls import SUFFIXES
@@ -17,8 +21,12 @@ def edited_contents(
     directory: Path,
 ) -> Contents:  # fmt: skip
     """Return the files of `base` with the changes. `directory` holds the new content during the deploy."""
+
+    def read(file: File) -> bytes:
+        return client.get(blob_name(site, file.digest))
+
     kept = {file.path: File(file.digest, file.size) for file in base}
-    plan, outdated = [], list[str]()
+    plan, outdated, warnings = [], list[str](), list[str]()
     for number, (path, content) in enumerate(changes.items()):
         check_path(site, path)
         local = content if isinstance(content, Path) else directory / str(number)
@@ -29,9 +37,19 @@ def edited_contents(
         copies = kept.keys() & {path + suffix for suffix in SUFFIXES.values()} - changes.keys()
         if copies and (path not in kept or kept[path].digest != digest_of(local)):
             outdated += sorted(copies)
+        if is_headers_file(path) and path in kept and kept[path].size <= FILE_MAX_BYTES:
+            warnings += _password_warnings(path, read(kept[path]), read_rules(local))
     for path in outdated:
         del kept[path]
-    contents = Contents(site, plan, kept, lambda file: client.get(blob_name(site, file.digest)))
     if outdated:
-        contents.warnings.append(f"left out compressed copies of the old content: {names_text(outdated)}")
+        warnings.append(f"left out compressed copies of the old content: {names_text(outdated)}")
+    contents = Contents(site, plan, kept, read)
+    contents.warnings += warnings
     return contents
+
+
+def _password_warnings(path: str, old: bytes, new: bytes) -> list[str]:
+    if path in RULE_PATHS:
+        new = with_old_section(path, old, new) or new
+    changed = Transition(Guards({path: old}), Guards({path: new})).changed_passwords()
+    return [f"this edit removes or changes a password in {it}" for it in changed]

@@ -33,7 +33,6 @@ _ENTRY_SIGNATURE: Final = b"PK\x01\x02"
 _ENCRYPTED_FLAG: Final = 0x1
 _UTF8_FLAG: Final = 0x800
 _UNICODE_PATH_FIELD: Final = 0x7075
-_MADE_ON_UNIX: Final = 3
 _MACOS_FOLDER: Final = "__MACOSX/"
 #: What macOS and Windows put beside the folder that a user has packed.
 _CLUTTER: Final = re.compile(r"\.DS_Store|\._[^/]*|Thumbs\.db|desktop\.ini")
@@ -106,12 +105,11 @@ def _files_by_name(archive: ZipFile, tell: Callable[[str], None]) -> dict[str, Z
             name = _unicode_name(entry)
         except UnicodeDecodeError:
             guessed.append(name := entry.orig_filename.encode("cp437").decode("cp850"))
+        name = name.replace("\\", "/")
         _check_entry(archive, entry, name)
         # macOS stores an accent apart from its letter, unlike the links to the file. It sets no UTF-8 flag.
         if is_from_macos or not entry.flag_bits & _UTF8_FLAG:
             name = unicodedata.normalize("NFC", name)
-        if entry.create_system != _MADE_ON_UNIX or "/" not in name:
-            name = name.replace("\\", "/")
         if name.endswith("/") or stat.S_ISDIR(entry.external_attr >> 16):
             if entry.file_size:
                 raise BadZipFile(f"the folder {name[:80]!r} has content like a file")
@@ -140,7 +138,7 @@ def _unicode_name(entry: ZipInfo) -> str:
 
 def _check_entry(archive: ZipFile, entry: ZipInfo, name: str) -> None:
     subject = f"{name[:80]!r} in the zip"
-    if _ESCAPES.search(name.replace("\\", "/")):
+    if _ESCAPES.search(name):
         raise BadName(f"{subject} is an absolute path or contains '..'; pack the site from inside its folder")
     if stat.S_IFMT(entry.external_attr >> 16) not in (0, stat.S_IFREG, stat.S_IFDIR):
         raise BadRequest(

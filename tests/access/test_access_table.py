@@ -106,6 +106,7 @@ REQUESTS = {
     "console POST /api/moves to another bucket": '{"source": "/BUCKET/d/f", "target": "/BUCKET-b/f"}',
     "console DELETE /api/folder?path=/BUCKET/d/": "",
     "console POST /api/deploys?site=/BUCKET/www/": deploy_body({"/index.html": b"x"}).decode(),
+    "console PUT /api/site-file?site=/BUCKET/www/&path=/a&based_on=9": "x",
     "console GET /api/site?site=/BUCKET/": "",
     "console GET /api/site-removal?site=/BUCKET/www/": "",
     "console DELETE /api/site?site=/BUCKET/&plan=old": "",

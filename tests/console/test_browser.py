@@ -250,6 +250,7 @@ def test_deploying_previewing_and_rolling_back(signed_in, cluster, client, bucke
         console.type("message", f"{name} {MARKUP}")
         if console.all("[name=site]"):
             console.type("site", bucket)
+        console.sees("would disappear")
         if is_preview:
             console.control("preview").click()
         console.confirm("Deploy")

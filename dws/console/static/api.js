@@ -20,7 +20,9 @@ export const saveToken = token => sessionStorage.setItem(TOKEN, token);
 
 // Reloading discards everything that the page has shown.
 export function signOut(reason = "") {
-  sessionStorage.removeItem(TOKEN);
+  // Unsaved text outlives an expired key, but not the user's own sign-out.
+  if (reason) sessionStorage.removeItem(TOKEN);
+  else sessionStorage.clear();
   sessionStorage.setItem(SIGN_OUT_REASON, reason);
   location.reload();
 }

@@ -79,14 +79,15 @@ function deployDialog(session, site, source) {
       notify(`Release ${made.release} of ${made.site} ${outcome}.`, {line: line(), more: made.warnings});
     },
   });
-  // A review that starts when the field loses the focus could end before the click on Deploy does, unread.
+  // A dry run on `change` would start with the click on Deploy, and could count as read when that click ends.
   let typing;
   target.addEventListener("input", () => {
+    review.clear();
     clearTimeout(typing);
     typing = setTimeout(() => dialog.open && review.update(), TYPING_PAUSE_MS);
   });
   hiddenBox.addEventListener("change", review.update);
-  dialog.addEventListener("close", review.abort);
+  dialog.addEventListener("close", review.clear);
   review.update();
 }
 
@@ -94,7 +95,11 @@ function deployDialog(session, site, source) {
 function reviewer(source, choices, onFound) {
   const box = el("div", {class: "stack", role: "status", hidden: true});
   let latest = null;
-  const abort = () => latest?.controller.abort();
+  const clear = () => {
+    latest?.controller.abort();
+    latest = null;
+    box.hidden = true;
+  };
   const run = async review => {
     const progress = progressBar(), {signal} = review.controller;
     fill(box, el("p", {class: "note loading"}, "Comparing with the site…"), progress).hidden = false;
@@ -113,9 +118,8 @@ function reviewer(source, choices, onFound) {
   const update = () => {
     const key = JSON.stringify(choices());
     if (key === latest?.key) return;
-    abort();
+    clear();
     latest = {key, controller: new AbortController()};
-    box.hidden = true;
     latest.isHarmless = !choices().site || run(latest);
   };
   // Resolve to true if the result was on the screen already, or if it has nothing to warn of.
@@ -123,7 +127,7 @@ function reviewer(source, choices, onFound) {
     update();
     return latest.isShown || latest.isHarmless;
   };
-  return {box, update, abort, isSettled};
+  return {box, update, clear, isSettled};
 }
 
 const listOf = ({count, paths}, verb) => changeList(paths.map(path => ["bad", verb, path]), count);

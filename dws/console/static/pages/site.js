@@ -3,7 +3,7 @@
 import {get} from "../api.js";
 import {bytes} from "../dashboard/format.js";
 import {loader} from "../lists.js";
-import {actions, button, card, el, fill, heading, link, linkButton, message, note, siteLink} from "../ui.js";
+import {actions, button, card, fill, heading, link, linkButton, message, note, siteLink} from "../ui.js";
 import {files} from "../wording.js";
 import {deployZone} from "./deploy.js";
 import {domainsCard} from "./domains.js";
@@ -35,6 +35,6 @@ function filesCard({site, releases, may_deploy: mayDeploy}) {
   if (!live) return null;
   const source = {site, release: live.release};
   return card("Files", actions(linkButton("Browse files", "files", {path: site, ...source}), button("Download site", () => download(site, source))),
-    el("p", {}, `Release ${live.release} is live, with ${files(live.files)} (${bytes(live.size_bytes)}). `, mayDeploy && "Open a file to edit or replace it."),
+    note(`Release ${live.release} is live, with ${files(live.files)} (${bytes(live.size_bytes)}). `, mayDeploy && "Open a file to edit or replace it."),
     !mayDeploy && note("Your key may not deploy, so its downloads leave out the _headers files, which hold the site's passwords."));
 }
