@@ -3,13 +3,15 @@
 import os
 import statistics
 import time
+from contextlib import closing
 
 import psutil
 
 from dws.protocol.limits import BATCH_MAX_PAGES, GIB, KIB, MIB
 from tests.chromium import start
 from tests.console.browser import Console
-from tests.console.cluster import ConsoleCluster
+from tests.console.cluster import Api, ConsoleCluster
+from tests.http.protocols import connect
 
 ROUNDS = 21
 #: Returns the milliseconds from following a link until the folder's first 100 rows have been laid out.
@@ -56,6 +58,18 @@ def measure_upload(console, process, directory, count, size_bytes):
     console.click("Dismiss")
 
 
+def measure_zip(api, process, path):
+    before_bytes = peak_bytes = process.memory_info().rss
+    began, size_bytes = time.monotonic(), 0
+    with closing(connect(api.url)) as connection:
+        connection.request("GET", api.ok("POST", "links", name=path, valid_s=600)["url"])
+        response = connection.getresponse()
+        while part := response.read(MIB):
+            size_bytes, peak_bytes = size_bytes + len(part), max(peak_bytes, process.memory_info().rss)
+    memory = f"from {before_bytes / 1e6:.0f} to {peak_bytes / 1e6:.0f} MB"
+    print(f"zip of {path}, {size_bytes:,} bytes: {time.monotonic() - began:.1f} s, {memory}")
+
+
 def test_measure(tmp_path):
     with ConsoleCluster(tmp_path / "data", "--keys") as cluster, cluster.client() as client:
         client.create_bucket("files")
@@ -65,10 +79,12 @@ def test_measure(tmp_path):
                 Console(driver, cluster.console, tmp_path),
                 psutil.Process(cluster.node("console")["pid"]),
             )
-            console.sign_in(client.create_access_key("user", write=["/files/"]))
+            console.sign_in(user := client.create_access_key("user", write=["/files/"]))
             measure_folders(console, client)
             print(f"memory before the uploads: {process.memory_info().rss / 1e6:.0f} MB")
             for count, size_bytes in ((200, 16 * KIB), (2_000, 16 * KIB), (1, 256 * MIB), (1, 2 * GIB)):
                 measure_upload(console, process, tmp_path / f"{count}-{size_bytes}", count, size_bytes)
+            for folder in (f"1-{256 * MIB}", f"1-{2 * GIB}", "100000"):
+                measure_zip(Api(cluster.console, user.token), process, f"/files/{folder}/")
         finally:
             driver.quit()

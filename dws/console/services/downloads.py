@@ -1,6 +1,6 @@
 """Sends what a link names: a file, with ranges, or a folder as a zip file.
 
-A stored file is untrusted. It is always sandboxed, and never sent with a type that a page can run.
+A stored file is untrusted. It is never sent with a type that a page can run.
 """
 
 import asyncio
@@ -172,7 +172,8 @@ def _isolating_headers(download: Download) -> Headers:
         name = f"{name or 'files'}.zip"
     headers, disposition = dict(INERT), "attachment"
     if download.link.inline:
-        headers["content-security-policy"] = "sandbox; default-src 'none'; frame-ancestors 'self'"
+        # Chromium ignores `sandbox` for PDF files, and Safari would not show them.
+        headers["content-security-policy"] = "script-src 'none'; frame-ancestors 'self'"
         disposition = "inline"
     return [*headers.items(), ("content-disposition", f"{disposition}; filename*=UTF-8''{quote(name)}")]
 

@@ -15,6 +15,8 @@ SORTED_MAX_ENTRIES: Final = 5_000
 SEARCHED_MAX_FILES: Final = 20_000
 
 _NUMBER: Final = re.compile(r"0*([0-9]+)")
+#: Only the first numbers of a name are compared by value, which limits the work for a name.
+_NUMBERS_MAX: Final = 16
 
 #: A minus sign reverses the order.
 Order = Literal["name", "-name", "size", "-size", "date", "-date"]
@@ -95,7 +97,7 @@ def _sort_key(entry: Entry, order: Order) -> _SortKey:
     value = {"name": 0, "size": entry.size_bytes, "date": entry.modified_at}[order.removeprefix("-")]
     # Decomposing puts "Ä" beside "A", and a number's length before its digits puts 9 before 10.
     letters = unicodedata.normalize("NFD", entry.name.rstrip("/").casefold())
-    natural = _NUMBER.sub(lambda number: f"{len(number[1]):02}{number[1]}", letters)
+    natural = _NUMBER.sub(lambda number: f"{len(number[1]):02}{number[1]}", letters, _NUMBERS_MAX)
     return entry.is_folder == order.startswith("-"), value, natural, entry.name
 
 

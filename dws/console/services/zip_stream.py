@@ -71,7 +71,7 @@ def safe_paths(paths: Sequence[str]) -> Iterator[str]:
 
 
 async def zip_pieces(members: AsyncIterator[Member]) -> AsyncGenerator[bytes, None]:
-    """Yield a zip file. After an error it has no directory, so no program takes it for complete."""
+    """Yield a zip file. After an error, it ends without the directory that makes it valid."""
     pipe = _Pipe()
     with ZipFile(pipe, "w") as archive:
         try:

@@ -17,9 +17,13 @@ export const subjectOf = names => names.length === 1 ? baseName(names[0]) : `${n
 // `options` are parameters of POST /api/links. A link lasts a day, because resuming a download or seeking uses it again.
 export const temporaryUrl = async (name, options) => (await post("links", {name, valid_s: DAY_S, ...options})).url;
 
-// A folder is downloaded as a zip file.
+// A folder is downloaded as a zip file. If it has only deployed files, those are meant.
 export async function download(name, options = {}) {
   const {site, version, only = [""]} = options, names = only.map(path => name + path);
+  if (isFolder(name) && !site) {
+    const folder = await get("folder", {path: name}), isEmpty = !(folder.files.length || folder.folders.length);
+    if (isEmpty && folder.deployed_site) return download(name, {...options, site: folder.deployed_site, release: folder.deployed_release});
+  }
   el("a", {href: await temporaryUrl(name, options), download: ""}).click();
   const line = !site && names.length <= LISTED_NAMES && dws("get", names.some(isFolder) && "-r", names, version && ["--version", version]);
   notify(`Downloading ${subjectOf(names) || "all files"}.`, {line, more: site ? [] : await omittedSites(names.filter(isFolder))});

@@ -2,7 +2,6 @@
 //
 // A `view` is the page's parameters: {path, search, sort}. A `source` is {site, release}, or {} for the stored files.
 
-import {get} from "../api.js";
 import {draw} from "../dashboard/dom.js";
 import {bytes} from "../dashboard/format.js";
 import {BUTTONS, DATE, NUMBER, pagedTable} from "../lists.js";
@@ -15,22 +14,6 @@ import {moveDialog, renameDialog} from "./moving.js";
 
 const ICONS = {folder: "M2 4h5l2 2.5h8V16H2z", file: "M4 2h7l4 4v11H4zM11 2v4h4"};
 const ORDERS = [["name", "A to Z"], ["-name", "Z to A"], ["-size", "Largest first"], ["size", "Smallest first"], ["-date", "Newest first"], ["date", "Oldest first"]];
-const TOO_LARGE = 413;
-
-// Return the `first` page and a function to `load` the others. A list that is too long has `whyUnsorted` and no `sort`.
-export async function loadListing({path, search, sort = "name"}, source) {
-  const listing = async sort => {
-    const load = cursor => get("folder", {path, contains: search, sort, cursor, ...source});
-    const first = await load();
-    return {first, load, sort, source, isEmpty: !(first.folders.length || first.files.length || first.cursor)};
-  };
-  try {
-    return await listing(sort);
-  } catch (error) {
-    if (error.status !== TOO_LARGE) throw error;
-    return {...await listing(null), whyUnsorted: error.message};
-  }
-}
 
 export function fileList(session, view, listing, empty) {
   const {first: folder, source, sort, whyUnsorted} = listing, summary = el("span", {role: "status"}), buttons = actions();

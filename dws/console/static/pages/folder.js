@@ -8,8 +8,8 @@ import {hrefOf, isValidPath} from "../routing.js";
 import {actions, button, card, command, el, field, fill, heading, input, link, linkButton, message, note, notify} from "../ui.js";
 import {startUpload} from "../upload_panel.js";
 import {visibility} from "./buckets.js";
-import {fileList, loadListing} from "./file_list.js";
-import {crumbsOf, maySeeSite, sourceOf, titleOf} from "./sources.js";
+import {fileList} from "./file_list.js";
+import {crumbsOf, loadListing, maySeeSite, sourceOf, titleOf} from "./sources.js";
 
 export function folderPage({session, parameters: view, signal}) {
   const source = sourceOf(view), buttons = actions();
@@ -23,7 +23,8 @@ function storedFolder(session, view, buttons, signal) {
   let folder = null;
   const upload = picked => {
     if (!folder?.may_write) return notify("Your key may not upload to this folder.", {tone: "bad"});
-    if (folder.deployed_site) notify("Uploads here do not change the site. To change it, open a deployed file, or deploy a new release.", {tone: "warn"});
+    const warning = uploadWarning(folder, picked);
+    if (warning) notify(warning, {tone: "warn"});
     return startUpload(folder, picked);
   };
   const content = loader(() => loadListing(view, {}), listing => {
@@ -40,6 +41,11 @@ function storedFolder(session, view, buttons, signal) {
   acceptDrops(signal, upload);
   addEventListener("dws-uploaded", content.reload, {signal});
   return content;
+}
+
+function uploadWarning(folder, picked) {
+  if (folder.deployed_site) return "Uploads here do not change the site. To change it, open a deployed file, or deploy a new release.";
+  return picked.some(({file}) => file.name === "netlify.toml") && "Only a deploy applies netlify.toml. Uploaded here, it protects and redirects nothing.";
 }
 
 const releaseCard = (session, view, source) => card("Deployed files", searchForm(view), loader(() => loadListing(view, source), listing => {

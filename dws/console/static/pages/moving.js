@@ -1,12 +1,13 @@
 // The dialogs that rename and move files and folders.
 
-import {get, post} from "../api.js";
+import {post} from "../api.js";
 import {dws} from "../commands.js";
 import {openDialog} from "../dialog.js";
 import {loader, pagedTable} from "../lists.js";
 import {baseName, currentRoute, hrefOf, isFolder, isValidPath, parentOf, refresh} from "../routing.js";
 import {button, checkbox, el, field, fill, input, note, notify} from "../ui.js";
 import {subjectOf, workThrough} from "./file_actions.js";
+import {loadListing} from "./sources.js";
 
 // The API refuses a risky move, and names the option that would allow it.
 const OPTIONS = {
@@ -36,11 +37,14 @@ export function moveDialog(session, names, path) {
     browse(chosen);
   }, "quiet text");
   const browse = shown => {
-    const load = cursor => get("folder", {path: shown, cursor});
     const rowsOf = page => page.folders.filter(each => !names.includes(each)).map(each => [choice(`${baseName(each)}/`, each)]);
     const hasParent = shown !== "/" && session.folders.some(granted => parentOf(shown).startsWith(granted));
-    fill(picker, hasParent && choice(`Up to ${parentOf(shown)}`, parentOf(shown)),
-      loader(load, first => pagedTable([`Folders in ${shown}`], first, load, rowsOf, `${shown} has no other folders.`, `picker ${shown}`)));
+    const list = loader(() => loadListing({path: shown}, {}), ({first, load, sort}) => {
+      // In a sorted listing, no folder follows a file.
+      const trimmed = page => sort && page.files.length ? {...page, cursor: null} : page;
+      return pagedTable([`Folders in ${shown}`], trimmed(first), cursor => load(cursor).then(trimmed), rowsOf, `${shown} has no other folders.`, `picker ${shown}`);
+    });
+    fill(picker, hasParent && choice(`Up to ${parentOf(shown)}`, parentOf(shown)), list);
   };
   browse(path);
   const body = [field("To the folder", box, "Choose a folder below, or type the name of a new one."), picker];
