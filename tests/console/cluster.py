@@ -1,7 +1,9 @@
 """A real cluster with a console, and a small client of the console's API."""
 
 import http.client
+import io
 import json
+import zipfile
 from contextlib import closing
 from typing import NamedTuple
 from urllib.parse import quote, urlencode, urlsplit
@@ -70,6 +72,13 @@ def tree(directory, files):
         (directory / name).parent.mkdir(parents=True, exist_ok=True)
         (directory / name).write_bytes(content)
     return directory
+
+
+def unzipped(data):
+    """Return the files of a downloaded zip file, by their paths within its top folder."""
+    with zipfile.ZipFile(io.BytesIO(data)) as archive:
+        assert len(set(archive.namelist())) == len(archive.namelist())
+        return {name.partition("/")[2]: archive.read(name) for name in archive.namelist()}
 
 
 def stored(client, prefix):

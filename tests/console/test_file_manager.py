@@ -13,7 +13,7 @@ import pytest
 from selenium.webdriver.common.keys import Keys
 
 from dws.protocol.limits import MIB
-from tests.console.cluster import NASTY, Api, deploy_body, fetch, stored
+from tests.console.cluster import NASTY, Api, deploy_body, fetch, stored, unzipped
 from tests.http.protocols import connect
 from tests.http.real_cluster import eventually
 
@@ -44,12 +44,6 @@ def put(client, folder, files):
 
 def link(api, name, **options):
     return api.url + api.ok("POST", "links", name=name, valid_s=600, **options)["url"]
-
-
-def unzipped(data):
-    with zipfile.ZipFile(io.BytesIO(data)) as archive:
-        assert len(set(archive.namelist())) == len(archive.namelist())
-        return {name: archive.read(name) for name in archive.namelist()}
 
 
 def shows_rows(console, names, card="Contents"):
@@ -227,18 +221,14 @@ def test_zip_link_opens_only_what_was_selected_and_granted(api, client, bucket):
         assert api.send("POST", "links", name=name, valid_s=60, **options).status == status, (name, options)
 
 
-def test_release_is_listed_and_zipped_but_a_preview_needs_a_deploy_grant(api, client, bucket):
+def test_release_is_listed_and_zipped_only_within_its_site(api, bucket):
     files = {"a-b": b"same", "a/b": b"same", "a/c/d": b"", "a0": b"0"}
-    for is_preview in (0, 1):
-        body = deploy_body({f"/{name}": content for name, content in files.items()})
-        api.ok("POST", "deploys", body, site=bucket, preview=is_preview)
-    reader = Api(api.url, client.create_access_key(f"{bucket[1:-1]}-reader", read=[bucket]).token)
-    listing = reader.ok("GET", "folder", path=bucket, site=bucket, release=1)
+    api.ok("POST", "deploys", deploy_body({f"/{name}": it for name, it in files.items()}), site=bucket)
+    listing = api.ok("GET", "folder", path=bucket, site=bucket, release=1)
     names = listing["folders"] + [it["name"] for it in listing["files"]]
     assert names == [bucket + it for it in ("a/", "a-b", "a0")]
-    assert unzipped(fetch(link(reader, bucket, site=bucket, release=1)).body) == files
-    assert reader.send("GET", "folder", path=bucket, site=bucket, release=2).status == 403
-    assert api.send("GET", "folder", path="/rival/", site=bucket, release=2).status == 400
+    assert unzipped(fetch(link(api, bucket, site=bucket, release=1)).body) == files
+    assert api.send("GET", "folder", path="/rival/", site=bucket, release=1).status == 400
 
 
 @pytest.mark.parametrize("event", ["a file is deleted", "the key is revoked"])

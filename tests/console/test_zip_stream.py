@@ -13,7 +13,7 @@ from dws.protocol.limits import MIB
 @pytest.mark.parametrize(
     ("paths", "expected"),
     [
-        ([".env", "ä/b c..txt"], [".env", "ä/b c..txt"]),
+        ([".env", "ä/Talk:b c..txt"], [".env", "ä/Talk:b c..txt"]),
         (["..\\..\\a", "C:/a", ".. /a"], [".._.._a", "C_/a", "_/a"]),
         (["a", "a (2)", "a/b"], ["a (3)", "a (2)", "a/b"]),
         (["a:.txt", "a\\.txt", "a_.txt"], ["a_ (2).txt", "a_ (3).txt", "a_.txt"]),

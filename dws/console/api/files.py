@@ -10,7 +10,7 @@ from dws.access.exposure import guarded_prefix
 from dws.access.principal import Action
 from dws.console.api.buckets import folder_document
 from dws.console.api.call import Call, Document
-from dws.console.api.serving import active_release, public_url
+from dws.console.api.serving import active_release, has_releases, public_url
 from dws.console.requests.parameters import Parameters, version_in
 from dws.console.services.file_sources import Entry, ReleaseFiles
 from dws.console.services.folder_pages import Order, Search, first_page, sorted_page
@@ -73,6 +73,7 @@ async def list_folder(call: Call) -> Document:
         "may_write": not query.release and call.caller.may(Action.WRITE, path),
         "deployed_site": active and active.site,
         "deployed_release": active and active.number,
+        "has_releases": await has_releases(call.client, path),
         "folders": [it.name for it in page.entries if it.is_folder],
         "files": [_entry_document(it) for it in page.entries if not it.is_folder],
         "cursor": page.cursor,

@@ -10,7 +10,7 @@ from dws.console.api.call import Call
 from dws.console.api.sites import site_url
 from dws.errors import IntegrityError, NotFound, Refused
 from dws.protocol.names import folders_above, name_error, reservation_name, site_of
-from dws.protocol.releases import read_state
+from dws.protocol.releases import read_state, state_name
 from dws.protocol.urls import is_rules_file
 from dws.sdk.async_client import AsyncClient
 
@@ -33,6 +33,12 @@ async def active_release(client: AsyncClient, name: str) -> ActiveRelease | None
             # A damaged site must not keep anyone from their files.
             _log.warning("cannot read %a: %s", page, error)
     return None
+
+
+async def has_releases(client: AsyncClient, folder: str) -> bool:
+    """Return True if a folder is a site with any release, even if that is only a preview."""
+    state = state_name(folder[:-1])
+    return not name_error(state) and any(await client.stat([state]))
 
 
 async def public_url(call: Call, name: str) -> str | None:

@@ -116,7 +116,6 @@ class Downloads:
         source, needed_bytes = await self._source(download), 0
         files: list[Entry] = []
         async for file in _selected_files(source, (download.name + it for it in download.link.selection)):
-            source.check(file.name)
             needed_bytes += (size_bytes := _ZIP_FILE_BYTES + 3 * sys.getsizeof(file.name))
             if len(files) == _ZIP_MAX_FILES or needed_bytes > _ZIP_LISTS_BYTES:
                 raise OverBound(
@@ -129,7 +128,8 @@ class Downloads:
         return files
 
     async def _members(self, download: Download, files: list[Entry]) -> AsyncIterator[Member]:
-        paths = safe_paths([file.name.removeprefix(download.name) for file in files])
+        top = _zip_name(download.name)
+        paths = safe_paths([f"{top}/{file.name.removeprefix(download.name)}" for file in files])
         for batch in _batches(files):
             pages = await self._locate(list({file.page for file in batch}), [])
             # A zip file can take hours, in which its key may be revoked or its bucket given to someone else.
@@ -166,10 +166,13 @@ def _type_of(download: Download) -> str:
     return kind if kind.startswith(_PREVIEWED_TYPES) else UNKNOWN_TYPE
 
 
+def _zip_name(folder: str) -> str:
+    """Return the name of a folder's zip file, without the suffix, and of the top folder in that file."""
+    return folder[:-1].rpartition("/")[2].lstrip(".") or "files"
+
+
 def _isolating_headers(download: Download) -> Headers:
-    name = download.name.rstrip("/").rpartition("/")[2]
-    if download.name.endswith("/"):
-        name = f"{name or 'files'}.zip"
+    name = download.name.rpartition("/")[2] or f"{_zip_name(download.name)}.zip"
     headers, disposition = dict(INERT), "attachment"
     if download.link.inline:
         # Chromium ignores `sandbox` for PDF files, and Safari would not show them.
@@ -179,7 +182,7 @@ def _isolating_headers(download: Download) -> Headers:
 
 
 async def _selected_files(source: FileSource, names: Iterable[str]) -> AsyncIterator[Entry]:
-    """Yield each file once that is among `names`, or in a folder among them."""
+    """Yield each readable file once that is among `names`, or in a folder among them."""
     files, folder = [], ""
     for name in sorted(set(names)):
         source.check(name)
@@ -187,7 +190,8 @@ async def _selected_files(source: FileSource, names: Iterable[str]) -> AsyncIter
             continue
         if name.endswith("/"):
             async for file in source.walk(folder := name, is_recursive=True):
-                yield file
+                if source.may_read(file.name):
+                    yield file
         else:
             files.append(name)
     for file in await source.files(files):

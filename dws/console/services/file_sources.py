@@ -54,6 +54,9 @@ class StoredFiles:
         else:
             self._caller.check_file(name)
 
+    def may_read(self, name: str) -> bool:
+        return self._caller.may(Action.READ, name)
+
     async def files(self, names: Sequence[str]) -> list[Entry]:
         """Return the files with these names. Raises NotFound."""
         found = []
@@ -82,21 +85,26 @@ class StoredFiles:
 class ReleaseFiles:
     """The files of a release that the caller may see. The methods are those of `StoredFiles`."""
 
-    def __init__(self, site: str, release: Release, files: _FileList) -> None:
+    def __init__(self, caller: Caller, site: str, release: Release, files: _FileList) -> None:
+        self._caller = caller
         self.site = site
-        self.release = release
+        self._release = release
         self._files = files
 
     def check(self, name: str) -> None:
         if not name.startswith(self.site):
             raise BadRequest(f"{name[:80]!r} is not in the site {self.site}")
+        self._caller.check_release(self.site, self._release, name[len(self.site) - 1 :])
+
+    def may_read(self, name: str) -> bool:
+        return self._caller.may_read_release(self.site, self._release, name[len(self.site) - 1 :])
 
     async def files(self, names: Sequence[str]) -> list[Entry]:
         found = []
         for name in names:
             index = self._index(name)
             if index == len(self._files) or self._files[index][0] != name:
-                raise NotFound(f"no such file in release {self.release.number}: {name}")
+                raise NotFound(f"no such file in release {self._release.number}: {name}")
             found.append(self._entry(*self._files[index]))
         return found
 
@@ -115,7 +123,7 @@ class ReleaseFiles:
         return bisect_left(self._files, name, key=lambda pair: pair[0])
 
     def _entry(self, name: str, file: File) -> Entry:
-        return Entry(name, file.size, self.release.made_at, blob_name(self.site[:-1], file.digest))
+        return Entry(name, file.size, self._release.made_at, blob_name(self.site[:-1], file.digest))
 
 
 FileSource = StoredFiles | ReleaseFiles
@@ -142,8 +150,7 @@ class FileSources:
         except NotFound:
             raise NotFound(f"the site {site} has no releases") from None
         release = state.kept_release(number)
-        if not release.shown_at:
-            caller.check(Action.DEPLOY, site)  # A preview is as secret as its URL.
+        caller.check_release(site, release)
         if not release.manifest:
             raise Refused(f"release {number} has no files of its own; it shows the files stored in {site}")
 
@@ -151,4 +158,4 @@ class FileSources:
             files = await self._cluster.site_files.files_below(site[:-1], release, site)
             return sorted(files.items()), sum(_LISTED_FILE_BYTES + len(name) for name in files)
 
-        return ReleaseFiles(site, release, await self._lists.load((site, release.manifest), read))
+        return ReleaseFiles(caller, site, release, await self._lists.load((site, release.manifest), read))

@@ -20,8 +20,8 @@ from dws.protocol.limits import KIB
 _PIECE_MIN_BYTES: Final = 64 * KIB
 #: The format has dates from 1980 to 2107.
 _EARLIEST, _LATEST = 315_532_800, 4_354_819_198
-#: Windows would take these for a separator, a drive or stream, and the parent folder.
-_UNSAFE: Final = re.compile(r"[\\:]|(?<![^/])[. ]+(?![^/])")
+#: Windows would take these for a separator, a drive, and the parent folder.
+_UNSAFE: Final = re.compile(r"\\|(?<=(?<![^/])[A-Za-z]):|(?<![^/])[. ]+(?![^/])")
 
 
 class Member(NamedTuple):

@@ -9,7 +9,7 @@ import {actions, button, card, command, el, field, fill, heading, input, link, l
 import {startUpload} from "../upload_panel.js";
 import {visibility} from "./buckets.js";
 import {fileList} from "./file_list.js";
-import {crumbsOf, loadListing, maySeeSite, sourceOf, titleOf} from "./sources.js";
+import {crumbsOf, loadListing, mayDeploy, maySeeSite, sourceOf, titleOf} from "./sources.js";
 
 export function folderPage({session, parameters: view, signal}) {
   const source = sourceOf(view), buttons = actions();
@@ -31,11 +31,10 @@ function storedFolder(session, view, buttons, signal) {
     if (!folder) fill(buttons, buttonsFor(listing.first, upload));
     folder = listing.first;
     const {deployed_site: site, deployed_release: release} = folder, showsRelease = site && maySeeSite(session, site);
-    const empty = noMatch(view) || `This folder is empty.${folder.may_write ? " Drop files or folders here to upload them." : ""}`;
     return [
       showsRelease && releaseCard(session, view, {site, release}),
       !(showsRelease && listing.isEmpty) && card("Contents", !showsRelease && searchForm(view),
-        hiddenBySite(folder), fileList(session, view, listing, empty), command(dws("ls", "-l", view.path))),
+        hiddenBySite(folder), fileList(session, view, listing, noMatch(view) || emptyText(folder)), command(dws("ls", "-l", view.path))),
     ];
   });
   acceptDrops(signal, upload);
@@ -51,10 +50,14 @@ function uploadWarning(folder, picked) {
 const releaseCard = (session, view, source) => card("Deployed files", searchForm(view), loader(() => loadListing(view, source), listing => {
   const {site, release} = source, isLive = listing.first.deployed_site === site && listing.first.deployed_release === release;
   return [
-    note(`These files belong to release ${release} of `, link(site, "sites", {site}), isLive ? ", which is live." : ", which is not live."),
+    note(`These files belong to release ${release} of `, link(site, "sites", {site}), isLive ? ", which is live." : ", which is not live.",
+      !mayDeploy(session, site) && " Your downloads leave out _headers files, which may contain passwords."),
     fileList(session, view, listing, noMatch(view) || "The release has no files in this folder."),
   ];
 }));
+
+const emptyText = folder => folder.has_releases ? ["No release is live here yet. The previews are on ", link("the site's page", "sites", {site: folder.path}), "."]
+  : `This folder is empty.${folder.may_write ? " Drop files or folders here to upload them." : ""}`;
 
 const noMatch = ({search}) => search && `No name in this folder or its subfolders contains “${search}”.`;
 
