@@ -1,0 +1,78 @@
+"""A site with a `netlify.toml` on a real cluster, whichever way it gets there."""
+
+from base64 import b64encode
+from pathlib import Path
+
+import pytest
+
+import dws
+from dws.deploy import deploy, rule_files, store
+from dws.errors import Refused
+from tests.cluster.sites import test_sites
+from tests.cluster.sites.test_sites import Get, Run, build, job
+from tests.gateway.sites.test_netlify_toml import DIST, MOVED, PASSWORD
+from tests.http.real_cluster import RealCluster
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+cluster, client, run, get = test_sites.cluster, test_sites.client, test_sites.run, test_sites.get
+
+SITE = {"index.html": b"home", "admin/index.html": b"payroll"}
+CONFIG = {"netlify.toml": (DIST + MOVED + PASSWORD).encode()}
+
+
+@pytest.fixture(autouse=True)
+def _project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    build("project", CONFIG)
+    build("project/dist", SITE)
+
+
+def statuses(get: Get, url: str) -> list[int]:
+    return [get(url + path).status for path in ("/admin/", "/old", "/netlify.toml")]
+
+
+def test_rules_survive_downloads_and_edits(
+    run: Run, get: Get, cluster: RealCluster, client: dws.Client
+) -> None:
+    site, url = dws.Site(client, "/shop"), "http://shop.test"
+    run("deploy project/dist --to /shop --domain shop.test")
+    assert statuses(get, url) == [401, 301, 404]
+    assert get(f"{url}/admin/", authorization=f"Basic {b64encode(b'ann:secret').decode()}").body == b"payroll"
+    assert (
+        "has these files already" in run("deploy project --to /shop", **job(cluster, client, "shop")).stdout
+    )
+    assert "/netlify.toml" not in [file.path for file in site.download("project/copy")]
+    assert not site.deploy("project/copy").is_new
+    assert not site.deploy(build("project/copy", CONFIG)).is_new
+
+    site.edit({"/_headers": b"/*\n  X-New: 1"})
+    assert (get(f"{url}/").headers["x-new"], statuses(get, url)) == ("1", [401, 301, 404])
+    site.edit({"/netlify.toml": PASSWORD.encode()})
+    assert statuses(get, url) == [401, 404, 404]
+
+    build("project", {"netlify.toml": PASSWORD.encode()[:-2]})
+    assert "not valid TOML" in run("deploy project/dist --to /shop", code=2).stderr
+    assert statuses(get, url) == [401, 404, 404]
+    assert (
+        "had rules from netlify.toml" in run("deploy project/dist --to /shop --exclude netlify.toml").stderr
+    )
+
+
+def test_file_that_is_not_applied_is_reported_and_never_served(
+    run: Run, get: Get, cluster: RealCluster, client: dws.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site, folder = dws.Site(client, "/earlier"), build("site", SITE | CONFIG)
+    for source in ("project/dist", "site"):
+        assert "netlify.toml: only a deploy applies it" in run(f"put {source} --to /plain").stderr
+    with monkeypatch.context() as older:
+        older.setattr(deploy, "rule_changes", lambda *_: rule_files.RuleChanges({}, [], []))
+        with pytest.raises(Refused, match="upgrade dws"):
+            site.deploy(folder)
+        older.setattr(store, "NETLIFY_TOML", "unknown")
+        site.deploy(folder)
+    report = run("doctor", code=1).stdout
+    for prefix in ("/plain", "/earlier"):
+        assert f"{prefix}/netlify.toml" in report
+        assert get(f"{cluster.gateway}{prefix}/netlify.toml").status == 404
+    site.edit({"/index.html": b"new"})
+    assert get(f"{cluster.gateway}/earlier/admin/").status == 401
