@@ -37,7 +37,7 @@ export const deleteSiteButton = ({may_delete: mayDelete, site}) => mayDelete && 
 }, "red");
 
 function summary(plan) {
-  const names = (label, values) => values.length > 0 && [label, values.join(", ")];
+  const names = (label, values) => values.length > 0 && [label, values.map(each => el("div", {}, each))];
   const number = (label, value) => value > 0 && [label, count(value)];
   return details([
     names("Access keys", plan.keys), names("Domains", plan.domains), names("Redirects", plan.redirects),

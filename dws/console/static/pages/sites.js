@@ -13,7 +13,7 @@ const COLUMNS = ["Site", "Domains", ["Release", NUMBER], ["Size", NUMBER], ["Req
 const problem = ({host, state, reason}) => el("div", {}, pill(`certificate ${state}`, TONES[state]), sub(`${host}: ${reason}`));
 
 const domains = site => [
-  text(site.domains.join(", ") || "–"), sub(site.redirects.map(host => `${host} (redirect)`).join(", ")), site.certificate_problems.map(problem),
+  text(site.domains.join(", ") || "–"), site.redirects.map(host => sub(`${host} (redirect)`)), site.certificate_problems.map(problem),
 ];
 
 const row = each => [
