@@ -68,9 +68,10 @@ def cluster_sites(client: "Client", setting: Mapping[str, str]) -> Sites:
 
 def check_files(plan: Iterable[PlannedFile], sites: Sites, *, is_deploy: bool = False) -> Iterator[Finding]:
     """Yield the problems in the rule files of an upload plan. A deploy checks `netlify.toml` by itself."""
-    for name, path, size in plan:
-        if is_rules_file(name) and not (is_deploy and is_netlify_toml(name)):
-            yield from _check(name, str(path), path.read_bytes() if size <= FILE_MAX_BYTES else None, sites)
+    for file in plan:
+        if is_rules_file(file.name) and not (is_deploy and is_netlify_toml(file.name)):
+            data = file.path.read_bytes() if file.size <= FILE_MAX_BYTES else None
+            yield from _check(file.name, file.origin, data, sites)
 
 
 def unserved_hosts(plan: Iterable[PlannedFile], site: str, domains: Iterable[Domain]) -> list[str]:
