@@ -14,6 +14,7 @@ from typing import Any, Final
 import click
 
 from dws.cli import exits
+from dws.primitives.plurals import counted as counted
 
 #: Lines of a long listing are written in groups, which saves a system call per line.
 _LINES_AT_ONCE: Final = 1000
@@ -140,12 +141,6 @@ def bytes_text(count: float) -> str:
             return f"{count:.0f} B" if unit == "B" else f"{count:.1f} {unit}"
         count /= 1024
     return f"{count:,.1f} TiB"
-
-
-def counted(count: int, thing: str) -> str:
-    """Format a count with a noun: `1 page`, `2 pages`, `2 copies`. A final "y" always becomes "ies"."""
-    many = f"{thing[:-1]}ies" if thing.endswith("y") else f"{thing}s"
-    return f"{count:,} {thing if count == 1 else many}"
 
 
 def pages_text(count: int) -> str:

@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from dws.diagnostics.findings import Finding, notice, problem
+from dws.primitives.plurals import counted
 from dws.protocol.limits import BATCH_MAX_BYTES
 from dws.protocol.messages import ALIVE, DRAINING, SUSPECT, ClusterStatus, ServerStatus
 from dws.tenancy.records import ROOT
@@ -64,7 +65,7 @@ def cluster_space_findings(status: ClusterStatus, live: Sequence[ServerStatus]) 
     if len(live) < status.copies:
         return
     free = sorted((server.bytes_free for server in live), reverse=True)[status.copies - 1]
-    fits = f"at most {free:,} more bytes fit on {status.copies} web servers"
+    fits = f"at most {free:,} more bytes fit on {counted(status.copies, 'web server')}"
     remove = "purge history" if _has_much_history(status) else "remove pages and purge any history"
     quotas = "" if full and all(it.disk_full for it in full) else "raise --quota where disks have space, "
     remedy = f"{remove}, {quotas}free disk space, or add web servers"

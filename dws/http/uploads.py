@@ -27,6 +27,7 @@ from dws.httpd.budget import Claim, SharedBudget
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import NO_STORE, NOSNIFF, TEXT, HttpError
 from dws.httpd.request_fields import HeaderFields
+from dws.primitives.plurals import counted
 from dws.protocol.error_table import report_of
 from dws.protocol.limits import CHUNK_BYTES, CONTENT_TYPE_MAX, MIB, NAME_MAX_BYTES
 from dws.protocol.messages import ABSENT, ANY, Record
@@ -199,7 +200,7 @@ class UploadHandler:
             request.response_empty(204, headers)
             return
         headers += [("location", head.url), TEXT, NOSNIFF]
-        text = f"stored {head.name}: {reader.received:,} bytes on {copies} servers\n"
+        text = f"stored {head.name}: {counted(reader.received, 'byte')} on {counted(copies, 'server')}\n"
         request.response_str(201, headers, text)
 
     async def _store(

@@ -490,7 +490,8 @@ class Placement:
                 return Error(TryAgain.code, text, _RETRY_S)
             free = sorted((self._loads.bytes_free(server.number) for server in alive), reverse=True)
             if free[copies - 1] < size_bytes:
-                text = f"not enough disk space for {size_bytes:,} bytes on each of {copies} servers"
+                where = f"each of {copies} servers" if copies > 1 else "any server"
+                text = f"not enough disk space for {size_bytes:,} bytes on {where}"
                 text += f" (available: {max(0, free[copies - 1]):,} bytes)"
                 return Error(Full.code, f"{text}: {space_remedy(self._catalog.kept_bytes)}")
             return Error(TryAgain.code, "servers with free space are busy or failed this client", _RETRY_S)
