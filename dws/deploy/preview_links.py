@@ -4,6 +4,7 @@ import time
 from urllib.parse import urlsplit
 
 from dws.protocol.addresses import origin_of
+from dws.protocol.messages import ClusterStatus
 from dws.protocol.releases import SiteState
 from dws.sdk.all_calls import AllCalls
 from dws.sdk.certificate_calls import read_preview_budget
@@ -17,7 +18,8 @@ async def preview_links(client: AllCalls, site: str, state: SiteState) -> tuple[
     if not any(domain.is_for_previews for domain in await client.domains()):
         return {}, []
     config = await client._config()
-    (budget, _), gateway_url = await read_preview_budget(client), await _gateway_url(client)
+    budget, _ = await read_preview_budget(client)
+    gateway_url = running_gateway_url(await client.status()) or "https://"
     urls, reasons = {}, set()
     for release in (it for it in state.kept if not it.shown_at):
         if (preview := host_of_preview(config, site, release)) is None:
@@ -47,7 +49,7 @@ def at_gateway(url: str, gateway_url: str) -> str:
     return origin_of(gateway.scheme, f"{link.hostname}{port}") + f"{link.path}?{link.query}"
 
 
-async def _gateway_url(client: AllCalls) -> str:
-    """Return the URL of a running gateway, preferably with HTTPS. Without one, assume the HTTPS port."""
-    urls = [it.services.get("gateway") for it in (await client.status()).front_ends if not it.is_down]
-    return max(filter(None, urls), key=lambda url: url.startswith("https:"), default="https://")
+def running_gateway_url(status: ClusterStatus) -> str:
+    """Return the URL of a running gateway, preferably with HTTPS, or "" if there is none."""
+    urls = [it.services.get("gateway") for it in status.front_ends if not it.is_down]
+    return max(filter(None, urls), key=lambda url: url.startswith("https:"), default="")

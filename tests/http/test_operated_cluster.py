@@ -1,4 +1,4 @@
-"""What an operator sees of a real cluster: its access log, and a certificate that has expired."""
+"""What an operator sees of a real cluster: its access log, its messages, and a certificate that has expired."""
 
 import re
 import shutil
@@ -9,9 +9,12 @@ from http.client import HTTPSConnection
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
+from dws.cli.program import program
 from tests.http.certificates import made
-from tests.http.real_cluster import WITHIN_S, RealCluster, eventually
+from tests.http.protocols import connect
+from tests.http.real_cluster import SITE, WITHIN_S, RealCluster, eventually
 
 
 def get(url: str, path: str, *fields: tuple[str, str]) -> tuple[int, str]:
@@ -31,11 +34,25 @@ def by_node(url: str, metric: str) -> dict[str, float]:
     return {node: float(value) for node, value in found}
 
 
+def check_messages(cluster: RealCluster) -> None:
+    """A deploy prints the gateway's scheme and port, and an upload names its one server in the singular."""
+    eventually(lambda: cluster.status().front_ends, "the gateway is known")
+    settings = {"DWS_CONFIG": "", "DWS_BALANCER": cluster.endpoint, "DWS_TIMEOUT_S": "60"}
+    deploy = ["deploy", str(SITE), "--to", "/shop", "--domain", "shop.test"]
+    printed = CliRunner().invoke(program, deploy, env=settings).output
+    assert f"https://shop.test:{cluster.gateway.rpartition(':')[2]}/\n" in printed
+    with closing(connect(cluster.gateway)) as link:
+        link.request("PUT", "/new.txt", b"ab")
+        assert link.getresponse().read() == b"stored /new.txt: 2 bytes on 1 server\n"
+        link.request("GET", "/", headers={"Host": "shop.test"})
+        link.getresponse().read()
+
+
 @pytest.mark.slow
 def test_gateway_and_web_server_log_requests_and_tell_of_their_certificate(tmp_path: Path) -> None:
     log, cert = tmp_path / "access.log", made(tmp_path) / "expired.pem"
     flags = ["--copies", "1", "--listings", "--access-log", str(log), "--trust-proxy", "127.0.0.1"]
-    flags += ["--tls-cert", str(cert), "--tls-key", str(tmp_path / "one.key")]
+    flags += ["--tls-cert", str(cert), "--tls-key", str(tmp_path / "one.key"), "--access-log-host"]
     with RealCluster(tmp_path / "data", *flags, webservers=1) as cluster:
 
         def are_good() -> dict[str, bool]:
@@ -51,5 +68,7 @@ def test_gateway_and_web_server_log_requests_and_tell_of_their_certificate(tmp_p
         assert "has expired" in (cluster.data / "logs" / "web-1.log").read_text()
         shutil.copy(tmp_path / "one.pem", cert)
         eventually(lambda: are_good() == {"gateway": True, "web-1": True}, "both are renewed")
-    assert len(re.findall(r'^192\.0\.2\.7 .*"GET /assets/ HTTP/1.1" 200 ', log.read_text(), re.M)) == 2
+        check_messages(cluster)
+    assert re.search(r'^shop\.test:443 127\.0\.0\.1 .*"GET / HTTP/2.0" ', log.read_text(), re.M)
+    assert len(re.findall(r'^\S+ 192\.0\.2\.7 .*"GET /assets/ HTTP/1.1" 200 ', log.read_text(), re.M)) == 2
     assert log.read_text().count('"GET / HTTP/1.1" 400 ') == 2

@@ -6,14 +6,14 @@ from urllib.parse import quote, urlsplit
 from dws.cli import output
 from dws.cli.session import Session
 from dws.deploy.domains import url_on_domain
-from dws.deploy.preview_links import at_gateway
+from dws.deploy.preview_links import at_gateway, running_gateway_url
 from dws.deploy.site import ReleaseInfo
 from dws.errors import DwsError
 from dws.tenancy.records import Domain
 
 
 class SiteUrls:
-    """Builds a site's URLs from its domains and from what the settings say about the gateway."""
+    """Builds a site's URLs from its domains and from what the settings or the cluster say about the gateway."""
 
     def __init__(self, session: Session, site: str, domains: list[Domain]) -> None:
         self._session = session
@@ -27,7 +27,7 @@ class SiteUrls:
     def is_port_guessed(self) -> bool:
         """True if the URLs on domains have the default port only because no setting names the gateway's."""
         is_known = self.gateway or self._settings.get("serve.port") or self._uses_cluster_certificates
-        return bool(self._domains) and not is_known
+        return bool(self._domains) and not (is_known or self._https_gateway)
 
     def live(self) -> list[str]:
         """Return the URL of the site's front page on each of its domains, except for wildcards."""
@@ -41,8 +41,8 @@ class SiteUrls:
         return self._on(self._domains[0], path) if self._domains else self._fallback + path
 
     def _on(self, domain: Domain, path: str) -> str:
-        if self.gateway:
-            url = urlsplit(self.gateway)
+        if gateway := self.gateway or self._https_gateway:
+            url = urlsplit(gateway)
             scheme, port = url.scheme, url.port
         else:
             is_https = self._uses_cluster_certificates or self._settings.get("serve.tls_cert")
@@ -53,6 +53,22 @@ class SiteUrls:
     @property
     def _uses_cluster_certificates(self) -> bool:
         return bool(self._settings.get("serve.acme") or self._settings.get("serve.https"))
+
+    @cached_property
+    def _https_gateway(self) -> str:
+        """The URL of a running gateway that serves HTTPS although the settings do not say so, or "".
+
+        A gateway with plain HTTP is ignored, because visitors may reach it only through a proxy.
+        """
+        if self._uses_cluster_certificates or self._settings.get("serve.tls_cert"):
+            return ""
+        try:
+            with self._session.client() as client:
+                url = running_gateway_url(client.status())
+        except DwsError as error:  # the command itself has succeeded
+            output.warn(f"could not look up the gateway's URL: {error}")
+            return ""
+        return url if url.startswith("https:") else ""
 
     @cached_property
     def _secure_hosts(self) -> set[str]:
@@ -68,12 +84,9 @@ class SiteUrls:
 
     @cached_property
     def _fallback(self) -> str:
-        """The base URL of a site without a domain: the configured URL, a web server's HTTP endpoint, or "".
-
-        A gateway's own address is not used, because visitors may reach that gateway only through a proxy.
-        """
-        if self.gateway:
-            return self.gateway
+        """The base URL of a site without a domain: the gateway's, a web server's HTTP endpoint, or ""."""
+        if gateway := self.gateway or self._https_gateway:
+            return gateway
         with self._session.client() as client:
             urls = [server.http_endpoint for server in client.status().servers if server.state == "alive"]
         return next(filter(None, urls), "")
