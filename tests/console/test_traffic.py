@@ -30,8 +30,11 @@ def expect(cluster, key, requests):
     api = Api(cluster.console, key.token)
 
     def agree():
-        traffic = api.ok("GET", "site-traffic", site="/shop/")
-        lists = traffic["days"], traffic["intervals"], api.ok("GET", "sites")["sites"]
+        replies = api.send("GET", "site-traffic", site="/shop/"), api.send("GET", "sites")
+        if any(reply.status == 503 for reply in replies):
+            return False
+        traffic, listing = (reply.json for reply in replies)
+        lists = traffic["days"], traffic["intervals"], listing["sites"]
         sums = {tuple(sum(row[it] for row in rows) for it in ("requests", "sent_bytes")) for rows in lists}
         return sums == {(requests, 10 * requests)} and not traffic["warnings"]
 
