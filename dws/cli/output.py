@@ -14,7 +14,7 @@ from typing import Any, Final
 import click
 
 from dws.cli import exits
-from dws.primitives.plurals import counted as counted
+from dws.primitives.plurals import counted as counted  # noqa: PLC0414 (commands use it from here)
 
 #: Lines of a long listing are written in groups, which saves a system call per line.
 _LINES_AT_ONCE: Final = 1000

@@ -1,4 +1,4 @@
-"""What an operator sees of a real cluster: its access log, its messages, and a certificate that has expired."""
+"""What an operator sees of a real cluster: its access log, its messages, and an expired certificate."""
 
 import re
 import shutil

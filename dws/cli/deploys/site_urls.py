@@ -13,7 +13,7 @@ from dws.tenancy.records import Domain
 
 
 class SiteUrls:
-    """Builds a site's URLs from its domains and from what the settings or the cluster say about the gateway."""
+    """Builds a site's URLs from its domains and what the settings or the cluster say about the gateway."""
 
     def __init__(self, session: Session, site: str, domains: list[Domain]) -> None:
         self._session = session
