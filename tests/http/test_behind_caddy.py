@@ -18,6 +18,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+import dws
 from tests import chromium
 from tests.apps.served import ServedApp
 from tests.http.real_cluster import ROOT, SITE, WITHIN_S, RealCluster, eventually
@@ -159,6 +160,15 @@ def test_a_wildcard_domain_causes_no_certificate(cluster: RealCluster, caddy: Ca
     deploy(cluster, "/landing", "*.example.net")
     assert caddy.curl("invented.example.net", "/").returncode == CURL_HANDSHAKE_FAILED
     assert "invented.example.net" not in caddy.certified_names()
+
+
+def test_only_an_existing_preview_gets_a_certificate(cluster: RealCluster, caddy: Caddy) -> None:
+    with cluster.client() as client:
+        client.add_domain("*.preview.example.org", previews=True)
+        link = urlsplit(dws.Site(client, "/next").deploy(SITE, preview=True).release.preview_url)
+    assert (link.scheme, link.port) == ("https", None)
+    assert [caddy.get(link.netloc, it).status for it in (f"/?{link.query}", "/")] == [200, 403]
+    assert caddy.curl("0123456789abcdef-next.preview.example.org", "/").returncode == CURL_HANDSHAKE_FAILED
 
 
 def test_the_dashboard_is_not_public(caddy: Caddy) -> None:

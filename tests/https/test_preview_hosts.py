@@ -2,23 +2,44 @@
 
 import json
 import secrets
+import ssl
+import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
+from unittest.mock import Mock
 from urllib.parse import urlsplit
 
+import msgspec
 import pytest
 import requests
+from selenium.webdriver import Chrome
 
 import dws
 from dws.deploy.site import ReleaseInfo
 from dws.errors import BadName, BadRequest
-from tests.https.gateways import WITHIN_S, Site, running_site
+from dws.tenancy.orders import ORDERS, PREVIEW_BUDGET
+from dws.tenancy.preview_budget import NAMES_PER_WEEK, PreviewBudget
+from dws.tenancy.records import CERTIFICATES
+from loadgen.bench.self_signed import self_signed
+from tests import chromium
+from tests.acme_server import NEW_ORDER
+from tests.apps.served import ServedApp
+from tests.https.gateways import IDLE_PAUSE_S, WITHIN_S, Site, running_site, secure_visit, visit
+from tests.pebble import Pebble, needs_pebble
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 
 PREVIEWS = "*.preview.localhost"
 ADMIN_PASSWORD = {"_headers": "/admin/*\n  Basic-Auth: ann:secret\n", "admin/index.html": "admin"}
+NETWORK_WORKER = "onfetch = event => event.respondWith(fetch(event.request));"
+OFFLINE_WORKER = """
+oninstall = event => event.waitUntil(caches.open("site").then(cache => cache.addAll(["/", "/a.js"])));
+onfetch = event => event.respondWith(caches.match(event.request.mode == "navigate" ? "/" : event.request));
+"""
+REGISTER = "await navigator.serviceWorker.register('/sw.js'); await navigator.serviceWorker.ready"
+CHAT = "return new Promise(done => new WebSocket('/api/chat').onmessage = m => done(m.data))"
 
 
 def deploy(site: Site, prefix: str, files: dict[str, str], **options: object) -> ReleaseInfo:
@@ -150,3 +171,126 @@ def test_unusable_preview_domain_is_refused(agency: Site) -> None:
         agency.client.add_domain("*.example.org", to="/shop", previews=True)
     assert "already leads to previews" in agency.dws("domain", "add", PREVIEWS, "--to", "/shop").stderr
     assert "S3" in agency.dws("domain", "add", "*.s3.localhost", "--previews").stderr
+
+
+@pytest.fixture(scope="module")
+def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Chrome]:
+    flags = ["--host-resolver-rules=MAP *.localhost 127.0.0.1, MAP * ~NOTFOUND"]
+    with chromium.start(tmp_path_factory.mktemp("profile"), flags=flags) as started:
+        started.set_script_timeout(WITHIN_S)
+        yield started
+
+
+def edition(name: str, worker: str = "") -> dict[str, str]:
+    """Return a site whose cacheable script sets the title to `name`."""
+    return {
+        "index.html": "<script src=/a.js></script>", "a.js": f"document.title = '{name}'",
+        "_headers": "/a.js\n  Cache-Control: max-age=3600\n", "sw.js": f"// {name}\n{worker}",
+    }  # fmt: skip
+
+
+def title_at(browser: Chrome, url: str) -> str:
+    browser.get(url)
+    script = "return document.readyState == 'complete' && document.title != 'Loading'"
+    until(lambda: browser.execute_script(script), "the browser has arrived")
+    return browser.title
+
+
+@pytest.mark.parametrize(
+    ("name", "worker"), [("plain", ""), ("worker", NETWORK_WORKER)], ids=["plain", "worker"]
+)
+def test_preview_on_the_sites_host_clears_the_cache_but_keeps_data(
+    agency: Site, browser: Chrome, name: str, worker: str
+) -> None:
+    deploy(agency, f"/{name}", edition("live", worker), domains=[f"{name}.localhost"])
+    path = deploy(agency, f"/{name}", edition("next", worker), preview=True).preview_path
+    live, off = gateway_url(agency).replace("127.0.0.1", f"{name}.localhost"), "/_dws-releases/preview/off"
+    assert title_at(browser, live) == "live"
+    browser.execute_script(
+        "localStorage.cart = 'full'; document.cookie = 'user=ann';" + (worker and REGISTER)
+    )
+    assert [title_at(browser, live + it) for it in ("/", path, f"{off}/?a#b")] == ["live", "next", "live"]
+    assert browser.current_url == f"{live}/?a#b"
+    assert browser.execute_script("return [localStorage.cart, document.cookie]") == ["full", "user=ann"]
+
+    ordinary = get(live, "/").headers["set-cookie"].partition(";")[0]
+    assert not any("clear-site-data" in get(live, it, ordinary).headers for it in (off, f"{path}x"))
+
+
+def test_preview_host_has_its_own_service_worker_and_the_sites_app(agency: Site, browser: Chrome) -> None:
+    deploy(agency, "/pwa", edition("live", OFFLINE_WORKER), domains=["pwa.localhost"])
+    made = deploy(agency, "/pwa", edition("next", OFFLINE_WORKER), preview=True)
+    live, link = gateway_url(agency).replace("127.0.0.1", "pwa.localhost"), made.preview_url
+    for url, title in [(live, "live"), (link, "next")] * 2:
+        assert title_at(browser, url) == title
+        browser.execute_script(REGISTER)
+
+    flags = ("preview_app:app", "/pwa/api", "--keys", str(agency.keys), "--name", "api")
+    with ServedApp(agency.cluster, agency.directory / "app.log", *flags, directory=Path(__file__).parent):
+        until(lambda: get(link, "/api/form", method="POST").text == "/api/form", "the app is found")
+        assert get(link, "/api/form", cookie="", method="POST").status_code == 403
+        assert browser.execute_script(CHAT) == "/api/chat"
+        dws.Site(agency.client, "/pwa").remove_preview(made.number)
+        assert get(link, "/api/form").status_code == 404
+    browser.execute_script("navigator.serviceWorker.ready.then(it => it.update())")
+    until(
+        lambda: title_at(browser, link) != "next",
+        "the removed preview's worker is gone",
+        every_s=IDLE_PAUSE_S,
+    )
+
+
+@needs_pebble
+def test_certificates_follow_previews_within_the_budget(site: Site, tmp_path: Path, monkeypatch) -> None:
+    def preview(name: str) -> str:
+        return urlsplit(deploy(site, "/shop", {"index.html": name}, preview=name).preview_url).hostname
+
+    def stored_names() -> set[str]:
+        return {
+            it.name.rpartition("/")[2] for folder in (CERTIFICATES, ORDERS) for it in site.client.list(folder)
+        }
+
+    with ExitStack() as stack:
+        authority = Pebble(tmp_path / "authority", stack)
+        used = PreviewBudget(counted={str(it): time.time() for it in range(NAMES_PER_WEEK - 2)})
+        site.client.put({PREVIEW_BUDGET: msgspec.json.encode(used)})
+        site.client.add_domain("*.preview.test", previews=True)
+        with monkeypatch.context() as patch:
+            patch.setattr("dws.deploy.store.time", Mock(time=lambda: time.time() - 3600))
+            old = preview("old")
+        address = site.gateway(1, *authority.flags, "--redirect-port", authority.http_port)
+        until(lambda: site.client.status().front_ends, "the gateway's first heartbeat")
+        with pytest.raises(ssl.SSLError, match="UNRECOGNIZED_NAME"):
+            visit(address, "0123456789abcdef-shop.preview.test", root=authority.root)
+
+        # A new preview needs no visit to get its certificate, but an older one does.
+        monkeypatch.setenv("DWS_ACME", "admin@example.org")
+        directory = written(site, {"index.html": "new"})
+        printed = site.dws("deploy", directory, "--to", "/shop", "--preview-name", "new").stdout
+        link = urlsplit(printed.split()[-1])
+        until(lambda: stored_names() == {link.hostname}, "the new preview has an order")
+        opened = secure_visit(address, link.hostname, authority.root, f"/?{link.query}")
+        assert (link.scheme, opened.body, "; Secure" in opened.headers["set-cookie"]) == (
+            "https",
+            b"new",
+            True,
+        )
+        assert secure_visit(address, old, authority.root).status == 403
+
+        # The budget is used up. That stops neither a renewal nor a domain, and a removal does not refill it.
+        site.client.renew_certificate(link.hostname)
+        secure_visit(address, link.hostname, authority.root, unlike=opened.serial)
+        dws.Site(site.client, "/shop").remove_preview("old")
+        late = site.dws("deploy", directory, "--to", "/shop", "--preview", "--domain", "shop.test")
+        assert "dws cert attach" in late.stderr and "//shop.test/_dws-releases/preview/" in late.stdout
+        assert secure_visit(address, "shop.test", authority.root).status == 200
+        until(lambda: stored_names() == {link.hostname, "shop.test"}, "the old preview's certificate is gone")
+
+        chain, key = self_signed(tmp_path / "wild", "*.preview.test")
+        site.client.attach_certificate("*.preview.test", chain, key)
+        assert secure_visit(address, preview("wild"), chain).status == 403
+        site.client.remove_domain("*.preview.test")
+        until(
+            lambda: stored_names() == {"*.preview.test", "shop.test"}, "all certificates of previews are gone"
+        )
+        assert authority.count(NEW_ORDER) == 4

@@ -12,6 +12,14 @@ _POLICY: Final = ("content-security-policy", "default-src 'none'; style-src 'uns
 #: Headers for the built-in pages, which describe the current state and must not be cached.
 PAGE_HEADERS: Final[Headers] = [_HTML, NO_STORE, ANY_ORIGIN, NOSNIFF, _POLICY]
 JSON_HEADERS: Final[Headers] = [JSON, NO_STORE, ANY_ORIGIN, NOSNIFF]
+#: Clear-Site-Data does not clear the memory cache of Chromium's renderer process (crbug.com/364634040). A
+#: cross-origin isolated page makes the tab leave that process. These headers have no effect on a redirect.
+SWITCH_HEADERS: Final[Headers] = [
+    _HTML,
+    ("cross-origin-opener-policy", "same-origin"),
+    ("cross-origin-embedder-policy", "require-corp"),
+    ("referrer-policy", "no-referrer"),
+]
 
 RETRY_AFTER: Final = ("retry-after", "1")
 #: Other origins may only read. A site must not be able to use a visitor's browser to write to a cluster that
@@ -70,6 +78,12 @@ def not_found(name: str, dashboard: str = "/_dws/") -> str:
 def not_on_domain(path: str) -> str:
     """Render the 404 page of a domain. Its visitors are not the operator, so it says nothing about dws."""
     return page("Not found", f"<p>This site has no page {code(path)}.</p>")
+
+
+def switching_release(location: str) -> str:
+    """Render the page through which a browser enters or leaves a preview. Send it with SWITCH_HEADERS."""
+    script = "<script>location.replace(document.links[0].href + location.hash)</script>"
+    return page("Loading", f'<p><a href="{html.escape(location)}">Continue to the site</a></p>{script}')
 
 
 def not_in_release(path: str) -> str:

@@ -21,7 +21,7 @@ from dws.gateway.sites.listing import hide_protected, list_folder, render_listin
 from dws.gateway.sites.site_view import Found, SiteView
 from dws.http.app_proxy.router import AppRouter
 from dws.http.static.routes import PageTarget, Reply, Route, RouteKey
-from dws.httpd.headers import ANY_ORIGIN, NO_STORE, HttpError, url_path
+from dws.httpd.headers import ANY_ORIGIN, NO_STORE, Headers, HttpError, url_path
 from dws.primitives.cache import Section
 from dws.protocol.namespace import Kind, kind_of
 from dws.protocol.urls import (
@@ -81,7 +81,7 @@ class Resolver:
         elif kind_of(name) not in (Kind.RELEASE, Kind.LOCK):
             route.target = _html(name_error_status(name), builtin_pages.bad_name(reason))
         elif headers := await view.preview(key.path, key.query):
-            route.target, route.uses_query = Reply(302, headers), True
+            route.target, route.uses_query = _switch_release(key.visitor, headers), True
         else:
             render = builtin_pages.not_on_domain if key.host else builtin_pages.not_found
             route.target = _html(404, render(key.path))
@@ -287,6 +287,15 @@ class Resolver:
 
 def _html(status: int, text: str) -> Reply:
     return Reply(status, PAGE_HEADERS, text.encode())
+
+
+def _switch_release(visitor: Visitor, redirect: Headers) -> Reply:
+    """Return the redirect into or out of a preview, as a page if a browser must forget its cached files."""
+    fields = dict(redirect)
+    if not (visitor.navigates and "clear-site-data" in fields):
+        return Reply(302, redirect)
+    body = builtin_pages.switching_release(fields.pop("location"))
+    return Reply(200, [*fields.items(), *builtin_pages.SWITCH_HEADERS], body.encode())
 
 
 def _redirect(key: RouteKey, route: Route, path: str) -> Reply:

@@ -29,7 +29,7 @@ from dws.protocol.messages import (
     Usage,
 )
 from dws.protocol.names import CONFIG_PREFIX
-from dws.tenancy.records import Bucket
+from dws.tenancy.records import Bucket, Domain
 from tests.balancer.desk import HASTY, Desk, batch_id, page, record
 from tests.tenancy.test_config import stored
 
@@ -166,6 +166,16 @@ def test_old_nodes_are_named_and_nothing_is_configured(shop: Shop) -> None:
     shop.desk.balancer.standing = lambda: ([BalancerStatus("old-balancer", "", "following")], "")
     refusal = shop.configure(Bucket("new", public=False))
     assert refusal.code == Refused.code and refusal.text.endswith("upgrade old-web, old-balancer")
+
+
+def test_preview_domain_is_refused_while_old_nodes_run(shop: Shop) -> None:
+    shop.desk.join("old-web")
+    shop.desk.balancer.standing = lambda: (
+        [BalancerStatus("standby", "", "following", dws_version="0.4.0")],
+        "",
+    )
+    refusal = shop.configure(Domain("*.preview.test"))
+    assert refusal.text.endswith("needs dws 0.5.0 or later on every node; first upgrade old-web, standby")
 
 
 def test_an_old_server_does_not_prevent_a_change_of_an_existing_record(shop: Shop) -> None:
