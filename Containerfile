@@ -12,6 +12,8 @@ RUN apt-get update \
         ca-certificates etcd-server libnghttp2-14 python3 tini \
     && apt-get clean \
     && rm -rf /var/lib/apt/lists/* /var/cache/debconf/*-old /var/lib/dpkg/*-old \
+    # Python's own tests, the texts of its interactive help, and a second build of tini are never used.
+    && rm -rf /usr/lib/python3.*/test /usr/lib/python3.*/pydoc_data /usr/bin/tini-static \
     && useradd --uid 10001 --user-group --no-log-init --home-dir /nonexistent dws \
     # The mode lets a container with any --user write to a new volume.
     && install -d -o dws -g dws -m 1777 /data
@@ -25,8 +27,9 @@ RUN python3 -m venv --without-pip /opt/dws \
     && cd /opt/dws/lib/python3*/site-packages \
     && strip --strip-unneeded _awscrt*.so _brotli*.so blake3/*.so cryptography/hazmat/bindings/*.so \
         httptools/parser/*.so lmdb/*.so nacl/*.so uvloop/*.so zstandard/*.so \
-    # rich depends on this large syntax highlighter, which dws never loads.
-    && rm -r [Pp]ygments* /opt/dws/bin/pygmentize \
+        aiohttp/*.so aiohttp/_websocket/*.so frozenlist/*.so multidict/*.so propcache/*.so yarl/*.so \
+    # rich depends on a syntax highlighter and a Markdown parser, which dws never loads.
+    && rm -r [Pp]ygments* markdown_it* /opt/dws/bin/pygmentize /opt/dws/bin/markdown-it \
     # botocore describes hundreds of services, and backups need only S3. Without the package's metadata, pip
     # installs it in full again if a derived image asks for it.
     && find botocore/data -mindepth 1 -maxdepth 1 -type d ! -name s3 -exec rm -r {} + \
@@ -34,6 +37,11 @@ RUN python3 -m venv --without-pip /opt/dws \
     && gzip botocore/data/endpoints.json \
     # zstandard's second backend is for PyPy.
     && rm -f zstandard/_cffi*.so \
+    # Libraries ship their tests, type stubs, and the sources of their compiled modules.
+    && rm -rf acme/_internal/tests \
+    && find . -regex '.*\.\(c\|cpp\|pyx\|pyi\)' -delete \
+    # No node loads the load generator or the simulator, so they can do without precompiled bytecode.
+    && find loadgen dws/sim -name __pycache__ -prune -exec rm -r {} + \
     && chmod -R a+rX /opt/dws \
     && install -D -m 644 /src/deploy/container/dws.toml /etc/dws/dws.toml
 
