@@ -238,6 +238,16 @@ def test_restoring_a_version_a_deleted_file_and_a_folder(signed_in, client, buck
     eventually(lambda: not list(client.list(bucket)), "the restore is reversed")
 
 
+def test_preview_link_uses_the_preview_domain(signed_in, client, bucket, tmp_path, request):
+    client.add_domain("*.preview.test", previews=True)
+    request.addfinalizer(lambda: client.remove_domain("*.preview.test"))
+    made = dws.Site(client, bucket).deploy(tree(tmp_path / "next", {"index.html": b"next"}), preview=True)
+    signed_in.go("sites", site=bucket)
+    signed_in.sees("Open preview")
+    assert [it.get_property("href") for it in signed_in.all("a[href*=preview]")] == [made.release.preview_url]
+    signed_in.photograph("preview-link")
+
+
 def test_deploying_previewing_and_rolling_back(signed_in, cluster, client, bucket, tmp_path):
     console, host = signed_in, f"{bucket[1:-1]}.test"
     client.add_domain(host, to=bucket)

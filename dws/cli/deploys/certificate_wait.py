@@ -32,7 +32,7 @@ def wait_for_certificates(session: Session, domains: Iterable[str]) -> None:
         return
     for info in infos:
         if info.certificate is None:
-            output.warn(f"{info.host} has no certificate yet, so HTTPS fails for it; see `dws domain ls`")
+            output.warn(f"{info.host} has no certificate yet, so HTTPS fails for it; see `dws cert ls`")
     explain_certificates(infos)
 
 

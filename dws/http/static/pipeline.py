@@ -176,6 +176,7 @@ class Pipeline:
                         redirect_domain(request, domain)
                         return
                     if not domain.prefix:
+                        # The check takes the secret out of the query, so a retry must not repeat it.
                         if previewer is None:
                             previewer = await admit_to_preview(self._link, request, host, visitor)
                         visitor = previewer
