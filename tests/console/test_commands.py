@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -71,6 +72,10 @@ def test_customer_can_run_every_command_that_is_shown(console, cluster, client, 
     console.sees_admin_command([], "dialog")
     console.click("Close")
 
-    console.drop(tmp_path / "it's built")
-    console.command("dialog")
-    assert f"release 5 of {bucket} is active" in run("dialog")
+    folder = tmp_path / "it's built"
+    for source in (folder, shutil.make_archive(tmp_path / "site", "zip", folder)):
+        console.drop(source)
+        console.command("dialog")
+        assert f"release 5 of {bucket} is active" in run("dialog")
+        console.settled()
+        console.click("Cancel")
