@@ -76,7 +76,7 @@ def remove(client, target, **options):
 def test_one_command_removes_a_customer_and_spares_its_neighbour(
     cluster, client, run, deploy, tmp_path, monkeypatch
 ):
-    internal = ("/_dws/apps/{}/api", "/_dws/s3/uploads/{}/k/1", "/_dws/s3/parts/{}/k/1/1")
+    internal = ("/_dws/apps/{}/api", "/_dws/s3/uploads/{}/id", "/_dws/s3/parts/{}/id/1")
     for name in ("acme2", "acme"):
         client.create_bucket(name)
         deploy(f"/{name}/")
@@ -262,7 +262,7 @@ def test_user_sees_redirects_and_certificate_problems_and_only_an_admin_may_dele
     console.go("sites", site=bucket)
     console.sees(f"redirects to https://{hosts[1]}", "no such record")
     console.photograph(f"site-{hosts[0]}")
-    assert ("Delete site" in console.text) == is_admin
+    assert ("Delete site" in console.text) == ("dws cert retry" in console.text) == is_admin
     console.go("files")
     console.sees(f"{hosts[2]} (redirect)")
     assert bool(console.all(f"[aria-label='Delete the bucket {bucket[1:-1]}']")) == is_admin

@@ -14,7 +14,8 @@ export function domainsCard(session, site) {
   const row = ({host, url, prefix, redirect_to: target, certificate}) => [
     [url ? siteLink(host, url) : text(host), sub(target && `redirects to ${target}`)],
     pill(certificate?.state ?? "none", TONES[certificate?.state]),
-    certificate && [certificate.expires_at && `valid until ${date(certificate.expires_at)}`, sub(certificate.reason), sub(certificate.remedy)],
+    certificate && [certificate.expires_at && `valid until ${date(certificate.expires_at)}`, sub(certificate.reason),
+      certificate.remedy && sub(session.is_admin ? certificate.remedy : "Ask your administrator for help.")],
     session.is_admin && actions(
       certificate?.retry_at && button("Retry", () => retry(host), "quiet", host),
       button("Remove", () => removeDialog(host, target ?? prefix), "quiet red", host)),
