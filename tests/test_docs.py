@@ -46,7 +46,7 @@ FILE = re.compile(rf"`((?:{TOPS})/[\w./*-]+|[\w-]+\.(?:py|md|toml))`")
 #: What users make, and so is not in the tree.
 MADE = ("dws.toml", "dws/dws.toml", "my.py", "netlify.toml")
 #: Files that commands in the documents read.
-EXAMPLES = ("a.json", "b.json", "before.json", "after.json", "monday.trace")
+EXAMPLES = ("a.json", "b.json", "before.json", "after.json", "monday.trace", "site.zip")
 #: Stands for any tag in a file's name.
 ANY_TAG = "TAG"
 UNITS = {"KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "TiB": 1 << 40}

@@ -1,11 +1,9 @@
 """Browsing, downloading and editing a deployed site, and deploying a zip."""
 
 import gzip
-import io
 import shutil
 import subprocess
 import sys
-import zipfile
 
 import pytest
 from selenium.webdriver.common.keys import Keys
@@ -13,7 +11,7 @@ from selenium.webdriver.common.keys import Keys
 from dws import Site
 from dws.deploy.store import ReleaseStore
 from dws.errors import OutcomeUnknown, Refused
-from tests.console.cluster import NASTY, Api, deploy_body, fetch, tree
+from tests.console.cluster import NASTY, Api, deploy_body, fetch, tree, unzipped
 from tests.http.real_cluster import eventually
 
 pytestmark = pytest.mark.slow
@@ -40,11 +38,6 @@ def live(client, site):
 
 def zip_of(directory, files):
     return shutil.make_archive(directory, "zip", tree(directory, files))
-
-
-def unzipped(data):
-    with zipfile.ZipFile(io.BytesIO(data)) as archive:
-        return {name.partition("/")[2]: archive.read(name) for name in archive.namelist()}
 
 
 def download(api, site, release, path=""):
@@ -94,7 +87,7 @@ def test_edit_succeeds_once_if_its_reply_is_lost(site, monkeypatch):
 
 def test_edit_of_headers_warns_of_a_lost_password_and_of_bad_rules(cluster, customer, site, bucket):
     api = Api(cluster.console, customer.token)
-    made = api.ok("PUT", "site-file", b"nonsense", site=bucket, path="/_headers", based_on=1)
+    made = api.ok("PUT", "site-file", b"  X-Without: path", site=bucket, path="/_headers", based_on=1)
     assert "line 1" in made["warnings"][0] and "removes or changes a password" in made["warnings"][-1]
 
 
