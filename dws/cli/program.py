@@ -24,7 +24,7 @@ _SECTIONS: Final = {
         "rm": ("files.pages", "Remove pages."),
     },
     "Sites": {
-        "deploy": ("deploys.releases", "Deploy a directory as a new release of a site."),
+        "deploy": ("deploys.releases", "Deploy a directory or zip as a new release of a site."),
         "releases": ("deploys.releases", "List the releases of a site."),
         "release": ("deploys.releases", "Activate a preview or another release of a site."),
         "rollback": ("deploys.releases", "Roll a site back to an earlier release."),
