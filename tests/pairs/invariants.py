@@ -39,12 +39,12 @@ def nothing_is_lost(cluster: Cluster, model: Model) -> None:
             assert bucket.locked <= stored, f"locked versions are gone: {bucket.locked - stored}"
 
         public_route = Route.DOMAIN if bucket.has_domain else Route.HTTP
-        reads = [(public_route, None, content) for content in bucket.shown_to_visitors()]
+        reads = [(public_route, None, path) for path in bucket.shown_to_visitors()]
         if not bucket.is_removed:
-            own = [files[path] for path in PLAIN_FILES if path in files]
+            own = [path for path in PLAIN_FILES if path in files]
             reads += product((Route.S3, Route.CONSOLE), [bucket.key], own)
-        for route, reader, content in reads:
-            reply = answer_to(partial(read, cluster, route, reader, bucket, content.path))
+        for route, reader, path in reads:
+            reply, content = answer_to(partial(read, cluster, route, reader, bucket, path)), files[path]
             assert reply.body == content.body, f"{route} answers {reply.status} {reply.body} for {content}"
 
 

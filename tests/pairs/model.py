@@ -106,12 +106,12 @@ class Bucket:
         """Accept one more outcome of the current step, where the documentation promises no single one."""
         self.alternatives.setdefault(path, set()).add(content)
 
-    def shown_to_visitors(self) -> set[Content]:
+    def shown_to_visitors(self) -> Files:
         """Return what anyone must be able to read over HTTP. An active release hides the plain files."""
         if self.is_removed or not (self.is_public or self.has_domain):
-            return set()
+            return {}
         paths = [RELEASE_PAGE] if RELEASE_PAGE in self.files else PLAIN_FILES
-        return {self.files[path] for path in paths if path in self.files}
+        return {path: self.files[path] for path in paths if path in self.files}
 
     def may_serve(self, content: Content, route: Route, reader: Credential | None) -> bool:
         if content.customer != self.customer:
@@ -128,7 +128,7 @@ class Bucket:
     def settle(self, files: Files) -> None:
         """Continue from `files`, which are one of the accepted outcomes of the step."""
         self.files, self.alternatives = files, {}
-        self.published |= self.shown_to_visitors()
+        self.published |= set(self.shown_to_visitors().values())
 
     def record_moment(self, step: int, now: float) -> None:
         if not self.moments or self.moments[max(self.moments)][1] != self.files:

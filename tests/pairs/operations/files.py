@@ -9,9 +9,10 @@ from http import HTTPStatus
 from dws.errors import Full, Refused, TooFewServers
 from dws.runtime.processes import node_environment
 from dws.tenancy.records import LifecycleRule
+from tests.console.cluster import Api
 from tests.pairs.cluster import WITHIN_S
 from tests.pairs.model import DRAFT, HEADERS, MEMBERS_PAGE, PATHS, PLAIN_FILES, QUOTA_BYTES, RELEASE_PAGE
-from tests.pairs.readers import s3_client
+from tests.pairs.readers import answer_to, s3_client
 from tests.pairs.step import Step, accepts_uploads, bucket_exists, operation
 from tests.waiting import until
 
@@ -69,6 +70,28 @@ def remove(step: Step) -> None:
     if path == HEADERS:
         delete(step, MEMBERS_PAGE)
     delete(step, path)
+
+
+@operation(8, bucket_exists, accepts_uploads, removable_paths)
+def move(step: Step) -> None:
+    """The customer renames a file. A taken name, a lost password and another bucket are refused."""
+    bucket, console = step.bucket, Api(step.cluster.endpoint("console"), step.bucket.key.token)
+    source = step.pick("source", removable_paths(step))
+    if source == HEADERS and MEMBERS_PAGE not in bucket.files:
+        store(step, MEMBERS_PAGE)
+    target = step.pick("target", [path for path in PLAIN_FILES if path != source])
+
+    def status_for(folder: str) -> int:
+        names = {"source": bucket.folder + source, "target": folder + target}
+        return answer_to(lambda: console.send("POST", "moves", **names, across_buckets=True)).status
+
+    for other in step.model.buckets.values():
+        assert other is bucket or status_for(other.folder) == HTTPStatus.FORBIDDEN
+    is_allowed = source in PLAIN_FILES and target not in bucket.files
+    status = status_for(bucket.folder)
+    assert status == (HTTPStatus.OK if is_allowed else HTTPStatus.CONFLICT), f"the move got {status}"
+    if is_allowed:
+        bucket.expect(target, bucket.files.pop(source))
 
 
 @operation(1, bucket_exists, accepts_uploads)

@@ -43,6 +43,18 @@ def deploy(step: Step) -> None:
         bucket.has_domain |= adds_domain
 
 
+@operation(5, bucket_exists, lambda step: RELEASE_PAGE in step.bucket.files)
+def edit(step: Step) -> None:
+    """Replace one file of the active release. Its other files stay, with their password."""
+    site, content = site_of(step), step.new_content(RELEASE_PAGE)
+    paths = {file.path for file in site.files()}
+    with step.may_fail(Full, TooFewServers, when=not step.cluster.accepts_uploads):
+        site.edit({f"/{RELEASE_PAGE}": content.body}, message=str(step.number))
+        step.bucket.acknowledged.add(content)
+        step.bucket.expect(RELEASE_PAGE, content)
+    assert {file.path for file in site.files()} == paths
+
+
 @operation(2, bucket_exists, accepts_uploads)
 def deploy_over_quota(step: Step) -> None:
     """Leave room for only one of three images, so that the deploy is refused after it has stored files."""
