@@ -4,7 +4,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from dws.deploy.project import config_above, uploaded_site
+from dws.access.netlify_toml import NetlifyToml
+from dws.deploy.project import config_above, read_rules, uploaded_site
+from dws.deploy.rule_files import RULE_PATHS, section_of, unapplied
 from dws.deploy.zip_files import ZipLimits, unpack
 from dws.errors import BadRequest
 from dws.protocol.urls import NETLIFY_TOML
@@ -49,6 +51,15 @@ def zipped_site(
     if hidden:
         advice = "to publish them, use --include-hidden (in Python, include_hidden=True)"
         tell(f"left out hidden files: {names_text(hidden)}; {advice}")
-    if all(file.name != f"{site}/{NETLIFY_TOML}" for file in files) and (config := config_above(source)):
-        tell(f"{config} is not in the zip, so its passwords, headers and redirects are not applied")
+    is_settled = IgnorePatterns(exclude).names(NETLIFY_TOML) or _has_netlify_rules(site, plan)
+    if not is_settled and (config := config_above(source)):
+        remedy = f"Add it to the zip, or deploy without it: --exclude {NETLIFY_TOML}"
+        tell(unapplied(str(config), NetlifyToml(read_rules(config)), "is not in the zip", remedy))
     return plan
+
+
+def _has_netlify_rules(site: str, plan: list[PlannedFile]) -> bool:
+    """Return True if a site has a `netlify.toml`, or is a downloaded release with the rules from one."""
+    files = {file.name.removeprefix(site): file.path for file in plan}
+    rule_files = filter(None, map(files.get, RULE_PATHS))
+    return f"/{NETLIFY_TOML}" in files or any(section_of(read_rules(it)) for it in rule_files)

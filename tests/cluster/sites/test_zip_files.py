@@ -10,9 +10,11 @@ from contextlib import suppress
 from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from zipfile import ZipFile
 
 import pytest
 
+from dws.deploy.site import Site
 from dws.deploy.zip_files import ZipLimits, unpack
 from dws.errors import BadName, BadRequest, OverBound
 from dws.protocol.limits import MIB
@@ -120,3 +122,18 @@ def test_damaged_byte_never_changes_the_site(monkeypatch, zip64_from_bytes):
         damaged[index] ^= mask
         with suppress(*REFUSALS):
             assert unpacked(damaged) == files, (index, mask)
+
+
+def test_zip_without_the_passwords_of_its_project_is_refused(tmp_path):
+    def scan(*names, exclude=()):
+        with ZipFile(tmp_path / "site.zip", "w") as archive:
+            for name in names:
+                archive.writestr(name, "")
+        with Site(None, "/shop").scanning(tmp_path / "site.zip", exclude=exclude) as plan:
+            return len(plan)
+
+    (tmp_path / "netlify.toml").write_text('[[headers]]\nfor = "/*"\nvalues = {Basic-Auth = "ann:secret"}\n')
+    with pytest.raises(BadRequest, match="is not in the zip"):
+        scan("index.html")
+    assert scan("index.html", exclude=["netlify.toml"]) == 1
+    assert scan("index.html", "netlify.toml") == 2
