@@ -1621,6 +1621,11 @@ class AppRef(_Message):
     room: Count
     draining: bool
 
+    @property
+    def is_proxy(self) -> bool:
+        """True if `app` is the URL of an upstream, and not `MODULE:NAME`."""
+        return "://" in self.app
+
 
 class AppsAre(_Message, tag="apps-are"):
     """The balancer's list of the processes that host web apps. `apps` is None if the caller's copy is

@@ -28,7 +28,7 @@ class ServedApp:
         self.name = flags[flags.index("--name") + 1] if "--name" in flags else ""
         self._directory = directory
         self._command = [
-            sys.executable, "-m", "dws", "serve", "app", app, "--at", prefix,
+            sys.executable, "-m", "dws", "serve", "proxy" if "://" in app else "app", app, "--at", prefix,
             "--balancer", cluster.endpoint, *flags,
         ]  # fmt: skip
 

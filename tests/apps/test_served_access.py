@@ -2,13 +2,17 @@
 
 import os
 import signal
+import socket
 import time
 from collections.abc import Iterator
+from functools import partial
+from itertools import product
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
+import dws
 from dws.auth.keyring import Keyring
 from dws.auth.tokens import Grant, issue
 from dws.cli.program import program
@@ -77,6 +81,31 @@ def test_pages_stay_hidden_until_the_prefix_is_released(cluster: RealCluster, tm
     with cluster.client() as client:
         client.remove(["/_dws/apps/shop"])
     eventually(lambda: ask(order).body == b"2 kg of apples", "the prefix holds ordinary pages again")
+
+
+def test_site_password_covers_a_proxy_but_no_python_app(cluster: RealCluster, tmp_path: Path) -> None:
+    """The upstream's port is closed, so 502 shows that a request has reached the proxy."""
+    (site := tmp_path / "site").mkdir()
+    (site / "_headers").write_text("/*\n  Basic-Auth: ann:secret\n/api/hook\n  ! Basic-Auth\n")
+    with cluster.client() as client:
+        client.create_bucket("staging", public=True)
+        dws.Site(client, "/staging").deploy(site, domains=["staging.test"])
+    flags, password = ("--name", "api", "--keys", str(cluster.data / "keys")), basic("ann:secret")
+    with socket.socket() as closed, app_at(cluster, tmp_path / "app.log", "/staging/app"):
+        closed.bind(("127.0.0.1", 0))
+        upstream = f"http://127.0.0.1:{closed.getsockname()[1]}"
+        with ServedApp(cluster, tmp_path / "proxy.log", upstream, "/staging/api", *flags):
+            fronts = [(f"{it}/staging", {}) for it in (cluster.gateway, *cluster.http_endpoints().values())]
+            for url, host in [*fronts, (cluster.gateway, {"Host": "staging.test"})]:
+                visit = partial(status_at, url, **host)
+                eventually(lambda it=visit: (it("/api/hook"), it("/app/")) == (502, 200), "both apps answer")
+                for method, path in product(("GET", "POST", "PUT"), ("/api", "/api/x", "/api/hook/../x")):
+                    assert visit(path, method) == 401, (url, method, path)
+                    assert visit(path, method, Authorization=password) == 502, (url, method, path)
+
+
+def status_at(url: str, path: str, method: str = "GET", **headers: str) -> int:
+    return ask(url + path, method, **headers).status
 
 
 def test_an_app_at_the_root_is_protected_for_every_method(cluster: RealCluster, tmp_path: Path) -> None:

@@ -88,6 +88,8 @@ class _App:
         self.processes: dict[str, AppConnection] = {}
         self.gone_at = -inf
         """The time at which a process of this app was last removed."""
+        self.needs_passwords = True
+        """False for a Python app, which authenticates its own visitors. An unknown app may be a proxy."""
 
     def is_expected(self, now: float) -> bool:
         """Return True if the app is running, or stopped so recently that it may be restarting."""
@@ -264,8 +266,10 @@ class AppRouter:
                 self._apply(app, app.pool.remove(process, now))
                 process.close()
         self._serving = {ref.prefix for ref in refs if not ref.draining}
+        proxied = {ref.prefix for ref in refs if ref.is_proxy}
         for ref in refs:
             app = self._app_at(ref.prefix)
+            app.needs_passwords = ref.prefix in proxied
             process = app.processes.get(ref.endpoint) or self._connect(app, ref.endpoint)
             if ref.draining:
                 app.pool.drain(process)

@@ -219,7 +219,12 @@ class Pipeline:
     async def _resolve(self, request: Exchange, key: RouteKey, cached: Route | None) -> Route:
         """Return the route for a request whose cached route, if there is one, the lease does not cover."""
         if (key.host or not key.path.startswith(VERSIONS)) and (app := self._apps.route(key.root, key.path)):
-            return Route(app, (key.root + key.path,), site=site_of_host(key.root, key.host))
+            route = Route(app, (key.root + key.path,), site=site_of_host(key.root, key.host))
+            if app.app.needs_passwords:
+                self._lease.request()
+                access = await self.resolver.app_access(key.root + app.root + (app.path or "/"), key.host)
+                route.passwords, route.is_private = access.passwords, access.is_private
+            return route
         if cached is not None and await self._may_serve_stale(request, cached):
             return cached
         self._lease.request()

@@ -69,11 +69,9 @@ class Resolver:
     async def resolve(self, key: RouteKey) -> Route:
         if key.path.startswith(VERSIONS) and not key.host:
             return await self._version_url(key.path)
-        name = key.root + key.path + (INDEX if key.path.endswith("/") else "")
         if not key.is_read:
-            if reason := page_name_error(name):
-                raise HttpError(name_error_status(name), f"the path {reason}")
-            return (await self.as_shown(name, key.host))[1]
+            return await self.app_access(key.root + key.path, key.host)
+        name = key.root + key.path + (INDEX if key.path.endswith("/") else "")
         view = self._view(key.visitor, key.root, name)
         route = Route(None, lookups=view.lookups)
         if not (reason := page_name_error(name)):
@@ -87,6 +85,13 @@ class Resolver:
             route.target = _html(404, render(key.path))
         route.expires_at = view.expires_at
         return route
+
+    async def app_access(self, path: str, host: str) -> Route:
+        """Return a route with the live site's access rules for the full path of a request to an app."""
+        name = path + (INDEX if path.endswith("/") else "")
+        if reason := page_name_error(name):
+            raise HttpError(name_error_status(name), f"the path {reason}")
+        return (await self.as_shown(name, host))[1]
 
     async def as_shown(self, name: str, host: str = "") -> tuple[LocatedPage | None, Route]:
         """Return the page that a new visitor gets under a name, if any, and a route with its access rules."""
