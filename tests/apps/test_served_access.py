@@ -5,9 +5,12 @@ import signal
 import socket
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from functools import partial
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from itertools import product
 from pathlib import Path
+from threading import Thread
 
 import pytest
 from click.testing import CliRunner
@@ -102,6 +105,31 @@ def test_site_password_covers_a_proxy_but_no_python_app(cluster: RealCluster, tm
                 for method, path in product(("GET", "POST", "PUT"), ("/api", "/api/x", "/api/hook/../x")):
                     assert visit(path, method) == 401, (url, method, path)
                     assert visit(path, method, Authorization=password) == 502, (url, method, path)
+
+
+def test_upstream_gets_its_own_credentials_but_no_token_of_dws(cluster: RealCluster, tmp_path: Path) -> None:
+    class Echo(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.wfile.write(f"HTTP/1.0 200 OK\r\n\r\n{self.headers['Authorization']}".encode())
+
+    def seen(path: str, token: str, **headers: str) -> bytes:
+        return ask(cluster.gateway + path, Authorization=f"Bearer {token}", **headers).body
+
+    with cluster.client() as client:
+        client.create_bucket("customer")
+        client.add_domain("customer.test", to="/customer")
+        key = client.create_access_key("boss", admin=True).token
+    secret = Keyring(cluster.data / "keys").secrets()[0]
+    stateless = issue(Grant(write=(), read=("/",), until=time.time() + 3600), secret)
+    flags = ("--name", "echo", "--keys", str(cluster.data / "keys"))
+    with HTTPServer(("127.0.0.1", 0), Echo) as server, ExitStack() as stack:
+        Thread(target=server.serve_forever).start()
+        stack.callback(server.shutdown)
+        url = f"http://127.0.0.1:{server.server_port}"
+        stack.enter_context(ServedApp(cluster, tmp_path / "log", url, "/customer/api", *flags))
+        eventually(lambda: seen("/api", "own", Host="customer.test") == b"Bearer own", "the proxy answers")
+        assert seen("/api", key, Host="customer.test") == b"None"
+        assert seen("/customer/api", key) == seen("/customer/api", stateless) == b"None"
 
 
 def status_at(url: str, path: str, method: str = "GET", **headers: str) -> int:

@@ -88,8 +88,8 @@ class _App:
         self.processes: dict[str, AppConnection] = {}
         self.gone_at = -inf
         """The time at which a process of this app was last removed."""
-        self.needs_passwords = True
-        """False for a Python app, which authenticates its own visitors. An unknown app may be a proxy."""
+        self.may_be_proxy = True
+        """False once the app is known to be a Python app, which site passwords cover only at the root."""
 
     def is_expected(self, now: float) -> bool:
         """Return True if the app is running, or stopped so recently that it may be restarting."""
@@ -269,7 +269,7 @@ class AppRouter:
         proxied = {ref.prefix for ref in refs if ref.is_proxy}
         for ref in refs:
             app = self._app_at(ref.prefix)
-            app.needs_passwords = ref.prefix in proxied
+            app.may_be_proxy = ref.prefix in proxied
             process = app.processes.get(ref.endpoint) or self._connect(app, ref.endpoint)
             if ref.draining:
                 app.pool.drain(process)
@@ -311,10 +311,12 @@ class AppRouter:
         app = self._apps.get(f"{site}/")
         return AppRoute(app, "", path) if app is not None and app.is_expected(monotonic()) else None
 
-    def serve(self, request: Exchange, route: AppRoute) -> asyncio.Future[None]:
+    def serve(self, request: Exchange, route: AppRoute, *, hides_token: bool = False) -> asyncio.Future[None]:
         """Start to forward a request. Return a future that is done when the app has no more to send."""
         answered = self._loop.create_future()
         message = app_request(request, route.root, route.path, self._own_origins, self._proxies)
+        if hides_token:
+            message.headers = [it for it in message.headers if it[0] != "authorization"]
         visit = _AppCall(route.app, request, message, answered)
         if is_retryable(visit.request):
             self._submit(visit)

@@ -21,6 +21,7 @@ from collections.abc import Callable, Mapping
 from time import monotonic, time
 from typing import Final, Protocol
 
+from dws.access.visibility import visibility
 from dws.client.download import replaced
 from dws.client.lookup import NotInSync
 from dws.errors import DwsError, Unavailable, Unreachable, WrongCluster
@@ -206,7 +207,9 @@ class Pipeline:
                         request.response_bytes(target.status, target.headers, target.body)
                     else:
                         assert isinstance(target, AppRoute)
-                        await apps.serve(request, target)
+                        # An upstream may be a customer's, and must not learn the operator's token.
+                        hides = target.app.may_be_proxy and self._has_token(request, root + path, host)
+                        await apps.serve(request, target, hides_token=hides)
                         request.finish()
                     return
                 except Unavailable as error:
@@ -220,7 +223,7 @@ class Pipeline:
         """Return the route for a request whose cached route, if there is one, the lease does not cover."""
         if (key.host or not key.path.startswith(VERSIONS)) and (app := self._apps.route(key.root, key.path)):
             route = Route(app, (key.root + key.path,), site=site_of_host(key.root, key.host))
-            if app.app.needs_passwords:
+            if app.app.may_be_proxy:
                 self._lease.request()
                 access = await self.resolver.app_access(key.root + app.root + (app.path or "/"), key.host)
                 route.passwords, route.is_private = access.passwords, access.is_private
@@ -233,6 +236,10 @@ class Pipeline:
         if time() < route.expires_at:
             self._routes.put(key, route, route_bytes(key, route))
         return route
+
+    def _has_token(self, request: Exchange, name: str, host: str) -> bool:
+        """Return True if the Authorization header of an authorized request is a credential of dws."""
+        return has_access_key(request) or not visibility(self._watch.config, name, host).is_open
 
     async def _may_serve_stale(self, request: Exchange, route: Route) -> bool:
         """Return True if the operator allows stale pages, and so do this request and the route's age."""
