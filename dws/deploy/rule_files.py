@@ -6,9 +6,10 @@ section, so a release can be downloaded and deployed again, with or without a `n
 """
 
 import re
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
+from dws.access.exposure import Guards
 from dws.access.netlify_toml import NetlifyToml
 from dws.access.site_rules import ERRORS_MAX, FILE_MAX_BYTES, LINES_MAX, RULES_MAX, Rules, decode_text
 from dws.errors import BadRequest
@@ -71,6 +72,21 @@ def with_old_section(path: str, old: bytes, new: bytes) -> bytes | None:
     """Add the marked section of a rule file to its replacement. Return None if that is not needed."""
     section = section_of(old)
     return _with_section(path, new, section) if section and _BEGIN not in decode_text(new) else None
+
+
+def lost_rule_warnings(release: int, old: Mapping[str, bytes], new: Mapping[str, bytes]) -> list[str]:
+    """Compare the rule files of a release, by path, with those of its successor."""
+    if old == new:
+        return []
+    if any(map(section_of, old.values())) and not any(map(section_of, new.values())):
+        return [
+            f"release {release} had rules from {NETLIFY_TOML}, but the new one has none, so any"
+            " passwords and redirects from that file are gone. To keep them, deploy again with the file"
+        ]
+    before, after = (Guards(it).password_rules.get("/_headers", {}) for it in (old, new))
+    lost = ", ".join(_limited(sorted(before.keys() - after.keys())))
+    warning = f"the new release lacks the password that release {release} had for {lost}"
+    return [f"{warning}; if that is a mistake, roll back"] if lost else []
 
 
 def unapplied(name: str, config: NetlifyToml, reason: str, remedy: str) -> str:

@@ -24,7 +24,7 @@ from dws.deploy.blobs import ReleaseBlobs
 from dws.deploy.claim import DeployClaim
 from dws.deploy.ordinary_pages import OrdinaryPages
 from dws.deploy.preview_links import preview_links
-from dws.deploy.rule_files import RULE_PATHS, section_of
+from dws.deploy.rule_files import RULE_PATHS, lost_rule_warnings
 from dws.errors import (
     BadName,
     BadRequest,
@@ -351,21 +351,17 @@ class ReleaseStore:
         return [f"{reason}; {remedy}"]
 
     async def _lost_rule_warnings(self, manifest: bytes, active: Release | None) -> list[str]:
-        """Warn if a site is deployed without its `netlify.toml`, which is easy to leave behind."""
+        """Warn if a site is deployed without its `netlify.toml` or a password, which are easy to forget."""
         if active is None or not active.manifest:
             return []
         read = self._blobs.rule_file
         try:
-            had = [path for path in RULE_PATHS if section_of(await read(active.manifest, path))]
+            old = {path: await read(active.manifest, path) for path in RULE_PATHS}
         except (NotFound, Unavailable, IntegrityError) as error:
             _log.info("cannot read the rules of release %d of %a/: %s", active.number, self._site, error)
             return []
-        if not had or any([section_of(await read(manifest, path)) for path in RULE_PATHS]):
-            return []
-        return [
-            f"release {active.number} had rules from {NETLIFY_TOML}, but the new one has none, so any"
-            " passwords and redirects from that file are gone. To keep them, deploy again with the file"
-        ]
+        new = {path: await read(manifest, path) for path in RULE_PATHS} if any(old.values()) else old
+        return lost_rule_warnings(active.number, old, new)
 
     async def _discard_inherited(self, manifest: bytes) -> None:
         """Delete the files of an interrupted deploy that the new release does not need.

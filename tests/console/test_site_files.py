@@ -88,7 +88,7 @@ def test_edit_succeeds_once_if_its_reply_is_lost(site, monkeypatch):
 def test_edit_of_headers_warns_of_a_lost_password_and_of_bad_rules(cluster, customer, site, bucket):
     api = Api(cluster.console, customer.token)
     made = api.ok("PUT", "site-file", b"  X-Without: path", site=bucket, path="/_headers", based_on=1)
-    assert "line 1" in made["warnings"][0] and "removes or changes a password" in made["warnings"][-1]
+    assert "line 1" in made["warnings"][0] and "removes or changes a password" in str(made["warnings"])
 
 
 def test_passwords_and_previews_take_a_deploy_grant(cluster, client, site, bucket, tmp_path):

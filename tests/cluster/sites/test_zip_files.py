@@ -10,7 +10,6 @@ from contextlib import suppress
 from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from zipfile import ZipFile
 
 import pytest
 
@@ -126,7 +125,7 @@ def test_damaged_byte_never_changes_the_site(monkeypatch, zip64_from_bytes):
 
 def test_zip_without_the_passwords_of_its_project_is_refused(tmp_path):
     def scan(*names, exclude=()):
-        with ZipFile(tmp_path / "site.zip", "w") as archive:
+        with zipfile.ZipFile(tmp_path / "site.zip", "w") as archive:
             for name in names:
                 archive.writestr(name, "")
         with Site(None, "/shop").scanning(tmp_path / "site.zip", exclude=exclude) as plan:

@@ -11,7 +11,7 @@ from dws.access.basic_auth import digests_of
 from dws.access.netlify_toml import NetlifyToml
 from dws.access.site_rules import FILE_MAX_BYTES, RULES_MAX, Redirect, Rewrite, Rules
 from dws.deploy.project import local_site, uploaded_site
-from dws.deploy.rule_files import RuleChanges, rule_changes
+from dws.deploy.rule_files import RuleChanges, lost_rule_warnings, rule_changes
 from dws.errors import BadRequest
 from dws.sdk.inputs.file_scan import scan_tree
 
@@ -220,3 +220,10 @@ def test_rule_files_of_other_hosts_cause_a_warning(tmp_path: Path) -> None:
     uploaded_site("", scan_tree(tmp_path), told.append)
     for name in ("admin/.htaccess", "vercel.json", "edge-functions", "open to all"):
         assert [name in text for text in told] == [True, True]
+
+
+def test_deploy_warns_of_a_removed_password_but_not_of_a_changed_one():
+    old = {"/_headers": b"/admin/*\n  Basic-Auth: ann:one\n"}
+    [warning] = lost_rule_warnings(3, old, {"/_headers": b""})
+    assert "release 3 had for /admin" in warning
+    assert not lost_rule_warnings(3, old, {"/_headers": b"/admin/*\n  Basic-Auth: ann:two\n"})
