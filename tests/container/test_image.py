@@ -207,6 +207,8 @@ def check_three_hosts(project: Project, content: str) -> None:
     project.up()
     project.wait_for_log(first, "dws host remove dws-1")
     assert not project.is_healthy(first)
+    fetch = ("curl", "-s", f"{S3_OF_SECOND_HOST}/media/hello.txt")
+    project.wait(lambda: project.engine.attempt(*fetch).stdout == "hello\n", "the other hosts to take over")
     project.check_data(content, S3_OF_SECOND_HOST)
     # A removal is refused until the remaining hosts have recovered from the loss.
     removal = ("--timeout", "2m", "host", "remove", "dws-1", "--no-wait")
