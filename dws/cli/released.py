@@ -15,7 +15,7 @@ from dws.errors import DwsError, NotFound
 from dws.gateway.content.release_affinity import Visitor, releases_for
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import List
-from dws.protocol.names import CONFIG_PREFIX, RELEASES_FOLDER, name_error, site_of
+from dws.protocol.names import RELEASES_FOLDER, name_error, site_of
 from dws.protocol.namespace import RELEASES, kind_of
 from dws.protocol.releases import (
     Release,
@@ -27,7 +27,6 @@ from dws.protocol.releases import (
     read_state,
     state_name,
 )
-from dws.tenancy.config import ClusterConfig
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -129,9 +128,8 @@ def _stored_as(client: "Client", site: str, state: SiteState, release: Release, 
         page, state_page = client.stat([name, state_name(site)])
         if page is None or state_page is None:
             return None
-        config = ClusterConfig(client.list(CONFIG_PREFIX), client.private_prefixes())
         state = state.stored_as(state_page.record.version)
-        return name if was_served(config, state, release, name, page.record.version) else None
+        return name if was_served(client._config(), state, release, name, page.record.version) else None
     path = name.removeprefix(site)
     part = read_manifest(client.get(blob_name(site, release.manifest))).part_of(path)
     file = read_part(client.get(blob_name(site, part))).get(path)

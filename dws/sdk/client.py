@@ -179,6 +179,7 @@ class Client(ClientState, ReconnectsAfterFork):
     reopen_bucket = _blocking(ConfigCalls.reopen_bucket)
     buckets = _blocking(ConfigCalls.buckets)
     bucket = _blocking(ConfigCalls.bucket)
+    _config = _blocking(ConfigCalls._config)
     private_prefixes = _blocking(ConfigCalls.private_prefixes)
     create_access_key = _blocking(ConfigCalls.create_access_key)
     revoke_access_key = _blocking(ConfigCalls.revoke_access_key)

@@ -14,7 +14,6 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.access.visibility import published_at, visibility
-from dws.client.download import ReadPages
 from dws.errors import BadName, BadRequest, ConfigError, Conflict, ErrorReason, NotConfigured, Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import ABSENT, ANY, Versions, View
@@ -310,8 +309,8 @@ class ConfigCalls(ClientCalls):
 
     async def private_prefixes(self) -> tuple[str, ...]:
         """Return the balancer's `private` setting, whose prefixes stay closed whatever their buckets say."""
-        # The balancer reports the setting in the reply to any lookup.
-        await self._runner.result(ReadPages(self._directory, self._deadline(), []))
+        # The balancer reports the setting together with the addresses of the web servers.
+        await self._learn_servers()
         return self._directory.private
 
     async def _bucket_infos(self, names: list[str], settings: dict[str, Bucket]) -> list[BucketInfo]:

@@ -1,6 +1,7 @@
-"""A month of each site's traffic, as far as HTTP processes have reported it to this web server.
+"""A web server's counts of each site's requests and sent bytes during the last month.
 
-Each request is reported to exactly one web server, so the sum over all web servers is the site's traffic.
+The process that answers an HTTP request reports it to exactly one web server. A site's total traffic is
+therefore the sum of the counts of all web servers.
 """
 
 from array import array

@@ -10,7 +10,7 @@ from dws.diagnostics.doctor_space import history_finding, is_filled_by_history
 from dws.diagnostics.findings import Finding, notice
 from dws.errors import DwsError
 from dws.protocol.messages import ClusterStatus
-from dws.protocol.names import CONFIG_PREFIX, S3_BUCKETS, folders_above
+from dws.protocol.names import S3_BUCKETS, folders_above
 from dws.protocol.namespace import OBJECTS, RELEASES
 from dws.protocol.public_names import is_reserved_host
 from dws.protocol.releases import state_name
@@ -28,7 +28,7 @@ def check_tenancy(client: "Client", status: ClusterStatus, key: "ClientKey | Non
     """Yield the findings for buckets, access keys and domains. A failed request yields only a notice."""
     try:
         markers = [record.name for record in client.list(S3_BUCKETS)]
-        config = ClusterConfig(client.list(CONFIG_PREFIX), client.private_prefixes())
+        config = client._config()
         s3_buckets = (name.removeprefix(S3_BUCKETS) for name in markers)
         yield from rules.public_bucket_findings(config, s3_buckets, is_old=not status.dws_version)
         if key is None:
