@@ -95,6 +95,11 @@ class Console:
         eventually(lambda: self.all("dialog[open]"), "a dialog is open")
         self.click(label)
 
+    def dismiss(self, label="Cancel"):
+        """Close the dialog, and wait until it is gone, so that it cannot be taken for the next one."""
+        self.confirm(label)
+        eventually(lambda: not self.all("dialog"), "the dialog is closed")
+
     def control(self, name):
         return eventually(lambda: self.all(f"[name={name}]"), f"a control named {name}")[-1]
 

@@ -15,7 +15,7 @@ from tests.console.cluster import tree
 from tests.http.real_cluster import WITHIN_S
 
 
-def test_pages_build_their_commands_with_the_functions_that_know_the_key():
+def test_only_the_login_page_has_a_hard_coded_command():
     scripts = Path(dws.console.__file__).with_name("static").rglob("*.js")
     literal = re.compile(r"""(command\(|line: |line = |=> )["`](dws|aws|curl) """)
     assert [it.name for it in scripts if literal.search(it.read_text())] == ["login.js"]
@@ -66,11 +66,11 @@ def test_customer_can_run_every_command_that_is_shown(console, cluster, client, 
     console.click("Remove release 4")
     console.sees("Remove preview 4?")
     assert "removed preview 4" in run("dialog")
-    console.click("Cancel")
+    console.dismiss()
 
     console.click("Changes in release 2")
     console.sees_admin_command([], "dialog")
-    console.click("Close")
+    console.dismiss("Close")
 
     folder = tmp_path / "it's built"
     for source in (folder, shutil.make_archive(tmp_path / "site", "zip", folder)):
@@ -78,4 +78,4 @@ def test_customer_can_run_every_command_that_is_shown(console, cluster, client, 
         console.command("dialog")
         assert f"release 5 of {bucket} is active" in run("dialog")
         console.settled()
-        console.click("Cancel")
+        console.dismiss()

@@ -28,7 +28,8 @@ PDF = b"""%PDF-1.4
 endstream endobj
 trailer <</Root 1 0 R>>
 """
-FRAME_TYPE = "return document.querySelector('iframe').contentDocument.contentType"
+HEADING = "return document.querySelector('h1')?.innerText"
+FRAME_TYPE = "return document.querySelector('iframe')?.contentDocument?.contentType"
 #: Ten seconds of a blue square of 16 pixels.
 VIDEO = Path(__file__).with_name("blue.webm")
 
@@ -99,7 +100,7 @@ def test_renaming_asks_before_it_merges_folders(signed_in, client, bucket):
     console.control("name")
     console.press("final", Keys.ENTER)
     console.sees("Renamed draft.txt")
-    assert console.all("h1")[0].text == "final.txt"
+    eventually(lambda: console.script(HEADING) == "final.txt", "the renamed file is shown")
     console.go("files", path=bucket)
     console.click("Rename a/")
     console.type("name", " b \n")
@@ -125,7 +126,7 @@ def test_going_back_keeps_the_search_the_order_the_pages_and_the_position(signed
     assert console.script("return scrollY") == 0 < top
     console.driver.back()
     shows_rows(console, names[::-1])
-    assert console.script("return scrollY") == top
+    eventually(lambda: console.script("return scrollY") == top, "the scroll position is restored")
 
 
 def test_pdf_and_video_have_previews_and_html_named_pdf_does_not_run(signed_in, client, bucket):
@@ -141,7 +142,7 @@ def test_pdf_and_video_have_previews_and_html_named_pdf_does_not_run(signed_in, 
     assert console.script("return sessionStorage.ran") is None
 
     console.go("files", name=f"{bucket}a.webm")
-    [video] = console.all("video")
+    [video] = eventually(lambda: console.all("video"), "the video player is shown")
     eventually(lambda: video.get_property("videoWidth") == 16, "the video is ready")
     console.script("arguments[0].currentTime = 7", video)
     eventually(lambda: not video.get_property("seeking"), "the seek has ended")

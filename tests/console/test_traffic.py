@@ -25,7 +25,7 @@ def visit(cluster):
     )
 
 
-def expect(cluster, key, requests):
+def wait_for_requests(cluster, key, requests):
     """Wait until the list of sites, the days and the intervals all have this number of requests."""
     api = Api(cluster.console, key.token)
 
@@ -47,16 +47,18 @@ def test_traffic_survives_restarts_but_not_the_removal_of_its_bucket(tmp_path, d
         admin = client.create_access_key("admin", admin=True)
         customer = client.create_access_key("shop", read=["/shop"])
         visit(cluster)
-        expect(cluster, customer, 1)
+        wait_for_requests(cluster, customer, 1)
         [saved] = eventually(lambda: list(cluster.data.glob(f"web-*/{FILE_NAME}")), "the traffic is saved")
         os.kill(cluster.node(saved.parent.name)["pid"], signal.SIGKILL)
-        expect(cluster, customer, 1)
+        wait_for_requests(cluster, customer, 1)
         visit(cluster)
-        expect(cluster, customer, 2)
+        wait_for_requests(cluster, customer, 2)
 
     with ConsoleCluster(tmp_path / "data", "--keys") as cluster, cluster.client() as client:
+        # A visit before the web servers are back could fail, and its repetition would be counted too.
+        wait_for_requests(cluster, customer, 2)
         visit(cluster)
-        expect(cluster, customer, 3)
+        wait_for_requests(cluster, customer, 3)
         console = Console(driver, cluster.console, tmp_path)
         for key in (admin, customer):
             console.sign_in(key)
@@ -71,4 +73,4 @@ def test_traffic_survives_restarts_but_not_the_removal_of_its_bucket(tmp_path, d
         client.remove(["/shop/a.bin"])
         client.remove_bucket("shop")
         open_shop(client)
-        expect(cluster, admin, 0)
+        wait_for_requests(cluster, admin, 0)

@@ -25,7 +25,7 @@ from tests.console.cluster import NASTY, Api, ConsoleCluster, deploy_body, fetch
 pytestmark = pytest.mark.slow
 
 PASSWORD = b"/*\n  Basic-Auth: ann:secret\n"
-LOCKED = {"a/_headers": PASSWORD, "a/pay": b"pay"}
+PROTECTED = {"a/_headers": PASSWORD, "a/pay": b"pay"}
 _numbers = count()
 
 
@@ -106,20 +106,16 @@ def test_file_keeps_its_metadata(shop):
         extras={old: {"k": "v"}},
     )  # fmt: skip
     assert shop.move("a.txt", "b.html").status == 200
-    [it] = shop.admin.list(shop.folder)
-    assert (it.copies, it.content_type, it.modified, it.expires, it.extra) == (
-        1,
-        "x/y",
-        5,
-        expires,
-        {"k": "v"},
-    )
+    [moved] = shop.admin.list(shop.folder)
+    assert (moved.name, moved.copies, moved.content_type) == (f"{shop.folder}b.html", 1, "x/y")
+    assert (moved.modified, moved.expires, moved.extra) == (5, expires, {"k": "v"})
 
 
 def test_guessed_content_type_follows_the_new_suffix(shop):
     shop.put({"a.txt": b"x"})
-    shop.move("a.txt", "a.html")
-    assert shop.visit("a.html").headers["content-type"].startswith("text/html")
+    assert shop.move("a.txt", "a.html").status == 200
+    reply = shop.visit("a.html")
+    assert reply.body == b"x" and reply.headers["content-type"].startswith("text/html")
 
 
 @pytest.mark.parametrize("size_bytes", [MIB // 3, 9 * MIB])
@@ -156,11 +152,11 @@ def test_outdated_precompressed_file_stays_unused(shop):
     ({"a": b"1"}, "a", "_dws-releases/state", 400, "reserved", None),
     ({"a/" + "x" * 900: b"1"}, "a/", "b" * 900 + "/", 400, "bytes long", None),
     ({"a": b"1"}, "gone", "b", 404, "no such file", None),
-    (LOCKED, "a/pay", "pay", 409, "would lose its password", "allow_public"),
-    (LOCKED, "a/_headers", "b/_headers", 409, "a/pay would lose its password", "allow_public"),
+    (PROTECTED, "a/pay", "pay", 409, "would lose its password", "allow_public"),
+    (PROTECTED, "a/_headers", "b/_headers", 409, "a/pay would lose its password", "allow_public"),
     ({"_headers": b"/a" + PASSWORD, "a/pay": b"1"}, "a/", "b/", 409, "lose its password", "allow_public"),
     ({"_headers": b"/a" + PASSWORD}, "_headers", "old.txt", 409, "would be public", "allow_public"),
-    (LOCKED | {"b/_headers": b"/*\n  Basic-Auth: bob:x\n"}, "a/pay", "b/pay", 409, "lose", "allow_public"),
+    (PROTECTED | {"b/_headers": b"/*\n  Basic-Auth: bob:x\n"}, "a/pay", "b/pay", 409, "lose", "allow_public"),
     ({"_headers": b"/a" + PASSWORD, "a/pay": b"1", "new": b"/*\n  Basic-Auth: bob:x\n"}, "new", "a/_headers",
      409, "a/pay would lose its password", "allow_public"),
 ], ids=lambda value: str(value)[:20])  # fmt: skip
@@ -204,11 +200,11 @@ def test_move_to_another_bucket_needs_its_grant_and_an_option(shop, cluster):
 
 
 def test_objects_grant_cannot_move_or_create_a_headers_file(shop):
-    shop.put(LOCKED)
+    shop.put(PROTECTED)
     shop.use_key(objects=[shop.folder])
     for names in (("a/", "b/"), ("a/pay", "_headers")):
         assert shop.move(*names, allow_public=True).status == 403
-    assert shop.files() == LOCKED
+    assert shop.files() == PROTECTED
 
 
 def test_move_that_exceeds_the_quota_does_not_begin(shop):
@@ -225,18 +221,18 @@ def test_interrupted_move_exposes_nothing_and_can_be_finished(shop, writes):
         if number == writes:
             raise InterruptedError
 
-    shop.put(LOCKED)
+    shop.put(PROTECTED)
     with pytest.raises(InterruptedError):
         shop.move_with(interrupt)
     assert b"pay" in shop.files().values()
-    assert 200 not in (shop.visit("a/pay").status, shop.visit("b/pay").status)
+    assert {shop.visit("a/pay").status, shop.visit("b/pay").status} <= {401, 404}
     assert shop.move("a/", "b/", merge=True).status == 200
     assert shop.files() == {"b/_headers": PASSWORD, "b/pay": b"pay"}
 
 
 @pytest.mark.parametrize(("writes", "path"), [(1, "a/pay"), (1, "b/pay"), (2, "a/pay"), (2, "a/new")])
 def test_concurrent_write_is_neither_lost_nor_exposed(shop, writes, path):
-    shop.put(LOCKED)
+    shop.put(PROTECTED)
     with pytest.raises(dws.Conflict):
         shop.move_with(lambda number: number == writes and shop.put({path: b"newer"}))
     assert shop.files()[path] == b"newer" and shop.visit(path).status == 401
@@ -253,6 +249,6 @@ def test_command_tells_a_new_name_from_a_target_folder(shop, source, target, res
 
 
 def test_command_names_the_flag_that_allows_a_move(shop):
-    shop.put(LOCKED)
+    shop.put(PROTECTED)
     assert "pass --allow-public" in str(shop.mv("a/pay", "pay").exception)
     assert shop.mv("a/pay", "pay", "--allow-public").exit_code == 0

@@ -57,7 +57,7 @@ def test_key_is_revoked_only_if_it_grants_nothing_else(fields, outcome):
         ("https://loop.test", ["www.test"]),
     ],
 )
-def test_redirect_goes_if_its_chain_ends_in_the_bucket(url, redirects):
+def test_redirect_is_removed_if_its_chain_ends_in_the_bucket(url, redirects):
     plan = plan_for(domains=DOMAINS | {"old.test": url, "loop.test": "https://loop.test"})
     assert (plan.domains, plan.redirects) == (["*.shop.test", "shop.test"], redirects)
 

@@ -9,7 +9,6 @@ from dws.protocol.messages import TRAFFIC_ROWS_MAX
 from dws.protocol.traffic import DAY_S, DAYS, INTERVAL_S, INTERVALS, by_period, traffic_query
 from dws.webserver import traffic_history
 from dws.webserver.traffic_history import TrafficHistory
-from tests.http.real_cluster import eventually
 
 MIDNIGHT = 20_000 * DAY_S
 
@@ -63,7 +62,7 @@ def test_counting_continues_after_a_wrong_clock_is_corrected():
     assert totals(history) == {"/a/": 2}
 
 
-def test_site_that_was_idle_longest_makes_room(monkeypatch):
+def test_full_history_evicts_the_least_recently_visited_site(monkeypatch):
     monkeypatch.setattr(traffic_history, "SITES_MAX", 2)
     history = TrafficHistory()
     for site in ("/a/", "/b/", "/a/", "/c/"):
@@ -85,16 +84,17 @@ def test_crash_loses_only_the_latest_counts_and_a_stop_loses_none(tmp_path):
 
     def saved_after(seconds):
         file.poll(MIDNIGHT + seconds)
+        file._writer.join()
         return totals(loaded(tmp_path)[0]).get("/a/")
 
     history.add("/a/", 1, 10)
-    eventually(lambda: saved_after(0) == 1, "the first request is saved")
+    assert saved_after(0) == 1
     history.add("/a/", 1, 10)
     assert saved_after(SAVE_EVERY_S - 1) == 1
-    eventually(lambda: saved_after(SAVE_EVERY_S) == 2, "the second request is saved")
+    assert saved_after(SAVE_EVERY_S) == 2
     history.add("/a/", 1, 10)
     file.close()
-    assert saved_after(SAVE_EVERY_S) == 3
+    assert totals(loaded(tmp_path)[0]) == {"/a/": 3}
 
 
 @pytest.mark.parametrize("damage", [lambda _: b"", lambda it: it[:-1], lambda it: it[:9] + b"??" + it[11:]])
