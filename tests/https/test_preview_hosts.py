@@ -89,14 +89,10 @@ def test_preview_host_serves_only_its_release_with_its_rules(agency: Site) -> No
     assert front.headers["cache-control"] == "private, no-cache"
     assert front.headers["set-cookie"].startswith(f"{secret};")
     moved = get(link, f"/out?a=1&{secret}", cookie="")
-    assert (moved.headers["location"], secret in moved.headers["set-cookie"]) == (
-        "https://other.example/?a=1",
-        True,
-    )
-    assert (get(link, "/admin/").status_code, get(link, "/admin/", auth=("ann", "secret")).text) == (
-        401,
-        "admin",
-    )
+    assert moved.headers["location"] == "https://other.example/?a=1"
+    assert secret in moved.headers["set-cookie"]
+    assert get(link, "/admin/").status_code == 401
+    assert get(link, "/admin/", auth=("ann", "secret")).text == "admin"
     hidden = [
         "/live.txt",
         "/_headers",
@@ -162,6 +158,14 @@ def test_command_line_http_deploy_and_python_show_the_same_link(agency: Site) ->
     assert [it["preview"] for it in json.loads(agency.dws("releases", "/links", "--json").stdout)] == [link]
     assert [it.preview_url for it in dws.Site(agency.client, "/links").releases()] == [link]
     assert "serves previews" in agency.dws("domain", "ls").stdout
+
+
+def test_deploy_prints_urls_with_the_port_of_the_running_gateway(agency: Site) -> None:
+    directory, port = written(agency, {"index.html": "live"}), urlsplit(gateway_url(agency)).port
+    local = agency.dws("deploy", directory, "--to", "/port", "--domain", "port.localhost")
+    assert get(local.stdout.split()[-1]).text == "live" and "DWS_PUBLIC_URL" not in local.stderr
+    public = agency.dws("deploy", directory, "--to", "/port", "--domain", "port.test")
+    assert f"the site is at http://port.test:{port}/" in public.stderr
 
 
 def test_unusable_preview_domain_is_refused(agency: Site) -> None:
@@ -270,11 +274,8 @@ def test_certificates_follow_previews_within_the_budget(site: Site, tmp_path: Pa
         link = urlsplit(printed.split()[-1])
         until(lambda: stored_names() == {link.hostname}, "the new preview has an order")
         opened = secure_visit(address, link.hostname, authority.root, f"/?{link.query}")
-        assert (link.scheme, opened.body, "; Secure" in opened.headers["set-cookie"]) == (
-            "https",
-            b"new",
-            True,
-        )
+        assert (link.scheme, opened.body) == ("https", b"new")
+        assert "; Secure" in opened.headers["set-cookie"]
         assert secure_visit(address, old, authority.root).status == 403
 
         # The budget is used up. That stops neither a renewal nor a domain, and a removal does not refill it.
@@ -282,7 +283,8 @@ def test_certificates_follow_previews_within_the_budget(site: Site, tmp_path: Pa
         secure_visit(address, link.hostname, authority.root, unlike=opened.serial)
         dws.Site(site.client, "/shop").remove_preview("old")
         late = site.dws("deploy", directory, "--to", "/shop", "--preview", "--domain", "shop.test")
-        assert "dws cert attach" in late.stderr and "//shop.test/_dws-releases/preview/" in late.stdout
+        assert "dws cert attach" in late.stderr
+        assert f"https://shop.test:{address[1]}/_dws-releases/preview/" in late.stdout
         assert secure_visit(address, "shop.test", authority.root).status == 200
         until(lambda: stored_names() == {link.hostname, "shop.test"}, "the old preview's certificate is gone")
 

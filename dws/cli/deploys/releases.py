@@ -110,8 +110,8 @@ def deploy(
     wait_for_certificates(session, filter(None, [*domains, urlsplit(result.release.preview_url).hostname]))
     urls = SiteUrls(session, prefix, serving)
     _report(session, prefix, result, urls)
-    if urls.is_port_guessed and not result.release.preview_url:
-        output.say("if the gateway has another scheme or port, set DWS_PUBLIC_URL to its URL")
+    if not result.release.preview_url and (advice := urls.port_advice()):
+        output.say(output.printable(advice))
     _report_side_effects(result, message)
     for host in site_checks.unserved_hosts(plan, prefix, serving):
         output.warn(f"_redirects has rules for {host}, which have no effect: it is not a domain of this site")

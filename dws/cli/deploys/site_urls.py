@@ -9,6 +9,7 @@ from dws.deploy.domains import url_on_domain
 from dws.deploy.preview_links import at_gateway, running_gateway_url
 from dws.deploy.site import ReleaseInfo
 from dws.errors import DwsError
+from dws.protocol.public_names import is_local_name
 from dws.tenancy.records import Domain
 
 
@@ -23,11 +24,16 @@ class SiteUrls:
         self.gateway = session.gateway or str(next(iter(self._settings.get("serve.public_url")), ""))
         """The gateway's URL from --gateway or the settings, or "" if there is none."""
 
-    @property
-    def is_port_guessed(self) -> bool:
-        """True if the URLs on domains have the default port only because no setting names the gateway's."""
-        is_known = self.gateway or self._settings.get("serve.port") or self._uses_cluster_certificates
-        return bool(self._domains) and not (is_known or self._https_gateway)
+    def port_advice(self) -> str:
+        """Return advice for the user if the scheme and port of a URL are only guessed, and otherwise ""."""
+        guessed = [domain for domain in self._domains if not self._gateway_for(domain)]
+        if not guessed or self._settings.get("serve.port") or self._uses_cluster_certificates:
+            return ""
+        if port := urlsplit(self._running_gateway).port:
+            direct = url_on_domain(guessed[0], f"{quote(self._site)}/", "http", port)
+            remedy = "set DWS_PUBLIC_URL to the URL at which visitors reach the gateway"
+            return f"unless a reverse proxy is in front of the gateway, the site is at {direct}; {remedy}"
+        return "if the gateway has another scheme or port, set DWS_PUBLIC_URL to its URL"
 
     def live(self) -> list[str]:
         """Return the URL of the site's front page on each of its domains, except for wildcards."""
@@ -41,7 +47,7 @@ class SiteUrls:
         return self._on(self._domains[0], path) if self._domains else self._fallback + path
 
     def _on(self, domain: Domain, path: str) -> str:
-        if gateway := self.gateway or self._https_gateway:
+        if gateway := self._gateway_for(domain):
             url = urlsplit(gateway)
             scheme, port = url.scheme, url.port
         else:
@@ -54,21 +60,26 @@ class SiteUrls:
     def _uses_cluster_certificates(self) -> bool:
         return bool(self._settings.get("serve.acme") or self._settings.get("serve.https"))
 
-    @cached_property
-    def _https_gateway(self) -> str:
-        """The URL of a running gateway that serves HTTPS although the settings do not say so, or "".
+    def _gateway_for(self, domain: Domain) -> str:
+        """Return the URL whose scheme and port a domain's visitors use, or "" if that is unknown.
 
-        A gateway with plain HTTP is ignored, because visitors may reach it only through a proxy.
+        A gateway with plain HTTP counts only for local names, because others may reach it through a proxy.
         """
-        if self._uses_cluster_certificates or self._settings.get("serve.tls_cert"):
-            return ""
+        return self.gateway or (self._running_gateway if is_local_name(domain.host) else self._https_gateway)
+
+    @property
+    def _https_gateway(self) -> str:
+        return self._running_gateway if self._running_gateway.startswith("https:") else ""
+
+    @cached_property
+    def _running_gateway(self) -> str:
+        """The URL that a running gateway reports, or ""."""
         try:
             with self._session.client() as client:
-                url = running_gateway_url(client.status())
+                return running_gateway_url(client.status())
         except DwsError as error:  # the command itself has succeeded
             output.warn(f"could not look up the gateway's URL: {error}")
             return ""
-        return url if url.startswith("https:") else ""
 
     @cached_property
     def _secure_hosts(self) -> set[str]:

@@ -65,9 +65,8 @@ def order_at(browser: Chrome, url: str) -> str:
 
 
 def test_vite_site_works_on_its_domain_and_as_a_preview(agency: Site, tmp_path: Path) -> None:
-    build_and_deploy(agency, "tea", "--domain", "store.localhost")
+    live = build_and_deploy(agency, "tea", "--domain", "store.localhost")
     preview = build_and_deploy(agency, "coffee", "--preview")
-    live = f"http://store.localhost:{urlsplit(preview).port}/"
     assert urlsplit(preview).hostname.endswith(".preview.localhost")
     proxy = (sys.executable, "-m", "dws", "serve", "proxy", "--at", "/store/api")
     cluster = ("--balancer", agency.cluster.endpoint, "--keys", agency.keys)
