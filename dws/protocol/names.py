@@ -33,6 +33,8 @@ S3_BUCKETS: Final = f"{HIDDEN_PREFIX}buckets/"
 #: Unfinished S3 multipart uploads, and their parts.
 MULTIPART_UPLOADS: Final = f"{HIDDEN_PREFIX}uploads/"
 MULTIPART_PARTS: Final = f"{HIDDEN_PREFIX}parts/"
+#: The app prefixes that removed buckets had. Older nodes would reject a new folder directly below /_dws/.
+FORMER_APPS: Final = f"{HIDDEN_PREFIX}former-apps/"
 #: Buckets, access keys, domains and certificates; the audit log; and when each access key was last used.
 CONFIG_PREFIX: Final = f"{RESERVED_PREFIX}config/"
 KEYS_PREFIX: Final = f"{CONFIG_PREFIX}keys/"

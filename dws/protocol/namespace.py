@@ -31,6 +31,7 @@ class Kind(Enum):
     LOCK =    ("the lock of a running deploy",           False, False,  False,  False,    False)
     UPLOAD =  ("a part of an unfinished S3 upload",      False, False,  True,   True,     False)
     MARKER =  ("the marker of an S3 bucket or an app",   False, False,  False,  True,     False)
+    RETIRED = ("an app prefix of a removed bucket",      False, False,  False,  False,    False)
     CONFIG =  ("a bucket, key, domain or certificate",   False, False,  False,  True,     False)
     LOG =     ("an audit, key use or certificate log",   False, False,  False,  True,     False)
     # fmt: on
@@ -55,6 +56,7 @@ DATA: Final = ALL_KINDS - SYSTEM
 #: The folders below /_dws/ and their kinds. Any other page there is a marker.
 _RESERVED_FOLDERS: Final = {
     names.CONFIG_PREFIX: Kind.CONFIG,
+    names.FORMER_APPS: Kind.RETIRED,
     names.MULTIPART_PARTS: Kind.UPLOAD,
     names.MULTIPART_UPLOADS: Kind.UPLOAD,
     **dict.fromkeys(names.UNLISTED_PREFIXES, Kind.LOG),

@@ -18,6 +18,7 @@ from dws.removal.plan import RemovalPlan, Target
 from dws.removal.survey import pages_in, s3_versions_in
 from dws.sdk.all_calls import AllCalls
 from dws.sdk.audited import put_audited
+from dws.sdk.bucket_reuse import record_former_apps
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.records import Bucket, bucket_page, extra_of, stored_bucket
 
@@ -89,6 +90,7 @@ async def _remove_pages(client: AllCalls, target: Target, on_removed: Callable[[
             return
         async for records in pages_in(client, target):
             names = [it.name for it in records if stage_of(it.name, is_removal=True) is stage]
+            await record_former_apps(client, names)
             on_removed((await client.remove(names)).removed)
     raise Refused(
         f"the removal of {target.prefix} is incomplete, because new files keep arriving; stop the program"

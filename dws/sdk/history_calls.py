@@ -32,13 +32,14 @@ from dws.protocol.messages import (
 from dws.protocol.names import check_name, format_version
 from dws.protocol.namespace import Kinds
 from dws.sdk.audited import put_audited
+from dws.sdk.bucket_reuse import former_apps_of, reserve_again
 from dws.sdk.calls import ClientCalls
 from dws.sdk.config_calls import ConfigCalls
 from dws.sdk.inputs.arguments import check_is_name, check_listing, check_version, checked_kinds, checked_time
 from dws.sdk.paging import Ask, OnSkip, Pager, VersionPager, versions_of
 from dws.sdk.results import OnProgress, Progress
 from dws.sdk.undo_audit import PURGE_ACTION, time_text
-from dws.sdk.undo_plan import UndoChange, fences_for, stages_of
+from dws.sdk.undo_plan import UndoChange, change_for, fences_for, stages_of
 from dws.sdk.undo_survey import SKEW_S, UndoResult, UndoSurvey, check_version_restore
 from dws.sdk.version_calls import VersionCalls
 from dws.tenancy.audit import AuditEntry
@@ -205,6 +206,7 @@ class HistoryCalls(ClientCalls):
             result = await plan()
         detail = f"to {time_text(to)}, {len(result.changes):,} pages"
         result.warnings.extend(await self._log(AuditEntry(time.time(), by, "undo", target, detail)))
+        await reserve_again(self, survey.former_apps)
         await self._make_changes(target, result.changes, fences, survey.transition, on_progress)
         return result
 
@@ -247,6 +249,8 @@ class HistoryCalls(ClientCalls):
         found = await self._sibling(VersionCalls).find_version(name, version) if version else None
         if found is not None and not found.revision.is_current:
             await check_version_restore(self, found, allow_public=allow_public)
+            if found.record and not dry_run:
+                await reserve_again(self, await former_apps_of(self, name, [change_for(found)]))
         if not dry_run:
             await self._sibling(VersionCalls).revise([Step(Action.RESTORE, name, version)])
 

@@ -14,6 +14,7 @@ from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import PageVersion, VersionList, Versions, View
 from dws.protocol.names import AUDIT_PREFIX, format_version, is_in_releases, site_of
 from dws.protocol.releases import is_state, state_name
+from dws.sdk.bucket_reuse import former_apps_of
 from dws.sdk.calls import ClientCalls
 from dws.sdk.config_calls import ConfigCalls
 from dws.sdk.inputs.file_scan import names_text
@@ -43,7 +44,7 @@ class UndoResult(Struct, frozen=True):
         started_at: The time on the balancer's clock before the first change. An undo to it reverses this one.
         skipped: The top-level folders that were left alone, because their history does not reach that time.
             `/` stands for the top-level files. It is empty unless the target is `/`.
-        warnings: Texts about the pages in `left`, about passwords, and about lifecycle rules.
+        warnings: Texts about the pages in `left`, about passwords, apps and lifecycle rules.
         left: The pages that stay as they are because they cannot be brought back, each with the reason.
         changed_settings: Texts about buckets, domains and keys that have changed since then, and stay so.
     """
@@ -79,6 +80,8 @@ class UndoSurvey:
         self._expiring: dict[str, LifecycleRule] = {}
         self.transition: Transition | None = None
         """The guards before and after the changes that were last found, if those affect any."""
+        self.former_apps: list[str] = []
+        """The app prefixes that must be reserved again before those changes are made."""
 
     async def run(self, skipped: list[str], *, allow_public: bool) -> UndoResult:
         """Return the plan. Raise Refused if it is unsafe. `skipped` has the folders without a history."""
@@ -108,6 +111,8 @@ class UndoSurvey:
         warnings += await self._add_deleted_versions(changes, skipped)
         if left and not changes:
             raise Refused(warnings[0])
+        self.former_apps = await former_apps_of(self._client, self._folder, changes)
+        warnings += (f"{it} held an app's data, so the undo reserves it again" for it in self.former_apps)
         return UndoResult(changes, now, skipped, warnings, left, trail.changed_settings)
 
     async def _differences(self) -> tuple[list[UndoChange], dict[str, str], float]:
