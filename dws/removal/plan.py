@@ -119,9 +119,9 @@ class RemovalPlan(Struct, frozen=True, kw_only=True):
     @property
     def actions(self) -> list[Action]:
         """What the access policy must allow in the target's folder."""
-        basic = basic_actions(self.target.is_bucket, has_domains=bool(self.domains or self.redirects))
         deploy = [Action.DEPLOY] * bool(self.contents.sites)
-        return basic + deploy + [Action.ADMINISTER] * bool(self.keys or self.contents.apps)
+        admin = [Action.ADMINISTER] * any((self.domains, self.redirects, self.keys, self.contents.apps))
+        return basic_actions(self.target.is_bucket) + deploy + admin
 
     @property
     def document(self) -> dict[str, object]:
@@ -134,10 +134,9 @@ class RemovalPlan(Struct, frozen=True, kw_only=True):
         }  # fmt: skip
 
 
-def basic_actions(is_bucket: bool, *, has_domains: bool = False) -> list[Action]:
+def basic_actions(is_bucket: bool) -> list[Action]:
     """Return what the access policy must allow for the removal of a bucket or a site, whatever it holds."""
-    actions = [Action.DELETE_BUCKET, Action.MAKE_PRIVATE] if is_bucket else [Action.CONFIGURE, Action.DEPLOY]
-    return actions + [Action.ADMINISTER] * has_domains
+    return [Action.DELETE_BUCKET, Action.MAKE_PRIVATE] if is_bucket else [Action.CONFIGURE, Action.DEPLOY]
 
 
 def plan_removal(
@@ -146,8 +145,7 @@ def plan_removal(
     """Raise NotFound if there is nothing to remove, and Locked or Refused if there is an obstacle."""
     prefix = target.prefix
     _check_obstacles(prefix, obstacles)
-    domains = sorted(host for host, it in config.domains.items() if it.prefix.startswith(prefix))
-    redirects = [it.domain.host for it in redirects_of(config) if it.folder.startswith(prefix)]
+    domains, redirects = hosts_in(prefix, config)
     keys, shared_keys = _keys_of(prefix, config) if target.revokes_keys else ([], [])
     has_record = target.is_bucket and config.bucket(target.bucket)
     if not (has_record or contents.pages or domains or redirects or keys or shared_keys):
@@ -162,6 +160,13 @@ def plan_removal(
         kept_certificates=[host for host in attached if host.startswith("*.")],
         history_s=history_of(config.buckets, target.bucket).keep_s,
     )  # fmt: skip
+
+
+def hosts_in(prefix: str, config: ClusterConfig) -> tuple[list[str], list[str]]:
+    """Return the domains that serve a folder or its subfolders, and the domains that redirect there."""
+    domains = sorted(host for host, it in config.domains.items() if it.prefix.startswith(prefix))
+    redirects = [it.domain.host for it in redirects_of(config) if it.folder.startswith(prefix)]
+    return domains, redirects
 
 
 def _keys_of(prefix: str, config: ClusterConfig) -> tuple[list[str], list[str]]:

@@ -2,20 +2,24 @@
 
 import logging
 from collections.abc import AsyncIterator
+from typing import Final
 
 from dws.access.exposure import may_protect
 from dws.errors import IntegrityError, NotFound, Refused, Unavailable
 from dws.protocol import names
 from dws.protocol.limits import LIST_MAX_ENTRIES
-from dws.protocol.messages import DEAD, Record, Versions, View
+from dws.protocol.messages import DEAD, List, Record, Versions, View
 from dws.protocol.namespace import Kind, kind_of
-from dws.protocol.releases import is_state, read_state
+from dws.protocol.releases import is_state, read_state, state_name
 from dws.removal.plan import Contents, Obstacles, RemovalPlan, Target, plan_removal
 from dws.sdk.all_calls import AllCalls
 from dws.sdk.paging import VersionPager, pages_of, versions_of
 from dws.tenancy.history import history_of
 
 _log = logging.getLogger("dws.removal")
+
+#: The balancer examines 10,000 names for each request.
+_SEARCH_MAX_REQUESTS: Final = 20
 
 
 async def survey(client: AllCalls, target: Target) -> RemovalPlan:
@@ -25,18 +29,35 @@ async def survey(client: AllCalls, target: Target) -> RemovalPlan:
     await _survey_pages(client, target, contents, obstacles)
     if history_of(config.buckets, target.bucket).versioning:
         await _survey_versions(client, target, contents, obstacles)
-    async for marker in pages_of(client, names.reservation_name(target.prefix)).records():
-        if (reserved := names.reserved_app_prefix(marker.name)).startswith(target.prefix):
-            contents.apps.append(reserved)
+    contents.apps = await apps_in(client, target.prefix)
     running = (it.prefix for it in (await client.status()).apps if it.state != DEAD)
     obstacles.running_app = next((it for it in running if names.is_below(it, target.prefix)), "")
     return plan_removal(target, config, contents, obstacles)
 
 
+async def apps_in(client: AllCalls, folder: str) -> list[str]:
+    """Return the prefixes at or below a folder that are reserved for apps."""
+    markers = pages_of(client, names.reservation_name(folder)).records()
+    prefixes = [names.reserved_app_prefix(it.name) async for it in markers]
+    return [it for it in prefixes if it.startswith(folder)]
+
+
+async def may_have_sites(client: AllCalls, folder: str) -> bool:
+    """Return True if a folder contains releases, or has too many pages for a quick search to exclude that."""
+    pager = client._pager(List(folder, "", LIST_MAX_ENTRIES, suffix=state_name("")))
+    for _ in range(_SEARCH_MAX_REQUESTS):
+        listing = await pager.next()
+        if any(is_state(it.name) for it in listing.records):
+            return True
+        if not listing.more:
+            return False
+    return True
+
+
 async def pages_in(client: AllCalls, target: Target) -> AsyncIterator[list[Record]]:
     """Yield the pages that belong to a target in batches, including those that are stored below /_dws/."""
     markers, folders = [], [target.prefix]
-    # A site keeps the markers of its apps. Markers have no history, so an undo would publish the apps' data.
+    # A site keeps the markers of its apps, because its bucket stays with the same customer.
     if target.is_bucket:
         app_marker = names.reservation_name(target.prefix)
         markers = [app_marker, names.S3_BUCKETS + target.bucket]

@@ -1,5 +1,6 @@
 """Follows redirecting domains to the sites at which their visitors arrive."""
 
+from collections.abc import Collection, Iterable
 from posixpath import normpath
 from typing import Final, NamedTuple
 from urllib.parse import unquote, urlsplit
@@ -24,6 +25,14 @@ def redirects_of(config: ClusterConfig) -> list[Redirect]:
     """Return the redirects that end in this cluster, the shortest chains first."""
     found = (_followed(config, it) for it in config.domains.values() if it.redirect_to)
     return sorted(filter(None, found), key=lambda it: (it.hops, it.domain.host))
+
+
+def redirecting_to(redirects: Iterable[Redirect], folder: str, hosts: Collection[str]) -> list[Domain]:
+    """Return the domains that lead to at least a part of a folder on one of the host names that serve it."""
+    return [
+        it.domain for it in redirects
+        if it.serving.host in hosts and (it.folder.startswith(folder) or folder.startswith(it.folder))
+    ]  # fmt: skip
 
 
 def _followed(config: ClusterConfig, start: Domain) -> Redirect | None:

@@ -1,8 +1,10 @@
 """Removing buckets and sites on a real cluster: with the command line, through the API and in Chromium."""
 
 import json
+import time
 from contextlib import suppress
 from itertools import count
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
@@ -12,6 +14,7 @@ from dws.cli import exits, prompts
 from dws.cli.program import program
 from dws.deploy.deploy import ClientLink, DeployLock
 from dws.deploy.store import TakeTurn
+from dws.protocol.names import format_version
 from dws.removal.executor import carry_out
 from dws.removal.plan import Target
 from dws.removal.survey import survey
@@ -22,6 +25,7 @@ from dws.tenancy.orders import Order
 from dws.tenancy.records import BUCKETS, LockSettings
 from loadgen.bench.self_signed import self_signed
 from tests.console.cluster import Api, fetch, stored, tree
+from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -86,7 +90,7 @@ def test_one_command_removes_a_customer_and_spares_its_neighbour(
     dws.Site(client, "/acme").deploy(tree(tmp_path / "draft", {"index.html": b"new"}), preview=True)
     client.attach_certificate(hosts[0], *self_signed(tmp_path / "tls", hosts[0]))
     shared = Api(cluster.console, client.create_access_key("designer", write=["/acme/", "/acme2/"]).token)
-    for line in ("sites /acme", "bucket show acme", "bucket ls"):
+    for line in ("sites /acme", "bucket show acme", "bucket ls", "bucket set acme --private"):
         assert hosts[2] in run(line) and hosts[2] in run(f"{line} --json")
 
     neighbour, entries = stored(client, "/acme2/"), client.audit_log()
@@ -178,13 +182,72 @@ def test_file_that_arrives_during_a_removal_goes_before_the_release_that_hides_i
         assert state or not file
 
     remove(client, Target.of_site(bucket), on_removed=upload_once)
-    assert stored(client, bucket) == {}
+    assert not late and stored(client, bucket) == {}
 
 
 def test_removed_site_keeps_the_reservations_of_its_apps(client, bucket):
     client.put({f"/_dws/apps{bucket}api": b"", f"{bucket}api/orders": SECRET})
     remove(client, Target.of_site(bucket))
     assert stored(client, bucket) == {} and all(client.stat([f"/_dws/apps{bucket}api"]))
+
+
+@pytest.mark.parametrize("way", ["undo", "undo without reopening", "one version"])
+def test_app_prefix_is_reserved_again_before_its_data_comes_back(client, bucket, monkeypatch, way):
+    monkeypatch.setattr("dws.sdk.bucket_reuse._PROPAGATION_S", 0.01)
+    marker, orders = f"/_dws/apps{bucket}api", f"{bucket}api/orders"
+    version, before = client.put({marker: b"", orders: SECRET}).version, time.time()
+    remove(client, Target.of_bucket(bucket))
+    if way != "undo without reopening":
+        client.reopen_bucket(bucket)
+    assert "held an app's data" in client.undo(bucket, before, dry_run=True).warnings[0]
+    client.restore_version(orders, version, dry_run=True)
+    assert client.stat([marker]) == [None]
+
+    def bring_back():
+        return (
+            client.restore_version(orders, version) if way == "one version" else client.undo(bucket, before)
+        )
+
+    with monkeypatch.context() as patch, pytest.raises(Killed):
+        patch.setattr("dws.sdk.bucket_reuse._Delay", Mock(side_effect=Killed))
+        bring_back()
+    assert client.stat([orders]) == [None]
+    bring_back()
+    assert all(client.stat([marker])) and client.get(orders) == SECRET
+
+
+def test_later_bucket_can_use_the_app_prefix_until_it_is_merged_with_the_removed_one(cluster, client, bucket):
+    marker, page = f"/_dws/apps{bucket}api", f"{bucket}api/page"
+    old = client.put({marker: b"", page: SECRET}).version
+    remove(client, Target.of_bucket(bucket))
+    client.create_bucket(bucket, public=True)
+    version = client.put({page: b"manual"}).version
+    client.remove([page])
+    client.restore_version(page, version)
+    assert client.stat([marker]) == [None]
+    until(lambda: fetch(cluster.gateway + page).body == b"manual", "the new customer's page is served")
+
+    client.reopen_bucket(bucket)
+    Api(cluster.console, cluster.admin.token).ok("POST", "versions", name=page, version=format_version(old))
+    assert all(client.stat([marker])) and client.get(page) == SECRET
+
+
+@pytest.mark.parametrize(
+    ("content", "may_deploy", "is_offered"),
+    [("file", False, True), ("site", False, False), ("site", True, True), ("app", True, False)],
+)
+def test_delete_is_offered_only_if_it_works(cluster, client, bucket, deploy, content, may_deploy, is_offered):
+    key = client.create_access_key(bucket[1:-1], write=[bucket], deploy=[bucket] * may_deploy)
+    api, site = Api(cluster.console, key.token), f"{bucket}sites/www/"
+    client.put({f"{site}file": b"1"})
+    if content == "site":
+        deploy(site)
+    elif content == "app":
+        client.put({f"/_dws/apps{site}api": b""})
+    assert [it["may_delete"] for it in api.ok("GET", "buckets")["buckets"]] == [is_offered]
+    assert api.send("GET", "bucket-removal", name=bucket).status == (200 if is_offered else 403)
+    is_site_removable = api.send("GET", "site-removal", site=site).status == 200
+    assert api.ok("GET", "site", site=site)["may_delete"] == is_site_removable
 
 
 def test_lock_or_running_deploy_prevents_every_change(client, bucket, customer, run):
@@ -266,3 +329,7 @@ def test_user_sees_redirects_and_certificate_problems_and_only_an_admin_may_dele
     console.go("files")
     console.sees(f"{hosts[2]} (redirect)")
     assert bool(console.all(f"[aria-label='Delete the bucket {bucket[1:-1]}']")) == is_admin
+    client.remove_domain(hosts[2])
+    console.go("files", path=bucket)
+    console.sees(f"published at {hosts[0]}, {hosts[1]} (redirect)")
+    console.photograph(f"folder-{hosts[0]}")

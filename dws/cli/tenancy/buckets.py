@@ -326,7 +326,7 @@ def _print_settings(session: Session, client: "Client", name: str, shows_site: b
         f"the bucket {output.printable(name)} is {'public' if info.public else 'private'}, with {quota}"
     )
     if info.published_at and not info.public:
-        output.say(f"it is published at {', '.join(info.published_at)}, where anyone can read it")
+        output.say(f"it is published at {_published_text(info)}, where anyone can read it")
     for listing in _listing_texts(info):
         output.say(output.printable(listing))
     period = {"off": "no history", "forever": "its history forever"}.get(
@@ -370,12 +370,15 @@ def _quota_text(info: "BucketInfo") -> str:
     return output.bytes_text(info.quota_bytes) if info.quota_bytes else "-"
 
 
+def _published_text(info: "BucketInfo") -> str:
+    redirects = (f"{domain.host} (redirect)" for domain in info.redirects)
+    return ", ".join([*info.published_at, *redirects]) if info.published_at else ""
+
+
 def _readers_text(info: "BucketInfo", keys: "list[AccessKey]") -> str:
     if info.public:
         return "; ".join(["anyone", *_listing_texts(info)])
-    hosts, names = ", ".join(info.published_at), ", ".join(_reading_keys(info, keys))
-    if hosts and info.redirects:
-        hosts += "".join(f", {domain.host} (redirect)" for domain in info.redirects)
+    hosts, names = _published_text(info), ", ".join(_reading_keys(info, keys))
     parts = [f"anyone in /{info.name}/{prefix}*" for prefix in settings_of(info).public_prefixes]
     parts += [f"anyone, published at {hosts}"] * bool(hosts) + [f"keys {names}"] * bool(names)
     return "; ".join(parts + _listing_texts(info)) or "nobody yet"

@@ -1,7 +1,8 @@
 """The API for buckets and their settings."""
 
+from functools import lru_cache
 from math import inf
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 from msgspec import Meta
 
@@ -15,6 +16,10 @@ from dws.sdk.config_calls import BucketInfo
 from dws.tenancy.config import DEFAULTS, top_folder
 from dws.tenancy.history import HistoryPolicy, folder_of, history_of
 from dws.tenancy.records import ENABLED, ROOT
+from dws.tenancy.redirects import redirecting_to, redirects_of
+
+#: A list of buckets would otherwise follow every redirect once for each bucket.
+_redirects_of: Final = lru_cache(maxsize=1)(redirects_of)
 
 
 class _Settings(Parameters):
@@ -36,7 +41,7 @@ async def list_buckets(call: Call) -> Document:
     folders = call.caller.folders(Action.READ)
     if folders == [ROOT]:
         infos = [info for info in await call.client.buckets() if info.name != ROOT]
-        found = [_bucket_document(call, info) for info in infos]
+        found = [await _bucket_document(call, info) for info in infos]
         return {"buckets": [*found, folder_document(call, ROOT)]}
     return {"buckets": [await _granted_document(call, folder) for folder in folders]}
 
@@ -66,11 +71,13 @@ def folder_document(call: Call, folder: str) -> Document:
     bucket = folder_of(folder)
     policy, settings = history_of(config.buckets, bucket), config.buckets.get(bucket, DEFAULTS)
     inner = (name for it in settings.listable_prefixes if (name := f"/{bucket}/{it}").startswith(folder))
+    hosts = published_at(config, folder)
     return {
         "path": folder,
         "may_write": call.caller.may(Action.WRITE, folder),
         "public": visibility(config, folder).is_open,
-        "published_at": published_at(config, folder),
+        "published_at": hosts,
+        "redirects": [it.host for it in redirecting_to(_redirects_of(config), folder, hosts)],
         "public_prefixes": [it for it in settings.public_prefixes if f"/{bucket}/{it}".startswith(folder)],
         "listable": any(is_listable(config, name) for name in (folder, *inner)),
         "history_s": _period(policy),
@@ -83,12 +90,12 @@ async def _granted_document(call: Call, folder: str) -> Document:
     if folder != f"/{top_folder(folder)}/":
         return folder_document(call, folder)
     try:
-        return _bucket_document(call, await call.client.bucket(folder))
+        return await _bucket_document(call, await call.client.bucket(folder))
     except NotConfigured:
         return folder_document(call, folder)
 
 
-def _bucket_document(call: Call, info: BucketInfo) -> Document:
+async def _bucket_document(call: Call, info: BucketInfo) -> Document:
     settings = info.settings
     is_in_use = bool(info.pages or not settings or not settings.removed_at)
     return folder_document(call, f"/{info.name}/") | {
@@ -96,7 +103,7 @@ def _bucket_document(call: Call, info: BucketInfo) -> Document:
         "quota_bytes": info.quota_bytes or None, "domains": [domain.host for domain in info.domains],
         "is_removed": bool(settings and settings.removed_at),
         "redirects": [domain.host for domain in info.redirects],
-        "may_delete": is_in_use and may_delete(call.caller, f"/{info.name}/", is_bucket=True),
+        "may_delete": is_in_use and await may_delete(call, f"/{info.name}/", is_bucket=True),
     }  # fmt: skip
 
 

@@ -3,12 +3,10 @@
 from dws.access.policy import is_owner
 from dws.access.principal import Action
 from dws.console.api.call import Call, Document
-from dws.console.requests.caller import Caller
 from dws.console.requests.parameters import Parameters
 from dws.removal.executor import carry_out
-from dws.removal.plan import RemovalPlan, Target, basic_actions
-from dws.removal.survey import survey
-from dws.tenancy.config import top_folder
+from dws.removal.plan import RemovalPlan, Target, basic_actions, hosts_in
+from dws.removal.survey import apps_in, may_have_sites, survey
 from dws.tenancy.records import ROOT, Bucket
 from dws.tenancy.validation import unicode_host
 
@@ -47,11 +45,18 @@ async def remove_site(call: Call) -> Document:
     return await _remove(call, Target.of_site(query.site), query.plan)
 
 
-def may_delete(caller: Caller, prefix: str, *, is_bucket: bool) -> bool:
-    """Return True if the configuration lets the caller remove a folder. Its contents may need more rights."""
-    domains = caller.config.domains_by_folder.get(top_folder(prefix), ())
-    actions = basic_actions(is_bucket, has_domains=any(it.prefix.startswith(prefix) for it in domains))
-    return prefix != ROOT and all(caller.may(action, prefix) for action in actions)
+async def may_delete(call: Call, prefix: str, *, is_bucket: bool) -> bool:
+    """Return True if the caller has the rights that a plan to remove a folder would need.
+
+    Unlike a survey, this looks only for the contents that the caller may not remove.
+    """
+    caller = call.caller
+    if prefix == ROOT or not all(caller.may(action, prefix) for action in basic_actions(is_bucket)):
+        return False
+    if not caller.may(Action.ADMINISTER, prefix):
+        if any(hosts_in(prefix, caller.config)) or await apps_in(call.client, prefix):
+            return False
+    return caller.may(Action.DEPLOY, prefix) or not await may_have_sites(call.client, prefix)
 
 
 def _bucket_target(call: Call, name: str) -> Target:

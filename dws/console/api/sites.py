@@ -18,7 +18,7 @@ from dws.protocol.traffic import INTERVAL_S
 from dws.sdk.site_calls import SiteInfo
 from dws.tenancy.certificates import CertificateInfo, CertificateState
 from dws.tenancy.records import Domain
-from dws.tenancy.redirects import redirects_of
+from dws.tenancy.redirects import redirecting_to, redirects_of
 from dws.tenancy.validation import checked_host, unicode_host
 
 _LISTED_CHANGES: Final = 500
@@ -74,10 +74,7 @@ async def describe_site(call: Call) -> Document:
     prefix = call.caller.checked_site(call.query(SiteName).site)
     (releases, domains), _ = await call.on_site(prefix, lambda site: (site.releases(), site.domains()))
     certificates = {it.host: it for it in await call.client.certificates()} if domains else {}
-    redirects = [
-        it.domain for it in redirects_of(call.caller.config)
-        if it.serving in domains and (it.folder.startswith(prefix) or prefix.startswith(it.folder))
-    ]  # fmt: skip
+    redirects = redirecting_to(redirects_of(call.caller.config), prefix, [it.host for it in domains])
     may_deploy = call.caller.may(Action.DEPLOY, prefix)
     previews = [it for it in releases if it.preview_path]
     leave_path = f"{quote(prefix[:-1])}{PREVIEW}off"
@@ -85,7 +82,7 @@ async def describe_site(call: Call) -> Document:
     return {
         "site": prefix,
         "may_deploy": may_deploy,
-        "may_delete": may_delete(call.caller, prefix, is_bucket=False),
+        "may_delete": await may_delete(call, prefix, is_bucket=False),
         "is_reachable": bool(domains) or visibility(call.caller.config, prefix).is_open,
         "leave_preview_url": None if has_hosts else site_url(call, domains, leave_path),
         "url": site_url(call, domains, quote(prefix)),

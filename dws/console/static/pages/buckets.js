@@ -23,23 +23,29 @@ export function bucketsCard(session) {
   return card("Buckets", null, list, command(dws("bucket", "ls")));
 }
 
+const withRedirects = (domains, redirects) => [...domains, ...redirects.map(host => `${host} (redirect)`)];
+
 function row(bucket, session) {
   const name = link(folderLabel(bucket), "files", {path: bucket.path});
   if (bucket.path === "/") return [[name, sub("Files outside the buckets")], "", "", visibility(bucket), historyText(bucket), ""];
   const isCounted = bucket.name !== undefined;
   const buttons = actions(
     session.is_admin && button("Settings", () => bucketSettingsDialog(bucket), "quiet", `of ${bucket.name}`), deleteBucketButton(bucket));
-  const hosts = isCounted ? [...bucket.domains, ...bucket.redirects.map(host => `${host} (redirect)`)] : [];
+  const hosts = isCounted ? withRedirects(bucket.domains, bucket.redirects) : [];
   return [
     [name, sub(bucket.is_removed ? "Removed; its history remains" : hosts.join(", "))],
     isCounted && usage(bucket), isCounted && count(bucket.files), visibility(bucket), historyText(bucket), buttons,
   ];
 }
 
-export function visibility({public: isPublic, published_at: hosts, public_prefixes: prefixes, listable}) {
+export function visibility({public: isPublic, published_at: domains, redirects, public_prefixes: prefixes, listable}) {
   const listing = listable ? ", listable" : "";
   if (isPublic) return pill(`public${listing}`, "warn");
-  if (hosts.length) return pill(`published at ${hosts[0]}${hosts.length > 1 ? ` and ${hosts.length - 1} more` : ""}${listing}`, "warn wrapping");
+  if (domains.length) {
+    const hosts = withRedirects(domains, redirects);
+    const shown = hosts.length > 2 ? `${hosts[0]} and ${hosts.length - 1} more` : hosts.join(", ");
+    return Object.assign(pill(`published at ${shown}${listing}`, "warn wrapping"), {title: hosts.join(", ")});
+  }
   if (prefixes.length) return pill(`partly public${listing}`, "warn");
   return listable ? pill("names are public", "warn") : pill("private", "good");
 }
