@@ -292,6 +292,10 @@ class AppNode:
         if self._ends_at is not None or self._requests >= self._settings.room * _ACCEPT_FACTOR:
             proxy.ready.append(AppRefused(request.call))
             return
+        if self._settings.upstream is not None and not request.is_screened:
+            text = "the gateway or web server at this address needs dws 0.5.0 or later to serve a proxy\n"
+            proxy.ready.append(AppHead(request.call, 503, _TEXT_HEADERS, text.encode()))
+            return
         if request.websocket and len(self._websockets) >= _WEBSOCKETS_MAX:
             text = f"too many open WebSockets (limit: {_WEBSOCKETS_MAX:,} per app worker); retry later\n"
             proxy.ready.append(AppHead(request.call, 503, _TEXT_HEADERS, text.encode()))

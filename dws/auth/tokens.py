@@ -66,6 +66,15 @@ def check(token: str, secrets: Iterable[Secret], now: float) -> Grant:
     return Grant(claims.write, claims.read, claims.exp, claims.iat)
 
 
+def is_of_cluster(token: str, secrets: Iterable[Secret]) -> bool:
+    """Return True if a token names one of these secrets as its key, whether or not it is valid now."""
+    try:
+        key_id = jwt.get_unverified_header(token).get("kid") if len(token) <= TOKEN_MAX_CHARS else None
+    except jwt.InvalidTokenError:
+        return False
+    return any(secret.key_id() == key_id for secret in secrets)
+
+
 def _claims(token: str, key: bytes) -> _Claims:
     # PyJWT's time checks are disabled, because `check` compares the times with the caller's clock.
     options: Any = {"require": ["exp"], "verify_exp": False, "verify_nbf": False, "verify_iat": False}

@@ -1653,6 +1653,8 @@ class AppRequest(_Message, tag="app-request"):
         hold: True if the app must acknowledge the request, and start it only when the sender confirms.
         raw_path: `root` and `path` as received, without decoding, or "" if not given.
         websocket: True for a WebSocket upgrade. After a 101 response, both bodies carry the raw connection.
+        is_screened: True if the sender has applied the site's passwords and removed any token of dws.
+            `dws serve proxy` refuses other requests.
     """
 
     call: U64
@@ -1670,6 +1672,7 @@ class AppRequest(_Message, tag="app-request"):
     hold: bool = False
     raw_path: str = ""
     websocket: bool = False
+    is_screened: bool = False
 
 
 class AppGo(_Message, tag="app-go"):

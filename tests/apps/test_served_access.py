@@ -1,17 +1,19 @@
 """Tokens, passwords and hidden pages in a real cluster with keys, where apps start and stop."""
 
+import asyncio
 import os
 import signal
 import socket
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from functools import partial
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from itertools import product
 from pathlib import Path
 from threading import Thread
 
+import jwt
 import pytest
 from click.testing import CliRunner
 
@@ -19,10 +21,13 @@ import dws
 from dws.auth.keyring import Keyring
 from dws.auth.tokens import Grant, issue
 from dws.cli.program import program
+from dws.protocol.messages import AppTalk, decode_app_reply
 from dws.protocol.names import format_version
+from dws.sdk.transport.asyncio_rpc import LoopCalls
+from tests.apps.exchanges import request
 from tests.apps.served import ServedApp
 from tests.gateway.auth.test_basic_auth import basic
-from tests.http.real_cluster import RealCluster, eventually
+from tests.http.real_cluster import WITHIN_S, RealCluster, eventually
 from tests.http.test_hosted_site import ask
 
 pytestmark = pytest.mark.slow
@@ -86,6 +91,16 @@ def test_pages_stay_hidden_until_the_prefix_is_released(cluster: RealCluster, tm
     eventually(lambda: ask(order).body == b"2 kg of apples", "the prefix holds ordinary pages again")
 
 
+async def status_for_older_gateway(cluster: RealCluster, app: ServedApp) -> int:
+    """Send a request without `is_screened`, as a gateway does that applies no passwords to a proxy."""
+    loop, talk = asyncio.get_running_loop(), AppTalk([request()])
+    reply = loop.create_future()
+    with closing(LoopCalls(loop, secure=Keyring(cluster.data / "keys").secure)) as calls:
+        calls.send(app.processes[0].endpoint, talk, WITHIN_S, lambda body, _: reply.set_result(body))
+        [head] = decode_app_reply(await reply).items
+    return head.status
+
+
 def test_site_password_covers_a_proxy_but_no_python_app(cluster: RealCluster, tmp_path: Path) -> None:
     """The upstream's port is closed, so 502 shows that a request has reached the proxy."""
     (site := tmp_path / "site").mkdir()
@@ -97,7 +112,8 @@ def test_site_password_covers_a_proxy_but_no_python_app(cluster: RealCluster, tm
     with socket.socket() as closed, app_at(cluster, tmp_path / "app.log", "/staging/app"):
         closed.bind(("127.0.0.1", 0))
         upstream = f"http://127.0.0.1:{closed.getsockname()[1]}"
-        with ServedApp(cluster, tmp_path / "proxy.log", upstream, "/staging/api", *flags):
+        with ServedApp(cluster, tmp_path / "proxy.log", upstream, "/staging/api", *flags) as proxy:
+            assert asyncio.run(status_for_older_gateway(cluster, proxy)) == 503
             fronts = [(f"{it}/staging", {}) for it in (cluster.gateway, *cluster.http_endpoints().values())]
             for url, host in [*fronts, (cluster.gateway, {"Host": "staging.test"})]:
                 visit = partial(status_at, url, **host)
@@ -128,8 +144,10 @@ def test_upstream_gets_its_own_credentials_but_no_token_of_dws(cluster: RealClus
         url = f"http://127.0.0.1:{server.server_port}"
         stack.enter_context(ServedApp(cluster, tmp_path / "log", url, "/customer/api", *flags))
         eventually(lambda: seen("/api", "own", Host="customer.test") == b"Bearer own", "the proxy answers")
-        assert seen("/api", key, Host="customer.test") == b"None"
-        assert seen("/customer/api", key) == seen("/customer/api", stateless) == b"None"
+        foreign = jwt.encode({"sub": "ann"}, bytes(32), headers={"kid": "of the upstream"})
+        assert seen("/api", foreign, Host="customer.test") == f"Bearer {foreign}".encode()
+        for token in (key, stateless):
+            assert seen("/api", token, Host="customer.test") == seen("/customer/api", token) == b"None"
 
 
 def status_at(url: str, path: str, method: str = "GET", **headers: str) -> int:

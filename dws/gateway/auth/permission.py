@@ -55,6 +55,16 @@ class Permission:
         self.on_key_use(key)
         return Principal.of_key(front_end, key)
 
+    def has_token(self, request: Exchange) -> bool:
+        """Return True if the request has an access key or a token of this cluster, even an invalid one."""
+        if has_access_key(request):
+            return True
+        if not (self.has_keys and (fields := authorization(request))):
+            return False
+        import dws.auth.tokens  # loaded on first use, as in `verify`
+
+        return any(dws.auth.tokens.is_of_cluster(access.extract_token(it), self._secrets()) for it in fields)
+
     def check_read(self, request: Exchange, names: Sequence[str], host: str = "") -> None:
         """Require the right to look up the first name, which is a URL, and to read the pages that follow."""
         config, actions = self.config(), {}

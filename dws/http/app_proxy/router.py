@@ -315,6 +315,7 @@ class AppRouter:
         """Start to forward a request. Return a future that is done when the app has no more to send."""
         answered = self._loop.create_future()
         message = app_request(request, route.root, route.path, self._own_origins, self._proxies)
+        message.is_screened = route.app.may_be_proxy
         if hides_token:
             message.headers = [it for it in message.headers if it[0] != "authorization"]
         visit = _AppCall(route.app, request, message, answered)

@@ -21,7 +21,6 @@ from collections.abc import Callable, Mapping
 from time import monotonic, time
 from typing import Final, Protocol
 
-from dws.access.visibility import visibility
 from dws.client.download import replaced
 from dws.client.lookup import NotInSync
 from dws.errors import DwsError, Unavailable, Unreachable, WrongCluster
@@ -208,7 +207,7 @@ class Pipeline:
                     else:
                         assert isinstance(target, AppRoute)
                         # An upstream may be a customer's, and must not learn the operator's token.
-                        hides = target.app.may_be_proxy and self._has_token(request, root + path, host)
+                        hides = target.app.may_be_proxy and self._permission.has_token(request)
                         await apps.serve(request, target, hides_token=hides)
                         request.finish()
                     return
@@ -236,10 +235,6 @@ class Pipeline:
         if time() < route.expires_at:
             self._routes.put(key, route, route_bytes(key, route))
         return route
-
-    def _has_token(self, request: Exchange, name: str, host: str) -> bool:
-        """Return True if the Authorization header of an authorized request is a credential of dws."""
-        return has_access_key(request) or not visibility(self._watch.config, name, host).is_open
 
     async def _may_serve_stale(self, request: Exchange, route: Route) -> bool:
         """Return True if the operator allows stale pages, and so do this request and the route's age."""

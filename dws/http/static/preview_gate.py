@@ -13,7 +13,8 @@ from dws.tenancy.preview_hosts import SECRET_FIELD, PreviewHost, parse_preview_h
 #: A site's `_headers` file cannot remove this header.
 _NOINDEX: Final = b"x-robots-tag: noindex\r\n"
 _COOKIES: Final = re.compile(rf"(?:^|[;\s]){SECRET_FIELD}=(\w+)".encode())
-#: The longest lifetime that browsers allow. A service worker may keep the link from reaching dws again.
+#: The longest lifetime that browsers allow. An expired cookie might never be renewed, because a service
+#: worker can answer the preview's link from its cache.
 _COOKIE_S: Final = 400 * 86_400
 _MISSING: Final = "this preview does not exist"
 
