@@ -8,11 +8,10 @@ import errno
 import re
 import sys
 from collections.abc import Iterable, Sequence
-from pathlib import Path, PurePath
+from pathlib import PurePath
 from typing import Final
 
 from dws.cli import output, prompts
-from dws.deploy.project import config_above, read_rules
 from dws.diagnostics.findings import Finding
 from dws.gateway.sites import checks as site_checks
 from dws.protocol.limits import KIB
@@ -54,14 +53,6 @@ def review(
     if may_ask and is_interactive():
         return prompts.confirm("store them anyway?", "nothing was stored")
     return True
-
-
-def warn_of_project_rules(paths: Iterable[str]) -> None:
-    """Warn if `dws put` uploads a built site whose rules are in the `netlify.toml` of its project."""
-    sites = (Path(path) for path in paths if Path(path, "index.html").is_file())
-    for config in filter(None, map(config_above, sites)):
-        for finding in site_checks.check_unapplied(str(config), read_rules(config)):
-            output.warn(finding_line(finding))
 
 
 def finding_line(finding: Finding) -> str:

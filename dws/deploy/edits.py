@@ -8,7 +8,7 @@ from dws.access.site_rules import FILE_MAX_BYTES
 from dws.deploy.deploy import Contents, digest_of
 from dws.deploy.project import read_rules
 from dws.deploy.release_files import ReleaseFile
-from dws.deploy.rule_files import RULE_PATHS, with_old_section
+from dws.deploy.rule_files import RULE_PATHS
 from dws.protocol.names import check_path
 from dws.protocol.releases import File, blob_name
 from dws.protocol.urls import SUFFIXES
@@ -37,7 +37,9 @@ def edited_contents(
         copies = kept.keys() & {path + suffix for suffix in SUFFIXES.values()} - changes.keys()
         if copies and (path not in kept or kept[path].digest != digest_of(local)):
             outdated += sorted(copies)
-        if is_headers_file(path) and path in kept and kept[path].size <= FILE_MAX_BYTES:
+        # Every deploy compares the `_headers` file at the root.
+        is_nested = is_headers_file(path) and path not in RULE_PATHS
+        if is_nested and path in kept and kept[path].size <= FILE_MAX_BYTES:
             warnings += _password_warnings(path, read(kept[path]), read_rules(local))
     for path in outdated:
         del kept[path]
@@ -49,7 +51,5 @@ def edited_contents(
 
 
 def _password_warnings(path: str, old: bytes, new: bytes) -> list[str]:
-    if path in RULE_PATHS:
-        new = with_old_section(path, old, new) or new
     changed = Transition(Guards({path: old}), Guards({path: new})).changed_passwords()
     return [f"this edit removes or changes a password in {it}" for it in changed]

@@ -44,14 +44,18 @@ def local_site(
     if folder:
         plan = [file for file in plan if not unwanted.covers(folder + file.name.removeprefix(site))]
     if hidden := [path for path in left_out if not unwanted.names(path)]:
-        advice = "to publish them, use --include-hidden (in Python, include_hidden=True)"
-        tell(f"left out hidden files: {names_text(hidden)}; {advice}")
+        tell(hidden_files_notice(hidden))
     project = config.parent if config else directory.resolve().parent
     beside = [str(project / it) for it in ("vercel.json", _EDGE_FUNCTIONS) if (project / it).exists()]
     _warn_of_foreign_files([*(str(file.path) for file in plan), *left_out, *beside], tell)
     if not plan:
         raise DwsError(f"{directory} has no files to deploy; nothing was changed. Did the build fail?")
     return _with_config(site, plan, config) if config else plan
+
+
+def hidden_files_notice(names: Sequence[str]) -> str:
+    advice = "to publish them, use --include-hidden (in Python, include_hidden=True)"
+    return f"left out hidden files: {names_text(names)}; {advice}"
 
 
 def uploaded_site(site: str, plan: list[PlannedFile], tell: _Tell) -> list[PlannedFile]:

@@ -9,15 +9,21 @@ import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from dws.access.exposure import Guards
+from dws.access.exposure import is_headers_file
 from dws.access.netlify_toml import NetlifyToml
 from dws.access.site_rules import ERRORS_MAX, FILE_MAX_BYTES, LINES_MAX, RULES_MAX, Rules, decode_text
-from dws.errors import BadRequest
+from dws.errors import BadRequest, Refused
 from dws.protocol.urls import NETLIFY_TOML, is_netlify_toml, uncompressed
 
 RULE_PATHS: Final = ("/_redirects", "/_headers")
 _BEGIN: Final = "# Start of the rules from netlify.toml. A deploy with that file replaces them.\n"
 _END: Final = "# End of the rules from netlify.toml.\n"
+_WITHHELD: Final = (
+    "# This is a placeholder. It takes a deploy grant to download the site's own _headers file."
+)
+#: Replaces a `_headers` file in a reader's zip. A deploy refuses it, and after any other upload its invalid
+#: rule blocks the pages, so the zip never becomes a site without its passwords.
+WITHHELD_HEADERS: Final = f"{_WITHHELD}\n/*\n  Basic-Auth: withheld\n".encode()
 _ROLE: Final = re.compile(r"\srole=", re.IGNORECASE)
 _TARGET: Final = re.compile(r"\s(/|https?://|[0-9]{3}!?(?=\s))")
 #: The maximum number of `netlify.toml` files in a deploy, each of which is parsed.
@@ -36,6 +42,10 @@ def rule_changes(paths: Collection[str], read: Callable[[str], bytes]) -> RuleCh
     """Return what `netlify.toml` changes among a site's files. Raises BadRequest if protection is lost."""
     if "/_redirects" in paths:
         _check_no_roles(read("/_redirects"))
+    for path in filter(is_headers_file, paths):
+        if _WITHHELD in decode_text(read(path)):
+            remedy = "Download the site again with a key that may deploy it"
+            raise _refusal(path[1:], ["it is a placeholder from a download with a read key"], remedy)
     changes = RuleChanges({}, sorted(filter(is_netlify_toml, paths)), [])
     if len(changes.left_out) > _CONFIGS_MAX:
         raise _refusal(NETLIFY_TOML, [f"there are {len(changes.left_out):,} of them (limit: {_CONFIGS_MAX})"])
@@ -58,7 +68,8 @@ def rule_changes(paths: Collection[str], read: Callable[[str], bytes]) -> RuleCh
     changes.warnings.extend(f"{NETLIFY_TOML}: {text}" for text in _limited(config.warnings))
     for path, lines in zip(RULE_PATHS, (config.redirects, config.headers), strict=True):
         data = read(path) if path in paths else b""
-        if lines or section_of(data):
+        # Even an empty section in `_headers` tells `check_passwords_kept` that the file was applied.
+        if lines or section_of(data) or path == "/_headers":
             changes.written[path] = _with_section(path, data, "".join(f"{line}\n" for line in lines))
     return changes
 
@@ -74,19 +85,39 @@ def with_old_section(path: str, old: bytes, new: bytes) -> bytes | None:
     return _with_section(path, new, section) if section and _BEGIN not in decode_text(new) else None
 
 
+def check_passwords_kept(old: bytes, new: bytes) -> None:
+    """Raise Refused if a new `_headers` file lacks passwords because `netlify.toml` was left behind."""
+    if _BEGIN not in decode_text(new) and (lost := _lost_passwords(section_of(old).encode(), new)):
+        raise Refused(
+            f"nothing was deployed: the site's password for {lost} comes from {NETLIFY_TOML}, which is not"
+            " among these files. Deploy with that file, using dws 0.5.0 or later. To remove the password,"
+            f" deploy a {NETLIFY_TOML} without it, or an empty one"
+        )
+
+
+def _lost_passwords(old: bytes, new: bytes) -> str:
+    """Return a list of the paths that have a password only in the old `_headers` file, or ""."""
+    before, after = (Rules.parse(headers=it).passwords for it in (old, new))
+    lost = (it for it in before.folders if it not in after.folders and not after.rule_for(it))
+    return ", ".join(_limited(sorted(lost)))
+
+
 def lost_rule_warnings(release: int, old: Mapping[str, bytes], new: Mapping[str, bytes]) -> list[str]:
     """Compare the rule files of a release, by path, with those of its successor."""
     if old == new:
         return []
-    if any(map(section_of, old.values())) and not any(map(section_of, new.values())):
-        return [
-            f"release {release} had rules from {NETLIFY_TOML}, but the new one has none, so any"
-            " passwords and redirects from that file are gone. To keep them, deploy again with the file"
-        ]
-    before, after = (Guards(it).password_rules.get("/_headers", {}) for it in (old, new))
-    lost = ", ".join(_limited(sorted(before.keys() - after.keys())))
-    warning = f"the new release lacks the password that release {release} had for {lost}"
-    return [f"{warning}; if that is a mistake, roll back"] if lost else []
+    warnings = []
+    if any(map(section_of, old.values())) and not any(_BEGIN in decode_text(it) for it in new.values()):
+        warnings.append(
+            f"release {release} had rules from {NETLIFY_TOML}, but the new one lacks that file."
+            " To keep its redirects and headers, deploy again with the file"
+        )
+    if lost := _lost_passwords(old["/_headers"], new["/_headers"]):
+        warnings.append(
+            f"the new release lacks the password that release {release} had for {lost};"
+            " if that is a mistake, roll back"
+        )
+    return warnings
 
 
 def unapplied(name: str, config: NetlifyToml, reason: str, remedy: str) -> str:

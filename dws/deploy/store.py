@@ -24,7 +24,7 @@ from dws.deploy.blobs import ReleaseBlobs
 from dws.deploy.claim import DeployClaim
 from dws.deploy.ordinary_pages import OrdinaryPages
 from dws.deploy.preview_links import preview_links
-from dws.deploy.rule_files import RULE_PATHS, lost_rule_warnings
+from dws.deploy.rule_files import RULE_PATHS, check_passwords_kept, lost_rule_warnings
 from dws.errors import (
     BadName,
     BadRequest,
@@ -303,7 +303,7 @@ class ReleaseStore:
         lost_front_page = not await self._has_front_page(new) and await self._has_front_page(before.current)
         warnings = await self._asset_warnings(step.manifest, before)
         warnings += await self._check_translated(step.manifest)
-        warnings += await self._lost_rule_warnings(step.manifest, before.current)
+        warnings += await self._check_lost_rules(step.manifest, before.current)
 
         def published(state: SiteState) -> SiteState:
             _check_base(step, state)  # A rollback does not wait for the deploy lock.
@@ -350,8 +350,8 @@ class ReleaseStore:
             raise Refused(f"nothing was deployed: {reason}, which may protect files; {remedy}")
         return [f"{reason}; {remedy}"]
 
-    async def _lost_rule_warnings(self, manifest: bytes, active: Release | None) -> list[str]:
-        """Warn if a site is deployed without its `netlify.toml` or a password, which are easy to forget."""
+    async def _check_lost_rules(self, manifest: bytes, active: Release | None) -> list[str]:
+        """Warn of lost rules. Raises Refused if a forgotten `netlify.toml` would take passwords with it."""
         if active is None or not active.manifest:
             return []
         read = self._blobs.rule_file
@@ -361,6 +361,7 @@ class ReleaseStore:
             _log.info("cannot read the rules of release %d of %a/: %s", active.number, self._site, error)
             return []
         new = {path: await read(manifest, path) for path in RULE_PATHS} if any(old.values()) else old
+        check_passwords_kept(old["/_headers"], new["/_headers"])
         return lost_rule_warnings(active.number, old, new)
 
     async def _discard_inherited(self, manifest: bytes) -> None:

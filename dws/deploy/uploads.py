@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dws.access.netlify_toml import NetlifyToml
-from dws.deploy.project import config_above, read_rules, uploaded_site
+from dws.deploy.project import config_above, hidden_files_notice, read_rules, uploaded_site
 from dws.deploy.rule_files import RULE_PATHS, section_of, unapplied
 from dws.deploy.zip_files import ZipLimits, unpack
 from dws.errors import BadRequest
@@ -49,8 +49,7 @@ def zipped_site(
     files = unpack(source, site, directory, ZipLimits(), tell)
     plan, hidden = select_files(site, files, tell, include_hidden=include_hidden, exclude=exclude)
     if hidden:
-        advice = "to publish them, use --include-hidden (in Python, include_hidden=True)"
-        tell(f"left out hidden files: {names_text(hidden)}; {advice}")
+        tell(hidden_files_notice(hidden))
     is_settled = IgnorePatterns(exclude).names(NETLIFY_TOML) or _has_netlify_rules(site, plan)
     if not is_settled and (config := config_above(source)):
         remedy = f"Add it to the zip, or deploy without it: --exclude {NETLIFY_TOML}"

@@ -88,7 +88,7 @@ def test_edit_succeeds_once_if_its_reply_is_lost(site, monkeypatch):
 def test_edit_of_headers_warns_of_a_lost_password_and_of_bad_rules(cluster, customer, site, bucket):
     api = Api(cluster.console, customer.token)
     made = api.ok("PUT", "site-file", b"  X-Without: path", site=bucket, path="/_headers", based_on=1)
-    assert "line 1" in made["warnings"][0] and "removes or changes a password" in str(made["warnings"])
+    assert "line 1" in made["warnings"][0] and str(made["warnings"]).count("password") == 1
 
 
 def test_passwords_and_previews_take_a_deploy_grant(cluster, client, site, bucket, tmp_path):
@@ -98,9 +98,29 @@ def test_passwords_and_previews_take_a_deploy_grant(cluster, client, site, bucke
     for api, status in ((reader, 403), (builder, 200)):
         assert download(api, bucket, 1, "index.html").body == PAGE
         assert download(api, bucket, 1, "_headers").status == status
-        assert ("_headers" in unzipped(download(api, bucket, 1).body)) == (api is builder)
+        assert (b"hunter2" in unzipped(download(api, bucket, 1).body)["_headers"]) == (api is builder)
         assert download(api, bucket, 2).status == status
         assert api.send("GET", "site-changes", site=bucket, release=2).status == status
+
+
+def test_zip_of_a_reader_cannot_become_a_site_without_passwords(cluster, client, site, bucket):
+    reader = Api(cluster.console, client.create_access_key("archivist", read=[bucket]).token)
+    archive = download(reader, bucket, 1).body
+    reply = Api(cluster.console, cluster.admin.token).send(
+        "POST", "deploys", archive, site=bucket, format="zip"
+    )
+    assert reply.status == 400 and b"placeholder" in reply.body
+    assert live(client, site) == FILES
+    client.put({f"/unpacked/{name}": data for name, data in unzipped(archive).items()})
+    blocked = fetch(cluster.node("gateway")["endpoint"] + "/unpacked/members/list.html")
+    assert blocked.status == 403 and b"_headers" in blocked.body
+
+
+def test_dry_run_refuses_a_folder_without_its_protecting_netlify_toml(cluster, customer, bucket):
+    api, files = Api(cluster.console, customer.token), {"/members/list.html": b"members"}
+    api.ok("POST", "deploys", deploy_body(files | {"/netlify.toml": TOML}), site=bucket)
+    reply = api.send("POST", "deploys", deploy_body(files), site=bucket, dry_run="true")
+    assert reply.status == 409 and b"comes from netlify.toml" in reply.body
 
 
 def test_deploy_grant_reveals_no_plain_files(cluster, client):

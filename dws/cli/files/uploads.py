@@ -9,17 +9,19 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from dws.cli import exits, exposure, output, prompts, released, times, windows
-from dws.cli.files import mirror
+from dws.cli.files import mirror, netlify_check
 from dws.cli.files.undo_notes import UndoNote
 from dws.cli.local_path import PATH_TEXT
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command, stacked
-from dws.errors import DwsError
+from dws.errors import DwsError, Unreachable
 from dws.gateway.sites import checks as site_checks
 from dws.protocol.messages import ABSENT
 from dws.protocol.names import check_name, format_version, parse_version
 from dws.protocol.namespace import check_changeable
+from dws.protocol.urls import NETLIFY_TOML
 from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, scan
+from dws.sdk.inputs.ignore_patterns import IgnorePatterns
 
 if TYPE_CHECKING:
     from dws.sdk.client import Progress
@@ -126,7 +128,13 @@ def put(
         check_changeable(page.name)
     if if_version and len(plan) != 1:
         raise click.UsageError(f"--if-version requires exactly one page, got {len(plan):,}")
-    exposure.warn_of_project_rules(paths)
+    if not IgnorePatterns(exclude).names(NETLIFY_TOML):
+        try:
+            netlify_check.check_upload(session, paths, plan, to)
+        except Unreachable as error:
+            if not dry_run:
+                raise
+            output.warn(f"could not check whether files that {NETLIFY_TOML} protects would be open: {error}")
     may_ask = not (yes or dry_run or session.json)
     if not exposure.review(plan, to, _sites(session, (page.name for page in plan)), may_ask=may_ask):
         return exits.FAILED

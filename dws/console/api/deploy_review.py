@@ -8,6 +8,7 @@ from dws.access.site_rules import FILE_MAX_BYTES
 from dws.console.api.call import Call, Document
 from dws.console.services.file_sources import Entry
 from dws.deploy.losses import Version, headers_among, losses_between, planned_version
+from dws.deploy.rule_files import check_passwords_kept
 from dws.deploy.uploads import Selection
 from dws.errors import IntegrityError, NotAllowed, NotFound, OverBound, Unavailable
 from dws.protocol.namespace import FILES
@@ -25,6 +26,7 @@ async def review(call: Call, prefix: str, selection: Selection) -> Document:
     except (IntegrityError, NotAllowed, NotFound, OverBound, Unavailable) as error:
         # A damaged release must not prevent the deploy that replaces it.
         old, incomplete = Version((), {}), str(error)
+    await asyncio.to_thread(check_passwords_kept, *(it.headers.get("/_headers") or b"" for it in (old, new)))
     losses = await asyncio.to_thread(losses_between, old, new)
     return {
         "site": prefix, "files": len(new.paths), "files_before": len(old.paths),

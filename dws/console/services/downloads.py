@@ -7,31 +7,36 @@ import asyncio
 import logging
 import sys
 import time
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Iterable
 from contextlib import aclosing
+from itertools import chain
 from typing import Final
 from urllib.parse import quote
 
+from dws.access.exposure import is_headers_file
 from dws.client.download import LocatePages, Page
 from dws.console.requests.owners import owner_of
 from dws.console.requests.responses import INERT
 from dws.console.services.file_sources import Entry, FileSource, FileSources
 from dws.console.services.links import Download, Links
 from dws.console.services.zip_stream import Member, safe_paths, zip_pieces
+from dws.deploy.rule_files import WITHHELD_HEADERS
 from dws.errors import DwsError, NotFound, OverBound, TryAgain
 from dws.gateway.content.conditional import Representation, evaluate_conditions, page_headers
 from dws.gateway.link import ClusterLink
 from dws.httpd.budget import Claim, SharedBudget
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import Headers, HttpError
+from dws.primitives.grouping import grouped
 from dws.protocol.limits import CHUNK_BYTES, MIB
+from dws.sdk.calls import upload_batches
 from dws.sdk.inputs.content_types import UNKNOWN_TYPE, content_type
 
 _log = logging.getLogger("dws.console")
 
 #: Downloads have a limit of their own, so that strangers cannot lock users out. Each holds a few chunks.
 _DOWNLOADS_MAX: Final = 72
-#: One popular file leaves room for its owner's other files.
+#: The limit for one file is lower, so that a popular file cannot block all other downloads.
 _FILE_DOWNLOADS_MAX: Final = 64
 _LOOKUP_S: Final = 10.0
 #: The memory for the file lists of all zip files in progress. A zip file ends with that list.
@@ -130,18 +135,23 @@ class Downloads:
     async def _members(self, download: Download, files: list[Entry]) -> AsyncIterator[Member]:
         top = _zip_name(download.name)
         paths = safe_paths([f"{top}/{file.name.removeprefix(download.name)}" for file in files])
-        for batch in _batches(files):
-            pages = await self._locate(list({file.page for file in batch}), [])
+        groups = grouped(zip(files, paths, strict=True), _FILES_AT_ONCE)
+        batches = (upload_batches(it, lambda pair: pair[0].size_bytes, lambda: CHUNK_BYTES) for it in groups)
+        for batch in chain.from_iterable(batches):
+            pages = await self._locate(list({file.page for file, _ in batch if file.page}), [])
             # A zip file can take hours, in which its key may be revoked or its bucket given to someone else.
             await self._links.signer(download.name, download.link)
             small = pages if sum(page.size for page in pages) <= CHUNK_BYTES else []
             bodies = await asyncio.gather(*map(self._cluster.fetcher.whole, small))
             fetched = {page.name: body for page, body in zip(small, bodies, strict=True)}
             located = {page.name: page for page in pages}
-            for file in batch:
+            for file, path in batch:
+                if not file.page:
+                    yield Member(path, len(WITHHELD_HEADERS), file.modified_at, _once(WITHHELD_HEADERS))
+                    continue
                 page = located[file.page]
                 content = _once(fetched[page.name]) if small else self._content(page, 0, page.size)
-                yield Member(next(paths), page.size, file.modified_at, content)
+                yield Member(path, page.size, file.modified_at, content)
 
     async def _locate(self, names: list[str], versions: list[int]) -> list[Page]:
         runner, deadline = self._cluster.runner, time.monotonic() + _LOOKUP_S
@@ -182,7 +192,10 @@ def _isolating_headers(download: Download) -> Headers:
 
 
 async def _selected_files(source: FileSource, names: Iterable[str]) -> AsyncIterator[Entry]:
-    """Yield each readable file once that is among `names`, or in a folder among them."""
+    """Yield each readable file once that is among `names`, or in a folder among them.
+
+    An unreadable `_headers` file is yielded without its page, because the zip file gets a placeholder for it.
+    """
     files, folder = [], ""
     for name in sorted(set(names)):
         source.check(name)
@@ -192,24 +205,12 @@ async def _selected_files(source: FileSource, names: Iterable[str]) -> AsyncIter
             async for file in source.walk(folder := name, is_recursive=True):
                 if source.may_read(file.name):
                     yield file
+                elif is_headers_file(file.name):
+                    yield file._replace(page="")
         else:
             files.append(name)
     for file in await source.files(files):
         yield file
-
-
-def _batches(files: Iterable[Entry]) -> Iterator[list[Entry]]:
-    """Group small files, so that they share their requests. A large file is a group by itself."""
-    batch: list[Entry] = []
-    size_bytes = 0
-    for file in files:
-        if batch and (len(batch) == _FILES_AT_ONCE or size_bytes + file.size_bytes > CHUNK_BYTES):
-            yield batch
-            batch, size_bytes = [], 0
-        batch.append(file)
-        size_bytes += file.size_bytes
-    if batch:
-        yield batch
 
 
 async def _once(body: bytes) -> AsyncIterator[bytes]:

@@ -53,17 +53,36 @@ def test_rules_survive_downloads_and_edits(
     build("project", {"netlify.toml": PASSWORD.encode()[:-2]})
     assert "not valid TOML" in run("deploy project/dist --to /shop", code=2).stderr
     assert statuses(get, url) == [401, 404, 404]
-    assert (
-        "had rules from netlify.toml" in run("deploy project/dist --to /shop --exclude netlify.toml").stderr
-    )
+    build("artifact", SITE)
+    assert "comes from netlify.toml" in run("deploy artifact --to /shop", code=1).stderr
+    assert statuses(get, url) == [401, 404, 404]
+    build("artifact", {"netlify.toml": b""})
+    assert "lacks the password" in run("deploy artifact --to /shop").stderr
+    assert statuses(get, url) == [200, 404, 404]
+
+
+def test_put_is_refused_only_if_it_would_open_protected_files(run: Run, client: dws.Client) -> None:
+    build("site", SITE | CONFIG)
+    client.create_bucket("sources")
+    client.create_bucket("published")
+    client.add_domain("published.test", to="/published")
+    for source in ("project/dist", "project", "site"):
+        for prefix in ("/opened", "/published"):
+            assert "admin/index.html" in run(f"put {source} --to {prefix}", code=2).stderr
+            assert not list(client.list(f"{prefix}/"))
+        run(f"put {source} --to /sources")
+    run("put project/dist --to /opened --exclude netlify.toml")
+    build("site", {"_headers": b"/admin/*\n  Basic-Auth: ann:secret\n"})
+    # The first upload brings the password, and the second one finds it in the cluster.
+    for source in ("site", "project/dist"):
+        assert "netlify.toml: only a deploy applies it" in run(f"put {source} --to /published").stderr
 
 
 def test_file_that_is_not_applied_is_reported_and_never_served(
     run: Run, get: Get, cluster: RealCluster, client: dws.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     site, folder = dws.Site(client, "/earlier"), build("site", SITE | CONFIG)
-    for source in ("project/dist", "site"):
-        assert "netlify.toml: only a deploy applies it" in run(f"put {source} --to /plain").stderr
+    client.put({"/plain/netlify.toml": PASSWORD.encode()})
     with monkeypatch.context() as older:
         older.setattr(deploy, "rule_changes", lambda *_: rule_files.RuleChanges({}, [], []))
         with pytest.raises(Refused, match="upgrade dws"):

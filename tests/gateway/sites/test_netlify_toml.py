@@ -10,9 +10,10 @@ from hypothesis import strategies as st
 from dws.access.basic_auth import digests_of
 from dws.access.netlify_toml import NetlifyToml
 from dws.access.site_rules import FILE_MAX_BYTES, RULES_MAX, Redirect, Rewrite, Rules
+from dws.cli.files.netlify_check import protected_names
 from dws.deploy.project import local_site, uploaded_site
-from dws.deploy.rule_files import RuleChanges, lost_rule_warnings, rule_changes
-from dws.errors import BadRequest
+from dws.deploy.rule_files import RuleChanges, check_passwords_kept, lost_rule_warnings, rule_changes
+from dws.errors import BadRequest, Refused
 from dws.sdk.inputs.file_scan import scan_tree
 
 HEADER = '[[headers]]\nfor = "/admin/*"\n[headers.values]\n'
@@ -227,3 +228,34 @@ def test_deploy_warns_of_a_removed_password_but_not_of_a_changed_one():
     [warning] = lost_rule_warnings(3, old, {"/_headers": b""})
     assert "release 3 had for /admin" in warning
     assert not lost_rule_warnings(3, old, {"/_headers": b"/admin/*\n  Basic-Auth: ann:two\n"})
+
+
+def test_password_from_netlify_toml_can_be_moved_or_removed_but_not_forgotten():
+    old, own = changes(PASSWORD).written["/_headers"], b"/admin/*\n  Basic-Auth: ann:one\n"
+    for new in (own, own.replace(b"/admin", b""), changes("").written["/_headers"]):
+        check_passwords_kept(old, new)
+    check_passwords_kept(own, b"")
+    for new in (b"", own.replace(b"admin", b"other")):
+        with pytest.raises(Refused, match="password for /admin"):
+            check_passwords_kept(old, new)
+
+
+def test_deploy_without_netlify_toml_warns_of_its_lost_redirects():
+    old = changes(MOVED).written
+    [warning] = lost_rule_warnings(3, old, {"/_headers": b""})
+    assert "had rules from netlify.toml" in warning
+    assert not lost_rule_warnings(3, old, changes("").written)
+
+
+@pytest.mark.parametrize(
+    ("config", "protected"),
+    [
+        (MOVED, []),
+        (PASSWORD, ["/a/admin/x"]),
+        (DIST + PASSWORD, ["/a/admin/x", "/a/dist/admin/x"]),
+        (MOVED + 'conditions = {Role = ["staff"]}', ["/a/x", "/a/admin/x", "/a/dist/admin/x"]),
+    ],
+)
+def test_put_finds_the_files_that_netlify_toml_may_protect(config, protected):
+    names = ["/a/netlify.toml", "/a/x", "/a/admin/x", "/a/dist/admin/x"]
+    assert protected_names(NetlifyToml(config.encode()), "/a", names) == protected
