@@ -240,6 +240,10 @@ class Site:
         """Return the domains that serve the site, including those of an enclosing folder other than `/`."""
         return take(self._link(), Look(with_domains=True)).domains
 
+    def redirects(self) -> list[Domain]:
+        """Return the domains that redirect to the site, directly or through others."""
+        return take(self._link(), Look(with_redirects=True)).redirects
+
     def release(self, number: int) -> Activation:
         """Activate a preview or any other kept release."""
         return self._activate(self.state(), Show(number, by=self._by))

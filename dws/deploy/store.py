@@ -49,6 +49,7 @@ from dws.sdk.inputs.file_scan import names_text
 from dws.sdk.inputs.sources import SizedStream
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.records import ROOT, Domain
+from dws.tenancy.redirects import redirecting_to, redirects_of
 
 _log = logging.getLogger("dws.deploy")
 
@@ -77,6 +78,7 @@ class Look(_Step, frozen=True):
 
     with_domains: bool = False
     with_preview_urls: bool = False
+    with_redirects: bool = False
 
 
 class TakeTurn(_Step, frozen=True):
@@ -200,6 +202,7 @@ class StepResult(Struct, frozen=True):
     domains: list[Domain] = []
     warnings: list[str] = []
     preview_urls: dict[int, str] = {}
+    redirects: list[Domain] = []
 
 
 class ReleaseStore:
@@ -257,11 +260,12 @@ class ReleaseStore:
 
     async def _look(self, step: Look) -> StepResult:
         domains = await self._domains() if step.with_domains else []
+        redirects = await self._redirects() if step.with_redirects else []
         state, _ = await self._state()
         if not step.with_preview_urls:
-            return StepResult(state, domains=domains)
+            return StepResult(state, domains=domains, redirects=redirects)
         urls, warnings = await preview_links(self._client, self._site, state)
-        return StepResult(state, domains=domains, warnings=warnings, preview_urls=urls)
+        return StepResult(state, domains=domains, warnings=warnings, preview_urls=urls, redirects=redirects)
 
     async def _acquire_lock(self, step: TakeTurn) -> str:
         held = await self._record(self._lock_page)
@@ -397,6 +401,10 @@ class ReleaseStore:
         infos = await self._client.certificates() if len(serving) > 1 else []
         secure = {it.host for it in infos if it.certificate and time.time() < it.certificate.not_after}
         return sorted(serving, key=lambda it: (it.host not in secure, -len(it.prefix), it.created_at))
+
+    async def _redirects(self) -> list[Domain]:
+        hosts = [it.host for it in await self._domains()]
+        return redirecting_to(redirects_of(await self._client._config()), f"{self._site}/", hosts)
 
     async def _remove_preview(self, step: RemovePreview) -> SiteState:
         release = (await self._state())[0].release(step.number)

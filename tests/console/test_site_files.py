@@ -131,7 +131,8 @@ def test_deploy_grant_reveals_no_plain_files(cluster, client):
     assert "may not list" in builder.ok("POST", "deploys", body, site="/plain", dry_run="true")["incomplete"]
     builder.ok("POST", "deploys", body, site="/plain")
     for release in (1, 2):
-        assert b"unlisted" not in builder.send("GET", "site-changes", site="/plain", release=release).body
+        reply = builder.send("GET", "site-changes", site="/plain", release=release)
+        assert reply.status in (200, 403) and b"unlisted" not in reply.body
 
 
 @pytest.mark.parametrize(
@@ -260,9 +261,9 @@ def test_dialog_names_what_a_folder_or_zip_would_remove(signed_in, cluster, clie
     for dropped, texts in ((bomb, ["100 times its size"]), (tmp_path / "relaunch", losses)):
         console.drop(dropped)
         console.sees(*texts)
-        console.confirm("Cancel")
-        eventually(lambda: not console.all("dialog"), "the dialog is closed")
-    assert len(site.releases()) == 1 and not list((cluster.data / "console" / "deploys").iterdir())
+        console.dismiss()
+    assert len(site.releases()) == 1
+    eventually(lambda: not any((cluster.data / "console" / "deploys").iterdir()), "the uploads are deleted")
     console.drop(source)
     console.sees(*losses, "Leave out hidden files (1)")
     console.photograph("zip")

@@ -106,10 +106,10 @@ def deploy(
                 plan, message=message, domains=domains, keep=keep, grace_s=grace_s, on_progress=bar,
                 preview=preview if preview_name is None else preview_name,
             )  # fmt: skip
-        serving = _domains_after_deploy(site)
+        serving, redirects = _domains_after_deploy(site)
     wait_for_certificates(session, filter(None, [*domains, urlsplit(result.release.preview_url).hostname]))
     urls = SiteUrls(session, prefix, serving)
-    _report(session, prefix, result, urls)
+    _report(session, prefix, result, urls, redirects)
     if not result.release.preview_url and (advice := urls.port_advice()):
         output.say(output.printable(advice))
     _report_side_effects(result, message)
@@ -122,21 +122,25 @@ def deploy(
     return exits.OK
 
 
-def _domains_after_deploy(site: Site) -> list[Domain]:
-    """Return a site's domains. An error is only a warning, because the deploy has succeeded."""
+def _domains_after_deploy(site: Site) -> tuple[list[Domain], list[Domain]]:
+    """Return a site's domains and redirects. An error is only a warning, because the deploy has succeeded."""
     try:
-        return site.domains()
+        domains = site.domains()
+        return domains, site.redirects() if domains else []
     except DwsError as error:
         output.warn(f"could not look up the site's domains: {error}")
-        return []
+        return [], []
 
 
-def _report(session: Session, site: str, result: DeployResult, urls: SiteUrls) -> None:
+def _report(
+    session: Session, site: str, result: DeployResult, urls: SiteUrls, redirects: list[Domain]
+) -> None:
     """Print the release that a deploy made, and where to find it."""
     made, state = result.release, result.after
     previous = state.kept_release(made.number).previous
     if session.json:
         sent = {"sent_files": result.sent_files, "sent_bytes": result.sent_bytes, "urls": urls.live()}
+        sent["redirects"] = [domain.host for domain in redirects]
         return output.emit_json(_release_json(made, urls) | _change_json(site, state.shown, previous) | sent)
     title = output.printable(f"release {made.number} of {site}/")
     size = f"{output.counted(made.files, 'file')}, {output.bytes_text(made.size_bytes)}"
@@ -153,6 +157,8 @@ def _report(session: Session, site: str, result: DeployResult, urls: SiteUrls) -
         output.data(f"{title} is active, and has these files already")
     for url in urls.live():
         output.data(output.printable(url))
+    for domain in redirects:
+        output.say(output.printable(f"{domain.host} redirects to {domain.redirect_to}"))
     if result.is_new and (old := state.release(previous)) and not old.manifest:
         pages = output.pages_text(old.files)
         fate = "kept, but not served after the grace period"

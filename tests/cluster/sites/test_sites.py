@@ -111,6 +111,19 @@ def test_one_command_publishes_a_private_bucket_on_its_domains(
     assert "set DWS_PUBLIC_URL" in run("deploy site --to /shop", DWS_PUBLIC_URL="").stderr
 
 
+def test_deploy_names_the_domains_that_redirect_to_the_site(
+    run: Run, cluster: RealCluster, client: dws.Client
+) -> None:
+    build("site", {"index.html": b"cafe"})
+    client.add_domain("www.cafe.test", redirect_to="https://cafe.test")
+    client.add_domain("bar.test", to="/bar")
+    client.add_domain("www.bar.test", redirect_to="https://bar.test")
+    first = run("deploy site --to /cafe --domain cafe.test")
+    assert "www.cafe.test redirects to https://cafe.test" in first.stderr
+    later = run("deploy site --to /cafe --json", **job(cluster, client, "cafe"))
+    assert json.loads(later.stdout)["redirects"] == ["www.cafe.test"]
+
+
 def test_an_existing_folder_keeps_its_visibility(client: dws.Client) -> None:
     client.put({"/Old_Site/a": b""})
     site = dws.Site(client, "/Old_Site")
