@@ -55,7 +55,7 @@ def _open_among(session: Session, names: Sequence[str], plan: Sequence[PlannedFi
     from dws.sdk.transport.thread_runner import complete
 
     with session.client() as client:
-        config = complete(calls_of(client)._config())
+        config = client._config()
         uploaded = local_guards(file for file in plan if is_in_site(config.buckets, file.name))
         reader = GuardReader(calls_of(client), config.buckets)
         versions = complete(reader.current_above(names))
