@@ -9,18 +9,12 @@ from contextlib import ExitStack, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-from dws.httpd.server import listen
 from loadgen.bench.self_signed import self_signed
+from tests.ports import free_port
 
 NEW_ACCOUNT, NEW_ORDER, CHALLENGE = "/sign-me-up", "/order-plz", "/chalZ/"
 FINALIZE, DOWNLOAD = "/finalize-order/", "/certZ/"
 Response = tuple[int, dict[str, str], bytes]
-
-
-def free_port() -> int:
-    """Return a free port below the ephemeral range, so that no outgoing connection takes it meanwhile."""
-    with listen("127.0.0.1", 0) as listener:
-        return listener.getsockname()[1]
 
 
 class AcmeServer(ABC):

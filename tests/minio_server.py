@@ -14,7 +14,7 @@ import pytest
 from dws.backup.stores.s3_access import S3Access
 from dws.backup.stores.s3_client import RetryPolicy, S3Client
 from loadgen.bench.peers import answers
-from tests.acme_server import free_port
+from tests.ports import free_port
 from tests.waiting import until
 
 

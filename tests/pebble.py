@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.acme_server import AcmeServer, Response, free_port
+from tests.acme_server import AcmeServer, Response
+from tests.ports import free_ports
 from tests.waiting import until
 
 needs_pebble = pytest.mark.skipif(not shutil.which("pebble"), reason="needs pebble (Debian: pebble)")
@@ -22,8 +23,7 @@ class Pebble(AcmeServer):
     def __init__(self, directory: Path, stack: ExitStack, lifetime_s: int = 90 * 86_400) -> None:
         super().__init__(directory, stack)
         self._trust = ssl.create_default_context(cafile=self.api_root)
-        ports = {free_port() for _ in range(20)} - {self.http_port}
-        self._port, management, dns, self._dns_management = list(ports)[:4]
+        self._port, management, dns, self._dns_management = free_ports(4)
         settings = {
             "listenAddress": f"127.0.0.1:{self._port}", "managementListenAddress": f"127.0.0.1:{management}",
             "certificate": str(self.api_root), "privateKey": str(self._api_key), "httpPort": self.http_port,

@@ -12,10 +12,10 @@ from botocore.credentials import Credentials
 
 from dws.errors import Refused
 from dws.protocol.urls import HEALTH_PATHS, METRICS
-from tests.acme_server import free_port
 from tests.console.cluster import fetch
 from tests.https.boulder_model import BoulderModel
 from tests.https.gateways import PAGES, WITHIN_S, running_site, secure_visit, visit
+from tests.ports import free_port
 from tests.s3.keyed_cluster import Sender, parts_xml
 from tests.waiting import until
 

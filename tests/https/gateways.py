@@ -22,6 +22,7 @@ from patterns.address import Address
 from tests.acme_server import AcmeServer
 from tests.cluster.conftest import ClusterUnderTest, running_cluster
 from tests.cluster.operation.test_keys import new_keys
+from tests.ports import free_port
 from tests.waiting import until
 
 WITHIN_S = 60.0
@@ -120,15 +121,13 @@ class Site:
         name, host = f"{role}-{number}", f"127.0.0.{number}"
         arguments = [
             role, "--name", name, "--balancer", self.cluster.endpoint, "--keys", self.keys,
-            "--data", self.directory / name, "--bind", bind or host, "--port", 0, *flags,
+            "--data", self.directory / name, "--bind", bind or host, "--port", free_port(), *flags,
         ]  # fmt: skip
         log = self.directory / "logs" / f"{name}.log"
         node = NodeProcess(name, role, list(map(str, arguments)), self.directory / name, log, Backoff())
         self.gateways[name] = node
         self.start(name)
-        port = Address.parse(node.endpoint).port
-        node.arguments[node.arguments.index("--port") + 1] = str(port)
-        return host, port
+        return host, Address.parse(node.endpoint).port
 
     def start(self, name: str) -> None:
         node = self.gateways[name]

@@ -21,9 +21,10 @@ from dws.supervisor.supervisor import Supervisor
 from dws.tenancy.records import CERTIFICATES, SealedPair
 from patterns.address import Address
 from tests import chromium
-from tests.acme_server import CHALLENGE, DOWNLOAD, FINALIZE, NEW_ACCOUNT, NEW_ORDER, free_port
+from tests.acme_server import CHALLENGE, DOWNLOAD, FINALIZE, NEW_ACCOUNT, NEW_ORDER
 from tests.http.monitoring.test_alert_rules import RULES, for_promtool
 from tests.https.gateways import IDLE_PAUSE_S, PAGES, Site, running_site, secure_visit, steady_visits, visit
+from tests.ports import free_port
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow

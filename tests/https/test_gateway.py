@@ -18,9 +18,9 @@ from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.orders import ORDERS, Order
 from dws.tenancy.records import CERTIFICATES, HostCertificate, extra_of
 from loadgen.bench.self_signed import self_signed
-from tests.acme_server import free_port
 from tests.https.gateways import Site, running_site, secure_visit, visit
 from tests.https.issuing import Issued
+from tests.ports import free_ports
 from tests.waiting import until
 
 OWN = "gateway.example.net"
@@ -47,7 +47,7 @@ class Front(NamedTuple):
 @pytest.fixture(scope="module")
 def front(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Front]:
     with running_site(tmp_path_factory.mktemp("site")) as site:
-        http, dashboard = list({free_port() for _ in range(5)})[:2]
+        http, dashboard = free_ports(2)
         chain, key = self_signed(site.directory / "own", OWN)
         flags = [
             "--tls-cert", chain, "--tls-key", key, "--redirect-port", http, "--dashboard", dashboard,
@@ -140,7 +140,9 @@ def test_an_attached_certificate_cannot_be_renewed(front: Front) -> None:
 
 def test_a_deploy_to_the_redirect_port_names_the_remedy(front: Front, tmp_path: Path) -> None:
     (tmp_path / "index.html").write_text("hello")
-    result = front.site.dws("deploy", tmp_path, "--to", "/www", "--gateway", f"http://127.0.0.1:{front.http[1]}")
+    result = front.site.dws(
+        "deploy", tmp_path, "--to", "/www", "--gateway", f"http://127.0.0.1:{front.http[1]}"
+    )
     assert "use the gateway's https:// URL" in result.stderr
 
 

@@ -2,7 +2,6 @@
 
 import itertools
 import os
-import random
 import re
 import shlex
 import signal
@@ -13,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from dws.supervisor.options import fault_of_port
+from tests.ports import free_port
 from tests.waiting import until
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -36,8 +35,6 @@ HELD = """import os, time
     while not os.path.exists("go"):
         time.sleep(0.01)
     """
-#: Below those that Linux and other tests' nodes choose from: nobody takes one while its server is down.
-PORTS = range(10_000, 20_000)
 
 
 class Reader:
@@ -90,10 +87,6 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
     yield made
     for process in made.started:
         made.kill(process)
-
-
-def free_port() -> int:
-    return next(port for port in random.sample(PORTS, 100) if not fault_of_port("127.0.0.1", port))
 
 
 @pytest.mark.slow

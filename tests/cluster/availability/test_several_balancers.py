@@ -14,21 +14,25 @@ from dws import __version__
 from dws.errors import ConfigError, TryAgain
 from dws.protocol.messages import Ping
 from dws.runtime.processes import Backoff, NodeProcess
-from dws.supervisor.options import ClusterOptions
+from dws.supervisor import etcd_members
+from dws.supervisor.options import BALANCERS_APART, ClusterOptions
 from dws.supervisor.supervisor import Supervisor
 from tests.cluster.conftest import Wire
+from tests.ports import free_ports
 from tests.waiting import until
 
 needs_etcd = pytest.mark.skipif(not shutil.which("etcd"), reason="there is no etcd (Debian: etcd-server)")
 
 
 def options(data: Path, balancers: int, **more: Any) -> ClusterOptions:
-    return ClusterOptions(data=data, port=0, webservers=2, balancers=balancers, **more)
+    port = free_ports(BALANCERS_APART * balancers)[0]
+    return ClusterOptions(data=data, port=port, webservers=2, balancers=balancers, **more)
 
 
 @pytest.mark.slow
 @needs_etcd
-def test_one_balancer_then_three_then_one_then_three(tmp_path: Path) -> None:
+def test_one_balancer_then_three_then_one_then_three(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(etcd_members, "_free_ports", free_ports)
     with Supervisor(options(tmp_path, 1)) as cluster, cluster.client(timeout_s=60.0) as client:
         assert [node.name for node in cluster.nodes] == ["balancer", "web-1", "web-2"]
         client.put({"/one": b"1"})

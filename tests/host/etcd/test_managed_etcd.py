@@ -24,7 +24,7 @@ from dws.stores.etcd import Etcd
 from dws.stores.etcd.connection import Done
 from dws.stores.etcd.watch import MemberWatch
 from dws.stores.shared_log import Put, Transaction
-from dws.supervisor.etcd_members import _free_ports
+from tests.ports import free_ports
 from tests.waiting import until
 
 pytestmark = [
@@ -77,7 +77,7 @@ class Hosts:
         directory.save_identity(Identity(name))
         self._keys = self._keys.rotated(datetime.now(UTC), timedelta(0))
         self._keys.save(directory.keys)
-        host = Host(id=name, name=name, address=address, port=_free_ports(6)[0])
+        host = Host(id=name, name=name, address=address, port=free_ports(6)[0])
         cluster = ",".join(f"{each.name}={peer_url(each)}" for each in (*self.roster.hosts, host))
         seat = Seat(name, cluster, is_first=name == "a")
         host = self._save(replace(host, seat=seat))
