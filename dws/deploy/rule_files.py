@@ -43,7 +43,7 @@ def rule_changes(paths: Collection[str], read: Callable[[str], bytes]) -> RuleCh
     if "/_redirects" in paths:
         _check_no_roles(read("/_redirects"))
     for path in filter(is_headers_file, paths):
-        if _WITHHELD in decode_text(read(path)):
+        if is_withheld(read(path)):
             remedy = "Download the site again with a key that may deploy it"
             raise _refusal(path[1:], ["it is a placeholder from a download with a read key"], remedy)
     changes = RuleChanges({}, sorted(filter(is_netlify_toml, paths)), [])
@@ -74,6 +74,11 @@ def rule_changes(paths: Collection[str], read: Callable[[str], bytes]) -> RuleCh
     return changes
 
 
+def is_withheld(data: bytes) -> bool:
+    """Return True if a `_headers` file is the placeholder, even after an editor has saved it."""
+    return _WITHHELD in decode_text(data)
+
+
 def section_of(data: bytes) -> str:
     """Return the rules in a `_redirects` or `_headers` file that came from `netlify.toml`."""
     return _split(data)[1]
@@ -90,8 +95,8 @@ def check_passwords_kept(old: bytes, new: bytes) -> None:
     if _BEGIN not in decode_text(new) and (lost := _lost_passwords(section_of(old).encode(), new)):
         raise Refused(
             f"nothing was deployed: the site's password for {lost} comes from {NETLIFY_TOML}, which is not"
-            " among these files. Deploy with that file, using dws 0.5.0 or later. To remove the password,"
-            f" deploy a {NETLIFY_TOML} without it, or an empty one"
+            " among these files. Add that file; clients before dws 0.5.0 must also be upgraded. To remove the"
+            " password, deploy the file without its Basic-Auth line"
         )
 
 
@@ -112,12 +117,14 @@ def lost_rule_warnings(release: int, old: Mapping[str, bytes], new: Mapping[str,
             f"release {release} had rules from {NETLIFY_TOML}, but the new one lacks that file."
             " To keep its redirects and headers, deploy again with the file"
         )
-    if lost := _lost_passwords(old["/_headers"], new["/_headers"]):
-        warnings.append(
-            f"the new release lacks the password that release {release} had for {lost};"
-            " if that is a mistake, roll back"
-        )
-    return warnings
+    return warnings + lost_password_warnings(release, old["/_headers"], new["/_headers"])
+
+
+def lost_password_warnings(release: int, old: bytes, new: bytes) -> list[str]:
+    """Compare the `_headers` file of a release with that of a preview, or of the release that replaces it."""
+    if old == new or not (lost := _lost_passwords(old, new)):
+        return []
+    return [f"this release lacks the password that release {release} has for {lost}"]
 
 
 def unapplied(name: str, config: NetlifyToml, reason: str, remedy: str) -> str:

@@ -337,7 +337,8 @@ class Site:
     def _activate(self, before: SiteState, step: Show) -> Activation:
         _validate(step)
         release = before.kept_release(step.number)
-        take(self._link(), step)
+        for warning in take(self._link(), step).warnings:
+            self._notify(warning)
         if not release.manifest and before.hides_pages:
             self._notify(
                 f"release {step.number} serves all pages stored below {self.prefix}/ by `dws put` or S3,"

@@ -24,11 +24,12 @@ from dws.deploy.blobs import ReleaseBlobs
 from dws.deploy.claim import DeployClaim
 from dws.deploy.ordinary_pages import OrdinaryPages
 from dws.deploy.preview_links import preview_links
-from dws.deploy.rule_files import RULE_PATHS, check_passwords_kept, lost_rule_warnings
+from dws.deploy.rule_files import RULE_PATHS, check_passwords_kept, lost_password_warnings, lost_rule_warnings
 from dws.errors import (
     BadName,
     BadRequest,
     Conflict,
+    DwsError,
     IntegrityError,
     NotAllowed,
     NotFound,
@@ -191,7 +192,7 @@ class StepResult(Struct, frozen=True):
     waits for the lock. `lacking` has the digests of missing files. `may_adopt` is True if the site has pages
     that were stored without a deploy, so an `Adopt` request can try to copy the missing files from them.
     `lost_front_page` is True if a new release has no index page, although visitors got one until then.
-    `warnings` are other messages for the user about a new release.
+    `warnings` are other messages for the user about a new or activated release.
     """
 
     state: SiteState = SiteState()
@@ -235,7 +236,7 @@ class ReleaseStore:
                 case PublishRelease():
                     return await self._publish(step)
                 case Show():
-                    return StepResult(await self._show(step))
+                    return await self._show(step)
                 case RemovePreview():
                     return StepResult(await self._remove_preview(step))
                 case EndTurn():
@@ -416,7 +417,7 @@ class ReleaseStore:
 
         return await self._change(removed, step.by, "preview rm", lambda _: detail)
 
-    async def _show(self, step: Show) -> SiteState:
+    async def _show(self, step: Show) -> StepResult:
         before, _ = await self._state()
         if not (release := before.kept_release(step.number)).manifest:
             await self._pages.check_activation(before, release, is_rollback=step.is_rollback)
@@ -428,7 +429,19 @@ class ReleaseStore:
             return state if step.grace_s is None else state.graces_cut(step.grace_s, now)
 
         action = "rollback" if step.is_rollback else "release"
-        return await self._change(shown, step.by, action, lambda _: f"release {step.number}")
+        state = await self._change(shown, step.by, action, lambda _: f"release {step.number}")
+        # The files are read only now, so that a damaged release cannot delay a rollback.
+        return StepResult(state, warnings=await self._activation_warnings(before.current, release))
+
+    async def _activation_warnings(self, replaced: Release | None, active: Release) -> list[str]:
+        if replaced is None or not (replaced.manifest and active.manifest):
+            return []
+        try:
+            old = await self._blobs.rule_file(replaced.manifest, "/_headers")
+            new = old and await self._blobs.rule_file(active.manifest, "/_headers")
+        except DwsError as error:
+            return [f"cannot compare the passwords with those of release {replaced.number}: {error}"]
+        return lost_password_warnings(replaced.number, old, new)
 
     async def _sweep(self, *new_manifests: bytes) -> list[bytes]:
         state, _ = await self._state()

@@ -14,6 +14,7 @@ from dws.access.basic_auth import DEPTH_MAX
 from dws.access.netlify_toml import NetlifyToml
 from dws.access.site_rules import FILE_MAX_BYTES, Rules
 from dws.deploy.project import read_rules
+from dws.deploy.rule_files import is_withheld
 from dws.diagnostics.doctor import Finding
 from dws.errors import DwsError, NotFound
 from dws.protocol.names import CONFIG_PREFIX
@@ -171,5 +172,7 @@ def _parse_errors(file: str, data: bytes | None) -> list[str]:
     if data is None:
         effect = "all pages under its folder are blocked" if file == "_headers" else "it is ignored"
         return [f"the file exceeds the limit of {FILE_MAX_BYTES:,} bytes, so {effect}"]
+    if is_withheld(data):
+        return ["this placeholder from a read key's download blocks all pages wherever it is published"]
     rules = Rules.parse(headers=data) if file == "_headers" else Rules.parse(redirects=data)
     return [error.removeprefix(file).lstrip(",: ") for error in rules.errors]

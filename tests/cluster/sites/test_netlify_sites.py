@@ -59,6 +59,9 @@ def test_rules_survive_downloads_and_edits(
     build("artifact", {"netlify.toml": b""})
     assert "lacks the password" in run("deploy artifact --to /shop").stderr
     assert statuses(get, url) == [200, 404, 404]
+    opened = site.state().shown
+    assert "password" not in run("rollback /shop").stderr
+    assert "lacks the password" in run(f"release /shop {opened}").stderr
 
 
 def test_put_is_refused_only_if_it_would_open_protected_files(run: Run, client: dws.Client) -> None:

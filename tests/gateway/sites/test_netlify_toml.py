@@ -226,7 +226,7 @@ def test_rule_files_of_other_hosts_cause_a_warning(tmp_path: Path) -> None:
 def test_deploy_warns_of_a_removed_password_but_not_of_a_changed_one():
     old = {"/_headers": b"/admin/*\n  Basic-Auth: ann:one\n"}
     [warning] = lost_rule_warnings(3, old, {"/_headers": b""})
-    assert "release 3 had for /admin" in warning
+    assert "release 3 has for /admin" in warning
     assert not lost_rule_warnings(3, old, {"/_headers": b"/admin/*\n  Basic-Auth: ann:two\n"})
 
 
