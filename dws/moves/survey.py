@@ -32,7 +32,8 @@ async def plan_move(
     async for records in _sources(client, move):
         for record in records:
             if kind_of(record.name) is Kind.RELEASE:
-                raise Refused(f"{site_of(record.name)}/ is a deployed site, which cannot be moved")
+                remedy = "deploy it to the new folder instead"
+                raise Refused(f"{site_of(record.name)}/ is a deployed site, which cannot be moved; {remedy}")
             on_file(record.name, move.new_name(record.name))
         targets = await client.stat(move.new_name(it.name) for it in records)
         for record, target in zip(records, targets, strict=True):

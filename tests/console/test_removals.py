@@ -1,6 +1,7 @@
 """Removing buckets and sites on a real cluster: with the command line, through the API and in Chromium."""
 
 import json
+import re
 import time
 from contextlib import suppress
 from itertools import count
@@ -120,6 +121,14 @@ def test_one_command_removes_a_customer_and_spares_its_neighbour(
     client.add_domain(hosts[0], to="/acme")
     assert [it.certificate for it in client.certificates() if it.host == hosts[0]] == [None]
     assert [shared.send("GET", "folder", path=it).status for it in ("/acme/", "/acme2/")] == [403, 200]
+
+
+def test_removal_prints_the_commands_that_undo_it(client, run, bucket):
+    client.put({f"{bucket}invoice": b"17"})
+    last_line = run(f"bucket rm -r --yes {bucket}").splitlines()[-1]
+    for command in re.findall("`dws (.*?)`", last_line):
+        run(f"{command} --yes")
+    assert client.get(f"{bucket}invoice") == b"17"
 
 
 class Killed(BaseException):

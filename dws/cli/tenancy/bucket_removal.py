@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from math import inf
 
 from dws.cli import exits, output, prompts
+from dws.cli.history_text import command_text, undo_command
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session
 from dws.diagnostics.doctor_space import purge_command
@@ -29,11 +30,17 @@ def remove_with_contents(session: Session, name: str, *, yes: bool, dry_run: boo
         if not dry_run:
             with ProgressBar("remove", plan.contents.pages) as bar:
                 confirmed, plan = plan.fingerprint, complete(survey(calls, target)) if asks else plan
+                # The history has the balancer's times, and this host's clock may differ.
+                began_at = client.version_listing(target.prefix, limit=1).now
                 complete(carry_out(calls, plan, confirmed, on_removed=bar.advance))
     if session.json:
         output.emit_json({"name": target.bucket, "dry_run": dry_run} | plan.document)
     outcome = f"removed the bucket {target.bucket}; its folder stays private"
     output.say("nothing was changed" if dry_run else output.printable(outcome))
+    if plan.history_s and plan.contents.pages and not dry_run:
+        reopen = command_text(session, "bucket", "reopen", target.bucket)
+        steps = f"run `{reopen}`, then `{undo_command(session, target.prefix, began_at)}`"
+        output.say(output.printable(f"to undo this, {steps}, and add its domains and keys again"))
     return exits.OK
 
 
