@@ -47,6 +47,7 @@ class Project:
         variables = VARIABLES | {"DWS_ROOT_PASSWORD": self.password}
         (self.directory / ".env").write_text("".join(f"{key}={value}\n" for key, value in variables.items()))
         self.engine.compose(self.file, "up", "-d")
+        self.engine.pin_bridge_addresses()
         self.containers = sorted(self.engine.run("podman", "ps", "--all", "--format={{.Names}}").split())
         assert self.containers
 
@@ -192,6 +193,14 @@ def check_one_host(project: Project, content: str) -> None:
     project.check_data(content)
 
 
+def check_takeover(project: Project) -> None:
+    """Check that the other hosts carry on while the first is gone and its name does not resolve."""
+    # The write needs both hosts, and takes a few seconds. A longer timeout or a retry would hide a stall.
+    written = project.dws("--timeout", "30s", "put", "/etc/debian_version", "--to", "/media/")
+    assert written.returncode == 0, written.stderr
+    assert project.curl(f"{S3_OF_SECOND_HOST}/media/hello.txt") == "hello\n"
+
+
 def check_three_hosts(project: Project, content: str) -> None:
     project.up()
     project.wait_until_healthy()
@@ -203,12 +212,11 @@ def check_three_hosts(project: Project, content: str) -> None:
     # The host that founded the cluster loses its volume.
     first = project.containers[0]
     project.engine.run("podman", "rm", "--force", "--time=0", first)
+    check_takeover(project)
     project.engine.run("podman", "volume", "rm", "dws-cluster_data-1")
     project.up()
     project.wait_for_log(first, "dws host remove dws-1")
     assert not project.is_healthy(first)
-    fetch = ("curl", "-s", f"{S3_OF_SECOND_HOST}/media/hello.txt")
-    project.wait(lambda: project.engine.attempt(*fetch).stdout == "hello\n", "the other hosts to take over")
     project.check_data(content, S3_OF_SECOND_HOST)
     # A removal is refused until the remaining hosts have recovered from the loss.
     removal = ("--timeout", "2m", "host", "remove", "dws-1", "--no-wait")
