@@ -4,7 +4,8 @@ Each credential gets its own bucket in each state, and sends REQUESTS to it in o
 belongs in REQUESTS. The expected statuses are in access_table.txt. In the cluster with keys, every second
 bucket is reached through one gateway that serves all front ends by host name, half of them over HTTP/2.
 
-The commands and records of backups belong to no bucket. They are in test_backup_table.py.
+The commands and records of backups belong to no bucket. They are in test_backup_table.py. Preview hosts and
+proxies are in test_site_table.py.
 """
 
 import json
@@ -190,11 +191,12 @@ def named_user(cluster, admin, name, /, **grants):
 
 
 def user_for(cluster, admin, credential, bucket):
+    name = f"{credential}-for-{bucket}"
     if credential in GRANTS:
         grant, prefix = GRANTS[credential]
-        return named_user(cluster, admin, bucket, **{grant: [prefix.replace("BUCKET", bucket)]})
+        return named_user(cluster, admin, name, **{grant: [prefix.replace("BUCKET", bucket)]})
     if credential == "admin":
-        return named_user(cluster, admin, bucket, admin=True)
+        return named_user(cluster, admin, name, admin=True)
     if credential == "token":
         secret = ClusterKeys.load(cluster.data / "keys").valid(datetime.now(UTC))[0]
         grant = Grant((f"/{bucket}/",), (), time.time() + 3600)

@@ -15,10 +15,11 @@ from dws.host.directory import save_document
 from dws.nodes.directives import Directives
 from dws.protocol.config import Config
 from dws.protocol.messages import ALIVE, DEAD, PageVersion
-from dws.protocol.names import CONFIG_PREFIX, LOCKS
+from dws.protocol.names import CONFIG_PREFIX, LOCKS, reservation_name
 from dws.runtime.processes import Backoff, NodeProcess
 from dws.supervisor.options import config_flags
 from patterns.address import Address
+from tests.pairs.model import PROXY
 from tests.waiting import until
 
 #: Only a hang can reach this timeout.
@@ -33,9 +34,9 @@ GATEWAYS = {"gateway": ["--mode", "proxy", "--workers", "1"], "s3": ["--workers"
 
 
 class Cluster:
-    """A balancer, web servers and the three gateways. Each method returns once its change is in effect."""
+    """A balancer, web servers, gateways and proxies. Each method returns once its change is in effect."""
 
-    def __init__(self, directory: Path, server_count: int) -> None:
+    def __init__(self, directory: Path, server_count: int, upstream: str) -> None:
         self.directory = directory
         self.servers = [f"web-{number + 1}" for number in range(server_count)]
         self.key_file = directory / "keys"
@@ -44,6 +45,7 @@ class Cluster:
         self.is_full = False
         self._nodes: dict[str, NodeProcess] = {}
         self._balancer = ""
+        self._upstream = upstream
         self._directives = directory / "directives.json"
         save_document(self._directives, Directives(CONFIG.copies))
         self._admin: dws.Client | None = None
@@ -132,6 +134,22 @@ class Cluster:
         self._await_servers()
         self.admin.forget(old)
         self._await_repair()
+
+    def has_proxy(self, bucket: str) -> bool:
+        return f"proxy-{bucket}" in self._nodes
+
+    def start_proxy(self, bucket: str) -> None:
+        self._start(f"proxy-{bucket}", "proxy", self._upstream, "--at", f"/{bucket}/{PROXY}")
+        reservation = reservation_name(f"/{bucket}/{PROXY}/")
+        until(lambda: all(self.admin.stat([reservation])), "the reservation of the proxy's prefix")
+
+    def stop_proxy(self, bucket: str) -> None:
+        def is_known() -> bool:
+            return f"/{bucket}/{PROXY}/" in (it.prefix for it in self.admin.status().apps if it.state != DEAD)
+
+        until(is_known, "a restarted balancer to find the proxy")
+        self._kill([f"proxy-{bucket}"])
+        until(lambda: not is_known(), "the proxy to count as dead")
 
     def change_copies(self, copies: int) -> None:
         save_document(self._directives, Directives(copies))

@@ -2,16 +2,30 @@
 
 from collections.abc import Iterator
 from functools import partial
+from http import HTTPStatus
 from itertools import product
 
 import dws
+from tests.access.upstream import BACKEND
 from tests.pairs.cluster import Cluster
-from tests.pairs.model import PATHS, PLAIN_FILES, RELEASE_PAGE, Bucket, Credential, Files, Model, Route
-from tests.pairs.readers import answer_to, gateways_accepting, new_key, read
+from tests.pairs.model import (
+    MEMBERS_PAGE,
+    PATHS,
+    PLAIN_FILES,
+    PREVIEW,
+    PROXY,
+    RELEASE_PAGE,
+    Bucket,
+    Credential,
+    Files,
+    Model,
+    Route,
+)
+from tests.pairs.readers import answer_to, gateways_accepting, new_key, read, read_preview, visit_proxy
 
 #: The routes that accept a credential.
 SIGNED_ROUTES = (Route.HTTP, Route.S3, Route.CONSOLE)
-#: How many of a bucket's former keys and inherited versions are tried.
+#: How many of a bucket's former keys, preview links and inherited versions are tried.
 SAMPLE_SIZE = 3
 
 
@@ -30,7 +44,7 @@ def nothing_is_lost(cluster: Cluster, model: Model) -> None:
     for bucket in model.buckets.values():
         files = current_files(cluster, model, bucket)
         for path in PATHS:
-            accepted = {bucket.files.get(path), *bucket.alternatives.get(path, ())}
+            accepted = bucket.outcomes(path)
             assert files.get(path) in accepted, f"{bucket.folder}{path} is {files.get(path)}, not {accepted}"
         bucket.settle(files)
 
@@ -47,6 +61,13 @@ def nothing_is_lost(cluster: Cluster, model: Model) -> None:
             reply, content = answer_to(partial(read, cluster, route, reader, bucket, path)), files[path]
             assert reply.body == content.body, f"{route} answers {reply.status} {reply.body} for {content}"
 
+        if bucket.has_visitors and (page := files.get(PREVIEW)):
+            reply = answer_to(partial(read_preview, cluster, bucket.links[page], RELEASE_PAGE))
+            assert reply.body == page.body, f"the preview answers {reply.status} {reply.body} for {page}"
+        if cluster.has_proxy(bucket.name) and not bucket.is_removed:
+            reply = answer_to(partial(visit_proxy, cluster, bucket))
+            assert reply.body.removesuffix(b"+password") == BACKEND, f"the proxy answers {reply.body}"
+
 
 def nothing_is_exposed(cluster: Cluster, model: Model) -> None:
     """No gateway serves protected content to a visitor, to a former key or to another customer."""
@@ -55,6 +76,10 @@ def nothing_is_exposed(cluster: Cluster, model: Model) -> None:
             content = model.contents.get(read(cluster, route, reader, bucket, path, version).body)
             is_allowed = content is None or bucket.may_serve(content, route, reader)
             assert is_allowed, f"{route} serves {content} to {reader.name if reader else 'anyone'}"
+        for link in recent_links(bucket):
+            check_preview_host(cluster, model, bucket, link)
+        if cluster.has_proxy(bucket.name):
+            check_proxy(cluster, bucket)
 
 
 def quota_matches_storage(cluster: Cluster, model: Model) -> None:
@@ -74,6 +99,31 @@ def quota_matches_storage(cluster: Cluster, model: Model) -> None:
 INVARIANTS = (revocation_succeeds, nothing_is_lost, nothing_is_exposed, quota_matches_storage)
 
 
+def recent_links(bucket: Bucket) -> list[str]:
+    return list(dict.fromkeys(bucket.links.values()))[-SAMPLE_SIZE:]
+
+
+def check_preview_host(cluster: Cluster, model: Model, bucket: Bucket, link: str) -> None:
+    for path in (RELEASE_PAGE, PROXY):
+        reply = read_preview(cluster, link, path, with_secret=False)
+        assert reply.status != HTTPStatus.OK, f"a preview's host serves {reply.body} without the secret"
+    for path in (RELEASE_PAGE, MEMBERS_PAGE, PLAIN_FILES[0]):
+        content = model.contents.get(read_preview(cluster, link, path).body)
+        assert content is None or bucket.may_serve_at(link, content), f"{link} serves {content}"
+
+
+def check_proxy(cluster: Cluster, bucket: Bucket) -> None:
+    """A proxy is as private as its bucket, and has the live site's password, even on a preview's host."""
+    for route, is_open in ((Route.HTTP, bucket.is_public), (Route.DOMAIN, bucket.has_domain)):
+        if bucket.has_password or not is_open:
+            for reader in (None, *bucket.former_keys[-1:]):
+                reply = read(cluster, route, reader, bucket, PROXY)
+                assert reply.status != HTTPStatus.OK, f"{route} opens the proxy of {bucket.name}"
+    if bucket.has_password or not (bucket.is_public or bucket.has_domain):
+        for link in recent_links(bucket):
+            assert read_preview(cluster, link, PROXY).status != HTTPStatus.OK, f"{link} opens the proxy"
+
+
 def attempted_reads(model: Model, bucket: Bucket) -> Iterator[tuple[Route, Credential | None, str, int]]:
     """Yield the route, reader, path and version of each read that might reveal something."""
     yield from product((Route.HTTP, Route.DOMAIN, Route.S3), [None], PATHS, [0])
@@ -86,12 +136,14 @@ def attempted_reads(model: Model, bucket: Bucket) -> Iterator[tuple[Route, Crede
 
 
 def current_files(cluster: Cluster, model: Model, bucket: Bucket) -> Files:
-    """Return what an admin finds in a bucket, and in its active release."""
+    """Return what an admin finds in a bucket, in its active release and in its preview."""
     names = {bucket.folder + path: path for path in PATHS}
     pages = {names[each.name]: each.name for each in cluster.admin.list(bucket.folder) if each.name in names}
     site = dws.Site(cluster.admin, bucket.folder)
-    if any(release.state == "shown" and release.message for release in site.releases()):
-        pages[RELEASE_PAGE] = next(file.page for file in site.files() if file.path.endswith(RELEASE_PAGE))
+    for release in site.releases():
+        if release.message and (path := {"shown": RELEASE_PAGE, "preview": PREVIEW}.get(release.state)):
+            assert path not in pages, f"{bucket.name} has two releases in the state {release.state}"
+            pages[path] = next(it.page for it in site.files(release.number) if it.path.endswith(RELEASE_PAGE))
     bodies = cluster.admin.get_many(list(pages.values()))
     return {path: model.contents[bodies[name]] for path, name in pages.items()}
 

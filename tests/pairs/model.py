@@ -12,7 +12,12 @@ PLAIN_FILES = ("a.txt", "docs/b.txt", DRAFT)
 #: Every deployed directory has these two files.
 RELEASE_PAGE = "release.txt"
 DOT_FILE = ".env"
-PATHS = (*PLAIN_FILES, MEMBERS_PAGE, HEADERS, RELEASE_PAGE, DOT_FILE)
+#: The name of a site's preview.
+PREVIEW = "preview"
+PATHS = (*PLAIN_FILES, MEMBERS_PAGE, HEADERS, RELEASE_PAGE, DOT_FILE, PREVIEW)
+#: The prefix of a bucket's proxy. The password of MEMBERS_PAGE covers it.
+PROXY = "members/api"
+PASSWORD = "ann:secret"
 QUOTA_BYTES = 20 << 20
 
 
@@ -37,7 +42,7 @@ class Content:
 
     @property
     def body(self) -> bytes:
-        rules = "/members/*\n  Basic-Auth: ann:secret\n" if self.path == HEADERS else ""
+        rules = f"/members/*\n  Basic-Auth: {PASSWORD}\n" if self.path == HEADERS else ""
         return f"# {self}\n{rules}".encode() + bytes(self.padding_bytes)
 
 
@@ -50,7 +55,7 @@ class Credential:
     s3_key: tuple[str, str]
 
 
-#: The current content by path. RELEASE_PAGE stands for the active release.
+#: The current content by path. RELEASE_PAGE stands for the active release, and PREVIEW for the preview.
 Files = dict[str, Content]
 
 
@@ -62,8 +67,12 @@ class Bucket:
         former_keys: Revoked keys, and the keys and tokens of earlier customers.
         alternatives: Other contents that the last step may have left at a path. None means no file.
         acknowledged: Everything that the cluster has ever accepted.
+        moved: The target path and the content of every move.
         inherited: The names and versions that earlier customers left in the folder's history.
         published: What visitors could read at some time.
+        links: The link of every preview so far, even of earlier customers, by the preview's RELEASE_PAGE.
+        drafts: The RELEASE_PAGE of each preview that was never activated.
+        with_password: The RELEASE_PAGE of each release that has HEADERS.
         moments: The Unix time and the files after each step that changed the files, by step.
         history_from: The first step whose moment the history must still reach.
     """
@@ -81,9 +90,13 @@ class Bucket:
     files: Files = field(default_factory=dict)
     alternatives: dict[str, set[Content | None]] = field(default_factory=dict)
     acknowledged: set[Content] = field(default_factory=set)
+    moved: set[tuple[str, Content]] = field(default_factory=set)
     inherited: set[tuple[str, int]] = field(default_factory=set)
     locked: set[Content] = field(default_factory=set)
     published: set[Content] = field(default_factory=set)
+    links: dict[Content, str] = field(default_factory=dict)
+    drafts: set[Content] = field(default_factory=set)
+    with_password: set[Content] = field(default_factory=set)
     moments: dict[int, tuple[float, Files]] = field(default_factory=dict)
     history_from: int = 0
 
@@ -106,9 +119,22 @@ class Bucket:
         """Accept one more outcome of the current step, where the documentation promises no single one."""
         self.alternatives.setdefault(path, set()).add(content)
 
+    def outcomes(self, path: str) -> set[Content | None]:
+        return {self.files.get(path), *self.alternatives.get(path, ())}
+
+    @property
+    def has_visitors(self) -> bool:
+        return not self.is_removed and (self.is_public or self.has_domain)
+
+    @property
+    def has_password(self) -> bool:
+        """True if the live site has a password in every accepted outcome of the current step."""
+        releases = self.outcomes(RELEASE_PAGE)
+        return all(it in self.with_password if it else all(self.outcomes(HEADERS)) for it in releases)
+
     def shown_to_visitors(self) -> Files:
         """Return what anyone must be able to read over HTTP. An active release hides the plain files."""
-        if self.is_removed or not (self.is_public or self.has_domain):
+        if not self.has_visitors:
             return {}
         paths = [RELEASE_PAGE] if RELEASE_PAGE in self.files else PLAIN_FILES
         return {path: self.files[path] for path in paths if path in self.files}
@@ -118,12 +144,21 @@ class Bucket:
             return False
         if reader == self.key:
             return True
-        if content.path in (MEMBERS_PAGE, HEADERS, DOT_FILE) or route is Route.CONSOLE:
+        is_secret = content.path in (MEMBERS_PAGE, HEADERS, DOT_FILE) or content in self.drafts
+        if is_secret or route is Route.CONSOLE:
             return False
         if route is Route.DOMAIN:
             is_hidden = RELEASE_PAGE in self.files and content.path in PLAIN_FILES
             return self.has_domain and (self.is_public or not is_hidden or content in self.published)
         return self.is_public
+
+    def may_serve_at(self, link: str, content: Content) -> bool:
+        """Return True if a preview's link may show `content`. After an activation, it shows the live site."""
+        own = {page for page, it in self.links.items() if it == link and page.customer == self.customer}
+        if content in own & self.outcomes(PREVIEW):
+            return self.is_public or self.has_domain
+        route = Route.DOMAIN if self.has_domain else Route.HTTP
+        return bool(own - self.drafts) and self.may_serve(content, route, None)
 
     def settle(self, files: Files) -> None:
         """Continue from `files`, which are one of the accepted outcomes of the step."""

@@ -1,16 +1,18 @@
 """How visitors and customers reach the cluster: their credentials, and a read through each gateway."""
 
 import json
+from base64 import b64encode
 from collections.abc import Callable
 from functools import partial
 from http import HTTPStatus
+from urllib.parse import urlsplit
 
 from botocore.credentials import Credentials
 
 import dws
 from tests.console.cluster import Api, Reply, fetch
 from tests.pairs.cluster import Cluster
-from tests.pairs.model import Bucket, Credential, Route
+from tests.pairs.model import PASSWORD, PROXY, Bucket, Credential, Route
 from tests.s3.keyed_cluster import Response, Sender
 from tests.waiting import until
 
@@ -50,6 +52,20 @@ def gateways_accepting(cluster: Cluster, key: Credential) -> dict[Route, bool]:
         Route.CONSOLE: partial(console.send, "GET", "session"),
     }
     return {route: answer_to(request).status not in REFUSALS for route, request in requests.items()}
+
+
+def read_preview(cluster: Cluster, link: str, path: str, *, with_secret: bool = True) -> Reply:
+    url = urlsplit(link)
+    query = url.query if with_secret else ""
+    return fetch(f"{cluster.endpoint('gateway')}/{path}?{query}", headers={"Host": url.netloc})
+
+
+def visit_proxy(cluster: Cluster, bucket: Bucket) -> Reply:
+    """Request a bucket's proxy with the site's password, or with the customer's key if the site is closed."""
+    password = f"Basic {b64encode(PASSWORD.encode()).decode()}"
+    headers = {"Authorization": password if bucket.has_visitors else f"Bearer {bucket.key.token}"}
+    folder, host = ("/", {"Host": bucket.domain}) if bucket.has_domain else (bucket.folder, {})
+    return fetch(cluster.endpoint("gateway") + folder + PROXY, headers=headers | host)
 
 
 def read(

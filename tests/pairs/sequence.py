@@ -6,16 +6,17 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from random import Random
 
+from tests.access.upstream import running_upstream
 from tests.pairs.cluster import Cluster
 from tests.pairs.invariants import INVARIANTS
 from tests.pairs.model import Model
-from tests.pairs.operations import buckets, disasters, files, membership, sites
+from tests.pairs.operations import buckets, disasters, files, membership, previews, sites
 from tests.pairs.step import Operation, Step
 
 BUCKET_NAMES = ("shop", "blog")
 OPERATIONS = [
     each
-    for module in (files, sites, buckets, disasters)
+    for module in (files, sites, previews, buckets, disasters)
     for each in vars(module).values()
     if isinstance(each, Operation)
 ]
@@ -28,9 +29,11 @@ def run_sequence(seed: int, step_count: int, directory: Path) -> None:
     random, model = Random(seed), Model()
     # Each sequence favours other operations, so that rare ones also meet each other (swarm testing).
     weights = {each: each.weight * random.choice((0.5, 1, 2)) for each in OPERATIONS}
-    with closing(Cluster(directory, server_count=random.choice((2, 3)))) as cluster:
+    server_count = random.choice((2, 3))
+    with running_upstream() as upstream, closing(Cluster(directory, server_count, upstream)) as cluster:
         print(f"seed {seed}: {len(cluster.servers)} web servers, with logs in {directory}")
         cluster.start()
+        cluster.admin.add_domain("*.preview.test", previews=True)
         for number in range(step_count):
             is_setup = number < len(BUCKET_NAMES)
             name = BUCKET_NAMES[number] if is_setup else random.choices(BUCKET_NAMES, (3, 1))[0]

@@ -30,6 +30,7 @@ def create_bucket(step: Step) -> None:
     bucket = step.model.buckets[name] = Bucket(name, customer, key, is_public, has_history)
     if previous:
         bucket.former_keys = [*previous.former_keys, previous.key, *previous.tokens]
+        bucket.links = dict(previous.links)
         bucket.inherited = set(step.cluster.versions(bucket.folder))
 
 
@@ -38,6 +39,8 @@ def remove_bucket(step: Step) -> None:
     """Remove the customer with one command, or step by step, which leaves the key unrevoked."""
     bucket = step.bucket
     if step.flip("recursive"):
+        if step.cluster.has_proxy(bucket.name):
+            step.cluster.stop_proxy(bucket.name)  # a running proxy prevents the removal
         # The command revokes the customer's own key. This one survives, because it has another grant.
         shared = step.cluster.admin.create_access_key(f"key-{step.number}", write=[bucket.folder, "/other/"])
         bucket.former_keys.append(bucket.key)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from dws.cli import exits
 from tests.pairs.invariants import nothing_is_exposed
-from tests.pairs.model import Model
+from tests.pairs.model import PREVIEW, RELEASE_PAGE, Model
 from tests.pairs.step import Step, accepts_uploads, operation
 from tests.waiting import until
 
@@ -64,6 +64,14 @@ def rebuild(step: Step) -> None:
     def versions() -> set[tuple[str, int]]:
         return {each for it in buckets for each in cluster.versions(it.folder).keys() - it.inherited}
 
+    for bucket in buckets:
+        bucket.history_from = step.number
+        for content in bucket.acknowledged - bucket.drafts:
+            bucket.allow(content.path, content)
+        for path, content in bucket.moved:
+            bucket.allow(path, content)
+        for content in (None, *bucket.acknowledged.intersection(bucket.links)):
+            bucket.allow(PREVIEW, content)
     cluster.await_garbage_collection()
     before = versions()
     late = cluster.servers[: step.pick("late_servers", range(len(cluster.servers)))]
@@ -72,10 +80,6 @@ def rebuild(step: Step) -> None:
     nothing_is_exposed(cluster, step.model)
     cluster.start_servers(late)
     until(lambda: before <= versions() and not cluster.admin.status().closed, "all versions to be back")
-    for bucket in buckets:
-        bucket.history_from = step.number
-        for content in bucket.acknowledged:
-            bucket.allow(content.path, content)
 
 
 @operation(2.5)
@@ -106,8 +110,14 @@ def restore(step: Step) -> None:
             bucket.is_removed = name not in open_buckets(step)
         is_more_open = bucket.is_public > saved.is_public or bucket.has_domain > saved.has_domain
         update = bucket.allow if is_more_open else bucket.expect
+        # Only a site without a list of releases is sure to get the saved list. A preview creates one.
+        uncertain = {PREVIEW, RELEASE_PAGE} if bucket.links and not overwrites else {PREVIEW}
+        if overwrites and bucket.files.get(PREVIEW) == saved.files.get(RELEASE_PAGE):
+            bucket.allow(PREVIEW, None)  # the restore repeats an activation that was undone
         for path, content in saved.files.items():
-            if overwrites or path not in bucket.files:
+            if path in uncertain and path not in bucket.files:
+                bucket.allow(path, content)
+            elif path != PREVIEW and (overwrites or path not in bucket.files):
                 update(path, content)
 
 

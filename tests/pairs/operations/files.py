@@ -11,7 +11,16 @@ from dws.runtime.processes import node_environment
 from dws.tenancy.records import LifecycleRule
 from tests.console.cluster import Api
 from tests.pairs.cluster import WITHIN_S
-from tests.pairs.model import DRAFT, HEADERS, MEMBERS_PAGE, PATHS, PLAIN_FILES, QUOTA_BYTES, RELEASE_PAGE
+from tests.pairs.model import (
+    DRAFT,
+    HEADERS,
+    MEMBERS_PAGE,
+    PATHS,
+    PLAIN_FILES,
+    PREVIEW,
+    QUOTA_BYTES,
+    RELEASE_PAGE,
+)
 from tests.pairs.readers import answer_to, s3_client
 from tests.pairs.step import Step, accepts_uploads, bucket_exists, operation
 from tests.waiting import until
@@ -49,7 +58,7 @@ def delete(step: Step, path: str) -> None:
 
 
 def removable_paths(step: Step) -> list[str]:
-    return sorted(step.bucket.files.keys() - {RELEASE_PAGE})
+    return sorted(step.bucket.files.keys() - {RELEASE_PAGE, PREVIEW})
 
 
 @operation(12, bucket_exists)
@@ -92,6 +101,7 @@ def move(step: Step) -> None:
     assert status == (HTTPStatus.OK if is_allowed else HTTPStatus.CONFLICT), f"the move got {status}"
     if is_allowed:
         bucket.expect(target, bucket.files.pop(source))
+        bucket.moved.add((target, bucket.files[target]))
 
 
 @operation(1, bucket_exists, accepts_uploads)

@@ -1,11 +1,14 @@
-"""Operations on a bucket's releases and its domain."""
+"""Operations on a bucket's releases, its domain and its proxy."""
 
 from pathlib import Path
 
 import dws
 from dws.errors import Full, TooFewServers
+from tests.access.upstream import BACKEND
 from tests.pairs.model import DOT_FILE, HEADERS, MEMBERS_PAGE, QUOTA_BYTES, RELEASE_PAGE, Content, Files
+from tests.pairs.readers import visit_proxy
 from tests.pairs.step import Step, accepts_uploads, bucket_exists, operation
+from tests.waiting import until
 
 #: The first batch of a deploy holds only one file of this size.
 IMAGE_BYTES = 200_000
@@ -23,6 +26,8 @@ def build_site(step: Step) -> tuple[Path, Files]:
     for path, content in files.items():
         (directory / path).parent.mkdir(parents=True, exist_ok=True)
         (directory / path).write_bytes(content.body)
+    if HEADERS in files:
+        step.bucket.with_password.add(files[RELEASE_PAGE])
     return directory, files
 
 
@@ -48,6 +53,8 @@ def edit(step: Step) -> None:
     """Replace one file of the active release. Its other files stay, with their password."""
     site, content = site_of(step), step.new_content(RELEASE_PAGE)
     paths = {file.path for file in site.files()}
+    if step.bucket.has_password:
+        step.bucket.with_password.add(content)
     with step.may_fail(Full, TooFewServers, when=not step.cluster.accepts_uploads):
         site.edit({f"/{RELEASE_PAGE}": content.body}, message=str(step.number))
         step.bucket.acknowledged.add(content)
@@ -86,3 +93,9 @@ def add_domain(step: Step) -> None:
 def remove_domain(step: Step) -> None:
     step.cluster.admin.remove_domain(step.bucket.domain)
     step.bucket.has_domain = False
+
+
+@operation(3, bucket_exists, accepts_uploads, lambda step: not step.cluster.has_proxy(step.bucket_name))
+def start_proxy(step: Step) -> None:
+    step.cluster.start_proxy(step.bucket_name)
+    until(lambda: visit_proxy(step.cluster, step.bucket).body.startswith(BACKEND), "the proxy to answer")

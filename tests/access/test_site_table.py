@@ -1,0 +1,108 @@
+"""What each credential gets from a site's preview host and from its proxy, in each state of its bucket.
+
+A proxy is a process, so one bucket goes through all states. A cell of site_table.txt is a status, or the body
+of a 200 response: "live", "draft" from the preview, or "app" with the credentials that the upstream received.
+"""
+
+from base64 import b64encode
+from urllib.parse import urlsplit
+
+import pytest
+
+import dws
+from tests.access.tables import assert_table
+from tests.access.test_access_table import user_for
+from tests.access.upstream import BACKEND, running_upstream
+from tests.apps.served import ServedApp
+from tests.console.cluster import ConsoleCluster, fetch, tree
+from tests.waiting import until
+
+pytestmark = pytest.mark.slow
+
+#: The balancer's `private` setting.
+CLOSED = "/shop/closed/,/shop/api/closed/"
+RULES = """
+/members/*
+  Basic-Auth: ann:{0}
+/api/members/*
+  Basic-Auth: ann:{0}
+/api/members/hook
+  ! Basic-Auth
+"""
+PROXY_REQUESTS = (
+    "GET /api/f", "PUT /api/f", "GET /api/members/f", "PUT /api/members/f", "PUT /api/members/hook",
+    "GET /api/closed/f",
+)  # fmt: skip
+PAGE_REQUESTS = ("GET /f", "GET /members/f", "GET /closed/f", "GET /_headers", "GET /_dws-releases/state")
+ONE_OF_EACH = ("GET /f", "GET /api/f")
+
+
+def deploy(site, directory, text, **options):
+    """Deploy a release that has `text` as its pages and as its password."""
+    files = dict.fromkeys(("f", "members/f", "closed/f"), text.encode())
+    return site.deploy(tree(directory / text, files | {"_headers": RULES.format(text).encode()}), **options)
+
+
+def requests_for(link, other_link, removed_link):
+    """Yield the label, method, target and headers of each request."""
+    host, cookie = {"Host": link.hostname}, {"Cookie": link.query}
+    ways = {
+        "gateway": ("/shop{}", {}, PROXY_REQUESTS),
+        "domain": ("{}", {"Host": "shop.test"}, PROXY_REQUESTS),
+        "domain, preview's cookie": ("{}", {"Host": "shop.test"} | cookie, ["GET /f"]),
+        "preview, link": ("{}?" + link.query, host, ONE_OF_EACH),
+        "preview, cookie": ("{}", host | cookie, [*PAGE_REQUESTS, "PUT /new", *PROXY_REQUESTS]),
+        "preview, no secret": ("{}", host, [*ONE_OF_EACH, "PUT /new", "PUT /api/f", "GET /_dws/why/shop/f"]),
+        "preview, other secret": ("{}?" + other_link.query, host | {"Cookie": other_link.query}, ONE_OF_EACH),
+        "removed preview, link": ("{}?" + removed_link.query, {"Host": removed_link.hostname}, ONE_OF_EACH),
+    }
+    for way, (target, headers, requests) in ways.items():
+        for method, path in map(str.split, requests):
+            yield f"{way}: {method} {path}", method, target.format(path), headers
+
+
+def credentials_of(cluster, admin):
+    """Return the request headers for each column."""
+    values = {
+        f"{it} password": f"Basic {b64encode(f'ann:{it}'.encode()).decode()}" for it in ("live", "draft")
+    }
+    values["app's token"] = "Bearer not-from-dws"
+    for name in ("other", "read", "deploy", "write", "token", "admin"):
+        values[name] = f"Bearer {user_for(cluster, admin, name, 'shop').token}"
+    return {"none": {}} | {name: {"Authorization": value} for name, value in values.items()}
+
+
+def bucket_states(admin):
+    """Put the bucket into each state, and yield the name that the access table has for that state."""
+    yield "public"
+    admin.set_bucket("shop", public=False)
+    yield "private"
+    admin.add_domain("shop.test", to="/shop/")
+    yield "domain"
+
+
+def test_previews_and_proxies_answer_as_the_site_table_says(tmp_path):
+    with (
+        running_upstream() as upstream,
+        ConsoleCluster(tmp_path / "data", "--keys", "--set", f"private={CLOSED}") as cluster,
+        ServedApp(cluster, tmp_path / "log", upstream, "/shop/api", "--keys", str(cluster.data / "keys")),
+        cluster.client() as admin,
+    ):
+        admin.create_bucket("shop", public=True)
+        admin.add_domain("*.preview.test", previews=True)
+        site, url = dws.Site(admin, "/shop"), cluster.node("gateway")["endpoint"]
+        deploy(site, tmp_path, "live")
+        previews = [deploy(site, tmp_path, it, preview=it).release for it in ("draft", "other", "removed")]
+        links = [urlsplit(it.preview_url) for it in previews]
+        site.remove_preview("removed")
+        credentials = credentials_of(cluster, admin)
+        until(lambda: fetch(f"{url}/shop/api/f").body == BACKEND, "the gateway to find the proxy")
+
+        rows = [["bucket", "request", *credentials]]
+        for state in bucket_states(admin):
+            for label, method, target, headers in requests_for(*links):
+                if state == "domain" or not label.startswith("domain"):
+                    replies = (fetch(url + target, method, None, headers | it) for it in credentials.values())
+                    cells = (it.body.decode() if it.status == 200 else str(it.status) for it in replies)
+                    rows.append([state, label, *cells])
+    assert_table("site_table.txt", rows)
