@@ -4,6 +4,7 @@ import json
 from copy import deepcopy
 from pathlib import Path
 
+import dws
 from dws.cli import exits
 from tests.pairs.invariants import nothing_is_exposed
 from tests.pairs.model import PREVIEW, RELEASE_PAGE, Model
@@ -40,7 +41,14 @@ def start_dead_server(step: Step) -> None:
 
 @operation(1.5, lambda step: not step.cluster.is_full)
 def fill_disks(step: Step) -> None:
+    """Each site must still be able to switch to an earlier release, and back."""
     step.cluster.set_full(True)
+    for bucket in step.model.buckets.values():
+        site = dws.Site(step.cluster.admin, bucket.folder)
+        numbers = {release.state: release.number for release in site.releases() if release.message}
+        if {"earlier", "shown"} <= numbers.keys():
+            site.rollback(numbers["earlier"])
+            site.release(numbers["shown"])
 
 
 @operation(10, lambda step: step.cluster.is_full)
@@ -114,6 +122,8 @@ def restore(step: Step) -> None:
         uncertain = {PREVIEW, RELEASE_PAGE} if bucket.links and not overwrites else {PREVIEW}
         if overwrites and bucket.files.get(PREVIEW) == saved.files.get(RELEASE_PAGE):
             bucket.allow(PREVIEW, None)  # the restore repeats an activation that was undone
+        if overwrites and saved.links and RELEASE_PAGE not in saved.files:
+            bucket.allow(RELEASE_PAGE, None)  # the first preview made a release of the plain files
         for path, content in saved.files.items():
             if path in uncertain and path not in bucket.files:
                 bucket.allow(path, content)

@@ -1,5 +1,7 @@
 """Operations on a bucket's named preview, which has its own host name."""
 
+from urllib.parse import urlsplit
+
 from dws.errors import Full, TooFewServers
 from tests.pairs.model import PREVIEW, RELEASE_PAGE
 from tests.pairs.operations.sites import build_site, site_of
@@ -15,7 +17,9 @@ def deploy_preview(step: Step) -> None:
     bucket, (directory, files) = step.bucket, build_site(step)
     page = files[RELEASE_PAGE]
     with step.may_fail(Full, TooFewServers, when=not step.cluster.accepts_uploads):
-        link = site_of(step).deploy(directory, message=str(step.number), preview=PREVIEW).release.preview_url
+        release = site_of(step).deploy(directory, message=str(step.number), preview=PREVIEW).release
+        url = urlsplit(release.preview_url)
+        link = f"//{url.hostname}/?{url.query}"  # a new cluster has another port
         assert not has_preview(step) or link == bucket.links[bucket.files[PREVIEW]], "the link has changed"
         bucket.links[page] = link
         bucket.drafts.add(page)
