@@ -19,6 +19,7 @@ from dws.cli.program import program
 from dws.cli.session import Session
 from dws.diagnostics import doctor as diagnosis
 from dws.protocol.messages import ClusterStatus, Listing, NodeStatsAre
+from dws.tenancy.config import ClusterConfig
 from tests.app_processes import app
 from tests.diagnostics.test_doctor import server, status
 from tests.http.certificates import made
@@ -57,8 +58,8 @@ class FakeClient:
         records = [SimpleNamespace(name=name, size=9) for name in names if name in self.pages]
         return [SimpleNamespace(record=record) for record in records]
 
-    def private_prefixes(self) -> list[str]:
-        return []
+    def _config(self) -> ClusterConfig:
+        return ClusterConfig()
 
     def domains(self) -> list[object]:
         return []

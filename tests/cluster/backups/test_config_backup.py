@@ -14,7 +14,15 @@ from dws.cli.program import program
 from dws.errors import Full, TimedOut
 from dws.protocol.extras import TAGS
 from dws.protocol.messages import Action, Step
-from dws.protocol.names import AUDIT_PREFIX, CONFIG_PREFIX, KEY_USE_PREFIX, LOCKS, MULTIPART_PARTS, S3_BUCKETS
+from dws.protocol.names import (
+    AUDIT_PREFIX,
+    CONFIG_PREFIX,
+    FORMER_APPS,
+    KEY_USE_PREFIX,
+    LOCKS,
+    MULTIPART_PARTS,
+    S3_BUCKETS,
+)
 from dws.protocol.namespace import ALL_KINDS, Kind, kind_of
 from dws.protocol.releases import blob_name
 from dws.protocol.roles import ADMIN, READ, WRITE
@@ -145,7 +153,7 @@ def test_every_kind_that_is_backed_up_is_restored(
     running: ClusterUnderTest, client: Client, tmp_path: Path
 ) -> None:
     internal = ["/blog/empty/ ", blob_name("/blog", b"1"), f"/blog{LOCKS[0]}", f"{S3_BUCKETS}blog"]
-    client.put(dict.fromkeys([*internal, f"{MULTIPART_PARTS}blog/1/1"], b""))
+    client.put(dict.fromkeys([*internal, f"{MULTIPART_PARTS}blog/1/1", f"{FORMER_APPS}shop/api"], b""))
     before = everything(client).keys()
     assert set(map(kind_of, before)) == set(Kind)
     back_up(running, tmp_path)
