@@ -396,7 +396,7 @@ def test_the_cluster_page_has_the_dashboard_and_the_findings(console, cluster, c
         console.sees("web-1", "2 / 2", "empty.test", "dws domain rm empty.test", "not scheduled")
         eventually(lambda: console.all("#live.good"), "the dashboard is live")
         console.click("Files")
-        assert "Servers alive" not in console.text
+        eventually(lambda: "Servers alive" not in console.text, "the dashboard is gone")
 
 
 def test_a_list_shows_that_it_is_loading_and_that_it_failed(console, customer):
