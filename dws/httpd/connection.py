@@ -5,7 +5,7 @@ import logging
 import select
 import ssl
 import struct
-from socket import IPPROTO_TCP, SO_LINGER, SOL_SOCKET, TCP_NOTSENT_LOWAT
+from socket import IPPROTO_TCP, SO_LINGER, SOL_SOCKET
 from typing import Final, Protocol, cast
 
 from dws.httpd.headers import HttpError
@@ -25,6 +25,8 @@ _SHUTDOWN_LINGER_S: Final = 0.5
 #: The unsent bytes that the kernel may hold for an HTTP/2 client. By default it takes megabytes of one
 #: response, and every later response would have to wait behind them.
 _UNSENT_MAX_BYTES: Final = 64 * KIB
+#: From linux/tcp.h. Pythons that were built for an old C library, such as conda-forge's, lack this name.
+_TCP_NOTSENT_LOWAT: Final = 25
 _NO_LINGER: Final = struct.pack("ii", 1, 0)
 _PLAIN_HTTP: Final = "plain HTTP request sent to an HTTPS port; use a URL that starts with https://"
 
@@ -124,7 +126,7 @@ class Connection(asyncio.Protocol):
             self._is_negotiated = True
             if tls.is_http2:
                 socket = self._transport.get_extra_info("socket")
-                socket.setsockopt(IPPROTO_TCP, TCP_NOTSENT_LOWAT, _UNSENT_MAX_BYTES)
+                socket.setsockopt(IPPROTO_TCP, _TCP_NOTSENT_LOWAT, _UNSENT_MAX_BYTES)
                 self._change_protocol(Http2(self))
         if tls.has_ended:
             self.eof_received()
