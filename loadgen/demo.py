@@ -202,7 +202,9 @@ class Story:
             "pages per server: " + ", ".join(f"{name}: {count:,}" for name, count in sorted(holders.items()))
         )
         twice = sum(pages for count, pages in copies.items() if count >= 2)
-        as_seen = client.status().page_copies
+        status = client.status()
+        self._go_on(f"backup jobs that the balancer has sent over PUSH/PULL: {status.backup_jobs_sent:,}")
+        as_seen = status.page_copies
         good = twice == len(sources) and as_seen[0] == as_seen[1] == 0 and not wrong
         text = f"{twice:,} of {len(sources):,} pages have at least two copies on live servers"
         return Check(

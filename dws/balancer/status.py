@@ -157,6 +157,7 @@ class StatusReporter:
             clock=parts.clock.warning(now),
             front_ends=parts.front_ends(now),
             etcd=parts.etcd_members(),
+            backup_jobs_sent=parts.dispatcher.backup_jobs_sent,
         )  # fmt: skip
 
     def _repair(self, now: float) -> RepairStatus:

@@ -959,6 +959,7 @@ class ClusterStatus(_Message, tag="cluster"):
     front_ends: Annotated[list[FrontEndStatus], Meta(max_length=FRONT_ENDS_MAX)] = []
     refused_bytes: Count = 0  # the size of a recently refused upload for which there is still no space
     etcd: list[EtcdMemberStatus] = []  # empty without etcd
+    backup_jobs_sent: Count | None = None  # Copy jobs since the balancer started; None before 0.6.0
 
 
 class Drain(_Message, tag="drain"):

@@ -20,6 +20,8 @@ class JobDispatcher:
     """The pending copy and delete jobs of all web servers."""
 
     def __init__(self, head: CatalogHead, config: Config) -> None:
+        self.backup_jobs_sent = 0
+        """The copy jobs for uploads and repairs. A job counts once, even if it has to be sent again."""
         self._head = head
         self._config = config
         self._dispatchers: dict[int, Dispatcher[Key]] = {}
@@ -59,6 +61,7 @@ class JobDispatcher:
         self._add(number, key, job)
 
     def _add(self, number: int, key: Key, job: Copy | Drop) -> None:
+        self.backup_jobs_sent += isinstance(job, Copy) and key not in self._dispatchers[number]
         self._busy[number] = self._dispatchers[number]
         self._busy[number].add(key, encode(job))
 

@@ -85,7 +85,7 @@ def _status_json(status: ClusterStatus, relay: str, backups: BackupSurvey) -> di
 def status_text(status: ClusterStatus, relay: str = "", backup_text: str = "") -> str:
     """Format the report of `dws status`. `relay` is the balancer that forwarded the request, if any."""
     states = [server.state for server in status.servers]
-    apps = summarize_apps(status.apps)
+    apps, jobs = summarize_apps(status.apps), status.backup_jobs_sent
     summary = ", ".join(f"{states.count(state)} {state}" for state in dict.fromkeys(states)) or "none known"
     return "\n".join(
         (
@@ -94,6 +94,7 @@ def status_text(status: ClusterStatus, relay: str = "", backup_text: str = "") -
             *_contents_text(status),
             f"work      policy {status.policy}, {status.lookups:,} lookups,"
             f" {status.open_batches:,} uploads open, {status.garbage:,} obsolete copies to delete",
+            *([] if jobs is None else [f"jobs      {output.counted(jobs, 'backup job')} sent (PUSH/PULL)"]),
             f"servers   {summary}",
             *(f"version   {line}" for line in _versions_text(status)),
             *([f"backup    {output.printable(backup_text)}"] if backup_text else []),
