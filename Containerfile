@@ -22,7 +22,7 @@ FROM runtime AS build
 RUN apt-get update && apt-get install -y --no-install-recommends binutils python3-pip
 COPY . /src
 RUN python3 -m venv --without-pip /opt/dws \
-    && python3 -m pip --python /opt/dws/bin/python install --no-cache-dir '/src[http]' \
+    && python3 -m pip --python /opt/dws/bin/python install --no-cache-dir /src \
     # Debug symbols are much of the size of these libraries.
     && cd /opt/dws/lib/python3*/site-packages \
     && strip --strip-unneeded _awscrt*.so _brotli*.so blake3/*.so cryptography/hazmat/bindings/*.so \

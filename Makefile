@@ -116,7 +116,7 @@ $(STAMPS)/venv:
 
 $(STAMPS)/run: $(STAMPS)/venv pyproject.toml
 	@echo 'installing the project into $(VENV)'
-	@$(PIP) -e '.[http]'
+	@$(PIP) -e .
 	@touch $@
 
 $(STAMPS)/test: $(STAMPS)/venv pyproject.toml

@@ -4,9 +4,12 @@ import sys
 from typing import NoReturn
 
 from dws.cli import handle_version_flag
+from dws.runtime.optional_dependencies import requirements
 from patterns.zeromq import interrupts
+from patterns.zeromq.installation import reporting_missing_packages
 
 
+@reporting_missing_packages("dws-loadgen", requirements)
 def program() -> NoReturn:
     interrupts.begin("dws-loadgen: error: interrupted")
     if handle_version_flag("dws-loadgen", sys.argv[1:]):

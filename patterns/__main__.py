@@ -15,8 +15,11 @@ import argparse
 import importlib
 import sys
 
-from patterns.demos import index
-from patterns.demos.processes import DemoStuck
+from patterns.zeromq.installation import reporting_missing_packages
+
+with reporting_missing_packages("python -m patterns"):
+    from patterns.demos import index
+    from patterns.demos.processes import DemoStuck
 
 
 def main(arguments: list[str] | None = None) -> int:

@@ -15,6 +15,7 @@ from dws.errors import ConfigError
 from dws.runtime.child_command import child_command
 from dws.runtime.prefork import WorkerSlot, supervise_slots
 from patterns.zeromq import interrupts
+from patterns.zeromq.installation import install_command
 
 _log = logging.getLogger("dws.app")
 
@@ -43,7 +44,7 @@ def _changes(directory: Path) -> Callable[[], bool]:
     try:
         import watchfiles
     except ImportError:
-        raise ConfigError("--reload needs watchfiles: pip install watchfiles") from None
+        raise ConfigError(f"--reload needs watchfiles; run: {install_command(['watchfiles'])}") from None
     found = watchfiles.watch(
         directory, watch_filter=watchfiles.PythonFilter(), rust_timeout=1, yield_on_timeout=True, debounce=50,
         step=10, raise_interrupt=False,

@@ -33,9 +33,7 @@ def is_encrypted(target: Target) -> bool:
 def check_libraries() -> None:
     """Raise ConfigError unless the libraries for encrypted backups are installed."""
     if not optional_dependencies.has_backups():
-        raise ConfigError(
-            f"encrypted backups need the same packages as HTTP. {optional_dependencies.how_to_install()}"
-        )
+        raise ConfigError(f"cannot use encrypted backups: {optional_dependencies.how_to_install()}")
 
 
 def open_reader(

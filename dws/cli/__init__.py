@@ -11,9 +11,12 @@ from collections.abc import Sequence
 from typing import NoReturn
 
 import dws
+from dws.runtime.optional_dependencies import requirements
 from patterns.zeromq import interrupts
+from patterns.zeromq.installation import reporting_missing_packages
 
 
+@reporting_missing_packages("dws", requirements)
 def main(argv: Sequence[str] | None = None) -> NoReturn:
     """Run `dws` with `argv`, or with `sys.argv` if it is None, and exit with a code from exits.py."""
     if argv is None:

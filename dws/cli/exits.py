@@ -12,6 +12,7 @@ from dws import errors
 from dws.cli import windows
 from dws.protocol.addresses import FILE
 from dws.protocol.error_table import report_of
+from patterns.zeromq.installation import is_missing_package
 
 OK: Final = 0
 FAILED: Final = 1
@@ -115,6 +116,8 @@ def guarded(run: Callable[[], int | None], program: str = "dws") -> int:
         print(f"{program}: error: {line}{hint}", file=sys.stderr)
         return code_of(error)
     except Exception as error:
+        if is_missing_package(error):
+            raise  # the entry point says how to install it
         import traceback
 
         traceback.print_exc()

@@ -1,15 +1,13 @@
-"""Checks for the optional HTTP dependencies (the pip extra `http`), without importing them.
+"""Checks for the packages that only some commands need, without importing them, and how to install them.
 
-The suggested install command names the packages and not dws itself, so it works however dws was installed.
+A plain installation on Linux has them all. The suggested command never names dws, which is on no index.
 """
 
 import importlib.util
-import shlex
+import os
 import sys
-from typing import Final
 
-_DISTRIBUTION: Final = "dws-cluster"
-_HTTP_EXTRA_MARKER: Final = 'extra == "http"'
+from patterns.zeromq.installation import install_command
 
 
 def is_installed() -> bool:
@@ -17,7 +15,7 @@ def is_installed() -> bool:
 
 
 def has_tokens() -> bool:
-    """Return True if the packages for tokens and access keys are installed. Older installations lack them."""
+    """Return True if the packages for tokens and access keys are installed."""
     return all(importlib.util.find_spec(name) is not None for name in ("jwt", "nacl"))
 
 
@@ -27,33 +25,34 @@ def has_s3() -> bool:
 
 
 def has_acme() -> bool:
-    """Return True if the library for ordering certificates is installed. Older installations lack it."""
+    """Return True if the library for ordering certificates is installed."""
     return importlib.util.find_spec("acme") is not None
 
 
 def has_proxy() -> bool:
-    """Return True if the HTTP client of `dws serve proxy` is installed. Older installations lack it."""
+    """Return True if the HTTP client of `dws serve proxy` is installed."""
     return importlib.util.find_spec("aiohttp") is not None
 
 
 def has_backups() -> bool:
-    """Return True if the packages for encrypted backups are installed. Older installations lack them."""
+    """Return True if the packages for encrypted backups are installed."""
     return all(importlib.util.find_spec(it) is not None for it in ("botocore", "pyrage", "nacl", "zstandard"))
 
 
 def how_to_install() -> str:
-    packages = _packages()
-    # If there is no package metadata, dws is running from a source checkout.
-    wanted = shlex.join(packages) if packages else "'.[http]'"
-    return f'HTTP needs the extra "http": {shlex.quote(sys.executable)} -m pip install {wanted}'
+    """Return an error message that ends with the command that installs the missing packages."""
+    return f"some Python packages that dws needs are missing; run: {install_command(requirements())}"
 
 
-def _packages() -> list[str]:
+def requirements() -> list[str]:
+    """Return the arguments with which `pip install` completes this installation."""
+    root = os.path.dirname(os.path.dirname(os.path.dirname(__file__)))
+    if os.path.exists(os.path.join(root, "pyproject.toml")):
+        return ["-e", root if sys.platform == "linux" else f"{root}[http]"]
     import importlib.metadata  # loaded on demand, to save memory in every node
 
-    try:
-        requirements = importlib.metadata.requires(_DISTRIBUTION) or []
-    except importlib.metadata.PackageNotFoundError:
-        return []
-    parts = (requirement.partition(";") for requirement in requirements)
-    return [package.strip() for package, _, marker in parts if _HTTP_EXTRA_MARKER in marker.replace("'", '"')]
+    markers = {"", f'sys_platform == "{sys.platform}"'}
+    if sys.platform != "linux":
+        markers.add('sys_platform != "linux" and extra == "http"')
+    parts = (it.partition(";") for it in importlib.metadata.requires("dws-cluster") or ())
+    return [package for package, _, marker in parts if marker.strip() in markers]

@@ -192,7 +192,7 @@ def _check_http(port: int) -> None:
     if not 0 <= port <= 65_535:
         raise ConfigError(f"invalid HTTP port {port}: use 1 to 65535, or 0 to pick a free one")
     if not is_installed():
-        raise ConfigError(f"{how_to_install()}; or use --no-http to run without a gateway")
+        raise ConfigError(how_to_install())
 
 
 def check_ports(options: ClusterOptions) -> None:

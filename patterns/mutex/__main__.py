@@ -9,6 +9,8 @@ import argparse
 import sys
 from typing import Final
 
+from patterns.zeromq.installation import reporting_missing_packages
+
 SIZE_MAX: Final = 256
 
 
@@ -33,6 +35,7 @@ def seconds_of(text: str) -> float:
     return seconds
 
 
+@reporting_missing_packages("python -m patterns.mutex")
 def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(
         prog="python -m patterns.mutex",

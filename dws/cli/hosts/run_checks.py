@@ -58,7 +58,7 @@ def check_settings(directory: HostDirectory, options: HostOptions, shared: dict[
     if GATEWAY not in options.nodes:
         return
     if not is_installed():
-        raise ConfigError(f"{how_to_install()}; or use --no-http to run without a gateway")
+        raise ConfigError(how_to_install())
     values = gateway_settings(options, shared | changes)
     values["acme_directory"] = changes.get("serve.acme_directory", "")
     _http_ports(values if ACME_CA in changes else values | {"acme_ca": None})
