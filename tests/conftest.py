@@ -7,7 +7,10 @@
 - `context` fails a test whose sockets are still open at its end; `sockets` makes ones that close themselves.
 - DWS_TEST_SEED, by default 1, seeds the `seed` fixture, Hypothesis and the `random` module.
 - HYPOTHESIS_PROFILE is `dev` (20 examples; the default) or `ci` (100; the default if CI is set).
+- tests/patterns needs only pyzmq and pytest. Without psutil, leaked processes are not detected.
 """
+
+from __future__ import annotations
 
 import gc
 import os
@@ -21,11 +24,13 @@ from contextlib import ExitStack
 from time import monotonic
 from typing import Any
 
-import hypothesis
-import psutil
 import pytest
 import zmq
-from hypothesis.internal.conjecture import providers
+
+try:
+    import psutil
+except ModuleNotFoundError:
+    psutil = None
 
 # Only a test that fails waits as long.
 THREADS_END_WITHIN_S = 30.0
@@ -37,15 +42,25 @@ COLLECT_EVERY_OBJECTS = 20_000
 
 SEED = int(os.environ.get("DWS_TEST_SEED") or 1)
 
-# Hypothesis mixes in constants from the modules that are loaded. The examples of a seed would then depend on
-# which other tests have run in the same process. There is no setting that turns this off.
-providers._get_local_constants = lambda: providers._local_constants
-hypothesis.settings.register_profile(
-    "dev", max_examples=20, deadline=None, derandomize=False, database=None, print_blob=True
-)
-hypothesis.settings.register_profile("ci", parent=hypothesis.settings.get_profile("dev"), max_examples=100)
 PROFILE = os.environ.get("HYPOTHESIS_PROFILE") or ("ci" if os.environ.get("CI") else "dev")
-hypothesis.settings.load_profile(PROFILE)
+
+try:
+    from hypothesis import settings
+except ModuleNotFoundError:
+    from tests import without_hypothesis
+
+    without_hypothesis.install()
+else:
+    from hypothesis.internal.conjecture import providers
+
+    # Hypothesis mixes in constants from the modules that are loaded. The examples of a seed would then depend
+    # on which other tests have run in the same process. There is no setting that turns this off.
+    providers._get_local_constants = lambda: providers._local_constants
+    settings.register_profile(
+        "dev", max_examples=20, deadline=None, derandomize=False, database=None, print_blob=True
+    )
+    settings.register_profile("ci", parent=settings.get_profile("dev"), max_examples=100)
+    settings.load_profile(PROFILE)
 
 # Handed down through the environment: it finds a descendant whose parent has died; psutil's tree does not.
 FAMILY_VARIABLE = "DWS_TEST_FAMILY"
@@ -57,6 +72,11 @@ os.environ[FAMILY_VARIABLE] = FAMILY
 for _number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
     if signal.getsignal(_number) is signal.SIG_IGN:
         signal.signal(_number, lambda *_: None)
+
+
+def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
+    if not pluginmanager.hasplugin("timeout"):
+        parser.addini("timeout", "has no effect without pytest-timeout")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -182,7 +202,8 @@ def nothing_left_behind() -> Iterator[None]:
     with ExitStack() as checks:
         if sys.platform == "linux":
             checks.callback(check_scheduling, os.sched_getscheduler(0))
-        checks.callback(check_processes, set(psutil.pids()))
+        if psutil:
+            checks.callback(check_processes, set(psutil.pids()))
         checks.callback(check_threads, set(threading.enumerate()))
         yield
 

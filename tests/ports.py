@@ -10,8 +10,6 @@ from collections.abc import Iterator
 from functools import cache
 from itertools import cycle, islice
 
-from dws.supervisor.options import fault_of_port
-
 BLOCK_PORTS = 200
 _BLOCKS = range(10_000, 20_000, BLOCK_PORTS)
 
@@ -25,10 +23,20 @@ def free_ports(count: int) -> list[int]:
     found: list[int] = []
     for port in islice(_rotation(), BLOCK_PORTS + count):
         # The block's first port is never free, so a result cannot wrap around.
-        found = [] if fault_of_port("0.0.0.0", port) else [*found, port]
+        found = [*found, port] if _is_free(port) else []
         if len(found) == count:
             return found
     raise AssertionError(f"this process's block of {BLOCK_PORTS} ports has no {count} consecutive free ones")
+
+
+def _is_free(port: int) -> bool:
+    with socket.socket() as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind(("0.0.0.0", port))
+        except OSError:
+            return False
+    return True
 
 
 @cache

@@ -1,7 +1,9 @@
 """For the tests over real sockets: sockets as the patterns make them, addresses, and bounded waiting."""
 
+import os
 from collections.abc import Callable, Iterator
 from itertools import count
+from pathlib import Path
 from time import monotonic, sleep
 
 import pytest
@@ -10,6 +12,12 @@ import zmq
 from patterns.zeromq.sockets import DEFAULT_HWM, make_socket
 
 WITHIN_S = 60.0
+
+
+@pytest.fixture(autouse=True)
+def checkout_on_python_path(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the programs that a test starts import `patterns`, even if it is not installed."""
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).resolve().parents[2]), prepend=os.pathsep)
 
 
 @pytest.fixture

@@ -10,7 +10,6 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import psutil
 import pytest
 
 from patterns.demos.index import NAMES
@@ -97,6 +96,7 @@ def test_the_heartbeat_demo_ends_alive_however_long_a_process_takes_to_start(tmp
 
 def test_the_processes_of_a_demo_end_with_it_even_if_it_is_killed() -> None:
     """The fixture that looks for processes left behind waits for them."""
+    psutil = pytest.importorskip("psutil")
     process = subprocess.Popen(
         [sys.executable, "-m", "patterns", "demo", "heartbeat"], cwd=ROOT, stdout=subprocess.PIPE, text=True
     )

@@ -8,7 +8,6 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-import psutil
 import pytest
 import zmq
 
@@ -47,6 +46,9 @@ def test_the_task_farm_stays_short() -> None:
 @pytest.mark.parametrize("is_busy", [False, True], ids=["loading", "busy"])
 @pytest.mark.parametrize("name", ["task_farm", "one_at_a_time", "load_any_router"])
 def test_ctrl_c_ends_it_quietly(name: str, is_busy: bool, tmp_path: Path) -> None:
+    psutil = pytest.importorskip("psutil")
+    if name == "load_any_router":
+        pytest.importorskip("loadgen.cli")
     process = subprocess.Popen(
         [sys.executable, "-m", f"examples.{name}"], cwd=ROOT, env=os.environ | {"TMPDIR": str(tmp_path)},
         stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, start_new_session=True,

@@ -1,5 +1,6 @@
 """The patterns as a package of their own: with pyzmq and nothing else, in an empty virtual environment."""
 
+import os
 import shutil
 import subprocess
 import sys
@@ -26,7 +27,9 @@ def test_both_packages_are_of_one_version_and_want_the_same() -> None:
 
 
 @pytest.mark.slow
-def test_a_demo_runs_from_the_wheel_in_an_empty_environment(tmp_path: Path) -> None:
+def test_a_demo_runs_from_the_wheel_in_an_empty_environment(tmp_path: Path, monkeypatch) -> None:
+    pytest.importorskip("pip")
+    monkeypatch.delenv("PYTHONPATH")
     # A copy: setuptools builds beside the sources, where another test may build dws.
     changing = shutil.ignore_patterns("build", "__pycache__")
     shutil.copytree(ROOT / "patterns", tmp_path / "patterns", ignore=changing)
@@ -50,3 +53,18 @@ def test_a_demo_runs_from_the_wheel_in_an_empty_environment(tmp_path: Path) -> N
         check=False,
     )
     assert done.returncode == 1 and "--write requires a source checkout" in done.stderr
+
+
+@pytest.mark.slow
+def test_pattern_tests_need_only_pyzmq_and_pytest(tmp_path: Path) -> None:
+    """Every module must load. Only one is run, because the rest would double the time of these tests."""
+    pytest.importorskip("pip")
+    pip = [sys.executable, "-m", "pip", "-q", "--disable-pip-version-check"]
+    subprocess.run([*pip, "install", "--no-compile", "--target", tmp_path, "pyzmq", "pytest"], check=True)
+    command = [sys.executable, "-S", "-m", "pytest", "-p", "no:cacheprovider", "tests/patterns"]
+    done = subprocess.run(
+        [*command, "-k", "test_pool.py"], cwd=ROOT, env=os.environ | {"PYTHONPATH": str(tmp_path)},
+        capture_output=True, text=True, check=False,
+    )  # fmt: skip
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert " passed" in done.stdout and "pip install hypothesis" in done.stdout
