@@ -414,6 +414,7 @@ class Reserve(_Message, tag="reserve"):
     keep_s: Annotated[float, Meta(ge=0, le=KEEP_MAX_S)] = 0.0  # time to live after the commit; 0: no expiry
     origins: Origins = []
     completes_upload: bool = False  # the page replaces the parts of a multipart upload
+    spread: bool = False  # one of several batches that should go to different servers
 
 
 class Reserved(_Message, tag="reserved"):
@@ -1212,6 +1213,7 @@ class Fetch(_Message, tag="fetch"):
     """A request for the full content of several small pages."""
 
     pages: Annotated[list[tuple[Name, Version]], Meta(max_length=FETCH_MAX_PAGES)]
+    for_copy: bool = False  # sent by another web server, so it is not a visit
 
 
 class Fetched(_Message, tag="fetched"):
@@ -1232,6 +1234,7 @@ class Read(_Message, tag="read"):
     version: Version
     offset: Size
     length: Count
+    for_copy: bool = False  # as in Fetch
 
 
 class ReadData(_Message, tag="data"):
