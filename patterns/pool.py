@@ -195,8 +195,12 @@ class Pool(Generic[Request, Worker]):
 
     def is_idle(self, worker: Worker) -> bool:
         """Return True if the worker has no requests from this pool, so a draining worker can stop."""
+        return not self.assigned(worker)
+
+    def assigned(self, worker: Worker) -> int:
+        """Return the number of requests that the worker has from this pool."""
         each = self._workers.get(worker)
-        return each is None or not each.own
+        return 0 if each is None else each.own
 
     def add(self, worker: Worker, room: int, now: float) -> list[Effect[Request, Worker]]:
         """Add a worker that can handle `room` concurrent requests, and send it queued requests.

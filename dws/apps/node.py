@@ -7,6 +7,8 @@ Guarantees
     the process exits and master.py starts another.
   - After a stop signal, the worker rejects new requests and exits when the current ones are finished.
   - Open WebSockets do not count against the request limit. They are closed on drain or stop.
+  - A worker in a group refuses the accounts of other groups, which an outdated HTTP process may send, and
+    closes the WebSockets of accounts that have moved.
 """
 
 import logging
@@ -31,13 +33,13 @@ from dws.apps.running import Executor
 from dws.apps.upstream import Upstream
 from dws.auth.keyring import NODES
 from dws.auth.socket_security import SocketSecurity
-from dws.errors import BadRequest
+from dws.errors import BadRequest, ConfigError
 from dws.nodes.bad_frames import refuse
 from dws.nodes.balancer_links import BalancerLinks
 from dws.nodes.reactor_calls import reactor_calls
 from dws.protocol import messages
 from dws.protocol.addresses import split_list
-from dws.protocol.limits import FRAME_MAX_BYTES, KIB, MIB, RESPONSE_BOUNDS_S
+from dws.protocol.limits import FRAME_MAX_BYTES, KIB, MIB, RESPONSE_BOUNDS_S, TEXT_MAX
 from dws.protocol.messages import (
     AppBeat,
     AppBody,
@@ -57,6 +59,7 @@ from dws.protocol.messages import (
     encode,
 )
 from dws.runtime.endpoints import advertised, bind, endpoints_of
+from dws.tenancy.accounts import group_of
 from dws.webserver.events import BalancerEvent, BalancerUp
 from patterns.address import Address
 from patterns.heartbeat import Beater
@@ -103,7 +106,7 @@ class AppNodeSettings(Struct, frozen=True, kw_only=True):
 
     `timeout_s` limits the wait for a response to start, and `stop_s` is the grace period at shutdown. `since`
     is when the app was first started on this host, which may be before this process started. A proxy has an
-    `upstream`, and its `app` is that server's URL.
+    `upstream`, and its `app` is that server's URL. `group` and `hash_by` are both set or both empty.
     """
 
     app: str
@@ -120,6 +123,8 @@ class AppNodeSettings(Struct, frozen=True, kw_only=True):
     keys: Path | None = None
     place: str = ""
     upstream: Upstream | None = None
+    group: str = ""
+    hash_by: str = ""
 
 
 class _Proxy:
@@ -141,7 +146,7 @@ class _Proxy:
 class _AppCall(AppExchange):
     """An HTTP request in progress in an app worker, with its flow control state."""
 
-    __slots__ = ("awaited", "is_held", "proxy", "since", "unacked")
+    __slots__ = ("awaited", "groups", "is_held", "proxy", "since", "unacked")
 
     def __init__(self, request: AppRequest, changed: Any, proxy: _Proxy, now: float) -> None:
         super().__init__(request, request.data, changed)
@@ -152,10 +157,17 @@ class _AppCall(AppExchange):
         # Request body parts that are not acknowledged yet, because the buffer was full.
         self.unacked = 0
         self.since = now
+        # The groups against which the account of this WebSocket was last checked.
+        self.groups: tuple[str, ...] = ()
 
 
 class AppNode:
-    def __init__(self, settings: AppNodeSettings) -> None:
+    def __init__(self, settings: AppNodeSettings, trouble: Callable[[], str] = str) -> None:
+        self.groups: tuple[str, ...] = ()
+        """All groups of the app. A worker in a group must know them before it runs."""
+        self._trouble = trouble
+        """Returns why the app cannot serve requests at the moment, or ""."""
+        self._refusal = ""
         self._settings = settings
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         host = advertised(settings.bind, settings.advertise)
@@ -196,6 +208,8 @@ class AppNode:
             _PIPELINE_FACTOR * settings.room,
             settings.since,
             dws_version=__version__,
+            group=settings.group,
+            hash_by=settings.hash_by,
         )
         self._last_notice = ""
         self._proxies: dict[bytes, _Proxy] = {}
@@ -228,7 +242,10 @@ class AppNode:
         }
 
     def run(self, executor: Executor) -> int:
-        """Serve requests with `executor` until the worker stops, and return the process's exit code."""
+        """Serve requests with `executor` until the worker stops, and return the process's exit code.
+
+        Raises ConfigError if the balancer refuses the worker.
+        """
         self._executor = executor
         interrupts.take(lambda *_: self.stop())
         settings = self._settings
@@ -238,6 +255,8 @@ class AppNode:
         )  # fmt: skip
         self._guard.warn(settings.bind)
         self._reactor.run()
+        if self._refusal:
+            raise ConfigError(self._refusal)
         return self._exit_code
 
     def stop(self) -> None:
@@ -289,7 +308,8 @@ class AppNode:
         refuse(self._service, peer, frame, reason)
 
     def _begin(self, proxy: _Proxy, request: AppRequest) -> None:
-        if self._ends_at is not None or self._requests >= self._settings.room * _ACCEPT_FACTOR:
+        is_full = self._requests >= self._settings.room * _ACCEPT_FACTOR
+        if self._ends_at is not None or is_full or self._trouble() or self._is_foreign(request):
             proxy.ready.append(AppRefused(request.call))
             return
         if self._settings.upstream is not None and not request.is_screened:
@@ -307,6 +327,14 @@ class AppNode:
             proxy.ready.append(AppHeld(request.call))
         else:
             self._executor.begin(exchange)
+
+    def _is_foreign(self, request: AppRequest) -> bool:
+        """Return True if the request names an account of another group."""
+        group, hash_by = self._settings.group, self._settings.hash_by
+        try:
+            return bool(group) and group_of(request, hash_by, self.groups) not in ("", group)
+        except BadRequest:
+            return True
 
     def _go(self, proxy: _Proxy, item: AppGo) -> None:
         exchange = self._open.get((proxy, item.call))
@@ -371,7 +399,9 @@ class AppNode:
         if exchange.unacked and (exchange.wants_body or exchange.ended):
             self._ack_body(exchange)
         item: Any
-        if exchange.awaited == _HEAD and exchange.status:
+        if exchange.is_refused:
+            item, part, more = AppRefused(call), b"", False
+        elif exchange.awaited == _HEAD and exchange.status:
             self._observe(exchange)
             if exchange.status == 101:
                 self._websockets.add(exchange)
@@ -491,8 +521,8 @@ class AppNode:
                     self._drop(exchange)
             elif exchange.awaited == _HEAD and now - max(exchange.since, exchange.moved_at) >= timeout_s:
                 self._time_out(exchange)
-        if self._hello.draining or self._hello.ending:
-            for exchange in self._websockets:
+        for exchange in self._websockets:
+            if self._hello.draining or self._hello.ending or self._has_moved(exchange):
                 exchange.drain()
         self._abandoned = self._executor.abandoned()
         if self._executor.is_stuck(now, timeout_s) and self._ends_at is None:
@@ -501,6 +531,11 @@ class AppNode:
             self.stop()
             # Skip the grace period, because the open requests will never finish.
             self._ends_at = self._idle_at
+
+    def _has_moved(self, exchange: _AppCall) -> bool:
+        """Return True, once, if a change of the groups has given the request's account to another group."""
+        checked, exchange.groups = exchange.groups, self.groups
+        return checked is not self.groups and self._is_foreign(exchange.request)
 
     def _time_out(self, exchange: _AppCall) -> None:
         """Respond with 504 to a request that timed out. Any later output from the app is discarded."""
@@ -518,6 +553,7 @@ class AppNode:
         self._drop(exchange)
 
     def _report(self, now: float) -> None:
+        self._hello.trouble = self._trouble()[:TEXT_MAX]
         hello = encode(self._hello)
         for number in self._links.numbers:
             self._register(number, hello, now)
@@ -550,6 +586,11 @@ class AppNode:
         if isinstance(welcome, AppWelcome):
             text = "draining: this worker receives no new requests" if welcome.draining else welcome.text
             self._hello.draining = welcome.draining
+            if welcome.is_refused:
+                self._refusal = welcome.text
+                self.stop()
+            elif welcome.groups and welcome.groups != self.groups:
+                self.groups = welcome.groups
         elif isinstance(welcome, Error):
             text = f"a balancer rejected this worker: {welcome.text}"
         else:

@@ -2,34 +2,44 @@
 
 import logging
 import os
+import time
+from collections.abc import Callable
 from contextlib import closing
 from typing import Final
 
 import msgspec
 
 from dws.apps.asgi import Asgi
-from dws.apps.cluster import set_host_cluster
+from dws.apps.cluster import client, set_host_cluster
+from dws.apps.groups import GroupEditor
 from dws.apps.loading import LoadedApp, load
 from dws.apps.node import STUCK, AppNode, AppNodeSettings
-from dws.apps.running import Tasks, Threads
+from dws.apps.running import Executor, Tasks, Threads
 from dws.apps.wsgi import Wsgi
 from dws.auth.keyring import keyring_of
+from dws.errors import BadName, BadRequest, ConfigError, DwsError, OverBound, Refused
 from patterns.address import Address
+
+_log = logging.getLogger("dws.app")
 
 #: The default numbers of concurrent requests, for WSGI and for ASGI.
 THREADS: Final = 8
 TASKS: Final = 256
+_JOIN_RETRY_S: Final = 2.0
 
 
-def run_worker(settings: AppNodeSettings, built_in: LoadedApp | None = None) -> int:
+def run_worker(
+    settings: AppNodeSettings, built_in: LoadedApp | None = None, trouble: Callable[[], str] = str
+) -> int:
     """Serve requests until stopped, and return the exit code. Raises ConfigError if the app cannot start.
 
-    Without a `built_in` app, the app is imported by its name.
+    Without a `built_in` app, the app is imported by its name. While `trouble` returns a reason, the worker
+    leaves all requests to other workers.
     """
     set_host_cluster(settings.balancer, keyring_of(settings.keys), settings.place)
     loaded = built_in or load(settings.app)
     settings = msgspec.structs.replace(settings, room=settings.room or (TASKS if loaded.is_asgi else THREADS))
-    with closing(AppNode(settings)) as node:
+    with closing(AppNode(settings, trouble)) as node:
         code = _run(node, loaded, settings)
     if code == STUCK:
         # Exit immediately, without waiting for the stuck app.
@@ -43,11 +53,29 @@ def _run(node: AppNode, loaded: LoadedApp, settings: AppNodeSettings) -> int:
     server = address.host, address.port
     if not loaded.is_asgi:
         wsgi = Wsgi(loaded.call, settings.name, server, settings.room)
-        return node.run(Threads(wsgi.handle, settings.room))
+        return _serve(node, Threads(wsgi.handle, settings.room), settings)
     upstream = settings.upstream
     loop = Asgi(loaded.call, settings.name, server, settings.room, cancels=upstream is not None)
     loop.start()
-    code = node.run(Tasks(loop, upstream.url if upstream else ""))
+    try:
+        code = _serve(node, Tasks(loop, upstream.url if upstream else ""), settings)
+    except ConfigError:
+        loop.stop()
+        raise
     if code != STUCK:
         loop.stop()
     return code
+
+
+def _serve(node: AppNode, executor: Executor, settings: AppNodeSettings) -> int:
+    # A new group takes accounts from the others, so it is added only once its app has started.
+    while settings.group and not node.groups:
+        try:
+            editor = GroupEditor(client(), settings.prefix)
+            node.groups = editor.add({settings.group}, settings.hash_by, may_return=False).groups
+        except (Refused, BadName, BadRequest, OverBound) as error:
+            raise ConfigError(f"cannot join the group {settings.group}: {error}") from None
+        except DwsError as error:
+            _log.warning("%s is waiting to join the group %s: %s", settings.name, settings.group, error)
+            time.sleep(_JOIN_RETRY_S)
+    return node.run(executor)

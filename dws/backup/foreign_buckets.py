@@ -10,14 +10,16 @@ from itertools import chain
 from dws.backup.restore_plan import RestoreJob
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
-from dws.tenancy.records import ROOT, AccessKey, Domain, Setting
+from dws.tenancy.records import ROOT, AccessKey, AppGroups, Domain, Setting
 
 
 def folders_opened_by(setting: Setting | None) -> set[str]:
-    """Return the top-level folders that an access key or a domain gives access to by name."""
+    """Return the top-level folders that an access key, a domain or the groups of an app refer to by name."""
     if isinstance(setting, AccessKey) and not setting.revoked_at:
         return set(map(top_folder, chain(*setting.grants.values())))
-    return {top_folder(setting.prefix)} if isinstance(setting, Domain) and not setting.removed_at else set()
+    if isinstance(setting, Domain | AppGroups) and not setting.removed_at:
+        return {top_folder(setting.prefix)}
+    return set()
 
 
 def foreign_buckets(job: RestoreJob, saved: ClusterConfig, live: ClusterConfig) -> set[str]:

@@ -78,6 +78,7 @@ from dws.protocol.messages import (
     DEAD,
     SUSPECT,
     Abort,
+    AppGroupStatus,
     AppStatus,
     Await,
     BalancerStatus,
@@ -155,6 +156,8 @@ class Balancer:
         """Returns the status of each balancer and any problem with their etcd log, for status reports."""
         self.etcd_members: Callable[[], list[EtcdMemberStatus]] = list
         """Returns the status of each etcd member, for status reports."""
+        self.app_groups: Callable[[float], list[AppGroupStatus]] = lambda now: []
+        """Returns the status of the apps' groups, for status reports."""
         self.apps: Callable[[float], list[AppStatus]] = lambda now: []
         """Returns the status of all app processes, for status reports."""
         self.front_ends: Callable[[float], list[FrontEndStatus]] = lambda now: []

@@ -176,7 +176,9 @@ class RequestRouter:
         """The function that answers page lookups. Event recording may replace it with a wrapper."""
         self.apps.leads = isinstance(machine, Balancer)
         if isinstance(machine, Balancer):
+            self.apps.app_groups = machine.catalog.tenants.config.app_groups
             machine.apps = self.apps.status
+            machine.app_groups = self.apps.group_status
             machine.front_ends = self.front_ends.status
 
     def client_asked(

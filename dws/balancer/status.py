@@ -28,6 +28,7 @@ from dws.balancer.requests.lookup import Lookup
 from dws.balancer.requests.placement import Placement
 from dws.protocol.config import Config
 from dws.protocol.messages import (
+    AppGroupStatus,
     AppStatus,
     BalancerStatus,
     Because,
@@ -75,6 +76,7 @@ class BalancerComponents(Protocol):
     standing: Callable[[], tuple[list[BalancerStatus], str]]
     etcd_members: Callable[[], list[EtcdMemberStatus]]
     apps: Callable[[float], list[AppStatus]]
+    app_groups: Callable[[float], list[AppGroupStatus]]
     front_ends: Callable[[float], list[FrontEndStatus]]
 
 
@@ -158,6 +160,7 @@ class StatusReporter:
             front_ends=parts.front_ends(now),
             etcd=parts.etcd_members(),
             backup_jobs_sent=parts.dispatcher.backup_jobs_sent,
+            app_groups=parts.app_groups(now),
         )  # fmt: skip
 
     def _repair(self, now: float) -> RepairStatus:

@@ -31,6 +31,7 @@ _SECTIONS: Final = {
         "sites": ("deploys.sites", "List the sites with their domains, releases, sizes and traffic."),
         "domain": ("tenancy.domains", "Add, list, change and remove the domains of sites."),
         "cert": ("tenancy.certificates", "List, attach, renew and remove TLS certificates."),
+        "app-group": ("tenancy.app_groups", "List, add and remove the groups that share an app's accounts."),
     },
     "Buckets and access": {
         "bucket": ("tenancy.buckets", "Create, show, change and remove buckets."),

@@ -28,6 +28,7 @@ class AppSummary(Struct):
     cpu_share: float
     text: str
     """The reason why the app gets no requests, other than a drain. Empty if there is none."""
+    group: str = ""
 
     @property
     def live(self) -> int:
@@ -49,9 +50,9 @@ class AppSummary(Struct):
 
 def summarize_apps(processes: Iterable[AppStatus]) -> list[AppSummary]:
     """Group processes into apps and return the totals of each app, sorted by prefix."""
-    named: dict[tuple[str, str, str], list[AppStatus]] = {}
+    named: dict[tuple[str, str, str, str], list[AppStatus]] = {}
     for each in processes:
-        named.setdefault((each.prefix, each.name, each.app), []).append(each)
+        named.setdefault((each.prefix, each.name, each.app, each.group), []).append(each)
     return [_summed(named[key]) for key in sorted(named)]
 
 
@@ -72,4 +73,5 @@ def _summed(processes: list[AppStatus]) -> AppSummary:
         sum_histograms(each.response for each in processes),
         sum(each.cpu_share for each in live),
         next((each.text for each in live if each.text), ""),
+        first.group,
     )

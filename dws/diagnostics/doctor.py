@@ -27,6 +27,7 @@ from dws.protocol.messages import (
     SilentPair,
 )
 from dws.protocol.places import is_configured
+from dws.tenancy.app_groups import command_for
 
 __all__ = ["Finding", "Observations", "ServerProbe", "examine", "is_emptied"]
 
@@ -401,9 +402,18 @@ def _places(status: ClusterStatus) -> Iterator[Finding]:
 
 def _apps(seen: Observations) -> Iterator[Finding]:
     apps = summarize_apps(seen.later.apps)
-    before = {(app.prefix, app.name, app.app): app for app in summarize_apps(seen.status.apps)}
+    before = {(app.prefix, app.name, app.app, app.group): app for app in summarize_apps(seen.status.apps)}
     # The app that receives the requests for each prefix.
     serving = {app.prefix: app for app in apps if app.live and not (app.text or app.draining)}
+    for group in seen.later.app_groups:
+        if not group.processes:
+            removal = command_for("rm", group.prefix, group.name)
+            yield problem(
+                "app-group-down", group.prefix,
+                f"nothing serves the group {group.name}: its accounts get 503",
+                f"start it, or give its accounts to the other groups without their data: {removal}",
+            )  # fmt: skip
+    grouped = {group.prefix for group in seen.later.app_groups}
     for app in apps:
         name, other = app.name, serving.get(app.prefix)
         if not app.live and other is None:
@@ -411,13 +421,15 @@ def _apps(seen: Observations) -> Iterator[Finding]:
             yield problem("app-dead", name, f"all its processes are dead: nothing serves {app.prefix}", step)
         elif app.live and app.text:
             text, step = f"gets no requests: {app.text}", "start it at another prefix (--at)"
-            if other is not None:
+            if app.group or app.prefix in grouped:
+                step = "correct that, or stop it"
+            elif other is not None:
                 text = f"gets no requests: {other.name} ({other.app}) already serves {app.prefix}"
                 step = f"to let it take over: dws node drain {shlex.quote(other.name)}; or {step}"
             yield problem("app-unused", name, text, step)
         elif app.draining:
             yield _drained_app(app)
-        yield from _failures(app, before.get((app.prefix, name, app.app), app))
+        yield from _failures(app, before.get((app.prefix, name, app.app, app.group), app))
     for prefix, page in sorted(seen.hidden.items()):
         if prefix in serving:
             yield notice(

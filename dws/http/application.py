@@ -69,6 +69,8 @@ class Application(FrontEndApp):
         self.apps = AppRouter(
             link.loop, link.calls, link.balancer, own_hosts, self._reservations.reserve, self.proxies
         )
+        self.apps.configure(link.watch.config)
+        link.watch.listeners.append(self.apps.configure)
         self._key_mismatches = KeyMismatchLog(link.key)
         self._expired = 0
         self._timer = link.loop.call_soon(self._tick)

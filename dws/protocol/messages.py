@@ -892,6 +892,16 @@ class AppStatus(_Message):
     last_beat_age_s: float
     text: Text = ""
     dws_version: Text = ""  # empty if unknown, or before 0.2.0
+    group: Text = ""
+
+
+class AppGroupStatus(_Message):
+    """A group of an app. While no process serves it, its accounts get 503."""
+
+    prefix: Text
+    name: Text
+    hash_by: Text
+    processes: Count
 
 
 class FrontEndStatus(_Message):
@@ -961,6 +971,7 @@ class ClusterStatus(_Message, tag="cluster"):
     refused_bytes: Count = 0  # the size of a recently refused upload for which there is still no space
     etcd: list[EtcdMemberStatus] = []  # empty without etcd
     backup_jobs_sent: Count | None = None  # Copy jobs since the balancer started; None before 0.6.0
+    app_groups: Annotated[list[AppGroupStatus], Meta(max_length=APPS_MAX)] = []
 
 
 class Drain(_Message, tag="drain"):
@@ -1575,6 +1586,8 @@ class AppHello(_Message, tag="app-hello"):
         since: The process's start time, on its host's clock.
         draining: True if a balancer has notified the process that it will get no new requests.
         ending: True during a clean shutdown. Unlike a crash, this clears an earlier `dws node drain`.
+        group: The group whose accounts the process serves. `hash_by` says where requests name theirs.
+        trouble: Why the process cannot serve requests at the moment, if it cannot.
     """
 
     peer: Id
@@ -1587,6 +1600,9 @@ class AppHello(_Message, tag="app-hello"):
     draining: bool = False
     ending: bool = False
     dws_version: Text = ""
+    group: Text = ""
+    hash_by: Text = ""
+    trouble: Text = ""
 
 
 class AppWelcome(_Message, tag="app-welcome"):
@@ -1595,6 +1611,8 @@ class AppWelcome(_Message, tag="app-welcome"):
 
     draining: bool
     text: Text = ""
+    groups: tuple[Text, ...] = ()  # all groups of the app, if it has any
+    is_refused: bool = False  # the process disagrees with them on `hash_by`, and should exit
 
 
 class AppBeat(_Message, tag="app-beat"):
@@ -1615,6 +1633,11 @@ class Apps(_Message, tag="apps"):
     table: U64 = 0
 
 
+def is_upstream(app: str) -> bool:
+    """Return True if the identifier of an app is the URL of a proxy's upstream, and not `MODULE:NAME`."""
+    return "://" in app
+
+
 class AppRef(_Message):
     """The address of one app process. `room` is its maximum number of concurrent requests."""
 
@@ -1624,11 +1647,11 @@ class AppRef(_Message):
     endpoint: Text
     room: Count
     draining: bool
+    group: Text = ""
 
     @property
     def is_proxy(self) -> bool:
-        """True if `app` is the URL of an upstream, and not `MODULE:NAME`."""
-        return "://" in self.app
+        return is_upstream(self.app)
 
 
 class AppsAre(_Message, tag="apps-are"):

@@ -11,6 +11,7 @@ from dws.access.principal import Action, FrontEnd, Principal
 from dws.errors import BadName, Locked, NotConfigured, Refused
 from dws.protocol.names import checked_site
 from dws.protocol.namespace import check_changeable
+from dws.tenancy.app_groups import command_for
 from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.history import history_of
 from dws.tenancy.records import ROOT, Bucket
@@ -145,6 +146,11 @@ def plan_removal(
     """Raise NotFound if there is nothing to remove, and Locked or Refused if there is an obstacle."""
     prefix = target.prefix
     _check_obstacles(prefix, obstacles)
+    # A site keeps its apps' prefixes. The groups in a bucket would outlast it, and bind the next customer.
+    for app in config.app_groups.values() if target.is_bucket else ():
+        if app.prefix.startswith(prefix):
+            remedy = f"first run `{command_for('rm', app.prefix, *app.groups)}`"
+            raise Refused(f"cannot remove {prefix}: the app at {app.prefix} has groups; {remedy}")
     domains, redirects = hosts_in(prefix, config)
     keys, shared_keys = _keys_of(prefix, config) if target.revokes_keys else ([], [])
     has_record = target.is_bucket and config.bucket(target.bucket)

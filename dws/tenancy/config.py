@@ -5,7 +5,16 @@ from functools import cached_property
 from typing import Final
 
 from dws.protocol.messages import Record
-from dws.tenancy.records import ROOT, AccessKey, Bucket, Domain, HostCertificate, checksum_of, setting_of
+from dws.tenancy.records import (
+    ROOT,
+    AccessKey,
+    AppGroups,
+    Bucket,
+    Domain,
+    HostCertificate,
+    checksum_of,
+    setting_of,
+)
 
 DEFAULTS: Final = Bucket(ROOT)
 
@@ -47,6 +56,8 @@ class ClusterConfig:
         self.keys: dict[str, AccessKey] = {}
         """The access keys by id. A revoked key is listed unless a valid one has taken over its id."""
         self.domains: dict[str, Domain] = {}
+        self.app_groups: dict[str, AppGroups] = {}
+        """The apps that have groups, by URL prefix."""
         certificates: list[HostCertificate] = []
         for record in records:
             self.checksum ^= checksum_of(record.name, record.version)
@@ -59,6 +70,8 @@ class ClusterConfig:
                 self.domains[setting.host] = setting
             elif isinstance(setting, HostCertificate) and not setting.removed_at:
                 certificates.append(setting)
+            elif isinstance(setting, AppGroups) and setting.groups:
+                self.app_groups[setting.prefix] = setting
         self.certificates = {
             it.host: it for it in certificates if it.host in self.domains or not it.for_domain
         }

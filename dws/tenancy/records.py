@@ -1,4 +1,4 @@
-"""The stored form of buckets, access keys, domains and certificates.
+"""The stored form of buckets, access keys, domains, certificates and app groups.
 
 Each is a page below CONFIG_PREFIX whose user metadata holds a JSON document. It is therefore replicated,
 backed up and rebuilt like any page, and the balancer can read it without fetching any content. Only the page
@@ -25,6 +25,7 @@ BUCKETS: Final = f"{CONFIG_PREFIX}buckets/"
 KEYS: Final = KEYS_PREFIX
 DOMAINS: Final = f"{CONFIG_PREFIX}domains/"
 CERTIFICATES: Final = f"{CONFIG_PREFIX}certificates/"
+APPS: Final = f"{CONFIG_PREFIX}apps/"
 _ROOT_PAGE: Final = f"{CONFIG_PREFIX}root"
 #: The start of an access key's bearer token. It also lets secret scanners recognize one.
 TOKEN_PREFIX: Final = "dwskey:"
@@ -465,7 +466,23 @@ class SealedPair(Struct, frozen=True):
     sealed_key: bytes
 
 
-Setting = Bucket | AccessKey | Domain | HostCertificate
+class AppGroups(Struct, frozen=True, omit_defaults=True):
+    """The groups among which the app at a URL prefix divides its accounts.
+
+    Attributes:
+        hash_by: Where a request names its account, such as `header:x-account`.
+        removed: The groups that were removed most recently. Starting one does not bring it back.
+        removed_at: When the last group was removed.
+    """
+
+    prefix: str
+    hash_by: str = ""
+    groups: tuple[str, ...] = ()
+    removed: tuple[str, ...] = ()
+    removed_at: float = 0.0
+
+
+Setting = Bucket | AccessKey | Domain | HostCertificate | AppGroups
 _Setting = TypeVar("_Setting", bound=Setting)
 _decode_rules = msgspec.json.Decoder(dict[int, LifecycleRule]).decode
 
@@ -479,12 +496,18 @@ def bucket_page(name: str) -> str:
     return _ROOT_PAGE if name == ROOT else BUCKETS + name
 
 
+def app_groups_page(prefix: str) -> str:
+    return f"{APPS}{prefix[1:]}groups"
+
+
 def page_of(setting: Setting) -> str:
     """Return the name of the page that stores a record."""
     if isinstance(setting, Bucket):
         return bucket_page(setting.name)
     if isinstance(setting, HostCertificate):
         return CERTIFICATES + setting.host
+    if isinstance(setting, AppGroups):
+        return app_groups_page(setting.prefix)
     return KEYS + setting.name if isinstance(setting, AccessKey) else DOMAINS + setting.host
 
 
@@ -555,6 +578,8 @@ def setting_of(record: Record) -> Setting | None:
         return _decoded(page, record.extra, AccessKey)
     if page.startswith(CERTIFICATES):
         return _decoded(page, record.extra, HostCertificate)
+    if page.startswith(APPS):
+        return _decoded(page, record.extra, AppGroups)
     return domain_in(page, record.extra)
 
 

@@ -50,6 +50,6 @@ def install_command(requirements: Sequence[str]) -> str:
 def _quoted(words: Sequence[str]) -> str:
     import shlex
 
-    if sys.platform != "win32":
+    if os.name == "posix":
         return shlex.join(words)
     return " ".join(f'"{word}"' if set(word) & set(" <>;&") else word for word in words)

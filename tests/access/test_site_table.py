@@ -81,11 +81,12 @@ def bucket_states(admin):
     yield "domain"
 
 
-def test_previews_and_proxies_answer_as_the_site_table_says(tmp_path):
+@pytest.mark.parametrize("flags", [(), ("--group", "a", "--hash-by", "header:host")], ids=["plain", "group"])
+def test_previews_and_proxies_answer_as_the_site_table_says(tmp_path, flags):
     with (
         running_upstream() as upstream,
         ConsoleCluster(tmp_path / "data", "--keys", "--set", f"private={CLOSED}") as cluster,
-        ServedApp(cluster, tmp_path / "log", upstream, "/shop/api", "--keys", str(cluster.data / "keys")),
+        ServedApp(cluster, tmp_path / "log", upstream, "/shop/api", f"--keys={cluster.data}/keys", *flags),
         cluster.client() as admin,
     ):
         admin.create_bucket("shop", public=True)

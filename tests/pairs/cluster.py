@@ -19,7 +19,7 @@ from dws.protocol.names import CONFIG_PREFIX, LOCKS, reservation_name
 from dws.runtime.processes import Backoff, NodeProcess
 from dws.supervisor.options import config_flags
 from patterns.address import Address
-from tests.pairs.model import PROXY
+from tests.pairs.model import GROUPED_BUCKET, PROXY
 from tests.waiting import until
 
 #: Only a hang can reach this timeout.
@@ -139,7 +139,8 @@ class Cluster:
         return f"proxy-{bucket}" in self._nodes
 
     def start_proxy(self, bucket: str) -> None:
-        self._start(f"proxy-{bucket}", "proxy", self._upstream, "--at", f"/{bucket}/{PROXY}")
+        group = ["--group", "east", "--hash-by", "header:host"] if bucket == GROUPED_BUCKET else []
+        self._start(f"proxy-{bucket}", "proxy", self._upstream, "--at", f"/{bucket}/{PROXY}", *group)
         reservation = reservation_name(f"/{bucket}/{PROXY}/")
         until(lambda: all(self.admin.stat([reservation])), "the reservation of the proxy's prefix")
 
@@ -150,6 +151,11 @@ class Cluster:
         until(is_known, "a restarted balancer to find the proxy")
         self._kill([f"proxy-{bucket}"])
         until(lambda: not is_known(), "the proxy to count as dead")
+
+    def remove_app_groups(self, bucket: str) -> None:
+        for group in self.admin.status().app_groups:
+            if group.prefix.startswith(f"/{bucket}/"):
+                self.command("app-group", "rm", group.prefix, group.name)
 
     def change_copies(self, copies: int) -> None:
         save_document(self._directives, Directives(copies))

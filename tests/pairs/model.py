@@ -17,6 +17,8 @@ PREVIEW = "preview"
 PATHS = (*PLAIN_FILES, MEMBERS_PAGE, HEADERS, RELEASE_PAGE, DOT_FILE, PREVIEW)
 #: The prefix of a bucket's proxy. The password of MEMBERS_PAGE covers it.
 PROXY = "members/api"
+#: The bucket whose proxy runs in an app group.
+GROUPED_BUCKET = "shop"
 PASSWORD = "ann:secret"
 QUOTA_BYTES = 20 << 20
 

@@ -381,7 +381,7 @@ SAMPLES: list[tuple[str, Any, bytes | None]] = [
     ),
     (REPLY, Counted(1, EPOCH), None),
     (REQUEST, AppHello(SERVER, "shop:app", "shop-1", "/shop/", SHOP, 16, 1.5e9, True, False), None),
-    (REPLY, AppWelcome(True, ""), None),
+    (REPLY, AppWelcome(True, "", ("east", "west")), None),
     (BEAT, AppBeat(2, 70, 1, 9000, 3.5, [60, 10], 0.25), None),
     (REQUEST, Apps(7), None),
     (REPLY, AppsAre(8, [AppRef("/shop/", "shop:app", "shop-1", SHOP, 16, False)], True, ["/shop/"]), None),

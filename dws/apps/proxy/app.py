@@ -6,11 +6,12 @@ import aiohttp
 from yarl import URL
 
 from dws.apps.asgi_http import Message, Receive, Send
-from dws.apps.proxy.client import describe, new_connector, new_session
+from dws.apps.proxy.client import describe, is_connect_failure, new_connector, new_session
+from dws.apps.proxy.health import UpstreamHealth
 from dws.apps.proxy.http_relay import relay_request
 from dws.apps.proxy.translate import is_looping, upstream_headers, upstream_path
 from dws.apps.proxy.websocket_relay import relay_websocket
-from dws.apps.reply import UpstreamFailed
+from dws.apps.reply import UpstreamDown, UpstreamFailed
 from dws.apps.upstream import Upstream
 
 #: A stalled connection outlives its request's timeout by this much, so that the visitor gets 504, not 502.
@@ -20,7 +21,8 @@ _STALL_MARGIN_S: Final = 30.0
 class ProxyApp:
     """A reverse proxy for one upstream. `timeout_s` is how long the app worker waits for a response."""
 
-    def __init__(self, upstream: Upstream, timeout_s: float) -> None:
+    def __init__(self, upstream: Upstream, timeout_s: float, health: UpstreamHealth | None = None) -> None:
+        self._health = health
         self._upstream = upstream
         self._timeout_s = timeout_s
 
@@ -32,7 +34,11 @@ class ProxyApp:
             await self._relay(scope, receive, send)
         except (aiohttp.ClientError, UpstreamFailed) as error:
             reason = describe(error) if isinstance(error, aiohttp.ClientError) else error
-            raise UpstreamFailed(f"the upstream {self._upstream.url} failed: {reason}") from error
+            text = f"the upstream {self._upstream.url} failed: {reason}"
+            if self._health is not None and any(map(is_connect_failure, (error, error.__cause__))):
+                self._health.mark_down(text)
+                raise UpstreamDown from error
+            raise UpstreamFailed(text) from error
 
     async def _lifespan(self, receive: Receive, send: Send) -> None:
         await receive()
@@ -41,6 +47,8 @@ class ProxyApp:
         async with self._connector, self._session:
             await send({"type": "lifespan.startup.complete"})
             await receive()
+        if self._health is not None:
+            self._health.close()
         await send({"type": "lifespan.shutdown.complete"})
 
     async def _relay(self, scope: Message, receive: Receive, send: Send) -> None:

@@ -8,7 +8,7 @@ import aiohttp
 
 from dws.protocol.limits import KIB
 
-_CONNECT_TIMEOUT_S: Final = 5.0
+CONNECT_TIMEOUT_S: Final = 5.0
 #: Servers close idle connections, gunicorn after 2 s and Node.js after 5 s. A request that is sent at that
 #: moment is lost, so connections are not reused for as long.
 _REUSE_S: Final = 1.0
@@ -45,10 +45,16 @@ def new_session(
         trust_env=False,
         skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),
         # The app worker limits the wait for a response. After that, an event stream may be silent for long.
-        timeout=aiohttp.ClientTimeout(total=None, connect=_CONNECT_TIMEOUT_S),
+        timeout=aiohttp.ClientTimeout(total=None, connect=CONNECT_TIMEOUT_S),
         read_bufsize=64 * KIB,
         max_field_size=_HEADER_MAX_BYTES,
     )
+
+
+def is_connect_failure(error: BaseException | None) -> bool:
+    """Return True if the upstream accepted no connection, so that it cannot have received the request."""
+    failures = aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError
+    return isinstance(error, failures) and not isinstance(error, aiohttp.ClientSSLError)
 
 
 def describe(error: aiohttp.ClientError) -> str:
@@ -61,7 +67,7 @@ def describe(error: aiohttp.ClientError) -> str:
         case aiohttp.ClientConnectorError():
             return f"cannot connect: {error.os_error}; check that the server runs at this address"
         case aiohttp.ConnectionTimeoutError():
-            return f"cannot connect within {_CONNECT_TIMEOUT_S:g} s"
+            return f"cannot connect within {CONNECT_TIMEOUT_S:g} s"
         case aiohttp.ServerDisconnectedError():
             return "it closed the connection without a response"
         case aiohttp.ClientPayloadError():

@@ -2,22 +2,25 @@
 
 Requests to apps never pass through the balancer. Nothing is stored on disk: each process sends a hello to
 every balancer once a second, including its drain state. A starting balancer therefore knows all processes
-within `SETTLED_S`, and a standby already knows them when it becomes the leader.
+within `SETTLED_S`, and a standby already knows them when it becomes the leader. Only the list of an app's
+groups is stored, as a configuration record.
 """
 
-from collections.abc import Iterable, Iterator
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
 from heapq import nsmallest
 from typing import Final
 
 from dws.errors import BadRequest, NotFound, TryAgain
 from dws.protocol.addresses import endpoint_error
-from dws.protocol.limits import APPS_MAX
+from dws.protocol.limits import APPS_MAX, TEXT_MAX
 from dws.protocol.messages import (
     ALIVE,
     DEAD,
     DRAINED,
     DRAINING,
     AppBeat,
+    AppGroupStatus,
     AppHello,
     AppRef,
     Apps,
@@ -28,8 +31,11 @@ from dws.protocol.messages import (
     Error,
     Maintained,
     Resume,
+    is_upstream,
 )
 from dws.protocol.names import reserved_app_prefix, site_name_error
+from dws.tenancy.app_groups import disagreement, exclusion
+from dws.tenancy.records import AppGroups, app_groups_page
 from patterns.heartbeat import Watcher
 
 #: The heartbeat timeouts after which an app process is suspect or dead. HTTP front ends notice failures of
@@ -55,7 +61,7 @@ class _Process:
         self.hello = hello
         self.beat = _IDLE
         self.beat_at = now
-        # Why the process gets no requests, if another app already serves its prefix.
+        # Why the process gets no requests, other than a drain.
         self.text = ""
         # When the process began to drain or stop.
         self.left_at: float | None = None
@@ -76,6 +82,9 @@ class AppRegistry:
     def __init__(self, now: float, table: int) -> None:
         self.leads = False
         """True on the leader, which receives drain commands. Standbys learn of drains from the processes."""
+        self.app_groups: Mapping[str, AppGroups] = {}
+        """On the leader, the catalog's live index of the apps that have groups, by page name."""
+        self._applied_groups: Mapping[str, AppGroups] = {}
         self._settled_at = now + SETTLED_S
         self._processes: dict[bytes, _Process] = {}
         self._watcher = Watcher(SUSPECT_S, DEAD_S, DEAD_S)
@@ -97,7 +106,13 @@ class AppRegistry:
                 return AppWelcome(False, f"too many app processes (limit: {APPS_MAX:,})")
         self._has_changed |= bool(self._watcher.join(hello.peer, 1, now))
         is_drained = hello.name in self._drained or (hello.draining and now < self._settled_at)
-        return AppWelcome(is_drained, known.text)
+        app = self._groups_at(hello.prefix)
+        # A drained process may still have requests from before its app had groups.
+        refusal = "" if self._is_leaving(hello) else disagreement(app, hello.hash_by)[:TEXT_MAX]
+        return AppWelcome(is_drained, refusal or known.text, app.groups, bool(refusal))
+
+    def _groups_at(self, prefix: str) -> AppGroups:
+        return self.app_groups.get(app_groups_page(prefix)) or AppGroups(prefix)
 
     def beat(self, peer: bytes, incarnation: int, sequence: int, beat: AppBeat, now: float) -> None:
         self._has_changed |= bool(self._watcher.beat(peer, incarnation, sequence, now))
@@ -119,8 +134,9 @@ class AppRegistry:
     def _refresh(self, now: float) -> None:
         """Recompute which web application processes get HTTP requests, if the registry has changed."""
         # Changes only set a flag, because thousands of processes may announce themselves at once.
-        if not self._has_changed:
+        if not self._has_changed and self._applied_groups == self.app_groups:
             return
+        self._applied_groups = dict(self.app_groups)
         self._has_changed = False
         self._table += 1
         if not self.leads or now < self._settled_at:
@@ -128,8 +144,8 @@ class AppRegistry:
             self._drained = {each.hello.name for each in self._live() if each.hello.draining}
         # A drain survives a crash and restart of the process, but ends with a clean shutdown.
         self._drained &= {each.hello.name for each in self._processes.values() if not each.hello.ending}
-        owners: dict[str, AppHello] = {}
-        # The oldest process owns a prefix, regardless of the order in which hellos arrived.
+        owners: dict[tuple[str, str], AppHello] = {}
+        # The oldest process owns a prefix or a group, regardless of the order in which hellos arrived.
         for process in sorted(self._live(), key=lambda each: (each.hello.since, each.hello.peer)):
             hello = process.hello
             process.text = ""
@@ -137,12 +153,9 @@ class AppRegistry:
                 process.left_at = now if process.left_at is None else process.left_at
                 continue
             process.left_at = None
-            owner = owners.setdefault(hello.prefix, hello)
-            if owner.app != hello.app:
-                process.text = (
-                    f"{hello.prefix} is already served by {owner.app} ({owner.name}): drain that app, or"
-                    " choose another prefix"
-                )
+            app = self._groups_at(hello.prefix)
+            refusal = disagreement(app, hello.hash_by) or exclusion(app, hello.group)
+            process.text = (refusal or _claim(owners, hello) or hello.trouble)[:TEXT_MAX]
 
     def _live(self) -> Iterator[_Process]:
         for peer, process in self._processes.items():
@@ -173,7 +186,9 @@ class AppRegistry:
         for process in self._live():
             each = process.hello
             gets_none = bool(process.text) or self._is_leaving(each)
-            refs.append(AppRef(each.prefix, each.app, each.name, each.endpoint, each.room, gets_none))
+            refs.append(
+                AppRef(each.prefix, each.app, each.name, each.endpoint, each.room, gets_none, each.group)
+            )
         return AppsAre(self._table, refs, is_settled, reserved)
 
     def maintain(self, request: Drain | Resume, now: float) -> Maintained | Error:
@@ -200,6 +215,14 @@ class AppRegistry:
         self._refresh(now)
         return [self._status(peer, process, now) for peer, process in self._processes.items()]
 
+    def group_status(self, now: float) -> list[AppGroupStatus]:
+        """Return the stored groups, including those that have no process."""
+        self._refresh(now)
+        hellos = (it.hello for it in self._live() if not (it.text or self._is_leaving(it.hello)))
+        serving = Counter((it.prefix, it.group) for it in hellos)
+        groups = ((app.prefix, name, app.hash_by) for app in self.app_groups.values() for name in app.groups)
+        return [AppGroupStatus(*it, serving[it[:2]]) for it in nsmallest(APPS_MAX, groups)]
+
     def _status(self, peer: bytes, process: _Process, now: float) -> AppStatus:
         hello, beat = process.hello, process.beat
         is_leaving = self._is_leaving(hello)
@@ -210,7 +233,18 @@ class AppRegistry:
             hello.name, hello.app, hello.prefix, hello.endpoint, state, is_leaving, hello.room,
             beat.busy, beat.served, beat.failed, beat.bytes_sent, beat.response_s, beat.response,
             beat.cpu_share, max(0.0, now - self._heard_at(peer)), process.text, hello.dws_version,
+            hello.group,
         )  # fmt: skip
+
+
+def _claim(owners: dict[tuple[str, str], AppHello], hello: AppHello) -> str:
+    """Give a process its prefix, or its group there, and return "". If another app has it, return why not."""
+    owner = owners.setdefault((hello.prefix, hello.group), hello)
+    # The proxies of a group stand for replicas of one backend, each of which has its own URL.
+    if owner.app == hello.app or (hello.group and is_upstream(owner.app) and is_upstream(hello.app)):
+        return ""
+    remedy = "drain that app, or choose another prefix"
+    return f"{hello.prefix} is already served by {owner.app} ({owner.name}): {remedy}"
 
 
 def _validate(hello: AppHello) -> str | None:

@@ -2,7 +2,7 @@
 
 from msgspec import Struct
 
-from dws.tenancy.records import DOMAINS, Bucket, HostCertificate, Setting
+from dws.tenancy.records import DOMAINS, AppGroups, Bucket, HostCertificate, Setting
 from dws.tenancy.removals import REMOVALS_KEPT, removal_time
 
 
@@ -12,17 +12,21 @@ class ConfigIndex(Struct):
     Attributes:
         removals: The time of removal of each key, domain and certificate. Buckets are never forgotten.
         domain_of: The domain of each certificate that is used only while that domain exists.
+        app_groups: The records of the apps that have groups.
     """
 
     in_use: set[str] = set()
     removals: dict[str, float] = {}
     domain_of: dict[str, str] = {}
+    app_groups: dict[str, AppGroups] = {}
 
     def add(self, name: str, setting: Setting | None) -> None:
         if not (removed_at := removal_time(setting)):
             self.in_use.add(name)
             if isinstance(setting, HostCertificate) and setting.for_domain:
                 self.domain_of[name] = DOMAINS + setting.host
+            elif isinstance(setting, AppGroups):
+                self.app_groups[name] = setting
         elif not isinstance(setting, Bucket):
             self.removals[name] = removed_at
 
@@ -30,6 +34,7 @@ class ConfigIndex(Struct):
         self.in_use.discard(name)
         self.removals.pop(name, None)
         self.domain_of.pop(name, None)
+        self.app_groups.pop(name, None)
 
     @property
     def excess_removals(self) -> int:

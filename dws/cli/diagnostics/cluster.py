@@ -20,6 +20,7 @@ from dws.errors import ConfigError, DwsError, NotFound
 from dws.protocol.messages import (
     AWAY,
     DEAD,
+    AppGroupStatus,
     AppStatus,
     BalancerStatus,
     Because,
@@ -111,6 +112,7 @@ def status_text(status: ClusterStatus, relay: str = "", backup_text: str = "") -
             *([_servers(status.servers)] if status.servers else ["no web server has joined yet"]),
             *(["", _front_ends(status.front_ends)] if status.front_ends else []),
             *(["", _apps(apps)] if apps else []),
+            *(f"group     {_group_text(group, apps)}" for group in status.app_groups),
             *(f"refused   {server.name}: {server.text}" for server in status.refused),
             *(f"note      {server.name}: {note}" for server in status.servers if (note := _note(server))),
             *(f"note      {output.printable(app.name)}: {note}" for app in apps if (note := _app_note(app))),
@@ -344,6 +346,12 @@ def _apps(apps: list[AppSummary]) -> str:
             for app in apps
         ),
     )  # fmt: skip
+
+
+def _group_text(group: AppGroupStatus, apps: list[AppSummary]) -> str:
+    names = (it.name for it in apps if it.live and (it.prefix, it.group) == (group.prefix, group.name))
+    state = ", ".join(names) if group.processes else "down, so its accounts get 503"
+    return output.printable(f"{group.name} of {group.prefix}, by {group.hash_by}: {state}")
 
 
 def _states(app: AppSummary) -> str:

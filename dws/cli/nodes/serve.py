@@ -15,6 +15,7 @@ from dws.cli.nodes.https_settings import gateway_port, https_settings
 from dws.cli.nodes.node_settings import Values, build, check_http_files, node_options, resolve
 from dws.cli.nodes.unused_variables import warn_of_unused
 from dws.cli.session import Decorator, Session, pass_session, stacked
+from dws.cli.tenancy.app_groups import hash_by_option
 from dws.errors import ConfigError
 from dws.https.settings import HttpsSettings
 from dws.primitives.units import parse_duration
@@ -25,6 +26,7 @@ from dws.runtime.log_format import log_to
 from dws.runtime.optional_dependencies import has_proxy, has_s3, has_tokens, how_to_install, is_installed
 from dws.settings.declarations import declared_for, is_unused
 from dws.supervisor.options import check_announced, check_private
+from dws.tenancy.app_groups import checked_group
 
 if TYPE_CHECKING:
     from dws.apps.node import AppNodeSettings
@@ -54,6 +56,11 @@ _app_options = stacked(
         "--workers", type=click.IntRange(1, 256), default=1, metavar="N",
         help="The number of processes.  [default 1]",
     ),
+    click.option(
+        "--group", type=checked_group, metavar="NAME",
+        help="Serve only this group's share of the accounts. See --hash-by and `dws app-group`.",
+    ),
+    hash_by_option,
 )  # fmt: skip
 
 
@@ -237,6 +244,7 @@ Examples:
   dws serve app shop:app --at /shop
   dws serve app mysite.wsgi --at / --workers 4 --balancer tcp://192.0.2.10:5600 --bind 192.0.2.13
   dws serve app shop:app --at /shop --reload          during development
+  dws serve app shop:app --at /shop --group east --hash-by cookie:account
 """,
 )
 @click.argument("app", metavar="MODULE:NAME")
@@ -245,7 +253,7 @@ Examples:
 @_node_command("app")
 def app(
     session: Session, /, app: str, at: str, threads: int | None, timeout: float | None, workers: int,
-    reload: bool, lifeline: int | None, pairs: tuple[str, ...],
+    group: str | None, hash_by: str | None, reload: bool, lifeline: int | None, pairs: tuple[str, ...],
 ) -> int:  # fmt: skip
     """Serve a WSGI or ASGI app as a part of the cluster's site.
 
@@ -257,7 +265,7 @@ def app(
     from dws.apps.master import run_master
 
     module = app.partition(":")[0].rpartition(".")[2]
-    values = _app_values(session, "app", pairs, at, module)
+    values = _app_values(session, "app", pairs, at, module) | _group_values(group, hash_by)
     node = _prepare_app(values, lifeline, threads, timeout, app=app)
     return run_master(node, workers, Path.cwd() if reload else None)
 
@@ -275,7 +283,7 @@ Examples, for a domain shop.example that serves /shop:
 @_node_command("app")
 def proxy(
     session: Session, /, url: str, at: str, threads: int | None, timeout: float | None, workers: int,
-    strip_prefix: bool, lifeline: int | None, pairs: tuple[str, ...],
+    group: str | None, hash_by: str | None, strip_prefix: bool, lifeline: int | None, pairs: tuple[str, ...],
 ) -> int:  # fmt: skip
     """Serve an HTTP backend in any language as a part of a site.
 
@@ -291,7 +299,7 @@ def proxy(
         raise click.UsageError(str(error)) from None
     if not has_proxy():
         raise ConfigError(how_to_install())
-    values = _app_values(session, "proxy", pairs, at, "proxy")
+    values = _app_values(session, "proxy", pairs, at, "proxy") | _group_values(group, hash_by)
     node = _prepare_app(values, lifeline, threads, timeout, app=upstream.url, upstream=upstream)
     return run_master(node, workers, None)
 
@@ -309,8 +317,11 @@ def app_worker(settings: str, log_level: str, lifeline: int | None) -> int:
         return run_worker(node)
     from dws.apps.loading import LoadedApp
     from dws.apps.proxy.app import ProxyApp
+    from dws.apps.proxy.health import UpstreamHealth
 
-    return run_worker(node, LoadedApp(ProxyApp(node.upstream, node.timeout_s), is_asgi=True))
+    health = UpstreamHealth(node.upstream)
+    relay = ProxyApp(node.upstream, node.timeout_s, health if node.group else None)
+    return run_worker(node, LoadedApp(relay, is_asgi=True), health.trouble)
 
 
 @serve.command(hidden=True)
@@ -423,6 +434,12 @@ def _app_values(session: Session, command: str, pairs: tuple[str, ...], at: str,
         "prefix": prefix,
         "name": values["name"] or f"{stem}-{socket.gethostname()}-{os.getpid()}",
     }
+
+
+def _group_values(group: str | None, hash_by: str | None) -> Values:
+    if bool(group) != bool(hash_by):
+        raise click.UsageError("use --group and --hash-by together, as in --group east --hash-by cookie:user")
+    return {"group": group or "", "hash_by": hash_by or ""}
 
 
 def _prepare_app(

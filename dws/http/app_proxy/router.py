@@ -1,10 +1,12 @@
 """A reverse proxy that sends each request to the least loaded process of its app, over ZeroMQ.
 
-The balancer reports which apps exist, and each app has a pool of processes (patterns/pool.py).
+The balancer reports which apps exist, and each app has a dispatcher that chooses among its processes.
 
 Guarantees:
+  - If an app has groups, a request with an account goes only to the group that owns that account.
   - If a process fails before it responds, a request with a safe method and no body goes to another process.
-  - Any other request starts only when the router confirms it (AppGo), and is never sent elsewhere after that.
+  - Any other request starts only when the router confirms it (AppGo). After that, it is sent elsewhere only
+    if the process reports that it has not started the request.
   - Request and response bodies are streamed at the speed of the slower side.
   - An open WebSocket does not count towards its process's request limit, and closes when the process is gone.
 """
@@ -21,6 +23,7 @@ from typing import Any, Final, NamedTuple
 from dws.errors import BadRequest, DwsError, Unreachable
 from dws.gateway.content import builtin_pages
 from dws.gateway.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
+from dws.http.app_proxy.dispatcher import ANY_GROUP, Dispatcher
 from dws.http.app_proxy.translate import app_request, is_retryable
 from dws.http.app_proxy.upstream import WINDOW_BYTES, AppConnection
 from dws.http.app_proxy.websocket_tunnel import Tunnel
@@ -48,7 +51,10 @@ from dws.protocol.messages import (
     AppTold,
 )
 from dws.sdk.transport.leader_rpc import LeaderCalls
-from patterns.pool import FULL, LOST, Effect, Pool, Probe, Send
+from dws.tenancy.accounts import group_of
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.records import AppGroups
+from patterns.pool import FULL, LOST, Effect, Fail, Pool, Probe, Send
 
 _log = logging.getLogger("dws.http.apps")
 
@@ -82,9 +88,10 @@ class _App:
 
     def __init__(self, prefix: str) -> None:
         self.prefix = prefix
-        self.pool: Pool[_AppCall, AppConnection] = Pool(
-            waiting_max=1024, probe_after_s=_PROBE_AFTER_S, lost_after_s=_LOST_AFTER_S
+        self.dispatcher: Dispatcher[_AppCall, AppConnection] = Dispatcher(
+            lambda: Pool(waiting_max=1024, probe_after_s=_PROBE_AFTER_S, lost_after_s=_LOST_AFTER_S)
         )
+        self.groups: AppGroups | None = None
         self.processes: dict[str, AppConnection] = {}
         self.gone_at = -inf
         """The time at which a process of this app was last removed."""
@@ -92,8 +99,8 @@ class _App:
         """False once the app is known to be a Python app, which site passwords cover only at the root."""
 
     def is_expected(self, now: float) -> bool:
-        """Return True if the app is running, or stopped so recently that it may be restarting."""
-        return bool(self.processes) or now - self.gone_at < _APP_EXPIRY_S
+        """Return True if the app is running, has groups, or stopped so recently that it may be restarting."""
+        return bool(self.processes or self.groups) or now - self.gone_at < _APP_EXPIRY_S
 
 
 class AppRoute(NamedTuple):
@@ -114,8 +121,8 @@ class _AppCall:
     """
 
     __slots__ = (
-        "answered", "app", "began", "body", "exchange", "is_answered", "process", "request", "unacked",
-        "waiting", "watch", "window_open",
+        "answered", "app", "began", "body", "deadline", "exchange", "group", "is_answered", "process",
+        "request", "unacked", "waiting", "watch", "window_open",
     )  # fmt: skip
 
     def __init__(
@@ -128,11 +135,17 @@ class _AppCall:
         self.body: BodyReader | None = None
         self.process: AppConnection | None = None
         self.began = monotonic()
+        self.deadline = inf
+        self.group = ANY_GROUP
         self.is_answered = False
         self.waiting: asyncio.Future[AppPart] | None = None
         self.unacked: deque[int] = deque()
         self.window_open: asyncio.Event | None = None
         self.watch: asyncio.Task[None] | None = None
+
+    @property
+    def pool(self) -> "Pool[_AppCall, AppConnection]":
+        return self.app.dispatcher.pool_of(self)
 
     def is_with_app(self) -> bool:
         return self.process is not None
@@ -220,13 +233,21 @@ class AppRouter:
                 del self._apps[app.prefix]
                 self._on_prefixes_changed()
                 # Fail the requests that wait for this app. They would otherwise never get a response.
-                self._apply(app, app.pool.tick(now + _QUEUE_TIMEOUT_S))
+                self._apply(app, app.dispatcher.tick(now + _QUEUE_TIMEOUT_S))
         if not self._is_refreshing:
             self._is_refreshing = True
             try:
                 self._calls.call(self._balancer, Apps(self._table), self._calls.patience_s, self._on_app_list)
             except Unreachable as error:
                 self._on_app_list(error)
+
+    def configure(self, config: ClusterConfig) -> None:
+        """Apply the stored groups of the apps to all later requests."""
+        for prefix in self._apps.keys() | config.app_groups.keys():
+            app, groups = self._app_at(prefix), config.app_groups.get(prefix)
+            if app.groups != groups:
+                app.groups = groups
+                app.dispatcher.retain(groups.groups if groups else ())
 
     def _on_app_list(self, answer: object) -> None:
         self._is_refreshing = False
@@ -256,25 +277,27 @@ class AppRouter:
 
     def _set_processes(self, refs: Sequence[AppRef], settled: bool) -> None:
         now = monotonic()
-        known = {(ref.prefix, ref.endpoint) for ref in refs}
+        # A process with a fixed port can restart in another group while its predecessor is still listed.
+        groups = {(ref.prefix, ref.endpoint): ref.group for ref in refs}
         for app in list(self._apps.values()):
-            gone = [each for each in app.processes if (app.prefix, each) not in known]
+            gone = [at for at, each in app.processes.items() if groups.get((app.prefix, at)) != each.group]
             for endpoint in gone if settled else ():
                 process = app.processes.pop(endpoint)
                 self._abort_tunnels(process)
                 app.gone_at = now
-                self._apply(app, app.pool.remove(process, now))
+                self._apply(app, app.dispatcher.remove(process, now))
                 process.close()
         self._serving = {ref.prefix for ref in refs if not ref.draining}
         proxied = {ref.prefix for ref in refs if ref.is_proxy}
         for ref in refs:
             app = self._app_at(ref.prefix)
             app.may_be_proxy = ref.prefix in proxied
-            process = app.processes.get(ref.endpoint) or self._connect(app, ref.endpoint)
+            group = groups[ref.prefix, ref.endpoint]
+            process = app.processes.get(ref.endpoint) or self._connect(app, ref.endpoint, group)
             if ref.draining:
-                app.pool.drain(process)
+                app.dispatcher.drain(process)
             else:
-                self._apply(app, app.pool.add(process, ref.room, now))
+                self._apply(app, app.dispatcher.add(process, ref.room, now))
 
     def _app_at(self, prefix: str) -> _App:
         if prefix not in self._apps:
@@ -286,10 +309,10 @@ class AppRouter:
         self._prefixes = sorted(self._apps, key=len, reverse=True)
         self.generation += 1
 
-    def _connect(self, app: _App, endpoint: str) -> AppConnection:
+    def _connect(self, app: _App, endpoint: str, group: str) -> AppConnection:
         process = app.processes[endpoint] = AppConnection(
             self._loop, self._calls, endpoint, partial(self._on_reply, app, endpoint),
-            partial(self._on_failure, app, endpoint),
+            partial(self._on_failure, app, endpoint), group,
         )  # fmt: skip
         return process
 
@@ -348,8 +371,16 @@ class AppRouter:
         return await body.next()
 
     def _submit(self, visit: _AppCall) -> None:
-        now = monotonic()
-        self._apply(visit.app, visit.app.pool.submit(visit, now + _QUEUE_TIMEOUT_S, now))
+        app, now = visit.app, monotonic()
+        try:
+            if app.groups is not None:
+                visit.group = group_of(visit.request, app.groups.hash_by, app.groups.groups)
+        except BadRequest as error:
+            visit.exchange.response_str(400, TEXT_HEADERS, f"{error}\n")
+            visit.settle()
+            return
+        visit.deadline = min(visit.deadline, now + _QUEUE_TIMEOUT_S)
+        self._apply(app, app.dispatcher.submit(visit, visit.deadline, now))
         if self._timer is None:
             self._timer = self._loop.call_later(_POLL_MIN_S, self._poll_pools)
 
@@ -358,8 +389,8 @@ class AppRouter:
         now = monotonic()
         apps = list(self._apps.values())
         for app in apps:
-            self._apply(app, app.pool.tick(now))
-        wake_at = min((at for app in apps if (at := app.pool.wake_at()) is not None), default=None)
+            self._apply(app, app.dispatcher.tick(now))
+        wake_at = min((at for app in apps if (at := app.dispatcher.wake_at()) is not None), default=None)
         # A request that was submitted in the meantime may have set the timer.
         if wake_at is not None and not self._timer:
             wait_s = min(max(_POLL_MIN_S, wake_at - now), _POLL_MAX_S)
@@ -398,13 +429,12 @@ class AppRouter:
 
     def _on_reply(self, app: _App, endpoint: str, reply: AppTold) -> None:
         process = app.processes[endpoint]
-        app.pool.heard(process, monotonic())
-        app.pool.told(process, reply.busy)
+        app.dispatcher.heard(process, reply.busy, monotonic())
         visits, on_item = self._visits, self._on_item
         for item in reply.items:
             visit = visits.get(item.call)
             # A process that was considered lost may resume after its requests were taken from it.
-            if visit is not None and app.pool.worker_of(visit) is process:
+            if visit is not None and visit.pool.worker_of(visit) is process:
                 on_item[type(item)](visit, item)
             elif item.call in self._tunnels:
                 tunnel, _ = self._tunnels[item.call]
@@ -418,11 +448,11 @@ class AppRouter:
         if process is None:
             return
         self._abort_tunnels(process)
-        if app.pool.state(process) == LOST:
+        if app.dispatcher.states(process) == {LOST}:
             return
         _log.warning("%s: %s", endpoint, why)
         now = monotonic()
-        self._apply(app, app.pool.remove(process, now))
+        self._apply(app, app.dispatcher.remove(process, now))
         # The balancer's next app list adds the process again.
         del app.processes[endpoint]
         app.gone_at = now
@@ -435,7 +465,7 @@ class AppRouter:
             self._open_tunnel(visit, head)
             return
         if head.more:
-            visit.app.pool.began(visit)
+            visit.pool.began(visit)
             self._begin_task(self._stream(visit, head))
             return
         self._end(visit)
@@ -451,14 +481,20 @@ class AppRouter:
         visit.settle()
 
     def _on_held(self, visit: _AppCall, _: AppHeld) -> None:
-        visit.app.pool.began(visit)
+        visit.pool.began(visit)
         assert visit.process is not None
         visit.process.enqueue(AppGo(visit.request.call))
         if visit.request.more:
             self._begin_task(self._upload(visit))
 
     def _on_refused(self, visit: _AppCall, _: AppRefused) -> None:
-        self._apply(visit.app, visit.app.pool.refused(visit, monotonic()))
+        effects, failure = visit.pool.refused(visit, monotonic()), Fail(visit, LOST)
+        # The pool has given up, but the request never ran. Unless its body was streamed, it can still wait.
+        may_wait = failure in effects and visit.app.groups is not None and visit.window_open is None
+        self._apply(visit.app, [it for it in effects if not (may_wait and it == failure)])
+        if may_wait:
+            self._detach(visit)
+            self._submit(visit)
 
     def _on_taken(self, visit: _AppCall, _: AppTaken) -> None:
         if visit.unacked and visit.window_open is not None:
@@ -473,7 +509,7 @@ class AppRouter:
         if visit.watch is not None:
             visit.watch.cancel()
         self._detach(visit)
-        self._apply(visit.app, visit.app.pool.ended(visit, monotonic()))
+        self._apply(visit.app, visit.pool.ended(visit, monotonic()))
 
     def _failed(self, visit: _AppCall, reason: str) -> None:
         """Fail a request that no process will handle, with 502 or 503."""

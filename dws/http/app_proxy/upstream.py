@@ -36,8 +36,10 @@ class AppConnection:
         endpoint: str,
         on_reply: Callable[[AppTold], None],
         on_failure: Callable[[str], None],
+        group: str = "",
     ) -> None:
         self.endpoint = endpoint
+        self.group: Final = group
         self.in_flight = 0
         """The number of requests and WebSockets that the app process is handling."""
         self._loop = loop

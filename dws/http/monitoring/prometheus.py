@@ -214,6 +214,12 @@ def _status_metrics(status: ClusterStatus, stats: Sequence[NodeStatsAre]) -> Ite
     yield _pair_metric(status.pairs)
     if status.apps:
         yield from _app_metrics(status.apps)
+    if status.app_groups:
+        text = "Processes that serve the app group. At 0, its accounts get 503."
+        processes = GaugeMetricFamily("dws_app_group_processes", text, labels=["prefix", "group"])
+        for group in status.app_groups:
+            processes.add_metric([group.prefix, group.name], group.processes)
+        yield processes
 
 
 def _certificate_metric(stats: Sequence[NodeStatsAre], gateway: str, gateway_end_s: float | None) -> Metric:

@@ -225,6 +225,7 @@ class MonitoringRoutes:
             raise Unreachable(f"{self._balancer} is not a balancer")
         status.choices = [each for each in status.choices if not self._is_private(each.name)]
         status.apps = [each for each in status.apps if not self._is_private(each.prefix)]
+        status.app_groups = [each for each in status.app_groups if not self._is_private(each.prefix)]
         status.hot = [each for each in status.hot if not self._is_private(each.name)]
         return status
 

@@ -7,6 +7,7 @@ as `dws access-key revoke` returns, no request that begins later is judged by th
 
 import asyncio
 import logging
+from collections.abc import Callable
 from typing import Final
 
 from dws.client.lookup import Lookup
@@ -36,6 +37,8 @@ class ConfigWatch:
         """The last known configuration."""
         self.generation = 0
         """A number that increases whenever `config` changes. It is 0 until the balancer has been heard."""
+        self.listeners: list[Callable[[ClusterConfig], None]] = []
+        """The functions that get each new configuration before any request is served by it."""
         self._calls = calls
         self._lookups = lookups
         self._lease = LeaseKeeper(calls, balancer, only_config=True)
@@ -119,5 +122,7 @@ class ConfigWatch:
         if not self._is_known(config.checksum, config.private):
             self.config, self._confirmed = config, _UNCONFIRMED
             self.generation += 1
+            for listener in self.listeners:
+                listener(config)
         # A skipped listing rests on one caller's lookup, which may be older than those of other callers.
         self._loads_done = self._loads_done if may_skip else number

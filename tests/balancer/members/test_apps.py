@@ -17,6 +17,7 @@ from dws.protocol.messages import (
     Maintained,
     Resume,
 )
+from dws.tenancy.records import AppGroups, page_of
 
 TABLE = 7 << 32
 V1 = {"app": "shop:v1", "name": "old"}
@@ -336,3 +337,45 @@ def test_status_tells_the_last_beat() -> None:
     assert town.status("a1") == AppStatus(
         "shop", "shop:app", "/shop/", "tcp://a1:6000", "alive", False, 8, 2, 30, 4, 5000, 6.0, [30], 0.5, 1.5
     )
+
+
+EAST, WEST = ({"group": name, "hash_by": "cookie:user"} for name in ("east", "west"))
+
+
+def store_groups(town, *groups):
+    record = AppGroups("/shop/", "cookie:user", groups)
+    town.registry.app_groups = {page_of(record): record}
+
+
+@pytest.mark.parametrize(
+    ("second", "text", "is_refused"),
+    [
+        (EAST | {"app": "http://b:3000"}, "", False),
+        (WEST, "", False),
+        (EAST, "is already served by http://a:3000", False),
+        (WEST | {"trouble": "the upstream is down"}, "the upstream is down", False),
+        (WEST | {"group": "north"}, "dws app-group add /shop/ north", False),
+        (WEST | {"hash_by": "query:user"}, "is dispatched by cookie:user", True),
+        ({"since": 0.0}, "is dispatched by cookie:user", True),
+    ],
+)
+def test_process_gets_requests_only_if_it_fits_the_stored_groups(second, text, is_refused):
+    town = Town()
+    store_groups(town, "east", "west")
+    town.start("a1", app="http://a:3000", **EAST)
+    assert town.start("b1", **second).is_refused == is_refused
+    assert town.getting() == ("a1 (b1)" if text else "a1 b1")
+    assert text in town.status("b1").text
+
+
+def test_change_of_the_stored_groups_reaches_gateways_and_processes():
+    town = Town()
+    store_groups(town, "west")
+    town.start("a1", **EAST)
+    before = town.registry.routing_table(Apps(), town.now)
+    store_groups(town, "east", "west")
+    [ref] = town.registry.routing_table(Apps(before.table), town.now).apps
+    assert (ref.group, ref.draining, before.apps[0].draining) == ("east", False, True)
+    town.wait(0.5)
+    assert town.answers["a1"].groups == ("east", "west")
+    assert {it.name: it.processes for it in town.registry.group_status(town.now)} == {"east": 1, "west": 0}

@@ -292,7 +292,7 @@ def test_what_waits_again_is_not_begun_by_one_that_wakes(method: str) -> None:
         old = request.call
         calls.hung.add(process)
         app = front._apps["/shop/"]
-        while app.pool.state(app.processes[process]) != LOST:
+        while app.dispatcher.states(app.processes[process]) != {LOST}:
             await asyncio.sleep(0.001)
         # There is no other: the request waits, and is sent anew as soon as this one is heard.
         calls.hung.clear()
@@ -331,7 +331,7 @@ def test_an_app_whose_only_process_left_a_message_unanswered_is_remembered() -> 
         app = front._apps["/shop/"]
         old = request.call
         calls._talks[process].pop()(None, None)
-        assert app.pool.waiting == 1
+        assert app.dispatcher.waiting == 1
         front.tick(monotonic())
         assert front._apps["/shop/"] is app
         [(_, again)] = await calls.until()

@@ -41,6 +41,7 @@ def remove_bucket(step: Step) -> None:
     if step.flip("recursive"):
         if step.cluster.has_proxy(bucket.name):
             step.cluster.stop_proxy(bucket.name)  # a running proxy prevents the removal
+        step.cluster.remove_app_groups(bucket.name)
         # The command revokes the customer's own key. This one survives, because it has another grant.
         shared = step.cluster.admin.create_access_key(f"key-{step.number}", write=[bucket.folder, "/other/"])
         bucket.former_keys.append(bucket.key)

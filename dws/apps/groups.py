@@ -1,0 +1,104 @@
+"""Reads and changes the stored groups of an app. Each change is a conditional write with an audit entry."""
+
+import time
+from collections.abc import Callable
+from typing import Final
+
+from dws.errors import ConfigError, Conflict, ErrorReason, Refused, TryAgain
+from dws.primitives.versions import is_at_least
+from dws.protocol.messages import DEAD, AppRef, Apps, AppsAre, ClusterStatus
+from dws.sdk.client import Client, calls_of
+from dws.sdk.transport.thread_runner import complete
+from dws.tenancy.app_groups import GROUPS_MAX, exclusion, with_groups, without_groups
+from dws.tenancy.records import AppGroups, page_of
+
+_POLL_S: Final = 0.2
+_NODES_SHOWN: Final = 20
+
+
+class GroupEditor:
+    """The groups of the app at one URL prefix. The methods return the record that is then in force."""
+
+    def __init__(self, client: Client, prefix: str) -> None:
+        self._client = client
+        self._calls = calls_of(client)
+        self._empty = AppGroups(prefix)
+
+    def read(self) -> AppGroups:
+        return self._read()[0]
+
+    def add(self, names: set[str], hash_by: str = "", *, may_return: bool = True) -> AppGroups:
+        """Add groups, which take over their accounts at once. Raises Refused.
+
+        Args:
+            hash_by: Where requests name their account. Only the app's first groups need it.
+            may_return: False to refuse a group that was removed, because its data may be outdated.
+        """
+
+        def added(app: AppGroups) -> AppGroups:
+            if not (hash_by or app.hash_by):
+                raise ConfigError(f"{app.prefix} has no groups yet, so its first ones need --hash-by")
+            if not may_return and (removed := names.intersection(app.removed)):
+                raise Refused(exclusion(app, min(removed)))
+            if not app.groups:
+                _check_versions(self._client.status())
+                if name := self._instance_in({""}):
+                    remedy = "stop that instance first, or drain it with `dws node drain`"
+                    raise Refused(f"{name} serves {app.prefix} without --hash-by; {remedy}")
+            return with_groups(app, hash_by or app.hash_by, names)
+
+        return self._change(added, "add", names)
+
+    def remove(self, names: set[str]) -> AppGroups:
+        """Remove groups, so that the others take over their accounts. Raises Refused if one still serves."""
+
+        def removed(app: AppGroups) -> AppGroups:
+            if name := self._instance_in(names):
+                remedy = "stop that instance, and try again a few seconds later"
+                raise Refused(f"cannot remove a group of {app.prefix} while {name} serves it; {remedy}")
+            return without_groups(app, names, time.time())
+
+        return self._change(removed, "rm", names)
+
+    def _read(self) -> tuple[AppGroups, int]:
+        app, version = complete(self._calls._setting(page_of(self._empty), AppGroups))
+        return app or self._empty, version
+
+    def _change(self, edit: Callable[[AppGroups], AppGroups], action: str, names: set[str]) -> AppGroups:
+        # All groups may start at the same time, and at least one of them succeeds in each round.
+        for _ in range(GROUPS_MAX + 1):
+            before, version = self._read()
+            if (after := edit(before)) == before:
+                return before
+            detail = f"{', '.join(sorted(names))}, by {after.hash_by or before.hash_by}"
+            try:
+                complete(self._calls._change(after, version, "", f"app-group {action}", after.prefix, detail))
+            except Conflict:
+                continue
+            return after
+        raise Conflict(f"other clients keep changing the groups of {self._empty.prefix}; try again")
+
+    def _instance_in(self, groups: set[str]) -> str:
+        """Return the name of an instance that receives requests in one of these groups, or ""."""
+        serving = (it for it in self._processes() if it.prefix == self._empty.prefix and not it.draining)
+        return next((it.name for it in serving if it.group in groups), "")
+
+    def _processes(self) -> list[AppRef]:
+        deadline = time.monotonic() + self._calls.timeout_s
+        while time.monotonic() < deadline:
+            table: AppsAre = complete(self._calls._call(Apps()))
+            if table.settled:
+                return table.apps or []
+            time.sleep(_POLL_S)
+        raise TryAgain("the balancer has just started and may not know all app processes yet; try again")
+
+
+def _check_versions(status: ClusterStatus) -> None:
+    """Raise Refused if a node would route requests without regard to groups."""
+    nodes = [(it.name, it.dws_version) for it in status.balancers] or [("the balancer", status.dws_version)]
+    nodes += [(it.name, it.dws_version) for it in status.servers if it.state != DEAD and it.incarnation]
+    nodes += [(it.name, it.dws_version) for it in status.front_ends if not it.is_down]
+    if old := [name for name, version in nodes if not is_at_least(version, (0, 6))]:
+        names = ", ".join(old[:_NODES_SHOWN])
+        text = f"app groups need dws 0.6.0 or later on every node; first upgrade {names}"
+        raise Refused(text, reason=ErrorReason.OLD_NODE)

@@ -1,0 +1,71 @@
+"""The rules for adding and removing the groups of an app, and for which processes may serve them.
+
+A group owns the data of its accounts, and each change to the list of groups moves accounts. The list is
+therefore a configuration record, which does not depend on the processes that happen to run.
+"""
+
+import re
+import shlex
+from typing import Final
+
+from msgspec.structs import replace
+
+from dws.errors import NotConfigured, Refused
+from dws.tenancy.records import AppGroups
+
+#: With these limits, a record fits in a page's user metadata.
+GROUPS_MAX: Final = 64
+_REMOVED_MAX: Final = 32
+_NAME_MAX: Final = 32
+
+
+def checked_group(text: str) -> str:
+    """Return a group's name in lower case, or raise ValueError."""
+    name = text.strip().lower()
+    if len(name) > _NAME_MAX or not re.fullmatch("[a-z0-9][a-z0-9._-]*", name):
+        raise ValueError(
+            f"invalid group name {text[:80]!r}: use up to {_NAME_MAX} letters, digits, '.', '_' and '-',"
+            " starting with a letter or digit"
+        )
+    return name
+
+
+def command_for(action: str, prefix: str, *groups: str) -> str:
+    return shlex.join(["dws", "app-group", action, prefix, *groups])
+
+
+def disagreement(app: AppGroups, hash_by: str) -> str:
+    """Return why a process with this `hash_by`, or with none, cannot serve the app. Return "" if it can."""
+    if not app.groups or hash_by == app.hash_by:
+        return ""
+    return (
+        f"{app.prefix} is dispatched by {app.hash_by}, so each instance needs --group and --hash-by"
+        f" {app.hash_by}. To change that, first remove all groups that `dws app-group ls` shows for it"
+    )
+
+
+def exclusion(app: AppGroups, group: str) -> str:
+    """Return why the processes of a group get no requests, or "" if it is one of the app's groups."""
+    if not group or group in app.groups:
+        return ""
+    command = command_for("add", app.prefix, group) + ("" if app.groups else " --hash-by SOURCE:NAME")
+    return f"the group {group} was removed from {app.prefix}; to give it its accounts back, run `{command}`"
+
+
+def with_groups(app: AppGroups, hash_by: str, names: set[str]) -> AppGroups:
+    """Return the record with more groups. Raises Refused."""
+    if reason := disagreement(app, hash_by):
+        raise Refused(reason)
+    groups = tuple(sorted(names.union(app.groups)))
+    if len(groups) > GROUPS_MAX:
+        raise Refused(f"{app.prefix} would have {len(groups):,} groups (limit: {GROUPS_MAX})")
+    return AppGroups(app.prefix, hash_by, groups, tuple(it for it in app.removed if it not in names))
+
+
+def without_groups(app: AppGroups, names: set[str], now: float) -> AppGroups:
+    """Return the record with fewer groups. After the last one, the prefix is free for any app."""
+    if unknown := names.difference(app.groups):
+        raise NotConfigured(f"{app.prefix} has no group {min(unknown)}; `dws app-group ls` lists the groups")
+    if groups := tuple(it for it in app.groups if it not in names):
+        return replace(app, groups=groups, removed=(*app.removed, *sorted(names))[-_REMOVED_MAX:])
+    return AppGroups(app.prefix, removed_at=now)

@@ -1,0 +1,172 @@
+"""Apps and proxies with --group and --hash-by, in a real cluster."""
+
+import os
+import signal
+from contextlib import ExitStack
+from itertools import count
+from unittest.mock import patch
+
+import pytest
+from click.testing import CliRunner
+from websockets.exceptions import ConnectionClosed
+from websockets.sync.client import connect
+
+from dws.cli.program import program
+from dws.tenancy.accounts import owner_of
+from tests.access.tables import assert_table
+from tests.access.upstream import BACKEND, running_upstream
+from tests.apps.served import ServedApp
+from tests.console.cluster import fetch
+from tests.http.real_cluster import ROOT, WITHIN_S, RealCluster
+from tests.ports import free_port
+from tests.waiting import until
+
+pytestmark = pytest.mark.slow
+
+TWO, THREE = ("east", "west"), ("east", "north", "west")
+
+
+def account_of(in_two, in_three):
+    """Return an account that has these owners among two and among three groups."""
+    accounts = (b"%d" % it for it in count())
+    return next(it for it in accounts if (owner_of(it, TWO), owner_of(it, THREE)) == (in_two, in_three))
+
+
+EAST, WEST, MOVING = (account_of(*it).decode() for it in (["east"] * 2, ["west"] * 2, ["east", "north"]))
+
+
+class GroupCluster(RealCluster):
+    def __init__(self, directory):
+        super().__init__(directory / "data", "--keys", webservers=2, site=None)
+
+    def instance(self, name, prefix, app="named:app", hash_by="query:account", **options):
+        """Return an instance such as east-1, of the group east. An empty `hash_by` leaves out the group."""
+        flags = ["--group", name.partition("-")[0], "--hash-by", hash_by] if hash_by else []
+        flags += ["--name", name, "--keys", str(self.data / "keys")]
+        return ServedApp(self, self.data.with_name(f"{name}.log"), app, prefix, *flags, **options)
+
+    def start(self, stack, name, *arguments, **options):
+        with patch.dict(os.environ, NAME=name):
+            return stack.enter_context(self.instance(name, *arguments, **options))
+
+    def refusal(self, *arguments, **options):
+        with patch.dict(os.environ, NAME=""), ExitStack() as stack:
+            app = self.instance(*arguments, **options).start()
+            stack.callback(app.close)
+            assert app.process.wait(WITHIN_S) == 2, app.output
+        return app.output
+
+    def command(self, line, role=None):
+        key = {"DWS_KEYS": str(self.data / "keys")}
+        if role:
+            key = {"DWS_KEY": self.command(f"keys show {role}").stdout.strip()}
+        variables = {"DWS_BALANCER": self.endpoint, "DWS_CONFIG": "", "DWS_TIMEOUT_S": "60"}
+        return CliRunner().invoke(program, line.split(), env=key | variables)
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with GroupCluster(tmp_path_factory.mktemp("groups")) as running:
+        yield running
+
+
+def answers(url, account, method="GET", times=6):
+    body = b"x" if method == "PUT" else None
+    replies = (fetch(f"{url}?account={account}", method, body) for _ in range(times))
+    return {it.body.decode() if it.status == 200 else it.status for it in replies}
+
+
+def name_behind(websocket):
+    websocket.send("")
+    return websocket.recv(WITHIN_S)
+
+
+def test_accounts_stay_with_their_group_until_a_new_group_takes_them(cluster):
+    urls = [f"{it}/shop/" for it in (cluster.gateway, *cluster.http_endpoints().values())]
+    with ExitStack() as stack:
+        first, *_ = [cluster.start(stack, name, "/shop") for name in ("east-1", "east-2", "west-1")]
+        for url in urls:
+            until(lambda url=url: answers(url, "") == {"east-1", "east-2", "west-1"}, "all instances")
+            assert (answers(url, EAST), answers(url, WEST, "PUT")) == ({"east-1", "east-2"}, {"west-1"})
+        assert answers(urls[0], f"{EAST}&account={WEST}") == {400}
+
+        os.killpg(first.process.pid, signal.SIGKILL)
+        until(lambda: "east-1" not in answers(urls[1], EAST), "the worker to die")
+        assert answers(urls[0], EAST, "PUT") == {"east-2"}
+
+        address = urls[0].replace("http", "ws")
+        staying, moving = (
+            stack.enter_context(connect(f"{address}?account={it}", proxy=None, open_timeout=WITHIN_S))
+            for it in (EAST, MOVING)
+        )
+        assert name_behind(staying) == name_behind(moving) == "east-2"
+        cluster.start(stack, "north-1", "/shop")
+        for url in urls:
+            assert [answers(url, it) for it in (EAST, MOVING, WEST)] == [{"east-2"}, {"north-1"}, {"west-1"}]
+        with pytest.raises(ConnectionClosed, match="1012"):
+            moving.recv(WITHIN_S)
+        assert name_behind(staying) == "east-2"
+        assert "while north-1 serves it" in cluster.command("app-group rm /shop north").output
+
+
+def test_instances_that_disagree_or_cannot_start_add_no_group(cluster):
+    with ExitStack() as stack:
+        cluster.start(stack, "plain", "/blog", hash_by="")
+        assert "plain serves /blog/ without --hash-by" in cluster.refusal("a-1", "/blog")
+    with patch("dws.apps.groups.is_at_least", return_value=False):
+        refused = cluster.command("app-group add /blog a --hash-by cookie:user")
+    assert "first upgrade the balancer, web-" in refused.output and "gateway" in refused.output
+    assert cluster.command("app-group add /blog a --hash-by cookie:user").exit_code == 0
+    assert "dispatched by cookie:user" in cluster.refusal("b-1", "/blog")
+    assert "dispatched by cookie:user" in cluster.refusal("plain", "/blog", hash_by="")
+    assert "misspelled" in cluster.refusal("b-1", "/blog", "misspelled:app", "cookie:user")
+    assert [it.name for it in cluster.status().app_groups if it.prefix == "/blog/"] == ["a"]
+
+
+def test_proxy_leaves_requests_to_its_group_while_its_upstream_is_down(cluster):
+    url, port = f"{cluster.gateway}/api/", free_port()
+    with ExitStack() as stack:
+        cluster.start(stack, "db-1", "/api", stack.enter_context(running_upstream()))
+        second = cluster.start(stack, "db-2", "/api", f"http://127.0.0.1:{port}")
+
+        def is_down(method):
+            assert answers(url, EAST, method) == {BACKEND.decode()}
+            return any("cannot connect" in it.text for it in second.processes)
+
+        until(lambda: is_down("PUT"), "the proxy to find its upstream down")
+        with running_upstream(port):
+            until(lambda: not is_down("GET"), "the proxy to find its upstream again")
+        until(lambda: is_down("GET"), "the proxy to lose its upstream")
+
+
+def test_only_admins_change_groups(cluster):
+    roles = ("read", "write", "admin")
+    lines = ("add /x a b --hash-by query:a", "ls", "which /x alice", "rm /x a")
+    rows = [
+        [f"dws app-group {line}", *(str(cluster.command(f"app-group {line}", it).exit_code) for it in roles)]
+        for line in lines
+    ]
+    assert_table("app_group_commands.txt", [["command", *roles], *rows])
+    assert "`dws app-group rm /x/ b`" in cluster.command("bucket rm -r --yes x").output
+
+
+def test_group_that_is_down_keeps_its_accounts_across_a_restart(tmp_path, monkeypatch):
+    """The app is at the root, where no reserved prefix stands in for it."""
+    monkeypatch.setenv("DATABASE", str(tmp_path / "west.db"))
+    with GroupCluster(tmp_path) as cluster, ExitStack() as stack:
+        cluster.start(stack, "east-1", "/")
+    with GroupCluster(tmp_path) as cluster, ExitStack() as stack:
+        url = f"{cluster.gateway}/cart"
+        assert answers(url, EAST) == {503}
+        cluster.start(stack, "west-1", "/", "accounts:app", directory=ROOT / "examples")
+        assert answers(url, WEST, times=1) == {f"visit 1 of {WEST}, stored in {tmp_path}/west.db\n"}
+        assert answers(url, EAST) == {503}
+        assert "east of /, by query:account: down" in cluster.command("status").output
+        assert "dws app-group rm / east" in cluster.command("doctor").output
+        metrics = fetch(f"{cluster.gateway}/_dws/metrics").body
+        assert b'dws_app_group_processes{group="east",prefix="/"} 0' in metrics
+        assert "west" in cluster.command(f"app-group which / {EAST} --without east").output
+
+        assert cluster.command("app-group rm / east").exit_code == 0
+        assert answers(url, EAST, times=1) == {f"visit 1 of {EAST}, stored in {tmp_path}/west.db\n"}
+        assert "dws app-group add / east" in cluster.refusal("east-1", "/")
