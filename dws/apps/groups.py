@@ -98,7 +98,7 @@ def _check_versions(status: ClusterStatus) -> None:
     nodes = [(it.name, it.dws_version) for it in status.balancers] or [("the balancer", status.dws_version)]
     nodes += [(it.name, it.dws_version) for it in status.servers if it.state != DEAD and it.incarnation]
     nodes += [(it.name, it.dws_version) for it in status.front_ends if not it.is_down]
-    if old := [name for name, version in nodes if not is_at_least(version, (0, 6))]:
+    if old := [name for name, version in dict.fromkeys(nodes) if not is_at_least(version, (0, 6))]:
         names = ", ".join(old[:_NODES_SHOWN])
         text = f"app groups need dws 0.6.0 or later on every node; first upgrade {names}"
         raise Refused(text, reason=ErrorReason.OLD_NODE)
