@@ -84,10 +84,10 @@ class PageReading:
             return None
         return Digests(self._page.name, self._page.version)
 
-    def ask(self, share: Share) -> list[Read]:
+    def ask(self, share: Share, *, for_copy: bool = False) -> list[Read]:
         """Return the read requests to send now, and count them against this download's in-flight limit."""
-        page = self._page
-        return [Read(page.name, page.version, offset, length) for offset, length in self._pieces.ask(share)]
+        page, pieces = self._page, self._pieces.ask(share)
+        return [Read(page.name, page.version, offset, length, for_copy) for offset, length in pieces]
 
     @property
     def is_asked(self) -> bool:

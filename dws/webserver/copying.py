@@ -261,7 +261,8 @@ class Copying:
         while self._waiting and size_bytes + self._waiting[0].size <= most_bytes:
             group.append(self._waiting.popleft())
             size_bytes += group[-1].size
-        return self._ask(Fetch([(record.name, record.version) for record in group]), group, size_bytes, now)
+        request = Fetch([(record.name, record.version) for record in group], for_copy=True)
+        return self._ask(request, group, size_bytes, now)
 
     def _ask_digests(self, page: _InPieces, now: float) -> AskPeer:
         return self._ask(Digests(page.record.name, page.record.version), page, 0, now)
@@ -269,7 +270,8 @@ class Copying:
     def _request_pieces(self, page: _InPieces, now: float) -> Effects:
         if page.reading.is_asked or not self._can_request_more():
             return []
-        return [self._ask(read, (page, read), None, now) for read in page.reading.ask(self._share)]
+        reads = page.reading.ask(self._share, for_copy=True)
+        return [self._ask(read, (page, read), None, now) for read in reads]
 
     def _write(self, handle: int, offset: int, data: memoryview) -> Write:
         self._unwritten_bytes.append(len(data))

@@ -81,6 +81,11 @@ class LoadStats:
         if counted is not None:
             counted[1] += size_bytes
 
+    def copied(self, size_bytes: int, *, starts_chunk: bool = True) -> None:
+        """Count data that another web server read. It is work for this server, but not a visit."""
+        self.served += starts_chunk
+        self.bytes_sent += size_bytes
+
     def report(self, visits: Visits) -> None:
         """Add the traffic statistics that the server's HTTP process reported, ignoring duplicate reports."""
         if visits.number <= self._reported.get(visits.endpoint, 0):

@@ -205,7 +205,7 @@ class SpanReading:
 
     def _request_pieces(self, number: int, now: float) -> None:
         attempt = self._attempts[number]
-        for read in attempt.reading.ask(attempt.share):
+        for read in attempt.reading.ask(attempt.share, for_copy=True):
             self._ask(number, read, now)
 
     def _ask(self, number: int, message: Read | Digests, now: float) -> None:

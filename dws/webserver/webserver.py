@@ -198,7 +198,10 @@ class WebServer:
                 sizes.append(len(page))
                 pages.append(page)
                 free_bytes -= len(page)
-                visit(name, len(page))
+                if request.for_copy:
+                    self.book.copied(len(page))
+                else:
+                    visit(name, len(page))
         return Fetched(sizes), pages[0] if len(pages) == 1 else b"".join(pages)
 
     def read(self, request: Read) -> tuple[ReadData | Error, bytes]:
@@ -208,7 +211,9 @@ class WebServer:
         if data is None:
             self.book.failed += 1
             return self._not_held(request.name), b""
-        if request.offset % CHUNK_BYTES:
+        if request.for_copy:
+            self.book.copied(len(data), starts_chunk=not request.offset % CHUNK_BYTES)
+        elif request.offset % CHUNK_BYTES:
             self.book.piece(request.name, len(data))
         else:
             self.book.visit(request.name, len(data), is_first=not request.offset)
