@@ -8,9 +8,10 @@ assumed to complete at the service rate, so only the time when a server's backlo
 """
 
 from math import inf
+from statistics import median
 
 from dws.protocol.config import Config
-from dws.protocol.limits import DELAY_MAX_S, DELAY_NOISE_S
+from dws.protocol.limits import DELAY_MAX_S, DELAY_NOISE_S, MIB
 from dws.protocol.messages import Beat, ReadLoads
 
 #: An upper limit on any plausible byte count or counter in a heartbeat.
@@ -25,10 +26,17 @@ _SERVICE_S = 50e-6
 _RTT_S = 500e-6
 #: A service time that differs from the mean by this factor indicates a really slower or faster host.
 _SERVICE_FAR = 3.0
-#: For placing uploads, lower rates of visits and shorter round-trip times count as equal. Neither shows a
-#: busy server, but relative to their own small means they would outweigh any difference in stored bytes.
-_QUIET_VISITS_PER_S = 100
+#: For placing uploads, shorter round-trip times count as equal. They do not show a busy server, but relative
+#: to their own small mean they would outweigh any difference in stored bytes.
 _QUIET_RTT_S = 50e-3
+#: Two servers are equally busy if their visits differ by at most this count plus this share of the lower
+#: number. The count covers a few page views, and the share covers the scatter of heavy traffic.
+_VISITS_NOISE = 100
+_VISITS_NOISE_SHARE = 0.15
+#: How far visits may move a server's stored bytes from the median: by this size or this share of the median,
+#: whichever is more. Without a limit, the servers of a page that stays popular would never get new pages.
+_DRIFT_BYTES = 32 * MIB
+_DRIFT_SHARE = 0.15
 
 #: How long a link counts as saturated. This exceeds the time for load to shift from one server to the next.
 _FULL_S = 10.0
@@ -266,16 +274,19 @@ class LoadTracker:
     def upload(self, numbers: list[int]) -> dict[int, float]:
         """Return a score per server for placing uploads (lower is better). It adds up stored bytes, visits
         and round-trip time, each relative to the mean of these servers."""
+        if not numbers:
+            return {}
         config = self._config
-        quiet_visits = _QUIET_VISITS_PER_S * config.period_s
+        stored = {n: self.stored_bytes(n) for n in numbers}
+        visits = _without_noise({n: self.visits(n) for n in numbers})
         terms = (
-            (config.weight_stored, {n: self.stored_bytes(n) for n in numbers}),
-            (config.weight_visits, {n: max(quiet_visits, self.visits(n)) for n in numbers}),
+            (config.weight_stored, stored),
+            (config.weight_visits, _limit_drift(visits, stored) if config.weight_stored else visits),
             (config.weight_rtt, {n: max(_QUIET_RTT_S, self.servers[n].rtt_s) for n in numbers}),
         )
         loads = dict.fromkeys(numbers, 0.0)
         for weight, values in terms:
-            mean = sum(values.values()) / len(values) if values else 0.0
+            mean = sum(values.values()) / len(values)
             if mean > 0:
                 for number, value in values.items():
                     loads[number] += weight * value / mean
@@ -288,8 +299,32 @@ class LoadTracker:
         return float(stored + load.reserved_bytes + load.reserved_before)
 
     def visits(self, number: int) -> float:
-        """Estimate how many page requests the server received in the last statistics period."""
+        """Estimate how many pages clients requested from the server in the last statistics period."""
         beat = self.servers[number].beat
         if beat is None:
             return 0.0
         return beat.visits + beat.visits_last * min(1.0, beat.period_left_s / self._config.period_s)
+
+
+def _without_noise(visits: dict[int, float]) -> dict[int, float]:
+    """Group the servers that are equally busy, and give each server the lowest count of its group."""
+    levels = {}
+    level = -inf
+    for number in sorted(visits, key=visits.__getitem__):
+        if visits[number] > level * (1 + _VISITS_NOISE_SHARE) + _VISITS_NOISE:
+            # Never zero, so that idle servers have the same loads as equally busy ones.
+            level = max(1.0, visits[number])
+        levels[number] = level
+    return levels
+
+
+def _limit_drift(visits: dict[int, float], stored: dict[int, float]) -> dict[int, float]:
+    """Count a server that stores far too much as the busiest, and one with far too little as the idlest."""
+    least, most = min(visits.values()), max(visits.values())
+    usual_bytes = median(stored.values())
+    drift_bytes = max(_DRIFT_BYTES, _DRIFT_SHARE * usual_bytes)
+    return visits | {
+        number: most if size_bytes > usual_bytes else least
+        for number, size_bytes in stored.items()
+        if abs(size_bytes - usual_bytes) > drift_bytes
+    }

@@ -19,6 +19,10 @@ _RETRY_S: Final = 0.1
 _DUPLICATE_AFTER_S: Final = 2.0
 #: The maximum number of server names listed in a message.
 _NAMED_MAX: Final = 5
+#: How long a new cluster expects its first web servers, and further ones once it has enough for its default
+#: number of copies.
+_FIRST_START_S: Final = 15.0
+_FURTHER_SERVERS_S: Final = 2.0
 
 
 class Members:
@@ -39,6 +43,7 @@ class Members:
         """Server number → its name and failure domain as saved in the catalog."""
         self._domains: FailureDomains | None = None
         self._last_number = head.last_number
+        self._starting_until = now if head.servers else now + _FIRST_START_S
         self._vouching = {known.server for known in head.servers}
         """The ids of the web servers whose registration would confirm that the catalog is not an old copy.
         Emptied as soon as one of them registers."""
@@ -65,6 +70,10 @@ class Members:
     def still_to_sync(self) -> bool:
         """Return True if a web server's page list is still being read, so more replicas may be found."""
         return any(server.state == JOINING for server in self.by_number.values())
+
+    def is_starting(self, now: float) -> bool:
+        """Return True while a cluster that starts for the first time expects more web servers to join."""
+        return now < self._starting_until
 
     def doubt(self) -> Error | None:
         """Return a "try again" error until a web server confirms that the catalog is not an old backup.
@@ -204,6 +213,8 @@ class Members:
         """Register a web server as a cluster member. Return True if it restarted or changed endpoints."""
         if server.id in self._vouching:
             self._vouching.clear()
+        if len(self.by_number) >= self.copies:
+            self._starting_until = min(self._starting_until, now + _FURTHER_SERVERS_S)
         fresh = hello.incarnation != server.incarnation
         moved = not server.is_at(hello)
         if fresh or moved or (hello.name, hello.http_endpoint) != (server.name, server.http_endpoint):

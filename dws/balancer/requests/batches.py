@@ -152,7 +152,7 @@ class Batches:
         batch = Batch(
             request.batch, version, pages, conditions, [], copies, deadline, copies_asked=request.copies,
             keep_s=request.keep_s, skipped=[request.pages[index] for index in skip], origins=request.origins,
-            completes_upload=request.completes_upload,
+            completes_upload=request.completes_upload, spread=request.spread,
         )  # fmt: skip
         if not request.copies:
             batch.is_control = all(is_control_record(page.name, page.size) for page in request.pages)
@@ -161,8 +161,7 @@ class Batches:
         if pages:
             targets = self._placement.place(batch, set(request.avoid), now)
             if isinstance(targets, Error):
-                self._placement.note_refusal(batch, targets, now)
-                return targets
+                return self._placement.refuse(batch, targets, now)
             if request.place:
                 targets = self._placement.nearest_first(targets, request.place, request.avoid)
             batch.targets = targets

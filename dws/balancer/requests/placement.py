@@ -27,6 +27,8 @@ from dws.protocol.places import nearness
 from dws.protocol.temporary_pages import upload_of
 
 _RETRY_S: Final = 0.1
+#: The retry delay while a new cluster waits for its web servers.
+_STARTING_RETRY_S: Final = 0.5
 #: The retry delay for a backup server that failed to copy a batch. The failure may be temporary.
 _FAILED_RETRY_S: Final = 1.0
 #: After this many failed copies on one backup, its retries no longer count as progress of the batch.
@@ -86,6 +88,7 @@ class Placement:
         self._allowance = ControlAllowance(catalog.tenants)
         self._run = _Run([], 0, 0.0, 0.0)
         self._refusal = _Refusal(0, 0, -inf)
+        self._has_early_upload = False  # True if an upload had to wait for the first servers
 
     def holders(self, batch: Batch) -> list[int]:
         """Return the live servers that are known to store the whole batch."""
@@ -320,10 +323,14 @@ class Placement:
         small batch reuses the servers of the previous small batch if that was very recent."""
         if batch.is_control:
             return self._control_targets(batch, avoid, now)
+        if batch.spread and self._has_early_upload and self._can_await_servers(batch, now):
+            # The upload would otherwise go only to the servers that happened to join first.
+            return Error(TryAgain.code, "the cluster's web servers are still starting", _STARTING_RETRY_S)
         run, size_bytes = self._run, batch.size_bytes
         # The page of a multipart upload is small, but all parts will follow it.
         begins_upload = next(iter(batch.pages)).startswith(MULTIPART_UPLOADS)
-        if (distant := self._without_origins(batch, avoid)) or begins_upload or not batch.may_be_direct:
+        may_share = batch.may_be_direct and not (begins_upload or batch.spread)
+        if (distant := self._without_origins(batch, avoid)) or not may_share:
             return self.targets(size_bytes, batch.copies, avoid | distant)
         if now < run.until and run.left and self._can_extend(run, size_bytes, batch.copies, avoid):
             run.left -= 1
@@ -470,9 +477,21 @@ class Placement:
         """Lazily yield the given servers in order of preference for an upload."""
         return draw_targets(self._loads.upload(numbers), self._rng)
 
-    def note_refusal(self, batch: Batch, error: Error, now: float) -> None:
+    def refuse(self, batch: Batch, error: Error, now: float) -> Error:
+        """Record that a new batch could not be placed because of `error`, and return the reply to its client.
+
+        The client of a cluster that is still starting is told to retry, while its deadline leaves time.
+        """
         if error.code == Full.code:
             self._refusal = _Refusal(batch.size_bytes, batch.copies, now + REFUSAL_MEMORY_S)
+        lacks_servers = error.code == TooFewServers.code and len(self._members.by_number) < batch.copies
+        if lacks_servers and self._can_await_servers(batch, now):
+            self._has_early_upload |= batch.spread
+            return Error(TryAgain.code, error.text, _STARTING_RETRY_S)
+        return error
+
+    def _can_await_servers(self, batch: Batch, now: float) -> bool:
+        return self._members.is_starting(now) and now + 2 * _STARTING_RETRY_S < batch.deadline
 
     def refused_bytes(self, now: float) -> int:
         """Return the size of an upload that was recently refused and that still does not fit, or 0."""

@@ -1,0 +1,91 @@
+"""Where the balancer places uploads, and how long they wait for the servers of a new cluster."""
+
+from collections import Counter
+from random import Random
+
+import pytest
+
+from dws.protocol.limits import GIB, KIB, MIB
+from dws.protocol.messages import Error, Reserve, Reserved
+from tests.balancer.desk import Desk, batch_id, page
+
+SERVERS = ("web-1", "web-2", "web-3", "web-4")
+
+
+def reserve_part(desk: Desk, number: int) -> Reserved | Error:
+    reply = desk.get(Reserve(batch_id(number), desk.epoch, [page(f"/{number}")], 2, 30.0, spread=True))
+    assert isinstance(reply, Reserved | Error)
+    return reply
+
+
+def copies_placed(desk: Desk, visits: list[int], count: int, size_bytes: int) -> list[int]:
+    """Place uploads on servers that start with 40 of them each, and return each server's new copies."""
+    for figure, visited in zip(desk.figures.values(), visits, strict=True):
+        desk.beat(figure, visits=visited, bytes_stored=40 * size_bytes, bytes_free=1000 * GIB)
+    placed = Counter[int]()
+    for _ in range(count):
+        targets = desk.balancer.placement.targets(size_bytes, 2, set())
+        assert isinstance(targets, list)
+        placed.update(targets)
+    return [placed[figure.no] for figure in desk.figures.values()]
+
+
+@pytest.mark.parametrize(("busy", "quiet"), [(250, 0), (2500, 0), (1000, 250), (100_000, 20_000)])
+def test_new_pages_avoid_the_visited_servers(busy: int, quiet: int) -> None:
+    assert copies_placed(Desk(*SERVERS), [busy, quiet, busy, quiet], 40, 10 * KIB) == [0, 40, 0, 40]
+
+
+@pytest.mark.parametrize("total", [0, 20, 500, 2500, 50_000])
+def test_equally_busy_servers_fill_evenly(total: int, seed: int) -> None:
+    visits = Counter(Random(seed).choices(SERVERS, k=total))
+    placed = copies_placed(Desk(*SERVERS, seed=seed), [visits[name] for name in SERVERS], 400, 10 * KIB)
+    assert max(placed) <= 1.15 * min(placed)
+
+
+@pytest.mark.parametrize("visits", [[9000, 0, 0, 0], [9000, 9000, 0, 0], [9000, 9000, 9000, 0]])
+def test_lasting_visits_unbalance_the_disks_only_within_a_limit(visits: list[int]) -> None:
+    placed = copies_placed(Desk(*SERVERS), visits, 1000, 4 * MIB)
+    assert all(400 <= count <= 600 for count in placed), placed
+
+
+def test_small_parts_of_an_upload_get_different_servers_in_a_large_cluster() -> None:
+    desk = Desk(*SERVERS)
+    for figure in desk.figures.values():
+        desk.beat(figure, bytes_stored=GIB)
+    for number in range(1, 17):
+        reserve_part(desk, number)
+    assert len({target for batch in desk.balancer.batches.open_batches for target in batch.targets}) == 4
+
+
+def test_put_waits_for_the_first_servers_of_a_new_cluster() -> None:
+    desk = Desk()
+    for name in SERVERS[:2]:
+        desk.wait(5.0)
+        refusal = desk.reserve(1, page("/a"))
+        assert refusal.code == "try-again" and refusal.retry_s > 0
+        desk.join(name)
+    assert isinstance(desk.reserve(1, page("/a")), Reserved)
+
+
+def test_waiting_spread_upload_also_waits_for_servers_that_join_a_moment_later() -> None:
+    desk = Desk()
+    for name in SERVERS:
+        refusal = reserve_part(desk, 1)
+        assert isinstance(refusal, Error) and refusal.code == "try-again"
+        desk.join(name)
+        desk.wait(0.5)
+    desk.wait(1.0)
+    assert isinstance(reserve_part(desk, 1), Reserved)
+
+
+@pytest.mark.parametrize(
+    ("servers", "waited_s", "deadline_s"),
+    [(1, 15.1, 30.0), (2, 2.1, 30.0), (1, 0.0, 0.9)],
+    ids=["the start is over", "the default number has joined", "the client cannot wait"],
+)
+def test_new_cluster_with_too_few_servers_says_so(servers: int, waited_s: float, deadline_s: float) -> None:
+    desk = Desk(*SERVERS[:servers])
+    desk.wait(waited_s)
+    refusal = desk.reserve(1, page("/a"), copies=servers + 1, deadline_s=deadline_s)
+    assert (refusal.code, refusal.retry_s) == ("too-few-servers", 0.0)
+    assert f"there are {servers}. Start more web servers" in refusal.text
