@@ -18,6 +18,7 @@ from dws.backup.restore_config import ConfigRestore
 from dws.backup.restore_locks import LockRestore
 from dws.backup.restore_plan import Outcome, PlannedRestore, RestoreJob
 from dws.backup.restore_versions import SavedPage, initial_lock, is_same, saved_pages
+from dws.client.batching.spreading import SplitBudget
 from dws.errors import Conflict, DwsError, IntegrityError, SourceChanged
 from dws.protocol.extras import TAGS, pack_extra
 from dws.protocol.limits import BATCH_METADATA_MAX_BYTES, CHUNK_BYTES
@@ -45,6 +46,7 @@ class Restore:
         job.archive.select(job.backup)
         self.config = ConfigRestore(job)
         self._locks = LockRestore(job, self.config, self._upload)
+        self._splits = SplitBudget()
         self.incomplete: set[str] = set()
         """The prefixes of the deployed sites that lack files, in the backup or after the restore."""
         self._sites: list[str] = []
@@ -68,6 +70,7 @@ class Restore:
         yield from self.config.before_pages()
         for stage in self._stages():
             self.config.guards.begin_stage()
+            self._splits = SplitBudget()
             yield from self._restore_stage(stage)
         yield from self._restore_postponed()
         yield from self.config.after_pages()
@@ -146,7 +149,8 @@ class Restore:
                 prepared = self._locks.prepare(group)
                 plan = self._plan(prepared.currents, prepared.vacant)
                 if not self._job.dry_run:
-                    self._upload(plan)
+                    sizes = [it.entry.size for it in plan if it.action == Outcome.STORE]
+                    self._upload(plan, atomic=not self._splits.take(sizes))
                 self._locks.finish(group)
                 return prepared.merged(plan)
             except (Conflict, SourceChanged):
@@ -214,17 +218,20 @@ class Restore:
             self._job.reporter.say(f"the active release of {site_of(entry.name)}/ is {shown}")
         return PlannedRestore(entry, action, version, restored)
 
-    def _upload(self, plan: Sequence[PlannedRestore]) -> dict[str, int]:
-        """Upload the pages in `plan`, which must be distinct. Return each page's new version number."""
+    def _upload(self, plan: Sequence[PlannedRestore], *, atomic: bool = True) -> dict[str, int]:
+        """Upload the pages in `plan`, which must be distinct. Return each page's new version number.
+
+        Without `atomic`, the pages are spread over the web servers, and no versions are returned.
+        """
         by_name = {page.entry.name: page for page in plan}
         entries = sorted((page.entry for page in plan), key=lambda entry: entry.copies)
         versions: dict[str, int] = {}
         for copies, alike in groupby(entries, lambda entry: entry.copies):
             for group in _batches(alike):
-                versions |= self._put([by_name[entry.name] for entry in group], copies)
+                versions |= self._put([by_name[entry.name] for entry in group], copies, atomic)
         return versions
 
-    def _put(self, plan: Sequence[PlannedRestore], copies: int) -> dict[str, int]:
+    def _put(self, plan: Sequence[PlannedRestore], copies: int, atomic: bool) -> dict[str, int]:
         needed = (it for it in plan if it.action == Outcome.STORE and not it.has_other_settings)
         self._job.archive.prefetch(page.entry.digest for page in needed)
         sources = dict(self._sources(plan))
@@ -232,7 +239,7 @@ class Restore:
         if not pages:
             return {}
         try:
-            return self._put_sources(pages, sources, copies)
+            return self._put_sources(pages, sources, copies, atomic)
         except IntegrityError as error:
             # A stream is verified while it is uploaded, and is the only page of its put.
             if not isinstance(sources.get(plan[0].entry.name), SizedStream):
@@ -241,7 +248,7 @@ class Restore:
             return {}
 
     def _put_sources(
-        self, pages: dict[str, PlannedRestore], sources: dict[str, Source], copies: int
+        self, pages: dict[str, PlannedRestore], sources: dict[str, Source], copies: int, atomic: bool
     ) -> dict[str, int]:
         lockable = (name for name in pages if self.config.object_lock(name) is not None)
         stored = self._client.put(
@@ -254,11 +261,12 @@ class Restore:
             extras={name: page.entry.extra for name, page in pages.items()},
             locks={name: initial_lock(pages[name].entry) for name in lockable},
             timeout_s=_PUT_TIMEOUT_S if self._job.timeout_s is None else self._job.timeout_s,
+            atomic=atomic,
         )
         for name, page in pages.items():
             if page.state:
                 self._job.reporter.say(f"release {page.state.shown} of {site_of(name)}/ is active")
-        return dict.fromkeys(pages, stored.version)
+        return dict.fromkeys(pages, stored.version) if atomic else {}
 
     def _sources(self, plan: Sequence[PlannedRestore]) -> Iterator[tuple[str, Source]]:
         """Yield the name and content of each page to upload. If the backup's copy of a page is corrupt, give

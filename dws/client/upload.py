@@ -86,6 +86,7 @@ class PutBatch(BatchOperation):
         direct: Send a small batch, or the list of a multipart upload's parts, to every replica server,
             instead of having them copy the batch from the primary.
         keep_s: The pages expire this long after the commit. 0 means never.
+        spread: The batch is one of several that should go to different servers.
     """
 
     # A late Reserve is harmless, because it makes nothing visible by itself.
@@ -103,12 +104,14 @@ class PutBatch(BatchOperation):
         patience_s: float = inf,
         direct: bool = True,
         keep_s: float = 0.0,
+        spread: bool = False,
     ) -> None:
         super().__init__(directory, deadline, new_id, patience_s)
         self._items = items
         self._span_sources = [item.source for item in items if isinstance(item.source, SpanSource)]
         self._copies = copies
         self._keep_s = keep_s
+        self._spread = spread
         self._on_staged = on_staged
         self._on_stored = on_stored
         self._avoid: set[int] = set()
@@ -157,7 +160,7 @@ class PutBatch(BatchOperation):
         request = self._reserve = Reserve(
             self._batch, self._epoch, pages, self._copies, left_s, sorted(avoid)[:_AVOID_MAX],
             direct or self._assembles_directly, self.directory.place, self._keep_s, origins,
-            any(each.has_parts for each in self._span_sources),
+            any(each.has_parts for each in self._span_sources), self._spread,
         )  # fmt: skip
         return [self.to_balancer(request, ("reserved", self._attempt), names=len(pages))]
 

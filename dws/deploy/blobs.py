@@ -45,8 +45,8 @@ class ReleaseBlobs:
         self._site = site
         self._known = known or {}
 
-    async def store(self, blobs: Iterable[bytes]) -> None:
-        await self._put({self._name(blake3(blob).digest()): blob for blob in blobs})
+    async def store(self, blobs: Iterable[bytes], *, spread: bool = False) -> None:
+        await self._put({self._name(blake3(blob).digest()): blob for blob in blobs}, spread=spread)
 
     async def store_large(self, digest: bytes, source: Path | SizedStream) -> None:
         """Upload a large file, named by its hash, unless it is stored. Raises Conflict if uploads race."""
@@ -57,7 +57,7 @@ class ReleaseBlobs:
             version = present.record.version if present else ABSENT
             await self._put({name: source}, {name: version})
 
-    async def adopt(self, digests: Mapping[str, bytes]) -> list[bytes]:
+    async def adopt(self, digests: Mapping[str, bytes], *, spread: bool = False) -> list[bytes]:
         """Save an upload by copying pages that were stored without a deploy into the site's release storage.
         `digests` maps each page's path to its expected content hash. Return the hashes not copied."""
         for path in digests:
@@ -70,7 +70,7 @@ class ReleaseBlobs:
         }
         try:
             if spans:
-                await self._put(spans)
+                await self._put(spans, spread=spread)
         except SourceChanged:
             return list(digests.values())
         return [digest for digest in digests.values() if self._name(digest) not in spans]
@@ -131,13 +131,15 @@ class ReleaseBlobs:
         [index] = [releases.read_manifest(data) async for data in self._read([manifest])]
         return [file async for path, file in self._files(set(map(index.part_of, paths))) if path in paths]
 
-    async def _put(self, blobs: Mapping[str, Source], conditions: Mapping[str, int] | None = None) -> None:
+    async def _put(
+        self, blobs: Mapping[str, Source], conditions: Mapping[str, int] | None = None, spread: bool = False
+    ) -> None:
         """Store blobs under the deploy's claim, except those that replace one, which a release may need."""
         claim, *pages = await self._client.stat([claim_name(self._site), *blobs])
         new = (name for name, page in zip(blobs, pages, strict=True) if page is None)
         claimed = dict.fromkeys(new, claim.record.modified) if claim else {}
         conditions = {**(conditions or {}), **dict.fromkeys(claimed, ABSENT)}
-        await self._client.put(blobs, conditions=conditions, modified=claimed)
+        await self._client.put(blobs, conditions=conditions, modified=claimed, atomic=not spread)
 
     async def _check(self, manifest: bytes, base: Release | None) -> ReleaseCheck:
         if lacking := await self._missing_manifest_blobs({manifest}):

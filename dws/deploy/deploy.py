@@ -15,6 +15,7 @@ from typing import Final, Protocol
 from blake3 import blake3
 
 from dws.access.site_rules import FILE_MAX_BYTES
+from dws.client.batching.spreading import SplitBudget
 from dws.deploy.project import read_rules
 from dws.deploy.rule_files import RULE_PATHS, RuleChanges, rule_changes, with_old_section
 from dws.deploy.store import (
@@ -277,11 +278,14 @@ class Deploy:
 
     def _send(self, digests: Sequence[bytes]) -> None:
         files, blobs = self._contents.sources, self._contents.manifest_blobs
+        splits = SplitBudget()
         for batch in self._with_progress(digests):
             if self._contents.size_of(first := batch[0]) > CHUNK_BYTES:
                 _retried(partial(self._link.store_large, first, files[first].path), self._link.timeout_s)
             else:
-                take(self._link, Store([blobs.get(each) or files[each].path.read_bytes() for each in batch]))
+                contents = [blobs.get(each) or files[each].path.read_bytes() for each in batch]
+                spread = splits.take([files[each].size for each in batch if each in files])
+                take(self._link, Store(contents, spread))
         self.sent_files += len(files.keys() & digests)
         self.sent_bytes += sum(map(self._contents.size_of, digests))
 
@@ -290,9 +294,11 @@ class Deploy:
         without a deploy. Return the digests of the files that must still be uploaded."""
         files, site = self._contents.sources, self._contents.site
         rest = [each for each in digests if each not in files]
+        splits = SplitBudget()
         for batch in self._with_progress([each for each in digests if each in files]):
             by_path = {files[each].name.removeprefix(site): each for each in batch}
-            rest += take(self._link, Adopt(by_path)).lacking
+            spread = splits.take([files[each].size for each in batch])
+            rest += take(self._link, Adopt(by_path, spread)).lacking
         return rest
 
     def _with_progress(self, digests: Sequence[bytes]) -> Iterator[list[bytes]]:

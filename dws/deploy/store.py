@@ -91,12 +91,14 @@ class TakeTurn(_Step, frozen=True):
 
 class Store(_Step, frozen=True):
     blobs: Annotated[list[bytes], Meta(min_length=1, max_length=BATCH_MAX_PAGES)]
+    spread: bool = False  # store the blobs in several batches, on different web servers
 
 
 class Adopt(_Step, frozen=True):
     """A deploy request to copy pages that were stored without a deploy into a release, to save an upload."""
 
     digests: Annotated[dict[str, Digest], Meta(max_length=BATCH_MAX_PAGES)]
+    spread: bool = False  # as in Store
 
 
 class PublishRelease(_Step, frozen=True, tag="Publish"):
@@ -242,9 +244,9 @@ class ReleaseStore:
                 case EndTurn():
                     return StepResult(other=await self._release_lock(step))
                 case Store():
-                    await self._blobs.store(step.blobs)
+                    await self._blobs.store(step.blobs, spread=step.spread)
                 case Adopt():
-                    return StepResult(lacking=await self._blobs.adopt(step.digests))
+                    return StepResult(lacking=await self._blobs.adopt(step.digests, spread=step.spread))
                 case Sweep():
                     lacking = await self._sweep()
                     await self._claim.end()

@@ -11,6 +11,7 @@ from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from functools import partial
+from itertools import filterfalse, islice
 from math import ceil
 from operator import itemgetter
 from pathlib import Path
@@ -18,12 +19,13 @@ from typing import Any, BinaryIO, Final, TypeVar
 
 from dws.access.exposure import removal_order, storing_stages
 from dws.client.batching.coalescer import can_share
+from dws.client.batching.spreading import governs_others, parts_wanted
 from dws.client.download import Page, ReadPages
 from dws.client.operation import SimpleRequest
 from dws.client.outbox import PutItem
 from dws.client.page_stream import SelectRange
 from dws.client.upload import BatchResult, RemovePages
-from dws.errors import BadRequest, ErrorReason, NotFound, OverBound, Refused
+from dws.errors import BadRequest, ConfigError, ErrorReason, NotFound, OverBound, Refused
 from dws.primitives.grouping import grouped
 from dws.protocol import messages
 from dws.protocol.limits import (
@@ -55,6 +57,7 @@ from dws.protocol.messages import (
 )
 from dws.protocol.names import check_name, check_sendable
 from dws.protocol.namespace import ALL_KINDS, Kinds
+from dws.protocol.urls import is_rules_file
 from dws.sdk.inputs.arguments import (
     LocalPath,
     check_batch,
@@ -82,9 +85,12 @@ from dws.sdk.transfers import (
     BatchWriter,
     ChunkReader,
     Extra,
+    OnStored,
     Source,
+    SpreadWriter,
     items_of,
     put_deadline,
+    put_in_parts,
     set_extra,
     write_all,
 )
@@ -275,6 +281,7 @@ class ClientCalls(ClientState):
         timeout_s: float = 60.0,
         on_progress: OnProgress = None,
         is_wanted: IsWanted = None,
+        atomic: bool = True,
     ) -> PutResult:
         """Store pages atomically, and return once every required copy is on disk.
 
@@ -294,6 +301,8 @@ class ClientCalls(ClientState):
             timeout_s: How long the call may go without progress.
             on_progress: Called with a Progress as bytes are sent and copies are stored.
             is_wanted: Called before the batch commits. Return False to abort the put with NeverStored.
+            atomic: Pass False to spread the pages over the web servers, in several batches. The result then
+                has the highest of their versions, and after an error some pages may be stored.
 
         Raises:
             Conflict: A condition failed. Nothing was stored.
@@ -307,6 +316,8 @@ class ClientCalls(ClientState):
         # `content_types` and `modified` may have unused names, so that several puts can share one table.
         check_per_page(pages, conditions=conditions, expires=expires, extras=extras, locks=locks)
         check_expiry(keep_s, expires or {})
+        if not atomic and (on_progress or is_wanted):
+            raise ConfigError("on_progress and is_wanted apply to one batch, so they need atomic=True")
         copies, keep_s = copies or _DEFAULT_COPIES, keep_s or 0.0
         with ExitStack() as held, IsWantedGuard(is_wanted) as guard:
             items = await items_of(runner, pages, held, has_expiry=bool(keep_s))
@@ -320,12 +331,15 @@ class ClientCalls(ClientState):
                 if locks and item.name in locks:
                     item.lock = checked_lock(f"locks[{item.name!r}]", locks[item.name])
             stored: BatchResult
-            if on_progress is None and runner.has_concurrent_calls() and can_share(items):
+            parts = 1 if atomic else await self._parts_for(pages, copies, timeout_s)
+            if parts > 1:
+                stored = await put_in_parts(runner, items, parts, copies, keep_s, timeout_s)
+                size_bytes = _sent_bytes(items, stored)
+            elif on_progress is None and runner.has_concurrent_calls() and can_share(items):
                 join = partial(runner.coalescer.put, is_wanted=guard)
                 deadline = put_deadline(items, timeout_s)
                 stored = await runner.run_coalesced(join, items, copies, keep_s, deadline, timeout_s)
-                skipped = set(stored.skipped)
-                size_bytes = sum([item.size for item in items if item.name not in skipped])
+                size_bytes = _sent_bytes(items, stored)
             else:
                 writer = BatchWriter(runner, items, copies, keep_s, timeout_s, on_progress)
                 operation = writer.operation
@@ -333,6 +347,12 @@ class ClientCalls(ClientState):
                 await writer.run()
                 stored, size_bytes = operation.result, writer.progress.bytes_done
         return PutResult(stored.version, len(items), size_bytes, stored.skipped, stored.copies, stored.new)
+
+    async def _parts_for(self, names: Iterable[str], copies: int, timeout_s: float) -> int:
+        """Return the number of batches that spread these pages over the web servers."""
+        if len(list(islice(filterfalse(governs_others, names), 2))) < 2:
+            return 1
+        return parts_wanted(await ClientCalls(self._runner, timeout_s=timeout_s).status(), copies)
 
     async def upload(
         self,
@@ -349,9 +369,9 @@ class ClientCalls(ClientState):
     ) -> UploadResult:
         """Store every file below `directory` as a page under the prefix `to`.
 
-        Each batch of files is atomic, but the whole tree is not. Unchanged files are skipped. `_headers`
-        files, which can set passwords, are stored before the pages that they protect, and expire after them.
-        See `put` for the other arguments.
+        The files are spread over the web servers in batches. Each batch is atomic, but the whole tree is not.
+        Unchanged files are skipped. `_headers` files, which can set passwords, are stored before the pages
+        that they protect, and expire after them. See `put` for the other arguments.
 
         Args:
             follow_links: Store the targets of symbolic links. By default, a link is an error.
@@ -407,30 +427,39 @@ class ClientCalls(ClientState):
                 total.pages_done, total.bytes_done = result.pages, done
                 on_progress(total)
 
-        earlier, headers, *later = await self._upload_stages(planned, timeout_s)
+        # `if_absent` stores either all pages of a batch or none, so its batches are not split.
+        parts = 1 if if_absent else await self._parts_for((it[0] for it in files), total.copies, timeout_s)
+        earlier, headers, *later = await self._upload_stages(planned, parts, timeout_s)
         # `keep_s` counts from each batch. `_headers` files get their expiry last, so that they expire last.
         for stage in (earlier, headers, *later):
             stage_keep_s = 0.0 if stage is headers else keep_s or 0.0
-            await store(stage, keep_s=stage_keep_s, on_stored=on_stored, on_sent=on_sent)
+            await store(stage, parts=parts, keep_s=stage_keep_s, on_stored=on_stored, on_sent=on_sent)
         if keep_s:
             await store(headers, keep_s=min(keep_s + _HEADERS_EXTRA_KEEP_S, KEEP_MAX_S))
         return result
 
     async def _upload_stages(
-        self, files: list[tuple[str, Path, int]], timeout_s: float
+        self, files: list[tuple[str, Path, int]], parts: int, timeout_s: float
     ) -> list[list[tuple[str, Path, int]]]:
         """Split an upload into the files that precede its `_headers` files, those files, and later stages."""
-        if len(list(upload_batches(files, itemgetter(2)))) == 1:
+        fits_one_batch = len(list(upload_batches(files, itemgetter(2)))) == 1
+        if fits_one_batch and parts == 1:
             return [files, []]  # A single batch is atomic, so it needs no order.
         early: set[str] = set()
         if guards := await self._runner.offload(local_guards, files):
             reader, names = ClientCalls(self._runner, timeout_s=timeout_s), [name for name, _, _ in files]
             stored = await reader.stat(guards_above(names))
             change = await upload_transition(stored, guards, reader.get_many, _log.warning)
+            if fits_one_batch and any(map(change.widens, names)):
+                return [files, []]  # Only an atomic change keeps the old content from a new password.
             # A page whose password only changes must wait, or the old password would open its new content.
             early = set(filter(change.exposes, names))
-        first, *others = storing_stages(lambda: (it for it in files if it[0] not in early), itemgetter(0))
-        return [[*first, *(it for it in files if it[0] in early)], *map(list, others)]
+        stages = storing_stages(lambda: (it for it in files if it[0] not in early), itemgetter(0))
+        first, *middle, last = map(list, stages)
+        # A `_redirects` file can hide pages too.
+        rules = [it for it in last if is_rules_file(it[0])]
+        pages = [it for it in last if not is_rules_file(it[0])]
+        return [[*first, *(it for it in files if it[0] in early)], *middle, rules, pages]
 
     async def _store_files(
         self,
@@ -440,35 +469,37 @@ class ClientCalls(ClientState):
         copies: int,
         keep_s: float,
         timeout_s: float,
-        on_stored: Callable[[list[PutItem], BatchResult], None] = lambda items, stored: None,
+        parts: int = 1,
+        on_stored: OnStored = lambda items, stored: None,
         on_sent: Callable[[int], None] = lambda pending_bytes: None,
     ) -> None:
         """Store the files in concurrent batches, which become visible in any order.
 
         Args:
+            parts: the number of batches to aim for, if the files would fit into fewer.
             on_stored: called for each batch once it is visible.
             on_sent: called with the number of bytes sent for the batches that are not visible yet.
         """
         waiting = deque(upload_batches(files, itemgetter(2)))
+        small_files = max(1, sum(size <= CHUNK_BYTES for _, _, size in files))
         runner = self._runner
-        running: dict[BatchWriter, ExitStack] = {}
+        running: dict[SpreadWriter, ExitStack] = {}
         try:
             while waiting or running:
                 while waiting and len(running) < _UPLOAD_WINDOW:
                     with ExitStack() as held:
                         items = await self._file_items(waiting.popleft(), held, conditions, bool(keep_s))
-                        writer = BatchWriter(runner, items, copies, keep_s, timeout_s)
-                        held.callback(runner.forget, writer.operation)
-                        runner.begin(writer.operation)
+                        share = ceil(parts * len(items) / small_files)
+                        writer = SpreadWriter(runner, items, share, copies, keep_s, timeout_s, on_stored)
+                        writer.begin(held)
                         running[writer] = held.pop_all()
-                operations = [writer.operation for writer in running]
+                operations = [operation for writer in running for operation in writer.operations]
                 await runner.until(operations, lambda: any(writer.needs_caller() for writer in running))
                 for writer in list(running):
                     if await writer.attend():
                         running.pop(writer).close()
-                        on_stored(writer.items, writer.operation.result)
                 # Include unfinished batches, because one of them may be a page of many GiB.
-                on_sent(sum(writer.progress.bytes_done for writer in running))
+                on_sent(sum(writer.pending_bytes for writer in running))
         finally:
             for held in running.values():
                 held.close()
@@ -709,17 +740,26 @@ async def _read_range(reader: ChunkReader, select: SelectRange) -> bytes:
     return b"".join(chunks)[skipped : skipped + end - start]
 
 
+def _sent_bytes(items: list[PutItem], stored: BatchResult) -> int:
+    skipped = set(stored.skipped)
+    return sum([item.size for item in items if item.name not in skipped])
+
+
 def upload_batches(
     files: Iterable[_File], size_of: Callable[[_File], int],
     limit_bytes: Callable[[], int] = lambda: _UPLOAD_BATCH_BYTES,
 ) -> Iterator[list[_File]]:  # fmt: skip
-    """Split the files into batches. A file larger than one chunk gets a batch of its own."""
+    """Split the files into batches. A file larger than one chunk gets a batch of its own.
+
+    Large files come last. After one of them, the balancer would put all small files on the other servers.
+    """
+    large: list[list[_File]] = []
     batch: list[_File] = []
     size_bytes = 0
     for file in files:
         size = size_of(file)
         if size > CHUNK_BYTES:
-            yield [file]
+            large.append([file])
             continue
         if batch and (len(batch) == BATCH_MAX_PAGES or size_bytes + size > limit_bytes()):
             yield batch
@@ -728,3 +768,4 @@ def upload_batches(
         size_bytes += size
     if batch:
         yield batch
+    yield from large

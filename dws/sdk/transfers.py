@@ -17,12 +17,13 @@ from typing import Any, BinaryIO, Final
 
 from blake3 import blake3
 
+from dws.client.batching.spreading import split
 from dws.client.download import Page
 from dws.client.outbox import PutItem
 from dws.client.page_stream import SelectRange, StreamPage
 from dws.client.spans import SpanSource
-from dws.client.upload import PutBatch
-from dws.errors import OverBound
+from dws.client.upload import BatchResult, PutBatch
+from dws.errors import DwsError, OverBound
 from dws.protocol.extras import pack_extra
 from dws.protocol.limits import BATCH_MAX_BYTES, CHUNK_BYTES, SLOW_BYTES_S
 from dws.protocol.messages import Span
@@ -42,6 +43,7 @@ from patterns.pieces import Chunk
 from patterns.zeromq.portable import read_at
 
 Extra = Mapping[str, str] | Callable[[], Mapping[str, str]]
+OnStored = Callable[[list[PutItem], BatchResult], None]
 Source = bytes | Path | BinaryIO | SizedStream | AsyncIterable[bytes] | Span | Sequence[Span]
 
 #: Extra time for uploading a stream, whose speed depends on its sender.
@@ -167,7 +169,7 @@ class BatchWriter:
 
     def __init__(
         self, runner: Dispatcher, items: list[PutItem], copies: int, keep_s: float, timeout_s: float,
-        on_progress: OnProgress = None,
+        on_progress: OnProgress = None, *, spread: bool = False,
     ) -> None:  # fmt: skip
         self.items = items
         self._runner = runner
@@ -192,6 +194,8 @@ class BatchWriter:
             runner.directory, put_deadline(items, timeout_s), runner.new_id, items, copies, on_staged,
             # Without a progress callback, only the final outcome is needed.
             None if on_progress is None else on_stored, timeout_s, keep_s=keep_s,
+            # Parts are small but many, so sending each to all its servers would multiply a large upload.
+            direct=not spread, spread=spread,
         )  # fmt: skip
 
     async def run(self) -> None:
@@ -233,6 +237,82 @@ class BatchWriter:
         while self._stored:
             progress.copies_stored, progress.copies = self._stored.popleft()
             on_progress(progress)
+
+
+class SpreadWriter:
+    """Uploads one batch's pages in up to `parts` concurrent parts, and calls `on_stored` for each.
+
+    If a part fails, the error is raised once the other parts have ended, so that none commits afterwards.
+    """
+
+    def __init__(
+        self, runner: Dispatcher, items: list[PutItem], parts: int, copies: int, keep_s: float,
+        timeout_s: float, on_stored: OnStored,
+    ) -> None:  # fmt: skip
+        self._runner = runner
+        self._on_stored = on_stored
+        self._error: DwsError | None = None
+        self._writers = [
+            BatchWriter(runner, part, copies, keep_s, timeout_s, spread=len(part) < len(items))
+            for part in split(items, parts)
+        ]
+        # The parts share the client's link, so each may take as long as all of them.
+        deadline = put_deadline(items, timeout_s)
+        for operation in self.operations:
+            operation.deadline = deadline
+
+    @property
+    def operations(self) -> list[PutBatch]:
+        """The operations of the unfinished parts."""
+        return [writer.operation for writer in self._writers]
+
+    @property
+    def pending_bytes(self) -> int:
+        """The bytes sent for the unfinished parts."""
+        return sum(writer.progress.bytes_done for writer in self._writers)
+
+    def begin(self, held: ExitStack) -> None:
+        """Start all parts. Closing `held` cancels the unfinished ones."""
+        for operation in self.operations:
+            held.callback(self._runner.forget, operation)
+            self._runner.begin(operation)
+
+    def needs_caller(self) -> bool:
+        return any(writer.needs_caller() for writer in self._writers)
+
+    async def attend(self) -> bool:
+        """Do the work that `needs_caller` announced. Return True if all parts are stored, or raise."""
+        for writer in list(self._writers):
+            try:
+                if not await writer.attend():
+                    continue
+            except DwsError as error:
+                self._error = self._error or error
+            else:
+                self._on_stored(writer.items, writer.operation.result)
+            self._writers.remove(writer)
+        if self._error is not None and not self._writers:
+            raise self._error
+        return not self._writers
+
+
+async def put_in_parts(
+    runner: Dispatcher, items: list[PutItem], parts: int, copies: int, keep_s: float, timeout_s: float
+) -> BatchResult:
+    """Store pages in up to `parts` batches, and return their combined result with the highest version."""
+    results: list[BatchResult] = []
+    writer = SpreadWriter(runner, items, parts, copies, keep_s, timeout_s, lambda _, it: results.append(it))
+    with ExitStack() as held:
+        writer.begin(held)
+        while not await writer.attend():
+            await runner.until(writer.operations, writer.needs_caller)
+    knows_new = all(it.new is not None for it in results)
+    return BatchResult(
+        max(it.version for it in results),
+        [name for it in results for name in it.skipped],
+        min(it.copies for it in results),
+        [name for it in results for name in it.new or ()] if knows_new else None,
+    )
 
 
 def put_deadline(items: list[PutItem], timeout_s: float) -> float:

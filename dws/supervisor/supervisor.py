@@ -16,14 +16,12 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Sequence
-from operator import itemgetter
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final, Self
 
 import msgspec
 from msgspec import Struct
 
-from dws.access.exposure import storing_stages
 from dws.auth.keys import ClusterKeys, admin_key
 from dws.errors import ConfigError, DwsError, Refused, TimedOut, TryAgain, Unreachable
 from dws.protocol.addresses import is_loopback
@@ -76,8 +74,6 @@ _LEADER_CHECK_S: Final = 2.0
 _CATALOG_BYTES_S: Final = 2_000_000
 _STILL_WAITING_S: Final = 5.0
 _SITES_FILE: Final = "sites.json"
-#: The pages of one upload are stored on the same servers, so the initial site is uploaded in several parts.
-_PARTS_PER_WEBSERVER: Final = 8
 _REBUILD: Final = "--rebuild"
 
 
@@ -402,15 +398,11 @@ class Supervisor:
         files = scan_tree(site)
         self.review_site(files)
         with self.client() as client:
-            results = [
-                client.upload_files(part, on_progress=lambda _: interrupts.check())
-                for part in site_parts(files, _PARTS_PER_WEBSERVER * self.options.webservers)
-            ]
+            result = client.upload_files(files, on_progress=lambda _: interrupts.check())
         write_atomic(done_file, json.dumps([*done, str(site.resolve())]) + "\n")
         self._say(
-            f"uploaded {site}: {sum(each.pages for each in results):,} pages, "
-            f"{sum(each.bytes for each in results):,} bytes, copies {results[0].copies}, "
-            f"{sum(each.skipped for each in results):,} unchanged"
+            f"uploaded {site}: {result.pages:,} pages, {result.bytes:,} bytes, copies {result.copies}, "
+            f"{result.skipped:,} unchanged"
         )
 
     @property
@@ -511,13 +503,6 @@ class Supervisor:
 def _failure(node: NodeProcess, what: str) -> str:
     lines = "\n  ".join(node.tail() or ["(nothing)"])
     return f"{node.name} {what}. The last lines of {node.log}:\n  {lines}"
-
-
-def site_parts(files: Sequence[PlannedFile], count: int) -> list[list[PlannedFile]]:
-    """Split a site into parts to upload in order: any password files, then up to `count` other parts."""
-    *protecting, others = map(list, storing_stages(lambda: files, itemgetter(0)))
-    parts = [*protecting, *(others[first::count] for first in range(count))]
-    return [part for part in parts if part] or [[]]
 
 
 def _sites_in(file: Path) -> list[str] | None:

@@ -82,8 +82,9 @@ def put(
     """Upload files and directories as pages.
 
     A file is stored under the prefix with its own name. A directory's contents are stored under the prefix,
-    as with `cp -r dir/. prefix`. Pages are sent in atomic batches of up to 1,000 pages and 64 MiB. When the
-    command returns, each page is on two servers by default. Unchanged pages are not uploaded again.
+    as with `cp -r dir/. prefix`. Pages are spread over the web servers in atomic batches of up to 1,000 pages
+    and 64 MiB. When the command returns, each page is on two servers by default. Unchanged pages are not
+    uploaded again.
 
     If there are invalid page names, or symbolic links without --follow-links, they are listed and nothing is
     uploaded.
