@@ -124,17 +124,22 @@ class Conversation:
                 raise RunError(f"client {min(waiting) + 1} was not ready to start after {within_s:.0f} s")
             waiting -= {process.number for process, said in self._heard() if isinstance(said, Ready)}
 
-    def until_finished(self, start_s: float, on_progress: OnProgress | None) -> list[ClientResult]:
+    def until_finished(
+        self, start_s: float, on_progress: OnProgress | None, silent_max_s: float
+    ) -> list[ClientResult]:
         """The results; a signal that is noted ends the load."""
         self._tell(f"go {start_s!r}".encode())
         results: dict[int, ClientResult] = {}
         latest: dict[int, Progress] = {}
         told = False
+        heard_s = {process.number: time.monotonic() for process in self._processes}
         while len(results) < len(self._processes):
+            listened_s = time.monotonic()
             if interrupts.is_noted() and not told:
                 self._tell(b"stop")
                 told = True
             for process, said in self._heard():
+                heard_s[process.number] = time.monotonic()
                 if isinstance(said, Finished):
                     results[process.number] = said.result
                     self._selector.unregister(process.output)
@@ -142,6 +147,12 @@ class Conversation:
                     latest[process.number] = said
                     if on_progress:
                         on_progress(time.monotonic() - start_s, _together(latest))
+            for number in heard_s.keys() - results.keys():
+                if listened_s - heard_s[number] > silent_max_s:
+                    raise RunError(
+                        f"client {number + 1} has not responded for {silent_max_s:g} s; its scenario may be "
+                        "stuck in a call that holds the GIL. If that call is only slow, raise --timeout"
+                    )
         return [results[number] for number in sorted(results)]
 
     def _tell(self, line: bytes) -> None:

@@ -36,6 +36,8 @@ from patterns.zeromq import interrupts
 
 #: For processes to start and connect, beyond what one request may take.
 START_WITHIN_S: Final = 30.0
+#: A client process with a custom scenario is frozen if it is silent for this long beyond the timeout.
+FROZEN_S: Final = 15.0
 #: From the word to the start, so that it has reached all.
 HEAD_START_S: Final = 0.05
 
@@ -300,7 +302,8 @@ def _run(
         if watch:
             watch.begin(start_s)
         before = cores_busy()
-        results = conversation.until_finished(start_s, on_progress)
+        silent_max_s = work.timeout_s + FROZEN_S if work.scenario else float("inf")
+        results = conversation.until_finished(start_s, on_progress, silent_max_s)
         after = cores_busy()
         busy = [one.cpu_s / one.elapsed_s for one in results if one.elapsed_s]
         return Report(

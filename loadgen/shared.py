@@ -27,6 +27,8 @@ class Shared:
         """Close what was opened. Until then connections stay, so that what they carried can be read."""
         self.start_s = 0.0  # set before `go`
         self.stopped = False
+        self.planned_s = 0.0
+        """The latest time until which a thread waits on purpose."""
         self.plan = plan
         self.cpu_s: float | None = None
         """This process's CPU time when the first thread began to count."""
@@ -68,6 +70,7 @@ class Shared:
                 due_s = next(self._arrivals, None)
             if due_s is None:
                 return
+            self._plan_wait(self.start_s + due_s)
             yield due_s
 
     def begins_s(self) -> float:
@@ -81,9 +84,15 @@ class Shared:
 
     def sleep_until(self, moment_s: float) -> bool:
         """False if the run was stopped meanwhile."""
+        self._plan_wait(moment_s)
         while not self.stopped and (left_s := moment_s - time.monotonic()) > 0:
             time.sleep(min(left_s, NAP_S))
         return not self.stopped
+
+    def _plan_wait(self, until_s: float) -> None:
+        if until_s > self.planned_s:
+            with self._lock:
+                self.planned_s = max(self.planned_s, until_s)
 
     def begin_counting(self) -> None:
         with self._lock:

@@ -5,6 +5,7 @@ What must not: what a request is (scenarios), several under way at once (pipelin
 threads (worker).
 """
 
+import sys
 import threading
 import time
 from collections import Counter
@@ -12,6 +13,7 @@ from collections.abc import Callable
 from typing import Any
 
 from loadgen.counting import Counts
+from loadgen.hangs import ScenarioHung
 from loadgen.http_scenario import HttpScenario
 from loadgen.measured import Drops, UrlResult
 from loadgen.pipeline import Pipeline
@@ -41,6 +43,8 @@ class LoadThread(threading.Thread):
         self.urls: list[UrlResult] = []
         self.ended_s = 0.0
         self.thought_s = 0.0
+        self.is_abandoned = False
+        self._performing: tuple[Kind, float] | None = None
         self._thread = thread
         self._work = work
         self._shared = shared
@@ -76,6 +80,21 @@ class LoadThread(threading.Thread):
             self.finished.set()
             self._shared.release.wait()
             scenario.close()
+
+    def abandon(self) -> None:
+        """Count this thread's request as failed, and treat the thread as finished."""
+        self.is_abandoned = True
+        now_s = time.monotonic()
+        kind, begun_s = self._performing or (next(self._kinds), now_s)
+        frame = sys._current_frames().get(self.ident or 0)
+        place = f" at {frame.f_code.co_filename}:{frame.f_lineno}" if frame else ""
+        text = f"no return within {self._work.timeout_s:g} s (--timeout); the thread was abandoned{place}"
+        # The wait for this thread must not lower the rates of the whole run.
+        ends_s = self._shared.ends_s()
+        self.ended_s = max(self._shared.start_s, ends_s if now_s >= ends_s else begun_s)
+        self.counts.has_failed(kind, min(begun_s, self.ended_s), self.ended_s, ScenarioHung(text))
+        self.counts.close()
+        self.finished.set()
 
     def _drive(self, scenario: Scenario) -> None:
         is_open, is_paced = self._shared.plan.is_open, self._shared.plan.is_paced
@@ -161,12 +180,14 @@ class LoadThread(threading.Thread):
 
     def _perform(self, scenario: Scenario, kind: Kind, request: Any, begun_s: float) -> None:
         thought_s = THINKING.total_s
+        self._performing = kind, begun_s
         try:
             done = scenario.perform(request)
         except Exception as error:
             self.counts.has_failed(kind, begun_s, time.monotonic(), error)
         else:
             self.counts.succeeded(kind, begun_s + (THINKING.total_s - thought_s), time.monotonic(), done)
+        self._performing = None
         if self._recorder:
             self._recorder.note(begun_s - self._shared.start_s, kind, request)
 

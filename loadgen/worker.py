@@ -26,6 +26,7 @@ import msgspec
 import zmq
 
 from loadgen.counting import one_line, tally_of
+from loadgen.hangs import HangWatch, Verdict
 from loadgen.histogram import Histogram, merged
 from loadgen.http_scenario import open_http
 from loadgen.measured import ClientResult, Tally, merge_drops
@@ -49,6 +50,7 @@ class Team:
         self._work = work
         self._shared = Shared(work.plan, work.client)
         self._prepared_in_s = 0.0
+        self._hangs = HangWatch(work.timeout_s, is_open=work.plan.is_open)
         self._threads = [
             LoadThread(number, work, self._shared, partial(scenario, work, number))
             # One thread has all connections of plain HTTP.
@@ -79,6 +81,7 @@ class Team:
     def stop(self) -> None:
         """End soon: no request is started any more, those under way are waited for."""
         self._shared.stopped = True
+        self._hangs.interrupt(time.monotonic())
         self._shared.go.set()
 
     def is_working(self) -> bool:
@@ -87,14 +90,36 @@ class Team:
     def wait(self) -> None:
         """Until all have finished. Their connections are still open."""
         for thread in self._threads:
-            thread.finished.wait()
+            while not thread.finished.wait(NAP_S):
+                self.end_if_hung()
+
+    def end_if_hung(self) -> None:
+        """Stop or abandon the threads of a custom scenario that has run out of time."""
+        shared = self._shared
+        if not self._work.scenario or not shared.start_s:
+            return
+        progress = self.progress()
+        verdict = self._hangs.judge(
+            time.monotonic(), ends_at=shared.ends_s(), planned_at=max(shared.start_s, shared.planned_s),
+            completed=progress.requests + progress.failed,
+        )  # fmt: skip
+        if verdict is not Verdict.CONTINUE:
+            self.stop()
+        if verdict is Verdict.ABANDON:
+            for thread in self._threads:
+                if not thread.finished.is_set():
+                    thread.abandon()
+
+    def has_abandoned(self) -> bool:
+        return any(thread.is_abandoned for thread in self._threads)
 
     def join(self) -> None:
         """Until all have ended."""
         self.wait()
         self._shared.release.set()
         for thread in self._threads:
-            thread.join()
+            if not thread.is_abandoned:
+                thread.join()
 
     def progress(self) -> Progress:
         # Read while the threads count: each figure is a moment old, none is torn.
@@ -210,7 +235,10 @@ def _work(commands: Lines, say: Callable[[Said], None], team: Team) -> int:
     if not fault:
         _until_released(commands)
     team.join()
-    return 1 if fault else 0
+    status = 1 if fault else 0
+    if team.has_abandoned():
+        os._exit(status)  # a normal exit would wait for the abandoned threads and their sockets
+    return status
 
 
 def _until_released(commands: Lines) -> None:
@@ -230,6 +258,7 @@ def _obey(commands: Lines, say: Callable[[Said], None], team: Team) -> None:
             return
         if line is not None and line.startswith(b"go "):
             team.go(float(line[3:]))
+        team.end_if_hung()
         if time.monotonic() >= progress_s:
             say(team.progress())
             progress_s += PROGRESS_EVERY_S
