@@ -6,7 +6,6 @@ import sys
 import tempfile
 from pathlib import Path
 
-import psutil
 import pytest
 
 from patterns.zeromq import interrupts
@@ -49,6 +48,7 @@ def test_a_program_that_has_just_begun_ends_there_and_then(number: int) -> None:
 
 @pytest.mark.parametrize("number", interrupts.SIGNALS)
 def test_what_it_started_and_made_goes_with_it(number: int, tmp_path: Path) -> None:
+    psutil = pytest.importorskip("psutil")
     """Also a grandchild, and a process that is stopped and would hear nothing."""
     done = play(
         "from pathlib import Path\n"
