@@ -4,7 +4,8 @@
 
 See `docs/guides/patterns-cookbook.md` for complete programs, and each module's docstring for guarantees.
 Each blocking class has an asyncio variant with the prefix Async. Servers run in a background thread inside a
-`with` or `async with` block. All classes accept `key` for encryption; see `keys.py`.
+`with` or `async with` block. All classes accept `key` for encryption; see `keys.py`. An object that
+is garbage collected closes itself, and `servers.py` describes how servers drain.
 
 Exports are lazy, so that importing an I/O-free state machine does not load the socket code.
 """
@@ -33,9 +34,7 @@ if TYPE_CHECKING:
     from patterns.easy.presence import Presence as Presence
     from patterns.easy.presence import PresenceServer as PresenceServer
     from patterns.easy.publisher import AsyncPublisher as AsyncPublisher
-    from patterns.easy.publisher import AsyncSubscriber as AsyncSubscriber
     from patterns.easy.publisher import Publisher as Publisher
-    from patterns.easy.publisher import Subscriber as Subscriber
     from patterns.easy.results import AsyncJob as AsyncJob
     from patterns.easy.results import FailedJob as FailedJob
     from patterns.easy.results import Job as Job
@@ -43,6 +42,8 @@ if TYPE_CHECKING:
     from patterns.easy.service import AsyncService as AsyncService
     from patterns.easy.service import Client as Client
     from patterns.easy.service import Service as Service
+    from patterns.easy.subscriber import AsyncSubscriber as AsyncSubscriber
+    from patterns.easy.subscriber import Subscriber as Subscriber
     from patterns.easy.values import GiveUp as GiveUp
     from patterns.easy.values import HandlerError as HandlerError
 
@@ -54,9 +55,10 @@ _EXPORTS: Final = {
     "kinds": ("WrongServer",),
     "lock": ("AsyncLock", "Lock", "LockLost", "LockServer"),
     "presence": ("AsyncPresence", "Change", "Presence", "PresenceServer"),
-    "publisher": ("AsyncPublisher", "AsyncSubscriber", "Publisher", "Subscriber"),
+    "publisher": ("AsyncPublisher", "Publisher"),
     "results": ("AsyncJob", "FailedJob", "Job"),
     "service": ("AsyncClient", "AsyncService", "Client", "Service"),
+    "subscriber": ("AsyncSubscriber", "Subscriber"),
     "values": ("GiveUp", "HandlerError"),
 }
 __all__ = sorted(name for names in _EXPORTS.values() for name in names)  # noqa: PLE0605

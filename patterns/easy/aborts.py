@@ -13,7 +13,7 @@ from patterns.easy.main_thread import wake_main_thread
 
 
 class JobAborted(BaseException):
-    """Raised inside a task whose job was cancelled, exceeded its time limit, or outlasted a shutdown.
+    """Raised inside a handler that outlasted a drain, or whose job was cancelled or exceeded its time limit.
 
     Like KeyboardInterrupt, it is not caught by `except Exception`.
     """

@@ -1,5 +1,6 @@
 """Argument validation for the public classes. An invalid value raises ValueError immediately."""
 
+import inspect
 import re
 from math import inf
 from typing import Final
@@ -21,6 +22,11 @@ def seconds(name: str, number: object) -> float:
     if not isinstance(number, int | float) or isinstance(number, bool) or not 0 < number < inf:
         raise ValueError(f"{name} must be a positive number of seconds, got {number!r}")
     return float(number)
+
+
+def blocking_function(name: str, function: object) -> None:
+    if not callable(function) or inspect.iscoroutinefunction(function):
+        raise ValueError(f"{name} must be a function that is not async, got {function!r:.80}")
 
 
 def to_bind(endpoint: object) -> str:

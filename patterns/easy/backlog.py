@@ -353,6 +353,11 @@ class Backlog:
         self._watcher.join(watched, 0, now)
         return self._serve(now)
 
+    def note_traffic(self, worker: bytes, now: float) -> None:
+        """Record that data arrives from a worker, whose heartbeats may be queued behind a large result."""
+        if self._watcher.state(watched := _hashed_id(worker)) is not None:
+            self._watcher.join(watched, 0, now)
+
     def take_aborted(self, worker: bytes) -> list[bytes]:
         """Return and forget the run ids of the cancelled or timed-out jobs that a worker must abort."""
         each = self._workers.get(worker, _Worker())

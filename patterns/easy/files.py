@@ -18,17 +18,20 @@ Built on `patterns/transfer.py`, `patterns/pieces.py`, `patterns/line.py` and `p
 
 import asyncio
 import os
+import weakref
 from collections.abc import Sequence
 from pathlib import Path
+from types import MethodType
 from typing import BinaryIO, Final
 
+from patterns.easy.drain import GRACE_S
 from patterns.easy.keys import Key
 from patterns.easy.kinds import Kind
 from patterns.easy.service import AsyncClient, Service
 from patterns.line import Line, Share
 from patterns.pieces import Chunk, Pieces
 from patterns.transfer import Transfer
-from patterns.zeromq.portable import lock_file, read_at
+from patterns.zeromq.portable import read_at, try_lock_path
 
 CHUNK_BYTES: Final = 1 << 20
 CREDIT_BYTES: Final = 8 << 20
@@ -43,13 +46,17 @@ class FileServer(Service):
     _KIND = Kind.FILES
     _METHOD = "FileServer method"
 
-    def __init__(self, endpoint: str, directory: str | Path, *, threads: int = 4, key: Key = None) -> None:
-        super().__init__(endpoint, threads=threads, key=key)
+    def __init__(
+        self, endpoint: str, directory: str | Path, *, threads: int = 4, grace_s: float = GRACE_S,
+        key: Key = None,
+    ) -> None:  # fmt: skip
+        super().__init__(endpoint, threads=threads, grace_s=grace_s, key=key)
         self._directory = Path(directory).resolve()
         if not self._directory.is_dir():
             raise NotADirectoryError(f"not a directory: {str(directory)!r}")
-        self.method(self.look)
-        self.method(self.read)
+        for function in (type(self).look, type(self).read):
+            # An ordinary bound method would keep a forgotten server alive.
+            self.method(MethodType(function, weakref.proxy(self)))
 
     def look(self, name: str) -> list[int]:
         """Return a file's size and its mtime in nanoseconds. Raises FileNotFoundError."""
@@ -102,7 +109,7 @@ async def fetch_async(
         # The name includes mtime and size, so a partial download of another version is never resumed.
         part = to.with_name(f"{to.name}.{changed_ns:x}-{size:x}.part")
         with part.open("ab") as file:
-            if not _try_lock(file, part):
+            if not try_lock_path(file.fileno(), part):
                 raise BlockingIOError(f"another download of {name!r} to {to} is in progress")
             start = file.tell() // CHUNK_BYTES * CHUNK_BYTES if file.tell() < size else size
             file.truncate(start)
@@ -111,15 +118,6 @@ async def fetch_async(
             os.fsync(file.fileno())
     os.replace(part, to)
     return to
-
-
-def _try_lock(file: BinaryIO, path: Path) -> bool:
-    """Lock a partly downloaded file. Return False if another download holds it or has just finished it."""
-    try:
-        lock_file(file.fileno())
-        return os.path.samestat(path.stat(), os.fstat(file.fileno()))
-    except (BlockingIOError, FileNotFoundError):
-        return False
 
 
 async def _receive(

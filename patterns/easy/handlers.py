@@ -13,13 +13,14 @@ from contextvars import ContextVar
 from functools import partial
 from threading import Thread, current_thread, main_thread
 from types import MappingProxyType
-from typing import Any, Final, NamedTuple, Protocol, Self
+from typing import Any, Final, NamedTuple, Protocol
 
 from patterns.easy.aborts import Abortable, JobAborted
 from patterns.easy.arguments import at_least
-from patterns.easy.keys import Key, keys_of
+from patterns.easy.drain import GRACE_S
+from patterns.easy.keys import Key
 from patterns.easy.loops import AsyncioLoop, Loop, ThreadLoop, Work
-from patterns.easy.servers import Threaded
+from patterns.easy.servers import InAsyncio, Threaded, served_loop
 from patterns.easy.values import Call, GiveUp, pack_error, pack_value, unpack_call
 from patterns.zeromq.portable import SIGNAL_CHECK_S
 
@@ -33,7 +34,8 @@ Abort = Callable[[], object]
 Keywords = Mapping[str, object]
 _NO_KEYWORDS: Final[Keywords] = MappingProxyType({})
 _BY_KEYWORD: Final = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
-_ABORTED: Final = pack_error(JobAborted())
+#: The outcome of a call that was interrupted.
+ABORTED: Final = pack_error(JobAborted())
 
 #: The run id of the job that the current thread or asyncio task is running, or b"".
 current_job: Final = ContextVar("current_job", default=b"")
@@ -137,7 +139,7 @@ def _deliver(loop: Loop | None, done: Done, outcome: bytes) -> None:
 
 
 class _QueuedCall(NamedTuple):
-    run: Callable[[], bytes]
+    abortable: Abortable
     done: Done
     job: bytes
 
@@ -150,11 +152,13 @@ class _Threads:
         self.loop: Loop | None = None
         self._handlers = handlers
         self._todo: queue.SimpleQueue[_QueuedCall | None] = queue.SimpleQueue()
+        self._unfinished: set[Abortable] = set()
         self._stopped = False
 
     def execute(self, frame: bytes, done: Done, optional: Keywords = _NO_KEYWORDS, job: bytes = b"") -> Abort:
         call = Abortable(partial(self._handlers.outcome, frame, optional))
-        self._todo.put(_QueuedCall(call.run, done, job))
+        self._unfinished.add(call)
+        self._todo.put(_QueuedCall(call, done, job))
         return call.abort
 
     def start(self, count: int) -> None:
@@ -163,13 +167,18 @@ class _Threads:
 
     def work(self) -> None:
         # `ThreadHost.run` also calls this, for handlers that must run in the caller's thread.
-        while (call := self._next_call()) is not None and not self._stopped:
-            current_job.set(call.job)
-            try:
-                outcome = call.run()
-            except JobAborted:
-                outcome = _ABORTED
-            _deliver(self.loop, call.done, outcome)
+        token = served_loop.set(self.loop)
+        try:
+            while (call := self._next_call()) is not None and not self._stopped:
+                current_job.set(call.job)
+                try:
+                    outcome = call.abortable.run()
+                except JobAborted:
+                    outcome = ABORTED
+                self._unfinished.remove(call.abortable)
+                _deliver(self.loop, call.done, outcome)
+        finally:
+            served_loop.reset(token)
 
     def _next_call(self) -> _QueuedCall | None:
         while True:
@@ -179,8 +188,10 @@ class _Threads:
                 continue
 
     def stop(self) -> None:
-        """Stop the threads. Handlers that are already running continue, but their results are discarded."""
+        """Stop the threads, and abort the handlers that are still running."""
         self._stopped = True
+        for call in self._unfinished.copy():
+            call.abort()
         for _ in range(self.room):
             self._todo.put(None)
 
@@ -205,6 +216,7 @@ class _Tasks:
 
     async def _execute(self, frame: bytes, done: Done, optional: Keywords, job: bytes) -> None:
         current_job.set(job)
+        served_loop.set(self.loop)
         async with self._slots:
             outcome = await self._handlers.awaited(frame, optional)
         _deliver(self.loop, done, outcome)
@@ -213,87 +225,52 @@ class _Tasks:
         self._tasks.discard(task)
         # This cannot be done in `_execute`, because a task may be cancelled before it has started.
         if task.cancelled():
-            _deliver(self.loop, done, _ABORTED)
+            _deliver(self.loop, done, ABORTED)
 
 
 class ThreadHost(Threaded):
     """The base class of Service and Worker: runs the registered functions in a thread pool. `run` makes the
     calling thread one of the pool's threads, whereas a `with` block uses only background threads."""
 
+    _RUNS_HANDLERS = True
+
     def __init__(
-        self, handlers: Handlers, threads: int, work: Callable[[Crew], Work], key: Key = None
-    ) -> None:
-        self._keys = keys_of(key)
+        self, handlers: Handlers, threads: int, work: Callable[[Crew], Work], key: Key = None,
+        grace_s: float = GRACE_S,
+    ) -> None:  # fmt: skip
+        super().__init__(key, grace_s)
         self._handlers = handlers
         self._threads = at_least("threads", threads, 1)
         self._make_work = work
-        self._loop: ThreadLoop | None = None
 
-    def run(self) -> None:
-        """Serve until Ctrl-C or `close`. With `threads=1`, handlers run in the calling thread."""
-        crew = self._start(self._threads - 1)
-        try:
-            crew.work()
-            if (loop := self._loop) is not None:
-                loop.wait()
-        except KeyboardInterrupt:
-            pass  # the normal way to stop
-        finally:
-            self.close()
+    def _open(self) -> ThreadLoop:
+        return self._open_with(_Threads(self._handlers, self._threads), self._threads)
 
-    def close(self) -> None:
-        """Stop serving, without waiting for running handlers or sending their results. Idempotent."""
-        loop, self._loop = self._loop, None
-        if loop is not None:
-            loop.close()
-
-    def __enter__(self) -> Self:
-        self._start(self._threads)
-        return self
-
-    def __exit__(self, *_error: object) -> None:
-        self.close()
-
-    def _start(self, threads: int) -> _Threads:
-        if self._loop is not None:
-            raise RuntimeError(f"this {type(self).__name__} is already running")
+    def _start_serving(self) -> tuple[ThreadLoop, Callable[[], None]]:
         crew = _Threads(self._handlers, self._threads)
-        work = self._make_work(crew)
-        crew.loop = self._loop = ThreadLoop(work, type(self).__name__, crew.stop, keys=self._keys)
-        crew.start(threads)
-        return crew
+        return self._start(partial(self._open_with, crew, self._threads - 1)), crew.work
+
+    def _open_with(self, crew: _Threads, background_threads: int) -> ThreadLoop:
+        crew.loop = loop = ThreadLoop(self._make_work(crew), type(self).__name__, crew.stop, keys=self._keys)
+        crew.start(background_threads)
+        return loop
 
 
-class TaskHost:
+class TaskHost(InAsyncio):
     """The base class of AsyncService and AsyncWorker: runs the registered functions as asyncio tasks."""
 
-    def __init__(self, handlers: Handlers, tasks: int, work: Callable[[Crew], Work], key: Key = None) -> None:
-        self._keys = keys_of(key)
+    _RUNS_HANDLERS = True
+
+    def __init__(
+        self, handlers: Handlers, tasks: int, work: Callable[[Crew], Work], key: Key = None,
+        grace_s: float = GRACE_S,
+    ) -> None:  # fmt: skip
+        super().__init__(key, grace_s)
         self._handlers = handlers
         self._tasks = at_least("tasks", tasks, 1)
         self._make_work = work
-        self._executor: _Tasks | None = None
-        self._loop: AsyncioLoop | None = None
 
-    async def run(self) -> None:
-        """Serve until this task is cancelled or another task calls `close`."""
-        async with self:
-            assert self._loop is not None
-            await self._loop.ended
-
-    async def close(self) -> None:
-        """Stop serving and cancel running calls. Safe to call more than once."""
-        loop, self._loop = self._loop, None
-        if loop is not None and self._executor is not None:
-            self._executor.stop()
-            loop.close()
-
-    async def __aenter__(self) -> Self:
-        if self._loop is not None:
-            raise RuntimeError(f"this {type(self).__name__} is already running")
-        self._executor = _Tasks(self._handlers, self._tasks)
-        self._executor.loop = self._loop = AsyncioLoop(self._make_work(self._executor), keys=self._keys)
-        return self
-
-    async def __aexit__(self, *_error: object) -> None:
-        await self.close()
+    def _open(self) -> AsyncioLoop:
+        crew = _Tasks(self._handlers, self._tasks)
+        crew.loop = loop = AsyncioLoop(self._make_work(crew), crew.stop, keys=self._keys)
+        return loop

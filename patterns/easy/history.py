@@ -20,6 +20,8 @@ from patterns.errors import RemoteError
 PARTS: Final = 64
 DIGEST_BYTES: Final = 8
 NOTHING: Final = bytes(DIGEST_BYTES)
+#: The prefixes that select every topic.
+ALL_TOPICS: Final = ("",)
 
 
 class Update(NamedTuple, Generic[Value]):
@@ -112,7 +114,9 @@ class History:
             found.append(self._updates[at])
         return found
 
-    def page(self, part: int, after: str, bytes_max: int) -> tuple[list[bytes], bool]:
+    def page(
+        self, part: int, after: str, bytes_max: int, prefixes: tuple[str, ...] = ALL_TOPICS
+    ) -> tuple[list[bytes], bool]:
         """Return a batch of the latest topic values in hash bucket `part`, and True if it is the last batch.
 
         The batch starts after the topic `after`. Raises RemoteError if the bucket does not exist.
@@ -122,7 +126,7 @@ class History:
         found: list[bytes] = []
         size = 0
         for topic in self.digests.topics(part):
-            if topic > after:
+            if topic > after and topic.startswith(prefixes):
                 size += len(self._newest[topic])
                 if found and size > bytes_max:
                     return found, False

@@ -1,4 +1,4 @@
-"""Connection management: a client has one DEALER socket per endpoint, and a server has one ROUTER socket.
+"""A client's connections: one DEALER socket per endpoint. The server's side is in `listener.py`.
 
 When a connection breaks, its socket is closed along with all unsent messages. An abandoned request therefore
 never reaches the next server at that endpoint, and the client need not wait for replies to pending requests.
@@ -9,9 +9,8 @@ stalls, a raw connection reads the peer's first bytes to find out what it is, an
 
 import logging
 import secrets
-import struct
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from math import inf
@@ -19,26 +18,27 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import zmq
 
-from patterns.easy.kinds import QUESTION, Kind, WrongServer, introduction, judge_answer, judge_greeting
-from patterns.easy.loops import Loop, Socket
+from patterns.easy.channel import FRAME_MAX_BYTES, OFFER, Channel, Message
+from patterns.easy.kinds import QUESTION, Kind, WrongServer, judge_answer, judge_greeting
+from patterns.easy.listener import HWM, Absences, Listener
+from patterns.easy.loops import Loop, Socket, earliest
 from patterns.easy.probe import Probe
-from patterns.easy.values import FRAMES_MAX_BYTES, MESSAGE_MAX_BYTES
 from patterns.errors import RemoteError
-from patterns.request_reply import HEADER_BYTES, Replier, Requester
+from patterns.request_reply import REQUEST, Requester
 from patterns.zeromq.calls import Calls
-from patterns.zeromq.endpoints import bind
 from patterns.zeromq.handshake import mechanism
-from patterns.zeromq.service import Answer, Service
-from patterns.zeromq.sockets import HANDSHAKE_MS, RECONNECT_MAX_MS, RECONNECT_MS, Monitor, make_socket
-from patterns.zeromq.zap import ZapHandler
+from patterns.zeromq.sockets import HANDSHAKE_MS, RECONNECT_MAX_MS, RECONNECT_MS, Monitor
+
+__all__ = ["Absences", "Links", "Promise", "Reply", "bound", "earliest"]
+
+#: An earlier name of Listener.
+bound: Final = Listener
 
 _log: Final = logging.getLogger("patterns.easy")
 
-_FRAME_MAX_BYTES: Final = MESSAGE_MAX_BYTES + FRAMES_MAX_BYTES
 #: The limit on pending requests across one client's connections; callers check `has_room` first. The sockets'
 #: high-water mark is larger, because a socket with a full queue would lose messages.
-_PENDING_MAX: Final = 50_000
-_HWM: Final = 2 * _PENDING_MAX
+_PENDING_MAX: Final = HWM // 2
 
 #: The delay before logging that nothing listens at an endpoint.
 _NO_LISTENER_LOG_S: Final = 3.0
@@ -49,85 +49,9 @@ _STALLED_S: Final = 0.5
 _HANDSHAKE_S: Final = HANDSHAKE_MS / 1000
 #: The delay before reconnecting to an endpoint that had the wrong server.
 _REFUSED_S: Final = 1.0
-#: The delay after a disconnect before checking which peer left. The ROUTER learns it after its monitor.
-_PEER_CHECK_S: Final = 0.05
-#: A reply that matches no request, so every client drops it. It tests whether a peer is connected.
-_NOOP_REPLY: Final = Replier().reply(bytes(HEADER_BYTES), b"")
 
 #: A callback for a reply's body. It gets None if the request timed out or the connection broke.
 Reply = Callable[[memoryview | None], object]
-
-
-def bound(loop: Loop, endpoint: str, answer: Answer, owed_max: int, kind: Kind) -> Service:
-    """Create a server on a ROUTER socket that passes requests to the callback `answer`, or raise OSError. The
-    callback may save up to `owed_max` requests to answer later; saving one more raises RemoteError."""
-    socket = make_socket(loop.context, zmq.ROUTER, frame_max_bytes=_FRAME_MAX_BYTES, hwm=_HWM)
-    if loop.keys is not None:
-        handler = ZapHandler(loop.context, loop.keys.admit)
-        loop.add(handler.socket, handler.drain)
-        loop.keys.listen(socket)
-    try:
-        bind(socket, endpoint)
-    except zmq.ZMQError as error:
-        raise OSError(error.errno, f"cannot listen at {endpoint}: {error.strerror}") from None
-
-    def guarded(peer: bytes, frame: bytes, body: memoryview, data: zmq.Frame | None) -> None:
-        if body == QUESTION:
-            service.reply(peer, frame, introduction(kind))
-            return
-        try:
-            answer(peer, frame, body, data)
-        except (RemoteError, struct.error, ValueError):
-            service.counters["makes-no-sense"] += 1
-
-    service = Service(socket, Replier(owed_max=owed_max, owed_max_peer=owed_max), guarded, _ignore)
-    loop.add(socket, service.drain)
-    return service
-
-
-def _ignore(_peer: bytes, _frame: bytes, _reason: str) -> None:
-    """Drop a malformed request without a reply. Its sender times out."""
-
-
-class Absences:
-    """Detects which clients of a ROUTER socket have disconnected. After any disconnect, it sends a no-op
-    message to each routing id that the callback `peers` returns, and calls `gone(routing id)` for each
-    unreachable one, possibly more than once."""
-
-    def __init__(
-        self,
-        loop: Loop,
-        router: Service,
-        peers: Callable[[], Iterable[bytes]],
-        gone: Callable[[bytes], object],
-    ) -> None:
-        self._router = router
-        self._peers = peers
-        self._gone = gone
-        self._monitor = Monitor(router.socket)
-        self._check_at: float | None = None
-        loop.add(self._monitor.socket, self._watch)
-
-    def send(self, peer: bytes, frame: bytes) -> None:
-        """Send a reply, and call `gone` if the peer has disconnected."""
-        before = self._router.counters["reply-dropped-gone"]
-        self._router.send(peer, frame)
-        if self._router.counters["reply-dropped-gone"] > before:
-            self._gone(peer)
-
-    def tick(self, now: float) -> None:
-        if self._check_at is not None and now >= self._check_at:
-            self._check_at = None
-            for peer in set(self._peers()):
-                self.send(peer, _NOOP_REPLY)
-
-    def wake_at(self) -> float | None:
-        return self._check_at
-
-    def _watch(self, _limit: int) -> int:
-        if not all(self._monitor.drain()):
-            self._check_at = time.monotonic() + _PEER_CHECK_S
-        return 0
 
 
 class Promise(Protocol):
@@ -137,10 +61,6 @@ class Promise(Protocol):
     def set_result(self, result: Any, /) -> None: ...
     def set_exception(self, exception: BaseException, /) -> None: ...
     def exception(self) -> BaseException | None: ...
-
-
-def earliest(*times: float | None) -> float | None:
-    return min((at for at in times if at is not None), default=None)
 
 
 class _Pending(NamedTuple):
@@ -160,6 +80,8 @@ class _Link:
     """The timeout for the next ZeroMQ handshake. On timeout, a raw connection reads the peer's first bytes to
     identify the type of server."""
     stands: bool = False
+    channel: Channel | None = None
+    """None while the connection is down, and if the server is of an older release."""
     is_reached: bool = False
     """True if a connection to this endpoint was accepted, even if the handshake did not complete."""
     found: str | None = None
@@ -179,16 +101,22 @@ class Links:
     loss, each pending request's callback gets None instead of a reply. An endpoint with the wrong server type
     or key is logged and retried. But if all endpoints are wrong and no connection was ever up, the client's
     event loop ends with a WrongServer error, which is stored in `failure`.
+
+    The callback `heard(endpoint)` runs when a fragment or a notice arrives, or a reply that is too late.
     """
 
-    def __init__(self, loop: Loop, told: Callable[[str, bool], object], wanted: Kind) -> None:
+    def __init__(
+        self, loop: Loop, told: Callable[[str, bool], object], wanted: Kind,
+        heard: Callable[[str], object] = lambda _endpoint: None,
+    ) -> None:  # fmt: skip
         self.failure: WrongServer | None = None
         self._loop = loop
         self._on_link = told
+        self._heard = heard
         self._expected = wanted
-        self._requester: Requester[_Pending] = Requester(secrets.randbits(63), pending_max=_HWM)
+        self._requester: Requester[_Pending] = Requester(secrets.randbits(63), pending_max=HWM)
         self._calls = Calls(
-            loop.context, self._requester, self._on_socket, frame_max_bytes=_FRAME_MAX_BYTES,
+            loop.context, self._requester, self._on_socket, frame_max_bytes=FRAME_MAX_BYTES,
             secure=loop.keys.dial if loop.keys else None,
         )  # fmt: skip
         self._monitors: dict[Socket, Monitor] = {}
@@ -204,6 +132,14 @@ class Links:
     def stands(self, endpoint: str) -> bool:
         return self._links[endpoint].stands
 
+    def has_channel(self, endpoint: str) -> bool:
+        return self._links[endpoint].channel is not None
+
+    def is_closing(self, endpoint: str) -> bool:
+        """Return True if the server is still connected, but has announced that it is closing."""
+        channel = self._links[endpoint].channel
+        return channel is not None and channel.is_closing
+
     def absence(self, endpoint: str) -> str:
         """Return a message that explains why the connection to `endpoint` is down."""
         link = self._links[endpoint]
@@ -218,8 +154,11 @@ class Links:
 
     def ask(self, endpoint: str, body: bytes, reply: Reply, deadline: float) -> None:
         """Send a request to a server. If it is disconnected, send nothing and call `reply(None)` later."""
-        if self.stands(endpoint):
-            self._calls.call(endpoint, body, _Pending(endpoint, reply), deadline)
+        link = self._links[endpoint]
+        if link.stands:
+            _, frame = self._requester.request(body, _Pending(endpoint, reply), deadline)
+            for message in [Message(frame)] if link.channel is None else link.channel.send(frame):
+                self._calls.send(self._calls.link(endpoint), *message)
         else:
             self._requester.request(b"", _Pending(endpoint, reply), 0.0)
 
@@ -261,38 +200,60 @@ class Links:
         link.hang_up_until = time.monotonic() + _HANDSHAKE_S / 2
 
         def prepare(socket: Socket) -> None:
-            socket.set_hwm(_HWM)
+            socket.set_hwm(HWM)
             self._monitors[socket] = Monitor(socket, also=zmq.EVENT_CONNECTED | zmq.EVENT_CONNECT_RETRIED)
 
-        monitor = self._monitors[self._calls.link(link.endpoint, prepare)]
-        self._loop.add(monitor.socket, lambda _limit: self._watch(link, monitor))
+        socket = self._calls.link(link.endpoint, prepare)
+        self._loop.add(socket, partial(self._receive, link, socket))
+        self._loop.add(self._monitors[socket].socket, lambda _limit: self._watch(link, socket))
 
     def _drop(self, link: _Link) -> None:
-        link.stands = False
+        link.stands, link.channel = False, None
         self._calls.drop(link.endpoint)
         self._requester.hasten(lambda pending: pending.endpoint == link.endpoint)
         self._expire(time.monotonic())
 
     def _on_socket(self, socket: Socket, added: bool) -> None:
         if added:
-            self._loop.add(socket, lambda limit: self._receive(socket, limit))
-            return
+            return  # `_dial` registers the socket
         monitor = self._monitors.pop(socket)
         self._loop.remove(monitor.socket)
         monitor.close()
         self._loop.remove(socket)
 
-    def _receive(self, socket: Socket, limit: int) -> int:
+    def _receive(self, link: _Link, socket: Socket, limit: int) -> int:
         for handled in range(limit):
-            received = None if socket.closed else self._calls.receive(socket)
-            if received is None:
+            if (message := self._calls.read(socket)) is None:
                 return handled
-            received[0].reply(received[1])
+            frame, data = message
+            try:
+                received = self._match(link, socket, frame, None if data is None else data.bytes)
+            except RemoteError:
+                self._calls.counters["malformed"] += 1
+                continue
+            if received is None:
+                self._heard(link.endpoint)
+            else:
+                _, pending, body = received
+                pending.reply(body)
         return limit
 
-    def _watch(self, link: _Link, monitor: Monitor) -> int:
+    def _match(
+        self, link: _Link, socket: Socket, frame: bytes, data: bytes | None
+    ) -> tuple[int, _Pending, memoryview] | None:
+        """Return the request whose reply this message completes, if any. Raises RemoteError."""
+        if link.channel is None:
+            if data == OFFER:
+                link.channel = Channel(REQUEST)
+            return self._requester.receive(frame)
+        whole, notice = link.channel.receive(frame, data, time.monotonic())
+        if notice is not None:
+            self._calls.send(socket, *notice)
+        return None if whole is None else self._requester.receive(whole)
+
+    def _watch(self, link: _Link, socket: Socket) -> int:
         now = time.monotonic()
-        for event in monitor.events():
+        for event in self._monitors[socket].events():
             if event == zmq.EVENT_CONNECTED:
                 link.probe_at = now + link.handshake_s
                 if not link.is_reached:
@@ -303,8 +264,10 @@ class Links:
             elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 link.probe_at, link.hang_up_until = inf, 0.0
                 pending = _Pending(link.endpoint, partial(self._introduced, link))
-                self._calls.call(link.endpoint, QUESTION, pending, inf)
+                self._calls.call(link.endpoint, QUESTION, pending, inf, OFFER)
             else:
+                if link.stands:
+                    self._receive(link, socket, HWM)  # the replies that arrived before the disconnect
                 self._on_disconnect(link, now)
                 break
         return 0

@@ -33,17 +33,18 @@ from typing import Final
 import zmq
 
 from patterns.easy.arguments import seconds, to_connect
+from patterns.easy.drain import GRACE_S
 from patterns.easy.keys import Key, keys_of
 from patterns.easy.kinds import Kind, WrongServer
-from patterns.easy.links import Links, Promise, Reply, bound, earliest
-from patterns.easy.loops import AsyncioLoop, Loop, ThreadLoop
+from patterns.easy.links import Links, Promise, Reply
+from patterns.easy.listener import Listener
+from patterns.easy.loops import AsyncioLoop, Loop, ThreadLoop, earliest
 from patterns.easy.servers import Server
 from patterns.errors import RemoteError
 from patterns.mutex.coordinator import RELEASE, REQUEST, Coordinator, Member
 from patterns.mutex.interface import HELD, IDLE, MEMBER_MAX, Effect, Granted, Message, Send, pack, parse
 from patterns.zeromq.forks import ReconnectsAfterFork
 from patterns.zeromq.portable import result_of
-from patterns.zeromq.service import Service as Router
 
 #: A request is a client id, which survives reconnects, and a message whose realm identifies the lock. The
 #: reply is the coordinator's message once there is one, or is empty.
@@ -79,7 +80,7 @@ class _LockServerIO:
 
     def __init__(self, endpoint: str, lease_s: float, held_max_s: float) -> None:
         self.endpoint = endpoint
-        self._router: Router
+        self._router: Listener
         self._started = time.monotonic()
         # The start time is a unique epoch: two runs that granted locks started at least a lease apart.
         self._make = partial(
@@ -95,7 +96,7 @@ class _LockServerIO:
         self._tokens: dict[tuple[bytes, int], int] = {}
 
     def open(self, loop: Loop) -> None:
-        self._router = bound(loop, self.endpoint, self._on_request, _DEFERRED_MAX, Kind.LOCKS)
+        self._router = Listener(loop, self.endpoint, self._on_request, _DEFERRED_MAX, Kind.LOCKS)
         self.endpoint = self._router.socket.getsockopt_string(zmq.LAST_ENDPOINT)
 
     def tick(self, now: float) -> None:
@@ -180,13 +181,14 @@ class LockServer(Server):
     """
 
     def __init__(
-        self, endpoint: str, *, lease_s: float = 5.0, held_max_s: float = 3600.0, key: Key = None
-    ) -> None:
+        self, endpoint: str, *, lease_s: float = 5.0, held_max_s: float = 3600.0, grace_s: float = GRACE_S,
+        key: Key = None,
+    ) -> None:  # fmt: skip
         if seconds("lease_s", lease_s) < _LEASE_MIN_S or seconds("held_max_s", held_max_s) < lease_s:
             raise ValueError(
                 f"expected {_LEASE_MIN_S:g} <= lease_s <= held_max_s, got {lease_s} and {held_max_s}"
             )
-        super().__init__(endpoint, lambda endpoint: _LockServerIO(endpoint, lease_s, held_max_s), key)
+        super().__init__(endpoint, lambda address: _LockServerIO(address, lease_s, held_max_s), key, grace_s)
 
 
 class _LockIO:
@@ -197,6 +199,8 @@ class _LockIO:
         self._member = Member(_MEMBER, _COORDINATOR, 0, _RETRY_S)
         self._links: Links
         self._entered: Promise | None = None
+        # This reference keeps a held lock from being collected, which would let in a second holder.
+        self._holder: object = None
         # The last message that could not be sent. Earlier ones are obsolete.
         self._unsent: Message | None = None
 
@@ -204,9 +208,9 @@ class _LockIO:
         self._links = Links(loop, self._on_link, Kind.LOCKS)
         self._links.connect(self._endpoint)
 
-    def request(self, entered: Promise) -> None:
+    def request(self, entered: Promise, holder: object) -> None:
         """Request the lock. The future `entered` resolves to the fencing token once it is granted."""
-        self._entered = entered
+        self._entered, self._holder = entered, holder
         self._apply(self._member.request(time.monotonic()))
 
     def release(self, released: Promise) -> None:
@@ -239,6 +243,8 @@ class _LockIO:
     def tick(self, now: float) -> None:
         self._links.tick(now)
         self._apply(self._member.poll(now))
+        if self._member.state != HELD and (self._entered is None or self._entered.done()):
+            self._holder = None
 
     def wake_at(self) -> float | None:
         return earliest(self._links.wake_at(), self._member.wake_at())
@@ -288,7 +294,7 @@ class Lock(ReconnectsAfterFork):
 
     def _connect(self) -> None:
         self._work = _LockIO(self._endpoint, self._name)
-        self._loop = ThreadLoop(self._work, "Lock", keys=self._keys)
+        self._loop = ThreadLoop(self._work, "Lock", keys=self._keys).close_with(self)
         self._local_lock = threading.Lock()
 
     def acquire(self, timeout_s: float | None = None) -> int:
@@ -300,7 +306,7 @@ class Lock(ReconnectsAfterFork):
             raise _not_acquired(self._name, timeout_s, "another thread of this process holds it")
         entered: Future[int] = Future()
         try:
-            self._loop.do(lambda: self._work.request(entered))
+            self._loop.do(lambda: self._work.request(entered, self))
             return result_of(entered, max(0.0, deadline - time.monotonic()))
         except TimeoutError:
             self._abandon()
@@ -396,11 +402,11 @@ class AsyncLock:
 
     async def _acquire(self) -> int:
         if self._loop is None:
-            self._loop = AsyncioLoop(self._work, keys=self._keys)
+            self._loop = AsyncioLoop(self._work, keys=self._keys).close_with(self)
         await self._local_lock.acquire()
         entered: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         try:
-            self._loop.do(lambda: self._work.request(entered))
+            self._loop.do(lambda: self._work.request(entered, self))
             return await entered
         except BaseException:
             # This includes cancellation by a timeout. Cancel the request without waiting for the server.

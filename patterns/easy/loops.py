@@ -6,23 +6,29 @@ If that logic raises, the loop ends, all waiting calls fail, and `close` re-rais
 """
 
 import asyncio
+import logging
 import os
 import threading
 import time
+import weakref
+from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import suppress
-from typing import Final, Protocol
+from contextlib import ExitStack, suppress
+from typing import Final, Protocol, Self
 
 import zmq
 
+from patterns.easy.drain import Drain
 from patterns.easy.keys import Keys
 from patterns.easy.kinds import WrongServer
 from patterns.zeromq.loop_readers import readers_of
-from patterns.zeromq.portable import SIGNAL_CHECK_S, make_wakeup
+from patterns.zeromq.portable import make_wakeup, result_of
 from patterns.zeromq.reactor import Handler, Reactor
 from patterns.zeromq.sockets import is_readable
+
+_log: Final = logging.getLogger("patterns.easy")
 
 #: The maximum number of messages read from one socket per loop iteration.
 QUANTUM: Final = 100
@@ -34,6 +40,7 @@ class Loop(Protocol):
     context: "zmq.Context[Socket]"
     keys: Keys | None
     """The CURVE keys, if any. All connections share them: a ZeroMQ context has one authentication handler."""
+    drain: Drain
 
     def add(self, socket: Socket, handler: Handler) -> None:
         """Call `handler(max_messages)` whenever the socket is readable."""
@@ -75,7 +82,77 @@ def _closed(failure: BaseException | None) -> Exception:
     return RuntimeError("this object is closed")
 
 
-class ThreadLoop:
+def earliest(*times: float | None) -> float | None:
+    return min((at for at in times if at is not None), default=None)
+
+
+class BaseLoop(ABC):
+    """The way in which both kinds of event loop end: after a drain, on request or with their owner."""
+
+    def __init__(self, work: Work, on_end: Callable[[], object], keys: Keys | None) -> None:
+        self.keys = keys
+        self.context: zmq.Context[Socket] = zmq.Context()
+        self.drain = Drain()
+        self.released: Future[None] = Future()
+        """Resolves when the loop has ended and has closed its sockets."""
+        # Mark the future as running, so that cancelling a waiting task does not cancel it.
+        self.released.set_running_or_notify_cancel()
+        self._work = work
+        self._on_end = on_end
+        self._pid = os.getpid()
+        self._owner_name = type(work).__name__
+        self._was_forgotten = False
+
+    @property
+    def is_running(self) -> bool:
+        return os.getpid() == self._pid and not self.released.done()
+
+    @abstractmethod
+    def wake(self) -> None: ...
+
+    @abstractmethod
+    async def wait_async(self) -> None:
+        """Wait in asyncio until the loop has ended, and raise the exception that ended it, if any."""
+
+    def begin_closing(self, grace_s: float) -> None:
+        """Make the loop drain for at most `grace_s` and then end. This never blocks, so any thread, a signal
+        handler or the garbage collector may call it."""
+        if os.getpid() == self._pid:
+            self.drain.begin(time.monotonic() + grace_s)
+            self.wake()
+
+    def close_with(self, owner: object, grace_s: float = 0.0) -> Self:
+        """Close this loop when `owner` is garbage collected, and return the loop.
+
+        An owner with a grace period is one that other processes rely on, so its collection is logged.
+        """
+        self._owner_name = type(owner).__name__
+        finalizer = weakref.finalize(owner, self._on_collected, grace_s)
+        finalizer.atexit = False
+        self.released.add_done_callback(lambda _released: finalizer.detach())
+        return self
+
+    def _on_collected(self, grace_s: float) -> None:
+        self._was_forgotten = grace_s > 0 and not self.drain.has_begun
+        self.begin_closing(grace_s)
+
+    def _wake_at(self) -> float | None:
+        wake_at = self._work.wake_at()
+        return earliest(wake_at, self.drain.wake_at()) if self.drain.has_begun else wake_at
+
+    def _run_timers(self, now: float) -> bool:
+        """Run the timers, and return True if the loop must end."""
+        self._work.tick(now)
+        if not self.drain.advance(now):
+            return False
+        if self._was_forgotten:
+            _log.warning("the %s was closed, because the program kept no reference to it", self._owner_name)
+        if self.drain.unfinished:
+            _log.warning("the grace period of the %s ended while %s", self._owner_name, self.drain.unfinished)
+        return True
+
+
+class ThreadLoop(BaseLoop):
     """An event loop for sockets, in a daemon thread so that it never delays exit.
 
     The callback `on_end` runs after the loop has ended.
@@ -84,19 +161,12 @@ class ThreadLoop:
     def __init__(
         self, work: Work, name: str, on_end: Callable[[], object] = lambda: None, *, keys: Keys | None = None
     ) -> None:
-        self.keys = keys
-        self.context: zmq.Context[Socket] = zmq.Context()
-        self._work = work
-        self._on_end = on_end
-        self._reactor = Reactor(work.wake_at, work.tick)
+        super().__init__(work, on_end, keys)
+        self._reactor = Reactor(self._wake_at, self._tick)
         self._actions: deque[Callable[[], object]] = deque()
         # Reentrant, because a signal handler may call `wake` while its thread holds the lock.
         self._lock = threading.RLock()
-        self._pid = os.getpid()
         self._ended = False
-        self._released: Future[None] = Future()
-        # Mark the future as running, so that cancelling a waiting task does not cancel it.
-        self._released.set_running_or_notify_cancel()
         self._failure: BaseException | None = None
         self._wakeup = make_wakeup()
         self._reactor.add(self._wakeup.descriptor, self._run_actions, 1)
@@ -124,16 +194,22 @@ class ThreadLoop:
             self._wakeup.set()
 
     def wake(self) -> None:
-        with suppress(RuntimeError, WrongServer):  # the loop has already ended
-            self.do(lambda: None)
+        # A thread that holds the lock is itself waking or ending the loop.
+        if self._lock.acquire(blocking=False):
+            try:
+                if not self._ended:
+                    self._wakeup.set()
+            finally:
+                self._lock.release()
 
     def stop(self) -> None:
         self._reactor.stop()
 
     def wait(self) -> None:
         """Block until the loop has ended, and raise the exception that ended it, if any."""
-        while self._thread.is_alive():
-            self._thread.join(SIGNAL_CHECK_S)
+        # An interrupted `join` would mark the thread as ended, so the long wait is for the future.
+        result_of(self.released)
+        self._thread.join()
         if isinstance(self._failure, WrongServer):
             raise _closed(self._failure)
         failure, self._failure = self._failure, None
@@ -141,20 +217,23 @@ class ThreadLoop:
             raise failure
 
     async def wait_async(self) -> None:
-        """Wait in asyncio until the loop has ended, and raise the exception that ended it, if any."""
-        await asyncio.wrap_future(self._released)
+        await asyncio.wrap_future(self.released)
         self.wait()
 
-    def close(self) -> None:
-        """Stop the loop and wait for it. May be called repeatedly, from any thread except the loop's."""
+    def close(self, grace_s: float = 0.0) -> None:
+        """Drain the loop and wait for its end. Any thread except the loop's may call this, repeatedly."""
         if os.getpid() != self._pid:
             return  # the loop belongs to the parent process
         try:
-            self.do(self.stop)
-        except (RuntimeError, WrongServer):
-            pass  # the loop has already ended
-        with suppress(WrongServer):  # already logged, and raised to all waiting callers
-            self.wait()
+            self.begin_closing(grace_s)
+            with suppress(WrongServer):  # already logged, and raised to all waiting callers
+                self.wait()
+        finally:
+            self.begin_closing(0)  # Ctrl-C may have interrupted the wait
+
+    def _tick(self, now: float) -> None:
+        if self._run_timers(now):
+            self.stop()
 
     def _run_actions(self, _limit: int) -> int:
         self._wakeup.clear()
@@ -169,15 +248,15 @@ class ThreadLoop:
             self._failure = failure
         with self._lock:
             self._ended = True
-        try:
+        with ExitStack() as steps:
+            # These run in reverse order, and each one even if an earlier one raises.
+            steps.callback(self.released.set_result, None)
+            steps.callback(self._on_end)
+            steps.callback(self._release)
+            steps.callback(self._work.end)
             # Run the actions that were queued during shutdown, so that `end` can fail their futures.
             while self._actions:
                 self._actions.popleft()()
-        finally:
-            self._work.end()
-            self._release()
-            self._on_end()
-            self._released.set_result(None)
 
     def _release(self) -> None:
         self._reactor.close()
@@ -185,18 +264,15 @@ class ThreadLoop:
         self.context.destroy(linger=0)
 
 
-class AsyncioLoop:
+class AsyncioLoop(BaseLoop):
     """An event loop for ZeroMQ sockets that runs in, and may only be used from, the current asyncio loop."""
 
     def __init__(
         self, work: Work, on_end: Callable[[], object] = lambda: None, *, keys: Keys | None = None
     ) -> None:
-        self.keys = keys
-        self.context: zmq.Context[Socket] = zmq.Context()
+        super().__init__(work, on_end, keys)
         self.ended: asyncio.Future[None]
         """Resolves when the loop has ended, or fails with the exception that ended it."""
-        self._work = work
-        self._on_end = on_end
         self._loop = asyncio.get_running_loop()
         self._readers = readers_of(self._loop)
         self.ended = self._loop.create_future()
@@ -227,8 +303,14 @@ class AsyncioLoop:
         self._wake()
 
     def wake(self) -> None:
-        if not self._has_ended:
+        if self._has_ended:
+            return
+        try:
             self._loop.call_soon_threadsafe(self._wake)
+        except RuntimeError:
+            # The asyncio loop is closed, so no thread uses the sockets and no caller waits for a reply.
+            self._has_ended = True
+            self._release()
 
     def stop(self) -> None:
         self._loop.call_soon(self.close)
@@ -236,6 +318,18 @@ class AsyncioLoop:
     def close(self) -> None:
         """Stop the loop. Safe to call more than once."""
         self._end(None)
+
+    async def close_async(self, grace_s: float) -> None:
+        """Drain the loop and wait for its end. Cancelling this task ends the loop at once."""
+        try:
+            self.begin_closing(grace_s)
+            if not self._has_ended:
+                await asyncio.wrap_future(self.released)
+        finally:
+            self.close()
+
+    async def wait_async(self) -> None:
+        await self.ended
 
     def _wake(self) -> None:
         if self._soon is None and not self._has_ended:
@@ -250,10 +344,13 @@ class AsyncioLoop:
             for socket, (_, handler) in list(self._handlers.items()):
                 if socket in self._handlers and is_readable(socket):
                     handler(QUANTUM)
-            self._work.tick(time.monotonic())
-            wake_at = self._work.wake_at()
+            must_end = self._run_timers(time.monotonic())
+            wake_at = self._wake_at()
         except Exception as failure:  # raised to the caller that waits for the end
             self._end(failure)
+            return
+        if must_end:
+            self.close()
             return
         # ZeroMQ descriptors are edge-triggered, and any send or receive can consume the edge: check last.
         if any(map(is_readable, self._handlers)):
@@ -286,3 +383,4 @@ class AsyncioLoop:
             self.remove(socket)
             socket.close(0)
         self.context.destroy(linger=0)
+        self.released.set_result(None)

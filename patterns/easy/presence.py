@@ -24,18 +24,21 @@ import secrets
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from math import inf
 from typing import Any, Final, NamedTuple, Self
 
 from patterns import heartbeat
 from patterns.easy.arguments import seconds, to_connect
+from patterns.easy.drain import GRACE_S
 from patterns.easy.keys import Key, keys_of
 from patterns.easy.kinds import Kind, WrongServer
-from patterns.easy.links import Absences, Promise, earliest
-from patterns.easy.loops import AsyncioLoop, Loop, ThreadLoop
-from patterns.easy.publisher import Publishing, Step, Subscribing, frame_of
+from patterns.easy.listener import Absences
+from patterns.easy.loops import AsyncioLoop, Loop, ThreadLoop, earliest
+from patterns.easy.publisher import Publishing, frame_of
 from patterns.easy.servers import Server
+from patterns.easy.subscriber import Step, Subscribing
 from patterns.easy.values import unpack
 from patterns.errors import RemoteError
 from patterns.zeromq.forks import ReconnectsAfterFork
@@ -44,6 +47,10 @@ from patterns.zeromq.portable import wait_steps
 #: Request types in addition to a subscriber's: a heartbeat (member id and frame), and a leave (member id).
 _HERE: Final = b"h"
 _LEAVE: Final = b"g"
+#: A heartbeat without the frame, which may be large. Only a server that offers a channel knows it. The reply
+#: is _KNOWN, or empty if the server needs the frame.
+_STILL_HERE: Final = b"s"
+_KNOWN: Final = b"y"
 _ID_BYTES: Final = 16
 
 _MEMBERS_MAX: Final = 10_000
@@ -93,8 +100,19 @@ class _PresenceServerIO(Publishing):
     def wake_at(self) -> float | None:
         return earliest(self._watcher.wake_at(), self._absences.wake_at())
 
+    def _unfinished(self) -> str:
+        return ""  # the clients load the member list from the next server
+
+    def _heard(self, peer: bytes, now: float) -> None:
+        if (member := self._connections.get(peer)) is not None:
+            self._watcher.join(member, 0, now)
+
     def _on_request(self, peer: bytes, frame: bytes, body: memoryview, data: object) -> None:
         kind, member = bytes(body[:1]), bytes(body[1 : 1 + _ID_BYTES])
+        if kind == _STILL_HERE:
+            self._heard(peer, time.monotonic())
+            self.router.reply(peer, frame, _KNOWN if peer in self._connections else b"")
+            return
         if kind == _HERE:
             self._here(peer, member, bytes(body[1 + _ID_BYTES :]))
         elif kind == _LEAVE:
@@ -134,8 +152,8 @@ class _PresenceServerIO(Publishing):
 
 
 class PresenceServer(Server):
-    def __init__(self, endpoint: str, *, key: Key = None) -> None:
-        super().__init__(endpoint, _PresenceServerIO, key)
+    def __init__(self, endpoint: str, *, grace_s: float = GRACE_S, key: Key = None) -> None:
+        super().__init__(endpoint, _PresenceServerIO, key, grace_s)
 
 
 class _PresenceIO(Subscribing):
@@ -149,11 +167,15 @@ class _PresenceIO(Subscribing):
         self, endpoint: str, frame: bytes, changed: Callable[[Change], object], knows: Callable[[], object]
     ) -> None:
         super().__init__(endpoint, None, self._note)
+        self.grace_s = _LEAVE_S if frame else 0.0
         self._id = secrets.token_bytes(_ID_BYTES)
         self._frame = frame
         self._changed = changed
         self._knows = knows
         self._beat_at = inf
+        self._must_send_frame = True
+        self._frames_sent = 0
+        self._is_leaving = False
         self._present: dict[str, Any] = {}
         # Members that a restarted server has not seen yet, and the time at which they count as gone.
         self._missing: set[str] = set()
@@ -164,22 +186,15 @@ class _PresenceIO(Subscribing):
         if self._links.failure is not None:
             raise WrongServer(*self._links.failure.args)
 
-    def leave(self, left: Promise) -> None:
-        def reply(_body: object = None) -> None:
-            if not left.done():
-                left.set_result(None)
-
-        self._beat_at = inf
-        if self._frame and self._links.stands(self._endpoint):
-            self._links.ask(self._endpoint, _LEAVE + self._id, reply, time.monotonic() + _LEAVE_S)
-        else:
-            reply()
+    def open(self, loop: Loop) -> None:
+        super().open(loop)
+        loop.drain.add(self._leave, self._confirm_leave)
 
     def tick(self, now: float) -> None:
         super().tick(now)
         if now >= self._beat_at:
             self._beat_at = now + _BEAT_S
-            self._links.ask(self._endpoint, _HERE + self._id + self._frame, lambda _body: None, inf)
+            self._beat()
         if now >= self._missing_until:
             self._missing_until = inf
             for name in self._missing:
@@ -188,7 +203,33 @@ class _PresenceIO(Subscribing):
     def wake_at(self) -> float | None:
         return earliest(super().wake_at(), self._beat_at, self._missing_until)
 
+    def _beat(self) -> None:
+        if self._must_send_frame or not self._links.has_channel(self._endpoint):
+            self._must_send_frame = False
+            self._frames_sent += 1
+            self._links.ask(self._endpoint, _HERE + self._id + self._frame, lambda _body: None, inf)
+        else:
+            self._links.ask(self._endpoint, _STILL_HERE, partial(self._on_beat_reply, self._frames_sent), inf)
+
+    def _on_beat_reply(self, frames_sent: int, body: memoryview | None) -> None:
+        # The reply is outdated if the frame has been sent again since the heartbeat.
+        if not body and frames_sent == self._frames_sent:
+            self._must_send_frame = True
+
+    def _leave(self, _now: float) -> str:
+        self._beat_at = inf
+        self._is_leaving = True
+        self._links.ask(self._endpoint, _LEAVE + self._id, self._on_leave_reply, inf)
+        return ""
+
+    def _on_leave_reply(self, _body: memoryview | None) -> None:
+        self._is_leaving = False
+
+    def _confirm_leave(self, _now: float) -> str:
+        return "the server had not confirmed that the member left" if self._is_leaving else ""
+
     def _on_link(self, endpoint: str, stands: bool) -> None:
+        self._must_send_frame = True
         self._beat_at = time.monotonic() if stands and self._frame else inf
         super()._on_link(endpoint, stands)
 
@@ -201,7 +242,7 @@ class _PresenceIO(Subscribing):
         return steps
 
     def _note(self, steps: list[Step]) -> None:
-        self._credit += 1
+        self._unread.popleft()
         for update, position in steps:
             if update is not None:
                 self._missing.discard(update.topic)
@@ -219,21 +260,38 @@ class _PresenceIO(Subscribing):
 
 
 class _Roster:
-    """A client's copy of a group's member list, and each member's last change until the user reads it."""
+    """A client's copy of a group's member list, and each member's last change until the user reads it.
 
-    def __init__(self) -> None:
+    Each change is made while holding `lock`, and is followed by a call of `notify`.
+    """
+
+    def __init__(self, lock: AbstractContextManager[object], notify: Callable[[], object]) -> None:
+        self._lock = lock
+        self._notify = notify
         self.there: dict[str, Any] = {}
         self.changes: dict[str, Change] = {}
         self.is_known = False
         self.is_closed = False
 
     def note(self, change: Change) -> None:
-        if change.is_there:
-            self.there[change.name] = change.value
-        else:
-            self.there.pop(change.name, None)
-        self.changes.pop(change.name, None)
-        self.changes[change.name] = change
+        with self._lock:
+            if change.is_there:
+                self.there[change.name] = change.value
+            else:
+                self.there.pop(change.name, None)
+            self.changes.pop(change.name, None)
+            self.changes[change.name] = change
+            self._notify()
+
+    def mark_known(self) -> None:
+        with self._lock:
+            self.is_known = True
+            self._notify()
+
+    def mark_closed(self) -> None:
+        with self._lock:
+            self.is_closed = True
+            self._notify()
 
     def take(self) -> Change | None:
         return self.changes.pop(next(iter(self.changes))) if self.changes else None
@@ -251,10 +309,11 @@ class Presence(ReconnectsAfterFork):
         super().__init__()
 
     def _connect(self) -> None:
-        self._roster = _Roster()
         self._updated = threading.Condition()
-        self._work = _PresenceIO(self._endpoint, self._frame, self._note, self._on_synced)
-        self._loop = ThreadLoop(self._work, "Presence", self._end, keys=self._keys)
+        self._roster = _Roster(self._updated, self._updated.notify_all)
+        self._work = _PresenceIO(self._endpoint, self._frame, self._roster.note, self._roster.mark_known)
+        self._loop = ThreadLoop(self._work, "Presence", self._roster.mark_closed, keys=self._keys)
+        self._loop.close_with(self, self._work.grace_s)
 
     def who(self, timeout_s: float = 30.0) -> dict[str, Any]:
         """Return all members' values by name. Raises TimeoutError if the server does not reply in time."""
@@ -287,13 +346,7 @@ class Presence(ReconnectsAfterFork):
     def close(self) -> None:
         """Leave the group and disconnect."""
         self._stop_reconnecting()
-        left: Future[None] = Future()
-        try:
-            self._loop.do(lambda: self._work.leave(left))
-            left.result()
-        except (RuntimeError, WrongServer):
-            pass  # already closed
-        self._loop.close()
+        self._loop.close(self._work.grace_s)
 
     def __iter__(self) -> Iterator[Change]:
         return self
@@ -310,21 +363,6 @@ class Presence(ReconnectsAfterFork):
     def __exit__(self, *_error: object) -> None:
         self.close()
 
-    def _note(self, change: Change) -> None:
-        with self._updated:
-            self._roster.note(change)
-            self._updated.notify_all()
-
-    def _on_synced(self) -> None:
-        with self._updated:
-            self._roster.is_known = True
-            self._updated.notify_all()
-
-    def _end(self) -> None:
-        with self._updated:
-            self._roster.is_closed = True
-            self._updated.notify_all()
-
 
 class AsyncPresence:
     """The asyncio variant of Presence. Use it with `async with`."""
@@ -332,9 +370,10 @@ class AsyncPresence:
     def __init__(
         self, endpoint: str, name: str | None = None, value: object = True, *, key: Key = None
     ) -> None:
-        self._roster = _Roster()
         self._updated = asyncio.Event()
-        self._work = _PresenceIO(to_connect(endpoint), _frame_for(name, value), self._note, self._on_synced)
+        self._roster = roster = _Roster(nullcontext(), self._updated.set)
+        frame = _frame_for(name, value)
+        self._work = _PresenceIO(to_connect(endpoint), frame, roster.note, roster.mark_known)
         self._keys = keys_of(key)
         self._loop: AsyncioLoop | None = None
 
@@ -361,11 +400,8 @@ class AsyncPresence:
 
     async def close(self) -> None:
         """Leave the group and disconnect."""
-        if self._loop is not None and not self._roster.is_closed:
-            left: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._loop.do(lambda: self._work.leave(left))
-            await left
-            self._loop.close()
+        if self._loop is not None:
+            await self._loop.close_async(self._work.grace_s)
 
     def __aiter__(self) -> Self:
         return self
@@ -377,7 +413,8 @@ class AsyncPresence:
             raise StopAsyncIteration from None
 
     async def __aenter__(self) -> Self:
-        self._loop = AsyncioLoop(self._work, self._end, keys=self._keys)
+        self._loop = AsyncioLoop(self._work, self._roster.mark_closed, keys=self._keys)
+        self._loop.close_with(self, self._work.grace_s)
         return self
 
     async def __aexit__(self, *_error: object) -> None:
@@ -386,18 +423,6 @@ class AsyncPresence:
     async def _wait(self) -> None:
         self._updated.clear()
         await self._updated.wait()
-
-    def _note(self, change: Change) -> None:
-        self._roster.note(change)
-        self._updated.set()
-
-    def _on_synced(self) -> None:
-        self._roster.is_known = True
-        self._updated.set()
-
-    def _end(self) -> None:
-        self._roster.is_closed = True
-        self._updated.set()
 
 
 def _frame_for(name: str | None, value: object) -> bytes:

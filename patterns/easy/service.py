@@ -17,6 +17,7 @@ Guarantees
   - Services and clients may be started and restarted in any order.
   - A call is executed at most once, unless the client has `retries`.
   - With several services, a call goes to the least loaded one that is connected.
+  - A closing service finishes the calls that it has accepted. Later calls wait for another service.
   - The queues at the client and at the service have size limits.
 A call that raised TimeoutError or ConnectionError may still have been executed. With `retries`, a call may be
 executed twice, so use that option only for idempotent methods.
@@ -28,6 +29,7 @@ import asyncio
 import itertools
 import struct
 import time
+import weakref
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable
 from concurrent.futures import Future
@@ -38,16 +40,17 @@ import zmq
 
 from patterns import pool
 from patterns.easy.arguments import at_least, seconds, to_bind, to_connect
+from patterns.easy.drain import GRACE_S
 from patterns.easy.handlers import Crew, Handlers, TaskHost, ThreadHost
 from patterns.easy.keys import Key, keys_of
 from patterns.easy.kinds import Kind
-from patterns.easy.links import Links, Promise, bound, earliest
-from patterns.easy.loops import AsyncioLoop, Loop, ThreadLoop
+from patterns.easy.links import Links, Promise
+from patterns.easy.listener import Listener
+from patterns.easy.loops import AsyncioLoop, Loop, ThreadLoop, earliest
 from patterns.easy.values import Value, pack_call, unpack_outcome
 from patterns.errors import RemoteError
 from patterns.zeromq.forks import ReconnectsAfterFork
 from patterns.zeromq.portable import result_of
-from patterns.zeromq.service import Service as Router
 
 #: Request types: the first byte of a request. _HELLO checks that the service is alive and gets its load.
 _HELLO: Final = b"h"
@@ -70,19 +73,21 @@ Method = TypeVar("Method", bound=Callable[..., Any])
 
 class _ServiceIO:
     def __init__(
-        self, endpoint: str, kind: Kind, waiting_max: int, on_bound: Callable[[str], object], crew: Crew
+        self, endpoint: str, kind: Kind, waiting_max: int, owner: "Service | AsyncService", crew: Crew
     ) -> None:
         self._kind = kind
         self._endpoint = endpoint
         self._deferred_max = crew.room + waiting_max
-        self._on_bound = on_bound
+        self._owner = owner
         self._executor = crew
-        self._router: Router
+        self._router: Listener
         self._calls: Counter[bytes] = Counter()
 
     def open(self, loop: Loop) -> None:
-        self._router = bound(loop, self._endpoint, self._on_request, self._deferred_max, self._kind)
-        self._on_bound(self._router.socket.getsockopt_string(zmq.LAST_ENDPOINT))
+        self._router = Listener(
+            loop, self._endpoint, self._on_request, self._deferred_max, self._kind, unfinished=self._running
+        )
+        self._owner.endpoint = self._router.socket.getsockopt_string(zmq.LAST_ENDPOINT)
 
     def tick(self, now: float) -> None:
         """Do nothing: a service has no timers."""
@@ -93,9 +98,13 @@ class _ServiceIO:
     def end(self) -> None:
         """Do nothing at shutdown: clients notice the disconnect and fail or retry their pending calls."""
 
+    def _running(self) -> str:
+        return f"calls were unfinished: {self._calls.total()}" if self._calls else ""
+
     def _on_request(self, peer: bytes, frame: bytes, body: memoryview, _data: object) -> None:
-        if bytes(body[:1]) != _CALL:
-            self._router.reply(peer, frame, self._head(peer, is_refused=False))
+        is_call = bytes(body[:1]) == _CALL
+        if not is_call or not self._router.accepts_work(peer):
+            self._router.reply(peer, frame, self._head(peer, is_refused=is_call))
             return
         try:
             token = self._router.replier.defer(peer, frame)
@@ -121,45 +130,46 @@ class Service(ThreadHost):
     """An RPC server that runs up to `threads` calls at once, queues `waiting_max` more, and rejects the rest.
 
     With port `*`, the service binds a free port, and `endpoint` holds the address once it is running.
+    `grace_s` is how long the accepted calls may take to finish after `close`, `stop` or a signal.
     """
 
     _KIND = Kind.SERVICE
     #: The word for a handler in error messages.
     _METHOD = "method"
 
-    def __init__(self, endpoint: str, *, threads: int = 1, waiting_max: int = 1000, key: Key = None) -> None:
+    def __init__(
+        self, endpoint: str, *, threads: int = 1, waiting_max: int = 1000, grace_s: float = GRACE_S,
+        key: Key = None,
+    ) -> None:  # fmt: skip
         self.endpoint = to_bind(endpoint)
         self._methods = Handlers(self._METHOD)
         at_least("waiting_max", waiting_max, 0)
-        work = partial(_ServiceIO, endpoint, self._KIND, waiting_max, self._bound)
-        super().__init__(self._methods, threads, work, key)
+        work = partial(_ServiceIO, endpoint, self._KIND, waiting_max, weakref.proxy(self))
+        super().__init__(self._methods, threads, work, key, grace_s)
 
     def method(self, handler: Method) -> Method:
         """Expose a function to clients under its name. Arguments and result must be bytes or JSON values."""
         self._methods.add(handler)
         return handler
-
-    def _bound(self, endpoint: str) -> None:
-        self.endpoint = endpoint
 
 
 class AsyncService(TaskHost):
     """The asyncio variant of Service. It runs up to `tasks` calls at once, and methods may be async."""
 
-    def __init__(self, endpoint: str, *, tasks: int = 100, waiting_max: int = 1000, key: Key = None) -> None:
+    def __init__(
+        self, endpoint: str, *, tasks: int = 100, waiting_max: int = 1000, grace_s: float = GRACE_S,
+        key: Key = None,
+    ) -> None:  # fmt: skip
         self.endpoint = to_bind(endpoint)
         self._methods = Handlers("method")
         at_least("waiting_max", waiting_max, 0)
-        work = partial(_ServiceIO, endpoint, Kind.SERVICE, waiting_max, self._bound)
-        super().__init__(self._methods, tasks, work, key)
+        work = partial(_ServiceIO, endpoint, Kind.SERVICE, waiting_max, weakref.proxy(self))
+        super().__init__(self._methods, tasks, work, key, grace_s)
 
     def method(self, handler: Method) -> Method:
         """Expose a function to clients under its name. Arguments and result must be bytes or JSON values."""
         self._methods.add(handler)
         return handler
-
-    def _bound(self, endpoint: str) -> None:
-        self.endpoint = endpoint
 
 
 class _Call:
@@ -182,7 +192,7 @@ class _ClientIO:
         self._links: Links
 
     def open(self, loop: Loop) -> None:
-        self._links = Links(loop, self._on_link, self._expected_kind)
+        self._links = Links(loop, self._on_link, self._expected_kind, self._heard)
         for endpoint in self._endpoints:
             self._links.connect(endpoint)
 
@@ -212,6 +222,11 @@ class _ClientIO:
         else:
             self._apply(self._pool.remove(endpoint, time.monotonic()))
 
+    def _heard(self, endpoint: str) -> None:
+        self._pool.heard(endpoint, time.monotonic())
+        if self._links.is_closing(endpoint):
+            self._pool.drain(endpoint)
+
     def _greet(self, endpoint: str) -> None:
         self._links.ask(endpoint, _HELLO, partial(self._greeted, endpoint), time.monotonic() + _HELLO_S)
 
@@ -227,7 +242,8 @@ class _ClientIO:
         is_refused, room, others = _HEAD.unpack_from(body)
         self._pool.heard(endpoint, now)
         self._pool.told(endpoint, others)
-        self._apply(self._pool.add(endpoint, room, now))
+        if not self._links.is_closing(endpoint):
+            self._apply(self._pool.add(endpoint, room, now))
         return bool(is_refused)
 
     def _replied(self, number: int, endpoint: str, body: memoryview | None) -> None:
@@ -299,7 +315,7 @@ class Client(ReconnectsAfterFork):
 
     def _connect(self) -> None:
         self._work = _ClientIO(self._endpoints, self._retries, Kind.SERVICE)
-        self._loop = ThreadLoop(self._work, "Client", keys=self._keys)
+        self._loop = ThreadLoop(self._work, "Client", keys=self._keys).close_with(self)
 
     @overload
     def call(
@@ -391,7 +407,7 @@ class AsyncClient:
         """Call a remote method and return its result. The module docstring lists the possible errors."""
         frame = pack_call(method, arguments, keywords)
         if self._loop is None:
-            self._loop = AsyncioLoop(self._work, keys=self._keys)
+            self._loop = AsyncioLoop(self._work, keys=self._keys).close_with(self)
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         call = _Call(frame, self._timeout_s if timeout_s is None else seconds("timeout_s", timeout_s), future)
         number = next(self._numbers)

@@ -109,7 +109,7 @@ def unpack_call(frame: bytes | memoryview) -> Call:
     raise RemoteError("malformed call: expected a method name and arguments")
 
 
-def _first_value(frame: bytes | memoryview) -> list[Any]:
+def first_value(frame: bytes | memoryview) -> list[Any]:
     """Decode only the first value of a frame, because the others may be large. An empty frame has none."""
     size = _PART.unpack_from(frame)[1] if len(frame) >= _PART.size else 0
     return unpack(frame[: _PART.size + size])
@@ -117,7 +117,7 @@ def _first_value(frame: bytes | memoryview) -> list[Any]:
 
 def method_of(call: bytes) -> str:
     """Return the method name of an encoded call without decoding its arguments."""
-    match _first_value(call):
+    match first_value(call):
         case [str(method)]:
             return method
     raise RemoteError("malformed call: expected a method name")
@@ -143,7 +143,7 @@ def pack_failure(kind: str, text: str) -> bytes:
 
 
 def is_error(outcome: bytes | memoryview) -> bool:
-    return _first_value(outcome) == ["error"]
+    return first_value(outcome) == ["error"]
 
 
 def is_given_up(outcome: bytes) -> bool:

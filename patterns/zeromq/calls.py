@@ -78,6 +78,11 @@ class Calls(Generic[Tag]):
         """
         socket = self.link(endpoint)
         request_id, frame = self.requester.request(body, tag, deadline)
+        self.send(socket, frame, data)
+        return request_id
+
+    def send(self, socket: "zmq.Socket[bytes]", frame: bytes, data: bytes | memoryview | None = None) -> None:
+        """Send one message on a socket from `link`. If the send queue is full, count and drop the message."""
         self._used(socket)
         try:
             if data is None:
@@ -89,7 +94,6 @@ class Calls(Generic[Tag]):
                 socket.send(data, zmq.NOBLOCK, copy=must_copy)
         except zmq.Again:
             self.counters["not-sent-full"] += 1
-        return request_id
 
     def link(
         self, endpoint: str, prepare: "Callable[[zmq.Socket[bytes]], None] | None" = None
@@ -171,22 +175,12 @@ class Calls(Generic[Tag]):
         if socket in self._monitored:
             self._drain_monitor(self._monitored[socket])
             return None
-        if socket.closed:
-            # The connection was dropped after the caller's poll reported it as readable.
-            return None
         for _ in range(UNAWAITED_MAX):
-            try:
-                first = last = socket.recv(zmq.NOBLOCK, copy=False)
-            except zmq.Again:
+            if (message := self.read(socket)) is None:
                 return None
-            data = None
-            if first.more:
-                last = data = socket.recv(copy=False)
-                while last.more:
-                    last = socket.recv(copy=False)
-                    self.counters["too-many-frames"] += 1
+            frame, data = message
             try:
-                received = self.requester.receive(first.bytes)
+                received = self.requester.receive(frame)
             except RemoteError:
                 self.counters["malformed"] += 1
                 continue
@@ -194,6 +188,23 @@ class Calls(Generic[Tag]):
                 _, tag, body = received
                 return tag, body, data
         return None
+
+    def read(self, socket: "zmq.Socket[bytes]") -> "tuple[bytes, zmq.Frame | None] | None":
+        """Return the socket's next message as (frame, optional bulk data frame), or None if there is none."""
+        if socket.closed:
+            # The connection was dropped after the caller's poll reported it as readable.
+            return None
+        try:
+            first = socket.recv(zmq.NOBLOCK, copy=False)
+        except zmq.Again:
+            return None
+        data = None
+        if first.more:
+            last = data = socket.recv(copy=False)
+            while last.more:
+                last = socket.recv(copy=False)
+                self.counters["too-many-frames"] += 1
+        return first.bytes, data
 
     def close(self) -> None:
         for endpoint in list(self._links):

@@ -217,6 +217,15 @@ def lock_file(descriptor: int, *, wait: bool = False) -> None:
         fcntl.flock(descriptor, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
 
 
+def try_lock_path(descriptor: int, path: str | os.PathLike[str]) -> bool:
+    """Lock an open file. Return False if it is locked, or if its last holder has removed it from `path`."""
+    try:
+        lock_file(descriptor)
+        return os.path.samestat(os.stat(path), os.fstat(descriptor))
+    except (BlockingIOError, FileNotFoundError):
+        return False
+
+
 def sync_path(path: str | os.PathLike[str]) -> None:
     """Fsync a file or a directory. Windows cannot sync a directory, and syncs only files open for writing."""
     if sys.platform == "win32" and os.path.isdir(path):

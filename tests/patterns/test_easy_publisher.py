@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from patterns.easy import AsyncPublisher, AsyncSubscriber, Publisher, Subscriber, Update
+from patterns.easy.subscriber import Subscribing
 
 ANY_PORT = "tcp://127.0.0.1:*"
 
@@ -179,3 +180,50 @@ def test_who_gets_no_snapshot_is_told_why(publisher: Publisher, tmp_path: Path) 
         pytest.raises(TimeoutError, match="no snapshot within"),
     ):
         subscriber.snapshot(0.01)
+
+
+@pytest.mark.parametrize("is_older_publisher", [False, True])
+def test_subscriber_gets_only_its_prefixes(publisher: Publisher, monkeypatch, is_older_publisher) -> None:
+    if is_older_publisher:
+        monkeypatch.setattr("patterns.easy.listener.OFFER", b"unknown")
+    sent, wants = set(), Subscribing._wants
+    monkeypatch.setattr(Subscribing, "_wants", lambda self, topic: sent.add(topic) or wants(self, topic))
+    for topic in ("orders.eu", "prices", "über"):
+        publisher.publish(topic, 1)
+    with Subscriber(publisher.endpoint, prefix=["orders.", "ü"]) as subscriber:
+        assert subscriber.snapshot(60) == {"orders.eu": 1, "über": 1}
+        for topic, value in (("prices", 2), ("orders.us", 2), ("orders", 2), ("über", None)):
+            publisher.publish(topic, value)
+        assert [subscriber.get(60), subscriber.get(60)] == [("orders.us", 2, 5), ("über", None, 7)]
+    assert ("prices" in sent) == is_older_publisher
+
+
+def test_subscriber_is_told_how_many_updates_it_skipped(tmp_path: Path, caplog) -> None:
+    async def read() -> None:
+        subscriber = AsyncSubscriber(publisher.endpoint, tmp_path / "seen", prefix="c", on_skip=events.append)
+        async with subscriber:
+            events.append(await subscriber.get())
+
+    events = []
+    with Publisher(ANY_PORT, history_max_bytes=100, initial={"other": 0, "count": 0}) as publisher:
+        asyncio.run(read())
+        for number in range(1, 51):
+            publisher.publish("count", number)
+        asyncio.run(read())
+        assert events == [("count", 0, 2), 50, ("count", 50, 52)]
+        with Subscriber(publisher.endpoint, tmp_path / "new") as subscriber:
+            subscriber.get(60)
+        assert "skipped updates: 52" in caplog.text
+    with Publisher(ANY_PORT, initial={"count": 7}) as publisher:
+        asyncio.run(read())
+    assert events[3:] == [None, ("count", 7, 1)]
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [*(("prefix", each) for each in ([], b"a", None, ["a" * 100_000])), ("on_skip", asyncio.sleep)],
+)
+def test_invalid_subscriber_option_is_refused(publisher: Publisher, name: str, value: object) -> None:
+    for make in (Subscriber, AsyncSubscriber):
+        with pytest.raises(ValueError, match=name):
+            make(publisher.endpoint, **{name: value})

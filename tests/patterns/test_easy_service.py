@@ -149,7 +149,7 @@ def test_a_call_that_dies_with_its_service_is_an_error_or_tried_elsewhere() -> N
             lost = threads.submit(once.call, "enter")
             assert left_door.entered.acquire(timeout=60)
             others = [threads.submit(again.call, "enter") for _ in range(8)]
-            left.close()
+            left.close(grace_s=0)
             with pytest.raises(ConnectionError, match=r"lost the connection to .* during the call"):
                 lost.result()
             assert [answer.result() for answer in others] == ["right"] * 8

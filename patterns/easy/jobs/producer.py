@@ -36,7 +36,7 @@ class _ThreadConnection(ReconnectsAfterFork):
 
     def _connect(self) -> None:
         self._work = ProducerIO(self._endpoint)
-        self._loop = ThreadLoop(self._work, "Producer", keys=self._keys)
+        self._loop = ThreadLoop(self._work, "Producer", keys=self._keys).close_with(self)
 
     def do(self, action: Callable[[ProducerIO], None]) -> None:
         self._reconnect_if_forked()
@@ -57,7 +57,7 @@ class _AsyncioConnection:
 
     def do(self, action: Callable[[ProducerIO], None]) -> None:
         if self._loop is None:
-            self._loop = AsyncioLoop(self.work, keys=self._keys)
+            self._loop = AsyncioLoop(self.work, keys=self._keys).close_with(self)
         self._loop.do(partial(action, self.work))
 
     def close(self) -> None:

@@ -12,8 +12,8 @@ from patterns.easy.backlog import NO_WORKER
 from patterns.easy.jobs import protocol
 from patterns.easy.jobs.protocol import NO, OK, YES, JobOptions
 from patterns.easy.kinds import Kind
-from patterns.easy.links import Links, Promise, earliest
-from patterns.easy.loops import Loop
+from patterns.easy.links import Links, Promise
+from patterns.easy.loops import Loop, earliest
 from patterns.easy.values import HandlerError, method_of, unpack_outcome
 
 _log: Final = logging.getLogger("patterns.easy")

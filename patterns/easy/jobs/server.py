@@ -13,17 +13,17 @@ import zmq
 
 from patterns.easy.arguments import at_least, seconds
 from patterns.easy.backlog import Backlog, Dismiss, Effect, End, Forget, Give, Refuse, Retry, Warn
+from patterns.easy.drain import GRACE_S
 from patterns.easy.jobs import protocol
 from patterns.easy.jobs.protocol import CONCURRENCY, JOB_BYTES, NO, OK, TRIES, YES, JobOptions
 from patterns.easy.keys import Key
 from patterns.easy.kinds import Kind
-from patterns.easy.links import Absences, bound, earliest
-from patterns.easy.loops import Loop
+from patterns.easy.listener import Absences, Listener
+from patterns.easy.loops import Loop, earliest
 from patterns.easy.outcomes import CANCELLED, RESULTS_MAX_BYTES, Finished
 from patterns.easy.servers import Server
 from patterns.easy.values import method_of, pack, unpack
 from patterns.errors import RemoteError
-from patterns.zeromq.service import Service as Router
 
 if TYPE_CHECKING:
     from patterns.easy.journal import JobsFile
@@ -61,7 +61,7 @@ class _QueueIO:
         self._backlog = backlog
         self._journal: JobsFile | None = None
         self._started_at = time.monotonic()
-        self._router: Router
+        self._router: Listener
         self._absences: Absences
         # Tokens of deferred replies: each worker's job requests, and the producers waiting for each job.
         self._job_requests: dict[bytes, deque[int]] = {}
@@ -74,7 +74,9 @@ class _QueueIO:
         self._outbox: list[Callable[[], object]] = []
 
     def open(self, loop: Loop) -> None:
-        self._router = bound(loop, self.endpoint, self._on_request, _DEFERRED_MAX, Kind.QUEUE)
+        self._router = Listener(
+            loop, self.endpoint, self._on_request, _DEFERRED_MAX, Kind.QUEUE, heard=self._backlog.note_traffic
+        )
         self.endpoint = self._router.socket.getsockopt_string(zmq.LAST_ENDPOINT)
         self._absences = Absences(loop, self._router, self._peers, self._forget)
         if self._path is not None:
@@ -292,6 +294,7 @@ class JobQueue(Server):
             A worker is also silent while one of its tasks holds the GIL. A queue that restarts from its file
             waits this long for the workers of the jobs that were running.
         overflow_max: How far jobs that are submitted by running tasks may exceed `jobs_max`.
+        grace_s: How long a closing queue waits for the jobs and results that are in transit.
     """
 
     def __init__(
@@ -306,6 +309,7 @@ class JobQueue(Server):
         retry_after_s: float = 1.0,
         lost_after_s: float = 10.0,
         overflow_max: int = 30_000,
+        grace_s: float = GRACE_S,
         key: Key = None,
     ) -> None:
         make_backlog = partial(
@@ -318,4 +322,4 @@ class JobQueue(Server):
             at_least("overflow_max", overflow_max, 0),
             at_least("results_max_bytes", results_max_bytes, 1),
         )
-        super().__init__(endpoint, lambda endpoint: _QueueIO(endpoint, path, make_backlog()), key)
+        super().__init__(endpoint, lambda endpoint: _QueueIO(endpoint, path, make_backlog()), key, grace_s)

@@ -1,8 +1,8 @@
 """Workers: they request jobs from a queue, run them in threads or asyncio tasks, and report the results."""
 
-import asyncio
 import inspect
 import logging
+import signal
 import time
 import traceback
 from collections.abc import Callable
@@ -10,15 +10,15 @@ from functools import partial
 from math import inf
 from typing import Any, Final, NamedTuple, TypeVar
 
-from patterns.easy.arguments import seconds, to_connect
-from patterns.easy.handlers import Abort, Crew, Handlers, TaskHost, ThreadHost
+from patterns.easy.arguments import to_connect
+from patterns.easy.handlers import ABORTED, Abort, Crew, Handlers, TaskHost, ThreadHost
 from patterns.easy.jobs import protocol
 from patterns.easy.jobs.protocol import CONCURRENCY, JOB_BYTES, TRIES
-from patterns.easy.jobs.signals import signals_can_raise, stopping_on_signal
 from patterns.easy.keys import Key
 from patterns.easy.kinds import Kind
-from patterns.easy.links import Links, Reply, earliest
-from patterns.easy.loops import Loop
+from patterns.easy.links import Links, Reply
+from patterns.easy.loops import Loop, earliest
+from patterns.easy.signals import signals_can_raise
 from patterns.easy.values import GiveUp, is_error, pack, pack_value, unpack
 
 _log: Final = logging.getLogger("patterns.easy")
@@ -54,30 +54,6 @@ class _TaskHandlers(Handlers):
         return super()._is_interrupt(error) and signals_can_raise()
 
 
-class _Shutdown:
-    """The request for a worker's graceful shutdown, which any thread or a signal handler may make."""
-
-    def __init__(self, grace_s: float) -> None:
-        self.grace_s = seconds("grace_s", grace_s)
-        self.deadline: float | None = None
-        """The end of the grace period, or None if no shutdown has been requested."""
-        self.loop: Loop | None = None
-
-    def request(self) -> None:
-        if self.deadline is None:
-            self.deadline = time.monotonic() + self.grace_s
-        if (loop := self.loop) is not None:
-            loop.wake()
-
-    def is_awaited(self, exit_arguments: tuple[object, ...]) -> bool:
-        """Return True if the end of a `with` block must wait for a shutdown. A cancelled block does not."""
-        return self.deadline is not None and asyncio.CancelledError not in exit_arguments
-
-    def reset(self) -> None:
-        """Forget the request, so that the worker can be started again."""
-        self.deadline = self.loop = None
-
-
 class _Running(NamedTuple):
     abort: Abort
     started_at: float
@@ -86,10 +62,9 @@ class _Running(NamedTuple):
 class _WorkerIO:
     """The socket code of a job queue's worker: requests jobs, sends heartbeats and reports results."""
 
-    def __init__(self, endpoint: str, tasks: Handlers, shutdown: _Shutdown, crew: Crew) -> None:
+    def __init__(self, endpoint: str, tasks: Handlers, crew: Crew) -> None:
         self._endpoint = endpoint
         self._tasks = tasks
-        self._shutdown = shutdown
         self._executor = crew
         self._loop: Loop
         self._links: Links
@@ -104,7 +79,8 @@ class _WorkerIO:
         self._awaits_confirmation = False
 
     def open(self, loop: Loop) -> None:
-        self._loop = self._shutdown.loop = loop
+        self._loop = loop
+        loop.drain.add(self._leave)
         self._links = Links(loop, self._on_link, Kind.QUEUE)
         self._links.connect(self._endpoint)
 
@@ -113,11 +89,9 @@ class _WorkerIO:
         if now >= self._beat_at:
             self._beat()
             self._ask_for_jobs()
-        if (deadline := self._shutdown.deadline) is not None:
-            self._leave(is_overdue=now >= deadline)
 
     def wake_at(self) -> float | None:
-        return earliest(self._links.wake_at(), self._beat_at, self._shutdown.deadline)
+        return earliest(self._links.wake_at(), self._beat_at)
 
     def end(self) -> None:
         """Do nothing at shutdown: the job queue reassigns this worker's jobs to other workers."""
@@ -129,20 +103,15 @@ class _WorkerIO:
         payload = pack([self._tasks.names(), protocol.pack_running(running)])
         self._ask(protocol.BEAT + payload, self._on_beat_reply)
 
-    def _leave(self, *, is_overdue: bool) -> None:
+    def _leave(self, _now: float) -> str:
         """Advance a graceful shutdown. Disconnecting hands the unfinished jobs back to the queue."""
         if not self._is_leaving:
             self._is_leaving = True
             _log.info("the worker is shutting down; running jobs: %d", len(self._running))
             self._announce_leave()
-        unfinished = self._running.keys() - self._aborted
-        if is_overdue and unfinished:
-            text = "aborting the jobs that did not finish within grace_s (%g s); they will run again: %d"
-            _log.warning(text, self._shutdown.grace_s, len(unfinished))
-            for job in unfinished:
-                self._abort(job)
-        if is_overdue or not (self._running or self._unreported or self._awaits_confirmation):
-            self._loop.stop()
+        if unfinished := len(self._running.keys() - self._aborted) + len(self._unreported):
+            return f"jobs were unfinished or unreported; they will run again: {unfinished}"
+        return "the queue had not confirmed the shutdown" if self._awaits_confirmation else ""
 
     def _announce_leave(self) -> None:
         if self._links.stands(self._endpoint):
@@ -169,7 +138,7 @@ class _WorkerIO:
         self._links.ask(self._endpoint, body, reply, inf)
 
     def _ask_for_jobs(self) -> None:
-        if self._shutdown.deadline is not None:
+        if self._loop.drain.has_begun:
             return
         while self._links.stands(self._endpoint) and self._pending + len(self._running) < self._executor.room:
             self._pending += 1
@@ -210,8 +179,9 @@ class _WorkerIO:
 
     def _done(self, job: bytes, outcome: bytes) -> None:
         del self._running[job]
-        if job in self._aborted:
-            self._aborted.remove(job)
+        # An asyncio program cancels all its tasks as it ends, which must not count as a failed attempt.
+        if job in self._aborted or (outcome == ABORTED and self._loop.drain.has_begun):
+            self._aborted.discard(job)
         else:
             self._unreported[job] = outcome
             if self._links.stands(self._endpoint):
@@ -234,15 +204,17 @@ class _WorkerIO:
 class Worker(ThreadHost):
     """Runs jobs from the queue at `endpoint`, up to `threads` at once.
 
-    `grace_s` is how long the running jobs may take to finish after `stop` or SIGTERM.
+    `grace_s` is how long the running jobs may take to finish after `close`, `stop` or a signal.
+    After SIGTERM, `run` returns.
     """
+
+    _RUN_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
     def __init__(
         self, endpoint: str, *, threads: int = 1, grace_s: float = _GRACE_S, key: Key = None
     ) -> None:
-        self._shutdown = _Shutdown(grace_s)
         tasks = _TaskHandlers()
-        super().__init__(tasks, threads, partial(_WorkerIO, to_connect(endpoint), tasks, self._shutdown), key)
+        super().__init__(tasks, threads, partial(_WorkerIO, to_connect(endpoint), tasks), key, grace_s)
 
     def task(self, handler: Task) -> Task:
         """Register a function as a task under its name. Arguments and result must be bytes or JSON values."""
@@ -251,89 +223,24 @@ class Worker(ThreadHost):
         self._handlers.add(handler)
         return handler
 
-    def run(self) -> None:
-        """Run jobs until `stop` or `close` is called. With `threads=1`, tasks run in the calling thread.
-
-        In the main thread, SIGTERM and Ctrl-C call `stop`, and a second signal ends the worker at once.
-        """
-        with stopping_on_signal(self.stop):
-            super().run()
-
-    async def run_async(self) -> None:
-        """Run jobs in background threads, and wait in asyncio. See `AsyncWorker.run`."""
-        with stopping_on_signal(self.stop, then_exit=True):
-            await super().run_async()
-
-    def stop(self) -> None:
-        """Begin a graceful shutdown: take no new jobs, and hand back those that outlast `grace_s`.
-
-        This method returns at once, so a task or a signal handler may call it. `run` returns when the
-        shutdown is complete, and the end of a `with` block waits for it.
-        """
-        self._shutdown.request()
-
-    def close(self) -> None:
-        """Disconnect at once, without waiting for running jobs. The queue runs them again. Idempotent."""
-        try:
-            super().close()
-        finally:
-            self._shutdown.reset()
-
-    def __exit__(self, *error: object) -> None:
-        try:
-            if self._shutdown.is_awaited(error) and (loop := self._loop) is not None:
-                loop.wait()
-        finally:
-            self.close()
-
-    async def __aexit__(self, *error: object) -> None:
-        try:
-            if self._shutdown.is_awaited(error) and (loop := self._loop) is not None:
-                await loop.wait_async()
-        finally:
-            await super().__aexit__(*error)
-
 
 class AsyncWorker(TaskHost):
     """Runs jobs from the queue at `endpoint` with asyncio, up to `tasks` at once. Tasks may be async.
 
-    `grace_s` is how long the running jobs may take to finish after `stop` or SIGTERM.
+    `grace_s` is how long the running jobs may take to finish after `close`, `stop` or a signal.
+    After SIGTERM, `run` raises SystemExit.
     """
+
+    _RUN_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
     def __init__(
         self, endpoint: str, *, tasks: int = 100, grace_s: float = _GRACE_S, key: Key = None
     ) -> None:
-        self._shutdown = _Shutdown(grace_s)
         handlers = _TaskHandlers()
-        work = partial(_WorkerIO, to_connect(endpoint), handlers, self._shutdown)
-        super().__init__(handlers, tasks, work, key)
+        work = partial(_WorkerIO, to_connect(endpoint), handlers)
+        super().__init__(handlers, tasks, work, key, grace_s)
 
     def task(self, handler: Task) -> Task:
         """Register a function as a task under its name. Arguments and result must be bytes or JSON values."""
         self._handlers.add(handler)
         return handler
-
-    async def run(self) -> None:
-        """Run jobs until this task is cancelled, or until `stop` or `close` is called.
-
-        In the main thread, SIGTERM and Ctrl-C call `stop`. After the shutdown, they end the program, with
-        SystemExit and KeyboardInterrupt respectively.
-        """
-        with stopping_on_signal(self.stop, then_exit=True):
-            await super().run()
-
-    def stop(self) -> None:
-        """Begin a graceful shutdown, and return at once. See `Worker.stop`."""
-        self._shutdown.request()
-
-    async def close(self) -> None:
-        """Disconnect at once and cancel the running jobs. The queue runs them again. Idempotent."""
-        await super().close()
-        self._shutdown.reset()
-
-    async def __aexit__(self, *error: object) -> None:
-        try:
-            if self._shutdown.is_awaited(error) and self._loop is not None:
-                await self._loop.ended
-        finally:
-            await self.close()

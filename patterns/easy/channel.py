@@ -1,0 +1,121 @@
+"""One end of a connection that carries large frames in fragments, and that can be closed without loss.
+
+ZeroMQ shows nothing of a message until all of it has arrived, so a large message on a slow link looks like a
+dead peer. Fragments show the receiver that the sender is alive, and ALIVE notices show the reverse.
+
+Client and server use a channel only if both have sent OFFER. `docs/reference/frames.md` has the wire format.
+"""
+
+import struct
+from math import inf
+from typing import Final, NamedTuple
+
+from patterns.easy.values import FRAMES_MAX_BYTES, MESSAGE_MAX_BYTES
+from patterns.errors import RemoteError
+from patterns.request_reply import HEADER, HEADER_BYTES, NO_REALM, SIGNATURE, VERSION, request_id_of
+
+FRAME_MAX_BYTES: Final = MESSAGE_MAX_BYTES + FRAMES_MAX_BYTES
+#: A link must carry one fragment within each heartbeat timeout.
+FRAGMENT_BYTES: Final = 64 << 10
+
+#: The data frame of the identification request and of its reply.
+OFFER: Final = b"channel"
+#: The notices. A server sends CLOSING, and the client answers each one with CONFIRMED.
+ALIVE: Final = b"alive"
+CLOSING: Final = b"closing"
+CONFIRMED: Final = b"confirmed"
+
+#: A fragment's offset, and the size of the whole frame.
+_POSITION: Final = struct.Struct(">II")
+#: The shortest interval between two ALIVE notices.
+_ALIVE_S: Final = 0.25
+#: A closing server stops waiting for the confirmation of a client that is silent for this long.
+_SILENT_S: Final = 2.0
+
+
+class Message(NamedTuple):
+    """The one or two frames of a ZeroMQ message."""
+
+    frame: bytes
+    data: bytes | memoryview | None = None
+
+
+def has_channel_header(frame: bytes) -> bool:
+    """Return True if this frame, when a data frame follows it, begins a fragment or a notice."""
+    return request_id_of(frame) == 0
+
+
+class Channel:
+    """The state of one end of a connection. `direction` is REQUEST for a client, and REPLY for a server."""
+
+    def __init__(self, direction: int) -> None:
+        self.is_closing = False
+        """True once the peer has announced that it is closing."""
+        self._header = HEADER.pack(SIGNATURE, VERSION, direction, 0, 0, NO_REALM)
+        self._fragments = bytearray()
+        self._alive_at = -inf
+        self._has_sent = True
+        self._unconfirmed = 0
+        self._silent_at = -inf
+
+    def send(self, frame: bytes) -> list[Message]:
+        """Return the messages that carry a request or reply frame."""
+        self._has_sent = True
+        if len(frame) <= FRAGMENT_BYTES:
+            return [Message(frame)]
+        view = memoryview(frame)
+        return [
+            Message(self._header + _POSITION.pack(offset, len(frame)), view[offset : offset + FRAGMENT_BYTES])
+            for offset in range(0, len(frame), FRAGMENT_BYTES)
+        ]
+
+    def receive(self, frame: bytes, data: bytes | None, now: float) -> tuple[bytes | None, Message | None]:
+        """Return the frame that a message completes, and the notice to send back. Each may be None.
+
+        Raises RemoteError for a fragment that is malformed, out of order, or part of an oversized frame.
+        """
+        self._silent_at = now + _SILENT_S
+        whole: bytes | None = frame
+        if data is not None and has_channel_header(frame):
+            if len(frame) == HEADER_BYTES:
+                return None, self._on_notice(data)
+            whole = self._assemble(frame[HEADER_BYTES:], data)
+        if now < self._alive_at:
+            return whole, None
+        self._alive_at = now + _ALIVE_S
+        return whole, Message(self._header, ALIVE)
+
+    def announce_closing(self, now: float) -> Message | None:
+        """Return a CLOSING notice, or None if no frame has been sent since the last one."""
+        if not self._has_sent:
+            return None
+        self._has_sent, self._silent_at = False, now + _SILENT_S
+        self._unconfirmed += 1
+        return Message(self._header, CLOSING)
+
+    def awaits_confirmation(self, now: float) -> bool:
+        """Return True if a live peer has not yet confirmed that everything before CLOSING has arrived."""
+        return self._unconfirmed > 0 and now < self._silent_at
+
+    def _on_notice(self, notice: bytes) -> Message | None:
+        if notice == CLOSING:
+            self.is_closing = True
+            return Message(self._header, CONFIRMED)
+        if notice == CONFIRMED:
+            self._unconfirmed -= 1
+        return None
+
+    def _assemble(self, position: bytes, data: bytes) -> bytes | None:
+        fragments, self._fragments = self._fragments, bytearray()
+        if len(position) != _POSITION.size:
+            raise RemoteError(f"malformed fragment: its position has {len(position)} bytes")
+        offset, size = _POSITION.unpack(position)
+        if offset == 0:
+            fragments.clear()  # a full send queue may have cut off the previous frame
+        if offset != len(fragments) or not offset + len(data) <= size <= FRAME_MAX_BYTES:
+            raise RemoteError(f"unexpected fragment: {len(data)} bytes at offset {offset} of {size}")
+        fragments += data
+        if len(fragments) == size:
+            return bytes(fragments)
+        self._fragments = fragments
+        return None

@@ -1,0 +1,31 @@
+"""The requests that a subscriber sends to a publisher, and their replies."""
+
+import struct
+from typing import Final
+
+from patterns.easy.values import pack
+
+FEED_BYTES: Final = 8
+NUMBER: Final = struct.Struct(">Q")
+PART: Final = struct.Struct(">B")
+
+#: Request types: the first byte of a request.
+NEXT: Final = b"n"
+"""A subscriber's request for the updates after the last one it received. Payload: the publisher's random id
+and that update's number. The reply waits for updates. If it is empty, the subscriber must resynchronize."""
+COMPARE: Final = b"c"
+"""A subscriber's request to start resynchronizing. Reply: the publisher's random id, its latest update
+number, and a digest of each hash partition of the topics, so that only differing partitions need reloading.
+"""
+LOAD: Final = b"l"
+"""A subscriber's request for the latest values in one hash partition of the topics. Payload: u8 partition,
+last topic received. Reply: a "last batch" flag, and the values of the next topics in sort order."""
+FILTERED: Final = b"p"
+"""Another request, limited to some topics. Payload: two values, the list of prefixes and that request. Only a
+publisher that offers a channel knows it."""
+
+#: The placeholder for an update of another topic. It keeps the numbers consecutive, and no topic is empty.
+OMITTED: Final = pack(["", None])
+
+#: A subscriber's progress: the feed id (a random id of the publisher's update log) and an update number.
+Position = tuple[bytes, int]

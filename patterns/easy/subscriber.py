@@ -1,0 +1,530 @@
+"""Subscribers, which follow a publisher's updates. `patterns/easy/publisher.py` lists the guarantees."""
+
+import asyncio
+import logging
+import os
+import queue
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from functools import partial
+from math import inf
+from pathlib import Path
+from typing import Any, Final, Generic, NamedTuple, Self, cast
+
+from patterns import snapshot
+from patterns.easy.arguments import blocking_function, seconds, to_connect
+from patterns.easy.feed import COMPARE, FEED_BYTES, FILTERED, LOAD, NEXT, NUMBER, Position
+from patterns.easy.history import ALL_TOPICS, DIGEST_BYTES, PARTS, Digests, Update
+from patterns.easy.keys import Key, keys_of
+from patterns.easy.kinds import Kind
+from patterns.easy.links import Links
+from patterns.easy.loops import AsyncioLoop, Loop, ThreadLoop
+from patterns.easy.values import Value, pack, unpack
+from patterns.zeromq.forks import ReconnectsAfterFork
+from patterns.zeromq.portable import wait_steps
+
+_log: Final = logging.getLogger("patterns.easy")
+
+#: How many unread replies a subscriber buffers.
+_BATCHES: Final = 2
+#: How much it buffers once the publisher is closing, so that the publisher need not wait for a slow reader.
+_CLOSING_BUFFER_BYTES: Final = 128 << 20
+_PREFIXES_MAX_BYTES: Final = 64 << 10
+
+#: A callback for the number of skipped updates. It gets None if that number is unknown.
+OnSkip = Callable[[int | None], object]
+
+
+class Step(NamedTuple):
+    """An update that a subscriber received, and the log position from which to resume once it is processed.
+    """
+
+    update: Update | None
+    position: Position | None
+
+
+class Whole(NamedTuple):
+    """A notice that a subscriber now has a consistent snapshot. `topics` names all topics in the snapshot."""
+
+    topics: list[str]
+
+
+class _Skip(NamedTuple):
+    """A notice that updates were skipped. `updates` is their number, or None if it is unknown."""
+
+    updates: int | None
+
+
+_Delivery = list[Step] | Whole | _Skip
+
+
+class Subscribing:
+    """The socket code of a subscriber: fetches updates from the publisher and passes batches to `deliver`.
+
+    If `wants_all` is True, it starts at the publisher's first update instead of the latest values. Topics are
+    loaded at different times, so their values may be inconsistent at first. The callback `whole` runs once,
+    when the values delivered so far equal the publisher's state at a single moment. The callback `skipped`
+    runs before the first delivery after a gap. Only topics that start with one of `prefixes` are delivered.
+    """
+
+    _WANTED = Kind.PUBLISHER
+
+    def __init__(
+        self,
+        endpoint: str,
+        position: Position | None,
+        deliver: Callable[[list[Step]], object],
+        *,
+        wants_all: bool = False,
+        whole: Callable[[Whole], object] | None = None,
+        skipped: Callable[[_Skip], object] | None = None,
+        prefixes: tuple[str, ...] = ALL_TOPICS,
+    ) -> None:
+        self._endpoint = endpoint
+        self._deliver = deliver
+        self._wants_all = wants_all
+        self._whole = whole
+        self._skipped = skipped
+        self._prefixes = prefixes
+        # True once the subscriber has a position, after which it expects every update.
+        self._has_position = position is not None
+        # Partitions are loaded at different times. They are consistent from this update number on, which is
+        # the publisher's latest after the last partition was loaded.
+        self._consistent_at: int | None = None
+        self._follower = snapshot.Follower(inf)
+        self._feed = b""
+        if position is not None:
+            self._feed, number = position
+            self._follower.begin()
+            self._follower.compare(number, ())
+        self._known = Digests()
+        # The last topic received of the partition that is being loaded.
+        self._after = ""
+        # The last loaded step is held back, so that it can carry the position when loading is complete.
+        self._held: list[Step] = []
+        self._is_pending = False
+        # The size of each delivery that the application has not taken yet.
+        self._unread: deque[int] = deque()
+        self._links: Links
+
+    def open(self, loop: Loop) -> None:
+        self._links = Links(loop, self._on_link, self._WANTED, lambda _endpoint: self._request_more())
+        self._links.connect(self._endpoint)
+
+    def taken(self) -> None:
+        """Record that the application consumed a batch of updates, and request more from the publisher."""
+        self._unread.popleft()
+        self._request_more()
+
+    def tick(self, now: float) -> None:
+        self._links.tick(now)
+
+    def wake_at(self) -> float | None:
+        return self._links.wake_at()
+
+    def end(self) -> None:
+        """Do nothing at shutdown: a separate callback (`on_end`) wakes any caller waiting for an update."""
+
+    def _on_link(self, _endpoint: str, stands: bool) -> None:
+        self._is_pending = False
+        if stands:
+            if self._follower.state != snapshot.LIVE:
+                # Restart the load, because this may be a different publisher.
+                self._follower.begin()
+            self._request_more()
+
+    def _is_full(self) -> bool:
+        if self._links.is_closing(self._endpoint):
+            return sum(self._unread) >= _CLOSING_BUFFER_BYTES
+        return len(self._unread) >= _BATCHES
+
+    def _request_more(self) -> None:
+        if self._is_pending or self._is_full() or not self._links.stands(self._endpoint):
+            return
+        self._is_pending = True
+        part = self._follower.part
+        is_live = self._follower.state == snapshot.LIVE
+        if is_live and self._whole is not None and self._consistent_at is None:
+            self._ask(COMPARE, self._compared_after_load)
+        elif is_live:
+            self._ask(NEXT + self._feed + NUMBER.pack(self._follower.applied), self._updated)
+        elif part is not None:
+            self._ask(LOAD + bytes([part]) + self._after.encode(), partial(self._loaded, part))
+        else:
+            self._follower.begin()
+            self._consistent_at = None
+            self._ask(COMPARE, self._compared)
+
+    def _ask(self, body: bytes, take: Callable[[memoryview], list[Step]]) -> None:
+        def reply(answer: memoryview | None) -> None:
+            if answer is None:
+                return  # the connection broke
+            self._is_pending = False
+            steps = take(answer)
+            if steps:
+                self._unread.append(len(answer))
+                self._deliver(steps)
+            self._signal_snapshot()
+            self._request_more()
+
+        if self._prefixes != ALL_TOPICS and self._links.has_channel(self._endpoint):
+            body = FILTERED + pack([self._prefixes, body])
+        self._links.ask(self._endpoint, body, reply, inf)
+
+    def _compared_after_load(self, answer: memoryview) -> list[Step]:
+        if bytes(answer[:FEED_BYTES]) == self._feed:
+            (self._consistent_at,) = NUMBER.unpack_from(answer, FEED_BYTES)
+        else:
+            self._follower.begin()
+        return []
+
+    def _signal_snapshot(self) -> None:
+        if (
+            self._whole is not None
+            and self._consistent_at is not None
+            and self._follower.applied >= self._consistent_at
+        ):
+            self._unread.append(0)
+            self._whole(Whole(sorted(topic for part in range(PARTS) for topic in self._known.topics(part))))
+            self._whole = None
+
+    def _compared(self, answer: memoryview) -> list[Step]:
+        feed = bytes(answer[:FEED_BYTES])
+        (number,) = NUMBER.unpack_from(answer, FEED_BYTES)
+        digests = bytes(answer[FEED_BYTES + NUMBER.size :])
+        missed = number - self._follower.applied
+        if self._has_position and self._skipped is not None and (missed or feed != self._feed):
+            self._unread.append(0)
+            self._skipped(_Skip(missed if feed == self._feed and missed > 0 else None))
+        if feed != self._feed:
+            # This is a new feed. Start over, and do not report topics that it lacks as deleted.
+            self._feed, self._known = feed, Digests()
+            if self._wants_all:
+                # If the log no longer starts at the first update, the publisher demands a comparison.
+                self._follower.compare(0, ())
+                return self._deliverable([])
+        theirs = [digests[at * DIGEST_BYTES :][:DIGEST_BYTES] for at in range(PARTS)]
+        self._follower.compare(number, self._known.differing(theirs))
+        self._after = ""
+        return self._deliverable([])
+
+    def _loaded(self, part: int, answer: memoryview) -> list[Step]:
+        number = self._follower.applied
+        newest = _read(answer[1:])
+        are_all = bool(answer[0])
+        last = None if are_all else newest[-1][0]
+        there = {topic for topic, _, _ in newest}
+        steps = []
+        for topic in self._known.topics(part):
+            if topic > self._after and (last is None or topic <= last) and topic not in there:
+                self._known.put(topic, None)
+                steps.append(Step(Update(topic, None, number), None))
+        for topic, value, frame in newest:
+            if self._wants(topic) and self._known.put(topic, frame):
+                steps.append(Step(Update(topic, value, number), None))
+        if last is not None:
+            self._after = last
+        else:
+            self._after = ""
+            self._follower.loaded()
+        return self._deliverable(steps)
+
+    def _deliverable(self, steps: list[Step]) -> list[Step]:
+        """Return the updates to pass to the application. While topics are being reloaded, hold back the last
+        one, so that it can carry the position to resume from once the reload is complete."""
+        steps = self._held + steps
+        if self._follower.state != snapshot.LIVE:
+            # Hold back the last update, so that it can carry the position once the load is complete.
+            self._held = steps[-1:]
+            return steps[:-1]
+        self._held, self._has_position = [], True
+        last = steps[-1].update if steps else None
+        return [*steps[:-1], Step(last, (self._feed, self._follower.applied))]
+
+    def _updated(self, answer: memoryview) -> list[Step]:
+        if not answer:
+            self._follower.begin()
+            return []
+        steps = []
+        for number, (topic, value, frame) in enumerate(_read(answer), self._follower.applied + 1):
+            if self._follower.update(number) == snapshot.APPLY and self._wants(topic):
+                self._known.put(topic, None if value is None else frame)
+                steps.append(Step(Update(topic, value, number), (self._feed, number)))
+        position = self._feed, self._follower.applied
+        if not steps or steps[-1].position != position:
+            steps.append(Step(None, position))
+        return steps
+
+    def _wants(self, topic: str) -> bool:
+        # An omitted update has an empty topic, and a publisher of an older release omits nothing.
+        return topic.startswith(self._prefixes)
+
+
+def _checked_prefixes(prefix: object) -> tuple[str, ...]:
+    prefixes = tuple(prefix) if isinstance(prefix, Iterable) and not isinstance(prefix, str) else (prefix,)
+    if not prefixes or not all(isinstance(each, str) for each in prefixes):
+        raise ValueError(f"prefix must be a string or a non-empty list of strings, got {prefix!r:.80}")
+    if (size := len(pack([prefixes]))) > _PREFIXES_MAX_BYTES:
+        raise ValueError(f"the prefixes are too long: {size:,} bytes (limit: {_PREFIXES_MAX_BYTES:,})")
+    return cast("tuple[str, ...]", prefixes)
+
+
+def _warn_of_skip(updates: int | None) -> None:
+    if updates is None:
+        _log.warning("the subscriber may have skipped updates: the publisher restarted without its log")
+    else:
+        _log.warning("the subscriber was over history_max_bytes behind; skipped updates: %d", updates)
+
+
+def _read(frames: memoryview) -> list[tuple[str, object, bytes]]:
+    values = unpack(frames)
+    return [
+        (topic, value, pack([topic, value])) for topic, value in zip(values[::2], values[1::2], strict=True)
+    ]
+
+
+class _Inbox:
+    """A subscriber's unread updates, and the optional file that records the last one it has processed."""
+
+    def __init__(self, path: "str | Path | None", on_skip: OnSkip) -> None:
+        blocking_function("on_skip", on_skip)
+        self._on_skip = on_skip
+        self._path = None if path is None else Path(path)
+        self._steps: deque[Step | _Skip] = deque()
+        self._position: Position | None = None
+        self._whole: Whole | None = None
+        self._has_begun = False
+
+    def load(self) -> Position | None:
+        if self._path is None or not self._path.exists():
+            return None
+        content = self._path.read_bytes()
+        if len(content) != FEED_BYTES + NUMBER.size:
+            raise ValueError(f"{self._path} exists but is not a subscriber's position file")
+        return content[:FEED_BYTES], NUMBER.unpack_from(content, FEED_BYTES)[0]
+
+    def add(self, delivery: _Delivery) -> None:
+        if isinstance(delivery, Whole):
+            self._whole = delivery
+        elif isinstance(delivery, _Skip):
+            self._steps.append(delivery)
+        else:
+            self._steps.extend(delivery)
+
+    def snapshot(self) -> dict[str, Any] | None:
+        """Consume the unread updates and return each topic's value, or None until all topics are loaded."""
+        if self._path is not None:
+            raise RuntimeError("snapshot() is not available for a subscriber with a position file")
+        if self._has_begun:
+            raise RuntimeError("snapshot() may be called only once, before the first update is read")
+        if self._whole is None:
+            return None
+        self._has_begun = True
+        # The snapshot includes the effects of any skipped updates.
+        self._steps = deque(step for step in self._steps if isinstance(step, Step))
+        values = {update.topic: update.value for update in iter(self.next, None)}
+        return {topic: values[topic] for topic in self._whole.topics}
+
+    def next(self) -> Update | None:
+        """Mark the previous update as processed, and return the next one, or None if there is none yet."""
+        self.save()
+        while self._steps:
+            step = self._steps.popleft()
+            if isinstance(step, _Skip):
+                self._on_skip(step.updates)
+                continue
+            update, self._position = step
+            if update is not None:
+                self._has_begun = True
+                return update
+            self.save()
+        return None
+
+    def save(self) -> None:
+        """Mark the last returned update as processed, and save that progress in the subscriber's file."""
+        if self._path is not None and self._position is not None:
+            feed, number = self._position
+            beside = self._path.with_name(f"{self._path.name}.new")
+            beside.write_bytes(feed + NUMBER.pack(number))
+            os.replace(beside, self._path)
+        self._position = None
+
+
+class Subscriber(ReconnectsAfterFork, Generic[Value]):
+    """An endless iterator over the updates of the publisher at `endpoint`. Not thread-safe.
+
+    `path` is an optional file that records the subscriber's position, so that it resumes after a restart.
+    With a new file, it starts at the first update if the publisher still has it, else at the latest values.
+
+    `prefix` selects the topics that start with this string, or with one of these strings.
+
+    `on_skip` is called in the reading thread before the first update after a gap. It gets the number of
+    skipped updates of all topics, or None if the publisher restarted without its log. The default warns.
+
+    For type checkers, write `Subscriber[float](…)`, or `float | None` if topics can be deleted.
+    """
+
+    def __init__(
+        self, endpoint: str, path: "str | Path | None" = None, *, prefix: str | Iterable[str] = "",
+        on_skip: OnSkip = _warn_of_skip, key: Key = None,
+    ) -> None:  # fmt: skip
+        self._endpoint = to_connect(endpoint)
+        self._path = path
+        self._prefixes = _checked_prefixes(prefix)
+        self._on_skip = on_skip
+        self._keys = keys_of(key)
+        super().__init__()
+
+    def _connect(self) -> None:
+        self._inbox = _Inbox(self._path, self._on_skip)
+        self._deliveries: queue.SimpleQueue[_Delivery | None] = queue.SimpleQueue()
+        self._work = Subscribing(
+            self._endpoint,
+            self._inbox.load(),
+            self._deliveries.put,
+            wants_all=self._path is not None,
+            whole=self._deliveries.put,
+            skipped=self._deliveries.put,
+            prefixes=self._prefixes,
+        )
+        on_end = partial(self._deliveries.put, None)
+        self._loop = ThreadLoop(self._work, "Subscriber", on_end, keys=self._keys).close_with(self)
+
+    def get(self, timeout_s: float | None = None) -> Update[Value]:
+        """Return the next update. Raises TimeoutError, or EOFError after `close`."""
+        deadline = inf if timeout_s is None else time.monotonic() + seconds("timeout_s", timeout_s)
+        self._reconnect_if_forked()
+        while (update := self._inbox.next()) is None:
+            if not self._receive(deadline):
+                raise TimeoutError(f"no update within {timeout_s:g} s")
+        return update
+
+    def snapshot(self, timeout_s: float = 30.0) -> dict[str, Value]:
+        """Return a consistent snapshot of all topics, from which updates continue. Raises TimeoutError, or
+        RuntimeError if the subscriber has a position file or has already returned data."""
+        deadline = time.monotonic() + seconds("timeout_s", timeout_s)
+        self._reconnect_if_forked()
+        while (values := self._inbox.snapshot()) is None:
+            if not self._receive(deadline):
+                raise TimeoutError(f"no snapshot within {timeout_s:g} s")
+        return values
+
+    def _receive(self, deadline: float) -> bool:
+        """Wait for the next batch of updates. Return False if none arrives before the deadline."""
+        for step_s in wait_steps(None if deadline == inf else max(0.0, deadline - time.monotonic())):
+            try:
+                delivery = self._deliveries.get(timeout=step_s)
+                break
+            except queue.Empty:
+                continue
+        else:
+            return False
+        if delivery is None:
+            self._deliveries.put(None)
+            self._loop.wait()
+            raise EOFError("the subscriber is closed")
+        self._inbox.add(delivery)
+        with suppress(RuntimeError):  # already closed, which the next delivery reports
+            self._loop.do(self._work.taken)
+        return True
+
+    def close(self) -> None:
+        """Disconnect from the publisher. The last returned update is not marked as processed, so the next
+        subscriber with this position file gets it again. Leaving a `with` block without error does mark it.
+        """
+        self._stop_reconnecting()
+        self._loop.close()
+
+    def __iter__(self) -> Iterator[Update[Value]]:
+        return self
+
+    def __next__(self) -> Update[Value]:
+        try:
+            return self.get()
+        except EOFError:
+            raise StopIteration from None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_error: object) -> None:
+        if kind is None:
+            self._inbox.save()
+        self.close()
+
+
+class AsyncSubscriber(Generic[Value]):
+    """The asyncio variant of Subscriber, for `async for`. It belongs to the first loop that reads from it."""
+
+    def __init__(
+        self, endpoint: str, path: "str | Path | None" = None, *, prefix: str | Iterable[str] = "",
+        on_skip: OnSkip = _warn_of_skip, key: Key = None,
+    ) -> None:  # fmt: skip
+        self._inbox = _Inbox(path, on_skip)
+        self._deliveries: asyncio.Queue[_Delivery | None] = asyncio.Queue()
+        self._work = Subscribing(
+            to_connect(endpoint),
+            self._inbox.load(),
+            self._deliveries.put_nowait,
+            wants_all=path is not None,
+            whole=self._deliveries.put_nowait,
+            skipped=self._deliveries.put_nowait,
+            prefixes=_checked_prefixes(prefix),
+        )
+        self._keys = keys_of(key)
+        self._loop: AsyncioLoop | None = None
+
+    async def get(self) -> Update[Value]:
+        """Return the next update. Raises EOFError after `close`. Use `asyncio.timeout` to limit the wait."""
+        while (update := self._inbox.next()) is None:
+            await self._receive()
+        return update
+
+    async def snapshot(self, timeout_s: float = 30.0) -> dict[str, Value]:
+        """Return a consistent snapshot of all topics. See `Subscriber.snapshot`."""
+        try:
+            async with asyncio.timeout(seconds("timeout_s", timeout_s)):
+                while (values := self._inbox.snapshot()) is None:
+                    await self._receive()
+        except TimeoutError:
+            raise TimeoutError(f"no snapshot within {timeout_s:g} s") from None
+        return values
+
+    async def _receive(self) -> None:
+        if self._loop is None:
+            on_end = partial(self._deliveries.put_nowait, None)
+            self._loop = AsyncioLoop(self._work, on_end, keys=self._keys).close_with(self)
+        delivery = await self._deliveries.get()
+        if delivery is None:
+            self._deliveries.put_nowait(None)
+            await self._loop.ended
+            raise EOFError("the subscriber is closed")
+        self._inbox.add(delivery)
+        with suppress(RuntimeError):  # already closed, which the next delivery reports
+            self._loop.do(self._work.taken)
+
+    async def close(self) -> None:
+        """Disconnect from the publisher. The last returned update is not marked as processed, so the next
+        subscriber with this position file gets it again. Leaving an `async with` block without an exception
+        does mark it."""
+        if self._loop is not None:
+            self._loop.close()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Update[Value]:
+        try:
+            return await self.get()
+        except EOFError:
+            raise StopAsyncIteration from None
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, *_error: object) -> None:
+        if kind is None:
+            self._inbox.save()
+        await self.close()
