@@ -32,6 +32,7 @@ _log: Final = logging.getLogger("patterns.easy")
 
 #: The maximum number of messages read from one socket per loop iteration.
 QUANTUM: Final = 100
+_WAKE_WAIT_S: Final = 1.0
 
 Socket = zmq.Socket[bytes]
 
@@ -115,8 +116,8 @@ class BaseLoop(ABC):
         """Wait in asyncio until the loop has ended, and raise the exception that ended it, if any."""
 
     def begin_closing(self, grace_s: float) -> None:
-        """Make the loop drain for at most `grace_s` and then end. This never blocks, so any thread, a signal
-        handler or the garbage collector may call it."""
+        """Make the loop drain for at most `grace_s` and then end. This does not wait for that, so any
+        thread, a signal handler or the garbage collector may call it."""
         if os.getpid() == self._pid:
             self.drain.begin(time.monotonic() + grace_s)
             self.wake()
@@ -194,8 +195,8 @@ class ThreadLoop(BaseLoop):
             self._wakeup.set()
 
     def wake(self) -> None:
-        # A thread that holds the lock is itself waking or ending the loop.
-        if self._lock.acquire(blocking=False):
+        # The wait is bounded, because the garbage collector can call this in a thread that holds other locks.
+        if self._lock.acquire(timeout=_WAKE_WAIT_S):
             try:
                 if not self._ended:
                     self._wakeup.set()
