@@ -51,7 +51,8 @@ PURE_IN_SHELLS = (
     "dws.host.link.messages", "dws.host.overview.health", "dws.host.overview.snapshot",
     "dws.host.overview.survival", "dws.host.overview.findings", "dws.host.joining.host_list",
     "patterns.easy.backlog", "patterns.easy.capacity", "patterns.easy.history", "patterns.easy.kinds",
-    "patterns.easy.outcomes", "patterns.easy.values",
+    "patterns.easy.outcomes", "patterns.easy.values", "patterns.easy.channel", "patterns.easy.drain",
+    "patterns.easy.feed", "dws.http.app_proxy.dispatcher",
 )  # fmt: skip
 #: From the bottom to the top. Those of one floor know nothing of each other.
 ROOMS = (
