@@ -7,17 +7,14 @@ import pytest
 
 
 def install():
+    skip = pytest.mark.skip(reason="this property test needs Hypothesis: pip install hypothesis")
     hypothesis = MagicMock()
-    hypothesis.given = lambda *_, **__: lambda test: _skipped_test()
+    hypothesis.given = lambda *_, **__: skip
     hypothesis.settings.side_effect = hypothesis.example = lambda *_, **__: lambda test: test
-    hypothesis.stateful.RuleBasedStateMachine = type("Machine", (), {"TestCase": _skipped_test()})
+    hypothesis.stateful.RuleBasedStateMachine = type("Machine", (), {"TestCase": skip(_never_run)})
     sys.modules["hypothesis"] = hypothesis
     sys.modules["hypothesis.stateful"] = hypothesis.stateful
 
 
-def _skipped_test():
-    @pytest.mark.skip(reason="this property test needs Hypothesis: pip install hypothesis")
-    def test():
-        raise AssertionError("a skipped test was run")
-
-    return test
+def _never_run():
+    raise AssertionError("a state machine test was run without Hypothesis")
