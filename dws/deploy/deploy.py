@@ -318,7 +318,7 @@ def batches(sizes: Mapping[bytes, int], now: Callable[[], float]) -> Iterator[li
     an interrupted batch is resent in full.
     """
     limit_bytes = _BATCH_MIN_BYTES
-    adaptive_batches = upload_batches(sizes, sizes.__getitem__, lambda: limit_bytes)
+    adaptive_batches = upload_batches(sizes, sizes.__getitem__, lambda: limit_bytes, large_last=True)
     for batch in adaptive_batches:
         began = now()
         yield batch

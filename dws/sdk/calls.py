@@ -480,7 +480,7 @@ class ClientCalls(ClientState):
             on_stored: called for each batch once it is visible.
             on_sent: called with the number of bytes sent for the batches that are not visible yet.
         """
-        waiting = deque(upload_batches(files, itemgetter(2)))
+        waiting = deque(upload_batches(files, itemgetter(2), large_last=True))
         small_files = max(1, sum(size <= CHUNK_BYTES for _, _, size in files))
         runner = self._runner
         running: dict[SpreadWriter, ExitStack] = {}
@@ -747,11 +747,11 @@ def _sent_bytes(items: list[PutItem], stored: BatchResult) -> int:
 
 def upload_batches(
     files: Iterable[_File], size_of: Callable[[_File], int],
-    limit_bytes: Callable[[], int] = lambda: _UPLOAD_BATCH_BYTES,
+    limit_bytes: Callable[[], int] = lambda: _UPLOAD_BATCH_BYTES, *, large_last: bool = False,
 ) -> Iterator[list[_File]]:  # fmt: skip
     """Split the files into batches. A file larger than one chunk gets a batch of its own.
 
-    Large files come last. After one of them, the balancer would put all small files on the other servers.
+    Uploads set `large_last`: after a large file, the balancer would put all small files on other servers.
     """
     large: list[list[_File]] = []
     batch: list[_File] = []
@@ -759,7 +759,10 @@ def upload_batches(
     for file in files:
         size = size_of(file)
         if size > CHUNK_BYTES:
-            large.append([file])
+            if large_last:
+                large.append([file])
+            else:
+                yield [file]
             continue
         if batch and (len(batch) == BATCH_MAX_PAGES or size_bytes + size > limit_bytes()):
             yield batch
