@@ -484,9 +484,11 @@ class Placement:
         """
         if error.code == Full.code:
             self._refusal = _Refusal(batch.size_bytes, batch.copies, now + REFUSAL_MEMORY_S)
-        lacks_servers = error.code == TooFewServers.code and len(self._members.by_number) < batch.copies
+        # A cluster with servers for its default copies counts as complete, unless uploads already wait.
+        needed = batch.copies if self._has_early_upload else min(batch.copies, self._members.copies)
+        lacks_servers = error.code == TooFewServers.code and len(self._members.by_number) < needed
         if lacks_servers and self._can_await_servers(batch, now):
-            self._has_early_upload |= batch.spread
+            self._has_early_upload = True
             return Error(TryAgain.code, error.text, _STARTING_RETRY_S)
         return error
 

@@ -57,14 +57,15 @@ def test_small_parts_of_an_upload_get_different_servers_in_a_large_cluster() -> 
     assert len({target for batch in desk.balancer.batches.open_batches for target in batch.targets}) == 4
 
 
-def test_put_waits_for_the_first_servers_of_a_new_cluster() -> None:
+@pytest.mark.parametrize("copies", [2, 3])
+def test_put_waits_for_the_first_servers_of_a_new_cluster(copies: int) -> None:
     desk = Desk()
-    for name in SERVERS[:2]:
-        desk.wait(5.0)
-        refusal = desk.reserve(1, page("/a"))
+    desk.wait(10.0)
+    for name in SERVERS[:copies]:
+        refusal = desk.reserve(1, page("/a"), copies=copies)
         assert refusal.code == "try-again" and refusal.retry_s > 0
         desk.join(name)
-    assert isinstance(desk.reserve(1, page("/a")), Reserved)
+    assert isinstance(desk.reserve(1, page("/a"), copies=copies), Reserved)
 
 
 def test_waiting_spread_upload_also_waits_for_servers_that_join_a_moment_later() -> None:
@@ -80,7 +81,7 @@ def test_waiting_spread_upload_also_waits_for_servers_that_join_a_moment_later()
 
 @pytest.mark.parametrize(
     ("servers", "waited_s", "deadline_s"),
-    [(1, 15.1, 30.0), (2, 2.1, 30.0), (1, 0.0, 0.9)],
+    [(1, 15.1, 30.0), (2, 0.0, 30.0), (1, 0.0, 0.9)],
     ids=["the start is over", "the default number has joined", "the client cannot wait"],
 )
 def test_new_cluster_with_too_few_servers_says_so(servers: int, waited_s: float, deadline_s: float) -> None:
