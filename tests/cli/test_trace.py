@@ -167,7 +167,7 @@ def test_every_message_has_a_row_with_time_sockets_pattern_and_figures() -> None
         " version 3.7, 4.9 KiB, on web-2, web-1; 2 servers in total",
     ]
     assert squeezed(lines[7:9]) == [
-        "3.00 DEALER → ROUTER web-2 #2 read 50 B 4.9 KiB in flight 4.9 KiB from 0 B",
+        "3.00 DEALER → ROUTER web-2 #2 read 51 B 4.9 KiB in flight 4.9 KiB from 0 B",
         "4.00 DEALER ← ROUTER web-2 #2 data 38 B + 4.9 KiB 0 B in flight 4.9 KiB from 0 B, after 1.00 ms",
     ]
     assert "new DEALER socket for the balancer's ROUTER for clients" in lines[3]
@@ -194,7 +194,8 @@ def test_json_is_a_line_for_each_message_and_one_for_the_end() -> None:
     assert [row["event"] for row in rows] == ["sent", "reply", "sent", "reply", "end"]
     assert (rows[2]["from"], rows[2]["to"], rows[2]["message"]) == ("DEALER client", "ROUTER web-2", "read")
     assert (rows[3]["from"], rows[3]["to"]) == ("ROUTER web-2", "DEALER client")
-    assert rows[2]["content"] == {"name": "/a", "version": VERSION, "offset": 0, "length": 5000}
+    read = {"name": "/a", "version": VERSION, "offset": 0, "length": 5000, "for_copy": False}
+    assert rows[2]["content"] == read
     assert rows[2]["patterns"] == ["request_reply", "transfer"]
     assert (rows[3]["data_bytes"], round(rows[3]["took_s"], 6)) == (5000, 0.001)
     assert (rows[4]["requests"], rows[4]["in_a_row"], rows[4]["error"]) == (2, 2, "")
