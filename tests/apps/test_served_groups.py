@@ -87,7 +87,11 @@ def test_accounts_stay_with_their_group_until_a_new_group_takes_them(cluster):
         first, *_ = [cluster.start(stack, name, "/shop") for name in ("east-1", "east-2", "west-1")]
         for url in urls:
             until(lambda url=url: answers(url, "") == {"east-1", "east-2", "west-1"}, "all instances")
-            assert (answers(url, EAST), answers(url, WEST, "PUT")) == ({"east-1", "east-2"}, {"west-1"})
+            until(lambda url=url: answers(url, EAST) == {"east-1", "east-2"}, "both instances of a group")
+            assert answers(url, WEST, "PUT") == {"west-1"}
+        for account in range(1000):
+            [name] = answers(urls[account % len(urls)], account, times=1)
+            assert name.startswith(owner_of(b"%d" % account, TWO))
         assert answers(urls[0], f"{EAST}&account={WEST}") == {400}
 
         os.killpg(first.process.pid, signal.SIGKILL)
