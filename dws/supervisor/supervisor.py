@@ -16,12 +16,14 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Sequence
+from operator import itemgetter
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final, Self
 
 import msgspec
 from msgspec import Struct
 
+from dws.access.exposure import storing_stages
 from dws.auth.keys import ClusterKeys, admin_key
 from dws.errors import ConfigError, DwsError, Refused, TimedOut, TryAgain, Unreachable
 from dws.protocol.addresses import is_loopback
@@ -503,6 +505,16 @@ class Supervisor:
 def _failure(node: NodeProcess, what: str) -> str:
     lines = "\n  ".join(node.tail() or ["(nothing)"])
     return f"{node.name} {what}. The last lines of {node.log}:\n  {lines}"
+
+
+def site_parts(files: Sequence[PlannedFile], count: int) -> list[list[PlannedFile]]:
+    """Split a site into parts to upload in order: any password files, then up to `count` other parts.
+
+    Only programs written against dws 0.5.0 call this. `Client.upload_files` spreads a site by itself.
+    """
+    *protecting, others = map(list, storing_stages(lambda: files, itemgetter(0)))
+    parts = [*protecting, *(others[first::count] for first in range(count))]
+    return [part for part in parts if part] or [[]]
 
 
 def _sites_in(file: Path) -> list[str] | None:

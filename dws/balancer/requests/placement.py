@@ -482,8 +482,7 @@ class Placement:
 
         The client of a cluster that is still starting is told to retry, while its deadline leaves time.
         """
-        if error.code == Full.code:
-            self._refusal = _Refusal(batch.size_bytes, batch.copies, now + REFUSAL_MEMORY_S)
+        self.note_refusal(batch, error, now)
         # A cluster with servers for its default copies counts as complete, unless uploads already wait.
         needed = batch.copies if self._has_early_upload else min(batch.copies, self._members.copies)
         lacks_servers = error.code == TooFewServers.code and len(self._members.by_number) < needed
@@ -494,6 +493,10 @@ class Placement:
 
     def _can_await_servers(self, batch: Batch, now: float) -> bool:
         return self._members.is_starting(now) and now + 2 * _STARTING_RETRY_S < batch.deadline
+
+    def note_refusal(self, batch: Batch, error: Error, now: float) -> None:
+        if error.code == Full.code:
+            self._refusal = _Refusal(batch.size_bytes, batch.copies, now + REFUSAL_MEMORY_S)
 
     def refused_bytes(self, now: float) -> int:
         """Return the size of an upload that was recently refused and that still does not fit, or 0."""
