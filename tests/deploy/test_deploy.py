@@ -19,4 +19,4 @@ def test_batches_fit_the_line(bytes_s: int, largest_bytes: int) -> None:
 
 def test_a_batch_is_neither_empty_nor_over_a_bound() -> None:
     sizes = {b"full": MIB, b"large": MIB + 1} | {b"%d" % number: 1 for number in range(BATCH_MAX_PAGES + 1)}
-    assert [len(batch) for batch in batches(sizes, lambda: 0.0)] == [1, 1, BATCH_MAX_PAGES, 1]
+    assert [len(batch) for batch in batches(sizes, lambda: 0.0)] == [1, BATCH_MAX_PAGES, 1, 1]

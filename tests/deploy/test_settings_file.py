@@ -17,7 +17,7 @@ FILE = Path(__file__).resolve().parents[2] / "deploy" / "systemd" / "dws.toml"
 #: Orders for one start, and the flag for what is below [config].
 NO_SETTINGS = {"help", "rebuild", "pairs"}
 #: Since a host may run several apps, each has a file of its own, /etc/dws/apps/NAME.env.
-OF_ONE_APP = {"app", "at", "workers", "threads", "timeout", "reload"}
+OF_ONE_APP = {"app", "at", "workers", "threads", "timeout", "reload", "group", "hash_by"}
 
 
 def all_set() -> dict[str, Any]:

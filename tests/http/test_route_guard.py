@@ -41,7 +41,7 @@ class Fields(dict[str, str]):
 
 
 def status_of(method: str, keyring: Keyring | None = None, path: str = "/_dws/new", **fields: str) -> int:
-    watch = AsyncMock(config=ClusterConfig())
+    watch = AsyncMock(config=ClusterConfig(), listeners=[])
     link = Mock(keyring=keyring, key=None, cache=Cache(0), watch=watch, calls=Mock(directory=Directory()))
     link.permission.return_value = Permission(keyring)
     settings = ProcessSettings(name="gateway", balancer="", bind="127.0.0.1", advertise="", port=0)
