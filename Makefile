@@ -93,12 +93,16 @@ clean: ## remove .venv, caches and build products; keeps dws-data
 	rm -rf $(VENV) build patterns/build dist bench.json bench.html *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
 	find . \( -path ./.git -o -path ./dws-data \) -prune -o -type d -name __pycache__ -exec rm -rf {} +
 
-# Each set of packages has a stamp file. Changing pyproject.toml reinstalls the packages.
+# Each set of packages has a stamp file. Changing pyproject.toml reinstalls the packages. A .venv that the user has
+# created is kept, unless PYTHON asks for a new one.
 
 $(STAMPS)/venv:
 	@set -e; \
 	suits() { "$$1" -c 'import ensurepip, sys, venv; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1; }; \
 	python='$(PYTHON)'; \
+	if suits $(BIN)/python && [ -z "$$python" ]; then \
+	    $(BIN)/python -m ensurepip >/dev/null; mkdir -p $(STAMPS); touch $@; exit; \
+	fi; \
 	if [ -n "$$python" ]; then \
 	    suits "$$python" || { echo "PYTHON=$$python is not a Python 3.11 or later" \
 	        'that runs here and can create virtual environments' >&2; exit 1; }; \
