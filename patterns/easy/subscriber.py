@@ -275,7 +275,8 @@ def _warn_of_skip(updates: int | None) -> None:
     if updates is None:
         _log.warning("the subscriber may have skipped updates: the publisher restarted without its log")
     else:
-        _log.warning("the subscriber was over history_max_bytes behind; skipped updates: %d", updates)
+        remedy = "read faster, or raise the publisher's history_max_bytes"
+        _log.warning("the subscriber fell too far behind (%s); skipped updates: %d", remedy, updates)
 
 
 def _read(frames: memoryview) -> list[tuple[str, object, bytes]]:
