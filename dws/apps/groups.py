@@ -4,6 +4,8 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from msgspec.structs import replace
+
 from dws.errors import ConfigError, Conflict, ErrorReason, Refused, TryAgain
 from dws.primitives.versions import is_at_least
 from dws.protocol.messages import DEAD, AppRef, Apps, AppsAre, ClusterStatus
@@ -27,38 +29,53 @@ class GroupEditor:
     def read(self) -> AppGroups:
         return self._read()[0]
 
-    def add(self, names: set[str], hash_by: str = "", *, may_return: bool = True) -> AppGroups:
-        """Add groups, which take over their accounts at once. Raises Refused.
-
-        Args:
-            hash_by: Where requests name their account. Only the app's first groups need it.
-            may_return: False to refuse a group that was removed, because its data may be outdated.
-        """
+    def add(self, names: set[str], hash_by: str = "") -> AppGroups:
+        """Add groups on an operator's command. Only the first ones need `hash_by`. Raises Refused."""
 
         def added(app: AppGroups) -> AppGroups:
             if not (hash_by or app.hash_by):
                 raise ConfigError(f"{app.prefix} has no groups yet, so its first ones need --hash-by")
-            if not may_return and (removed := names.intersection(app.removed)):
-                raise Refused(exclusion(app, min(removed)))
-            if not app.groups:
-                _check_versions(self._client.status())
-                if name := self._instance_in({""}):
-                    remedy = "stop that instance first, or drain it with `dws node drain`"
-                    raise Refused(f"{name} serves {app.prefix} without --hash-by; {remedy}")
-            return with_groups(app, hash_by or app.hash_by, names)
+            larger = self._with_groups(app, hash_by or app.hash_by, names)
+            return larger if app.groups else replace(larger, is_declared=True)
 
         return self._change(added, "add", names)
+
+    def join(self, name: str, hash_by: str, trouble: str) -> AppGroups:
+        """Add the group of a starting process, unless it exists. Raises Refused.
+
+        Raises TryAgain for a new group whose process has `trouble`, so that it takes no accounts yet.
+        """
+
+        def joined(app: AppGroups) -> AppGroups:
+            larger = self._with_groups(app, hash_by, {name})
+            if name not in app.groups:
+                # The name may be misspelled, or the group's data may be outdated.
+                if app.is_declared or name in app.removed:
+                    raise Refused(exclusion(app, name))
+                if trouble:
+                    raise TryAgain(trouble)
+            return larger
+
+        return self._change(joined, "add", {name})
 
     def remove(self, names: set[str]) -> AppGroups:
         """Remove groups, so that the others take over their accounts. Raises Refused if one still serves."""
 
         def removed(app: AppGroups) -> AppGroups:
-            if name := self._instance_in(names):
+            if live := self._instance_in(names):
                 remedy = "stop that instance, and try again a few seconds later"
-                raise Refused(f"cannot remove a group of {app.prefix} while {name} serves it; {remedy}")
+                raise Refused(f"cannot remove the group {live.group} while {live.name} serves it; {remedy}")
             return without_groups(app, names, time.time())
 
         return self._change(removed, "rm", names)
+
+    def _with_groups(self, app: AppGroups, hash_by: str, names: set[str]) -> AppGroups:
+        if not app.groups:
+            _check_versions(self._client.status())
+            if plain := self._instance_in({""}):
+                remedy = "stop that instance first, or drain it with `dws node drain`"
+                raise Refused(f"{plain.name} serves {app.prefix} without --hash-by; {remedy}")
+        return with_groups(app, hash_by, names)
 
     def _read(self) -> tuple[AppGroups, int]:
         app, version = complete(self._calls._setting(page_of(self._empty), AppGroups))
@@ -78,10 +95,10 @@ class GroupEditor:
             return after
         raise Conflict(f"other clients keep changing the groups of {self._empty.prefix}; try again")
 
-    def _instance_in(self, groups: set[str]) -> str:
-        """Return the name of an instance that receives requests in one of these groups, or ""."""
+    def _instance_in(self, groups: set[str]) -> AppRef | None:
+        """Return a process that receives requests in one of these groups, or None."""
         serving = (it for it in self._processes() if it.prefix == self._empty.prefix and not it.draining)
-        return next((it.name for it in serving if it.group in groups), "")
+        return next((it for it in serving if it.group in groups), None)
 
     def _processes(self) -> list[AppRef]:
         deadline = time.monotonic() + self._calls.timeout_s

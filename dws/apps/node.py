@@ -165,7 +165,7 @@ class AppNode:
     def __init__(self, settings: AppNodeSettings, trouble: Callable[[], str] = str) -> None:
         self.groups: tuple[str, ...] = ()
         """All groups of the app. A worker in a group must know them before it runs."""
-        self._trouble = trouble
+        self.trouble = trouble
         """Returns why the app cannot serve requests at the moment, or ""."""
         self._refusal = ""
         self._settings = settings
@@ -309,7 +309,7 @@ class AppNode:
 
     def _begin(self, proxy: _Proxy, request: AppRequest) -> None:
         is_full = self._requests >= self._settings.room * _ACCEPT_FACTOR
-        if self._ends_at is not None or is_full or self._trouble() or self._is_foreign(request):
+        if self._ends_at is not None or is_full or self.trouble() or self._is_foreign(request):
             proxy.ready.append(AppRefused(request.call))
             return
         if self._settings.upstream is not None and not request.is_screened:
@@ -553,7 +553,7 @@ class AppNode:
         self._drop(exchange)
 
     def _report(self, now: float) -> None:
-        self._hello.trouble = self._trouble()[:TEXT_MAX]
+        self._hello.trouble = self.trouble()[:TEXT_MAX]
         hello = encode(self._hello)
         for number in self._links.numbers:
             self._register(number, hello, now)

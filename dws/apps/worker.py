@@ -72,7 +72,9 @@ def _serve(node: AppNode, executor: Executor, settings: AppNodeSettings) -> int:
     while settings.group and not node.groups:
         try:
             editor = GroupEditor(client(), settings.prefix)
-            node.groups = editor.add({settings.group}, settings.hash_by, may_return=False).groups
+            node.groups = editor.join(settings.group, settings.hash_by, node.trouble()).groups
+            text = "%s is in the group %s; the accounts of %s belong to %s"
+            _log.info(text, settings.name, settings.group, settings.prefix, ", ".join(node.groups))
         except (Refused, BadName, BadRequest, OverBound) as error:
             raise ConfigError(f"cannot join the group {settings.group}: {error}") from None
         except DwsError as error:

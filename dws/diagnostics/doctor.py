@@ -411,7 +411,7 @@ def _apps(seen: Observations) -> Iterator[Finding]:
             yield problem(
                 "app-group-down", group.prefix,
                 f"nothing serves the group {group.name}: its accounts get 503",
-                f"start it, or give its accounts to the other groups without their data: {removal}",
+                f"bring it back, or give its accounts to the other groups without their data: {removal}",
             )  # fmt: skip
     grouped = {group.prefix for group in seen.later.app_groups}
     for app in apps:

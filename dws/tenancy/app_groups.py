@@ -38,10 +38,9 @@ def disagreement(app: AppGroups, hash_by: str) -> str:
     """Return why a process with this `hash_by`, or with none, cannot serve the app. Return "" if it can."""
     if not app.groups or hash_by == app.hash_by:
         return ""
-    return (
-        f"{app.prefix} is dispatched by {app.hash_by}, so each instance needs --group and --hash-by"
-        f" {app.hash_by}. To change that, first remove all groups that `dws app-group ls` shows for it"
-    )
+    given = f"not by {hash_by}" if hash_by else "so each instance needs --group and --hash-by"
+    remedy = f"first remove all groups that `{command_for('ls', app.prefix)}` shows"
+    return f"{app.prefix} is dispatched by {app.hash_by}, {given}. To change that, {remedy}"
 
 
 def exclusion(app: AppGroups, group: str) -> str:
@@ -49,7 +48,8 @@ def exclusion(app: AppGroups, group: str) -> str:
     if not group or group in app.groups:
         return ""
     command = command_for("add", app.prefix, group) + ("" if app.groups else " --hash-by SOURCE:NAME")
-    return f"the group {group} was removed from {app.prefix}; to give it its accounts back, run `{command}`"
+    state = "was removed from" if group in app.removed else "is not one of the groups of"
+    return f"{group} {state} {app.prefix}; to give it a share of the accounts, run `{command}`"
 
 
 def with_groups(app: AppGroups, hash_by: str, names: set[str]) -> AppGroups:
@@ -59,7 +59,8 @@ def with_groups(app: AppGroups, hash_by: str, names: set[str]) -> AppGroups:
     groups = tuple(sorted(names.union(app.groups)))
     if len(groups) > GROUPS_MAX:
         raise Refused(f"{app.prefix} would have {len(groups):,} groups (limit: {GROUPS_MAX})")
-    return AppGroups(app.prefix, hash_by, groups, tuple(it for it in app.removed if it not in names))
+    removed = tuple(it for it in app.removed if it not in names)
+    return replace(app, hash_by=hash_by, groups=groups, removed=removed, removed_at=0.0)
 
 
 def without_groups(app: AppGroups, names: set[str], now: float) -> AppGroups:

@@ -473,6 +473,7 @@ class AppGroups(Struct, frozen=True, omit_defaults=True):
         hash_by: Where a request names its account, such as `header:x-account`.
         removed: The groups that were removed most recently. Starting one does not bring it back.
         removed_at: When the last group was removed.
+        is_declared: True if an operator named the first groups. No group can then add itself.
     """
 
     prefix: str
@@ -480,6 +481,7 @@ class AppGroups(Struct, frozen=True, omit_defaults=True):
     groups: tuple[str, ...] = ()
     removed: tuple[str, ...] = ()
     removed_at: float = 0.0
+    is_declared: bool = False
 
 
 Setting = Bucket | AccessKey | Domain | HostCertificate | AppGroups

@@ -123,8 +123,13 @@ def test_instances_that_disagree_or_cannot_start_add_no_group(cluster):
     assert cluster.command("app-group add /blog a --hash-by cookie:user").exit_code == 0
     assert "dispatched by cookie:user" in cluster.refusal("b-1", "/blog")
     assert "dispatched by cookie:user" in cluster.refusal("plain", "/blog", hash_by="")
-    assert "misspelled" in cluster.refusal("b-1", "/blog", "misspelled:app", "cookie:user")
-    assert [it.name for it in cluster.status().app_groups if it.prefix == "/blog/"] == ["a"]
+    assert "b is not one of the groups" in cluster.refusal("b-1", "/blog", hash_by="cookie:user")
+    assert "misspelled" in cluster.refusal("b-1", "/blog/new", "misspelled:app")
+    with ExitStack() as stack:
+        proxy = cluster.instance("b-1", "/blog/new", f"http://127.0.0.1:{free_port()}").start()
+        stack.callback(proxy.close)
+        until(lambda: "waiting to join the group b: cannot connect" in proxy.output, "the proxy to wait")
+    assert [it.name for it in cluster.status().app_groups if it.prefix.startswith("/blog/")] == ["a"]
 
 
 def test_proxy_leaves_requests_to_its_group_while_its_upstream_is_down(cluster):
@@ -137,10 +142,11 @@ def test_proxy_leaves_requests_to_its_group_while_its_upstream_is_down(cluster):
             assert answers(url, EAST, method) == {BACKEND.decode()}
             return any("cannot connect" in it.text for it in second.processes)
 
-        until(lambda: is_down("PUT"), "the proxy to find its upstream down")
-        with running_upstream(port):
-            until(lambda: not is_down("GET"), "the proxy to find its upstream again")
-        until(lambda: is_down("GET"), "the proxy to lose its upstream")
+        assert is_down("GET")
+        for method in ("GET", "PUT"):
+            with running_upstream(port):
+                until(lambda: not is_down("GET"), "the proxy to find its upstream")
+            until(lambda method=method: is_down(method), "the proxy to lose its upstream")
 
 
 def test_only_admins_change_groups(cluster):

@@ -44,6 +44,8 @@ class ProxyApp:
         await receive()
         self._connector = new_connector(self._timeout_s + _STALL_MARGIN_S)
         self._session = new_session(self._connector)
+        if self._health is not None:
+            await self._health.start()
         async with self._connector, self._session:
             await send({"type": "lifespan.startup.complete"})
             await receive()

@@ -24,6 +24,10 @@ class UpstreamHealth:
         """Return why the upstream counts as down, or "". Any thread may call this."""
         return self._trouble
 
+    async def start(self) -> None:
+        if not await self._accepts_connections():
+            self.mark_down(f"cannot connect to the upstream {self._url}; check that it runs at this address")
+
     def mark_down(self, trouble: str) -> None:
         if not self._trouble:
             self._trouble = trouble
@@ -36,10 +40,14 @@ class UpstreamHealth:
     async def _probe(self) -> None:
         while self._trouble:
             await asyncio.sleep(_PROBE_S)
-            try:
-                async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                    _, writer = await asyncio.open_connection(self._url.host, self._url.port)
-            except OSError:
-                continue  # it is still down
-            writer.close()
-            self._trouble = ""
+            if await self._accepts_connections():
+                self._trouble = ""
+
+    async def _accepts_connections(self) -> bool:
+        try:
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                _, writer = await asyncio.open_connection(self._url.host, self._url.port)
+        except OSError:
+            return False
+        writer.close()
+        return True

@@ -51,11 +51,12 @@ def app_group() -> None:
 
 
 @app_group.command(epilog="\b\nExamples:\n  dws app-group ls\n")
+@click.argument("prefix", type=_prefix, default="/")
 @client_command
-def ls(session: Session, /) -> None:
-    """List the groups, with the number of processes that serve each."""
+def ls(session: Session, /, prefix: str) -> None:
+    """List the groups at or below a prefix, with the number of processes that serve each."""
     with session.client() as client:
-        groups = client.status().app_groups
+        groups = [it for it in client.status().app_groups if it.prefix.startswith(prefix)]
     if session.json:
         output.emit_json(to_plain(groups))
     elif groups:
@@ -81,6 +82,7 @@ def add(session: Session, /, prefix: str, groups: tuple[str, ...], hash_by: str 
     with session.client() as client:
         app = GroupEditor(client, prefix).add(set(groups), hash_by or "")
     output.say(f"the accounts of {prefix} now belong to {', '.join(app.groups)}")
+    output.say("the accounts of a group get 503 until it runs; to undo this, use `dws app-group rm`")
 
 
 @app_group.command(epilog="\b\nExamples:\n  dws app-group rm /shop east\n")

@@ -83,6 +83,9 @@ class Dispatcher(Generic[Request, Worker]):
 
     def tick(self, now: float) -> list[Effect[Request, Worker]]:
         effects = [effect for pool in self._pools.values() for effect in pool.tick(now)]
+        for group in {it.request.group for it in effects if isinstance(it, Fail) and it.reason == LATE}:
+            if not self._serving[group]:
+                self._awaited_until[group] = now
         for group, pool in list(self._pools.items()):
             if group != ANY_GROUP and not len(pool) and not self._serving[group]:
                 del self._pools[group], self._serving[group]

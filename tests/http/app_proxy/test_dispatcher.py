@@ -27,6 +27,7 @@ def test_request_fails_over_inside_its_group_and_never_outside():
     assert dispatcher.remove(EAST_1, 0.0) == [Send(request, EAST_2)]
     assert dispatcher.remove(EAST_2, 0.0) == []
     assert dispatcher.tick(10.0) == [Fail(request, LATE)]
+    assert submit(dispatcher, "east", 2, 10.0) == [Fail(("east", 2), LATE)]
 
 
 def test_request_without_an_account_avoids_the_workers_that_accounts_keep_busy():
