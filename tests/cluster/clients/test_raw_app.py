@@ -40,7 +40,7 @@ def dws(cluster: RealCluster, *arguments: str) -> "subprocess.CompletedProcess[s
 
 def test_requests_come_and_answers_go_in_parts(cluster: RealCluster) -> None:
     with RawApp(cluster.endpoint, "raw", "/raw/") as app:
-        eventually(lambda: app.welcome == ["app-welcome", False, ""], "the balancer welcomes it")
+        eventually(lambda: app.welcome == ["app-welcome", False, "", [], False], "the balancer welcomes it")
         eventually(lambda: is_there(cluster, "/raw/a"), "the gateway knows it")
         assert ask(cluster, "/raw/a/b") == b"GET /a/b\n"
         long = bytes(range(256)) * (10 * PART_BYTES // 256)
