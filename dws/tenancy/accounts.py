@@ -7,12 +7,14 @@ would move accounts away from their data.
 import re
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
-from typing import Final
+from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote_to_bytes
 
 from dws.errors import BadRequest
 from dws.protocol.messages import AppRequest
-from patterns.rendezvous import Rendezvous
+
+if TYPE_CHECKING:
+    from patterns.rendezvous import Rendezvous
 
 _TOKEN: Final = r"[\w!#$%&'*+.^`|~-]{1,100}"
 _NAME_PATTERNS: Final = {"header": _TOKEN, "cookie": _TOKEN, "query": r"[\w.:$~\[\]-]{1,100}"}
@@ -46,7 +48,10 @@ def owner_of(account: bytes, groups: tuple[str, ...]) -> str:
 
 
 @lru_cache(maxsize=256)
-def _rendezvous(groups: tuple[str, ...]) -> Rendezvous:
+def _rendezvous(groups: tuple[str, ...]) -> "Rendezvous":
+    # Imported on demand, because hashlib would load OpenSSL into every node.
+    from patterns.rendezvous import Rendezvous
+
     return Rendezvous(dict.fromkeys(groups, 1.0))
 
 
