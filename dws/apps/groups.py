@@ -30,7 +30,7 @@ class GroupEditor:
         return self._read()[0]
 
     def add(self, names: set[str], hash_by: str = "") -> AppGroups:
-        """Add groups on an operator's command. Only the first ones need `hash_by`. Raises Refused."""
+        """Add groups for `dws app-group add`, or raise Refused. An app without groups needs `hash_by`."""
 
         def added(app: AppGroups) -> AppGroups:
             if not (hash_by or app.hash_by):

@@ -44,7 +44,7 @@ def disagreement(app: AppGroups, hash_by: str) -> str:
 
 
 def exclusion(app: AppGroups, group: str) -> str:
-    """Return why the processes of a group get no requests, or "" if it is one of the app's groups."""
+    """Return an error message if `group` is not one of the app's groups, and otherwise an empty string."""
     if not group or group in app.groups:
         return ""
     command = command_for("add", app.prefix, group) + ("" if app.groups else " --hash-by SOURCE:NAME")

@@ -21,8 +21,8 @@ LOAD: Final = b"l"
 """A subscriber's request for the latest values in one hash partition of the topics. Payload: u8 partition,
 last topic received. Reply: a "last batch" flag, and the values of the next topics in sort order."""
 FILTERED: Final = b"p"
-"""Another request, limited to some topics. Payload: two values, the list of prefixes and that request. Only a
-publisher that offers a channel knows it."""
+"""A wrapper that limits one of the other requests to some topics. Payload: the list of topic prefixes, and
+the wrapped request. Publishers before 0.6.0 do not support it."""
 
 #: The placeholder for an update of another topic. It keeps the numbers consecutive, and no topic is empty.
 OMITTED: Final = pack(["", None])
