@@ -23,7 +23,9 @@ from patterns.address import Address
         ("tcp://192.0.2.2:0;192.0.2.1:1", "192.0.2.1", 1, "tcp://192.0.2.1:1"),
     ],
 )
-def test_parse_and_format(text: str, host: str, port: int, endpoint: str) -> None:
+def test_address_is_parsed_and_formatted_as_a_normalized_endpoint(
+    text: str, host: str, port: int, endpoint: str
+) -> None:
     address = Address.parse(text)
     assert (address.host, address.port, address.endpoint) == (host, port, endpoint)
 
@@ -43,7 +45,7 @@ def test_parse_and_format(text: str, host: str, port: int, endpoint: str) -> Non
         ("tcp://h:65536", "invalid port"),
     ],
 )
-def test_an_error_names_the_cause(text: str, error: str) -> None:
+def test_parse_error_names_the_cause(text: str, error: str) -> None:
     with pytest.raises(ValueError, match=re.escape(error)):
         Address.parse(text)
 

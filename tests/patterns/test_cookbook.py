@@ -91,7 +91,7 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_a_program_does_what_the_book_shows(name: str, reader: Reader) -> None:
+def test_program_prints_the_output_shown_in_the_cookbook(name: str, reader: Reader) -> None:
     reader.save(name)
     for command, expected in re.findall(r"^\$ (.+)\n((?:[^$\n].*\n)*)", SESSIONS[name], re.M):
         process = reader.start(command.removesuffix(" &"))
@@ -141,7 +141,7 @@ def test_a_farm_survives_the_death_of_any_process(reader: Reader) -> None:
 
 
 @pytest.mark.slow
-def test_a_subscriber_misses_nothing_whoever_dies(reader: Reader) -> None:
+def test_subscriber_misses_no_update_when_either_process_is_killed(reader: Reader) -> None:
     to_file = 'open("got", "a").write(f"{update.number}\\n")'
     for_ever = ("itertools.islice(subscriber, 3)", "subscriber")
     said = ("print(update.number, update.topic, update.value)", to_file)
@@ -162,7 +162,7 @@ def test_a_subscriber_misses_nothing_whoever_dies(reader: Reader) -> None:
 
 
 @pytest.mark.slow
-def test_no_count_is_lost_whoever_dies(reader: Reader) -> None:
+def test_counter_loses_no_increment_when_processes_are_killed(reader: Reader) -> None:
     noted = "[value, token]).rowcount and open('got', 'a').write(f'{value}\\n')"
     reader.save("counter.py", ("range(10)", "range(10**9)"), ("[value, token])", noted))
     locks = reader.start("python counter.py locks")
@@ -186,7 +186,7 @@ def test_no_count_is_lost_whoever_dies(reader: Reader) -> None:
 
 
 @pytest.mark.slow
-def test_everybody_is_told_who_was_killed(reader: Reader) -> None:
+def test_presence_reports_a_killed_member_and_survives_a_server_restart(reader: Reader) -> None:
     reader.save(
         "who.py",
         (
@@ -210,7 +210,7 @@ def test_everybody_is_told_who_was_killed(reader: Reader) -> None:
 
 
 @pytest.mark.slow
-def test_a_file_arrives_whole_whoever_dies(reader: Reader) -> None:
+def test_download_completes_after_the_server_and_the_client_are_killed(reader: Reader) -> None:
     reader.save("send.py")
     with (reader.place / "large").open("wb") as large:
         for number in range(100):
@@ -247,7 +247,7 @@ def test_a_call_is_repeated_when_its_service_is_killed(reader: Reader) -> None:
 
 
 @pytest.mark.slow
-def test_all_pictures_are_made_small_whoever_dies(reader: Reader) -> None:
+def test_all_pictures_are_resized_when_each_process_is_killed_in_turn(reader: Reader) -> None:
     reader.save("shrink.py", ("width = ", HELD + "width = "))
     for name in "abc":
         (reader.place / name).write_bytes(b"P5\n# a comment\n3 3\n255\n%b.1...2.3" % name.encode())
@@ -263,7 +263,7 @@ def test_all_pictures_are_made_small_whoever_dies(reader: Reader) -> None:
 
 
 @pytest.mark.slow
-def test_a_nightly_job_is_done_once_whoever_dies(reader: Reader) -> None:
+def test_nightly_job_completes_once_when_a_host_and_the_queue_are_killed(reader: Reader) -> None:
     reader.save("nightly.py", ('print("making', HELD + 'print("making'))
     queue = reader.start("python nightly.py queue")
     hosts = {host.pid: host for host in (reader.start("python nightly.py Monday") for _ in range(3))}
@@ -278,7 +278,7 @@ def test_a_nightly_job_is_done_once_whoever_dies(reader: Reader) -> None:
 
 
 @pytest.mark.slow
-def test_a_configuration_is_whole_whoever_dies(reader: Reader) -> None:
+def test_configuration_survives_killing_the_server_and_the_follower(reader: Reader) -> None:
     reader.save("config.py", ("print(config)", 'open("got", "a").write(f"{config}\\n")'))
     server, follower = (reader.start(f"python config.py {role}") for role in ("serve", "follow"))
     until(lambda: reader.lines("got") == 1, "it has the configuration")

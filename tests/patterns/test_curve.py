@@ -97,13 +97,13 @@ def dealer(context: Context) -> Iterator[Callable[..., Any]]:
         socket.close(0)
 
 
-def test_messages_say_whose_they_are(port: int, dealer: Callable[..., Any]) -> None:
+def test_message_carries_the_user_id_of_its_sender(port: int, dealer: Callable[..., Any]) -> None:
     known = dealer(port, KNOWN)
     known.send(b"who am I?")
     assert known.poll(WITHIN_S * 1000) and known.recv() == b"ann"
 
 
-def test_whoever_is_refused_gets_in_by_itself_once_its_key_is_known(
+def test_refused_client_reconnects_once_its_key_is_admitted(
     port: int, dealer: Callable[..., Any], admitted: set[bytes]
 ) -> None:
     late = dealer(port, UNKNOWN)
@@ -116,7 +116,7 @@ def test_whoever_is_refused_gets_in_by_itself_once_its_key_is_known(
     assert late.poll(WITHIN_S * 1000) and late.recv() == b"ann"
 
 
-def test_without_a_handler_nobody_gets_in(context: Context, dealer: Callable[..., Any]) -> None:
+def test_handshake_fails_without_a_zap_handler(context: Context, dealer: Callable[..., Any]) -> None:
     router = make_socket(
         context, zmq.ROUTER, frame_max_bytes=1000, secure=lambda socket: listen(socket, SERVER, "port")
     )
@@ -133,7 +133,7 @@ def test_without_a_handler_nobody_gets_in(context: Context, dealer: Callable[...
 
 
 @pytest.mark.parametrize("is_keyed", [True, False])
-def test_nothing_is_said_to_another_server(context: Context, is_keyed: bool) -> None:
+def test_client_sends_nothing_to_a_server_without_the_expected_key(context: Context, is_keyed: bool) -> None:
     """Whatever address a node is told, it talks to none but nodes of its cluster."""
     zap = ZapHandler(context, lambda *_: "anybody")
     secure = (lambda socket: listen(socket, OTHER, "port")) if is_keyed else None
@@ -159,14 +159,14 @@ def seen(port: int, server: KeyPair = SERVER, own: KeyPair | None = KNOWN) -> Ha
     return look("127.0.0.1", port, server.public, secure, WITHIN_S)
 
 
-def test_a_look_finds_out_why_a_server_refuses(port: int) -> None:
+def test_handshake_probe_reports_why_a_server_refuses(port: int) -> None:
     assert seen(port) is Handshake.GOOD
     assert seen(port, own=UNKNOWN) is Handshake.UNKNOWN_KEY
     assert seen(port, server=OTHER) is Handshake.OTHER_SERVER
     assert seen(port, own=None) is Handshake.WANTS_KEY
 
 
-def test_a_look_at_a_server_without_keys(context: Context) -> None:
+def test_handshake_probe_detects_a_server_without_keys(context: Context) -> None:
     router = make_socket(context, zmq.ROUTER, frame_max_bytes=1000)
     port = router.bind_to_random_port("tcp://127.0.0.1")
     assert seen(port, own=None) is Handshake.GOOD
@@ -175,7 +175,7 @@ def test_a_look_at_a_server_without_keys(context: Context) -> None:
     router.close(0)
 
 
-def test_a_look_where_nobody_is(context: Context) -> None:
+def test_handshake_probe_reports_a_closed_port_as_silent(context: Context) -> None:
     socket = context.socket(zmq.REP)
     port = socket.bind_to_random_port("tcp://127.0.0.1")
     endpoint = f"tcp://127.0.0.1:{port}"
@@ -185,5 +185,5 @@ def test_a_look_where_nobody_is(context: Context) -> None:
 
 
 @pytest.mark.parametrize("greeting", [b"", b"HTTP/1.1 400 Bad Request\r\n" + bytes(60), bytes(64)])
-def test_what_is_no_greeting_names_no_mechanism(greeting: bytes) -> None:
+def test_invalid_greeting_has_no_security_mechanism(greeting: bytes) -> None:
     assert mechanism(greeting) == ""

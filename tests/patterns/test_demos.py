@@ -67,7 +67,7 @@ def demo(*arguments: str) -> str:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_demo_runs_to_its_end_and_tells_how_a_fault_is_mended(name: str) -> None:
+def test_demo_completes_and_reports_its_recovery_from_a_fault(name: str) -> None:
     # Side by side: a demo waits for most of its time.
     with ThreadPoolExecutor() as pool:
         undisturbed = pool.submit(demo, name)
@@ -81,7 +81,7 @@ def test_a_demo_runs_to_its_end_and_tells_how_a_fault_is_mended(name: str) -> No
         at = found
 
 
-def test_the_heartbeat_demo_ends_alive_however_long_a_process_takes_to_start(tmp_path: Path) -> None:
+def test_heartbeat_demo_reports_a_slowly_restarting_peer_as_alive(tmp_path: Path) -> None:
     slow = tmp_path / "python"
     slow.write_text(f'#!/bin/sh\ncase "$*" in *" 2") sleep 2;; esac\nexec {sys.executable} "$@"\n', "utf-8")
     slow.chmod(0o700)
@@ -94,7 +94,7 @@ def test_the_heartbeat_demo_ends_alive_however_long_a_process_takes_to_start(tmp
     assert done.stdout.splitlines()[-1].endswith("blue is alive; only its heartbeats since the restart count")
 
 
-def test_the_processes_of_a_demo_end_with_it_even_if_it_is_killed() -> None:
+def test_child_processes_exit_when_their_demo_is_killed() -> None:
     """The fixture that looks for processes left behind waits for them."""
     psutil = pytest.importorskip("psutil")
     process = subprocess.Popen(

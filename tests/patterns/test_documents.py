@@ -22,13 +22,13 @@ ROOT = Path(__file__).resolve().parents[2]
 AGAIN = "write it again: python -m patterns diagrams --write"
 
 
-def test_the_readmes_table_is_the_index() -> None:
+def test_readme_table_matches_the_pattern_index() -> None:
     assert documents.README.read_text("utf-8") == documents.readme(), AGAIN
     assert documents.table() in documents.README.read_text("utf-8")
 
 
 @pytest.mark.parametrize("pattern", PATTERNS, ids=NAMES)
-def test_everything_that_the_index_names_is_there(pattern: object) -> None:
+def test_every_file_listed_in_the_pattern_index_exists(pattern: object) -> None:
     assert isinstance(pattern, tuple)
     name, _, machine, _, tests, *_ = pattern
     paths = [*machine.split(), *tests.split(), f"patterns/demos/{name}.py"]
@@ -43,7 +43,7 @@ def test_every_machine_is_in_the_index() -> None:
 
 
 @pytest.mark.parametrize("path", sorted({path for pattern in PATTERNS for path in pattern.machine.split()}))
-def test_a_machines_texts_name_only_what_is_in_its_module(path: str) -> None:
+def test_state_machine_docstrings_mention_only_names_in_their_module(path: str) -> None:
     tree = ast.parse((ROOT / path).read_text("utf-8"))
     there, named = set(Message._fields), set()
     for node in ast.walk(tree):
@@ -62,12 +62,12 @@ def test_a_machines_texts_name_only_what_is_in_its_module(path: str) -> None:
     ("module", "said"),
     [(snapshot, "`Feed.number`"), (heartbeat, "`Watcher.join`"), (heartbeat, '`counters["stranger"]`')],
 )
-def test_what_a_machine_expects_of_its_caller_is_said_first(module: ModuleType, said: str) -> None:
+def test_module_docstring_mentions_the_api_that_callers_must_use(module: ModuleType, said: str) -> None:
     assert said in (module.__doc__ or "")
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_every_pattern_has_a_demo_and_its_story_can_be_told_again(name: str) -> None:
+def test_every_pattern_has_a_demo_and_a_deterministic_sequence_diagram(name: str) -> None:
     assert callable(importlib.import_module(f"patterns.demos.{name}").run)
     assert STORIES[name]().mermaid() == STORIES[name]().mermaid()
 
@@ -85,7 +85,7 @@ def test_a_state_diagram_has_an_arrow_for_every_line_of_its_table() -> None:
     assert drawn.splitlines()[:2] == ["stateDiagram-v2", "    [*] --> waiting"]
 
 
-def test_a_table_that_changes_changes_its_diagram() -> None:
+def test_state_diagram_shows_a_newly_added_transition() -> None:
     changed = dict(TRANSITIONS) | {("issued", "set aside"): "laid by"}
     assert 'state "laid by" as laid_by' in states(changed)
     assert "issued --> laid_by: set aside" in states(changed)
@@ -136,7 +136,7 @@ def test_diagrams_writes_only_what_has_changed(
     assert capsys.readouterr().out == ""
 
 
-def test_diagrams_are_written_in_a_checkout_alone(
+def test_writing_diagrams_requires_a_source_checkout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Where the package is installed, the README is not there."""
@@ -150,7 +150,7 @@ def test_diagrams_are_written_in_a_checkout_alone(
 
 
 @pytest.mark.parametrize("arguments", [[], ["demo"], ["demo", "nothing"], ["bench", "nothing"], ["nothing"]])
-def test_what_is_not_there_is_a_usage_error_that_names_what_is(
+def test_missing_or_unknown_argument_is_a_usage_error(
     arguments: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit) as raised:

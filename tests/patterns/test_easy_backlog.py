@@ -52,7 +52,7 @@ def pass_time(jobs: Backlog, until: float, *alive: bytes) -> list[Effect]:
     return effects
 
 
-def test_a_job_goes_to_who_asks_and_ends_when_it_is_reported() -> None:
+def test_job_goes_to_a_requesting_worker_and_finishes_when_reported() -> None:
     jobs = backlog()
     assert jobs.add(b"1", ONE, 0) == []
     assert jobs.asks(b"A", 1, 0) == [Give(b"A", b"1", ONE)]
@@ -102,7 +102,7 @@ def test_a_job_that_raises_is_tried_again_after_growing_pauses_and_ends_with_the
     assert jobs.reported(b"A", b"1", RAISED, now) == [End(b"1", RAISED)]
 
 
-def test_a_job_that_kills_its_workers_ends_before_it_has_killed_all() -> None:
+def test_job_fails_after_killing_the_maximum_number_of_workers() -> None:
     jobs = backlog(tries_max=3)
     jobs.add(b"1", ONE, 0)
     for worker in (b"A", b"B"):
@@ -160,7 +160,7 @@ def test_a_leaving_worker_gets_no_job_and_hands_its_own_back_without_blame() -> 
     assert given_to(jobs, b"B", 2) == [b"1", b"2"]
 
 
-def test_a_delay_comes_first_and_the_time_limit_counts_from_each_start() -> None:
+def test_job_starts_after_its_delay_and_each_attempt_has_its_own_time_limit() -> None:
     jobs = backlog()
     jobs.asks(b"A", 1, 0)
     assert jobs.add(b"1", ONE, 0, delay_s=3, time_limit_s=2) == []
@@ -194,7 +194,7 @@ def test_the_timers_of_cancelled_jobs_do_not_pile_up() -> None:
     assert len(jobs._timer_heap) < 10
 
 
-def test_only_jobs_may_overfill_the_queue_and_their_newest_job_runs_first() -> None:
+def test_only_child_jobs_may_overfill_the_queue_and_the_newest_runs_first() -> None:
     jobs = Backlog(2, 10, 3, AGAIN_S, LOST_S, overflow_max=2)
     for job in (b"parent", b"other"):
         jobs.add(job, ONE, 0)
@@ -313,7 +313,7 @@ def test_replaced_job_that_still_runs_is_not_mistaken_for_the_new_one() -> None:
     assert jobs.reported(b"A", give.job, DONE, 0) == [End(b"1", DONE)]
 
 
-def test_an_earlier_life_is_gone_on_with() -> None:
+def test_backlog_restores_finished_and_unfinished_jobs() -> None:
     jobs = backlog()
     jobs.restore(b"1", ONE, DONE, 0)
     jobs.restore(b"2", TWO, None, 0)
@@ -406,7 +406,9 @@ class NoPicture(GiveUp):
     ("tries", "error", "tried"),
     [(1, OSError(), 1), (5, OSError(), 5), (None, OSError(), 3), (5, GiveUp(), 1), (None, NoPicture(), 1)],
 )
-def test_how_often_a_job_is_tried(tries: int | None, error: Exception, tried: int) -> None:
+def test_attempt_count_depends_on_the_tries_option_and_the_error_type(
+    tries: int | None, error: Exception, tried: int
+) -> None:
     jobs, outcome = backlog(tries_max=3), pack_error(error)
     jobs.add(b"1", ONE, 0, tries)
     jobs.asks(b"killed", 1, 0)
@@ -419,7 +421,7 @@ def test_how_often_a_job_is_tried(tries: int | None, error: Exception, tried: in
     assert [type(effect) for effect in effects] == [Retry] * (tried - 1) + [End]
 
 
-def test_a_job_waits_for_a_worker_which_knows_its_task_and_holds_up_no_other() -> None:
+def test_job_waits_for_a_capable_worker_without_blocking_other_jobs() -> None:
     jobs = backlog()
     jobs.asks(b"A", 1, 0, KNOWS_ONE)
     assert jobs.add(b"2", TWO, 0) == []
@@ -507,7 +509,7 @@ EVENTS = st.one_of(
 
 @settings(max_examples=200)
 @given(st.lists(EVENTS, min_size=10, max_size=40))
-def test_whatever_happens_a_job_ends_once_and_no_worker_has_more_than_it_asked_for(
+def test_jobs_finish_once_and_workers_get_no_more_than_they_requested(
     events: list[tuple[str, bytes | float]],
 ) -> None:
     jobs, now = backlog(jobs_max=4), 0.0

@@ -26,7 +26,9 @@ def server(shared: Path) -> Iterator[FileServer]:
 
 
 @pytest.mark.parametrize("size", [0, 1, CHUNK_BYTES, 12 * CHUNK_BYTES + 5])
-def test_a_file_arrives_as_it_is(size: int, server: FileServer, shared: Path, tmp_path: Path) -> None:
+def test_fetched_file_matches_its_source_and_replaces_the_target(
+    size: int, server: FileServer, shared: Path, tmp_path: Path
+) -> None:
     content = os.urandom(size)
     (shared / "below" / "any").write_bytes(content)
     (tmp_path / "here").write_text("an older one")
@@ -35,7 +37,7 @@ def test_a_file_arrives_as_it_is(size: int, server: FileServer, shared: Path, tm
     assert sorted(path.name for path in tmp_path.iterdir()) == ["here", "shared"]
 
 
-def test_what_is_there_is_not_fetched_again(server: FileServer, shared: Path, tmp_path: Path) -> None:
+def test_fetch_resumes_from_a_partial_file(server: FileServer, shared: Path, tmp_path: Path) -> None:
     (shared / "any").write_bytes(b"a" * 3 * CHUNK_BYTES)
     size, changed_ns = server.look("any")
     part = tmp_path / f"here.{changed_ns:x}-{size:x}.part"
@@ -44,7 +46,9 @@ def test_what_is_there_is_not_fetched_again(server: FileServer, shared: Path, tm
     assert (tmp_path / "here").read_bytes() == b"b" * CHUNK_BYTES + b"a" * 2 * CHUNK_BYTES
 
 
-def test_two_do_not_write_the_same_file(server: FileServer, shared: Path, tmp_path: Path) -> None:
+def test_concurrent_fetches_to_the_same_target_do_not_corrupt_it(
+    server: FileServer, shared: Path, tmp_path: Path
+) -> None:
     (shared / "any").write_bytes(os.urandom(5 * CHUNK_BYTES))
 
     async def main() -> None:
@@ -57,7 +61,9 @@ def test_two_do_not_write_the_same_file(server: FileServer, shared: Path, tmp_pa
     assert (tmp_path / "here").read_bytes() == (shared / "any").read_bytes()
 
 
-def test_several_servers_share_the_work(server: FileServer, shared: Path, tmp_path: Path) -> None:
+def test_fetch_from_several_servers_produces_the_complete_file(
+    server: FileServer, shared: Path, tmp_path: Path
+) -> None:
     (shared / "any").write_bytes(os.urandom(20 * CHUNK_BYTES))
 
     async def main(endpoints: list[str]) -> None:
@@ -69,7 +75,9 @@ def test_several_servers_share_the_work(server: FileServer, shared: Path, tmp_pa
         assert (tmp_path / name).read_bytes() == (shared / "any").read_bytes()
 
 
-def test_nothing_else_is_sent(server: FileServer, shared: Path, tmp_path: Path) -> None:
+def test_server_refuses_unshared_paths_and_modified_files(
+    server: FileServer, shared: Path, tmp_path: Path
+) -> None:
     (tmp_path / "secret").write_text("secret")
     (shared / "link").symlink_to(tmp_path / "secret")
     for name in ("../secret", str(tmp_path / "secret"), "link", "below", "nothing"):
@@ -81,7 +89,7 @@ def test_nothing_else_is_sent(server: FileServer, shared: Path, tmp_path: Path) 
     assert not [*tmp_path.glob("here*")]
 
 
-def test_wrong_arguments_are_refused_where_they_are_given(tmp_path: Path) -> None:
+def test_invalid_arguments_raise_immediately(tmp_path: Path) -> None:
     with pytest.raises(NotADirectoryError, match="not a directory: "):
         FileServer(ANY_PORT, tmp_path / "nothing")
     with pytest.raises(ValueError, match="at least one endpoint is required"):

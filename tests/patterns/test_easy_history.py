@@ -16,7 +16,7 @@ def publish(history: History, topic: str, value: int | None) -> None:
     history.check()
 
 
-def test_updates_are_had_from_any_number_that_is_kept() -> None:
+def test_history_returns_updates_since_any_retained_number() -> None:
     history = History(bytes_max=3 * len(frame_of("a", 0)))
     assert history.since(0, 100) == []
     for value in range(1, 6):
@@ -30,14 +30,14 @@ def test_updates_are_had_from_any_number_that_is_kept() -> None:
     assert history.since(6, 100) is None  # has never been
 
 
-def test_an_update_over_the_bound_is_kept_until_the_next() -> None:
+def test_newest_update_is_kept_even_if_it_exceeds_the_size_limit() -> None:
     history = History(bytes_max=1)
     for value in (1, 2):
         publish(history, "a", value)
         assert history.since(value - 1, 100) == [frame_of("a", value)]
 
 
-def test_an_earlier_life_is_gone_on_with() -> None:
+def test_restored_history_has_the_same_numbers_and_digests() -> None:
     first, second = History(100), History(100)
     for value in range(20):
         publish(first, "ab"[value % 2], value)
@@ -53,7 +53,7 @@ PUBLISHED = st.lists(st.tuples(TOPICS, st.none() | st.integers(0, 9)), max_size=
 
 
 @given(before=PUBLISHED, meanwhile=PUBLISHED, page_bytes=st.integers(1, 60))
-def test_who_loads_the_parts_that_differ_knows_all(
+def test_loading_the_differing_parts_synchronizes_a_subscriber(
     before: list[tuple[str, int | None]], meanwhile: list[tuple[str, int | None]], page_bytes: int
 ) -> None:
     history, known = History(1000), Digests()

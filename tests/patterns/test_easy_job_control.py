@@ -114,7 +114,7 @@ def test_a_worker_refuses_an_async_task() -> None:
         Worker("tcp://127.0.0.1:9").task(asyncio.sleep)
 
 
-def test_a_delayed_job_waits_and_holds_up_no_other(queue: JobQueue, producer: Producer) -> None:
+def test_delayed_job_waits_without_blocking_other_jobs(queue: JobQueue, producer: Producer) -> None:
     def now(delay_s: int = 0) -> list[float]:
         return [time.monotonic(), delay_s]
 
@@ -208,7 +208,7 @@ def test_any_producer_finds_a_job_by_its_id(queue: JobQueue, producer: Producer)
             other.job(bytes(16))
 
 
-def test_a_job_that_was_looked_up_and_is_lost_raises() -> None:
+def test_result_raises_lookup_error_if_a_restart_lost_the_looked_up_job() -> None:
     with JobQueue(ANY_PORT) as queue:
         with Producer(queue.endpoint) as producer:
             job_id = producer.submit("abs", 1).id
@@ -218,7 +218,7 @@ def test_a_job_that_was_looked_up_and_is_lost_raises() -> None:
         job.result(WITHIN_S)
 
 
-def test_mistakes_and_silence_are_reported(producer: Producer) -> None:
+def test_producer_raises_for_invalid_arguments_and_an_unreachable_queue(producer: Producer) -> None:
     for options in ({"delay_s": -1}, {"delay_s": "5s"}, {"time_limit_s": 0}, {"time_limit_s": float("nan")}):
         with pytest.raises(ValueError, match=next(iter(options))):
             producer.with_options(**options)
@@ -243,7 +243,7 @@ def test_tasks_can_submit_jobs_to_a_full_queue() -> None:
     assert len(visited) == len(set(visited)) == 1 + 3 + 9 + 27 + 81
 
 
-def test_an_older_queue_refuses_what_it_cannot_do(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_older_queue_runs_basic_jobs_and_newer_features_raise(monkeypatch: pytest.MonkeyPatch) -> None:
     answer = server._QueueIO._answer
     known = (protocol.SUBMIT, protocol.SUBMIT_TRIES, protocol.DONE, protocol.BEAT)
 
@@ -293,7 +293,7 @@ def test_a_job_that_outlasts_the_grace_period_is_handed_back_without_blame() -> 
             assert job.result() == "passed"
 
 
-def test_asyncio_has_the_same(queue: JobQueue) -> None:
+def test_async_api_supports_time_limits_cancellation_and_graceful_stop(queue: JobQueue) -> None:
     async def main() -> None:
         worker = AsyncWorker(queue.endpoint, tasks=1)
         worker.task(asyncio.sleep)

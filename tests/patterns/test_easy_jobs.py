@@ -62,7 +62,7 @@ def test_results_come_back_from_all_workers(queue: JobQueue, producer: Producer)
         assert all(job.done() for job in jobs)
 
 
-def test_a_job_that_raises_is_tried_again_and_its_error_is_raised_in_the_end(
+def test_failing_job_is_retried_and_its_final_error_is_raised(
     queue: JobQueue, producer: Producer, caplog: pytest.LogCaptureFixture
 ) -> None:
     tries = iter(range(100))
@@ -183,7 +183,7 @@ def test_result_that_finished_first_is_forgotten_first_after_a_restart(tmp_path:
             producer.job(first.id)
 
 
-def test_a_full_queue_lets_producers_wait() -> None:
+def test_full_queue_blocks_producers_until_it_has_room() -> None:
     with JobQueue(ANY_PORT, jobs_max=2) as queue, Producer(queue.endpoint) as producer:
         jobs = [producer.submit("square", number) for number in range(2)]
         impatient = Producer(queue.endpoint, timeout_s=0.01)
@@ -196,7 +196,7 @@ def test_a_full_queue_lets_producers_wait() -> None:
             assert [job.result() for job in jobs] == [0, 1]
 
 
-def test_a_queue_with_a_file_goes_on_where_it_was(tmp_path: Path) -> None:
+def test_queue_with_a_file_resumes_after_a_restart(tmp_path: Path) -> None:
     file = tmp_path / "jobs.sqlite"
     with JobQueue(ANY_PORT, file) as queue:
         with Producer(queue.endpoint) as producer, worker_of(queue, square):
@@ -212,7 +212,7 @@ def test_a_queue_with_a_file_goes_on_where_it_was(tmp_path: Path) -> None:
             assert producer.submit_as("to do", "square", 3).result() == 9
 
 
-def test_a_queue_without_a_file_gets_its_jobs_from_those_who_wait() -> None:
+def test_producer_resubmits_its_jobs_after_an_in_memory_queue_restarts() -> None:
     with JobQueue(ANY_PORT) as queue:
         producer, worker = Producer(queue.endpoint), worker_of(queue, square)
         jobs = [producer.submit("square", number) for number in range(10)]
@@ -220,7 +220,7 @@ def test_a_queue_without_a_file_gets_its_jobs_from_those_who_wait() -> None:
         assert [job.result() for job in jobs] == [number * number for number in range(10)]
 
 
-def test_a_worker_reports_what_it_did_while_the_queue_was_away() -> None:
+def test_job_that_finishes_during_a_queue_restart_returns_its_result() -> None:
     calls: list[int] = []
     entered, may_end = threading.Event(), threading.Event()
 
@@ -243,7 +243,7 @@ def test_a_worker_reports_what_it_did_while_the_queue_was_away() -> None:
     assert set(calls) == {1}
 
 
-def test_asyncio_has_the_same(queue: JobQueue) -> None:
+def test_async_api_submits_lists_and_requeues_jobs(queue: JobQueue) -> None:
     async def main() -> None:
         worker = AsyncWorker(queue.endpoint)
 
@@ -269,7 +269,7 @@ def test_asyncio_has_the_same(queue: JobQueue) -> None:
 
 
 @pytest.mark.slow
-def test_many_jobs_at_once_are_as_good_as_few(queue: JobQueue) -> None:
+def test_thousands_of_concurrently_submitted_jobs_all_complete(queue: JobQueue) -> None:
     async def main() -> None:
         async with AsyncProducer(queue.endpoint, timeout_s=300) as producer:
             # More than sockets queue unless they are told to.
@@ -280,7 +280,7 @@ def test_many_jobs_at_once_are_as_good_as_few(queue: JobQueue) -> None:
     asyncio.run(main())
 
 
-def test_files_of_others_are_refused(tmp_path: Path) -> None:
+def test_queue_rejects_a_foreign_or_inaccessible_journal_file(tmp_path: Path) -> None:
     with Publisher(ANY_PORT, tmp_path / "updates.sqlite"):
         pass
     (tmp_path / "letter").write_text("Dear Ada, " * 100)
@@ -291,7 +291,7 @@ def test_files_of_others_are_refused(tmp_path: Path) -> None:
         JobQueue(ANY_PORT, tmp_path / "nowhere" / "jobs.sqlite").__enter__()
 
 
-def test_wrong_arguments_are_refused_where_they_are_given(producer: Producer) -> None:
+def test_invalid_arguments_raise_immediately(producer: Producer) -> None:
     with pytest.raises(ValueError, match="tries_max must be an integer of at least 1, got 0"):
         JobQueue(ANY_PORT, tries_max=0)
     with pytest.raises(ValueError, match="the job name must be a non-empty string, got ''"):
@@ -308,7 +308,7 @@ def test_wrong_arguments_are_refused_where_they_are_given(producer: Producer) ->
         JobQueue("tcp://127.0.0.1:86686")
 
 
-def test_a_task_or_its_producer_says_how_often_it_is_tried(queue: JobQueue, producer: Producer) -> None:
+def test_tries_option_and_give_up_error_limit_the_attempts(queue: JobQueue, producer: Producer) -> None:
     calls: list[str] = []
 
     def fail(kind: str) -> None:
@@ -375,7 +375,7 @@ def test_a_worker_that_does_not_ask_for_tries_gets_the_plain_call(
         assert worker.recv()[HEADER_BYTES:] == job.id + pack_call("ping", [], {})
 
 
-def test_jobs_come_as_they_finish(queue: JobQueue, producer: Producer) -> None:
+def test_finished_yields_jobs_in_completion_order(queue: JobQueue, producer: Producer) -> None:
     may_end = threading.Event()
     with worker_of(queue, may_end.wait, square, threads=2):
         slow, quick = producer.submit("wait", 60), producer.submit(square, 2)

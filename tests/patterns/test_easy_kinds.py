@@ -56,7 +56,7 @@ def use(name: str, endpoint: str, key: str | None = None) -> Any:
 
 
 @pytest.mark.parametrize("kind", Kind)
-def test_every_other_client_says_what_is_there(kind: Kind) -> None:
+def test_client_of_the_wrong_kind_reports_the_kind_of_server_it_found(kind: Kind) -> None:
     # With keys: an end that did not use its key would be told that instead.
     with SERVERS[kind](ANY_PORT, key=KEY) as server:
         for name, wanted in WANTED.items():
@@ -73,14 +73,16 @@ def test_every_other_client_says_what_is_there(kind: Kind) -> None:
     ("servers", "clients", "found"),
     [(KEY, None, "requires a key"), (None, KEY, "without a key"), (KEY, OTHER_KEY, "with a different key")],
 )
-def test_keys_that_differ_are_told_by_each_call(servers: str | None, clients: str | None, found: str) -> None:
+def test_key_mismatch_raises_wrong_server_on_every_call(
+    servers: str | None, clients: str | None, found: str
+) -> None:
     with easy.Service(ANY_PORT, key=servers) as service, easy.Client(service.endpoint, key=clients) as client:
         for _ in range(2):
             with pytest.raises(WrongServer, match=found):
                 client.call("abs", -1)
 
 
-def test_an_http_server_of_one_thread_is_told() -> None:
+def test_client_detects_a_single_threaded_http_server() -> None:
     with HTTPServer(("127.0.0.1", 0), BaseHTTPRequestHandler) as server:
         thread = threading.Thread(target=server.serve_forever, args=[0.05])
         thread.start()
@@ -92,7 +94,7 @@ def test_an_http_server_of_one_thread_is_told() -> None:
             thread.join()
 
 
-def test_silence_is_logged_and_waited_out(
+def test_client_logs_a_silent_server_and_waits_until_the_timeout(
     make: Callable[..., zmq.Socket[bytes]], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("patterns.easy.links._NO_REPLY_LOG_S", 0.0)
@@ -104,7 +106,7 @@ def test_silence_is_logged_and_waited_out(
             lock.acquire(0.01)
 
 
-def test_a_client_goes_on_with_its_other_endpoint(caplog: pytest.LogCaptureFixture) -> None:
+def test_client_skips_an_endpoint_with_the_wrong_kind_of_server(caplog: pytest.LogCaptureFixture) -> None:
     with easy.Service(ANY_PORT) as service, easy.JobQueue(ANY_PORT) as queue:
         service.method(abs)
         with easy.Client(queue.endpoint, service.endpoint) as client:
@@ -123,7 +125,9 @@ def test_a_client_goes_on_with_its_other_endpoint(caplog: pytest.LogCaptureFixtu
         (b"\x1b[2J", set(), r"a ZeroMQ server that replies b'\x1b[2J'"),
     ],
 )
-def test_servers_that_do_not_know_the_question(answer: bytes, right: set[Kind], found: str) -> None:
+def test_server_without_the_kind_query_is_identified_by_its_reply(
+    answer: bytes, right: set[Kind], found: str
+) -> None:
     for wanted in Kind:
         assert judge_answer(answer, wanted) == (None if wanted in right else found)
 
@@ -140,11 +144,13 @@ def test_servers_that_do_not_know_the_question(answer: bytes, right: set[Kind], 
         (b"SSH-2.0\r\n", "", 0, r"a server that sends b'SSH-2.0\r\n'"),
     ],
 )
-def test_greetings(said: bytes, mechanism: str, hang_ups: int, found: str | None) -> None:
+def test_foreign_server_is_identified_by_its_greeting(
+    said: bytes, mechanism: str, hang_ups: int, found: str | None
+) -> None:
     assert judge_greeting(said, mechanism, hang_ups, has_key=False) == found
 
 
-def test_a_key_is_the_same_however_it_is_given(tmp_path: Path) -> None:
+def test_key_may_be_a_file_string_or_bytes_and_is_validated(tmp_path: Path) -> None:
     file = tmp_path / "key"
     file.write_text(f"{KEY}\r\n", "utf-8-sig")
     assert keys_of(file) == keys_of(KEY) == keys_of(KEY.encode()) != keys_of(OTHER_KEY)
@@ -159,7 +165,7 @@ def test_only_the_clients_key_is_admitted() -> None:
 
 
 @pytest.mark.parametrize("make_server", [easy.AsyncService, easy.JobQueue, SERVERS[Kind.FILES]])
-def test_a_server_runs_in_a_task_until_that_is_cancelled(make_server: Callable[..., Any]) -> None:
+def test_server_runs_until_its_asyncio_task_is_cancelled(make_server: Callable[..., Any]) -> None:
     async def main() -> None:
         server = make_server(ANY_PORT, key=KEY)
         task = asyncio.create_task(getattr(server, "run_async", server.run)())

@@ -27,7 +27,7 @@ from tests.waiting import until
 ANY_PORT = "tcp://127.0.0.1:*"
 
 
-def test_an_endpoint_where_nobody_listens_is_told(
+def test_client_logs_an_endpoint_without_a_listener_and_connects_later(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("patterns.easy.links._NO_LISTENER_LOG_S", 0.1)
@@ -78,7 +78,7 @@ def look(server: PresenceServer) -> None:
         (PresenceServer, look, b"c"),
     ],
 )
-def test_a_request_that_makes_no_sense_ends_no_server(
+def test_server_keeps_working_after_malformed_requests(
     make: Callable[[str], AbstractContextManager[Any]],
     use: Callable[[Any], None],
     last: bytes,

@@ -20,7 +20,7 @@ def server() -> Iterator[LockServer]:
         yield running
 
 
-def test_one_at_a_time_with_rising_numbers(server: LockServer) -> None:
+def test_lock_is_exclusive_and_its_fencing_tokens_increase(server: LockServer) -> None:
     inside: list[int] = []
     numbers: list[int] = []
 
@@ -69,7 +69,7 @@ def _reason(lock: Lock) -> str:
     return str(caught.value).partition(" s: ")[2]
 
 
-def test_a_lock_without_a_server_says_so() -> None:
+def test_acquire_timeout_reports_that_no_server_is_listening() -> None:
     with LockServer(ANY_PORT) as gone:
         pass
     lock = Lock(gone.endpoint, "door")
@@ -77,7 +77,7 @@ def test_a_lock_without_a_server_says_so() -> None:
     lock.close()
 
 
-def test_the_lock_of_who_died_goes_to_the_next(server: LockServer) -> None:
+def test_lock_of_a_dead_holder_passes_to_the_next_client(server: LockServer) -> None:
     dying, next_one = Lock(server.endpoint, "door"), Lock(server.endpoint, "door")
     number = dying.acquire()
     dying.close()  # says nothing to the server
@@ -87,7 +87,7 @@ def test_the_lock_of_who_died_goes_to_the_next(server: LockServer) -> None:
 
 
 @pytest.mark.slow
-def test_who_lost_the_lock_is_told() -> None:
+def test_expired_lease_raises_lock_lost_in_the_holder() -> None:
     with LockServer(ANY_PORT, lease_s=1) as server:
         lock = Lock(server.endpoint, "door")
         number = lock.acquire()
@@ -110,7 +110,7 @@ def test_who_lost_the_lock_is_told() -> None:
     lock.close()
 
 
-def test_asyncio_has_the_same(server: LockServer) -> None:
+def test_async_lock_is_exclusive_and_its_fencing_tokens_increase(server: LockServer) -> None:
     async def main() -> None:
         locks = [AsyncLock(server.endpoint, "door") for _ in range(2)]
         numbers: list[int] = []
@@ -136,7 +136,7 @@ def test_asyncio_has_the_same(server: LockServer) -> None:
     asyncio.run(main())
 
 
-def test_wrong_arguments_are_refused_where_they_are_given() -> None:
+def test_invalid_arguments_raise_immediately() -> None:
     with pytest.raises(ValueError, match="the lock name must be a non-empty string, got ''"):
         Lock("tcp://127.0.0.1:5555", "")
     with pytest.raises(ValueError, match=r"expected 1 <= lease_s <= held_max_s, got 0\.1 and 3600\.0"):

@@ -17,7 +17,7 @@ def server() -> Iterator[PresenceServer]:
         yield running
 
 
-def test_everybody_is_told_who_comes_and_who_goes(server: PresenceServer) -> None:
+def test_members_and_observers_receive_join_and_leave_events(server: PresenceServer) -> None:
     with Presence(server.endpoint) as looking:
         assert looking.who() == {}
         with pytest.raises(TimeoutError, match=r"no membership change within 0\.01 s"):
@@ -32,7 +32,7 @@ def test_everybody_is_told_who_comes_and_who_goes(server: PresenceServer) -> Non
     assert list(looking) == []
 
 
-def test_a_name_is_one_members(server: PresenceServer) -> None:
+def test_second_member_takes_over_a_name_when_the_first_member_leaves(server: PresenceServer) -> None:
     with Presence(server.endpoint) as looking:
         first = Presence(server.endpoint, "ada", 1)
         assert looking.get(60) == Change("ada", True, 1)
@@ -42,7 +42,7 @@ def test_a_name_is_one_members(server: PresenceServer) -> None:
 
 
 @pytest.mark.slow
-def test_who_went_while_the_server_was_down_is_gone_afterwards() -> None:
+def test_member_that_left_during_a_server_outage_is_removed() -> None:
     with PresenceServer(ANY_PORT) as server:
         looking, stays, goes = (Presence(server.endpoint, name) for name in (None, "ada", "ben"))
         assert {looking.get(60).name for _ in range(2)} == {"ada", "ben"}
@@ -54,7 +54,7 @@ def test_who_went_while_the_server_was_down_is_gone_afterwards() -> None:
         looking.close()
 
 
-def test_asyncio_has_the_same(server: PresenceServer) -> None:
+def test_async_presence_reports_join_and_leave_events(server: PresenceServer) -> None:
     async def main() -> None:
         async with AsyncPresence(server.endpoint) as looking:
             assert await looking.who() == {}
@@ -67,7 +67,7 @@ def test_asyncio_has_the_same(server: PresenceServer) -> None:
     asyncio.run(main())
 
 
-def test_wrong_arguments_are_refused_where_they_are_given() -> None:
+def test_invalid_arguments_raise_immediately() -> None:
     with pytest.raises(ValueError, match="the topic must be a non-empty string, got ''"):
         Presence("tcp://127.0.0.1:5555", "")
     with pytest.raises(ValueError, match="a member's value must not be None"):

@@ -19,7 +19,7 @@ def publisher() -> Iterator[Publisher]:
         yield running
 
 
-def test_who_comes_late_gets_the_newest_values_and_then_every_update(publisher: Publisher) -> None:
+def test_late_subscriber_gets_the_newest_values_and_then_every_update(publisher: Publisher) -> None:
     for topic, value in (("gold", 1), ("tin", [2]), ("gold", b"3"), ("lead", 4), ("lead", None)):
         publisher.publish(topic, value)
     with Subscriber(publisher.endpoint) as subscriber:
@@ -34,7 +34,7 @@ def test_who_comes_late_gets_the_newest_values_and_then_every_update(publisher: 
             subscriber.get(0.01)
 
 
-def test_who_was_away_for_longer_than_updates_are_kept_gets_the_newest_values() -> None:
+def test_subscriber_that_falls_behind_the_history_gets_the_newest_values() -> None:
     with (
         Publisher(ANY_PORT, history_max_bytes=1000) as publisher,
         Subscriber(publisher.endpoint) as subscriber,
@@ -55,7 +55,7 @@ def test_who_was_away_for_longer_than_updates_are_kept_gets_the_newest_values() 
         assert update.number == 15
 
 
-def test_subscribers_stay_when_the_publisher_is_started_again(tmp_path: Path) -> None:
+def test_subscriber_keeps_receiving_after_a_publisher_restart(tmp_path: Path) -> None:
     for file in (None, tmp_path / "updates"):
         with Publisher(ANY_PORT, file) as publisher:
             subscriber = Subscriber(publisher.endpoint)
@@ -70,7 +70,7 @@ def test_subscribers_stay_when_the_publisher_is_started_again(tmp_path: Path) ->
             assert subscriber.get(60) == Update("a", 3, number)
 
 
-def test_a_subscriber_with_a_file_goes_on_where_it_was(publisher: Publisher, tmp_path: Path) -> None:
+def test_subscriber_resumes_from_its_position_file(publisher: Publisher, tmp_path: Path) -> None:
     for number in range(1, 10):
         publisher.publish("count", number)
     with pytest.raises(ZeroDivisionError), Subscriber(publisher.endpoint, tmp_path / "seen") as subscriber:
@@ -88,7 +88,7 @@ def test_a_subscriber_with_a_file_goes_on_where_it_was(publisher: Publisher, tmp
         assert [update.value for update in islice(subscriber, 4)] == [*range(16, 20)]
 
 
-def test_a_new_file_begins_with_the_newest_values_if_not_all_updates_are_kept(tmp_path: Path) -> None:
+def test_new_position_file_starts_at_the_newest_values_if_history_is_truncated(tmp_path: Path) -> None:
     with Publisher(ANY_PORT, history_max_bytes=100) as publisher:
         for number in range(1, 100):
             publisher.publish("count", number)
@@ -98,7 +98,7 @@ def test_a_new_file_begins_with_the_newest_values_if_not_all_updates_are_kept(tm
             assert subscriber.get(60) == Update("count", 100, 100)
 
 
-def test_a_closed_subscriber_ends_its_loop(publisher: Publisher) -> None:
+def test_closed_subscriber_stops_iterating_and_get_raises_eof_error(publisher: Publisher) -> None:
     subscriber = Subscriber(publisher.endpoint)
     subscriber.close()
     assert list(subscriber) == []
@@ -106,7 +106,7 @@ def test_a_closed_subscriber_ends_its_loop(publisher: Publisher) -> None:
         subscriber.get()
 
 
-def test_asyncio_has_the_same(tmp_path: Path) -> None:
+def test_async_subscriber_receives_updates_in_publication_order(tmp_path: Path) -> None:
     async def main() -> None:
         async with AsyncPublisher(ANY_PORT, tmp_path / "updates") as publisher:
             subscriber = AsyncSubscriber(publisher.endpoint, tmp_path / "seen")
@@ -124,7 +124,7 @@ def test_asyncio_has_the_same(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_wrong_arguments_are_refused_where_they_are_given(publisher: Publisher, tmp_path: Path) -> None:
+def test_invalid_arguments_raise_immediately(publisher: Publisher, tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="the topic must be a non-empty string, got ''"):
         publisher.publish("", 1)
     with pytest.raises(TypeError, match="expected bytes or a JSON value"):
@@ -136,7 +136,7 @@ def test_wrong_arguments_are_refused_where_they_are_given(publisher: Publisher, 
         Publisher(publisher.endpoint)
 
 
-def test_a_snapshot_is_of_one_moment_and_updates_go_on_from_there() -> None:
+def test_snapshot_is_consistent_and_updates_continue_without_a_gap() -> None:
     async def main() -> None:
         initial = {str(number % 100): number for number in range(1, 101)}
         async with (
@@ -153,7 +153,7 @@ def test_a_snapshot_is_of_one_moment_and_updates_go_on_from_there() -> None:
     asyncio.run(main())
 
 
-def test_initial_values_do_not_replace_what_a_file_has(tmp_path: Path) -> None:
+def test_initial_values_do_not_overwrite_persisted_values(tmp_path: Path) -> None:
     for expected in ({"a": 1, "b": 1}, {"a": 2}):
         with (
             Publisher(ANY_PORT, tmp_path / "updates", initial={"a": 1, "b": 1}) as publisher,
@@ -164,7 +164,7 @@ def test_initial_values_do_not_replace_what_a_file_has(tmp_path: Path) -> None:
             publisher.publish("b", None)
 
 
-def test_who_gets_no_snapshot_is_told_why(publisher: Publisher, tmp_path: Path) -> None:
+def test_unavailable_snapshot_raises_an_error_with_the_reason(publisher: Publisher, tmp_path: Path) -> None:
     with Subscriber(publisher.endpoint) as subscriber:
         assert subscriber.snapshot(60) == {}
         with pytest.raises(RuntimeError, match="may be called only once"):
@@ -198,7 +198,7 @@ def test_subscriber_gets_only_its_prefixes(publisher: Publisher, monkeypatch, is
     assert ("prices" in sent) == is_older_publisher
 
 
-def test_subscriber_is_told_how_many_updates_it_skipped(tmp_path: Path, caplog) -> None:
+def test_subscriber_reports_how_many_updates_it_skipped(tmp_path: Path, caplog) -> None:
     async def read() -> None:
         subscriber = AsyncSubscriber(publisher.endpoint, tmp_path / "seen", prefix="c", on_skip=events.append)
         async with subscriber:

@@ -78,7 +78,7 @@ def test_arguments_and_results_are_plain_values_or_bytes(client: Client) -> None
     assert client.call("same", large) == large
 
 
-def test_an_exception_is_raised_at_the_client_and_the_service_goes_on(client: Client) -> None:
+def test_handler_error_reaches_the_client_and_the_service_keeps_running(client: Client) -> None:
     with pytest.raises(HandlerError, match="ZeroDivisionError: division by zero") as caught:
         client.call("divide", 1, 0)
     assert caught.value.kind == "ZeroDivisionError"
@@ -92,7 +92,7 @@ def test_an_exception_is_raised_at_the_client_and_the_service_goes_on(client: Cl
     assert client.call("divide", 1, 2) == 0.5
 
 
-def test_wrong_arguments_are_refused_where_they_are_given(client: Client) -> None:
+def test_invalid_arguments_raise_immediately(client: Client) -> None:
     with pytest.raises(TypeError, match=r"expected bytes or a JSON value, got {1}"):
         client.call("same", {1})
     with pytest.raises(ValueError, match="message too large"):
@@ -113,12 +113,12 @@ def test_wrong_arguments_are_refused_where_they_are_given(client: Client) -> Non
         serving(same)
 
 
-def test_an_endpoint_that_is_taken_is_an_error_of_the_caller(service: Service) -> None:
+def test_binding_an_endpoint_in_use_raises_os_error(service: Service) -> None:
     with pytest.raises(OSError, match=f"cannot listen at {service.endpoint}: Address already in use"):
         serving(endpoint=service.endpoint).__enter__()
 
 
-def test_a_client_may_come_first_and_stays_when_the_service_is_started_again() -> None:
+def test_client_waits_for_its_service_and_reconnects_after_restarts() -> None:
     with serving() as first:
         endpoint = first.endpoint
     with Client(endpoint) as client, ThreadPoolExecutor() as threads:
@@ -137,7 +137,7 @@ def test_a_client_may_come_first_and_stays_when_the_service_is_started_again() -
                 assert answer.result() == life
 
 
-def test_a_call_that_dies_with_its_service_is_an_error_or_tried_elsewhere() -> None:
+def test_call_fails_or_is_retried_elsewhere_when_its_service_stops() -> None:
     left_door, right_door = Door("left"), Door("right")
     right_door.opened.set()
     with (
@@ -172,7 +172,7 @@ def test_a_full_service_refuses_and_a_closed_client_fails() -> None:
         door.opened.set()
 
 
-def test_a_call_that_takes_too_long_ends_in_time(client: Client) -> None:
+def test_slow_call_times_out_and_the_client_stays_usable(client: Client) -> None:
     door = Door("late")
     with serving(door.method()) as slow, Client(slow.endpoint, timeout_s=60) as impatient:
         assert impatient.call("same", 1) == 1
@@ -182,7 +182,7 @@ def test_a_call_that_takes_too_long_ends_in_time(client: Client) -> None:
         assert impatient.call("same", 2) == 2
 
 
-def test_a_handler_that_exits_ends_nothing_else() -> None:
+def test_system_exit_in_a_handler_does_not_stop_the_service() -> None:
     def leave() -> None:
         sys.exit("good bye")
 
@@ -192,7 +192,7 @@ def test_a_handler_that_exits_ends_nothing_else() -> None:
         assert client.call("same", 1) == 1
 
 
-def test_asyncio_has_the_same() -> None:
+def test_async_service_limits_concurrency_and_survives_failed_calls() -> None:
     async def main() -> None:
         service = AsyncService(ANY_PORT, tasks=3)
         service.method(divide)
@@ -231,7 +231,7 @@ def test_asyncio_has_the_same() -> None:
     asyncio.run(main())
 
 
-def test_both_kinds_understand_each_other(service: Service) -> None:
+def test_async_client_can_call_a_threaded_service(service: Service) -> None:
     async def main() -> None:
         async with AsyncClient(service.endpoint) as client:
             assert await client.call("same", b"bytes") == b"bytes"

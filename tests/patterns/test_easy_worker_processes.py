@@ -169,7 +169,7 @@ def test_a_second_signal_stops_the_worker_at_once(producer, start: Start, lines,
     assert worker.returncode in ((-number,) if number == signal.SIGTERM else (0, -number))
 
 
-def test_the_handler_of_the_program_and_the_default_of_a_child_stay(producer, start: Start, lines) -> None:
+def test_worker_preserves_custom_and_child_process_sigterm_handling(producer, start: Start, lines) -> None:
     worker = start()
     assert producer.submit("terminate_a_child").result(WITHIN_S) == -signal.SIGTERM
     worker.terminate()

@@ -28,7 +28,7 @@ def example(name: str, *arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize("name", MADE_OF_PATTERNS)
-def test_it_needs_patterns_and_pyzmq_alone(name: str) -> None:
+def test_example_depends_only_on_patterns_and_pyzmq(name: str) -> None:
     tree = ast.parse((EXAMPLES / f"{name}.py").read_text("utf-8"))
     tops = {
         (node.module if isinstance(node, ast.ImportFrom) else node.names[0].name).partition(".")[0]
@@ -45,7 +45,7 @@ def test_the_task_farm_stays_short() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("is_busy", [False, True], ids=["loading", "busy"])
 @pytest.mark.parametrize("name", ["task_farm", "one_at_a_time", "load_any_router"])
-def test_ctrl_c_ends_it_quietly(name: str, is_busy: bool, tmp_path: Path) -> None:
+def test_example_exits_quietly_and_cleans_up_on_ctrl_c(name: str, is_busy: bool, tmp_path: Path) -> None:
     psutil = pytest.importorskip("psutil")
     if name == "load_any_router":
         pytest.importorskip("loadgen.cli")
@@ -72,7 +72,7 @@ def catches(pid: int, number: int) -> bool:
 
 
 @pytest.mark.slow
-def test_all_tasks_are_done_though_a_worker_dies_over_one() -> None:
+def test_task_farm_completes_all_tasks_when_a_worker_dies() -> None:
     done = example("task_farm", "3")
     assert done.returncode == 0, done.stderr
     assert "a worker dies" in done.stdout and "reassigning it" in done.stdout
@@ -105,7 +105,7 @@ class Farm:
         return reply[0], bytes(reply[2])
 
 
-def test_a_worker_that_asked_in_vain_for_long_gets_a_task_in_reply_to_its_last_request(
+def test_task_farm_replies_to_the_latest_request_of_a_waiting_worker(
     make: Callable[..., zmq.Socket[bytes]], until: Callable[..., None]
 ) -> None:
     farm = Farm(make, until)
@@ -118,7 +118,7 @@ def test_a_worker_that_asked_in_vain_for_long_gets_a_task_in_reply_to_its_last_r
     assert farm.queue.done == {"7": "49"}
 
 
-def test_a_task_that_takes_longer_than_it_should_is_done_when_its_result_comes(
+def test_task_farm_accepts_a_late_result_without_reassigning_the_task(
     make: Callable[..., zmq.Socket[bytes]], until: Callable[..., None]
 ) -> None:
     farm = Farm(make, until)
@@ -147,7 +147,7 @@ def test_a_script_runs_from_any_directory(name: str, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("workers", ["0", "1"])
-def test_a_farm_whose_workers_are_all_dead_says_what_was_done(workers: str) -> None:
+def test_task_farm_reports_its_progress_and_fails_if_no_worker_is_left(workers: str) -> None:
     done = example("task_farm", workers)
     assert done.returncode == 1
     assert f"{3 * int(workers)} of 20 tasks done" in done.stdout

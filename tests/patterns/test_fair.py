@@ -54,12 +54,12 @@ def state(queue: FairQueue[int]) -> str:
     return BACKLOGGED if queue.offer("a", -1) else REFUSING
 
 
-def test_the_tests_reach_every_pair_of_the_table() -> None:
+def test_cases_cover_every_entry_of_the_transition_table() -> None:
     assert set(REACHED) == set(TRANSITIONS)
 
 
 @pytest.mark.parametrize("pair", TRANSITIONS, ids=", ".join)
-def test_every_transition_of_the_table_is_what_the_queue_does(pair: tuple[str, str]) -> None:
+def test_queue_follows_its_transition_table(pair: tuple[str, str]) -> None:
     costs, event = REACHED[pair]
     assert state(queue_of(*costs)) == pair[0]
     queue = queue_of(*costs)
@@ -69,7 +69,7 @@ def test_every_transition_of_the_table_is_what_the_queue_does(pair: tuple[str, s
 
 
 @pytest.mark.parametrize("pair", TRANSITIONS, ids=", ".join)
-def test_without_its_line_in_the_table_a_transition_cannot_happen(
+def test_queue_raises_if_a_transition_is_missing_from_its_table(
     pair: tuple[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     costs, event = REACHED[pair]
@@ -92,7 +92,7 @@ def test_classes_take_turns_by_their_quanta() -> None:
     queue.check()
 
 
-def test_a_turn_cut_by_the_budget_goes_on_at_the_next_take() -> None:
+def test_turn_interrupted_by_the_budget_resumes_at_the_next_take() -> None:
     queue: FairQueue[str] = FairQueue({"a": (3, 10), "b": (3, 10)})
     for number in range(4):
         queue.offer("a", f"a{number}")
@@ -100,7 +100,7 @@ def test_a_turn_cut_by_the_budget_goes_on_at_the_next_take() -> None:
     assert [queue.take(2) for _ in range(4)] == [["a0", "a1"], ["a2", "b0"], ["b1", "b2"], ["a3", "b3"]]
 
 
-def test_a_flood_of_one_class_delays_another_by_its_turn_alone() -> None:
+def test_flooding_class_delays_another_class_by_only_one_turn() -> None:
     queue: FairQueue[str] = FairQueue({"flood": (10, 10_000), "rare": (1, 10)})
     while queue.offer("flood", "flood"):
         pass
@@ -108,7 +108,7 @@ def test_a_flood_of_one_class_delays_another_by_its_turn_alone() -> None:
     assert queue.take(11).index("rare") == 10
 
 
-def test_what_is_over_the_bound_is_refused_and_fills_nobody_elses_queue() -> None:
+def test_full_class_refuses_items_without_affecting_other_classes() -> None:
     queue: FairQueue[int] = FairQueue({"a": (1, 5), "b": (1, 5)})
     assert queue.offer("a", 1, cost=4)
     assert not queue.offer("a", 2, cost=2)
@@ -118,7 +118,7 @@ def test_what_is_over_the_bound_is_refused_and_fills_nobody_elses_queue() -> Non
     assert (queue.cost("a"), queue.cost("b"), len(queue)) == (5, 5, 3)
 
 
-def test_one_item_over_the_bound_is_taken_by_an_empty_class() -> None:
+def test_empty_class_accepts_one_oversized_item() -> None:
     queue: FairQueue[str] = FairQueue({"a": (1, 5)})
     assert queue.offer("a", "giant", cost=50)
     assert not queue.offer("a", "small", cost=1)
@@ -140,7 +140,7 @@ def test_items_of_no_cost_are_bounded_too() -> None:
     queue.check()
 
 
-def test_a_debt_outlives_an_empty_queue() -> None:
+def test_class_keeps_its_deficit_when_its_queue_empties() -> None:
     """Else a class that queues one giant item at a time would be served one in every round."""
     queue: FairQueue[str] = FairQueue({"giant": (1, 100), "small": (1, 1000)})
     served: Counter[str] = Counter()
@@ -155,7 +155,7 @@ def test_a_debt_outlives_an_empty_queue() -> None:
 
 
 @pytest.mark.parametrize("classes", [{}, {"a": (0, 1)}, {"a": (1, 0)}])
-def test_classes_without_a_share_or_room_are_the_callers_fault(classes: dict[str, tuple[int, int]]) -> None:
+def test_invalid_class_settings_raise_local_error(classes: dict[str, tuple[int, int]]) -> None:
     with pytest.raises(LocalError):
         FairQueue(classes)
 
@@ -170,7 +170,7 @@ def test_classes_without_a_share_or_room_are_the_callers_fault(classes: dict[str
     ],
     ids=["offer to an unknown class", "cost of an unknown class", "negative cost", "empty budget"],
 )
-def test_misuse_is_the_callers_fault_and_tells_what_was_before(
+def test_misuse_raises_local_error_with_the_event_history(
     misuse: Callable[[FairQueue[int]], object],
 ) -> None:
     queue = queue_of(1)
@@ -211,7 +211,7 @@ def turn_by_turn(quanta: dict[str, int], items: list[Item]) -> list[Item]:
 
 
 @given(quanta=QUANTA, items=ITEMS, budgets=st.lists(st.integers(1, 30), min_size=1))
-def test_the_order_of_service_is_that_of_turns_whatever_the_budgets(
+def test_items_are_served_in_round_robin_order_for_any_budgets(
     quanta: dict[str, int], items: list[tuple[str, int]], budgets: list[int]
 ) -> None:
     queue: FairQueue[Item] = FairQueue({name: (quantum, EVERYTHING) for name, quantum in quanta.items()})
@@ -235,7 +235,7 @@ def test_the_order_of_service_is_that_of_turns_whatever_the_budgets(
 
 
 @given(st.data())
-def test_shares_order_and_bounds_while_items_come_and_go(data: st.DataObject) -> None:
+def test_queue_keeps_shares_order_and_bounds_under_random_traffic(data: st.DataObject) -> None:
     """Classes come and go in random order; over any time in which two of them had work, they share."""
     quanta, bound, largest = data.draw(QUANTA), 40, 12
     queue: FairQueue[Item] = FairQueue({name: (quantum, bound) for name, quantum in quanta.items()})

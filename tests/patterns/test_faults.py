@@ -201,7 +201,7 @@ FAULTS = {
 
 
 @pytest.mark.parametrize("name", FAULTS)
-def test_a_fault_is_told_apart_carries_the_recent_events_and_leaves_the_machine_usable(name: str) -> None:
+def test_fault_raises_its_error_type_with_history_and_machine_stays_usable(name: str) -> None:
     case = FAULTS[name]
     machine = case.made()
     with pytest.raises(PatternError) as raised:
@@ -213,7 +213,7 @@ def test_a_fault_is_told_apart_carries_the_recent_events_and_leaves_the_machine_
     assert case.usable(machine)
 
 
-def test_a_history_is_bounded_and_ends_with_what_happened_last() -> None:
+def test_error_history_keeps_only_the_most_recent_events() -> None:
     many: Requester[str] = Requester(first_id=1)
     for _ in range(1000):
         many.request(b"", "", deadline=1.0)

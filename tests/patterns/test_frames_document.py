@@ -35,7 +35,7 @@ def section(name: str) -> str:
 
 
 @pytest.mark.parametrize("name", MODULES)
-def test_a_layout_is_the_modules(name: str) -> None:
+def test_documented_header_layout_matches_the_code(name: str) -> None:
     module = MODULES[name]
     rows = re.findall(r"^\| (\d+) \| (.*?) ?\| (.+) \|$", section(name), re.M)
     *fields, (end, no_type, _) = rows
@@ -48,7 +48,7 @@ def test_a_layout_is_the_modules(name: str) -> None:
 
 
 @pytest.mark.parametrize("module", [coordinator, ricart_agrawala, token_ring])
-def test_kinds_are_the_modules(module: ModuleType) -> None:
+def test_documented_message_kinds_match_the_code(module: ModuleType) -> None:
     name = module.__name__.rpartition(".")[2]
     [kinds] = re.findall(rf"^\| \[{name}\]\(.+?\) \| (.+) \|$", section("mutex"), re.M)
     for number, kind in (each.split() for each in kinds.split(", ")):
@@ -71,7 +71,7 @@ def frames() -> dict[str, bytes]:
     }
 
 
-def test_the_examples_are_what_the_machines_send() -> None:
+def test_documented_test_vectors_match_the_generated_frames() -> None:
     [block] = re.findall(r"^```\n(.*?)^```$", section("Test vectors"), re.M | re.S)
     shown = {line.split()[0]: bytes.fromhex("".join(line.split()[1:])) for line in block.splitlines()}
     assert shown == frames()

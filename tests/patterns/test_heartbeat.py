@@ -77,7 +77,7 @@ EVENTS: dict[str, Callable[[Watcher], object]] = {
 
 
 @pytest.mark.parametrize("pair", TRANSITIONS, ids=" ".join)
-def test_every_transition_of_the_table_is_what_the_watcher_does(pair: tuple[str, str]) -> None:
+def test_watcher_follows_its_transition_table(pair: tuple[str, str]) -> None:
     watching = watcher()
     TO_STATE[pair[0]](watching)
     assert watching.state(PEER) == pair[0]
@@ -87,7 +87,7 @@ def test_every_transition_of_the_table_is_what_the_watcher_does(pair: tuple[str,
 
 
 @pytest.mark.parametrize("pair", TRANSITIONS, ids=" ".join)
-def test_without_its_line_in_the_table_a_transition_does_not_happen(
+def test_watcher_ignores_a_transition_that_is_removed_from_its_table(
     pair: tuple[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     watching = watcher()
@@ -100,7 +100,7 @@ def test_without_its_line_in_the_table_a_transition_does_not_happen(
 @pytest.mark.parametrize(
     ("state", "event"), [(ALIVE, BEAT), (SUSPECT, DOWN), (SUSPECT, SILENT), (DEAD, DOWN), (DEAD, LOST)]
 )
-def test_what_is_not_in_the_table_leaves_the_state(state: str, event: str) -> None:
+def test_event_without_a_transition_leaves_the_state_unchanged(state: str, event: str) -> None:
     assert (state, event) not in TRANSITIONS
     watching = watcher()
     TO_STATE[state](watching)
@@ -111,7 +111,7 @@ def test_what_is_not_in_the_table_leaves_the_state(state: str, event: str) -> No
 # Silence
 
 
-def test_a_silent_peer_is_suspect_then_dead_and_each_is_told_once() -> None:
+def test_silent_peer_is_reported_once_as_suspect_and_once_as_dead() -> None:
     watching = watcher()
     watching.join(PEER, 1, 0)
     assert pass_time(watching, 0, SUSPECT_S - 1) == []
@@ -131,7 +131,7 @@ def test_a_beat_brings_a_suspect_and_a_dead_peer_back() -> None:
     assert watching.beat(PEER, 1, 2, SUSPECT_S + DEAD_S) == [(PEER, ALIVE)]
 
 
-def test_silence_of_one_is_not_silence_of_another() -> None:
+def test_silence_is_tracked_separately_for_each_peer() -> None:
     watching = watcher()
     watching.join(PEER, 1, 0)
     watching.join(OTHER, 1, 0)
@@ -155,7 +155,7 @@ def test_a_peer_whose_connection_stays_down_is_dead_sooner_than_a_silent_one() -
     assert watching.poll(1 + DOWN_DEAD_S) == [(PEER, DEAD)]
 
 
-def test_a_connection_that_stands_again_is_not_life_by_itself() -> None:
+def test_reconnect_without_a_heartbeat_leaves_the_peer_suspect() -> None:
     watching = watcher()
     watching.join(PEER, 1, 0)
     watching.down(PEER, 1)
@@ -165,7 +165,7 @@ def test_a_connection_that_stands_again_is_not_life_by_itself() -> None:
     assert watching.poll(DEAD_S) == [(PEER, DEAD)]
 
 
-def test_a_beat_read_after_its_connection_broke_does_not_make_the_death_slow() -> None:
+def test_heartbeat_read_after_a_disconnect_keeps_the_shorter_timeout() -> None:
     """The last beat and the news of the broken connection travel apart and may change places."""
     watching = watcher()
     watching.join(PEER, 1, 0)
@@ -175,7 +175,7 @@ def test_a_beat_read_after_its_connection_broke_does_not_make_the_death_slow() -
     assert changes == [(PEER, SUSPECT), (PEER, DEAD)]
 
 
-def test_a_peer_that_beats_is_alive_while_its_connection_is_down_and_dies_by_its_silence() -> None:
+def test_disconnected_peer_stays_alive_until_its_heartbeats_stop() -> None:
     watching = watcher()
     watching.join(PEER, 1, 0)
     watching.down(PEER, 0)
@@ -195,7 +195,7 @@ def test_a_peer_that_beats_is_alive_while_its_connection_is_down_and_dies_by_its
     ("incarnation", "sequence", "counter"),
     [(5, 3, "repeated"), (5, 2, "repeated"), (4, 9, "stale-incarnation"), (6, 9, "stale-incarnation")],
 )
-def test_a_beat_that_is_repeated_late_or_of_another_life_is_a_counted_drop(
+def test_duplicate_late_or_wrong_incarnation_heartbeat_is_dropped_and_counted(
     incarnation: int, sequence: int, counter: str
 ) -> None:
     watching = watcher()
@@ -207,7 +207,7 @@ def test_a_beat_that_is_repeated_late_or_of_another_life_is_a_counted_drop(
     assert watching.counters[counter] == 1
 
 
-def test_gaps_in_the_sequence_are_counted_but_not_what_was_before_the_first_beat() -> None:
+def test_sequence_gaps_are_counted_only_after_the_first_heartbeat() -> None:
     watching = watcher()
     watching.join(PEER, 1, 0)
     for sequence in (7, 8, 11):
@@ -215,7 +215,7 @@ def test_gaps_in_the_sequence_are_counted_but_not_what_was_before_the_first_beat
     assert watching.counters["lost-beats"] == 2
 
 
-def test_a_new_incarnation_begins_its_sequence_anew_and_revives() -> None:
+def test_new_incarnation_resets_the_sequence_and_revives_the_peer() -> None:
     watching = watcher()
     watching.join(PEER, 1, 0)
     watching.beat(PEER, 1, 900, 0)
@@ -226,7 +226,7 @@ def test_a_new_incarnation_begins_its_sequence_anew_and_revives() -> None:
     watching.check()
 
 
-def test_a_new_incarnation_has_a_connection_of_its_own() -> None:
+def test_new_incarnation_clears_the_disconnected_state() -> None:
     watching = watcher()
     watching.join(PEER, 1, 0)
     watching.down(PEER, 0)
@@ -246,7 +246,7 @@ def test_an_older_incarnation_cannot_join_and_the_watcher_stays_usable() -> None
     assert watching.beat(PEER, 2, 1, 1) == [(PEER, ALIVE)]
 
 
-def test_strangers_are_counted_and_change_nothing() -> None:
+def test_unknown_peer_is_counted_and_otherwise_ignored() -> None:
     watching = watcher()
     assert watching.beat(PEER, 1, 1, 0) == []
     assert watching.down(PEER, 0) == []
@@ -257,7 +257,7 @@ def test_strangers_are_counted_and_change_nothing() -> None:
     assert watching.counters["stranger"] == 1
 
 
-def test_a_forgotten_peer_is_a_stranger() -> None:
+def test_forgotten_peer_is_no_longer_tracked() -> None:
     watching = watcher()
     to_suspect(watching)
     watching.forget(PEER)
@@ -270,7 +270,7 @@ def test_a_forgotten_peer_is_a_stranger() -> None:
 # The watcher's own sleep
 
 
-def test_a_watcher_that_slept_accuses_nobody_for_it() -> None:
+def test_watcher_suspects_no_peer_after_its_own_pause() -> None:
     watching = watcher()
     watching.join(PEER, 1, 0)
     watching.poll(0)
@@ -279,7 +279,7 @@ def test_a_watcher_that_slept_accuses_nobody_for_it() -> None:
     assert pass_time(watching, 1001, 1000 + SUSPECT_S) == [(PEER, SUSPECT)]
 
 
-def test_a_connection_that_broke_before_a_sleep_gets_the_time_too() -> None:
+def test_watcher_pause_extends_the_deadline_of_a_disconnected_peer() -> None:
     watching = watcher()
     to_suspect(watching)
     watching.poll(0)
@@ -288,7 +288,7 @@ def test_a_connection_that_broke_before_a_sleep_gets_the_time_too() -> None:
     assert watching.poll(1000 + DOWN_DEAD_S) == [(PEER, DEAD)]
 
 
-def test_a_peer_heard_after_the_sleep_is_not_excused_for_it() -> None:
+def test_watcher_pause_does_not_extend_the_deadline_of_a_later_heartbeat() -> None:
     """Else it could be silent for as long as the watcher had slept."""
     watching = watcher()
     watching.join(PEER, 1, 0)
@@ -299,7 +299,7 @@ def test_a_peer_heard_after_the_sleep_is_not_excused_for_it() -> None:
     assert pass_time(watching, 1001, 1000 + SUSPECT_S) == [(PEER, SUSPECT)]
 
 
-def test_a_time_without_peers_is_no_sleep() -> None:
+def test_idle_time_without_peers_is_not_counted_as_a_pause() -> None:
     watching = watcher()
     watching.poll(0)
     watching.join(PEER, 1, 1000)
@@ -309,7 +309,7 @@ def test_a_time_without_peers_is_no_sleep() -> None:
 
 @pytest.mark.parametrize("down", [False, True])
 @given(start=st.floats(0, 1e6), scale=st.floats(0.01, 10))
-def test_polls_at_wake_at_alone_find_the_silent_peer_dead(down: bool, start: float, scale: float) -> None:
+def test_polling_only_at_wake_at_detects_a_dead_peer_on_time(down: bool, start: float, scale: float) -> None:
     """A loop that has nothing else to do polls only then: no poll too few, and none for nothing
     without end, whatever floats do."""
     suspect_s, down_dead_s, dead_s = 0.75 * scale, 3 * scale, 15 * scale
@@ -383,7 +383,7 @@ STEPS = st.tuples(
 
 
 @given(st.lists(STEPS, min_size=20, max_size=60))
-def test_states_are_what_the_whole_history_says(steps: list[tuple[int, str, bytes]]) -> None:
+def test_peer_states_match_a_reference_model(steps: list[tuple[int, str, bytes]]) -> None:
     watching = watcher()
     now, told = 0, {PEER: ALIVE, OTHER: ALIVE}
     history: list[Happened] = []
@@ -418,7 +418,7 @@ def test_states_are_what_the_whole_history_says(steps: list[tuple[int, str, byte
 # Frames
 
 
-def test_a_beat_carries_who_where_which_life_and_a_rising_number() -> None:
+def test_heartbeat_carries_realm_peer_incarnation_and_sequence_number() -> None:
     beater = Beater(REALM, PEER, incarnation=7)
     beats = [parse(beater.beat(b"body")) for _ in range(3)]
     assert [beat[:4] for beat in beats] == [(REALM, PEER, 7, sequence) for sequence in (1, 2, 3)]
@@ -433,20 +433,20 @@ GOOD = Beater(REALM, PEER, 1).beat(b"body")
     [b"", GOOD[:1], GOOD[: HEADER_BYTES - 1], b"\x00" + GOOD[1:], GOOD[:1] + b"\x02" + GOOD[2:]],
     ids=["empty", "one byte", "cut short", "another signature", "another version"],
 )
-def test_a_frame_that_is_no_beat_is_the_peers_fault(frame: bytes) -> None:
+def test_malformed_heartbeat_raises_remote_error(frame: bytes) -> None:
     with pytest.raises(RemoteError):
         parse(frame)
 
 
 @given(st.binary(max_size=80))
-def test_no_frame_whatever_does_more_than_raise_a_remote_error(frame: bytes) -> None:
+def test_arbitrary_frame_raises_nothing_but_remote_error(frame: bytes) -> None:
     try:
         parse(frame)
     except RemoteError:
         pass
 
 
-def test_giant_numbers_are_numbers() -> None:
+def test_maximum_incarnation_and_sequence_numbers_are_accepted() -> None:
     frame = HEADER.pack(0xD8, 1, 0, REALM, PEER, (1 << 64) - 1, (1 << 64) - 1)
     _, peer, incarnation, sequence, body = parse(frame)
     watching = watcher()
@@ -455,7 +455,7 @@ def test_giant_numbers_are_numbers() -> None:
     assert (watching.heard_at(peer), len(body)) == (1, 0)
 
 
-def test_numbers_of_beats_that_leap_leave_a_count_that_can_be_reported() -> None:
+def test_lost_heartbeat_counter_fits_in_64_bits_after_sequence_jumps() -> None:
     watching = Watcher(suspect_s=1, down_dead_s=2, dead_s=3)
     for incarnation in range(1, 4):
         watching.join(PEER, incarnation, 0.0)
@@ -465,6 +465,6 @@ def test_numbers_of_beats_that_leap_leave_a_count_that_can_be_reported() -> None
 
 
 @pytest.mark.parametrize("figures", [(0, 1, 2), (3, 1, 3), (1, 0, 3), (1, 4, 3)])
-def test_periods_that_contradict_each_other_are_the_callers_fault(figures: tuple[float, ...]) -> None:
+def test_inconsistent_timeouts_raise_local_error(figures: tuple[float, ...]) -> None:
     with pytest.raises(LocalError):
         Watcher(*figures)

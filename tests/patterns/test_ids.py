@@ -49,7 +49,7 @@ GIVEN: dict[str, Callable[[Any], object]] = {
 
 
 @pytest.mark.parametrize("give", GIVEN.values(), ids=GIVEN)
-def test_what_has_not_16_bytes_is_refused_where_it_is_given(give: Callable[[Any], object]) -> None:
+def test_id_that_is_not_16_bytes_raises_local_error_immediately(give: Callable[[Any], object]) -> None:
     give(ID)
     for given, told in (
         (b"thumbs", "got b'thumbs' (6 bytes)"),
@@ -63,7 +63,7 @@ def test_what_has_not_16_bytes_is_refused_where_it_is_given(give: Callable[[Any]
         assert told in str(raised.value)
 
 
-def test_a_refused_realm_leaves_the_one_that_was() -> None:
+def test_invalid_realm_assignment_keeps_the_previous_realm() -> None:
     replier: Replier[str] = Replier(ID)
     with pytest.raises(LocalError):
         replier.realm = b"thumbs"

@@ -41,13 +41,13 @@ def play(
 
 
 @pytest.mark.parametrize("number", interrupts.SIGNALS)
-def test_a_program_that_has_just_begun_ends_there_and_then(number: int) -> None:
+def test_signal_exits_the_program_immediately_by_default(number: int) -> None:
     done = play("try: tell()\nfinally: print('not reached')", number)
     assert (done.returncode, done.stdout, done.stderr) == (130, "", "program: interrupted\n")
 
 
 @pytest.mark.parametrize("number", interrupts.SIGNALS)
-def test_what_it_started_and_made_goes_with_it(number: int, tmp_path: Path) -> None:
+def test_signal_kills_descendants_and_removes_the_scratch_directory(number: int, tmp_path: Path) -> None:
     psutil = pytest.importorskip("psutil")
     """Also a grandchild, and a process that is stopped and would hear nothing."""
     done = play(
@@ -73,7 +73,7 @@ def test_what_it_started_and_made_goes_with_it(number: int, tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("number", interrupts.SIGNALS)
-def test_a_noted_signal_interrupts_only_where_the_program_looks(number: int) -> None:
+def test_noted_signal_interrupts_only_at_explicit_checks(number: int) -> None:
     done = play(
         "with interrupts.noted():\n"
         "    interrupts.check()\n"
@@ -101,7 +101,7 @@ STUCK = {
 
 @pytest.mark.parametrize("stuck", STUCK)
 @pytest.mark.parametrize("is_told_again", [False, True])
-def test_a_program_that_does_not_end_in_order_is_ended(stuck: str, is_told_again: bool) -> None:
+def test_stuck_program_is_terminated_by_a_timeout_or_a_second_signal(stuck: str, is_told_again: bool) -> None:
     """When its time is over, or as soon as it is told again."""
     again = "threading.Timer(0.3, tell).start()" if is_told_again else "pass"
     in_order_s = 1000 if is_told_again else 0.3
@@ -109,7 +109,7 @@ def test_a_program_that_does_not_end_in_order_is_ended(stuck: str, is_told_again
     assert (done.returncode, done.stderr) == (130, "program: interrupted\n")
 
 
-def test_a_raised_signal_interrupts_wherever_the_program_is() -> None:
+def test_signal_raises_keyboard_interrupt_inside_a_raised_block() -> None:
     done = play(
         "try:\n"
         "    with interrupts.raised():\n"
@@ -119,7 +119,7 @@ def test_a_raised_signal_interrupts_wherever_the_program_is() -> None:
     assert (done.returncode, done.stdout, done.stderr) == (130, "raised\n", "")
 
 
-def test_an_exception_that_python_drops_ends_the_program_all_the_same() -> None:
+def test_program_exits_even_if_python_swallows_the_keyboard_interrupt() -> None:
     done = play(
         "class Dropping:\n"
         "    def __del__(self): tell(); time.sleep(1000)\n"
@@ -133,7 +133,7 @@ def test_an_exception_that_python_drops_ends_the_program_all_the_same() -> None:
     assert done.stderr.endswith("program: interrupted\n")
 
 
-def test_signals_that_come_together_are_one() -> None:
+def test_signals_in_quick_succession_count_as_one_signal() -> None:
     """timeout(1) sends two."""
     done = play(
         "interrupts._TOGETHER_S = 0.5\n"
@@ -145,7 +145,7 @@ def test_signals_that_come_together_are_one() -> None:
     assert (done.returncode, done.stdout) == (0, "in order\n")
 
 
-def test_what_a_shell_has_background_jobs_ignore_is_taken_and_nohup_is_obeyed() -> None:
+def test_ignored_sigint_is_handled_but_ignored_sighup_stays_ignored() -> None:
     assert play("tell(); print('goes on')", signal.SIGINT, ignored=signal.SIGINT).returncode == 130
     assert play("tell(); print('goes on')", signal.SIGHUP, ignored=signal.SIGHUP).stdout == "goes on\n"
 
@@ -162,7 +162,7 @@ def test_a_library_leaves_the_second_signal_to_its_program() -> None:
     assert (done.returncode, done.stdout) == (0, "noted True\nas before\n")
 
 
-def test_a_scratch_directory_is_its_owners_alone_and_is_gone() -> None:
+def test_scratch_directory_is_private_and_removed_on_exit() -> None:
     with interrupts.scratch("dws-test-") as place:
         assert place.parent == Path(tempfile.gettempdir())
         assert place.stat().st_mode & 0o777 == 0o700

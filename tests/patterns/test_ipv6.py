@@ -32,7 +32,7 @@ def serving(endpoint: str, key: str | None = None) -> Service:
 
 @needs_ipv6
 @pytest.mark.parametrize("key", [None, KEY])
-def test_a_service_on_ipv6(key: str | None) -> None:
+def test_service_answers_calls_over_ipv6(key: str | None) -> None:
     with serving("tcp://[::1]:*", key) as service, Client(service.endpoint, key=key) as client:
         assert service.endpoint.startswith("tcp://[::1]:")
         assert client.call("echo", "hello") == "hello"

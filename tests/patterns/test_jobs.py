@@ -68,7 +68,7 @@ def state(dispatching: Dispatcher[str], now: float) -> str | None:
 
 
 @pytest.mark.parametrize("pair", TRANSITIONS, ids=" ".join)
-def test_every_transition_of_the_table_is_what_the_dispatcher_does(pair: tuple[str, str]) -> None:
+def test_dispatcher_follows_its_transition_table(pair: tuple[str, str]) -> None:
     before, event = pair
     dispatching = dispatcher(window=1)
     TO_STATE[before](dispatching)
@@ -80,7 +80,7 @@ def test_every_transition_of_the_table_is_what_the_dispatcher_does(pair: tuple[s
 
 
 @pytest.mark.parametrize("pair", TRANSITIONS, ids=" ".join)
-def test_without_its_line_in_the_table_a_transition_cannot_happen(
+def test_dispatcher_raises_if_a_transition_is_missing_from_its_table(
     pair: tuple[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     dispatching = dispatcher(window=1)
@@ -104,7 +104,7 @@ def test_jobs_are_issued_in_order_within_the_window() -> None:
     dispatching.check()
 
 
-def test_a_job_that_nobody_reports_is_issued_again_under_a_higher_number() -> None:
+def test_unreported_job_is_reissued_with_a_higher_number() -> None:
     dispatching = dispatcher(reissue_s=5)
     dispatching.add("a", b"a")
     first = dispatching.poll(0)
@@ -117,7 +117,7 @@ def test_a_job_that_nobody_reports_is_issued_again_under_a_higher_number() -> No
     dispatching.check()
 
 
-def test_an_overdue_job_goes_behind_those_that_wait() -> None:
+def test_overdue_job_moves_to_the_back_of_the_queue() -> None:
     """One job that can never be done must not keep the others out of the window."""
     dispatching = dispatcher(window=1, reissue_s=5)
     for key in "abc":
@@ -144,7 +144,7 @@ def test_nothing_is_issued_while_there_is_no_worker() -> None:
     assert dispatching.wake_at() is None
 
 
-def test_a_new_incarnation_gets_what_was_on_the_way_first_in_the_old_order() -> None:
+def test_restarted_worker_gets_in_flight_jobs_first_in_their_original_order() -> None:
     dispatching = dispatcher(window=2)
     for key in "abcd":
         dispatching.add(key, key.encode())
@@ -164,7 +164,7 @@ def test_the_same_worker_announced_again_changes_nothing() -> None:
     assert dispatching.poll(1) == []
 
 
-def test_a_job_over_the_backlog_is_the_callers_fault() -> None:
+def test_adding_a_job_to_a_full_backlog_raises_local_error() -> None:
     dispatching = dispatcher(window=1, backlog_max=2)
     dispatching.add("a", b"")
     dispatching.add("b", b"")
@@ -178,7 +178,7 @@ def test_a_job_over_the_backlog_is_the_callers_fault() -> None:
 
 
 @pytest.mark.parametrize(("window", "backlog_max", "reissue_s"), [(0, 1, 1), (2, 1, 1), (1, 1, 0)])
-def test_figures_that_contradict_each_other_are_the_callers_fault(
+def test_invalid_dispatcher_settings_raise_local_error(
     window: int, backlog_max: int, reissue_s: float
 ) -> None:
     with pytest.raises(LocalError):
@@ -214,18 +214,18 @@ def test_the_gate_lets_a_job_through_once() -> None:
     ],
     ids=["realm", "earlier epoch", "later epoch", "earlier life", "later life"],
 )
-def test_a_job_for_another_life_is_a_counted_drop(frame: bytes) -> None:
+def test_job_for_another_realm_epoch_or_incarnation_is_dropped_and_counted(frame: bytes) -> None:
     letting = gate()
     assert letting.accept(frame) is None
     assert letting.counters["not-for-us"] == 1
     assert letting.accept(frame_for()) is not None
 
 
-def test_before_it_is_welcome_nowhere_the_gate_is_shut() -> None:
+def test_gate_rejects_jobs_before_its_first_welcome() -> None:
     assert Gate(REALM, INCARNATION).accept(frame_for(epoch=0)) is None
 
 
-def test_numbers_rise_within_an_epoch_and_begin_anew_in_the_next() -> None:
+def test_job_numbers_must_increase_and_reset_with_each_epoch() -> None:
     letting = gate()
     accepted = [letting.accept(frame_for(numbered=n)) is not None for n in (5, 4, 6, 6)]
     assert accepted == [True, False, True, False]
@@ -241,7 +241,7 @@ def test_numbers_rise_within_an_epoch_and_begin_anew_in_the_next() -> None:
     [b"", frame_for()[: HEADER_BYTES - 1], b"\x00" + frame_for()[1:], b"\xd9\x02" + frame_for()[2:]],
     ids=["empty", "cut short", "another signature", "another version"],
 )
-def test_a_frame_that_is_no_job_leaves_the_gate_as_it_was(frame: bytes) -> None:
+def test_gate_rejects_a_malformed_frame_and_stays_usable(frame: bytes) -> None:
     letting = gate()
     with pytest.raises(RemoteError) as raised:
         letting.accept(frame)
@@ -250,14 +250,14 @@ def test_a_frame_that_is_no_job_leaves_the_gate_as_it_was(frame: bytes) -> None:
 
 
 @given(st.binary(max_size=80))
-def test_no_frame_whatever_does_more_than_raise_a_remote_error(frame: bytes) -> None:
+def test_arbitrary_frame_raises_nothing_but_remote_error(frame: bytes) -> None:
     try:
         assert gate().accept(frame) is None
     except RemoteError:
         pass
 
 
-def test_a_giant_number_is_the_last_of_its_life() -> None:
+def test_gate_accepts_the_maximum_job_number_only_once() -> None:
     letting = gate()
     assert letting.accept(frame_for(numbered=(1 << 64) - 1)) is not None
     assert letting.accept(frame_for(numbered=(1 << 64) - 1)) is None
@@ -327,7 +327,7 @@ class DispatcherAgainstLists(RuleBasedStateMachine):
         assert self.real.wake_at() == min((at for at, _ in self.issued), default=None)
 
 
-test_the_dispatcher_does_what_two_lists_would = DispatcherAgainstLists.TestCase
+test_dispatcher_matches_a_reference_model = DispatcherAgainstLists.TestCase
 
 
 # Over a lossy pipe

@@ -104,7 +104,7 @@ RATES = [64e3, 300e3, 1e6, 4e6, 20e6, 100e6]
 
 @pytest.mark.parametrize("rate", RATES)
 @pytest.mark.parametrize("round_trip_s", [0.0001, 0.001, 0.03, 0.1, 0.3])
-def test_a_download_takes_what_the_line_needs(rate: float, round_trip_s: float) -> None:
+def test_download_uses_nearly_the_full_link_rate(rate: float, round_trip_s: float) -> None:
     download = Download(Line(), int(rate * 10))
     Link(rate, round_trip_s / 2, [download]).run()
     assert download.took_s is not None
@@ -113,7 +113,7 @@ def test_a_download_takes_what_the_line_needs(rate: float, round_trip_s: float) 
 
 
 @pytest.mark.parametrize("rate", RATES)
-def test_a_small_question_does_not_wait_behind_megabytes(rate: float) -> None:
+def test_queueing_delay_stays_low_during_a_large_download(rate: float) -> None:
     line = Line()
     Link(rate, 0.005, [Download(line, int(rate * 10))]).run()
     later = Download(line, int(rate * 10))
@@ -124,7 +124,7 @@ def test_a_small_question_does_not_wait_behind_megabytes(rate: float) -> None:
 @pytest.mark.parametrize("rate", RATES)
 @pytest.mark.parametrize("is_fair", [True, False])
 @pytest.mark.parametrize("is_one_connection", [True, False])
-def test_ten_at_once_all_end_at_about_the_same_time(
+def test_ten_concurrent_downloads_finish_at_about_the_same_time(
     rate: float, is_fair: bool, is_one_connection: bool
 ) -> None:
     one = Line()
@@ -137,7 +137,7 @@ def test_ten_at_once_all_end_at_about_the_same_time(
         assert max(each.longest_silence_s for each in downloads) < FIRST_PATIENCE_S
 
 
-def test_a_newcomer_gets_its_share() -> None:
+def test_later_download_gets_a_fair_share_of_the_link() -> None:
     line = Line()
     downloads = [Download(line, 40 * MIB), Download(line, 4 * MIB, begins_at=3.0)]
     Link(4e6, 0.015, downloads).run()
@@ -145,7 +145,7 @@ def test_a_newcomer_gets_its_share() -> None:
     assert took_s is not None and took_s < 1.3 * (2 * 4 * MIB / 4e6)
 
 
-def test_a_line_that_is_longer_than_it_was_is_learned_anew() -> None:
+def test_line_adapts_to_an_increased_round_trip_time() -> None:
     """As when a phone leaves the house: from 1 ms to 300 ms."""
     line = Line()
     Link(20e6, 0.0005, [Download(line, 100_000_000)]).run()
@@ -154,7 +154,7 @@ def test_a_line_that_is_longer_than_it_was_is_learned_anew() -> None:
     assert download.took_s is not None and download.took_s < 2 * 5
 
 
-def test_little_questions_do_not_open_the_window() -> None:
+def test_small_requests_do_not_grow_the_window() -> None:
     line = Line()
     share = Share(line)
     for second in range(1000):
@@ -166,7 +166,7 @@ def test_little_questions_do_not_open_the_window() -> None:
 # -- silence ---------------------------------------------------------------------------
 
 
-def test_who_brings_anything_is_not_silent() -> None:
+def test_arriving_piece_extends_the_silence_deadline() -> None:
     line = Line()
     share = Share(line)
     share.ask(PIECE_MIN_BYTES)
@@ -176,7 +176,7 @@ def test_who_brings_anything_is_not_silent() -> None:
     assert line.silent_at(10.0) == 11.5 + PATIENCE_MAX_S, "an answer takes long here"
 
 
-def test_what_was_overtaken_is_lost() -> None:
+def test_request_overtaken_by_a_much_later_request_counts_as_lost() -> None:
     """The connection broke, and is there again: whoever waits for what was on the way waits in vain."""
     line = Line()
     share = Share(line)
@@ -187,7 +187,7 @@ def test_what_was_overtaken_is_lost() -> None:
     assert line.silent_at(11.5) > 12.1, "and this is not"
 
 
-def test_after_silence_the_line_is_an_unknown_one() -> None:
+def test_reset_restores_the_initial_window_and_piece_size() -> None:
     line = Line()
     Link(100e6, 0.0005, [Download(line, 200_000_000)]).run()
     assert line.window_bytes >= NEAR_BYTES and line.piece_bytes == PIECE_MAX_BYTES
@@ -199,7 +199,7 @@ def test_after_silence_the_line_is_an_unknown_one() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 3), st.sampled_from(["ask", "came", "end"])), max_size=60))
-def test_whatever_happens_the_line_knows_what_is_under_way(steps: list[tuple[int, str]]) -> None:
+def test_line_tracks_in_flight_bytes_under_random_operations(steps: list[tuple[int, str]]) -> None:
     line = Line()
     shares = [Share(line) for _ in range(4)]
     owed: list[list[int]] = [[] for _ in shares]

@@ -24,7 +24,7 @@ def line(window_bytes: int) -> Line:
     return one
 
 
-def test_over_an_unknown_line_pieces_are_small_and_few() -> None:
+def test_unmeasured_line_starts_with_a_few_small_pieces() -> None:
     _, pieces = made()
     asked = pieces.ask(Share(Line()))
     assert [length for _, length in asked] == [PIECE_MIN_BYTES] * (START_BYTES // PIECE_MIN_BYTES)
@@ -38,7 +38,7 @@ def test_over_a_quick_line_a_chunk_is_one_piece_and_is_not_copied() -> None:
     assert pieces.came(0, body, 7) == (0, body, {7})
 
 
-def test_a_chunk_knows_everybody_who_sent_a_part_of_it() -> None:
+def test_chunk_records_the_source_of_each_of_its_pieces() -> None:
     _, pieces = made()
     asked = pieces.ask(Share(line(2 * CHUNK)))
     whole = None
@@ -78,7 +78,7 @@ def test_every_chunk_comes_once_and_whole(rng: Random, steps: list[str]) -> None
     assert b"".join(chunks[offset] for offset in sorted(chunks)) == DATA
 
 
-def test_a_short_piece_that_comes_late_does_not_stand_for_a_longer_one_that_is_lost() -> None:
+def test_remainder_of_a_lost_piece_is_requested_after_a_shorter_piece_arrives() -> None:
     size = 2 * PIECE_MIN_BYTES
     pieces, quick = Pieces(Transfer(size, size, size)), Line()
     quick.window_bytes = 8 * size

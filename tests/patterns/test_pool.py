@@ -102,7 +102,7 @@ def state(pooled: Pooled) -> str | None:
 
 
 @pytest.mark.parametrize("pair", TRANSITIONS, ids=" ".join)
-def test_every_transition_of_the_table_is_what_the_pool_does(pair: tuple[str, str]) -> None:
+def test_request_states_follow_their_transition_table(pair: tuple[str, str]) -> None:
     before, event = pair
     pooled = pool_for(event)
     TO_STATE[before](pooled)
@@ -113,7 +113,7 @@ def test_every_transition_of_the_table_is_what_the_pool_does(pair: tuple[str, st
 
 
 @pytest.mark.parametrize("pair", TRANSITIONS, ids=" ".join)
-def test_without_its_line_in_the_table_a_transition_cannot_happen(
+def test_pool_raises_if_a_transition_is_missing_from_its_table(
     pair: tuple[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pooled = pool_for(pair[1])
@@ -134,7 +134,7 @@ WORKER_EVENTS: dict[str, Callable[[Pooled], object]] = {
 
 
 @pytest.mark.parametrize("pair", WORKER_TRANSITIONS, ids=" ".join)
-def test_every_transition_of_the_workers_table_is_what_the_pool_does(pair: tuple[str, str]) -> None:
+def test_worker_states_follow_their_transition_table(pair: tuple[str, str]) -> None:
     before, event = pair
     pooled = pool_of()
     to_begun(pooled)
@@ -164,7 +164,7 @@ def test_the_least_loaded_worker_gets_the_next_request() -> None:
     pooled.check()
 
 
-def test_what_others_gave_a_worker_counts() -> None:
+def test_worker_selection_includes_load_from_other_clients() -> None:
     pooled = pool_of("busy", "free")
     pooled.told("busy", 1)
     pooled.told("nobody", 1)
@@ -186,7 +186,7 @@ def test_idle_workers_share_evenly(room: int) -> None:
     assert shares == {"a": 100, "b": 100, "c": 100}
 
 
-def test_what_waits_is_served_in_order_as_requests_end() -> None:
+def test_queued_requests_are_sent_in_order_as_capacity_frees_up() -> None:
     pooled = pool_of("a", room=1, waiting_max=3)
     assert [pooled.submit(name, DEADLINE, 0) for name in "rstu"] == [[Send("r", "a")], [], [], []]
     assert pooled.submit("v", DEADLINE, 0) == [Fail("v", FULL)]
@@ -200,7 +200,7 @@ def test_what_waits_is_served_in_order_as_requests_end() -> None:
     pooled.check()
 
 
-def test_a_new_worker_and_more_room_get_what_waits() -> None:
+def test_added_capacity_is_used_for_queued_requests() -> None:
     pooled = pool_of()
     for name in "rstu":
         pooled.submit(name, DEADLINE, 0)
@@ -214,7 +214,7 @@ def test_a_new_worker_and_more_room_get_what_waits() -> None:
     pooled.check()
 
 
-def test_a_request_is_late_at_its_deadline_if_no_worker_had_room() -> None:
+def test_queued_request_fails_as_late_at_its_deadline() -> None:
     pooled = pool_of("a", room=1)
     pooled.submit("long", 5, 0)
     pooled.submit("second", 9, 0)
@@ -228,7 +228,7 @@ def test_a_request_is_late_at_its_deadline_if_no_worker_had_room() -> None:
     assert Fail("too late", LATE) in pooled.tick(9)
 
 
-def test_none_is_sent_after_its_deadline() -> None:
+def test_expired_request_is_not_sent_to_a_worker() -> None:
     pooled = pool_of("a", room=1)
     pooled.submit("r", DEADLINE, 0)
     pooled.submit("s", 5, 0)
@@ -237,7 +237,7 @@ def test_none_is_sent_after_its_deadline() -> None:
     pooled.check()
 
 
-def test_many_that_waited_leave_no_trace() -> None:
+def test_deadlines_of_cancelled_requests_do_not_accumulate() -> None:
     pooled = pool_of("a", room=1)
     pooled.submit("r", DEADLINE, 0)
     for number in range(1000):
@@ -252,7 +252,7 @@ def test_many_that_waited_leave_no_trace() -> None:
 # Drain, refuse, remove
 
 
-def test_a_worker_that_drains_finishes_what_it_has_and_gets_no_more() -> None:
+def test_draining_worker_finishes_its_requests_and_gets_no_new_requests() -> None:
     pooled = pool_of("a")
     pooled.submit("r", DEADLINE, 0)
     pooled.drain("a")
@@ -266,7 +266,7 @@ def test_a_worker_that_drains_finishes_what_it_has_and_gets_no_more() -> None:
     assert pooled.is_idle("nobody")
 
 
-def test_a_refused_request_goes_elsewhere_before_those_that_wait() -> None:
+def test_refused_request_is_retried_elsewhere_before_queued_requests() -> None:
     pooled = pool_of("a", "b", room=1)
     pooled.submit("r", DEADLINE, 0)
     pooled.submit("s", DEADLINE, 0)
@@ -278,7 +278,7 @@ def test_a_refused_request_goes_elsewhere_before_those_that_wait() -> None:
     pooled.check()
 
 
-def test_a_worker_that_refuses_is_offered_more_by_and_by() -> None:
+def test_worker_capacity_recovers_gradually_after_a_refusal() -> None:
     """It is full with requests of others: each of ours would only be refused there."""
     pooled = pool_of("a", room=3)
     for name in "rstuv":
@@ -290,7 +290,7 @@ def test_a_worker_that_refuses_is_offered_more_by_and_by() -> None:
     assert [effect for _, effect in pass_time(pooled, 0.2)] == [Send("u", "a")]
 
 
-def test_a_worker_that_refused_has_all_its_room_again_when_nothing_waits() -> None:
+def test_worker_regains_full_capacity_after_a_refusal_if_the_queue_is_empty() -> None:
     pooled = pool_of("a", "b", room=3)
     pooled.submit("r", DEADLINE, 0)
     assert pooled.refused("r", 0) == [Send("r", "b")]
@@ -302,7 +302,7 @@ def test_a_worker_that_refused_has_all_its_room_again_when_nothing_waits() -> No
     ]
 
 
-def test_a_request_is_not_tried_for_ever() -> None:
+def test_refused_request_fails_after_the_maximum_number_of_attempts() -> None:
     pooled = pool_of("a", "b", "c", "d", tries_max=3)
     pooled.submit("r", DEADLINE, 0)
     assert [pooled.refused("r", 0) for _ in range(3)] == [
@@ -351,7 +351,7 @@ def test_a_request_comes_back_to_a_worker_only_if_no_other_has_room() -> None:
     assert pooled.refused("r", 0.5) == [Send("r", "b")]
 
 
-def test_with_a_worker_goes_what_it_began_and_the_rest_is_tried_elsewhere() -> None:
+def test_removing_a_worker_fails_started_requests_and_retries_the_rest() -> None:
     pooled = pool_of("a", room=3)
     for name in "rst":
         pooled.submit(name, DEADLINE, 0)
@@ -367,7 +367,7 @@ def test_with_a_worker_goes_what_it_began_and_the_rest_is_tried_elsewhere() -> N
 # Silence
 
 
-def test_a_silent_worker_is_asked_then_lost_then_asked_each_second() -> None:
+def test_silent_worker_is_probed_then_lost_then_probed_every_second() -> None:
     pooled = pool_of("a", "b", room=2)
     for name in "rstu":
         pooled.submit(name, DEADLINE, 0)
@@ -403,7 +403,7 @@ def test_a_worker_without_requests_may_be_silent() -> None:
     assert pass_time(pooled, 1000 + PROBE_S) == [(1000 + PROBE_S, Probe("a"))]
 
 
-def test_a_worker_that_was_asked_must_answer_even_if_its_requests_end() -> None:
+def test_probed_worker_must_answer_even_after_its_requests_finish() -> None:
     """Or one that hangs would look idle, and get the next one."""
     pooled = pool_of("a")
     pooled.submit("r", DEADLINE, 0)
@@ -413,7 +413,7 @@ def test_a_worker_that_was_asked_must_answer_even_if_its_requests_end() -> None:
     assert pooled.state("a") == LOST
 
 
-def test_a_worker_that_works_for_a_minute_and_answers_is_left_alone() -> None:
+def test_slow_worker_keeps_its_request_while_it_answers_probes() -> None:
     pooled = pool_of("a")
     pooled.submit("r", DEADLINE, 0)
     pooled.began("r")
@@ -427,7 +427,7 @@ def test_a_worker_that_works_for_a_minute_and_answers_is_left_alone() -> None:
     assert pooled.worker_of("r") == "a"
 
 
-def test_a_pool_that_slept_accuses_nobody() -> None:
+def test_pool_declares_no_worker_lost_because_of_its_own_pause() -> None:
     pooled = pool_of("a")
     pooled.submit("r", DEADLINE, 0)
     pass_time(pooled, PROBE_S + LOST_S - 1)
@@ -442,7 +442,7 @@ def test_a_pool_that_slept_accuses_nobody() -> None:
     pooled.check()
 
 
-def test_a_lost_worker_that_drained_gets_nothing_when_it_is_back() -> None:
+def test_draining_worker_stays_drained_after_it_is_lost_and_returns() -> None:
     pooled = pool_of("a")
     pooled.submit("r", DEADLINE, 0)
     pooled.drain("a")
@@ -453,7 +453,7 @@ def test_a_lost_worker_that_drained_gets_nothing_when_it_is_back() -> None:
     assert pooled.add("a", 2, 10) == [Send("r", "a")]
 
 
-def test_the_table_of_workers_is_no_sign_of_life() -> None:
+def test_adding_a_lost_worker_again_does_not_revive_it() -> None:
     pooled = pool_of("a")
     pooled.submit("r", DEADLINE, 0)
     pass_time(pooled, PROBE_S + LOST_S)
@@ -475,14 +475,14 @@ def test_a_request_that_has_not_ended_cannot_be_submitted_again() -> None:
 
 
 @pytest.mark.parametrize("figures", [(-1, 1, 1, 1), (0, 0, 1, 1), (0, 2, 1, 1), (0, 1, 1, 0)])
-def test_figures_that_contradict_each_other_are_the_callers_fault(
+def test_invalid_pool_settings_raise_local_error(
     figures: tuple[int, float, float, int],
 ) -> None:
     with pytest.raises(LocalError, match="must satisfy"):
         Pool(*figures)
 
 
-def test_a_worker_without_room_is_the_callers_fault() -> None:
+def test_worker_with_zero_capacity_raises_local_error() -> None:
     with pytest.raises(LocalError, match=r"capacity .* at least 1, got 0"):
         pool_of("a", room=0)
 
@@ -494,7 +494,7 @@ STEPS = st.tuples(st.sampled_from(["submit", "submit", "end", "told"]), st.integ
 
 
 @given(rooms=st.lists(st.integers(1, 4), min_size=1, max_size=4), steps=st.lists(STEPS, max_size=60))
-def test_workers_are_chosen_as_a_slow_model_would(rooms: list[int], steps: list[tuple[str, int]]) -> None:
+def test_worker_selection_matches_a_reference_model(rooms: list[int], steps: list[tuple[str, int]]) -> None:
     pooled: Pool[int, int] = Pool(waiting_max=3)
     for worker, room in enumerate(rooms):
         pooled.add(worker, room, 0)
@@ -680,4 +680,4 @@ class PoolWithBooks(RuleBasedStateMachine):
         assert not self.deadlines
 
 
-test_whatever_happens_each_request_ends_once = PoolWithBooks.TestCase
+test_each_request_finishes_once_under_random_operations = PoolWithBooks.TestCase

@@ -33,7 +33,7 @@ def faults(call: str) -> int:
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="the setting is glibc's")
-def test_freed_frames_are_used_again() -> None:
+def test_keeping_freed_memory_avoids_page_faults() -> None:
     assert faults("assert keep_freed_memory()") < 100 < faults("")
 
 
@@ -60,10 +60,10 @@ def policies(*words: str) -> list[str]:
     return done.stdout.split()
 
 
-def test_threads_made_afterwards_do_not_take_the_processor_from_who_wakes_them() -> None:
+def test_new_threads_inherit_the_batch_scheduling_policy() -> None:
     assert policies() == ["other", "True", "batch"]
 
 
 @pytest.mark.skipif(shutil.which("chrt") is None, reason="needs util-linux")
-def test_a_policy_that_somebody_chose_stays() -> None:
+def test_explicit_scheduling_policy_is_left_unchanged() -> None:
     assert policies("chrt", "-i", "0") == ["idle", "False", "idle"]

@@ -54,7 +54,7 @@ def test_a_flood_on_one_socket_does_not_starve_another(make: Make) -> None:
     assert (flood.taken, rare.taken) == (40, 4)
 
 
-def test_what_is_left_of_a_flood_is_taken_in_the_next_rounds(make: Make) -> None:
+def test_messages_beyond_the_quantum_are_handled_in_later_rounds(make: Make) -> None:
     flood = Source(make, "flood", waiting=25)
     reactor = Reactor(never, lambda _: None)
     reactor.add(flood.pull, flood.handle, quantum=10)
@@ -63,14 +63,14 @@ def test_what_is_left_of_a_flood_is_taken_in_the_next_rounds(make: Make) -> None
     assert flood.taken == 25
 
 
-def test_a_round_ends_with_the_time_even_if_nothing_came() -> None:
+def test_round_callback_gets_the_time_even_without_messages() -> None:
     times: list[float] = []
     Reactor(lambda: 7.0, times.append, clock=lambda: 7.0).run_once()
     assert times == [7.0]
 
 
 @pytest.mark.parametrize("wake_at", [None, 1e9], ids=["no deadline", "a far one"])
-def test_a_forgotten_deadline_costs_the_longest_wait_and_no_more(make: Make, wake_at: float | None) -> None:
+def test_wait_is_capped_if_the_deadline_is_missing_or_distant(make: Make, wake_at: float | None) -> None:
     silent, times = Source(make, "silent", waiting=0), list[float]()
     reactor = Reactor(lambda: wake_at, times.append, longest_wait_s=0.02)
     reactor.add(silent.pull, silent.handle, quantum=1)
@@ -80,7 +80,7 @@ def test_a_forgotten_deadline_costs_the_longest_wait_and_no_more(make: Make, wak
     assert 0.015 <= times[0] - started < 60
 
 
-def test_a_deadline_is_waited_for_and_not_spun_at(make: Make) -> None:
+def test_reactor_waits_for_a_deadline_without_busy_looping(make: Make) -> None:
     silent, rounds = Source(make, "silent", waiting=0), list[float]()
     wake_at = monotonic() + 0.0205
     reactor = Reactor(lambda: wake_at, rounds.append)
@@ -90,7 +90,7 @@ def test_a_deadline_is_waited_for_and_not_spun_at(make: Make) -> None:
     assert len(rounds) <= 5
 
 
-def test_without_sockets_a_deadline_is_waited_for_too() -> None:
+def test_reactor_without_sockets_waits_without_busy_looping() -> None:
     wake_at = monotonic() + 0.0205
     rounds: list[float] = []
     reactor = Reactor(lambda: wake_at, rounds.append)
@@ -116,7 +116,7 @@ def test_a_socket_removed_in_a_round_is_not_handled_in_it(make: Make) -> None:
     assert sorted([first.taken, second.taken]) == [0, 1]
 
 
-def test_a_file_descriptor_is_as_good_as_a_socket() -> None:
+def test_reactor_handles_a_plain_file_descriptor() -> None:
     reading, writing = os.pipe()
     read: list[bytes] = []
     reactor = Reactor(never, lambda _: None)
@@ -130,7 +130,7 @@ def test_a_file_descriptor_is_as_good_as_a_socket() -> None:
     os.close(writing)
 
 
-def test_it_runs_until_a_handler_stops_it(make: Make) -> None:
+def test_reactor_runs_until_a_callback_stops_it(make: Make) -> None:
     source = Source(make, "source", waiting=5)
     reactor = Reactor(never, lambda _: reactor.stop() if source.taken == 5 else None)
     reactor.add(source.pull, source.handle, quantum=1)

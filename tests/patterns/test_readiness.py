@@ -35,7 +35,7 @@ def take_the_news(socket: Socket) -> None:
     assert is_readable(socket)
 
 
-def test_a_closed_socket_is_not_asked(pair: tuple[Socket, Socket]) -> None:
+def test_is_readable_raises_for_a_closed_socket(pair: tuple[Socket, Socket]) -> None:
     near, _ = pair
     near.close()
     with pytest.raises(zmq.ZMQError, match="non-socket"):
@@ -43,7 +43,7 @@ def test_a_closed_socket_is_not_asked(pair: tuple[Socket, Socket]) -> None:
 
 
 @pytest.mark.parametrize("is_told", [True, False], ids=["told", "not told"])
-def test_a_message_is_waited_for(pair: tuple[Socket, Socket], is_told: bool) -> None:
+def test_wait_returns_a_socket_when_a_message_arrives(pair: tuple[Socket, Socket], is_told: bool) -> None:
     near, far = pair
     readiness = Readiness()
     readiness.add(near, is_told=is_told)
@@ -52,7 +52,9 @@ def test_a_message_is_waited_for(pair: tuple[Socket, Socket], is_told: bool) -> 
     assert readiness.wait(WITHIN_S) == [near]
 
 
-def test_what_a_use_took_the_news_of_is_found_if_it_was_told(pair: tuple[Socket, Socket]) -> None:
+def test_socket_with_a_consumed_notification_is_found_once_marked_as_used(
+    pair: tuple[Socket, Socket],
+) -> None:
     near, far = pair
     readiness = Readiness(clock=lambda: 0.0)
     readiness.add(near, is_told=True)
@@ -67,7 +69,7 @@ def test_what_a_use_took_the_news_of_is_found_if_it_was_told(pair: tuple[Socket,
     assert readiness.wait(0) == []
 
 
-def test_a_use_that_nobody_told_of_costs_a_second(pair: tuple[Socket, Socket]) -> None:
+def test_unreported_socket_use_delays_readiness_by_one_second(pair: tuple[Socket, Socket]) -> None:
     near, far = pair
     now_s = 100.0
     readiness = Readiness(clock=lambda: now_s)
@@ -81,7 +83,7 @@ def test_a_use_that_nobody_told_of_costs_a_second(pair: tuple[Socket, Socket]) -
     assert readiness.wait(0) == [near]
 
 
-def test_all_that_have_news_are_named_at_once(make: Make) -> None:
+def test_wait_returns_all_readable_sockets_in_one_call(make: Make) -> None:
     readiness = Readiness()
     pairs = []
     for number in range(300):
@@ -110,7 +112,7 @@ def test_a_forked_process_leaves_the_parents_sockets_watched(
     assert readiness._epoll.poll(WITHIN_S), "it is the parent's as well"
 
 
-def test_of_a_socket_whose_use_nobody_tells_nothing_is_missed(pair: tuple[Socket, Socket]) -> None:
+def test_socket_without_use_reports_is_checked_on_every_wait(pair: tuple[Socket, Socket]) -> None:
     near, far = pair
     readiness = Readiness()
     readiness.add(near)
@@ -121,7 +123,7 @@ def test_of_a_socket_whose_use_nobody_tells_nothing_is_missed(pair: tuple[Socket
     assert readiness.wait(0) == []
 
 
-def test_what_had_come_before_the_socket_was_added_is_found(pair: tuple[Socket, Socket]) -> None:
+def test_message_received_before_the_socket_was_added_is_detected(pair: tuple[Socket, Socket]) -> None:
     near, far = pair
     far.send(b"")
     take_the_news(near)
@@ -130,7 +132,7 @@ def test_what_had_come_before_the_socket_was_added_is_found(pair: tuple[Socket, 
     assert readiness.wait(0) == [near]
 
 
-def test_a_socket_that_was_removed_is_named_no_more_used_or_not(pair: tuple[Socket, Socket]) -> None:
+def test_removed_socket_is_not_returned_even_if_marked_as_used(pair: tuple[Socket, Socket]) -> None:
     near, far = pair
     readiness = Readiness()
     readiness.add(near, is_told=True)
@@ -140,7 +142,7 @@ def test_a_socket_that_was_removed_is_named_no_more_used_or_not(pair: tuple[Sock
     assert readiness.wait(0) == []
 
 
-def test_a_descriptor_is_named_for_as_long_as_it_is_readable() -> None:
+def test_file_descriptor_is_returned_for_as_long_as_it_is_readable() -> None:
     reading, writing = os.pipe()
     readiness = Readiness()
     readiness.add(reading)

@@ -56,7 +56,7 @@ def test_each_group_owns_its_weights_share(weights: dict[str, float]) -> None:
     assert chi_square(counts, weights) < bound(len(weights))
 
 
-def test_chi_square_can_fail() -> None:
+def test_chi_square_check_detects_a_skewed_distribution() -> None:
     """A share that is 10 % off is noticed."""
     skewed = Rendezvous({"a": 1.1, "b": 1.0, "c": 1.0})
     counts = Counter(map(skewed.owner, KEYS))
@@ -93,7 +93,7 @@ def test_a_new_group_only_takes_keys_and_its_leaving_gives_them_back(
 
 
 @given(GROUPS, SOME_KEYS)
-def test_a_group_that_leaves_moves_its_own_keys_alone_each_to_its_next_owner(
+def test_removing_a_group_moves_only_its_keys_to_their_next_owners(
     weights: dict[str, float], keys: list[bytes]
 ) -> None:
     if len(weights) < 2:
@@ -107,7 +107,7 @@ def test_a_group_that_leaves_moves_its_own_keys_alone_each_to_its_next_owner(
 
 
 @given(GROUPS, SOME_KEYS, st.floats(1.01, 50))
-def test_a_weight_that_rises_draws_keys_and_one_that_falls_sends_them_away(
+def test_raising_a_weight_only_attracts_keys_and_is_reversible(
     weights: dict[str, float], keys: list[bytes], factor: float
 ) -> None:
     rendezvous = Rendezvous(weights)
@@ -169,7 +169,7 @@ def test_another_process_finds_the_same_owners() -> None:
     assert said == [here.owner(b"%d" % number) for number in range(50)]
 
 
-def test_owners_that_others_rely_on_stay_as_they_are() -> None:
+def test_owners_of_known_keys_match_the_pinned_values() -> None:
     rendezvous = Rendezvous({"web-1": 1.0, "web-2": 1.0, "web-3": 2.0})
     assert [rendezvous.owners(key, 3) for key in (b"", b"/", b"/index.html")] == [
         ["web-1", "web-3", "web-2"],
@@ -178,7 +178,7 @@ def test_owners_that_others_rely_on_stay_as_they_are() -> None:
     ]
 
 
-def test_groups_and_keys_do_not_run_together() -> None:
+def test_score_keeps_the_boundary_between_group_name_and_key() -> None:
     rendezvous = Rendezvous({"a": 1.0, "ab": 1.0})
     assert rendezvous.score("a", b"bc") != rendezvous.score("ab", b"c")
 
@@ -187,7 +187,7 @@ def test_groups_and_keys_do_not_run_together() -> None:
 
 
 @pytest.mark.parametrize("weight", [0, -1, math.inf, math.nan])
-def test_a_weight_that_cannot_bid_is_the_callers_fault(weight: float) -> None:
+def test_invalid_weight_raises_local_error(weight: float) -> None:
     rendezvous = Rendezvous({"a": 1.0})
     with pytest.raises(LocalError) as raised:
         rendezvous.set_weight("b", weight)
@@ -196,7 +196,7 @@ def test_a_weight_that_cannot_bid_is_the_callers_fault(weight: float) -> None:
     assert rendezvous.owner(b"key") == "a"
 
 
-def test_owners_among_nobody_unknown_groups_and_no_owners_are_the_callers_fault() -> None:
+def test_unknown_group_zero_count_and_no_groups_raise_local_error() -> None:
     rendezvous = Rendezvous({"a": 1.0})
     with pytest.raises(LocalError):
         rendezvous.remove("b")

@@ -45,7 +45,7 @@ def test_a_reply_comes_back_with_its_requests_id_and_tag() -> None:
     requester.check()
 
 
-def test_replies_are_told_apart_whatever_their_order() -> None:
+def test_replies_are_matched_to_their_requests_in_any_order() -> None:
     requester: Requester[int] = Requester(first_id=1)
     frames = [requester.request(b"", tag, deadline=1.0)[1] for tag in range(5)]
     tags = []
@@ -56,7 +56,7 @@ def test_replies_are_told_apart_whatever_their_order() -> None:
     assert tags == [4, 3, 2, 1, 0]
 
 
-def test_a_repeated_reply_is_a_counted_drop() -> None:
+def test_duplicate_reply_is_dropped_and_counted() -> None:
     requester: Requester[str] = Requester(first_id=1)
     _, frame = requester.request(b"", "tag", deadline=1.0)
     assert requester.receive(reply_to(frame))
@@ -74,7 +74,7 @@ def test_a_request_expires_once_and_its_late_reply_is_dropped() -> None:
     assert requester.counters["unawaited"] == 1
 
 
-def test_requests_that_are_hastened_expire_at_the_next_look_and_others_in_their_time() -> None:
+def test_hasten_expires_only_the_selected_requests_immediately() -> None:
     requester: Requester[int] = Requester(first_id=1)
     ids = [requester.request(b"", tag, deadline=9.0)[0] for tag in range(3)]
     requester.hasten(lambda tag: tag != 1)
@@ -105,7 +105,7 @@ def test_wake_at_is_the_first_deadline_of_a_request_still_awaited() -> None:
     assert requester.wake_at() is None
 
 
-def test_ids_go_on_after_the_largest_one() -> None:
+def test_request_ids_wrap_around_after_the_maximum() -> None:
     requester: Requester[str] = Requester(first_id=ID_MAX)
     last, frame = requester.request(b"", "last", deadline=1.0)
     first, _ = requester.request(b"", "first", deadline=1.0)
@@ -115,7 +115,7 @@ def test_ids_go_on_after_the_largest_one() -> None:
     assert received[:2] == (ID_MAX, "last")
 
 
-def test_a_requester_learns_its_realm_from_the_first_reply_it_awaits_if_it_may() -> None:
+def test_requester_learns_its_realm_from_the_first_awaited_reply() -> None:
     requester: Requester[str] = Requester(first_id=1, learn_realm=True)
     _, first = requester.request(b"", "", deadline=1.0)
     foreign = Replier[str](OTHER_REALM).reply(first[:4] + bytes(8) + first[12:], b"")
@@ -129,19 +129,21 @@ def test_a_requester_learns_its_realm_from_the_first_reply_it_awaits_if_it_may()
 
 
 @pytest.mark.parametrize(("realm", "learn_realm"), [(NO_REALM, False), (OTHER_REALM, True)])
-def test_a_requester_that_may_not_learn_or_knows_its_realm_keeps_it(realm: bytes, learn_realm: bool) -> None:
+def test_requester_keeps_its_realm_if_it_is_set_or_learning_is_disabled(
+    realm: bytes, learn_realm: bool
+) -> None:
     requester: Requester[str] = Requester(first_id=1, realm=realm, learn_realm=learn_realm)
     requester.receive(reply_to(requester.request(b"", "", deadline=1.0)[1]))
     assert requester.realm == realm
 
 
 @pytest.mark.parametrize("first_id", [-1, ID_MAX + 1])
-def test_a_first_id_that_no_frame_can_carry_is_refused(first_id: int) -> None:
+def test_out_of_range_first_id_raises_local_error(first_id: int) -> None:
     with pytest.raises(LocalError):
         Requester(first_id=first_id)
 
 
-def test_one_request_over_the_bound_is_the_callers_fault() -> None:
+def test_request_beyond_the_pending_limit_raises_local_error() -> None:
     requester: Requester[int] = Requester(first_id=1, pending_max=2)
     requester.request(b"", 1, deadline=1.0)
     requester.request(b"", 2, deadline=1.0)
@@ -183,7 +185,7 @@ def damaged(good: bytes) -> dict[str, bytes]:
 
 
 @pytest.mark.parametrize("name", damaged(GOOD_REPLY))
-def test_a_frame_that_is_no_reply_leaves_the_requester_as_it_was(name: str) -> None:
+def test_requester_rejects_a_malformed_reply_and_stays_usable(name: str) -> None:
     requester: Requester[str] = Requester(first_id=5)
     requester.request(b"", "tag", deadline=1.0)
     with pytest.raises(RemoteError):
@@ -193,7 +195,7 @@ def test_a_frame_that_is_no_reply_leaves_the_requester_as_it_was(name: str) -> N
     assert requester.receive(GOOD_REPLY) is not None
 
 
-def test_a_request_is_no_reply_and_a_reply_no_request() -> None:
+def test_frame_sent_in_the_wrong_direction_raises_remote_error() -> None:
     with pytest.raises(RemoteError):
         Requester[str](first_id=5).receive(GOOD_REQUEST)
     with pytest.raises(RemoteError):
@@ -201,7 +203,7 @@ def test_a_request_is_no_reply_and_a_reply_no_request() -> None:
 
 
 @pytest.mark.parametrize("name", damaged(GOOD_REQUEST))
-def test_a_frame_that_is_no_request_leaves_the_replier_as_it_was(name: str) -> None:
+def test_replier_rejects_a_malformed_request_and_stays_usable(name: str) -> None:
     replier: Replier[str] = Replier(REALM)
     with pytest.raises(RemoteError):
         replier.receive(damaged(GOOD_REQUEST)[name])
@@ -211,7 +213,7 @@ def test_a_frame_that_is_no_request_leaves_the_replier_as_it_was(name: str) -> N
 
 
 @given(st.binary(max_size=64))
-def test_no_frame_whatever_does_more_than_raise_a_remote_error(frame: bytes) -> None:
+def test_arbitrary_frame_raises_nothing_but_remote_error(frame: bytes) -> None:
     requester: Requester[str] = Requester(first_id=5)
     replier: Replier[str] = Replier(REALM)
     request_id_of(frame)
@@ -224,7 +226,7 @@ def test_no_frame_whatever_does_more_than_raise_a_remote_error(frame: bytes) -> 
     replier.check()
 
 
-def test_a_foreign_reply_with_a_giant_id_is_a_counted_drop() -> None:
+def test_unexpected_reply_with_the_maximum_id_is_dropped_and_counted() -> None:
     requester: Requester[str] = Requester(first_id=5)
     requester.request(b"", "tag", deadline=1.0)
     frame = GOOD_REPLY[:4] + b"\xff" * 8 + GOOD_REPLY[12:]
@@ -257,7 +259,7 @@ def test_a_request_for_another_realm_is_recognised(ours: bytes, theirs: bytes, m
     assert Replier[str](ours).realm_matches(frame) is matches
 
 
-def test_a_deferred_answer_goes_to_the_peer_that_asked_under_its_id() -> None:
+def test_deferred_reply_goes_to_the_requesting_peer_with_its_request_id() -> None:
     requester: Requester[str] = Requester(first_id=ID_MAX, realm=REALM)
     replier: Replier[str] = Replier(REALM)
     _, frame = requester.request(b"ping", "tag", deadline=1.0)
@@ -270,7 +272,7 @@ def test_a_deferred_answer_goes_to_the_peer_that_asked_under_its_id() -> None:
     assert (peer, received[1], bytes(received[2])) == ("peer", "tag", b"pong")
 
 
-def test_a_second_answer_is_the_callers_fault() -> None:
+def test_resolving_a_request_twice_raises_local_error() -> None:
     replier: Replier[str] = Replier(REALM)
     token = replier.defer("peer", GOOD_REQUEST)
     replier.resolve(token, b"")
@@ -280,7 +282,7 @@ def test_a_second_answer_is_the_callers_fault() -> None:
     replier.check()
 
 
-def test_what_is_owed_is_bounded_in_all_and_for_each_peer() -> None:
+def test_deferred_replies_are_limited_in_total_and_per_peer() -> None:
     replier: Replier[str] = Replier(REALM, owed_max=3, owed_max_peer=2)
     greedy = [replier.defer("greedy", GOOD_REQUEST) for _ in range(2)]
     with pytest.raises(RemoteError):
@@ -360,7 +362,7 @@ EVENTS: dict[str, Callable[[Requester[str], bytes], object]] = {
 
 
 @pytest.mark.parametrize("pair", TRANSITIONS, ids=", ".join)
-def test_every_transition_of_the_table_ends_the_request_and_is_remembered(pair: tuple[str, str]) -> None:
+def test_every_transition_finishes_the_request_and_is_recorded_in_history(pair: tuple[str, str]) -> None:
     requester: Requester[str] = Requester(first_id=7)
     frame = requester.request(b"", "tag", deadline=1.0)[1]
     EVENTS[pair[1]](requester, frame)
@@ -373,7 +375,7 @@ def test_every_transition_of_the_table_ends_the_request_and_is_remembered(pair: 
 
 
 @pytest.mark.parametrize("pair", TRANSITIONS, ids=", ".join)
-def test_without_its_line_in_the_table_a_transition_cannot_happen(
+def test_requester_raises_if_a_transition_is_missing_from_its_table(
     pair: tuple[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     requester: Requester[str] = Requester(first_id=7)

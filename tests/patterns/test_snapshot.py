@@ -64,9 +64,7 @@ EVENTS: dict[str, Callable[[Follower], object]] = {
 
 @pytest.mark.parametrize("event", EVENTS)
 @pytest.mark.parametrize("state", STATES)
-def test_the_table_is_what_the_follower_does_and_the_rest_is_the_callers_fault(
-    state: str, event: str
-) -> None:
+def test_follower_follows_its_transition_table_and_rejects_other_events(state: str, event: str) -> None:
     following = follower(state)
     if (state, event) in TRANSITIONS:
         EVENTS[event](following)
@@ -81,13 +79,13 @@ def test_the_table_is_what_the_follower_does_and_the_rest_is_the_callers_fault(
         assert (following.state, following.applied, following.part) == (state, *before)
 
 
-def test_the_tests_know_every_event_and_state_of_the_table() -> None:
+def test_cases_cover_every_event_and_state_of_the_transition_table() -> None:
     assert {event for _, event in TRANSITIONS} == set(EVENTS)
     assert {state for state, _ in TRANSITIONS} | set(TRANSITIONS.values()) == set(STATES)
 
 
 @pytest.mark.parametrize("pair", TRANSITIONS, ids=", ".join)
-def test_without_its_line_in_the_table_a_transition_cannot_happen(
+def test_follower_raises_if_a_transition_is_missing_from_its_table(
     pair: tuple[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     following = follower(pair[0])
@@ -121,27 +119,27 @@ def test_updates_are_applied_in_order_each_once() -> None:
 
 
 @pytest.mark.parametrize("state", [EMPTY, COMPARING, LOADING])
-def test_updates_are_not_for_now_unless_live(state: str) -> None:
+def test_follower_applies_no_updates_until_it_is_live(state: str) -> None:
     following = follower(state)
     assert following.update(6) == NOT_NOW
     assert not following.seen(99, agrees=False, now=1e9)
     following.check()
 
 
-def test_a_giant_number_is_a_gap_and_harms_nothing() -> None:
+def test_huge_update_number_is_a_gap_and_the_follower_stays_usable() -> None:
     following = follower(LIVE, number=5)
     assert following.update(1 << 70) == GAP
     assert following.update(6) == APPLY
 
 
-def test_a_replica_that_disagrees_at_the_same_number_must_begin_again() -> None:
+def test_summary_mismatch_at_the_same_update_number_requires_a_resync() -> None:
     following = follower(LIVE, number=5)
     assert not following.seen(5, agrees=True, now=0)
     assert following.seen(5, agrees=False, now=0)
     assert following.counters["disagreed"] == 1
 
 
-def test_summaries_at_other_numbers_say_nothing_of_the_replica() -> None:
+def test_summary_mismatch_at_another_update_number_is_ignored() -> None:
     following = follower(LIVE, number=5)
     assert not following.seen(4, agrees=False, now=0)
     assert not following.seen(6, agrees=False, now=0)
@@ -155,7 +153,7 @@ def test_a_publisher_that_stays_ahead_without_an_update_is_noticed() -> None:
 
 
 @pytest.mark.parametrize("news", ["update", "equal sighting"])
-def test_while_news_come_a_follower_is_not_left_behind(news: str) -> None:
+def test_update_or_matching_summary_resets_the_lag_timer(news: str) -> None:
     following = follower(LIVE, number=5)
     following.seen(9, agrees=True, now=10)
     if news == "update":
@@ -165,14 +163,14 @@ def test_while_news_come_a_follower_is_not_left_behind(news: str) -> None:
     assert not following.seen(9, agrees=True, now=10 + BEHIND_S)
 
 
-def test_an_old_sighting_does_not_say_that_the_follower_has_caught_up() -> None:
+def test_stale_summary_does_not_reset_the_lag_timer() -> None:
     following = follower(LIVE, number=5)
     following.seen(9, agrees=True, now=10)
     following.seen(4, agrees=True, now=11)
     assert following.seen(9, agrees=True, now=10 + BEHIND_S)
 
 
-def test_after_a_reset_nothing_is_known() -> None:
+def test_reset_clears_the_follower_state_and_the_lag_timer() -> None:
     following = follower(LIVE, number=5)
     following.seen(9, agrees=True, now=0)
     following.reset()
@@ -211,7 +209,7 @@ def feed_in(state: str) -> Feed:
 
 @pytest.mark.parametrize("event", FEED_EVENTS)
 @pytest.mark.parametrize("state", [UNFOLLOWED, READY, SENDING])
-def test_the_table_is_what_the_feed_does_and_the_rest_changes_nothing(state: str, event: str) -> None:
+def test_feed_follows_its_transition_table_and_ignores_other_events(state: str, event: str) -> None:
     feeding = feed_in(state)
     applied, wake_at = feeding.applied, feeding.wake_at()
     FEED_EVENTS[event](feeding)
@@ -223,7 +221,7 @@ def test_the_table_is_what_the_feed_does_and_the_rest_changes_nothing(state: str
 
 
 @pytest.mark.parametrize("pair", FEED_TRANSITIONS, ids=", ".join)
-def test_without_its_line_in_the_feeds_table_a_transition_cannot_happen(
+def test_feed_ignores_a_transition_that_is_removed_from_its_table(
     pair: tuple[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     feeding = feed_in(pair[0])
@@ -232,7 +230,7 @@ def test_without_its_line_in_the_feeds_table_a_transition_cannot_happen(
     assert feeding.state == pair[0]
 
 
-def test_the_answer_to_a_follower_that_left_does_not_bring_it_back() -> None:
+def test_late_reply_does_not_restore_a_follower_that_left() -> None:
     feeding = feed(number=5, applied=3)
     feeding.poll(0)
     feeding.follow(None)
@@ -252,7 +250,7 @@ def test_updates_are_sent_one_request_at_a_time() -> None:
     assert feeding.poll(2) is None
 
 
-def test_nothing_is_sent_while_nobody_follows() -> None:
+def test_feed_sends_nothing_without_a_follower() -> None:
     feeding = feed(applied=None)
     assert (feeding.poll(0), feeding.wake_at()) == (None, None)
 
@@ -269,7 +267,7 @@ def test_nothing_is_sent_while_nobody_follows() -> None:
     ],
     ids=["not now", "no progress", "none", "one more than there is", "giant", "very negative"],
 )
-def test_a_follower_that_makes_no_progress_gets_a_pause_then_the_same_again(
+def test_feed_resends_after_a_pause_if_the_follower_makes_no_progress(
     answer: Callable[[Feed], None],
 ) -> None:
     feeding = feed(number=5, applied=3)
@@ -280,14 +278,14 @@ def test_a_follower_that_makes_no_progress_gets_a_pause_then_the_same_again(
     assert feeding.poll(12) == 3
 
 
-def test_a_follower_that_fell_back_is_sent_what_it_lacks() -> None:
+def test_feed_resends_from_the_earlier_position_that_a_follower_reports() -> None:
     feeding = feed(number=5, applied=3)
     feeding.poll(0)
     feeding.answered(1, now=1)
     assert feeding.poll(1) == 1
 
 
-def test_a_new_follower_is_sent_to_at_once() -> None:
+def test_feed_sends_to_a_new_follower_immediately() -> None:
     feeding = feed(number=5, applied=3)
     feeding.poll(0)
     feeding.unanswered(now=0)
@@ -466,7 +464,7 @@ CHANGES = st.tuples(st.integers(0, KEYS - 1), st.none() | st.integers(0, 3), st.
     repeat=st.sampled_from([0, 0.3]),
     random=st.randoms(use_true_random=True),
 )
-def test_the_follower_ends_equal_to_the_publisher(
+def test_follower_converges_to_the_publisher_over_a_lossy_network(
     changes: list[tuple[int, int | None, int]], damage: float, loss: float, repeat: float, random: Random
 ) -> None:
     run = Replication(random, loss, repeat)
@@ -485,7 +483,7 @@ def test_the_follower_ends_equal_to_the_publisher(
 
 
 @given(key=st.integers(0, KEYS - 1), random=st.randoms(use_true_random=True))
-def test_damage_of_a_live_replica_is_seen_and_mended(key: int, random: Random) -> None:
+def test_corruption_of_a_live_replica_is_detected_and_repaired(key: int, random: Random) -> None:
     run = Replication(random, loss=0, repeat=0)
     run.change(key, 1)
     while not run.is_equal():

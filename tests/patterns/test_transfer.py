@@ -58,7 +58,7 @@ EVENTS: dict[str, Callable[[Transfer], object]] = {
 
 
 @pytest.mark.parametrize("pair", TRANSITIONS, ids=", ".join)
-def test_every_transition_of_the_table_is_what_a_transfer_does(pair: tuple[str, str]) -> None:
+def test_transfer_follows_its_transition_table(pair: tuple[str, str]) -> None:
     moving = Transfer(None, CHUNK, 3 * CHUNK)
     TO_STATE[pair[0]](moving)
     moving.check()
@@ -69,7 +69,7 @@ def test_every_transition_of_the_table_is_what_a_transfer_does(pair: tuple[str, 
 
 
 @pytest.mark.parametrize("pair", TRANSITIONS, ids=", ".join)
-def test_without_its_line_in_the_table_a_transition_cannot_happen(
+def test_transfer_raises_if_a_transition_is_missing_from_its_table(
     pair: tuple[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     moving = Transfer(None, CHUNK, 3 * CHUNK)
@@ -81,7 +81,7 @@ def test_without_its_line_in_the_table_a_transition_cannot_happen(
 
 @pytest.mark.parametrize("event", ["fail", "arrive"])
 @pytest.mark.parametrize("state", [WANTED, ARRIVED, HANDED_ON])
-def test_a_chunk_that_is_not_on_the_way_neither_comes_nor_fails(state: str, event: str) -> None:
+def test_arrival_or_failure_of_a_chunk_not_in_flight_raises_remote_error(state: str, event: str) -> None:
     assert (state, event) not in TRANSITIONS
     moving = Transfer(None, CHUNK, 3 * CHUNK)
     if state == HANDED_ON:
@@ -100,7 +100,7 @@ def test_a_chunk_that_is_not_on_the_way_neither_comes_nor_fails(state: str, even
 # Asking
 
 
-def test_chunks_are_asked_for_up_to_the_credit() -> None:
+def test_chunks_are_requested_up_to_the_credit_limit() -> None:
     moving = Transfer(100, CHUNK, 3 * CHUNK)
     assert moving.ask() == [(0, 10), (10, 10), (20, 10)]
     assert moving.outstanding == 3
@@ -118,7 +118,7 @@ def test_credit_returns_when_chunks_are_handed_on_not_when_they_arrive() -> None
     assert moving.ask() == [(30, 10), (40, 10), (50, 10)]
 
 
-def test_the_last_chunk_is_as_short_as_the_object_leaves_it() -> None:
+def test_last_chunk_is_shortened_to_the_object_size() -> None:
     moving = Transfer(25, CHUNK, 100)
     assert moving.ask() == [(0, 10), (10, 10), (20, 5)]
     for offset in (0, 10, 20):
@@ -141,7 +141,7 @@ def test_an_empty_object_is_done_at_once() -> None:
     moving.check()
 
 
-def test_failed_chunks_are_asked_for_before_new_ones_and_need_no_new_credit() -> None:
+def test_failed_chunks_are_requested_first_and_need_no_new_credit() -> None:
     moving = Transfer(100, CHUNK, 3 * CHUNK)
     moving.ask(limit=2)
     moving.fail(10)
@@ -151,7 +151,7 @@ def test_failed_chunks_are_asked_for_before_new_ones_and_need_no_new_credit() ->
     moving.check()
 
 
-def test_asking_for_at_most_so_many_asks_for_the_rest_later() -> None:
+def test_request_limit_defers_the_remaining_chunks_to_later_calls() -> None:
     moving = Transfer(100, CHUNK, 5 * CHUNK)
     assert moving.ask(limit=0) == []
     assert [len(moving.ask(limit=2)) for _ in range(4)] == [2, 2, 1, 0]
@@ -181,7 +181,7 @@ def test_a_transfer_resumed_at_the_end_is_done() -> None:
     moving.check()
 
 
-def test_what_was_on_the_way_before_a_resume_is_not_awaited_after_it() -> None:
+def test_resume_discards_the_chunks_in_flight() -> None:
     moving = Transfer(100, CHUNK, 3 * CHUNK)
     moving.ask()
     moving.resume(50)
@@ -191,7 +191,7 @@ def test_what_was_on_the_way_before_a_resume_is_not_awaited_after_it() -> None:
 
 
 @pytest.mark.parametrize("offset", [-10, 5, 30, 1 << 70])
-def test_a_peer_that_wants_to_resume_where_no_chunk_begins_is_at_fault(offset: int) -> None:
+def test_resume_at_an_invalid_offset_raises_remote_error(offset: int) -> None:
     moving = Transfer(25, CHUNK, 100)
     moving.ask()
     with pytest.raises(RemoteError) as raised:
@@ -204,7 +204,7 @@ def test_a_peer_that_wants_to_resume_where_no_chunk_begins_is_at_fault(offset: i
 # An end that is told only on the way
 
 
-def test_chunks_asked_for_past_the_end_are_let_go() -> None:
+def test_chunks_requested_past_the_end_are_discarded() -> None:
     moving = Transfer(None, CHUNK, 4 * CHUNK)
     assert moving.ask() == [(0, 10), (10, 10), (20, 10), (30, 10)]
     moving.fail(30)
@@ -228,7 +228,7 @@ def test_the_last_chunk_may_arrive_before_the_end_is_known() -> None:
     assert moving.position == 15
 
 
-def test_an_end_before_what_was_handed_on_or_other_than_known_is_the_callers_fault() -> None:
+def test_inconsistent_end_offset_raises_local_error() -> None:
     moving = Transfer(None, CHUNK, 4 * CHUNK)
     moving.ask()
     moving.arrive(0)
@@ -247,7 +247,7 @@ def test_an_end_before_what_was_handed_on_or_other_than_known_is_the_callers_fau
 
 
 @pytest.mark.parametrize("offset", [-10, 3, 30, 40, 1 << 70])
-def test_a_chunk_that_nobody_asked_for_leaves_the_transfer_as_it_was(offset: int) -> None:
+def test_transfer_rejects_an_unrequested_chunk_and_stays_usable(offset: int) -> None:
     moving = Transfer(100, CHUNK, 3 * CHUNK)
     moving.ask()
     with pytest.raises(RemoteError):
@@ -262,7 +262,7 @@ def test_a_chunk_that_nobody_asked_for_leaves_the_transfer_as_it_was(offset: int
     ("size", "chunk_bytes", "credit_bytes", "start"),
     [(1, 0, 1, 0), (1, 10, 9, 0), (100, 10, 10, 5), (100, 10, 10, -10), (15, 10, 10, 20), (-1, 10, 10, 0)],
 )
-def test_figures_that_contradict_each_other_are_the_callers_fault(
+def test_invalid_transfer_settings_raise_local_error(
     size: int, chunk_bytes: int, credit_bytes: int, start: int
 ) -> None:
     with pytest.raises(LocalError):
@@ -319,7 +319,7 @@ class Model:
 
 
 @given(st.data())
-def test_a_transfer_does_what_a_list_of_all_chunks_would(data: st.DataObject) -> None:
+def test_transfer_matches_a_reference_model(data: st.DataObject) -> None:
     size = data.draw(st.integers(0, 8 * CHUNK))
     credit_bytes = data.draw(st.integers(CHUNK, 5 * CHUNK))
     moving, model = Transfer(size, CHUNK, credit_bytes), Model(size, credit_bytes)
@@ -358,7 +358,7 @@ def test_a_transfer_does_what_a_list_of_all_chunks_would(data: st.DataObject) ->
     failing=st.sampled_from([0, 0.3, 0.7]),
     random=st.randoms(use_true_random=True),
 )
-def test_each_byte_is_handed_on_once_in_order_under_the_credit(
+def test_each_byte_is_delivered_once_in_order_within_the_credit_limit(
     content: bytes, size_known: bool, credit_chunks: int, failing: float, random: Random
 ) -> None:
     moving = Transfer(len(content) if size_known else None, CHUNK, credit_chunks * CHUNK)

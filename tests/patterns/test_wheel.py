@@ -17,7 +17,7 @@ def project(directory: Path) -> dict[str, object]:
     return table
 
 
-def test_both_packages_are_of_one_version_and_want_the_same() -> None:
+def test_both_packages_have_the_same_metadata_and_pyzmq_requirement() -> None:
     whole, patterns = project(ROOT), project(ROOT / "patterns")
     for field in ("version", "requires-python", "license", "authors"):
         assert patterns[field] == whole[field]

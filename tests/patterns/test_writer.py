@@ -84,7 +84,7 @@ def occupy(writer: Writer[Job, str], disk: Disk, name: str = "pages") -> None:
     assert disk.begun.wait(WAIT_MS / 1000)
 
 
-def test_jobs_come_back_with_their_results_from_a_thread_of_its_own(
+def test_writer_runs_jobs_in_its_own_thread_and_returns_their_results(
     make_writer: MakeWriter, disk: Disk
 ) -> None:
     writer = make_writer()
@@ -119,7 +119,7 @@ def test_jobs_of_one_round_share_a_batch(make_writer: MakeWriter, disk: Disk) ->
     assert disk.batches == [jobs]
 
 
-def test_a_batch_takes_no_more_than_its_bytes(make_writer: MakeWriter, disk: Disk) -> None:
+def test_batch_does_not_exceed_its_byte_limit(make_writer: MakeWriter, disk: Disk) -> None:
     writer = make_writer(batch_bytes=20)
     occupy(writer, disk)
     for number in range(5):
@@ -151,7 +151,7 @@ def test_a_flood_of_one_class_does_not_delay_another(make_writer: MakeWriter, di
     assert "put" in [job for batch in disk.batches[:3] for job in batch]
 
 
-def test_no_job_is_lost_or_done_twice_however_submits_and_batches_meet(
+def test_each_job_runs_exactly_once_under_random_interleaving(
     make_writer: MakeWriter, disk: Disk, seed: int
 ) -> None:
     """A lost ring would leave jobs waiting for good."""
@@ -170,7 +170,7 @@ def test_no_job_is_lost_or_done_twice_however_submits_and_batches_meet(
 # Failure
 
 
-def test_what_execute_raises_is_raised_in_the_loop(make_writer: MakeWriter) -> None:
+def test_error_in_the_writer_thread_is_raised_by_results(make_writer: MakeWriter) -> None:
     writer = make_writer()
     writer.submit("pages", "bad", 10)
     assert writer.socket.poll(WAIT_MS)
@@ -212,7 +212,7 @@ def test_too_few_results_for_a_batch_are_a_failure(
     writer.close()
 
 
-def test_a_thread_with_no_job_does_what_else_there_is(context: zmq.Context[zmq.Socket[bytes]]) -> None:
+def test_idle_writer_thread_calls_the_rest_callback(context: zmq.Context[zmq.Socket[bytes]]) -> None:
     waits = [0.0, 0.001, None, 60.0, None]
     told: list[str] = []
     has_rested = Event()
@@ -242,7 +242,7 @@ def test_a_thread_with_no_job_does_what_else_there_is(context: zmq.Context[zmq.S
 # The end
 
 
-def test_close_executes_what_is_queued(make_writer: MakeWriter, disk: Disk) -> None:
+def test_close_executes_the_queued_jobs(make_writer: MakeWriter, disk: Disk) -> None:
     writer = make_writer(batch_bytes=20)
     occupy(writer, disk)
     for number in range(5):

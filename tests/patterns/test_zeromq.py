@@ -60,7 +60,9 @@ class Listener:
         return changes + self.watcher.poll(now)
 
 
-def test_a_subscriber_that_comes_late_accuses_nobody(make: Make, address: Address, until: Until) -> None:
+def test_late_subscriber_does_not_count_earlier_heartbeats_as_lost(
+    make: Make, address: Address, until: Until
+) -> None:
     publisher, beater, listener = make(zmq.PUB), Beater(REALM, PEER, 1), Listener(make)
     endpoint = bound(publisher, address())
     for _ in range(10):
@@ -73,7 +75,9 @@ def test_a_subscriber_that_comes_late_accuses_nobody(make: Make, address: Addres
     assert listener.watcher.counters["lost-beats"] == 0
 
 
-def test_beats_of_another_realm_do_not_even_arrive(make: Make, address: Address, until: Until) -> None:
+def test_subscription_filters_out_heartbeats_of_another_realm(
+    make: Make, address: Address, until: Until
+) -> None:
     publisher, ours, listener = make(zmq.PUB), Beater(REALM, PEER, 1), Listener(make)
     theirs = Beater(b"S" * 16, b"Q" * 16, 1)
     listener.socket.connect(bound(publisher, address()))
@@ -87,7 +91,9 @@ def test_beats_of_another_realm_do_not_even_arrive(make: Make, address: Address,
     assert listener.watcher.counters["stranger"] == 0
 
 
-def test_a_restarted_peer_is_alive_in_its_new_life_only(make: Make, address: Address, until: Until) -> None:
+def test_restarted_peer_is_alive_only_after_its_new_incarnation_joins(
+    make: Make, address: Address, until: Until
+) -> None:
     first, old, listener = make(zmq.PUB), Beater(REALM, PEER, 1), Listener(make)
     listener.socket.connect(bound(first, address()))
     listener.watcher.join(PEER, 1, 0)
@@ -141,7 +147,7 @@ class Worker:
                 self.done.append(bytes(body))
 
 
-def test_jobs_lost_with_a_worker_are_done_by_its_next_life(
+def test_jobs_lost_with_a_worker_are_reissued_after_its_restart(
     make: Make, address: Address, until: Until
 ) -> None:
     dispatcher: Dispatcher[bytes] = Dispatcher(REALM, epoch=1, window=3, backlog_max=10, reissue_s=5)
@@ -301,7 +307,7 @@ def test_a_transfer_survives_a_source_that_goes_silent(
 # Sockets
 
 
-def test_a_monitor_tells_when_a_connection_comes_up_and_goes_down(make: Make, until: Until) -> None:
+def test_monitor_reports_connects_and_disconnects(make: Make, until: Until) -> None:
     """Over TCP alone: an inproc connection has no events."""
     push, pull = make(zmq.PUSH), make(zmq.PULL)
     monitor = Monitor(push)
@@ -321,7 +327,7 @@ def test_a_monitor_tells_when_a_connection_comes_up_and_goes_down(make: Make, un
     monitor.close()
 
 
-def test_a_monitor_can_be_closed_while_its_socket_goes_on(make: Make, until: Until) -> None:
+def test_socket_keeps_working_after_its_monitor_is_closed(make: Make, until: Until) -> None:
     push, pull = make(zmq.PUSH), make(zmq.PULL)
     monitor = Monitor(push)
     push.connect(bound(pull, "tcp://127.0.0.1:*"))
@@ -332,21 +338,21 @@ def test_a_monitor_can_be_closed_while_its_socket_goes_on(make: Make, until: Unt
 
 
 @pytest.mark.parametrize("kind", [zmq.ROUTER, zmq.DEALER, zmq.PUB, zmq.SUB, zmq.PUSH, zmq.PULL])
-def test_every_socket_bounds_its_queues_and_frames_and_forgets_at_close(make: Make, kind: int) -> None:
+def test_every_socket_has_queue_and_frame_limits_and_zero_linger(make: Make, kind: int) -> None:
     socket = make(kind, frame_max_bytes=4321, hwm=17)
     assert socket.getsockopt(zmq.SNDHWM) == socket.getsockopt(zmq.RCVHWM) == 17
     assert socket.getsockopt(zmq.MAXMSGSIZE) == 4321
     assert socket.getsockopt(zmq.LINGER) == 0
 
 
-def test_a_router_does_not_hide_that_a_peer_is_unknown(make: Make) -> None:
+def test_router_raises_when_sending_to_an_unknown_peer(make: Make) -> None:
     with pytest.raises(zmq.ZMQError) as raised:
         make(zmq.ROUTER).send_multipart([b"nobody", b""])
     assert raised.value.errno == zmq.EHOSTUNREACH
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="others answer when a queue is full")
-def test_an_attempt_to_connect_that_nobody_answers_is_soon_made_again(make: Make, until: Until) -> None:
+def test_unanswered_connection_attempt_is_retried(make: Make, until: Until) -> None:
     """As where a router drops packets: here the kernel does, since nobody accepts."""
     with ExitStack() as stack:
         silent = stack.enter_context(socket.socket())

@@ -118,7 +118,7 @@ def test_requests_to_several_services_are_answered_by_each(
     assert [len(echo.asked) for echo in echoes] == [1, 1, 1]
 
 
-def test_a_deferred_answer_finds_its_way_back(echo: Echo, client: Client, until: Until) -> None:
+def test_deferred_replies_reach_the_client(echo: Echo, client: Client, until: Until) -> None:
     echo.silent = True
     for tag in ("first", "second"):
         client.calls.call(echo.endpoint, tag.encode(), tag, deadline=1.0)
@@ -131,7 +131,7 @@ def test_a_deferred_answer_finds_its_way_back(echo: Echo, client: Client, until:
     replier.check()
 
 
-def test_a_service_handles_no_more_in_one_go_than_it_is_told_to(make: Make, sockets: Make) -> None:
+def test_service_drain_handles_at_most_the_given_number_of_messages(make: Make, sockets: Make) -> None:
     echo = Echo(make(zmq.ROUTER), "inproc://echo")  # where all that was sent is there at once
     dealer = sockets(zmq.DEALER, connect=echo.endpoint)
     for _ in range(25):
@@ -154,7 +154,7 @@ def test_requests_to_a_service_that_is_gone_expire(echo: Echo, client: Client, u
     assert client.replies == {}
 
 
-def test_a_late_reply_is_a_counted_drop(echo: Echo, client: Client, until: Until) -> None:
+def test_late_reply_is_dropped_and_counted(echo: Echo, client: Client, until: Until) -> None:
     echo.silent = True
     client.calls.call(echo.endpoint, b"", "tag", deadline=1.0)
     until(lambda: echo.asked, echo.drain)
@@ -164,7 +164,7 @@ def test_a_late_reply_is_a_counted_drop(echo: Echo, client: Client, until: Until
     assert client.replies == {}
 
 
-def test_a_service_that_comes_back_is_found_again(make: Make, client: Client, until: Until) -> None:
+def test_client_reconnects_to_a_restarted_service(make: Make, client: Client, until: Until) -> None:
     """Over TCP alone: an inproc connection ends with the socket that was bound."""
     first = Echo(make(zmq.ROUTER), "tcp://127.0.0.1:*")
     assert is_served(first, client, until)
@@ -185,7 +185,7 @@ def test_calls_to_a_host_that_does_not_answer_never_block_and_expire(client: Cli
     assert len(client.requester.expire(1.0)) == DEFAULT_HWM + 500
 
 
-def test_an_endpoint_that_is_none_leaves_no_request_behind(client: Client) -> None:
+def test_call_to_an_invalid_endpoint_leaves_no_pending_request(client: Client) -> None:
     with pytest.raises(zmq.ZMQError):
         client.calls.call("no endpoint", b"", "tag", deadline=1.0)
     assert len(client.requester) == 0
@@ -220,7 +220,7 @@ def test_the_link_used_least_recently_is_closed_for_a_new_one(
     [([b""], 1), ([b"x"], 1), ([b"", b"body"], 1), ([b"", b""], 1), ([b"1", b"2", b"3"], 0), ([b""] * 5, 0)],
     ids=["empty", "one frame", "as a REQ sends it", "two empty", "three frames", "five frames"],
 )
-def test_hostile_multiparts_are_counted_and_the_service_goes_on(
+def test_service_counts_malformed_messages_and_keeps_serving(
     sockets: Make, echo: Echo, client: Client, until: Until, frames: list[bytes], refusals: int
 ) -> None:
     hostile = sockets(zmq.DEALER, connect=echo.endpoint)
@@ -234,7 +234,7 @@ def test_hostile_multiparts_are_counted_and_the_service_goes_on(
 
 
 @pytest.mark.parametrize("frames", [[b"hello"], [b""], [b"hello", b"world"]], ids=["one", "empty", "two"])
-def test_a_req_socket_is_told_once_that_it_cannot_be_served(
+def test_req_socket_gets_one_error_reply_for_each_request(
     sockets: Make, echo: Echo, client: Client, until: Until, frames: list[bytes]
 ) -> None:
     asking = sockets(zmq.REQ, connect=echo.endpoint)
@@ -247,7 +247,7 @@ def test_a_req_socket_is_told_once_that_it_cannot_be_served(
     assert is_served(echo, client, until)
 
 
-def test_a_service_may_keep_silent_to_req_sockets(make: Make, sockets: Make, until: Until) -> None:
+def test_error_reply_to_req_sockets_can_be_disabled(make: Make, sockets: Make, until: Until) -> None:
     router = make(zmq.ROUTER)
     router.bind("inproc://silent")
     counters: Counter[str] = Counter()
@@ -258,7 +258,7 @@ def test_a_service_may_keep_silent_to_req_sockets(make: Make, sockets: Make, unt
     assert not asking.poll(0)
 
 
-def test_what_only_begins_as_a_req_does_is_not_answered(sockets: Make, echo: Echo, until: Until) -> None:
+def test_single_empty_frame_gets_no_req_error_reply(sockets: Make, echo: Echo, until: Until) -> None:
     hostile = sockets(zmq.DEALER, connect=echo.endpoint)
     hostile.send(b"")
     until(lambda: echo.refused, echo.drain)
@@ -267,7 +267,7 @@ def test_what_only_begins_as_a_req_does_is_not_answered(sockets: Make, echo: Ech
     assert len(hostile.recv_multipart()) == 1
 
 
-def test_a_good_request_with_frames_too_many_is_not_answered(sockets: Make, echo: Echo, until: Until) -> None:
+def test_request_with_too_many_frames_is_dropped(sockets: Make, echo: Echo, until: Until) -> None:
     hostile = sockets(zmq.DEALER, connect=echo.endpoint)
     frame = Requester[str](first_id=1).request(b"", "", 0.0)[1]
     hostile.send_multipart([frame, b"data", b"more"])
@@ -287,7 +287,7 @@ def test_requests_of_another_version_or_realm_are_refused_with_their_id(
     assert [request_id_of(refused) for refused, _ in echo.refused] == [77, 77]
 
 
-def test_a_frame_over_the_bound_costs_its_sender_the_connection_and_nobody_else(
+def test_oversized_frame_disconnects_only_its_sender(
     make: Make, sockets: Make, client: Client, until: Until
 ) -> None:
     """Over TCP alone: inproc has no frames on a wire to bound."""
@@ -345,7 +345,7 @@ def test_a_peer_that_does_not_read_never_blocks_the_service(
 # Hostile repliers
 
 
-def test_replies_that_are_none_or_have_frames_too_many_are_counted(
+def test_malformed_replies_and_extra_frames_are_counted(
     make: Make, client: Client, until: Until, address: Callable[[], str]
 ) -> None:
     rogue = make(zmq.ROUTER)
@@ -360,9 +360,7 @@ def test_replies_that_are_none_or_have_frames_too_many_are_counted(
     assert client.calls.counters == {"malformed": 4, "too-many-frames": 3}
 
 
-def test_a_flood_of_replies_that_nobody_awaits_does_not_hold_the_loop(
-    make: Make, client: Client, until: Until
-) -> None:
+def test_flood_of_malformed_replies_does_not_block_the_loop(make: Make, client: Client, until: Until) -> None:
     rogue = make(zmq.ROUTER)
     rogue.bind("inproc://rogue")  # where all that was sent is there at once
     client.calls.call("inproc://rogue", b"", "tag", deadline=1.0)

@@ -167,7 +167,7 @@ def replica(make: Make, address: Address, asking: Callable[[], Asking]) -> Repli
     return Replica(make, address, asking)
 
 
-def test_a_replica_loads_what_differs_and_then_follows(replica: Replica, until: Until) -> None:
+def test_replica_loads_differing_parts_and_then_follows_updates(replica: Replica, until: Until) -> None:
     for number in range(20):
         replica.change("x" * (number % 7), number)
     replica.copy = dict(replica.part(replica.table, 1))
@@ -181,7 +181,7 @@ def test_a_replica_loads_what_differs_and_then_follows(replica: Replica, until: 
     assert replica.copy == replica.table
 
 
-def test_updates_during_the_load_and_lost_ones_are_applied_once_and_in_order(
+def test_replica_converges_despite_concurrent_and_lost_updates(
     replica: Replica, until: Until, seed: int
 ) -> None:
     random = Random(seed)
@@ -199,7 +199,7 @@ def test_updates_during_the_load_and_lost_ones_are_applied_once_and_in_order(
     assert replica.copy == replica.table
 
 
-def test_a_copy_that_went_wrong_is_found_by_its_summary_and_mended(replica: Replica, until: Until) -> None:
+def test_corrupt_replica_is_detected_by_its_summary_and_repaired(replica: Replica, until: Until) -> None:
     replica.change("a", 1)
     replica.begin()
     until(lambda: replica.follower.state == LIVE, replica.step)
@@ -262,7 +262,7 @@ def test_a_flood_of_any_class_over_a_socket_starves_no_other(
 # Owners of keys
 
 
-def test_clients_that_know_the_same_groups_find_what_another_one_stored(
+def test_reader_finds_all_keys_of_a_writer_when_one_group_is_down(
     make: Make, address: Address, asking: Callable[[], Asking], until: Until
 ) -> None:
     kept: dict[str, set[bytes]] = {name: set() for name in ("red", "green", "blue")}

@@ -100,7 +100,9 @@ class Chaos:
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 @given(seed=st.integers(0, 1 << 32), size=st.integers(2, 5))
 @settings(max_examples=settings.default.max_examples // 4)
-def test_safe_whatever_the_network_does(algorithm: str, seed: int, size: int) -> None:
+def test_fencing_tokens_stay_unique_and_ordered_on_a_faulty_network(
+    algorithm: str, seed: int, size: int
+) -> None:
     chaos = Chaos(algorithm, size, Random(seed))
     for _ in range(STEPS):
         chaos.step()
@@ -108,7 +110,7 @@ def test_safe_whatever_the_network_does(algorithm: str, seed: int, size: int) ->
 
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
-def test_such_runs_do_grant_and_do_refuse(algorithm: str, seed: int) -> None:
+def test_chaos_runs_include_grants_and_rejected_stale_tokens(algorithm: str, seed: int) -> None:
     rng = Random(seed)
     runs = [Chaos(algorithm, 3, rng) for _ in range(10)]
     for chaos in runs:

@@ -80,7 +80,7 @@ EVENTS: dict[str, Callable[[Member], object]] = {
 
 
 @pytest.mark.parametrize("pair", TRANSITIONS, ids=" ".join)
-def test_every_transition_of_a_member_is_what_it_does(pair: tuple[str, str]) -> None:
+def test_member_follows_its_transition_table(pair: tuple[str, str]) -> None:
     made = member()
     TO_STATE[pair[0]](made)
     assert made.state == pair[0]
@@ -90,7 +90,7 @@ def test_every_transition_of_a_member_is_what_it_does(pair: tuple[str, str]) -> 
 
 
 @pytest.mark.parametrize("pair", TRANSITIONS, ids=" ".join)
-def test_without_its_line_a_transition_cannot_happen(
+def test_member_raises_if_a_transition_is_missing_from_its_table(
     pair: tuple[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made = member()
@@ -120,7 +120,7 @@ def taken(made: Coordinator) -> Coordinator:
 
 
 @pytest.mark.parametrize("pair", COORDINATOR_TRANSITIONS, ids=" ".join)
-def test_every_transition_of_the_coordinator_is_what_he_does(pair: tuple[str, str]) -> None:
+def test_coordinator_follows_its_transition_table(pair: tuple[str, str]) -> None:
     made = SERVER_TO_STATE[pair[0]]()
     assert made.state == pair[0]
     SERVER_EVENTS[pair[1]](made)
@@ -129,7 +129,7 @@ def test_every_transition_of_the_coordinator_is_what_he_does(pair: tuple[str, st
 
 
 @pytest.mark.parametrize("pair", COORDINATOR_TRANSITIONS, ids=" ".join)
-def test_without_its_line_his_transition_cannot_happen(
+def test_coordinator_raises_if_a_transition_is_missing_from_its_table(
     pair: tuple[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made = SERVER_TO_STATE[pair[0]]()
@@ -141,7 +141,7 @@ def test_without_its_line_his_transition_cannot_happen(
 # The coordinator
 
 
-def test_entry_is_in_order_of_request_and_numbers_rise() -> None:
+def test_lock_is_granted_in_request_order_with_increasing_tokens() -> None:
     made = server()
     assert grants(made.receive(ask(B), 0.0)) == [(B, 1, 1)]
     assert made.receive(ask(C), 0.1) == []
@@ -152,7 +152,7 @@ def test_entry_is_in_order_of_request_and_numbers_rise() -> None:
     assert made.wake_at() is None
 
 
-def test_the_lease_of_a_silent_holder_ends_and_the_next_is_let_in() -> None:
+def test_lock_passes_to_the_next_waiter_when_a_lease_expires() -> None:
     made = taken(server())
     made.receive(ask(B), 1.0)
     assert made.wake_at() == LEASE_S + MARGIN_S
@@ -163,7 +163,7 @@ def test_the_lease_of_a_silent_holder_ends_and_the_next_is_let_in() -> None:
     assert made.state == TAKEN
 
 
-def test_a_repeated_request_renews_the_lease_but_not_for_ever() -> None:
+def test_repeated_request_renews_the_lease_up_to_the_hold_limit() -> None:
     made = taken(server())
     made.receive(ask(B), 0.0)
     for now, lease_s, wake_at in [(3.0, 4.0, 8.0), (7.0, 3.0, 11.0), (10.5, 0.0, 11.0)]:
@@ -183,14 +183,14 @@ def test_a_request_sent_again_keeps_its_place() -> None:
     assert grants(made.receive(leave(A, 1, 1), 2.0)) == [(B, 1, 2)]
 
 
-def test_a_new_request_of_the_holder_means_that_its_release_was_lost() -> None:
+def test_new_request_from_the_holder_implies_a_release() -> None:
     made = taken(server())
     made.receive(ask(B), 0.0)
     assert grants(made.receive(ask(A, 2), 1.0)) == [(B, 1, 2)]
     assert grants(made.receive(leave(B, 1, 2), 2.0)) == [(A, 2, 3)]
 
 
-def test_who_gives_up_waiting_loses_its_place() -> None:
+def test_withdrawn_request_is_removed_from_the_queue() -> None:
     made = taken(server())
     made.receive(ask(B), 0.0)
     made.receive(ask(C), 0.0)
@@ -209,14 +209,14 @@ def test_late_copies_of_old_requests_change_nothing() -> None:
     assert grants(made.receive(leave(A, 5, 1), 1.0)) == [(B, 7, 2)]
 
 
-def test_after_a_restart_he_waits_for_old_leases_and_numbers_go_on_rising() -> None:
+def test_restarted_coordinator_awaits_old_leases_and_grants_higher_tokens() -> None:
     made = server(epoch=1)
     assert made.receive(ask(A), 0.0) == []
     assert made.wake_at() == LEASE_S + MARGIN_S
     assert grants(made.poll(5.0)) == [(A, 1, (1 << 64) + 1)]
 
 
-def test_a_member_that_knows_a_higher_number_gets_one_above_it() -> None:
+def test_granted_token_exceeds_the_highest_that_the_member_knows() -> None:
     made = server()
     assert grants(made.receive(ask(A, 1, fence=41), 0.0)) == [(A, 1, 42)]
     made.receive(leave(A, 1, 42), 0.0)
@@ -225,7 +225,7 @@ def test_a_member_that_knows_a_higher_number_gets_one_above_it() -> None:
     assert grants(made.receive(ask(B, 1, fence=50), 0.0)) == [(B, 1, 51)]
 
 
-def test_over_the_bound_a_request_is_a_counted_drop() -> None:
+def test_request_is_dropped_and_counted_if_the_queue_is_full() -> None:
     made = taken(server(queue_max=1))
     made.receive(ask(B), 0.0)
     made.receive(ask(C), 0.0)
@@ -243,7 +243,7 @@ ILLEGAL = {
 
 
 @pytest.mark.parametrize("message", ILLEGAL.values(), ids=ILLEGAL)
-def test_what_no_correct_member_sends_is_a_remote_error_and_he_goes_on(message: Message) -> None:
+def test_coordinator_rejects_an_invalid_message_and_stays_usable(message: Message) -> None:
     made = taken(server())
     with pytest.raises(RemoteError) as raised:
         made.receive(message, 0.0)
@@ -265,7 +265,7 @@ def test_a_request_is_sent_again_until_it_is_granted() -> None:
     assert made.receive(grant(1), 1.5) == [Granted(1, 1.5 + LEASE_S)]
 
 
-def test_a_holder_renews_at_half_its_lease_from_when_it_asked() -> None:
+def test_lease_is_renewed_halfway_and_counts_from_the_first_renewal_request() -> None:
     made = member()
     made.request(0.0)
     made.receive(grant(1), 0.0)
@@ -277,7 +277,7 @@ def test_a_holder_renews_at_half_its_lease_from_when_it_asked() -> None:
     assert made.poll(6.0) == [Lost(1, "the lease is over")]  # 2 + 4, not 3 + 4
 
 
-def test_a_grant_of_a_request_given_up_is_given_back() -> None:
+def test_member_releases_a_grant_for_a_withdrawn_request() -> None:
     made = member()
     made.request(0.0)
     assert made.release(0.5) == [Send(SERVER, leave(A, 1, 0))]
@@ -287,7 +287,7 @@ def test_a_grant_of_a_request_given_up_is_given_back() -> None:
     assert made.state == WAITING
 
 
-def test_a_refused_member_tells_the_number_with_its_next_request() -> None:
+def test_refused_member_sends_the_highest_token_in_its_next_request() -> None:
     made = member()
     TO_STATE[HELD](made)
     assert made.refused(40, 1.0) == [Lost(1, "the shared resource has seen a newer fencing token")]
@@ -297,7 +297,7 @@ def test_a_refused_member_tells_the_number_with_its_next_request() -> None:
     assert made.state == WAITING
 
 
-def test_requests_of_a_new_life_are_no_copies_of_the_old_ones() -> None:
+def test_restarted_member_does_not_reuse_request_numbers() -> None:
     old, new = member(), member(incarnation=1)
     old.request(0.0)
     (effect,) = new.request(0.0)
@@ -314,7 +314,7 @@ FOREIGN = {
 
 
 @pytest.mark.parametrize("message", FOREIGN.values(), ids=FOREIGN)
-def test_what_the_coordinator_cannot_mean_is_a_remote_error(message: Message) -> None:
+def test_member_rejects_an_invalid_message_and_stays_usable(message: Message) -> None:
     made = member()
     made.request(0.0)
     with pytest.raises(RemoteError) as raised:

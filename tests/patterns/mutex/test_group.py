@@ -93,7 +93,9 @@ def check_safety(group: Group) -> None:
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 @given(seed=st.integers(0, 1 << 32), size=st.integers(2, 6), loss=st.sampled_from([0.0, 0.02, 0.1]))
 @settings(max_examples=settings.default.max_examples // 10)
-def test_safe_in_trouble_and_going_on_after_it(algorithm: str, seed: int, size: int, loss: float) -> None:
+def test_group_is_safe_during_faults_and_makes_progress_afterwards(
+    algorithm: str, seed: int, size: int, loss: float
+) -> None:
     rng = Random(seed)
     group = group_of(algorithm, size, rng)
     group.network.loses = lambda _source, _target, _frames: rng.random() < loss
@@ -111,7 +113,7 @@ def test_safe_in_trouble_and_going_on_after_it(algorithm: str, seed: int, size: 
 
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
-def test_the_trouble_is_such_that_beliefs_alone_would_let_two_in(algorithm: str, seed: int) -> None:
+def test_injected_faults_cause_the_resource_to_refuse_some_uses(algorithm: str, seed: int) -> None:
     """Or the property above would show nothing: some uses are refused."""
     rng = Random(seed)
     for _ in range(20):
@@ -140,7 +142,7 @@ def test_a_holder_that_is_paused_past_its_grant_is_refused_when_it_wakes(algorit
 
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
-def test_when_a_holder_dies_for_good_the_others_go_on(algorithm: str) -> None:
+def test_other_members_acquire_the_lock_after_its_holder_crashes(algorithm: str) -> None:
     group = group_of(algorithm, 3, Random(2))
     assert group.run(30, lambda: bool(group.accepted))
     dead = group.accepted[-1].member
@@ -151,7 +153,7 @@ def test_when_a_holder_dies_for_good_the_others_go_on(algorithm: str) -> None:
         assert (group.entries[member] > before[member] + EACH_AT_LEAST) == (member != dead)
 
 
-def test_when_the_coordinator_starts_anew_entry_goes_on_with_higher_numbers() -> None:
+def test_grants_resume_with_higher_tokens_after_a_coordinator_restart() -> None:
     group = group_of(COORDINATOR, 3, Random(3))
     assert group.run(30, lambda: len(group.accepted) > 20)
     highest = group.resource.highest
@@ -163,7 +165,7 @@ def test_when_the_coordinator_starts_anew_entry_goes_on_with_higher_numbers() ->
     check_safety(group)
 
 
-def test_a_lost_token_is_made_anew_and_the_old_one_stays_lost() -> None:
+def test_lost_ring_token_is_replaced_by_a_newer_generation() -> None:
     group = group_of(TOKEN_RING, 3, Random(4))
     assert group.run(30, lambda: len(group.accepted) > 20)
     highest = group.resource.highest
@@ -174,7 +176,7 @@ def test_a_lost_token_is_made_anew_and_the_old_one_stays_lost() -> None:
 
 
 @pytest.mark.parametrize("algorithm", [RICART_AGRAWALA, TOKEN_RING])
-def test_both_parts_of_a_divided_network_let_members_in_and_the_resource_takes_one(algorithm: str) -> None:
+def test_resource_stays_safe_in_a_partition_and_all_members_recover(algorithm: str) -> None:
     group = group_of(algorithm, 4, Random(5))
     assert group.run(30, lambda: len(group.accepted) > 20)
     for left in (0, 1):
@@ -197,7 +199,7 @@ def test_both_parts_of_a_divided_network_let_members_in_and_the_resource_takes_o
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 @given(seed=st.integers(0, 1 << 32), size=st.integers(1, 8))
 @settings(max_examples=settings.default.max_examples // 7)
-def test_undisturbed_nobody_is_refused_and_turns_are_even(algorithm: str, seed: int, size: int) -> None:
+def test_group_without_faults_is_fair_and_has_no_refusals(algorithm: str, seed: int, size: int) -> None:
     group = Group(algorithm, size, Random(seed), Timing(), lambda _rng: 0.0, 0.01, 0.005)
     group.clock.after_event = group.check
     assert group.run(20, lambda: group.entries.total() > 300)
@@ -213,13 +215,15 @@ def test_undisturbed_nobody_is_refused_and_turns_are_even(algorithm: str, seed: 
 @pytest.mark.parametrize("size", [2, 5])
 @pytest.mark.parametrize("load", [measure.ALL, measure.ALONE])
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
-def test_messages_an_entry_are_what_the_theory_says(algorithm: str, load: str, size: int, seed: int) -> None:
+def test_message_count_per_acquisition_matches_the_theory(
+    algorithm: str, load: str, size: int, seed: int
+) -> None:
     found = measure.measure(algorithm, size, load, entries=300, seed=seed)
     assert found.messages == pytest.approx(found.theory, rel=0.03)
 
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
-def test_the_same_seed_is_the_same_run(algorithm: str) -> None:
+def test_same_seed_reproduces_the_same_run(algorithm: str) -> None:
     def run() -> list[tuple[int, int]]:
         rng = Random(7)
         group = group_of(algorithm, 4, rng)

@@ -32,17 +32,17 @@ MESSAGES = st.builds(
 
 @example(message=Message(0, 0, time_s=4265447.686))
 @given(message=MESSAGES)
-def test_what_is_packed_is_parsed(message: Message) -> None:
+def test_message_round_trips_through_pack_and_parse(message: Message) -> None:
     assert parse(REALM, pack(REALM, message)) == message
 
 
 @given(time_s=st.floats(0, 1e6))
-def test_no_time_is_longer_when_it_arrives(time_s: float) -> None:
+def test_packed_duration_is_rounded_down_to_milliseconds(time_s: float) -> None:
     arrived_s = parse(REALM, pack(REALM, Message(1, 0, time_s=time_s))).time_s
     assert time_s - 0.001_001 < arrived_s < time_s + 0.000_001
 
 
-def test_the_frame_is_as_the_module_says() -> None:
+def test_packed_frame_has_the_documented_layout() -> None:
     frame = pack(REALM, Message(2, 7, 5, 9, 1.5, (1, 256)))
     assert frame.hex(" ") == (
         "da 01 02 00 " + "52 " * 16 + "00 00 00 07 00 00 00 00 00 00 00 05 "
@@ -52,7 +52,7 @@ def test_the_frame_is_as_the_module_says() -> None:
 
 
 @given(frame=st.binary(max_size=HEADER_BYTES + 8))
-def test_whatever_comes_is_a_message_or_a_remote_error(frame: bytes) -> None:
+def test_arbitrary_frame_is_parsed_or_raises_remote_error(frame: bytes) -> None:
     try:
         message = parse(REALM, frame)
     except RemoteError:
@@ -74,7 +74,7 @@ BAD = {
 
 
 @pytest.mark.parametrize("frame", BAD.values(), ids=BAD)
-def test_a_bad_frame_is_the_peers_fault(frame: bytes) -> None:
+def test_malformed_frame_raises_remote_error(frame: bytes) -> None:
     with pytest.raises(RemoteError):
         parse(REALM, frame)
 
@@ -89,10 +89,10 @@ TOO_LARGE = [
 
 
 @pytest.mark.parametrize("message", TOO_LARGE)
-def test_a_field_that_does_not_fit_is_our_own_fault(message: Message) -> None:
+def test_packing_an_out_of_range_field_raises_local_error(message: Message) -> None:
     with pytest.raises(LocalError):
         pack(REALM, message)
 
 
-def test_a_long_time_is_the_longest_that_there_is() -> None:
+def test_packed_duration_is_capped_at_the_maximum() -> None:
     assert parse(REALM, pack(REALM, Message(1, 0, time_s=1e9))).time_s == TIME_MAX_MS / 1000

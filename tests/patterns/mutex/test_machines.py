@@ -63,7 +63,7 @@ def test_a_request_is_granted_with_a_number_and_released(algorithm: str) -> None
 
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
-def test_each_grant_has_a_higher_number_also_after_a_refusal(algorithm: str) -> None:
+def test_member_only_accepts_a_higher_token_after_a_refusal(algorithm: str) -> None:
     made = in_state(algorithm, HELD)
     highest = 1 << 110
     lost = made.refused(highest, 0.0)
@@ -134,7 +134,7 @@ def without_tallies(made: object) -> dict[str, object]:
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 @given(messages=st.lists(MESSAGES, max_size=10))
 @settings(max_examples=settings.default.max_examples // 4)
-def test_whatever_a_peer_sends_the_machine_stays_whole(
+def test_member_keeps_its_invariants_under_arbitrary_messages(
     algorithm: str, state: str, messages: list[Message]
 ) -> None:
     made = in_state(algorithm, state)
@@ -149,7 +149,7 @@ def test_whatever_a_peer_sends_the_machine_stays_whole(
 
 
 @given(messages=st.lists(MESSAGES, max_size=20))
-def test_whatever_a_member_sends_the_coordinator_stays_whole(messages: list[Message]) -> None:
+def test_coordinator_keeps_its_invariants_under_arbitrary_messages(messages: list[Message]) -> None:
     made = coordinator_of(3, epoch=0, timing=TIMING, now=0.0)
     for now, message in enumerate(messages):
         before = without_tallies(made)
@@ -186,6 +186,6 @@ BAD_SETTINGS: list[Callable[[], object]] = [
 
 
 @pytest.mark.parametrize("make", BAD_SETTINGS)
-def test_bad_settings_are_our_own_fault(make: Callable[[], object]) -> None:
+def test_invalid_settings_raise_local_error(make: Callable[[], object]) -> None:
     with pytest.raises(LocalError):
         make()

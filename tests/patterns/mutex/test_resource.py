@@ -28,7 +28,7 @@ def in_state(state: str) -> Resource:
 
 @pytest.mark.parametrize("event", EVENTS)
 @pytest.mark.parametrize("state", [OPEN, IN_USE])
-def test_the_table_is_what_the_resource_does(state: str, event: str) -> None:
+def test_resource_follows_its_transition_table(state: str, event: str) -> None:
     made = in_state(state)
     after = TRANSITIONS.get((state, event))
     made.counters.clear()
@@ -39,7 +39,7 @@ def test_the_table_is_what_the_resource_does(state: str, event: str) -> None:
 
 
 @pytest.mark.parametrize("pair", TRANSITIONS, ids=" ".join)
-def test_without_its_line_in_the_table_a_use_is_refused(
+def test_resource_refuses_a_transition_that_is_missing_from_its_table(
     pair: tuple[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made = in_state(pair[0])
@@ -48,7 +48,7 @@ def test_without_its_line_in_the_table_a_use_is_refused(
 
 
 @given(st.lists(st.tuples(st.sampled_from(["use", "done"]), st.integers(1, 6))))
-def test_it_agrees_with_a_list_of_all_that_was_accepted(calls: list[tuple[str, int]]) -> None:
+def test_resource_matches_a_reference_model(calls: list[tuple[str, int]]) -> None:
     made = Resource()
     accepted: list[int] = []
     closed: set[int] = set()
@@ -67,7 +67,7 @@ def test_it_agrees_with_a_list_of_all_that_was_accepted(calls: list[tuple[str, i
     assert accepted == sorted(accepted)
 
 
-def test_what_an_old_holder_sends_after_the_new_one_is_refused_for_ever() -> None:
+def test_superseded_token_stays_refused_after_the_new_holder_finishes() -> None:
     made = Resource()
     assert made.use(1)
     assert made.use(2)
@@ -79,7 +79,7 @@ def test_what_an_old_holder_sends_after_the_new_one_is_refused_for_ever() -> Non
 
 
 @pytest.mark.parametrize("fence", [0, -1, FENCE_MAX + 1])
-def test_what_is_no_number_is_the_holders_fault_and_changes_nothing(fence: int) -> None:
+def test_out_of_range_token_raises_remote_error_and_changes_nothing(fence: int) -> None:
     made = in_state(IN_USE)
     for call in (made.use, made.done):
         with pytest.raises(RemoteError) as raised:
@@ -88,6 +88,6 @@ def test_what_is_no_number_is_the_holders_fault_and_changes_nothing(fence: int) 
     assert made.use(6)
 
 
-def test_a_highest_that_is_no_number_is_our_own_fault() -> None:
+def test_negative_initial_token_raises_local_error() -> None:
     with pytest.raises(LocalError):
         Resource(-1)

@@ -67,7 +67,7 @@ EVENTS: dict[str, Callable[[RicartAgrawala], object]] = {
 
 
 @pytest.mark.parametrize("pair", TRANSITIONS, ids=" ".join)
-def test_every_transition_is_what_the_machine_does(pair: tuple[str, str]) -> None:
+def test_member_follows_its_transition_table(pair: tuple[str, str]) -> None:
     made = member()
     TO_STATE[pair[0]](made)
     assert made.state == pair[0]
@@ -77,7 +77,7 @@ def test_every_transition_is_what_the_machine_does(pair: tuple[str, str]) -> Non
 
 
 @pytest.mark.parametrize("pair", TRANSITIONS, ids=" ".join)
-def test_without_its_line_a_transition_cannot_happen(
+def test_member_raises_if_a_transition_is_missing_from_its_table(
     pair: tuple[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made = member()
@@ -87,7 +87,7 @@ def test_without_its_line_a_transition_cannot_happen(
         EVENTS[pair[1]](made)
 
 
-def test_it_asks_everybody_and_enters_when_all_have_replied() -> None:
+def test_member_acquires_the_lock_once_all_peers_have_replied() -> None:
     made = member()
     assert sent(made.request(0.0)) == [(B, REQUEST, stamp(1, A)), (C, REQUEST, stamp(1, A))]
     assert made.receive(reply(B, stamp(1, A)), 0.0) == []
@@ -101,7 +101,7 @@ def test_an_idle_member_replies_at_once_and_stamps_its_own_request_higher() -> N
     assert sent(made.request(0.0))[0][2] == stamp(8, A)
 
 
-def test_a_holder_keeps_its_replies_back_until_it_is_through() -> None:
+def test_holder_defers_its_replies_until_it_releases_the_lock() -> None:
     made = member()
     enter(made)
     assert made.receive(ask(B, 12), 0.0) == []
@@ -112,14 +112,14 @@ def test_a_holder_keeps_its_replies_back_until_it_is_through() -> None:
 @pytest.mark.parametrize(
     ("theirs", "yields"), [(stamp(1, 0), True), (stamp(1, B), False), (stamp(2, 0), False)]
 )
-def test_of_two_that_wait_the_lower_stamp_goes_first(theirs: int, yields: bool) -> None:
+def test_waiting_member_yields_only_to_a_lower_timestamp(theirs: int, yields: bool) -> None:
     made = member(members=(0, A, B))
     made.request(0.0)
     effects = made.receive(Message(REQUEST, theirs & 0xFFFF, 5, theirs), 0.0)
     assert sent(effects) == ([(theirs & 0xFFFF, REPLY, theirs)] if yields else [])
 
 
-def test_requests_are_repeated_to_those_who_did_not_reply() -> None:
+def test_request_is_resent_only_to_peers_that_have_not_replied() -> None:
     made = member()
     made.request(0.0)
     made.receive(reply(B, stamp(1, A)), 0.5)
@@ -127,7 +127,7 @@ def test_requests_are_repeated_to_those_who_did_not_reply() -> None:
     assert sent(made.poll(1.0)) == [(C, REQUEST, stamp(1, A))]
 
 
-def test_who_keeps_its_reply_back_says_so_when_asked_again() -> None:
+def test_holder_answers_a_repeated_request_with_wait() -> None:
     made = member()
     enter(made)
     made.receive(ask(B, 12), 0.0)
@@ -135,7 +135,7 @@ def test_who_keeps_its_reply_back_says_so_when_asked_again() -> None:
     assert sent(made.release(2.0)) == [(B, REPLY, stamp(12, B))]
 
 
-def test_who_says_wait_is_never_suspected() -> None:
+def test_peer_that_answers_with_wait_is_never_suspected() -> None:
     made = member(members=(A, B))
     made.request(0.0)
     for now in range(1, 20):
@@ -144,7 +144,7 @@ def test_who_says_wait_is_never_suspected() -> None:
     assert made.state == WAITING
 
 
-def test_a_silent_member_is_passed_over_and_asked_again_next_time() -> None:
+def test_silent_peer_is_skipped_but_still_gets_the_next_request() -> None:
     made = member()
     made.request(0.0)
     made.receive(reply(B, stamp(1, A)), 0.5)
@@ -156,7 +156,7 @@ def test_a_silent_member_is_passed_over_and_asked_again_next_time() -> None:
     assert made.receive(reply(B, stamp(10, A), clock=10), 4.0) == [Granted(stamp(10, A), None)]
 
 
-def test_a_member_that_slept_accuses_nobody() -> None:
+def test_member_suspects_no_peer_after_its_own_pause() -> None:
     made = member()
     made.request(0.0)
     assert len(sent(made.poll(100.0))) == 2
@@ -166,7 +166,7 @@ def test_a_member_that_slept_accuses_nobody() -> None:
     assert made.counters["suspicions"] == 0
 
 
-def test_a_suspect_that_asks_under_a_lower_stamp_is_waited_for_again() -> None:
+def test_suspect_peer_is_awaited_again_if_its_request_has_a_lower_timestamp() -> None:
     """It may enter now, with our own reply: we must not enter beside it."""
     made = member()
     made.receive(ask(B, 8), 0.0)
@@ -181,7 +181,7 @@ def test_a_suspect_that_asks_under_a_lower_stamp_is_waited_for_again() -> None:
     assert made.receive(reply(C, stamp(9, A)), 3.3) == [Granted(stamp(9, A), None)]
 
 
-def test_giving_up_lets_the_others_go_on_and_late_replies_do_nothing() -> None:
+def test_withdrawing_sends_deferred_replies_and_ignores_late_replies() -> None:
     made = member()
     made.request(0.0)
     made.receive(ask(B, 5), 0.0)
@@ -193,7 +193,7 @@ def test_giving_up_lets_the_others_go_on_and_late_replies_do_nothing() -> None:
     assert made.state == WAITING
 
 
-def test_a_refused_member_lets_go_at_once_and_asks_under_a_higher_stamp() -> None:
+def test_refused_member_releases_and_retries_with_a_higher_timestamp() -> None:
     made = member()
     mine = enter(made)
     made.receive(ask(B, 12), 0.0)
@@ -204,7 +204,7 @@ def test_a_refused_member_lets_go_at_once_and_asks_under_a_higher_stamp() -> Non
     assert sent(made.request(0.0))[0][2] > stamp(30, C)
 
 
-def test_a_number_that_is_no_stamp_is_our_own_fault() -> None:
+def test_refusal_with_an_invalid_timestamp_raises_local_error() -> None:
     made = member()
     enter(made)
     with pytest.raises(LocalError):
@@ -212,12 +212,12 @@ def test_a_number_that_is_no_stamp_is_our_own_fault() -> None:
     assert made.state == HELD
 
 
-def test_a_group_of_one_enters_at_once() -> None:
+def test_sole_member_acquires_the_lock_immediately() -> None:
     made = member(members=(A,))
     assert made.request(0.0) == [Granted(stamp(1, A), None)]
 
 
-def test_a_new_life_makes_no_stamp_of_the_old_one_and_takes_none_of_its_replies() -> None:
+def test_restarted_member_uses_new_timestamps_and_ignores_old_replies() -> None:
     made = member(incarnation=1)
     assert sent(made.request(0.0))[0][2] == stamp(1, A, incarnation=1)
     assert made.receive(reply(B, stamp(1, A)), 0.0) == []
@@ -239,7 +239,7 @@ ILLEGAL = {
 
 
 @pytest.mark.parametrize("message", ILLEGAL.values(), ids=ILLEGAL)
-def test_what_no_correct_member_sends_is_a_remote_error(message: Message) -> None:
+def test_member_rejects_an_invalid_message_and_stays_usable(message: Message) -> None:
     made = member()
     made.request(0.0)
     with pytest.raises(RemoteError) as raised:

@@ -73,7 +73,7 @@ EVENTS: dict[str, Callable[[TokenRing], object]] = {
 
 
 @pytest.mark.parametrize("pair", TRANSITIONS, ids=" ".join)
-def test_every_transition_is_what_the_machine_does(pair: tuple[str, str]) -> None:
+def test_member_follows_its_transition_table(pair: tuple[str, str]) -> None:
     made = member()
     TO_STATE[pair[0]](made)
     assert made.state == pair[0]
@@ -84,7 +84,7 @@ def test_every_transition_is_what_the_machine_does(pair: tuple[str, str]) -> Non
 
 
 @pytest.mark.parametrize("pair", TRANSITIONS, ids=" ".join)
-def test_without_its_line_a_transition_cannot_happen(
+def test_member_raises_if_a_transition_is_missing_from_its_table(
     pair: tuple[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made = member()
@@ -107,7 +107,7 @@ WATCH_EVENTS: dict[str, Callable[[TokenRing], object]] = {
 
 
 @pytest.mark.parametrize("pair", WATCH_TRANSITIONS, ids=" ".join)
-def test_every_transition_of_the_watch_is_what_it_does(pair: tuple[str, str]) -> None:
+def test_token_watch_follows_its_transition_table(pair: tuple[str, str]) -> None:
     made = member(B)
     WATCH_TO_STATE[pair[0]](made)
     assert made.watch == pair[0]
@@ -117,7 +117,7 @@ def test_every_transition_of_the_watch_is_what_it_does(pair: tuple[str, str]) ->
 
 
 @pytest.mark.parametrize("pair", WATCH_TRANSITIONS, ids=" ".join)
-def test_without_its_line_the_watch_cannot_change(
+def test_token_watch_raises_if_a_transition_is_missing_from_its_table(
     pair: tuple[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made = member(B)
@@ -130,7 +130,7 @@ def test_without_its_line_the_watch_cannot_change(
 # Passing
 
 
-def test_an_unwanted_token_rests_and_is_passed_on_under_the_next_number() -> None:
+def test_idle_member_forwards_the_token_with_the_next_number_after_a_delay() -> None:
     made = member()
     assert made.receive(token(FIRST), 1.0) == []
     assert made.wake_at() == 1.0 + REST_S
@@ -139,19 +139,19 @@ def test_an_unwanted_token_rests_and_is_passed_on_under_the_next_number() -> Non
     assert made.state == IDLE
 
 
-def test_the_last_of_the_ring_passes_to_the_first() -> None:
+def test_last_member_passes_the_token_to_the_first_member() -> None:
     made = member(C, rest_s=0)
     assert made.receive(token(FIRST, sender=B), 0.0) == [Send(A, token(NEXT, sender=C))]
 
 
-def test_a_waiter_enters_with_the_tokens_number_and_passes_it_on_when_through() -> None:
+def test_token_grants_the_lock_and_is_forwarded_on_release() -> None:
     made = member()
     made.request(0.0)
     assert made.receive(token(FIRST), 1.0) == [Granted(FIRST, None)]
     assert made.release(2.0) == [Send(B, token(NEXT, sender=A))]
 
 
-def test_a_resting_token_is_there_at_once_but_only_one_entry_a_visit() -> None:
+def test_resting_token_grants_the_lock_immediately_but_only_once() -> None:
     made = member()
     made.receive(token(FIRST), 0.0)
     assert made.request(0.1) == [Granted(FIRST, None)]
@@ -160,7 +160,7 @@ def test_a_resting_token_is_there_at_once_but_only_one_entry_a_visit() -> None:
     assert made.state == WAITING
 
 
-def test_a_copy_of_a_token_that_was_here_is_dropped() -> None:
+def test_duplicate_of_a_forwarded_token_is_dropped() -> None:
     made = member()
     made.receive(token(FIRST), 0.0)
     made.poll(REST_S)
@@ -173,7 +173,7 @@ def test_a_copy_of_a_token_that_was_here_is_dropped() -> None:
 # Losing and mending
 
 
-def test_a_token_that_nobody_has_seen_is_made_anew_for_those_that_answer() -> None:
+def test_lost_token_is_regenerated_for_the_members_that_answer() -> None:
     made = member()
     made.request(0.0)
     assert made.wake_at() == LOST_S
@@ -184,7 +184,7 @@ def test_a_token_that_nobody_has_seen_is_made_anew_for_those_that_answer() -> No
     assert made.release(5.1) == [Send(B, token(NEXT, sender=A, ring=(A, B)))]
 
 
-def test_it_is_made_at_once_when_all_have_answered() -> None:
+def test_token_is_regenerated_as_soon_as_all_members_have_answered() -> None:
     made = member()
     made.request(0.0)
     made.poll(LOST_S)
@@ -192,7 +192,7 @@ def test_it_is_made_at_once_when_all_have_answered() -> None:
     assert made.receive(answer(C, LOST_S, fence=number(7)), 4.2) == [Granted(number(8), None)]
 
 
-def test_who_knows_of_the_token_ends_the_search() -> None:
+def test_token_search_stops_if_a_peer_saw_the_token_recently() -> None:
     made = member()
     made.poll(LOST_S)
     made.receive(answer(B, 1.0), 4.5)
@@ -211,14 +211,14 @@ def test_a_probe_is_answered_with_the_tokens_age(state: str, age_s: float) -> No
     assert effect == Send(B, answer(A, age_s, 7, FIRST))
 
 
-def test_who_never_saw_it_does_not_claim_that_it_lives() -> None:
+def test_member_that_never_saw_the_token_reports_it_as_lost() -> None:
     made = member()
     (effect,) = made.receive(probe(B), 0.1)
     assert isinstance(effect, Send)
     assert effect.message.time_s >= LOST_S
 
 
-def test_of_two_that_search_the_lower_goes_on() -> None:
+def test_lower_member_id_wins_between_concurrent_token_searches() -> None:
     low, high = member(A), member(B)
     low.poll(LOST_S)
     high.poll(LOST_S + ANSWER_S)
@@ -233,7 +233,7 @@ def test_of_two_that_search_the_lower_goes_on() -> None:
     assert low.watch == SEARCHING
 
 
-def test_who_was_left_out_and_is_heard_of_is_taken_in_again() -> None:
+def test_excluded_member_rejoins_the_ring_when_it_answers() -> None:
     made = member()
     made.request(0.0)
     made.receive(token(FIRST, sender=B, ring=(A, B)), 0.0)
@@ -241,7 +241,7 @@ def test_who_was_left_out_and_is_heard_of_is_taken_in_again() -> None:
     assert made.release(0.2) == [Send(B, token(NEXT, sender=A))]
 
 
-def test_the_tokens_holder_calls_those_left_out_now_and_then() -> None:
+def test_token_holder_probes_excluded_members_periodically() -> None:
     made = member()
     made.request(0.0)
     assert sent(made.receive(token(FIRST, sender=B, ring=(A, B)), 0.0)) == [(C, PROBE)]
@@ -249,7 +249,7 @@ def test_the_tokens_holder_calls_those_left_out_now_and_then() -> None:
     assert sent(made.poll(4.0)) == [(C, PROBE)]
 
 
-def test_a_holder_that_hears_of_a_newer_token_loses_its_own() -> None:
+def test_holder_loses_the_lock_when_a_probe_reports_a_newer_token() -> None:
     made = member()
     TO_STATE[HELD](made)
     effects = made.receive(probe(B, fence=number(2)), 1.0)
@@ -257,7 +257,7 @@ def test_a_holder_that_hears_of_a_newer_token_loses_its_own() -> None:
     assert made.release(1.1) == []
 
 
-def test_a_newer_token_that_comes_to_a_holder_goes_on_to_the_next() -> None:
+def test_holder_forwards_a_newer_token_and_loses_the_lock() -> None:
     made = member()
     TO_STATE[HELD](made)
     newer = number(2, maker=C)
@@ -267,7 +267,7 @@ def test_a_newer_token_that_comes_to_a_holder_goes_on_to_the_next() -> None:
     assert made.state == LOST
 
 
-def test_a_refused_token_is_dropped_and_the_next_one_is_above_the_number() -> None:
+def test_refused_token_is_replaced_by_a_higher_generation() -> None:
     made = member()
     TO_STATE[HELD](made)
     assert made.refused(number(5), 1.0) == [Lost(FIRST, "the shared resource has seen a newer fencing token")]
@@ -278,7 +278,7 @@ def test_a_refused_token_is_dropped_and_the_next_one_is_above_the_number() -> No
     assert made.receive(answer(C, LOST_S), 5.1) == [Granted(number(6), None)]
 
 
-def test_alone_each_entry_still_has_its_own_number() -> None:
+def test_sole_member_gets_a_new_fencing_token_for_each_acquisition() -> None:
     made = member(members=(A,))
     made.poll(LOST_S)
     fences = []
@@ -291,13 +291,13 @@ def test_alone_each_entry_still_has_its_own_number() -> None:
     assert fences == [FIRST, NEXT, NEXT + PASS]
 
 
-def test_a_new_life_makes_no_token_of_the_old_one() -> None:
+def test_regenerated_token_includes_the_incarnation_of_its_creator() -> None:
     made = member(members=(A,), incarnation=3)
     made.request(0.0)
     assert made.poll(LOST_S) == [Granted(number(1, incarnation=3) + 3, None)]
 
 
-def test_a_copy_of_a_token_in_a_new_life_grants_another_number() -> None:
+def test_duplicate_token_grants_a_different_number_after_a_restart() -> None:
     old, new = member(), member(incarnation=1)
     fences = []
     for made in (old, new):
@@ -308,7 +308,7 @@ def test_a_copy_of_a_token_in_a_new_life_grants_another_number() -> None:
     assert fences == [FIRST, FIRST + 1]
 
 
-def test_a_holder_is_not_taken_for_out_of_date_by_its_own_number() -> None:
+def test_holder_keeps_the_lock_when_a_peer_reports_the_holders_own_token() -> None:
     """A refused member has learned it of the resource, and tells it on."""
     holder, refused = member(incarnation=5), member(B)
     holder.request(0.0)
@@ -338,7 +338,7 @@ ILLEGAL = {
 
 
 @pytest.mark.parametrize("message", ILLEGAL.values(), ids=ILLEGAL)
-def test_what_no_correct_member_sends_is_a_remote_error(message: Message) -> None:
+def test_member_rejects_an_invalid_message_and_stays_usable(message: Message) -> None:
     made = member()
     made.request(0.0)
     with pytest.raises(RemoteError) as raised:

@@ -115,7 +115,7 @@ of_coordinator = pytest.mark.parametrize("group", [COORDINATOR], indirect=True)
 
 
 @of_all
-def test_all_enter_one_after_the_other_with_rising_numbers(group: Nodes, until: Until) -> None:
+def test_members_acquire_the_lock_in_turn_with_increasing_tokens(group: Nodes, until: Until) -> None:
     resource = Resource()
     for number in MEMBERS:
         group.nodes[number].request()
@@ -132,7 +132,7 @@ def test_all_enter_one_after_the_other_with_rising_numbers(group: Nodes, until: 
 
 
 @of_all
-def test_a_silent_holder_is_passed_over_and_refused_when_it_wakes(group: Nodes, until: Until) -> None:
+def test_paused_holder_loses_the_lock_and_is_refused_when_it_resumes(group: Nodes, until: Until) -> None:
     resource = Resource()
     for number in MEMBERS:
         group.nodes[number].request()
@@ -176,7 +176,7 @@ HOSTILE = {
 
 
 @of_all
-def test_what_a_hostile_peer_sends_is_counted_and_the_node_goes_on(
+def test_node_counts_invalid_messages_and_keeps_working(
     group: Nodes, until: Until, sockets: Callable[..., zmq.Socket[bytes]]
 ) -> None:
     node = group.nodes[0]
@@ -195,7 +195,7 @@ def test_what_a_hostile_peer_sends_is_counted_and_the_node_goes_on(
 
 
 @of_coordinator
-def test_a_frame_over_the_bound_ends_the_senders_connection_only(
+def test_node_still_acquires_the_lock_after_an_oversized_frame(
     group: Nodes, until: Until, sockets: Callable[..., zmq.Socket[bytes]]
 ) -> None:
     if group.nodes[0].endpoint.startswith("inproc"):
@@ -207,7 +207,7 @@ def test_a_frame_over_the_bound_ends_the_senders_connection_only(
 
 
 @of_coordinator
-def test_sends_to_who_does_not_read_are_counted_drops_and_never_block(group: Nodes) -> None:
+def test_sends_to_a_stalled_peer_are_dropped_and_counted_without_blocking(group: Nodes) -> None:
     node = group.nodes[0]
     for _ in range(3 * HWM):
         node.request()
@@ -216,7 +216,7 @@ def test_sends_to_who_does_not_read_are_counted_drops_and_never_block(group: Nod
 
 
 @of_coordinator
-def test_the_coordinator_asks_for_nothing(group: Nodes) -> None:
+def test_coordinator_cannot_request_the_lock(group: Nodes) -> None:
     with pytest.raises(LocalError):
         group.nodes[3].request()
 
@@ -236,7 +236,7 @@ def test_a_node_without_an_endpoint_for_a_member_counts_what_it_cannot_send(
 
 
 @pytest.mark.parametrize("group", [TOKEN_RING], indirect=True)
-def test_a_member_that_moved_is_connected_to_anew(
+def test_node_connects_to_the_new_endpoint_of_a_moved_member(
     group: Nodes, until: Until, sockets: Callable[..., zmq.Socket[bytes]]
 ) -> None:
     inbox = sockets(zmq.PULL, bind="inproc://moved")
@@ -277,7 +277,9 @@ def test_the_benchmark_prints_the_count_beside_the_theory(
         (("bench", "--seconds", "0"), "0.1 to 60 seconds"),
     ],
 )
-def test_bad_usage_says_what_is_wanted(arguments: tuple[str, ...], words: str) -> None:
+def test_invalid_arguments_exit_with_an_explanatory_usage_error(
+    arguments: tuple[str, ...], words: str
+) -> None:
     done = run_bench(*arguments)
     assert done.returncode == 2
     assert words in done.stderr

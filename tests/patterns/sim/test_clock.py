@@ -7,7 +7,7 @@ import pytest
 from patterns.sim.clock import Clock, Trace
 
 
-def test_events_happen_in_the_order_of_their_times_and_of_one_time_in_the_order_of_scheduling(
+def test_events_run_in_time_order_and_ties_in_scheduling_order(
     seed: int,
 ) -> None:
     rng = Random(seed)
@@ -21,7 +21,7 @@ def test_events_happen_in_the_order_of_their_times_and_of_one_time_in_the_order_
     assert done == sorted(wanted) and clock.now == 3.0 and clock.executed == 500
 
 
-def test_what_is_due_in_the_past_happens_now_and_time_never_goes_back() -> None:
+def test_event_scheduled_in_the_past_runs_at_the_current_time() -> None:
     clock, times = Clock(10.0), []
     clock.at(11.0, lambda: clock.at(3.0, lambda: times.append(clock.now)))
     clock.after(-5.0, lambda: times.append(clock.now))
@@ -29,7 +29,7 @@ def test_what_is_due_in_the_past_happens_now_and_time_never_goes_back() -> None:
     assert times == [10.0, 11.0]
 
 
-def test_it_runs_to_a_time_or_until_something_holds() -> None:
+def test_clock_runs_until_the_end_time_or_the_stop_condition() -> None:
     clock, done = Clock(), []
     for when in (1.0, 2.0, 3.0):
         clock.at(when, done.append, when)
@@ -41,7 +41,7 @@ def test_it_runs_to_a_time_or_until_something_holds() -> None:
     assert len(clock) == 0
 
 
-def test_after_every_event_the_checks_run() -> None:
+def test_after_event_hook_runs_after_every_event() -> None:
     clock, seen = Clock(), []
     clock.after_event = lambda: seen.append(clock.executed)
     for _ in range(3):
@@ -63,7 +63,7 @@ def digest_of(*events: tuple[float, str], frames: tuple[bytes, ...] = ()) -> str
     return trace.hexdigest()
 
 
-def test_a_digest_is_of_times_actions_order_and_messages() -> None:
+def test_trace_digest_depends_on_times_actions_order_and_messages() -> None:
     whole = digest_of((1.0, "one"), (2.0, "two"), frames=(b"a", b"b"))
     assert whole == digest_of((1.0, "one"), (2.0, "two"), frames=(b"a", b"b"))
     others = [
@@ -78,7 +78,7 @@ def test_a_digest_is_of_times_actions_order_and_messages() -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_two_runs_of_one_seed_have_one_digest(seed: int) -> None:
+def test_runs_with_the_same_seed_have_the_same_digest(seed: int) -> None:
     def play() -> str:
         rng, clock = Random(seed), Clock()
         clock.trace = trace = Trace()

@@ -104,7 +104,7 @@ def test_a_router_answers_each_connection_by_its_own_routing_id() -> None:
         pair.server.send(("c",), 77)
 
 
-def test_a_peer_that_left_is_unreachable_and_comes_back_as_another() -> None:
+def test_reconnected_peer_gets_a_new_routing_id_and_the_old_id_is_unreachable() -> None:
     pair = Pair()
     pair.send("a")
     pair.run()
@@ -128,7 +128,7 @@ def test_messages_wait_for_the_connection_up_to_the_high_water_mark() -> None:
     assert pair.came == [0, 1, 2]
 
 
-def test_what_is_on_the_way_is_lost_with_its_connection_and_what_waits_is_not() -> None:
+def test_disconnect_loses_in_flight_messages_but_not_queued_messages() -> None:
     pair = Pair()
     pair.run()
     pair.send("on the way")
@@ -141,7 +141,7 @@ def test_what_is_on_the_way_is_lost_with_its_connection_and_what_waits_is_not() 
     assert pair.came == ["waits"]
 
 
-def test_unread_is_what_may_still_be_read() -> None:
+def test_unread_counts_only_messages_that_can_still_be_delivered() -> None:
     pair = Pair()
     pair.send("waits")
     assert pair.client.unread == 1
@@ -161,7 +161,7 @@ def test_unread_is_what_may_still_be_read() -> None:
     assert len(pair.came) == 3
 
 
-def test_a_paused_host_still_reads_what_came_by_a_connection_that_is_lost() -> None:
+def test_resumed_host_reads_messages_received_before_a_disconnect() -> None:
     pair = Pair()
     pair.run()
     pair.far.pause()
@@ -187,7 +187,7 @@ def test_a_queue_is_lost_with_its_socket() -> None:
     assert pair.came == ["kept"]
 
 
-def test_a_crash_ends_sockets_timers_and_the_peer_hears_of_it() -> None:
+def test_crash_cancels_timers_and_disconnects_the_peer() -> None:
     pair = Pair()
     pair.run()
     pair.far.after(0.5, pair.came.append, "a timer of a life that is over")
@@ -201,7 +201,7 @@ def test_a_crash_ends_sockets_timers_and_the_peer_hears_of_it() -> None:
     assert pair.links == [True, False, True] and pair.came == []
 
 
-def test_a_crashed_client_is_gone_for_the_router() -> None:
+def test_router_cannot_reach_a_crashed_client() -> None:
     pair = Pair()
     pair.send("a")
     pair.run()
@@ -211,7 +211,7 @@ def test_a_crashed_client_is_gone_for_the_router() -> None:
         pair.server.send(("b",), pair.peers[0])
 
 
-def test_a_paused_host_takes_messages_first_and_looks_at_its_clock_then() -> None:
+def test_resumed_host_handles_pending_messages_before_timers() -> None:
     pair = Pair()
     pair.run()
     pair.far.after(0.5, pair.came.append, "timer")
@@ -227,7 +227,7 @@ def test_a_paused_host_takes_messages_first_and_looks_at_its_clock_then() -> Non
     assert pair.came == ["a", "b", "c", "timer", "d"]
 
 
-def test_what_a_paused_host_does_not_read_fills_both_queues_and_no_more() -> None:
+def test_sends_to_a_paused_host_fail_once_both_queues_are_full() -> None:
     pair = Pair(hwm=2)
     pair.run()
     pair.far.pause()
@@ -238,7 +238,7 @@ def test_what_a_paused_host_does_not_read_fills_both_queues_and_no_more() -> Non
     assert pair.came == [0, 1, 2, 3]
 
 
-def test_a_pause_longer_than_the_heartbeat_costs_the_connection() -> None:
+def test_pause_longer_than_the_heartbeat_timeout_drops_the_connection() -> None:
     pair = Pair()
     pair.run()
     pair.far.pause()
@@ -252,7 +252,7 @@ def test_a_pause_longer_than_the_heartbeat_costs_the_connection() -> None:
     assert pair.came == ["has come, and can be read", "waits"]
 
 
-def test_a_partition_that_heals_in_time_costs_a_delay_only() -> None:
+def test_short_partition_only_delays_messages() -> None:
     pair = Pair()
     pair.run()
     pair.network.cut("near", "far")
@@ -265,7 +265,7 @@ def test_a_partition_that_heals_in_time_costs_a_delay_only() -> None:
     assert pair.came == ["a", "b", "c"] and pair.links == [True]
 
 
-def test_a_partition_has_a_direction() -> None:
+def test_one_way_partition_blocks_only_one_direction() -> None:
     pair = Pair()
     pair.send("a")
     pair.run()
@@ -279,7 +279,7 @@ def test_a_partition_has_a_direction() -> None:
     assert pair.back == ["reply"]
 
 
-def test_a_partition_that_lasts_costs_the_connection_and_none_is_made_while_it_does() -> None:
+def test_long_partition_drops_the_connection_and_prevents_reconnecting() -> None:
     pair = Pair()
     pair.run()
     pair.network.cut("near", "far")
@@ -294,7 +294,7 @@ def test_a_partition_that_lasts_costs_the_connection_and_none_is_made_while_it_d
     assert pair.came == ["waits"] and pair.links == [True, False, True]
 
 
-def test_of_a_host_that_dies_behind_a_partition_only_the_heartbeat_tells() -> None:
+def test_crash_behind_a_partition_is_detected_by_the_heartbeat_timeout() -> None:
     pair = Pair()
     pair.run()
     pair.network.cut("far", "near")
@@ -305,7 +305,7 @@ def test_of_a_host_that_dies_behind_a_partition_only_the_heartbeat_tells() -> No
     assert pair.links == [True, False]
 
 
-def test_who_learnt_nothing_of_an_end_behind_a_partition_learns_it_when_that_heals() -> None:
+def test_disconnect_behind_a_partition_is_detected_when_the_partition_heals() -> None:
     pair = Pair()
     pair.run()
     pair.network.cut("far", "near")
@@ -326,7 +326,7 @@ def test_a_publisher_sends_nothing_before_the_subscription_has_come() -> None:
     assert pair.came == ["heard"]
 
 
-def test_a_publisher_drops_at_the_high_water_mark_without_a_word() -> None:
+def test_publisher_drops_messages_silently_at_the_high_water_mark() -> None:
     pair = Pair(PUB, SUB, hwm=4)
     pair.run()
     pair.far.pause()
@@ -337,7 +337,7 @@ def test_a_publisher_drops_at_the_high_water_mark_without_a_word() -> None:
     assert pair.came == list(range(8))
 
 
-def test_a_publisher_that_binds_sends_to_all_who_subscribed() -> None:
+def test_bound_publisher_sends_to_a_connected_subscriber() -> None:
     pair = Pair(SUB, PUB)
     pair.run()
     assert pair.server.send(("news",))
@@ -345,14 +345,14 @@ def test_a_publisher_that_binds_sends_to_all_who_subscribed() -> None:
     assert pair.back == ["news"]
 
 
-def test_push_and_pull() -> None:
+def test_push_socket_delivers_to_a_pull_socket_in_order() -> None:
     pair = Pair(PUSH, PULL)
     pair.send(1, 2)
     pair.run()
     assert pair.came == [1, 2]
 
 
-def test_our_own_mistakes_are_told_apart() -> None:
+def test_misuse_raises_local_error_with_a_specific_message() -> None:
     pair = Pair()
     with pytest.raises(LocalError, match="in use by simulated host far"):
         pair.bind()
@@ -375,7 +375,7 @@ def test_our_own_mistakes_are_told_apart() -> None:
         wrong.run()
 
 
-def test_the_test_hook_loses_what_it_is_told_to() -> None:
+def test_loss_hook_drops_only_the_selected_messages() -> None:
     pair = Pair()
     pair.network.loses = lambda source, target, frames: frames[0] == 1
     pair.send(0, 1, 2)
@@ -384,7 +384,7 @@ def test_the_test_hook_loses_what_it_is_told_to() -> None:
 
 
 @pytest.mark.parametrize("number", range(40))
-def test_whatever_happens_what_arrives_was_sent_once_and_is_in_order(number: int, seed: int) -> None:
+def test_messages_arrive_in_order_and_at_most_once_under_random_faults(number: int, seed: int) -> None:
     """Of each pair of sockets' lives; and after all is well again everything arrives."""
     rng = Random(f"{seed} {number}")
     pair = Pair(hwm=rng.choice([2, 1000]), seed=rng.getrandbits(32))
@@ -441,7 +441,7 @@ def test_a_message_to_a_host_that_is_far_takes_longer() -> None:
     assert pair.came == [b"x"]
 
 
-def test_a_slow_line_delays_by_size_and_what_is_behind() -> None:
+def test_slow_link_delays_a_large_message_and_the_messages_behind_it() -> None:
     pair = away(bytes_s=1000)
     pair.send(bytes(500), b"small")
     pair.run(0.49)
@@ -455,7 +455,7 @@ def test_a_slow_line_delays_by_size_and_what_is_behind() -> None:
     assert pair.came[-1] == b"again"
 
 
-def test_a_frame_that_takes_as_long_as_the_heartbeat_never_comes() -> None:
+def test_frame_that_takes_the_whole_heartbeat_timeout_drops_the_connection() -> None:
     pair = away(bytes_s=1000)
     pair.send(bytes(int(1000 * HEARTBEAT_TIMEOUT_S)), b"behind it")
     pair.run(HEARTBEAT_TIMEOUT_S + 5)
@@ -467,7 +467,7 @@ def test_a_frame_that_takes_as_long_as_the_heartbeat_never_comes() -> None:
     assert len(pair.came) == 10
 
 
-def test_who_brings_something_all_the_time_is_steady() -> None:
+def test_link_is_steady_only_while_messages_keep_arriving() -> None:
     pair = away(bytes_s=1000)
     [connection] = pair.network.connections()
     way, began = connection.there, pair.clock.now

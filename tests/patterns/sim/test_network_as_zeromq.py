@@ -205,7 +205,7 @@ def test_before_there_is_a_connection_messages_wait_up_to_the_high_water_mark(
     assert bodies(there.receive_until(server, b"4")) == numbers(5)
 
 
-def test_the_connecting_socket_keeps_what_waits_over_a_lost_connection(there: Any) -> None:
+def test_connecting_socket_queues_messages_until_it_reconnects(there: Any) -> None:
     server = there.bind("PULL")
     client = there.connect("PUSH")
     there.until_linked(1)
