@@ -47,7 +47,7 @@ def test_a_dead_servers_pages_are_read_from_the_others_and_copied_again(desk: De
     assert holders(desk, "/a") == {"web-2", "web-3"}
 
 
-def test_a_removed_page_is_gone_with_the_decision(desk: Desk) -> None:
+def test_removed_page_disappears_once_the_decision_is_durable(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1", "web-2"))
     desk.remove(2, "/a", condition=ANY)
     assert holders(desk, "/a")
@@ -55,12 +55,12 @@ def test_a_removed_page_is_gone_with_the_decision(desk: Desk) -> None:
     assert not holders(desk, "/a")
 
 
-def test_it_wants_to_be_woken_for_the_next_tick(desk: Desk) -> None:
+def test_balancer_schedules_a_wakeup_for_the_next_tick(desk: Desk) -> None:
     desk.happen(Tick())
     assert desk.balancer.wake_at() == desk.now + TICK_S
 
 
-def test_an_answer_that_nobody_has_a_use_for_is_an_error(desk: Desk) -> None:
+def test_response_with_an_unknown_purpose_raises_assertion_error(desk: Desk) -> None:
     class Curiosity(Purpose, frozen=True):
         server: int
 

@@ -29,7 +29,9 @@ def desk_with(names: list[str], reserved: bytes, stored: tuple[bytes, bytes]) ->
         pytest.param(["/a", "/b"], b"", (ONE, ONE), b"", id="late ones of many would have no bound"),
     ],
 )
-def test_what_is_kept(names: list[str], reserved: bytes, stored: tuple[bytes, bytes], kept: bytes) -> None:
+def test_catalog_keeps_reserved_extra_or_late_extra_of_a_single_page(
+    names: list[str], reserved: bytes, stored: tuple[bytes, bytes], kept: bytes
+) -> None:
     desk = desk_with(names, reserved, stored)
     told = [desk.get(Stat(["/a"])).pages[0].record, *desk.get(List("/", "", 9)).records, *desk.store.load()]
     assert {each.packed_extra for each in told} == {kept}
@@ -50,6 +52,6 @@ def test_extras_that_are_malformed_or_too_much_for_one_decision_are_refused() ->
     assert desk.reserve(3, *pages[1:]).primary is not None
 
 
-def test_a_page_without_one_has_no_byte_for_it() -> None:
+def test_page_without_extra_is_packed_without_overhead() -> None:
     plain = record("/a", 1)
     assert pack(plain, 0, 0).endswith(plain.batch + encode((plain.content_type, plain.modified, 1)))

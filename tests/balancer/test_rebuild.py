@@ -123,7 +123,7 @@ def test_copies_is_taken_from_any_server_that_recorded_it(copies: tuple[int, int
     assert site.told("warning", "cannot recover expiry times", "dws restore DIR --overwrite")
 
 
-def test_a_server_that_was_being_drained_still_is() -> None:
+def test_rebuild_preserves_the_draining_state_of_servers() -> None:
     known = [
         KnownServer(number, f"web-{number}".encode().ljust(16, b"."), "", number == 2) for number in (1, 2)
     ]
@@ -135,7 +135,7 @@ def test_a_server_that_was_being_drained_still_is() -> None:
     assert {each.name: each.draining for each in site.result.servers} == {"web-1": False, "web-2": True}
 
 
-def test_a_server_that_falls_silent_is_waited_for_by_name_then_left_out() -> None:
+def test_rebuild_logs_and_awaits_a_silent_server_then_skips_it() -> None:
     site = Site()
     site.stops_after["web-2"] = 100
     site.hello("web-1", record("/a", 1))
@@ -164,7 +164,7 @@ def test_a_server_that_comes_back_in_time_is_read_from_the_start() -> None:
     assert not site.told("warning", "skipped")
 
 
-def test_one_that_was_left_out_and_answers_again_before_the_end_is_read() -> None:
+def test_skipped_server_is_read_if_it_responds_before_the_rebuild_ends() -> None:
     site = Site()
     site.silent |= {"web-1", "web-2"}
     site.hello("web-1", record("/a", 1))
@@ -178,7 +178,7 @@ def test_one_that_was_left_out_and_answers_again_before_the_end_is_read() -> Non
     assert site.versions() == {"/a": make_version(7, 9)}
 
 
-def test_without_any_server_it_waits_and_names_those_that_it_expects() -> None:
+def test_rebuild_without_servers_waits_and_logs_the_expected_names() -> None:
     site = Site(KnownServer(4, b"4" * 16, "web-4"))
     site.wait(4 * PROGRESS_S + 0.5)
     assert site.result is None
@@ -186,7 +186,7 @@ def test_without_any_server_it_waits_and_names_those_that_it_expects() -> None:
 
 
 @pytest.mark.parametrize("cursors", [[b"\x05", b"\x05"], [b"\x05", b"\x03"]], ids=["stands", "falls"])
-def test_a_cursor_that_does_not_rise_is_the_servers_fault(cursors: list[bytes]) -> None:
+def test_rebuild_skips_a_server_whose_cursor_does_not_advance(cursors: list[bytes]) -> None:
     site = Site()
     site.hello("web-1", record("/a", 1))
     site.page = lambda name, question: ManifestPage(  # type: ignore[method-assign]
@@ -201,7 +201,7 @@ def test_a_cursor_that_does_not_rise_is_the_servers_fault(cursors: list[bytes]) 
     assert site.told("warning", "not read", "web-2")
 
 
-def test_what_is_no_manifest_is_asked_for_again_at_a_pace_and_not_for_ever() -> None:
+def test_failed_manifest_requests_are_retried_with_delays_until_timeout() -> None:
     site = Site()
     site.hello("web-1")
     site.page = lambda name, question: Error(Stale.code, "another one")  # type: ignore[method-assign]

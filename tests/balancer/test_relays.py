@@ -17,7 +17,7 @@ def begun(relays: Relays, request: bytes = encode(Ping()), within_s: float = 1.0
     return passed
 
 
-def test_the_leaders_answer_goes_back_as_it_came() -> None:
+def test_leader_response_is_relayed_unchanged() -> None:
     relays = Relays()
     passed = begun(relays)
     assert passed.within_s == 1.0
@@ -25,7 +25,7 @@ def test_the_leaders_answer_goes_back_as_it_came() -> None:
 
 
 @pytest.mark.parametrize("answer", [None, b"", PONG, encode(Error("bad-request", "of the release before"))])
-def test_without_an_answer_the_client_is_told_that_nobody_leads(answer: bytes | None) -> None:
+def test_relay_without_a_valid_response_returns_try_again_and_no_leader(answer: bytes | None) -> None:
     relays = Relays()
     error = messages.decode_reply(relays.end(begun(relays), answer))
     assert isinstance(error, Error)
@@ -33,7 +33,7 @@ def test_without_an_answer_the_client_is_told_that_nobody_leads(answer: bytes | 
     assert LEADER in error.text
 
 
-def test_what_is_on_the_way_is_bounded_in_bytes_and_time() -> None:
+def test_pending_relays_are_bounded_in_bytes_and_time() -> None:
     relays = Relays()
     large = Relay(bytes(RELAYED_BYTES // 4), 1_000.0)
     *first, last = (relays.begin(large, LEADER) for _ in range(4))

@@ -66,18 +66,20 @@ def fate(front: RequestRouter, message: Any) -> str:
         (APP, "AppWelcome", "AppWelcome", "silence"),
     ],
 )
-def test_what_becomes_of_a_request(message: Any, leads: str, out_of_touch: str, stands_by: str) -> None:
+def test_request_routing_depends_on_the_leadership_state(
+    message: Any, leads: str, out_of_touch: str, stands_by: str
+) -> None:
     fronts = front_of(Desk().balancer), front_of(Desk().balancer, ""), standing_by()
     assert [fate(front, message) for front in fronts] == [leads, out_of_touch, stands_by]
 
 
-def test_what_a_key_does_not_allow_is_neither_answered_nor_passed_on() -> None:
+def test_request_forbidden_by_its_key_is_refused_and_not_relayed() -> None:
     for front in front_of(Desk().balancer), standing_by():
         front.key_refusal = lambda user, message: Error("not-allowed", "")
         assert {fate(front, each) for each in (LOCATE, RELAY, Relayed(encode(LOCATE), ""))} == {"not-allowed"}
 
 
-def test_the_leaders_answer_reaches_the_client_by_way_of_another_balancer() -> None:
+def test_follower_relays_the_leaders_reply_to_the_client() -> None:
     near, leader = standing_by(), front_of(Desk().balancer)
     passed = near.client_asked(b"client", FRAME, encode(Relay(encode(Apps()), 1.0)), "", 5.0)
     assert isinstance(passed, Forward)
@@ -87,7 +89,7 @@ def test_the_leaders_answer_reaches_the_client_by_way_of_another_balancer() -> N
     assert (reply.peer, decode_reply(reply.frame[HEADER_BYTES:])) == (b"client", answer.message)
 
 
-def test_a_new_leader_knows_the_apps_and_a_web_server_of_the_same_name_comes_first() -> None:
+def test_new_leader_drains_an_app_unless_a_web_server_has_its_name() -> None:
     front, desk = standing_by(), Desk()
     fate(front, APP)
     front.take(desk.balancer)

@@ -28,7 +28,7 @@ def test_stat_names_the_record_and_its_holders_with_their_states(desk: Desk) -> 
     ]
 
 
-def test_list_gives_records_in_order_and_says_whether_there_are_more(desk: Desk) -> None:
+def test_list_returns_sorted_records_and_a_truncation_flag(desk: Desk) -> None:
     listing = desk.get(List("/", "", 1))
     assert [each.name for each in listing.records] == ["/a"] and listing.more
     listing = desk.get(List("/", "/a", 5))
@@ -53,7 +53,7 @@ def test_a_search_returns_the_matches_and_where_to_continue(
     assert search("/g", 10) == ([], False)
 
 
-def test_why_names_the_choice_and_everybodys_figures(desk: Desk) -> None:
+def test_why_reports_the_chosen_server_and_the_load_of_each_holder(desk: Desk) -> None:
     desk.beat(desk.figures["web-1"], waiting=50, service_s=1e-3)
     because = desk.get(Why("/a"))
     assert (because.policy, because.version, because.chosen) == ("least-load", desk.version("/a"), "web-2")
@@ -70,7 +70,7 @@ def test_why_names_the_choice_and_everybodys_figures(desk: Desk) -> None:
 
 
 @pytest.mark.parametrize("policy", POLICIES)
-def test_why_foretells_the_next_lookup_by_the_policy_in_force(policy: str) -> None:
+def test_why_predicts_the_next_lookup_under_each_policy(policy: str) -> None:
     desk = Desk("web-1", "web-2", "web-3", config=replace(HASTY, policy=policy))
     desk.put(1, "/a", on=("web-1", "web-2", "web-3"))
     for _ in range(20):
@@ -79,7 +79,7 @@ def test_why_foretells_the_next_lookup_by_the_policy_in_force(policy: str) -> No
         assert desk.figures[because.chosen].no == desk.get(Locate(["/a"])).pages[0][4][0]
 
 
-def test_why_says_what_keeps_a_holder_from_being_chosen(desk: Desk) -> None:
+def test_why_reports_the_reason_that_a_holder_is_ineligible(desk: Desk) -> None:
     desk.silent.add("web-1")
     desk.wait(1.0)
     choices = {choice.server: choice for choice in desk.get(Why("/a")).choices}
@@ -89,13 +89,13 @@ def test_why_says_what_keeps_a_holder_from_being_chosen(desk: Desk) -> None:
     assert choices["web-1"].reason == "is dead" and choices["web-1"].download_load_s is None
 
 
-def test_why_of_no_page_chooses_nobody(desk: Desk) -> None:
+def test_why_chooses_no_server_for_a_missing_page(desk: Desk) -> None:
     because = desk.get(Why("/none"))
     assert (because.version, because.chosen) == (0, "")
     assert not any(choice.holds for choice in because.choices)
 
 
-def test_asking_why_is_no_assignment(desk: Desk) -> None:
+def test_why_status_and_stat_do_not_change_download_loads(desk: Desk) -> None:
     before = list(desk.balancer.loads.download)
     for _ in range(5):
         desk.get(Why("/a"))
@@ -113,7 +113,7 @@ def test_status_counts_pages_by_their_live_copies(desk: Desk) -> None:
     assert desk.get(Status()).page_copies == [1, 1, 1, 0]
 
 
-def test_status_counts_what_is_open_and_what_is_garbage(desk: Desk) -> None:
+def test_status_counts_open_batches_and_garbage_copies(desk: Desk) -> None:
     desk.reserve(5, page("/open"))
     desk.put(6, "/a", b"new", on=("web-1", "web-2"))
     status = desk.get(Status())
@@ -122,7 +122,7 @@ def test_status_counts_what_is_open_and_what_is_garbage(desk: Desk) -> None:
     assert status.cluster == desk.store.cluster and status.copies == Config().copies
 
 
-def test_status_shows_each_server_as_it_beat_last(desk: Desk) -> None:
+def test_status_shows_server_statistics_from_the_last_heartbeat(desk: Desk) -> None:
     figure = desk.figures["web-1"]
     desk.beat(
         figure, served=100, failed=3, waiting=2, visits=40, visits_last=60, cpu_share=0.5, bytes_sent=999
@@ -150,5 +150,5 @@ def test_lookups_are_counted(desk: Desk) -> None:
     assert desk.get(Status()).lookups == before + 3
 
 
-def test_a_ping_tells_the_epoch_and_the_last_decision(desk: Desk) -> None:
+def test_ping_returns_the_epoch_and_the_last_decision(desk: Desk) -> None:
     assert desk.get(Ping()) == Pong("balancer", 0, desk.epoch, decision=desk.balancer.decisions.handed)

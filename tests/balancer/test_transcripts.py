@@ -135,5 +135,5 @@ class Story(Player, Desk):
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
-def test_the_balancer_does_what_its_transcripts_say(path: Path) -> None:
+def test_balancer_behaviour_matches_its_transcripts(path: Path) -> None:
     check(path, Story().play)

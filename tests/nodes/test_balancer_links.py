@@ -91,13 +91,13 @@ def links(monkeypatch: pytest.MonkeyPatch) -> Iterator[Links]:
     made.close()
 
 
-def test_each_address_of_a_name_is_connected_to(links: Links) -> None:
+def test_node_connects_to_every_address_of_a_balancer_host_name(links: Links) -> None:
     links.addresses = [FIRST, SECOND]
     links.until(BalancerAdded(), BalancerUp(0), BalancerUp(1))
     assert links.places(2) == [f"tcp://{address}:{links.port + 1}" for address in (FIRST, SECOND)]
 
 
-def test_an_address_that_is_new_takes_over_from_one_that_is_gone(links: Links) -> None:
+def test_new_balancer_address_reuses_the_link_of_a_removed_address(links: Links) -> None:
     links.addresses = [FIRST, SECOND]
     links.until(BalancerAdded(), BalancerUp(0), BalancerUp(1))
     links.events.clear()
@@ -107,7 +107,7 @@ def test_an_address_that_is_new_takes_over_from_one_that_is_gone(links: Links) -
     assert BalancerAdded() not in links.events
 
 
-def test_nothing_is_kept_for_a_balancer_that_is_not_there(links: Links) -> None:
+def test_messages_are_not_queued_for_a_disconnected_balancer(links: Links) -> None:
     links.addresses = [FIRST, FOURTH]
     links.until(BalancerAdded())
     for _ in range(100):
@@ -120,7 +120,7 @@ def test_nothing_is_kept_for_a_balancer_that_is_not_there(links: Links) -> None:
     assert not balancer.poll(0)
 
 
-def test_a_name_with_one_address_stays_a_name(links: Links) -> None:
+def test_host_name_with_one_address_is_kept_in_the_endpoint(links: Links) -> None:
     for _ in range(3):
         links.until()
     assert links.places(1) == [f"tcp://localhost:{links.port + 1}"]

@@ -26,7 +26,9 @@ def whole(copies: CatalogSnapshots) -> bytes:
     return data
 
 
-def test_a_copy_is_whole_and_goes_when_nobody_asks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_is_complete_and_is_deleted_when_idle(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(catalog_snapshots, "_IDLE_S", 0.3)
     monkeypatch.setattr(catalog_snapshots, "CHUNK_BYTES", CHUNK_BYTES // 64)
     store = SharedLmdbCatalogStore(tmp_path / "a")
@@ -46,7 +48,9 @@ def test_a_copy_is_whole_and_goes_when_nobody_asks(tmp_path: Path, monkeypatch: 
     assert not file.exists()
 
 
-def test_a_copy_that_cannot_be_made_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failure_to_create_a_snapshot_is_returned_as_an_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     store = SharedLmdbCatalogStore(tmp_path)
     monkeypatch.setattr(store, "copy_to", lambda path: path.joinpath("nowhere").write_bytes(b""))
     copies = CatalogSnapshots(store)
@@ -64,7 +68,7 @@ def test_a_copy_that_cannot_be_made_is_told(tmp_path: Path, monkeypatch: pytest.
     store.close()
 
 
-def test_one_that_is_not_wanted_any_more_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_fetch_is_aborted_when_the_balancer_is_stopping(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(catalog_snapshots, "_REPLY_TIMEOUT_S", 0.01)
     with pytest.raises(TimedOut, match="the balancer is stopping"):
         next(fetch_catalog("tcp://127.0.0.1:1", None, lambda: False))

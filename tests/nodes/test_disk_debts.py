@@ -3,7 +3,7 @@
 from dws.nodes.webserver import _PendingIo
 
 
-def test_an_idle_disk_owes_nothing_and_says_how_old_its_last_good_work_is() -> None:
+def test_idle_disk_reports_zero_wait_and_the_age_of_its_last_success() -> None:
     owed = _PendingIo()
     assert (owed.age(5.0), owed.wait(5.0)) == (-1.0, 0.0)
     owed.submitted(5.0)
@@ -11,7 +11,7 @@ def test_an_idle_disk_owes_nothing_and_says_how_old_its_last_good_work_is() -> N
     assert (owed.age(9.0), owed.wait(9.0)) == (3.0, 0.0)
 
 
-def test_waiting_counts_from_the_last_thing_that_was_done() -> None:
+def test_disk_wait_time_restarts_at_each_completed_operation() -> None:
     owed = _PendingIo()
     owed.submitted(5.0)
     owed.submitted(7.0)
@@ -22,7 +22,7 @@ def test_waiting_counts_from_the_last_thing_that_was_done() -> None:
     assert owed.wait(20.0) == 0.0
 
 
-def test_a_disk_that_answers_with_errors_owes_a_good_answer() -> None:
+def test_disk_wait_time_grows_until_a_failing_disk_recovers() -> None:
     owed = _PendingIo()
     for now in (5.0, 10.0):
         owed.submitted(now)

@@ -17,7 +17,7 @@ for name, module in sorted(sys.modules.items()):
 """
 
 
-def test_the_digest_is_over_all_that_the_machines_load() -> None:
+def test_source_digest_covers_the_modules_that_the_state_machines_import() -> None:
     done = subprocess.run([sys.executable, "-c", LOAD], cwd=ROOT, capture_output=True, text=True, check=True)
     loaded = {Path(line) for line in done.stdout.splitlines()}
     assert ROOT / "dws/balancer/requests/batches.py" in loaded

@@ -36,7 +36,7 @@ def step_down_at_once(monkeypatch):
     monkeypatch.setattr(balancer_ha._Incarnation, "run", step_down)
 
 
-def test_during_the_next_load_the_old_catalog_is_gone_and_a_signal_ends_the_process(settings, monkeypatch):
+def test_reload_after_step_down_frees_the_old_catalog_and_exits_on_sigterm(settings, monkeypatch):
     catalogs = []
 
     def load(*arguments):

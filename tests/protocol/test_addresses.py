@@ -12,11 +12,11 @@ from dws.runtime.endpoints import advertised, endpoints_of, with_offset
 
 
 @pytest.mark.parametrize("text", ["tcp://127.0.0.1:1", "tcp://a-b.example_c:65535", "tcp://h:05600"])
-def test_endpoints(text: str) -> None:
+def test_valid_tcp_endpoints_are_accepted(text: str) -> None:
     assert endpoint_error(text) is None
 
 
-def test_ipv6_endpoints() -> None:
+def test_ipv6_endpoints_are_accepted_and_normalised() -> None:
     assert endpoint_error("tcp://[::1]:5600") is None
     assert endpoint_error("http://[::1]:8080", ("http",)) is None
     assert with_offset("tcp://[2001:DB8:0::1]:5600", 2) == "tcp://[2001:db8::1]:5602"
@@ -43,7 +43,7 @@ def test_a_malformed_ipv6_endpoint_is_explained(text: str, error: str) -> None:
      ("[::1]:1", "must not include a port"), ("[::1", "not a valid IPv6"), ("1:2:3", "not a valid IPv6"),
      ("fe80::1%eth0", "has an IPv6 zone")],
 )  # fmt: skip
-def test_hosts(host: str, error: str) -> None:
+def test_host_validation_refuses_ports_zones_and_malformed_ipv6(host: str, error: str) -> None:
     assert error in (host_error(host) or "") if error else host_error(host) is None
 
 
@@ -66,30 +66,30 @@ def test_all_spellings_of_an_ipv6_host_are_one_failure_domain() -> None:
         "tcp://h:x", "tcp://h:-1", "tcp://h:\u0661", "http://h:1", "ipc:///tmp/x", "tcp://u@h:1", "tcp://a;b:1",
     ],
 )  # fmt: skip
-def test_no_endpoints(text: str) -> None:
+def test_malformed_endpoint_is_refused_with_an_example(text: str) -> None:
     assert endpoint_error(text) == f"{text!r} is not an endpoint; expected a value such as tcp://127.0.0.1:5600"
 
 
 @pytest.mark.parametrize("port", [0, 65_536, 99_999, 999_999_999])
-def test_ports_that_are_none(port: int) -> None:
+def test_out_of_range_port_is_refused(port: int) -> None:
     text = f"tcp://h:{port}"
     assert endpoint_error(text) == f"{text!r} has an invalid port: expected 1 to 65535"
     with pytest.raises(ConfigError, match="expected 1 to 65535"):
         dws.connect(text)
 
 
-def test_other_schemes() -> None:
+def test_endpoint_is_checked_against_the_given_schemes() -> None:
     assert endpoint_error("https://h:1", ("http", "https")) is None
     assert "http://127.0.0.1" in (endpoint_error("tcp://h:1", ("http", "https")) or "")
 
 
-def test_ports_in_a_row_end_with_the_last_port() -> None:
+def test_port_with_an_offset_cannot_exceed_65535() -> None:
     assert with_offset("tcp://h:65533", 2) == "tcp://h:65535"
     with pytest.raises(ConfigError, match="expected 1 to 65533, because the next 2 ports are also used"):
         with_offset("tcp://h:65534", 2)
 
 
-def test_parts() -> None:
+def test_endpoint_is_split_into_host_and_port() -> None:
     assert host_port("tcp://[::1]:5600") == ("[::1]", 5600)
     assert host_port("http://h:80") == ("h", 80)
 
@@ -100,7 +100,7 @@ def test_parts() -> None:
      ("192.0.2.7", False), ("web-1", False), ("", False), ("::1", True), ("[::1]", True),
      ("0:0:0:0:0:0:0:1", True), ("::ffff:127.0.0.1", True), ("::", False), ("2001:db8::1", False)],
 )  # fmt: skip
-def test_only_the_machine_itself_reaches_its_loopback(host: str, is_so: bool) -> None:
+def test_is_loopback_accepts_only_loopback_hosts(host: str, is_so: bool) -> None:
     assert is_loopback(host) is is_so
 
 
@@ -113,7 +113,7 @@ def test_only_the_machine_itself_reaches_its_loopback(host: str, is_so: bool) ->
         ("tcp://a:5600,tcp://b:5600,tcp://a:5600", ["tcp://a:5600", "tcp://b:5600"]),
     ],
 )
-def test_commas_part_endpoints(text: str, endpoints: list[str]) -> None:
+def test_endpoint_list_is_split_at_commas_and_deduplicated(text: str, endpoints: list[str]) -> None:
     assert endpoints_of(text) == endpoints
 
 
@@ -127,6 +127,6 @@ def test_each_wrong_endpoint_of_a_list_is_named() -> None:
 
 
 @pytest.mark.parametrize("text", ["", " ", ","])
-def test_a_list_of_nothing_is_no_endpoint(text: str) -> None:
+def test_empty_endpoint_list_is_refused(text: str) -> None:
     with pytest.raises(ConfigError, match="is not an endpoint"):
         endpoints_of(text)

@@ -46,7 +46,7 @@ IMPOSSIBLE: list[tuple[dict[str, Any], str]] = [
 
 
 @pytest.mark.parametrize(("settings", "relation"), IMPOSSIBLE, ids=lambda each: str(each)[:40])
-def test_an_impossible_setting_is_refused_and_the_relation_named(
+def test_invalid_setting_is_refused_with_the_violated_constraint(
     settings: dict[str, Any], relation: str
 ) -> None:
     with pytest.raises(ConfigError, match="invalid configuration: expected") as raised:
@@ -54,7 +54,7 @@ def test_an_impossible_setting_is_refused_and_the_relation_named(
     assert relation in str(raised.value)
 
 
-def test_the_defaults_are_those_of_the_design() -> None:
+def test_default_settings_match_the_design_values() -> None:
     config = defaults()
     assert (config.copies, config.policy) == (2, "least-load")
     assert (config.beat_s, config.suspect_s, config.down_dead_s, config.dead_s) == (0.25, 0.75, 3.0, 15.0)
@@ -62,7 +62,7 @@ def test_the_defaults_are_those_of_the_design() -> None:
     assert (config.free_reserve, config.batch_memory_s, config.behind_s) == (0.05, 600.0, 1.0)
 
 
-def test_an_impatient_cluster_keeps_every_relation_and_only_hurries() -> None:
+def test_impatient_config_is_valid_and_only_shortens_durations() -> None:
     slow, fast = defaults(), impatient()
     for field in Config.__struct_fields__:
         before, after = getattr(slow, field), getattr(fast, field)
@@ -70,14 +70,14 @@ def test_an_impatient_cluster_keeps_every_relation_and_only_hurries() -> None:
     assert impatient(Config(copies=3)).copies == 3
 
 
-def test_a_config_cannot_be_changed_behind_its_checks() -> None:
+def test_config_is_immutable_and_validated_on_replace() -> None:
     with pytest.raises(AttributeError):
         defaults().copies = 0  # type: ignore[misc]
     with pytest.raises(ConfigError):
         msgspec.structs.replace(defaults(), copies=0)
 
 
-def test_every_setting_says_what_it_means() -> None:
+def test_settings_have_docstrings_except_weights_and_rounds() -> None:
     """Each field is followed by a text of its own, or shares the next one's (weights and rounds)."""
     body = ast.parse(inspect.getsource(Config)).body[0]
     assert isinstance(body, ast.ClassDef)

@@ -46,7 +46,7 @@ U64_MAX = (1 << 64) - 1
     ],
     ids=lambda fields: str(fields)[:40],
 )
-def test_a_clients_request_is_refused(request_: list[Any]) -> None:
+def test_decoder_refuses_an_invalid_client_request(request_: list[Any]) -> None:
     with pytest.raises(msgspec.ValidationError):
         messages.decode_client_request(msgpack.packb(request_))
 
@@ -82,7 +82,7 @@ def test_a_clients_request_is_refused(request_: list[Any]) -> None:
     ],
     ids=lambda fields: str(fields)[:40],
 )
-def test_a_request_to_a_web_server_is_refused(request_: list[Any]) -> None:
+def test_decoder_refuses_an_invalid_request_to_a_web_server(request_: list[Any]) -> None:
     with pytest.raises(msgspec.ValidationError):
         messages.decode_page_request(msgpack.packb(request_))
 
@@ -102,6 +102,6 @@ def test_a_request_to_a_web_server_is_refused(request_: list[Any]) -> None:
     ],
     ids=lambda fields: str(fields)[:40],
 )
-def test_a_web_servers_report_is_refused(request_: list[Any]) -> None:
+def test_decoder_refuses_an_invalid_report_from_a_web_server(request_: list[Any]) -> None:
     with pytest.raises(msgspec.ValidationError):
         messages.decode_server_request(msgpack.packb(request_))

@@ -12,7 +12,7 @@ from dws.protocol.messages import Record, encode
 
 
 @pytest.mark.parametrize("pairs", [{}, {"": ""}, {"b": "\0\n", "ä": "😀", "a": "1"}, {"a": "x" * 4090}])
-def test_equal_pairs_are_equal_bytes_and_come_back(pairs: dict[str, str]) -> None:
+def test_extra_packs_canonically_and_round_trips(pairs: dict[str, str]) -> None:
     packed = pack_extra(pairs)
     assert packed == pack_extra(dict(reversed(pairs.items())))
     assert is_extra(packed) and unpack_extra(packed) == pairs and bool(packed) == bool(pairs)
@@ -28,13 +28,13 @@ def test_equal_pairs_are_equal_bytes_and_come_back(pairs: dict[str, str]) -> Non
         ("a=b", TypeError, "got str"),
     ],
 )
-def test_what_is_no_extra_is_named(pairs: Any, error: type[Exception], text: str) -> None:
+def test_invalid_extra_is_refused_with_the_cause(pairs: Any, error: type[Exception], text: str) -> None:
     with pytest.raises(error, match=text):
         pack_extra(pairs)
 
 
 @pytest.mark.parametrize("packed", [b"\x81", b"\x90", b"\x80\0", b"\x81\xa1a\1", b"\x81\xa1a\xa1\xff"])
-def test_bytes_that_no_reader_could_unpack(packed: bytes) -> None:
+def test_is_extra_refuses_malformed_bytes(packed: bytes) -> None:
     assert not is_extra(packed)
 
 

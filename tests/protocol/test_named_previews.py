@@ -17,7 +17,7 @@ def token(state: SiteState, name: str) -> str:
 
 
 @pytest.mark.parametrize(("is_activated", "numbers"), [(False, [2]), (True, [1, 2])])
-def test_the_url_passes_to_the_next_release_of_the_name(is_activated: bool, numbers: list[int]) -> None:
+def test_named_preview_keeps_its_token_when_redeployed(is_activated: bool, numbers: list[int]) -> None:
     first = deployed(SiteState(), "feature/x")
     second = deployed(first.showing(1, 1) if is_activated else first, "feature/x")
     assert [each.number for each in second.releases] == numbers
@@ -30,7 +30,7 @@ def test_a_retried_deploy_adds_nothing() -> None:
     assert state.deployed(Release(0, b"1", "secret1", 0, preview_name="a"), 1, is_preview=True) == state
 
 
-def test_named_previews_outlast_keep_up_to_their_own_limit() -> None:
+def test_named_previews_are_exempt_from_keep_but_have_their_own_limit() -> None:
     state = SiteState(keep=1)
     for number in range(NAMED_PREVIEWS_MAX):
         state = deployed(deployed(state, f"branch-{number}"))

@@ -44,7 +44,7 @@ U64 = 1 << 64
         "/" + "x" * (NAME_MAX_BYTES - 1),
     ],
 )
-def test_these_are_names(name: str) -> None:
+def test_valid_page_names_are_accepted(name: str) -> None:
     assert name_error(name) is None
     check_name(name)
 
@@ -73,14 +73,14 @@ def test_these_are_names(name: str) -> None:
         ("/" + "ä" * 512, "1,025 bytes"),
     ],
 )
-def test_these_are_none_and_the_error_says_which_rule_they_break(name: str, rule: str) -> None:
+def test_invalid_page_name_is_refused_with_the_violated_rule(name: str, rule: str) -> None:
     assert rule in str(name_error(name))
     with pytest.raises(BadName, match=r"page name '.*"):
         check_name(name)
 
 
 @given(st.text(max_size=40))
-def test_a_name_is_legal_as_it_is_or_not_at_all(name: str) -> None:
+def test_accepted_page_name_needs_no_normalisation(name: str) -> None:
     """Never normalised: whatever is accepted has no segment that a path would resolve."""
     if name_error(name) is None:
         assert name.startswith("/") and len(name.encode()) <= NAME_MAX_BYTES
@@ -88,7 +88,7 @@ def test_a_name_is_legal_as_it_is_or_not_at_all(name: str) -> None:
         assert name.isprintable() or not any(ord(each) < 32 or 127 <= ord(each) < 160 for each in name)
 
 
-def test_content_types_can_stand_in_a_header() -> None:
+def test_content_type_must_be_a_safe_header_value() -> None:
     assert is_content_type("") and is_content_type("text/html; charset=utf-8")
     assert not is_content_type("text/html\r\nX: y") and not is_content_type("téxt")
 
@@ -99,7 +99,7 @@ EPOCHS, COUNTERS = st.integers(1, (1 << EPOCH_BITS) - 1), st.integers(0, (1 << C
 
 
 @given(EPOCHS, COUNTERS)
-def test_a_version_is_an_epoch_and_a_counter_and_reads_back(epoch: int, counter: int) -> None:
+def test_version_round_trips_as_epoch_dot_counter(epoch: int, counter: int) -> None:
     version = make_version(epoch, counter)
     assert version < U64 and epoch_of(version) == epoch
     assert format_version(version) == f"{epoch}.{counter}"
@@ -114,7 +114,7 @@ def test_versions_of_a_later_epoch_are_higher(e1: int, c1: int, e2: int, c2: int
 @pytest.mark.parametrize(
     "text", ["", "3", "3.", ".3", "a.b", "3.4.5", "-1.2", "0.1", "3.1e3", "٣.٤", "268435456.1"]
 )
-def test_what_is_no_version_is_refused(text: str) -> None:
+def test_parse_version_refuses_invalid_versions(text: str) -> None:
     with pytest.raises(ValueError, match=r"."):
         parse_version(text)
 
@@ -122,7 +122,7 @@ def test_what_is_no_version_is_refused(text: str) -> None:
 @pytest.mark.parametrize(
     ("epoch", "counter"), [(0, 1), (1 << EPOCH_BITS, 1), (1, -1), (1, 1 << COUNTER_BITS)]
 )
-def test_parts_outside_their_bits_are_refused(epoch: int, counter: int) -> None:
+def test_out_of_range_epoch_or_counter_is_refused(epoch: int, counter: int) -> None:
     with pytest.raises(ValueError, match="outside"):
         make_version(epoch, counter)
 
@@ -135,13 +135,13 @@ def test_keys_are_sixteen_bytes() -> None:
     assert len(keys) == 5000 and {len(key) for key in keys} == {16}
 
 
-def test_batches_in_a_row_go_round_all_buckets() -> None:
+def test_consecutive_versions_cycle_through_all_manifest_buckets() -> None:
     for epoch in (1, 2):
         buckets = [bucket_of(make_version(epoch, counter)) for counter in range(1000)]
         assert buckets == [counter % MANIFEST_BUCKETS for counter in range(1000)]
 
 
-def test_two_versions_of_a_page_and_two_pages_add_differently() -> None:
+def test_record_hash_differs_between_pages_and_between_versions() -> None:
     """Sums tell a held version from another one, or a missing page would hide behind a surplus one."""
     rng = Random(1)
     seen = set()
@@ -156,7 +156,7 @@ def test_two_versions_of_a_page_and_two_pages_add_differently() -> None:
 
 
 @given(st.binary(min_size=256 * 8, max_size=256 * 8), st.integers(0, 255))
-def test_a_digest_of_sums_changes_with_any_of_them(data: bytes, index: int) -> None:
+def test_sums_digest_changes_if_any_sum_changes(data: bytes, index: int) -> None:
     sums = array("Q", data).tolist()
     digest = sums_digest(sums)
     assert 0 <= digest < U64

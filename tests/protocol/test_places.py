@@ -12,14 +12,14 @@ from dws.protocol.places import full_place, nearness, parse_place
         ("Zu\u0308rich", "zürich"), ("मुंबई//1", "मुंबई/1"),
     ],
 )  # fmt: skip
-def test_one_place_has_one_spelling(typed: str, place: str) -> None:
+def test_place_is_normalised_to_a_canonical_spelling(typed: str, place: str) -> None:
     assert parse_place(typed) == place == parse_place(place)
 
 
 @pytest.mark.parametrize(
     ("typed", "cause"), [("north,south", "','"), ("a\x1b", "x1b"), ("a/" * 7, "6 parts"), ("a" * 201, "200")]
 )
-def test_what_is_no_place_is_refused_with_the_cause(typed: str, cause: str) -> None:
+def test_invalid_place_is_refused_with_the_cause(typed: str, cause: str) -> None:
     with pytest.raises(ValueError, match=cause):
         parse_place(typed)
 
@@ -30,5 +30,5 @@ def test_a_servers_place_ends_with_its_host(said: str, whole: str) -> None:
 
 
 @pytest.mark.parametrize(("other", "parts"), [("", 0), ("s/1", 0), ("nn", 0), ("n/2", 1), ("n/1/h", 2)])
-def test_nearness_counts_from_the_widest_part(other: str, parts: int) -> None:
+def test_nearness_counts_the_common_leading_parts_of_two_places(other: str, parts: int) -> None:
     assert nearness("n/1", other) == nearness(other, "n/1") == parts

@@ -14,7 +14,7 @@ def test_every_message_and_structure_has_one_row() -> None:
     assert sorted(name for name in defined(TEXT) if name in STRUCTS) == sorted(STRUCTS)
 
 
-def test_definitions_are_those_of_the_code() -> None:
+def test_documented_definitions_match_the_code() -> None:
     assert filled(TEXT).splitlines() == TEXT.splitlines(), "run: python tests/protocol_tables.py"
 
 
@@ -44,5 +44,5 @@ def test_every_error_code_is_explained(code: str) -> None:
         f"epoch × 2{str(limits.COUNTER_BITS).translate(str.maketrans('0123456789', '⁰¹²³⁴⁵⁶⁷⁸⁹'))} + counter",
     ],
 )
-def test_limits_are_those_of_the_code(said: str) -> None:
+def test_documented_limits_match_the_code(said: str) -> None:
     assert said in TEXT

@@ -38,7 +38,9 @@ def after(story: str, keep: int = 10, grace_s: float = 0.0, step_s: float = 1.0)
         ("a b c? d? e? f? <", 1, [1, 2, 4, 5, 6]),
     ],
 )
-def test_what_is_shown_and_kept(story: str, shown: int, kept: list[int], step_s: float) -> None:
+def test_deploys_and_rollbacks_determine_the_active_and_kept_releases(
+    story: str, shown: int, kept: list[int], step_s: float
+) -> None:
     state = after(story, keep=3, step_s=step_s)
     assert (state.shown, [each.number for each in state.kept]) == (shown, kept)
 
@@ -47,22 +49,22 @@ def test_what_is_shown_and_kept(story: str, shown: int, kept: list[int], step_s:
     ("story", "why"),
     [("a <", "no previous"), ("a b? <2", "preview"), ("a b <", "releases: 2"), ("a 7", "releases: 1")],
 )
-def test_what_cannot_be_shown(story: str, why: str) -> None:
+def test_switch_to_an_unavailable_release_is_refused_with_the_cause(story: str, why: str) -> None:
     with pytest.raises(Refused, match=why):
         after(story, keep=1, grace_s=60)
 
 
-def test_files_outlast_keep_for_their_grace_within_a_bound() -> None:
+def test_retired_releases_stay_for_the_grace_period_up_to_a_count_limit() -> None:
     assert after("a b c d e", keep=1, grace_s=2).manifests == {b"c", b"d", b"e"}
     assert len(after("a b " * 60, keep=1, grace_s=999).releases) == 1 + releases.RETIRED_MAX
 
 
-def test_a_shorter_grace_holds_for_earlier_releases_too() -> None:
+def test_shortened_grace_period_applies_to_earlier_releases() -> None:
     state = after("a b c", grace_s=60)
     assert [len(state.graces_cut(grace_s, 1010).in_grace(1009)) for grace_s in (0, 5)] == [0, 2]
 
 
-def test_a_deploy_that_is_repeated_undoes_no_rollback() -> None:
+def test_retried_deploy_does_not_undo_a_rollback() -> None:
     state = after("a b <")
     assert state.deployed(state.releases[1], 2000) == state
 
@@ -72,7 +74,7 @@ def test_a_deploy_that_is_repeated_undoes_no_rollback() -> None:
     [(9, 0, [1, 2, 3]), (1, 60, [1, 3]), (1, 0, [3, 4])],
     ids=["kept", "retired", "gone"],
 )
-def test_a_restore_shows_the_saved_release_and_can_be_undone(
+def test_restore_activates_the_saved_release_and_can_be_rolled_back(
     keep: int, grace_s: float, kept: list[int]
 ) -> None:
     saved = after("a")
@@ -82,7 +84,7 @@ def test_a_restore_shows_the_saved_release_and_can_be_undone(
     assert state.rolled_back(None, 3000).shown == 3
 
 
-def test_a_changed_file_changes_one_part() -> None:
+def test_changed_file_rewrites_only_one_manifest_part() -> None:
     files = {f"/{number}.html": File(bytes(32), number) for number in range(1000)}
     _, before = releases.pack_manifest(files)
     digest, blobs = releases.pack_manifest(files | {"/7.html": File(bytes(32), 0)})
@@ -91,7 +93,7 @@ def test_a_changed_file_changes_one_part() -> None:
     assert releases.read_part(blobs[part])["/7.html"].size == 0
 
 
-def test_format_1_stays_as_it_is() -> None:
+def test_release_format_1_encoding_is_stable() -> None:
     part = b"\x81\xa2/a\x92\xc4\x20" + bytes(32) + b"\x05"
     manifest = b"\x81\xa5parts\x91\xc4\x20" + blake3(part).digest()
     assert list(releases.pack_manifest({"/a": File(bytes(32), 5)})[1].values()) == [manifest, part]
@@ -106,7 +108,7 @@ def test_format_1_stays_as_it_is() -> None:
     assert releases.pack_state(releases.read_state(stored)) == stored
 
 
-def test_a_state_that_is_not_understood_is_not_taken_for_empty() -> None:
+def test_unsupported_or_corrupt_site_state_raises_an_error() -> None:
     with pytest.raises(Refused, match="format 2"):
         releases.read_state(msgspec.msgpack.encode({"format": 2, "releases": "others"}))
     with pytest.raises(IntegrityError):

@@ -6,12 +6,12 @@ from dws.protocol.messages import Drain, Fetch, Hello, Remove
 from dws.protocol.roles import ADMIN, ALLOWED, NODE, READ, ROLES, TAKES, WRITE, requests
 
 
-def test_every_message_that_is_sent_to_a_node_takes_a_role() -> None:
+def test_every_request_message_has_a_required_role() -> None:
     assert requests() == set(TAKES), "a new message gets its line in dws/protocol/roles.py"
     assert set(TAKES.values()) == set(ROLES)
 
 
-def test_a_role_may_do_what_those_before_it_may() -> None:
+def test_each_role_includes_the_permissions_of_lower_roles() -> None:
     for less, more in pairwise(ROLES):
         assert ALLOWED[less] < ALLOWED[more]
     assert ALLOWED[NODE] == set(TAKES)

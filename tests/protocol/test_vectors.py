@@ -521,7 +521,7 @@ def test_every_message_has_a_vector_and_every_vector_a_message() -> None:
 
 
 @pytest.mark.parametrize("tag", TAGS)
-def test_a_message_is_its_golden_bytes_both_ways(tag: str) -> None:
+def test_message_encodes_to_and_decodes_from_its_golden_bytes(tag: str) -> None:
     stored = golden(tag)
     assert vector(tag) == stored
     message = decode(stored)
@@ -539,7 +539,7 @@ def test_messages_are_arrays_to_which_a_later_version_may_append_fields() -> Non
 
 
 @pytest.mark.parametrize("tag", TAGS)
-def test_the_patterns_let_the_golden_envelope_through(tag: str) -> None:
+def test_messaging_patterns_accept_the_golden_envelopes(tag: str) -> None:
     stored = golden(tag)
     frame = bytes.fromhex(stored["frame"])
     body = body_of(stored)

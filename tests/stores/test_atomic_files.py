@@ -9,7 +9,7 @@ from dws.stores.atomic_files import write_atomic
 from dws.stores.store_directory import SyncFailed
 
 
-def test_bytes_are_synced_before_they_get_the_name_and_the_name_after(
+def test_atomic_write_syncs_file_before_rename_and_directory_after(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After a power loss there is what was synced, and of the rest anything or nothing."""
@@ -32,15 +32,13 @@ def test_bytes_are_synced_before_they_get_the_name_and_the_name_after(
     assert [each.name for each in tmp_path.iterdir()] == ["told.json"]
 
 
-def test_what_a_writer_that_was_killed_has_left_is_in_nobodys_way(tmp_path: Path) -> None:
+def test_atomic_write_replaces_a_leftover_temporary_file(tmp_path: Path) -> None:
     (tmp_path / "told.json.new").write_text("half of someth")
     write_atomic(tmp_path / "told.json", "new")
     assert [(each.name, each.read_text()) for each in tmp_path.iterdir()] == [("told.json", "new")]
 
 
-def test_a_file_that_could_not_be_synced_is_not_taken_for_the_new_one(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failed_sync_leaves_the_old_file_unchanged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(descriptor: int) -> None:
         raise OSError(5, "Input/output error")
 

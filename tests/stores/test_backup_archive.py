@@ -38,7 +38,7 @@ def test_equal_bytes_are_kept_once_for_all_backups(archive: WritableArchive) -> 
     assert archive.check(entry("/empty", b"").digest).read_bytes() == b""
 
 
-def test_only_what_the_kept_backups_need_stays(archive: WritableArchive) -> None:
+def test_pruning_keeps_only_the_contents_of_retained_backups(archive: WritableArchive) -> None:
     back_up(archive, ("/a", b"old"), ("/b", b"both"))
     newest = back_up(archive, ("/a", b"new"), ("/b", b"both"))
     assert archive.keep(2) == 0
@@ -55,7 +55,7 @@ def test_a_new_backup_is_the_newest_even_if_the_clock_went_back(archive: Writabl
     assert archive.backups() == [new]
 
 
-def test_a_backup_without_an_end_is_none(archive: WritableArchive) -> None:
+def test_unfinished_backup_is_not_listed_or_selected(archive: WritableArchive) -> None:
     archive.add(b"bytes")
     archive.write_manifest("00", iter([entry("/a", b"bytes")]))
     assert archive.backups() == []
@@ -80,7 +80,7 @@ def test_a_backup_is_chosen_by_day_or_time(archive: WritableArchive) -> None:
         archive.chosen("yesterday")
 
 
-def test_a_manifest_that_is_not_whole_is_told(archive: WritableArchive) -> None:
+def test_incomplete_or_invalid_manifest_raises_an_error(archive: WritableArchive) -> None:
     backup = back_up(archive, ("/a", b"a"), ("/b", b"b"))
     path = archive.directory / "manifests" / f"{backup}.jsonl"
     lines = path.read_bytes().splitlines(keepends=True)
@@ -109,7 +109,7 @@ def test_damaged_bytes_are_found_and_can_be_added_again(archive: WritableArchive
     assert archive.check(digest).read_bytes() == b"right"
 
 
-def test_a_directory_with_other_things_or_another_writer_is_refused(tmp_path: Path) -> None:
+def test_archive_refuses_an_unrelated_directory_or_a_second_writer(tmp_path: Path) -> None:
     (tmp_path / "mine").mkdir()
     (tmp_path / "mine" / "letter.txt").write_text("dear")
     with pytest.raises(ConfigError, match="not empty and not a backup"), writable(tmp_path / "mine"):

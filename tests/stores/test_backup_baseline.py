@@ -24,5 +24,7 @@ def entries(pages: dict[str, int]) -> list[BackupEntry]:
         ({BLOB: 0, STATE: 0}, ["/other/_dws-releases/state"], (2, 2)),
     ],
 )
-def test_lost_pages(old: dict[str, int], new: list[str], lost_and_total: tuple[int, int]) -> None:
+def test_count_lost_ignores_expired_temporary_and_old_release_pages(
+    old: dict[str, int], new: list[str], lost_and_total: tuple[int, int]
+) -> None:
     assert count_lost(entries(old), entries(dict.fromkeys(new, 0)), NOW) == lost_and_total

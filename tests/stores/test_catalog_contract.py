@@ -68,7 +68,7 @@ def test_a_new_catalog_is_empty(store: CatalogStore) -> None:
     assert (loaded(store), store.rest()) == ({}, None)
 
 
-def test_each_opening_is_a_new_start(opener: Opener) -> None:
+def test_each_open_starts_a_new_epoch_with_a_new_nonce(opener: Opener) -> None:
     heads = [opener().head for _ in range(3)]
     assert [head.epoch for head in heads] == [1, 2, 3]
     assert len({head.nonce for head in heads}) == 3
@@ -82,7 +82,7 @@ def test_each_opening_is_a_new_start(opener: Opener) -> None:
     assert not store.knows_start(0, 0)
 
 
-def test_decisions_last(opener: Opener) -> None:
+def test_committed_decisions_survive_a_reopen(opener: Opener) -> None:
     store = opener()
     server = KnownServer(3, b"s" * 16, "web-3")
     store.commit(
@@ -101,7 +101,7 @@ def test_decisions_last(opener: Opener) -> None:
         assert (store.head.decision, store.head.servers) == (3, [server])
 
 
-def test_a_server_known_by_another_name_is_known_once(opener: Opener) -> None:
+def test_renamed_server_has_only_one_catalog_entry(opener: Opener) -> None:
     store = opener()
     for step, (number, name) in enumerate([(1, "web-1"), (300, "web-300"), (1, "renamed")], 1):
         store.commit([decision(step, server=KnownServer(number, b"s" * 16, name))], store.head.epoch)
@@ -109,7 +109,7 @@ def test_a_server_known_by_another_name_is_known_once(opener: Opener) -> None:
     assert known == [(1, "renamed"), (300, "web-300")]
 
 
-def test_a_drain_lasts_and_a_forgotten_servers_number_is_not_given_again(opener: Opener) -> None:
+def test_drain_flag_and_highest_server_number_survive_a_reopen(opener: Opener) -> None:
     store = opener()
     for step, number in enumerate((1, 2, 7), 1):
         known = KnownServer(number, bytes([number]) * 16, f"web-{number}")
@@ -124,7 +124,7 @@ def test_a_drain_lasts_and_a_forgotten_servers_number_is_not_given_again(opener:
         assert store.outcome(bytes(16)) is None, "what is no batch is not remembered as one"
 
 
-def test_only_the_last_start_decides(opener: Opener) -> None:
+def test_catalog_accepts_commits_only_from_the_current_epoch(opener: Opener) -> None:
     opener()
     store = opener()
     for epoch in (1, 3):
@@ -136,7 +136,7 @@ def test_only_the_last_start_decides(opener: Opener) -> None:
     assert loaded(store) == {"/a": record("/a")}
 
 
-def test_records_are_read_while_decisions_are_made(store: CatalogStore) -> None:
+def test_load_reads_a_snapshot_despite_later_commits(store: CatalogStore) -> None:
     store.commit([decision(1, [record(f"/{n}") for n in range(500)])], store.head.epoch)
     reading = store.load()
     first = next(reading)
@@ -145,7 +145,7 @@ def test_records_are_read_while_decisions_are_made(store: CatalogStore) -> None:
     assert loaded(store) == {}
 
 
-def test_a_batch_is_remembered_as_long_as_its_decision_says(opener: Opener, clock: Clock) -> None:
+def test_batch_outcome_is_kept_until_its_expiry_time(opener: Opener, clock: Clock) -> None:
     opener().commit([decision(1, keep_s=5), decision(2, keep_s=7)], 1)
     clock.now = NOW + 6
     store = opener()
@@ -167,7 +167,7 @@ def test_one_thread_reads_while_another_commits(store: CatalogStore) -> None:
             assert store.outcome(batch_id(number)) == RememberedBatch(number, NOW + 600)
 
 
-def test_any_decisions_leave_what_a_dict_would_hold(opener: Opener, seed: int) -> None:
+def test_catalog_matches_a_dict_model_after_random_decisions(opener: Opener, seed: int) -> None:
     rng, names = Random(seed), [f"/page/{number}" for number in range(5)]
     store, expected, number = opener(), dict[str, Record](), 0
     for _ in range(40):

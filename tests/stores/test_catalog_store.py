@@ -76,7 +76,7 @@ def test_the_cluster_id_and_a_nonce_of_63_bits_are_random(opener: Opener) -> Non
     assert (head.cluster, head.nonce) == (b"\xff" * 16, (1 << 63) - 1)
 
 
-def test_a_second_opener_is_told_who_holds_the_directory(store: LmdbCatalogStore) -> None:
+def test_second_open_is_refused_with_the_pid_of_the_lock_holder(store: LmdbCatalogStore) -> None:
     for second in (
         lambda: LmdbCatalogStore(store.path),
         lambda: write_rebuilt(store.path, b"c" * 16, 9, [], []),
@@ -85,13 +85,13 @@ def test_a_second_opener_is_told_who_holds_the_directory(store: LmdbCatalogStore
             second()
 
 
-def test_epochs_end(tmp_path: Path) -> None:
+def test_catalog_refuses_to_open_when_epochs_are_exhausted(tmp_path: Path) -> None:
     write_rebuilt(tmp_path, b"c" * 16, (1 << EPOCH_BITS) - 1, [], [])
     with pytest.raises(Refused, match="run out of epochs"):
         LmdbCatalogStore(tmp_path)
 
 
-def test_what_cannot_be_opened_says_why(tmp_path: Path) -> None:
+def test_open_reports_an_oversized_map_or_an_invalid_file(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="cannot map"):
         LmdbCatalogStore(tmp_path, map_bytes=1 << 60)
     (tmp_path / CATALOG_NAME).write_bytes(b"not a catalog" * 1000)
@@ -99,7 +99,7 @@ def test_what_cannot_be_opened_says_why(tmp_path: Path) -> None:
         LmdbCatalogStore(tmp_path)
 
 
-def test_a_catalog_that_belongs_to_another_user_is_told_as_such(
+def test_catalog_of_another_user_raises_permission_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As after a rebuild by root. LMDB's error stands in for it, since root may open everything."""
@@ -120,7 +120,7 @@ def test_the_decision_number_is_never_lowered(opener: Opener) -> None:
     assert opener().head.decision == 8
 
 
-def test_a_catalog_of_before_these_fields_is_read(opener: Opener) -> None:
+def test_old_catalog_without_the_newer_fields_is_readable(opener: Opener) -> None:
     """Records without `copies`, servers without `draining`, no last number."""
     store = opener()
     with store._environment.begin(write=True) as txn:
@@ -133,7 +133,7 @@ def test_a_catalog_of_before_these_fields_is_read(opener: Opener) -> None:
     assert (store.head.servers, store.head.last_number) == ([KnownServer(4, b"s" * 16, "web-4")], 4)
 
 
-def test_batches_are_forgotten_when_their_time_is_over(store: LmdbCatalogStore, clock: Clock) -> None:
+def test_expired_batch_outcomes_are_deleted(store: LmdbCatalogStore, clock: Clock) -> None:
     epoch = store.head.epoch
     store.commit([decision(n, keep_s=n + 0.5) for n in range(1, 11)], epoch)
     # Decided once more, as after a restart: the later time holds.
@@ -148,7 +148,7 @@ def test_batches_are_forgotten_when_their_time_is_over(store: LmdbCatalogStore, 
     assert count(store, "batches") == count(store, "forget") == 4
 
 
-def test_a_commit_forgets_a_bounded_number(store: LmdbCatalogStore, clock: Clock) -> None:
+def test_commit_deletes_a_bounded_number_of_expired_batches(store: LmdbCatalogStore, clock: Clock) -> None:
     epoch, factor = store.head.epoch, catalog_store.FORGET_FACTOR
     store.commit([decision(n, keep_s=1) for n in range(1, 101)], epoch)
     assert count(store, "batches") == 100
@@ -159,7 +159,7 @@ def test_a_commit_forgets_a_bounded_number(store: LmdbCatalogStore, clock: Clock
     assert count(store, "batches") == 100 - factor + 1
 
 
-def test_a_full_catalog_says_so_and_stands(opener: Opener) -> None:
+def test_full_catalog_refuses_the_commit_and_stays_usable(opener: Opener) -> None:
     store = opener(map_bytes=512 << 10)
     epoch = store.head.epoch
     store.commit([decision(1, [record("/a")])], epoch)
@@ -180,7 +180,9 @@ def as_after_a_crash(store: LmdbCatalogStore, path: Path) -> Path:
     return path
 
 
-def test_what_the_journal_alone_has_outlives_a_crash(opener: Opener, tmp_path: Path, clock: Clock) -> None:
+def test_decisions_are_recovered_from_the_journal_after_a_crash(
+    opener: Opener, tmp_path: Path, clock: Clock
+) -> None:
     store = opener()
     server = KnownServer(3, b"s" * 16, "web-3")
     for each in (
@@ -201,7 +203,7 @@ def test_what_the_journal_alone_has_outlives_a_crash(opener: Opener, tmp_path: P
         again.close()
 
 
-def test_a_crash_at_any_moment_leaves_what_was_decided(opener: Opener, tmp_path: Path) -> None:
+def test_crash_after_any_commit_loses_no_decision(opener: Opener, tmp_path: Path) -> None:
     """Whatever LMDB has taken in by then, and however often the journal was begun again."""
     store = opener()
     for number in range(1, 13):
@@ -216,7 +218,7 @@ def test_a_crash_at_any_moment_leaves_what_was_decided(opener: Opener, tmp_path:
         again.close()
 
 
-def test_lmdb_takes_in_what_was_decided_when_nothing_else_is(store: LmdbCatalogStore) -> None:
+def test_idle_catalog_checkpoints_decisions_into_lmdb(store: LmdbCatalogStore) -> None:
     assert store.rest() is None
     store.commit([decision(1, [record("/a")])], store.head.epoch)
     wait_s = store.rest()
@@ -227,7 +229,7 @@ def test_lmdb_takes_in_what_was_decided_when_nothing_else_is(store: LmdbCatalogS
     assert count_in_lmdb(store, "pages") == 1
 
 
-def test_a_full_journal_begins_again(opener: Opener, tmp_path: Path) -> None:
+def test_full_journal_is_checkpointed_and_reused(opener: Opener, tmp_path: Path) -> None:
     store = opener()
     size = (store.path / JOURNAL_NAME).stat().st_size
     expected = {}
@@ -313,7 +315,7 @@ def test_a_killed_balancer_leaves_decisions_whole(tmp_path: Path) -> None:
 SERVERS = [KnownServer(1, b"s" * 16, "web-1"), KnownServer(2, b"t" * 16, "web-2")]
 
 
-def test_a_catalog_is_made_from_records_and_the_old_one_is_kept(opener: Opener, clock: Clock) -> None:
+def test_rebuild_creates_a_catalog_from_records_and_keeps_the_old_file(opener: Opener, clock: Clock) -> None:
     store = opener()
     store.commit([decision(5, [record("/old")])], 1)
     path, first = store.path, store.head

@@ -15,7 +15,7 @@ SEGMENT = 50_000
 
 
 @pytest.mark.parametrize("rests", [False, True])
-def test_pages_stored_anew_take_the_space_of_the_old_ones(
+def test_compaction_reclaims_the_space_of_replaced_pages(
     opener: Opener, monkeypatch: pytest.MonkeyPatch, rests: bool
 ) -> None:
     monkeypatch.setattr(segments, "SEGMENT_BYTES", SEGMENT)

@@ -84,7 +84,7 @@ def check(store: LmdbPageStore, *, doubted: bool = False) -> int:
 
 
 @pytest.mark.parametrize("size", [SMALL, INLINE, LARGE])
-def test_damage_below_a_page_that_is_served_is_found(disk: Disk, size: int) -> None:
+def test_check_detects_disk_corruption_of_a_cached_page(disk: Disk, size: int) -> None:
     data = content("/page", 1, size)
     put(disk.store, "/page", 1, size)
     disk.store._checkpoint()  # for the other process
@@ -104,7 +104,7 @@ def test_damage_below_a_page_that_is_served_is_found(disk: Disk, size: int) -> N
 
 
 @pytest.mark.parametrize("size", [SMALL, LARGE])
-def test_what_is_wrong_in_memory_alone_leaves_it_when_readers_doubt_it(disk: Disk, size: int) -> None:
+def test_check_of_a_suspect_page_evicts_corrupt_cached_bytes(disk: Disk, size: int) -> None:
     data = content("/page", 1, size)
     put(disk.store, "/page", 1, size)
     disk.store.close()
@@ -122,7 +122,7 @@ def test_what_is_wrong_in_memory_alone_leaves_it_when_readers_doubt_it(disk: Dis
     assert disk.store.get("/page", 1) == data
 
 
-def test_a_read_is_as_long_as_it_was_asked_for_but_at_the_end(tmp_path: Path) -> None:
+def test_disk_read_returns_the_requested_range_up_to_end_of_file(tmp_path: Path) -> None:
     data, path, other = os.urandom(10_000), tmp_path / "file", tmp_path / "other"
     path.write_bytes(data)
     other.write_bytes(b"other")
@@ -142,7 +142,7 @@ def test_a_read_is_as_long_as_it_was_asked_for_but_at_the_end(tmp_path: Path) ->
             reads.read(tmp_path / "none", 0, 1)
 
 
-def test_a_file_system_that_answers_from_memory_is_told_once(
+def test_direct_reads_served_from_cache_are_logged_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     path = tmp_path / "file"
@@ -155,7 +155,7 @@ def test_a_file_system_that_answers_from_memory_is_told_once(
     assert [record.message.count("disk corruption") for record in caplog.records] == [1]
 
 
-def test_a_file_system_without_direct_reads_is_read_all_the_same(
+def test_reads_fall_back_if_o_direct_is_unsupported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     path, opens = tmp_path / "file", os.open
@@ -174,7 +174,7 @@ def test_a_file_system_without_direct_reads_is_read_all_the_same(
     assert ["does not support O_DIRECT" in record.message for record in caplog.records] == [True]
 
 
-def test_bytes_in_the_blocks_of_the_last_read_need_no_read(tmp_path: Path) -> None:
+def test_blocks_of_the_last_read_are_available_without_rereading(tmp_path: Path) -> None:
     path, data = tmp_path / "segment", bytes(range(250)) * 20
     path.write_bytes(data)
     with DiskReads(DirectReadCheck()) as disk:

@@ -133,7 +133,7 @@ def test_pages_locks_and_the_key_file_are_in_the_encrypted_backups(tmp_path: Pat
             assert ClusterKeys.parse(reader.key_file(backup), "the backup").secrets
 
 
-def test_a_page_of_fragments_is_whole(tmp_path: Path) -> None:
+def test_fragmented_page_of_an_earlier_release_is_readable(tmp_path: Path) -> None:
     unpack(WITH_FRAGMENTS, tmp_path)
     name, version, data = FRAGMENTED
     with closing(LmdbPageStore(tmp_path / "web-1", quota_bytes=QUOTA)) as store:
@@ -158,7 +158,7 @@ LATER = [
 
 
 @pytest.mark.parametrize(("open_store", "module", "later", "kind"), LATER)
-def test_a_store_of_a_later_format_says_which_release_reads_it(
+def test_newer_store_format_is_refused_with_the_required_release(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     open_store: object,
@@ -178,7 +178,9 @@ def test_a_store_of_a_later_format_says_which_release_reads_it(
         assert str(caught.value).endswith(": start dws 4.2.0 or later, which reads it")
 
 
-def test_so_does_the_look_after_an_unclean_stop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_consistency_check_names_the_release_for_a_newer_format(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with monkeypatch.context() as patched:
         patched.setattr(page_tables, "FORMAT", b"9")
         patched.setattr(page_tables, "FORMAT_SINCE", b"4.2.0")
@@ -187,7 +189,7 @@ def test_so_does_the_look_after_an_unclean_stop(tmp_path: Path, monkeypatch: pyt
         walk(tmp_path, 5.0)
 
 
-def test_a_later_format_that_names_no_release(tmp_path: Path) -> None:
+def test_newer_format_without_a_release_number_gets_a_generic_hint(tmp_path: Path) -> None:
     store = LmdbPageStore(tmp_path, quota_bytes=QUOTA)
     with store._environment.begin(write=True, db=store._tables.meta) as txn:
         txn.put(b"format", b"9")

@@ -139,11 +139,11 @@ def base64(text: str) -> str:
         ("etcds://a", EtcdAddress((("a", 2379),), is_secure=True)),
     ],
 )
-def test_where_etcd_is(text: str, address: EtcdAddress) -> None:
+def test_etcd_address_is_parsed_into_members_prefix_and_scheme(text: str, address: EtcdAddress) -> None:
     assert parse_etcd_address(text) == address
 
 
-def test_where_etcd_is_with_tls(tmp_path: Path) -> None:
+def test_etcd_address_accepts_tls_file_parameters(tmp_path: Path) -> None:
     files = {name: str(tmp_path / name) for name in ("ca", "cert", "key")}
     for file in files.values():
         Path(file).touch()
@@ -175,7 +175,7 @@ def test_where_etcd_is_with_tls(tmp_path: Path) -> None:
         ("etcds://a?cert=/x", "cert and key must be given together"),
     ],
 )
-def test_a_wrong_place_is_named(text: str, named: str) -> None:
+def test_invalid_etcd_address_is_refused_with_a_reason(text: str, named: str) -> None:
     with pytest.raises(ConfigError) as caught:
         parse_etcd_address(text)
     assert named in str(caught.value)
@@ -184,7 +184,9 @@ def test_a_wrong_place_is_named(text: str, named: str) -> None:
 # What is asked, and what is made of the answer
 
 
-def test_a_transaction_as_etcd_has_it(member: Callable[..., Member], etcd: Callable[..., Etcd]) -> None:
+def test_transaction_and_response_use_the_etcd_json_format(
+    member: Callable[..., Member], etcd: Callable[..., Etcd]
+) -> None:
     found = {"kvs": [{"key": base64("test/log/1"), "value": base64("one"), "mod_revision": "5"}]}
     one = member((200, {"header": {"revision": "9"}, "succeeded": True, "responses": [
         {"response_put": {"header": {"revision": "9"}}}, {"response_range": found}, {"response_range": {}},
@@ -212,7 +214,9 @@ def test_a_transaction_as_etcd_has_it(member: Callable[..., Member], etcd: Calla
     })]  # fmt: skip
 
 
-def test_only_reads_may_lag(member: Callable[..., Member], etcd: Callable[..., Etcd]) -> None:
+def test_only_read_only_transactions_allow_stale_reads(
+    member: Callable[..., Member], etcd: Callable[..., Etcd]
+) -> None:
     one = member()
     store = etcd(one)
     store.transact(Transaction((), (ReadRange("a"),), may_lag=True), PATIENT_S)
@@ -221,7 +225,7 @@ def test_only_reads_may_lag(member: Callable[..., Member], etcd: Callable[..., E
     assert reads == [True, False]
 
 
-def test_conditions_alone_are_compared_with_the_latest(
+def test_compare_only_transaction_adds_a_read_to_be_linearizable(
     member: Callable[..., Member], etcd: Callable[..., Etcd]
 ) -> None:
     """etcd asks the others only where something is read, which then is none of the answer."""
@@ -254,7 +258,7 @@ def told(text: str, code: int) -> dict[str, Any]:
         (302, "", Unreachable, "not a valid etcd response"),
     ],
 )
-def test_errors_in_words(
+def test_etcd_error_responses_map_to_descriptive_exceptions(
     member: Callable[..., Member],
     etcd: Callable[..., Etcd],
     status: int,
@@ -267,7 +271,9 @@ def test_errors_in_words(
     assert named in str(caught.value)
 
 
-def test_what_is_compacted_already(member: Callable[..., Member], etcd: Callable[..., Etcd]) -> None:
+def test_compact_ignores_a_compacted_revision_but_refuses_a_future_revision(
+    member: Callable[..., Member], etcd: Callable[..., Etcd]
+) -> None:
     one = member((400, told("etcdserver: mvcc: required revision has been compacted", 11)))
     store = etcd(one)
     store.compact(5, PATIENT_S)
@@ -280,9 +286,7 @@ def test_what_is_compacted_already(member: Callable[..., Member], etcd: Callable
 # Members that do not answer
 
 
-def test_a_member_that_is_down_is_passed_over(
-    member: Callable[..., Member], etcd: Callable[..., Etcd]
-) -> None:
+def test_client_skips_members_that_are_down(member: Callable[..., Member], etcd: Callable[..., Etcd]) -> None:
     with stopped_member() as stopped, dead_machine() as dead:
         one = member()
         store = etcd(stopped, dead, one)
@@ -292,7 +296,7 @@ def test_a_member_that_is_down_is_passed_over(
         assert len(one.asked) == 2, "the one that answered last"
 
 
-def test_only_the_time_to_connect_is_divided(
+def test_only_the_connect_timeout_is_divided_among_members(
     etcd: Callable[..., Etcd], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An answer takes as long as etcd's disks and lines do, however many members there are."""
@@ -310,7 +314,7 @@ def test_only_the_time_to_connect_is_divided(
 
 
 @pytest.mark.slow
-def test_a_member_that_owes_an_answer_is_passed_over(
+def test_client_skips_a_member_with_an_unanswered_request(
     member: Callable[..., Member], etcd: Callable[..., Etcd]
 ) -> None:
     silent, one = member(None), member()
@@ -347,13 +351,17 @@ def test_busy_member_is_preferred_to_one_that_was_just_unreachable(
     assert "".join(hosts) == tried
 
 
-def test_a_read_is_asked_of_the_next(member: Callable[..., Member], etcd: Callable[..., Etcd]) -> None:
+def test_failed_read_is_retried_on_the_next_member(
+    member: Callable[..., Member], etcd: Callable[..., Etcd]
+) -> None:
     without_leader, one = member((503, told("etcdserver: no leader", 14))), member()
     etcd(without_leader, one).transact(READ, PATIENT_S)
     assert (len(without_leader.asked), len(one.asked)) == (1, 1)
 
 
-def test_a_change_is_never_sent_twice(member: Callable[..., Member], etcd: Callable[..., Etcd]) -> None:
+def test_timed_out_write_is_not_resent_to_another_member(
+    member: Callable[..., Member], etcd: Callable[..., Etcd]
+) -> None:
     """It may have taken effect: only its caller knows what to ask then."""
     silent, one = member(None), member()
     store = etcd(silent, one)
@@ -365,7 +373,7 @@ def test_a_change_is_never_sent_twice(member: Callable[..., Member], etcd: Calla
     assert (len(silent.asked), len(one.asked)) == (1, 1)
 
 
-def test_nobody_answers_in_time(etcd: Callable[..., Etcd]) -> None:
+def test_timeout_error_lists_the_failure_of_each_member(etcd: Callable[..., Etcd]) -> None:
     with stopped_member() as stopped, dead_machine() as dead:
         store = etcd(stopped, dead)
         began = time.monotonic()
@@ -377,7 +385,7 @@ def test_nobody_answers_in_time(etcd: Callable[..., Etcd]) -> None:
     assert f"{dead}: connect timed out after 0." in str(caught.value)
 
 
-def test_back_to_the_member_on_this_machine(
+def test_client_returns_to_the_local_member_after_its_recovery(
     member: Callable[..., Member], etcd: Callable[..., Etcd], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dws.stores.etcd.failover._is_local", lambda host: host == "127.0.0.1")

@@ -10,7 +10,7 @@ from dws.stores.catalog.journal import JOURNAL_BYTES, Journal, read
 KEY = b"key of this file"
 
 
-def test_all_steps_are_read_in_order(tmp_path: Path) -> None:
+def test_journal_entries_are_read_in_order(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     journal = Journal(path, KEY)
     texts = [b"one", b"", b"three" * 1000]
@@ -23,7 +23,7 @@ def test_all_steps_are_read_in_order(tmp_path: Path) -> None:
     journal.close()
 
 
-def test_a_step_that_is_not_whole_was_never_there(tmp_path: Path) -> None:
+def test_truncated_journal_entry_is_ignored(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     journal = Journal(path, KEY)
     journal.append(b"first")
@@ -39,7 +39,7 @@ def test_a_step_that_is_not_whole_was_never_there(tmp_path: Path) -> None:
             assert list(read(path, KEY, 0)) == [b"first"]
 
 
-def test_what_an_earlier_round_has_left_is_no_step(tmp_path: Path) -> None:
+def test_entries_from_before_a_rewind_are_ignored(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     journal = Journal(path, KEY)
     for number in range(5):
@@ -52,7 +52,7 @@ def test_what_an_earlier_round_has_left_is_no_step(tmp_path: Path) -> None:
     journal.close()
 
 
-def test_it_has_one_length_and_says_when_it_is_full(tmp_path: Path) -> None:
+def test_journal_has_a_fixed_size_and_refuses_appends_when_full(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     journal = Journal(path, KEY)
     steps = 0
@@ -64,7 +64,7 @@ def test_it_has_one_length_and_says_when_it_is_full(tmp_path: Path) -> None:
     journal.close()
 
 
-def test_a_step_that_was_written_in_part_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_short_write_raises_and_appends_no_entry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     journal = Journal(tmp_path / "journal", KEY)
     write = os.pwrite
     monkeypatch.setattr(os, "pwrite", lambda file, data, offset: write(file, data[:-1], offset))

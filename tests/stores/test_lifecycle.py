@@ -71,21 +71,21 @@ def lives(tmp_path: Path) -> Lives:
 # How the last life ended
 
 
-def test_after_a_clean_stop_nobody_looks(lives: Lives) -> None:
+def test_consistency_check_is_skipped_after_a_clean_stop(lives: Lives) -> None:
     for _ in range(3):
         lives.begin().end()
     assert lives.looks == 0
     assert not (lives.path / "life.json").exists()
 
 
-def test_after_an_unclean_stop_the_store_is_looked_through_and_kept(lives: Lives) -> None:
+def test_healthy_store_is_checked_and_kept_after_an_unclean_stop(lives: Lives) -> None:
     for _ in range(10):
         lives.die(lives.begin())
     assert lives.looks == 9
     assert lives.aside == []
 
 
-def test_a_life_keeps_the_directory_to_itself(lives: Lives) -> None:
+def test_lifecycle_locks_the_store_directory_exclusively(lives: Lives) -> None:
     life = lives.begin()
     with pytest.raises(Refused, match=str(os.getpid())):
         StoreLifecycle(lives.path, lives.look)
@@ -93,14 +93,14 @@ def test_a_life_keeps_the_directory_to_itself(lives: Lives) -> None:
     lives.begin().end()
 
 
-def test_a_marker_that_was_cut_off_is_an_unclean_stop(lives: Lives) -> None:
+def test_truncated_marker_file_counts_as_an_unclean_stop(lives: Lives) -> None:
     lives.die(lives.begin())
     (lives.path / "life.json").write_text('{"pid', "utf-8")
     lives.begin().end()
     assert lives.looks == 1
 
 
-def test_damaged_pages_are_handed_on(lives: Lives) -> None:
+def test_damaged_pages_found_at_startup_are_reported_as_lost(lives: Lives) -> None:
     lives.die(lives.begin())
     lives.walked = CheckResult(damaged=[("/a", 3)])
     assert lives.begin().lost == [("/a", 3)]
@@ -110,7 +110,7 @@ def test_damaged_pages_are_handed_on(lives: Lives) -> None:
 # Setting aside
 
 
-def test_a_store_that_does_not_pass_is_set_aside_and_the_next_one_is_empty(lives: Lives) -> None:
+def test_corrupt_store_is_set_aside_and_replaced_by_an_empty_store(lives: Lives) -> None:
     life = lives.begin()
     store = LmdbPageStore(lives.path, quota_bytes=1 << 30, lock=life.lock)
     put(store, "/p", INLINE_MAX_BYTES + 1)
@@ -135,7 +135,7 @@ def test_a_store_that_does_not_pass_is_set_aside_and_the_next_one_is_empty(lives
 
 
 @pytest.mark.parametrize("jump_s", [59.0, 7200.0, -7200.0])
-def test_two_deaths_by_a_fault_within_a_minute_set_it_aside(lives: Lives, jump_s: float) -> None:
+def test_store_is_set_aside_after_two_segfaults_within_a_minute(lives: Lives, jump_s: float) -> None:
     """Whatever the wall clock says of them."""
     lives.die(lives.begin(), fault_at=10_000.0)
     lives.die(lives.begin(), fault_at=10_000.0 + jump_s)
@@ -148,7 +148,7 @@ def test_two_deaths_by_a_fault_within_a_minute_set_it_aside(lives: Lives, jump_s
     assert lives.aside == ["1"], "the empty one has a life of its own"
 
 
-def test_one_death_that_is_met_twice_is_one(lives: Lives) -> None:
+def test_segfault_seen_by_two_startups_counts_once(lives: Lives) -> None:
     """A start that is killed between noting a death and deleting its log leaves both."""
     lives.die(lives.begin(), fault_at=1000.0)
     lives.die(lives.begin(), fault_at=1000.0)
@@ -157,7 +157,7 @@ def test_one_death_that_is_met_twice_is_one(lives: Lives) -> None:
 
 
 @pytest.mark.parametrize("between", ["a kill", "time", "a clean stop"])
-def test_other_deaths_by_a_fault_do_not(lives: Lives, between: str) -> None:
+def test_store_is_kept_if_segfaults_are_far_apart_or_not_consecutive(lives: Lives, between: str) -> None:
     lives.die(lives.begin(), fault_at=1000.0)
     if between == "a kill":
         lives.die(lives.begin())
@@ -173,7 +173,9 @@ def test_other_deaths_by_a_fault_do_not(lives: Lives, between: str) -> None:
     assert lives.aside == []
 
 
-def test_a_life_is_told_from_a_minute_by_no_wall_clock(lives: Lives, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interval_between_segfaults_ignores_the_wall_clock(
+    lives: Lives, monkeypatch: pytest.MonkeyPatch
+) -> None:
     lives.die(lives.begin(), fault_at=1000.0)
     life = lives.begin()
     life.tick(time.monotonic() + FAULTS_WITHIN_S - 5.0)
@@ -182,7 +184,7 @@ def test_a_life_is_told_from_a_minute_by_no_wall_clock(lives: Lives, monkeypatch
     assert lives.aside == ["1"], "it was not a minute yet"
 
 
-def test_a_life_that_cannot_note_that_it_lasted_lives_on(
+def test_failure_to_clear_the_crash_record_is_only_logged(
     lives: Lives, caplog: pytest.LogCaptureFixture
 ) -> None:
     lives.die(lives.begin(), fault_at=1000.0)
@@ -194,7 +196,7 @@ def test_a_life_that_cannot_note_that_it_lasted_lives_on(
     life.end()
 
 
-def test_a_look_that_tells_nothing_changes_nothing(lives: Lives) -> None:
+def test_inconclusive_check_fails_startup_but_keeps_the_store(lives: Lives) -> None:
     lives.die(lives.begin())
     lives.walked = CheckFailed("it was killed")
     for _ in range(3):
@@ -218,7 +220,7 @@ def test_page_files_without_a_record_store_are_not_deleted(lives: Lives) -> None
 
 
 @pytest.mark.slow
-def test_a_start_that_was_killed_while_it_set_a_store_aside_is_finished(
+def test_interrupted_set_aside_is_completed_at_the_next_startup(
     lives: Lives, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     replace = os.replace
@@ -268,7 +270,7 @@ def test_stores_set_aside_are_bounded(lives: Lives) -> None:
         lives.begin()
 
 
-def test_a_balancers_directory_is_left_alone(lives: Lives) -> None:
+def test_lifecycle_refuses_the_directory_of_a_balancer(lives: Lives) -> None:
     lives.path.mkdir()
     (lives.path / "catalog.mdb").touch()
     with pytest.raises(Refused, match="balancer"):
@@ -340,7 +342,7 @@ def test_a_damaged_record_store_does_not_pass(
     assert says in walk(path, 5.0).fault
 
 
-def test_single_pages_are_told_and_the_store_passes(path: Path) -> None:
+def test_check_reports_damaged_pages_without_failing_the_store(path: Path) -> None:
     store = LmdbPageStore(path, quota_bytes=1 << 30)
     page_file(store, "/file").unlink()
     spoil(store, "/large", CHUNK_BYTES + 1)
@@ -351,7 +353,7 @@ def test_single_pages_are_told_and_the_store_passes(path: Path) -> None:
     assert sorted(walked.damaged) == [("/file", 1), ("/large", 1), ("/small/7", 1)]
 
 
-def test_a_file_cut_off_is_found_wherever_it_is_cut(path: Path) -> None:
+def test_check_detects_a_truncated_store_file(path: Path) -> None:
     size = (path / "store.mdb").stat().st_size
     for left in (0.9, 0.6, 0.3, 0.05):
         os.truncate(path / "store.mdb", int(size * left) // 4096 * 4096)
@@ -359,7 +361,7 @@ def test_a_file_cut_off_is_found_wherever_it_is_cut(path: Path) -> None:
         assert walked.fault or walked.damaged, (left, walked)
 
 
-def test_time_that_is_over_ends_it_without_a_fault(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_check_stops_at_its_time_limit_without_a_fault(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(consistency_check._Checker, "_is_late", lambda self: True)
     store = LmdbPageStore(path, quota_bytes=1 << 30)
     store.commit([storing(store, *(blob(f"/more/{number}", 1, 10) for number in range(1000)))])
@@ -388,14 +390,16 @@ DYING = dedent("""
 @pytest.mark.parametrize(
     ("number", "is_fault"), [(signal.SIGSEGV, True), (signal.SIGBUS, True), (signal.SIGKILL, False)]
 )
-def test_a_dying_process_leaves_word_of_a_fault(tmp_path: Path, number: int, is_fault: bool) -> None:
+def test_fault_log_records_sigsegv_and_sigbus_but_not_sigkill(
+    tmp_path: Path, number: int, is_fault: bool
+) -> None:
     command = [sys.executable, "-c", DYING, str(tmp_path), str(int(number))]
     assert subprocess.run(command, check=False, capture_output=True).returncode == -number
     assert bool((tmp_path / "faults.log").stat().st_size) == is_fault
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.ENOMEM])
-def test_only_a_disk_that_cannot_read_is_the_stores_fault(
+def test_check_reports_eio_as_a_store_fault_but_raises_enomem(
     path: Path, monkeypatch: pytest.MonkeyPatch, number: int
 ) -> None:
     def fail(self: object) -> CheckResult:

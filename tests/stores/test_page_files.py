@@ -24,7 +24,7 @@ from tests.stores.pages import (
 )
 
 
-def test_staged_bytes_are_no_page_and_go_when_discarded(store: LmdbPageStore) -> None:
+def test_discarded_staged_file_is_deleted_and_cannot_be_stored(store: LmdbPageStore) -> None:
     assert codes(store.commit([*staging(4, b"x" * 1000, 300), DiscardStaged([4, 5])])) == [""] * 5
     assert os.listdir(store.path / "staging") == []
     assert codes(store.commit([storing(store, blob("/p", 1, 1000, 4))])) == ["bad-request"]
@@ -138,7 +138,7 @@ def test_writeback_starts_after_each_mib(store: LmdbPageStore, monkeypatch: pyte
     assert sizes == [1 << 20, 2 << 20]
 
 
-def test_a_file_deleted_under_a_reader_serves_it_to_the_end(tmp_path: Path) -> None:
+def test_deleted_page_file_stays_readable_until_released(tmp_path: Path) -> None:
     files = PageFiles(tmp_path / "pages")
     key = bytes(range(24))
     (tmp_path / "staged").write_bytes(b"all of it")

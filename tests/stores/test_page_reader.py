@@ -30,7 +30,9 @@ from tests.stores.pages import (
 # Reading
 
 
-def test_get_has_a_bound(store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_get_refuses_a_page_over_the_size_limit(
+    store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(page_reader, "GET_MAX_BYTES", CHUNK)
     put(store, "/page", 1, CHUNK + 1)
     with pytest.raises(OverBound, match="1,048,576"):
@@ -38,7 +40,7 @@ def test_get_has_a_bound(store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch) 
     assert store.read("/page", 1, 0, 3) == content("/page", 1, CHUNK + 1)[:3]
 
 
-def test_reads_run_while_commits_do(store: LmdbPageStore) -> None:
+def test_reads_are_consistent_during_concurrent_commits(store: LmdbPageStore) -> None:
     """What `number` counts can be read at once; large pages come and go under their readers."""
     wrong: list[object] = []
     stop = threading.Event()
@@ -68,7 +70,7 @@ def test_reads_run_while_commits_do(store: LmdbPageStore) -> None:
     assert store.damaged == []
 
 
-def test_another_process_takes_no_page_that_was_dropped_for_a_damaged_one(store: LmdbPageStore) -> None:
+def test_second_reader_does_not_report_a_dropped_page_as_damaged(store: LmdbPageStore) -> None:
     for name in ("/large", "/small"):
         put(store, name, 1, INLINE + 1 if name == "/large" else 1)
     store._checkpoint()
@@ -84,7 +86,7 @@ def test_another_process_takes_no_page_that_was_dropped_for_a_damaged_one(store:
 # Damage
 
 
-def test_a_file_cut_off_is_not_read_as_the_page(store: LmdbPageStore) -> None:
+def test_truncated_page_file_is_reported_as_damaged(store: LmdbPageStore) -> None:
     put(store, "/a", 1, INLINE + 1)
     os.truncate(page_file(store, "/a", 1), 1000)
     assert store.read("/a", 1, 0, 500) == content("/a", 1, INLINE + 1)[:500]
@@ -104,7 +106,7 @@ def test_a_file_cut_off_is_not_read_as_the_page(store: LmdbPageStore) -> None:
         (errno.EACCES, True),
     ],
 )
-def test_a_file_that_cannot_be_opened_ends_no_reader(
+def test_read_returns_none_if_the_page_file_cannot_be_opened(
     store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch, number: int, is_damage: bool
 ) -> None:
     put(store, "/a", 1, INLINE + 1)
@@ -187,7 +189,7 @@ def test_the_log_is_bounded_in_bytes(opener: Opener, monkeypatch: pytest.MonkeyP
     assert store._counters.state.log_bytes > 1000
 
 
-def test_changes_are_cut_to_what_fits_a_message(
+def test_change_list_is_limited_to_the_message_size(
     store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(page_reader, "CHANGES_MAX_BYTES", 200)

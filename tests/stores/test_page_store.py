@@ -20,7 +20,7 @@ def test_the_server_id_and_half_of_the_incarnation_are_random(opener: Opener) ->
     assert (identity.server, identity.incarnation) == (b"\x11" * 16, 1 << 32 | 0x11111111)
 
 
-def test_a_second_opener_is_told_who_holds_the_directory(store: LmdbPageStore) -> None:
+def test_second_open_is_refused_with_the_pid_of_the_lock_holder(store: LmdbPageStore) -> None:
     with pytest.raises(Refused, match=re.escape(str(store.path)) + f".*process {os.getpid()}$"):
         LmdbPageStore(store.path, quota_bytes=QUOTA)
     store.close()
@@ -33,7 +33,7 @@ def test_an_impossible_map_is_a_config_error_and_frees_the_lock(tmp_path: Path) 
     LmdbPageStore(tmp_path / "store", quota_bytes=QUOTA).close()
 
 
-def test_a_file_that_is_no_store_is_refused(tmp_path: Path) -> None:
+def test_invalid_store_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / page_store.STORE_NAME).write_bytes(b"not a store" * 1000)
     with pytest.raises(Refused, match="is not a valid dws store"):
         LmdbPageStore(tmp_path, quota_bytes=QUOTA)

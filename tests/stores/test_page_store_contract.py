@@ -95,7 +95,9 @@ def store(opener: Opener) -> PageStore:
 # Storing
 
 
-def test_a_link_takes_no_writes_and_outlives_its_origin(store: PageStore, opener: Opener) -> None:
+def test_staged_link_is_read_only_and_survives_deletion_of_its_source(
+    store: PageStore, opener: Opener
+) -> None:
     put(store, "/a", 1, CHUNK + 1)
     copy = blob("/a", 1, CHUNK + 1, 7)
     copy.record.name = "/copy"
@@ -106,7 +108,7 @@ def test_a_link_takes_no_writes_and_outlives_its_origin(store: PageStore, opener
     assert opener().get("/copy", 1) == content("/a", 1, CHUNK + 1)
 
 
-def test_what_it_was_told_lasts_and_its_incarnation_rises(opener: Opener) -> None:
+def test_reopen_keeps_identity_and_cursor_and_increments_incarnation(opener: Opener) -> None:
     store = opener()
     first = store.identity
     assert (first.cluster, first.decision, store.place()) == (b"", 0, b"")
@@ -118,7 +120,9 @@ def test_what_it_was_told_lasts_and_its_incarnation_rises(opener: Opener) -> Non
     assert (store.place(), store.number) == (b"far", 0)
 
 
-def test_staged_bytes_have_no_gaps_and_end_when_discarded_or_closed(store: PageStore, opener: Opener) -> None:
+def test_staged_file_refuses_gaps_and_is_deleted_on_discard_or_reopen(
+    store: PageStore, opener: Opener
+) -> None:
     data = content("/a", 1, 9)
     assert codes(store.commit([*staging(1, data), WriteStaged(1, 10, b"x")])) == ["", "bad-request"]
     ops = [*staging(2, data), DiscardStaged([2, 77]), storing(store, blob("/a", 1, 9, 2))]
@@ -137,7 +141,7 @@ def test_decision_number_is_never_lowered(store: PageStore, opener: Opener) -> N
     assert opener().identity.decision == 13
 
 
-def test_storing_what_is_held_changes_nothing(store: PageStore) -> None:
+def test_storing_an_existing_page_version_changes_nothing(store: PageStore) -> None:
     put(store, "/page", 3, INLINE + 1)
     before = (store.number, store.summary()[1], store.usage()[:2])
     again = [*staging(5, content("/page", 3, INLINE + 1)), storing(store, blob("/page", 3, INLINE + 1, 5))]
@@ -147,7 +151,7 @@ def test_storing_what_is_held_changes_nothing(store: PageStore) -> None:
     assert (store.number, store.summary()[1], store.usage()[:2]) == before
 
 
-def test_a_batch_held_in_part_stores_the_rest(store: PageStore) -> None:
+def test_partly_stored_batch_adds_only_the_missing_pages(store: PageStore) -> None:
     put(store, "/a", 3, 1)
     [result] = store.commit([storing(store, blob("/a", 3, 1), blob("/b", 3, 2))])
     assert result.change == Change(2, [record_of("/b", 3, 2)], [])
@@ -176,7 +180,7 @@ def test_operations_of_one_commit_see_each_other(store: PageStore) -> None:
 
 
 @pytest.mark.parametrize("kind", ["incarnation", "epoch"])
-def test_what_comes_from_a_time_that_has_passed_is_stale(store: PageStore, kind: str) -> None:
+def test_operation_of_an_old_incarnation_or_epoch_is_refused_as_stale(store: PageStore, kind: str) -> None:
     put(store, "/held", 1, 1)
     late, drop = storing(store, blob("/late", 1, 1), decision=99), dropping(store, ("/held", 1))
     for op in (late, drop):
@@ -189,7 +193,7 @@ def test_what_comes_from_a_time_that_has_passed_is_stale(store: PageStore, kind:
     assert store.identity.decision == 0
 
 
-def test_a_start_remembered_moves_the_fence_within_a_commit(store: PageStore) -> None:
+def test_new_epoch_fences_stale_operations_later_in_the_same_commit(store: PageStore) -> None:
     before, after = storing(store, blob("/a", 1, 1)), storing(store, blob("/b", 1, 1))
     after.epoch = EPOCH + 1
     late = storing(store, blob("/c", 1, 1))
@@ -210,7 +214,7 @@ def test_a_start_remembered_moves_the_fence_within_a_commit(store: PageStore) ->
         (lambda b: setattr(b.record, "size", INLINE + 1), "over-bound", "must be staged"),
     ],
 )
-def test_a_blob_at_odds_with_its_record_is_refused(
+def test_blob_that_does_not_match_its_record_is_refused(
     store: PageStore, spoil: Callable[[Blob], object], code: str, text: str
 ) -> None:
     bad = blob("/bad", 1, 300)
@@ -223,7 +227,7 @@ def test_a_blob_at_odds_with_its_record_is_refused(
     assert store.usage()[:2] == (1, 1)
 
 
-def test_bytes_come_as_any_buffer(store: PageStore) -> None:
+def test_store_accepts_page_contents_as_a_memoryview(store: PageStore) -> None:
     small, large = content("/s", 1, 300), content("/l", 1, INLINE + 1)
     view = Blob(record_of("/s", 1, 300), memoryview(small))
     ops = [WriteStaged(1, 0, memoryview(large)), storing(store, view, blob("/l", 1, INLINE + 1, 1))]
@@ -251,7 +255,7 @@ def test_a_page_reads_as_it_was_stored(store: PageStore, opener: Opener, size: i
         store = opener()
 
 
-def test_what_is_not_held_is_none(store: PageStore) -> None:
+def test_reads_of_a_missing_page_version_return_none(store: PageStore) -> None:
     put(store, "/page", 3, 10)
     for name, version in (("/page", 2), ("/page", 4), ("/other", 3)):
         assert store.get(name, version) is None
@@ -261,7 +265,7 @@ def test_what_is_not_held_is_none(store: PageStore) -> None:
         assert not verify(store, name, version)
 
 
-def test_versions_of_a_page_lie_side_by_side(store: PageStore) -> None:
+def test_versions_of_a_page_are_stored_independently(store: PageStore) -> None:
     for version, size in ((1, 5), (2, INLINE + 1), (1 << 63, 7)):
         put(store, "/page", version, size)
     store.commit([dropping(store, ("/page", 1))])
@@ -270,7 +274,7 @@ def test_versions_of_a_page_lie_side_by_side(store: PageStore) -> None:
     assert store.get("/page", 1 << 63) == content("/page", 1 << 63, 7)
 
 
-def test_pages_are_got_at_once_as_one_by_one_each_when_it_is_asked_for(store: PageStore) -> None:
+def test_get_each_matches_get_and_reads_lazily(store: PageStore) -> None:
     for version, size in enumerate((0, 7, INLINE, INLINE + 1, 3 * CHUNK), 1):
         put(store, "/page", version, size)
     wanted = [("/page", version) for version in (5, 1, 9, 4, 2, 3, 2)]
@@ -287,7 +291,7 @@ def test_pages_are_got_at_once_as_one_by_one_each_when_it_is_asked_for(store: Pa
     assert asked == [1], "what is not wanted is not read"
 
 
-def test_the_manifest_comes_page_by_page(store: PageStore) -> None:
+def test_paginated_manifest_lists_all_records_in_order(store: PageStore) -> None:
     blobs = [blob(f"/page/{number}", version, 1) for number in range(300) for version in (1, 2)]
     store.commit([storing(store, *blobs)])
     records = [each.record for each in blobs]
@@ -296,7 +300,7 @@ def test_the_manifest_comes_page_by_page(store: PageStore) -> None:
     assert store.summary()[1] == brute_sums(records)
 
 
-def test_a_manifest_cursor_need_not_be_held_any_more(store: PageStore) -> None:
+def test_manifest_cursor_stays_valid_after_its_record_is_dropped(store: PageStore) -> None:
     first, second, third = (1 + rounds * limits.MANIFEST_BUCKETS for rounds in range(3))
     for version in (first, second, third):
         put(store, "/page", version, 1)
@@ -305,12 +309,12 @@ def test_a_manifest_cursor_need_not_be_held_any_more(store: PageStore) -> None:
     assert store.manifest(1, after, 2) == ([record_of("/page", third, 1)], b"")
 
 
-def test_changes_are_told_from_any_number_that_it_has_had(store: PageStore) -> None:
+def test_changes_can_be_listed_from_any_past_change_number(store: PageStore) -> None:
     made = [put(store, "/page", version, 1).change for version in (1, 2, 3)]
     assert [store.changes(since, 2) for since in range(5)] == [made[:2], made[1:], made[2:], [], None]
 
 
-def test_a_page_whose_bytes_are_right_is_not_set_aside(store: PageStore) -> None:
+def test_intact_page_is_not_quarantined(store: PageStore) -> None:
     put(store, "/page", 1, 9)
     assert store.commit([SetAside([Damaged("/page", 1, 0, "doubted")])]) == [OpResult()]
     assert verify(store, "/page", 1)

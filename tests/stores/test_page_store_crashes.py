@@ -39,7 +39,9 @@ ROOT = Path(__file__).resolve().parent.parent.parent
 
 
 @pytest.mark.parametrize("call", ["fdatasync", "fsync"])
-def test_a_failed_sync_ends_it(opener: Opener, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
+def test_failed_sync_blocks_commits_until_the_store_is_reopened(
+    opener: Opener, monkeypatch: pytest.MonkeyPatch, call: str
+) -> None:
     store = opener()
 
     def fail(_: int) -> None:
@@ -59,7 +61,9 @@ def test_a_failed_sync_ends_it(opener: Opener, monkeypatch: pytest.MonkeyPatch, 
     assert put(store, "/q", 1, 1).code == ""
 
 
-def test_what_could_not_be_synced_was_never_stored(opener: Opener, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_page_is_absent_after_a_failed_sync_and_a_reopen(
+    opener: Opener, monkeypatch: pytest.MonkeyPatch
+) -> None:
     store = opener()
     put(store, "/p", 1, 1)
 
@@ -73,7 +77,7 @@ def test_what_could_not_be_synced_was_never_stored(opener: Opener, monkeypatch: 
     assert [record.name for record in whole_manifest(opener(), 10)] == ["/p"]
 
 
-def test_a_failed_write_of_staged_bytes_ends_it(
+def test_failed_staging_write_blocks_later_commits(
     store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*_: object) -> int:
@@ -87,7 +91,7 @@ def test_a_failed_write_of_staged_bytes_ends_it(
 
 
 @pytest.mark.slow
-def test_a_write_that_the_system_breaks_off_ends_it_and_what_was_acknowledged_stays(tmp_path: Path) -> None:
+def test_partial_write_stops_the_writer_but_keeps_acknowledged_batches(tmp_path: Path) -> None:
     """A bound on file sizes stands in for a disk that fails in the middle of a write."""
     bounded = f"import resource; resource.setrlimit(resource.RLIMIT_FSIZE, ({3 << 20}, {3 << 20}))\n{WRITER}"
     child = run_writer(tmp_path / "store", 0, [0], bounded)

@@ -175,7 +175,9 @@ class AgainstDict(RuleBasedStateMachine):
             self.store.close()
 
 
-def test_any_operations_leave_what_a_dict_would_hold(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_store_matches_a_dict_model_after_random_operations(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("PAGE_STORE_MODEL", str(tmp_path))
     # So small that pages have to move.
     monkeypatch.setattr(segments, "SEGMENT_BYTES", 10_000)

@@ -107,7 +107,7 @@ def store(tmp_path: Path) -> Iterator[LmdbPageStore]:
 
 
 @pytest.mark.parametrize("size", [0, SMALL, ONE_CHUNK, LARGE])
-def test_what_is_right_is_good(store: LmdbPageStore, size: int) -> None:
+def test_check_reports_an_intact_page_as_good(store: LmdbPageStore, size: int) -> None:
     put(store, "/p", size)
     assert store.check([Part("/p", 1, 0, WHOLE), Part("/p", 1, 0, 1)]) == [GOOD, GOOD]
 
@@ -127,7 +127,7 @@ def test_chunks_are_checked_one_by_one(store: LmdbPageStore) -> None:
     assert store.check([Part("/p", 1, 0, 2), Part("/p", 1, 2, 2)]) == [GOOD, WRONG]
 
 
-def test_a_file_gone_cut_off_or_too_long_is_wrong(store: LmdbPageStore) -> None:
+def test_check_detects_a_missing_truncated_or_oversized_file(store: LmdbPageStore) -> None:
     for name in ("/gone", "/short", "/long"):
         put(store, name, ONE_CHUNK)
     page_file(store, "/gone").unlink()
@@ -137,12 +137,12 @@ def test_a_file_gone_cut_off_or_too_long_is_wrong(store: LmdbPageStore) -> None:
     assert store.check([Part(name, 1, 0, 1) for name in ("/gone", "/short", "/long")]) == [WRONG] * 3
 
 
-def test_what_is_not_held_is_not_there(store: LmdbPageStore) -> None:
+def test_check_reports_an_unknown_page_version_as_absent(store: LmdbPageStore) -> None:
     put(store, "/p", SMALL)
     assert store.check([Part("/p", 2, 0, 1), Part("/other", 1, 0, 1)]) == [NOT_THERE, NOT_THERE]
 
 
-def test_a_server_without_file_descriptors_finds_no_damage(
+def test_file_descriptor_exhaustion_is_not_treated_as_corruption(
     store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Or both copies of a good page could be set aside, where crowds of clients take all descriptors."""
@@ -158,7 +158,9 @@ def test_a_server_without_file_descriptors_finds_no_damage(
     assert store.check([Part("/p", 1, 0, 1)]) == [GOOD]
 
 
-def test_a_failed_read_is_no_damage(store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_check_reports_a_read_error_as_unreadable_not_corrupt(
+    store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
     put(store, "/p", ONE_CHUNK)
 
     def fails(descriptor: int, buffers: list[memoryview], offset: int) -> int:
@@ -170,7 +172,7 @@ def test_a_failed_read_is_no_damage(store: LmdbPageStore, monkeypatch: pytest.Mo
     assert store.check([Part("/p", 1, 0, 1)]) == [GOOD]
 
 
-def test_reading_back_opens_no_file_each_time(store: LmdbPageStore) -> None:
+def test_repeated_checks_do_not_leak_file_descriptors(store: LmdbPageStore) -> None:
     store.read_back()
     before = len(os.listdir("/proc/self/fd"))
     for _ in range(20):
@@ -183,7 +185,7 @@ def test_reading_back_opens_no_file_each_time(store: LmdbPageStore) -> None:
 
 
 @pytest.mark.parametrize("size", [SMALL, ONE_CHUNK, LARGE])
-def test_a_damaged_page_leaves_the_records_as_one_change(store: LmdbPageStore, size: int) -> None:
+def test_damaged_page_moves_to_quarantine_in_one_change(store: LmdbPageStore, size: int) -> None:
     put(store, "/p", size)
     put(store, "/good", size)
     spoil(store, "/p", 3)
@@ -210,7 +212,7 @@ def test_a_damaged_page_leaves_the_records_as_one_change(store: LmdbPageStore, s
 
 
 @pytest.mark.parametrize("size", [SMALL, ONE_CHUNK, LARGE])
-def test_a_page_whose_bytes_are_right_stays(store: LmdbPageStore, size: int) -> None:
+def test_intact_page_is_not_quarantined(store: LmdbPageStore, size: int) -> None:
     put(store, "/p", size)
     number = store.number
     assert set_aside(store, "/p", "/unknown") == OpResult()
@@ -254,7 +256,7 @@ def test_pages_that_share_a_damaged_file_are_reported(
     assert set(kept(store)) == {"/p", *linked}
 
 
-def test_one_commit_may_set_aside_and_store_again(store: LmdbPageStore) -> None:
+def test_page_can_be_quarantined_and_stored_again_in_one_commit(store: LmdbPageStore) -> None:
     put(store, "/p", ONE_CHUNK)
     spoil(store, "/p")
     data = content("/p", ONE_CHUNK)
@@ -268,7 +270,7 @@ def test_one_commit_may_set_aside_and_store_again(store: LmdbPageStore) -> None:
     assert store.get("/p", 1) == data
 
 
-def test_a_page_that_is_gone_is_set_aside_without_bytes(store: LmdbPageStore) -> None:
+def test_page_with_a_missing_file_is_quarantined_without_contents(store: LmdbPageStore) -> None:
     put(store, "/p", ONE_CHUNK)
     page_file(store, "/p").unlink()
     assert set_aside(store, "/p").change is not None
@@ -276,7 +278,7 @@ def test_a_page_that_is_gone_is_set_aside_without_bytes(store: LmdbPageStore) ->
     assert (told["name"], data) == ("/p", b"")
 
 
-def test_what_is_set_aside_outlasts_an_opening(tmp_path: Path) -> None:
+def test_quarantined_pages_survive_a_reopen(tmp_path: Path) -> None:
     store = LmdbPageStore(tmp_path, quota_bytes=1 << 30)
     for name in ("/a", "/b"):
         put(store, name, ONE_CHUNK)
@@ -290,7 +292,7 @@ def test_what_is_set_aside_outlasts_an_opening(tmp_path: Path) -> None:
     store.close()
 
 
-def test_the_oldest_make_room_and_the_newest_stays(tmp_path: Path) -> None:
+def test_full_quarantine_evicts_the_oldest_pages(tmp_path: Path) -> None:
     store = LmdbPageStore(tmp_path, quota_bytes=1 << 30, set_aside_bytes=ONE_CHUNK)
     for name in ("/a", "/b", "/c"):
         put(store, name, ONE_CHUNK)
@@ -303,7 +305,7 @@ def test_the_oldest_make_room_and_the_newest_stays(tmp_path: Path) -> None:
     store.close()
 
 
-def test_without_room_to_keep_its_bytes_the_page_stays(
+def test_damaged_page_stays_in_the_store_if_quarantine_lacks_disk_space(
     store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     put(store, "/p", SMALL)
@@ -319,7 +321,7 @@ def test_without_room_to_keep_its_bytes_the_page_stays(
     assert set_aside(store, "/p").change is not None
 
 
-def test_a_drop_and_a_damaged_page_share_a_transaction(store: LmdbPageStore) -> None:
+def test_drop_and_quarantine_can_share_a_commit(store: LmdbPageStore) -> None:
     for name in ("/a", "/b"):
         put(store, name, SMALL)
     spoil(store, "/b")

@@ -28,7 +28,7 @@ from tests.stores.pages import (
 )
 
 
-def test_a_quota_refuses_one_batch_and_takes_it_when_there_is_room(opener: Opener) -> None:
+def test_batch_over_the_quota_is_refused_until_space_is_freed(opener: Opener) -> None:
     store = opener(quota_bytes=1000)
     results = store.commit(
         [
@@ -59,7 +59,7 @@ def test_staged_bytes_count_against_the_quota(opener: Opener) -> None:
     assert store.usage() == (1, size, 100)
 
 
-def test_a_quota_lowered_below_what_is_held_refuses_and_still_drops(opener: Opener) -> None:
+def test_store_over_a_lowered_quota_refuses_writes_but_allows_drops(opener: Opener) -> None:
     put(opener(), "/a", 1, 500)
     store = opener(quota_bytes=100)
     assert store.usage() == (1, 500, 0)
@@ -70,7 +70,7 @@ def test_a_quota_lowered_below_what_is_held_refuses_and_still_drops(opener: Open
     assert codes(store.commit([dropping(store, ("/a", 1)), storing(store, blob("/c", 1, 1))])) == ["", ""]
 
 
-def test_an_index_that_cannot_grow_refuses_pages_and_takes_them_when_some_are_dropped(opener: Opener) -> None:
+def test_full_index_refuses_writes_until_pages_are_dropped(opener: Opener) -> None:
     store = opener(map_bytes=1 << 20)
     names = [f"/many/{number}" for number in range(5000)]
     assert codes(store.commit([storing(store, *(blob(name, 1, 1) for name in names))])) == [""]
@@ -89,7 +89,9 @@ def test_an_index_that_cannot_grow_refuses_pages_and_takes_them_when_some_are_dr
     assert opener(map_bytes=1 << 20).usage()[0] == 3
 
 
-def test_the_last_of_the_disk_is_not_used(store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_page_writes_cannot_use_the_disk_reserve(
+    store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
     free = page_store.DISK_RESERVE_BYTES
     monkeypatch.setattr(os, "statvfs", lambda _: DiskSpace(free))
     # Some free pages inside LMDB's file there always are.
@@ -101,7 +103,9 @@ def test_the_last_of_the_disk_is_not_used(store: LmdbPageStore, monkeypatch: pyt
     assert codes(store.commit([storing(store, blob("/a", 1, INLINE)), WriteStaged(1, 0, b"x")])) == ["", ""]
 
 
-def test_a_full_disk_gives_back_what_nobody_wants(opener: Opener, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_reclaims_the_space_of_dropped_pages(
+    opener: Opener, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(segments, "SEGMENT_BYTES", 10 * INLINE)
     store = opener()
     disk_bytes = page_store.DISK_RESERVE_BYTES + 50 * INLINE
@@ -123,7 +127,7 @@ def test_a_full_disk_gives_back_what_nobody_wants(opener: Opener, monkeypatch: p
     assert "full" in codes(store.commit([storing(store, blob(name, 99, INLINE)) for name in names]))
 
 
-def test_a_disk_that_fills_while_staging_refuses_and_goes_on(
+def test_full_disk_during_staging_fails_only_that_write(
     store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def no_room(*_: object) -> int:
@@ -139,7 +143,7 @@ def test_a_disk_that_fills_while_staging_refuses_and_goes_on(
     ]
 
 
-def test_a_full_disk_has_room_again_when_it_is_enough(
+def test_disk_full_flag_clears_only_above_a_free_space_margin(
     store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Or its server would be told as full, and not, with each page that comes or goes."""
@@ -177,7 +181,7 @@ def test_a_small_write_on_a_full_disk_moves_no_pages(opener: Opener, monkeypatch
     assert all(store.get(name, 1) == content(name, 1, INLINE) for name in names[1::2])
 
 
-def test_a_file_system_that_became_read_only_is_read_on(
+def test_store_serves_reads_after_the_file_system_becomes_read_only(
     store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     put(store, "/a", 1, 9)
@@ -194,7 +198,7 @@ def test_a_file_system_that_became_read_only_is_read_on(
     assert store.get("/a", 1) == content("/a", 1, 9) and store.get("/b", 1) is None
 
 
-def test_an_io_error_of_the_index_ends_the_store_unless_the_disk_is_full(
+def test_index_io_error_is_raised_unless_the_disk_is_full(
     opener: Opener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def cut_short(*_: object) -> None:

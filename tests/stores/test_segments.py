@@ -42,7 +42,9 @@ def three(path: Path) -> Iterator[tuple[Segments, list[bytes]]]:
     made.close()
 
 
-def test_pages_are_read_at_once_and_frames_after_an_opening(three: tuple[Segments, list[bytes]]) -> None:
+def test_pages_are_readable_immediately_and_frames_survive_a_reopen(
+    three: tuple[Segments, list[bytes]],
+) -> None:
     made, extents = three
     assert [made.read(*unpack_extent(extent)) for extent in extents] == [
         b"a" * 49,
@@ -61,7 +63,7 @@ def test_pages_are_read_at_once_and_frames_after_an_opening(three: tuple[Segment
     assert opened(made.directory, made.end)[1] == []
 
 
-def test_a_frame_that_is_cut_off_anywhere_was_never_there(path: Path) -> None:
+def test_truncated_last_frame_is_discarded_on_open(path: Path) -> None:
     made, _ = opened(path)
     append(made, b"first", b"page")
     whole = made.end.offset
@@ -79,7 +81,7 @@ def test_a_frame_that_is_cut_off_anywhere_was_never_there(path: Path) -> None:
     made.close()
 
 
-def test_small_frames_are_written_into_room_that_is_there(path: Path) -> None:
+def test_small_frames_are_written_into_preallocated_space(path: Path) -> None:
     made, _ = opened(path)
     sizes = set()
     for _ in range(100):
@@ -99,7 +101,9 @@ def test_small_frames_are_written_into_room_that_is_there(path: Path) -> None:
     made.close()
 
 
-def test_a_damaged_frame_that_others_follow_is_no_end(three: tuple[Segments, list[bytes]]) -> None:
+def test_damaged_frame_before_valid_frames_raises_without_truncating(
+    three: tuple[Segments, list[bytes]],
+) -> None:
     made, _ = three
     content = bytearray(made.path(0).read_bytes())
     content[60] ^= 1
@@ -109,7 +113,9 @@ def test_a_damaged_frame_that_others_follow_is_no_end(three: tuple[Segments, lis
     assert made.path(0).read_bytes() == content
 
 
-def test_what_was_cut_off_by_others_is_missed(three: tuple[Segments, list[bytes]]) -> None:
+def test_externally_truncated_segment_loses_pages_but_appends_continue(
+    three: tuple[Segments, list[bytes]],
+) -> None:
     made, extents = three
     os.truncate(made.path(0), 100)
     again, texts = opened(made.directory, made.end)
@@ -138,7 +144,7 @@ def test_a_full_segment_is_followed_by_another(path: Path, monkeypatch: pytest.M
     made.close()
 
 
-def test_a_full_disk_leaves_nothing_of_a_frame(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_append_on_a_full_disk_leaves_no_partial_frame(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     made, _ = opened(path)
     append(made, b"first")
     write = os.pwritev

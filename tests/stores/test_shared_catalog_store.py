@@ -41,7 +41,7 @@ def names(store: LmdbCatalogStore) -> dict[str, int]:
     return {record.name: record.version for record in store.load()}
 
 
-def test_entries_are_taken_in_with_their_position(tmp_path: Path) -> None:
+def test_applied_log_entries_and_position_survive_a_reopen(tmp_path: Path) -> None:
     store = SharedLmdbCatalogStore(tmp_path)
     kept: SharedCatalogStore = store
     assert (kept.position, store.head.epoch, store.head.cluster) == (Position(), 0, b"")
@@ -60,7 +60,7 @@ def test_entries_are_taken_in_with_their_position(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("wrong", [STEPS[2:], STEPS[:1], log_of(Position(b"other"), (1, []), (1, []))[1:]])
-def test_an_entry_that_does_not_follow_is_refused(tmp_path: Path, wrong: list[LogStep]) -> None:
+def test_out_of_sequence_log_entry_is_refused(tmp_path: Path, wrong: list[LogStep]) -> None:
     store = SharedLmdbCatalogStore(tmp_path)
     store.take_in(STEPS[:1])
     with pytest.raises(Refused, match="does not follow 1"):
@@ -69,7 +69,7 @@ def test_an_entry_that_does_not_follow_is_refused(tmp_path: Path, wrong: list[Lo
     store.close()
 
 
-def test_a_single_balancers_catalog_becomes_the_first_of_several_and_back(tmp_path: Path) -> None:
+def test_catalog_converts_from_standalone_to_shared_and_back(tmp_path: Path) -> None:
     alone = LmdbCatalogStore(tmp_path)
     alone.commit([put(1, "/a")], alone.head.epoch)
     cluster = alone.head.cluster
@@ -87,7 +87,7 @@ def test_a_single_balancers_catalog_becomes_the_first_of_several_and_back(tmp_pa
     LmdbCatalogStore(tmp_path).close()  # nothing is left to say
 
 
-def test_a_copy_takes_the_place_of_a_catalog_which_is_kept(tmp_path: Path) -> None:
+def test_install_copy_replaces_the_catalog_and_keeps_the_old_file(tmp_path: Path) -> None:
     source, target = SharedLmdbCatalogStore(tmp_path / "a"), tmp_path / "b"
     source.take_in(STEPS)
     source.copy_to(tmp_path / "copy")
@@ -108,7 +108,7 @@ def test_a_copy_takes_the_place_of_a_catalog_which_is_kept(tmp_path: Path) -> No
     before.close()
 
 
-def test_a_copy_that_breaks_off_changes_nothing(tmp_path: Path) -> None:
+def test_interrupted_copy_leaves_the_catalog_unchanged(tmp_path: Path) -> None:
     store = SharedLmdbCatalogStore(tmp_path)
     store.take_in(STEPS[:2])
     store.close()

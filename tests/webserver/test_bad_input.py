@@ -45,13 +45,13 @@ def test_a_page_too_large_to_fetch_is_not_fetched() -> None:
     assert (fetched.sizes, data) == ([1, NOT_HELD, NO_ROOM, NO_ROOM], b"s")
 
 
-def test_one_fetch_of_many_large_pages_reads_only_what_it_sends() -> None:
+def test_fetch_stops_reading_at_the_first_page_that_does_not_fit() -> None:
     server, shelf = shelf_server()
     fetched, data = server.fetch(Fetch([("/small", 1), *[("/4 MiB", 1)] * 999]))
     assert (fetched.sizes[:2], len(data), shelf.reads) == ([1, NO_ROOM], 1, 2)
 
 
-def test_a_job_of_a_start_that_the_server_does_not_follow_is_not_done() -> None:
+def test_job_with_an_unknown_start_nonce_is_ignored() -> None:
     server, _ = shelf_server()
     effects = server.handle(JobCame(Drop(78, 0, [Dropped("/small", 1)])), 0.0)
     assert [type(effect).__name__ for effect in effects] == ["Log"]

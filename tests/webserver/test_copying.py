@@ -177,7 +177,7 @@ def test_a_batch_is_stored_in_one_transaction() -> None:
     assert bench.store.identity.decision == 2, "the decision number that the job carried"
 
 
-def test_small_pages_come_many_to_a_request_that_holds_up_no_reader_for_long() -> None:
+def test_small_pages_are_batched_into_requests_of_bounded_size() -> None:
     bench = Bench({f"/{number}": bytes(INLINE_MAX_BYTES) for number in range(40)}, copy_credit_bytes=CREDIT)
     bench.order()
     sizes = []
@@ -201,7 +201,7 @@ def test_a_slow_disk_slows_the_source_down() -> None:
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_over_an_unknown_line_the_first_pieces_are_small(size: int) -> None:
+def test_copy_over_an_unmeasured_link_starts_with_small_reads(size: int) -> None:
     bench = Bench({"/a": Random(size).randbytes(size), "/b": b"small"}, is_near=False)
     bench.order()
     first = [each.message for each in bench.asked if isinstance(each.message, Read)]
@@ -234,7 +234,7 @@ SPOILT = {
 
 
 @pytest.mark.parametrize("how", SPOILT)
-def test_what_is_not_what_was_ordered_fails_the_copy(how: str) -> None:
+def test_corrupt_or_unexpected_reply_fails_the_copy(how: str) -> None:
     bench = Bench({"/a": b"bytes"})
     bench.order()
     bench.answer(SPOILT[how])
@@ -256,7 +256,7 @@ def test_a_large_page_fails_at_the_chunk_that_is_wrong_and_leaves_no_file(at: in
     assert len(bench.reports) == 1 and not bench.stored() and not bench.store.staged
 
 
-def test_writes_that_were_on_the_way_when_a_copy_failed_leave_no_file() -> None:
+def test_failed_copy_with_pending_writes_leaves_no_staged_file() -> None:
     bench = Bench({"/a": bytes(3 * CHUNK_BYTES)}, copy_credit_bytes=CREDIT)
     bench.order()
     bench.answer()
@@ -267,7 +267,7 @@ def test_writes_that_were_on_the_way_when_a_copy_failed_leave_no_file() -> None:
     assert not bench.store.staged
 
 
-def test_a_source_that_never_answers_is_given_up_at_once() -> None:
+def test_copy_fails_without_a_retry_if_the_source_never_responds() -> None:
     bench = Bench({"/a": b"bytes"})
     bench.order()
     bench.unanswered()
@@ -276,7 +276,7 @@ def test_a_source_that_never_answers_is_given_up_at_once() -> None:
 
 
 @pytest.mark.parametrize("size", [5 * KIB, 600 * KIB, 4 * CHUNK_BYTES])
-def test_a_source_that_has_delivered_is_asked_once_more_for_what_is_missing(size: int) -> None:
+def test_copy_retries_once_if_the_source_times_out_after_progress(size: int) -> None:
     """Its connection may have broken, with all that was on the way."""
     pages = {"/a": Random(1).randbytes(size), "/b": Random(2).randbytes(size)}
     bench = Bench(pages, is_near=False)
@@ -294,7 +294,7 @@ def test_a_source_that_has_delivered_is_asked_once_more_for_what_is_missing(size
     assert len(bench.reports) == 1 and not bench.asked
 
 
-def test_a_source_that_brings_anything_is_not_silent() -> None:
+def test_reply_from_the_source_extends_the_deadline_of_pending_reads() -> None:
     bench = Bench({"/a": Random(1).randbytes(4 * CHUNK_BYTES)}, is_near=False)
     bench.order()
     digests, first, second = bench.asked.popleft(), bench.asked.popleft(), bench.asked[0]
@@ -316,7 +316,7 @@ def test_a_full_disk_fails_the_copy() -> None:
 # -- jobs ------------------------------------------------------------------------------
 
 
-def test_a_job_that_is_issued_again_is_one_copy() -> None:
+def test_duplicate_copy_job_runs_only_once() -> None:
     bench = Bench({"/a": b"bytes"})
     bench.order()
     bench.order()
@@ -325,7 +325,7 @@ def test_a_job_that_is_issued_again_is_one_copy() -> None:
     assert len(bench.store.log) == 1
 
 
-def test_a_job_from_another_source_begins_anew_there() -> None:
+def test_copy_restarts_when_reissued_with_another_source() -> None:
     """The balancer gave up the first source: what it still sends is late."""
     bench = Bench({"/a": Random(1).randbytes(3 * CHUNK_BYTES)}, copy_credit_bytes=CREDIT)
     bench.order()
@@ -341,7 +341,7 @@ def test_a_job_from_another_source_begins_anew_there() -> None:
     assert bench.stored() == bench.pages and not bench.reports and not bench.store.staged
 
 
-def test_few_copies_run_at_once_and_the_others_wait() -> None:
+def test_copies_over_the_concurrency_limit_are_queued() -> None:
     bench = Bench({"/a": b"bytes"}, copies_at_once=2)
     for version in range(1, 6):
         bench.order(version=version)
@@ -359,7 +359,7 @@ def test_a_failed_copy_makes_room_for_the_next() -> None:
     assert {version for _, version in bench.store.held} == {2}
 
 
-def test_a_new_epoch_drops_what_an_earlier_balancer_ordered() -> None:
+def test_new_epoch_cancels_earlier_copy_jobs() -> None:
     bench = Bench({"/a": bytes(3 * CHUNK_BYTES)}, copy_credit_bytes=CREDIT, copies_at_once=1)
     bench.order(version=1)
     bench.order(version=2)

@@ -59,7 +59,7 @@ def disk_with(**sizes: int) -> PageDisk:
 
 
 @given(st.integers(0, 40 * MIB), st.integers(1, 4))
-def test_parts_are_the_page_and_nothing_else(size: int, step: int) -> None:
+def test_readback_parts_cover_the_page_exactly(size: int, step: int) -> None:
     parts = list(parts_of(large_record(size), step))
     assert [part.chunk for part, _ in parts] == list(range(0, max(1, -(-size // CHUNK_BYTES)), step))
     assert sum(part.chunks for part, _ in parts) == max(1, -(-size // CHUNK_BYTES))
@@ -68,7 +68,7 @@ def test_parts_are_the_page_and_nothing_else(size: int, step: int) -> None:
 
 
 @given(st.lists(st.integers(0, 5 * MIB), max_size=30))
-def test_groups_are_bounded_and_leave_nothing_out(sizes: list[int]) -> None:
+def test_readback_groups_are_bounded_and_include_every_part(sizes: list[int]) -> None:
     parts = [pair for size in sizes for pair in parts_of(large_record(size))]
     pieces = Pieces(parts)
     given_out: list[Part] = []
@@ -80,7 +80,7 @@ def test_groups_are_bounded_and_leave_nothing_out(sizes: list[int]) -> None:
     assert given_out == [part for part, _ in parts]
 
 
-def test_jobs_take_turns() -> None:
+def test_readback_jobs_run_in_round_robin_order() -> None:
     readback = Readback(inf, 0.0)
     readback.add(Job("large", Pieces(parts_of(large_record(20 * MIB)))))
     readback.add(Job("small", Pieces([(Part("/small", 1, 0, 1), 10)])))
@@ -94,7 +94,7 @@ def test_jobs_take_turns() -> None:
     assert done == ["small", "large"]
 
 
-def test_the_pace_is_kept_and_nothing_is_saved_up() -> None:
+def test_readback_rate_limit_allows_no_burst_after_idle_time() -> None:
     readback = Readback(16 * MIB, 0.0)
     now, sent = 100.0, 0  # long idle
     readback.add(Job("large", Pieces(parts_of(large_record(64 * MIB)))))
@@ -127,7 +127,7 @@ def scrub(
     return read, now
 
 
-def test_a_round_reads_everything_once_in_the_order_of_keys() -> None:
+def test_scrub_round_reads_every_page_once_in_key_order() -> None:
     disk = disk_with(**{f"p{number}": number * 700 for number in range(500)}, large=5 * MIB)
     read, _ = scrub(Scrubber(disk, Config(), b"", 0.0), disk, 0.0, until=1)
     assert Counter(part.name for part in read) == Counter(
@@ -137,7 +137,7 @@ def test_a_round_reads_everything_once_in_the_order_of_keys() -> None:
     assert keys == sorted(keys)
 
 
-def test_its_rate_is_bounded_and_yields_to_readers() -> None:
+def test_scrubber_is_rate_limited_and_slows_down_for_readers() -> None:
     disk = disk_with(a=4 * MIB, b=4 * MIB, c=4 * MIB)
     config = Config(scrub_bytes_s=4 * MIB)
     _, alone_s = scrub(Scrubber(disk, config, b"", 0.0), disk, 0.0, until=1)
@@ -146,7 +146,7 @@ def test_its_rate_is_bounded_and_yields_to_readers() -> None:
     assert beside_readers_s == pytest.approx(8 * alone_s, rel=0.01)
 
 
-def test_rounds_begin_a_day_apart_and_never_where_it_is_switched_off() -> None:
+def test_scrubber_runs_daily_unless_disabled() -> None:
     disk = disk_with(a=1000)
     scrubber = Scrubber(disk, Config(), b"", 5.0)
     scrub(scrubber, disk, 5.0, until=1)
@@ -156,7 +156,7 @@ def test_rounds_begin_a_day_apart_and_never_where_it_is_switched_off() -> None:
     assert Scrubber(disk, Config(scrub_bytes_s=0), b"", 5.0).wake_at() is None
 
 
-def test_an_empty_store_keeps_nobody_busy() -> None:
+def test_scrubber_does_not_busy_loop_on_an_empty_store() -> None:
     disk = disk_with()
     scrubber = Scrubber(disk, Config(scrub_every_s=0), b"", 0.0)
     _, now = scrub(scrubber, disk, 0.0, until=10)
@@ -164,7 +164,9 @@ def test_an_empty_store_keeps_nobody_busy() -> None:
 
 
 @pytest.mark.parametrize("at_once", [2, 64])
-def test_the_next_life_goes_on_where_the_last_one_was(monkeypatch: pytest.MonkeyPatch, at_once: int) -> None:
+def test_scrubber_resumes_from_its_cursor_after_a_restart(
+    monkeypatch: pytest.MonkeyPatch, at_once: int
+) -> None:
     monkeypatch.setattr("dws.webserver.readback._RECORDS", at_once)
     disk = disk_with(**{f"p{number}": 5_000 for number in range(2000)})
     scrubber = Scrubber(disk, Config(), b"", 0.0)
@@ -181,7 +183,7 @@ def test_the_next_life_goes_on_where_the_last_one_was(monkeypatch: pytest.Monkey
     assert len(names[1]) < 1100
 
 
-def test_pages_may_come_and_go_under_the_walk() -> None:
+def test_scrubber_reads_all_remaining_pages_despite_concurrent_drops() -> None:
     disk = disk_with(**{f"p{number}": 100_000 for number in range(300)})
     scrubber = Scrubber(disk, Config(), b"", 0.0)
     now, read = 0.0, set()
@@ -254,7 +256,7 @@ def bench() -> Bench:
     return Bench(disk_with(good=3000, bad=3000, large=3 * MIB + 5))
 
 
-def test_what_two_looks_find_wrong_is_set_aside(bench: Bench) -> None:
+def test_page_is_quarantined_after_two_failed_checks(bench: Bench) -> None:
     bench.disk.rot("/bad", VERSION)
     number = bench.disk.number
     bench.doubt("/bad")
@@ -269,7 +271,7 @@ def test_what_two_looks_find_wrong_is_set_aside(bench: Bench) -> None:
     assert "a reader said so" in bench.log[-1]
 
 
-def test_of_a_large_page_the_wrong_chunk_is_named_and_looked_at_again_alone(bench: Bench) -> None:
+def test_only_the_corrupt_chunk_of_a_large_page_is_rechecked(bench: Bench) -> None:
     data = bytearray(bench.disk.held["/large", VERSION].data)
     data[2 * MIB + 9] ^= 4
     bench.disk.held["/large", VERSION].data = bytes(data)
@@ -282,7 +284,7 @@ def test_of_a_large_page_the_wrong_chunk_is_named_and_looked_at_again_alone(benc
     assert bench.set_aside == 1
 
 
-def test_what_is_right_stays(bench: Bench) -> None:
+def test_intact_suspect_page_is_not_quarantined(bench: Bench) -> None:
     bench.doubt("/good", "/large", "/unknown")
     bench.wait(5.0)
     assert not bench.writes
@@ -290,7 +292,7 @@ def test_what_is_right_stays(bench: Bench) -> None:
     assert bench.counters["doubts without reason"] == 2
 
 
-def test_wrong_bytes_that_are_right_again_were_misread(bench: Bench) -> None:
+def test_page_that_passes_the_recheck_is_not_quarantined(bench: Bench) -> None:
     bench.verdicts["/good"] = WRONG
     bench.doubt("/good")
     bench.wait(AGAIN_S / 2)
@@ -300,7 +302,7 @@ def test_wrong_bytes_that_are_right_again_were_misread(bench: Bench) -> None:
     assert bench.disk.record("/good", VERSION) is not None
 
 
-def test_a_read_error_that_passes_is_no_damage(bench: Bench) -> None:
+def test_transient_read_error_does_not_trigger_quarantine(bench: Bench) -> None:
     bench.verdicts["/good"] = UNREADABLE
     bench.doubt("/good")
     bench.wait(3.0)
@@ -312,7 +314,7 @@ def test_a_read_error_that_passes_is_no_damage(bench: Bench) -> None:
     assert len(bench.integrity.suspects) == 0
 
 
-def test_a_read_error_that_does_not_pass_is(bench: Bench) -> None:
+def test_persistent_read_error_triggers_quarantine(bench: Bench) -> None:
     bench.verdicts["/good"] = UNREADABLE
     bench.doubt("/good")
     bench.wait(7.0)
@@ -322,7 +324,7 @@ def test_a_read_error_that_does_not_pass_is(bench: Bench) -> None:
     assert len(bench.reads) == 5
 
 
-def test_one_wrong_look_and_one_error_are_not_two_wrong_looks(bench: Bench) -> None:
+def test_mismatches_separated_by_a_read_error_do_not_trigger_quarantine(bench: Bench) -> None:
     found = iter([WRONG, UNREADABLE, WRONG, UNREADABLE, GOOD])
     check = bench.disk.check
     bench.disk.check = lambda parts: [next(found)] if parts else check(parts)  # type: ignore[method-assign]
@@ -332,7 +334,7 @@ def test_one_wrong_look_and_one_error_are_not_two_wrong_looks(bench: Bench) -> N
     assert len(bench.integrity.suspects) == 0
 
 
-def test_a_page_that_is_dropped_meanwhile_is_forgotten(bench: Bench) -> None:
+def test_suspect_page_dropped_before_the_recheck_is_forgotten(bench: Bench) -> None:
     bench.verdicts["/bad"] = WRONG
     bench.doubt("/bad")
     bench.wait(AGAIN_S / 2)
@@ -342,7 +344,7 @@ def test_a_page_that_is_dropped_meanwhile_is_forgotten(bench: Bench) -> None:
     assert len(bench.integrity.suspects) == 0
 
 
-def test_without_room_to_set_it_aside_it_is_tried_again(bench: Bench) -> None:
+def test_quarantine_is_retried_after_a_disk_full_error(bench: Bench) -> None:
     bench.disk.rot("/bad", VERSION)
     bench.result = OpResult(None, "full", "no room")
     bench.doubt("/bad")
@@ -354,7 +356,7 @@ def test_without_room_to_set_it_aside_it_is_tried_again(bench: Bench) -> None:
     assert bench.set_aside == 1
 
 
-def test_a_disk_that_stays_full_for_days_ends_nothing(bench: Bench) -> None:
+def test_recheck_backoff_stays_bounded_after_many_read_errors(bench: Bench) -> None:
     """Waits double with the looks that could not read, and looks go on: the figure is bounded."""
     suspects = bench.integrity.suspects
     suspects.doubt(("/bad", VERSION), "somebody was told so")
@@ -364,7 +366,7 @@ def test_a_disk_that_stays_full_for_days_ends_nothing(bench: Bench) -> None:
     assert suspect.again_at < 3600
 
 
-def test_doubts_are_bounded_and_one_page_is_doubted_once() -> None:
+def test_suspect_page_list_is_bounded_and_has_no_duplicates() -> None:
     bench = Bench(disk_with(**{f"p{number}": 10 for number in range(SUSPECTS_MAX + 20)}))
     names = [name for name, _ in bench.disk.held]
     bench.doubt(*names[:10], *names[:10])
@@ -376,12 +378,12 @@ def test_doubts_are_bounded_and_one_page_is_doubted_once() -> None:
     assert len(bench.integrity.suspects) == 0
 
 
-def test_every_state_is_reached_and_left() -> None:
+def test_every_suspect_state_has_incoming_and_outgoing_transitions() -> None:
     states = {state for state, _ in TRANSITIONS}
     assert {after for after in TRANSITIONS.values() if after} == states
 
 
-def test_the_scrubber_finds_it_by_itself() -> None:
+def test_scrubber_finds_and_quarantines_corrupt_pages() -> None:
     bench = Bench(disk_with(good=3000, bad=3000, large=3 * MIB), scrub_bytes_s=4 * MIB)
     bench.disk.rot("/bad", VERSION)
     bench.disk.rot("/large", VERSION)
@@ -393,7 +395,7 @@ def test_the_scrubber_finds_it_by_itself() -> None:
 # Verify
 
 
-def test_verify_is_answered_when_all_was_read(bench: Bench) -> None:
+def test_verify_responds_after_all_pages_are_read(bench: Bench) -> None:
     bench.disk.rot("/bad", VERSION)
     pages = [
         ("/large", VERSION),
@@ -410,7 +412,7 @@ def test_verify_is_answered_when_all_was_read(bench: Bench) -> None:
     assert bench.set_aside == 1, "and what it found is looked at"
 
 
-def test_verify_of_what_cannot_be_read_proves_nothing(bench: Bench) -> None:
+def test_verify_reports_an_unreadable_page_as_neither_good_nor_bad(bench: Bench) -> None:
     bench.verdicts["/good"] = UNREADABLE
     bench.do(bench.integrity.verify(1, Verify(0, [("/good", VERSION)])))
     bench.wait(0.2)
@@ -433,7 +435,7 @@ def test_a_long_verify_request_is_looked_up_in_short_steps(monkeypatch: pytest.M
     assert looked_up_at.total() == 1000 and max(looked_up_at.values()) <= 32
 
 
-def test_absurd_requests_to_verify_are_refused() -> None:
+def test_verify_refuses_oversized_or_too_many_requests() -> None:
     count = VERIFY_MAX_BYTES // MIB + 1
     bench = Bench(disk_with(**{f"p{number}": MIB for number in range(count)}))
     everything = [(name, VERSION) for name, _ in bench.disk.held]
@@ -453,13 +455,13 @@ def test_absurd_requests_to_verify_are_refused() -> None:
 # The disk
 
 
-def test_a_small_write_and_a_small_read_every_so_often() -> None:
+def test_disk_health_check_writes_at_the_configured_interval() -> None:
     bench = Bench(disk_with(a=10), disk_check_s=2.0)
     bench.wait(10.0)
     assert [type(write.op) for write in bench.writes] == [KeepCursor] * 5
 
 
-def test_what_a_disk_owes_is_not_asked_of_it_twice() -> None:
+def test_disk_health_check_does_not_repeat_a_pending_operation() -> None:
     integrity = Integrity(disk_with(a=10), Config(scrub_bytes_s=0, disk_check_s=2.0), Counter(), 0.0)
     first = integrity.poll(0, 2.0)
     assert {type(effect) for effect in first} == {Write, Inspect}

@@ -14,7 +14,7 @@ def book() -> LoadStats:
     return LoadStats(PERIOD, 100.0)
 
 
-def test_visits_and_bytes_are_counted_by_page_and_in_all(book: LoadStats) -> None:
+def test_visits_and_bytes_are_counted_per_page_and_in_total(book: LoadStats) -> None:
     for size in (10, 20):
         book.visit("/a", size)
     book.visit("/b", 5)
@@ -23,7 +23,7 @@ def test_visits_and_bytes_are_counted_by_page_and_in_all(book: LoadStats) -> Non
     assert book.hot(1) == [("/a", 2, 30)]
 
 
-def test_a_new_period_begins_on_the_grid_however_late_the_loop_comes_by(book: LoadStats) -> None:
+def test_period_boundaries_stay_aligned_after_a_late_rollover(book: LoadStats) -> None:
     book.visit("/a", 1)
     assert not book.turn(129.9)
     assert book.left_s(129.9) == pytest.approx(0.1)
@@ -35,7 +35,7 @@ def test_a_new_period_begins_on_the_grid_however_late_the_loop_comes_by(book: Lo
     assert book.left_s(300.0) == 0.0
 
 
-def test_pages_are_counted_up_to_a_bound_and_further_ones_in_all(
+def test_pages_over_the_tracking_limit_count_only_in_the_total(
     book: LoadStats, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(load_stats, "_PAGES_MAX", 3)
@@ -53,7 +53,7 @@ def test_the_service_time_is_a_mean_over_pages_not_over_rounds(book: LoadStats) 
     assert service_s == pytest.approx((99e-3 + 0.1) / 100)
 
 
-def test_what_waited_is_told_once_and_the_service_time_ages(book: LoadStats) -> None:
+def test_queue_length_is_reported_once_and_old_service_times_decay(book: LoadStats) -> None:
     book.round(7, 10, 0.1)
     assert book.waiting == 7
     assert book.sample() == (7, pytest.approx(0.01))
@@ -69,7 +69,7 @@ def test_before_the_first_page_there_is_no_service_time(book: LoadStats) -> None
     assert book.sample() == (0, 0.0)
 
 
-def test_what_the_http_endpoint_served_is_no_work_of_this_process(book: LoadStats) -> None:
+def test_http_visits_count_once_and_not_as_served_by_this_process(book: LoadStats) -> None:
     book.visit("/a", 10)
     report = Visits(b"e" * 16, 1, 5, 0, 50, [("/a", 5, 50)], [5])
     book.report(report)

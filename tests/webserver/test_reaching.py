@@ -28,7 +28,7 @@ def ask(bench: Bench) -> tuple[int, Any]:
         (None, False),
     ],
 )
-def test_a_server_says_whether_the_one_that_was_meant_answered(answer: Any, reached: bool) -> None:
+def test_reach_reports_whether_the_expected_peer_responded(answer: Any, reached: bool) -> None:
     bench = Bench()
     token, question = ask(bench)
     assert question.endpoint == OTHER.endpoint and question.message == Ping()
@@ -38,13 +38,13 @@ def test_a_server_says_whether_the_one_that_was_meant_answered(answer: Any, reac
     assert bench.answers[token] == Reached(reached)
 
 
-def test_another_life_of_this_server_is_not_asked() -> None:
+def test_reach_request_for_another_incarnation_is_refused_as_stale() -> None:
     bench = Bench()
     assert bench.get(Reach(bench.store.identity.incarnation + 1, OTHER)).code == "stale"
     assert not bench.asked
 
 
-def test_who_sends_a_part_of_a_copy_has_answered_though_the_ping_waits_behind_it() -> None:
+def test_peer_that_sends_copy_data_is_reachable_despite_a_ping_timeout() -> None:
     bench = Bench()
     bench.follow()
     pages = [record("/a", 7), record("/b", 7)]

@@ -92,7 +92,7 @@ def bench() -> Several:
     return made
 
 
-def test_all_are_greeted_and_the_one_that_answers_is_followed() -> None:
+def test_server_sends_hello_to_all_balancers_and_follows_the_responder() -> None:
     bench = Several()
     bench.wait(0.01)
     assert [len(bench.open(balancer)) for balancer in range(3)] == [1, 1, 1]
@@ -101,7 +101,7 @@ def test_all_are_greeted_and_the_one_that_answers_is_followed() -> None:
     assert bench.log == [f"info: web-1 registered as server 1 in epoch {EPOCH}"]
 
 
-def test_those_that_stand_by_always_have_a_hello(bench: Several) -> None:
+def test_standby_balancers_always_have_a_pending_hello(bench: Several) -> None:
     """Whoever takes the lead can answer at once."""
     bench.reports.clear()
     bench.happen(BalancerUp(SECOND))
@@ -115,7 +115,7 @@ def test_those_that_stand_by_always_have_a_hello(bench: Several) -> None:
     assert not bench.log
 
 
-def test_a_leader_that_stands_by_after_a_restart_has_one_too(bench: Several) -> None:
+def test_leader_restarted_as_standby_always_has_a_pending_hello(bench: Several) -> None:
     bench.happen(BalancerUp(FIRST))
     for _ in range(100):
         bench.pass_time(0.1)
@@ -124,7 +124,7 @@ def test_a_leader_that_stands_by_after_a_restart_has_one_too(bench: Several) -> 
     assert bench.server.epoch == EPOCH + 1
 
 
-def test_who_takes_the_lead_is_followed_by_the_answer_to_the_hello_that_it_has(bench: Several) -> None:
+def test_server_follows_a_new_leader_that_answers_a_pending_hello(bench: Several) -> None:
     bench.wait(1.0)
     bench.answer(SECOND, welcome(**NEXT))
     bench.write()
@@ -133,7 +133,7 @@ def test_who_takes_the_lead_is_followed_by_the_answer_to_the_hello_that_it_has(b
     assert (named.start_epoch, named.start_nonce) == (EPOCH + 1, NONCE + 1)
 
 
-def test_the_others_hear_at_once_who_is_followed(bench: Several) -> None:
+def test_server_notifies_other_balancers_of_a_new_epoch_immediately(bench: Several) -> None:
     """One that was stopped and goes on learns by it that it no longer leads."""
     bench.reports.clear()
     bench.happen(BalancerUp(SECOND))
@@ -142,7 +142,7 @@ def test_the_others_hear_at_once_who_is_followed(bench: Several) -> None:
         assert [each.message.start_epoch for each in bench.open(balancer)] == [EPOCH + 1]
 
 
-def test_changes_and_failures_are_told_to_who_leads(bench: Several) -> None:
+def test_changes_and_copy_failures_are_reported_only_to_the_leader(bench: Several) -> None:
     assert bench.told_of_a_change() == {FIRST}
     bench.lead(SECOND, **NEXT)
     bench.reports.clear()
@@ -166,7 +166,7 @@ def test_changes_and_failures_are_told_to_who_leads(bench: Several) -> None:
     ],
     ids=["deposed", "knows-it-is-behind", "refuses", "other-cluster", "old-catalog"],
 )
-def test_one_that_must_not_be_followed_disturbs_nothing(bench: Several, answer: Any) -> None:
+def test_outdated_or_foreign_balancer_is_ignored_and_logged_once(bench: Several, answer: Any) -> None:
     bench.lead(SECOND, **NEXT)
     bench.log.clear()
     for _ in range(50):
@@ -180,7 +180,7 @@ def test_one_that_must_not_be_followed_disturbs_nothing(bench: Several, answer: 
     assert bench.told_of_a_change() == {SECOND}
 
 
-def test_one_that_stands_by_and_has_had_a_later_hello_is_no_news(bench: Several) -> None:
+def test_try_again_reply_from_a_standby_is_not_logged(bench: Several) -> None:
     bench.lead(SECOND, **NEXT)
     bench.log.clear()
     for _ in range(10):
@@ -189,7 +189,7 @@ def test_one_that_stands_by_and_has_had_a_later_hello_is_no_news(bench: Several)
     assert bench.log == []
 
 
-def test_the_deposed_one_answers_while_the_new_start_is_being_written(bench: Several) -> None:
+def test_old_leader_is_ignored_while_the_new_epoch_is_being_written(bench: Several) -> None:
     bench.happen(BalancerUp(FIRST))
     bench.answer(SECOND, welcome(**NEXT))
     bench.answer(FIRST, welcome(decision=30))
@@ -199,7 +199,7 @@ def test_the_deposed_one_answers_while_the_new_start_is_being_written(bench: Sev
     assert bench.told_of_a_change() == {SECOND}
 
 
-def test_one_with_an_old_catalog_keeps_no_server_from_the_others() -> None:
+def test_server_joins_the_leader_despite_an_outdated_balancer() -> None:
     bench = Several()
     bench.wait(0.01)
     bench.answer(FIRST, Error("behind", "this catalog is an old copy"))
@@ -208,7 +208,7 @@ def test_one_with_an_old_catalog_keeps_no_server_from_the_others() -> None:
     assert not any("old copy" in line for line in bench.log)
 
 
-def test_a_refusal_is_told_once_if_nobody_else_leads() -> None:
+def test_refusal_is_logged_once_if_there_is_no_other_leader() -> None:
     bench = Several()
     for _ in range(10):
         bench.pass_time(1.1)
@@ -216,7 +216,7 @@ def test_a_refusal_is_told_once_if_nobody_else_leads() -> None:
     assert bench.log == ["error: not joining: this catalog is an old copy"]
 
 
-def test_silence_is_told_once_and_only_if_nobody_leads(bench: Several) -> None:
+def test_hello_timeout_is_logged_once_and_only_without_a_leader(bench: Several) -> None:
     for _ in range(5):
         bench.wait(REPORT_TIMEOUT_S)
         for balancer in range(3):
@@ -230,7 +230,7 @@ def test_silence_is_told_once_and_only_if_nobody_leads(bench: Several) -> None:
     assert alone.log == ["warning: the balancer does not respond; retrying"]
 
 
-def test_one_that_comes_later_is_greeted_and_may_lead(bench: Several) -> None:
+def test_added_balancer_gets_a_hello_and_can_become_leader(bench: Several) -> None:
     bench.happen(BalancerAdded())
     assert len(bench.open(3)) == 1
     bench.answer(3, welcome(**NEXT))
@@ -249,13 +249,13 @@ def test_removed_balancer_gets_no_hello_until_its_index_is_reused(bench: Several
     assert bench.open(FIRST)
 
 
-def test_all_are_told_of_a_new_http_endpoint(bench: Several) -> None:
+def test_new_http_endpoint_is_reported_to_all_balancers(bench: Several) -> None:
     bench.reports.clear()
     bench.happen(HttpUp("http://web-1:80"))
     assert [each.message.http_endpoint for each in bench.reports] == ["http://web-1:80"] * 3
 
 
-def test_one_balancer_that_was_given_under_two_names_is_followed_by_either(bench: Several) -> None:
+def test_server_reports_to_the_leader_address_that_responded_last(bench: Several) -> None:
     """Then the way to it that works is the one by which it hears of changes."""
     bench.answer(SECOND, welcome())
     assert bench.server.epoch == EPOCH and not bench.log and not bench.to_write

@@ -86,19 +86,19 @@ def test_a_page_of_any_size_becomes_a_record_with_its_digests(bench: Bench, size
     assert bool(bench.files) == (size > INLINE_MAX_BYTES), "small pages stay in memory"
 
 
-def test_many_small_pages_come_in_one_message(bench: Bench) -> None:
+def test_one_message_can_stage_many_small_pages(bench: Bench) -> None:
     pages = {number: bytes([number]) * number for number in range(20)}
     assert bench.stage(*((number, 0, data) for number, data in pages.items())) == (19, 19)
     found = bench.commit(*((number, f"/{number}", data) for number, data in pages.items()))
     assert {name: stored for name, (_, stored) in found.items()} == {f"/{n}": d for n, d in pages.items()}
 
 
-def test_a_page_that_was_never_sent_is_empty_if_the_client_says_so(bench: Bench) -> None:
+def test_empty_page_can_be_committed_without_being_staged(bench: Bench) -> None:
     bench.stage((0, 0, b"x"))
     assert bench.commit((0, "/a", b"x"), (1, "/empty", b""))["/empty"][1] == b""
 
 
-def test_a_chunk_that_comes_again_is_acknowledged_and_changes_nothing(bench: Bench) -> None:
+def test_duplicate_chunk_is_acknowledged_and_ignored(bench: Bench) -> None:
     data = bytes(range(256)) * (2 * CHUNK_BYTES // 256)
     first, second = chunks(data)
     bench.stage((0, 0, first))
@@ -108,20 +108,20 @@ def test_a_chunk_that_comes_again_is_acknowledged_and_changes_nothing(bench: Ben
     assert bench.commit((0, "/a", data))["/a"][1] == data
 
 
-def test_a_chunk_from_the_future_is_answered_with_what_is_there(bench: Bench) -> None:
+def test_out_of_order_chunk_returns_the_current_staged_size(bench: Bench) -> None:
     assert bench.stage((0, CHUNK_BYTES, b"later")) == (0, 0)
     bench.stage((0, 0, bytes(CHUNK_BYTES)))
     assert bench.stage((0, CHUNK_BYTES, b"later")) == (0, CHUNK_BYTES + 5)
 
 
-def test_nothing_follows_a_short_chunk(bench: Bench) -> None:
+def test_chunk_after_a_short_chunk_is_ignored(bench: Bench) -> None:
     bench.stage((0, 0, bytes(CHUNK_BYTES)), (0, CHUNK_BYTES, b"end"))
     assert bench.stage((0, 2 * CHUNK_BYTES, b"more")) == (0, CHUNK_BYTES + 3)
 
 
 @settings(max_examples=25)
 @given(st.sampled_from([5, 300_000, CHUNK_BYTES, 2 * CHUNK_BYTES + 7]), st.data())
-def test_a_page_may_come_in_pieces_of_any_size(size: int, drawn: st.DataObject) -> None:
+def test_page_can_be_staged_in_pieces_of_any_size(size: int, drawn: st.DataObject) -> None:
     """As a client sends it whose line is slow, and changes."""
     bench = Bench()
     data = Random(size).randbytes(size)
@@ -140,7 +140,7 @@ def test_a_page_may_come_in_pieces_of_any_size(size: int, drawn: st.DataObject) 
 
 @settings(max_examples=25)
 @given(st.lists(st.integers(0, 3), max_size=15))
-def test_whatever_comes_again_or_out_of_turn_the_page_is_the_one_that_was_sent(order: list[int]) -> None:
+def test_duplicate_or_reordered_chunks_do_not_corrupt_the_page(order: list[int]) -> None:
     bench = Bench()
     data = Random(1).randbytes(INLINE_MAX_BYTES) * 12 + b"end"
     parts = chunks(data)
@@ -162,7 +162,7 @@ def test_whatever_comes_again_or_out_of_turn_the_page_is_the_one_that_was_sent(o
         ([StagePart(0, PAGE_MAX_BYTES, 3)], OverBound),
     ],
 )
-def test_a_faulty_message_leaves_no_trace(
+def test_invalid_stage_request_is_refused_and_creates_no_upload(
     bench: Bench, parts: list[StagePart], kind: type[Exception]
 ) -> None:
     sizes = sum(part.length for part in parts)
@@ -188,7 +188,7 @@ def test_a_message_that_is_refused_in_part_is_refused_whole() -> None:
     assert bench.commit((0, "/a", large), (1, "/b", small))["/a"][1] == large
 
 
-def test_memory_is_bounded_for_a_batch_a_peer_and_all() -> None:
+def test_staging_memory_is_limited_per_batch_per_peer_and_in_total() -> None:
     bench = Bench(Config())
     filler = bytes(INLINE_MAX_BYTES)
     full = BATCH_MAX_BYTES // INLINE_MAX_BYTES
@@ -224,7 +224,7 @@ def test_uploads_are_bounded_in_number(bench: Bench) -> None:
 # -- Commit, checked -------------------------------------------------------------------
 
 
-def test_a_commit_of_what_is_not_all_here_says_so(bench: Bench) -> None:
+def test_commit_of_an_incomplete_upload_raises_not_held(bench: Bench) -> None:
     with pytest.raises(NotHeld):
         bench.commit((0, "/a", b"x"))
     bench.stage((0, 0, bytes(CHUNK_BYTES)))
@@ -242,7 +242,7 @@ def test_a_commit_with_another_digest_is_refused(bench: Bench) -> None:
         bench.commit((1, "/b", b"x" * (INLINE_MAX_BYTES + 1)))
 
 
-def test_a_commit_of_a_name_or_type_that_is_none_is_refused(bench: Bench) -> None:
+def test_commit_with_an_invalid_name_or_content_type_is_refused(bench: Bench) -> None:
     bench.stage((0, 0, b"x"))
     with pytest.raises(BadName):
         bench.commit((0, "/a/../b", b"x"))
@@ -267,7 +267,7 @@ def test_uploads_of_another_epoch_expire_at_once(bench: Bench) -> None:
     assert bench.staging.expired(bench.now, 4) == [batch_id(1)]
 
 
-def test_an_end_names_the_files_to_discard_once(bench: Bench) -> None:
+def test_ending_an_upload_returns_its_file_handles_only_once(bench: Bench) -> None:
     bench.stage((0, 0, bytes(INLINE_MAX_BYTES + 1)), (1, 0, b"small"))
     (handle,) = bench.files
     assert bench.staging.end_of(batch_id(1), handle + 1) == [], "of an earlier upload under this id"

@@ -116,5 +116,5 @@ class Story(Player, Bench):
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
-def test_a_web_server_does_what_its_transcripts_say(path: Path) -> None:
+def test_web_server_behaviour_matches_the_transcript(path: Path) -> None:
     check(path, Story().play)

@@ -219,7 +219,7 @@ def bench() -> Bench:
 # -- following a balancer --------------------------------------------------------------
 
 
-def test_it_says_hello_with_the_last_truth_it_was_told() -> None:
+def test_hello_carries_the_persisted_cluster_epoch_and_decision() -> None:
     bench = Bench()
     first = bench.hello()
     assert (first.cluster, first.start_epoch, first.decision) == (b"", 0, 0)
@@ -239,7 +239,7 @@ def test_it_says_hello_with_the_last_truth_it_was_told() -> None:
     assert again.incarnation > first.incarnation
 
 
-def test_it_says_hello_until_it_is_welcomed_and_now_and_then_afterwards() -> None:
+def test_server_repeats_hello_until_welcomed_and_then_less_often() -> None:
     bench = Bench()
     bench.wait(2.0)
     assert sum(isinstance(each.message, Hello) for each in bench.reports) >= 3
@@ -251,7 +251,7 @@ def test_it_says_hello_until_it_is_welcomed_and_now_and_then_afterwards() -> Non
     assert 1 <= sum(isinstance(each.message, Hello) for each in bench.reports) <= 3
 
 
-def test_it_tells_a_new_balancer_that_it_follows_until_that_is_answered(bench: Bench) -> None:
+def test_server_resends_hello_for_a_new_epoch_until_acknowledged(bench: Bench) -> None:
     """A balancer counts on a server from the hello that names its start; one that is lost is said again."""
     new = {"epoch": EPOCH + 1, "nonce": NONCE + 1}
     bench.happen(BalancerUp())
@@ -298,7 +298,7 @@ def test_a_refusal_is_logged_once(bench: Bench) -> None:
     assert len(bench.log) == before + 1
 
 
-def test_a_refused_hello_is_said_again_later() -> None:
+def test_refused_hello_is_retried_after_a_delay() -> None:
     bench = Bench()
     bench.happen(BalancerUp())
     bench.told(Error("behind", "this catalog is an old copy"))
@@ -308,14 +308,14 @@ def test_a_refused_hello_is_said_again_later() -> None:
     assert bench.report(Hello)
 
 
-def test_the_highest_decision_told_is_kept_also_within_an_epoch(bench: Bench) -> None:
+def test_higher_decision_number_is_persisted_within_an_epoch(bench: Bench) -> None:
     """Else a backup of the catalog, taken in the middle of an epoch, could not be told from the newest."""
     bench.follow(decision=25)
     assert bench.store.identity.decision == 25
     assert bench.hello().decision == 25
 
 
-def test_a_welcome_that_a_job_has_overtaken_is_no_reason_to_refuse(bench: Bench) -> None:
+def test_welcome_overtaken_by_a_newer_job_is_accepted(bench: Bench) -> None:
     bench.put(b"x")
     bench.happen(JobCame(Drop(NONCE, 12, [Dropped("/0", make_version(EPOCH, 1))])))
     bench.write()
@@ -335,7 +335,7 @@ def test_an_epoch_does_not_begin_if_its_start_could_not_be_written() -> None:
     assert bench.server.epoch == EPOCH
 
 
-def test_what_a_balancer_before_answers_late_counts_for_nothing(bench: Bench) -> None:
+def test_late_reply_from_the_previous_balancer_is_ignored(bench: Bench) -> None:
     version = bench.put(b"page")
     late = bench.report(Stored)
     bench.follow(epoch=EPOCH + 1)
@@ -352,7 +352,7 @@ def test_what_a_balancer_before_answers_late_counts_for_nothing(bench: Bench) ->
     assert bench.report(Stored).message.changes == again.message.changes, "this one has not applied it"
 
 
-def test_a_late_welcome_of_the_balancer_before_is_no_reason_to_complain(bench: Bench) -> None:
+def test_late_welcome_from_the_previous_balancer_is_silently_ignored(bench: Bench) -> None:
     bench.hello()
     late = bench.report(Hello)
     bench.follow(epoch=EPOCH + 1)
@@ -361,7 +361,7 @@ def test_a_late_welcome_of_the_balancer_before_is_no_reason_to_complain(bench: B
     assert not bench.log and not bench.to_write
 
 
-def test_two_welcomes_are_one_epoch(bench: Bench) -> None:
+def test_duplicate_welcome_persists_the_epoch_only_once(bench: Bench) -> None:
     bench.happen(BalancerUp())
     bench.happen(BalancerUp())
     bench.told(welcome(EPOCH + 1, 55))
@@ -393,7 +393,7 @@ def test_a_stage_is_answered_when_it_is_written_and_a_commit_when_it_is_durable(
     assert bench.answers[token] == Committed(1)
 
 
-def test_a_commit_may_bring_the_bytes(bench: Bench) -> None:
+def test_commit_can_carry_page_contents_inline(bench: Bench) -> None:
     request = bench.commit(b"one", b"", b"two", with_bytes=True)
     assert isinstance(bench.get(request, b"onetwo"), Committed)
     version = make_version(EPOCH, 1)
@@ -402,7 +402,7 @@ def test_a_commit_may_bring_the_bytes(bench: Bench) -> None:
     assert bench.store.number == 1
 
 
-def test_a_commit_that_brings_the_bytes_joins_what_is_staged(bench: Bench) -> None:
+def test_inline_commit_succeeds_if_some_pages_are_already_staged(bench: Bench) -> None:
     bench.get(bench.stage(b"one"), b"one")
     assert isinstance(bench.get(bench.commit(b"one", b"two", with_bytes=True), b"onetwo"), Committed)
 
@@ -416,7 +416,7 @@ def test_a_commit_that_brings_the_bytes_joins_what_is_staged(bench: Bench) -> No
         (bytes(INLINE_MAX_BYTES + 1), bytes(INLINE_MAX_BYTES + 1), "over-bound"),
     ],
 )
-def test_a_commit_with_other_bytes_than_it_says_is_refused(
+def test_inline_commit_with_mismatched_or_oversized_data_is_refused(
     bench: Bench, page: bytes, data: bytes, code: str
 ) -> None:
     assert bench.get(bench.commit(page, with_bytes=True), data).code == code
@@ -424,7 +424,7 @@ def test_a_commit_with_other_bytes_than_it_says_is_refused(
     assert bench.get(bench.commit(page)).code == "not-held", "nothing of it is staged"
 
 
-def test_a_commit_sent_again_is_one_commit_each_time_answered(bench: Bench) -> None:
+def test_repeated_commit_is_stored_once_and_always_acknowledged(bench: Bench) -> None:
     bench.get(bench.stage(b"x"), b"x")
     tokens = [bench.ask(bench.commit(b"x")) for _ in range(3)]
     assert sum(isinstance(write.op, StoreBatch) for write in bench.to_write) == 1
@@ -437,14 +437,14 @@ def test_a_commit_sent_again_is_one_commit_each_time_answered(bench: Bench) -> N
     "late",
     [{"incarnation": 1}, {"version": make_version(EPOCH - 1, 1)}, {"version": make_version(EPOCH + 1, 1)}],
 )
-def test_requests_of_another_life_or_epoch_are_stale(bench: Bench, late: dict[str, int]) -> None:
+def test_requests_for_another_incarnation_or_epoch_are_stale(bench: Bench, late: dict[str, int]) -> None:
     assert bench.get(bench.stage(b"x", **late), b"x").code == "stale"
     bench.get(bench.stage(b"x"), b"x")
     assert bench.get(bench.commit(b"x", **late)).code == "stale"
     assert not bench.store.held
 
 
-def test_nothing_is_taken_before_a_balancer_is_followed() -> None:
+def test_server_refuses_uploads_before_joining_a_balancer() -> None:
     bench = Bench()
     assert bench.get(bench.stage(b"x"), b"x").code == "stale"
 
@@ -465,7 +465,7 @@ def test_a_commit_that_waits_when_the_epoch_ends_is_fenced_by_the_store(bench: B
     ("late", "name", "code"),
     [({"incarnation": 1}, "/0", "stale"), ({}, "/0", "integrity"), ({}, "/../0", "bad-name")],
 )
-def test_only_what_passes_by_itself_is_worth_asking_for_again(
+def test_permanent_commit_errors_have_no_retry_delay(
     bench: Bench, late: dict[str, int], name: str, code: str
 ) -> None:
     bench.get(bench.stage(b"sent"), b"sent")
@@ -476,9 +476,7 @@ def test_only_what_passes_by_itself_is_worth_asking_for_again(
 
 
 @pytest.mark.parametrize(("code", "is_final"), [("full", True), ("stale", True), ("try-again", False)])
-def test_what_the_writer_refuses_says_likewise_whether_to_ask_again(
-    bench: Bench, code: str, is_final: bool
-) -> None:
+def test_write_error_has_a_retry_delay_only_if_transient(bench: Bench, code: str, is_final: bool) -> None:
     large = bytes(INLINE_MAX_BYTES + 1)
     staged = bench.ask(bench.stage(large), large)
     bench.write(spoil=OpResult(code=code, text="why"))
@@ -511,7 +509,7 @@ def test_a_full_disk_refuses_the_upload_and_accepts_again_when_there_is_room(ben
     bench.put(large, number=2)
 
 
-def test_a_part_that_could_not_be_written_is_not_taken_for_staged(bench: Bench) -> None:
+def test_failed_chunk_write_restarts_the_upload_from_offset_zero(bench: Bench) -> None:
     """What follows it would not join what is on the disk: the upload begins anew, and says why."""
     data = bytes(range(256)) * (3 * CHUNK_BYTES // 256)
     cut = [data[begin : begin + CHUNK_BYTES] for begin in range(0, len(data), CHUNK_BYTES)]
@@ -526,7 +524,7 @@ def test_a_part_that_could_not_be_written_is_not_taken_for_staged(bench: Bench) 
     assert bench.store.get("/0", make_version(EPOCH, 1)) == data
 
 
-def test_the_fault_of_any_part_is_told_of_its_message(bench: Bench) -> None:
+def test_write_failure_of_one_part_fails_the_whole_stage_request(bench: Bench) -> None:
     two = bytes(INLINE_MAX_BYTES + 1)
     token = bench.ask(bench.stage(two, two), two + two)
     bench.write(1, spoil=OpResult(code="full", text="no room"))
@@ -536,7 +534,7 @@ def test_the_fault_of_any_part_is_told_of_its_message(bench: Bench) -> None:
     assert not bench.store.staged
 
 
-def test_uploads_keep_the_disks_pace() -> None:
+def test_uploads_get_try_again_while_the_write_queue_is_full() -> None:
     bench = Bench(config=Config(write_queue_bytes=FETCH_MAX_BYTES))
     bench.follow()
     chunk = bytes(CHUNK_BYTES)
@@ -547,7 +545,7 @@ def test_uploads_keep_the_disks_pace() -> None:
     assert bench.get(bench.stage(chunk, number=5), chunk) == Staged(0, CHUNK_BYTES)
 
 
-def test_what_was_staged_is_dropped_when_asked_or_idle_or_of_another_epoch(bench: Bench) -> None:
+def test_staged_data_is_discarded_on_unstage_timeout_or_new_epoch(bench: Bench) -> None:
     large = bytes(INLINE_MAX_BYTES + 1)
     bench.get(bench.stage(large), large)
     assert bench.get(Unstage(batch_id(1))) == Unstaged()
@@ -568,7 +566,7 @@ def drop(*keys: tuple[str, int], nonce: int = NONCE) -> Drop:
     return Drop(nonce, 20, [Dropped(*key) for key in keys])
 
 
-def test_a_drop_deletes_in_one_change_what_is_there(bench: Bench) -> None:
+def test_drop_job_deletes_existing_pages_in_one_change(bench: Bench) -> None:
     version = bench.put(b"a", b"b")
     bench.happen(JobCame(drop(("/0", version), ("/1", version), ("/2", version))))
     bench.write()
@@ -577,7 +575,7 @@ def test_a_drop_deletes_in_one_change_what_is_there(bench: Bench) -> None:
     assert bench.store.identity.decision == 20
 
 
-def test_a_job_of_a_start_that_is_not_followed_is_refused(bench: Bench) -> None:
+def test_job_with_an_unknown_start_nonce_is_refused(bench: Bench) -> None:
     version = bench.put(b"a")
     bench.happen(JobCame(drop(("/0", version), nonce=NONCE + 1)))
     assert not bench.to_write and bench.store.held
@@ -594,7 +592,7 @@ def test_a_drop_that_waits_when_the_epoch_ends_deletes_nothing(bench: Bench) -> 
     assert bench.store.held and bench.server.counters["dropped: stale"] == 1
 
 
-def test_the_gate_lets_numbered_jobs_of_this_life_and_epoch_through_once(bench: Bench) -> None:
+def test_gate_accepts_jobs_of_the_current_incarnation_and_epoch_once(bench: Bench) -> None:
     incarnation = bench.store.identity.incarnation
 
     def frames(cluster: bytes = CLUSTER, epoch: int = EPOCH, life: int = incarnation) -> list[bytes]:
@@ -629,7 +627,7 @@ def test_a_copy_is_fetched_from_its_source_and_stored(bench: Bench) -> None:
 # -- reports ---------------------------------------------------------------------------
 
 
-def test_changes_are_told_in_order_one_report_at_a_time(bench: Bench) -> None:
+def test_changes_are_reported_in_order_one_report_at_a_time(bench: Bench) -> None:
     bench.put(b"a", number=1)
     first = bench.report(Stored)
     bench.put(b"b", number=2)
@@ -643,7 +641,7 @@ def test_changes_are_told_in_order_one_report_at_a_time(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("lost", ["unanswered", "not now", "say hello first"])
-def test_a_report_that_was_not_taken_is_told_again(bench: Bench, lost: str) -> None:
+def test_unanswered_or_rejected_report_is_resent(bench: Bench, lost: str) -> None:
     bench.put(b"a")
     report = bench.report(Stored)
     answers = {"not now": Applied(-1), "say hello first": Error("refused", "say hello first")}
@@ -658,7 +656,7 @@ def test_a_report_that_was_not_taken_is_told_again(bench: Bench, lost: str) -> N
     assert said_hello == (lost == "say hello first")
 
 
-def test_it_says_hello_within_a_second_of_a_change_to_hear_of_the_decision(bench: Bench) -> None:
+def test_server_sends_hello_after_a_change_to_learn_the_decision_number(bench: Bench) -> None:
     """Whoever restores an old copy of the catalog is refused by a server that was told of more."""
     bench.wait(1.5)
     bench.put(b"a")
@@ -673,7 +671,7 @@ def test_it_says_hello_within_a_second_of_a_change_to_hear_of_the_decision(bench
     assert not [each for each in bench.reports if isinstance(each.message, Hello)], "then only now and then"
 
 
-def test_the_balancers_answer_says_where_to_go_on(bench: Bench) -> None:
+def test_reports_continue_after_the_last_acknowledged_change(bench: Bench) -> None:
     for number in (1, 2, 3):
         bench.put(b"x", number=number)
     report = bench.report(Stored)
@@ -682,7 +680,7 @@ def test_the_balancers_answer_says_where_to_go_on(bench: Bench) -> None:
     assert [change.number for change in bench.report(Stored).message.changes] == [4]
 
 
-def test_where_the_log_reaches_no_further_back_reports_go_on_after_a_comparison() -> None:
+def test_reports_resume_after_a_resync_if_the_change_log_was_trimmed() -> None:
     """The balancer was away for long. It compares manifests when beats show it behind; till then nothing
     can be told, and afterwards all that is new."""
     bench = Bench(PageDisk(Random(1), log_max=2))
@@ -699,7 +697,7 @@ def test_where_the_log_reaches_no_further_back_reports_go_on_after_a_comparison(
     assert [change.number for change in bench.report(Stored).message.changes] == [6]
 
 
-def test_a_large_number_of_records_is_told_in_parts(bench: Bench) -> None:
+def test_large_change_backlog_is_split_across_reports(bench: Bench) -> None:
     for number in range(1, 4):
         version = make_version(EPOCH, number)
         for_one_change = [Blob(record(f"/{page}", version), b"bytes") for page in range(900)]
@@ -711,7 +709,7 @@ def test_a_large_number_of_records_is_told_in_parts(bench: Bench) -> None:
 # -- heartbeats ------------------------------------------------------------------------
 
 
-def test_beats_come_four_times_a_second_with_the_digest_of_their_change_number(bench: Bench) -> None:
+def test_server_sends_four_heartbeats_a_second_with_digest_and_counters(bench: Bench) -> None:
     bench.beats.clear()
     bench.wait(2.0)
     assert 8 <= len(bench.beats) <= 9
@@ -724,7 +722,7 @@ def test_beats_come_four_times_a_second_with_the_digest_of_their_change_number(b
     assert (beat.visits, beat.bytes_sent, beat.cpu_share, beat.last_write_age_s) == (1, 4, 0.5, 1.0)
 
 
-def test_the_balancer_sets_the_pace_of_beats_and_periods(bench: Bench) -> None:
+def test_balancer_sets_the_heartbeat_interval_and_statistics_period(bench: Bench) -> None:
     bench.happen(BalancerUp())
     bench.told(Welcome(CLUSTER, EPOCH + 1, 5, 10, 1, 1.0, 6.0))
     bench.write()
@@ -747,7 +745,7 @@ def test_the_balancer_sets_the_pace_of_beats_and_periods(bench: Bench) -> None:
     ],
     ids=lambda event: type(event).__name__,
 )
-def test_an_answer_that_nobody_waits_for_is_not_passed_over(bench: Bench, event: Any) -> None:
+def test_event_with_an_unknown_tag_raises_assertion_error(bench: Bench, event: Any) -> None:
     bench.happen(JobCame(Copy(NONCE, 15, ServerRef(2, "web-2", "tcp://web-2:1", 9), [record("/a", 7)])))
     with pytest.raises(AssertionError):
         bench.happen(event)
@@ -756,7 +754,7 @@ def test_an_answer_that_nobody_waits_for_is_not_passed_over(bench: Bench, event:
 # -- the data plane and questions ------------------------------------------------------
 
 
-def test_fetch_answers_page_by_page_what_is_held_and_fits(bench: Bench) -> None:
+def test_fetch_returns_the_pages_that_fit_and_a_status_for_the_rest(bench: Bench) -> None:
     pages = [bytes(MIB)] * 5
     version = bench.put(*pages)
     asked = [("/none", version), *((f"/{page}", version) for page in range(5)), ("/0", version + 1)]
@@ -765,7 +763,7 @@ def test_fetch_answers_page_by_page_what_is_held_and_fits(bench: Bench) -> None:
     assert len(data) == 4 * MIB == FETCH_MAX_BYTES
 
 
-def test_read_gives_at_most_a_chunk_and_the_end_of_a_page(bench: Bench) -> None:
+def test_read_returns_at_most_one_chunk_and_stops_at_the_page_end(bench: Bench) -> None:
     data = bytes(range(256)) * 4096 + b"end"
     version = bench.put(data)
     read = bench.server.read
@@ -775,7 +773,7 @@ def test_read_gives_at_most_a_chunk_and_the_end_of_a_page(bench: Bench) -> None:
     assert isinstance(answer, Error) and answer.code == "not-held"
 
 
-def test_digest_lists_are_told_of_pages_that_have_one(bench: Bench) -> None:
+def test_digest_list_is_returned_only_for_multi_chunk_pages(bench: Bench) -> None:
     version = bench.put(bytes(CHUNK_BYTES + 1), b"small")
     token = bench.ask(Digests("/0", version))
     assert bench.answers[token].chunks == 2 and len(bench.data[token]) == 64
@@ -784,7 +782,7 @@ def test_digest_lists_are_told_of_pages_that_have_one(bench: Bench) -> None:
     assert bench.get(Digests("/2", version)).code == "not-held"
 
 
-def test_sums_and_manifests_are_of_the_incarnation_that_was_meant(bench: Bench) -> None:
+def test_sums_and_manifest_requests_require_the_current_incarnation(bench: Bench) -> None:
     bench.put(b"a")
     mine = bench.store.identity.incarnation
     assert bench.get(Sums(mine)).number == 1
@@ -794,7 +792,7 @@ def test_sums_and_manifests_are_of_the_incarnation_that_was_meant(bench: Bench) 
     assert [each.name for each in found] == ["/0"]
 
 
-def test_changes_are_told_from_where_they_are_known(bench: Bench) -> None:
+def test_changes_request_returns_changes_after_the_given_number(bench: Bench) -> None:
     version = bench.put(b"a")
     mine = bench.store.identity.incarnation
     told = bench.get(Changes(mine, 0))
@@ -808,7 +806,7 @@ def pong(bench: Bench) -> Pong:
     return Pong("web-1", 0, EPOCH, bench.store.identity.incarnation)
 
 
-def test_a_ping_and_a_look_at_the_counters_are_answered(bench: Bench) -> None:
+def test_server_responds_to_ping_and_node_stats_requests(bench: Bench) -> None:
     assert bench.get(Ping()) == pong(bench)
     version = bench.put(b"page")
     for _ in range(3):
@@ -820,7 +818,7 @@ def test_a_ping_and_a_look_at_the_counters_are_answered(bench: Bench) -> None:
 # -- damage --------------------------------------------------------------------------------
 
 
-def test_verify_is_of_the_incarnation_that_was_meant_and_waits_for_the_checker(bench: Bench) -> None:
+def test_verify_requires_current_incarnation_and_waits_for_the_checker(bench: Bench) -> None:
     version = bench.put(b"good", b"bad")
     bench.store.rot("/1", version)
     mine = bench.store.identity.incarnation
@@ -833,7 +831,7 @@ def test_verify_is_of_the_incarnation_that_was_meant_and_waits_for_the_checker(b
 
 
 @pytest.mark.parametrize("who", ["a reader", "the endpoint", "the store"])
-def test_a_damaged_page_that_somebody_met_leaves_the_server_as_a_change(bench: Bench, who: str) -> None:
+def test_damaged_page_is_quarantined_and_reported_as_dropped(bench: Bench, who: str) -> None:
     version = bench.put(b"good", b"bad")
     bench.told(Applied(bench.store.number), Stored)
     bench.store.rot("/1", version)
@@ -854,7 +852,7 @@ def test_a_damaged_page_that_somebody_met_leaves_the_server_as_a_change(bench: B
     assert bench.get(NodeStats(0)).counters["damaged pages set aside"] == 1
 
 
-def test_a_beat_tells_what_the_disk_owes(bench: Bench) -> None:
+def test_heartbeat_reports_disk_wait_times_and_last_io_ages(bench: Bench) -> None:
     bench.now += 1.0
     bench.happen(Tick(ProcessMetrics(0.5, 1.0, 2.0, write_wait_s=3.0, read_wait_s=4.0)))
     beat = bench.beats[-1]
@@ -865,7 +863,7 @@ def test_a_beat_tells_what_the_disk_owes(bench: Bench) -> None:
 # -- its HTTP endpoint -----------------------------------------------------------------
 
 
-def test_it_tells_the_balancer_where_its_http_endpoint_is(bench: Bench) -> None:
+def test_server_reports_its_http_endpoint_to_the_balancer(bench: Bench) -> None:
     assert bench.hello().http_endpoint == ""
     bench.happen(HttpUp("http://web-1:80"))
     assert bench.report(Hello).message.http_endpoint == "http://web-1:80"
@@ -890,7 +888,7 @@ def test_heartbeats_carry_the_lag_of_the_http_process_and_count_its_silence(benc
     assert lag_after(3.0) == pytest.approx(1.5, abs=0.3), "it hangs before its first report"
 
 
-def test_what_its_http_endpoint_served_counts_once() -> None:
+def test_duplicate_http_visit_report_is_counted_once() -> None:
     bench = Bench()
     report = Visits(b"e" * 16, 1, 3, 1, 300, [("/a", 2, 200), ("/b", 1, 100)], [2, 0, 1])
     assert bench.get(report) == Counted(-1, 0)

@@ -17,7 +17,7 @@ def decisions() -> CommitQueue:
     return CommitQueue(CatalogHead(b"c" * 16, 1, 1, 41, [], False))
 
 
-def test_decisions_are_numbered_on_from_the_catalogs_last_and_take_effect_in_order(
+def test_decisions_continue_the_catalog_numbering_and_apply_in_order(
     decisions: CommitQueue,
 ) -> None:
     done: list[int] = []
@@ -31,7 +31,7 @@ def test_decisions_are_numbered_on_from_the_catalogs_last_and_take_effect_in_ord
     assert (decisions.durable, done) == (43, [42, 43])
 
 
-def test_what_is_handed_over_is_seen_until_it_is_durable_and_the_last_one_wins(
+def test_latest_pending_decision_of_a_page_is_tracked_until_durable(
     decisions: CommitQueue,
 ) -> None:
     decisions.submit(decision("/a", version=5), lambda number, now: [])
@@ -45,7 +45,7 @@ def test_what_is_handed_over_is_seen_until_it_is_durable_and_the_last_one_wins(
     decisions.check()
 
 
-def test_whether_a_page_was_decided_since_is_known_until_nobody_asks_any_more(decisions: CommitQueue) -> None:
+def test_decided_since_is_exact_until_decisions_are_forgotten(decisions: CommitQueue) -> None:
     for each in (decision("/a"), decision("/b", removes=("/c",))):
         decisions.submit(each, lambda number, now: [])
     assert decisions.decided_since(["/x", "/a"], 41) and not decisions.decided_since(["/a"], 42)
@@ -58,7 +58,9 @@ def test_whether_a_page_was_decided_since_is_known_until_nobody_asks_any_more(de
     assert not decisions.decided_since(["/x", "/a"], 42) and decisions.decided_since(["/b"], 42)
 
 
-def test_of_many_the_oldest_are_forgotten(decisions: CommitQueue, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oldest_decisions_are_forgotten_above_the_name_limit(
+    decisions: CommitQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("dws.balancer.core.commit_queue.NAMES_MAX", 3)
     for number, names in enumerate((("/a", "/b"), ("/b", "/c"), ("/d",)), 42):
         decisions.submit(decision(*names), lambda number, now: [])
@@ -69,7 +71,7 @@ def test_of_many_the_oldest_are_forgotten(decisions: CommitQueue, monkeypatch: p
     assert decisions.decided_since(["/b"], 42)
 
 
-def test_an_answer_of_the_writer_out_of_order_is_our_own_bug(decisions: CommitQueue) -> None:
+def test_out_of_order_persist_confirmation_raises_assertion_error(decisions: CommitQueue) -> None:
     decisions.submit(decision("/a"), lambda number, now: [])
     decisions.submit(decision("/b"), lambda number, now: [])
     with pytest.raises(AssertionError, match="43"):

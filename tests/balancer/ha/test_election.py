@@ -155,7 +155,7 @@ def entries(lab: Lab) -> list[list[int]]:
     return [[each.number for each in decode_entry(item.value).decisions] for item in answer.found[0]]
 
 
-def test_an_empty_catalog_begins_a_cluster_when_no_other_one_does() -> None:
+def test_balancers_with_empty_catalogs_create_one_cluster_after_a_delay() -> None:
     lab = Lab("a", "b", pace=LogSettings(found_after_s=1.0))
     assert lab.run(5.0, lambda: any(peer.leads for peer in lab.peers.values())) >= 1.0
     lab.run(0.5)
@@ -163,7 +163,7 @@ def test_an_empty_catalog_begins_a_cluster_when_no_other_one_does() -> None:
     assert [lab[name].epoch for name in "ab"] == [1, 1]
 
 
-def test_a_catalog_with_pages_begins_the_log_at_once_and_is_copied_by_others() -> None:
+def test_balancer_with_a_catalog_leads_at_once_and_its_peer_needs_a_copy() -> None:
     lab = Lab("a", "b", pace=LogSettings(found_after_s=9.0))
     lab["b"].cluster, lab["b"].epoch = CLUSTER_ID, 5
     lab["b"].begin()
@@ -173,7 +173,7 @@ def test_a_catalog_with_pages_begins_the_log_at_once_and_is_copied_by_others() -
     assert lab["a"].left is not None and lab["a"].left.copy
 
 
-def test_what_is_decided_comes_to_all() -> None:
+def test_decisions_are_replicated_to_all_balancers() -> None:
     lab = Lab("a", "b", "c").led_by("a")
     lab["a"].decide(1, 2, 3)
     lab.run(0.3)
@@ -190,7 +190,7 @@ def test_what_is_decided_comes_to_all() -> None:
     assert refusal is not None and refusal.leader == "tcp://a:5600"
 
 
-def test_another_one_leads_when_the_leader_was_silent_for_its_lease() -> None:
+def test_follower_takes_over_when_the_leader_lease_expires() -> None:
     lab = Lab("a", "b", "c").led_by("a")
     lab["a"].is_up = False
     assert LEASE_S - 0.3 <= lab.run(9.0, lambda: lab["b"].leads or lab["c"].leads) <= LEASE_S + 0.4
@@ -203,7 +203,7 @@ def test_another_one_leads_when_the_leader_was_silent_for_its_lease() -> None:
     assert lab["a"].left is not None and not lab["a"].left.error
 
 
-def test_no_client_is_sent_to_a_leader_that_may_be_gone() -> None:
+def test_follower_does_not_redirect_clients_to_a_silent_leader() -> None:
     lab = Lab("a", "b").led_by("a")
     lab["a"].is_up = False
     lab.run(SILENT_S + 0.2)
@@ -211,7 +211,7 @@ def test_no_client_is_sent_to_a_leader_that_may_be_gone() -> None:
     assert refusal is not None and refusal.leader == ""
 
 
-def test_a_leader_that_cannot_say_so_answers_no_longer_than_others_wait() -> None:
+def test_leader_stops_serving_while_it_cannot_renew_its_lease() -> None:
     lab = Lab("a", "b").led_by("a")
     lab.cut = {"a", "b"}
     assert lab.run(9.0, lambda: not lab["a"].leads) <= ANSWERS_S + STEP_S
@@ -221,14 +221,14 @@ def test_a_leader_that_cannot_say_so_answers_no_longer_than_others_wait() -> Non
     assert lab["a"].leads and lab["a"].epoch == 1  # nobody had taken over
 
 
-def test_one_that_ends_on_purpose_is_not_waited_for() -> None:
+def test_follower_takes_over_at_once_when_the_leader_resigns() -> None:
     lab = Lab("a", "b").led_by("a")
     lab["a"].perform(lab["a"].machine.resign(lab.now))
     lab["a"].is_up = False
     assert lab.run(9.0, lambda: lab["b"].leads) < 0.5
 
 
-def test_a_lease_is_over_before_another_one_leads_though_its_leader_resigned() -> None:
+def test_takeover_after_resignation_waits_for_granted_leases_to_expire() -> None:
     lab = Lab("a", "b").led_by("a")
     lease_s = lab["a"].machine.grant(60.0, lab.now)
     lab["a"].perform(lab["a"].machine.resign(lab.now))
@@ -236,7 +236,7 @@ def test_a_lease_is_over_before_another_one_leads_though_its_leader_resigned() -
     assert 1.0 < lease_s < lab.run(9.0, lambda: lab["b"].leads) < 2.0
 
 
-def test_a_decision_whose_answer_is_lost_is_made_once() -> None:
+def test_decision_is_logged_once_despite_lost_etcd_responses() -> None:
     lab = Lab("a", "b").led_by("a")
     lost: list[Transaction] = []
 
@@ -255,7 +255,7 @@ def test_a_decision_whose_answer_is_lost_is_made_once() -> None:
     assert lab["a"].decided == lab["b"].decided == [1, 2]
 
 
-def test_a_decision_that_took_effect_last_before_another_leads_is_one() -> None:
+def test_unacknowledged_decision_in_the_log_survives_failover() -> None:
     lab = Lab("a", "b").led_by("a")
     lab.loses = lambda peer, transaction: peer.name == "a"
     lab["a"].decide(1)
@@ -264,7 +264,7 @@ def test_a_decision_that_took_effect_last_before_another_leads_is_one() -> None:
     assert lab["b"].decided == [1]
 
 
-def test_one_that_took_over_without_hearing_so_leads() -> None:
+def test_takeover_succeeds_despite_a_lost_etcd_response() -> None:
     lab = Lab("a", "b").led_by("a")
     lab.loses = lambda peer, transaction: any(
         isinstance(step, Put) and step.key == LEADER for step in transaction.then
@@ -283,7 +283,7 @@ def test_a_deposed_leader_decides_nothing() -> None:
     assert entries(lab) == [[], []]
 
 
-def test_an_entry_that_was_long_on_its_way_is_not_put_where_the_log_was_trimmed() -> None:
+def test_delayed_append_cannot_recreate_a_trimmed_log_entry() -> None:
     lab = Lab("a", pace=LogSettings(kept_least=0, trim_every_s=0.2, found_after_s=0.0)).led_by("a")
     lab["a"].decide(1)
     late = next(each for _, each in reversed(lab.asked) if len(each.then) == 2 and each.otherwise)
@@ -295,7 +295,7 @@ def test_an_entry_that_was_long_on_its_way_is_not_put_where_the_log_was_trimmed(
 
 
 @pytest.mark.parametrize(("others_away", "kept"), [(False, 3), (True, 5)])
-def test_the_log_is_trimmed_behind_those_who_are_there_within_a_bound(others_away: bool, kept: int) -> None:
+def test_log_trimming_keeps_a_bounded_backlog_for_absent_followers(others_away: bool, kept: int) -> None:
     lab = Lab(
         "a", "b", pace=LogSettings(kept_least=2, kept_bytes=1_000, trim_every_s=0.5, found_after_s=0.0)
     ).led_by("a")
@@ -310,7 +310,7 @@ def test_the_log_is_trimmed_behind_those_who_are_there_within_a_bound(others_awa
     assert (lab["b"].left is not None and lab["b"].left.copy) == others_away
 
 
-def test_a_leader_whose_own_disk_hangs_lets_another_one_lead() -> None:
+def test_leader_with_a_hung_disk_steps_down() -> None:
     lab = Lab("a", "b").led_by("a")
     lab["a"].disk_hangs = True
     lab["a"].decide(*range(1, 2 * AHEAD_MAX))
@@ -318,7 +318,7 @@ def test_a_leader_whose_own_disk_hangs_lets_another_one_lead() -> None:
     assert lab["a"].left is not None
 
 
-def test_a_leader_that_hears_no_web_server_makes_way_for_one_that_does() -> None:
+def test_leader_without_web_servers_yields_to_a_connected_follower() -> None:
     lab = Lab("a", "b", "c").led_by("a")
     lab["a"].machine.hears = lab["b"].machine.hears = 0
     lab.run(9.0, lambda: lab["a"].left is not None)
@@ -329,14 +329,14 @@ def test_a_leader_that_hears_no_web_server_makes_way_for_one_that_does() -> None
     assert lab["c"].leads
 
 
-def test_a_leader_whose_answers_are_lost_does_not_keep_others_from_leading() -> None:
+def test_leader_that_gets_no_etcd_responses_does_not_block_failover() -> None:
     lab = Lab("a", "b").led_by("a")
     lab.loses = lambda peer, transaction: peer.name == "a"
     assert lab.run(30.0, lambda: lab["b"].leads) <= ANSWERS_S + LOST_S + LEASE_S + 1.0
     assert lab["a"].left is not None
 
 
-def test_a_full_store_is_told_and_asked_again() -> None:
+def test_full_etcd_is_reported_and_the_append_is_retried() -> None:
     lab = Lab("a").led_by("a")
     lab.store.is_full = True
     lab["a"].decide(1)
@@ -358,14 +358,14 @@ def restart(lab: Lab, name: str) -> EndRun:
     return left
 
 
-def test_a_catalog_does_not_begin_anew_where_the_log_is_gone() -> None:
+def test_balancer_refuses_to_start_if_its_log_is_missing() -> None:
     lab = Lab("a").led_by("a")
     lab["a"].decide(1)
     lab.store = Items()
     assert "no log any more" in restart(lab, "a").text
 
 
-def test_an_answer_from_before_there_was_a_log_is_too_old() -> None:
+def test_stale_poll_response_is_not_mistaken_for_a_missing_log() -> None:
     lab = Lab("a", "b").led_by("a")
     machine = lab["b"].machine
     nothing = Transacted(True, 0, ((), (), (), (), ()))
@@ -385,7 +385,7 @@ def test_a_log_from_a_backup_is_refused() -> None:
     assert left.error and "restored from a backup" in left.text
 
 
-def test_a_log_that_went_on_from_a_backup_is_refused() -> None:
+def test_log_that_diverges_from_the_catalog_is_refused() -> None:
     lab = Lab("a", "b").led_by("a")
     lab["a"].decide(1)
     lab.run(0.5)
@@ -401,7 +401,7 @@ def test_the_log_of_another_cluster_is_refused() -> None:
     assert left.error and CLUSTER_ID.hex() in left.text
 
 
-def test_a_log_that_was_begun_anew_is_followed_by_a_copy() -> None:
+def test_follower_needs_a_catalog_copy_after_the_log_is_recreated() -> None:
     lab = Lab("a", "b").led_by("a")
     lab["a"].decide(1)
     lab.run(0.5)
@@ -414,7 +414,7 @@ def test_a_log_that_was_begun_anew_is_followed_by_a_copy() -> None:
     assert restart(lab, "b").copy
 
 
-def test_what_is_in_the_store_is_under_known_keys() -> None:
+def test_election_writes_the_expected_etcd_keys() -> None:
     lab = Lab("a", "b").led_by("a")
     answer = lab.store.transact(Transaction(then=(ReadRange("", "~"),)))
     assert answer is not None
@@ -422,7 +422,7 @@ def test_what_is_in_the_store_is_under_known_keys() -> None:
     assert {CLUSTER, LEADER, ALIVE, "end", "balancer/tcp://b:5600"} <= keys
 
 
-def test_one_that_was_once_cut_off_from_the_store_can_take_over_later() -> None:
+def test_follower_can_take_over_after_a_temporary_etcd_partition() -> None:
     lab = Lab("a", "b").led_by("a")
     lab.cut.add("b")
     lab.run(2 * LOST_S)
@@ -443,7 +443,7 @@ def forget(peer: Peer, name: str) -> str | None:
 
 
 @pytest.mark.parametrize("name", ["c", "c:5600", "tcp://c:5600"])
-def test_a_balancer_that_is_away_is_forgotten_by_later_leaders_too_until_it_is_back(name: str) -> None:
+def test_forgotten_balancer_stays_unlisted_across_failover_until_it_returns(name: str) -> None:
     lab = Lab("a", "b", "c").led_by("a")
     assert [forget(lab["a"], each) for each in ("a", name, "d")] == ["refused", "refused", None]
     lab["c"].is_up = False

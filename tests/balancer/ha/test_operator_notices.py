@@ -10,7 +10,7 @@ READS = Transaction(then=(ReadRange("leader"),))
 FULL = "etcd is full: compact it"
 
 
-def test_an_outage_is_told_at_its_beginning_and_at_its_end() -> None:
+def test_etcd_outage_and_recovery_are_each_logged_once() -> None:
     news = OperatorNotices()
     told = []
     for tenth in range(100):
@@ -23,13 +23,13 @@ def test_an_outage_is_told_at_its_beginning_and_at_its_end() -> None:
     assert not news.trouble(60.0) and news.answered(WRITES, 60.0) == []
 
 
-def test_members_that_choose_another_leader_are_no_news() -> None:
+def test_brief_etcd_election_is_not_logged() -> None:
     news = OperatorNotices()
     assert news.failed(NO_MAJORITY, "", 1.0) == news.failed(NO_MAJORITY, "", 2.4) == []
     assert news.answered(WRITES, 2.5) == [] and news.failed(NO_MAJORITY, "", 2.6) == []
 
 
-def test_another_trouble_is_told_too() -> None:
+def test_changed_etcd_error_is_logged_once() -> None:
     news = OperatorNotices()
     news.failed(NO_MAJORITY, "", 0.0)
     assert len(news.failed(NO_MAJORITY, "", 2.0)) == 1
@@ -37,7 +37,7 @@ def test_another_trouble_is_told_too() -> None:
     assert news.failed(FULL, "", 4.0) == []
 
 
-def test_whom_it_follows_is_told_when_that_one_is_there() -> None:
+def test_standby_logs_its_leader_once_the_leader_is_confirmed_alive() -> None:
     def leader(life: bytes, epoch: int) -> Leader:
         return Leader(life, epoch, 1, "b-2", "tcp://b:5600")
 

@@ -84,7 +84,7 @@ class Scene:
         return asked
 
 
-def test_it_follows_what_a_server_holds_and_what_is_decided() -> None:
+def test_standby_tracks_server_inventories_and_decisions() -> None:
     scene = Scene()
     effects = scene.standby.handle(ServerAsked(1, scene.web.hello()), 1.0)
     assert only(effects, Connect).server == 1
@@ -104,7 +104,7 @@ def test_it_follows_what_a_server_holds_and_what_is_decided() -> None:
     scene.standby.catalog.check()
 
 
-def test_nobody_is_answered_but_by_who_leads() -> None:
+def test_standby_refuses_clients_and_holds_the_latest_server_hello() -> None:
     scene = Scene()
     told = only(scene.standby.handle(ClientAsked(1, Status()), 1.0), Answer).message
     assert isinstance(told, Error) and told.leader == "" and told.retry_s
@@ -116,7 +116,7 @@ def test_nobody_is_answered_but_by_who_leads() -> None:
     assert [event.token for event in scene.standby.held()] == [3]
 
 
-def test_whoever_follows_it_asks_for_what_is_new_alone() -> None:
+def test_promoted_standby_requests_only_new_changes_from_servers() -> None:
     scene = Scene()
     scene.answer(scene.standby, scene.standby.handle(ServerAsked(1, scene.web.hello()), 1.0), 1.0)
     pages = [record(f"/{number}", 1) for number in range(9)]
@@ -142,7 +142,7 @@ def test_whoever_follows_it_asks_for_what_is_new_alone() -> None:
     balancer.catalog.check()
 
 
-def test_a_server_that_knows_no_changes_is_compared() -> None:
+def test_standby_compares_checksums_if_a_server_rejects_change_requests() -> None:
     scene = Scene()
     scene.answer(scene.standby, scene.standby.handle(ServerAsked(1, scene.web.hello()), 1.0), 1.0)
     scene.store(record("/a", 1))
@@ -155,7 +155,7 @@ def test_a_server_that_knows_no_changes_is_compared() -> None:
     assert isinstance(only(scene.standby.handle(Tick(), 5.0), Ask).message, Sums)
 
 
-def test_a_forgotten_server_is_forgotten() -> None:
+def test_standby_drops_the_hello_and_copies_of_a_forgotten_server() -> None:
     scene = Scene()
     scene.answer(scene.standby, scene.standby.handle(ServerAsked(1, scene.web.hello()), 1.0), 1.0)
     page = record("/a", 1)
@@ -170,7 +170,7 @@ def test_a_forgotten_server_is_forgotten() -> None:
     scene.standby.check()
 
 
-def test_a_page_that_gets_another_end_keeps_its_holders() -> None:
+def test_page_keeps_its_holders_when_its_expiry_changes() -> None:
     standby, renewed = Standby(HEAD, Catalog([record("/a", 1)]), HASTY, 0.0), record("/a", 1)
     standby.catalog.hold(1, record("/a", 1), 0.0)
     renewed.expires = 99

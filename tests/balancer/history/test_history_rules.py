@@ -43,7 +43,7 @@ def test_a_kept_version_is_found_only_by_its_version() -> None:
 
 
 @pytest.mark.parametrize("name", ["/other/a", "/b/_dws-releases/turn", "/_dws/s3/parts/b/upload/1"])
-def test_other_pages_leave_no_trace(name: str) -> None:
+def test_internal_pages_and_pages_outside_the_bucket_have_no_history(name: str) -> None:
     bucket = BucketDesk(history_s=HOUR_S)
     bucket.put(name)
     bucket.put(name)
@@ -168,7 +168,9 @@ def test_a_clock_that_is_wrong_for_a_minute_loses_nothing(error_s: int, restarts
         (("compliance", 100), Action.RESTORE, None, False, "visible"),
     ],
 )
-def test_what_a_lock_allows(lock: Any, action: Action, wanted: Any, bypass: bool, code: str) -> None:
+def test_object_lock_allows_or_refuses_actions_by_mode_and_bypass(
+    lock: Any, action: Action, wanted: Any, bypass: bool, code: str
+) -> None:
     bucket = BucketDesk(**LOCKABLE)
 
     def from_now(mode: str, seconds: float, legal_hold: bool = False) -> ObjectLock:
@@ -248,7 +250,7 @@ def test_a_client_that_deletes_the_versions_that_it_lists_misses_none() -> None:
         ([Step(Action.DELETE, A, 99), Step(Action.PURGE, A, 98)], "visible"),
     ],
 )
-def test_steps_that_change_nothing(steps: list[Step], code: str) -> None:
+def test_invalid_or_no_op_steps_leave_the_current_version_unchanged(steps: list[Step], code: str) -> None:
     bucket = BucketDesk(history_s=HOUR_S)
     version = bucket.put(A)
     assert bucket.code_of(*steps) == code and bucket.desk.version(A) == version
@@ -265,7 +267,9 @@ def test_steps_that_change_nothing(steps: list[Step], code: str) -> None:
         (Step(Action.RESTORE, A, 1), False, False),
     ],
 )
-def test_what_needs_the_admin_role(step: Step, bypass: bool, needs_admin: bool) -> None:
+def test_purge_hold_release_and_bypass_require_the_admin_role(
+    step: Step, bypass: bool, needs_admin: bool
+) -> None:
     assert bool(admin_only_change(Revise(batch_id(1), 1, [step], 1.0, 0, bypass))) == needs_admin
 
 

@@ -31,7 +31,7 @@ def stored(bucket: BucketDesk) -> set[str]:
 
 
 @pytest.mark.parametrize("versioning", ["", ENABLED])
-def test_expired_claim_takes_only_its_unreleased_files_with_it(versioning: str) -> None:
+def test_claim_expiry_deletes_only_unreleased_files(versioning: str) -> None:
     bucket = BucketDesk(history_s=HOUR_S, versioning=versioning)
     put(bucket, ONE, STATE, "/b" + FENCE)
     bucket.put(CLAIM, keep_s=30)

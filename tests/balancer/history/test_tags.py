@@ -15,7 +15,7 @@ def tags(bucket: BucketDesk) -> dict[int, str | None]:
 
 
 @pytest.mark.parametrize("settings", [{}, {"history_s": HOUR_S}])
-def test_the_current_version_keeps_its_number_its_replicas_and_its_expiry(settings: dict) -> None:
+def test_tagging_preserves_the_version_replicas_and_expiry(settings: dict) -> None:
     bucket = BucketDesk(**settings)
     version = bucket.put(A, keep_s=HOUR_S)
     before = bucket.desk.balancer.catalog.pages[A]
@@ -36,7 +36,7 @@ def test_a_kept_and_locked_version_has_tags_of_its_own() -> None:
     assert tags(bucket) == {old: "k=old", new: None}
 
 
-def test_steps_that_are_refused() -> None:
+def test_invalid_tag_steps_are_refused_and_change_no_tags() -> None:
     bucket = BucketDesk(history_s=HOUR_S)
     dropped, current = bucket.put(A), bucket.put(A)
     assert bucket.code_of(Step(Action.TAG, A, dropped, tags="k=v")) == "not-found"

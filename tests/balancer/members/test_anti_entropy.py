@@ -138,7 +138,7 @@ def bench() -> Bench:
 # -- comparing and loading -------------------------------------------------------------
 
 
-def test_a_fresh_server_is_live_after_one_question(bench: Bench) -> None:
+def test_empty_server_is_synced_after_one_checksum_request(bench: Bench) -> None:
     ask = bench.begin()
     assert ask.message == Sums(bench.disk.incarnation)
     assert not bench.sync.is_live(1)
@@ -146,7 +146,7 @@ def test_a_fresh_server_is_live_after_one_question(bench: Bench) -> None:
     assert bench.sync.is_live(1)
 
 
-def test_equal_sums_are_enough(bench: Bench) -> None:
+def test_matching_checksums_skip_the_manifest_download(bench: Bench) -> None:
     """A restarted server with ten thousand pages is not read again."""
     bench.disk.store(*(record(name, 1) for name in NAMES))
     bench.load()
@@ -166,7 +166,7 @@ def test_only_buckets_that_differ_are_read(bench: Bench) -> None:
     assert bench.picture() == set(bench.disk.held)
 
 
-def test_some_buckets_are_asked_for_ahead_and_taken_in_in_their_order(bench: Bench) -> None:
+def test_manifest_buckets_are_prefetched_and_applied_in_order(bench: Bench) -> None:
     bench.disk.store(*RECORDS)
     effects = bench.answered(bench.begin())
     assert 1 < len(effects) < 10, "a bounded number"
@@ -177,7 +177,7 @@ def test_some_buckets_are_asked_for_ahead_and_taken_in_in_their_order(bench: Ben
     assert bench.sync.is_live(1) and bench.picture() == set(bench.disk.held)
 
 
-def test_a_page_that_nobody_asked_for_has_all_compared_anew(bench: Bench) -> None:
+def test_unrequested_manifest_page_restarts_the_comparison(bench: Bench) -> None:
     bench.disk.store(*RECORDS)
     ask, *_ = bench.answered(bench.begin())
     assert bench.answered(one([ask]), ManifestPage(len(RECORDS), [], b"")) == []
@@ -193,7 +193,7 @@ def test_a_bucket_is_read_page_by_page(bench: Bench) -> None:
     assert bench.picture() == set(bench.disk.held)
 
 
-def test_what_the_disk_has_no_longer_is_released_at_the_end_of_its_bucket(bench: Bench) -> None:
+def test_missing_copy_is_released_only_after_its_whole_bucket_is_read(bench: Bench) -> None:
     first, second = "/0", "/1"
     bench.disk.store(record(first, 1), record(second, 1))
     bench.load()
@@ -232,9 +232,7 @@ def test_a_damaged_manifest_releases_nothing_before_its_bucket_ended(bench: Benc
 
 
 @given(rng=st.randoms(use_true_random=False), lies=st.integers(1, 4), cut=st.sampled_from([1, 1000]))
-def test_answers_that_name_other_buckets_hold_up_no_comparison_for_ever(
-    rng: Random, lies: int, cut: int
-) -> None:
+def test_comparison_completes_despite_responses_for_wrong_buckets(rng: Random, lies: int, cut: int) -> None:
     """Hellos do not begin it anew, so whoever is left without an answer has to be asked again."""
     bench = Bench()
     bench.disk.cut = cut
@@ -251,7 +249,7 @@ def test_answers_that_name_other_buckets_hold_up_no_comparison_for_ever(
     assert bench.sync.is_live(1)
 
 
-def test_a_late_answer_to_an_earlier_question_is_passed_over(bench: Bench) -> None:
+def test_late_response_to_an_earlier_comparison_is_ignored(bench: Bench) -> None:
     early = bench.begin()
     late = bench.begin()
     assert bench.answered(early) == [] and not bench.sync.is_live(1)
@@ -259,7 +257,7 @@ def test_a_late_answer_to_an_earlier_question_is_passed_over(bench: Bench) -> No
     assert bench.sync.is_live(1)
 
 
-def test_a_question_without_an_answer_is_asked_again(bench: Bench) -> None:
+def test_unanswered_checksum_request_is_retried_after_a_delay(bench: Bench) -> None:
     ask = bench.begin()
     bench.sync.unanswered(1, ask.tag.comparison, bench.now)
     assert bench.sync.retry(bench.server, bench.now) == []
@@ -281,7 +279,7 @@ def test_a_part_that_times_out_is_requested_again_without_starting_over(bench: B
     assert bench.sync.timed_out(late.tag) == []
 
 
-def test_of_the_dead_nothing_is_taken(bench: Bench) -> None:
+def test_messages_from_a_server_are_ignored_after_its_sync_stops(bench: Bench) -> None:
     bench.load()
     ask = bench.begin()
     bench.sync.stop(1)
@@ -301,7 +299,7 @@ def test_changes_are_applied_in_order_and_once(bench: Bench) -> None:
     assert bench.picture() == set()
 
 
-def test_a_gap_is_told_and_nothing_behind_it_is_applied(bench: Bench) -> None:
+def test_changes_after_a_sequence_gap_are_not_applied_or_acknowledged(bench: Bench) -> None:
     bench.load()
     changes = [bench.disk.store(record(name, 1)) for name in NAMES[:3]]
     assert bench.stored(changes[0], changes[2]) == (1, 1)
@@ -316,7 +314,7 @@ def test_another_incarnations_changes_are_not_applied(bench: Bench) -> None:
     assert (applied.number, fresh) == (-1, [])
 
 
-def test_changes_during_a_load_are_told_to_come_again_and_applied_after_it(bench: Bench) -> None:
+def test_changes_are_rejected_during_sync_and_applied_when_resent(bench: Bench) -> None:
     bench.disk.store(*RECORDS)
     ask, *rest = bench.answered(bench.begin())
     change = bench.disk.store(record("/0", 2), drop=(("/1", 1),))
@@ -330,13 +328,13 @@ def test_changes_during_a_load_are_told_to_come_again_and_applied_after_it(bench
 # -- heartbeats ------------------------------------------------------------------------
 
 
-def test_beats_that_agree_ask_for_nothing(bench: Bench) -> None:
+def test_matching_heartbeats_trigger_no_requests(bench: Bench) -> None:
     bench.disk.store(record("/0", 1))
     bench.load()
     assert all(bench.beat() == [] for _ in range(20))
 
 
-def test_another_digest_at_the_same_number_is_compared_at_once(bench: Bench) -> None:
+def test_heartbeat_digest_mismatch_triggers_an_immediate_comparison(bench: Bench) -> None:
     bench.disk.store(record("/0", 1), record("/1", 1))
     bench.load()
     del bench.disk.held["/1", 1]  # the disk lost it without a change
@@ -364,7 +362,7 @@ def test_a_late_report_is_fetched_before_any_page_list_is_read(
     assert bench.sync.is_live(1) and bench.picture() == {("/0", 1)}
 
 
-def test_an_update_that_comes_in_time_ends_the_wait(bench: Bench) -> None:
+def test_timely_change_report_resets_the_catch_up_timer(bench: Bench) -> None:
     bench.load()
     change = bench.disk.store(record("/0", 1))
     for _ in range(3):
@@ -374,14 +372,14 @@ def test_an_update_that_comes_in_time_ends_the_wait(bench: Bench) -> None:
     assert [bench.beat() for _ in range(4)] == [[], [], [], []]
 
 
-def test_an_old_beat_is_no_evidence(bench: Bench) -> None:
+def test_outdated_heartbeat_triggers_no_comparison(bench: Bench) -> None:
     bench.load()
     for name in NAMES[:3]:
         bench.stored(bench.disk.store(record(name, 1)))
     assert bench.beat(number=1, digest=0) == []
 
 
-def test_a_beat_during_a_load_does_not_spoil_the_comparison_after_it(bench: Bench) -> None:
+def test_heartbeat_during_sync_causes_no_false_digest_mismatch(bench: Bench) -> None:
     """Half a picture has sums of its own; they must not be remembered for its number."""
     bench.disk.store(*RECORDS)
     effects: Effects = bench.answered(bench.begin())
@@ -402,7 +400,7 @@ CHANGES = st.lists(
 @given(
     before=CHANGES, during=CHANGES, lost=st.sets(st.integers(0, 7)), cut=st.integers(1, 4), order=st.randoms()
 )
-def test_whatever_happens_before_and_during_a_load_the_picture_comes_to_agree(
+def test_inventory_converges_despite_concurrent_changes_and_lost_reports(
     before: list[Any], during: list[Any], lost: set[int], cut: int, order: Random
 ) -> None:
     bench = Bench()

@@ -37,7 +37,7 @@ class TestManifests:
     def held(self, catalog: Catalog) -> set[str]:
         return {name for name in PAGES if catalog.holds(1, name, 1)}
 
-    def test_answers_to_other_questions_are_passed_over(self) -> None:
+    def test_responses_to_other_requests_are_ignored(self) -> None:
         catalog, sync, ask = self.begin()
         assert sync.page(1, ask.tag.comparison, ManifestPage(0, [], b""), 0.0) == ([], "")
         assert sync.sums(1, ask.tag.comparison - 1, SumsAre(3, [0] * MANIFEST_BUCKETS)) == []
@@ -49,7 +49,7 @@ class TestManifests:
         sync.check()
         catalog.check()
 
-    def test_records_of_another_bucket_are_passed_over(self) -> None:
+    def test_records_of_another_bucket_are_ignored_and_reported(self) -> None:
         catalog, sync, ask = self.begin()
         ask, *ahead = self.sums(sync, ask)
         strange = [record(name, 7) for name in ("/a", "no name", "/b")]
@@ -60,7 +60,7 @@ class TestManifests:
         catalog.check()
 
     @pytest.mark.parametrize("after", [b"\1", b"\0", b"\1" * 24])
-    def test_a_cursor_that_does_not_rise_is_not_followed(self, after: bytes) -> None:
+    def test_cursor_that_does_not_advance_restarts_the_comparison(self, after: bytes) -> None:
         catalog, sync, ask = self.begin()
         ask, *_ = self.sums(sync, ask)
         (ask,), _ = sync.page(1, ask.tag.comparison, ManifestPage(0, [], b"\1" * 24), 0.0)
@@ -70,7 +70,7 @@ class TestManifests:
         (again,) = sync.retry(Server(1, bytes(16), "web-1", incarnation=5), 1.0)
         assert again.message == Sums(5)
 
-    def test_an_empty_manifest_takes_a_servers_copies_out_of_the_picture_and_drops_nothing(self) -> None:
+    def test_empty_manifest_releases_copies_but_keeps_catalog_pages(self) -> None:
         catalog, sync, ask = self.begin()
         asks = self.sums(sync, ask)
         while not sync.is_live(1):

@@ -91,7 +91,7 @@ class Town:
         return self.registry.maintain(Resume(name), self.now)
 
 
-def test_a_process_gets_requests_from_its_hello_on() -> None:
+def test_process_is_routable_immediately_after_its_hello() -> None:
     town = Town()
     assert town.getting() == ""
     assert town.start("a1") == AppWelcome(False, "")
@@ -108,7 +108,9 @@ def test_a_process_gets_requests_from_its_hello_on() -> None:
         (DEAD_LISTED_S, "", ""),
     ],
 )
-def test_silence(silence_s: float, state: str, getting: str) -> None:
+def test_silent_process_becomes_suspect_then_dead_then_unlisted(
+    silence_s: float, state: str, getting: str
+) -> None:
     town = Town()
     town.start("a1")
     town.stop("a1")
@@ -116,7 +118,7 @@ def test_silence(silence_s: float, state: str, getting: str) -> None:
     assert (town.states(), town.getting()) == (state, getting)
 
 
-def test_a_hello_and_a_beat_are_both_a_sign_of_life() -> None:
+def test_hello_or_heartbeat_revives_a_dead_process() -> None:
     town = Town()
     town.start("a1")
     hello = town.hellos.pop("a1")
@@ -129,7 +131,7 @@ def test_a_hello_and_a_beat_are_both_a_sign_of_life() -> None:
     assert (town.states(), town.getting()) == ("alive", "a1")
 
 
-def test_whoever_knows_the_table_hears_of_changes_alone() -> None:
+def test_routing_table_is_resent_only_after_it_changes() -> None:
     town = Town()
     town.start("a1")
     table = town.registry.routing_table(Apps(), town.now).table
@@ -140,7 +142,7 @@ def test_whoever_knows_the_table_hears_of_changes_alone() -> None:
     assert town.registry.routing_table(Apps(table), town.now).apps
 
 
-def test_a_balancer_that_has_just_started_says_that_it_may_not_know_all() -> None:
+def test_new_balancer_reports_unsettled_routes_and_defers_drains() -> None:
     town = Town(settled=False)
     town.start("a1")
     assert not town.registry.routing_table(Apps(), town.now).settled
@@ -154,7 +156,7 @@ def test_a_balancer_that_has_just_started_says_that_it_may_not_know_all() -> Non
 # -- two apps at one prefix ------------------------------------------------------------------------
 
 
-def test_who_was_there_first_keeps_a_prefix_and_the_other_is_told_why() -> None:
+def test_older_app_keeps_the_prefix_and_newer_app_gets_the_reason() -> None:
     town = Town()
     town.start("b1", since=20.0, **V2)
     assert town.getting() == "b1"
@@ -170,7 +172,7 @@ def test_who_was_there_first_keeps_a_prefix_and_the_other_is_told_why() -> None:
 
 
 @pytest.mark.parametrize("end", ["drain", "death"])
-def test_the_other_takes_over_when_the_first_goes(end: str) -> None:
+def test_waiting_app_takes_the_prefix_when_its_owner_drains_or_dies(end: str) -> None:
     town = Town()
     town.start("a1", **V1)
     town.start("b1", since=200.0, **V2)
@@ -185,7 +187,7 @@ def test_the_other_takes_over_when_the_first_goes(end: str) -> None:
     assert town.answers["b1"] == AppWelcome(False, "")
 
 
-def test_a_resumed_one_has_its_prefix_back() -> None:
+def test_resumed_app_regains_its_prefix() -> None:
     town = Town()
     town.start("a1", **V1)
     town.start("b1", since=200.0, **V2)
@@ -196,7 +198,7 @@ def test_a_resumed_one_has_its_prefix_back() -> None:
     assert town.getting() == "a1 (b1)"
 
 
-def test_one_app_on_several_hosts_and_apps_at_several_prefixes_get_along() -> None:
+def test_instances_of_one_app_and_apps_at_other_prefixes_do_not_conflict() -> None:
     town = Town()
     town.start("a1", name="shop-a")
     town.start("b1", name="shop-b")
@@ -207,7 +209,7 @@ def test_one_app_on_several_hosts_and_apps_at_several_prefixes_get_along() -> No
 # -- drains -----------------------------------------------------------------------------------------
 
 
-def test_drained_by_name_and_resumed() -> None:
+def test_drain_and_resume_apply_to_all_processes_with_the_name() -> None:
     town = Town()
     for process in ("a1", "a2"):
         town.start(process)
@@ -223,7 +225,7 @@ def test_drained_by_name_and_resumed() -> None:
     assert town.getting() == "a1 a2 b1" and town.answers["a1"] == AppWelcome(False, "")
 
 
-def test_a_process_is_drained_once_nobody_can_send_it_more() -> None:
+def test_process_is_drained_when_idle_after_the_notification_delay() -> None:
     """One that has nothing to do at the moment of the drain may get a request a moment later."""
     town = Town()
     town.start("a1")
@@ -238,7 +240,7 @@ def test_a_process_is_drained_once_nobody_can_send_it_more() -> None:
     assert town.states() == "drained"
 
 
-def test_a_drain_holds_for_a_process_that_is_started_again() -> None:
+def test_drain_persists_across_a_process_restart() -> None:
     town = Town()
     town.start("a1")
     town.drain("shop")
@@ -247,7 +249,7 @@ def test_a_drain_holds_for_a_process_that_is_started_again() -> None:
     assert town.start("a2") == AppWelcome(True, "")
 
 
-def test_a_drain_ends_with_the_processes_that_were_stopped() -> None:
+def test_graceful_shutdown_clears_the_drain_for_new_processes() -> None:
     town = Town()
     town.start("a1")
     town.drain("shop")
@@ -261,7 +263,7 @@ def test_a_drain_ends_with_the_processes_that_were_stopped() -> None:
     assert town.states() == "alive", "one that has ended is not shown as dead"
 
 
-def test_nobody_of_that_name() -> None:
+def test_draining_an_unknown_app_returns_an_error() -> None:
     town = Town()
     assert not town.registry.knows("shop")
     assert isinstance(town.drain("shop"), Error)
@@ -279,7 +281,7 @@ def test_a_balancer_that_starts_or_stands_by_learns_of_drains(leads: bool) -> No
     assert town.getting() == "(a1) (a2)"
 
 
-def test_one_that_stands_by_hears_of_the_end_of_a_drain() -> None:
+def test_standby_learns_that_a_drain_has_ended() -> None:
     town = Town(leads=False)
     town.start("a1", draining=True)
     assert town.getting() == "(a1)"
@@ -304,14 +306,14 @@ def test_one_that_stands_by_hears_of_the_end_of_a_drain() -> None:
         ({"endpoint": "ipc:///tmp/x"}, "is not an endpoint"),
     ],
 )
-def test_what_cannot_be_served_is_refused(fields: dict[str, Any], says: str) -> None:
+def test_hello_with_an_invalid_prefix_or_endpoint_is_refused(fields: dict[str, Any], says: str) -> None:
     town = Town()
     refusal = town.start("a1", **fields)
     assert isinstance(refusal, Error) and refusal.code == "bad-request" and says in refusal.text
     assert town.getting() == town.states() == ""
 
 
-def test_there_are_no_more_than_can_be_told() -> None:
+def test_number_of_registered_app_processes_is_bounded() -> None:
     registry = AppRegistry(0.0, TABLE)
     for number in range(APPS_MAX + 1):
         peer = number.to_bytes(16, "big")
@@ -321,13 +323,13 @@ def test_there_are_no_more_than_can_be_told() -> None:
     assert len(registry.status(1.0)) == APPS_MAX
 
 
-def test_a_beat_of_a_stranger_changes_nothing() -> None:
+def test_heartbeat_of_an_unknown_process_is_ignored() -> None:
     town = Town()
     town.registry.beat(b"x" * 16, 1, 1, AppBeat(9, 9, 9, 9, 9.0, [], 9.0), town.now)
     assert town.states() == ""
 
 
-def test_status_tells_the_last_beat() -> None:
+def test_status_reports_the_statistics_of_the_last_heartbeat() -> None:
     town = Town()
     town.start("a1")
     town.beats["a1"] = AppBeat(2, 30, 4, 5000, 6.0, [30], 0.5)

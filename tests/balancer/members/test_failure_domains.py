@@ -23,7 +23,9 @@ def most_places(places: list[str], copies: int) -> list[int]:
 
 
 @given(PLACES, st.integers(1, 4), st.randoms())
-def test_no_other_servers_lie_farther_apart(places: list[str], copies: int, rng: Random) -> None:
+def test_placement_uses_as_many_failure_domains_as_possible(
+    places: list[str], copies: int, rng: Random
+) -> None:
     spread, holders = FailureDomains(dict(enumerate(places))), []
     for _ in range(copies):
         holders.append(rng.choice(spread.next(holders, [n for n in range(len(places)) if n not in holders])))
@@ -31,7 +33,9 @@ def test_no_other_servers_lie_farther_apart(places: list[str], copies: int, rng:
 
 
 @given(PLACES, st.integers(1, 4), st.randoms())
-def test_mending_ends_as_far_apart_as_can_be(places: list[str], copies: int, rng: Random) -> None:
+def test_moving_misplaced_copies_converges_to_the_widest_spread(
+    places: list[str], copies: int, rng: Random
+) -> None:
     spread, servers = FailureDomains(dict(enumerate(places))), range(len(places))
     holders = rng.sample(servers, copies)
     while spread.is_too_near(holders, copies, spread.breadth(servers)):
@@ -42,7 +46,7 @@ def test_mending_ends_as_far_apart_as_can_be(places: list[str], copies: int, rng
     assert places_used(places, holders) == most_places(places, copies)
 
 
-def test_a_server_without_a_place_is_where_its_host_is() -> None:
+def test_server_without_a_place_inherits_the_place_of_its_host() -> None:
     assert FailureDomains({1: "north/a", 2: "a", 3: "north/b"}).next([1], [2, 3]) == [3]
 
 

@@ -60,7 +60,7 @@ class Bench:
         return self.health.unanswered(self.server, asked_at, self.now)
 
 
-def test_two_probes_in_a_row_make_a_server_suspect_and_one_answer_ends_it() -> None:
+def test_server_is_suspect_after_two_failed_probes_until_a_probe_succeeds() -> None:
     bench = Bench()
     assert not bench.fail() and not bench.server.unhealthy
     assert bench.fail() and "2 probes" in bench.server.unhealthy
@@ -77,7 +77,7 @@ def test_a_failed_probe_is_followed_at_once_by_another() -> None:
     assert bench.probe() - before < 0.2
 
 
-def test_an_answer_in_between_begins_the_count_anew() -> None:
+def test_successful_probe_resets_the_failure_count() -> None:
     bench = Bench()
     bench.fail()
     bench.probe()
@@ -85,7 +85,7 @@ def test_an_answer_in_between_begins_the_count_anew() -> None:
     assert not bench.fail() and not bench.server.unhealthy
 
 
-def test_probes_that_fell_into_the_balancers_own_sleep_count_for_nothing() -> None:
+def test_probe_timeouts_during_a_balancer_stall_are_ignored() -> None:
     bench = Bench()
     for _ in range(5):
         asked_at = bench.probe()
@@ -95,7 +95,7 @@ def test_probes_that_fell_into_the_balancers_own_sleep_count_for_nothing() -> No
     assert not bench.server.unhealthy
 
 
-def test_a_probe_of_a_life_before_is_no_evidence() -> None:
+def test_failed_probe_of_a_previous_incarnation_is_ignored() -> None:
     bench = Bench()
     asked_at = bench.probe()
     bench.now += 1.0
@@ -104,7 +104,7 @@ def test_a_probe_of_a_life_before_is_no_evidence() -> None:
     assert not bench.fail() and not bench.server.unhealthy
 
 
-def test_a_complaint_brings_the_next_probe_forward_and_no_more() -> None:
+def test_complaint_triggers_a_probe_without_marking_the_server_unhealthy() -> None:
     bench = Bench()
     bench.probe()
     bench.health.answered(bench.server, bench.now)
@@ -121,7 +121,7 @@ def stuck(desk: Desk, figure: Figure, wait_s: float, **changed: float) -> None:
     desk.beat(figure, write_wait_s=wait_s, **changed)
 
 
-def test_a_disk_that_owes_an_answer_makes_its_server_suspect_though_it_beats(desk: Desk) -> None:
+def test_stalled_disk_makes_a_server_suspect_despite_heartbeats(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1", "web-2"))
     figure = desk.figures["web-1"]
     stuck(desk, figure, HASTY.sick_s - 0.1)
@@ -145,7 +145,9 @@ def test_a_disk_that_owes_an_answer_makes_its_server_suspect_though_it_beats(des
         ),
     ],
 )
-def test_what_is_known_of_a_failing_disk_is_told(desk: Desk, beat: dict[str, Any], note: str) -> None:
+def test_status_and_why_report_the_cause_of_a_disk_failure(
+    desk: Desk, beat: dict[str, Any], note: str
+) -> None:
     desk.put(1, "/a", on=("web-1", "web-2"))
     desk.beat(desk.figures["web-1"], **beat)
     told = next(server for server in desk.get(Status()).servers if server.name == "web-1")
@@ -154,7 +156,7 @@ def test_what_is_known_of_a_failing_disk_is_told(desk: Desk, beat: dict[str, Any
     assert reasons == {"web-1": f"is suspect; {note}", "web-2": "eligible"}
 
 
-def test_a_server_with_a_full_disk_is_alive_and_told_once_as_full(desk: Desk) -> None:
+def test_server_with_a_full_disk_stays_alive_and_is_logged_once(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1", "web-2"))
     figure, logged = desk.figures["web-1"], len(desk.log)
     for _ in range(3):
@@ -171,7 +173,7 @@ def test_a_server_with_a_full_disk_is_alive_and_told_once_as_full(desk: Desk) ->
     ]
 
 
-def test_what_lies_on_a_disk_that_fails_for_long_is_copied_elsewhere() -> None:
+def test_pages_on_a_persistently_failing_disk_are_copied_elsewhere() -> None:
     desk = Desk("web-1", "web-2", "web-3")
     desk.put(1, "/a", on=("web-1", "web-2"))
     desk.take_jobs()
@@ -185,13 +187,13 @@ def test_what_lies_on_a_disk_that_fails_for_long_is_copied_elsewhere() -> None:
     assert {desk.figure(job.server).name for job in desk.take_jobs(Copy)} == {"web-3"}
 
 
-def test_the_only_holder_is_named_though_it_is_unhealthy(desk: Desk) -> None:
+def test_lookup_returns_the_only_holder_even_if_it_is_unhealthy(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1",))
     stuck(desk, desk.figures["web-1"], 99.0)
     assert holders(desk) == [desk.figures["web-1"].no]
 
 
-def test_a_probe_that_another_server_answers_is_no_sign_of_life(desk: Desk) -> None:
+def test_probe_answered_by_another_server_counts_as_failed(desk: Desk) -> None:
     """On a port that was used again, before the balancer has heard of it."""
     lost, other = desk.figures["web-1"], desk.figures["web-2"]
     whole = desk.answer_of
@@ -209,7 +211,7 @@ def test_a_probe_that_another_server_answers_is_no_sign_of_life(desk: Desk) -> N
     assert state(desk, lost.name) == ALIVE
 
 
-def test_nor_is_the_answer_of_a_life_before(desk: Desk) -> None:
+def test_probe_answered_by_another_incarnation_counts_as_failed(desk: Desk) -> None:
     """The same server, started again at the same place: that it lives its hello will tell."""
     figure = desk.figures["web-1"]
     before = figure.incarnation
@@ -224,7 +226,7 @@ def test_nor_is_the_answer_of_a_life_before(desk: Desk) -> None:
     assert state(desk, "web-1") == "suspect"
 
 
-def test_a_probe_that_a_life_before_left_unanswered_does_not_make_the_new_one_far(desk: Desk) -> None:
+def test_probe_timeout_before_a_restart_adds_no_latency_penalty(desk: Desk) -> None:
     figure = desk.figures["web-1"]
     asked_at = desk.now
     desk.wait(0.1)
@@ -236,7 +238,7 @@ def test_a_probe_that_a_life_before_left_unanswered_does_not_make_the_new_one_fa
     assert desk.balancer.loads.far_s[figure.no] > 0.0
 
 
-def test_an_older_server_answers_by_its_name(desk: Desk) -> None:
+def test_pong_without_an_incarnation_is_matched_by_server_name(desk: Desk) -> None:
     """Its pong has no incarnation."""
     whole = desk.answer_of
 
@@ -263,7 +265,7 @@ def test_an_older_server_answers_by_its_name(desk: Desk) -> None:
         {"waiting": 1 << 63}, {"pages": 1 << 63},
     ],
 )  # fmt: skip
-def test_impossible_figures_are_passed_over_counted_and_logged_once(
+def test_impossible_heartbeat_values_are_ignored_counted_and_logged_once(
     desk: Desk, figures: dict[str, int]
 ) -> None:
     before = next(server for server in desk.get(Status()).servers if server.name == "web-1")
@@ -278,7 +280,7 @@ def test_impossible_figures_are_passed_over_counted_and_logged_once(
     assert after.state == ALIVE, "it is alive all the same"
 
 
-def test_counts_that_fall_within_a_life_are_impossible(desk: Desk) -> None:
+def test_decreasing_counter_is_invalid_unless_the_server_restarted(desk: Desk) -> None:
     figure = desk.figures["web-1"]
     desk.beat(figure, served=100)
     desk.beat(figure, served=99)

@@ -58,7 +58,7 @@ def test_waiting_requests_and_assigned_pages_count_by_the_service_time() -> None
     assert left_s(made, 1, 0.0) == pytest.approx(5 * MS / 2)
 
 
-def test_an_assignment_counts_until_it_is_taken_to_be_served() -> None:
+def test_assigned_load_decays_at_the_estimated_service_rate() -> None:
     made = loads(1)
     made.beat(1, beat(waiting=2), 0.0)
     made.assign(1, 10, 0.0)
@@ -71,7 +71,7 @@ def test_an_assignment_counts_until_it_is_taken_to_be_served() -> None:
     assert left_s(made, 1, 0.020) == pytest.approx(1 * MS), "idle time is not saved up"
 
 
-def test_what_waits_at_a_beat_is_what_counts_from_then_on() -> None:
+def test_heartbeat_queue_length_replaces_the_load_estimate() -> None:
     """More or less than was assigned: it is slower than it says, or the client went elsewhere."""
     made = loads(1)
     made.assign(1, 10, 0.0)
@@ -81,7 +81,7 @@ def test_what_waits_at_a_beat_is_what_counts_from_then_on() -> None:
     assert left_s(made, 1, 0.010) == 0
 
 
-def test_of_idle_servers_the_one_that_has_been_idle_longest_is_the_least_whoever_beat_last() -> None:
+def test_longest_idle_server_ranks_first_regardless_of_heartbeat_order() -> None:
     made = loads(1, 2)
     made.assign(1, 1, 1.000)
     made.assign(2, 1, 1.010)
@@ -92,7 +92,7 @@ def test_of_idle_servers_the_one_that_has_been_idle_longest_is_the_least_whoever
     assert made.download[2] < made.download[1]
 
 
-def test_a_server_that_has_just_beaten_is_given_no_more_than_others() -> None:
+def test_recent_heartbeat_does_not_attract_extra_reads() -> None:
     """A thousandth of a second's work each a ms, for two servers of which one beats in between."""
     made = loads(1, 2)
     given: Counter[int] = Counter()
@@ -107,7 +107,7 @@ def test_a_server_that_has_just_beaten_is_given_no_more_than_others() -> None:
     assert abs(given[1] - given[2]) < 50
 
 
-def test_near_servers_are_equally_near_and_a_far_one_is_chosen_when_they_are_busy() -> None:
+def test_far_server_is_preferred_only_when_the_near_server_is_busy() -> None:
     made = loads(1, 2)
     for _ in range(50):
         made.probed(1, 0.009)
@@ -140,7 +140,7 @@ def test_near_servers_are_equally_near_and_a_far_one_is_chosen_when_they_are_bus
         max_size=30,
     )
 )
-def test_the_list_that_lookups_index_is_the_formula(events: list[Any]) -> None:
+def test_download_load_matches_the_formula_after_random_events(events: list[Any]) -> None:
     made = loads(1)
     now, rtt, work_s, waiting, is_open = 0.0, made.servers[1].rtt_s, 0.0, 0, True
     is_first = True
@@ -177,7 +177,7 @@ def test_the_list_that_lookups_index_is_the_formula(events: list[Any]) -> None:
         assert compared == pytest.approx(now + max(0.0, rtt - 10 * MS) + work_s if is_open else inf)
 
 
-def test_a_server_that_may_not_be_chosen_is_infinitely_loaded() -> None:
+def test_ineligible_server_has_infinite_load() -> None:
     made = loads(1, 2)
     made.open(1, False, 0.0)
     assert made.download[1] == inf and made.pages_left(1, 0.0) == (0, 0)
@@ -188,14 +188,14 @@ def test_a_server_that_may_not_be_chosen_is_infinitely_loaded() -> None:
     assert left_s(made, 1, 1.0) == pytest.approx(3 * MS)
 
 
-def test_a_server_whose_state_is_told_again_keeps_its_load() -> None:
+def test_reopening_an_open_server_keeps_its_load() -> None:
     made = loads(1)
     made.assign(1, 10, 0.0)
     made.open(1, True, 0.0)
     assert made.pages_left(1, 0.0) == (0, pytest.approx(10))
 
 
-def test_a_restarted_server_counts_from_zero() -> None:
+def test_server_restart_resets_its_load_and_counters() -> None:
     made = loads(1)
     made.beat(1, beat(served=1000, waiting=5), 0.0)
     made.assign(1, 10, 0.0)
@@ -204,7 +204,7 @@ def test_a_restarted_server_counts_from_zero() -> None:
     assert not made.validate_beat(1, beat(served=0))
 
 
-def test_the_first_answer_of_a_server_that_comes_back_counts_alone() -> None:
+def test_first_probe_after_recovery_replaces_the_latency_estimate() -> None:
     """Its last probes were not answered; readers would pass it by until a dozen more were."""
     made = loads(1, 2)
     made.probed(1, 1 * MS)
@@ -219,7 +219,7 @@ def test_the_first_answer_of_a_server_that_comes_back_counts_alone() -> None:
     assert made.download_load_s(1, 5.0) == pytest.approx(1 * MS)
 
 
-def test_a_server_far_away_is_known_to_be_at_its_first_answer() -> None:
+def test_first_probe_sets_the_latency_and_later_probes_are_smoothed() -> None:
     made = loads(1)
     made.probed(1, 50 * MS)
     assert made.far_s[1] == pytest.approx(40 * MS)
@@ -227,7 +227,7 @@ def test_a_server_far_away_is_known_to_be_at_its_first_answer() -> None:
     assert made.far_s[1] == pytest.approx(70 * MS), "from then on by three tenths"
 
 
-def test_a_response_time_shows_at_once() -> None:
+def test_probe_latency_raises_the_load_without_a_new_heartbeat() -> None:
     made = loads(1)
     made.assign(1, 10, 0.0)
     before = made.download[1]
@@ -237,7 +237,7 @@ def test_a_response_time_shows_at_once() -> None:
     assert made.pages_left(1, 0.0) == (0, pytest.approx(10))
 
 
-def test_equal_machines_are_told_apart_by_what_waits_not_by_noise() -> None:
+def test_only_large_differences_in_service_time_affect_the_load() -> None:
     made = loads(1, 2, 3, 4)
     made.beat(1, beat(service_s=0.9 * MS), 0.0)
     made.beat(2, beat(service_s=1.1 * MS), 0.0)
@@ -247,7 +247,7 @@ def test_equal_machines_are_told_apart_by_what_waits_not_by_noise() -> None:
     assert made.per_page_s[2] == pytest.approx(20 * MS), "a slow machine is no noise"
 
 
-def test_the_least_loaded_holder_is_named_first_and_its_assignment_counts() -> None:
+def test_lookup_prefers_the_least_loaded_holder_and_counts_assignments() -> None:
     desk = Desk("web-1", "web-2", "web-3")
     desk.put(1, "/a", on=("web-1", "web-2", "web-3"))
     busy, idle, dead = (desk.figures[name] for name in ("web-1", "web-2", "web-3"))
@@ -261,7 +261,7 @@ def test_the_least_loaded_holder_is_named_first_and_its_assignment_counts() -> N
     assert abs(first[idle.no] - first[busy.no]) <= 2, "then both alike: nobody herds to who beat last"
 
 
-def test_a_far_holder_stays_far_however_long_it_was_idle_or_often_chosen() -> None:
+def test_far_holder_keeps_its_latency_penalty_when_idle_or_chosen() -> None:
     desk = Desk("web-1", "web-2")
     desk.put(1, "/a", on=("web-1", "web-2"))
     near, far = desk.figures["web-1"].no, desk.figures["web-2"].no
@@ -295,7 +295,7 @@ def test_a_server_that_was_suspect_is_not_avoided_when_it_is_back() -> None:
 # -- upload load -----------------------------------------------------------------------
 
 
-def test_each_term_is_relative_to_the_mean_of_those_in_question() -> None:
+def test_upload_load_terms_are_relative_to_the_mean_of_the_candidates() -> None:
     made = loads(1, 2, 3)
     made.beat(1, beat(bytes_stored=100, visits=10_000), 0.0)
     made.beat(2, beat(bytes_stored=300, visits=30_000), 0.0)
@@ -304,13 +304,13 @@ def test_each_term_is_relative_to_the_mean_of_those_in_question() -> None:
     assert upload == {1: pytest.approx(0.5 + 0.5 + 1.0), 2: pytest.approx(1.5 + 1.5 + 1.0)}
 
 
-def test_a_zero_mean_drops_its_term() -> None:
+def test_upload_load_omits_a_term_whose_mean_is_zero() -> None:
     made = loads(1, 2)
     assert made.upload([1, 2]) == {1: pytest.approx(2.0), 2: pytest.approx(2.0)}, "nothing is stored"
     assert made.upload([]) == {}
 
 
-def test_weights_and_the_share_of_the_last_period_count() -> None:
+def test_upload_load_uses_weights_and_prorates_the_last_period() -> None:
     made = loads(1, 2, config=Config(period_s=30.0, weight_stored=0.0, weight_rtt=0.0, weight_visits=2.0))
     made.beat(1, beat(visits=10_000, visits_last=100_000, period_left_s=15.0), 0.0)
     made.beat(2, beat(visits=20_000, visits_last=0, period_left_s=15.0), 0.0)
@@ -329,7 +329,7 @@ def test_a_few_visits_or_milliseconds_do_not_outweigh_stored_bytes() -> None:
     assert upload[1] > upload[2], "a slow server is still avoided"
 
 
-def test_what_was_reserved_counts_until_it_is_stored_or_two_beats_went_by() -> None:
+def test_unused_space_reservation_expires_after_two_heartbeats() -> None:
     made = loads(1, 2)
     free = made.bytes_free(1)
     made.reserve(1, 50 * MIB)
@@ -341,7 +341,7 @@ def test_what_was_reserved_counts_until_it_is_stored_or_two_beats_went_by() -> N
     assert made.bytes_free(1) == free, "it was given up, or it is on the disk by now"
 
 
-def test_what_was_reserved_and_is_stored_is_not_counted_twice() -> None:
+def test_reserved_bytes_are_not_counted_twice_once_stored() -> None:
     made = loads(1)
     made.reserve(1, 50 * MIB)
     made.beat(1, beat(bytes_stored=50 * MIB, bytes_free=950 * MIB), 0.0)
@@ -361,7 +361,7 @@ def test_five_percent_stay_free_and_an_unknown_disk_has_no_room() -> None:
 MOST = (1 << 64) - 1
 
 
-def test_impossible_figures_leave_loads_that_can_be_compared() -> None:
+def test_loads_stay_finite_with_extreme_heartbeat_values() -> None:
     made = LoadTracker(Config())
     absurd = [
         beat(),
@@ -401,7 +401,7 @@ def test_impossible_figures_leave_loads_that_can_be_compared() -> None:
         pytest.param(MS, (0.3, 0.3, 0.3), 1, MS, id="late with little to do"),
     ],
 )
-def test_full_lines_set_one_pace_for_all_and_for_a_while(
+def test_saturated_links_temporarily_raise_the_page_cost_of_all_servers(
     first_s: float, then_s: tuple[float, ...], served: int, per_page_s: float
 ) -> None:
     made = loads(1, 2, 3)

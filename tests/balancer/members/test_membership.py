@@ -77,7 +77,7 @@ def welcomed(to: Members, each: Hello, now: float = 0.0) -> None:
         ({"jobs_endpoint": "ipc:///tmp/x"}, True, "bad-request", "ipc"),
     ],
 )
-def test_a_hello_is_examined_for_its_cluster_its_start_and_its_decision(
+def test_hello_is_checked_for_cluster_epoch_decision_and_endpoints(
     fields: dict[str, Any], knows_start: bool, code: str, says: str
 ) -> None:
     refusal = members().examine(hello(**fields), knows_start, DECISION)
@@ -85,7 +85,7 @@ def test_a_hello_is_examined_for_its_cluster_its_start_and_its_decision(
     assert says in str(refusal)
 
 
-def test_the_error_says_which_side_is_behind_and_what_to_do() -> None:
+def test_outdated_catalog_error_includes_its_position_and_a_remedy() -> None:
     refusal = members().examine(hello(decision=DECISION + 1), True, DECISION)
     assert f"this catalog ends at {DECISION}" in str(refusal)
     assert "no data was deleted" in str(refusal) and "--rebuild" in str(refusal)
@@ -112,13 +112,13 @@ def test_a_name_belongs_to_one_server_at_a_time() -> None:
     assert known.examine(hello(ONE, "web-one"), True, DECISION) is None, "but another name"
 
 
-def test_a_server_that_was_only_read_in_the_catalog_blocks_no_name() -> None:
+def test_server_that_has_not_rejoined_does_not_reserve_its_name() -> None:
     """After a restart of the balancer, one that never came back must not keep its successor out."""
     known = members(KnownServer(1, ONE, "web-1"), KnownServer(2, TWO, "web-1"))
     assert known.examine(hello(TWO, "web-1"), True, DECISION) is None
 
 
-def test_a_renamed_server_keeps_its_number_and_clients_are_told() -> None:
+def test_renamed_server_keeps_its_number_and_bumps_the_table_version() -> None:
     known = members(KnownServer(4, ONE, "old"))
     welcomed(known, hello(ONE, "new"))
     assert (known.by_number[4].name, known.by_id[ONE].number) == ("new", 4)
@@ -127,7 +127,7 @@ def test_a_renamed_server_keeps_its_number_and_clients_are_told() -> None:
     assert known.table > table
 
 
-def test_a_new_server_gets_the_next_number_to_be_made_durable() -> None:
+def test_new_server_is_registered_once_with_the_next_number() -> None:
     known = members(KnownServer(4, ONE, "web-1"))
     assert known.know(hello(ONE)) is None
     assert known.know(hello(TWO, "web-2")) == KnownServer(5, TWO, "web-2", False, "web-2", True)
@@ -141,7 +141,7 @@ def test_the_number_of_servers_is_bounded() -> None:
     assert known.examine(hello((1).to_bytes(16, "big"), "web-1"), True, DECISION) is None
 
 
-def test_the_table_that_clients_cache_is_never_the_same_in_two_epochs() -> None:
+def test_server_table_version_is_higher_in_a_later_epoch() -> None:
     """Or a client would take the table before a restart for the one after it."""
     early, late = members(epoch=EPOCH), members(epoch=EPOCH + 1)
     for number in range(1, 9):
@@ -149,7 +149,7 @@ def test_the_table_that_clients_cache_is_never_the_same_in_two_epochs() -> None:
     assert early.table < late.table
 
 
-def test_the_table_rises_only_when_it_changes() -> None:
+def test_server_table_version_increases_only_on_changes() -> None:
     known = members()
     welcomed(known, hello())
     table = known.table
@@ -163,7 +163,7 @@ def test_the_table_rises_only_when_it_changes() -> None:
     assert (ref.endpoint, ref.incarnation) == ("tcp://web-1:2", 2 << 32)
 
 
-def test_a_rebuilt_catalog_takes_servers_that_the_lost_one_had_told_more() -> None:
+def test_rebuilt_catalog_accepts_unknown_decisions_from_before_the_rebuild() -> None:
     rebuilt = members(rebuilt=True, epoch=REBUILD_EPOCH_STEP + EPOCH)
     assert rebuilt.examine(hello(decision=DECISION + 99), False, DECISION) is None
     since = hello(start_epoch=REBUILD_EPOCH_STEP + 1, decision=DECISION + 99)
@@ -194,7 +194,7 @@ def test_a_server_is_joining_until_it_is_synced_and_alive_from_then_on() -> None
     assert state(desk, "web-1") == ALIVE
 
 
-def test_silence_makes_a_server_suspect_then_dead_and_a_beat_alive_again(desk: Desk) -> None:
+def test_silent_server_becomes_suspect_then_dead_and_heartbeat_revives_it(desk: Desk) -> None:
     desk.silent.add("web-1")
     desk.wait(0.5)
     assert state(desk, "web-1") == ALIVE
@@ -213,7 +213,7 @@ def test_silence_makes_a_server_suspect_then_dead_and_a_beat_alive_again(desk: D
     assert desk.figures["web-1"].no in desk.linked
 
 
-def test_a_broken_connection_accuses_at_once_and_kills_sooner(desk: Desk) -> None:
+def test_disconnected_server_is_suspect_at_once_and_declared_dead_sooner(desk: Desk) -> None:
     desk.silent.add("web-1")
     desk.link(desk.figures["web-1"], up=False)
     assert state(desk, "web-1") == SUSPECT
@@ -231,7 +231,7 @@ def test_a_suspect_gets_no_lookups_while_another_holder_lives(desk: Desk) -> Non
     assert list(located.pages[1][4]) == [desk.figures["web-1"].no], "where there is no other, it is asked"
 
 
-def test_what_only_a_dead_server_has_is_unavailable_and_says_where_it_was(desk: Desk) -> None:
+def test_lookup_of_an_unavailable_page_reports_its_dead_holder(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1",))
     desk.die(desk.figures["web-1"])
     located = desk.get(Locate(["/a", "/none"]))
@@ -240,7 +240,7 @@ def test_what_only_a_dead_server_has_is_unavailable_and_says_where_it_was(desk: 
     assert (later.index, later.retry_s, later.last) == (0, 0.0, "web-1")
 
 
-def test_what_nobody_holds_may_yet_come_with_a_server_that_is_to_sync(desk: Desk) -> None:
+def test_lookup_is_retryable_while_known_servers_may_still_rejoin(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1",))
     after = Desk(store=desk.store)
     (later,) = after.get(Locate(["/a"])).later
@@ -250,7 +250,7 @@ def test_what_nobody_holds_may_yet_come_with_a_server_that_is_to_sync(desk: Desk
     assert later.retry_s == 0.0 and "web-1" in later.last
 
 
-def test_a_restarted_server_counts_again_when_it_was_compared(desk: Desk) -> None:
+def test_restarted_server_gets_reads_only_after_it_syncs(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1",))
     figure = desk.figures["web-1"]
     figure.restart()
@@ -262,7 +262,7 @@ def test_a_restarted_server_counts_again_when_it_was_compared(desk: Desk) -> Non
     assert list(desk.get(Locate(["/a"])).pages[0][4]) == [figure.no]
 
 
-def test_a_hello_during_a_comparison_does_not_begin_it_anew(desk: Desk) -> None:
+def test_repeated_hello_does_not_restart_a_running_comparison(desk: Desk) -> None:
     """It is said every few seconds, and a large manifest takes longer."""
     figure = desk.figures["web-1"]
     figure.held = {(f"/{number}", 1): record(f"/{number}", 1) for number in range(20)}
@@ -290,7 +290,7 @@ def test_a_beat_of_another_incarnation_changes_nothing(desk: Desk) -> None:
     assert state(desk, "web-1") == SUSPECT
 
 
-def test_two_that_claim_one_id_get_no_placements(desk: Desk) -> None:
+def test_servers_with_a_duplicate_id_get_no_uploads(desk: Desk) -> None:
     """A copied directory: the one that started later is followed; the earlier one still beats."""
     old = desk.figures["web-1"]
     young = Figure("web-1", old.id, old.incarnation + (1 << 32), no=old.no)
@@ -311,7 +311,7 @@ def test_two_that_claim_one_id_get_no_placements(desk: Desk) -> None:
     assert state(desk, "web-1") == ALIVE
 
 
-def test_a_balancer_on_an_old_catalog_is_refused_and_orders_nothing() -> None:
+def test_balancer_with_a_wrong_catalog_refuses_servers_and_issues_no_jobs() -> None:
     """Somebody restored a backup: every server knows better, and none is told to drop anything."""
     desk = Desk("web-1", "web-2")
     desk.put(1, "/a", on=("web-1", "web-2"))
@@ -331,7 +331,7 @@ def test_a_balancer_on_an_old_catalog_is_refused_and_orders_nothing() -> None:
     assert desk.version("/b") == version
 
 
-def test_a_late_hello_does_not_make_an_old_catalog_the_servers() -> None:
+def test_delayed_hello_does_not_confirm_an_outdated_catalog() -> None:
     """Said before its sender was told more, and read by a balancer on an old copy: that offers itself, which
     the sender refuses, and counts on nobody."""
     desk = Desk("web-1", "web-2", "web-3")
@@ -355,7 +355,7 @@ def test_a_late_hello_does_not_make_an_old_catalog_the_servers() -> None:
         assert wrong.hello(figure).code == "behind", "what it says next"
 
 
-def test_a_server_joins_with_the_hello_that_names_the_start(desk: Desk) -> None:
+def test_server_joins_only_after_its_hello_confirms_the_current_epoch(desk: Desk) -> None:
     again = Desk(store=desk.store)
     figure = again.figures["web-1"] = desk.figures["web-1"]
     offered = again.report(figure.hello())
@@ -369,7 +369,7 @@ def test_a_server_joins_with_the_hello_that_names_the_start(desk: Desk) -> None:
     assert state(again, "web-1") == ALIVE
 
 
-def test_a_flood_of_hellos_is_answered_each_and_changes_nothing(desk: Desk) -> None:
+def test_repeated_hellos_are_welcomed_without_changing_membership(desk: Desk) -> None:
     before = desk.balancer.members.table
     for _ in range(5):
         for figure in desk.figures.values():
@@ -386,7 +386,7 @@ def test_a_report_before_a_hello_is_refused() -> None:
     assert answer.code == "refused"
 
 
-def test_the_defaults_kill_a_hung_server_later_than_a_crashed_one() -> None:
+def test_default_timeouts_declare_crashed_servers_dead_before_hung_servers() -> None:
     config = Config()
     assert config.suspect_s < config.down_dead_s < config.dead_s
 
@@ -426,14 +426,14 @@ def test_a_new_server_cannot_vouch_for_the_catalog() -> None:
     assert removal_error(again) == "try-again"
 
 
-def test_a_server_that_refuses_the_catalog_is_no_reason_to_wait_for_others() -> None:
+def test_removal_fails_at_once_if_a_server_proves_the_catalog_outdated() -> None:
     desk, again = again_with("web-1", "web-2")
     answer = again.hello(desk.figures["web-1"], decision=1 << 40)
     assert answer.code == "behind"
     assert removal_error(again) == "behind"
 
 
-def test_where_no_server_is_known_any_more_nobody_is_waited_for() -> None:
+def test_removal_does_not_wait_if_no_servers_are_registered() -> None:
     _, again = again_with("web-1", "web-2")
     again.silent = {"web-1", "web-2"}
     again.wait(20.0)
@@ -444,7 +444,7 @@ def test_where_no_server_is_known_any_more_nobody_is_waited_for() -> None:
     assert removal_error(Desk()) == ""
 
 
-def test_what_a_removal_waits_for_is_named_and_to_forget_is_advised_only_of_the_dead() -> None:
+def test_blocked_removal_lists_servers_and_suggests_forget_only_if_dead() -> None:
     _, again = again_with("web-1", "web-2")
     again.wait(HASTY.suspect_s + 0.5)
     text = again.answers[again.remove(2, "/a")].text
@@ -453,7 +453,7 @@ def test_what_a_removal_waits_for_is_named_and_to_forget_is_advised_only_of_the_
     assert "are gone with `dws node forget`" in again.answers[again.remove(3, "/a")].text
 
 
-def test_no_page_is_said_not_to_exist_before_a_known_server_was_welcomed() -> None:
+def test_missing_page_lookup_is_retryable_until_a_known_server_rejoins() -> None:
     """A newer catalog may name it."""
     desk, again = again_with("web-1", "web-2")
     assert again.get(Locate(["/none"])).code == "try-again"
@@ -483,7 +483,7 @@ def old_copy() -> tuple[Desk, int]:
     return wrong, later
 
 
-def test_once_one_server_knows_better_nothing_is_served_by_an_old_copy() -> None:
+def test_requests_are_refused_once_a_server_proves_the_catalog_outdated() -> None:
     wrong, _ = old_copy()
     assert wrong.get(Locate(["/a"])).pages[0][4], "nobody has contradicted"
     assert wrong.hello(wrong.figures["web-3"]).code == "behind"
@@ -498,7 +498,7 @@ def test_once_one_server_knows_better_nothing_is_served_by_an_old_copy() -> None
     assert {server.state for server in wrong.get(Status()).servers} == {JOINING}
 
 
-def test_an_old_copy_drops_nothing_of_what_it_does_not_name() -> None:
+def test_outdated_catalog_does_not_delete_unknown_pages() -> None:
     wrong, later = old_copy()
     wrong.hello(wrong.figures["web-3"])
     assert not wrong.linked
@@ -509,7 +509,7 @@ def test_an_old_copy_drops_nothing_of_what_it_does_not_name() -> None:
     assert ("/b", later) in wrong.figures["web-1"].held
 
 
-def test_only_a_server_of_the_catalogs_own_that_does_not_follow_can_prove_it() -> None:
+def test_unknown_or_duplicate_server_cannot_prove_the_catalog_outdated() -> None:
     desk = Desk("web-1", "web-2")
     stranger = Figure("web-9", b"9" * 16, 1 << 32, told=(desk.store.cluster, 7, 7, 99))
     twin = Figure("web-1", desk.figures["web-1"].id, 1 << 40, told=(desk.store.cluster, 7, 7, 99))

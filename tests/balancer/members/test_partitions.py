@@ -54,12 +54,12 @@ def route(desk: Desk, job: Job) -> frozenset[str]:
 # -- how they are found -------------------------------------------------------------------------
 
 
-def test_where_all_can_talk_no_pair_rests(desk: Desk) -> None:
+def test_no_server_pair_is_blocked_in_a_healthy_network(desk: Desk) -> None:
     desk.wait(60.0)
     assert not resting(desk) and not desk.balancer.partitions._states
 
 
-def test_a_copy_that_met_silence_goes_elsewhere_at_once_and_the_next_put_too(desk: Desk) -> None:
+def test_copy_timeout_reroutes_the_copy_and_later_uploads(desk: Desk) -> None:
     version, job = ordered(desk)
     desk.cut.add(route(desk, job))
     fail(desk, job, version)
@@ -72,13 +72,13 @@ def test_a_copy_that_met_silence_goes_elsewhere_at_once_and_the_next_put_too(des
         desk.wait(0.1)
 
 
-def test_a_report_of_an_earlier_release_says_nothing_of_the_pair(desk: Desk) -> None:
+def test_copy_failure_without_the_silent_flag_blocks_no_pair(desk: Desk) -> None:
     version, job = ordered(desk)
     fail(desk, job, version, silent=False)
     assert not resting(desk)
 
 
-def test_one_lost_connection_is_no_cut_pair_for_minutes(desk: Desk) -> None:
+def test_single_copy_timeout_blocks_a_pair_only_briefly(desk: Desk) -> None:
     version, job = ordered(desk)
     fail(desk, job, version)
     assert resting(desk)
@@ -86,7 +86,7 @@ def test_one_lost_connection_is_no_cut_pair_for_minutes(desk: Desk) -> None:
     assert not resting(desk)
 
 
-def test_a_pair_is_found_before_a_put_meets_it_and_one_miss_does_not_tell(desk: Desk) -> None:
+def test_probes_detect_a_partition_but_tolerate_a_single_failure(desk: Desk) -> None:
     desk.cut.add(ONE_TWO)
     while not desk.balancer.partitions._states:
         desk.wait(0.1)
@@ -98,7 +98,7 @@ def test_a_pair_is_found_before_a_put_meets_it_and_one_miss_does_not_tell(desk: 
     assert resting(desk) == [("web-1", "web-2")]
 
 
-def test_a_server_that_hangs_is_no_matter_of_pairs(desk: Desk) -> None:
+def test_hung_server_is_not_treated_as_a_partition(desk: Desk) -> None:
     version, job = ordered(desk)
     desk.silent.add(job.message.source.name)
     desk.wait(1.0)
@@ -107,7 +107,7 @@ def test_a_server_that_hangs_is_no_matter_of_pairs(desk: Desk) -> None:
     assert not resting(desk)
 
 
-def test_a_server_that_does_not_know_the_question_is_asked_once_in_its_life(desk: Desk) -> None:
+def test_old_servers_get_one_reach_request_and_are_unblocked_by_timeout(desk: Desk) -> None:
     """Of an earlier release; it is tried by use, after longer rests each time."""
     answer_of = desk.answer_of
     asked = []
@@ -132,7 +132,7 @@ def test_a_server_that_does_not_know_the_question_is_asked_once_in_its_life(desk
 # -- when they are used again ---------------------------------------------------------------------
 
 
-def test_an_opened_firewall_is_noticed_soon_however_long_it_was_closed(desk: Desk) -> None:
+def test_pair_is_unblocked_soon_after_a_long_partition_heals(desk: Desk) -> None:
     cut(desk, "web-1", "web-2")
     desk.wait(3 * partitions._BLOCK_MAX_S)
     assert resting(desk)
@@ -141,7 +141,7 @@ def test_an_opened_firewall_is_noticed_soon_however_long_it_was_closed(desk: Des
     assert not resting(desk)
 
 
-def test_a_pair_whose_copies_fail_though_it_answers_rests_longer_each_time(desk: Desk) -> None:
+def test_reachable_pair_with_failing_copies_is_blocked_with_backoff(desk: Desk) -> None:
     """As where large packets alone are lost."""
     _, job = ordered(desk)
     rests = []
@@ -155,7 +155,7 @@ def test_a_pair_whose_copies_fail_though_it_answers_rests_longer_each_time(desk:
     assert max(rests) < partitions._BLOCK_MAX_S + 3
 
 
-def test_a_pair_is_found_again_when_the_other_one_of_the_two_gets_no_answer(desk: Desk) -> None:
+def test_one_way_partition_is_detected_in_either_direction(desk: Desk) -> None:
     """As where a firewall lets connections begin from one side alone."""
     deaf = ""
     answer_of = desk.answer_of
@@ -174,7 +174,7 @@ def test_a_pair_is_found_again_when_the_other_one_of_the_two_gets_no_answer(desk
         assert not resting(desk)
 
 
-def test_a_server_that_comes_back_begins_anew(desk: Desk) -> None:
+def test_server_death_clears_its_blocked_pairs(desk: Desk) -> None:
     cut(desk, "web-1", "web-2")
     desk.die(desk.figures["web-2"])
     assert not resting(desk)
@@ -183,7 +183,7 @@ def test_a_server_that_comes_back_begins_anew(desk: Desk) -> None:
 # -- what they are not used for -----------------------------------------------------------------------
 
 
-def test_an_order_across_a_pair_that_was_found_out_meanwhile_is_given_to_another(desk: Desk) -> None:
+def test_pending_copy_is_rerouted_when_a_partition_is_detected(desk: Desk) -> None:
     _, job = ordered(desk)
     desk.cut.add(route(desk, job))
     desk.wait(15.0)
@@ -191,7 +191,7 @@ def test_an_order_across_a_pair_that_was_found_out_meanwhile_is_given_to_another
     assert [each for each in routes if each != route(desk, job)]
 
 
-def test_where_halves_cannot_talk_pages_are_placed_within_one(desk: Desk) -> None:
+def test_upload_targets_stay_on_one_side_of_a_partition(desk: Desk) -> None:
     for one in ("web-1", "web-2"):
         for other in ("web-3", "web-4"):
             desk.cut.add(frozenset({one, other}))
@@ -204,7 +204,7 @@ def test_where_halves_cannot_talk_pages_are_placed_within_one(desk: Desk) -> Non
     assert found == {ONE_TWO, frozenset({"web-3", "web-4"})}
 
 
-def test_two_servers_alone_are_tried_all_the_same_and_the_put_is_told_why() -> None:
+def test_put_retries_the_only_pair_and_reports_the_partition() -> None:
     desk = Desk("web-1", "web-2")
     cut(desk, "web-1", "web-2")
     reserved = desk.reserve(1, page("/a"), deadline_s=10.0)
@@ -221,7 +221,7 @@ def test_two_servers_alone_are_tried_all_the_same_and_the_put_is_told_why() -> N
     assert outcome.state == "never" and "cannot reach" in outcome.text
 
 
-def test_repair_copies_from_and_to_servers_that_can_talk(desk: Desk) -> None:
+def test_repair_avoids_blocked_server_pairs(desk: Desk) -> None:
     for number in range(1, 9):
         desk.put(number, f"/{number}", on=("web-1", "web-4"))
     cut(desk, "web-1", "web-2")
@@ -230,7 +230,7 @@ def test_repair_copies_from_and_to_servers_that_can_talk(desk: Desk) -> None:
     assert jobs and {route(desk, job) for job in jobs} == {frozenset({"web-1", "web-3"})}
 
 
-def test_a_repair_that_met_silence_is_done_by_others_at_once(desk: Desk) -> None:
+def test_timed_out_repair_is_rerouted_immediately(desk: Desk) -> None:
     for number in range(1, 9):
         desk.put(number, f"/{number}", on=("web-1", "web-4"))
     desk.take_jobs()
@@ -244,7 +244,7 @@ def test_a_repair_that_met_silence_is_done_by_others_at_once(desk: Desk) -> None
     assert len(other.message.records) == 8, "no page is suspected, so all go together"
 
 
-def test_repair_tries_where_there_is_nobody_else_and_says_why_it_waits() -> None:
+def test_repair_retries_the_only_pair_and_reports_the_partition() -> None:
     desk = Desk("web-1", "web-2", "web-3")
     desk.put(1, "/a", on=("web-1", "web-3"))
     cut(desk, "web-1", "web-2")
@@ -256,7 +256,7 @@ def test_repair_tries_where_there_is_nobody_else_and_says_why_it_waits() -> None
     assert desk.take_jobs(Copy)
 
 
-def test_a_rebalance_goes_round_the_pair_and_ends() -> None:
+def test_rebalance_avoids_a_blocked_pair_and_completes() -> None:
     desk = Desk("web-1", "web-3")
     body = bytes(100_000)
     for number in range(1, 41):

@@ -31,7 +31,7 @@ def test_every_policy_names_all_holders_once(
         assert sorted(choose(tuple(holders), figures, Random(seed))) == sorted(holders)
 
 
-def test_each_name_that_can_be_set_has_a_policy_and_a_reason() -> None:
+def test_every_configurable_policy_has_an_implementation_and_a_reason() -> None:
     assert set(config.POLICIES) == set(POLICIES) == set(REASONS)
 
 
@@ -48,13 +48,13 @@ def test_two_choices_never_begins_with_the_worst(holders: list[int], figures: li
     assert [figures[each] for each in rest] == sorted(figures[each] for each in rest)
 
 
-def test_round_robin_begins_with_each_in_turn() -> None:
+def test_round_robin_picks_each_holder_equally_often() -> None:
     choose = POLICIES["round-robin"]()
     firsts = Counter(choose((1, 2, 3), [0.0] * 4, Random(0))[0] for _ in range(30))
     assert firsts == {1: 10, 2: 10, 3: 10}
 
 
-def test_random_begins_with_each_alike() -> None:
+def test_random_policy_picks_holders_uniformly_regardless_of_load() -> None:
     rng = Random(1)
     choose = POLICIES["random"]()
     firsts = Counter(choose((1, 2, 3), [0.0, 9.0, 1.0, 1.0], rng)[0] for _ in range(3000))
@@ -67,7 +67,7 @@ UPLOADS = st.dictionaries(st.integers(1, 9), st.floats(0, 10), max_size=9)
 
 
 @given(figures=UPLOADS, count=st.integers(0, 4), seed=st.integers(0, 99))
-def test_targets_are_different_servers_each_near_the_least_that_is_left(
+def test_upload_targets_are_distinct_and_near_the_lowest_load(
     figures: dict[int, float], count: int, seed: int
 ) -> None:
     chosen = choose_targets(figures, count, Random(seed))
@@ -89,7 +89,9 @@ def slow_order(figures: dict[int, float], rng: Random) -> list[int]:
 
 
 @given(figures=UPLOADS, count=st.integers(0, 9), seed=st.integers(0, 99))
-def test_draws_are_those_of_a_model_that_draws_all(figures: dict[int, float], count: int, seed: int) -> None:
+def test_target_selection_matches_the_reference_model(
+    figures: dict[int, float], count: int, seed: int
+) -> None:
     order = slow_order(figures, Random(seed))
     assert choose_targets(figures, count, Random(seed)) == order[:count]
     assert list(draw_targets(figures, Random(seed))) == order
@@ -104,7 +106,7 @@ class CountingRandom(Random):
 
 
 @pytest.mark.parametrize("avoid", [set(), {"web-1"}, {"web-1", "web-2", "web-3"}])
-def test_an_uploads_targets_are_those_of_a_model_that_draws_all(avoid: set[str]) -> None:
+def test_placement_matches_the_reference_model_with_few_random_draws(avoid: set[str]) -> None:
     desk = Desk(*(f"web-{number}" for number in range(1, 31)))
     for figure in desk.figures.values():
         desk.beat(figure, bytes_stored=figure.no % 7 * MIB, bytes_free=1000 * MIB)
@@ -128,7 +130,7 @@ def test_pairs_spread_over_all_servers_that_are_about_as_loaded() -> None:
     assert all(60 < count < 150 for count in pairs.values())
 
 
-def test_a_full_or_visited_server_is_placed_on_last() -> None:
+def test_upload_targets_are_ordered_by_increasing_load() -> None:
     assert choose_targets({1: 3.0, 2: 1.0, 3: 2.0}, 3, Random(0)) == [2, 3, 1]
 
 
@@ -148,7 +150,7 @@ def test_a_full_or_visited_server_is_placed_on_last() -> None:
     ],
     ids=["to nobody yet", "idle", "the last", "at work", "too long", "all at work", "all too long"],
 )
-def test_a_request_goes_where_it_goes_anyway_unless_that_skews_loads(
+def test_gather_prefers_an_already_chosen_server_unless_it_is_too_busy(
     ends: list[float], chosen: set[int], first: int
 ) -> None:
     held = gather([0, 1, 2], chosen, ends, now=10.0, behind_s=0.5)

@@ -10,7 +10,7 @@ def refused(desk: Desk) -> list[RefusedServer]:
     return told
 
 
-def test_a_refused_server_is_told_until_it_is_let_in_or_gone() -> None:
+def test_status_lists_a_refused_server_until_it_joins_or_times_out() -> None:
     desk = Desk("web-1", "web-2")
     figure = desk.figures["web-2"]
     answer = desk.report(figure.hello(cluster=b"another cluster."))
@@ -24,7 +24,7 @@ def test_a_refused_server_is_told_until_it_is_let_in_or_gone() -> None:
     assert not refused(desk)
 
 
-def test_there_are_no_more_than_can_be_told() -> None:
+def test_refused_server_list_is_bounded_and_newest_first() -> None:
     desk = Desk("web-1")
     hello = desk.figures["web-1"].hello
     for number in range(REFUSED_MAX + 5):

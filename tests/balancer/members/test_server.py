@@ -39,14 +39,14 @@ def uses(server: Server) -> set[str]:
     ],
     ids=["nothing", "not compared", "silent", "dead", "unhealthy", "contested", "drained", "forgotten"],
 )
-def test_what_is_the_matter_decides_what_it_is_good_for(
+def test_server_condition_determines_its_state_and_capabilities(
     server: Server, befalls: Callable[[Server], object], state: str, good_for: str
 ) -> None:
     befalls(server)
     assert (server.state, uses(server)) == (state, set(good_for.split()))
 
 
-def test_of_several_matters_the_first_names_the_state_and_all_must_allow_a_use(server: Server) -> None:
+def test_combined_conditions_use_the_top_state_and_shared_capabilities(server: Server) -> None:
     server.drain(True)
     server.set_liveness(SUSPECT)
     assert (server.state, uses(server)) == (SUSPECT, {"live", "keeps_uploads"})
@@ -64,7 +64,7 @@ def test_copies_on_a_server_that_is_unhealthy_for_long_do_not_count(server: Serv
     assert (server.state, uses(server)) == (ALIVE, set(CAPABILITIES))
 
 
-def test_a_new_life_has_nothing_the_matter_with_it_but_that_it_is_to_be_compared(server: Server) -> None:
+def test_new_incarnation_clears_fault_conditions_but_must_sync(server: Server) -> None:
     server.contest()
     server.set_health("its disk is slow", 10.0)
     server.join(hello(2), 20.0)
@@ -73,7 +73,7 @@ def test_a_new_life_has_nothing_the_matter_with_it_but_that_it_is_to_be_compared
     assert (server.state, uses(server)) == (ALIVE, set(CAPABILITIES))
 
 
-def test_the_dead_are_not_in_sync_and_the_error_tells_the_story(server: Server) -> None:
+def test_marking_a_dead_server_synced_raises_with_its_state_history(server: Server) -> None:
     server.set_liveness(SUSPECT)
     server.set_liveness(DEAD)
     with pytest.raises(LocalError, match="web-1 is dead and cannot be marked in sync") as error:
@@ -81,5 +81,5 @@ def test_the_dead_are_not_in_sync_and_the_error_tells_the_story(server: Server) 
     assert error.value.history == ("joined", "in sync", "detected as suspect", "detected as dead")
 
 
-def test_the_table_names_uses_that_there_are() -> None:
+def test_conditions_refer_only_to_known_capabilities() -> None:
     assert all(each.capabilities < CAPABILITIES for each in CONDITIONS)

@@ -162,13 +162,13 @@ def listed() -> Catalog:
     return Catalog(record(name, 1) for name in ["/b", "/a/2", "/a", "/a/1", "/ab", "/ä"])
 
 
-def test_names_come_in_order_from_a_prefix(listed: Catalog) -> None:
+def test_listing_returns_sorted_names_with_the_prefix(listed: Catalog) -> None:
     assert listed.names_from("/", "", 10) == (["/a", "/a/1", "/a/2", "/ab", "/b", "/ä"], False)
     assert listed.names_from("/a/", "", 10) == (["/a/1", "/a/2"], False)
     assert listed.names_from("/c", "", 10) == ([], False)
 
 
-def test_a_listing_goes_on_after_its_last_name(listed: Catalog) -> None:
+def test_listing_continues_after_the_last_returned_name(listed: Catalog) -> None:
     names: list[str] = []
     more = True
     while more:
@@ -178,7 +178,7 @@ def test_a_listing_goes_on_after_its_last_name(listed: Catalog) -> None:
     assert names == ["/a", "/a/1", "/a/2", "/ab"]
 
 
-def test_a_listing_follows_the_catalog(listed: Catalog) -> None:
+def test_listing_reflects_added_and_removed_pages(listed: Catalog) -> None:
     listed.hide("/a/1", 1.0)
     listed.show(record("/a/3", 2), [], 1.0)
     assert listed.names_from("/a/", "", 10) == (["/a/2", "/a/3"], False)
@@ -186,7 +186,7 @@ def test_a_listing_follows_the_catalog(listed: Catalog) -> None:
     assert listed.names_from("/a/", "/a/2", 10) == (["/a/3"], False)
 
 
-def test_held_in_looks_at_the_buckets_it_was_asked_for() -> None:
+def test_held_in_returns_only_the_requested_buckets() -> None:
     catalog = Catalog()
     catalog.add_server(1)
     catalog.hold(1, record("/a", 1), 0.0)

@@ -36,7 +36,7 @@ RECORDS = st.builds(
 
 
 @given(RECORDS, SLOTS, SLOTS, SLOTS, st.integers(0, (1 << 64) - 1))
-def test_what_is_packed_comes_back(
+def test_packed_record_round_trips_and_survives_regrouping(
     record: Record, before: int, number: int, slot: int, known_hash: int
 ) -> None:
     assert decode_record(encode(record)) == record

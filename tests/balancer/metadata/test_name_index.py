@@ -150,7 +150,7 @@ def longest_step(count: int) -> int:
 
 
 @pytest.mark.slow
-def test_a_step_takes_no_longer_among_many_names() -> None:
+def test_index_step_cost_stays_bounded_as_the_name_count_grows() -> None:
     """To sort them all takes four times as many comparisons, and more."""
     assert longest_step(48_000) < 1.5 * longest_step(12_000)
 

@@ -78,5 +78,5 @@ TestGroupsBesideLists: Any = GroupsBesideLists.TestCase
 TestGroupsBesideLists.settings = settings(stateful_step_count=40, deadline=None)
 
 
-def test_a_group_that_is_not_there_has_no_pages() -> None:
+def test_unknown_group_has_no_pages() -> None:
     assert list(PlacementGroups().names((0, (1,)))) == []

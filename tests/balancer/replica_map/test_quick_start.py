@@ -41,7 +41,7 @@ class Restarted(Desk):
 
 
 @pytest.mark.parametrize("has_restarted", [False, True])
-def test_only_recent_changes_and_checksums_are_asked_for(has_restarted):
+def test_quick_start_requests_only_recent_changes_and_checksums(has_restarted):
     desk = Restarted()
     late = record("/late", 20)
     desk.store_on(desk.web, late, tell=False)

@@ -100,7 +100,7 @@ def filled():
 
 
 @pytest.mark.parametrize("seed", range(25))
-def test_a_balancer_that_is_killed_after_any_write_loads_what_it_knew(seed):
+def test_saved_map_restores_the_catalog_state_after_every_write(seed):
     scene, rng = Scene(), Random(seed)
     for _ in range(150):
         name, server = f"/{rng.randrange(12)}", rng.choice(SERVERS)

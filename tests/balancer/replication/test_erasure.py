@@ -61,7 +61,7 @@ def test_only_the_garbage_of_the_target_is_deleted_at_once(desk: ErasingDesk) ->
     assert [it.unwanted for it in desk.wipes if it.after] == [[Dropped(*old)]] * 2
 
 
-def test_dead_and_old_servers_are_named(desk: ErasingDesk) -> None:
+def test_erasure_reports_dead_and_outdated_servers(desk: ErasingDesk) -> None:
     desk.level -= 1
     desk.join("web-3")
     desk.die(desk.figures["web-2"])
@@ -72,7 +72,7 @@ def test_dead_and_old_servers_are_named(desk: ErasingDesk) -> None:
     assert "is down" in down and "too old" in old
 
 
-def test_version_that_may_be_valid_is_kept_and_named(desk: ErasingDesk) -> None:
+def test_erasure_keeps_and_reports_a_version_from_a_future_epoch(desk: ErasingDesk) -> None:
     desk.store_on(desk.figures["web-1"], record("/a", make_version(desk.epoch + 1, 1)))
     assert list(desk.erase()) == ["web-1"] and desk.figures["web-1"].held
 

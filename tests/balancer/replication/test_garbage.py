@@ -31,7 +31,7 @@ def drops(desk: Desk) -> dict[str, list[tuple[str, int]]]:
     }
 
 
-def test_a_superseded_version_goes_a_minute_after_it_became_so(desk: Desk) -> None:
+def test_superseded_version_is_dropped_after_the_grace_period(desk: Desk) -> None:
     old = desk.put(1, "/a", b"old", on=("web-1", "web-2"))
     desk.wait(3 * MINUTE)
     assert not drops(desk)
@@ -43,7 +43,7 @@ def test_a_superseded_version_goes_a_minute_after_it_became_so(desk: Desk) -> No
     assert desk.version("/a") == new
 
 
-def test_removed_and_abandoned_records_go_likewise(desk: Desk) -> None:
+def test_removed_and_abandoned_records_are_dropped_after_the_grace_period(desk: Desk) -> None:
     removed = desk.put(1, "/a", on=("web-1", "web-2"))
     desk.remove(2, "/a")
     desk.fsync()
@@ -72,7 +72,7 @@ def test_a_record_of_an_open_batch_is_spared_however_long_it_takes(desk: Desk) -
     assert not drops(desk)
 
 
-def test_a_drop_is_ordered_again_until_its_effect_is_reported(desk: Desk) -> None:
+def test_drop_job_is_reissued_until_the_deletion_is_reported(desk: Desk) -> None:
     old = desk.put(1, "/a", b"old", on=("web-1",))
     desk.put(2, "/a", b"new", on=("web-1",))
     desk.wait(MINUTE + 0.2)
@@ -87,7 +87,7 @@ def test_a_drop_is_ordered_again_until_its_effect_is_reported(desk: Desk) -> Non
     assert not desk.take_jobs() and not desk.balancer.dispatcher.pending_jobs()
 
 
-def test_a_drop_that_its_server_did_before_it_restarted_is_done_when_it_has_synced(desk: Desk) -> None:
+def test_unreported_drop_completes_when_the_restarted_server_syncs(desk: Desk) -> None:
     old = desk.put(1, "/a", b"old", on=("web-1",))
     desk.put(2, "/a", b"new", on=("web-1",))
     desk.wait(MINUTE + 0.2)
@@ -99,7 +99,7 @@ def test_a_drop_that_its_server_did_before_it_restarted_is_done_when_it_has_sync
     assert desk.balancer.dispatcher.pending_jobs() == 0
 
 
-def test_one_drop_at_a_time_for_each_server_of_at_most_a_batch(desk: Desk) -> None:
+def test_server_gets_one_drop_job_of_bounded_size_at_a_time(desk: Desk) -> None:
     figure = desk.figures["web-1"]
     strays = [record(f"/{number}", make_version(desk.epoch, 1)) for number in range(BATCH_MAX_PAGES + 5)]
     desk.store_on(figure, *strays)
@@ -128,7 +128,7 @@ def test_nothing_is_dropped_on_a_server_that_is_not_synced_or_dead(desk: Desk) -
     assert not drops(desk)
 
 
-def test_a_drop_names_the_start_and_the_decision_that_it_rests_on(desk: Desk) -> None:
+def test_drop_job_carries_the_start_nonce_and_decision_number(desk: Desk) -> None:
     desk.put(1, "/a", b"old", on=("web-1",))
     desk.put(2, "/a", b"new", on=("web-1",))
     desk.wait(MINUTE + 0.2)
@@ -137,7 +137,7 @@ def test_a_drop_names_the_start_and_the_decision_that_it_rests_on(desk: Desk) ->
     assert job.message.decision == len(desk.store.decisions)
 
 
-def test_after_a_restart_another_minute_passes(desk: Desk) -> None:
+def test_balancer_restart_resets_the_garbage_grace_period(desk: Desk) -> None:
     """The balancer does not know since when a record is garbage: a reader may just have been told of it."""
     old = desk.put(1, "/a", b"old", on=("web-1",))
     desk.put(2, "/a", b"new", on=("web-1",))
@@ -161,7 +161,7 @@ def rebuilt(visible: list[Record], config: Config = HASTY) -> tuple[Desk, int]:
     return Desk(store=store, config=config), 7
 
 
-def test_after_a_rebuild_a_record_that_is_named_nowhere_is_kept_and_reported() -> None:
+def test_unknown_records_are_kept_and_reported_after_a_rebuild() -> None:
     """Its holder was absent: it may be the only trace of its page."""
     desk, before = rebuilt([record("/named", make_version(7, 5))])
     held = [record("/unknown", make_version(before, 1)), record("/named", make_version(before, 9))]
@@ -180,7 +180,7 @@ def test_after_a_rebuild_expired_locks_and_parts_are_dropped() -> None:
     assert set(drops(desk)["web-1"]) == set(held)
 
 
-def test_after_a_rebuild_what_is_superseded_goes_and_so_does_garbage_made_since() -> None:
+def test_superseded_versions_are_dropped_after_a_rebuild() -> None:
     desk, before = rebuilt([record("/a", make_version(7, 5))])
     held = [record("/a", make_version(before, 5)), record("/a", make_version(before, 4))]
     desk.join("web-1", held, told=(desk.store.cluster, before, 1, 0))
@@ -192,7 +192,7 @@ def test_after_a_rebuild_what_is_superseded_goes_and_so_does_garbage_made_since(
     assert set(dropped) == {("/a", make_version(7, 4)), ("/a", make_version(7, 5)), ("/a", new)}
 
 
-def test_many_records_that_are_spared_hide_none_that_is_to_go(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bounded_sweep_finds_garbage_behind_many_retained_records(monkeypatch: pytest.MonkeyPatch) -> None:
     """A sweep looks at a bounded number of records; the next one goes on where it ended."""
     monkeypatch.setattr(garbage, "_SWEEP_MAX", 10)
     desk, before = rebuilt([record("/named", make_version(7, 5))])

@@ -40,19 +40,19 @@ def test_a_page_has_more_copies_for_as_long_as_it_is_hot(desk: Desk) -> None:
     assert visited(desk, 17, one=48) == (2, 2)
 
 
-def test_pages_that_are_hot_by_turns_are_not_copied_to_and_fro(desk: Desk) -> None:
+def test_alternating_hot_pages_do_not_cause_replica_thrashing(desk: Desk) -> None:
     for _ in range(3):
         assert visited(desk, 6, one=200) == visited(desk, 6, other=900) == (4, 2)
     assert visited(desk, 12, other=900) == (2, 4)
 
 
-def test_a_page_that_comes_back_is_kept_longer(desk: Desk) -> None:
+def test_page_that_becomes_hot_again_keeps_extra_copies_longer(desk: Desk) -> None:
     for after_a_pause in (2, 4):
         visited(desk, 6, one=200)
         assert visited(desk, 17) == (after_a_pause, 2)
 
 
-def test_a_new_version_gets_its_copies_if_it_fits(desk: Desk) -> None:
+def test_new_version_of_a_hot_page_gets_extra_copies_within_the_budget(desk: Desk) -> None:
     visited(desk, 6, one=200)
     for size_bytes, copies in ((1_500, 4), (1_501, 2)):
         desk.put(size_bytes, "/one", bytes(size_bytes), on=("a", "b"))
@@ -60,7 +60,7 @@ def test_a_new_version_gets_its_copies_if_it_fits(desk: Desk) -> None:
         assert visited(desk, 6, one=200) == (copies, 2)
 
 
-def test_copies_too_many_go_from_a_hot_page_and_from_its_neighbour(desk: Desk) -> None:
+def test_excess_copies_are_dropped_from_both_hot_and_cold_pages(desk: Desk) -> None:
     visited(desk, 6, one=200)
     for figure in desk.figures.values():
         desk.store_on(figure, *desk.figures["a"].held.values())

@@ -60,7 +60,7 @@ def test_one_round_of_rebalancing_takes_pages_from_several_slices() -> None:
     assert desk.get(Status()).rebalance.copied == PAGES * 2 // 3
 
 
-def test_a_full_deletion_of_excess_replicas_is_followed_by_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_excess_replicas_are_deleted_in_consecutive_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(over_replicated, "BATCH_MAX_PAGES", 2)
     desk = filled()
     desk.store_on(desk.figures["web-3"], *(record(f"/{n}", desk.version(f"/{n}")) for n in range(PAGES)))

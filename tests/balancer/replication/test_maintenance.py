@@ -59,7 +59,7 @@ def copy_all(desk: Desk) -> list[str]:
 # -- drain -----------------------------------------------------------------------------------------
 
 
-def test_a_drained_server_is_emptied_and_serves_meanwhile(desk: Desk) -> None:
+def test_drain_copies_pages_elsewhere_and_keeps_the_originals(desk: Desk) -> None:
     for number in range(6):
         desk.put(number + 1, f"/{number}", on=("web-1", "web-2"))
     desk.put(9, "/elsewhere", on=("web-3", "web-4"))
@@ -84,7 +84,7 @@ def test_a_drained_server_gets_no_new_pages(desk: Desk) -> None:
     assert "web-1" not in {desk.figure(job.server).name for job in desk.take_jobs(Copy)}
 
 
-def test_a_drained_server_is_not_empty_while_a_put_is_only_there(desk: Desk) -> None:
+def test_drain_waits_for_an_upload_in_progress_on_the_server(desk: Desk) -> None:
     reserved = desk.reserve(1, page("/a"))
     primary = reserved.primary.name
     tell(desk, Drain(primary))
@@ -99,7 +99,7 @@ def test_a_drained_server_is_not_empty_while_a_put_is_only_there(desk: Desk) -> 
     assert copy_all(desk) == ["/a"] and not status_of(desk, primary).to_move
 
 
-def test_a_put_that_ends_or_is_elsewhere_holds_no_drain_up(desk: Desk) -> None:
+def test_expired_or_unrelated_upload_does_not_delay_a_drain(desk: Desk) -> None:
     reserved = desk.reserve(1, page("/a"), deadline_s=5.0)
     primary = desk.figures[reserved.primary.name]
     (other,) = [name for name in desk.figures if name != primary.name][:1]
@@ -111,14 +111,14 @@ def test_a_put_that_ends_or_is_elsewhere_holds_no_drain_up(desk: Desk) -> None:
     assert desk.outcome(1).state == "never" and not status_of(desk, primary.name).to_move
 
 
-def test_nothing_is_told_before_it_is_durable(desk: Desk) -> None:
+def test_drain_is_acknowledged_only_after_it_is_durable(desk: Desk) -> None:
     token = desk.ask(Drain("web-1"))
     assert token not in desk.answers and status_of(desk, "web-1").state == ALIVE
     desk.fsync()
     assert desk.answers[token].draining
 
 
-def test_a_drain_outlives_a_start_of_the_balancer(desk: Desk) -> None:
+def test_drain_survives_a_balancer_restart(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1", "web-2"))
     tell(desk, Drain("web-1"))
     again = Desk(store=desk.store)
@@ -138,7 +138,7 @@ def test_a_drain_that_leaves_too_few_servers_is_refused(desk: Desk) -> None:
     assert isinstance(tell(desk, Drain("web-1")), Maintained), "twice is once"
 
 
-def test_resume_takes_it_back(desk: Desk) -> None:
+def test_resume_cancels_a_drain_and_is_idempotent(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1", "web-2"))
     tell(desk, Drain("web-1"))
     told = tell(desk, Resume("web-1"))
@@ -163,7 +163,7 @@ def test_a_dead_server_is_forgotten_for_good(desk: Desk) -> None:
     assert [server.name for server in again.get(Status()).servers] == ["web-2", "web-3", "web-4"]
 
 
-def test_a_number_is_never_given_again(desk: Desk) -> None:
+def test_number_of_a_forgotten_server_is_not_reused(desk: Desk) -> None:
     last = desk.figures["web-4"]
     desk.die(last)
     tell(desk, Forget("web-4"))
@@ -171,7 +171,7 @@ def test_a_number_is_never_given_again(desk: Desk) -> None:
     assert again.join("web-5").no == last.no + 1
 
 
-def test_one_that_comes_back_all_the_same_joins_as_a_new_server(desk: Desk) -> None:
+def test_forgotten_server_rejoins_with_a_new_number(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1", "web-2"))
     figure = desk.figures["web-1"]
     before = figure.no
@@ -192,7 +192,7 @@ def test_a_live_server_is_not_forgotten(desk: Desk) -> None:
     assert refusal.code == Refused.code and "stop it first" in refusal.text
 
 
-def test_the_last_trace_of_a_page_is_forgotten_only_by_force(desk: Desk) -> None:
+def test_forgetting_the_last_holder_of_a_page_requires_force(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1",))
     desk.die(desk.figures["web-1"])
     refusal = tell(desk, Forget("web-1"))
@@ -200,7 +200,7 @@ def test_the_last_trace_of_a_page_is_forgotten_only_by_force(desk: Desk) -> None
     assert isinstance(tell(desk, Forget("web-1", force=True)), Maintained)
 
 
-def test_after_a_start_every_absent_server_may_have_the_last_trace(desk: Desk) -> None:
+def test_forget_is_refused_after_a_restart_while_holders_are_unknown(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1",))
     again = Desk(store=desk.store)
     again.figures = dict(desk.figures)
@@ -222,7 +222,7 @@ def restarted_without(desk: Desk, *absent: str) -> Desk:
     return again
 
 
-def test_one_that_was_not_compared_since_the_start_may_have_what_a_dead_one_has(desk: Desk) -> None:
+def test_forget_refuses_an_unsynced_server_if_a_page_has_no_live_copy(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1", "web-2"))
     again = restarted_without(desk, "web-1")
     again.silent |= {"web-3", "web-4"}  # nobody left to copy to
@@ -231,7 +231,7 @@ def test_one_that_was_not_compared_since_the_start_may_have_what_a_dead_one_has(
     assert isinstance(refusal, Error) and "1 page" in refusal.text
 
 
-def test_one_that_was_compared_since_is_known_to_have_nothing(desk: Desk) -> None:
+def test_forget_accepts_a_synced_server_that_held_no_unavailable_page(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1",))
     again = restarted_without(desk, "web-1")
     again.die(again.figures["web-3"])
@@ -239,7 +239,7 @@ def test_one_that_was_compared_since_is_known_to_have_nothing(desk: Desk) -> Non
     assert isinstance(tell(again, Forget("web-1")), Error)
 
 
-def test_one_that_died_while_it_was_compared_may_have_anything(desk: Desk) -> None:
+def test_forget_refuses_a_server_that_died_during_sync(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1", "web-2"))
     again = restarted_without(desk, "web-1", "web-2")
     figure = again.figures["web-1"]
@@ -270,7 +270,7 @@ def test_a_server_of_an_unknown_or_an_ambiguous_name_is_refused(desk: Desk) -> N
 # -- pause -------------------------------------------------------------------------------------------
 
 
-def test_a_paused_server_may_be_away_and_nothing_is_copied_for_it(desk: Desk) -> None:
+def test_pause_postpones_repair_until_it_expires(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1", "web-2"))
     told = tell(desk, Pause("web-1", for_s=60.0))
     assert (told.state, told.paused_s, told.draining) == (ALIVE, 60.0, False)
@@ -284,7 +284,7 @@ def test_a_paused_server_may_be_away_and_nothing_is_copied_for_it(desk: Desk) ->
     assert [job.message.records[0].name for job in repairs(desk)] == ["/a"], "its time is over"
 
 
-def test_resume_ends_a_pause_and_a_second_one_sets_its_time_anew(desk: Desk) -> None:
+def test_second_pause_resets_the_duration_and_resume_ends_the_pause(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1", "web-2"))
     tell(desk, Pause("web-1", for_s=60.0))
     assert tell(desk, Pause("web-1", for_s=30.0)).paused_s == 30.0
@@ -296,7 +296,7 @@ def test_resume_ends_a_pause_and_a_second_one_sets_its_time_anew(desk: Desk) -> 
     assert len(repairs(desk)) == 1
 
 
-def test_a_server_that_died_unannounced_can_be_paused_still() -> None:
+def test_pausing_an_already_dead_server_postpones_repair() -> None:
     """Somebody tripped over a cable, and goes to fetch another."""
     desk = Desk("web-1", "web-2", "web-3", config=replace(HASTY, repair_after_s=5.0))
     desk.put(1, "/a", on=("web-1", "web-2"))

@@ -57,7 +57,7 @@ def test_no_host_has_both_copies_after_uploads_repair_and_drain() -> None:
     assert desk.get(Status()).separation.copied == 0, "nothing had to be mended"
 
 
-def test_a_backup_that_fails_is_replaced_by_one_as_far_away() -> None:
+def test_failed_backup_is_replaced_in_an_equally_distant_failure_domain() -> None:
     desk = cluster("a1 a2 a3 a4 b1 b2")
     reserved = desk.reserve(1, page("/0"), avoid=(5, 6))
     desk.store_on(desk.figures[reserved.primary.name], record("/0", reserved.version))
@@ -67,7 +67,7 @@ def test_a_backup_that_fails_is_replaced_by_one_as_far_away() -> None:
     assert {first.server, second.server} == {5, 6}
 
 
-def test_uploads_go_on_in_one_region_and_are_mended_when_the_other_is_back() -> None:
+def test_uploads_continue_in_a_region_outage_and_are_spread_afterwards() -> None:
     desk = cluster("north/a1 north/b1 south/c1")
     desk.die(desk.figures["c1"])
     upload(desk)
@@ -80,7 +80,7 @@ def test_uploads_go_on_in_one_region_and_are_mended_when_the_other_is_back() -> 
     assert (hosts(desk), told.too_near, told.copied) == ({"ac", "bc"}, 0, PAGES)
 
 
-def test_places_that_are_given_later_are_met_at_a_bounded_rate_and_remembered() -> None:
+def test_new_places_are_persisted_and_copies_move_at_a_bounded_rate() -> None:
     desk = cluster("a1 b1", replace(HASTY, spread_bytes_s=MIB, repair_job_bytes=MIB))
     upload(desk, bytes(MIB // 2))
     join(desk, "south/c1")
@@ -106,7 +106,7 @@ def test_a_new_place_does_not_undo_a_drain_that_is_being_written() -> None:
     assert [each.place for each in desk.store.servers if each.draining] == ["north/a"]
 
 
-def test_pages_with_too_few_copies_go_first() -> None:
+def test_repair_takes_priority_over_moving_misplaced_copies() -> None:
     desk = cluster("a1 a2 b1")
     desk.put(1, "/near", on=("a1", "a2"))
     version = desk.put(2, "/short", on=("a1", "b1"))
@@ -126,7 +126,9 @@ def test_pages_with_too_few_copies_go_first() -> None:
         ("a1 b1", "a2 a3 a4 c1", [6, 12, 6, 6, 6, 12]),
     ],
 )
-def test_a_rebalance_moves_nothing_in_vain(before: str, added: str, held: list[int]) -> None:
+def test_rebalance_keeps_hosts_distinct_without_needless_copies(
+    before: str, added: str, held: list[int]
+) -> None:
     desk = cluster(before)
     upload(desk)
     join(desk, added)

@@ -77,7 +77,7 @@ class Watch:
         self.desk.happen(Answered(ask.tag, answer or self.desk.answer_of(figure, ask.message)))
 
 
-def test_one_copy_too_many_goes_after_the_others_were_verified(desk: Desk) -> None:
+def test_excess_copy_is_dropped_after_the_other_copies_are_verified(desk: Desk) -> None:
     version = three_copies(desk)
     watch = Watch(desk)
     desk.wait(HASTY.garbage_s - 0.5)
@@ -99,7 +99,7 @@ def test_one_copy_too_many_goes_after_the_others_were_verified(desk: Desk) -> No
 
 
 @pytest.mark.parametrize("what", ["damaged", "not held", "no answer", "another answer", "a smaller index"])
-def test_without_proof_nothing_is_dropped(desk: Desk, what: str) -> None:
+def test_excess_copy_is_kept_if_verification_fails(desk: Desk, what: str) -> None:
     three_copies(desk)
     watch = Watch(desk)
     desk.wait(QUIET)
@@ -118,7 +118,7 @@ def test_without_proof_nothing_is_dropped(desk: Desk, what: str) -> None:
 
 
 @pytest.mark.parametrize("what", ["restarts", "dies", "loses it", "superseded", "is drained"])
-def test_what_changed_since_it_was_verified_is_not_dropped(desk: Desk, what: str) -> None:
+def test_excess_copy_is_kept_if_page_or_holder_changes_during_verification(desk: Desk, what: str) -> None:
     version = three_copies(desk)
     watch = Watch(desk)
     desk.wait(QUIET)
@@ -145,7 +145,7 @@ def drain(name: str) -> Any:
     return Drain(name)
 
 
-def test_a_copy_under_drop_counts_for_nothing_and_repair_replaces_what_is_lost(desk: Desk) -> None:
+def test_copy_with_a_pending_drop_is_not_counted_and_repair_waits_for_the_drop(desk: Desk) -> None:
     version = three_copies(desk)
     desk.wait(QUIET)
     (gone,) = drops(desk)
@@ -162,7 +162,7 @@ def test_a_copy_under_drop_counts_for_nothing_and_repair_replaces_what_is_lost(d
     assert desk.figure(job.server).name == gone
 
 
-def test_a_new_life_of_its_server_ends_a_drop_and_the_copy_counts_again(desk: Desk) -> None:
+def test_server_restart_cancels_a_drop_and_the_copy_counts_again(desk: Desk) -> None:
     three_copies(desk)
     desk.wait(QUIET)
     (gone,) = drops(desk)
@@ -173,7 +173,7 @@ def test_a_new_life_of_its_server_ends_a_drop_and_the_copy_counts_again(desk: De
     desk.balancer.catalog.check()
 
 
-def test_what_a_drop_still_names_is_copied_there_no_more_and_counts_for_nothing(desk: Desk) -> None:
+def test_page_in_a_pending_drop_is_not_recopied_or_counted_on_that_server(desk: Desk) -> None:
     """The order stays open while any of its records is there, and may be carried out at any moment."""
     first = three_copies(desk, "/a", 1)
     second = three_copies(desk, "/b", 2)
@@ -195,7 +195,7 @@ def test_what_a_drop_still_names_is_copied_there_no_more_and_counts_for_nothing(
 
 
 @pytest.mark.parametrize("what", ["was dropped", "is there"])
-def test_in_a_new_life_it_counts_no_sooner_than_the_manifest_shows_it(desk: Desk, what: str) -> None:
+def test_copy_with_a_cancelled_drop_counts_only_if_the_manifest_lists_it(desk: Desk, what: str) -> None:
     """The life before may have dropped it and ended before it said so."""
     version = three_copies(desk)
     desk.wait(QUIET)
@@ -218,7 +218,7 @@ def test_in_a_new_life_it_counts_no_sooner_than_the_manifest_shows_it(desk: Desk
     desk.balancer.catalog.check()
 
 
-def test_the_same_life_at_another_place_does_not_make_it_count(desk: Desk) -> None:
+def test_endpoint_change_does_not_revive_a_copy_with_a_pending_drop(desk: Desk) -> None:
     """The drop may be on its way there still: no incarnation ended that it named."""
     three_copies(desk)
     desk.wait(QUIET)
@@ -231,7 +231,7 @@ def test_the_same_life_at_another_place_does_not_make_it_count(desk: Desk) -> No
     desk.balancer.catalog.check()
 
 
-def test_the_same_life_compared_anew_does_not_make_it_count(desk: Desk) -> None:
+def test_resync_does_not_revive_a_copy_with_a_pending_drop(desk: Desk) -> None:
     version = three_copies(desk)
     desk.wait(QUIET)
     (gone,) = drops(desk)
@@ -244,7 +244,7 @@ def test_the_same_life_compared_anew_does_not_make_it_count(desk: Desk) -> None:
     desk.balancer.catalog.check()
 
 
-def test_a_copy_made_anew_by_a_late_job_counts_for_nothing_while_the_drop_stands(desk: Desk) -> None:
+def test_copy_recreated_by_a_late_job_is_not_counted_and_is_dropped_again(desk: Desk) -> None:
     """The server did as it was told, and then an older order to copy the page, which was slow."""
     version = three_copies(desk)
     desk.wait(QUIET)
@@ -263,7 +263,7 @@ def test_a_copy_made_anew_by_a_late_job_counts_for_nothing_while_the_drop_stands
     assert len(locate(desk)) == 2
 
 
-def test_nothing_goes_while_anything_is_missing_or_any_server_changes(desk: Desk) -> None:
+def test_excess_copies_are_kept_while_a_server_keeps_restarting(desk: Desk) -> None:
     three_copies(desk)
     for _ in range(6):
         desk.wait(HASTY.garbage_s / 2)
@@ -271,7 +271,7 @@ def test_nothing_goes_while_anything_is_missing_or_any_server_changes(desk: Desk
     assert not drops(desk)
 
 
-def test_hellos_that_change_nothing_disturb_nothing(desk: Desk) -> None:
+def test_repeated_hellos_do_not_delay_dropping_excess_copies(desk: Desk) -> None:
     three_copies(desk)
     for _ in range(4):
         desk.wait(QUIET / 4)
@@ -280,7 +280,7 @@ def test_hellos_that_change_nothing_disturb_nothing(desk: Desk) -> None:
     assert drops(desk)
 
 
-def test_a_check_is_bounded_in_bytes(desk: Desk) -> None:
+def test_verification_request_is_bounded_in_bytes(desk: Desk) -> None:
     size = VERIFY_MAX_BYTES // 3
     for number in range(8):
         data = bytes([number]) * size
@@ -292,6 +292,6 @@ def test_a_check_is_bounded_in_bytes(desk: Desk) -> None:
     assert len(watch.asks) == 2, "one check at a time for a server"
 
 
-def test_states_are_those_of_the_table() -> None:
+def test_transition_table_has_only_verifying_and_dropping_states() -> None:
     assert {state for state, _ in TRANSITIONS} == {"verifying", "dropping"}
     assert set(TRANSITIONS.values()) == {"dropping", None}

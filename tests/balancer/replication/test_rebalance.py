@@ -79,7 +79,7 @@ def test_nothing_is_dropped_before_the_new_copy_is_durable(desk: Desk) -> None:
     assert set(copies(desk).values()) == {2}
 
 
-def test_it_can_be_stopped(desk: Desk) -> None:
+def test_stopped_rebalance_issues_no_copies_and_excess_copies_are_dropped(desk: Desk) -> None:
     desk.get(Rebalance())
     desk.wait(0.3)
     stopped = desk.get(Rebalance(stop=True)).status
@@ -118,7 +118,7 @@ def test_repair_goes_first_when_a_server_dies(desk: Desk, gone: str) -> None:
 
 
 @pytest.mark.parametrize("why", ["draining", "dead", "full", "suspect", "none"])
-def test_who_may_not_take_pages_is_no_target(desk: Desk, why: str) -> None:
+def test_rebalance_skips_draining_dead_full_and_suspect_targets(desk: Desk, why: str) -> None:
     figure = desk.figures["web-4"]
     match why:
         case "draining":
@@ -147,7 +147,7 @@ def test_who_may_not_take_pages_is_no_target(desk: Desk, why: str) -> None:
         assert max(others.values()) - min(others.values()) <= 2 * EVEN * PAGES
 
 
-def test_it_ends_where_pages_are_too_large_to_be_even() -> None:
+def test_rebalance_finishes_when_large_pages_prevent_an_even_spread() -> None:
     desk = Desk("web-1", "web-2")
     put_pages(desk, [1_000 * KIB, *[10 * KIB] * 20])
     desk.join("web-3")
@@ -159,7 +159,7 @@ def test_it_ends_where_pages_are_too_large_to_be_even() -> None:
     assert pages_on(desk)["web-3"] > 5
 
 
-def test_it_gives_up_what_cannot_be_copied(desk: Desk) -> None:
+def test_rebalance_stops_after_repeated_copy_failures(desk: Desk) -> None:
     """Servers that fail are not asked without end, and whoever waits for it is told."""
     desk.get(Rebalance())
     asked = 0
@@ -176,7 +176,7 @@ def test_it_gives_up_what_cannot_be_copied(desk: Desk) -> None:
     assert set(pages_on(desk).values()) == {PAGES, 0}
 
 
-def test_a_new_start_of_the_balancer_drops_what_was_too_many(desk: Desk) -> None:
+def test_excess_copies_of_a_rebalance_are_dropped_after_a_balancer_restart(desk: Desk) -> None:
     desk.get(Rebalance())
     desk.wait(0.3)
     desk.carry_out()

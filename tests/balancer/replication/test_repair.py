@@ -38,7 +38,7 @@ def route(desk: Desk, job: Job) -> tuple[str, str]:
 # -- what is copied ----------------------------------------------------------------------------
 
 
-def test_a_dead_servers_pages_are_copied_from_who_has_them_to_who_has_not(desk: Desk) -> None:
+def test_pages_of_a_dead_server_are_copied_from_a_holder_to_a_new_server(desk: Desk) -> None:
     version = desk.put(1, "/a", on=("web-1", "web-2"))
     desk.put(2, "/b", on=("web-3", "web-4"))
     desk.die(desk.figures["web-1"])
@@ -54,14 +54,14 @@ def test_a_dead_servers_pages_are_copied_from_who_has_them_to_who_has_not(desk: 
     assert (told.repair.missing, told.repair.copied, told.repair.copied_bytes) == (0, 1, 5)
 
 
-def test_a_suspect_server_is_no_reason_to_copy(desk: Desk) -> None:
+def test_suspect_server_triggers_no_repair(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1", "web-2"))
     desk.silent.add("web-1")
     desk.wait(HASTY.suspect_s + 0.5)
     assert not repairs(desk)
 
 
-def test_a_server_that_died_is_awaited_before_its_pages_are_copied() -> None:
+def test_repair_waits_a_grace_period_for_a_dead_server_to_return() -> None:
     """Its unit starts it again after a few seconds."""
     desk = Desk("web-1", "web-2", "web-3", config=replace(HASTY, repair_after_s=10.0))
     desk.put(1, "/a", on=("web-1", "web-2"))
@@ -82,7 +82,7 @@ def test_a_server_that_died_is_awaited_before_its_pages_are_copied() -> None:
     assert len(repairs(desk)) == 1
 
 
-def test_a_copy_that_is_awaited_is_none_that_a_drain_may_count_on() -> None:
+def test_drain_counts_a_page_as_unmoved_while_its_other_holder_is_down() -> None:
     desk = Desk("web-1", "web-2", "web-3", "web-4", config=replace(HASTY, repair_after_s=10.0))
     desk.put(1, "/a", on=("web-1", "web-2"))
     desk.die(desk.figures["web-1"])
@@ -91,7 +91,7 @@ def test_a_copy_that_is_awaited_is_none_that_a_drain_may_count_on() -> None:
     assert desk.answers[token].to_move == 1
 
 
-def test_who_is_forgotten_is_awaited_no_more() -> None:
+def test_forgetting_a_server_ends_the_repair_grace_period() -> None:
     desk = Desk("web-1", "web-2", "web-3", config=replace(HASTY, repair_after_s=60.0))
     desk.put(1, "/a", on=("web-1", "web-2"))
     desk.die(desk.figures["web-1"])
@@ -111,7 +111,7 @@ def test_a_page_gets_the_copies_that_its_put_asked_for(desk: Desk) -> None:
     assert names(job) == ["/three"] and route(desk, job)[1] == "web-4"
 
 
-def test_the_wanted_copies_outlive_a_start_of_the_balancer(desk: Desk) -> None:
+def test_requested_copy_count_survives_a_balancer_restart(desk: Desk) -> None:
     desk.put(1, "/one", on=("web-1",))
     desk.put(2, "/two", on=("web-1", "web-2"))
     again = Desk(store=desk.store)
@@ -122,7 +122,7 @@ def test_the_wanted_copies_outlive_a_start_of_the_balancer(desk: Desk) -> None:
     assert not repairs(again), "one copy was all that was asked for"
 
 
-def test_a_page_that_nobody_alive_has_waits_for_who_has_it(desk: Desk) -> None:
+def test_page_without_a_live_copy_is_repaired_when_a_holder_returns(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1", "web-2"))
     for name in ("web-1", "web-2"):
         desk.die(desk.figures[name])
@@ -137,7 +137,7 @@ def test_a_page_that_nobody_alive_has_waits_for_who_has_it(desk: Desk) -> None:
     assert route(desk, job)[0] == "web-2"
 
 
-def test_what_a_server_set_aside_is_copied_again(desk: Desk) -> None:
+def test_copy_lost_by_a_live_server_is_repaired(desk: Desk) -> None:
     version = desk.put(1, "/a", on=("web-1", "web-2"))
     desk.store_on(desk.figures["web-1"], drop=(("/a", version),))
     desk.wait(1.5)
@@ -145,7 +145,7 @@ def test_what_a_server_set_aside_is_copied_again(desk: Desk) -> None:
     assert route(desk, job)[0] == "web-2"
 
 
-def test_nothing_is_copied_while_a_server_is_still_compared(desk: Desk) -> None:
+def test_repair_waits_while_servers_are_still_syncing(desk: Desk) -> None:
     """After a start of the balancer every page seems to have too few copies, until all have told."""
     desk.put(1, "/a", on=("web-1", "web-2"))
     again = Desk(store=desk.store)
@@ -166,7 +166,7 @@ def test_nothing_is_copied_while_a_server_is_still_compared(desk: Desk) -> None:
 # -- in which order ------------------------------------------------------------------------------
 
 
-def test_the_most_endangered_go_first_and_of_them_the_most_visited() -> None:
+def test_repair_prioritizes_fewest_copies_then_most_visits() -> None:
     desk = Desk("web-1", "web-2", "web-3", "web-4", "web-5")
     for number in range(600):
         desk.put(number + 1, f"/{number:03}", on=("web-1", "web-2"))
@@ -189,7 +189,7 @@ def test_the_most_endangered_go_first_and_of_them_the_most_visited() -> None:
 # -- how much at once ------------------------------------------------------------------------------
 
 
-def test_orders_are_bounded_in_bytes_and_by_server() -> None:
+def test_repair_jobs_are_bounded_in_size_and_concurrency() -> None:
     desk = Desk("web-1", "web-2", "web-3")
     size = MIB // 2
     for number in range(12):
@@ -207,7 +207,7 @@ def test_orders_are_bounded_in_bytes_and_by_server() -> None:
     assert seen == 12
 
 
-def test_the_rate_is_bounded() -> None:
+def test_repair_respects_the_byte_rate_limit() -> None:
     desk = Desk("web-1", "web-2", "web-3", config=replace(HASTY, repair_bytes_s=MIB, repair_job_bytes=MIB))
     for number in range(20):
         desk.put(number + 1, f"/{number}", bytes([number]) * (MIB // 2), on=("web-1", "web-2"))
@@ -221,7 +221,7 @@ def test_the_rate_is_bounded() -> None:
     assert 8 <= copied <= 14, "in 5 s, at a MiB a second, and one order ahead"
 
 
-def test_what_cannot_go_does_not_hide_what_can(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pages_that_fit_nowhere_do_not_block_other_repairs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Many groups, looked at a few at a time: of most of them nothing can go, since there is no room."""
     monkeypatch.setattr(repair, "_LOOK_MAX", 2)
     names_of = [f"web-{number}" for number in range(1, 10)]
@@ -238,7 +238,7 @@ def test_what_cannot_go_does_not_hide_what_can(monkeypatch: pytest.MonkeyPatch) 
     assert names(job) == ["/web-2"]
 
 
-def test_a_page_that_no_server_has_room_for_waits_and_says_so(desk: Desk) -> None:
+def test_repair_waits_for_free_space_and_reports_the_blocked_page(desk: Desk) -> None:
     desk.put(1, "/a", bytes(1000), on=("web-1", "web-2"))
     for name in ("web-3", "web-4"):
         desk.figures[name].bytes_free = 100
@@ -257,7 +257,7 @@ def test_a_page_that_no_server_has_room_for_waits_and_says_so(desk: Desk) -> Non
 # -- what becomes of an order ----------------------------------------------------------------------
 
 
-def test_an_order_to_or_from_a_server_that_dies_is_replaced(desk: Desk) -> None:
+def test_repair_job_is_not_reissued_to_a_dead_target(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1", "web-2", "web-3"))
     desk.die(desk.figures["web-1"])
     (first,) = repairs(desk)
@@ -266,7 +266,7 @@ def test_an_order_to_or_from_a_server_that_dies_is_replaced(desk: Desk) -> None:
     desk.balancer.check()
 
 
-def test_a_failed_copy_is_tried_again_alone_and_its_source_looks_at_its_bytes(desk: Desk) -> None:
+def test_failed_repair_verifies_the_source_and_retries_pages_separately(desk: Desk) -> None:
     for number in range(3):
         desk.put(number + 1, f"/{number}", on=("web-1", "web-2"))
     desk.die(desk.figures["web-1"])
@@ -289,7 +289,7 @@ def test_a_failed_copy_is_tried_again_alone_and_its_source_looks_at_its_bytes(de
     assert sorted(alone) == [["/0"], ["/1"], ["/2"]], "one bad page holds up no others"
 
 
-def test_after_a_failure_another_source_is_asked(desk: Desk) -> None:
+def test_failed_repair_is_retried_from_another_source(desk: Desk) -> None:
     """The link between two servers may be cut, which neither of them is dead for."""
     desk.put(1, "/a", on=("web-1", "web-2", "web-3"))
     desk.die(desk.figures["web-1"])
@@ -305,7 +305,7 @@ def test_after_a_failure_another_source_is_asked(desk: Desk) -> None:
     assert again.message.source.number != source.number
 
 
-def test_a_server_that_could_not_store_is_left_alone_for_a_while(desk: Desk) -> None:
+def test_repair_is_retried_on_another_target_after_a_disk_full_error(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1", "web-2"))
     desk.die(desk.figures["web-1"])
     (first,) = repairs(desk)
@@ -317,7 +317,7 @@ def test_a_server_that_could_not_store_is_left_alone_for_a_while(desk: Desk) -> 
     assert again.server != first.server
 
 
-def test_a_failure_that_comes_late_ends_no_other_order(desk: Desk) -> None:
+def test_mismatched_failure_report_does_not_cancel_a_repair_job(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1", "web-2"))
     desk.die(desk.figures["web-1"])
     (job,) = repairs(desk)
@@ -330,7 +330,7 @@ def test_a_failure_that_comes_late_ends_no_other_order(desk: Desk) -> None:
     assert not repairs(desk) and desk.get(Status()).repair.copied == 1
 
 
-def test_a_backups_failure_to_copy_from_a_source_given_up_ends_no_order() -> None:
+def test_failure_report_for_another_source_does_not_cancel_a_backup_copy() -> None:
     desk = Desk("web-1", "web-2", "web-3")
     reserved = desk.reserve(1, page("/a"), copies=3)
     stored = record("/a", reserved.version)
@@ -347,7 +347,7 @@ def test_a_backups_failure_to_copy_from_a_source_given_up_ends_no_order() -> Non
     assert desk.version("/a") == reserved.version
 
 
-def test_a_page_superseded_while_it_is_copied_is_no_trouble(desk: Desk) -> None:
+def test_page_replaced_during_repair_needs_no_further_repair(desk: Desk) -> None:
     desk.put(1, "/a", b"old", on=("web-1", "web-2"))
     desk.die(desk.figures["web-1"])
     (job,) = repairs(desk)
@@ -361,7 +361,7 @@ def test_a_page_superseded_while_it_is_copied_is_no_trouble(desk: Desk) -> None:
 # -- totals, and rates of the last seconds ---------------------------------------------------------
 
 
-def test_rates_are_those_of_the_last_seconds_and_totals_of_all() -> None:
+def test_meter_reports_recent_rates_and_cumulative_totals() -> None:
     meter = Meter()
     assert meter.rates(0.0) == (0.0, 0.0)
     for tenth in range(100):  # 10 pages of 100 bytes a second, for 10 s
@@ -372,7 +372,7 @@ def test_rates_are_those_of_the_last_seconds_and_totals_of_all() -> None:
     assert (meter.pages, meter.size_bytes) == (100, 10_000)
 
 
-def test_less_than_a_second_is_too_short_to_say() -> None:
+def test_meter_averages_over_at_least_one_second() -> None:
     meter = Meter()
     meter.add(50, 5000, 7.0)
     assert meter.rates(7.01) == (50.0, 5000.0)

@@ -36,7 +36,7 @@ def groups(*kinds: tuple[tuple[int, ...], int]) -> dict[GroupKey, PlacementGroup
     }
 
 
-def test_two_servers_share_with_two_that_were_added() -> None:
+def test_plan_moves_half_of_the_data_to_two_added_servers() -> None:
     told = groups(((1, 2), 100))
     full = stored(told, {1, 2, 3, 4})
     whole = weight(1_600, 100 * MIB)
@@ -46,20 +46,20 @@ def test_two_servers_share_with_two_that_were_added() -> None:
     assert {transfer.to: transfer.size_bytes for transfer in transfers} == {3: whole / 2, 4: whole / 2}
 
 
-def test_who_has_little_room_gets_little() -> None:
+def test_transfer_is_limited_by_the_free_space_of_its_target() -> None:
     told = groups(((1, 2), 100))
     transfers = planned(stored(told, {1, 2, 3}), {**ROOM, 3: MIB}, told)
     assert [(transfer.to, transfer.size_bytes) for transfer in transfers] == [(3, MIB)]
 
 
-def test_pages_that_have_a_copy_too_many_already_are_counted_as_they_will_be() -> None:
+def test_utilization_estimate_accounts_for_dropping_excess_copies() -> None:
     told = groups(((1, 2, 3), 100), ((1, 2), 100))
     left = after_drops(stored(told, {1, 2, 3}), told, {GroupKey(0, (1, 2, 3)): 1}, FLAT)
     whole = weight(1_600, 100 * MIB)
     assert left == {1: 1.5 * whole, 2: 1.5 * whole, 3: whole}
 
 
-def test_the_fullest_gives_what_it_has_more_and_half_of_the_rest() -> None:
+def test_fullest_server_drops_its_lead_plus_half_of_the_remainder() -> None:
     assert share_of_fullest([10 * MIB, 4 * MIB, MIB], 2 * MIB) == 2 * MIB
     assert share_of_fullest([10 * MIB, 4 * MIB, MIB], 8 * MIB) == 7 * MIB
     assert share_of_fullest([10 * MIB, 10 * MIB], 8 * MIB) == 4 * MIB
@@ -74,7 +74,7 @@ def test_the_fullest_gives_what_it_has_more_and_half_of_the_rest() -> None:
         max_size=8,
     )
 )
-def test_no_plan_goes_beyond_the_mean(sizes: dict[tuple[int, ...], int]) -> None:
+def test_plan_never_fills_a_target_above_the_mean(sizes: dict[tuple[int, ...], int]) -> None:
     told = groups(*sizes.items())
     full = stored(told, set(range(6)))
     mean = sum(full.values()) / 6

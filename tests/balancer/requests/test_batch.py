@@ -15,7 +15,7 @@ def batch(state: str = OPEN) -> Batch:
 
 @pytest.mark.parametrize("event", EVENTS)
 @pytest.mark.parametrize("state", sorted({state for state, _ in TRANSITIONS} | set(TRANSITIONS.values())))
-def test_a_step_is_in_the_table_or_an_error(state: str, event: str) -> None:
+def test_batch_follows_the_transition_table_or_raises(state: str, event: str) -> None:
     one = batch(state)
     if (state, event) in TRANSITIONS:
         one.step(event)
@@ -26,7 +26,7 @@ def test_a_step_is_in_the_table_or_an_error(state: str, event: str) -> None:
         assert one.state == state
 
 
-def test_the_error_tells_which_batch_and_what_became_of_it() -> None:
+def test_invalid_transition_error_includes_the_batch_id_and_history() -> None:
     one = batch()
     one.step("enough copies")
     one.step("persisted")

@@ -68,7 +68,7 @@ def stored_twice(desk: Desk, number: int, name: str, data: bytes = b"bytes") -> 
 # -- Reserve ---------------------------------------------------------------------------
 
 
-def test_after_a_start_of_all_a_put_waits_for_servers_as_a_read_does(desk: Desk) -> None:
+def test_puts_and_reads_are_retryable_while_servers_rejoin_after_a_restart(desk: Desk) -> None:
     """They are known, and silent for longer than a server that runs ever is: they start, too."""
     desk.put(1, "/a", on=("web-1", "web-2"))
     again = Desk(store=desk.store)
@@ -83,7 +83,7 @@ def test_after_a_start_of_all_a_put_waits_for_servers_as_a_read_does(desk: Desk)
     assert (refusal.code, refusal.retry_s) == ("too-few-servers", 0.0)
 
 
-def test_a_put_waits_for_no_more_servers_than_the_catalog_knows(desk: Desk) -> None:
+def test_put_fails_at_once_if_too_few_usable_servers_are_registered(desk: Desk) -> None:
     token = desk.ask(Drain("web-3"))
     desk.fsync()
     assert isinstance(desk.answers[token], Maintained)
@@ -99,7 +99,7 @@ def test_reserve_chooses_a_version_of_this_epoch_and_a_live_primary(desk: Desk) 
     assert (reserved.skip, reserved.deadline_s) == ([], 7.0)
 
 
-def test_reserve_sent_twice_is_one_batch(desk: Desk) -> None:
+def test_repeated_reserve_returns_the_same_batch(desk: Desk) -> None:
     first = desk.reserve(1, page("/a"))
     again = desk.reserve(1, page("/a"))
     assert (again.version, again.primary) == (first.version, first.primary)
@@ -107,7 +107,7 @@ def test_reserve_sent_twice_is_one_batch(desk: Desk) -> None:
     assert len(desk.balancer.batches.open_batches) == 2
 
 
-def test_reserve_after_the_decision_says_the_same_version(desk: Desk) -> None:
+def test_reserve_after_commit_returns_the_same_version(desk: Desk) -> None:
     version = stored_twice(desk, 1, "/a")
     desk.fsync()
     again = desk.reserve(1, page("/a"))
@@ -142,7 +142,7 @@ def test_one_page_may_be_larger_than_a_batch() -> None:
     assert isinstance(desk.reserve(1, PutPage("/a", BATCH_MAX_BYTES + 1, b""), copies=1), Reserved)
 
 
-def test_the_bound_of_open_batches_is_told_with_a_time_to_come_again() -> None:
+def test_open_batch_limit_returns_a_retryable_error() -> None:
     desk = Desk("web-1", "web-2", config=Config(open_batches_max=2))
     desk.reserve(1, page("/a"))
     desk.reserve(2, page("/b"))
@@ -162,7 +162,7 @@ def test_too_few_servers_is_a_clear_error(desk: Desk) -> None:
     assert isinstance(desk.reserve(2, page("/a"), copies=1), Reserved)
 
 
-def test_servers_that_are_still_to_sync_are_waited_for(desk: Desk) -> None:
+def test_reserve_is_retryable_while_needed_servers_are_syncing(desk: Desk) -> None:
     desk.die(desk.figures["web-1"])
     figure = desk.figures["web-2"]
     figure.restart()
@@ -174,7 +174,7 @@ def test_servers_that_are_still_to_sync_are_waited_for(desk: Desk) -> None:
     assert isinstance(desk.reserve(1, page("/a")), Reserved)
 
 
-def test_full_servers_are_named_so_and_what_is_stored_stays_readable() -> None:
+def test_reserve_fails_on_full_servers_and_stored_pages_stay_visible() -> None:
     desk = Desk()
     for name in ("web-1", "web-2"):
         desk.join(name, bytes_free=1000)
@@ -194,7 +194,7 @@ def test_a_page_that_is_held_already_is_skipped(desk: Desk) -> None:
     assert desk.version("/a") == version
 
 
-def test_a_batch_of_nothing_new_is_decided_without_a_server(desk: Desk) -> None:
+def test_batch_of_unchanged_pages_commits_without_an_upload(desk: Desk) -> None:
     version = desk.put(1, "/a", b"same", on=("web-1", "web-2"))
     reserved = desk.reserve(2, page("/a", b"same"))
     assert reserved.primary is None and reserved.skip == [0]
@@ -205,7 +205,7 @@ def test_a_batch_of_nothing_new_is_decided_without_a_server(desk: Desk) -> None:
     assert desk.version("/a") == version, "it keeps the version it has"
 
 
-def test_a_copy_on_a_dead_server_is_no_reason_to_skip(desk: Desk) -> None:
+def test_unchanged_page_is_not_skipped_if_a_needed_copy_is_on_a_dead_server(desk: Desk) -> None:
     desk.put(1, "/a", b"same", on=("web-1", "web-2"))
     desk.die(desk.figures["web-2"])
     assert desk.reserve(2, page("/a", b"same")).skip == []
@@ -214,7 +214,7 @@ def test_a_copy_on_a_dead_server_is_no_reason_to_skip(desk: Desk) -> None:
 # -- copies and the decision -----------------------------------------------------------
 
 
-def test_a_batch_is_visible_when_two_have_stored_it_and_its_decision_is_on_disk(desk: Desk) -> None:
+def test_batch_is_visible_after_two_copies_and_a_durable_decision(desk: Desk) -> None:
     reserved, primary, job = staged(desk, 1, "/a")
     assert job.server != primary.no
     assert job.message.source.number == primary.no
@@ -238,7 +238,7 @@ def test_all_names_of_a_batch_appear_at_once(desk: Desk) -> None:
     assert desk.version("/a") == desk.version("/b") == reserved.version
 
 
-def test_a_record_of_another_batch_is_no_copy(desk: Desk) -> None:
+def test_record_of_another_batch_does_not_count_as_a_copy(desk: Desk) -> None:
     reserved = desk.reserve(1, page("/a"), copies=1)
     desk.store_on(
         primary_of(desk, reserved), record("/b", reserved.version), record("/a", reserved.version + 99)
@@ -246,7 +246,7 @@ def test_a_record_of_another_batch_is_no_copy(desk: Desk) -> None:
     assert not desk.handed
 
 
-def test_await_tells_of_each_copy_and_then_of_the_decision(desk: Desk) -> None:
+def test_await_reports_each_copy_and_then_the_commit(desk: Desk) -> None:
     first = desk.reserve(1, page("/a"))
     primary = primary_of(desk, first)
     token = desk.await_(1, seen=0)
@@ -263,7 +263,7 @@ def test_await_tells_of_each_copy_and_then_of_the_decision(desk: Desk) -> None:
     assert (desk.answers[token].state, desk.answers[token].stored) == ("visible", 2)
 
 
-def test_await_is_answered_at_the_end_of_its_patience(desk: Desk) -> None:
+def test_await_returns_the_open_state_when_it_times_out(desk: Desk) -> None:
     desk.reserve(1, page("/a"))
     token = desk.await_(1, patience_s=1.0)
     desk.wait(0.9)
@@ -279,7 +279,7 @@ def direct(desk: Desk) -> tuple[Reserved, Figure, Figure]:
     return reserved, primary_of(desk, reserved), desk.figure(backup.number)
 
 
-def test_no_copy_is_ordered_of_a_small_batch_that_its_client_brings_to_all(desk: Desk) -> None:
+def test_direct_upload_to_all_targets_needs_no_copy_job(desk: Desk) -> None:
     reserved, primary, backup = direct(desk)
     assert backup is not primary and reserved.backups[0].incarnation == backup.incarnation
     desk.store_on(backup, record("/a", reserved.version))
@@ -289,7 +289,7 @@ def test_no_copy_is_ordered_of_a_small_batch_that_its_client_brings_to_all(desk:
     assert desk.version("/a") == reserved.version and not desk.take_jobs(Copy)
 
 
-def test_who_was_not_brought_a_small_batch_copies_it_after_a_while(desk: Desk) -> None:
+def test_backup_that_misses_a_direct_upload_gets_a_delayed_copy_job(desk: Desk) -> None:
     reserved, primary, backup = direct(desk)
     desk.store_on(primary, record("/a", reserved.version))
     desk.wait(0.8)
@@ -299,7 +299,7 @@ def test_who_was_not_brought_a_small_batch_copies_it_after_a_while(desk: Desk) -
     assert (job.server, job.message.source.number) == (backup.no, primary.no)
 
 
-def test_for_a_backup_that_dies_before_it_was_brought_a_small_batch_another_copies_it(desk: Desk) -> None:
+def test_backup_that_dies_during_a_direct_upload_is_replaced(desk: Desk) -> None:
     reserved, primary, backup = direct(desk)
     desk.store_on(primary, record("/a", reserved.version))
     desk.die(backup)
@@ -307,7 +307,7 @@ def test_for_a_backup_that_dies_before_it_was_brought_a_small_batch_another_copi
     assert job.server not in (primary.no, backup.no)
 
 
-def test_who_has_it_is_the_primary_where_the_first_one_refuses_it(desk: Desk) -> None:
+def test_backup_with_the_batch_replaces_an_avoided_primary(desk: Desk) -> None:
     """Its disk is full, say: the client is sent to one that answers at once, and a third one stores it."""
     reserved, primary, backup = direct(desk)
     (third,) = [each for each in desk.figures.values() if each not in (primary, backup)]
@@ -320,13 +320,13 @@ def test_who_has_it_is_the_primary_where_the_first_one_refuses_it(desk: Desk) ->
     assert desk.version("/a") == reserved.version
 
 
-def test_who_is_to_be_avoided_is_no_backup_either(desk: Desk) -> None:
+def test_avoided_server_is_neither_primary_nor_backup(desk: Desk) -> None:
     _, primary, _ = direct(desk)
     again = desk.reserve(1, page("/a"), direct=True, avoid=(primary.no,))
     assert primary.no not in (again.primary.number, *(each.number for each in again.backups))
 
 
-def test_who_has_it_is_the_primary_though_there_is_no_third_one() -> None:
+def test_backup_with_the_batch_becomes_primary_in_a_two_server_cluster() -> None:
     desk = Desk("web-1", "web-2")
     reserved, primary, backup = direct(desk)
     desk.store_on(backup, record("/a", reserved.version))
@@ -335,7 +335,7 @@ def test_who_has_it_is_the_primary_though_there_is_no_third_one() -> None:
     assert primary_of(desk, again) is backup
 
 
-def test_a_copy_is_taken_from_a_holder_that_is_sure() -> None:
+def test_copy_job_prefers_a_healthy_source_to_a_suspect_source() -> None:
     desk = Desk("web-1", "web-2", "web-3", "web-4")
     reserved = desk.reserve(1, page("/a"), copies=3, direct=True)
     first, second = primary_of(desk, reserved), desk.figure(reserved.backups[0].number)
@@ -347,7 +347,7 @@ def test_a_copy_is_taken_from_a_holder_that_is_sure() -> None:
     assert jobs and all(job.message.source.number == second.no for job in jobs)
 
 
-def test_records_of_one_version_that_say_different_things_are_no_copies(desk: Desk) -> None:
+def test_copies_with_different_metadata_fail_the_batch(desk: Desk) -> None:
     reserved, primary, backup = direct(desk)
     told = record("/a", reserved.version)
     desk.store_on(primary, told)
@@ -395,7 +395,7 @@ def test_small_batches_in_a_row_go_to_the_same_servers_for_a_moment() -> None:
     assert targets_of(desk) != before, "so do those that come later"
 
 
-def test_a_small_batch_goes_elsewhere_if_the_last_ones_servers_are_not_for_it() -> None:
+def test_small_batch_does_not_reuse_unsuitable_previous_targets() -> None:
     desk = desk_with_thirty_filled_servers()
     pair = targets_of(desk)
     assert targets_of(desk) == pair
@@ -420,15 +420,13 @@ def test_a_small_batch_goes_elsewhere_if_the_last_ones_servers_are_not_for_it() 
         [page("/a", known=False)],
     ],
 )
-def test_of_a_larger_batch_or_one_of_unknown_size_the_bytes_are_sent_once(
-    desk: Desk, pages: list[PutPage]
-) -> None:
+def test_batch_of_large_or_unknown_size_gets_no_direct_backups(desk: Desk, pages: list[PutPage]) -> None:
     assert desk.reserve(1, *pages, direct=True).backups == []
     assert len(desk.reserve(2, PutPage("/c", DIRECT_MAX_BYTES, b""), direct=True).backups) == 1
     assert desk.reserve(3, page("/d")).backups == [], "nobody asked"
 
 
-def test_if_a_backup_dies_another_one_is_chosen(desk: Desk) -> None:
+def test_dead_backup_is_replaced_by_another_server(desk: Desk) -> None:
     reserved, primary, job = staged(desk, 1, "/a")
     desk.die(desk.figure(job.server))
     (other,) = desk.take_jobs(Copy)
@@ -457,7 +455,7 @@ def test_a_put_does_not_wait_for_a_backup_that_hangs(desk: Desk) -> None:
     assert desk.version("/a") == reserved.version
 
 
-def test_a_backup_that_hung_may_still_be_the_first(desk: Desk) -> None:
+def test_hung_backup_that_recovers_can_still_complete_the_batch(desk: Desk) -> None:
     """What it was ordered stands; and one copy too many is ordered, no more."""
     reserved, _, job = staged(desk, 1, "/a")
     fall_silent(desk, desk.figure(job.server))
@@ -470,7 +468,7 @@ def test_a_backup_that_hung_may_still_be_the_first(desk: Desk) -> None:
     assert desk.version("/a") == reserved.version and desk.balancer.dispatcher.pending_jobs() == 0
 
 
-def test_where_nobody_else_is_a_backup_that_hangs_is_asked_once() -> None:
+def test_only_available_backup_gets_one_copy_job_while_suspect() -> None:
     desk = Desk("web-1", "web-2")
     reserved = desk.reserve(1, page("/a"))
     primary = primary_of(desk, reserved)
@@ -482,7 +480,7 @@ def test_where_nobody_else_is_a_backup_that_hangs_is_asked_once() -> None:
     assert not desk.take_jobs(Copy)
 
 
-def test_if_a_backup_cannot_copy_another_one_is_chosen(desk: Desk) -> None:
+def test_backup_that_fails_to_copy_is_replaced_by_another_server(desk: Desk) -> None:
     reserved, primary, job = staged(desk, 1, "/a")
     backup = desk.figure(job.server)
     desk.report(CopyFailed(backup.incarnation, batch_id(1), reserved.version, "disk full"))
@@ -490,7 +488,7 @@ def test_if_a_backup_cannot_copy_another_one_is_chosen(desk: Desk) -> None:
     assert other.server not in (primary.no, job.server)
 
 
-def test_if_no_backup_can_copy_nobody_is_asked_before_they_had_a_rest(desk: Desk) -> None:
+def test_failed_backups_are_not_retried_immediately(desk: Desk) -> None:
     reserved, primary, job = staged(desk, 1, "/a")
     tried, jobs = set(), [job]
     while jobs:
@@ -532,7 +530,7 @@ def test_a_copy_that_keeps_failing_is_not_reported_as_progress() -> None:
     assert copying == [True, True, False, False]
 
 
-def test_as_many_copies_are_ordered_as_are_missing_whoever_stored_it(desk: Desk) -> None:
+def test_upload_to_an_unassigned_server_triggers_only_the_missing_copy(desk: Desk) -> None:
     """Neither of those that were meant to have it: each of them might take the one copy that is missing."""
     reserved = desk.reserve(1, page("/a"))
     meant = primary_of(desk, reserved)
@@ -542,7 +540,7 @@ def test_as_many_copies_are_ordered_as_are_missing_whoever_stored_it(desk: Desk)
     assert len(desk.take_jobs(Copy)) == 1
 
 
-def test_if_the_source_dies_the_copy_that_is_left_is_the_source() -> None:
+def test_copy_jobs_switch_to_a_surviving_holder_when_the_source_dies() -> None:
     desk = Desk("web-1", "web-2", "web-3", "web-4")
     reserved = desk.reserve(1, page("/a"), copies=3)
     primary = primary_of(desk, reserved)
@@ -589,13 +587,13 @@ def test_copies_that_differ_are_never_decided(desk: Desk) -> None:
     assert not desk.handed
 
 
-def test_a_copy_that_is_not_what_was_announced_is_never_decided(desk: Desk) -> None:
+def test_copy_that_differs_from_its_reservation_fails_the_batch(desk: Desk) -> None:
     reserved = desk.reserve(1, page("/a", b"announced"))
     desk.store_on(desk.figures["web-1"], record("/a", reserved.version, b"stored"))
     assert desk.outcome(1).state == "never"
 
 
-def test_a_copy_that_turns_up_later_and_differs_is_none_of_the_page(desk: Desk) -> None:
+def test_late_mismatching_copy_is_neither_counted_nor_deleted(desk: Desk) -> None:
     """It counts for nothing, is named to no reader, and is not deleted either: who knows which is right."""
     version = desk.put(1, "/a", b"right", on=("web-1", "web-2"))
     third = desk.figures["web-3"]
@@ -609,7 +607,7 @@ def test_a_copy_that_turns_up_later_and_differs_is_none_of_the_page(desk: Desk) 
 # -- a lost primary --------------------------------------------------------------------
 
 
-def test_a_lost_primary_is_told_and_replaced_under_the_same_version(desk: Desk) -> None:
+def test_lost_primary_is_reported_and_replaced_under_the_same_version(desk: Desk) -> None:
     reserved = desk.reserve(1, page("/a"))
     token = desk.await_(1)
     desk.die(primary_of(desk, reserved))
@@ -619,7 +617,7 @@ def test_a_lost_primary_is_told_and_replaced_under_the_same_version(desk: Desk) 
     assert again.primary.number != reserved.primary.number
 
 
-def test_a_primary_that_restarted_lost_what_was_staged(desk: Desk) -> None:
+def test_primary_restart_reports_the_staged_upload_as_lost(desk: Desk) -> None:
     reserved = desk.reserve(1, page("/a"))
     primary = primary_of(desk, reserved)
     token = desk.await_(1)
@@ -631,7 +629,7 @@ def test_a_primary_that_restarted_lost_what_was_staged(desk: Desk) -> None:
     assert desk.reserve(1, page("/a")).version == reserved.version
 
 
-def test_a_primary_to_avoid_is_replaced_unless_it_has_stored(desk: Desk) -> None:
+def test_avoided_primary_is_replaced_unless_it_has_stored_the_batch(desk: Desk) -> None:
     reserved = desk.reserve(1, page("/a"))
     primary = primary_of(desk, reserved)
     again = desk.reserve(1, page("/a"), avoid=(primary.no,))
@@ -651,7 +649,7 @@ def test_a_primary_that_is_suspect_is_not_lost(desk: Desk) -> None:
 # -- conditions ------------------------------------------------------------------------
 
 
-def test_conditions_that_fail_already_are_told_at_once(desk: Desk) -> None:
+def test_reserve_reports_a_failed_condition_immediately(desk: Desk) -> None:
     version = desk.put(1, "/a", on=("web-1", "web-2"))
     for number, refused in (
         (2, desk.reserve(2, page("/a", b"new", ABSENT), page("/b"))),
@@ -663,7 +661,7 @@ def test_conditions_that_fail_already_are_told_at_once(desk: Desk) -> None:
     assert isinstance(desk.reserve(5, page("/a", b"new", version)), Reserved)
 
 
-def test_an_id_that_was_told_conflict_at_reserve_stays_refused(desk: Desk) -> None:
+def test_batch_id_stays_refused_after_a_conflict_at_reserve(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1", "web-2"))
     assert desk.reserve(2, page("/a", b"new", ABSENT)).code == "conflict"
     desk.remove(3, "/a")
@@ -681,7 +679,7 @@ def test_conditions_are_checked_again_at_the_decision(desk: Desk) -> None:
     assert not desk.handed
 
 
-def test_a_conflict_that_rests_on_an_unwritten_decision_is_told_after_its_fsync(desk: Desk) -> None:
+def test_conflict_with_a_pending_decision_is_reported_after_its_fsync(desk: Desk) -> None:
     first = desk.reserve(1, page("/a", b"1", ABSENT), copies=1)
     second = desk.reserve(2, page("/a", b"2", ABSENT), copies=1)
     desk.store_on(desk.figures["web-1"], record("/a", first.version, b"1"))
@@ -695,7 +693,7 @@ def test_a_conflict_that_rests_on_an_unwritten_decision_is_told_after_its_fsync(
     assert [desk.answers[token].state for token in tokens] == ["visible", "conflict"]
 
 
-def test_a_condition_can_rest_on_an_unwritten_decision_that_meets_it(desk: Desk) -> None:
+def test_version_condition_conflicts_with_a_pending_removal(desk: Desk) -> None:
     first = desk.reserve(1, page("/a", b"1"), copies=1)
     removal = desk.reserve(2, page("/b"), copies=1)
     desk.store_on(desk.figures["web-1"], record("/a", first.version, b"1"))
@@ -709,7 +707,7 @@ def test_a_condition_can_rest_on_an_unwritten_decision_that_meets_it(desk: Desk)
     assert desk.answers[token].state == "conflict", "the removal was decided before it"
 
 
-def test_a_skip_is_a_condition(desk: Desk) -> None:
+def test_batch_conflicts_if_a_skipped_page_changes_before_commit(desk: Desk) -> None:
     desk.put(1, "/a", b"same", on=("web-1", "web-2"))
     reserved = desk.reserve(2, page("/a", b"same"), page("/b", b"new"), copies=1)
     assert reserved.skip == [0]
@@ -760,7 +758,7 @@ class Race:
         return int(outcome.asked)
 
 
-def test_what_nobody_waits_for_never_replaces_what_came_after_its_client(desk: Desk) -> None:
+def test_abandoned_put_does_not_overwrite_a_newer_write(desk: Desk) -> None:
     race = Race(desk)
     newer = race.others_put()
     race.arrive()
@@ -769,7 +767,7 @@ def test_what_nobody_waits_for_never_replaces_what_came_after_its_client(desk: D
     assert desk.version("/a") == newer and desk.outcome(1).state == "never"
 
 
-def test_it_revives_no_page_that_was_removed_though_it_wanted_it_absent(desk: Desk) -> None:
+def test_abandoned_create_only_put_does_not_revive_a_removed_page(desk: Desk) -> None:
     race = Race(desk, condition=ABSENT)
     race.others_put()
     race.others_remove()
@@ -777,7 +775,7 @@ def test_it_revives_no_page_that_was_removed_though_it_wanted_it_absent(desk: De
     assert not desk.handed and desk.version("/a") == 0
 
 
-def test_it_does_not_replace_what_was_put_again_with_the_bytes_that_it_had(desk: Desk) -> None:
+def test_abandoned_put_does_not_overwrite_a_newer_put_of_unchanged_bytes(desk: Desk) -> None:
     """Nothing is stored then, and all the same its client was told that the page has these bytes."""
     before = desk.put(9, "/a", b"good", on=("web-1", "web-2"))
     race = Race(desk)
@@ -787,7 +785,7 @@ def test_it_does_not_replace_what_was_put_again_with_the_bytes_that_it_had(desk:
     assert not desk.handed and desk.version("/a") == before
 
 
-def test_without_anything_in_between_a_batch_is_decided_though_its_client_is_gone(desk: Desk) -> None:
+def test_abandoned_put_commits_if_its_page_has_not_changed(desk: Desk) -> None:
     before = desk.put(9, "/a", on=("web-1", "web-2"))
     race = Race(desk)
     race.others_put(name="/b")
@@ -797,7 +795,7 @@ def test_without_anything_in_between_a_batch_is_decided_though_its_client_is_gon
     assert desk.version("/a") == race.version != before
 
 
-def test_who_still_waits_is_asked_and_comes_last(desk: Desk) -> None:
+def test_overtaken_put_commits_after_its_waiting_client_confirms(desk: Desk) -> None:
     race = Race(desk)
     waiting = desk.await_(1, seen=9)
     race.others_put()
@@ -808,7 +806,7 @@ def test_who_still_waits_is_asked_and_comes_last(desk: Desk) -> None:
     assert desk.version("/a") == race.version
 
 
-def test_who_asks_only_then_is_asked_at_once_and_so_is_an_await_that_was_on_its_way(desk: Desk) -> None:
+def test_late_await_of_an_overtaken_put_gets_a_confirmation_request_at_once(desk: Desk) -> None:
     race = Race(desk)
     race.others_put()
     race.arrive()
@@ -820,7 +818,7 @@ def test_who_asks_only_then_is_asked_at_once_and_so_is_an_await_that_was_on_its_
     assert desk.answers[token].state == "visible"
 
 
-def test_an_answer_counts_only_for_what_was_decided_before_its_question(desk: Desk) -> None:
+def test_put_needs_another_confirmation_if_its_page_changes_again(desk: Desk) -> None:
     race = Race(desk)
     waiting = desk.await_(1, seen=9)
     race.others_put()
@@ -834,7 +832,7 @@ def test_an_answer_counts_only_for_what_was_decided_before_its_question(desk: De
     assert desk.version("/a") == race.version
 
 
-def test_a_client_that_does_not_know_the_question_answers_by_asking_again(desk: Desk) -> None:
+def test_old_client_confirms_a_put_by_repeating_await(desk: Desk) -> None:
     race = Race(desk)
     waiting = desk.await_(1, seen=9, asked=-1)
     race.others_put()
@@ -845,7 +843,7 @@ def test_a_client_that_does_not_know_the_question_answers_by_asking_again(desk: 
     assert desk.version("/a") == race.version
 
 
-def test_a_client_that_answers_when_the_copies_are_gone_need_not_answer_again(desk: Desk) -> None:
+def test_confirmation_stays_valid_while_lost_copies_are_stored_again(desk: Desk) -> None:
     race = Race(desk)
     waiting = desk.await_(1, seen=9)
     race.others_put()
@@ -859,7 +857,7 @@ def test_a_client_that_answers_when_the_copies_are_gone_need_not_answer_again(de
     assert desk.version("/a") == race.version
 
 
-def test_a_client_that_is_far_from_a_busy_page_has_its_turn(desk: Desk) -> None:
+def test_repeatedly_overtaken_put_gets_priority_over_new_writes(desk: Desk) -> None:
     """While its answer is on the way others have always changed the page again."""
     race = Race(desk)
     waiting = desk.await_(1, seen=9)
@@ -883,7 +881,7 @@ def test_a_client_that_is_far_from_a_busy_page_has_its_turn(desk: Desk) -> None:
     assert desk.version("/a") == other.version
 
 
-def test_nobody_gives_way_for_long(desk: Desk) -> None:
+def test_overtaken_put_blocks_new_writes_only_briefly(desk: Desk) -> None:
     race = Race(desk)
     waiting = desk.await_(1, seen=9)
     race.others_put()
@@ -898,7 +896,7 @@ def test_nobody_gives_way_for_long(desk: Desk) -> None:
     assert desk.version("/a") == other.version
 
 
-def test_a_client_that_does_not_answer_for_a_minute_is_gone(desk: Desk) -> None:
+def test_unconfirmed_batch_is_aborted_after_a_minute(desk: Desk) -> None:
     """Its deadline may be hours away, and its copies take room."""
     race = Race(desk, deadline_s=3_600.0)
     race.others_put()
@@ -911,7 +909,7 @@ def test_a_client_that_does_not_answer_for_a_minute_is_gone(desk: Desk) -> None:
     assert outcome.state == "never" and "did not confirm this batch" in outcome.text
 
 
-def test_a_client_that_stages_again_has_time_for_it(desk: Desk) -> None:
+def test_repeated_reserve_cancels_the_confirmation_timeout(desk: Desk) -> None:
     race = Race(desk, deadline_s=3_600.0)
     race.others_put()
     race.arrive()
@@ -923,7 +921,7 @@ def test_a_client_that_stages_again_has_time_for_it(desk: Desk) -> None:
     assert desk.version("/a") == race.version
 
 
-def test_a_removal_that_comes_late_removes_nothing_that_came_before_it(desk: Desk) -> None:
+def test_delayed_removal_of_a_newer_version_requires_confirmation(desk: Desk) -> None:
     known = desk.get(Ping()).decision
     newer = desk.put(1, "/a", on=("web-1", "web-2"))
     for _ in range(2):
@@ -945,7 +943,7 @@ def test_a_removal_is_decided_at_once_if_nothing_came_in_between(desk: Desk) -> 
 # -- ends ------------------------------------------------------------------------------
 
 
-def test_a_batch_past_its_deadline_never_is(desk: Desk) -> None:
+def test_expired_batch_cannot_be_committed(desk: Desk) -> None:
     reserved = desk.reserve(1, page("/a"), copies=1, deadline_s=2.0)
     token = desk.await_(1, seen=1, patience_s=60.0)
     desk.wait(2.2)
@@ -963,7 +961,7 @@ def test_an_abort_ends_an_open_batch_and_is_repeatable(desk: Desk) -> None:
     assert not desk.handed and desk.outcome(1).state == "never"
 
 
-def test_an_abort_or_deadline_that_falls_into_the_write_waits_for_its_result(desk: Desk) -> None:
+def test_abort_or_deadline_during_commit_waits_for_the_result(desk: Desk) -> None:
     reserved = desk.reserve(1, page("/a"), copies=1, deadline_s=3.0)
     desk.store_on(primary_of(desk, reserved), record("/a", reserved.version))
     abort = desk.ask(Abort(batch_id(1)))
@@ -976,7 +974,7 @@ def test_an_abort_or_deadline_that_falls_into_the_write_waits_for_its_result(des
     assert desk.version("/a") == reserved.version
 
 
-def test_an_abort_of_a_doomed_batch_waits_as_well(desk: Desk) -> None:
+def test_abort_of_a_conflicting_batch_waits_for_the_pending_decision(desk: Desk) -> None:
     first, second = (desk.reserve(number, page("/a", b"x", ABSENT), copies=1) for number in (1, 2))
     for each in (first, second):
         desk.store_on(desk.figures["web-1"], record("/a", each.version, b"x"))
@@ -986,7 +984,7 @@ def test_an_abort_of_a_doomed_batch_waits_as_well(desk: Desk) -> None:
     assert desk.answers[abort].state == "conflict"
 
 
-def test_nothing_is_lost_while_the_decision_is_written(desk: Desk) -> None:
+def test_batch_is_not_reported_lost_if_its_holder_dies_during_commit(desk: Desk) -> None:
     """All holders die during the fsync: the client is not sent to stage it again."""
     reserved = desk.reserve(1, page("/a"), copies=1)
     primary = primary_of(desk, reserved)
@@ -997,7 +995,7 @@ def test_nothing_is_lost_while_the_decision_is_written(desk: Desk) -> None:
     assert desk.outcome(1).state == "visible"
 
 
-def test_an_id_first_heard_of_in_await_is_never_to_be(desk: Desk) -> None:
+def test_unknown_batch_id_is_refused_after_await_or_abort(desk: Desk) -> None:
     assert desk.get(Await(batch_id(1), 0, 5.0)).state == "never"
     assert desk.reserve(1, page("/a")).code == "never"
     token = desk.remove(1, "/a")
@@ -1006,7 +1004,7 @@ def test_an_id_first_heard_of_in_await_is_never_to_be(desk: Desk) -> None:
     assert desk.reserve(2, page("/a")).code == "never"
 
 
-def test_every_outcome_can_be_asked_for_after_a_restart(desk: Desk) -> None:
+def test_batch_outcomes_are_available_after_a_restart(desk: Desk) -> None:
     version = stored_twice(desk, 1, "/a")
     desk.fsync()
     handed = stored_twice(desk, 2, "/b")  # and the balancer dies before its fsync
@@ -1034,7 +1032,7 @@ def test_the_catalog_remembers_an_id_until_ten_minutes_after_its_deadline() -> N
 # -- rm --------------------------------------------------------------------------------
 
 
-def test_rm_takes_pages_out_in_one_decision(desk: Desk) -> None:
+def test_rm_removes_all_pages_in_one_decision(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1", "web-2"))
     desk.put(2, "/b", on=("web-1", "web-2"))
     token = desk.remove(3, "/a", "/b", "/never-was")
@@ -1056,7 +1054,7 @@ def test_rm_sent_twice_is_one_decision(desk: Desk) -> None:
     assert not desk.handed
 
 
-def test_rm_is_refused_on_its_condition_and_outside_its_epoch(desk: Desk) -> None:
+def test_rm_is_refused_for_a_failed_condition_wrong_epoch_or_bad_name(desk: Desk) -> None:
     version = desk.put(1, "/a", on=("web-1", "web-2"))
     assert desk.answers[desk.remove(2, "/a", condition=version + 1)].state == "conflict"
     stale = Remove(batch_id(3), desk.epoch + 1, [RemovePage("/a")], 30.0)
@@ -1075,7 +1073,7 @@ def test_rm_with_two_conditions_for_one_page_is_refused(desk: Desk) -> None:
 # -- bounds ----------------------------------------------------------------------------
 
 
-def test_one_backup_may_be_ordered_every_open_batch() -> None:
+def test_one_backup_can_have_a_copy_job_for_every_open_batch() -> None:
     """With two servers every batch has the same backup; however slow it is, orders do not overflow."""
     desk = Desk(config=Config(open_batches_max=300))
     desk.join("web-1", bytes_free=GIB)
@@ -1087,7 +1085,7 @@ def test_one_backup_may_be_ordered_every_open_batch() -> None:
     assert isinstance(desk.reserve(301, page("/more")), Error)
 
 
-def test_the_table_of_states_is_the_one_in_the_design() -> None:
+def test_batch_past_the_open_state_can_only_commit_or_conflict() -> None:
     """A batch leaves OPEN by one of seven events; a write, once begun, ends in one way."""
     assert {before for before, _ in TRANSITIONS} == {OPEN, DECIDING, DOOMED}
     assert {after for (before, _), after in TRANSITIONS.items() if before != OPEN} == {VISIBLE, CONFLICT}

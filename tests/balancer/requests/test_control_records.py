@@ -89,7 +89,7 @@ def test_control_record_waits_only_briefly_for_a_healthy_server_that_stores_noth
     assert (cluster.answers[token].state, cluster.answers[token].copies) == ("visible", 1)
 
 
-def test_control_record_leaves_a_suspect_primary() -> None:
+def test_control_record_upload_replaces_a_suspect_primary() -> None:
     cluster = Cluster()
     hung = cluster.reserve(1, page(STATE), copies=0).primary.name
     cluster.silent.add(hung)

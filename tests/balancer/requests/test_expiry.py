@@ -33,7 +33,7 @@ def is_there_after(desk: Desk, seconds: float) -> bool:
     return bool(desk.version("/a"))
 
 
-def test_a_page_goes_after_its_end_and_then_its_copies(desk: Desk) -> None:
+def test_expired_page_is_removed_and_then_its_copies_are_deleted(desk: Desk) -> None:
     assert desk.get(Stat(["/a"])).pages[0].record.expires == 1_800_001_003
     assert is_there_after(desk, 2.8)
     assert not is_there_after(desk, 0.2)
@@ -44,7 +44,7 @@ def test_a_page_goes_after_its_end_and_then_its_copies(desk: Desk) -> None:
 
 @pytest.mark.parametrize("data", [b"bytes", b"others"])
 @pytest.mark.parametrize("keep_s", [0, 6])
-def test_a_put_that_is_being_written_at_the_end_counts(desk: Desk, data: bytes, keep_s: float) -> None:
+def test_pending_put_overrides_the_previous_expiry(desk: Desk, data: bytes, keep_s: float) -> None:
     version = desk.version("/a")
     put(desk, 2, "/a", data=data, keep_s=keep_s)
     assert is_there_after(desk, 4)
@@ -54,7 +54,7 @@ def test_a_put_that_is_being_written_at_the_end_counts(desk: Desk, data: bytes, 
     assert is_there_after(desk, 3) == (not keep_s)
 
 
-def test_of_ends_that_are_being_written_the_last_counts(desk: Desk) -> None:
+def test_last_of_several_pending_expiry_changes_wins(desk: Desk) -> None:
     put(desk, 2, "/a")
     desk.fsync()
     put(desk, 3, "/a", keep_s=1)
@@ -63,19 +63,19 @@ def test_of_ends_that_are_being_written_the_last_counts(desk: Desk) -> None:
     assert is_there_after(desk, 4)
 
 
-def test_who_extends_a_page_that_is_going_has_to_send_it_again(desk: Desk) -> None:
+def test_extending_a_page_with_a_pending_expiry_removal_conflicts(desk: Desk) -> None:
     desk.wait(3)
     put(desk, 2, "/a", keep_s=60)
     desk.fsync()
     assert desk.outcome(2).state == "conflict"
 
 
-def test_a_reserve_alone_changes_no_end(desk: Desk) -> None:
+def test_reserve_alone_does_not_change_the_expiry(desk: Desk) -> None:
     desk.reserve(2, page("/a"), keep_s=60)
     assert not desk.handed
 
 
-def test_an_abandoned_put_gives_no_end_to_what_was_made_permanent_since(desk: Desk) -> None:
+def test_abandoned_put_sets_no_expiry_on_a_page_made_permanent_later(desk: Desk) -> None:
     abandoned = desk.reserve(2, page("/a"), page("/b"), keep_s=1)
     put(desk, 3, "/a")
     for figure in desk.figures.values():
@@ -107,7 +107,7 @@ def test_a_clock_that_jumps_ahead_is_not_believed_at_once(desk: Desk, is_set_bac
     assert is_there_after(desk, 0.2) == is_set_back
 
 
-def test_many_go_a_batch_at_a_time(desk: Desk) -> None:
+def test_expired_pages_are_removed_one_batch_at_a_time(desk: Desk) -> None:
     put(desk, 2, *(f"/{number}" for number in range(BATCH_MAX_PAGES)), keep_s=2)
     desk.fsync()
     desk.wait(4)

@@ -59,7 +59,7 @@ def gateway() -> Gateway:
     return Gateway()
 
 
-def test_a_decision_is_told_then_confirmed_then_shown(gateway: Gateway) -> None:
+def test_decision_is_visible_only_after_the_lease_holder_acknowledges_it(gateway: Gateway) -> None:
     desk = gateway.desk
     assert gateway.is_waited_for(2)
     abort = desk.ask(Abort(batch_id(2)))
@@ -71,7 +71,7 @@ def test_a_decision_is_told_then_confirmed_then_shown(gateway: Gateway) -> None:
     assert desk.answers[abort].state == "visible" and not desk.version("/a")
 
 
-def test_an_expiry_waits_like_any_decision(gateway: Gateway) -> None:
+def test_expiry_waits_for_the_lease_holder_to_acknowledge_it(gateway: Gateway) -> None:
     desk = gateway.desk
     desk.wait(0.1)
     desk.reserve(2, page("/a", b"bytes"), keep_s=5.0)
@@ -88,7 +88,7 @@ def test_an_expiry_waits_like_any_decision(gateway: Gateway) -> None:
     assert not desk.version("/a")
 
 
-def test_lookups_from_before_a_change_is_shown_are_not_remembered(gateway: Gateway) -> None:
+def test_lease_does_not_cover_lookups_made_before_a_change_is_visible(gateway: Gateway) -> None:
     overtaken = gateway.desk.get(Locate(NAMES))
     assert gateway.is_waited_for(2)
     gateway.hear()
@@ -101,7 +101,7 @@ def test_lookups_from_before_a_change_is_shown_are_not_remembered(gateway: Gatew
     assert gateway.sees() == [0, 0]
 
 
-def test_a_holder_that_hangs_costs_a_second_once(gateway: Gateway) -> None:
+def test_hung_lease_holder_delays_one_write_and_is_temporarily_barred(gateway: Gateway) -> None:
     desk = gateway.desk
     assert gateway.is_waited_for(2)
     desk.wait(0.95)
@@ -117,18 +117,18 @@ def test_a_holder_that_hangs_costs_a_second_once(gateway: Gateway) -> None:
     assert desk.get(Hold(ID, 9, None, 1.0)).lease_s == 1.0
 
 
-def test_a_lease_that_is_given_back_is_not_waited_for(gateway: Gateway) -> None:
+def test_released_lease_does_not_delay_writes(gateway: Gateway) -> None:
     gateway.desk.ask(gateway.lease.release())
     gateway.hear()
     assert gateway.sees() is None and not gateway.is_waited_for(2)
 
 
-def test_a_release_that_was_overtaken_ends_no_lease(gateway: Gateway) -> None:
+def test_out_of_order_release_does_not_end_the_lease(gateway: Gateway) -> None:
     assert gateway.desk.get(Hold(ID, 1, None, 0.0)).code == "refused"
     assert gateway.is_waited_for(2)
 
 
-def test_a_lease_is_renewed_without_a_gap_until_nobody_reads(gateway: Gateway) -> None:
+def test_lease_is_renewed_without_gaps_until_the_holder_is_idle(gateway: Gateway) -> None:
     desk, lease = gateway.desk, gateway.lease
     idle_at = desk.now + IDLE_S
     while desk.now < idle_at:
@@ -141,7 +141,7 @@ def test_a_lease_is_renewed_without_a_gap_until_nobody_reads(gateway: Gateway) -
     assert lease.poll(desk.now) is None and not gateway.is_waited_for(2)
 
 
-def test_a_new_state_of_a_server_has_all_looked_up_again(gateway: Gateway) -> None:
+def test_server_restart_invalidates_cached_lookups(gateway: Gateway) -> None:
     before = gateway.desk.get(Locate(NAMES))
     gateway.desk.rejoin(gateway.desk.figures["web-1"])
     gateway.hear()
@@ -149,7 +149,7 @@ def test_a_new_state_of_a_server_has_all_looked_up_again(gateway: Gateway) -> No
     assert gateway.lease.until > gateway.desk.now and gateway.sees() is None
 
 
-def test_holders_are_bounded_and_a_setting_allows_none() -> None:
+def test_lease_holders_are_limited_and_leases_can_be_disabled() -> None:
     desk = Desk()
     answers = [desk.get(Hold(batch_id(each), 1, None, 9.0)) for each in range(HOLDERS_MAX + 1)]
     assert answers[-2].lease_s == 1.0 and answers[-1].code == "refused"
@@ -160,7 +160,7 @@ def test_holders_are_bounded_and_a_setting_allows_none() -> None:
     ("answer", "again_s"),
     [(None, 0.5), (Unreachable(""), 0.5), (Error("bad-request", ""), 60.0), (BadRequest(""), 60.0)],
 )
-def test_when_a_holder_asks_again(answer: Any, again_s: float) -> None:
+def test_lease_retry_delay_depends_on_the_error(answer: Any, again_s: float) -> None:
     lease = Lease(ID)
     lease.covers([], 0.0)
     assert lease.poll(0.0) and not lease.poll(0.0)
@@ -169,7 +169,7 @@ def test_when_a_holder_asks_again(answer: Any, again_s: float) -> None:
     assert not lease.poll(again_s - 0.1) and lease.poll(again_s)
 
 
-def test_a_change_that_fell_out_of_the_holders_memory_still_counts() -> None:
+def test_evicted_change_still_invalidates_older_lookups() -> None:
     lease = Lease(ID)
     lease.covers([], 0.0)
     for decision, names in enumerate([None, ["/a"], [f"/{each}" for each in range(NAMES_MAX)]]):

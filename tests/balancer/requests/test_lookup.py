@@ -33,13 +33,13 @@ def one_by_one(desk: Desk, name: str) -> tuple[Any, ...] | None:
 
 
 @given(names=NAMES)
-def test_each_name_has_its_answer(stocked: Desk, names: list[str]) -> None:
+def test_lookup_result_matches_the_catalog_for_each_name(stocked: Desk, names: list[str]) -> None:
     located = decode_balancer_reply(encode(stocked.balancer.locate(Locate(names), stocked.now)))
     answers = [page if page is None else (*page[:4], set(page[4])) for page in located.pages]
     assert answers == [one_by_one(stocked, name) for name in names]
 
 
-def test_who_reaches_no_live_holder_is_sent_to_one_that_the_balancer_does_not_hear() -> None:
+def test_lookup_falls_back_to_a_dead_holder_if_live_holders_are_avoided() -> None:
     desk = Desk("web-1", "web-2", "web-3")
     desk.put(1, "/a", on=("web-1", "web-2"))
     desk.silent.add("web-2")
@@ -69,7 +69,7 @@ def desk() -> Desk:
     return desk
 
 
-def test_a_choice_names_the_holders_as_they_were_weighed(desk: Desk) -> None:
+def test_sampled_choice_lists_the_candidates_with_their_loads(desk: Desk) -> None:
     before = {s.name: s.download_load_s for s in desk.get(Status()).servers}
     desk.get(Locate(["/b", "/a"]))
     [choice] = desk.get(Status()).choices
@@ -79,7 +79,7 @@ def test_a_choice_names_the_holders_as_they_were_weighed(desk: Desk) -> None:
     assert choice.reason == "least download load of 2"
 
 
-def test_reasons_of_a_single_candidate(desk: Desk) -> None:
+def test_sampled_choice_explains_why_there_was_only_one_candidate(desk: Desk) -> None:
     desk.get(Locate(["/b"]))
     desk.wait(SAMPLE_S)
     desk.get(Locate(["/a"], avoid=[desk.figures["web-1"].no]))
@@ -95,13 +95,13 @@ def test_reasons_of_a_single_candidate(desk: Desk) -> None:
     ]
 
 
-def test_pages_that_are_not_there_are_no_choices(desk: Desk) -> None:
+def test_lookups_of_missing_pages_are_not_sampled(desk: Desk) -> None:
     desk.get(Locate(["/none"]))
     desk.get(Locate([]))
     assert desk.get(Status()).choices == []
 
 
-def test_one_sample_each_quarter_second_and_a_bounded_number() -> None:
+def test_choice_samples_are_rate_limited_and_bounded_in_number() -> None:
     choices = Choices("least-load")
     loads = LoadTracker(Config())
     for number in range(2):
@@ -124,7 +124,7 @@ def test_one_sample_each_quarter_second_and_a_bounded_number() -> None:
     ]
 
 
-def test_the_balancer_tells_its_counters(desk: Desk) -> None:
+def test_node_stats_reports_the_balancer_lookup_counter(desk: Desk) -> None:
     desk.get(Locate(["/a", "/b"]))
     told = desk.get(NodeStats(10))
     assert told.name == "balancer" and told.hot == [] and told.counters["names looked up"] == 2.0

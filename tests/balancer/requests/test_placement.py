@@ -84,7 +84,9 @@ def test_waiting_spread_upload_also_waits_for_servers_that_join_a_moment_later()
     [(1, 15.1, 30.0), (2, 0.0, 30.0), (1, 0.0, 0.9)],
     ids=["the start is over", "the default number has joined", "the client cannot wait"],
 )
-def test_new_cluster_with_too_few_servers_says_so(servers: int, waited_s: float, deadline_s: float) -> None:
+def test_new_cluster_reports_too_few_servers_when_waiting_cannot_help(
+    servers: int, waited_s: float, deadline_s: float
+) -> None:
     desk = Desk(*SERVERS[:servers])
     desk.wait(waited_s)
     refusal = desk.reserve(1, page("/a"), copies=servers + 1, deadline_s=deadline_s)

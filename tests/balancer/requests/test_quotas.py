@@ -96,7 +96,7 @@ def shop() -> Shop:
         ("/_dws/audit/1", None),
     ],
 )
-def test_which_quota_a_page_counts_towards(name: str, folder: str | None) -> None:
+def test_page_name_determines_the_folder_charged_for_quota(name: str, folder: str | None) -> None:
     assert charged_folder(name) == folder
 
 
@@ -120,14 +120,14 @@ def test_an_unfinished_upload_claims_its_size_until_it_ends(shop: Shop) -> None:
     assert shop.put("/shop/b", 100)
 
 
-def test_parts_count_except_against_the_page_that_replaces_them(shop: Shop) -> None:
+def test_multipart_parts_count_towards_quota_except_for_their_completion(shop: Shop) -> None:
     assert shop.put(PART, 90)
     assert not shop.put("/shop/a", 90) and shop.put("/shop/a", 90, completes_upload=True)
     assert not shop.put("/shop/b", 90, completes_upload=True)
 
 
 @pytest.mark.parametrize("polls_first", [True, False])
-def test_a_stream_learns_its_room_and_is_refused_by_its_real_size(shop: Shop, polls_first: bool) -> None:
+def test_stream_gets_the_remaining_quota_and_fails_if_it_exceeds_it(shop: Shop, polls_first: bool) -> None:
     assert shop.put("/shop/a", 30)
     number, reserved = shop.reserve("/shop/b", -1)
     assert reserved.room_bytes == 70
@@ -161,7 +161,7 @@ def test_racing_writers_never_exceed_the_quota(shop: Shop, seed: int) -> None:
     shop.desk.balancer.catalog.check()
 
 
-def test_old_nodes_are_named_and_nothing_is_configured(shop: Shop) -> None:
+def test_new_bucket_is_refused_with_a_list_of_outdated_nodes(shop: Shop) -> None:
     shop.desk.join("old-web")
     shop.desk.balancer.standing = lambda: ([BalancerStatus("old-balancer", "", "following")], "")
     refusal = shop.configure(Bucket("new", public=False))
@@ -212,7 +212,7 @@ def test_logs_are_listed_only_under_their_own_prefix(shop: Shop, limit: int) -> 
     assert listed("/_dws/audit/")[1:] + listed("/_dws/key-use/") == logs
 
 
-def test_old_gateways_are_given_the_private_buckets_or_else_everything(shop: Shop) -> None:
+def test_private_prefixes_for_old_gateways_fall_back_to_root_above_the_limit(shop: Shop) -> None:
     before = shop.desk.get(Locate([]))
     shop.configure(Bucket("shop", public=False))
     after = shop.desk.get(Locate([], before.table))

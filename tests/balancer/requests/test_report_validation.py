@@ -32,7 +32,7 @@ def assert_unharmed(desk: Desk) -> None:
     desk.balancer.catalog.check()
 
 
-def test_a_stored_for_a_batch_never_reserved(desk: Desk) -> None:
+def test_unreserved_version_is_logged_and_stays_invisible(desk: Desk) -> None:
     never = record("/never", make_version(desk.epoch, 1 << 20))
     desk.store_on(desk.figures["web-3"], never)
     assert counted(desk, "impossible: versions that were never given") == 1
@@ -41,7 +41,7 @@ def test_a_stored_for_a_batch_never_reserved(desk: Desk) -> None:
     assert_unharmed(desk)
 
 
-def test_versions_of_an_epoch_to_come_are_kept_and_reported(desk: Desk) -> None:
+def test_versions_of_a_future_epoch_are_kept_and_reported(desk: Desk) -> None:
     """Of two truths one is wrong, and it is not for this balancer to say which."""
     later = record("/a", make_version(desk.epoch + 5, 1), b"later")
     desk.store_on(desk.figures["web-3"], later)
@@ -52,14 +52,14 @@ def test_versions_of_an_epoch_to_come_are_kept_and_reported(desk: Desk) -> None:
     assert "keeps 1 records" in notes["web-3"]
 
 
-def test_other_bytes_under_a_visible_version_are_no_copy(desk: Desk) -> None:
+def test_record_with_a_wrong_digest_does_not_count_as_a_copy(desk: Desk) -> None:
     wrong = record("/a", desk.version("/a"), b"other bytes")
     desk.store_on(desk.figures["web-3"], wrong)
     assert counted(desk, "impossible: other bytes for a visible version") == 1
     assert_unharmed(desk)
 
 
-def test_a_manifest_full_of_nonsense(desk: Desk) -> None:
+def test_manifest_records_in_the_wrong_bucket_are_counted_and_ignored(desk: Desk) -> None:
     figure = desk.figures["web-3"]
     figure.held[("/x", 7)] = record("/x", 7)  # so that there is something to be asked for
     figure.number += 1
@@ -79,7 +79,7 @@ def test_a_manifest_full_of_nonsense(desk: Desk) -> None:
     assert_unharmed(desk)
 
 
-def test_an_answer_that_is_none_is_asked_for_again(desk: Desk) -> None:
+def test_checksum_request_is_retried_after_an_error_response(desk: Desk) -> None:
     figure = desk.figures["web-3"]
     figure.restart()
     desk.hello(figure)
@@ -92,13 +92,13 @@ def test_an_answer_that_is_none_is_asked_for_again(desk: Desk) -> None:
     assert next(server for server in desk.get(Status()).servers if server.name == "web-3").state == "alive"
 
 
-def test_a_report_of_a_stranger_is_refused(desk: Desk) -> None:
+def test_report_from_an_unknown_server_is_refused(desk: Desk) -> None:
     answer = desk.report(Stored(123, [Change(1, [record("/b", 1)], [])]))
     assert answer.code == "refused" and counted(desk, "reports of strangers") == 1
     assert_unharmed(desk)
 
 
-def test_a_failure_of_a_copy_that_nobody_ordered(desk: Desk) -> None:
+def test_failure_of_an_unknown_copy_job_is_counted_and_ignored(desk: Desk) -> None:
     figure = desk.figures["web-3"]
     for job in (0, 99):
         desk.report(CopyFailed(figure.incarnation, batch_id(9), 9, "cannot", 1, job, "integrity"))
@@ -107,7 +107,7 @@ def test_a_failure_of_a_copy_that_nobody_ordered(desk: Desk) -> None:
     assert_unharmed(desk)
 
 
-def test_a_server_that_announces_anothers_id(desk: Desk) -> None:
+def test_duplicate_server_id_is_refused_or_marked_contested(desk: Desk) -> None:
     victim = desk.figures["web-1"]
     older = desk.report(victim.hello(incarnation=victim.incarnation - 1, name="impostor"))
     assert older.code == "stale" and counted(desk, "hello refused: stale") == 1
