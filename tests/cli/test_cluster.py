@@ -9,7 +9,7 @@ from tests.app_processes import app
 from tests.cli.fake_client import FakeClient, Run
 
 
-def test_status(run: Run) -> None:
+def test_status_shows_pages_and_servers_as_text_and_json(run: Run) -> None:
     shown = run("status").stdout
     assert "10 pages, 4.0 KiB: 10 pages with 2 copies" in shown
     assert "web-1   alive" in shown
@@ -18,7 +18,7 @@ def test_status(run: Run) -> None:
     assert told["page_copies"] == [0, 0, 10, 0]
 
 
-def test_status_tells_of_repair() -> None:
+def test_status_shows_repair_and_drain_progress() -> None:
     from dws.cli.diagnostics.cluster import status_text
 
     told = FakeClient().status()
@@ -46,7 +46,7 @@ def test_status_shows_files_and_internal_records_if_the_balancer_counts_them() -
     assert "4 files, 20 B; 15 internal records, 10 B" in status_text(status)
 
 
-def test_status_tells_of_places_and_hot_pages() -> None:
+def test_status_shows_failure_domains_and_hot_pages() -> None:
     from dws.cli.diagnostics.cluster import status_text
 
     told = FakeClient().status()
@@ -63,7 +63,7 @@ def test_status_tells_of_places_and_hot_pages() -> None:
     assert "to move, waiting: no server is alive in south/b" in status_text(told)
 
 
-def test_status_names_servers_that_cannot_talk() -> None:
+def test_status_lists_server_pairs_that_cannot_reach_each_other() -> None:
     from dws.cli.diagnostics.cluster import status_text
 
     told = FakeClient().status()
@@ -73,7 +73,7 @@ def test_status_names_servers_that_cannot_talk() -> None:
     assert "and 2 more pairs" in status_text(told)
 
 
-def test_status_tells_of_balancers() -> None:
+def test_status_shows_the_role_and_lag_of_each_balancer() -> None:
     from dws.cli.diagnostics.cluster import status_text
 
     told = FakeClient().status()
@@ -96,7 +96,7 @@ def test_status_tells_of_balancers() -> None:
     assert "\nbalancers state unknown: b-1, b-2, b-3, b-4\nlog       no majority of etcd answers\n" in shown
 
 
-def test_the_watch_says_when_it_has_lost_touch(run: Run, client: FakeClient) -> None:
+def test_status_watch_reports_an_unreachable_balancer(run: Run, client: FakeClient) -> None:
     from dws.cli.diagnostics.cluster import StatusWatch
 
     now = [100.0]
@@ -111,7 +111,7 @@ def test_the_watch_says_when_it_has_lost_touch(run: Run, client: FakeClient) -> 
     assert "NO RESPONSE" not in watch.report(client)  # type: ignore[arg-type]
 
 
-def test_status_tells_of_apps() -> None:
+def test_status_shows_app_statistics_and_drain_state() -> None:
     from dws.cli.diagnostics.cluster import status_text
 
     told = FakeClient().status()

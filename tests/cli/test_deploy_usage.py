@@ -20,13 +20,13 @@ from tests.cli.fake_client import Run
         ("--to /blog --gateway nowhere", 2, "not a URL"),
     ],
 )
-def test_the_cause_is_named(run: Run, flags: str, code: int, why: str) -> None:
+def test_deploy_rejects_invalid_options_with_a_reason(run: Run, flags: str, code: int, why: str) -> None:
     Path("index.html").write_text("hello")
     result = run("deploy", ".", *flags.split())
     assert (result.exit_code, why in result.stderr) == (code, True), result.stderr
 
 
 @pytest.mark.parametrize("words", ["/blog", "7 /blog", "/blog v7"])
-def test_a_release_is_named_by_its_number(run: Run, words: str) -> None:
+def test_release_command_requires_a_release_number(run: Run, words: str) -> None:
     result = run("release", *words.split())
     assert (result.exit_code, "must be a release number" in result.stderr) == (2, True), result.stderr

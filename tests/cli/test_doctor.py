@@ -89,13 +89,13 @@ def run(client: FakeClient, *arguments: str) -> Any:
     return CliRunner().invoke(program, ["doctor", *arguments], obj=Session(cast(Any, client.connect)))
 
 
-def test_a_healthy_cluster_is_0() -> None:
+def test_doctor_exits_0_for_a_healthy_cluster() -> None:
     result = run(FakeClient(status(), status()))
     assert result.exit_code == 0
     assert result.stdout == "healthy: 3 web servers, 10 pages\n"
 
 
-def test_problems_are_1_and_say_what_to_do() -> None:
+def test_doctor_exits_1_and_suggests_a_remedy_for_a_dead_server() -> None:
     told = status(server(1), server(2), server(3, "dead"))
     client = FakeClient(told, told)
     client.silent.add("web-3")
@@ -109,7 +109,7 @@ def test_problems_are_1_and_say_what_to_do() -> None:
     assert result.stdout.endswith("1 problem; 3 web servers, 10 pages\n")
 
 
-def test_as_json() -> None:
+def test_doctor_json_lists_problems_and_notices() -> None:
     told = status(server(1), server(2), server(3, "dead"), counters={"heartbeat asleep": 1})
     result = run(FakeClient(told, told), "--json")
     plain = json.loads(result.stdout)
@@ -118,7 +118,7 @@ def test_as_json() -> None:
     assert [each["code"] for each in plain["notices"]] == ["starved"]
 
 
-def test_pages_below_the_prefix_of_an_app_are_looked_for() -> None:
+def test_doctor_reports_pages_hidden_by_an_app_prefix() -> None:
     told = status(apps=[app(), app(name="site", prefix="/"), app("dead", name="old", prefix="/old/")])
     client = FakeClient(told, told)
     client.pages = ["/index.html", "/old/a.html", "/shop/a.html", "/shop/b.html"]
@@ -127,13 +127,13 @@ def test_pages_below_the_prefix_of_an_app_are_looked_for() -> None:
     assert result.stdout.count("cannot see pages") == 1
 
 
-def test_no_balancer_is_4() -> None:
+def test_doctor_exits_4_if_the_balancer_is_unreachable() -> None:
     result = run(FakeClient(errors.Unreachable("no answer from x")))
     assert result.exit_code == 4
     assert "no answer from x" in result.stderr
 
 
-def test_a_server_that_is_silent_here_is_told() -> None:
+def test_doctor_reports_a_server_unreachable_from_this_host() -> None:
     client = FakeClient(status(), status())
     client.silent.add("web-2")
     result = run(client)
@@ -141,27 +141,27 @@ def test_a_server_that_is_silent_here_is_told() -> None:
     assert "web-2: tcp://127.0.0.1:6002 is unreachable from this host: web-2 did not answer" in result.stdout
 
 
-def test_an_http_endpoint_where_nobody_listens_is_told() -> None:
+def test_doctor_reports_an_unreachable_http_endpoint() -> None:
     told = status(server(1, http_endpoint="http://127.0.0.1:1"), server(2))
     result = run(FakeClient(told, told))
     assert result.exit_code == 1
     assert "its HTTP endpoint http://127.0.0.1:1 is unreachable from this host" in result.stdout
 
 
-def test_nobody_is_told_to_forget_a_server_that_answers_from_here() -> None:
+def test_doctor_does_not_suggest_forgetting_a_reachable_server() -> None:
     told = status(server(1), server(2), server(3, "dead", last_beat_age_s=30.0))
     result = run(FakeClient(told, told))
     assert result.exit_code == 1 and "it is running" in result.stdout and "forget" not in result.stdout
 
 
-def test_the_clock_of_the_balancer_is_compared() -> None:
+def test_doctor_reports_clock_skew_of_the_balancer() -> None:
     told = status(counters={"process clock ms": int(1000 * (time.time() + 10_800))})
     result = run(FakeClient(told, told))
     assert result.exit_code == 1 and "s ahead of this host's" in result.stdout and "--keep" in result.stdout
 
 
 @pytest.mark.parametrize(("silent", "said"), [("", "/_redirects: line 2"), ("balancer", "not be checked")])
-def test_the_rules_of_sites_are_checked_if_they_can_be(silent: str, said: str) -> None:
+def test_doctor_reports_invalid_or_uncheckable_site_rules(silent: str, said: str) -> None:
     client = FakeClient(status(), status())
     client.pages, client.silent = ["/_redirects"], {silent}
     result = run(client)
@@ -172,7 +172,7 @@ def test_the_rules_of_sites_are_checked_if_they_can_be(silent: str, said: str) -
     ("name", "warn_days", "codes"),
     [("one", 3649, []), ("one", 3651, ["certificate-ends"]), ("expired", 21, ["certificate"])],
 )
-def test_https_is_asked_by_https(
+def test_doctor_reports_expiring_and_expired_https_certificates(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, warn_days: int, codes: list[str]
 ) -> None:
     monkeypatch.setattr(diagnosis, "CERTIFICATE_WARNING_S", warn_days * 86_400)

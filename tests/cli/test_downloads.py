@@ -12,7 +12,7 @@ from dws.cli.files import downloads
 from tests.cli.fake_client import FakeClient, Run, tree
 
 
-def test_get_writes_where_it_is_told(run: Run, client: FakeClient) -> None:
+def test_get_writes_to_the_given_file_directory_or_stdout(run: Run, client: FakeClient) -> None:
     client.add("/docs/a.html", b"A")
     client.add("/b.html", b"B")
     assert run("get", "/docs/a.html").exit_code == 0
@@ -26,7 +26,7 @@ def test_get_writes_where_it_is_told(run: Run, client: FakeClient) -> None:
     assert not list(Path().rglob("*.part"))
 
 
-def test_get_of_a_missing_page_is_3_and_leaves_no_file(run: Run, client: FakeClient) -> None:
+def test_get_of_a_missing_page_exits_3_and_keeps_the_local_file(run: Run, client: FakeClient) -> None:
     client.add("/there", b"T")
     Path("gone").write_text("old")
     result = run("get", "/gone", "/there")
@@ -66,7 +66,7 @@ def test_put_then_get_recursive_gives_the_same_tree(run: Run) -> None:
     )
 
 
-def test_pages_that_fit_no_directory_are_listed(run: Run, client: FakeClient) -> None:
+def test_get_lists_conflicting_local_paths_and_writes_nothing(run: Run, client: FakeClient) -> None:
     for name in ("/a", "/a/b", "/c", "/x/c"):
         client.add(name)
     result = run("get", "-r", "/", "-o", "out")
@@ -78,7 +78,7 @@ def test_pages_that_fit_no_directory_are_listed(run: Run, client: FakeClient) ->
     assert not Path("out").exists()
 
 
-def test_pages_that_fit_no_directory_can_be_left_out(run: Run, client: FakeClient) -> None:
+def test_skip_unfit_skips_pages_with_conflicting_local_paths(run: Run, client: FakeClient) -> None:
     for name in ("/a", "/a/b", "/a/b/c", "/x/a"):
         client.add(name, name.encode())
     result = run("get", "-r", "/", "-o", "out", "--skip-unfit")
@@ -92,7 +92,7 @@ def test_pages_that_fit_no_directory_can_be_left_out(run: Run, client: FakeClien
     assert Path("flat/a").read_text() == "/a"
 
 
-def test_what_the_disk_cannot_have_is_listed_before_anything_is_written(run: Run, client: FakeClient) -> None:
+def test_get_lists_unusable_local_paths_before_writing_any_file(run: Run, client: FakeClient) -> None:
     longest = "ü" * 127 + "x"  # 255 bytes
     for name in ("/fine", "/dir/page", "/file/page", f"/{longest}", f"/{longest}y", f"/{longest}y/page"):
         client.add(name)
@@ -108,7 +108,7 @@ def test_what_the_disk_cannot_have_is_listed_before_anything_is_written(run: Run
     assert written("out") == ["dir/page", "file", longest]
 
 
-def test_files_of_a_tree_keep_the_time_of_their_pages(run: Run, client: FakeClient) -> None:
+def test_recursive_get_preserves_valid_modification_times(run: Run, client: FakeClient) -> None:
     times = {"/then": 1_000_000_000.25, "/unknown": 0.0, "/absurd": 1e300, "/no-number": float("nan")}
     for name, modified in times.items():
         client.add(name)
@@ -122,7 +122,7 @@ def test_files_of_a_tree_keep_the_time_of_their_pages(run: Run, client: FakeClie
     assert all(Path("out", name).stat().st_mtime > began for name in ("unknown", "absurd", "no-number"))
 
 
-def test_get_never_leaves_the_directory(run: Run, client: FakeClient, tmp_path: Path) -> None:
+def test_get_never_writes_outside_the_target_directory(run: Run, client: FakeClient, tmp_path: Path) -> None:
     outside = tmp_path / "outside"
     outside.mkdir()
     Path("out").mkdir()
@@ -149,7 +149,7 @@ def test_a_failed_download_keeps_the_old_file(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == [target]
 
 
-def test_bytes_that_are_no_text_warn_on_a_terminal(capsys: pytest.CaptureFixture[str]) -> None:
+def test_binary_output_to_a_terminal_prints_a_warning(capsys: pytest.CaptureFixture[str]) -> None:
     terminal = io.BytesIO()
     sink = downloads.TerminalWarner(terminal)
     sink.write(b"text")

@@ -47,19 +47,21 @@ def test_each_error_has_its_exit_code_and_one_line(
     assert result.stderr.count("\n") == 1
 
 
-def test_every_error_that_crosses_the_wire_is_in_the_table_or_is_a_failure() -> None:
+def test_every_protocol_error_maps_to_a_documented_exit_code() -> None:
     assert {exits.code_of(kind("")) for kind in errors.BY_CODE.values()} <= set(exits.MEANINGS)
     assert exits.code_of(ValueError()) == exits.FAILED
 
 
-def test_ctrl_c_is_130(run: Run, client: FakeClient, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ctrl_c_exits_130_with_a_short_message(
+    run: Run, client: FakeClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(client, "status", lambda: (_ for _ in ()).throw(KeyboardInterrupt))
     result = run("status")
     assert (result.exit_code, result.stderr.strip()) == (130, "dws: interrupted")
 
 
 @pytest.mark.parametrize("entry", ["dws/__main__.py", "loadgen/__main__.py", "run_cluster.py"])
-def test_ctrl_c_is_130_while_modules_are_loaded(entry: str) -> None:
+def test_ctrl_c_during_module_imports_exits_130(entry: str) -> None:
     code = (
         "import runpy, signal, sys\n"
         "class Interrupting:\n"
@@ -73,7 +75,7 @@ def test_ctrl_c_is_130_while_modules_are_loaded(entry: str) -> None:
     assert done.stderr.endswith(": interrupted\n") and done.stderr.count("\n") == 1
 
 
-def test_a_bug_says_so(run: Run, client: FakeClient) -> None:
+def test_unexpected_exception_is_reported_as_a_bug_with_a_traceback(run: Run, client: FakeClient) -> None:
     client.raises = ZeroDivisionError("oops")
     result = run("status")
     assert result.exit_code == 1
@@ -136,7 +138,7 @@ USAGE_ERRORS = [
 @pytest.mark.parametrize(
     ("arguments", "says"), USAGE_ERRORS, ids=[" ".join(arguments) for arguments, _ in USAGE_ERRORS]
 )
-def test_wrong_usage_is_2_and_sends_nothing(
+def test_usage_error_exits_2_and_uploads_nothing(
     run: Run, client: FakeClient, arguments: list[str], says: str
 ) -> None:
     Path("x").write_text("x")
@@ -147,14 +149,12 @@ def test_wrong_usage_is_2_and_sends_nothing(
     assert not client.puts
 
 
-def test_usage_errors_of_a_context_name_the_help() -> None:
+def test_usage_error_message_points_to_the_help_option() -> None:
     error = click.UsageError("no such option: --x", click.Context(program, info_name="dws"))
     assert exits.line_of(error) == "no such option: --x; see `dws --help`"
 
 
-def test_put_does_not_take_a_destination_for_the_whole_disk(
-    run: Run, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_put_rejects_the_root_directory_as_a_second_source(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dws.cli.files.uploads.scan", lambda *_, **__: pytest.fail("it looks for files"))
     result = run("put", "site", "/")
     assert result.exit_code == 2

@@ -14,7 +14,7 @@ def pem(label: str) -> str:
     return f"-----BEGIN {label}-----\n"
 
 
-def test_hidden_files_are_stored_and_named(run: Run, client: FakeClient) -> None:
+def test_put_stores_hidden_files_and_lists_them_in_a_warning(run: Run, client: FakeClient) -> None:
     tree(Path(".out"), ".git/HEAD", ".git/a/.b", "a/.x", ".well-known/ok", ".well-known/.y", "a.b")
     result = run("put", ".out", "--to", "/.p/")
     assert (result.exit_code, len(client.pages)) == (0, 6)
@@ -24,12 +24,12 @@ def test_hidden_files_are_stored_and_named(run: Run, client: FakeClient) -> None
     )
 
 
-def test_many_are_counted(run: Run) -> None:
+def test_hidden_files_warning_truncates_a_long_list(run: Run) -> None:
     tree(Path(), *(f".{letter}" for letter in "abcdefghijkl"))
     assert "/.j and 2 more;" in run("put", ".").stderr
 
 
-def test_no_hidden_leaves_them_out(run: Run, client: FakeClient) -> None:
+def test_no_hidden_option_skips_hidden_files_except_well_known(run: Run, client: FakeClient) -> None:
     kept = [".well-known/ok", "a/.well-known/b/ok", "a/b.c"]
     tree(Path(".out"), *kept, ".env", ".x", "a/.git/HEAD", ".well-known/.git/HEAD", ".git/.well-known/a")
     assert run("put", ".out", "--no-hidden").stderr == ""
@@ -38,7 +38,7 @@ def test_no_hidden_leaves_them_out(run: Run, client: FakeClient) -> None:
     assert "/.x" in client.pages
 
 
-def test_delete_spares_hidden_pages_and_says_so(run: Run, client: FakeClient) -> None:
+def test_delete_with_no_hidden_keeps_and_reports_hidden_pages(run: Run, client: FakeClient) -> None:
     tree(Path(), "a", ".env")
     for name in ("/.env", "/.git/HEAD", "/.well-known/old"):
         client.add(name)
@@ -63,7 +63,9 @@ def test_delete_spares_hidden_pages_and_says_so(run: Run, client: FakeClient) ->
         ("howto.html", pem("PRIVATE KEY"), False),
     ],
 )
-def test_secrets_are_named(run: Run, client: FakeClient, name: str, text: str, is_secret: bool) -> None:
+def test_put_warns_about_files_that_look_like_secrets(
+    run: Run, client: FakeClient, name: str, text: str, is_secret: bool
+) -> None:
     tree(Path(), name)
     Path(name).write_text(text)
     result = run("put", ".")
@@ -81,7 +83,7 @@ def test_secrets_are_named(run: Run, client: FakeClient, name: str, text: str, i
         ("--dry-run", b"", 0, 0),
     ],
 )
-def test_a_person_is_asked(
+def test_interactive_put_prompts_before_storing_secrets(
     run: Run, client: FakeClient, monkeypatch: pytest.MonkeyPatch,
     flags: str, typed: bytes, code: int, stored: int,
 ) -> None:  # fmt: skip
@@ -93,7 +95,7 @@ def test_a_person_is_asked(
 
 
 @pytest.mark.parametrize("redirected", [None, "stdin", "stdout", "stderr"])
-def test_nobody_is_there_if_a_stream_is_redirected(redirected: str | None) -> None:
+def test_session_is_not_interactive_if_any_stream_is_redirected(redirected: str | None) -> None:
     outer, inner = os.openpty()
     with open(outer, "rb"), open(inner, "rb") as terminal, pytest.MonkeyPatch.context() as patch:
         for stream in ("stdin", "stdout", "stderr"):

@@ -134,7 +134,7 @@ def test_a_site_is_summarized_by_its_releases(sh: Shell) -> None:
     assert "index.html" in sh("releases /blog 1 --files").stdout
 
 
-def test_a_folder_without_history_is_named(sh: Shell, real: dws.Client) -> None:
+def test_history_commands_report_a_folder_without_history(sh: Shell, real: dws.Client) -> None:
     real.create_bucket("other")
     real.put({"/plain/a": b"a", "/plain/b": b"b"})
     assert sh("rm /plain/b").stderr == ""
@@ -162,7 +162,7 @@ def test_a_purge_leaves_current_and_locked_versions(sh: Shell, real: dws.Client)
     assert "locked versions stay" in sh("rm /vault/a").stderr
 
 
-def test_a_purge_stops_if_more_would_go_than_was_shown(
+def test_purge_fails_if_more_versions_match_than_were_confirmed(
     sh: Shell, real: dws.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real.create_bucket("raced")
@@ -259,7 +259,7 @@ def test_invalid_flags_are_refused_before_connecting(run: Run, client: FakeClien
     assert not client.connected
 
 
-def test_rm_works_with_a_balancer_that_knows_no_history(
+def test_rm_works_with_a_balancer_without_history_support(
     run: Run, client: FakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(name: str) -> None:

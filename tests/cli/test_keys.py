@@ -33,7 +33,7 @@ def test_keys_of_a_cluster_are_not_overwritten(run: Run) -> None:
     assert Path("keys").read_text() == before
 
 
-def test_no_file_is_an_error_that_says_how_to_name_one(run: Run) -> None:
+def test_keys_commands_without_a_key_file_suggest_dws_keys(run: Run) -> None:
     for command in (("init",), ("show", "read"), ("rotate",)):
         result = run("keys", *command)
         assert result.exit_code == 2 and "DWS_KEYS" in result.stderr
@@ -44,7 +44,7 @@ def key_of(client: FakeClient) -> ClientKey | None:
     return key
 
 
-def test_a_command_takes_the_key_that_is_nearest(
+def test_key_precedence_is_flag_then_environment_then_config_file(
     run: Run, client: FakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run("ls")
@@ -65,7 +65,7 @@ def test_a_command_takes_the_key_that_is_nearest(
 
 
 @pytest.mark.parametrize("where", ["variable", "dws.toml", "file"])
-def test_a_wrong_key_is_refused_and_not_repeated(
+def test_malformed_key_is_refused_without_being_printed(
     run: Run, monkeypatch: pytest.MonkeyPatch, where: str
 ) -> None:
     run("keys", "init", "keys")

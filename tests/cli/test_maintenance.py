@@ -46,14 +46,14 @@ def test_node_drain_waits_until_it_is_safe_to_stop(run: Run, statuses: list[Any]
     assert not statuses
 
 
-def test_node_drain_waits_until_it_is_known_what_the_server_holds(run: Run, statuses: list[Any]) -> None:
+def test_node_drain_keeps_waiting_while_the_server_is_joining(run: Run, statuses: list[Any]) -> None:
     """A balancer that has just started knows of no page on it, which is not the same as none."""
     statuses += [drained(9), drained(0, "joining"), drained(9), drained(0)]
     assert run("node", "drain", "web-1").exit_code == 0
     assert not statuses
 
 
-def test_node_drain_as_json_is_a_line_each_time(run: Run, statuses: list[Any]) -> None:
+def test_node_drain_json_prints_one_line_per_poll(run: Run, statuses: list[Any]) -> None:
     statuses += [drained(9), drained(0)]
     lines = [json.loads(line) for line in run("node", "drain", "web-1", "--json").stdout.splitlines()]
     assert [line["to_move"] for line in lines] == [9, 0] and "missing" in lines[0]["repair"]
@@ -68,25 +68,27 @@ def test_node_drain_as_json_is_a_line_each_time(run: Run, statuses: list[Any]) -
         (drained(3, "alive", draining=False), "was cancelled"),
     ],
 )
-def test_node_drain_fails_when_it_cannot_end(run: Run, statuses: list[Any], last: Any, text: str) -> None:
+def test_node_drain_fails_on_server_death_or_cancellation(
+    run: Run, statuses: list[Any], last: Any, text: str
+) -> None:
     statuses += [drained(5), last]
     result = run("node", "drain", "web-1")
     assert result.exit_code == 1 and text in result.stderr
 
 
-def test_node_drain_interrupted_says_that_it_goes_on(run: Run, statuses: list[Any]) -> None:
+def test_interrupted_node_drain_prints_how_to_cancel_the_drain(run: Run, statuses: list[Any]) -> None:
     statuses += [drained(5), KeyboardInterrupt()]
     result = run("node", "drain", "web-1")
     assert result.exit_code == 130 and "cancel with `dws node resume web-1`" in result.stderr
 
 
-def test_node_drain_need_not_wait(run: Run) -> None:
+def test_node_drain_with_no_wait_returns_immediately(run: Run) -> None:
     assert "web-1 is draining" in run("node", "drain", "web-1", "--no-wait").stdout
     told = json.loads(run("node", "drain", "web-1", "--no-wait", "--json").stdout)
     assert (told["name"], told["to_move"]) == ("web-1", 3)
 
 
-def test_node_resume_and_forget(run: Run, client: FakeClient) -> None:
+def test_node_resume_forget_and_refused_drain_report_their_results(run: Run, client: FakeClient) -> None:
     assert "web-1 is alive, and not draining" in run("node", "resume", "web-1").stdout
     assert run("node", "forget", "web-1", "--force", "--number", "7").stdout == "web-1 is forgotten\n"
     assert client.forced
@@ -134,7 +136,7 @@ def test_node_drain_of_an_app_waits_until_none_of_its_processes_has_a_request_le
     assert not statuses
 
 
-def test_node_drain_of_an_app_as_json(run: Run, statuses: list[Any]) -> None:
+def test_app_drain_json_prints_the_busy_count_per_poll(run: Run, statuses: list[Any]) -> None:
     statuses += [with_apps(app("draining", draining=True, busy=2)), with_apps(app("drained", draining=True))]
     lines = [json.loads(line) for line in run("node", "drain", "shop-1", "--json").stdout.splitlines()]
     assert lines == [{"app": "shop-1", "busy": 2}, {"app": "shop-1", "busy": 0}]
@@ -148,7 +150,7 @@ def test_node_drain_of_an_app_as_json(run: Run, statuses: list[Any]) -> None:
         (with_apps(app()), "was cancelled"),
     ],
 )
-def test_node_drain_of_an_app_fails_when_it_cannot_end(
+def test_app_drain_fails_on_process_death_or_cancellation(
     run: Run, statuses: list[Any], last: Any, text: str
 ) -> None:
     statuses += [with_apps(app("draining", draining=True)), last]
@@ -156,24 +158,26 @@ def test_node_drain_of_an_app_fails_when_it_cannot_end(
     assert result.exit_code == 1 and text in result.stderr
 
 
-def test_node_resume_of_an_app(run: Run) -> None:
+def test_node_resume_reports_that_an_app_is_not_draining(run: Run) -> None:
     assert "shop-1 is alive, and not draining" in run("node", "resume", "shop-1").stdout
 
 
 @pytest.mark.parametrize("wrong", [["--number", "0"], ["--number", "x"], ["--force"], ["more"]])
-def test_node_drain_used_wrongly_sends_nothing(run: Run, client: FakeClient, wrong: list[str]) -> None:
+def test_node_drain_with_invalid_arguments_sends_no_request(
+    run: Run, client: FakeClient, wrong: list[str]
+) -> None:
     client.raises = AssertionError("something was sent")
     assert run("node", "drain", "web-1", *wrong).exit_code == 2
 
 
 @pytest.mark.parametrize(("time", "told"), [("", "10 min"), ("90s", "90 s"), ("2h", "2"), ("30", "30 s")])
-def test_node_pause_says_for_how_long(run: Run, client: FakeClient, time: str, told: str) -> None:
+def test_node_pause_reports_the_allowed_downtime(run: Run, client: FakeClient, time: str, told: str) -> None:
     result = run("node", "pause", "web-1", *(["--for", time] if time else []))
     assert result.exit_code == 0 and f"web-1 may be offline for {told}" in result.stdout
 
 
 @pytest.mark.parametrize("time", ["soon", "10x", "-5m", "0", "25h", "1e9"])
-def test_a_pause_that_is_no_time_is_wrong_usage(run: Run, client: FakeClient, time: str) -> None:
+def test_node_pause_rejects_an_invalid_duration(run: Run, client: FakeClient, time: str) -> None:
     result = run("node", "pause", "web-1", "--for", time)
     says = "is out of range" if time in ("0", "25h", "1e9") else "is not a duration"
     assert result.exit_code == 2 and says in result.stderr

@@ -25,7 +25,7 @@ def answer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dws.cli.prompts.has_terminal", lambda: True)
 
 
-def test_the_tree_becomes_as_the_directory_is(run: Run, client: FakeClient) -> None:
+def test_put_delete_makes_the_prefix_match_the_directory(run: Run, client: FakeClient) -> None:
     result = run(*MIRROR, "--yes")
     assert result.exit_code == 0, result.output
     assert result.stdout == "stored 4 pages, 74 B, copies 2/2; removed 3 pages\n"
@@ -35,7 +35,7 @@ def test_the_tree_becomes_as_the_directory_is(run: Run, client: FakeClient) -> N
     assert json.loads(again.stdout) == {"pages": 4, "bytes": 74, "skipped": 0, "copies": 2, "removed": 0}
 
 
-def test_what_is_excluded_is_neither_stored_nor_removed(run: Run, client: FakeClient) -> None:
+def test_excluded_paths_are_neither_stored_nor_removed(run: Run, client: FakeClient) -> None:
     assert run(*MIRROR, "--yes", "--exclude", "drafts/", "--exclude", "/old").exit_code == 0
     assert [name for name in sorted(client.pages) if name.startswith("/x/")] == [
         "/x/changed", "/x/drafts/gone", "/x/new", "/x/old", "/x/same",
@@ -59,7 +59,7 @@ def test_a_dry_run_lists_what_would_be_stored_left_and_removed(run: Run, client:
     assert not client.puts
 
 
-def test_it_asks_before_it_does_anything(
+def test_put_delete_requires_confirmation_before_any_change(
     run: Run, client: FakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert "pass --yes" in run(*MIRROR).stderr  # there is nobody to ask
@@ -97,7 +97,7 @@ def test_a_directory_without_files_removes_nothing(run: Run, client: FakeClient)
         ("site/", "--to", "/x", "--if-version", "1.1"),
     ],
 )
-def test_what_might_remove_more_than_was_meant_is_refused(
+def test_put_delete_rejects_unsafe_argument_combinations(
     run: Run, client: FakeClient, arguments: tuple[str, ...]
 ) -> None:
     before = list(client.pages)
@@ -105,7 +105,7 @@ def test_what_might_remove_more_than_was_meant_is_refused(
     assert list(client.pages) == before
 
 
-def test_what_others_store_meanwhile_is_not_removed(
+def test_put_delete_does_not_remove_concurrently_replaced_pages(
     run: Run, client: FakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked: dict[str, Any] = {}
@@ -134,7 +134,7 @@ def test_what_others_store_meanwhile_is_not_removed(
         ("Basic-Auth: ann:1", "X-New: 1", True),
     ],
 )
-def test_only_pages_that_lose_protection_go_before_the_headers_file(
+def test_removal_precedes_the_headers_file_only_if_pages_lose_protection(
     run: Run, client: FakeClient, old: str, new: str, is_removed_first: bool
 ) -> None:
     client.add("/x/_headers", f"/*\n  {old}\n".encode())

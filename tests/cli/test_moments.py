@@ -39,7 +39,7 @@ def in_berlin() -> Iterator[None]:
         ("before 2026-12-24 18:00Z", "2026-12-24 17:59:59.999999"),
     ],
 )  # fmt: skip
-def test_a_time_is_understood(text: str, utc: str) -> None:
+def test_parse_moment_accepts_relative_and_absolute_times(text: str, utc: str) -> None:
     assert parse_moment(text, NOW) == datetime.fromisoformat(f"{utc}Z").timestamp()
 
 
@@ -62,7 +62,7 @@ def test_an_unclear_time_is_refused_with_its_cause(text: str, cause: str) -> Non
 
 
 @given(st.floats(min_value=1e9, max_value=4e9))
-def test_a_printed_time_is_just_after_its_change_and_before_is_just_before_it(at: float) -> None:
+def test_printed_time_and_its_before_form_enclose_the_timestamp(at: float) -> None:
     text = moment_text(at)
     after, before = parse_moment(text, NOW), parse_moment(f"before {text}", NOW)
     assert at - 2e-6 < before < at <= after < at + 2e-6

@@ -11,7 +11,7 @@ from dws.protocol.releases import blob_name, state_name
 from tests.cli.fake_client import FakeClient, Run
 
 
-def test_ls(run: Run, client: FakeClient) -> None:
+def test_ls_lists_the_pages_within_a_prefix_as_text_and_json(run: Run, client: FakeClient) -> None:
     for name in ("/docs", "/docs/a", "/docs-old"):
         client.add(name)
     assert run("ls").stdout == "/docs\n/docs-old\n/docs/a\n"
@@ -22,13 +22,13 @@ def test_ls(run: Run, client: FakeClient) -> None:
     assert json.loads(run("ls", "/none", "--json").stdout) == []
 
 
-def test_names_move_no_cursor(run: Run, client: FakeClient) -> None:
+def test_ls_escapes_control_characters_in_page_names(run: Run, client: FakeClient) -> None:
     client.add("/right\u202eleft")
     assert run("ls").stdout == "/right\\u202eleft\n"
     assert json.loads(run("ls", "--json").stdout)[0]["name"] == "/right\u202eleft"
 
 
-def test_stat(run: Run, client: FakeClient) -> None:
+def test_stat_shows_metadata_and_holders_and_reports_missing_pages(run: Run, client: FakeClient) -> None:
     client.add("/a", b"hello")
     result = run("stat", "/a", "/gone", "--json")
     assert result.exit_code == 3
@@ -43,7 +43,7 @@ def test_stat(run: Run, client: FakeClient) -> None:
     assert len(json.loads(run("stat", "-r", "/", "--json").stdout)) == 1
 
 
-def test_rm(run: Run, client: FakeClient) -> None:
+def test_rm_removes_pages_and_exits_3_for_missing_pages(run: Run, client: FakeClient) -> None:
     for name in ("/a", "/b", "/docs/c", "/docs-old"):
         client.add(name)
     assert run("rm", "/a").exit_code == 0
@@ -56,7 +56,7 @@ def test_rm(run: Run, client: FakeClient) -> None:
 
 
 @pytest.mark.parametrize(("answer", "left"), [("y\n", 0), ("n\n", 1), ("", 1)])
-def test_rm_asks_on_a_terminal(
+def test_recursive_rm_prompts_for_confirmation_on_a_terminal(
     run: Run, client: FakeClient, monkeypatch: pytest.MonkeyPatch, answer: str, left: int
 ) -> None:
     client.add("/docs/c")
@@ -67,7 +67,7 @@ def test_rm_asks_on_a_terminal(
     assert result.exit_code == {"y\n": 0, "n\n": 1, "": 130}[answer]
 
 
-def test_why(run: Run, client: FakeClient) -> None:
+def test_why_shows_the_chosen_server_and_the_policy(run: Run, client: FakeClient) -> None:
     client.add("/a")
     shown = run("why", "/a").stdout
     assert "web-1 would serve it (policy least-load)" in shown
@@ -95,7 +95,7 @@ def test_rm_removes_hidden_pages_then_the_release_state_then_its_files(run: Run,
     assert remove.call_args.args[0] == in_order
 
 
-def test_a_large_rm_takes_full_batches_and_ends_with_the_passwords(run: Run, client: FakeClient) -> None:
+def test_large_rm_uses_full_batches_and_removes_the_headers_file_last(run: Run, client: FakeClient) -> None:
     names = sorted((f"/site/page-{number}" for number in range(2100)), key=page_key)
     for name in ["/site/_headers", *names]:
         client.add(name)

@@ -19,7 +19,7 @@ ROOT = Path(__file__).resolve().parents[2]
 COMMANDS = list(program.commands)
 
 
-def test_no_command_shows_the_help(run: Run) -> None:
+def test_dws_without_a_command_shows_the_help(run: Run) -> None:
     result = run()
     assert result.exit_code == 2
     assert result.stderr == run("--help").stdout
@@ -53,7 +53,7 @@ def test_a_mistyped_command_gets_a_suggestion(run: Run, typed: str, says: str) -
     assert (result.exit_code, result.stderr) == (2, f"dws: error: No such command {says}\n")
 
 
-def test_a_closed_pipe_is_no_traceback() -> None:
+def test_closed_stdout_pipe_exits_1_without_a_traceback() -> None:
     """The reader has gone before the help is written."""
     read, write = os.pipe()
     os.close(read)
@@ -115,7 +115,7 @@ def test_completion_loads_no_command() -> None:
     assert set(done.stderr.split()) & {*LIBRARIES.split(), *commands} == set()
 
 
-def test_the_version_is_told_without_click_as_click_tells_it(
+def test_version_fast_path_prints_the_same_text_as_click(
     run: Run, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert handle_version_flag("dws", ["--version"])
@@ -124,7 +124,7 @@ def test_the_version_is_told_without_click_as_click_tells_it(
     assert capsys.readouterr().out == ""
 
 
-def test_commands_are_listed_by_what_their_help_begins_with() -> None:
+def test_command_summaries_match_the_first_paragraph_of_their_help() -> None:
     helps = {name: program.get_command(click.Context(program), name) for name in COMMANDS}
     assert {name: (command.help or "").split("\n\n")[0].replace("\n", " ") for name, command in helps.items()
             if command} == {name: it.help for name, it in program.commands.items()}  # fmt: skip
@@ -138,7 +138,7 @@ def texts(module: Path) -> Iterator[str]:
     yield from (text for text in strings if isinstance(text, str) and text != about)
 
 
-def test_nothing_printed_takes_a_checkout() -> None:
+def test_messages_do_not_assume_a_source_checkout() -> None:
     modules = [path for top in ("dws", "loadgen") for path in (ROOT / top).rglob("*.py")]
     # Parsing all takes seconds. Single words, since a string may be broken over lines between any two.
     words = re.compile(rb"run_cluster|`make|examples/|pip\b")

@@ -35,14 +35,16 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> None:
         ((10, 0), (20, 0), "job [##############################] 100%  20 pages, 2/s, 10 s so far"),
     ],
 )  # fmt: skip
-def test_the_line_after_ten_seconds(total: tuple[int, int], done: tuple[int, int], line: str) -> None:
+def test_progress_line_shows_count_rate_and_time(
+    total: tuple[int, int], done: tuple[int, int], line: str
+) -> None:
     bar = ProgressBar("job", *total)
     bar.advance(*done)
     assert bar.line(75, 10.0) == line
 
 
 @pytest.mark.usefixtures("clock")
-def test_a_call_counts_on_top_of_finished_work_and_only_once() -> None:
+def test_callback_progress_adds_to_finished_work_without_double_counting() -> None:
     bar = ProgressBar("job", 100)
     bar.advance(10)
     bar(Progress(5, 20, 0, None, 0, 0, ""))

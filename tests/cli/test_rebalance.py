@@ -33,7 +33,9 @@ def statuses(client: FakeClient, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     return told
 
 
-def test_it_waits_for_the_end(run: Run, client: FakeClient, statuses: list[Any]) -> None:
+def test_rebalance_reports_progress_until_completion(
+    run: Run, client: FakeClient, statuses: list[Any]
+) -> None:
     statuses += [spread(9), errors.Unreachable("no answer"), spread(12), spread(20, False, "they are even")]
     result = run("rebalance")
     assert result.exit_code == 0 and client.rebalances == [False] and not statuses
@@ -42,7 +44,7 @@ def test_it_waits_for_the_end(run: Run, client: FakeClient, statuses: list[Any])
     assert "20 pages" in result.stdout and "ended: they are even" in result.stdout
 
 
-def test_it_begins_again_with_a_new_start_of_the_balancer(
+def test_rebalance_is_requested_again_after_a_balancer_restart(
     run: Run, client: FakeClient, statuses: list[Any]
 ) -> None:
     new = [spread(0, False, epoch=4), spread(0, epoch=4), spread(5, False, "they are even", epoch=4)]
@@ -51,26 +53,26 @@ def test_it_begins_again_with_a_new_start_of_the_balancer(
     assert client.rebalances == [False, False] and not statuses
 
 
-def test_as_json_it_is_a_line_each_time(run: Run, statuses: list[Any]) -> None:
+def test_rebalance_json_prints_one_line_per_poll(run: Run, statuses: list[Any]) -> None:
     statuses += [spread(9), spread(20, False, "they are even")]
     lines = [json.loads(line) for line in run("rebalance", "--json").stdout.splitlines()]
     assert [(line["running"], line["copied"]) for line in lines] == [(True, 9), (False, 20)]
 
 
-def test_interrupted_it_says_that_it_goes_on(run: Run, statuses: list[Any]) -> None:
+def test_interrupted_rebalance_prints_the_stop_command(run: Run, statuses: list[Any]) -> None:
     statuses += [spread(5), KeyboardInterrupt()]
     result = run("rebalance")
     assert result.exit_code == 130 and "stop it with `dws rebalance --stop`" in result.stderr
 
 
-def test_it_need_not_wait_and_can_be_stopped(run: Run, client: FakeClient) -> None:
+def test_rebalance_supports_the_no_wait_and_stop_options(run: Run, client: FakeClient) -> None:
     assert "rebalance started" in run("rebalance", "--no-wait").stdout
     assert json.loads(run("rebalance", "--no-wait", "--json").stdout)["running"]
     assert run("rebalance", "--stop").exit_code == 0
     assert client.rebalances == [False, False, True]
 
 
-def test_status_shows_how_far_it_is(run: Run, statuses: list[Any]) -> None:
+def test_status_shows_the_progress_of_a_running_rebalance(run: Run, statuses: list[Any]) -> None:
     statuses += [spread(9, text="old copies are being dropped"), spread(0, running=False)]
     assert "rebalance 9 pages, 9.0 KiB copied" in run("status").stdout
     assert "rebalance" not in run("status").stdout, "nobody has asked for it"

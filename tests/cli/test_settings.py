@@ -21,13 +21,13 @@ def settings(tmp_path: Path, file: str = "", **environ: str) -> Settings:
 @pytest.mark.parametrize(
     "text", ['"tcp://a:1, tcp://b:1"', '["tcp://a:1", "tcp://b:1"]', '"tcp://a:1,tcp://b:1,"']
 )
-def test_several_balancers(tmp_path: Path, text: str) -> None:
+def test_balancer_setting_accepts_and_validates_multiple_endpoints(tmp_path: Path, text: str) -> None:
     assert settings(tmp_path, f"balancer = {text}").get("balancer") == "tcp://a:1,tcp://b:1"
     with pytest.raises(errors.ConfigError, match=r"balancer in .*'b:1' is not an endpoint.*'c' is not"):
         settings(tmp_path, 'balancer = ["tcp://a:1", "b:1", "c"]')
 
 
-def test_flag_before_environment_before_file_before_default(tmp_path: Path) -> None:
+def test_setting_precedence_is_flag_environment_file_default(tmp_path: Path) -> None:
     file = 'balancer = "tcp://file:1"\n[config]\ncopies = 3\n'
     assert Settings({}, {}).get("balancer") == "tcp://127.0.0.1:5600"
     assert settings(tmp_path, file).get("balancer") == "tcp://file:1"
@@ -44,7 +44,7 @@ def test_an_empty_variable_is_not_set(tmp_path: Path) -> None:
     assert settings(tmp_path, 'balancer = "tcp://file:1"', DWS_BALANCER="").get("balancer") == "tcp://file:1"
 
 
-def test_every_field_of_the_config_can_be_set_in_every_place(tmp_path: Path) -> None:
+def test_every_config_field_can_be_set_by_file_variable_or_flag(tmp_path: Path) -> None:
     defaults = Config()
     for key, setting in SETTINGS.items():
         if not key.startswith("config."):
@@ -74,7 +74,7 @@ def test_every_field_of_the_config_can_be_set_in_every_place(tmp_path: Path) -> 
         ("balancer = ", "is not valid TOML"),
     ],
 )
-def test_a_wrong_file_is_an_error_that_names_the_place(run: Run, file: str, says: str) -> None:
+def test_invalid_config_file_raises_an_error_with_the_cause(run: Run, file: str, says: str) -> None:
     Path("dws.toml").write_text(file)
     result = run("serve", "balancer", "--data", "d", "-h")
     assert result.exit_code == 0, "help works with a broken file"
@@ -85,12 +85,12 @@ def test_a_wrong_file_is_an_error_that_names_the_place(run: Run, file: str, says
     assert says in str(raised.value)
 
 
-def test_a_wrong_value_is_an_error_though_the_environment_goes_before_it(tmp_path: Path) -> None:
+def test_invalid_file_value_is_an_error_even_if_overridden(tmp_path: Path) -> None:
     with pytest.raises(errors.ConfigError, match="balancer in "):
         settings(tmp_path, "balancer = 5", DWS_BALANCER="tcp://h:1")
 
 
-def test_a_byte_order_mark_is_no_error(tmp_path: Path) -> None:
+def test_config_file_may_start_with_a_byte_order_mark(tmp_path: Path) -> None:
     (tmp_path / "dws.toml").write_text('balancer = "tcp://file:1"\n', "utf-8-sig")
     assert Settings.load({}, tmp_path).get("balancer") == "tcp://file:1"
 
@@ -105,7 +105,7 @@ mode = "proxy"
 """
 
 
-def test_a_nodes_own_table_goes_before_that_of_all_nodes(tmp_path: Path) -> None:
+def test_role_table_overrides_the_shared_serve_table(tmp_path: Path) -> None:
     loaded = settings(tmp_path, ROLES_FILE)
     assert [loaded.of(role).get("serve.port") for role in ("balancer", "webserver", "gateway")] == [1, 1, 2]
     gateway = loaded.of("gateway")
@@ -114,7 +114,7 @@ def test_a_nodes_own_table_goes_before_that_of_all_nodes(tmp_path: Path) -> None
     assert settings(tmp_path, ROLES_FILE, DWS_PORT="4").of("gateway").get("serve.port") == 4
 
 
-def test_a_misspelt_variable_is_told(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_misspelled_environment_variable_prints_a_warning(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DWS_BALENCER", "tcp://h:1")
     result = run("ls", "/")
     assert result.exit_code == 0
@@ -125,7 +125,7 @@ def test_a_misspelt_variable_is_told(run: Run, monkeypatch: pytest.MonkeyPatch) 
     ("variable", "near"),
     [("DWS_COPYS", "DWS_COPIES"), ("DWS_TIMEOUT", "DWS_TIMEOUT_S"), ("DWS_CONFG", "DWS_CONFIG")],
 )
-def test_the_nearest_variable_is_named(variable: str, near: str) -> None:
+def test_unknown_variable_warning_suggests_the_closest_name(variable: str, near: str) -> None:
     assert Settings({variable: "1"}, {}).warnings() == [f"unknown variable {variable}; did you mean {near}?"]
 
 
@@ -135,11 +135,11 @@ def test_the_nearest_variable_is_named(variable: str, near: str) -> None:
      "DWS_TEST_SEED", "DWS_TEST_FAMILY", "DWS_SCREENSHOTS", "DWS_WRITE_TRANSCRIPTS", "DWS_WRITE_VECTORS",
      "DWS_SIM_SEEDS", "DWS_SIM_FIRST", *(setting.variable for setting in SETTINGS.values())],
 )  # fmt: skip
-def test_variables_that_others_own_are_left_alone(variable: str) -> None:
+def test_known_and_unrelated_variables_cause_no_warning(variable: str) -> None:
     assert Settings({variable: "1"}, {}).warnings() == []
 
 
-def test_a_directory_that_may_not_be_looked_into_has_no_settings(tmp_path: Path) -> None:
+def test_config_file_in_an_inaccessible_directory_is_ignored(tmp_path: Path) -> None:
     """As after `runuser -u dws` in a shell of root's: both the directory and HOME are root's."""
     (tmp_path / "dws.toml").write_text('balancer = "tcp://roots:1"')
     tmp_path.chmod(0)
@@ -153,7 +153,9 @@ def test_a_directory_that_may_not_be_looked_into_has_no_settings(tmp_path: Path)
         tmp_path.chmod(0o700)
 
 
-def test_which_file_is_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_config_file_precedence_is_variable_cwd_home_system(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     home, here, named = tmp_path / "home", tmp_path / "here", tmp_path / "named.toml"
     tree(home, ".config/dws/dws.toml")
     here.mkdir()
@@ -177,12 +179,12 @@ def test_which_file_is_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     [("0", 0), ("123", 123), ("1k", 1024), ("2KiB", 2048), ("1.5 MiB", 3 << 19), ("10GiB", 10 << 30),
      ("10GB", 10**10), ("1t", 1 << 40), ("7B", 7)],
 )  # fmt: skip
-def test_sizes(text: str, count: int) -> None:
+def test_parse_size_accepts_binary_and_decimal_units(text: str, count: int) -> None:
     assert parse_size(text) == count
 
 
 @pytest.mark.parametrize("text", ["", "GiB", "-1", "1 GiB more", "1e3", "0x10", "1XB"])
-def test_wrong_sizes(text: str) -> None:
+def test_parse_size_rejects_malformed_sizes(text: str) -> None:
     with pytest.raises(ValueError, match="is not a size"):
         parse_size(text)
 
@@ -217,7 +219,7 @@ def test_times_and_rates_may_have_units(name: str, text: str, value: float) -> N
     assert getattr(Settings({}, {"config": {name: text}}).config({}), name) == value
 
 
-def test_a_place_is_cleaned_or_refused() -> None:
+def test_place_setting_is_normalized_and_validated() -> None:
     assert Settings({}, {"place": " North / Room-2/"}).get("place") == "north/room-2"
     with pytest.raises(errors.ConfigError, match="DWS_PLACE: invalid character ',' in place 'north,south'"):
         Settings({"DWS_PLACE": "north,south"}, {}).get("place")

@@ -47,7 +47,7 @@ def test_an_edit_changes_one_line(before: str, after: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["a = { b = 1 }\n", "a.b = 1\n", "[a]\nb = [\n1]\n"])
-def test_an_unusual_layout_is_left_to_the_operator(text: str) -> None:
+def test_config_edit_refuses_an_unsupported_toml_layout(text: str) -> None:
     with pytest.raises(ConfigError, match=r"cannot change a\.b"):
         with_value(text, "a.b", 2)
 
@@ -127,7 +127,9 @@ def test_join_accepts_an_address_or_an_endpoint(typed: str, endpoint: str) -> No
         (["--keys", "mine", "setup"], "--keys does not apply"),
     ],
 )
-def test_a_refusal_names_its_cause(run: Run, arguments: list[str], message: str) -> None:
+def test_setup_rejects_invalid_invocations_with_a_reason(
+    run: Run, arguments: list[str], message: str
+) -> None:
     result = run(*arguments)
     assert result.exit_code and message in result.stderr
 

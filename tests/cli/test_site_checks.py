@@ -16,7 +16,9 @@ PASSWORD = "/*\r\n  basic-auth: ann:secret\r\n"
 
 
 @pytest.mark.parametrize("flags", [(), ("--dry-run",), ("--to", "/", "--delete", "--yes")])
-def test_put_tells_file_and_line_and_goes_on(run: Run, flags: tuple[str, ...]) -> None:
+def test_put_warns_about_invalid_rules_with_file_and_line_and_succeeds(
+    run: Run, flags: tuple[str, ...]
+) -> None:
     Path("site").mkdir()
     Path("site/_redirects").write_text("/a /b\n\n/c\n")
     Path("site/_headers").write_text("/*\n  ETag: 1\n")
@@ -30,11 +32,11 @@ def test_put_tells_file_and_line_and_goes_on(run: Run, flags: tuple[str, ...]) -
     ]
 
 
-def test_standard_input_is_checked_too(run: Run) -> None:
+def test_put_checks_a_rule_file_from_standard_input(run: Run) -> None:
     assert "/_redirects: line 1: " in run("put", "-", "--to", "/_redirects", stdin=b"/c").stderr
 
 
-def test_put_knows_the_sites_of_its_settings(run: Run) -> None:
+def test_put_recognizes_site_roots_from_the_config_file(run: Run) -> None:
     Path("_headers").write_text(PASSWORD)
     assert "only its Basic-Auth" in run("put", "_headers", "--to", "/www").stderr
     Path("dws.toml").write_text('[sites]\n"www.example.org" = "/www/"\n')
@@ -56,7 +58,9 @@ def test_put_knows_the_sites_of_its_settings(run: Run) -> None:
         pytest.param("/_redirects", b"#" * (FILE_MAX_BYTES + 1), ["rules-unusable"], id="large"),
     ],
 )
-def test_stored_pages(client: FakeClient, name: str, data: bytes, codes: list[str]) -> None:
+def test_cluster_check_reports_misplaced_and_unusable_rule_files(
+    client: FakeClient, name: str, data: bytes, codes: list[str]
+) -> None:
     client.add(name, data)
     found = site_checks.check_cluster(client, site_checks.local_sites({"www.example.org": "/www"}))
     assert [(each.where, each.code) for each in found] == [(name, code) for code in codes]
@@ -64,7 +68,7 @@ def test_stored_pages(client: FakeClient, name: str, data: bytes, codes: list[st
 
 
 @pytest.mark.parametrize(("bound", "most"), [("NAMES_MAX", 1), ("FILES_MAX", 2)])
-def test_known_roots_go_first(
+def test_cluster_check_covers_known_site_roots_despite_its_limits(
     client: FakeClient, monkeypatch: pytest.MonkeyPatch, bound: str, most: int
 ) -> None:
     monkeypatch.setattr(site_checks, bound, most)
@@ -74,7 +78,7 @@ def test_known_roots_go_first(
     assert {each.where for each in found} == {"/a/_redirects", "/z/_redirects"}
 
 
-def test_it_ends_at_a_page_that_cannot_be_read(client: FakeClient) -> None:
+def test_cluster_check_stops_at_the_first_unreadable_page(client: FakeClient) -> None:
     client.add("/_headers")
     client.add("/_redirects")
     client.raises = errors.Unavailable("no live server holds it")
@@ -83,6 +87,6 @@ def test_it_ends_at_a_page_that_cannot_be_read(client: FakeClient) -> None:
     ]
 
 
-def test_it_needs_no_http_library() -> None:
+def test_site_checks_can_be_imported_without_http_libraries() -> None:
     code = "import sys; sys.modules.update(granian=None, werkzeug=None); import dws.gateway.sites.checks"
     assert subprocess.run([sys.executable, "-c", code], timeout=120, check=False).returncode == 0

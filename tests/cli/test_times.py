@@ -15,7 +15,7 @@ def keep_s(text: str) -> float:
     ("text", "hours"),
     [("30d", 720), (" 30 Days ", 720), ("2w", 336), ("1h 30m", 1.5), ("1.5H", 1.5), ("30MIN", 0.5)],
 )
-def test_units_are_understood(text: str, hours: float) -> None:
+def test_keep_option_accepts_durations_with_units(text: str, hours: float) -> None:
     assert keep_s(text) == hours * 3600
 
 
@@ -27,7 +27,7 @@ def test_units_are_understood(text: str, hours: float) -> None:
         ("1,5d", "not a duration"),
     ],
 )  # fmt: skip
-def test_nothing_is_guessed(text: str, why: str) -> None:
+def test_keep_option_rejects_ambiguous_or_invalid_durations(text: str, why: str) -> None:
     with pytest.raises(click.BadParameter, match=why):
         keep_s(text)
 

@@ -28,7 +28,7 @@ def token(*arguments: str) -> Result:
     return CliRunner(env={"DWS_CONFIG": "", "DWS_KEYS": ""}).invoke(program, ["token", *arguments])
 
 
-def test_it_prints_the_token_alone_and_tells_the_rest(keys: Path) -> None:
+def test_token_is_printed_to_stdout_and_its_grants_to_stderr(keys: Path) -> None:
     began = time.time()
     result = token(
         "--write", "/site/", "--read", "internal", "--read", "/_dws/", "--for", "30d", "--keys", str(keys)
@@ -42,7 +42,7 @@ def test_it_prints_the_token_alone_and_tells_the_rest(keys: Path) -> None:
     assert result.stdout.strip() not in result.stderr
 
 
-def test_for_programs_it_is_json(keys: Path) -> None:
+def test_token_json_includes_the_grants_and_the_expiry(keys: Path) -> None:
     told = json.loads(token("--read", "/a", "--for", "1h", "--json", "--keys", str(keys)).stdout)
     assert (told["write"], told["read"]) == ([], ["/a/"])
     assert datetime.fromisoformat(told["until"]) > NOW
@@ -60,7 +60,7 @@ def test_for_programs_it_is_json(keys: Path) -> None:
         (["--write", "/a/", "--for", "1h"], "creating a token requires the cluster's keys"),
     ],
 )
-def test_what_it_refuses(arguments: list[str], why: str) -> None:
+def test_token_command_rejects_invalid_arguments_with_a_reason(arguments: list[str], why: str) -> None:
     result = token(*arguments)
     assert result.exit_code == exits.USAGE
     assert why in result.stderr
@@ -68,7 +68,7 @@ def test_what_it_refuses(arguments: list[str], why: str) -> None:
 
 
 @pytest.mark.parametrize("bucket", ["/a,b/", "a,b", "s3://a,b"])
-def test_for_s3_it_prints_the_variables_of_aws(keys: Path, bucket: str) -> None:
+def test_s3_token_is_printed_as_aws_environment_variables(keys: Path, bucket: str) -> None:
     result = token("--s3", bucket, "--s3-read", "/", "--for", "90d", "--keys", str(keys))
     told = dict(line.split("=") for line in result.stdout.splitlines())
     grant, secret = access_keys.check(told["AWS_ACCESS_KEY_ID"], ClusterKeys.load(keys).secrets, time.time())
@@ -86,7 +86,7 @@ def test_for_s3_it_prints_the_variables_of_aws(keys: Path, bucket: str) -> None:
         (["--s3", "a" * 40, "--s3", "b" * 40], "(limit: 128)"),
     ],
 )
-def test_which_access_keys_it_refuses(keys: Path, arguments: list[str], why: str) -> None:
+def test_token_command_rejects_invalid_s3_grants(keys: Path, arguments: list[str], why: str) -> None:
     result = token(*arguments, "--for", "1h", "--keys", str(keys))
     assert (result.exit_code, result.stdout) == (exits.USAGE, "")
     assert why in result.stderr

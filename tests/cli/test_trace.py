@@ -177,7 +177,7 @@ def test_every_message_has_a_row_with_time_sockets_pattern_and_figures() -> None
     assert "4.9 KiB, digests verified" in result.stdout
 
 
-def test_a_long_transfer_is_cut_in_the_middle_but_not_where_it_breaks() -> None:
+def test_long_trace_omits_repetitive_rows_but_keeps_failures() -> None:
     short = run(large, "get", "/a").stdout.splitlines()
     whole = run(large, "get", "/a", "--all").stdout.splitlines()
     assert len(short) < 80 and len(whole) > 200
@@ -189,7 +189,7 @@ def test_a_long_transfer_is_cut_in_the_middle_but_not_where_it_breaks() -> None:
     assert short[:10] == whole[:10] and short[-15:] == whole[-15:]
 
 
-def test_json_is_a_line_for_each_message_and_one_for_the_end() -> None:
+def test_trace_json_prints_one_line_per_message_and_a_summary() -> None:
     rows = [json.loads(line) for line in run(small, "get", "/a", "--json").stdout.splitlines()]
     assert [row["event"] for row in rows] == ["sent", "reply", "sent", "reply", "end"]
     assert (rows[2]["from"], rows[2]["to"], rows[2]["message"]) == ("DEALER client", "ROUTER web-2", "read")
@@ -206,7 +206,7 @@ def test_json_is_a_line_for_each_message_and_one_for_the_end() -> None:
     assert len(whole) == 2 + 203 + 1
 
 
-def test_many_pages_are_one_lookup() -> None:
+def test_trace_of_multiple_pages_summarizes_them_as_one_read() -> None:
     def script(teller: Teller) -> Any:
         asked = teller.ask(BALANCER_AT, Locate(["/a", "/b"]))
         page = (VERSION, 100, bytes(32), b"", [2])
@@ -243,7 +243,7 @@ def failing(error: BaseException) -> Script:
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_what_was_seen_is_told_however_it_ends(error: BaseException, code: int) -> None:
+def test_trace_is_printed_even_if_the_operation_fails(error: BaseException, code: int) -> None:
     result = run(failing(error), "get", "/a")
     assert result.exit_code == code
     assert "failed     after " in result.stdout and type(error).__name__ in result.stdout
@@ -254,7 +254,7 @@ def test_what_was_seen_is_told_however_it_ends(error: BaseException, code: int) 
     assert last["unanswered"] == [2]
 
 
-def test_who_reads_no_more_is_told_no_more() -> None:
+def test_trace_prints_no_summary_after_a_broken_pipe() -> None:
     result = run(failing(BrokenPipeError()), "get", "/a")
     assert result.exit_code == exits.FAILED
     assert "failed" not in result.stdout
@@ -277,7 +277,7 @@ def test_put_takes_one_file(tmp_path: Path) -> None:
     assert run(failing(AssertionError()), "put", str(tmp_path / "c")).exit_code == exits.FAILED
 
 
-def test_a_name_that_moves_cursors_is_escaped() -> None:
+def test_trace_escapes_control_characters_in_page_names() -> None:
     out = run(small, "get", "/\u202ea").stdout
     assert "\u202e" not in out and "\\u202e" in out
 
@@ -330,5 +330,5 @@ SAYS = [
 
 
 @pytest.mark.parametrize(("message", "text"), SAYS, ids=lambda value: type(value).__name__)
-def test_a_message_says_its_main_figures(message: Any, text: str) -> None:
+def test_message_description_includes_the_main_fields(message: Any, text: str) -> None:
     assert trace_text.describe(message, NAMES) == text

@@ -10,7 +10,7 @@ from dws.sdk.inputs.file_scan import scan
 from tests.cli.fake_client import FakeClient, Run, tree
 
 
-def test_names_from_paths(tmp_path: Path) -> None:
+def test_scan_maps_local_paths_to_page_names(tmp_path: Path) -> None:
     tree(tmp_path, "site/index.html", "site/.hidden", "site/img/logo.svg", "note.txt", "a/b")
     (tmp_path / "site/empty").mkdir()
 
@@ -26,7 +26,7 @@ def test_names_from_paths(tmp_path: Path) -> None:
     assert names("/", "site/empty") == []
 
 
-def test_what_cannot_be_stored_is_listed_whole_and_nothing_is_sent(run: Run, client: FakeClient) -> None:
+def test_put_lists_all_unstorable_files_and_uploads_nothing(run: Run, client: FakeClient) -> None:
     tree(Path(), "site/good", "site/deep/good")
     Path("site/link").symlink_to("good")
     Path("site/deep/directory").symlink_to("..")
@@ -63,7 +63,7 @@ def test_two_files_for_one_page_are_refused(run: Run, client: FakeClient) -> Non
     assert not client.puts
 
 
-def test_a_link_is_refused_and_its_target_is_not(run: Run, client: FakeClient) -> None:
+def test_put_refuses_a_directory_symlink_without_a_trailing_slash(run: Run, client: FakeClient) -> None:
     tree(Path(), "v1/page")
     Path("current").symlink_to("v1")
     assert run("put", "current").exit_code == 2
@@ -71,13 +71,13 @@ def test_a_link_is_refused_and_its_target_is_not(run: Run, client: FakeClient) -
     assert list(client.pages) == ["/page"]
 
 
-def test_a_file_that_is_not_there(run: Run) -> None:
+def test_put_of_a_missing_file_exits_1_with_an_error(run: Run) -> None:
     result = run("put", "nowhere")
     assert result.exit_code == 1
     assert result.stderr == "dws: error: nowhere: No such file or directory\n"
 
 
-def test_what_put_asks_of_the_client(run: Run, client: FakeClient) -> None:
+def test_put_passes_conditions_copies_and_timeout_to_the_client(run: Run, client: FakeClient) -> None:
     tree(Path(), "site/a", "site/b")
     os.utime("site/a", (1000, 1000))
     assert run("put", "site/a", "--if-absent", "--copies", "3", "--timeout", "7").exit_code == 0
@@ -88,21 +88,21 @@ def test_what_put_asks_of_the_client(run: Run, client: FakeClient) -> None:
     assert many == {"if_absent": True, "copies": 3, "timeout_s": 7.0}
 
 
-def test_put_if_version_is_for_one_page(run: Run, client: FakeClient) -> None:
+def test_put_if_version_requires_a_single_page(run: Run, client: FakeClient) -> None:
     tree(Path(), "site/a", "site/b")
     assert run("put", "site", "--if-version", "3.17").exit_code == 2
     assert run("put", "site/a", "--if-version", "3.17").exit_code == 0
     assert client.puts[0]["conditions"] == {"/a": make_version(3, 17)}
 
 
-def test_put_from_standard_input(run: Run, client: FakeClient) -> None:
+def test_put_stores_standard_input_under_the_given_page_name(run: Run, client: FakeClient) -> None:
     assert run("put", "-", "--to", "/dir/", stdin=b"x").exit_code == 2
     result = run("put", "-", "--to", "/now.html", stdin=b"\xff bytes")
     assert result.exit_code == 0, result.output
     assert client.pages["/now.html"][1] == b"\xff bytes"
 
 
-def test_put_says_what_it_stored(run: Run) -> None:
+def test_put_reports_the_stored_pages_bytes_and_copies(run: Run) -> None:
     tree(Path(), "site/a", "site/b")
     assert run("put", "site").stdout == "stored 2 pages, 28 B, copies 2/2\n"
     assert run("put", "site/a").stdout == "stored 1 page, 14 B, copies 2/2, version 3.3\n"
@@ -111,7 +111,7 @@ def test_put_says_what_it_stored(run: Run) -> None:
     }  # fmt: skip
 
 
-def test_a_put_that_fails_halfway_says_where(run: Run, client: FakeClient) -> None:
+def test_partially_failed_put_reports_the_number_of_stored_pages(run: Run, client: FakeClient) -> None:
     tree(Path(), *(f"site/{number}" for number in range(9)))
     client.fails_after = 5
     result = run("put", "site", "--json")

@@ -31,7 +31,7 @@ def dws(command: str, variables: dict[str, str]) -> Result:
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("end", ["", "\n", " \r\n\r\n"])
-def test_login_files_are_read_as_editors_save_them(encoding: str, end: str) -> None:
+def test_login_files_accept_common_encodings_and_line_endings(encoding: str, end: str) -> None:
     for name, text in LOGIN.items():
         Path(name).write_bytes((text + end).encode(encoding))
         Path(name).chmod(0o444)
@@ -58,7 +58,7 @@ def test_login_files_are_read_as_editors_save_them(encoding: str, end: str) -> N
         (dict.fromkeys(LOGIN, "") | {"MINIO_ROOT_USER": "admin"}, "rename MINIO_ROOT_USER to DWS_ROOT_USER"),
     ],
 )
-def test_invalid_variables_found_no_cluster_and_reveal_no_password(
+def test_invalid_variables_create_no_cluster_and_reveal_no_password(
     variables: dict[str, str], error: str
 ) -> None:
     result = dws("host run --data host", LOGIN | variables)
@@ -113,7 +113,7 @@ def test_server_commands_report_unused_variables(command: str, variable: str, me
         ("volume/host.json", "", "dws-data"),
     ],
 )
-def test_cluster_run_uses_dws_data_or_says_why_not(file: str, flags: str, data: str) -> None:
+def test_cluster_run_uses_dws_data_or_warns_about_ignoring_it(file: str, flags: str, data: str) -> None:
     Path(file).parent.mkdir()
     Path(file).touch()
     stderr = dws(f"cluster run {flags}", {"DWS_DATA": "volume"}).stderr

@@ -50,14 +50,16 @@ def known(*endpoints: str, epoch: int = EPOCH) -> LeaderTracker:
     ],
     ids=repr,
 )
-def test_whom_to_ask(answers: list[tuple[str, Error | Pong]], asked: str, others: list[str]) -> None:
+def test_tracker_selects_the_balancer_from_the_replies_received(
+    answers: list[tuple[str, Error | Pong]], asked: str, others: list[str]
+) -> None:
     balancers = known(A, B, C)
     for endpoint, answer in answers:
         balancers.answered(endpoint, answer)
     assert (balancers.endpoint, balancers.others) == (asked, others)
 
 
-def test_what_the_silent_one_was_asked_is_asked_again_of_who_leads_now() -> None:
+def test_pending_requests_are_resent_once_to_a_new_leader() -> None:
     balancers = known(A, B, C)
     assert not balancers.answered(B, stands_by(A))
     assert balancers.others_stand_by
@@ -67,7 +69,7 @@ def test_what_the_silent_one_was_asked_is_asked_again_of_who_leads_now() -> None
 
 
 @pytest.mark.parametrize("epoch", [EPOCH, EPOCH - 1])
-def test_a_busy_balancer_is_left_for_no_other_name_of_its_own_and_no_earlier_leader(epoch: int) -> None:
+def test_tracker_accepts_a_same_or_older_epoch_only_after_a_timeout(epoch: int) -> None:
     balancers = known(A, B)
     assert not balancers.answered(B, leads(epoch))
     assert balancers.endpoint == A
@@ -77,12 +79,12 @@ def test_a_busy_balancer_is_left_for_no_other_name_of_its_own_and_no_earlier_lea
     assert balancers.endpoint == B
 
 
-def test_at_the_start_whoever_leads_is_taken() -> None:
+def test_new_client_accepts_the_first_leader_that_replies() -> None:
     balancers = known(A, B, epoch=0)
     assert balancers.answered(B, leads(1))
 
 
-def test_one_balancer_is_never_left_and_follows_whom_it_names() -> None:
+def test_single_balancer_is_used_until_it_names_another_leader() -> None:
     balancers = known(A)
     assert balancers.others == []
     balancers.answered(A, stands_by(""))
@@ -105,7 +107,7 @@ def cut_off(*endpoints: str) -> LeaderTracker:
     return balancers
 
 
-def test_a_silent_leader_is_pinged_before_others_are_to_ask_it() -> None:
+def test_silent_leader_is_pinged_directly_before_trying_a_relay() -> None:
     balancers = known(A, B, C)
     direct = [(A, Ping()), (B, Ping()), (C, Ping())]
     assert balancers.probes() == direct
@@ -114,7 +116,7 @@ def test_a_silent_leader_is_pinged_before_others_are_to_ask_it() -> None:
     assert balancers.probes() == [*direct, (B, RELAYED_PING)]
 
 
-def test_whoever_gets_an_answer_of_the_leader_passes_on_what_it_is_asked() -> None:
+def test_follower_that_reaches_the_leader_becomes_the_relay() -> None:
     balancers = cut_off(A, B, C)
     request = List("/", "", 10)
     assert (balancers.asked, balancers.wrapped(request, 2.0)) == (A, request)
@@ -127,7 +129,7 @@ def test_whoever_gets_an_answer_of_the_leader_passes_on_what_it_is_asked() -> No
     assert balancers.wrapped(request, 2.0) == Relay(encode(request), 2.0)
 
 
-def test_a_leader_that_answers_a_ping_is_only_busy() -> None:
+def test_relay_is_not_used_if_the_leader_answers_a_direct_ping() -> None:
     balancers = cut_off(A, B)
     balancers.probes()
     assert not balancers.answered(A, leads(EPOCH), Ping())
@@ -135,7 +137,7 @@ def test_a_leader_that_answers_a_ping_is_only_busy() -> None:
     assert balancers.asked == A
 
 
-def test_the_word_of_an_earlier_leader_is_no_way() -> None:
+def test_relayed_reply_from_an_older_epoch_is_ignored() -> None:
     balancers = cut_off(A, B)
     assert not balancers.answered(B, leads(EPOCH - 1), RELAYED_PING)
 
@@ -156,7 +158,7 @@ def test_the_word_of_an_earlier_leader_is_no_way() -> None:
     ],
     ids=repr,
 )
-def test_the_direct_way_is_tried_again_and_again(
+def test_direct_route_to_the_leader_is_probed_while_relaying(
     answer: tuple[str, Error | Pong], asked: str, endpoint: str
 ) -> None:
     balancers = cut_off(A, B, C)
@@ -168,7 +170,7 @@ def test_the_direct_way_is_tried_again_and_again(
     assert (balancers.asked, balancers.endpoint) == (asked, endpoint)
 
 
-def test_names_that_were_looked_up_take_the_place_of_the_given_ones() -> None:
+def test_resolved_endpoints_replace_the_configured_endpoints() -> None:
     balancers = known(A)
     balancers.set_endpoints([B, C])
     assert (balancers.endpoint, balancers.others) == (A, [B, C])

@@ -18,13 +18,13 @@ from tests.client.download_by_hand import LARGE, SERVERS, Hand, Library, read, s
 # -- lookups ---------------------------------------------------------------------------
 
 
-def test_a_page_that_the_catalog_does_not_name_is_not_found_at_once() -> None:
+def test_read_of_a_missing_page_fails_after_a_single_lookup() -> None:
     hand = read(Library(a=(b"x", [1])), "/a", "/none").run()
     assert isinstance(hand.operation.error, errors.NotFound) and "/none" in text(hand)
     assert len(hand.asked) == 1
 
 
-def test_servers_are_learned_once_and_asked_for_by_table() -> None:
+def test_server_table_is_cached_and_its_number_is_sent_in_lookups() -> None:
     library = Library(a=(b"x", [1]))
     hand = read(library, "/a").run()
     assert (hand.directory.epoch, hand.directory.table, hand.directory.name(2)) == (5, 9, "web-2")
@@ -35,7 +35,7 @@ def test_servers_are_learned_once_and_asked_for_by_table() -> None:
     assert operation.result[0].holders == [1] and hand.directory.name(2) == "web-2"
 
 
-def test_without_a_live_holder_it_waits_while_one_may_come_and_else_says_who_had_it() -> None:
+def test_read_without_a_live_holder_retries_or_reports_the_last_holder() -> None:
     library = Library(a=(b"x", []))
     library.later = [Later(0, 0.1, "web-3")]
     hand = read(library, "/a")
@@ -50,7 +50,7 @@ def test_without_a_live_holder_it_waits_while_one_may_come_and_else_says_who_had
 
 
 @pytest.mark.parametrize("wrong", ["too few pages", "no holders", "an index out of range", "another message"])
-def test_an_answer_that_makes_no_sense_is_an_error(wrong: str) -> None:
+def test_read_fails_on_a_malformed_lookup_reply(wrong: str) -> None:
     hand = read(Library(), "/a")
     page = (1, 1, b"d" * 32, b"", [1])
     answers: dict[str, Any] = {
@@ -74,14 +74,14 @@ def test_an_answer_that_makes_no_sense_is_an_error(wrong: str) -> None:
     ],
     ids=repr,
 )
-def test_a_lookup_answered_with_nonsense_fails_with_a_typed_error(answer: Any) -> None:
+def test_lookup_fails_with_bad_request_on_a_malformed_reply(answer: Any) -> None:
     lookup = LocatePages(Directory(), 10.0, ["/a"])
     (send,) = lookup.start(0.0)
     assert lookup.answered(send.tag, answer, b"", 0.0) == []
     assert isinstance(lookup.error, errors.BadRequest)
 
 
-def test_a_balancer_that_is_silent_is_asked_until_the_deadline() -> None:
+def test_unanswered_lookup_is_retried_until_the_deadline() -> None:
     hand = read(Library(), "/a", deadline_s=4.5)
     for _ in range(4):
         send = hand.open.pop(0)
@@ -94,7 +94,7 @@ def test_a_balancer_that_is_silent_is_asked_until_the_deadline() -> None:
 
 
 @pytest.mark.parametrize("make", [read, stream])
-def test_the_page_and_the_servers_that_gave_no_answer_are_named_at_the_deadline(
+def test_read_timeout_names_the_page_and_the_unresponsive_servers(
     make: Callable[..., Hand],
 ) -> None:
     library = Library(a=(b"x", [1, 2]))
@@ -134,7 +134,7 @@ def test_a_call_is_repeated_until_it_is_answered() -> None:
     [SimpleRequest(Directory(), 5.0, Ping()), LocatePages(Directory(), 5.0, ["/a"])],
     ids=lambda operation: type(operation).__name__,
 )
-def test_without_a_leader_the_error_says_why(operation: Operation) -> None:
+def test_timeout_without_a_leader_includes_the_balancers_reason(operation: Operation) -> None:
     (send,) = operation.start(0.0)
     error = Error("try-again", "no majority of etcd answers", 9.0, leader="")
     operation.answered(send.tag, error, b"", 0.0)
@@ -146,7 +146,7 @@ def test_without_a_leader_the_error_says_why(operation: Operation) -> None:
 # -- small pages -----------------------------------------------------------------------
 
 
-def test_pages_come_from_their_best_holders_many_to_a_request() -> None:
+def test_small_pages_are_fetched_in_batches_from_preferred_holders() -> None:
     pages = {f"p{number}": (bytes([number]) * number, [1 + number % 2, 3]) for number in range(200)}
     library = Library(**pages)
     hand = read(library, *library.pages).run()
@@ -156,7 +156,7 @@ def test_pages_come_from_their_best_holders_many_to_a_request() -> None:
     assert hand.operation.sources == {1: 100, 2: 100}  # type: ignore[attr-defined]
 
 
-def test_large_pages_are_named_and_left_to_be_streamed() -> None:
+def test_read_returns_only_the_location_of_a_large_page() -> None:
     library = Library(small=(b"x", [1]), large=(bytes(CHUNK_BYTES + 1), [2]))
     got, (page,) = read(library, "/small", "/large").run().operation.result
     assert list(got) == ["/small"] and (page.name, page.size, page.holders) == (
@@ -166,14 +166,14 @@ def test_large_pages_are_named_and_left_to_be_streamed() -> None:
     )
 
 
-def test_a_credit_of_bytes_bounds_what_is_on_the_way() -> None:
+def test_byte_credit_limits_the_fetches_in_flight() -> None:
     library = Library(**{f"p{number}": (bytes(900 * KIB), [1]) for number in range(40)})
     hand = read(library, *library.pages)
     hand.run()
     assert len(hand.kinds(Fetch)) == 40 and hand.most_open <= 10
 
 
-def test_a_page_that_did_not_fit_a_reply_is_asked_for_alone() -> None:
+def test_page_that_did_not_fit_in_a_reply_is_fetched_separately() -> None:
     library = Library(a=(b"one", [1]), b=(b"two", [1]))
     hand = read(library, "/a", "/b")
     hand.step()
@@ -184,7 +184,7 @@ def test_a_page_that_did_not_fit_a_reply_is_asked_for_alone() -> None:
 
 
 @pytest.mark.parametrize("fault", ["silent", "lying", "empty"])
-def test_a_bad_holder_is_left_for_the_other_one(fault: str) -> None:
+def test_read_fails_over_from_a_faulty_holder(fault: str) -> None:
     library = Library(**{f"p{number}": (f"page {number}".encode(), [1, 2]) for number in range(5)})
     getattr(library, fault).add(1)
     hand = read(library, *library.pages).run()
@@ -199,7 +199,7 @@ def test_a_bad_holder_is_left_for_the_other_one(fault: str) -> None:
 
 @pytest.mark.parametrize("fault", ["silent", "lying", "empty"])
 @pytest.mark.parametrize("after", [0, 1, 3, 12])
-def test_over_an_unknown_line_a_page_comes_in_pieces_from_whoever_has_them(fault: str, after: int) -> None:
+def test_read_in_pieces_fails_over_without_duplicate_requests(fault: str, after: int) -> None:
     data = LARGE[: 600 * KIB]
     library = Library(a=(data, [1, 2]), b=(data[::-1], [1, 2]), c=(b"small", [1, 2]))
     hand = Hand(
@@ -227,7 +227,7 @@ def test_with_no_good_holder_all_names_are_looked_up_again() -> None:
     assert all(send.message.names == ["/a", "/b"] for send in hand.kinds(Locate))
 
 
-def test_answers_of_an_earlier_round_are_late() -> None:
+def test_late_replies_from_an_earlier_read_attempt_are_ignored() -> None:
     library = Library(a=(b"a1", [1]), b=(b"b1", [2]))
     hand = read(library, "/a", "/b")
     hand.step()
@@ -244,26 +244,26 @@ def late(data: bytes) -> tuple[Fetched, memoryview]:
     return Fetched([len(data)]), memoryview(data)
 
 
-def test_wrong_digests_on_every_copy_are_an_integrity_error_in_the_end() -> None:
+def test_read_raises_integrity_error_if_every_copy_is_corrupt() -> None:
     library = Library(a=(b"right", [1, 2]))
     library.lying = {1, 2}
     hand = read(library, "/a", deadline_s=3.0).run()
     assert isinstance(hand.operation.error, errors.IntegrityError) and "/a" in text(hand)
 
 
-def test_a_page_nobody_gives_is_unavailable_in_the_end_and_says_why() -> None:
+def test_read_fails_with_a_reason_if_no_replica_answers() -> None:
     library = Library(a=(b"x", [1]))
     library.silent = {1}
     hand = read(library, "/a", deadline_s=3.0).run()
     assert isinstance(hand.operation.error, errors.Unavailable) and "web-1" in text(hand)
 
 
-def test_no_names_are_no_pages() -> None:
+def test_read_of_no_names_returns_an_empty_result() -> None:
     assert read(Library()).run().operation.result == ({}, [])
 
 
 @pytest.mark.parametrize("sizes", [[], [3, 3], [99]])
-def test_a_reply_with_other_sizes_is_not_believed(sizes: list[int]) -> None:
+def test_fetch_reply_with_wrong_sizes_causes_a_failover(sizes: list[int]) -> None:
     library = Library(a=(b"one", [1, 2]))
     hand = read(library, "/a")
     hand.step()
@@ -274,7 +274,7 @@ def test_a_reply_with_other_sizes_is_not_believed(sizes: list[int]) -> None:
 
 @given(st.integers())
 @example(0)
-def test_one_good_holder_is_enough_whatever_the_others_do_while_lines_are_learned(seed: int) -> None:
+def test_read_over_unmeasured_connections_needs_only_one_good_holder(seed: int) -> None:
     """A page that was begun in pieces is small enough to be fetched whole a moment later."""
     rng = Random(seed)
     bodies = {f"p{number}": rng.randbytes(rng.choice([1, 16, 16, 40]) * KIB) for number in range(20)}
@@ -286,7 +286,7 @@ def test_one_good_holder_is_enough_whatever_the_others_do_while_lines_are_learne
     assert hand.run().operation.result == ({f"/{name}": body for name, body in bodies.items()}, [])
 
 
-def test_pages_are_asked_for_once_the_refused_pieces_before_them_have_left_the_line() -> None:
+def test_queued_pages_are_fetched_after_refused_pieces_free_the_window() -> None:
     library = Library(a=(LARGE[: 64 * KIB], [1, 2]), b=(b"b", [1]))
     hand = Hand(lambda directory, now: ReadPages(directory, now + 10, ["/a", "/b"]), library, Directory())
     hand.step()

@@ -47,7 +47,7 @@ def test_node_follows_balancers_that_are_added_and_replaced() -> None:
     assert node.known.learned == Learned(OURS, (E,))
 
 
-def test_silent_balancer_is_kept_while_it_is_listed_or_nobody_leads() -> None:
+def test_silent_balancer_is_kept_while_listed_or_without_a_leader() -> None:
     node = Node(A)
     node.settle(cluster_of(A, B, C))
     assert node.settle(cluster_of(A, B, C) | {C: None}) == [A, B, C]
@@ -83,7 +83,7 @@ def test_configured_balancer_outranks_the_remembered_cluster() -> None:
     assert node.known.learned == Learned()
 
 
-def test_standby_of_an_older_version_leads_to_its_leader() -> None:
+def test_node_learns_the_leader_from_a_standby_of_an_older_version() -> None:
     assert Node(B).settle({A: Pong("balancer", 0, 1), B: Error("try-again", "", leader=A)}) == [A, B]
 
 

@@ -25,7 +25,7 @@ def version(locations: Locations, name: str, now: float) -> int | None:
     return found[0][0] if found else None
 
 
-def test_a_location_is_good_for_so_long_after_it_was_asked_for() -> None:
+def test_cached_location_expires_max_stale_s_after_its_lookup() -> None:
     locations = Locations(STALE_S)
     asked = locations.begin(100.0)
     assert version(locations, "/a", 100.0) is None
@@ -44,7 +44,7 @@ def test_pages_of_one_call_come_from_one_lookup() -> None:
     assert locations.find([], 102.0) is None
 
 
-def test_readers_take_turns_at_the_holders_that_were_named() -> None:
+def test_cached_reads_rotate_among_the_holders() -> None:
     locations = Locations(STALE_S)
     learnt(locations, 100.0, a=page(1, [3, 1, 2]))
     firsts = [found[0][4] for _ in range(4) if (found := locations.find(["/a"], 101.0))]
@@ -56,7 +56,9 @@ def test_readers_take_turns_at_the_holders_that_were_named() -> None:
     [([1, 2, 3, 4], 0, {1, 2}), ([1, 3], 0, {1}), ([3, 1], 0, {1, 3}), ([1, 3, 4], 1, {3, 4})],
     ids=["two near", "one near", "the near one is busy", "the near one failed"],
 )
-def test_readers_with_a_place_take_turns_at_the_near(named: list[int], failed: int, firsts: set[int]) -> None:
+def test_cached_reads_prefer_nearby_holders_in_their_rotation(
+    named: list[int], failed: int, firsts: set[int]
+) -> None:
     locations = Locations(STALE_S)
     locations.nearness = {1: 1, 2: 1, 3: 0, 4: 0}
     learnt(locations, 100.0, a=page(1, named))
@@ -66,7 +68,7 @@ def test_readers_with_a_place_take_turns_at_the_near(named: list[int], failed: i
     assert all(set(holders) == set(named) - {failed} for holders in turns)
 
 
-def test_a_holder_that_failed_is_left_until_the_balancer_names_it_again() -> None:
+def test_failed_holder_is_skipped_until_a_new_lookup_returns_it() -> None:
     locations = Locations(STALE_S)
     learnt(locations, 100.0, a=page(1, [1, 2]), b=page(1, [1]))
     locations.failed(1)
@@ -77,7 +79,7 @@ def test_a_holder_that_failed_is_left_until_the_balancer_names_it_again() -> Non
 
 
 @pytest.mark.parametrize("answer", [None, page(2, [])], ids=["removed", "without a holder"])
-def test_a_page_that_is_not_to_be_had_is_not_remembered(answer: PageLocation | None) -> None:
+def test_removed_or_unavailable_page_is_not_cached(answer: PageLocation | None) -> None:
     locations = Locations(STALE_S)
     learnt(locations, 100.0, a=page(1))
     before = locations.begin(100.5)
@@ -89,7 +91,7 @@ def test_a_page_that_is_not_to_be_had_is_not_remembered(answer: PageLocation | N
     assert version(locations, "/a", 101.0) == 3
 
 
-def test_of_two_lookups_at_once_that_differ_neither_is_believed() -> None:
+def test_conflicting_results_of_concurrent_lookups_are_not_cached() -> None:
     locations = Locations(STALE_S)
     first, second = locations.begin(100.0), locations.begin(100.1)
     locations.learn(["/a", "/b"], [page(2), page(1)], second)
@@ -99,7 +101,7 @@ def test_of_two_lookups_at_once_that_differ_neither_is_believed() -> None:
 
 
 @pytest.mark.parametrize("how", ["forget", "saw", "clear"])
-def test_what_was_changed_or_seen_elsewhere_is_asked_for_again(how: str) -> None:
+def test_invalidated_location_requires_a_new_lookup(how: str) -> None:
     locations = Locations(STALE_S)
     learnt(locations, 100.0, a=page(1))
     before = locations.begin(100.5)
@@ -118,7 +120,7 @@ def test_what_was_changed_or_seen_elsewhere_is_asked_for_again(how: str) -> None
     assert version(locations, "/a", 101.0) == 2
 
 
-def test_the_oldest_go_when_there_are_too_many_or_they_take_too_much() -> None:
+def test_cache_evicts_the_oldest_locations_at_its_count_or_byte_limit() -> None:
     locations = Locations(STALE_S, pages_max=2)
     for number in (1, 2, 3):
         learnt(locations, 100.0, **{f"p{number}": page(number)})
@@ -130,7 +132,7 @@ def test_the_oldest_go_when_there_are_too_many_or_they_take_too_much() -> None:
     assert 0 < len(locations) < 5
 
 
-def test_what_was_forgotten_for_want_of_room_is_not_taken_for_unheard_of() -> None:
+def test_stale_lookup_reply_is_not_cached_after_an_eviction() -> None:
     locations = Locations(STALE_S, pages_max=1)
     before = locations.begin(100.0)
     learnt(locations, 100.0, a=page(2))
@@ -140,7 +142,7 @@ def test_what_was_forgotten_for_want_of_room_is_not_taken_for_unheard_of() -> No
 
 
 @pytest.mark.parametrize("wrong", [-1.0, 0.0, float("inf"), float("nan")])
-def test_what_is_no_time_is_refused(wrong: float) -> None:
+def test_max_stale_s_must_be_positive_and_finite(wrong: float) -> None:
     with pytest.raises(ConfigError, match="max_stale_s"):
         Locations(wrong)
 
@@ -242,7 +244,7 @@ def play(cluster: Cluster, rng: Random, steps: int) -> None:
 
 
 @pytest.mark.parametrize("pages_max", [1, 2])
-def test_nothing_is_too_old_or_older_than_what_was_seen(pages_max: int, seed: int) -> None:
+def test_cached_reads_are_monotonic_and_within_the_staleness_limit(pages_max: int, seed: int) -> None:
     rng = Random(seed)
     reused = 0
     for _ in range(100):

@@ -90,7 +90,7 @@ def test_the_faster_holder_keeps_its_data_while_it_waits(monkeypatch: pytest.Mon
 @pytest.mark.slow
 @pytest.mark.parametrize("which", [0, 1])
 @pytest.mark.parametrize("fault", ["dead", "killed", "restarted", "full", "damaged"])
-def test_it_completes_without_one_holder(fault: str, which: int) -> None:
+def test_multipart_upload_completes_if_one_holder_fails(fault: str, which: int) -> None:
     cluster = Uploaded()
     server = cluster.home[which]
     if fault == "dead":

@@ -43,7 +43,7 @@ def drain(outbox: Outbox, reorder: Random | None = None, share: Share | None = N
 
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("known", [True, False])
-def test_a_page_of_any_size_known_or_not_is_sent_whole_and_described(size: int, known: bool) -> None:
+def test_outbox_sends_all_bytes_and_computes_the_size_and_digest(size: int, known: bool) -> None:
     data = Random(size).randbytes(size)
     outbox = Outbox([item("/a", data, known=known, rereadable=False)], set(), VERSION, 1)
     assert drain(outbox) == data
@@ -60,7 +60,7 @@ def test_refused_and_early_chunks_are_sent_again_in_any_order(seed: int) -> None
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_over_a_slow_line_a_page_goes_in_small_pieces(size: int) -> None:
+def test_page_is_sent_in_small_pieces_over_a_slow_connection(size: int) -> None:
     data = Random(size).randbytes(size)
     outbox = Outbox([item("/a", data, known=bool(size % 2))], set(), VERSION, 1)
     share = Share(Line())
@@ -93,7 +93,7 @@ def test_small_pages_share_messages_of_a_megabyte() -> None:
     assert [part.page for _, parts, _ in messages for part in parts] == [n for n in range(25) if n != 3]
 
 
-def test_the_end_of_a_page_is_not_taken_for_staged_because_the_next_page_is() -> None:
+def test_acknowledgement_of_a_page_does_not_cover_the_previous_page() -> None:
     """A primary passes over parts that come too early, and answers about the last page of a message."""
     outbox = Outbox([item("/a", bytes(PIECE_MIN_BYTES + 1)), item("/b", b"b")], set(), VERSION, 1)
     refused, *sent = outbox.next_messages(Share(Line()))

@@ -18,7 +18,7 @@ def chunks_of(hand: Hand) -> bytes:
 
 
 @pytest.mark.parametrize("size", [0, 1, CHUNK_BYTES, CHUNK_BYTES + 1, 3 * CHUNK_BYTES, 11 * MIB + 3])
-def test_a_page_of_any_size_comes_in_order(size: int) -> None:
+def test_stream_yields_chunks_in_order_despite_reordered_replies(size: int) -> None:
     data = LARGE[:size]
     hand = stream(Library(a=(data, [1, 2])))
     rng = Random(size)
@@ -27,7 +27,7 @@ def test_a_page_of_any_size_comes_in_order(size: int) -> None:
     assert hand.most_open <= 8 + 1, "as much as may be under way, and the digests"
 
 
-def test_a_page_that_is_not_read_asks_for_no_more_and_has_time() -> None:
+def test_unread_stream_pauses_fetching_without_timing_out() -> None:
     hand = stream(Library(a=(LARGE, [1, 2])), ready_max=1)
     began, taken = hand.now, b""
     while hand.now < began + 100 and not hand.operation.finished:
@@ -52,7 +52,7 @@ def test_a_page_that_was_located_already_is_not_looked_up() -> None:
 
 @pytest.mark.parametrize("fault", ["silent", "lying", "empty"])
 @pytest.mark.parametrize("after", range(0, 9, 2))
-def test_a_holder_that_turns_bad_is_left_at_the_chunk_where_it_stands(fault: str, after: int) -> None:
+def test_stream_fails_over_and_resumes_at_the_current_chunk(fault: str, after: int) -> None:
     library = Library(a=(LARGE, [1, 2]))
     hand = stream(library)
     for _ in range(after):
@@ -65,7 +65,7 @@ def test_a_holder_that_turns_bad_is_left_at_the_chunk_where_it_stands(fault: str
     assert hand.now - 100 < 2.5
 
 
-def test_a_wrong_digest_list_is_not_believed() -> None:
+def test_wrong_digest_list_causes_a_failover() -> None:
     library = Library(a=(LARGE, [1, 2]))
     hand = stream(library)
     hand.step()
@@ -77,7 +77,7 @@ def test_a_wrong_digest_list_is_not_believed() -> None:
     assert {send.server for send in hand.asked[asked:]} == {2}
 
 
-def test_when_both_holders_fail_the_stream_goes_on_after_another_lookup() -> None:
+def test_stream_continues_after_a_new_lookup_if_both_holders_fail() -> None:
     library = Library(a=(LARGE, [1, 2]))
     hand = stream(library)
     for _ in range(5):
@@ -103,7 +103,7 @@ def test_a_stream_never_mixes_two_versions() -> None:
     assert isinstance(hand.operation.error, errors.Unavailable) and "replaced" in text(hand)
 
 
-def test_a_version_of_which_nothing_was_handed_on_gives_way_to_the_new_one() -> None:
+def test_stream_switches_to_a_new_version_if_no_data_was_delivered() -> None:
     library = Library(a=(LARGE, [1]))
     library.silent = {1}
     hand = stream(library)
@@ -114,7 +114,7 @@ def test_a_version_of_which_nothing_was_handed_on_gives_way_to_the_new_one() -> 
     assert hand.operation.page.version == 2  # type: ignore[attr-defined]
 
 
-def test_late_chunks_of_an_earlier_version_are_passed_over() -> None:
+def test_late_chunks_of_an_earlier_version_are_ignored() -> None:
     library = Library(a=(LARGE, [1]))
     hand = stream(library)
     hand.step()
@@ -143,7 +143,7 @@ def test_a_stream_waits_as_long_as_there_is_progress() -> None:
     assert chunks_of(hand) == LARGE and hand.now - 100 > 3.0
 
 
-def test_a_stream_without_progress_ends() -> None:
+def test_stalled_stream_fails_with_unavailable() -> None:
     library = Library(a=(LARGE, [1]))
     hand = stream(library, patience_s=3.0)
     for _ in range(4):
@@ -165,13 +165,15 @@ def test_a_stream_without_progress_ends() -> None:
         ((11 * MIB, 11 * MIB + 3), (11, 12)),
     ],
 )
-def test_a_part_is_the_chunks_that_hold_it(span: tuple[int, int], chunks: tuple[int, int]) -> None:
+def test_range_read_returns_only_the_chunks_that_cover_the_range(
+    span: tuple[int, int], chunks: tuple[int, int]
+) -> None:
     hand = stream(Library(a=(LARGE, [1, 2])), span=span)
     first, last = chunks
     assert chunks_of(hand.run()) == LARGE[first * MIB : last * MIB]
 
 
-def test_a_part_is_of_the_version_that_was_named_or_of_none() -> None:
+def test_range_read_fails_if_the_page_is_replaced() -> None:
     library = Library(a=(LARGE, [1]))
     hand = stream(library, span=(0, 2 * MIB))
     while not hand.open or isinstance(hand.open[0].message, Locate | Digests):
@@ -181,7 +183,7 @@ def test_a_part_is_of_the_version_that_was_named_or_of_none() -> None:
     assert isinstance(hand.operation.error, errors.Unavailable) and "replaced" in text(hand)
 
 
-def test_wrong_bytes_that_come_again_and_again_do_not_put_off_the_deadline() -> None:
+def test_repeated_corrupt_replies_do_not_extend_the_deadline() -> None:
     library = Library(a=(b"page", [1, 2]))
     library.lying |= {1, 2}
     hand = stream(library).run()
@@ -189,7 +191,7 @@ def test_wrong_bytes_that_come_again_and_again_do_not_put_off_the_deadline() -> 
     assert hand.now - 100 < 11
 
 
-def test_a_holder_is_left_also_where_a_late_answer_shows_that_its_bytes_are_wrong() -> None:
+def test_stream_recovers_from_a_late_reply_with_corrupt_data() -> None:
     data = LARGE[: CHUNK_BYTES + 1]
     library = Library(a=(data, [1, 2]))
     library.silent |= {1, 2}

@@ -20,7 +20,7 @@ CHUNKS = 100
         pytest.param(range(10, 20), [11, 12, 13, 14, 15, 17, 18, 19, 20, 22], id="a long run"),
     ],
 )
-def test_where_a_download_ends_for_reads_of_one_byte(fetched, ends) -> None:
+def test_read_ahead_distance_depends_on_the_access_pattern(fetched, ends) -> None:
     read_ahead = ReadAhead(CHUNKS * CHUNK_BYTES)
     found = [read_ahead.advance(chunk * CHUNK_BYTES, chunk * CHUNK_BYTES + 1) for chunk in fetched]
     assert found == [end * CHUNK_BYTES for end in ends]
@@ -31,7 +31,9 @@ def test_a_chunk_that_was_fetched_on_opening_belongs_to_the_first_run() -> None:
 
 
 @given(st.integers(1, 50), st.integers(1, 49), st.integers(1, 30 * CHUNK_BYTES))
-def test_after_a_jump_the_read_is_covered_and_little_more(first: int, run: int, wanted_bytes: int) -> None:
+def test_read_ahead_after_a_seek_covers_the_read_with_bounded_excess(
+    first: int, run: int, wanted_bytes: int
+) -> None:
     size = CHUNKS * CHUNK_BYTES - 7
     read_ahead = ReadAhead(size)
     for chunk in range(first, first + run):

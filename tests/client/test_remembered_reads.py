@@ -50,7 +50,7 @@ def stream(before: Hand, name: str) -> Hand:
     )
 
 
-def test_a_page_is_read_again_without_a_lookup_for_so_long() -> None:
+def test_repeated_read_needs_no_lookup_within_max_stale_s() -> None:
     hand = first(Library(a=(b"x", [1, 2])), "/a")
     again = then(hand, "/a").run()
     assert again.operation.result == ({"/a": b"x"}, [])
@@ -59,7 +59,7 @@ def test_a_page_is_read_again_without_a_lookup_for_so_long() -> None:
     assert len(then(hand, "/a").run().kinds(Locate)) == 1
 
 
-def test_without_leave_each_read_asks() -> None:
+def test_every_read_does_a_lookup_without_max_stale_s() -> None:
     library = Library(a=(b"x", [1]))
     hand = Hand(lambda directory, now: ReadPages(directory, now + 10, ["/a"]), library).run()
     assert len(then(hand, "/a").run().kinds(Locate)) == 1
@@ -76,14 +76,14 @@ def test_a_version_that_is_gone_is_looked_up_at_once(again: Callable[..., Hand],
     assert read.now == hand.now and not hand.directory.avoid(hand.now), "the holder was taken to have failed"
 
 
-def test_a_large_page_goes_on_from_where_it_was_found() -> None:
+def test_stream_of_a_large_page_uses_the_cached_location() -> None:
     hand = first(Library(a=(LARGE, [1, 2])), "/a")
     read = stream(hand, "/a").run()
     assert b"".join(read.operation.ready) == LARGE  # type: ignore[attr-defined]
     assert not read.kinds(Locate) and {send.server for send in read.kinds(Read)} == {2}
 
 
-def test_a_holder_that_is_silent_costs_one_reader_its_time() -> None:
+def test_unresponsive_holder_delays_only_the_first_cached_read() -> None:
     library = Library(a=(b"x", [1, 2]), b=(b"y", [1, 2]))
     hand = first(library, "/a", "/b")
     library.silent = {2}
@@ -105,7 +105,7 @@ def test_a_page_that_was_not_found_is_looked_up_again() -> None:
 
 @pytest.mark.parametrize("is_done", [True, False])
 @pytest.mark.parametrize("kind", [PutBatch, RemovePages])
-def test_what_the_client_changes_it_looks_up(kind: type[Operation], is_done: bool) -> None:
+def test_put_and_remove_invalidate_the_cached_location(kind: type[Operation], is_done: bool) -> None:
     hand = first(Library(a=(b"x", [1]), b=(b"y", [1])), "/a")
     then(hand, "/b").run()
     change: Operation
@@ -133,7 +133,7 @@ RECORD = Record("/a", 2, bytes(16), 1, bytes(32), b"", "", 0.0, 1)
     ],
     ids=lambda message: type(message).__name__,
 )
-def test_what_the_client_was_told_of_a_newer_version_counts(request_: object, answer: object) -> None:
+def test_stat_list_and_why_replies_invalidate_an_outdated_location(request_: object, answer: object) -> None:
     hand = first(Library(a=(b"x", [1])), "/a")
     asks = SimpleRequest(hand.directory, hand.now + 5, request_)
     asks.start(hand.now)

@@ -10,7 +10,7 @@ def rm(*names: str, deadline_s: float = 30.0, **conditions: int) -> Hand:
     return Hand(RemovePages, dict.fromkeys(names, ANY) | conditions, deadline_s=deadline_s)
 
 
-def test_a_removal_is_one_request_and_tells_how_many_there_were() -> None:
+def test_removal_sends_one_request_and_returns_the_removed_count() -> None:
     hand = rm("/a", "/b")
     hand.answer(Ping, Pong("balancer", 0, 3))
     request = hand.next(Remove).message
@@ -19,7 +19,7 @@ def test_a_removal_is_one_request_and_tells_how_many_there_were() -> None:
     assert hand.operation.result == 1
 
 
-def test_a_removal_says_what_it_knew_of_and_that_it_still_waits() -> None:
+def test_removal_sends_its_known_decision_and_confirms_that_it_waits() -> None:
     hand = rm("/a")
     hand.answer(Ping, Pong("balancer", 0, 3, decision=17))
     assert hand.next(Remove).message.decision == 17
@@ -29,14 +29,14 @@ def test_a_removal_says_what_it_knew_of_and_that_it_still_waits() -> None:
     assert hand.operation.result == 1
 
 
-def test_a_removal_without_an_answer_is_sent_again_as_the_same() -> None:
+def test_unanswered_removal_is_retried_with_the_same_batch_id() -> None:
     hand = rm("/a")
     hand.answer(Ping, Pong("balancer", 0, 3))
     first = hand.silence(Remove)
     assert hand.next(Remove).message.batch == first.batch
 
 
-def test_a_removal_that_nobody_answers_is_unknown() -> None:
+def test_unanswered_removal_fails_with_outcome_unknown() -> None:
     hand = rm("/a", deadline_s=3.0)
     hand.answer(Ping, Pong("balancer", 0, 3))
     for _ in range(3):
@@ -44,7 +44,7 @@ def test_a_removal_that_nobody_answers_is_unknown() -> None:
     assert hand.error is errors.OutcomeUnknown
 
 
-def test_a_removal_outlives_the_end_of_an_epoch() -> None:
+def test_removal_is_retried_with_a_new_batch_id_after_an_epoch_change() -> None:
     hand = rm("/a")
     hand.answer(Ping, Pong("balancer", 0, 3))
     hand.answer(Remove, Error("stale", "the epoch is 4"))
@@ -54,7 +54,7 @@ def test_a_removal_outlives_the_end_of_an_epoch() -> None:
     assert hand.next(Remove).message.batch == hand.ids[1]
 
 
-def test_a_removal_that_is_to_come_again_does_not_ask_for_an_outcome_first() -> None:
+def test_removal_is_resent_after_try_again_without_an_outcome_query() -> None:
     """It was not taken in: asked for, it would be told never."""
     hand = rm("/a")
     hand.answer(Ping, Pong("balancer", 0, 3))
@@ -64,7 +64,7 @@ def test_a_removal_that_is_to_come_again_does_not_ask_for_an_outcome_first() -> 
     assert hand.kinds() == ["Remove"]
 
 
-def test_a_removal_that_was_put_off_until_its_deadline_says_by_what() -> None:
+def test_removal_that_times_out_reports_the_last_error() -> None:
     hand = rm("/a", deadline_s=1.0)
     hand.answer(Ping, Pong("balancer", 0, 3))
     hand.answer(Remove, Error("try-again", "nobody has vouched for the catalog", 5.0))
@@ -74,7 +74,7 @@ def test_a_removal_that_was_put_off_until_its_deadline_says_by_what() -> None:
     assert str(hand.operation.error) == "no such batch; last error: nobody has vouched for the catalog"
 
 
-def test_a_removal_that_nobody_waits_for_any_more_is_not_sent() -> None:
+def test_cancelled_removal_is_not_sent() -> None:
     hand = rm("/a")
     hand.operation.is_wanted = lambda: False
     hand.answer(Ping, Pong("balancer", 0, 3))

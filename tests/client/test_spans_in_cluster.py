@@ -60,7 +60,7 @@ class Stocked(Cluster):
 
 
 @pytest.mark.parametrize("is_held", [True, False])
-def test_spans_of_any_size_make_pages_beside_one_that_is_sent(is_held: bool) -> None:
+def test_batch_can_mix_spans_of_any_size_with_an_uploaded_page(is_held: bool) -> None:
     made: dict[str, list[Cut]] = {
         "/whole": [WHOLE],
         "/start": [("/large", 0, 300 * KIB)],
@@ -90,7 +90,7 @@ def test_a_whole_page_gets_more_copies_than_its_source_has() -> None:
     assert cluster.holders("/new", PAGES["/large"]) == 4
 
 
-def test_a_full_batch_is_made_of_pages_from_all_servers_of_which_one_is_dead() -> None:
+def test_full_batch_of_spans_succeeds_with_one_dead_server() -> None:
     cluster = Stocked(servers=5)
     pages = [(f"/{n}", b"%d" % n) for n in range(BATCH_MAX_PAGES)]
     for first, server in enumerate(cluster.servers):
@@ -107,14 +107,14 @@ def test_a_full_batch_is_made_of_pages_from_all_servers_of_which_one_is_dead() -
 
 @pytest.mark.parametrize("cut", [WHOLE, MOST])
 @pytest.mark.parametrize("primary", [0, 1])
-def test_a_damaged_copy_is_not_passed_on(cut: Cut, primary: int) -> None:
+def test_span_put_stores_correct_data_despite_one_corrupt_source_copy(cut: Cut, primary: int) -> None:
     cluster = Stocked()
     cluster.holding[0].disk.rot("/large", cluster.version)
     assert cluster.finish(cluster.begin(cluster.spans(cut), primary=cluster.holding[primary])) is None
     assert cluster.has(cut)
 
 
-def test_with_every_copy_damaged_nothing_is_stored_and_the_holders_hear_of_it() -> None:
+def test_span_put_fails_and_quarantines_copies_if_all_are_corrupt() -> None:
     cluster = Stocked()
     for holder in cluster.holding:
         holder.disk.rot("/small", cluster.version)
@@ -123,7 +123,7 @@ def test_with_every_copy_damaged_nothing_is_stored_and_the_holders_hear_of_it() 
     assert cluster.run(5, until=lambda: all(holder.disk.aside for holder in cluster.holding))
 
 
-def test_what_cannot_be_has_its_error_and_leaves_nothing() -> None:
+def test_invalid_span_put_raises_its_error_and_leaves_no_data() -> None:
     cluster = Stocked()
     cluster.put("/small", b"replaced")
     before = cluster.truth
@@ -148,7 +148,7 @@ def test_a_source_without_a_live_holder_is_unavailable() -> None:
 
 
 @pytest.mark.parametrize("role", ["balancer", "primary", "holder"])
-def test_it_outlives_a_kill_in_the_middle(role: str) -> None:
+def test_span_put_survives_a_node_crash_during_staging(role: str) -> None:
     cluster = Stocked()
     put = cluster.begin(cluster.spans(MOST, WHOLE), primary=cluster.other)
     assert cluster.run(1, until=lambda: bool(cluster.other.disk.staged))
@@ -157,7 +157,7 @@ def test_it_outlives_a_kill_in_the_middle(role: str) -> None:
     assert cluster.finish(put) is None and cluster.has(MOST, WHOLE)
 
 
-def test_a_primary_that_reaches_no_holder_is_left() -> None:
+def test_span_put_succeeds_if_its_first_primary_reaches_no_holder() -> None:
     cluster = Stocked()
     for holder in cluster.holding:
         cluster.network.cut(cluster.other.name, holder.name)
@@ -165,14 +165,14 @@ def test_a_primary_that_reaches_no_holder_is_left() -> None:
     assert cluster.has(MOST)
 
 
-def test_more_puts_than_a_server_assembles_at_once_wait_for_their_turn() -> None:
+def test_span_puts_beyond_the_concurrent_assembly_limit_all_succeed() -> None:
     cluster = Stocked()
     items = [cluster.spans(("/small", 0, 5), name=f"/{n}") for n in range(2 * ASSEMBLIES_MAX)]
     puts = [cluster.begin(each, primary=cluster.other) for each in items]
     assert {cluster.finish(put) for put in puts} == {None}
 
 
-def test_a_server_of_an_earlier_release_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_span_put_error_names_a_server_with_an_older_dws_version(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dws.webserver.registration.LEVEL", 1)
     cluster = Stocked()
     error = cluster.finish(cluster.begin(cluster.spans(WHOLE), primary=cluster.other))

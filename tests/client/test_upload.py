@@ -44,7 +44,7 @@ from tests.client.upload_by_hand import (
 # -- a put, step by step ---------------------------------------------------------------
 
 
-def test_a_put_asks_reserves_stages_commits_and_awaits() -> None:
+def test_put_pings_reserves_stages_commits_and_awaits_the_outcome() -> None:
     hand = put(item("/a", b"one"), item("/b", b"two", ABSENT))
     assert hand.kinds() == ["Ping"]
     request = hand.place()
@@ -77,7 +77,7 @@ def test_pages_that_the_cluster_has_are_not_sent() -> None:
     assert hand.operation.result.skipped == ["/a"]
 
 
-def test_a_batch_of_nothing_new_only_awaits() -> None:
+def test_batch_of_unchanged_pages_only_awaits_the_outcome() -> None:
     hand = put(item("/a", b"same"))
     hand.place(primary=None, skip=(0,))
     assert hand.kinds() == ["Await"]
@@ -85,7 +85,7 @@ def test_a_batch_of_nothing_new_only_awaits() -> None:
     assert hand.operation.result == BatchResult(VERSION, ["/a"], 2)
 
 
-def test_who_watches_is_told_of_bytes_and_copies() -> None:
+def test_progress_callbacks_receive_staged_bytes_and_stored_copies() -> None:
     staged: list[int] = []
     stored: list[tuple[int, int]] = []
     hand = Hand(PutBatch, [item("/a", b"12345")], 2, staged.append, lambda *told: stored.append(told))
@@ -104,7 +104,7 @@ def test_who_watches_is_told_of_bytes_and_copies() -> None:
     assert staged == [5] and stored == [(1, 2), (2, 2), (2, 2)]
 
 
-def test_who_is_asked_whether_he_still_waits_says_so() -> None:
+def test_put_confirms_to_the_balancer_that_it_is_still_waiting() -> None:
     hand = put()
     hand.place()
     hand.stage()
@@ -115,7 +115,7 @@ def test_who_is_asked_whether_he_still_waits_says_so() -> None:
     assert hand.operation.result.version == VERSION
 
 
-def test_what_nobody_waits_for_any_more_is_given_up_when_others_have_changed_its_pages() -> None:
+def test_cancelled_put_is_aborted_after_a_concurrent_write() -> None:
     """A gateway whose browser is gone does not answer for it."""
     hand = put()
     hand.place()
@@ -129,7 +129,7 @@ def test_what_nobody_waits_for_any_more_is_given_up_when_others_have_changed_its
 
 
 @pytest.mark.parametrize("backups", [[], [BACKUP]], ids=["staged", "direct"])
-def test_what_nobody_waits_for_any_more_is_not_committed(backups: list[ServerRef]) -> None:
+def test_cancelled_put_is_not_committed(backups: list[ServerRef]) -> None:
     hand = put()
     hand.operation.is_wanted = lambda: False
     hand.answer(Ping, Pong("balancer", 0, 3))
@@ -142,7 +142,7 @@ def test_what_nobody_waits_for_any_more_is_not_committed(backups: list[ServerRef
 
 
 @pytest.mark.parametrize("code", ["too-few-servers", "full", "bad-name", "over-bound", "conflict"])
-def test_a_reserve_that_is_refused_raises_what_the_balancer_said(code: str) -> None:
+def test_refused_reserve_raises_the_balancers_error(code: str) -> None:
     hand = put(item("/a", condition=ABSENT))
     hand.answer(Ping, Pong("balancer", 0, 3))
     hand.answer(Reserve, Error(code, "the reason", names=["/a"]))
@@ -150,7 +150,7 @@ def test_a_reserve_that_is_refused_raises_what_the_balancer_said(code: str) -> N
     assert not hand.sent
 
 
-def test_a_refused_ping_raises_and_one_to_come_again_for_is_asked_again() -> None:
+def test_ping_is_retried_on_try_again_and_fails_on_a_permanent_error() -> None:
     hand = put()
     hand.answer(Ping, Error("try-again", "the catalog is being rebuilt", 0.5))
     assert not hand.sent, "not at once"
@@ -160,7 +160,7 @@ def test_a_refused_ping_raises_and_one_to_come_again_for_is_asked_again() -> Non
 
 
 @pytest.mark.parametrize("kind", [Ping, Reserve])
-def test_try_again_is_tried_again_after_the_time_that_was_named(kind: type[Any]) -> None:
+def test_put_retries_after_the_delay_given_in_try_again(kind: type[Any]) -> None:
     hand = put()
     if kind is Reserve:
         hand.answer(Ping, Pong("balancer", 0, 3))
@@ -170,7 +170,7 @@ def test_try_again_is_tried_again_after_the_time_that_was_named(kind: type[Any])
     assert hand.kinds() == [kind.__name__] and len(hand.ids) == 1
 
 
-def test_a_deadline_before_anything_was_committed_says_why() -> None:
+def test_put_timeout_before_the_commit_reports_the_cause() -> None:
     hand = put(deadline_s=5.0)
     hand.silence(Ping)
     hand.wait(5.0)
@@ -185,7 +185,7 @@ def test_a_deadline_before_anything_was_committed_says_why() -> None:
 # -- what may have been decided --------------------------------------------------------
 
 
-def test_outcome_unknown_is_said_only_if_a_commit_was_sent_and_the_balancer_is_silent() -> None:
+def test_silent_balancer_causes_outcome_unknown_only_after_a_commit() -> None:
     hand = put(deadline_s=5.0)
     hand.answer(Ping, Pong("balancer", 0, 3))
     hand.silence(Reserve)
@@ -203,7 +203,7 @@ def test_outcome_unknown_is_said_only_if_a_commit_was_sent_and_the_balancer_is_s
     ("last_word", "ends_as"),
     [("visible", None), ("never", errors.NeverStored), ("conflict", errors.NeverStored)],
 )
-def test_at_its_deadline_a_put_is_aborted_and_tells_what_became_of_it(last_word: str, ends_as: Any) -> None:
+def test_put_aborts_at_its_deadline_and_reports_the_final_outcome(last_word: str, ends_as: Any) -> None:
     """Not "timed out": the answer to the abort is certain."""
     hand = put(deadline_s=5.0)
     hand.place()
@@ -226,7 +226,7 @@ def test_an_abort_without_an_answer_is_repeated_and_then_the_outcome_is_unknown(
 
 
 @pytest.mark.parametrize("code", ["over-bound", "integrity", "bad-request"])
-def test_an_error_of_a_primary_is_raised_only_when_the_batch_cannot_be_decided_any_more(code: str) -> None:
+def test_commit_error_is_raised_only_after_the_abort_is_confirmed(code: str) -> None:
     """An earlier primary may have stored it: what is raised must not be contradicted later."""
     hand = put()
     hand.place()
@@ -253,7 +253,7 @@ def staging() -> Hand:
     return hand
 
 
-def test_what_was_staged_in_vain_is_dropped_at_once_and_the_batch_with_it() -> None:
+def test_failed_or_cancelled_put_aborts_and_unstages_its_batch() -> None:
     given_up = staging()
     given_up.answer(Stage, Error("over-bound", "too much"))
     assert given_up.operation.finished
@@ -272,7 +272,7 @@ def test_once_a_commit_was_sent_nothing_is_unstaged() -> None:
     assert [type(send.message) for send in hand.operation.abort()] == [Abort]
 
 
-def test_bytes_that_a_stream_took_long_to_bring_are_no_silence() -> None:
+def test_time_spent_reading_the_source_does_not_count_toward_the_timeout() -> None:
     hand = put(item("/a", bytes(20 * MIB), known=False, rereadable=False))
     hand.operation._patience_s = 5.0
     hand.answer(Ping, Pong("balancer", 0, 3))
@@ -286,7 +286,7 @@ def test_bytes_that_a_stream_took_long_to_bring_are_no_silence() -> None:
     assert hand.operation.finished
 
 
-def test_the_last_word_is_not_awaited_for_a_second_time_out() -> None:
+def test_wait_for_the_abort_reply_is_shorter_than_the_put_timeout() -> None:
     hand = put()
     hand.operation._patience_s = 5.0
     hand.place()
@@ -297,7 +297,7 @@ def test_the_last_word_is_not_awaited_for_a_second_time_out() -> None:
     assert hand.error is errors.OutcomeUnknown
 
 
-def test_never_in_the_same_epoch_is_final_and_in_another_is_put_again_under_a_new_id() -> None:
+def test_never_stored_outcome_is_retried_only_after_an_epoch_change() -> None:
     hand = put()
     hand.place()
     hand.outcome("never", text="by the deadline")
@@ -314,7 +314,7 @@ def test_never_in_the_same_epoch_is_final_and_in_another_is_put_again_under_a_ne
     assert not hand.operation.finished, "answers about the first are late"
 
 
-def test_never_is_not_final_while_nobody_leads_who_could_tell_the_epoch() -> None:
+def test_never_stored_outcome_is_not_final_while_there_is_no_leader() -> None:
     hand = put()
     hand.place()
     hand.outcome("never", text="no such batch")
@@ -325,7 +325,7 @@ def test_never_is_not_final_while_nobody_leads_who_could_tell_the_epoch() -> Non
     assert hand.next(Reserve).message.epoch == 4
 
 
-def test_a_reserve_of_an_ended_epoch_asks_for_the_outcome_first() -> None:
+def test_put_queries_the_outcome_after_a_stale_epoch_error() -> None:
     hand = put()
     hand.answer(Ping, Pong("balancer", 0, 3))
     hand.answer(Reserve, Error("stale", "the epoch is 4"))
@@ -334,7 +334,7 @@ def test_a_reserve_of_an_ended_epoch_asks_for_the_outcome_first() -> None:
     assert hand.operation.result.version == VERSION
 
 
-def test_a_reserve_that_is_told_never_is_put_again_if_the_epoch_ended() -> None:
+def test_reserve_refused_as_never_stored_is_retried_in_a_new_epoch() -> None:
     hand = put()
     hand.answer(Ping, Pong("balancer", 0, 3))
     hand.answer(Reserve, Error("never", "no such batch in this epoch"))
@@ -352,7 +352,7 @@ def test_a_conflict_is_raised_and_names_the_page() -> None:
     assert hand.error is errors.Conflict and "/a" in str(hand.operation.error)
 
 
-def test_a_conflict_of_a_skip_alone_reserves_again() -> None:
+def test_conflict_only_on_a_skipped_page_retries_the_put() -> None:
     """A page was not sent, as it was there; by the decision it was another. Nothing the caller asked for
     failed."""
     hand = put(item("/a", b"same"), item("/b", b"new", ABSENT))
@@ -366,7 +366,7 @@ def test_a_conflict_of_a_skip_alone_reserves_again() -> None:
     assert hand.operation.result == BatchResult(VERSION, [], 2)
 
 
-def test_a_conflict_of_a_skip_and_a_condition_is_raised() -> None:
+def test_conflict_on_both_skipped_and_conditional_pages_is_raised() -> None:
     hand = put(item("/a", b"same"), item("/b", b"new", ABSENT))
     hand.place(skip=(0,))
     hand.outcome("conflict", names=["/a", "/b"])
@@ -376,7 +376,7 @@ def test_a_conflict_of_a_skip_and_a_condition_is_raised() -> None:
 # -- the primary -----------------------------------------------------------------------
 
 
-def test_a_silent_primary_is_asked_again_and_then_replaced() -> None:
+def test_unresponsive_primary_is_retried_and_then_replaced() -> None:
     hand = put()
     hand.place()
     hand.silence(Commit)
@@ -414,7 +414,7 @@ def test_a_stream_that_meets_a_full_disk_fails() -> None:
 
 
 @pytest.mark.parametrize("message", [Staged(0, 5), None, *(Error(code, "", 0.1) for code in LATE)], ids=str)
-def test_late_answers_of_an_earlier_primary_are_passed_over(message: Any) -> None:
+def test_late_replies_from_a_replaced_primary_are_ignored(message: Any) -> None:
     hand = put()
     hand.place()
     old = hand.next(Stage), hand.next(Commit)
@@ -435,7 +435,7 @@ def test_late_answers_of_an_earlier_primary_are_passed_over(message: Any) -> Non
 
 
 @pytest.mark.parametrize("code", ["stale", "not-held"])
-def test_a_primary_that_lost_what_was_staged_gets_it_again(code: str) -> None:
+def test_put_resends_staged_data_to_a_restarted_primary(code: str) -> None:
     hand = put()
     hand.place()
     hand.stage()
@@ -456,7 +456,7 @@ def test_a_commit_that_overtook_refused_bytes_is_sent_again_after_them() -> None
     assert hand.kinds().count("Commit") == 1 and hand.next(Stage).data == b"bytes"
 
 
-def test_a_commit_that_is_told_to_come_again_does() -> None:
+def test_commit_is_retried_after_try_again_without_restaging() -> None:
     hand = put()
     hand.place()
     hand.stage()
@@ -543,7 +543,7 @@ def test_a_small_batch_goes_to_all_its_servers_in_one_message_each() -> None:
 
 
 @pytest.mark.parametrize("code", LATE)
-def test_what_a_backup_says_of_a_small_batch_is_no_concern_of_the_clients(code: str) -> None:
+def test_direct_put_ignores_errors_and_timeouts_of_a_backup_server(code: str) -> None:
     hand = direct(item("/a"))
     backup = hand.sent.pop(1)
     assert hand.operation.answered(backup.tag, Error(code, "no", 0.1), None, hand.now) == []
@@ -553,7 +553,7 @@ def test_what_a_backup_says_of_a_small_batch_is_no_concern_of_the_clients(code: 
 
 
 @pytest.mark.parametrize("code", ["try-again", "not-held"])
-def test_a_primary_that_refuses_a_small_batch_for_now_is_sent_it_step_by_step(code: str) -> None:
+def test_direct_put_falls_back_to_staging_after_a_temporary_refusal(code: str) -> None:
     hand = direct(item("/a"))
     hand.answer(Commit, Error(code, "too many bytes are staged", 0.1))
     assert "Stage" not in hand.kinds()
@@ -562,7 +562,7 @@ def test_a_primary_that_refuses_a_small_batch_for_now_is_sent_it_step_by_step(co
     assert hand.kinds() == ["Commit", "Await", "Stage", "Commit"]
 
 
-def test_a_small_batch_that_the_primary_never_got_is_sent_step_by_step() -> None:
+def test_direct_put_falls_back_to_staging_if_its_commit_is_lost() -> None:
     hand = direct(item("/a"))
     hand.silence(Commit)
     again = hand.sent[-1]
@@ -584,7 +584,7 @@ def test_a_small_page_that_changes_its_size_fails_the_put() -> None:
     assert "changed size" in str(hand.operation.error) and "Commit" not in hand.kinds()
 
 
-def test_the_epoch_is_asked_for_once() -> None:
+def test_put_reuses_the_cached_epoch_but_removal_pings_again() -> None:
     hand = put()
     hand.place()
     again = PutBatch(hand.directory, 200.0, hand._new_id, [item("/b")], 2)
@@ -615,14 +615,14 @@ def reserves(hand: Hand) -> list[list[int]]:
     return [send.message.avoid for send in hand.all_sent if isinstance(send.message, Reserve)]
 
 
-def test_the_next_put_avoids_who_did_not_answer_this_client() -> None:
+def test_put_avoids_a_server_that_recently_failed() -> None:
     hand = Hand(PutBatch, [item("/a")], 2)
     hand.directory.penalize(PRIMARY.number, hand.now)
     hand.answer(Ping, Pong("balancer", 0, 3))
     assert reserves(hand) == [[PRIMARY.number]]
 
 
-def test_where_nobody_else_is_left_it_is_no_wish_any_more() -> None:
+def test_put_drops_its_avoid_list_if_no_other_server_has_room() -> None:
     hand = Hand(PutBatch, [item("/a")], 2)
     hand.directory.penalize(PRIMARY.number, hand.now)
     hand.answer(Ping, Pong("balancer", 0, 3))
@@ -649,7 +649,7 @@ def test_put_stops_waiting_for_its_primary_once_the_balancer_has_restarted() -> 
     assert "Await" in hand.kinds()
 
 
-def test_a_server_that_others_made_up_for_in_a_small_put_is_avoided() -> None:
+def test_backup_server_that_stays_silent_in_a_direct_put_is_avoided() -> None:
     for waited_s, avoided in ((0.2, []), (1.1, [BACKUP.number])):
         hand = Hand(PutBatch, [item("/a")], 2)
         hand.answer(Ping, Pong("balancer", 0, 3))
@@ -660,7 +660,7 @@ def test_a_server_that_others_made_up_for_in_a_small_put_is_avoided() -> None:
         assert hand.operation.finished and hand.directory.avoid(hand.now) == avoided
 
 
-def test_whoever_fails_again_and_again_is_avoided_for_longer_with_a_bound() -> None:
+def test_backoff_for_a_failing_server_doubles_up_to_a_limit() -> None:
     directory, now, lengths = Directory(), 100.0, []
     for _ in range(8):
         directory.penalize(1, now)
@@ -675,7 +675,7 @@ def test_whoever_fails_again_and_again_is_avoided_for_longer_with_a_bound() -> N
 
 
 @pytest.mark.parametrize("primary", [PRIMARY, None])
-def test_a_balancer_that_knows_no_ends_gets_no_page_that_has_one(primary: ServerRef | None) -> None:
+def test_put_with_expiry_fails_if_the_balancer_lacks_expiry_support(primary: ServerRef | None) -> None:
     hand = Hand(lambda *arguments: PutBatch(*arguments, keep_s=60.0), [item("/a")], 2)
     hand.answer(Ping, Pong("balancer", 0, 3))
     assert hand.answer(Reserve, Reserved(3, VERSION, primary, [], 30.0)).keep_s == 60.0

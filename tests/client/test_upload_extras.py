@@ -19,7 +19,9 @@ from tests.client.upload_by_hand import PRIMARY, item, put, reserved
         (True, 2, 2, ""),
     ],
 )
-def test_a_node_that_is_too_old_is_named(is_late: bool, balancer: int, primary: int, named: str) -> None:
+def test_put_with_extra_fails_and_names_a_node_that_is_too_old(
+    is_late: bool, balancer: int, primary: int, named: str
+) -> None:
     extra = b"" if is_late else pack_extra({"a": "1"})
     hand = put(replace(item("/a", known=not is_late), packed_extra=extra, has_late_extra=is_late))
     if "Ping" in hand.kinds():

@@ -55,7 +55,7 @@ class Cluster(World):
 
 
 @pytest.mark.parametrize("size", [5, pytest.param(3 * MIB + 1, marks=pytest.mark.slow)])
-def test_every_reply_may_be_lost_once(size: int) -> None:
+def test_put_survives_the_loss_of_any_single_reply(size: int) -> None:
     data = Random(1).randbytes(size)
     whole = Cluster()
     whole.put("/a", data)
@@ -120,7 +120,7 @@ def test_a_put_outlives_the_death_of_any_one_server() -> None:
         assert cluster.holders("/a", data) >= 2
 
 
-def test_a_disk_that_is_behind_slows_a_put_and_fails_none() -> None:
+def test_put_succeeds_despite_repeated_disk_backpressure() -> None:
     """TryAgain from the primary, over and over."""
     data = Random(1).randbytes(6 * MIB)
     cluster = Cluster()

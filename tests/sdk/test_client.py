@@ -86,7 +86,7 @@ def test_both_clients_have_the_same_calls() -> None:
     assert calls(dws.Client) == calls(dws.AsyncClient)
 
 
-def test_a_client_for_asyncio_belongs_to_its_loop() -> None:
+def test_async_client_works_only_in_its_own_event_loop() -> None:
     async def connect() -> dws.AsyncClient:
         return dws.connect_async("tcp://127.0.0.1:9")
 
@@ -99,7 +99,7 @@ def test_a_client_for_asyncio_belongs_to_its_loop() -> None:
 
 
 @pytest.mark.usefixtures("silence")
-def test_silence_is_told_once_and_with_the_time_that_is_left_to_try() -> None:
+def test_on_silence_is_called_once_with_the_time_limit() -> None:
     told: list[float] = []
     with (
         dws.connect("tcp://127.0.0.1:9", timeout_s=2.6, on_silence=told.append) as client,

@@ -54,12 +54,12 @@ from dws.sdk.inputs.content_types import content_type, is_text
         ("bin exe unheard-of", "application/octet-stream"),
     ],
 )
-def test_type_of_a_suffix(suffixes: str, expected: str) -> None:
+def test_content_type_is_derived_from_the_suffix(suffixes: str, expected: str) -> None:
     assert {content_type(f"/a.b/c.{suffix}") for suffix in suffixes.split()} == {expected}
 
 
 @pytest.mark.parametrize("name", ["/README", "/a.html/b", "/.html", "/a.", "/a.html.", "/ü"])
-def test_a_name_without_a_suffix_says_nothing(name: str) -> None:
+def test_name_without_a_suffix_has_type_octet_stream(name: str) -> None:
     assert content_type(name) == "application/octet-stream"
 
 
@@ -78,5 +78,5 @@ def test_a_name_without_a_suffix_says_nothing(name: str) -> None:
         ("", False),
     ],
 )
-def test_is_text(kind: str, expected: bool) -> None:
+def test_is_text_accepts_only_textual_content_types(kind: str, expected: bool) -> None:
     assert is_text(kind) is expected

@@ -21,7 +21,7 @@ def names(root: Path, *exclude: str, follow_links: bool = False) -> list[str]:
     return [page.name for page in scan_tree(root, follow_links=follow_links, exclude=exclude)]
 
 
-def test_names_are_taken_as_they_are(tmp_path: Path) -> None:
+def test_scan_preserves_file_names_without_normalization(tmp_path: Path) -> None:
     composed = "Größe über alles.html"
     decomposed = unicodedata.normalize("NFD", composed)
     make(tmp_path, composed, decomposed, "sp ace/ leading", ".well-known/x", "100%?#&+.txt", "back\\slash")
@@ -52,7 +52,7 @@ def test_links_are_followed_on_request(tmp_path: Path) -> None:
     assert [page.name for page in scan([str(tmp_path / "link")], follow_links=True)] == followed
 
 
-def test_links_that_lead_back_or_nowhere_are_named(tmp_path: Path) -> None:
+def test_scan_reports_link_loops_and_broken_links(tmp_path: Path) -> None:
     make(tmp_path, "site/a/b/page")
     (tmp_path / "site/a/b/up").symlink_to("../..")
     (tmp_path / "site/a/same").symlink_to(".")
@@ -85,7 +85,9 @@ def test_links_that_lead_back_or_nowhere_are_named(tmp_path: Path) -> None:
         (["*", "!/build"], ["/build"]),
     ],
 )
-def test_what_is_excluded(tmp_path: Path, patterns: list[str], left: list[str]) -> None:
+def test_exclude_patterns_match_files_and_page_names_equally(
+    tmp_path: Path, patterns: list[str], left: list[str]
+) -> None:
     make(
         tmp_path,
         "a.bak",
@@ -103,19 +105,19 @@ def test_what_is_excluded(tmp_path: Path, patterns: list[str], left: list[str]) 
     assert [name for name in names(tmp_path) if not excluded.covers(name[1:])] == sorted(left)
 
 
-def test_a_file_that_is_named_is_excluded_by_its_name(tmp_path: Path) -> None:
+def test_exclude_patterns_apply_to_explicitly_listed_files(tmp_path: Path) -> None:
     make(tmp_path, "a.html", "b.bak")
     paths = [str(tmp_path / name) for name in ("a.html", "b.bak")]
     assert [page.name for page in scan(paths, exclude=["*.bak"])] == ["/a.html"]
 
 
 @pytest.mark.parametrize("pattern", ["", " ", "/", "!"])
-def test_a_pattern_that_means_nothing_is_refused(pattern: str) -> None:
+def test_empty_exclude_pattern_is_refused(pattern: str) -> None:
     with pytest.raises(ConfigError, match="cannot exclude"):
         IgnorePatterns(["*.bak", pattern])
 
 
-def test_what_must_not_be_read_is_listed_with_the_rest(
+def test_scan_reports_all_unreadable_files_and_directories(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     make(tmp_path, "file", "open/page", "private/page", "secret")

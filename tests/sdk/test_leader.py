@@ -31,25 +31,27 @@ def ping(*endpoints: str, timeout_s: float = WITHIN_S) -> int:
         return client.ping()
 
 
-def test_one_that_stands_by_leads_to_another_that_is_in_no_list(leader: AnyBalancer) -> None:
+def test_client_follows_a_standby_redirect_to_an_unlisted_leader(leader: AnyBalancer) -> None:
     with AnyBalancer(leader.endpoint) as standby:
         assert ping(standby.endpoint) == EPOCH
         assert standby.asked == 1
 
 
 @pytest.mark.parametrize("others", [[None], [""], [None, ""], ["", None, None]], ids=repr)
-def test_the_rest_of_the_list_is_tried(leader: AnyBalancer, others: list[str | None]) -> None:
+def test_client_tries_each_listed_balancer_to_find_the_leader(
+    leader: AnyBalancer, others: list[str | None]
+) -> None:
     with ExitStack() as stack:
         first = [stack.enter_context(AnyBalancer(other)).endpoint for other in others]
         assert ping(*first, leader.endpoint) == EPOCH
 
 
-def test_a_call_that_waits_for_a_dead_leader_is_answered_by_the_next_one() -> None:
+def test_pending_call_fails_over_to_the_next_leader() -> None:
     with AnyBalancer(None) as dead, AnyBalancer(dead.endpoint, leads_after=3) as standby:
         assert ping(dead.endpoint, standby.endpoint) == EPOCH
 
 
-def test_a_leader_that_cannot_be_reached_is_asked_by_way_of_one_that_reaches_it() -> None:
+def test_client_uses_a_relay_while_the_leader_is_unreachable() -> None:
     with (
         AnyBalancer(None) as cut_off,
         AnyBalancer(cut_off.endpoint, relays=True) as standby,
@@ -62,7 +64,7 @@ def test_a_leader_that_cannot_be_reached_is_asked_by_way_of_one_that_reaches_it(
         until(lambda: client.ping() and not client.relay, "it is asked itself")
 
 
-def test_without_a_leader_the_error_says_so() -> None:
+def test_error_distinguishes_no_leader_from_no_response() -> None:
     with AnyBalancer(None) as dead, AnyBalancer(dead.endpoint) as standby:
         with pytest.raises(errors.Unreachable, match=f"no leading balancer at {dead.endpoint}"):
             ping(dead.endpoint, standby.endpoint, timeout_s=1.0)
@@ -70,7 +72,7 @@ def test_without_a_leader_the_error_says_so() -> None:
             ping(dead.endpoint, "tcp://127.0.0.1:9", timeout_s=0.5)
 
 
-def test_without_a_leader_the_error_says_what_the_others_say() -> None:
+def test_no_leader_error_includes_the_message_of_the_standby() -> None:
     said = pytest.raises(errors.Unreachable, match="; a standby balancer reports: this balancer stands by")
     with AnyBalancer(None) as dead, AnyBalancer("") as standby, said:
         ping(dead.endpoint, standby.endpoint, timeout_s=1.0)
@@ -85,7 +87,7 @@ def test_all_addresses_of_a_name_are_tried(monkeypatch: pytest.MonkeyPatch, lead
     assert ping(leader.endpoint.replace("127.0.0.1", "balancers.test")) == EPOCH
 
 
-def test_each_wrong_endpoint_is_named() -> None:
+def test_connect_reports_every_invalid_endpoint() -> None:
     with pytest.raises(errors.ConfigError, match=r"'b:1' is not an endpoint.*'c' is not"):
         dws.connect("tcp://a:1,b:1,c")
 

@@ -21,7 +21,7 @@ def read(source: BufferedSource, offset: int, length: int) -> bytes:
 
 
 @given(st.lists(st.binary(max_size=CHUNK_MAX_BYTES)), st.integers(1, 12))
-def test_chunks_of_any_sizes_become_pieces_of_one(chunks: list[bytes], length: int) -> None:
+def test_buffered_source_rechunks_a_stream_with_bounded_read_ahead(chunks: list[bytes], length: int) -> None:
     pulled, whole = bytearray(), b"".join(chunks)
 
     async def stream() -> AsyncIterator[bytes]:
@@ -36,7 +36,7 @@ def test_chunks_of_any_sizes_become_pieces_of_one(chunks: list[bytes], length: i
 
 
 @given(st.binary(), st.lists(st.tuples(st.integers(0, 20), st.integers(1, 20))))
-def test_a_file_is_read_wherever_it_is_asked(whole: bytes, reads: list[tuple[int, int]]) -> None:
+def test_rereadable_source_supports_reads_at_any_offset(whole: bytes, reads: list[tuple[int, int]]) -> None:
     async def fetch(offset: int, length: int) -> bytes:
         return whole[offset : offset + min(length, 3)]
 

@@ -39,7 +39,7 @@ def test_a_large_undo_finishes_each_stage_first_and_keeps_its_batches_small() ->
     assert [[len(batch) for batch in stage] for stage in stages] == [[1_000, 200], [1], [100, 50]]
 
 
-def test_no_batch_gives_any_content_a_reader_that_it_did_not_have(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_undo_batch_exposes_protected_content_to_new_readers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(plan, "BATCH_MAX_PAGES", 3)
     contents = {1: b"", 2: b"/*\n Basic-Auth: ann:one", 3: b"/*\n Basic-Auth: bob:two"}
     files = ("/s/_headers", "/s/d/_headers")

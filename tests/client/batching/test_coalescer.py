@@ -173,7 +173,7 @@ def program() -> Program:
 # -- reads -------------------------------------------------------------------------------------
 
 
-def test_names_that_wait_are_one_lookup_and_pages_of_a_server_one_fetch(program: Program) -> None:
+def test_queued_reads_share_one_lookup_and_one_fetch_per_server(program: Program) -> None:
     callers = [program.get("/a"), program.get("/b", "/c"), program.get("/a"), program.get()]
     program.run(0.002)
     assert [each.result[0] for each in callers] == [{"/a": b"A"}, {"/b": b"B", "/c": b"C"}, {"/a": b"A"}, {}]
@@ -182,14 +182,14 @@ def test_names_that_wait_are_one_lookup_and_pages_of_a_server_one_fetch(program:
     assert program.served == {1: 2, 2: 1}
 
 
-def test_who_comes_during_a_quick_read_goes_when_that_is_over(program: Program) -> None:
+def test_reads_arriving_during_a_fast_read_share_the_next_lookup(program: Program) -> None:
     for name in ("/a", "/b", "/c"):
         program.get(name)
         program.run(0.0007)
     assert [each.names for each in program.asked(Locate)] == [["/a"], ["/b", "/c"]]
 
 
-def test_two_lookups_are_under_way_and_the_third_waits_a_moment(program: Program) -> None:
+def test_third_concurrent_lookup_is_delayed_briefly(program: Program) -> None:
     program.store.mute = (Locate,)
     for name in ("/a", "/a", "/b", "/c"):
         program.get(name)
@@ -217,7 +217,9 @@ def test_the_names_of_one_call_are_in_one_lookup(program: Program) -> None:
         (lambda store: store.later.append(Later(0, 0.3, "")), Unavailable, "not in sync"),
     ],
 )
-def test_a_page_in_trouble_is_its_own_callers(program: Program, harm: Any, error: type, text: str) -> None:
+def test_unreadable_page_fails_only_the_call_that_requested_it(
+    program: Program, harm: Any, error: type, text: str
+) -> None:
     harm(program.store)
     unlucky, lucky, failing_over = program.get("/c", "/b"), program.get("/a"), program.get("/d")
     program.run()
@@ -227,7 +229,7 @@ def test_a_page_in_trouble_is_its_own_callers(program: Program, harm: Any, error
     assert all(each.names == ["/c", "/b"] for each in program.asked(Locate)[1:])
 
 
-def test_a_server_that_hangs_holds_up_no_lookup(program: Program) -> None:
+def test_unresponsive_server_does_not_delay_other_reads(program: Program) -> None:
     program.store.silent.add(2)
     for name in ("/c", "/c", "/c", "/a"):
         last = program.get(name)
@@ -235,14 +237,14 @@ def test_a_server_that_hangs_holds_up_no_lookup(program: Program) -> None:
     assert list(program.told_at) == [last]
 
 
-def test_anothers_lookup_takes_no_server_from_a_read_under_way(program: Program) -> None:
+def test_server_table_update_keeps_servers_used_by_a_running_read(program: Program) -> None:
     program.get("/c")
     program.run(0.001)
     program.directory.learn(Located(6, 10, [], []))
     assert list(program.directory.servers) == [2]
 
 
-def test_each_reader_has_its_own_deadline_and_may_leave(program: Program) -> None:
+def test_each_read_has_its_own_deadline_and_can_be_cancelled(program: Program) -> None:
     program.delay_s = lambda: 0.5
     hasty, leaving, patient = program.get("/a", timeout_s=0.003), program.get("/a"), program.get("/a")
     program.run(0.1)
@@ -252,7 +254,7 @@ def test_each_reader_has_its_own_deadline_and_may_leave(program: Program) -> Non
     assert (type(hasty.error), patient.error) == (Unreachable, None)
 
 
-def test_pages_of_different_remembered_lookups_share_a_fetch(program: Program) -> None:
+def test_pages_from_different_cached_lookups_share_a_fetch(program: Program) -> None:
     program = Program(program.store, Directory(max_stale_s=5.0))
     for name in ("/a", "/b"):
         program.get(name)
@@ -263,7 +265,7 @@ def test_pages_of_different_remembered_lookups_share_a_fetch(program: Program) -
     assert program.sent == [Fetch([("/a", 1), ("/b", 1)]), Locate(["/c"], 9)]
 
 
-def test_stats_are_one_question(program: Program) -> None:
+def test_concurrent_stat_calls_share_one_request(program: Program) -> None:
     one, other = (program.gathering.stat(names, 1.0, 0.0, program.told) for names in (["/x", "/a"], ["/x"]))
     program.run()
     assert program.sent == [Stat(["/x", "/a"])]
@@ -271,14 +273,14 @@ def test_stats_are_one_question(program: Program) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "/" + "x" * 5000, "/\udc80"], ids=["empty", "long", "surrogate"])
-def test_a_name_that_no_message_can_carry_joins_none(program: Program, name: str) -> None:
+def test_invalid_page_name_is_rejected_before_being_queued(program: Program, name: str) -> None:
     with pytest.raises(BadName):
         program.get(name)
     assert program.gathering.wake_at() == inf
 
 
 @given(st.integers(), st.sampled_from([0.0, 0.3]))
-def test_whatever_holders_do_each_reader_gets_what_its_own_pages_allow(seed: int, max_stale_s: float) -> None:
+def test_read_result_depends_only_on_its_own_pages_under_random_faults(seed: int, max_stale_s: float) -> None:
     rng = Random(seed)
     sizes = rng.choices([0, 9, 5 * KIB, 90 * KIB, MIB + 1], [3, 9, 9, 9, 1], k=6)
     holders = [rng.sample([1, 2, 3], rng.randint(1, 3)) for _ in sizes]
@@ -404,14 +406,14 @@ def busy(program: Program) -> Program:
     return program
 
 
-def test_puts_that_wait_are_one_batch(busy: Program) -> None:
+def test_queued_compatible_puts_share_one_batch(busy: Program) -> None:
     callers = [busy.put("/x"), busy.put("/same", "/y"), busy.put("/z", copies=3), busy.put("/x")]
     busy.run()
     assert busy.store.decided == [["/z"], ["/x", "/same", "/y"], ["/x"]]
     assert [each.result.skipped for each in callers] == [[], ["/same"], [], []]
 
 
-def test_a_page_that_is_refused_fails_its_own_call_whole(busy: Program) -> None:
+def test_refused_page_fails_its_whole_put_but_no_other_put(busy: Program) -> None:
     callers = [busy.put("/w"), busy.put("/x", "/full"), busy.put("/y"), busy.put("/z")]
     busy.run()
     assert [each.error and type(each.error) for each in callers] == [None, Full, None, None]
@@ -419,7 +421,7 @@ def test_a_page_that_is_refused_fails_its_own_call_whole(busy: Program) -> None:
 
 
 @pytest.mark.parametrize("after_s", [0.0, 0.105, 0.115], ids=["waiting", "begun", "reserving"])
-def test_a_writer_that_leaves_stores_nothing_and_takes_nobody_along(busy: Program, after_s: float) -> None:
+def test_cancelled_put_stores_nothing_and_does_not_affect_other_puts(busy: Program, after_s: float) -> None:
     leaving, staying = busy.put("/x"), busy.put("/y")
     busy.run(after_s)
     busy.leave(leaving)
@@ -441,7 +443,7 @@ def test_each_writer_has_its_own_deadline(busy: Program, mute: tuple[type, ...],
     assert busy.store.decided == [["/y"]] and patient.result.version == VERSION
 
 
-def test_puts_of_one_page_take_turns_and_hold_up_no_other(program: Program) -> None:
+def test_puts_of_one_page_are_serialized_without_blocking_other_pages(program: Program) -> None:
     program.delay_s = lambda: 0.1
     same, other = [program.put("/x") for _ in range(9)], program.put("/y")
     program.leave(same.pop(1))
@@ -451,13 +453,13 @@ def test_puts_of_one_page_take_turns_and_hold_up_no_other(program: Program) -> N
     assert all(each.result for each in same)
 
 
-def test_a_turn_is_waited_for_half_of_the_time(busy: Program) -> None:
+def test_put_waits_half_its_timeout_for_an_earlier_put_of_the_page(busy: Program) -> None:
     behind = busy.put("/slow-0", timeout_s=4.0)
     busy.run()
     assert behind.result and 2.0 < busy.told_at[behind] < 2.2
 
 
-def test_a_put_that_moves_is_given_time_for_the_bytes_of_others(program: Program) -> None:
+def test_put_deadline_is_extended_while_its_shared_batch_progresses(program: Program) -> None:
     program.delay_s = lambda: 0.6
     small = program.put("/x", timeout_s=1.0)
     program.gathering.put([item("/y", bytes(16 * KIB))], 2, 0.0, 9.0, 9.0, 0.0, program.told)
@@ -465,7 +467,7 @@ def test_a_put_that_moves_is_given_time_for_the_bytes_of_others(program: Program
     assert small.result and not program.asked(Abort)
 
 
-def test_a_put_in_a_hurry_waits_for_nobody(busy: Program) -> None:
+def test_put_with_a_short_timeout_is_sent_without_waiting(busy: Program) -> None:
     busy.put("/x", timeout_s=0.05), busy.put("/y")
     busy.run(0.05)
     assert busy.store.decided == [["/x"]]
@@ -474,7 +476,7 @@ def test_a_put_in_a_hurry_waits_for_nobody(busy: Program) -> None:
 @pytest.mark.parametrize(
     "page", [item("/b", condition=ABSENT), item("/b", known=False), item("/b", bytes(64 * KIB))]
 )
-def test_what_is_put_alone(page: PutItem) -> None:
+def test_conditional_unsized_and_large_puts_share_no_batch(page: PutItem) -> None:
     assert can_share([item("/a")]) and not can_share([item("/a"), page])
 
 
@@ -483,7 +485,7 @@ def test_fence_of_a_site_shares_no_batch_with_ordinary_pages() -> None:
 
 
 @pytest.mark.parametrize(("bound", "value"), [("CALLERS_MAX", 2), ("CALLERS_MAX_BYTES", 10)])
-def test_what_waits_is_bounded(
+def test_pending_calls_are_limited_by_count_and_bytes(
     program: Program, monkeypatch: pytest.MonkeyPatch, bound: str, value: int
 ) -> None:
     monkeypatch.setattr(bounds, bound, value)
@@ -496,7 +498,7 @@ def test_what_waits_is_bounded(
     assert program.store.decided == [["/y"], ["/z"]]
 
 
-def test_closing_tells_all_each_by_an_error_of_its_own(busy: Program) -> None:
+def test_close_fails_each_pending_call_with_a_separate_exception(busy: Program) -> None:
     busy.get("/a"), busy.put("/x")
     busy.gathering.fail(DwsError("closed"))
     assert [str(error) for error in {each.error for each in busy.told_at}] == ["closed"] * 10

@@ -12,7 +12,7 @@ def offer(joining: PutBatcher[str], *pages: str, now: float = 0.0) -> None:
 
 
 @pytest.mark.usefixtures("eager_split")
-def test_who_comes_while_two_batches_are_under_way_goes_with_the_next() -> None:
+def test_uploads_wait_for_the_next_batch_while_two_are_in_flight() -> None:
     joining: PutBatcher[str] = PutBatcher()
     offer(joining, "/a", "/b")
     assert joining.take(0.0) == ["/a"]
@@ -35,7 +35,7 @@ def test_each_of_two_batches_has_half_of_the_uploads() -> None:
 
 
 @pytest.mark.usefixtures("eager_split")
-def test_those_who_were_answered_are_waited_for_a_moment() -> None:
+def test_batcher_waits_briefly_for_finished_callers_to_upload_again() -> None:
     joining: PutBatcher[str] = PutBatcher()
     offer(joining, "/a", "/b", "/c", "/d")
     joining.take(0.0)
@@ -53,7 +53,7 @@ def test_those_who_were_answered_are_waited_for_a_moment() -> None:
 
 
 @pytest.mark.parametrize(("uploads", "first_batch"), [(2, 2), (23, 23), (24, 12)])
-def test_only_many_uploads_are_divided(uploads: int, first_batch: int) -> None:
+def test_batch_is_split_only_if_many_uploads_are_queued(uploads: int, first_batch: int) -> None:
     batcher: PutBatcher[int] = PutBatcher()
     for number in range(uploads):
         batcher.offer([f"/{number}"], 1, number, 0.0)
@@ -68,7 +68,7 @@ def test_an_upload_does_not_wait_for_the_only_running_batch() -> None:
     assert batcher.take(0.001) == ["/c"]
 
 
-def test_who_uploads_alone_never_waits() -> None:
+def test_sequential_uploads_are_sent_without_delay() -> None:
     joining: PutBatcher[str] = PutBatcher()
     for number in range(3):
         offer(joining, "/a", now=number)
@@ -77,7 +77,7 @@ def test_who_uploads_alone_never_waits() -> None:
 
 
 @pytest.mark.usefixtures("eager_split")
-def test_batches_that_do_not_end_hold_nobody_up() -> None:
+def test_stalled_batches_delay_a_new_upload_only_briefly() -> None:
     joining: PutBatcher[str] = PutBatcher()
     offer(joining, "/a", "/b")
     joining.take(0.0)
@@ -89,7 +89,7 @@ def test_batches_that_do_not_end_hold_nobody_up() -> None:
 
 
 @pytest.mark.usefixtures("eager_split")
-def test_a_page_is_in_a_batch_once_and_its_later_put_comes_later() -> None:
+def test_puts_of_the_same_page_use_separate_batches_in_order() -> None:
     joining: PutBatcher[str] = PutBatcher()
     offer(joining, "/a first", "/a second", "/b", "/c")
     assert joining.take(0.0) == ["/a first"]

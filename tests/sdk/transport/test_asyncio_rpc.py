@@ -72,14 +72,14 @@ def run(use: Callable[[LoopCalls], Coroutine[Any, Any, Any]]) -> Any:
     return asyncio.run(main())
 
 
-def test_a_reply_comes_back_to_whoever_asked(peer: Answering) -> None:
+def test_each_request_returns_its_own_reply(peer: Answering) -> None:
     async def use(calls: LoopCalls) -> Any:
         return [await calls.ask(peer.endpoint, Ping(), WITHIN_S) for _ in range(3)]
 
     assert run(use) == [Pong("it", number, 1) for number in (1, 2, 3)]
 
 
-def test_many_at_once_are_all_answered(peer: Answering) -> None:
+def test_many_concurrent_requests_all_get_replies(peer: Answering) -> None:
     # More than one round of the loop takes off the socket.
     async def use(calls: LoopCalls) -> Any:
         return await asyncio.gather(*(calls.ask(peer.endpoint, Ping(), WITHIN_S) for _ in range(900)))
@@ -87,7 +87,7 @@ def test_many_at_once_are_all_answered(peer: Answering) -> None:
     assert sorted(pong.waiting for pong in run(use)) == list(range(1, 901))
 
 
-def test_an_error_reply_is_raised_as_what_it_says(peer: Answering) -> None:
+def test_error_reply_raises_the_matching_exception(peer: Answering) -> None:
     peer.answer = lambda number: encode(Error("not-found", "no such page"))
 
     async def use(calls: LoopCalls) -> None:
@@ -98,7 +98,7 @@ def test_an_error_reply_is_raised_as_what_it_says(peer: Answering) -> None:
 
 
 @pytest.mark.parametrize("body", [None, b"\xc1 no message"])
-def test_silence_and_nonsense_are_unreachable(peer: Answering, body: bytes | None) -> None:
+def test_missing_or_malformed_reply_raises_unreachable(peer: Answering, body: bytes | None) -> None:
     peer.answer = lambda number: body
 
     async def use(calls: LoopCalls) -> None:
@@ -108,7 +108,7 @@ def test_silence_and_nonsense_are_unreachable(peer: Answering, body: bytes | Non
         run(use)
 
 
-def test_what_is_no_endpoint_is_told_at_once() -> None:
+def test_invalid_endpoint_raises_unreachable() -> None:
     async def use(calls: LoopCalls) -> None:
         await calls.ask("nonsense", Ping(), WITHIN_S)
 
@@ -132,7 +132,7 @@ def test_requests_over_the_bound_are_refused(peer: Answering) -> None:
     asyncio.run(main())
 
 
-def test_an_answer_that_nobody_awaits_any_more_is_passed_over(peer: Answering) -> None:
+def test_reply_to_a_cancelled_request_is_ignored(peer: Answering) -> None:
     async def use(calls: LoopCalls) -> Any:
         given_up = calls.ask(peer.endpoint, Ping(), WITHIN_S)
         given_up.cancel()
@@ -142,7 +142,7 @@ def test_an_answer_that_nobody_awaits_any_more_is_passed_over(peer: Answering) -
 
 
 @pytest.mark.parametrize("is_answered", [True, False])
-def test_a_callback_that_raises_leaves_no_other_waiting(is_answered: bool) -> None:
+def test_exception_in_a_callback_does_not_block_other_callbacks(is_answered: bool) -> None:
     def fail(*_: object) -> None:
         raise KeyError
 

@@ -26,23 +26,23 @@ def ask(*endpoints: str, within_s: float = WITHIN_S, times: int = 1) -> Any:
     return [pong.epoch for pong in asyncio.run(main())]
 
 
-def test_whom_a_standby_names_is_asked() -> None:
+def test_requests_follow_a_standby_redirect_to_the_leader() -> None:
     with AnyBalancer(leads_after=0) as leader, AnyBalancer(leader.endpoint) as standby:
         assert ask(standby.endpoint, times=3) == [EPOCH] * 3
 
 
 @pytest.mark.parametrize("first", [None, ""])
-def test_the_rest_of_the_list_is_tried(first: str | None) -> None:
+def test_request_tries_each_listed_balancer_to_find_the_leader(first: str | None) -> None:
     with AnyBalancer(first) as other, AnyBalancer(leads_after=0) as leader:
         assert ask(other.endpoint, leader.endpoint) == [EPOCH]
 
 
-def test_all_that_waits_for_a_dead_leader_is_answered_by_the_next_one() -> None:
+def test_all_pending_requests_fail_over_to_the_next_leader() -> None:
     with AnyBalancer(None) as dead, AnyBalancer(dead.endpoint, leads_after=3) as standby:
         assert ask(dead.endpoint, standby.endpoint, times=5) == [EPOCH] * 5
 
 
-def test_a_leader_that_cannot_be_reached_is_asked_by_way_of_one_that_reaches_it() -> None:
+def test_requests_to_an_unreachable_leader_use_a_relay() -> None:
     with AnyBalancer(None) as cut_off, AnyBalancer(cut_off.endpoint, relays=True) as standby:
         assert ask(cut_off.endpoint, standby.endpoint, times=5) == [EPOCH] * 5
 
@@ -62,7 +62,7 @@ def test_request_that_waits_at_a_relay_is_resent_to_the_next_leader() -> None:
         assert asyncio.run(main(relay, leader)).epoch == EPOCH
 
 
-def test_without_a_leader_a_question_ends_in_its_time() -> None:
+def test_request_times_out_with_a_reason_if_there_is_no_leader() -> None:
     with AnyBalancer("") as one, AnyBalancer("") as other, pytest.raises(TryAgain, match="stands by"):
         ask(one.endpoint, other.endpoint, within_s=0.5)
     with AnyBalancer(None) as dead, pytest.raises(Unreachable, match="no answer"):

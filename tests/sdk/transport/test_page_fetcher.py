@@ -87,7 +87,7 @@ def test_readers_of_one_page_share_its_chunks() -> None:
 @pytest.mark.parametrize(
     "span", [(0, 0), (5, 6), (MIB - 1, MIB + 1), (2 * MIB, 3 * MIB), (3 * MIB + 7, len(LARGE))]
 )
-def test_a_part_is_cut_to_its_bytes(span: tuple[int, int]) -> None:
+def test_range_reader_returns_exactly_the_requested_bytes(span: tuple[int, int]) -> None:
     async def play() -> None:
         made, _, page = fetching(Library(a=(LARGE, [1, 2])))
         assert await rest_of(made.open(page, *span)) == LARGE[slice(*span)]
@@ -96,7 +96,7 @@ def test_a_part_is_cut_to_its_bytes(span: tuple[int, int]) -> None:
 
 
 @pytest.mark.usefixtures("every_answer_comes_at_once")
-def test_no_more_than_the_next_chunk_is_asked_for_ahead() -> None:
+def test_reader_prefetches_only_one_chunk() -> None:
     async def play() -> None:
         made, calls, page = fetching(Library(a=(LARGE, [1, 2])))
         reader = made.open(page, 0, len(LARGE))
@@ -110,7 +110,7 @@ def test_no_more_than_the_next_chunk_is_asked_for_ahead() -> None:
 
 @pytest.mark.usefixtures("every_answer_comes_at_once")
 @pytest.mark.parametrize("fault", ["silent", "lying", "empty"])
-def test_a_holder_that_fails_is_left_once_for_all(fault: str) -> None:
+def test_reader_avoids_a_failed_holder_for_later_chunks(fault: str) -> None:
     async def play() -> None:
         library = Library(a=(LARGE, [1, 2]))
         made, calls, page = fetching(library)
@@ -124,7 +124,7 @@ def test_a_holder_that_fails_is_left_once_for_all(fault: str) -> None:
     asyncio.run(play())
 
 
-def test_a_page_that_nobody_has_is_an_error_to_all_who_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_readers_get_an_error_if_no_holder_has_the_page(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dws.sdk.transport.page_fetcher._TIMEOUT_S", 0.1)
 
     async def play() -> None:
@@ -139,7 +139,7 @@ def test_a_page_that_nobody_has_is_an_error_to_all_who_wait(monkeypatch: pytest.
 
 
 @pytest.mark.usefixtures("every_answer_comes_at_once")
-def test_what_lies_between_two_readers_is_not_fetched() -> None:
+def test_chunks_between_two_readers_are_not_fetched() -> None:
     async def play() -> None:
         made, calls, page = fetching(Library(a=(bytes(8 * CHUNK_BYTES), [1, 2])))
         ahead, behind = made.open(page, 7 * CHUNK_BYTES, page.size), made.open(page, 0, page.size)

@@ -77,7 +77,7 @@ def bench(context: zmq.Context[Socket], sockets: Callable[..., Socket]) -> Itera
     made.calls.close()
 
 
-def test_a_request_and_its_reply_are_told_with_their_id_and_bytes(bench: Bench) -> None:
+def test_observer_gets_id_body_and_size_of_request_and_reply(bench: Bench) -> None:
     deadline = time.monotonic() + 200.0
     assert bench.calls.call(bench.endpoint, b"what?", "tag", deadline, b"d" * 100_000) == FIRST_ID
     asked = bench.taken()
@@ -92,7 +92,7 @@ def test_a_request_and_its_reply_are_told_with_their_id_and_bytes(bench: Bench) 
     assert 100.0 < bench.notes.patience_s <= 200.0
 
 
-def test_silence_is_told_once_and_the_reply_after_it_as_late(bench: Bench) -> None:
+def test_observer_gets_one_timeout_and_then_the_late_reply(bench: Bench) -> None:
     bench.calls.call(bench.endpoint, b"slow?", "slow", 1.0)
     bench.calls.call(bench.endpoint, b"quick?", "quick", 9.0)
     slow, quick = bench.taken(), bench.taken()
@@ -111,7 +111,7 @@ def test_silence_is_told_once_and_the_reply_after_it_as_late(bench: Bench) -> No
     ]
 
 
-def test_what_is_no_reply_is_passed_over_as_ever(bench: Bench) -> None:
+def test_malformed_replies_are_counted_but_not_observed(bench: Bench) -> None:
     bench.calls.call(bench.endpoint, b"?", "tag", 9.0)
     asked = bench.taken()
     for junk in (b"", b"\xd7", b"\xff" * 40, asked[1]):
@@ -124,7 +124,7 @@ def test_what_is_no_reply_is_passed_over_as_ever(bench: Bench) -> None:
     assert bench.calls.counters["malformed"] == 4
 
 
-def test_a_full_queue_is_told(bench: Bench) -> None:
+def test_observer_is_notified_of_a_full_send_queue(bench: Bench) -> None:
     nowhere = "inproc://nobody-binds-this"
     for _ in range(100_000):
         bench.calls.call(nowhere, b"x" * 10, "tag", 9.0)
@@ -134,14 +134,14 @@ def test_a_full_queue_is_told(bench: Bench) -> None:
     assert bench.calls.counters["not-sent-full"] == 1
 
 
-def test_without_an_observer_nothing_is_watched() -> None:
+def test_client_without_an_observer_uses_the_plain_classes() -> None:
     with dws.connect("tcp://127.0.0.1:9") as client:
         calls = client._runner._calls
         assert type(calls) is Calls and type(calls.requester) is Requester
 
 
 @pytest.mark.usefixtures("silence")
-def test_a_client_tells_its_observer() -> None:
+def test_client_reports_sent_requests_to_its_observer() -> None:
     notes = Notes()
     client = dws.connect("tcp://127.0.0.1:9", timeout_s=0.05, observer=notes)
     with client, pytest.raises(dws.Unreachable):
