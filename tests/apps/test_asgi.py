@@ -64,7 +64,7 @@ def visit(app: APP, visitor: Visitor | None = None) -> Visitor:
 # Lifespan
 
 
-def test_an_app_starts_before_its_requests_and_ends_after_them() -> None:
+def test_lifespan_starts_before_requests_and_shuts_down_after_them() -> None:
     events = []
 
     async def app(scope: Message, receive: Receive, send: Send) -> None:
@@ -87,7 +87,7 @@ def test_an_app_starts_before_its_requests_and_ends_after_them() -> None:
     assert events == ["lifespan.startup", "http", "lifespan.shutdown"]
 
 
-def test_an_app_that_cannot_start_says_why(caplog: pytest.LogCaptureFixture) -> None:
+def test_failed_startup_raises_config_error_with_the_reason(caplog: pytest.LogCaptureFixture) -> None:
     async def app(scope: Message, receive: Receive, send: Send) -> None:
         await receive()
         await send({"type": "lifespan.startup.failed", "message": "Traceback:\n  …\nValueError: no database"})
@@ -98,7 +98,7 @@ def test_an_app_that_cannot_start_says_why(caplog: pytest.LogCaptureFixture) -> 
     assert "Traceback" in caplog.text
 
 
-def test_an_app_that_fails_at_its_end_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+def test_error_during_lifespan_shutdown_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     async def app(scope: Message, receive: Receive, send: Send) -> None:
         await receive()
         await send({"type": "lifespan.startup.complete"})
@@ -111,7 +111,7 @@ def test_an_app_that_fails_at_its_end_is_logged(caplog: pytest.LogCaptureFixture
     assert "ValueError: cannot close" in caplog.text
 
 
-def test_stop_cancels_what_still_runs(
+def test_stop_cancels_running_requests(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("dws.apps.asgi._FINISH_S", 0.05)
@@ -129,7 +129,7 @@ def test_stop_cancels_what_still_runs(
     assert "CancelledError" in caplog.text
 
 
-def test_a_task_of_the_app_does_not_end_the_loop(caplog: pytest.LogCaptureFixture) -> None:
+def test_system_exit_in_a_background_task_does_not_stop_the_loop(caplog: pytest.LogCaptureFixture) -> None:
     async def leave() -> None:
         raise SystemExit(3)
 
@@ -149,7 +149,7 @@ def test_a_task_of_the_app_does_not_end_the_loop(caplog: pytest.LogCaptureFixtur
 # What an app receives
 
 
-def test_the_scope_is_as_the_standard_says() -> None:
+def test_http_scope_matches_the_asgi_specification() -> None:
     scopes: list[Message] = []
 
     async def app(scope: Message, receive: Receive, send: Send) -> None:
@@ -185,7 +185,7 @@ def test_the_scope_is_as_the_standard_says() -> None:
     ]
 
 
-def test_a_body_comes_as_it_is_fed_and_then_the_end() -> None:
+def test_request_body_is_streamed_and_followed_by_a_disconnect() -> None:
     received: list[Message] = []
 
     async def app(scope: Message, receive: Receive, send: Send) -> None:
@@ -219,7 +219,7 @@ def test_a_whole_body_comes_in_one_message() -> None:
     assert visit(app).body == b""
 
 
-def test_an_app_that_waits_is_told_when_the_visitor_leaves() -> None:
+def test_waiting_app_receives_a_disconnect_when_the_client_leaves() -> None:
     received: list[str] = []
 
     async def app(scope: Message, receive: Receive, send: Send) -> None:
@@ -256,7 +256,7 @@ def test_requests_share_no_context() -> None:
 # How answers go out
 
 
-def test_parts_go_out_as_they_are_sent() -> None:
+def test_response_parts_are_forwarded_without_buffering() -> None:
     visitor = Visitor()
 
     async def app(scope: Message, receive: Receive, send: Send) -> None:
@@ -305,7 +305,7 @@ def test_a_large_body_goes_out_in_parts_with_its_length() -> None:
     assert visitor.headers["content-length"] == str(len(body))
 
 
-def test_fields_of_the_connection_are_left_out() -> None:
+def test_hop_by_hop_headers_are_removed_from_the_response() -> None:
     async def app(scope: Message, receive: Receive, send: Send) -> None:
         headers = [(b"connection", b"keep-alive"), (b"transfer-encoding", b"chunked"), (b"x-a", b"\xfc")]
         await send({"type": "http.response.start", "status": 200, "headers": headers})
@@ -314,7 +314,7 @@ def test_fields_of_the_connection_are_left_out() -> None:
     assert visit(app).headers == {"x-a": "ü"}
 
 
-def test_an_endless_answer_to_head_ends(caplog: pytest.LogCaptureFixture) -> None:
+def test_endless_response_to_a_head_request_is_stopped(caplog: pytest.LogCaptureFixture) -> None:
     ended = threading.Event()
 
     async def app(scope: Message, receive: Receive, send: Send) -> None:
@@ -363,7 +363,9 @@ BAD = {
 
 
 @pytest.mark.parametrize("case", BAD)
-def test_a_bad_answer_is_502_and_its_author_is_told(case: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_invalid_response_returns_502_and_logs_the_reason(
+    case: str, caplog: pytest.LogCaptureFixture
+) -> None:
     app, text = BAD[case]
     visitor = visit(app)
     assert visitor.status == 502
@@ -388,7 +390,7 @@ def test_an_app_that_raises_is_500_with_its_traceback_in_the_log(
 
 
 @pytest.mark.parametrize("last", [None, part(b"", more=True), part(b"")])
-def test_an_answer_that_stays_behind_its_length_breaks_off(
+def test_response_shorter_than_its_content_length_is_aborted(
     last: Message | None, caplog: pytest.LogCaptureFixture
 ) -> None:
     visitor = visit(
@@ -399,7 +401,7 @@ def test_an_answer_that_stays_behind_its_length_breaks_off(
     assert "aborting the response" in caplog.text
 
 
-def test_an_answer_is_cut_at_its_length(caplog: pytest.LogCaptureFixture) -> None:
+def test_response_is_truncated_at_its_content_length(caplog: pytest.LogCaptureFixture) -> None:
     for first in (b"one", b"onetwo"):
         caplog.clear()
         messages = (start(200, (b"content-length", b"3")), part(first, more=True), part(b"two", more=True))
@@ -409,7 +411,7 @@ def test_an_answer_is_cut_at_its_length(caplog: pytest.LogCaptureFixture) -> Non
         ]
 
 
-def test_a_visitor_who_leaves_ends_a_stream_but_not_what_follows_an_answer(
+def test_disconnect_stops_a_stream_but_not_work_after_the_response(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.DEBUG, "dws.app")

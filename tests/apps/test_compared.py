@@ -83,7 +83,7 @@ def answer(port: int, method: str, path: str, headers: Any, body: Any) -> tuple[
         return got.status, by_name(got.getheaders()), got.read()
 
 
-def test_answers_are_the_same(ports: dict[str, int]) -> None:
+def test_responses_match_those_of_gunicorn_and_uvicorn(ports: dict[str, int]) -> None:
     for kind in ("wsgi", "asgi"):
         for name, (method, path, *rest) in REQUESTS.items():
             ours, theirs = (answer(ports[each], method, f"/{kind}{path}", *rest) for each in ("dws", kind))

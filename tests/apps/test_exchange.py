@@ -25,7 +25,7 @@ class Told:
         self.app += 1
 
 
-def test_time_counts_from_the_last_byte_that_moved(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_activity_time_advances_only_when_body_bytes_move(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dws.apps.exchange.monotonic", iter([1.0, 2.0]).__next__)
     exchange = Told().exchange(more=True)
     exchange.feed(b"one", more=True)
@@ -34,7 +34,7 @@ def test_time_counts_from_the_last_byte_that_moved(monkeypatch: pytest.MonkeyPat
     assert (exchange.receive(), exchange.moved_at) == (None, 2.0)
 
 
-def test_a_body_comes_part_by_part_and_ends() -> None:
+def test_request_body_is_received_in_parts_until_eof() -> None:
     told = Told()
     exchange = told.exchange(b"one", more=True)
     assert exchange.receive() == b"one"
@@ -45,7 +45,7 @@ def test_a_body_comes_part_by_part_and_ends() -> None:
     assert [exchange.receive(), exchange.receive(), exchange.receive()] == [b"two", b"", b""]
 
 
-def test_the_loop_is_told_when_a_full_body_has_room_again() -> None:
+def test_loop_is_notified_when_a_full_body_buffer_has_room_again() -> None:
     told = Told()
     exchange = told.exchange(b"x" * ROOM_BYTES, more=True)
     assert not exchange.wants_body
@@ -54,7 +54,7 @@ def test_the_loop_is_told_when_a_full_body_has_room_again() -> None:
     assert told.loop == 1
 
 
-def test_an_answer_is_taken_in_pieces_and_the_app_is_told_of_room() -> None:
+def test_response_is_consumed_in_parts_and_app_is_notified_of_free_space() -> None:
     told = Told()
     exchange = told.exchange()
     exchange.start(200, [])
@@ -69,7 +69,7 @@ def test_an_answer_is_taken_in_pieces_and_the_app_is_told_of_room() -> None:
     assert exchange.take(10) == (b"", False)
 
 
-def test_an_answer_that_breaks_off_gives_what_there_is_and_never_ends() -> None:
+def test_aborted_response_yields_buffered_data_but_never_completes() -> None:
     told = Told()
     exchange = told.exchange()
     exchange.start(200, [])
@@ -84,7 +84,7 @@ def test_an_answer_that_breaks_off_gives_what_there_is_and_never_ends() -> None:
     assert not exchange.ended
 
 
-def test_who_has_left_is_noticed_by_all_that_the_app_calls_but_for_the_end() -> None:
+def test_app_calls_raise_after_client_disconnect_except_end_and_fail() -> None:
     told = Told()
     exchange = told.exchange(b"body")
     exchange.leave()

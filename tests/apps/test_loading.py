@@ -103,7 +103,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         ("shop_app:make(kind='asgi')", "web", True),
     ],
 )
-def test_an_app_is_found_and_its_protocol_told(target: str, name: str, is_asgi: bool) -> None:
+def test_load_finds_the_app_and_detects_wsgi_or_asgi(target: str, name: str, is_asgi: bool) -> None:
     app = load(target)
     assert app.call is getattr(sys.modules["shop_app"], name)
     assert app.is_asgi is is_asgi
@@ -117,7 +117,7 @@ def test_a_module_of_a_package_is_found_by_its_name_and_by_its_path(here: Path) 
     assert load(str(here / "web_shop" / "front.py:application")).call is call
 
 
-def test_the_current_directory_comes_first_and_once(here: Path) -> None:
+def test_load_puts_the_current_directory_first_in_sys_path_once(here: Path) -> None:
     sys.path += ["", str(here)]
     load("shop_app")
     load("shop_app")
@@ -153,7 +153,7 @@ def test_the_current_directory_comes_first_and_once(here: Path) -> None:
         ("bare", "defines neither app nor application: specify the app as bare:NAME"),
     ],
 )
-def test_an_error_names_its_cause(here: Path, target: str, text: str) -> None:
+def test_invalid_app_target_raises_config_error_with_the_cause(here: Path, target: str, text: str) -> None:
     (here / "bare.py").write_text("")
     with pytest.raises(ConfigError) as caught:
         load(target)
@@ -169,7 +169,7 @@ def test_an_error_names_its_cause(here: Path, target: str, text: str) -> None:
         ("import no_such_thing", f"No module named 'no_such_thing' (not installed for {sys.executable})"),
     ],
 )
-def test_a_module_that_fails_shows_its_own_traceback(
+def test_import_failure_logs_a_traceback_without_loader_frames(
     here: Path, caplog: pytest.LogCaptureFixture, source: str, text: str
 ) -> None:
     (here / "broken_app.py").write_text(source)

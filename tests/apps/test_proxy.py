@@ -135,7 +135,7 @@ def wait_for_bytes(visitor: Visitor, expected: bytes) -> None:
         ("3000", "http://localhost:3000"),
     ],
 )
-def test_upstream_is_parsed_as_people_write_it(text: str, url: str) -> None:
+def test_upstream_address_is_parsed_in_common_forms(text: str, url: str) -> None:
     assert parse_upstream(text).url == url
 
 
@@ -196,7 +196,7 @@ def test_upstream_gets_the_request_without_forged_or_invented_headers(proxy: Pro
 
 
 @pytest.mark.parametrize("is_websocket", [False, True])
-def test_redirect_cookies_and_compression_are_left_to_the_visitor(proxy: Proxy, is_websocket: bool) -> None:
+def test_redirects_cookies_and_compression_pass_through_unchanged(proxy: Proxy, is_websocket: bool) -> None:
     body = gzip.compress(b"moved")
     kept = [("location", "/x"), ("set-cookie", "a=1"), ("set-cookie", "b=\xe9"), ("content-encoding", "gzip")]
     kept.append(("content-length", str(len(body))))
@@ -221,7 +221,7 @@ def test_both_bodies_stream_at_the_same_time(proxy: Proxy) -> None:
     assert finished(visitor).body == b"event"
 
 
-def test_slow_visitor_holds_the_upstream_back(proxy: Proxy) -> None:
+def test_slow_visitor_applies_backpressure_to_the_upstream(proxy: Proxy) -> None:
     visitor, peer = proxy.visit(is_slow=True), proxy.answer(OK + b"\r\n" + bytes(ROOM_BYTES))
     until(lambda: not visitor.exchange.has_room(), "the buffer to fill")
     peer.settimeout(0.2)
@@ -231,7 +231,7 @@ def test_slow_visitor_holds_the_upstream_back(proxy: Proxy) -> None:
 
 
 @pytest.mark.parametrize("response", [b"", CHUNKED])
-def test_visitor_who_leaves_closes_the_upstream_connection(proxy: Proxy, response: bytes) -> None:
+def test_visitor_disconnect_closes_the_upstream_connection(proxy: Proxy, response: bytes) -> None:
     visitor, peer = proxy.visit(), proxy.answer(response)
     until(lambda: visitor.status or not response, "the headers")
     visitor.exchange.leave()
@@ -311,7 +311,7 @@ def test_body_without_a_length_ends_with_its_connection(proxy: Proxy) -> None:
     assert finished(visitor).body == b"a"
 
 
-def test_request_loop_is_ended(proxy: Proxy, caplog: pytest.LogCaptureFixture) -> None:
+def test_forwarding_loop_is_detected_and_returns_502(proxy: Proxy, caplog: pytest.LogCaptureFixture) -> None:
     assert finished(proxy.visit(headers=[("via", "1.1 dws")] * 8)).status == 502
     assert "leads back to this proxy" in caplog.text
 

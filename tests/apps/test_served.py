@@ -59,7 +59,7 @@ def answering(cluster: RealCluster, count: int) -> set[int]:
 
 
 @pytest.mark.parametrize("cluster", PROTOCOLS, indirect=True)
-def test_an_app_is_a_part_of_the_site(cluster: RealCluster, tmp_path: Path) -> None:
+def test_app_serves_its_prefix_and_hides_the_pages_below_it(cluster: RealCluster, tmp_path: Path) -> None:
     with ServedApp(cluster, tmp_path / "log", "tried:app", "/shop", "--workers", "2"):
         answered(cluster, "/shop/x")
         answering(cluster, 2)
@@ -85,7 +85,7 @@ def test_an_app_is_a_part_of_the_site(cluster: RealCluster, tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("cluster", PROTOCOLS, indirect=True)
-def test_bodies_and_answers_stream(cluster: RealCluster, tmp_path: Path) -> None:
+def test_large_bodies_are_streamed_and_app_failures_are_logged(cluster: RealCluster, tmp_path: Path) -> None:
     parts = 2000
     with ServedApp(cluster, tmp_path / "log", "tried:app", "/shop") as app:
         answered(cluster, "/shop/x")
@@ -132,7 +132,7 @@ class Visitors:
 
 
 @pytest.mark.parametrize("signal_number", [signal.SIGKILL, signal.SIGSTOP])
-def test_no_get_fails_where_a_process_dies_or_hangs(
+def test_no_get_request_fails_when_a_worker_dies_or_hangs(
     cluster: RealCluster, tmp_path: Path, signal_number: int
 ) -> None:
     with ServedApp(cluster, tmp_path / "log", "tried:app", "/shop", "--workers", "3"):
@@ -170,7 +170,7 @@ def test_a_rollout_fails_no_request(cluster: RealCluster, tmp_path: Path) -> Non
         assert set(visitors.seen) == {("GET", 200), ("POST", 200)}
 
 
-def test_an_app_that_cannot_be_loaded_says_why(cluster: RealCluster, tmp_path: Path) -> None:
+def test_app_that_cannot_be_loaded_exits_with_the_reason(cluster: RealCluster, tmp_path: Path) -> None:
     app = ServedApp(cluster, tmp_path / "log", "tried:apple", "/apple").start()
     assert app.process.wait(60) == 2
     assert "apple" in app.output.splitlines()[-1]

@@ -61,7 +61,7 @@ def chat_in_chromium(profile: Path, page: str, url: str) -> Any:
         return browser.execute_async_script(CHAT, url)
 
 
-def test_the_lives_of_websockets(tmp_path: Path) -> None:
+def test_websockets_relay_messages_check_access_and_report_close_codes(tmp_path: Path) -> None:
     certificate, keys = made(tmp_path) / "one.pem", tmp_path / "data" / "keys"
     flags = ["--keys", "--set", "private=/chat/staff/"]
     flags += ["--tls-cert", str(certificate), "--tls-key", str(tmp_path / "one.key")]

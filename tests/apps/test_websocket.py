@@ -36,7 +36,7 @@ CAME = {
 
 
 @pytest.mark.parametrize(("data", "messages", "code"), CAME.values(), ids=CAME)
-def test_bytes_become_messages_however_they_are_cut(data: bytes, messages: Any, code: int | None) -> None:
+def test_frames_are_parsed_correctly_at_any_split_point(data: bytes, messages: Any, code: int | None) -> None:
     for at in range(len(data)):
         socket = WebSocket(0.0)
         socket.feed(data[:at], 0.0)
@@ -97,23 +97,23 @@ ENDINGS = {
 
 
 @pytest.mark.parametrize(("messages", "status", "body"), ENDINGS.values(), ids=ENDINGS)
-def test_the_visitor_is_told_how_the_app_ended(messages: Any, status: int, body: bytes) -> None:
+def test_app_close_or_denial_sets_the_status_and_close_frame(messages: Any, status: int, body: bytes) -> None:
     run(sending(*messages), visitor := visitor_of())
     assert (visitor.status, visitor.body) == (status, body)
 
 
-def test_an_app_that_raises_closes_it() -> None:
+def test_app_exception_closes_the_websocket_with_1011() -> None:
     with pytest.raises(KeyError):
         run(sending(ACCEPT, {}), visitor := visitor_of())
     assert visitor.body == closing(1011)
 
 
-def test_another_version_is_refused() -> None:
+def test_unsupported_websocket_version_is_refused_with_400() -> None:
     run(sending(ACCEPT), visitor := visitor_of("8"))
     assert (visitor.status, visitor.headers["sec-websocket-version"]) == (400, "13")
 
 
-def test_an_app_waits_for_a_slow_visitor_until_that_leaves() -> None:
+def test_send_blocks_on_a_slow_visitor_and_raises_on_disconnect() -> None:
     async def app(scope: Any, receive: Any, send: Any) -> None:
         task = asyncio.ensure_future(sending(ACCEPT, LARGE, LARGE)(scope, receive, send))
         await all_have_had_turns()
@@ -126,7 +126,7 @@ def test_an_app_waits_for_a_slow_visitor_until_that_leaves() -> None:
 
 
 @pytest.mark.parametrize("opcode", [Opcode.BINARY, Opcode.PING])
-def test_a_visitor_waits_while_its_messages_or_pongs_are_not_read(opcode: Opcode) -> None:
+def test_unread_messages_or_pongs_apply_backpressure_to_the_visitor(opcode: Opcode) -> None:
     async def app(scope: Any, receive: Any, send: Any) -> None:
         await send(ACCEPT)
         for _ in range(10):

@@ -53,7 +53,7 @@ def hello(environ: dict[str, Any], start: START) -> list[bytes]:
 # What an app is handed
 
 
-def test_the_environ_has_what_the_standard_asks_for() -> None:
+def test_environ_contains_the_standard_wsgi_variables() -> None:
     environ = environ_of(
         method="PUT",
         path="/a b/ü",
@@ -106,7 +106,7 @@ def test_the_environ_has_what_the_standard_asks_for() -> None:
         ("", "", ("127.0.0.1", "8080", "", "")),
     ],
 )
-def test_hosts_and_clients_are_told_from_their_ports(
+def test_server_and_client_addresses_are_split_into_host_and_port(
     host: str, client: str, expected: tuple[str, ...]
 ) -> None:
     environ = environ_of(host=host, client=client)
@@ -114,7 +114,7 @@ def test_hosts_and_clients_are_told_from_their_ports(
     assert tuple(environ[key] for key in keys) == expected
 
 
-def test_a_field_with_an_underscore_is_left_out_alone_or_beside_others() -> None:
+def test_headers_with_underscores_are_omitted_from_the_environ() -> None:
     for headers in (
         [("x_user", "root")],
         [("x_user", "root"), ("x-user", "me")],
@@ -125,7 +125,7 @@ def test_a_field_with_an_underscore_is_left_out_alone_or_beside_others() -> None
         assert "" not in environ
 
 
-def test_the_body_is_a_file_that_ends() -> None:
+def test_wsgi_input_supports_file_methods_and_reaches_eof() -> None:
     def app(environ: dict[str, Any], start: START) -> list[bytes]:
         file = environ["wsgi.input"]
         read = [file.read(3), file.readline(2), file.readline(), *file.readlines(), file.read(), file.read(5)]
@@ -138,7 +138,7 @@ def test_the_body_is_a_file_that_ends() -> None:
     assert visit(app, Visitor(request(size=-1), body)).body == b"one|, |two\n|three\n|four|||19"
 
 
-def test_a_body_is_read_while_it_comes() -> None:
+def test_request_body_is_readable_before_the_upload_completes() -> None:
     read: list[bytes] = []
 
     def app(environ: dict[str, Any], start: START) -> list[bytes]:
@@ -159,7 +159,7 @@ def test_a_body_is_read_while_it_comes() -> None:
     assert visitor.body == b"read"
 
 
-def test_a_large_body_is_read_at_once() -> None:
+def test_read_without_a_size_returns_the_rest_of_a_large_body() -> None:
     def app(environ: dict[str, Any], start: START) -> list[bytes]:
         file = environ["wsgi.input"]
         start("200 OK", [])
@@ -171,7 +171,7 @@ def test_a_large_body_is_read_at_once() -> None:
     assert visit(app, visitor).body == b"a" * 100_000 + b"b" * 100_000 + b"c" * 100_000
 
 
-def test_apps_under_the_standards_validator() -> None:
+def test_server_passes_the_wsgiref_validator() -> None:
     def app(environ: dict[str, Any], start: START) -> list[bytes]:
         body = environ["wsgi.input"].read(100)
         write = start("200 OK", TEXT)
@@ -184,7 +184,7 @@ def test_apps_under_the_standards_validator() -> None:
     assert visit(empty).status == 304
 
 
-def test_a_real_framework_reads_forms_and_answers() -> None:
+def test_werkzeug_app_reads_form_data_and_responds() -> None:
     @Request.application
     def app(asked: Request) -> Response:
         assert asked.url == "http://shop.example/shop/cart?x=ü"
@@ -204,7 +204,7 @@ def test_a_real_framework_reads_forms_and_answers() -> None:
 # How answers go out
 
 
-def test_a_short_answer_goes_out_at_once() -> None:
+def test_short_response_is_sent_as_one_part() -> None:
     for parts in ([b"hello"], (b"he", b"llo"), iter([b"hello"]), [b"he", bytearray(b"llo")]):
 
         def app(environ: dict[str, Any], start: START, parts: Any = parts) -> Any:
@@ -217,7 +217,7 @@ def test_a_short_answer_goes_out_at_once() -> None:
         assert visitor.headers == {"content-type": "text/plain", "content-length": "5"}
 
 
-def test_what_was_written_comes_before_what_is_returned() -> None:
+def test_written_data_is_sent_before_the_returned_iterable() -> None:
     def app(environ: dict[str, Any], start: START) -> list[bytes]:
         write = start("200 OK", [("Content-Length", "9")])
         write(b"one")
@@ -229,7 +229,7 @@ def test_what_was_written_comes_before_what_is_returned() -> None:
     assert visitor.body == b"onetwoend"
 
 
-def test_each_part_goes_out_when_it_is_yielded() -> None:
+def test_each_response_part_is_sent_when_it_is_yielded() -> None:
     visitor = Visitor()
     closed = []
 
@@ -269,7 +269,7 @@ def test_an_app_waits_for_a_slow_visitor() -> None:
     assert len(visitor.body) == 5 * ROOM_BYTES
 
 
-def test_both_ways_flow_at_once_and_each_waits_for_the_other() -> None:
+def test_echo_app_streams_both_directions_under_backpressure() -> None:
     """An echo: the app's thread waits for whichever way is behind."""
 
     def app(environ: dict[str, Any], start: START) -> Iterator[bytes]:
@@ -289,7 +289,7 @@ def test_both_ways_flow_at_once_and_each_waits_for_the_other() -> None:
     assert visitor.body == b"".join(bytes([number]) * 20_000 for number in range(200))
 
 
-def test_what_is_large_goes_out_in_parts_with_its_length() -> None:
+def test_large_response_is_sent_in_parts_with_content_length() -> None:
     body = bytes(range(256)) * 8192
     visitor = visit(lambda environ, start: (start("200 OK", TEXT), [body, b"end"])[1])
     assert visitor.body == body + b"end"
@@ -297,7 +297,7 @@ def test_what_is_large_goes_out_in_parts_with_its_length() -> None:
     assert visitor.headers["content-length"] == str(len(body) + 3)
 
 
-def test_a_file_goes_out_in_large_blocks_and_is_closed() -> None:
+def test_wrapped_file_is_sent_in_large_blocks_and_closed() -> None:
     file = io.BytesIO(b"x" * 100_000)
 
     def app(environ: dict[str, Any], start: START) -> Iterable[bytes]:
@@ -314,7 +314,7 @@ def test_a_file_goes_out_in_large_blocks_and_is_closed() -> None:
     ("method", "status", "length"),
     [("HEAD", "200 OK", "5"), ("GET", "204 No Content", None), ("GET", "304 -", "5")],
 )
-def test_where_http_has_no_body_none_goes_out(method: str, status: str, length: str | None) -> None:
+def test_head_204_and_304_responses_have_no_body(method: str, status: str, length: str | None) -> None:
     for kind in (list, iter):
 
         def app(environ: dict[str, Any], start: START, kind: Any = kind) -> Any:
@@ -327,7 +327,7 @@ def test_where_http_has_no_body_none_goes_out(method: str, status: str, length: 
         assert visitor.headers.get("content-length") == length
 
 
-def test_the_answer_to_head_has_the_length_that_get_would_have() -> None:
+def test_head_response_has_the_content_length_of_get() -> None:
     def app(environ: dict[str, Any], start: START) -> list[bytes]:
         start("200 OK", TEXT)
         return [b"hello"]
@@ -337,7 +337,7 @@ def test_the_answer_to_head_has_the_length_that_get_would_have() -> None:
     assert visitor.headers["content-length"] == "5"
 
 
-def test_an_endless_answer_to_head_ends() -> None:
+def test_head_request_completes_despite_an_infinite_response_body() -> None:
     def app(environ: dict[str, Any], start: START) -> Iterator[bytes]:
         start("200 OK", TEXT)
         while True:
@@ -346,7 +346,7 @@ def test_an_endless_answer_to_head_ends() -> None:
     assert visit(app, Visitor(request("HEAD"))).body == b""
 
 
-def test_an_error_replaces_an_answer_that_has_not_gone_out() -> None:
+def test_start_response_with_exc_info_replaces_unsent_headers() -> None:
     def app(environ: dict[str, Any], start: START) -> Iterator[bytes]:
         start("200 OK", TEXT)
         try:
@@ -415,7 +415,7 @@ BAD = {
 
 
 @pytest.mark.parametrize("case", BAD)
-def test_a_bad_answer_is_502_and_its_author_is_told(case: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_invalid_response_returns_502_and_logs_the_cause(case: str, caplog: pytest.LogCaptureFixture) -> None:
     app, text = BAD[case]
     visitor = visit(app, Visitor(request(path="/a\nb")))
     assert visitor.status == 502
@@ -430,14 +430,14 @@ class Text(str):
     __slots__ = ()
 
 
-def test_what_is_derived_from_str_goes_out_as_str() -> None:
+def test_str_subclasses_in_headers_are_converted_to_str() -> None:
     visitor = visit(answering(Text("200 OK"), [(Text("X-A"), Text("a")), ("X-B", "\tü")]))
     assert [type(text) for field in visitor.exchange.headers for text in field] == [str] * 4
     assert visitor.headers == {"x-a": "a", "x-b": "\tü"}
 
 
 @pytest.mark.parametrize("error", [ValueError("secret"), SystemExit(3), KeyboardInterrupt(), GeneratorExit()])
-def test_an_app_that_raises_is_500_with_its_traceback_in_the_log(
+def test_app_exception_returns_500_and_is_logged(
     error: BaseException, caplog: pytest.LogCaptureFixture
 ) -> None:
     def app(environ: dict[str, Any], start: START) -> list[bytes]:
@@ -460,7 +460,7 @@ def test_an_app_that_raises_is_500_with_its_traceback_in_the_log(
         (None, "9, but the body has 3 bytes"),
     ],
 )
-def test_an_answer_that_fails_on_its_way_breaks_off(
+def test_failure_during_streaming_aborts_the_response(
     more: Any, text: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     closed = []
@@ -486,7 +486,9 @@ def test_an_answer_that_fails_on_its_way_breaks_off(
 
 
 @pytest.mark.parametrize("parts", [(b"hello!!",), (b"he", b"llo", b"!!"), (b"hel", b"lo!!")])
-def test_an_answer_is_cut_at_its_length(parts: tuple[bytes, ...], caplog: pytest.LogCaptureFixture) -> None:
+def test_response_body_is_truncated_to_its_content_length(
+    parts: tuple[bytes, ...], caplog: pytest.LogCaptureFixture
+) -> None:
     for kind in (tuple, iter):
         caplog.clear()
         visitor = visit(answering(headers=[("Content-Length", "5")], parts=kind(parts)))
@@ -495,7 +497,9 @@ def test_an_answer_is_cut_at_its_length(parts: tuple[bytes, ...], caplog: pytest
         assert len(caplog.records) == 1
 
 
-def test_an_app_goes_on_to_its_own_end_after_the_last_byte(caplog: pytest.LogCaptureFixture) -> None:
+def test_exception_after_the_last_byte_is_logged_and_response_stays_intact(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     def app(environ: dict[str, Any], start: START) -> Iterator[bytes]:
         start("200 OK", [("Content-Length", "5")])
         yield b"hello"
@@ -516,7 +520,7 @@ def test_a_close_that_fails_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     io.BytesIO.close(parts)
 
 
-def test_a_visitor_who_leaves_ends_the_answer(caplog: pytest.LogCaptureFixture) -> None:
+def test_visitor_disconnect_closes_the_response_iterator(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG, "dws.app")
     visitor = Visitor(is_slow=True)
     closed = []
@@ -542,7 +546,7 @@ def test_a_visitor_who_leaves_ends_the_answer(caplog: pytest.LogCaptureFixture) 
     )
 
 
-def test_a_visitor_who_leaves_during_the_upload_is_no_failure_of_the_app(
+def test_disconnect_during_upload_is_not_logged_as_an_app_failure(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     def app(environ: dict[str, Any], start: START) -> list[bytes]:
@@ -560,7 +564,7 @@ def test_a_visitor_who_leaves_during_the_upload_is_no_failure_of_the_app(
     assert caplog.records == []
 
 
-def test_a_failure_of_the_app_is_told_though_the_visitor_has_left(caplog: pytest.LogCaptureFixture) -> None:
+def test_app_failure_is_logged_even_after_the_visitor_disconnects(caplog: pytest.LogCaptureFixture) -> None:
     visitor = Visitor()
 
     def app(environ: dict[str, Any], start: START) -> list[bytes]:
@@ -571,6 +575,6 @@ def test_a_failure_of_the_app_is_told_though_the_visitor_has_left(caplog: pytest
     assert "ValueError: a bug" in caplog.text
 
 
-def test_fields_of_the_connection_are_left_out() -> None:
+def test_connection_header_is_removed_from_the_response() -> None:
     app = answering(headers=[("Connection", "keep-alive"), ("X-Kept", "1")])
     assert "connection" not in visit(app).headers and visit(app).headers["x-kept"] == "1"

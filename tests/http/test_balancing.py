@@ -62,7 +62,7 @@ def test_redirects_leave_a_slow_server_and_come_back(cluster, fault, name):
     eventually(lambda: 0.4 < share_of_redirects(cluster, name) < 0.6, "redirects are even again")
 
 
-def test_redirects_of_a_large_page_need_no_lookup_each(cluster):
+def test_redirects_for_a_large_page_reuse_lookups(cluster):
     def lookups_for_some_redirects():
         before = cluster.status().lookups
         share_of_redirects(cluster, "/large")

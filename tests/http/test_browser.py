@@ -193,7 +193,7 @@ def is_loaded(loaded: dict[str, Any]) -> bool:
     )
 
 
-def test_the_site_is_whole(cluster: RealCluster, browser: Browser) -> None:
+def test_example_site_loads_with_all_its_assets(cluster: RealCluster, browser: Browser) -> None:
     browser.driver.get(f"{cluster.gateway}/")
     assert browser.driver.title == "dws: pages on two servers"
     # It stands where the page is served, not at the gateway.
@@ -215,7 +215,7 @@ def test_the_site_is_whole(cluster: RealCluster, browser: Browser) -> None:
     assert "/data/pages.json" in requests.paths()
 
 
-def test_links_lead_on(cluster: RealCluster, browser: Browser) -> None:
+def test_next_links_reach_every_page_of_the_example_site(cluster: RealCluster, browser: Browser) -> None:
     """Click after click, down directories and up, through every page that `next` leads to."""
     browser.driver.get(f"{cluster.gateway}/docs/start.html")
     seen = []
@@ -244,7 +244,7 @@ def test_links_lead_on(cluster: RealCluster, browser: Browser) -> None:
     browser.take_requests().check()
 
 
-def test_a_page_that_is_not_there(cluster: RealCluster, browser: Browser) -> None:
+def test_browser_shows_a_404_page_with_the_missing_path(cluster: RealCluster, browser: Browser) -> None:
     browser.driver.get(f"{cluster.gateway}/no/such/page.html")
     assert "/no/such/page.html" in browser.text()
     assert set(browser.take_requests().answers().values()) <= {404}
@@ -252,7 +252,7 @@ def test_a_page_that_is_not_there(cluster: RealCluster, browser: Browser) -> Non
 
 @pytest.mark.parametrize("width", WIDTHS)
 @pytest.mark.parametrize("scheme", SCHEMES)
-def test_the_site_in_a_window(
+def test_example_site_fits_each_window_width_and_color_scheme(
     cluster: RealCluster, browser: Browser, screenshots: Path, width: int, scheme: str
 ) -> None:
     browser.window(width, scheme)
@@ -319,7 +319,9 @@ def test_the_dashboards_numbers_move_under_load(cluster: RealCluster, browser: B
     assert {urlsplit(url).netloc for url in requests.first.values()} == {urlsplit(cluster.gateway).netloc}
 
 
-def test_the_dashboard_in_each_window(cluster: RealCluster, browser: Browser, screenshots: Path) -> None:
+def test_dashboard_fits_each_window_width_and_color_scheme(
+    cluster: RealCluster, browser: Browser, screenshots: Path
+) -> None:
     with Load(cluster.gateway):
         for width, scheme in itertools.product(WIDTHS, SCHEMES):
             browser.window(width, scheme)
@@ -332,7 +334,7 @@ def test_the_dashboard_in_each_window(cluster: RealCluster, browser: Browser, sc
     assert browser.take_errors() == []
 
 
-def test_apps_are_on_the_dashboard_and_their_names_are_text(
+def test_dashboard_lists_apps_and_escapes_their_names(
     cluster: RealCluster, browser: Browser, screenshots: Path
 ) -> None:
     open_dashboard(cluster, browser)
@@ -360,7 +362,9 @@ def wait_moved(browser: Browser, times: int) -> None:
     eventually(moved, f"{times} changes of the figures")
 
 
-def test_the_dashboard_works_by_keyboard_and_names_its_parts(cluster: RealCluster, browser: Browser) -> None:
+def test_dashboard_supports_the_keyboard_and_labels_its_elements(
+    cluster: RealCluster, browser: Browser
+) -> None:
     open_dashboard(cluster, browser)
     assert browser.script("return document.documentElement.lang")
     assert browser.driver.title
@@ -382,7 +386,7 @@ def test_the_dashboard_works_by_keyboard_and_names_its_parts(cluster: RealCluste
         )
 
 
-def test_the_dashboard_says_when_it_has_lost_touch(cluster: RealCluster, browser: Browser) -> None:
+def test_dashboard_reports_a_lost_connection_and_recovers(cluster: RealCluster, browser: Browser) -> None:
     open_dashboard(cluster, browser)
     assert not LOST.search(browser.text())
     gateway = cluster.node("gateway")["pid"]

@@ -158,7 +158,7 @@ def test_no_route_or_method_opens_another_customers_data(
     assert list(client.list("/bbb/")) == [before]
 
 
-def test_health_is_the_sites_own_page_and_a_domain_takes_no_writes(
+def test_domain_serves_its_own_health_page_and_refuses_writes(
     cluster: RealCluster, client: dws.Client
 ) -> None:
     assert send(cluster.gateway, "/health", "a.test").body == b"our services"
@@ -168,7 +168,7 @@ def test_health_is_the_sites_own_page_and_a_domain_takes_no_writes(
         assert send(cluster.gateway, path, "a.test", token, method, b"").status == 405
 
 
-def test_a_domains_error_page_is_neutral(cluster: RealCluster) -> None:
+def test_error_page_of_a_domain_does_not_mention_dws(cluster: RealCluster) -> None:
     assert b"dws" in send(cluster.gateway, "/open/missing").body
     assert b"dws" not in send(cluster.gateway, "/missing", "a.test").body
 
@@ -178,7 +178,7 @@ def test_a_listing_of_the_root_hides_private_buckets(cluster: RealCluster) -> No
     assert b"open/" in listing and b"bbb" not in listing and b"_dws/" not in listing
 
 
-def test_wildcards_unicode_names_and_redirects(cluster: RealCluster, client: dws.Client) -> None:
+def test_unicode_domains_work_as_wildcards_and_as_redirects(cluster: RealCluster, client: dws.Client) -> None:
     client.add_domain("*.Bücher.test", to="/aaa")
     client.add_domain("www.bücher.test", redirect_to="https://a.test/")
     assert send(cluster.gateway, "/", "any.xn--bcher-kva.test").body == b"A"
@@ -187,7 +187,7 @@ def test_wildcards_unicode_names_and_redirects(cluster: RealCluster, client: dws
         assert (reply.status, reply.headers["location"]) == (status, "https://a.test/a%20b?q=1")
 
 
-def test_each_change_is_in_force_everywhere_at_once_and_disturbs_nobody(
+def test_access_changes_apply_immediately_and_do_not_affect_other_sites(
     urls: list[str], client: dws.Client
 ) -> None:
     client.create_bucket("changing", public=True)

@@ -123,7 +123,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     made.close()
 
 
-def test_small_page(site: Site) -> None:
+def test_small_page_supports_head_conditional_and_range_requests(site: Site) -> None:
     target = "/small"
     for _ in range(3):
         status, headers, body = site.get(target)
@@ -147,7 +147,7 @@ def test_small_page(site: Site) -> None:
     assert site.get(target, "POST")[0] == 405
 
 
-def test_names_as_urls(site: Site) -> None:
+def test_url_paths_are_decoded_and_normalized_to_page_names(site: Site) -> None:
     assert site.get("/a%20b/%C3%BC%2541%3F%23")[::2] == (200, b"odd")
     assert site.get("/empty")[::2] == (200, b"")
     for path in ("/dir/", "/dir/index.html", "/x/../dir/", "//dir/./", "/dir/?v=9.9&not=1"):
@@ -168,7 +168,7 @@ def test_names_as_urls(site: Site) -> None:
         ("bytes=-7", len(LARGE) - 7, len(LARGE)),
     ],
 )
-def test_large_page(site: Site, field: str, start: int, end: int) -> None:
+def test_large_page_is_served_whole_and_by_range(site: Site, field: str, start: int, end: int) -> None:
     target = "/large"
     status, headers, body = site.get(target, **({"Range": field} if field else {}))
     assert (status, headers["content-length"]) == (206 if field else 200, str(end - start))
@@ -176,13 +176,13 @@ def test_large_page(site: Site, field: str, start: int, end: int) -> None:
     assert site.get(target, "HEAD")[1]["content-length"] == str(len(LARGE))
 
 
-def test_page_of_one_chunk(site: Site) -> None:
+def test_single_chunk_page_is_served_whole_and_by_range(site: Site) -> None:
     target = "/middle"
     assert site.get(target)[::2] == (200, MIDDLE)
     assert site.get(target, Range="bytes=5-9")[::2] == (206, MIDDLE[5:10])
 
 
-def test_upload(site: Site) -> None:
+def test_endpoint_stores_and_serves_an_uploaded_page(site: Site) -> None:
     connection = http.client.HTTPConnection(site.host, timeout=WITHIN_S)
     connection.request("PUT", "/uploaded", body=b"from afar", headers={"Content-Type": "text/plain"})
     response = connection.getresponse()
@@ -192,7 +192,7 @@ def test_upload(site: Site) -> None:
     assert site.get("/uploaded")[2] == b"from afar"
 
 
-def test_an_exact_version_has_an_address_of_its_own(site: Site) -> None:
+def test_version_url_serves_only_that_version_as_immutable(site: Site) -> None:
     with site.client() as client:
         cluster = client.status().cluster.hex()
     site.put({"/news": b"first"})
@@ -210,7 +210,7 @@ def test_an_exact_version_has_an_address_of_its_own(site: Site) -> None:
         assert site.get(f"/_dws/version/{wrong}")[0] == 404
 
 
-def test_health(site: Site) -> None:
+def test_endpoint_answers_health_liveness_and_readiness_checks(site: Site) -> None:
     assert b'"healthy"' in site.get("/health")[2]
     assert b'"web-1"' in site.get("/health")[2]
     assert site.get("/_dws/livez")[0] == site.get("/_dws/readyz")[0] == 200
@@ -243,7 +243,7 @@ def test_a_damaged_page_is_not_served(site: Site) -> None:
     until(lambda: site.server().damaged == 1, "the balancer knows")  # type: ignore[union-attr]
 
 
-def test_an_endpoint_that_dies_comes_back_where_it_was(site: Site) -> None:
+def test_killed_endpoint_restarts_at_the_same_address(site: Site) -> None:
     first = site.endpoint_process()
     assert first is not None
     host = site.host
@@ -255,7 +255,7 @@ def test_an_endpoint_that_dies_comes_back_where_it_was(site: Site) -> None:
 
 
 @pytest.mark.slow
-def test_visits_reach_the_balancer_and_it_ends_with_its_web_server(tmp_path: Path) -> None:
+def test_endpoint_reports_visits_and_exits_with_its_web_server(tmp_path: Path) -> None:
     made = Site(tmp_path)
     try:
         made.put({"/small": SMALL})
@@ -317,7 +317,7 @@ def test_a_large_page_is_read_slowly_in_constant_memory(site: Site, tmp_path: Pa
 
 
 @pytest.mark.slow
-def test_an_idle_endpoint_costs_nothing(site: Site) -> None:
+def test_idle_endpoint_uses_less_than_one_percent_of_a_core(site: Site) -> None:
     endpoint = site.endpoint_process()
     assert endpoint is not None
     time.sleep(2)

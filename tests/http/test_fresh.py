@@ -65,7 +65,7 @@ def test_pages_that_have_no_room_in_memory_come_from_the_store(cluster: RealClus
     assert get(f"{url}/many/0") == (200, "new")
 
 
-def test_redirects_take_turns(cluster: RealCluster) -> None:
+def test_cached_redirects_are_spread_over_both_holders(cluster: RealCluster) -> None:
     with cluster.client() as client:
         client.put({"/page": b"page"})
     holders = {(302, f"{url}/page") for url in cluster.http_endpoints().values()}

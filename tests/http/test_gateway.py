@@ -191,14 +191,14 @@ def site(gateway: tuple[int, FakeBalancer]) -> Iterator[Site]:
 
 
 @pytest.mark.parametrize("method", ["GET", "HEAD"])
-def test_a_page_is_on_its_best_holder_and_a_duplicate_on_the_other(site: Site, method: str) -> None:
+def test_gateway_redirects_to_the_best_holder_and_links_to_the_other(site: Site, method: str) -> None:
     assert site.location("/page", method) == "http://web-1.test:80/page"
     site.balancer.pages["/page"] = [2, 1]
     assert site.location("/page", method) == "http://web-2.test:80/page"
     assert site.ask("/page")[1]["link"] == "<http://web-1.test:80/page>; rel=duplicate"
 
 
-def test_what_the_balancer_calls_private_is_closed_at_once(site: Site) -> None:
+def test_new_private_prefix_returns_403_immediately(site: Site) -> None:
     """Here to everybody: this gateway has no keys by which a token could be right."""
     site.balancer.pages |= {"/internal/a": [1], "/internal-b": [1]}
     assert site.status("/internal/a") == 302
@@ -212,7 +212,7 @@ def test_what_the_balancer_calls_private_is_closed_at_once(site: Site) -> None:
     assert site.status("/_dws/why/page") == 200
 
 
-def test_where_it_leads_is_no_matter_of_the_requests_headers(site: Site) -> None:
+def test_redirect_location_ignores_host_and_forwarding_headers(site: Site) -> None:
     for header in ("Host", "X-Forwarded-Host", "Forwarded"):
         assert "evil" not in str(site.ask("/page", **{header: "evil.test"})[1])
 
@@ -237,7 +237,7 @@ def test_names_are_decoded_once_and_encoded_again(site: Site, target: str, name:
 
 @pytest.mark.parametrize("target", ["/a%00b", "/%ff", "/%c3%28", "/a%0d%0ab"])
 @pytest.mark.parametrize("method", ["GET", "PUT", "DELETE"])
-def test_what_is_no_name_is_400(site: Site, target: str, method: str) -> None:
+def test_invalid_page_name_returns_400_without_a_lookup(site: Site, target: str, method: str) -> None:
     status, headers, _ = site.ask(target, method)
     assert status == 400
     assert "location" not in headers
@@ -269,7 +269,7 @@ def test_no_path_leads_to_another_host(site: Site, target: str) -> None:
 
 
 @pytest.mark.parametrize("query", ["v=1.1", "not=1", "q=a%20b&c", "?", "x=%ff#"])
-def test_a_query_belongs_to_the_site(site: Site, query: str) -> None:
+def test_redirect_preserves_the_query_string(site: Site, query: str) -> None:
     kept = query.rstrip("#")
     assert site.location(f"/page?{query}") == f"http://web-1.test:80/page?{kept}"
     site.balancer.pages["/docs/index.html"] = [1]
@@ -283,7 +283,7 @@ def test_a_name_that_is_too_long_is_414(site: Site, method: str) -> None:
     assert site.status("/" + "a" * 60_000, method) in (414, 431)
 
 
-def test_a_directory_is_its_index(site: Site) -> None:
+def test_directory_path_resolves_to_its_index_page(site: Site) -> None:
     site.balancer.pages["/docs/index.html"] = [1]
     assert site.location("/docs/") == "http://web-1.test:80/docs/"
     assert site.location("/docs") == "/docs/"
@@ -292,7 +292,7 @@ def test_a_directory_is_its_index(site: Site) -> None:
     assert site.status("/docs/none/") == 404
 
 
-def test_a_page_that_there_is_goes_before_a_directory(site: Site) -> None:
+def test_page_takes_precedence_over_a_directory_of_the_same_name(site: Site) -> None:
     site.balancer.pages |= {"/docs": [2], "/docs/index.html": [1]}
     assert site.location("/docs") == "http://web-2.test:80/docs"
 
@@ -310,7 +310,7 @@ def test_a_missing_page_is_a_readable_404(site: Site) -> None:
 # Not now
 
 
-def test_without_a_holder_it_is_503(site: Site) -> None:
+def test_page_without_a_holder_returns_503_with_a_reason(site: Site) -> None:
     site.balancer.pages["/page"] = []
     for later, says in (
         (Later(0, 0.1, "web-1"), "not in sync yet"),
@@ -322,7 +322,7 @@ def test_without_a_holder_it_is_503(site: Site) -> None:
         assert says in body
 
 
-def test_a_page_whose_holders_are_not_in_sync_yet_is_waited_for(site: Site) -> None:
+def test_gateway_retries_the_lookup_until_a_holder_is_in_sync(site: Site) -> None:
     """Another balancer has taken the lead a moment ago, say."""
     site.balancer.pages["/page"] = []
     site.balancer.later = Later(0, 0.01, "web-1")
@@ -333,7 +333,7 @@ def test_a_page_whose_holders_are_not_in_sync_yet_is_waited_for(site: Site) -> N
         assert answer.result()[0] == 302
 
 
-def test_holders_without_an_http_endpoint_are_passed_over(site: Site) -> None:
+def test_redirect_skips_holders_without_an_http_endpoint(site: Site) -> None:
     site.balancer.http = {1: "", 2: "http://web-2.test:80"}
     site.balancer.table += 1
     status, headers, _ = site.ask("/page")
@@ -345,7 +345,7 @@ def test_holders_without_an_http_endpoint_are_passed_over(site: Site) -> None:
 
 
 @pytest.mark.slow
-def test_while_the_balancer_is_away_it_is_503_and_all_is_well_again_after(site: Site, tmp_path: Path) -> None:
+def test_gateway_returns_503_during_a_balancer_outage_and_recovers(site: Site, tmp_path: Path) -> None:
     site.balancer.silent = True
     endpoint = f"tcp://127.0.0.1:{site.balancer.port}"
     another = started(tmp_path, "--balancer", endpoint)
@@ -369,7 +369,7 @@ def test_while_the_balancer_is_away_it_is_503_and_all_is_well_again_after(site: 
     assert site.location("/page").startswith("http://web-1.test")
 
 
-def test_lookups_that_wait_go_together(site: Site) -> None:
+def test_concurrent_lookups_are_sent_in_batches(site: Site) -> None:
     connections = [socket.create_connection(("127.0.0.1", site.port), WITHIN_S) for _ in range(50)]
     try:
         with site.balancer.answering:
@@ -389,7 +389,7 @@ def test_lookups_that_wait_go_together(site: Site) -> None:
 # Other methods
 
 
-def test_the_root_of_an_empty_cluster_says_what_to_do(site: Site) -> None:
+def test_root_of_an_empty_cluster_shows_upload_instructions(site: Site) -> None:
     """How many pages there are is asked for once a second at most."""
     site.balancer.pages = {}
     until(lambda: site.status("/") == 200, "it knows that there are no pages")
@@ -406,7 +406,7 @@ def test_other_methods_are_405(site: Site, method: str) -> None:
     assert headers["allow"] == "GET, HEAD, PUT, DELETE, OPTIONS"
 
 
-def test_options(site: Site) -> None:
+def test_options_request_returns_204_with_cors_headers(site: Site) -> None:
     status, headers, body = site.ask("/page", "OPTIONS")
     assert (status, body) == (204, "")
     assert headers["access-control-allow-origin"] == "*"
@@ -416,7 +416,7 @@ def test_options(site: Site) -> None:
 # Its own pages
 
 
-def test_health(site: Site) -> None:
+def test_health_routes_accept_get_and_head_but_refuse_put(site: Site) -> None:
     for name in ("/health", "/_dws/livez", "/_dws/readyz", "/_dws/"):
         assert site.status(name) == 200
         status, _, body = site.ask(name, "HEAD")
@@ -428,7 +428,7 @@ def test_health(site: Site) -> None:
     assert site.ask("/_dws")[1]["location"] == "/_dws/"
 
 
-def test_why(site: Site) -> None:
+def test_why_route_reports_the_server_chosen_for_a_page(site: Site) -> None:
     site.balancer.pages["/docs/index.html"] = [1]
     for target, name in (("/_dws/why/page", "/page"), ("/_dws/why/docs/", "/docs/index.html")):
         told = json.loads(site.ask(target)[2])
@@ -439,7 +439,7 @@ def test_why(site: Site) -> None:
     assert site.status("/_dws/why/" + "a" * 1500) == 414
 
 
-def test_a_port_that_is_taken_is_one_line(tmp_path: Path) -> None:
+def test_gateway_exits_with_a_one_line_error_if_its_port_is_in_use(tmp_path: Path) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -454,7 +454,7 @@ def test_a_port_that_is_taken_is_one_line(tmp_path: Path) -> None:
 # Without a process
 
 
-def test_what_a_page_shows_is_text() -> None:
+def test_error_page_escapes_and_truncates_names() -> None:
     assert code("<a>\u202e") == "<code>&lt;a&gt;\\u202e</code>"
     assert len(not_found("/" + "x" * 9000)) < 2000
 

@@ -54,7 +54,7 @@ def test_readers_of_a_range_share_one_copy(cluster: RealCluster) -> None:
         assert resident_bytes(cluster) - before_bytes < 4 * TEXT_MAX
 
 
-def test_evicted_pages_count_until_their_readers_are_done(cluster: RealCluster) -> None:
+def test_gateway_memory_is_bounded_when_readers_of_evicted_pages_stall(cluster: RealCluster) -> None:
     # More than the cache holds, so that requests load their pages again.
     names = [f"/{number}.txt" for number in range(36)]
     with cluster.client() as client:

@@ -150,7 +150,9 @@ def fronts(cluster: RealCluster) -> list[str]:
         ("precompressed", "/game.js.gz", 200, "/game.js.gz", "content-encoding", "gzip"),
     ],
 )
-def test_case(cluster, case, path, status, page, header, value):
+def test_sites_built_for_other_static_hosts_get_the_expected_responses(
+    cluster, case, path, status, page, header, value
+):
     site = CASES / case / "site"
     pages = {f"/{file.relative_to(site)}": file.read_bytes() for file in site.rglob("*") if file.is_file()}
     for front in deploy(cluster, pages):
@@ -159,7 +161,7 @@ def test_case(cluster, case, path, status, page, header, value):
         assert page is None or answer.body == pages[page]
 
 
-def test_all_of_it_in_a_browser(cluster, browser: Browser, tmp_path):  # noqa: F811
+def test_uploaded_site_with_header_and_redirect_rules_works_in_a_browser(cluster, browser: Browser, tmp_path):  # noqa: F811
     for name, body in SITE.items():
         file = tmp_path / f"site{name}"
         file.parent.mkdir(parents=True, exist_ok=True)
@@ -196,7 +198,7 @@ def test_all_of_it_in_a_browser(cluster, browser: Browser, tmp_path):  # noqa: F
     assert driver.title == "inside"
 
 
-def test_a_password_holds_by_every_way(cluster, fronts):
+def test_password_is_required_on_every_route_to_a_protected_page(cluster, fronts):
     paths = [
         "/admin", "/admin/", "/admin/index", "/admin/index.html", "//admin/./", "/x/../%61dmin%2F", "/door",
         "/raw/admin/", "/files/plan", "/files/plan.html", "/files/plan.html.gz", "/www/", "/raw/www/",
@@ -218,18 +220,18 @@ def test_a_password_holds_by_every_way(cluster, fronts):
     assert b"open.txt" in listing and b"plan" not in listing
 
 
-def test_the_files_of_rules_are_no_pages(cluster, fronts):
+def test_headers_and_redirects_files_are_never_served(cluster, fronts):
     paths = ("/_headers", "/%5Fredirects", "/raw/_headers", "/www/_headers", exact(cluster, "/_headers"))
     assert {ask(front + path, Authorization=ANN).status for front in fronts for path in paths} == {404}
 
 
-def test_a_password_holds_from_the_next_request_on(cluster, fronts):
+def test_password_change_applies_to_the_next_request(cluster, fronts):
     for text, status in [(b"", 200), (LOCKED, 401), (b"", 200), (b"#" * (FILE_MAX_BYTES + 1), 403)]:
         put(cluster, {"/_headers": text})
         assert {ask(f"{front}/about.html").status for front in fronts * 3} == {status}
 
 
-def test_which_page_answers(fronts):
+def test_exact_name_wins_and_encoding_rules_follow_the_served_page(fronts):
     for front in fronts:
         assert ask(f"{front}/both").body == SITE["/both"]
         assert ask(f"{front}/about.html?v=9.99").body == SITE["/about.html"]
@@ -239,7 +241,7 @@ def test_which_page_answers(fronts):
 
 
 @pytest.mark.parametrize("size", [1_000, TEXT_MAX + 1])
-def test_a_sibling_is_sent_to_who_takes_it_unless_it_is_older(cluster, size):
+def test_precompressed_file_is_served_if_accepted_and_not_outdated(cluster, size):
     body = b"a" * size
     packed = gzip.compress(body, mtime=1)
     urls = [f"{front}/a.js" for front in deploy(cluster, {"/a.js": body, "/a.js.gz": packed})]
@@ -271,7 +273,7 @@ def test_a_replaced_or_removed_precompressed_file_is_not_served(cluster, size):
 
 
 @pytest.mark.parametrize("successor", [{}, {"/www/index.html": b"public now"}])
-def test_an_old_version_stays_closed_after_its_password_is_removed(cluster, fronts, successor):
+def test_old_version_stays_inaccessible_after_its_password_is_removed(cluster, fronts, successor):
     protected, public = exact(cluster, "/www/index.html"), exact(cluster, "/about.html")
     for front in fronts:
         assert ask(front + protected, Authorization=ANN).body == INSIDE

@@ -92,7 +92,7 @@ def nghttp(method, url, *flags):
     return summary(status, fields, run(*command).stdout)
 
 
-def test_curl_and_nghttp_get_the_answers_of_http1(cluster):
+def test_curl_and_nghttp_get_the_same_responses_over_http2_and_http1(cluster):
     for status, method, path, headers in REQUESTS:
         flags = [f"-H{name}: {value}" for name, value in ({"accept-encoding": "identity"} | headers).items()]
         request = (method, f"{cluster.gateway}/site/{path}", *flags)
@@ -101,7 +101,7 @@ def test_curl_and_nghttp_get_the_answers_of_http1(cluster):
         assert curl("2", *request) == nghttp(*request) == expected, request
 
 
-def test_chromium_gets_the_answers_of_http1(cluster, tmp_path_factory):
+def test_chromium_gets_the_same_responses_over_http2_and_http1(cluster, tmp_path_factory):
     answers = {}
     for flags in ([], ["--disable-http2"]):
         with chromium.start(

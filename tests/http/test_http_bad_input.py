@@ -173,7 +173,7 @@ NAMES = [
 
 
 @pytest.mark.parametrize("method", ["GET", "HEAD", "PUT", "DELETE"])
-def test_names_that_are_none(place: Place, method: str) -> None:
+def test_invalid_page_names_return_400_or_414(place: Place, method: str) -> None:
     headers = {"Content_Length": "0"} if method == "PUT" else {}
     for path, wanted in NO_NAMES.items():
         status, fields, body = place.ask(method, path, **headers)
@@ -182,14 +182,14 @@ def test_names_that_are_none(place: Place, method: str) -> None:
         check_plain(body)
 
 
-def test_a_folder_is_listed_also_where_a_gateway_has_led_the_visitor(site: Site) -> None:
+def test_gateway_and_web_servers_all_serve_folder_listings(site: Site) -> None:
     with site.cluster.client() as client:
         client.put({"/files/a.txt": b"a"})
     for server in site.places:
         assert b'href="./a.txt"' in server.ask("GET", "/files/")[2]
 
 
-def test_no_path_leads_out_of_the_site(place: Place) -> None:
+def test_path_traversal_attempts_return_404(place: Place) -> None:
     for path in NAMES:
         status, _, body = place.ask("GET", path)
         assert status == 404, path[:100]
@@ -197,7 +197,7 @@ def test_no_path_leads_out_of_the_site(place: Place) -> None:
         check_plain(body)
 
 
-def test_the_target_may_be_any_nonsense(place: Place) -> None:
+def test_unusual_request_targets_cause_no_server_error_or_open_redirect(place: Place) -> None:
     for target in (
         b"*",
         b"page.html",
@@ -220,7 +220,7 @@ QUERIES = [
 ]  # fmt: skip
 
 
-def test_queries_that_mean_nothing(place: Place) -> None:
+def test_meaningless_query_strings_cause_no_internal_error(place: Place) -> None:
     for query in QUERIES:
         status, _, body = place.ask("GET", f"/page.html?{query}")
         assert status in (200, 302, 400, 404, 503), query[:100]
@@ -231,7 +231,7 @@ def test_queries_that_mean_nothing(place: Place) -> None:
 
 
 @pytest.mark.parametrize("method", ["POST", "PATCH", "TRACE", "PROPFIND", "BREW", "get"])
-def test_methods_that_are_not_known(place: Place, method: str) -> None:
+def test_unsupported_methods_are_refused_with_an_allow_header(place: Place, method: str) -> None:
     status, fields, body = place.ask(method, "/page.html", Content_Length="0")
     assert status in (405, 501)
     assert "GET" in fields["allow"]
@@ -258,7 +258,7 @@ def test_methods_that_are_not_known(place: Place, method: str) -> None:
         b"\xff" * 5_000 + b"\r\n\r\n",
     ],
 )
-def test_requests_that_are_garbage(place: Place, request_bytes: bytes) -> None:
+def test_malformed_requests_reveal_no_server_internals(place: Place, request_bytes: bytes) -> None:
     with place.connect() as connection:
         connection.sendall(request_bytes)
         connection.shutdown(socket.SHUT_WR)
@@ -267,7 +267,7 @@ def test_requests_that_are_garbage(place: Place, request_bytes: bytes) -> None:
     check_plain(answer)
 
 
-def test_a_smuggled_request_is_none(place: Place) -> None:
+def test_request_smuggling_attempt_reveals_no_server_internals(place: Place) -> None:
     """Both lengths: whoever believes the other one than we do would see a second request."""
     smuggled = b"GET /smuggled HTTP/1.1\r\nHost: x\r\n\r\n"
     head = b"PUT /x HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n"
@@ -278,7 +278,7 @@ def test_a_smuggled_request_is_none(place: Place) -> None:
     check_plain(answer)
 
 
-def test_heads_that_are_too_large(place: Place) -> None:
+def test_oversized_request_headers_are_refused(place: Place) -> None:
     many = "".join(f"X-{number}: y\r\n" for number in range(5_000))
     for head in (f"X: {'y' * 200_000}\r\n", many, f"Cookie: {'a=b; ' * 100_000}\r\n"):
         try:
@@ -309,7 +309,9 @@ def test_heads_that_are_too_large(place: Place) -> None:
     ],
 )
 @pytest.mark.parametrize("name", ["/page.html", "/large.bin"])
-def test_absurd_ranges(site: Site, name: str, value: str, status: int) -> None:
+def test_extreme_or_malformed_ranges_get_a_valid_response(
+    site: Site, name: str, value: str, status: int
+) -> None:
     found, fields, body = site.endpoint.ask("GET", name, Range=value)
     # What is no range, or too many of them, may be refused too.
     allowed = {status} if status == 206 else {200, 400, 416}
@@ -324,7 +326,7 @@ def test_absurd_ranges(site: Site, name: str, value: str, status: int) -> None:
         check_plain(body)
 
 
-def test_conditions_that_cannot_be_read(site: Site) -> None:
+def test_malformed_conditional_headers_cause_no_server_error(site: Site) -> None:
     for key in ("If_Match", "If_None_Match", "If_Range", "If_Modified_Since", "If_Unmodified_Since"):
         for value in ('"', "W/", "x" * 3_000, "Thu, 99 Foo 99999 99:99:99 GMT", '"\xff"', ",,,,"):
             status, _, body = site.endpoint.ask("GET", "/page.html", **{key: value})
@@ -332,7 +334,7 @@ def test_conditions_that_cannot_be_read(site: Site) -> None:
             check_plain(body)
 
 
-def test_fields_beyond_ascii_are_no_fault_of_the_server(place: Place) -> None:
+def test_non_ascii_header_values_cause_no_server_error(place: Place) -> None:
     names = "Accept Accept-Encoding Authorization Cache-Control Content-Encoding Content-Type Expect If-Match"
     names += " If-None-Match If-Modified-Since If-Unmodified-Since If-Range Origin Range Sec-Fetch-Site"
     for name, start in itertools.product(names.split(), ["GET /page.html", "PUT /fields"]):
@@ -344,7 +346,7 @@ def test_fields_beyond_ascii_are_no_fault_of_the_server(place: Place) -> None:
 # -- clients that go, or stay
 
 
-def test_bodies_where_there_should_be_none(place: Place) -> None:
+def test_get_request_with_a_body_causes_no_server_error(place: Place) -> None:
     status, _, body = place.raw(
         b"GET /page.html HTTP/1.1\r\nHost: x\r\nContent-Length: 100000\r\n\r\n" + bytes(1000)
     )
@@ -352,7 +354,7 @@ def test_bodies_where_there_should_be_none(place: Place) -> None:
     check_plain(body)
 
 
-def test_more_than_was_promised_is_another_request(site: Site) -> None:
+def test_bytes_beyond_the_content_length_are_not_stored(site: Site) -> None:
     with site.endpoint.connect() as connection:
         connection.sendall(b"PUT /longer HTTP/1.1\r\nHost: x\r\nContent-Length: 3\r\n\r\nabcdefgh\r\n\r\n")
         answer = _read_all(connection)
@@ -362,7 +364,7 @@ def test_more_than_was_promised_is_another_request(site: Site) -> None:
 
 
 @pytest.mark.parametrize("size", [10, 12 * MIB], ids=["small", "large"])
-def test_clients_that_vanish_while_they_send(site: Site, size: int) -> None:
+def test_disconnects_during_uploads_store_nothing_and_leak_nothing(site: Site, size: int) -> None:
     places = list(site.endpoints.values())
     before = [place.descriptors() for place in places]
     for place in places:
@@ -382,7 +384,7 @@ def test_clients_that_vanish_while_they_send(site: Site, size: int) -> None:
     _until_let_go(places, before, _FEW if size < MIB else _UPLOAD_THREADS * 6)
 
 
-def test_clients_that_vanish_while_they_receive(site: Site) -> None:
+def test_disconnects_during_downloads_leak_no_file_descriptors(site: Site) -> None:
     places = [site.endpoint]
     request = b"GET /large.bin HTTP/1.1\r\nHost: x\r\n\r\n"
     with site.endpoint.connect() as connection:
@@ -399,7 +401,7 @@ def test_clients_that_vanish_while_they_receive(site: Site) -> None:
 
 
 @pytest.mark.slow
-def test_a_thousand_slow_connections_keep_nobody_waiting(site: Site) -> None:
+def test_thousand_slow_connections_do_not_block_other_clients(site: Site) -> None:
     """Heads that trickle, bodies that trickle, readers that do not read, and those that say nothing."""
     before = [place.descriptors() for place in site.places]
     starts = [

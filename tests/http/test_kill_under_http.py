@@ -94,7 +94,7 @@ def kill(pid: int) -> None:
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_visitors_see_no_failure(tmp_path: Path, seed: int, mode: str) -> None:
+def test_reads_succeed_while_web_servers_are_killed(tmp_path: Path, seed: int, mode: str) -> None:
     flags = ["--set", "down_dead_s=1.0", "--http-mode", mode]
     with RealCluster(tmp_path / "data", *flags, webservers=4, site=None) as cluster:
         with cluster.client() as client:

@@ -71,7 +71,7 @@ def get(port: int, path: str = "/") -> bytes:
 
 
 @pytest.mark.slow
-def test_idle_connections_keep_nobody_waiting() -> None:
+def test_idle_connections_do_not_block_a_new_client() -> None:
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
     command = [sys.executable, "-c", APP]
     with soft_limit(USUAL_FILES):

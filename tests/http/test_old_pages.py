@@ -31,7 +31,7 @@ def put(cluster: RealCluster, name: str, body: bytes) -> None:
         client.put({name: body})
 
 
-def test_a_page_may_be_old_but_not_for_who_reloads_or_has_another_one(cluster: RealCluster) -> None:
+def test_stale_page_is_refreshed_by_no_cache_or_an_unknown_etag(cluster: RealCluster) -> None:
     put(cluster, "/a", b"old")
     ask(cluster, "/a")  # the site's rules are looked at first
     old = ask(cluster, "/a")[1]["etag"]
@@ -48,7 +48,7 @@ def test_a_page_may_be_old_but_not_for_who_reloads_or_has_another_one(cluster: R
     assert ask(cluster, "/a", Cache_Control="no-cache")[2] == b"newest"
 
 
-def test_writes_are_exact_and_seen_at_once(cluster: RealCluster) -> None:
+def test_delete_checks_the_current_version_and_refreshes_the_cache(cluster: RealCluster) -> None:
     put(cluster, "/b", b"old")
     ask(cluster, "/b")
     old = ask(cluster, "/b")[1]["etag"]

@@ -49,7 +49,7 @@ def check_messages(cluster: RealCluster) -> None:
 
 
 @pytest.mark.slow
-def test_gateway_and_web_server_log_requests_and_tell_of_their_certificate(tmp_path: Path) -> None:
+def test_gateway_and_web_server_log_requests_and_report_certificate_expiry(tmp_path: Path) -> None:
     log, cert = tmp_path / "access.log", made(tmp_path) / "expired.pem"
     flags = ["--copies", "1", "--listings", "--access-log", str(log), "--trust-proxy", "127.0.0.1"]
     flags += ["--tls-cert", str(cert), "--tls-key", str(tmp_path / "one.key"), "--access-log-host"]

@@ -30,7 +30,7 @@ def cluster(
         yield running
 
 
-def test_all_of_it_works_in_a_browser(cluster: RealCluster, browser: Browser) -> None:  # noqa: F811
+def test_ordinary_site_passes_its_own_checks_in_a_browser(cluster: RealCluster, browser: Browser) -> None:  # noqa: F811
     browser.driver.get(f"{cluster.gateway}/index.html?q=a%20b")
     eventually(lambda: browser.driver.title.startswith("{"), "the site's own verdict", 60.0)
     results = json.loads(browser.driver.title)
@@ -42,12 +42,12 @@ def test_all_of_it_works_in_a_browser(cluster: RealCluster, browser: Browser) ->
     assert (there.path, there.query, there.fragment) == ("/docs/", "from=index", "end")
 
 
-def test_an_app_with_routes_of_its_own(cluster: RealCluster, browser: Browser) -> None:  # noqa: F811
+def test_single_page_app_loads_at_a_client_side_route(cluster: RealCluster, browser: Browser) -> None:  # noqa: F811
     browser.driver.get(f"{cluster.gateway}/app/users/5")
     eventually(lambda: browser.driver.title == "app /app/users/5", "the app's own route")
 
 
-def test_what_a_missing_page_and_an_old_address_give(cluster: RealCluster) -> None:
+def test_custom_404_page_redirects_and_rewrites_are_applied(cluster: RealCluster) -> None:
     missing = curl(f"{cluster.gateway}/nowhere")
     assert missing.status == 404 and missing.body == (SITE / "404.html").read_bytes()
     assert curl(f"{cluster.gateway}/docs/no/such/page").body == missing.body
@@ -58,7 +58,7 @@ def test_what_a_missing_page_and_an_old_address_give(cluster: RealCluster) -> No
     assert (app.status, app.body) == (200, (SITE / "app" / "index.html").read_bytes())
 
 
-def test_its_own_headers_go_before_ours(cluster: RealCluster) -> None:
+def test_site_headers_override_the_default_cache_control(cluster: RealCluster) -> None:
     assert curl(f"{cluster.gateway}/style.css?v=3").header("cache-control") == "max-age=3600"
     assert curl(f"{cluster.gateway}/data.json").header("cache-control") == "no-cache"
 
@@ -75,7 +75,7 @@ def test_a_redirect_keeps_path_and_query(cluster: RealCluster) -> None:
     assert (there.path, there.query) == ("/docs/", "from=a%20b&v=1.1")
 
 
-def test_a_reload_shows_what_was_put(cluster: RealCluster, browser: Browser) -> None:  # noqa: F811
+def test_browser_reload_shows_the_latest_upload_or_removal(cluster: RealCluster, browser: Browser) -> None:  # noqa: F811
     with cluster.client() as client:
         client.put({"/news.html": b"<title>first</title>"})
         browser.driver.get(f"{cluster.gateway}/news.html")
@@ -89,6 +89,6 @@ def test_a_reload_shows_what_was_put(cluster: RealCluster, browser: Browser) -> 
         assert browser.driver.title == "not here"
 
 
-def test_urllib_is_told_the_charset_of_text(cluster: RealCluster) -> None:
+def test_html_content_type_includes_the_charset(cluster: RealCluster) -> None:
     with URLLIB.open(f"{cluster.gateway}/index.html", timeout=30) as answer:
         assert answer.headers["content-type"].lower() == "text/html; charset=utf-8"

@@ -82,7 +82,7 @@ def place(cluster: Keyed, request: pytest.FixtureRequest) -> str:
     return cluster.gateway if request.param == "gateway" else cluster.http_endpoints()["web-1"]
 
 
-def test_writing_takes_a_token_that_reaches(cluster: Keyed, place: str) -> None:
+def test_write_requires_a_token_that_covers_the_path(cluster: Keyed, place: str) -> None:
     writer = cluster.token("--write", "/site/")
     put = ("-X", "PUT", "-d", "text")
     status, headers, text = cluster.curl(f"{place}/site/a.txt", *put)
@@ -97,9 +97,7 @@ def test_writing_takes_a_token_that_reaches(cluster: Keyed, place: str) -> None:
     assert cluster.curl(f"{place}/site/a.txt", "-X", "DELETE", token=writer)[0] == 204
 
 
-def test_a_private_page_is_shown_to_those_with_a_token_and_kept_for_nobody(
-    cluster: Keyed, place: str
-) -> None:
+def test_private_page_requires_a_token_and_is_not_publicly_cacheable(cluster: Keyed, place: str) -> None:
     reader = cluster.token("--read", "/internal/")
     with cluster.client() as client:
         cluster_id = client.status().cluster.hex()
@@ -129,7 +127,7 @@ def test_a_private_page_is_shown_to_those_with_a_token_and_kept_for_nobody(
     assert (status, headers["cache-control"]) == (200, "private, no-cache")
 
 
-def test_other_pages_are_open(cluster: Keyed, place: str) -> None:
+def test_public_pages_need_no_token_and_listings_hide_private_folders(cluster: Keyed, place: str) -> None:
     status, headers, text = cluster.curl(f"{place}/", "-L")
     assert (status, "front" in text) == (200, True)
     assert headers["cache-control"] == "public, max-age=600"
@@ -140,7 +138,7 @@ def test_other_pages_are_open(cluster: Keyed, place: str) -> None:
     assert "a.txt" in inside[2]
 
 
-def test_figures_are_closed_and_health_is_not(cluster: Keyed) -> None:
+def test_monitoring_requires_a_token_but_health_checks_do_not(cluster: Keyed) -> None:
     gateway, reader = cluster.gateway, cluster.token("--read", "/_dws/")
     for path in ("/_dws/", "/_dws/status", "/_dws/metrics", "/_dws/events", "/_dws/why/index.html"):
         assert cluster.curl(gateway + path)[0] == 401, path

@@ -68,11 +68,13 @@ def ask(
         ("127.0.0.1", "/www/shop/", b"the shop"),
     ],
 )
-def test_each_host_has_its_site(cluster: RealCluster, host: str, path: str, body: bytes) -> None:
+def test_host_header_selects_the_site_to_serve(
+    cluster: RealCluster, host: str, path: str, body: bytes
+) -> None:
     assert ask(cluster, path, host)[::2] == (200, body)
 
 
-def test_a_site_has_files_of_its_own_for_what_is_special(cluster: RealCluster) -> None:
+def test_each_site_has_its_own_404_pages_redirects_and_headers(cluster: RealCluster) -> None:
     assert ask(cluster, "/none")[::2] == (404, b"none in www")
     assert ask(cluster, "/shop/none/there")[::2] == (404, b"none in the shop")
     assert ask(cluster, "/old?a=1")[1]["location"] == "/shop/?a=1"
@@ -101,7 +103,7 @@ def test_a_change_is_seen_at_once(cluster: RealCluster) -> None:
         eventually(lambda: ask(cluster, "/")[1]["x-all"] is None, "the old headers")
 
 
-def test_text_is_compressed_and_says_its_charset(cluster: RealCluster) -> None:
+def test_text_is_compressed_and_declares_its_charset(cluster: RealCluster) -> None:
     status, headers, body = ask(cluster, "/", Accept_Encoding="gzip")
     assert (status, headers["content-encoding"], headers["vary"].lower()) == (200, "gzip", "accept-encoding")
     assert gzip.decompress(body) == TEXT and len(body) < len(TEXT)
@@ -115,20 +117,20 @@ def test_text_is_compressed_and_says_its_charset(cluster: RealCluster) -> None:
 
 
 @pytest.mark.parametrize("span", [(0, len(LARGE)), (5, 6), (MIB - 1, 3 * MIB + 2), (3 * MIB, len(LARGE))])
-def test_parts_of_a_large_page_from_afar(cluster: RealCluster, span: tuple[int, int]) -> None:
+def test_gateway_serves_byte_ranges_of_a_large_page(cluster: RealCluster, span: tuple[int, int]) -> None:
     start, end = span
     status, headers, body = ask(cluster, "/large.bin", Range=f"bytes={start}-{end - 1}")
     assert (status, headers["content-range"]) == (206, f"bytes {start}-{end - 1}/{len(LARGE)}")
     assert body == LARGE[start:end]
 
 
-def test_a_large_page_whole_and_its_head(cluster: RealCluster) -> None:
+def test_gateway_answers_get_and_head_for_a_large_page(cluster: RealCluster) -> None:
     assert ask(cluster, "/large.bin")[::2] == (200, LARGE)
     status, headers, body = ask(cluster, "/large.bin", method="HEAD")
     assert (status, headers["content-length"], body) == (200, str(len(LARGE)), b"")
 
 
-def test_visits_count_where_the_page_lies(cluster: RealCluster) -> None:
+def test_proxied_visits_count_in_the_web_server_statistics(cluster: RealCluster) -> None:
     def served() -> int:
         return sum(server.served for server in cluster.status().servers)
 

@@ -119,12 +119,12 @@ def test_urllib_gets_the_page(cluster: RealCluster) -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_name_of_any_characters(cluster: RealCluster, name: str) -> None:
+def test_page_names_with_special_characters_are_served(cluster: RealCluster, name: str) -> None:
     assert curl(cluster.gateway + quoted(name)).body == name.encode()
 
 
 @pytest.mark.parametrize("path", ["/", "/patterns/", "/patterns"])
-def test_a_directory_has_its_index(cluster: RealCluster, path: str) -> None:
+def test_directory_path_serves_its_index_page(cluster: RealCluster, path: str) -> None:
     answer = curl(cluster.gateway + path)
     assert answer.body == (SITE / path.strip("/") / "index.html").read_bytes()
     # Relative links start from here.
@@ -150,7 +150,7 @@ def test_every_server_serves_every_page(cluster: RealCluster) -> None:
             assert answer.body == (body or (SITE / name[1:]).read_bytes())
 
 
-def test_redirects_are_temporary_and_never_kept(cluster: RealCluster) -> None:
+def test_redirects_are_temporary_and_not_cacheable(cluster: RealCluster) -> None:
     with pytest.raises(urllib.error.HTTPError) as caught:
         urllib.request.build_opener(NO_PROXY, Stay).open(f"{cluster.gateway}/index.html", timeout=30)
     with caught.value as answer:
@@ -161,7 +161,7 @@ def test_redirects_are_temporary_and_never_kept(cluster: RealCluster) -> None:
         assert "rel=duplicate" in answer.headers["Link"].replace('"', "")
 
 
-def test_a_location_is_never_the_clients_word(cluster: RealCluster) -> None:
+def test_redirect_location_ignores_host_and_forwarding_headers(cluster: RealCluster) -> None:
     lies = (
         "Host: elsewhere.example",
         "X-Forwarded-Host: elsewhere.example",
@@ -185,7 +185,7 @@ def test_visits_count_in_the_load_figures(cluster: RealCluster) -> None:
 # -- conditions and ranges ------------------------------------------------------------------
 
 
-def test_a_copy_that_is_still_good_is_not_sent_again(cluster: RealCluster) -> None:
+def test_conditional_requests_work_through_a_redirect(cluster: RealCluster) -> None:
     url = f"{cluster.gateway}/index.html"
     first = curl(url)
     etag, modified = first.header("ETag"), first.header("Last-Modified")
@@ -198,7 +198,7 @@ def test_a_copy_that_is_still_good_is_not_sent_again(cluster: RealCluster) -> No
     assert curl(url, "-H", f"If-Match: {etag}").body == INDEX
 
 
-def test_ranges(cluster: RealCluster) -> None:
+def test_range_requests_work_through_a_redirect(cluster: RealCluster) -> None:
     url = f"{cluster.gateway}/large.bin"
     part = curl(url, "-r", "1048570-1048585")
     assert (part.status, part.body) == (206, LARGE[1048570:1048586])
@@ -222,7 +222,7 @@ def test_a_download_is_resumed(cluster: RealCluster, tmp_path: Path) -> None:
     assert half.read_bytes() == LARGE
 
 
-def test_head(cluster: RealCluster) -> None:
+def test_head_request_returns_the_length_through_a_redirect(cluster: RealCluster) -> None:
     answer = curl(f"{cluster.gateway}/large.bin", "-I")
     assert answer.statuses == [302, 200]
     assert answer.header("Content-Length") == str(len(LARGE))
@@ -232,7 +232,7 @@ def test_head(cluster: RealCluster) -> None:
 # -- uploads ------------------------------------------------------------------------------------
 
 
-def test_an_upload_is_taken_where_it_arrives(cluster: RealCluster, tmp_path: Path) -> None:
+def test_gateway_accepts_an_upload_without_a_redirect(cluster: RealCluster, tmp_path: Path) -> None:
     file = tmp_path / "page.bin"
     file.write_bytes(LARGE)
     url = f"{cluster.gateway}/uploaded/page.bin"
@@ -260,7 +260,7 @@ def test_a_page_is_uploaded_and_removed(cluster: RealCluster, tmp_path: Path) ->
     assert curl(url).status == 404
 
 
-def test_conditional_writes(cluster: RealCluster, tmp_path: Path) -> None:
+def test_conditional_put_returns_412_if_its_precondition_fails(cluster: RealCluster, tmp_path: Path) -> None:
     file = tmp_path / "page.txt"
     url = f"{cluster.gateway}/conditional.txt"
 
@@ -302,7 +302,7 @@ def lint(url: str, method: str = "GET", **headers: str) -> tuple[int, str | None
 @pytest.mark.parametrize("name", ["/index.html", "/assets/style.css", "/assets/app.js", "/assets/spread.png",
                                   "/assets/wordmark.woff2", "/assets/favicon.svg", "/data/pages.json",
                                   "/robots.txt", "/large.bin"])  # fmt: skip
-def test_httplint_on_a_redirect_and_its_page(cluster: RealCluster, name: str) -> None:
+def test_httplint_has_no_warnings_for_a_redirect_and_its_page(cluster: RealCluster, name: str) -> None:
     for method in ("GET", "HEAD"):
         status, page, said = lint(cluster.gateway + name, method)
         assert (status, said) == (302, [])
@@ -311,7 +311,7 @@ def test_httplint_on_a_redirect_and_its_page(cluster: RealCluster, name: str) ->
         assert (status, said) == (200, [])
 
 
-def test_httplint_on_the_other_answers(cluster: RealCluster) -> None:
+def test_httplint_has_no_warnings_for_range_error_and_status_responses(cluster: RealCluster) -> None:
     _, page, _ = lint(f"{cluster.gateway}/index.html")
     assert page is not None
     etag = curl(page).header("ETag")

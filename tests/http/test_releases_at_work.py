@@ -54,7 +54,7 @@ def shown(urls: Sequence[str], more_parts: Sequence[str] = ()) -> set[int]:
 # -- mixtures ---------------------------------------------------------------------------------
 
 
-def test_no_visitor_gets_a_mixture_while_deploys_go_by(hosting: Hosting, tmp_path: Path) -> None:
+def test_visitors_never_get_mixed_releases_during_deploys(hosting: Hosting, tmp_path: Path) -> None:
     build, urls = Build(tmp_path), hosting.urls("/busy")
     hosting.deploy(build, "/busy", "--keep", "2")
     with crowd(urls) as visits, ExitStack() as stack:
@@ -70,7 +70,7 @@ def test_no_visitor_gets_a_mixture_while_deploys_go_by(hosting: Hosting, tmp_pat
     print(f"{DEPLOYS} deploys: {visits.total():,} visits to {len(visits)} releases, {len(tabs)} open tabs")
 
 
-def test_a_visitor_who_drops_its_cookies_notices_a_mixture(hosting: Hosting, tmp_path: Path) -> None:
+def test_visitor_without_cookies_detects_mixed_releases(hosting: Hosting, tmp_path: Path) -> None:
     build = Build(tmp_path)
     hosting.deploy(build, "/mixed")
     with Visitor(f"{hosting.gateways[PROXY]}/mixed/") as visitor:
@@ -84,7 +84,7 @@ def test_a_visitor_who_drops_its_cookies_notices_a_mixture(hosting: Hosting, tmp
 # -- a large site -----------------------------------------------------------------------------
 
 
-def test_only_what_has_changed_travels(hosting: Hosting, tmp_path: Path) -> None:
+def test_deploy_uploads_only_the_changed_files(hosting: Hosting, tmp_path: Path) -> None:
     build, urls = Build(tmp_path, MANY_FILES, changed=10), hosting.urls("/large")
 
     def timed(what: str, edition: int, *words: object, **settings: str) -> dict[str, int]:
@@ -170,13 +170,17 @@ def go_through_releases(
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_in_chromium(hosting: Hosting, browser: Chrome, tmp_path: Path, mode: str) -> None:
+def test_preview_release_and_rollback_work_in_chromium(
+    hosting: Hosting, browser: Chrome, tmp_path: Path, mode: str
+) -> None:
     gateway = hosting.gateways[mode]
     origin = gateway if mode == REDIRECT else f"http://{NAME}:{urlsplit(gateway).port}"
     go_through_releases(hosting, browser, Build(tmp_path, FILES, FILES // 2), f"{origin}/{mode}/", {})
 
 
-def test_from_a_ci_job_through_nginx_with_https(hosting: Hosting, browser: Chrome, tmp_path: Path) -> None:
+def test_ci_job_deploys_and_rolls_back_through_nginx_with_https(
+    hosting: Hosting, browser: Chrome, tmp_path: Path
+) -> None:
     try:
         front = Front(tmp_path / "nginx", hosting.gateways[PROXY])
     except Missing as error:
@@ -200,7 +204,7 @@ def under_way(hosting: Hosting, build: Build, site: str, settings: dict[str, str
     return deployer
 
 
-def test_a_kill_leaves_the_old_release_or_the_new(tmp_path: Path, seed: int) -> None:
+def test_kill_during_a_deploy_leaves_the_old_or_the_new_release(tmp_path: Path, seed: int) -> None:
     drawn = random.Random(seed)
     # A cluster of its own: the nodes that a test starts again must end with it.
     with Hosting(tmp_path) as hosting:

@@ -57,7 +57,7 @@ def status_of(method: str, keyring: Keyring | None = None, path: str = "/_dws/ne
 @pytest.mark.parametrize(
     ("method", "foreign"), [("GET", 200), ("POST", 403), ("PUT", 403), ("DELETE", 403), ("PURGE", 403)]
 )
-def test_another_site_may_only_read(method: str, foreign: int) -> None:
+def test_cross_origin_requests_may_read_but_not_write(method: str, foreign: int) -> None:
     assert status_of(method, origin=FOREIGN) == foreign
     assert status_of(method, origin=OWN) == status_of(method) == 200
 
@@ -66,7 +66,7 @@ def test_a_route_that_is_not_listed_reaches_no_handler() -> None:
     assert (status_of("GET", path="/_dws/unlisted"), status_of("POST", path="/_dws/unlisted")) == (404, 405)
 
 
-def test_with_keys_a_write_takes_a_token_that_no_other_site_has_borrowed(tmp_path: Path) -> None:
+def test_write_requires_a_write_token_and_refuses_cross_origin_basic_auth(tmp_path: Path) -> None:
     ClusterKeys.new(datetime.now(UTC)).save(tmp_path / "keys")
     keyring = Keyring(tmp_path / "keys")
     secret, until = keyring.secrets()[0], time.time() + 3600

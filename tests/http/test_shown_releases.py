@@ -101,7 +101,7 @@ def site(cluster: RealCluster, request: pytest.FixtureRequest) -> Site:
     return Site(cluster, f"/{request.node.name}")
 
 
-def test_parts_follow_their_page_there_and_back(site: Site) -> None:
+def test_assets_match_their_page_across_a_deploy_and_a_rollback(site: Site) -> None:
     site.deploy({"/index.html": b"page", "/a.js": b"one", "/old.js": b"old", "/old.html": b"old"})
     page, one = site.get("/"), site.get("/a.js")
     assert site.get("/a.js", cookie=page.cookie).body == b"one"
@@ -116,7 +116,7 @@ def test_parts_follow_their_page_there_and_back(site: Site) -> None:
     assert site.get("/a.js", if_modified_since="Fri, 01 Jan 2100 00:00:00 GMT").body == b"one"
 
 
-def test_a_release_brings_its_conventions_along(site: Site) -> None:
+def test_release_applies_its_own_rules_and_static_site_conventions(site: Site) -> None:
     packed, large = gzip.compress(b"same"), bytes(2_000_000)
     site.deploy({
         "/about.html": b"same", "/d/a.css": b"same", "/d/a.css.gz": packed, "/404.html": b"none",
@@ -136,7 +136,7 @@ def test_a_release_brings_its_conventions_along(site: Site) -> None:
     assert (site.get("/about").headers["x-a"], site.get("/old").status) == (None, 404)
 
 
-def test_no_cookie_leads_around_a_password(site: Site) -> None:
+def test_old_release_cookie_does_not_bypass_a_password(site: Site) -> None:
     site.deploy({"/index.html": b"", "/a.js": b"open", "/d/b.js": b"closed", "/d/_headers": LOCKED})
     cookie = site.get("/").cookie
     site.deploy({"/index.html": b""})
@@ -146,7 +146,7 @@ def test_no_cookie_leads_around_a_password(site: Site) -> None:
     assert site.get("/a.js", cookie=cookie, authorization="Basic YTpi").body == b"open"
 
 
-def test_a_preview_is_for_who_has_its_address(site: Site) -> None:
+def test_preview_is_visible_only_through_its_secret_url(site: Site) -> None:
     site.deploy({"/index.html": b"shown"})
     site.deploy({"/index.html": b"next", "/new.js": b""}, is_shown=False)
     address = site.cluster.gateway + preview_path(site.prefix, site.state.releases[1])
@@ -155,7 +155,7 @@ def test_a_preview_is_for_who_has_its_address(site: Site) -> None:
     assert "Max-Age=0" in site.get("/_dws-releases/preview/off").headers["set-cookie"]
 
 
-def test_no_route_shows_what_is_not_released(site: Site) -> None:
+def test_no_route_serves_pages_outside_the_release(site: Site) -> None:
     page, late, state = f"{site.prefix}/a.html", f"{site.prefix}/late.js", state_name(site.prefix)
     site.put({page: b"ordinary"})
     assert site.get("/a.html").body == b"ordinary"
@@ -177,7 +177,7 @@ def test_no_route_shows_what_is_not_released(site: Site) -> None:
     assert b"_dws-releases" not in site.get("/").body
 
 
-def test_a_prefetch_is_a_part_of_the_open_page(site: Site) -> None:
+def test_prefetch_uses_the_release_of_the_open_page(site: Site) -> None:
     site.deploy({"/index.html": b"one", "/old.js": b"old"})
     fields = {"cookie": site.get("/").cookie, "accept": "text/html,*/*", "sec_purpose": "prefetch"}
     site.deploy({"/index.html": b"two"})
@@ -186,7 +186,7 @@ def test_a_prefetch_is_a_part_of_the_open_page(site: Site) -> None:
     assert site.get("/", sec_fetch_dest="document", **fields).body == b"two", "as from the address bar"
 
 
-def test_a_rollback_takes_a_header_out_of_caches(site: Site) -> None:
+def test_rollback_of_a_header_rule_changes_the_etag(site: Site) -> None:
     site.deploy({"/index.html": b"same"})
     site.deploy({"/index.html": b"same", "/_headers": b"/*\n  Content-Security-Policy: script-src 'none'"})
     tag = site.get("/").headers["etag"]
@@ -196,13 +196,13 @@ def test_a_rollback_takes_a_header_out_of_caches(site: Site) -> None:
     assert site.get("/", if_none_match=tag).status == 200
 
 
-def test_caches_keep_a_page_by_its_cookie(site: Site) -> None:
+def test_html_page_varies_by_cookie_but_an_asset_does_not(site: Site) -> None:
     site.deploy({"/index.html": b"page" * 99, "/a.js": b"", "/_headers": b"/*\n  Cache-Control: s-maxage=60"})
     assert site.get("/", cookie=site.get("/").cookie).headers.get_all("vary") == ["accept-encoding, cookie"]
     assert site.get("/a.js").headers["vary"] is None
 
 
-def test_a_page_renews_the_cookie_of_the_site_above_too(site: Site) -> None:
+def test_nested_site_also_renews_the_cookie_of_its_parent_site(site: Site) -> None:
     inner = Site(site.cluster, f"{site.prefix}/docs")
     inner.deploy({"/index.html": b"<script src=../a.js></script>"})
     site.deploy({"/index.html": b"one"})
@@ -211,7 +211,7 @@ def test_a_page_renews_the_cookie_of_the_site_above_too(site: Site) -> None:
     assert site.get("/").headers["set-cookie"] in inner.get("/", cookie=old).headers.get_all("set-cookie")
 
 
-def test_a_missing_page_is_said_to_be_missing_from_the_release(site: Site) -> None:
+def test_404_for_a_page_outside_the_release_suggests_a_deploy(site: Site) -> None:
     site.deploy({"/index.html": b""})
     site.put({f"{site.prefix}/late.html": b""})
     missing = site.get("/late.html")
@@ -236,7 +236,7 @@ def test_a_preview_opens_at_a_host_name_for_a_folder_of_its_site(tmp_path: Path)
         ]
 
 
-def test_a_gateway_serves_the_parts_of_a_page_that_it_served(site: Site) -> None:
+def test_gateway_serves_assets_directly_for_a_page_that_it_served(site: Site) -> None:
     site.deploy({"/404.html": b"none", "/a.js": b"one"})
     cookie = site.get("/nothing").cookie
     with closing(http.client.HTTPConnection(urlsplit(site.cluster.gateway).netloc, timeout=WITHIN_S)) as link:

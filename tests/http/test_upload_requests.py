@@ -25,7 +25,7 @@ def front(running: ClusterUnderTest) -> Iterator[Front]:
     front.stop()
 
 
-def test_a_query_is_the_sites_and_no_part_of_the_name(running: ClusterUnderTest, front: Front) -> None:
+def test_query_string_is_not_part_of_the_page_name(running: ClusterUnderTest, front: Front) -> None:
     assert front.put("/queried.html?v=1.1&not=1", b"x").status == 201
     running.check_stored("/queried.html", b"x")
 
@@ -38,7 +38,7 @@ def test_a_query_is_the_sites_and_no_part_of_the_name(running: ClusterUnderTest,
         ("application/json", "application/json"),
     ],
 )
-def test_a_type_that_was_not_meant_is_none(
+def test_form_urlencoded_content_type_is_replaced_by_the_guessed_type(
     running: ClusterUnderTest, front: Front, said: str, stored: str
 ) -> None:
     assert front.put("/typed.html", b"x", f"Content-Type: {said}").status in (201, 204)
@@ -48,14 +48,14 @@ def test_a_type_that_was_not_meant_is_none(
     assert stat.record.content_type == stored
 
 
-def test_a_form_is_refused_with_what_to_do_instead(running: ClusterUnderTest, front: Front) -> None:
+def test_multipart_form_returns_415_with_a_remedy(running: ClusterUnderTest, front: Front) -> None:
     answer = front.put("/form.html", b"--x--", "Content-Type: multipart/form-data; boundary=x")
     assert (answer.status, "curl -T" in answer.text) == (415, True)
     assert running.holders("/form.html") == []
 
 
 @pytest.mark.parametrize("coding", ["br", "gzip", "zstd"])
-def test_a_compressed_pages_etag_is_that_of_the_page(front: Front, coding: str) -> None:
+def test_etag_of_a_compressed_response_works_in_put_preconditions(front: Front, coding: str) -> None:
     name, old, new = f"/tag-{coding}", b"old", b"new"
     got = etag(old).removesuffix('"') + f'-{coding}"'
     assert front.put(name, old).status == 201
@@ -66,7 +66,7 @@ def test_a_compressed_pages_etag_is_that_of_the_page(front: Front, coding: str) 
 
 
 @pytest.mark.parametrize("date", ["Mon, 99999999999999999999 Nov 1995 00:00:00 GMT", "yesterday", "0"])
-def test_a_date_that_is_none_is_ignored(front: Front, date: str) -> None:
+def test_invalid_if_unmodified_since_date_is_ignored(front: Front, date: str) -> None:
     front.put("/dated", b"old")
     assert front.put("/dated", b"new", f"If-Unmodified-Since: {date}").status == 204
 
@@ -85,7 +85,9 @@ def test_trailer_fields_are_no_part_of_the_page(
         assert client.get(f"/trailed-{announced}") == b"abc"
 
 
-def test_a_chunked_body_that_breaks_off_is_not_stored(running: ClusterUnderTest, front: Front) -> None:
+def test_malformed_chunked_body_returns_400_and_is_not_stored(
+    running: ClusterUnderTest, front: Front
+) -> None:
     with front.wire() as wire:
         wire.head("PUT /broken", "Transfer-Encoding: chunked")
         # A chunk whose length is none: the connection stands, the body is lost.
@@ -105,7 +107,7 @@ def test_a_chunked_body_that_breaks_off_is_not_stored(running: ClusterUnderTest,
         ("evil.test:8080", "http://evil.test:8080", 403),
     ],
 )
-def test_a_foreign_page_does_not_write(
+def test_put_from_a_foreign_origin_returns_403(
     running: ClusterUnderTest, front: Front, host: str, origin: str, status: int
 ) -> None:
     name = f"/by-{host}-{status}"

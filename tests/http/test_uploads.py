@@ -269,7 +269,7 @@ BODIES = {
 
 @pytest.mark.parametrize("body", BODIES.values(), ids=BODIES)
 @pytest.mark.parametrize("chunked", [False, True], ids=["sized", "chunked"])
-def test_a_page_is_stored_twice_and_told_by_its_digest(
+def test_put_stores_two_copies_and_returns_the_digest_as_etag(
     running: ClusterUnderTest, any_front: Front, body: bytes, chunked: bool
 ) -> None:
     name = f"/kinds/{any_front.port}/{len(body)}-{chunked}.html"
@@ -285,7 +285,7 @@ def test_a_page_is_stored_twice_and_told_by_its_digest(
     assert stat.record.content_type == "text/html"
 
 
-def test_the_content_type_is_the_requests_where_it_says_one(running: ClusterUnderTest, front: Front) -> None:
+def test_put_stores_the_content_type_of_the_request(running: ClusterUnderTest, front: Front) -> None:
     assert front.put("/typed.html", b"x", "Content-Type: text/plain; charset=utf-8").status == 201
     with running.client() as client:
         [stat] = client.stat(["/typed.html"])
@@ -293,7 +293,7 @@ def test_the_content_type_is_the_requests_where_it_says_one(running: ClusterUnde
     assert stat.record.content_type == "text/plain; charset=utf-8"
 
 
-def test_small_pages_that_come_at_one_time_share_a_batch(running: ClusterUnderTest, front: Front) -> None:
+def test_concurrent_small_uploads_share_a_batch(running: ClusterUnderTest, front: Front) -> None:
     names = [f"/together/{number}" for number in range(200)]
     with ExitStack() as stack:
         wires = [stack.enter_context(front.wire()) for _ in names]
@@ -310,7 +310,7 @@ def test_small_pages_that_come_at_one_time_share_a_batch(running: ClusterUnderTe
     assert len(versions) < len(names) / 2
 
 
-def test_new_pages_are_told_from_old_ones_in_a_batch(front: Front) -> None:
+def test_batched_puts_return_201_for_new_and_204_for_replaced_pages(front: Front) -> None:
     for step in (3, 1):
         with ExitStack() as stack:
             wires = {number: stack.enter_context(front.wire()) for number in range(0, 12, step)}
@@ -321,7 +321,7 @@ def test_new_pages_are_told_from_old_ones_in_a_batch(front: Front) -> None:
     assert statuses == [204, 201, 201] * 4
 
 
-def test_who_leaves_takes_nobody_along(running: ClusterUnderTest, front: Front) -> None:
+def test_client_disconnect_does_not_fail_other_uploads(running: ClusterUnderTest, front: Front) -> None:
     with ExitStack() as stack:
         staying = [stack.enter_context(front.wire()) for _ in range(20)]
         for number, wire in enumerate(staying):
@@ -333,7 +333,7 @@ def test_who_leaves_takes_nobody_along(running: ClusterUnderTest, front: Front) 
         assert [wire.answer().status for wire in staying] == [201] * len(staying)
 
 
-def test_names_come_percent_encoded(running: ClusterUnderTest, front: Front) -> None:
+def test_put_decodes_percent_encoded_page_names(running: ClusterUnderTest, front: Front) -> None:
     answer = front.put("/%C3%BCn%C3%AF/a%20b%25", b"x")
     assert (answer.status, answer.headers["location"]) == (201, "/%C3%BCn%C3%AF/a%20b%25")
     with running.client() as client:
@@ -351,7 +351,7 @@ def test_pages_are_removed(running: ClusterUnderTest, any_front: Front) -> None:
 # -- conditions
 
 
-def test_conditional_writes(any_front: Front) -> None:
+def test_put_and_delete_return_412_if_a_precondition_fails(any_front: Front) -> None:
     name, old, new = "/conditional", b"old", b"new"
     assert any_front.put(name, old, f"If-Match: {etag(old)}").status == 412
     assert any_front.put(name, old, "If-Match: *").status == 412
@@ -398,7 +398,9 @@ def test_a_conditional_delete_spares_a_page_stored_after_its_check() -> None:
     client.remove.assert_not_called()
 
 
-def test_of_two_that_saw_the_same_page_one_replaces_it(running: ClusterUnderTest, front: Front) -> None:
+def test_only_one_of_two_concurrent_conditional_puts_succeeds(
+    running: ClusterUnderTest, front: Front
+) -> None:
     front.put("/race", b"seen")
     with front.wire() as slow:
         # Its conditions hold when they are looked at, and no longer when its body has come.
@@ -410,7 +412,7 @@ def test_of_two_that_saw_the_same_page_one_replaces_it(running: ClusterUnderTest
     running.check_stored("/race", b"fast")
 
 
-def test_a_body_is_not_asked_for_in_vain(front: Front) -> None:
+def test_refused_put_gets_its_error_without_100_continue(front: Front) -> None:
     front.put("/held", b"x")
     wanted = {"If-None-Match: *": 412, "Content-Range: bytes 0-1/3": 400, "Content-Encoding: gzip": 415}
     for header, status in wanted.items():
@@ -441,7 +443,9 @@ def test_a_body_is_not_asked_for_in_vain(front: Front) -> None:
         ("DELETE /dir/", 400, "slash"),
     ],
 )
-def test_names_that_are_none(any_front: Front, line: str, status: int, said: str) -> None:
+def test_invalid_page_names_are_refused_with_a_reason(
+    any_front: Front, line: str, status: int, said: str
+) -> None:
     answer = any_front.ask(line, body=b"")
     assert answer.status == status
     assert said in answer.text
@@ -463,16 +467,20 @@ def test_names_that_are_none(any_front: Front, line: str, status: int, said: str
         (["Content-Length: 1", "Content-Length: 2"], 400),
     ],
 )
-def test_heads_that_are_wrong(front: Front, headers: list[str], status: int) -> None:
+def test_put_with_invalid_or_missing_headers_is_refused(
+    front: Front, headers: list[str], status: int
+) -> None:
     # Whoever waits for 100 Continue is answered at once, and sends no body.
     assert front.ask("PUT /wrong", *headers, "Expect: 100-continue").status == status
 
 
-def test_a_wrong_head_is_answered_though_its_body_does_not_come(impatient: Front) -> None:
+def test_invalid_headers_are_refused_even_if_the_body_never_arrives(impatient: Front) -> None:
     assert impatient.ask("PUT /wrong", "Content-Length: 1", "Content-Encoding: br").status == 415
 
 
-def test_a_chunked_body_that_is_too_large(running: ClusterUnderTest, any_front: Front) -> None:
+def test_oversized_chunked_body_is_refused_and_not_stored(
+    running: ClusterUnderTest, any_front: Front
+) -> None:
     parts = [bytes(MIB)] * (PAGE_MAX_BYTES // MIB + 4)
     try:
         assert any_front.put_chunked("/endless", *parts).status == 413
@@ -487,7 +495,7 @@ def test_a_chunked_body_that_is_too_large(running: ClusterUnderTest, any_front: 
 
 @pytest.mark.parametrize("size", [3, 12 * MIB], ids=["small", "large"])
 @pytest.mark.parametrize("chunked", [False, True], ids=["sized", "chunked"])
-def test_of_a_body_that_breaks_off_nothing_stays(
+def test_interrupted_upload_leaves_no_page_or_staged_data(
     running: ClusterUnderTest, front: Front, size: int, chunked: bool
 ) -> None:
     before = running.servers()
@@ -505,7 +513,7 @@ def test_of_a_body_that_breaks_off_nothing_stays(
     }
 
 
-def test_half_a_connection_is_told_what_is_missing(front: Front) -> None:
+def test_half_close_during_the_body_returns_400_or_disconnects(front: Front) -> None:
     with front.wire() as wire:
         wire.head("PUT /half", "Content-Length: 10")
         wire.send(b"half")
@@ -517,7 +525,7 @@ def test_half_a_connection_is_told_what_is_missing(front: Front) -> None:
         assert answer.status == 400
 
 
-def test_bodies_that_stand_still(running: ClusterUnderTest, impatient: Front) -> None:
+def test_stalled_body_returns_408_and_is_not_stored(running: ClusterUnderTest, impatient: Front) -> None:
     sizes = (3, 3 * MIB)
     with impatient.wire() as small, impatient.wire() as large:
         for wire, size in zip((small, large), sizes, strict=True):
@@ -531,7 +539,7 @@ def test_bodies_that_stand_still(running: ClusterUnderTest, impatient: Front) ->
     until(lambda: not staged_bytes(running), "nothing is staged")
 
 
-def test_a_body_that_trickles(impatient: Front) -> None:
+def test_body_that_arrives_too_slowly_returns_408(impatient: Front) -> None:
     with impatient.wire() as wire:
         began = time.monotonic()
         wire.head("PUT /trickle", "Content-Length: 1000000")
@@ -543,7 +551,7 @@ def test_a_body_that_trickles(impatient: Front) -> None:
         assert time.monotonic() - began >= 1.0
 
 
-def test_what_its_sender_did_not_wait_for_revives_no_page(running: ClusterUnderTest, front: Front) -> None:
+def test_abandoned_upload_does_not_restore_a_removed_page(running: ClusterUnderTest, front: Front) -> None:
     body = bytes(12 * MIB)
     half = HalfStored(running)
     with running.client() as client, ExitStack() as stack:
@@ -566,7 +574,7 @@ def test_what_its_sender_did_not_wait_for_revives_no_page(running: ClusterUnderT
 
 
 @pytest.mark.slow
-def test_too_few_servers_and_no_room_are_said(
+def test_put_returns_507_without_space_and_503_if_nodes_are_down(
     clusters: Callable[..., ClusterUnderTest], fronts: Callable[..., Front]
 ) -> None:
     running = clusters(quota_bytes=3 * MIB, free_reserve=0.0)
@@ -585,7 +593,7 @@ def test_too_few_servers_and_no_room_are_said(
     assert "balancer" in answer.text
 
 
-def test_more_than_it_takes_at_once(running: ClusterUnderTest, narrow: Front) -> None:
+def test_large_upload_beyond_the_stream_limit_returns_503(running: ClusterUnderTest, narrow: Front) -> None:
     other = BODIES["a chunk and a byte"]
     with narrow.wire() as wire:
         wire.head("PUT /long", f"Content-Length: {4 * MIB}")
@@ -599,7 +607,7 @@ def test_more_than_it_takes_at_once(running: ClusterUnderTest, narrow: Front) ->
     assert narrow.put("/other", other).status in (201, 204)
 
 
-def test_calls_and_collected_bytes_are_bounded_and_given_back(
+def test_call_limit_returns_503_and_upload_budgets_are_released(
     running: ClusterUnderTest, fronts: Callable[..., Front]
 ) -> None:
     front = fronts(running, calls=1, collected_bytes=4 * MIB)
@@ -614,7 +622,7 @@ def test_calls_and_collected_bytes_are_bounded_and_given_back(
     assert [front.put("/one-call", bytes(MIB)).status for _ in range(5)] == [204] * 5
 
 
-def test_it_ends_at_once_though_an_upload_is_under_way(
+def test_server_exits_without_waiting_for_a_stalled_upload(
     running: ClusterUnderTest, fronts: Callable[..., Front]
 ) -> None:
     # It would wait for the body much longer than the test waits for its end.
@@ -627,7 +635,7 @@ def test_it_ends_at_once_though_an_upload_is_under_way(
     until(lambda: not staged_bytes(running), "nothing is staged")
 
 
-def test_nothing_is_left_open(narrow: Front) -> None:
+def test_complete_and_interrupted_uploads_leak_no_file_descriptors(narrow: Front) -> None:
     def after(times: int) -> int:
         for _ in range(times):
             narrow.put("/again", b"x")
@@ -641,7 +649,9 @@ def test_nothing_is_left_open(narrow: Front) -> None:
 
 
 @pytest.mark.slow
-def test_memory_does_not_grow_with_a_page(running: ClusterUnderTest, fronts: Callable[..., Front]) -> None:
+def test_upload_memory_does_not_grow_with_the_page_size(
+    running: ClusterUnderTest, fronts: Callable[..., Front]
+) -> None:
     front = fronts(running)
     front.put("/warm", bytes(2 * MIB))
     memory = psutil.Process(front.process.pid).memory_info

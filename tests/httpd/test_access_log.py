@@ -25,7 +25,7 @@ def line_of(
     return str(lines[0])
 
 
-def test_the_time_is_as_apache_writes_it() -> None:
+def test_timestamp_uses_the_apache_log_format() -> None:
     assert time_field(86_400 * 31 + 61) == "01/Feb/1970:00:01:01 +0000"
 
 
@@ -43,16 +43,16 @@ def test_the_time_is_as_apache_writes_it() -> None:
         ({"path": "/dwskeys.html"}, "/dwskeys.html HTTP"),
     ],
 )
-def test_the_request(asked: dict[str, Any], told: str) -> None:
+def test_request_line_is_logged_escaped_and_with_secrets_redacted(asked: dict[str, Any], told: str) -> None:
     assert told in line_of({}, **asked)
 
 
-def test_header_fields_stay_text_and_lose_credentials() -> None:
+def test_logged_headers_are_escaped_and_credentials_are_redacted() -> None:
     line = line_of({"referer": "https://ann:x@a.test/?token=y", "user-agent": '\xc3\xa4"\x1b\\'})
     assert line.endswith(' "https://REDACTED@a.test/?token=REDACTED" "\\xC3\\xA4\\x22\\x1B\\x5C"\n')
 
 
-def test_header_fields_lose_the_tokens_of_access_keys() -> None:
+def test_access_key_tokens_are_redacted_from_logged_headers() -> None:
     line = line_of({"referer": "https://dwskey:id:sec@ret@a.test/", "user-agent": "a dwskey:id:secret b"})
     assert line.endswith(' "https://REDACTED" "a REDACTED b"\n')
 
@@ -61,7 +61,7 @@ def test_header_fields_lose_the_tokens_of_access_keys() -> None:
     ("has_site", "site", "end"),
     [(False, "/a/", ""), (True, "/a/", ' "/a/"'), (True, "", ' "-"'), (True, '/ä"/', ' "/%C3%A4%22/"')],
 )
-def test_the_site_is_the_last_field_on_request(has_site: bool, site: str, end: str) -> None:
+def test_site_is_logged_as_the_last_field_if_enabled(has_site: bool, site: str, end: str) -> None:
     assert line_of({}, has_site=has_site, site=site).endswith(f' 200 3 "-" "-"{end}\n')
 
 
@@ -76,7 +76,7 @@ def test_the_site_is_the_last_field_on_request(has_site: bool, site: str, end: s
         ('a "<\n\x1bä:1 2', "http", r"a\x20\x22\x3C\x0A\x1B\xE4:80"),
     ],
 )
-def test_the_host_is_the_first_field_on_request(host: str, scheme: str, start: str) -> None:
+def test_host_is_logged_as_the_first_field_if_enabled(host: str, scheme: str, start: str) -> None:
     assert line_of({"host": host}, has_host=True, scheme=scheme).startswith(f"{start} 10.0.0.1 - - [")
     assert line_of({"host": host}).startswith("10.0.0.1 - - [")
 
@@ -102,7 +102,9 @@ def test_the_longest_line_fits_a_pipe() -> None:
         ("10.0.0.1, [::1]", "[::1]", '2001:DB8::1%" x', "2001:db8::1"),
     ],
 )
-def test_the_visitor(proxies: str, client: str, forwarded: str, visitor: str) -> None:
+def test_logged_address_uses_x_forwarded_for_only_from_trusted_proxies(
+    proxies: str, client: str, forwarded: str, visitor: str
+) -> None:
     line = line_of({"x-forwarded-for": forwarded}, proxies=proxies, client=client)
     assert line.startswith(f"{visitor} - - [")
 
@@ -118,7 +120,7 @@ def test_bad_settings_name_their_cause(tmp_path: Path) -> None:
         LogFile(str(tmp_path))
 
 
-def test_a_file_that_is_moved_away_is_begun_anew_and_has_all_at_the_end(tmp_path: Path) -> None:
+def test_log_file_is_reopened_after_rotation_and_flushed_on_close(tmp_path: Path) -> None:
     path = tmp_path / "log"
     file = LogFile(str(path))
     file.append("one\n")
@@ -129,7 +131,7 @@ def test_a_file_that_is_moved_away_is_begun_anew_and_has_all_at_the_end(tmp_path
     assert (old.read_text(), path.read_text()) == ("one\n", "two\n")
 
 
-def test_a_full_disk_is_told_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_full_disk_is_reported_only_once(caplog: pytest.LogCaptureFixture) -> None:
     file = LogFile("/dev/full")
     for _ in range(2):
         file.append("one\n")
@@ -137,7 +139,7 @@ def test_a_full_disk_is_told_once(caplog: pytest.LogCaptureFixture) -> None:
     assert caplog.messages == ["dropping lines of the access log /dev/full: No space left on device"]
 
 
-def test_what_waits_is_bounded(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_lines_beyond_the_buffer_limit_are_dropped(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     file = LogFile(str(tmp_path / "log"))
     for _ in range(WAITING_MAX + 1):
         file.append("\n")

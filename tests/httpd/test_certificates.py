@@ -40,16 +40,16 @@ def all_of_them(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return made(tmp_path_factory.mktemp("certificates"))
 
 
-def test_a_good_one_says_until_when(all_of_them: Path) -> None:
+def test_check_returns_the_expiry_date_of_a_valid_certificate(all_of_them: Path) -> None:
     until = Certificate(all_of_them / "one.pem", all_of_them / "one.key").check()
     assert until > datetime.now(UTC) + timedelta(days=3600)
 
 
-def test_one_that_has_expired_stops_no_start(all_of_them: Path) -> None:
+def test_check_does_not_raise_for_an_expired_certificate(all_of_them: Path) -> None:
     assert Certificate(all_of_them / "expired.pem", all_of_them / "one.key").check() < datetime.now(UTC)
 
 
-def test_the_end_is_told_once_while_far_and_daily_when_near() -> None:
+def test_expiry_is_reported_once_when_distant_and_daily_when_near() -> None:
     reminder, ends = ExpiryReminder(), datetime(2030, 1, 31, tzinfo=UTC)
     for days_left, level in [
         (90, logging.INFO), (22, None), (20.9, logging.WARNING), (20.1, None), (19.9, logging.WARNING),
@@ -74,12 +74,14 @@ def test_the_end_is_told_once_while_far_and_daily_when_near() -> None:
         ("one.pem", ".", "cannot read .*: Is a directory"),
     ],
 )
-def test_a_bad_one_is_refused_with_its_reason(all_of_them: Path, cert: str, key: str, why: str) -> None:
+def test_invalid_certificate_or_key_is_refused_with_a_reason(
+    all_of_them: Path, cert: str, key: str, why: str
+) -> None:
     with pytest.raises(ConfigError, match=why):
         Certificate(all_of_them / cert, all_of_them / key).check()
 
 
-def test_one_that_this_user_may_not_read_is_refused(
+def test_certificate_without_read_permission_is_refused(
     all_of_them: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: object, **__: object) -> str:
@@ -91,7 +93,7 @@ def test_one_that_this_user_may_not_read_is_refused(
         Certificate(all_of_them / "one.pem", all_of_them / "one.key").check()
 
 
-def test_one_file_alone_is_refused(all_of_them: Path) -> None:
+def test_certificate_without_a_key_file_is_refused(all_of_them: Path) -> None:
     assert certificate_of(None, None) is None
     with pytest.raises(ConfigError, match="--tls-cert and --tls-key"):
         certificate_of(all_of_them / "one.pem", None)

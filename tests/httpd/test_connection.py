@@ -207,14 +207,18 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("case", ANSWERED)
-def test_bytes_in_and_out(loop: asyncio.AbstractEventLoop, case: str) -> None:
+def test_response_is_correct_wherever_the_request_bytes_are_split(
+    loop: asyncio.AbstractEventLoop, case: str
+) -> None:
     sent, answered = ANSWERED[case]
     for parts in cuts(sent):
         assert Wire(loop).send(*parts) == answered, parts
 
 
 @pytest.mark.parametrize("case", REFUSED)
-def test_a_refusal_comes_in_its_turn_and_is_the_end(loop: asyncio.AbstractEventLoop, case: str) -> None:
+def test_invalid_request_is_refused_in_order_and_closes_the_connection(
+    loop: asyncio.AbstractEventLoop, case: str
+) -> None:
     sent, status = REFUSED[case]
     for parts in cuts(sent):
         answered = Wire(loop).send(ask("GET /") + parts[0], *parts[1:], NOW)
@@ -223,7 +227,7 @@ def test_a_refusal_comes_in_its_turn_and_is_the_end(loop: asyncio.AbstractEventL
 
 
 @pytest.mark.parametrize(("start", "more"), [("GET /", "a"), (NOW[:-2] + "A: ", "a"), (NOW[:-2], "A:\r\n")])
-def test_a_head_is_bounded(wire: Wire, start: str, more: str) -> None:
+def test_oversized_request_head_returns_431(wire: Wire, start: str, more: str) -> None:
     assert wire.send(start + more * 65 * KIB).startswith("HTTP/1.1 431 ")
 
 
@@ -234,7 +238,7 @@ def test_a_fault_of_the_application_is_500(wire: Wire, path: str) -> None:
     assert answered.endswith("see the server log\n" + ok("now"))
 
 
-def test_a_client_that_waits_is_told_to_continue(wire: Wire) -> None:
+def test_expect_header_gets_a_100_continue_response(wire: Wire) -> None:
     assert wire.send(ask("PUT /", "Expect: 100-Continue|Content-Length: 1")) == "HTTP/1.1 100 Continue||"
     assert wire.send("a").endswith(ok("a"))
 
@@ -246,14 +250,14 @@ def test_a_client_that_has_closed_its_side_gets_its_answers(wire: Wire) -> None:
     assert wire.is_closed
 
 
-def test_a_head_that_trickles_is_given_up(wire: Wire) -> None:
+def test_incomplete_request_head_times_out(wire: Wire) -> None:
     assert wire.after(IDLE_S - 1) + wire.send("GET /") == ""
     assert (wire.after(2), wire.is_closed) == ("$", False)
     wire.after(LINGER_S + 1)
     assert wire.is_closed
 
 
-def test_an_answer_may_take_long_and_is_the_last_at_the_end(wire: Wire) -> None:
+def test_shutdown_waits_for_a_slow_response_and_then_closes(wire: Wire) -> None:
     wire.send(ask("GET /held") + NOW)
     wire.connection.end()
     assert wire.after(10 * IDLE_S) == ""
@@ -262,7 +266,7 @@ def test_an_answer_may_take_long_and_is_the_last_at_the_end(wire: Wire) -> None:
     assert wire.send() == ok("first", CLOSE) + "$"
 
 
-def test_a_body_is_read_no_faster_than_it_is_taken(wire: Wire) -> None:
+def test_reading_pauses_until_the_handler_consumes_the_body(wire: Wire) -> None:
     wire.send(ask("PUT /held", "Content-Length: 9999999"), "a" * 300 * KIB)
     assert wire.is_paused
     wire.loop.run_until_complete(anext(wire.app.held[0]))
@@ -270,7 +274,7 @@ def test_a_body_is_read_no_faster_than_it_is_taken(wire: Wire) -> None:
 
 
 @pytest.mark.parametrize("length", ["{}", "{} ", "0" * 5000 + "{}"], ids=["plain", "space", "zeros"])
-def test_a_large_body_is_passed_on_as_it_was_read(wire: Wire, length: str) -> None:
+def test_large_body_reaches_the_handler_without_being_sliced(wire: Wire, length: str) -> None:
     wire.send(ask("PUT /", "Content-Length: 20000", body="a" * 20_000))
     wire.send(ask("PUT /held", "Content-Length: " + length.format(200 * KIB)), "a" * 200 * KIB)
     # Several slices would have been collected in a bytearray.
@@ -283,7 +287,7 @@ def test_requests_behind_a_large_body_are_parsed_in_slices(wire: Wire) -> None:
     assert 0 < len(wire.connection.protocol.parser.requests) <= 16 * KIB // len(NOW)
 
 
-def test_requests_wait_while_answers_are_not_taken(wire: Wire) -> None:
+def test_pipelined_requests_wait_while_writing_is_paused(wire: Wire) -> None:
     wire.connection.pause_writing()
     wire.send(ask("GET /large"), NOW * 200, NOW)
     assert (len(wire.app.lines), wire.is_paused) == (1, True)
@@ -309,7 +313,7 @@ def test_after_a_switch_of_protocols_nothing_is_parsed(wire: Wire) -> None:
 
 
 @pytest.mark.parametrize("early", [NOW, "\x81\x80mask"])
-def test_protocols_are_not_switched_for_a_client_that_has_sent_on(wire: Wire, early: str) -> None:
+def test_protocol_switch_fails_if_the_client_sent_data_early(wire: Wire, early: str) -> None:
     wire.send(ask("GET /held", UPGRADE), early)
     with pytest.raises(ClientGone):
         wire.app.held[0].switch_protocols("h2c", [])

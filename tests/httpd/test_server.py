@@ -53,7 +53,7 @@ def app() -> Iterator["subprocess.Popen[str]"]:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_serves_and_ends_at_a_signal_though_a_client_is_connected(
+def test_server_exits_cleanly_on_a_signal_with_a_client_connected(
     app: "subprocess.Popen[str]", number: signal.Signals
 ) -> None:
     assert app.stdout is not None

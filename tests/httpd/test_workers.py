@@ -22,21 +22,21 @@ VISITS = 40
 
 
 @pytest.mark.parametrize(("cores", "gib", "workers"), [(1, 64, 1), (4, 3.8, 4), (4, 0.4, 1), (64, 256, 8)])
-def test_auto_goes_by_cores_and_memory(cores: int, gib: float, workers: int) -> None:
+def test_automatic_worker_count_depends_on_cores_and_memory(cores: int, gib: float, workers: int) -> None:
     assert workers_for(cores, int(gib * GIB)) == workers
 
 
-def test_case_and_spaces_do_not_count() -> None:
+def test_worker_count_parsing_ignores_case_and_spaces() -> None:
     assert (parse_workers(" 3 "), parse_workers("Auto ")) == (3, parse_workers("auto"))
 
 
 @pytest.mark.parametrize("text", ["", "0", "-1", "33", "1.5", "all", "²"])
-def test_a_wrong_number_is_told_what_is_possible(text: str) -> None:
+def test_invalid_worker_count_raises_an_error_with_the_valid_range(text: str) -> None:
     with pytest.raises(ValueError, match="neither auto nor a number from 1 to 32"):
         parse_workers(text)
 
 
-def test_each_worker_tells_the_sum_and_a_successor_counts_on() -> None:
+def test_statistics_are_summed_over_workers_and_survive_a_worker_restart() -> None:
     table = memoryview(bytearray(2 * ROW_BYTES))
     for worker in (0, 1, 1):
         redirects = GatewayStats(table, worker)
@@ -47,7 +47,7 @@ def test_each_worker_tells_the_sum_and_a_successor_counts_on() -> None:
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_a_port_that_workers_share_is_taken(workers: int) -> None:
+def test_port_shared_by_workers_cannot_be_bound_by_another_server(workers: int) -> None:
     one, other = listeners_for(2, "127.0.0.1", 0)
     with one, other, pytest.raises(Refused, match="is already in use"):
         listeners_for(workers, *other.getsockname())
@@ -96,7 +96,9 @@ def has_ended(process: psutil.Process) -> bool:
 
 
 @pytest.mark.slow
-def test_a_gateway_outlives_a_worker_and_no_worker_outlives_it(cluster: RealCluster, tmp_path: Path) -> None:
+def test_gateway_survives_a_killed_worker_and_workers_exit_with_the_gateway(
+    cluster: RealCluster, tmp_path: Path
+) -> None:
     with serving(cluster, tmp_path, "gateway", "--mode", "proxy") as (gateway, url):
         visit(url)
         wait_counted(url, VISITS)

@@ -88,7 +88,7 @@ async def settle() -> None:
 
 @each_scheme
 @each_source
-def test_a_slow_client_gets_all_and_holds_its_source_back(files: Path, scheme: str, path: str) -> None:
+def test_slow_client_gets_the_whole_body_with_backpressure(files: Path, scheme: str, path: str) -> None:
     async def play() -> None:
         async with asked(files, scheme, path) as (app, connection, reader, _):
             for start in range(0, len(PAGE), MIB):
@@ -103,7 +103,9 @@ def test_a_slow_client_gets_all_and_holds_its_source_back(files: Path, scheme: s
 @each_scheme
 @each_source
 @pytest.mark.parametrize("client", ["stalls", "leaves"])
-def test_a_client_that_takes_no_more_is_let_go(files: Path, scheme: str, path: str, client: str) -> None:
+def test_connection_is_released_if_the_client_stalls_or_disconnects(
+    files: Path, scheme: str, path: str, client: str
+) -> None:
     async def play() -> None:
         async with asked(files, scheme, path) as (app, connection, _, writer):
             await settle()
@@ -120,7 +122,9 @@ def test_a_client_that_takes_no_more_is_let_go(files: Path, scheme: str, path: s
     uvloop.run(play())
 
 
-def test_too_short_a_file_breaks_the_answer_off(files: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_truncated_file_aborts_the_response_and_is_logged(
+    files: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     async def play() -> bytes:
         async with asked(files, "http", "/beyond") as (_, _, reader, _):
             return await reader.read()
@@ -129,7 +133,7 @@ def test_too_short_a_file_breaks_the_answer_off(files: Path, caplog: pytest.LogC
     assert "was truncated while it was being sent" in caplog.text
 
 
-def test_plain_http_to_the_https_port_is_answered_in_words(files: Path) -> None:
+def test_plain_http_to_the_https_port_gets_a_readable_error(files: Path) -> None:
     async def play() -> bytes:
         async with asked(files, "https", "/bytes", is_client_plain=True) as (_, _, reader, _):
             return await reader.read()

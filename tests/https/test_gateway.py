@@ -57,7 +57,9 @@ def front(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Front]:
         yield Front(site, https, ("127.0.0.1", http), ("127.0.0.1", dashboard), chain)
 
 
-def test_a_wildcard_serves_its_names_and_the_file_serves_the_rest(front: Front, tmp_path: Path) -> None:
+def test_wildcard_certificate_serves_its_names_and_the_default_serves_others(
+    front: Front, tmp_path: Path
+) -> None:
     chain, key = self_signed(tmp_path / "wild", "*.wild.test")
     # One file with both parts, as Windows PowerShell would save it.
     (tmp_path / "both.pem").write_text(

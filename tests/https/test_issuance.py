@@ -54,7 +54,7 @@ def started(order: Order, current: HostCertificate | None = None) -> tuple[Issua
         (HOST, replace(ISSUED, renewal_requested_at=200), 200, True),
     ],
 )
-def test_when_a_name_needs_an_order(
+def test_order_is_needed_only_for_a_missing_certificate_or_a_due_renewal(
     host: str, certificate: HostCertificate | None, now: float, expected: bool
 ) -> None:
     assert needs_order(host, certificate, now) == expected
@@ -73,7 +73,7 @@ def test_when_a_name_needs_an_order(
         (Order(HOST, "other", claimed_until=201), False),
     ],
 )
-def test_when_an_order_may_be_claimed(order: Order, expected: bool) -> None:
+def test_order_can_be_claimed_unless_it_is_claimed_or_in_backoff(order: Order, expected: bool) -> None:
     assert GATEWAY.may_claim(order, 200.0) == expected
 
 
@@ -122,7 +122,7 @@ def test_an_attempt_ends_at_its_deadline_and_keeps_the_order() -> None:
         (REJECTION, 5, ISSUED, 30, ""),
     ],
 )
-def test_backoff(
+def test_backoff_depends_on_failure_kind_count_and_current_certificate(
     failure: OrderFailed, failures: int, current: HostCertificate | None, backoff_s: float, url: str
 ) -> None:
     [save] = started(replace(PLACED, failures=failures), current)[0].on_failure(failure, 0.0)
@@ -130,7 +130,7 @@ def test_backoff(
     assert (save.order.url, save.order.failures, save.order.claimed_until) == (url, failures + 1, 0)
 
 
-def test_hostile_replies_fit_into_the_order() -> None:
+def test_hostile_authority_error_is_sanitized_and_bounded() -> None:
     failure = OrderFailed("k" * 9999, "\x1b[2J\r\n" + "\N{PILE OF POO}" * 9999, retry_after_s=1e300)
     [save] = started(PLACED)[0].on_failure(failure, 0.0)
     assert save.order.error.isprintable()

@@ -31,7 +31,9 @@ ACME = "--acme ann@example.org --acme-directory https://127.0.0.1:1/dir"
         ("serve gateway --dashboard localhost", "expected a host and a port"),
     ],
 )
-def test_refusals(line: str, message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_https_options_are_refused_before_any_file_is_written(
+    line: str, message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     result = CliRunner().invoke(program, line.split(), env={"DWS_CONFIG": ""})
     assert result.exit_code == 2
@@ -39,7 +41,7 @@ def test_refusals(line: str, message: str, tmp_path: Path, monkeypatch: pytest.M
     assert list(tmp_path.iterdir()) == []
 
 
-def test_values_as_people_write_them() -> None:
+def test_email_and_listen_addresses_are_normalized() -> None:
     assert parse_email(" mailto:Ann+tls@Bücher.Example ") == "Ann+tls@xn--bcher-kva.example"
     assert parse_listen_address("8080") == parse_listen_address("http://127.0.0.1:8080/") == "127.0.0.1:8080"
 
@@ -48,5 +50,7 @@ def test_values_as_people_write_them() -> None:
     ("header", "expected_s"),
     [("120", 120), ("Thu, 01 Jan 1970 01:00:00 GMT", 3500), ("", 0), ("soon", 0), ("-5", 0), ("nan", 0)],
 )
-def test_retry_after(header: str, expected_s: float) -> None:
+def test_retry_after_accepts_seconds_or_a_date_and_ignores_invalid_values(
+    header: str, expected_s: float
+) -> None:
     assert retry_after_s(header, 100.0) == expected_s

@@ -29,7 +29,7 @@ def problem(kind, detail="text", **more):
         (Step.PLACE, 403, problem("unauthorized", "Account is revoked"), "accountRejected", "final"),
     ],
 )
-def test_an_error_is_stale_temporary_or_final(step, status, body, kind, meaning):
+def test_acme_error_is_classified_as_stale_temporary_or_final(step, status, body, kind, meaning):
     failure = failure_of(step, "https://ca", status, body, 7.0)
     assert (failure.kind, failure.retry_after_s) == (kind, 7.0)
     assert (failure.may_be_stale, failure.is_temporary) == (meaning == "stale", meaning == "temporary")

@@ -19,7 +19,7 @@ LASTING = replace(ISSUED, not_after=1e7)
     [((590, 610), 600, 600), ((440, 460), 440, 460), ((700, 720), 700, 720), ((10, 20), 100, 100),
      ((890, 999), 750, 750)],
 )  # fmt: skip
-def test_a_hint_moves_the_renewal_once_and_never_too_late(period, earliest, latest, seed):
+def test_renewal_hint_reschedules_once_and_within_limits(period, earliest, latest, seed):
     hint, rng = RenewalHint(*period), Random(seed)
     certificate = reviewed(ISSUED, LETS_ENCRYPT, hint, 100, rng)
     assert earliest <= certificate.renew_at <= latest
@@ -53,7 +53,7 @@ def test_the_next_review_follows_retry_after_within_limits(retry_after_s, delay_
     assert [schedule.next_due([LASTING], at) for at in (delay_s - 1, delay_s)] == [None, LASTING]
 
 
-def test_attached_and_due_certificates_get_no_review_and_a_new_one_waits():
+def test_review_skips_attached_and_due_certificates_and_delays_new_ones():
     schedule = ReviewSchedule()
     assert schedule.next_due([replace(LASTING, directory=""), ISSUED], 600) is None
     assert [schedule.next_due([LASTING], at) for at in (600, 600 + REVIEW_EVERY_S)] == [None, LASTING]

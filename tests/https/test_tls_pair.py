@@ -34,7 +34,7 @@ def test_changed_line_ends_and_encodings_are_repaired(line_end, encoding, tmp_pa
 
 
 @pytest.mark.parametrize("change", [("-----", "\u2014\u2013"), (" ", "\xa0"), ("\n", "\u200b\n")])
-def test_the_changes_of_a_word_processor_are_repaired(change):
+def test_pem_characters_changed_by_a_word_processor_are_repaired(change):
     assert TlsPair(CHAIN.replace(*change), LEAF.key_pem).chain == CHAIN
 
 
@@ -50,7 +50,7 @@ DAMAGE = {
 
 
 @pytest.mark.parametrize("message", DAMAGE)
-def test_other_damage_is_named(message):
+def test_unrepairable_pem_is_refused_with_the_cause(message):
     with pytest.raises(ConfigError, match=message):
         TlsPair(DAMAGE[message], LEAF.key_pem)
 

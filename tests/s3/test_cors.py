@@ -33,7 +33,7 @@ def preflight(origin: str, method: str, asked: str = "") -> bytes:
         (APP, "PUT", "a," * 101, 400, None),
     ],
 )
-def test_preflight(secrets, origin: str, method: str, asked: str, status: int, allowed: str | None) -> None:
+def test_preflight_succeeds_only_if_a_cors_rule_matches(secrets, origin: str, method: str, asked: str, status: int, allowed: str | None) -> None:
     visit = Visit(preflight(origin, method, asked), secrets, bucket=BUCKET)
     assert (visit.status, visit.headers.get(ALLOW)) == (status, allowed)
 
@@ -54,7 +54,7 @@ def test_responses_and_errors_have_the_headers_of_their_rule() -> None:
         assert ALLOW not in visit.headers and "Origin" in visit.headers["vary"]
 
 
-def test_without_keys_only_a_rule_allows_another_site_to_write() -> None:
+def test_cross_origin_write_to_a_keyless_cluster_needs_a_cors_rule() -> None:
     codes = [Visit(signed(fields={"origin": it}), None, bucket=BUCKET).code for it in (APP, "https://other.test")]
     assert codes == ["", "AccessDenied"]
 
@@ -68,7 +68,7 @@ GET = "<AllowedMethod>GET</AllowedMethod>"
 RULE = f"{GET}<AllowedOrigin>*</AllowedOrigin>"
 
 
-def test_a_document_with_spaces_around_its_values() -> None:
+def test_whitespace_around_cors_values_is_ignored() -> None:
     text = (
         f"{GET}<AllowedOrigin>\r\n  http://localhost:8000\n</AllowedOrigin><MaxAgeSeconds> 0 </MaxAgeSeconds>"
     )
@@ -90,7 +90,7 @@ def test_a_document_with_spaces_around_its_values() -> None:
     ],
     ids=lambda value: str(value)[-70:],
 )
-def test_documents_that_are_refused(body: bytes, code: str) -> None:
+def test_invalid_cors_document_is_refused_with_its_error_code(body: bytes, code: str) -> None:
     with pytest.raises(S3Error) as caught:
         parse_rules(body)
     assert caught.value.code == code

@@ -103,7 +103,7 @@ def stored(cluster: KeyedCluster) -> dict[str, int]:
     ],
     ids=["other customer", "stateless", "deploy", "folder's name", "similar prefix", "read", "old read"],
 )
-def test_no_route_reaches_beyond_a_grant(
+def test_every_route_denies_access_outside_the_grants_of_the_key(
     cluster: KeyedCluster, kind: str, grants: dict[str, list[str]], key: str, allowed: set[Route]
 ) -> None:
     bucket, own = cluster.bucket(), cluster.bucket()
@@ -118,7 +118,7 @@ def test_no_route_reaches_beyond_a_grant(
     assert set(sender("GET /").texts("Name")) == ({own, bucket} if allowed else {own})
 
 
-def test_no_route_but_a_read_of_an_object_is_open_to_anonymous_senders(cluster: KeyedCluster) -> None:
+def test_anonymous_client_can_read_only_objects_and_the_bucket_location(cluster: KeyedCluster) -> None:
     bucket = cluster.bucket(public=True)
     owner = cluster.named(write=[bucket])
     data, before = Data(owner, bucket, "x"), stored(cluster)
@@ -163,7 +163,7 @@ def test_an_upload_id_does_not_open_the_upload_of_another_key(cluster: KeyedClus
     assert codes == {"NoSuchUpload"}
 
 
-def test_a_revocation_ends_presigned_urls_at_every_worker(cluster: KeyedCluster) -> None:
+def test_revoking_a_key_invalidates_its_presigned_urls_at_every_worker(cluster: KeyedCluster) -> None:
     bucket = cluster.bucket()
     sender = cluster.named(write=[bucket], imported=("minioadmin", "minioadmin"))
     assert sender.unsigned(sender.presign(f"PUT /{bucket}/a"), b"a").status == 200
@@ -191,7 +191,7 @@ def test_only_a_named_key_creates_private_buckets(cluster: KeyedCluster) -> None
     assert named("PUT /Not_Valid").code == "InvalidBucketName"
 
 
-def test_deleting_a_bucket_sheds_no_settings(cluster: KeyedCluster) -> None:
+def test_deleting_a_bucket_cannot_bypass_its_protected_settings(cluster: KeyedCluster) -> None:
     plain, limited, published = cluster.bucket(), cluster.bucket(quota_bytes=MIB), cluster.bucket()
     cluster.admin.add_domain(host := f"{published}.example.org", to=f"/{published}/www")
     writer, admin = cluster.named(write=["/"]), cluster.named(admin=True)

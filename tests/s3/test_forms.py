@@ -127,11 +127,11 @@ def test_a_bad_form_is_refused_before_any_of_its_file_is_stored(case: str) -> No
     assert (visit.code, visit.got) == (code, b"")
 
 
-def test_the_limits_of_a_size_range_are_allowed() -> None:
+def test_content_length_range_includes_both_limits() -> None:
     assert [Visit(posted(signed_fields(SIZES), bytes(size))).code for size in (9, 10)] == ["", ""]
 
 
-def test_a_large_file_streams_and_never_ends_if_the_form_is_bad() -> None:
+def test_large_form_upload_completes_only_if_the_form_is_not_truncated() -> None:
     content = random.Random(0).randbytes(3 * MIB + 1)
     assert Visit(posted(signed_fields(), content)).got == content
     cut_off = Visit(posted(signed_fields(), content, end=b""))
@@ -175,7 +175,7 @@ IMAGES = policy(["starts-with", "$Content-Type", "image/"])
     ],
     ids=lambda value: str(value)[-40:],
 )
-def test_policy_documents(document: bytes, fields: dict[str, str], code: str) -> None:
+def test_post_policy_is_validated_and_its_conditions_are_enforced(document: bytes, fields: dict[str, str], code: str) -> None:
     try:
         check_policy(fields | {"policy": b64encode(document).decode()}, "b", 0.0)
     except S3Error as error:

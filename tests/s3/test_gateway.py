@@ -86,7 +86,7 @@ def test_a_quota_error_is_final_and_differs_from_full_disks() -> None:
     assert [(it.code, it.status) for it in found] == [("QuotaExceeded", 403), ("InsufficientStorage", 507)]
 
 
-def test_names_and_fields_are_what_the_client_meant() -> None:
+def test_object_key_query_and_headers_are_decoded_correctly() -> None:
     fields = {"x-amz-meta-a": "à  b", "content-encoding": "gzip,aws-chunked"}
     wire = signed("PUT /own/%C3%A4%20%2B/..//%2541?b=x%20y&a-b=%2B&a", fields)
     request = Visit(wire.replace(b"x%20y", b"x+y").replace(b"%C3%A4", b"%c3%a4")).request
@@ -161,7 +161,9 @@ def test_a_changed_request_is_refused(make: Any, pattern: str, instead: str, cod
         ("POST /own?delete", {"x-amz-decoded-content-length": "10"}, "MaxMessageLengthExceeded"),
     ],
 )
-def test_what_a_right_signature_allows(line: str, fields: dict[str, str], code: str) -> None:
+def test_signed_request_is_still_checked_for_grants_and_valid_headers(
+    line: str, fields: dict[str, str], code: str
+) -> None:
     assert Visit(in_chunks(line, fields)).code == code
 
 
@@ -174,14 +176,14 @@ def test_every_checksum_is_checked(name: str) -> None:
 
 # With the first two the bytes end within a block, and the trailer in the next.
 @pytest.mark.parametrize("size", [2 * MIB - 18, 2 * MIB - 21, 2 * MIB])
-def test_a_wrong_stream_never_gives_its_last_bytes_and_gives_its_turn_back(size: int) -> None:
+def test_stream_with_a_bad_digest_withholds_its_end_and_releases_its_slot(size: int) -> None:
     body, limits = bytes(size), UploadLimits(streams=1, wait_s=0)
     wrong = Visit(with_trailer(body=body), limits=limits)
     assert wrong.code == "BadDigest" and len(wrong.got) < size
     assert Visit(signed(body=body, payload=TRAILER), limits=limits).got == body
 
 
-def test_without_room_a_client_is_told_to_slow_down_before_it_sends() -> None:
+def test_upload_without_capacity_gets_slow_down_instead_of_100_continue() -> None:
     assert Visit(signed(), limits=UploadLimits(collected_bytes=8)).code == "SlowDown"
     wire = signed(fields={"expect": "100-continue"}, body=bytes(MIB + 1))
     assert Visit(wire, limits=UploadLimits(streams=0, wait_s=0)).answer.startswith(b"HTTP/1.1 503")
@@ -191,7 +193,7 @@ def test_an_empty_body_gets_its_100_continue() -> None:
     assert Visit(signed(fields={"expect": "100-continue"}, body=b"")).answer.startswith(b"HTTP/1.1 100")
 
 
-def test_an_access_key_ends_with_its_time_or_its_secret_and_cannot_be_widened() -> None:
+def test_stateless_key_is_refused_if_expired_rotated_out_or_widened() -> None:
     rotated = KEYS.rotated(datetime.now(UTC), timedelta(days=1)).secrets
     assert [Visit(signed(), each).code for each in (rotated, rotated[:1])] == ["", "InvalidAccessKeyId"]
     assert Visit(signed(key=issue(Grant(("/own/",), (), 1), KEYS.secrets[0]))).code == "InvalidAccessKeyId"
@@ -199,7 +201,7 @@ def test_an_access_key_ends_with_its_time_or_its_secret_and_cannot_be_widened() 
     assert Visit(signed(key=(wide, KEY[1]))).code == "SignatureDoesNotMatch"
 
 
-def test_other_web_sites_write_only_where_signatures_count() -> None:
+def test_cross_origin_writes_are_allowed_by_default_only_with_cluster_keys() -> None:
     for line in ("PUT /own/a", "POST /own?delete", "OPTIONS /own/a"):
         wire = signed(line, {"origin": "https://other.example", "access-control-request-method": "PUT"})
         without, with_keys = Visit(wire, None), Visit(wire)
@@ -207,12 +209,12 @@ def test_other_web_sites_write_only_where_signatures_count() -> None:
         assert b"allow-origin" in with_keys.answer and b"allow-origin" not in without.answer
 
 
-def test_without_keys_any_key_will_do_and_visitors_get_nothing() -> None:
+def test_keyless_cluster_accepts_any_key_but_denies_an_unsigned_request() -> None:
     assert Visit(signed(key=("any", "thing")), None).code == ""
     assert Visit(b"GET /own/_headers HTTP/1.1\r\nhost: localhost\r\n\r\n", None).code == "AccessDenied"
 
 
-def test_errors_are_xml_and_what_passes_is_tried_again() -> None:
+def test_errors_are_escaped_xml_and_transient_errors_return_503() -> None:
     document = S3Error("NoSuchKey", "<a>&\0\udc80").document("ID", "/a")
     assert ElementTree.fromstring(document).findtext("Message") == r"<a>&\x00\udc80"
     passing = (errors.TryAgain, errors.Unreachable, errors.OutcomeUnknown, errors.TooFewServers)

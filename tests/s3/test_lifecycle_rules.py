@@ -24,7 +24,7 @@ def rule(content: str) -> LifecycleRule:
 @pytest.mark.parametrize(
     "form", ["{}", "<Filter/>{}", "<Filter>{}</Filter>", "<Filter><And>{}</And></Filter>"]
 )
-def test_every_form_of_a_prefix(form: str) -> None:
+def test_lifecycle_prefix_is_parsed_from_every_xml_form(form: str) -> None:
     found = rule(form.format("<Prefix> a/</Prefix>") + DAYS)
     assert found == LifecycleRule(prefix=" a/", expire_s=DAY_S, has_legacy_prefix=form.endswith("{}"))
 
@@ -73,7 +73,7 @@ def test_times_are_rounded_up_to_days() -> None:
         ("<Expiration><Date>2030-01-01T10:00:00Z</Date></Expiration>", "InvalidArgument", "midnight"),
     ],
 )
-def test_a_refusal_names_its_cause(content: str, code: str, named: str) -> None:
+def test_invalid_lifecycle_rule_is_refused_with_the_cause(content: str, code: str, named: str) -> None:
     with pytest.raises(S3Error, match=named) as caught:
         rule(content)
     assert caught.value.code == code

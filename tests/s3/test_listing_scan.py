@@ -37,7 +37,7 @@ def responses(keys, hidden, prefix, delimiter, limit):
 
 
 @pytest.mark.parametrize("delimiter", ["", "/", " ", "/ ", "  ", "a"])
-def test_listing_is_that_of_the_visible_keys_alone(seed, delimiter):
+def test_listing_is_unaffected_by_hidden_keys(seed, delimiter):
     texts = ("".join(it) for length in range(1, 5) for it in product("ab/ ", repeat=length))
     keys = [it for it in texts if "//" not in f"/{it}"]
     for prefix, limit, shown in product(["", "a", "a/", "a/ ", " "], [1, 3, 1000], [20, 150]):

@@ -55,7 +55,7 @@ def test_a_path_style_client_needs_no_setting(
 
 
 @pytest.mark.parametrize("is_named", [True, False])
-def test_a_new_bucket_takes_its_host_name_at_once(
+def test_new_bucket_is_immediately_reachable_at_its_virtual_host(
     cluster: KeyedCluster, root: Sender, is_named: bool
 ) -> None:
     bucket, other = new_name(), cluster.bucket()

@@ -42,7 +42,7 @@ def code_of(function: Any, *arguments: Any) -> str:
     return caught.value.code
 
 
-def test_names_are_listed_as_their_keys_would_be() -> None:
+def test_page_name_range_matches_s3_prefix_and_start_after_semantics() -> None:
     names = sorted(["/b/ ", *(name_of("b", key) for key in KEYS)])
     for prefix, after in product(TEXTS, TEXTS):
         start, first = span_of("b", prefix, after)
@@ -51,7 +51,7 @@ def test_names_are_listed_as_their_keys_would_be() -> None:
 
 
 @pytest.mark.parametrize("key", ["", "/a", "a//b", "a//", "../other/a", "a/.", "Icon\r", "a\0", "\udcff"])
-def test_a_key_that_no_page_can_stand_for(key: str) -> None:
+def test_key_without_a_valid_page_name_is_refused(key: str) -> None:
     assert code_of(name_of, "b", key) == "InvalidArgument"
 
 
@@ -60,7 +60,7 @@ def test_a_key_is_measured_in_bytes() -> None:
     assert code_of(name_of, "bb", "ä" * 511) == "KeyTooLongError"
 
 
-def test_no_bucket_leads_to_hidden_pages_or_to_another() -> None:
+def test_bucket_name_cannot_address_internal_pages_or_another_bucket() -> None:
     assert not any(map(is_bucket, ["", ".", "..", "_dws", "_dws/s3/parts", "a/b", "a" * 256]))
     assert all(map(is_bucket, ["js", "My Site", "health"]))
 
@@ -81,7 +81,7 @@ BAD_XML = {
 
 
 @pytest.mark.parametrize("case", BAD_XML)
-def test_xml_that_is_refused(case: str) -> None:
+def test_invalid_xml_is_refused_as_malformed(case: str) -> None:
     assert code_of(parse, BAD_XML[case]) == "MalformedXML"
 
 
@@ -125,7 +125,7 @@ def test_the_metadata_cache_is_bounded_in_bytes() -> None:
         tracemalloc.stop()
 
 
-def test_text_stays_text() -> None:
+def test_xml_fields_escape_markup_and_replace_illegal_characters() -> None:
     assert parse(fields(Key=" </Key>&amp;\r\0").encode()).text == " </Key>&amp;\r\ufffd"
 
 
@@ -141,7 +141,7 @@ def test_text_stays_text() -> None:
         ([1], "InvalidPart"),
     ],
 )
-def test_lists_of_parts_that_are_refused(numbers: list[Any], code: str) -> None:
+def test_invalid_part_list_is_refused_with_its_error_code(numbers: list[Any], code: str) -> None:
     parts = "".join(f"<Part>{fields(PartNumber=number, ETag='none')}</Part>" for number in numbers)
     assert code_of(named_parts, f"<Complete>{parts}</Complete>".encode()) == code
 
@@ -156,7 +156,7 @@ def test_lists_of_parts_that_are_refused(numbers: list[Any], code: str) -> None:
     ],
     ids=lambda text: text[:20],
 )
-def test_metadata_that_is_refused(name: str, value: str, code: str) -> None:
+def test_invalid_metadata_is_refused_with_its_error_code(name: str, value: str, code: str) -> None:
     assert code_of(sent_metadata, HeaderFields({name: value})) == code
 
 
@@ -175,12 +175,14 @@ def test_metadata_that_is_refused(name: str, value: str, code: str) -> None:
         ("my.site.s3.lan", "a", ["my.site"]),
     ],
 )
-def test_buckets_that_a_host_name_may_contain(host: str, path_bucket: str, buckets: list[str]) -> None:
+def test_possible_bucket_names_are_inferred_from_the_host_name(
+    host: str, path_bucket: str, buckets: list[str]
+) -> None:
     assert list(suspected_buckets(host, path_bucket, frozenset({"localhost", "own.lan"}))) == buckets
 
 
 @pytest.mark.parametrize("algorithm", ["crc32", "crc32c", "crc64nvme", "sha256"])
-def test_the_checksum_of_an_object_follows_from_its_parts(algorithm: str) -> None:
+def test_multipart_checksum_is_verified_against_the_part_checksums(algorithm: str) -> None:
     name, bodies = f"x-amz-checksum-{algorithm}", [b"first" * 1_001, b"", b"x", b"last"]
 
     def checksum(data: bytes) -> str:
@@ -200,7 +202,7 @@ def test_the_checksum_of_an_object_follows_from_its_parts(algorithm: str) -> Non
         assert code_of(check_object, headers, parts[::-1], {}) == "BadDigest"
 
 
-def test_an_address_adds_no_line_to_an_answer() -> None:
+def test_response_override_parameter_cannot_inject_a_header() -> None:
     assert code_of(overrides_of, {"response-expires": "0\r\nset-cookie: a"}) == "InvalidArgument"
 
 
@@ -228,7 +230,9 @@ class WaitingClient:
     ("error", "told"),
     [(None, "done"), (S3Error("InvalidPart"), "InvalidPart"), (Unreachable("away"), "ServiceUnavailable")],
 )
-def test_a_client_gets_white_space_until_long_work_ends(error: Exception | None, told: str) -> None:
+def test_slow_operation_sends_keepalive_whitespace_before_its_result(
+    error: Exception | None, told: str
+) -> None:
     client: Any = WaitingClient()
     client.settings, client.id, client.exchange = (
         Bucket("bucket"),

@@ -113,7 +113,9 @@ def visit(cluster: RealCluster, path: str, method: str = "GET") -> tuple[int, st
     raise AssertionError(f"{path} leads on and on")
 
 
-def test_releases_are_no_objects(s3: Any, pages: dws.Client, bucket: str) -> None:
+def test_release_files_are_not_listed_or_accessible_as_objects(
+    s3: Any, pages: dws.Client, bucket: str
+) -> None:
     hidden = [f"_dws-releases/blobs/{number}" for number in range(5)]
     pages.put({f"/{bucket}/{key}": b"" for key in ["A", *hidden, "z"]})
     for delimiter in ("", "/"):
@@ -125,7 +127,9 @@ def test_releases_are_no_objects(s3: Any, pages: dws.Client, bucket: str) -> Non
             call(Bucket=bucket, Key=hidden[0])
 
 
-def test_the_life_of_a_bucket(s3: Any, bucket: str, at: dict[str, str]) -> None:
+def test_bucket_can_be_created_listed_and_deleted_once_empty(
+    s3: Any, bucket: str, at: dict[str, str]
+) -> None:
     s3.create_bucket(Bucket=bucket)
     assert {bucket, "_dws"} & {each["Name"] for each in s3.list_buckets()["Buckets"]} == {bucket}
     s3.put_object(**at)
@@ -145,7 +149,9 @@ def test_the_life_of_a_bucket(s3: Any, bucket: str, at: dict[str, str]) -> None:
 
 
 @pytest.mark.parametrize("size", [0, 4096, MIB, len(DATA)])
-def test_an_object_comes_back_as_it_was_put(s3: Any, at: dict[str, str], size: int) -> None:
+def test_object_round_trips_with_metadata_checksums_and_ranges(
+    s3: Any, at: dict[str, str], size: int
+) -> None:
     body, said = DATA[:size], {"Metadata": {"mtime": "1.5"}, "ContentType": "a/b", "ContentEncoding": "gzip"}
     put = s3.put_object(**at, Body=body, **said)
     got = s3.get_object(**at)
@@ -159,7 +165,9 @@ def test_an_object_comes_back_as_it_was_put(s3: Any, at: dict[str, str], size: i
         s3.get_object(**at, Range=f"bytes={size + 1}-")
 
 
-def test_pages_are_objects_and_objects_pages(cluster: RealCluster, s3: Any, pages: dws.Client) -> None:
+def test_pages_are_readable_over_s3_and_objects_over_http(
+    cluster: RealCluster, s3: Any, pages: dws.Client
+) -> None:
     pages.put({"/js/a.js": b"page"}, extras={"/js/a.js": {"etag": "<", "set-cookie": "a", "expires": "\n"}})
     got = s3.get_object(Bucket="js", Key="a.js")
     assert (got["Body"].read(), got["ContentType"]) == (b"page", "text/javascript")
@@ -169,7 +177,9 @@ def test_pages_are_objects_and_objects_pages(cluster: RealCluster, s3: Any, page
     assert visit(cluster, "/js/") == (200, "text/html; charset=utf-8", b"object")
 
 
-def test_the_same_bytes_again_have_a_new_time(s3: Any, pages: dws.Client, at: dict[str, str]) -> None:
+def test_put_of_identical_bytes_updates_the_modification_time(
+    s3: Any, pages: dws.Client, at: dict[str, str]
+) -> None:
     times = set()
     for _ in range(3):
         s3.put_object(**at, Body=b"same")
@@ -177,7 +187,7 @@ def test_the_same_bytes_again_have_a_new_time(s3: Any, pages: dws.Client, at: di
     assert len(times) == 3
 
 
-def test_conditions(s3: Any, at: dict[str, str]) -> None:
+def test_if_match_and_if_none_match_are_enforced(s3: Any, at: dict[str, str]) -> None:
     with refused("NoSuchKey"):
         s3.put_object(**at, IfMatch="*")
     with ThreadPoolExecutor(6) as pool:
@@ -192,7 +202,7 @@ def test_conditions(s3: Any, at: dict[str, str]) -> None:
     assert s3.get_object(**at)["Body"].read() == b"next"
 
 
-def test_head_and_bytes_are_of_one_version(s3: Any, at: dict[str, str]) -> None:
+def test_metadata_and_body_match_during_concurrent_overwrites(s3: Any, at: dict[str, str]) -> None:
     def replace_and_read(number: int) -> bool:
         s3.put_object(**at, Body=b"%d" % number, Metadata={"number": str(number)})
         got = s3.get_object(**at)
@@ -202,7 +212,7 @@ def test_head_and_bytes_are_of_one_version(s3: Any, at: dict[str, str]) -> None:
         assert all(pool.map(replace_and_read, range(60)))
 
 
-def test_an_object_that_is_read_often_is_never_old(s3: Any, pages: dws.Client, bucket: str) -> None:
+def test_frequently_read_object_is_never_stale(s3: Any, pages: dws.Client, bucket: str) -> None:
     for text in ("first", "second"):
         pages.put({f"/{bucket}/a": b"same"}, extras={f"/{bucket}/a": {"x-amz-meta-a": text}})
         assert {s3.head_object(Bucket=bucket, Key="a")["Metadata"]["a"] for _ in range(10)} == {text}
@@ -211,7 +221,7 @@ def test_an_object_that_is_read_often_is_never_old(s3: Any, pages: dws.Client, b
         s3.get_object(Bucket=bucket, Key="a")
 
 
-def test_listings_page_by_page_and_deleting_many(s3: Any, bucket: str) -> None:
+def test_listings_paginate_and_bulk_delete_reports_each_key(s3: Any, bucket: str) -> None:
     keys = ["a", "a b+%", "a/", "a/ ", "a/b", "a/c/d", "a0", "b/<&>", "ä", "\U0010ffff"]
     for key in keys:
         s3.put_object(Bucket=bucket, Key=key)
@@ -238,9 +248,7 @@ def test_listings_page_by_page_and_deleting_many(s3: Any, bucket: str) -> None:
     assert s3.list_objects_v2(Bucket=bucket)["KeyCount"] == 0
 
 
-def test_a_cluster_without_keys_allows_what_needs_an_admin(
-    s3: Any, pages: dws.Client, at: dict[str, str]
-) -> None:
+def test_keyless_cluster_allows_admin_operations(s3: Any, pages: dws.Client, at: dict[str, str]) -> None:
     at["Bucket"] = bucket = secrets.token_hex(8)
     s3.create_bucket(Bucket=bucket, ObjectLockEnabledForBucket=True)
     info = pages.bucket(bucket)
@@ -258,7 +266,9 @@ def test_a_cluster_without_keys_allows_what_needs_an_admin(
         s3.get_bucket_versioning(Bucket=bucket)
 
 
-def test_what_dws_has_not_changes_nothing(s3: Any, bucket: str, at: dict[str, str]) -> None:
+def test_unsupported_and_no_op_requests_leave_the_object_unchanged(
+    s3: Any, bucket: str, at: dict[str, str]
+) -> None:
     s3.delete_bucket_lifecycle(Bucket=bucket)
     s3.put_object(**at, Body=b"kept", ACL="private")
     assert "Status" not in s3.get_bucket_versioning(Bucket=bucket)
@@ -277,7 +287,9 @@ def test_what_dws_has_not_changes_nothing(s3: Any, bucket: str, at: dict[str, st
 
 
 @pytest.mark.parametrize("size", [0, len(DATA)])
-def test_copies(s3: Any, at: dict[str, str], size: int) -> None:
+def test_copy_object_honours_conditions_and_the_metadata_directive(
+    s3: Any, at: dict[str, str], size: int
+) -> None:
     etag, to = s3.put_object(**at, Body=DATA[:size], Metadata={"a": "1"})["ETag"], at | {"Key": "copy"}
     with refused("PreconditionFailed"):
         s3.copy_object(**to, CopySource=at, CopySourceIfNoneMatch=etag)
@@ -291,7 +303,9 @@ def test_copies(s3: Any, at: dict[str, str], size: int) -> None:
         assert (got["ETag"], got["Metadata"], got["ContentType"]) == (etag, metadata, "text/css")
 
 
-def test_an_upload_in_parts(s3: Any, pages: dws.Client, bucket: str, at: dict[str, str]) -> None:
+def test_multipart_upload_validates_and_joins_the_listed_parts(
+    s3: Any, pages: dws.Client, bucket: str, at: dict[str, str]
+) -> None:
     s3.put_object(**at, Body=b"0123456789")
     upload = at | {"UploadId": s3.create_multipart_upload(**at, Metadata={"a": "1"})["UploadId"]}
     replaced = s3.upload_part(**upload, PartNumber=1, Body=b"replaced")["ETag"]
@@ -317,7 +331,9 @@ def test_an_upload_in_parts(s3: Any, pages: dws.Client, bucket: str, at: dict[st
     assert [record.expires for record in pages.list("/") if f"/{bucket}/" in record.name] == [0]
 
 
-def test_an_upload_in_parts_outlives_its_door(cluster: RealCluster, s3: Any, at: dict[str, str]) -> None:
+def test_multipart_upload_survives_a_gateway_restart(
+    cluster: RealCluster, s3: Any, at: dict[str, str]
+) -> None:
     upload = at | {"UploadId": s3.create_multipart_upload(**at, Metadata={"a": "1"})["UploadId"]}
     first = s3.upload_part(**upload, PartNumber=1, Body=DATA)["ETag"]
     psutil.Process(killed := cluster.node("s3")["pid"]).kill()
@@ -335,7 +351,7 @@ def test_an_upload_in_parts_outlives_its_door(cluster: RealCluster, s3: Any, at:
         assert (got["Body"].read(), got["Metadata"]) == (DATA + b"end", {"a": "1"})
 
 
-def test_parts_are_hidden_and_end(
+def test_upload_parts_are_hidden_have_an_expiry_and_are_removed_on_abort(
     cluster: RealCluster, s3: Any, pages: dws.Client, bucket: str, at: dict[str, str]
 ) -> None:
     upload = at | {"UploadId": s3.create_multipart_upload(**at)["UploadId"]}
@@ -355,7 +371,9 @@ def test_parts_are_hidden_and_end(
         s3.upload_part(**upload, PartNumber=1)
 
 
-def test_uploads_are_listed_by_key_and_go_with_their_bucket(s3: Any, pages: dws.Client, bucket: str) -> None:
+def test_uploads_are_listed_by_key_and_deleted_with_their_bucket(
+    s3: Any, pages: dws.Client, bucket: str
+) -> None:
     ids = [s3.create_multipart_upload(Bucket=bucket, Key=key)["UploadId"] for key in ("c", "a/b", "a/b")]
 
     def listed(**asked: str) -> list[str]:
@@ -403,7 +421,7 @@ def test_a_bucket_in_an_unknown_host_is_refused(s3: Any, bucket: str) -> None:
             assert s3.get_object(Bucket=other, Key="x")["Body"].read() == b"kept"
 
 
-def test_configured_host_names_are_the_only_ones(tmp_path: Path) -> None:
+def test_hosts_other_than_the_configured_s3_hosts_are_refused(tmp_path: Path) -> None:
     options = ClusterOptions(data=tmp_path, port=0, webservers=2, s3_port=0, s3_hosts=("one.s3.example.org",))
     with Supervisor(options) as nodes, connect_to(nodes.s3_url) as s3:
         s3.create_bucket(Bucket="one")
@@ -520,7 +538,7 @@ def test_last_modified_is_not_in_the_future(s3: Any, pages: dws.Client, bucket: 
     assert s3.head_object(Bucket=bucket, Key="a")["LastModified"].timestamp() <= time.time()
 
 
-def test_without_keys_a_private_bucket_is_closed(s3: Any, pages: dws.Client, bucket: str) -> None:
+def test_keyless_cluster_denies_access_to_a_private_bucket(s3: Any, pages: dws.Client, bucket: str) -> None:
     pages.create_bucket(private := f"{bucket}-private")
     pages.put({f"/{private}/a": b"secret"})
     for call in (s3.head_bucket, s3.create_bucket, s3.delete_bucket, s3.list_objects_v2):

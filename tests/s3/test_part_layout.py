@@ -29,7 +29,7 @@ def layout_of(sizes: list[int], other: dict[str, str] | None = None) -> PartLayo
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_every_part_comes_back(seed: int) -> None:
+def test_layout_returns_the_range_and_checksum_of_every_part(seed: int) -> None:
     rng = random.Random(seed)
     sizes = rng.choices([0, 1, 5 << 20], k=rng.randint(1, 40))
     layout, ends = layout_of(sizes), list(accumulate(sizes, initial=0))
@@ -37,7 +37,7 @@ def test_every_part_comes_back(seed: int) -> None:
     assert [layout.part(it + 1) for it in range(layout.count)] == expected
 
 
-def test_what_does_not_fit_is_left_out() -> None:
+def test_oversized_layout_drops_checksums_and_then_part_boundaries() -> None:
     assert layout_of([8 << 20] * 200 + [1]).part(201).checksum == checksum(201)
     assert layout_of([8] * 9_999 + [1]).part(10_000) == Part(79_992, 79_993, "")
     assert layout_of([8] * 200, {"other": "a" * 3_500}).part(2) == Part(8, 16, "")

@@ -41,7 +41,9 @@ READ = {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Resource
     ],
     ids=ascii,
 )
-def test_statements(change: dict, result: list[str] | str) -> None:
+def test_policy_statement_yields_readable_prefixes_or_is_refused(
+    change: dict, result: list[str] | str
+) -> None:
     for statement in (READ | change, [READ | change]):
         try:
             access = public_access({"Version": "2012-10-17", "Statement": statement}, "b")
@@ -78,7 +80,7 @@ def test_condition_limits_a_listing_or_is_refused(condition: object, result: tup
 @pytest.mark.parametrize(
     "policy", [{}, {"Statement": []}, {"Statement": [1]}, {"Statement": READ, "Other": ""}]
 )
-def test_a_policy_without_the_right_shape(policy: dict) -> None:
+def test_policy_with_an_invalid_structure_is_refused_as_malformed(policy: dict) -> None:
     with pytest.raises(S3Error) as caught:
         public_access(policy, "b")
     assert caught.value.code == "MalformedPolicy"
@@ -96,7 +98,9 @@ def test_a_policy_without_the_right_shape(policy: dict) -> None:
         ({"public": False, "public_prefixes": ("c",)}, "closed/a", False, False),
     ],
 )
-def test_who_may_read_without_credentials(settings: dict, key: str, over_s3: bool, over_http: bool) -> None:
+def test_bucket_settings_determine_anonymous_access_over_s3_and_http(
+    settings: dict, key: str, over_s3: bool, over_http: bool
+) -> None:
     config = ClusterConfig([stored(Bucket("b", **settings))], private=["/b/closed/"])
     assert (visibility(config, f"/b/{key}") is Visibility.PUBLIC) == over_s3
     assert visibility(config, f"/b/{key}").is_open == over_http

@@ -24,7 +24,7 @@ def silent_balancer() -> Iterator[str]:
 
 
 @pytest.mark.slow
-def test_workers_answer_log_no_signature_and_end_at_a_signal(tmp_path: Path) -> None:
+def test_workers_serve_health_checks_redact_signatures_and_exit_on_sigterm(tmp_path: Path) -> None:
     log, announced = tmp_path / "access.log", tmp_path / "node.json"
     flags = ["--port", "0", "--workers", "2", "--data", tmp_path, "--access-log", log]
     command = [sys.executable, "-m", "dws", "serve", "s3", *flags]

@@ -108,13 +108,17 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 @pytest.mark.parametrize(("work", "scheme"), CALM)
-def test_daily_work(cluster: Cluster, tmp_path: Path, work: Work, scheme: str) -> None:
+def test_real_client_completes_its_typical_workload(
+    cluster: Cluster, tmp_path: Path, work: Work, scheme: str
+) -> None:
     work(cluster.user(tmp_path, work, scheme))
 
 
 @pytest.mark.skipif(not shutil.which("etcd"), reason="there is no etcd (Debian: etcd-server)")
 @pytest.mark.parametrize(("work", "scheme"), KILLED)
-def test_while_a_web_server_and_the_leader_are_killed(tmp_path: Path, work: Work, scheme: str) -> None:
+def test_real_client_survives_the_loss_of_a_web_server_and_the_leader(
+    tmp_path: Path, work: Work, scheme: str
+) -> None:
     """Amid the first large upload. They stay dead."""
     with ExitStack() as stack, ThreadPoolExecutor(1) as pool:
         cluster = Cluster(stack, tmp_path / "cluster", balancers=3)

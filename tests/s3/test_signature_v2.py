@@ -78,7 +78,7 @@ def test_a_changed_request_is_refused(make, pattern: str, instead: str, code: st
         ("GET", HmacV1QueryAuth, "SignatureDoesNotMatch"),
     ],
 )
-def test_a_subresource_that_botocore_does_not_sign(method: str, signer, code: str) -> None:
+def test_unsigned_subresource_is_accepted_only_in_a_header_signed_get(method: str, signer, code: str) -> None:
     request = AWSRequest(method, "http://localhost/own/a?retention")
     signer(Credentials(*KEY)).add_auth(request)
     assert Visit(on_wire(request, b"")).code == code
@@ -113,12 +113,12 @@ def test_expired_and_out_of_range_urls_get_403_with_a_request_id() -> None:
         ("", ""),
     ],
 )
-def test_the_bucket_in_a_host_name(host: str, bucket: str) -> None:
+def test_bucket_is_extracted_from_a_virtual_host_name(host: str, bucket: str) -> None:
     hosts = VirtualHosts(["s3.example.org", "eu.s3.example.org"], ["minio.localhost"])
     assert hosts.bucket_in(host) == bucket
 
 
-def test_a_setting_decides_the_meaning_of_a_local_host_name() -> None:
+def test_local_host_name_is_ambiguous_unless_configured() -> None:
     host = "minio.localhost"
     assert VirtualHosts(["s3.example.org"]).is_ambiguous(host)
     for hosts in (VirtualHosts(["localhost"]), VirtualHosts([], [host]), VirtualHosts(is_strict=True)):

@@ -40,7 +40,7 @@ def test_undo_lists_versions_again_that_were_deleted_by_id(cluster: KeyedCluster
     assert cluster.admin.undo(f"/{s3.bucket}/", then).changes == []
 
 
-def test_date_of_a_defaced_page_does_not_validate_the_restored_one(cluster: KeyedCluster, s3: Api) -> None:
+def test_if_modified_since_returns_the_restored_page_after_undo(cluster: KeyedCluster, s3: Api) -> None:
     name = f"/{s3.bucket}/a"
     url = cluster.nodes.node("gateway").endpoint + name
     cluster.admin.put({name: b"good"}, modified={name: 5.0})

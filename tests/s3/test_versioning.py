@@ -75,7 +75,7 @@ def admin(clients: dict[str, Any], locked: Api) -> Api:
     return Api(clients["admin"], locked.bucket)
 
 
-def test_history_alone_looks_unversioned(cluster: KeyedCluster, plain: Api) -> None:
+def test_bucket_history_is_not_exposed_as_s3_versions(cluster: KeyedCluster, plain: Api) -> None:
     assert [plain.put("a", b"1"), plain.put("a", b"2")] == [None, None]
     assert "Status" not in plain.get_bucket_versioning()
     assert "VersionId" not in plain.head_object(Key="a", VersionId="null")
@@ -112,7 +112,7 @@ def test_every_put_makes_one_version(s3: Api) -> None:
     assert sorted(s3.versions()) == sorted(set(ids)) == sorted(ids)
 
 
-def test_delete_markers(s3: Api) -> None:
+def test_delete_marker_hides_the_object_until_the_marker_is_deleted(s3: Api) -> None:
     first, second = s3.put("a", b"1"), s3.put("a", b"2")
     assert {s3.read("a") for _ in range(10)} == {b"2"}
     deleted = s3.delete_object(Key="a")
@@ -223,7 +223,7 @@ def test_only_an_admin_key_releases_a_legal_hold(locked: Api, admin: Api) -> Non
     locked.delete_bucket()
 
 
-def test_lock_headers_on_copies_and_multipart_uploads(locked: Api, s3: Api) -> None:
+def test_lock_headers_apply_to_copies_and_multipart_uploads(locked: Api, s3: Api) -> None:
     lock = GOVERNED | {"ObjectLockLegalHoldStatus": "ON"}
     upload = {"Key": "a", "UploadId": locked.create_multipart_upload(Key="a", **lock)["UploadId"]}
     parts = [{"PartNumber": 1, "ETag": locked.upload_part(**upload, PartNumber=1, Body=b"a")["ETag"]}]
@@ -285,7 +285,9 @@ def test_a_lifecycle_prefix_with_a_wildcard_is_refused(plain: Api) -> None:
     assert code(plain.put_bucket_lifecycle_configuration, LifecycleConfiguration=rules) == INVALID
 
 
-def test_a_change_needs_the_settings_that_were_checked(cluster: KeyedCluster, locked: Api) -> None:
+def test_bucket_update_with_stale_expected_settings_raises_conflict(
+    cluster: KeyedCluster, locked: Api
+) -> None:
     checked = cluster.admin.bucket(locked.bucket).settings
     locked.set_default(Mode="COMPLIANCE", Days=1)
     with pytest.raises(Conflict):
@@ -308,7 +310,9 @@ def test_recreating_a_bucket_keeps_its_history(cluster: KeyedCluster, s3: Api) -
     assert s3.versions() == [] and "Status" not in s3.get_bucket_versioning()
 
 
-def test_parallel_settings_of_a_stateless_key(cluster: KeyedCluster, clients: dict[str, Any]) -> None:
+def test_concurrent_bucket_updates_by_a_stateless_key_are_all_applied(
+    cluster: KeyedCluster, clients: dict[str, Any]
+) -> None:
     s3 = Api(clients["stateless"], new_name())
     s3.create_bucket()
     rules = [
@@ -373,7 +377,7 @@ def test_expiration_counts_from_the_upload_and_names_a_listed_rule(cluster: Keye
     assert [it["ID"] for it in plain.get_bucket_lifecycle_configuration()["Rules"]] == [rule_id]
 
 
-def test_lifecycle_rules_end_uploads(cluster: KeyedCluster, plain: Api) -> None:
+def test_lifecycle_rule_aborts_incomplete_multipart_uploads(cluster: KeyedCluster, plain: Api) -> None:
     rule = ENABLED | {
         "ID": "slow",
         "Prefix": "a",

@@ -43,7 +43,9 @@ def browser(tmp_path: Path):
 
 
 @pytest.mark.parametrize("signature_version", [None, "s3v4"])
-def test_a_page_uploads_from_another_origin(cluster: KeyedCluster, browser, signature_version) -> None:
+def test_browser_uploads_cross_origin_with_presigned_urls_and_forms(
+    cluster: KeyedCluster, browser, signature_version
+) -> None:
     import boto3
 
     bucket, page = cluster.bucket(), f"/{cluster.bucket(public=True)}/index.html"

@@ -80,7 +80,7 @@ def views(s3: Api) -> tuple[bool, bool]:
     return "Group" in grantees, s3.get_bucket_policy_status()["PolicyStatus"]["IsPublic"]
 
 
-def test_acl_policy_and_command_are_one_setting(cluster: KeyedCluster, s3: Api) -> None:
+def test_acl_policy_and_set_bucket_control_the_same_public_setting(cluster: KeyedCluster, s3: Api) -> None:
     s3.put("a", b"a")
     opens = [
         lambda: s3.put_bucket_acl(ACL="public-read"),
@@ -150,7 +150,9 @@ def test_a_policy_for_a_prefix_closes_the_rest_of_a_folder(cluster: KeyedCluster
     assert statuses(cluster, f"{s3.bucket}/a") == (403, 401)
 
 
-def test_who_may_publish(cluster: KeyedCluster, client: Any, s3: Api) -> None:
+def test_making_a_bucket_public_depends_on_the_key_and_existing_settings(
+    cluster: KeyedCluster, client: Any, s3: Api
+) -> None:
     assert code(s3.create_bucket, ACL="public-read") == "BucketAlreadyOwnedByYou"
     client.create_bucket(Bucket="closed")
     assert code(client.put_bucket_acl, Bucket="closed", ACL="public-read") == "AccessDenied"
@@ -190,7 +192,7 @@ def test_rule_files_take_effect_only_in_a_site(cluster: KeyedCluster, s3: Api, t
     assert statuses(cluster, f"{bucket}/2026/a") == (403, 401)
 
 
-def test_anonymous_readers_get_nothing_that_the_http_gateway_hides(
+def test_anonymous_s3_reads_of_app_data_and_password_folders_are_denied(
     cluster: KeyedCluster, s3: Api, tmp_path
 ) -> None:
     bucket, admin = s3.bucket, cluster.admin
@@ -228,9 +230,7 @@ def test_the_http_gateway_sends_the_stored_headers(cluster: KeyedCluster, s3: Ap
         assert (headers["content-type"], headers["content-disposition"]) == (served, disposition)
 
 
-def test_only_in_a_site_does_a_compressed_file_stand_in_for_its_neighbour(
-    cluster: KeyedCluster, s3: Api
-) -> None:
+def test_precompressed_variant_is_served_only_in_a_site(cluster: KeyedCluster, s3: Api) -> None:
     s3.put("a.txt", b"mine")
     s3.put("a.txt.gz", gzip.compress(b"other"))
     for is_site, content in ((False, b"mine"), (True, b"other")):
@@ -238,7 +238,7 @@ def test_only_in_a_site_does_a_compressed_file_stand_in_for_its_neighbour(
         assert visit(cluster, f"{s3.bucket}/a.txt", headers={"accept-encoding": "gzip"}).content == content
 
 
-def test_a_private_page_is_never_cached_whatever_it_stores(cluster: KeyedCluster, s3: Api) -> None:
+def test_private_page_overrides_its_stored_cache_control_header(cluster: KeyedCluster, s3: Api) -> None:
     s3.put("a", CacheControl="public, max-age=60")
     token = cluster.admin.create_access_key(new_name(), read=[s3.bucket]).token
     response = visit(cluster, f"{s3.bucket}/a", headers={"authorization": f"Bearer {token}"})
@@ -307,7 +307,7 @@ def test_tags_and_settings_outlast_a_restart_and_a_backup(tmp_path) -> None:
         check(cluster)
 
 
-def test_an_object_adopts_its_parts_and_every_reader_crosses_their_borders(
+def test_multipart_object_shares_part_files_and_reads_across_boundaries(
     cluster: KeyedCluster, s3: Api
 ) -> None:
     parts = [DATA[: MIB + 1], b"small", DATA]
@@ -324,7 +324,7 @@ def test_an_object_adopts_its_parts_and_every_reader_crosses_their_borders(
         assert ranged.content == whole[MIB : MIB + 10]
 
 
-def test_tags_of_copies_and_multipart_uploads_and_their_limits(s3: Api) -> None:
+def test_tags_apply_to_copies_and_multipart_uploads_and_are_validated(s3: Api) -> None:
     s3.put("a", Tagging="k=v")
     source = {"CopySource": f"{s3.bucket}/a"}
     s3.copy_object(Key="kept", MetadataDirective="REPLACE", **source)
@@ -422,7 +422,7 @@ def test_buckets_are_listed_in_pages_with_their_region(client: Any) -> None:
     assert client.head_bucket(Bucket=names[0])["BucketRegion"] == "eu-1"
 
 
-def test_cors_rules_come_back_and_go_with_their_bucket(s3: Api) -> None:
+def test_cors_rules_round_trip_and_are_deleted_with_their_bucket(s3: Api) -> None:
     rules = [{"ID": "a", "AllowedMethods": ["PUT"], "AllowedOrigins": ["https://a.test"], "MaxAgeSeconds": 0}]
     s3.put_bucket_cors(CORSConfiguration={"CORSRules": rules})
     assert code(s3.put_bucket_cors, CORSConfiguration={"CORSRules": rules * 100}) == "InvalidArgument"
@@ -433,7 +433,7 @@ def test_cors_rules_come_back_and_go_with_their_bucket(s3: Api) -> None:
     assert (code(s3.get_bucket_cors), views(s3)) == ("NoSuchCORSConfiguration", (False, False))
 
 
-def test_the_responses_to_a_form_at_a_virtual_host(cluster: KeyedCluster, s3: Api) -> None:
+def test_form_upload_at_a_virtual_host_honours_success_action_fields(cluster: KeyedCluster, s3: Api) -> None:
     host = f"{s3.bucket}.s3.example.org"
 
     def post(content: bytes = b"a", **fields: str) -> requests.Response:

@@ -133,7 +133,7 @@ def ask(front: AppRouter, method: str = "GET", body: bytes = b"") -> Visitor:
     return visitor
 
 
-def test_the_longest_prefix_wins() -> None:
+def test_router_selects_the_app_with_the_longest_prefix() -> None:
     async def test(front: AppRouter, calls: Calls) -> None:
         refs = [
             AppRef(prefix, "a:a", "a", ONE, 8, False) for prefix in ("/", "/shop/", "/shop/new/", "/www/x/")
@@ -166,7 +166,7 @@ def test_a_route_by_address_is_not_reused_for_a_host_name() -> None:
     play(test, ONE)
 
 
-def test_a_reserved_prefix_stays_the_apps_until_it_is_released() -> None:
+def test_reserved_prefix_without_an_app_returns_503_until_released() -> None:
     async def test(front: AppRouter, calls: Calls) -> None:
         calls.table = AppsAre(2, [], reserved=["/shop/"])
         front.tick(monotonic())
@@ -202,7 +202,7 @@ def test_a_silent_balancer_leaves_the_apps_unknown(answer: Any, are_known: bool)
     assert front.are_known == are_known
 
 
-def test_requests_are_spread_and_told_together() -> None:
+def test_requests_are_spread_over_processes_and_answered_in_batches() -> None:
     async def test(front: AppRouter, calls: Calls) -> None:
         visitors = [ask(front) for _ in range(4)]
         said = await calls.until(4)
@@ -219,7 +219,7 @@ def test_requests_are_spread_and_told_together() -> None:
     play(test, ONE, TWO)
 
 
-def test_a_request_that_was_refused_goes_elsewhere() -> None:
+def test_refused_request_is_retried_on_another_process() -> None:
     async def test(front: AppRouter, calls: Calls) -> None:
         visitor = ask(front, "POST", b"a=1")
         [(first, request)] = await calls.until()
@@ -237,7 +237,7 @@ def test_a_request_that_was_refused_goes_elsewhere() -> None:
 
 
 @pytest.mark.parametrize("method", ["GET", "POST"])
-def test_what_a_hung_process_has_not_begun_goes_elsewhere(method: str) -> None:
+def test_retryable_request_fails_over_from_a_hung_process(method: str) -> None:
     async def test(front: AppRouter, calls: Calls) -> None:
         visitor = ask(front, method)
         [(hung, request)] = await calls.until()
@@ -258,7 +258,7 @@ def test_what_a_hung_process_has_not_begun_goes_elsewhere(method: str) -> None:
     play(test, ONE, TWO)
 
 
-def test_what_may_have_taken_effect_is_never_sent_twice() -> None:
+def test_started_post_returns_502_without_a_retry_if_the_process_hangs() -> None:
     async def test(front: AppRouter, calls: Calls) -> None:
         visitor = ask(front, "POST", b"a=1")
         [(process, request)] = await calls.until()
@@ -273,7 +273,7 @@ def test_what_may_have_taken_effect_is_never_sent_twice() -> None:
     play(test, ONE, TWO)
 
 
-def test_requests_wait_for_room() -> None:
+def test_requests_are_queued_while_the_process_is_at_capacity() -> None:
     async def test(front: AppRouter, calls: Calls) -> None:
         visitors = [ask(front) for _ in range(3)]
         for _ in visitors:
@@ -285,7 +285,7 @@ def test_requests_wait_for_room() -> None:
 
 
 @pytest.mark.parametrize("method", ["GET", "POST"])
-def test_what_waits_again_is_not_begun_by_one_that_wakes(method: str) -> None:
+def test_requeued_request_ignores_a_late_reply_to_its_first_attempt(method: str) -> None:
     async def test(front: AppRouter, calls: Calls) -> None:
         visitor = ask(front, method)
         [(process, request)] = await calls.until()
@@ -306,7 +306,7 @@ def test_what_waits_again_is_not_begun_by_one_that_wakes(method: str) -> None:
     play(test, ONE)
 
 
-def test_an_answer_ends_the_upload() -> None:
+def test_early_response_stops_the_upload_of_the_request_body() -> None:
     async def test(front: AppRouter, calls: Calls) -> None:
         body = bytes(3 * MIB)
         visitor = ask(front, "POST", body)
@@ -324,7 +324,7 @@ def test_an_answer_ends_the_upload() -> None:
     play(test, ONE)
 
 
-def test_an_app_whose_only_process_left_a_message_unanswered_is_remembered() -> None:
+def test_router_keeps_the_app_and_resends_after_an_unanswered_message() -> None:
     async def test(front: AppRouter, calls: Calls) -> None:
         ask(front)
         [(process, request)] = await calls.until()

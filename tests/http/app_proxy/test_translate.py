@@ -25,12 +25,12 @@ def scope(*fields: tuple[str, str], method: str = "GET", raw_path: str = "/") ->
     ("raw_path", "is_told"),
     [("/a%2Fb", True), ("/a//..b", True), ("/a/../b", False), ("/a%2f%2E.", False)],
 )
-def test_the_raw_path_is_told_unless_it_leads_elsewhere(raw_path: str, is_told: bool) -> None:
+def test_raw_path_is_forwarded_unless_it_has_dot_segments(raw_path: str, is_told: bool) -> None:
     request = app_request(scope(raw_path=raw_path), "", "/", frozenset())
     assert request.raw_path == (raw_path if is_told else "")
 
 
-def test_a_request_keeps_what_is_the_visitors() -> None:
+def test_app_request_keeps_client_headers_and_adds_via_and_forwarded() -> None:
     fields = [("host", "www.example.org"), ("cookie", "a=1"), ("cookie", "b=2"), ("accept", "*/*")]
     request = app_request(scope(*fields), "/shop", "/cart", frozenset())
     assert (request.method, request.root, request.path) == ("GET", "/shop", "/cart")
@@ -42,7 +42,7 @@ def test_a_request_keeps_what_is_the_visitors() -> None:
     ]
 
 
-def test_fields_of_a_connection_end_here() -> None:
+def test_hop_by_hop_request_headers_are_removed() -> None:
     fields = [
         ("connection", "Keep-Alive, X-Hop"), ("keep-alive", "timeout=5"), ("x-hop", "1"), ("te", "trailers"),
         ("upgrade", "websocket"), ("proxy-authorization", "Basic eA=="), ("x-kept", "1"),
@@ -62,26 +62,26 @@ def test_fields_of_a_connection_end_here() -> None:
         ("DELETE", ("accept", "*/*"), 0, False),
     ],
 )
-def test_only_a_safe_request_without_a_body_is_simple(
+def test_only_a_safe_request_without_a_body_is_retryable(
     method: str, field: tuple[str, str], size: int, simple: bool
 ) -> None:
     request = app_request(scope(field, method=method), "", "/", frozenset())
     assert (request.size, is_retryable(request)) == (size, simple)
 
 
-def test_a_proxy_in_front_may_have_taken_https_off() -> None:
+def test_scheme_is_https_for_a_host_with_a_configured_https_origin() -> None:
     own = frozenset({"www.example.org", "https://www.example.org"})
     there = app_request(scope(("host", "www.example.org")), "", "/", own)
     elsewhere = app_request(scope(("host", "10.0.0.1")), "", "/", own)
     assert (there.scheme, elsewhere.scheme) == ("https", "http")
 
 
-def test_a_host_that_would_end_the_quotes_is_not_told_on() -> None:
+def test_host_with_a_quote_is_omitted_from_the_forwarded_header() -> None:
     request = app_request(scope(("host", 'a";for=evil')), "", "/", frozenset())
     assert request.headers[-1] == ("forwarded", 'for="192.0.2.7:5001";proto=http')
 
 
-def test_an_answer_keeps_what_is_the_apps() -> None:
+def test_response_keeps_app_headers_and_drops_hop_by_hop_headers() -> None:
     fields = [
         ("Content-Type", "text/html"), ("Set-Cookie", "a=1"), ("Set-Cookie", "b=2"), ("Connection", "X-Hop"),
         ("X-Hop", "1"), ("Transfer-Encoding", "chunked"), ("Content-Length", "5"),
@@ -100,7 +100,9 @@ def test_an_answer_keeps_what_is_the_apps() -> None:
         ("192.0.2.8", "203.0.113.9", "192.0.2.7:5001"),
     ],
 )
-def test_only_a_trusted_proxy_names_the_visitor(proxy: str, forwarded: str, client: str) -> None:
+def test_x_forwarded_for_is_accepted_only_from_a_trusted_proxy(
+    proxy: str, forwarded: str, client: str
+) -> None:
     asked = scope()
     asked.headers = HeaderFields({"x-forwarded-for": forwarded})
     request = app_request(asked, "", "/", frozenset(), TrustedProxies([proxy]))
@@ -118,7 +120,9 @@ def test_only_a_trusted_proxy_names_the_visitor(proxy: str, forwarded: str, clie
         ("192.0.2.8", "https", "", "http"),
     ],
 )
-def test_only_a_trusted_proxy_names_the_scheme(proxy: str, proto: str, own_origin: str, scheme: str) -> None:
+def test_x_forwarded_proto_is_accepted_only_from_a_trusted_proxy(
+    proxy: str, proto: str, own_origin: str, scheme: str
+) -> None:
     fields = {"host": "www.example.org"} | ({"x-forwarded-proto": proto} if proto else {})
     asked = scope(*fields.items())
     asked.headers = HeaderFields(fields)

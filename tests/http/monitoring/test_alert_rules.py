@@ -110,7 +110,7 @@ def for_promtool(cases) -> dict[str, Any]:
 
 
 @pytest.mark.skipif(not shutil.which("promtool"), reason="needs promtool (Debian: prometheus)")
-def test_each_trouble_that_lasts_has_its_alert_and_no_other(tmp_path: Path) -> None:
+def test_each_persistent_problem_fires_only_its_own_alert(tmp_path: Path) -> None:
     file = tmp_path / "cases.yml"
     file.write_text(json.dumps({"rule_files": [str(RULES)], "tests": [for_promtool(CASES)]}))
     command = ["promtool", "test", "rules", str(file)]
@@ -118,7 +118,7 @@ def test_each_trouble_that_lasts_has_its_alert_and_no_other(tmp_path: Path) -> N
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_each_rule_is_tested_documented_and_of_metrics_that_there_are() -> None:
+def test_each_rule_is_tested_documented_and_uses_exported_metrics() -> None:
     rules = RULES.read_text("utf-8")
     names = set(re.findall(r"alert: (\w+)", rules))
     assert names == {name for _, alerts in CASES for name in alerts}

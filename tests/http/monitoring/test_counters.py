@@ -6,7 +6,7 @@ from dws.protocol.messages import SITES_MAX
 from dws.webserver.load_stats import LoadStats
 
 
-def test_a_tally_is_told_once_and_in_parts() -> None:
+def test_visits_are_reported_in_bounded_parts_and_counted_once() -> None:
     tally, book = VisitCounter(b"e" * 16), LoadStats(30.0, 0.0)
     names = [f"/{number}" for number in range(2 * VISITS_MAX_PAGES + 1)]
     for name in names:
@@ -32,7 +32,7 @@ def test_a_tally_is_told_once_and_in_parts() -> None:
     assert tally.report().served == 0
 
 
-def test_what_comes_while_a_report_waits_is_in_the_next() -> None:
+def test_visits_during_a_pending_report_are_in_the_next_report() -> None:
     tally, book = VisitCounter(b"e" * 16), LoadStats(30.0, 0.0)
     tally.visit("/a", 1, 10)
     first = tally.report()

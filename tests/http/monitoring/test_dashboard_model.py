@@ -56,12 +56,12 @@ def bucket(index: int, count: int) -> list[int]:
     [(None, 500, 0), (10, 10, 0), (10, 25, 15), (25, 10, 10), (5, 0, 0)],
     ids=["first sight", "still", "rose", "began anew", "began anew and did nothing"],
 )
-def test_rise(before: int | None, now: int, risen: int) -> None:
+def test_counter_increase_handles_first_samples_and_resets(before: int | None, now: int, risen: int) -> None:
     assert increase(before, now) == risen
     assert increases(None if before is None else [before], [now]) == [risen]
 
 
-def test_a_histogram_that_fell_anywhere_began_anew() -> None:
+def test_histogram_counts_as_reset_if_any_bucket_decreases() -> None:
     assert increases([5, 5], [7, 4]) == [7, 4]
     assert increases([5], [7, 4]) == [0, 0], "another version's buckets"
 
@@ -77,11 +77,13 @@ def test_a_histogram_that_fell_anywhere_began_anew() -> None:
         ([90, 10, *[0] * (BUCKETS - 2)], 0.95, (RESPONSE_BOUNDS_S[0] + RESPONSE_BOUNDS_S[1]) / 2),
     ],
 )
-def test_quantile(counts: list[int], share: float, seconds: float | None) -> None:
+def test_quantile_is_interpolated_within_histogram_buckets(
+    counts: list[int], share: float, seconds: float | None
+) -> None:
     assert quantile(counts, share) == (None if seconds is None else pytest.approx(seconds))
 
 
-def test_rates_are_differences_over_time_and_the_first_answer_shows_none() -> None:
+def test_rates_are_computed_from_the_difference_between_two_polls() -> None:
     watch = DashboardModel("gateway")
     watch.add_poll(status([server(1, 1000), server(2, 0)], 5000), [stats(1, bucket(3, 9))], NONE, 0, 10.0)
     assert not watch.points
@@ -98,7 +100,7 @@ def test_rates_are_differences_over_time_and_the_first_answer_shows_none() -> No
     assert feed["age"] == 0.5 and feed["cluster"]["orders"] == 3
 
 
-def test_a_server_or_a_balancer_that_began_anew_makes_no_negative_or_huge_rate() -> None:
+def test_node_restart_causes_no_negative_or_huge_rate() -> None:
     watch = DashboardModel("gateway")
     watch.add_poll(status([server(1, 9000)], 100_000), [], NONE, 0, 0.0)
     watch.add_poll(status([server(1, 7, incarnation=2)], 20, epoch=2), [], NONE, 0, 1.0)
@@ -109,7 +111,7 @@ def test_a_server_or_a_balancer_that_began_anew_makes_no_negative_or_huge_rate()
     assert watch.feed(2.0)["now"]["lookups"] == 2.0
 
 
-def test_a_poll_that_failed_is_a_gap_and_says_why() -> None:
+def test_failed_poll_leaves_a_gap_and_reports_its_error() -> None:
     watch = DashboardModel("gateway")
     watch.add_poll(status([server(1, 0)]), [], NONE, 0, 0.0)
     watch.add_failure("no answer", 1.0)
@@ -131,7 +133,7 @@ def test_balancers_are_shown_if_there_are_several() -> None:
     assert (cluster["balancers"], cluster["log"]) == ([shown], "no majority")
 
 
-def test_apps_are_shown_with_what_they_did_since_the_last_answers() -> None:
+def test_feed_shows_app_rates_and_latencies_from_recent_polls() -> None:
     watch = DashboardModel("gateway")
     watch.add_poll(status([server(1)]), [], NONE, 0, 0.0)
     assert watch.feed(0.0)["apps"] == []
@@ -150,7 +152,7 @@ def test_apps_are_shown_with_what_they_did_since_the_last_answers() -> None:
     assert (shown["name"], shown["prefix"], shown["app"]) == ("shop-1", "/shop/", "shop:app")
 
 
-def test_of_too_many_apps_those_in_trouble_are_shown() -> None:
+def test_truncated_app_list_keeps_the_unhealthy_apps() -> None:
     watch = DashboardModel("gateway")
     apps = [app("dead" if n == 150 else "alive", name=f"shop-{n}") for n in range(200)]
     watch.add_poll(status([server(1)], apps=apps), [], NONE, 0, 0.0)
@@ -159,7 +161,7 @@ def test_of_too_many_apps_those_in_trouble_are_shown() -> None:
     assert "shop-150" in [each["name"] for each in feed["apps"]]
 
 
-def test_never_heard_of_the_cluster() -> None:
+def test_feed_has_no_age_before_the_first_successful_poll() -> None:
     watch = DashboardModel("gateway")
     watch.add_failure("no answer", 1.0)
     assert watch.feed(2.0)["age"] is None
@@ -173,7 +175,7 @@ def test_history_is_bounded() -> None:
     assert watch.points[-1][0] == HISTORY + 49
 
 
-def test_hot_pages_are_merged_over_servers_and_remembered_between_questions() -> None:
+def test_hot_pages_are_merged_across_servers_and_kept_between_polls() -> None:
     watch = DashboardModel("gateway")
     servers = [server(1), server(2)]
     answers = [stats(1, NONE, [("/a", 5, 50), ("/b", 9, 90)]), stats(2, NONE, [("/a", 7, 70)])]
@@ -194,7 +196,7 @@ def test_pages_that_get_more_copies_come_first() -> None:
     assert [(each["name"], each.get("copies")) for each in watch.hot()] == [("/a", (3, 4)), ("/b", None)]
 
 
-def test_the_event_is_bounded_whatever_names_there_are() -> None:
+def test_feed_event_size_is_bounded_with_many_long_names() -> None:
     ugly, url = "\U0001f4a5" * 1000, "http://" + "x" * 300
     servers = [server(n, name=ugly, note=ugly, place=ugly, http_endpoint=url) for n in range(1000)]
     choices = [RecentChoice(0.1, "/" + ugly, 1, ugly, [(ugly, 1.0)] * 16, ugly)] * 20
@@ -209,7 +211,7 @@ def test_the_event_is_bounded_whatever_names_there_are() -> None:
     assert msgspec.json.decode(event)["servers_total"] == 1000
 
 
-def test_of_too_many_servers_those_in_trouble_are_shown() -> None:
+def test_truncated_server_list_keeps_the_unhealthy_servers() -> None:
     servers = [server(n, state="dead" if n == 150 else "alive") for n in range(200)]
     watch = DashboardModel("gateway")
     watch.add_poll(status(servers), [], NONE, 0, 0.0)
@@ -217,7 +219,7 @@ def test_of_too_many_servers_those_in_trouble_are_shown() -> None:
     assert len(shown) == 100 and 150 in [int(each["name"][4:]) for each in shown]
 
 
-def test_figures_that_are_no_numbers_never_reach_the_page() -> None:
+def test_feed_replaces_nan_and_infinite_values() -> None:
     watch = DashboardModel("gateway")
     odd = server(1, download_load_s=float("inf"), cpu_share=float("nan"), last_beat_age_s=float("inf"))
     watch.add_poll(status([odd]), [], NONE, 0, 0.0)
@@ -225,7 +227,7 @@ def test_figures_that_are_no_numbers_never_reach_the_page() -> None:
     assert (shown["load"], shown["cpu"], shown["silent"]) == (None, 0, None)
 
 
-def test_servers_are_in_the_order_in_which_people_count() -> None:
+def test_servers_are_sorted_by_name_in_natural_order() -> None:
     watch = DashboardModel("gateway")
     servers = [server(n, name=name) for n, name in enumerate(["web-10", "web-2", "9", "web-1", "web"])]
     watch.add_poll(status(servers), [], NONE, 0, 0.0)

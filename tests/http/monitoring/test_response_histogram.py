@@ -20,7 +20,7 @@ def samples(stats: NodeStatsAre) -> dict[str, float]:
     return {each.labels.get("le") or each.name.removeprefix(NAME): each.value for each in family.samples}
 
 
-def test_count_and_sum_are_of_all_that_a_server_and_its_http_endpoint_answered() -> None:
+def test_histogram_covers_the_web_server_and_its_http_endpoint() -> None:
     book, tally = LoadStats(30.0, 0.0), VisitCounter(b"e" * 16)
     book.round(3, 3, 0.002)
     for seconds in (0.5, 20.0):
@@ -35,7 +35,7 @@ def test_count_and_sum_are_of_all_that_a_server_and_its_http_endpoint_answered()
     assert told["_sum"] == pytest.approx(3 * 0.002 + 20.5)
 
 
-def test_a_server_of_an_earlier_release_has_buckets_alone() -> None:
+def test_histogram_of_an_older_server_has_buckets_but_no_sum() -> None:
     told = samples(NodeStatsAre("web-1", 30.0, 1.0, {}, [], [], LoadStats(30.0, 0.0).response))
     assert "+Inf" in told
     assert "_sum" not in told

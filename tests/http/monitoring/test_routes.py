@@ -169,7 +169,7 @@ async def until(condition: Callable[[], bool]) -> None:
             await asyncio.sleep(0.01)
 
 
-def test_other_paths_and_methods() -> None:
+def test_routes_skip_other_paths_refuse_post_and_add_a_missing_slash() -> None:
     async def story(shown: MonitoringRoutes, cluster: Cluster) -> None:
         assert not await shown.handle("/_dws/why/a", Proto("GET", ""))
         assert (await get(shown, "/_dws/status", "POST")).status == 405
@@ -179,7 +179,7 @@ def test_other_paths_and_methods() -> None:
     play(story)
 
 
-def test_the_page_may_run_nothing_but_what_is_in_it() -> None:
+def test_dashboard_allows_only_its_own_inline_script() -> None:
     async def story(shown: MonitoringRoutes, cluster: Cluster) -> None:
         page = await get(shown, "/_dws/")
         policy = page.headers["content-security-policy"]
@@ -230,7 +230,7 @@ def test_metrics_parse_and_name_no_pages() -> None:
     play(story)
 
 
-def test_metrics_of_several_balancers() -> None:
+def test_metrics_report_the_state_and_lag_of_each_balancer() -> None:
     async def samples(shown: MonitoringRoutes) -> dict[tuple[str, ...], float]:
         shown._snapshot = None
         scraped = await get(shown, "/_dws/metrics")
@@ -260,7 +260,7 @@ def test_metrics_of_several_balancers() -> None:
     play(story)
 
 
-def test_metrics_name_pairs_that_cannot_talk() -> None:
+def test_metrics_report_server_pairs_that_cannot_reach_each_other() -> None:
     async def story(shown: MonitoringRoutes, cluster: Cluster) -> None:
         cluster.pairs = [SilentPair("web-1", "web-2", 12.5)]
         scraped = await get(shown, "/_dws/metrics")
@@ -269,7 +269,7 @@ def test_metrics_name_pairs_that_cannot_talk() -> None:
     play(story)
 
 
-def test_metrics_of_apps() -> None:
+def test_metrics_report_the_state_and_traffic_of_each_app_process() -> None:
     async def samples(shown: MonitoringRoutes) -> dict[tuple[str, ...], float]:
         shown._snapshot = None
         scraped = await get(shown, "/_dws/metrics")
@@ -298,7 +298,7 @@ def test_metrics_of_apps() -> None:
     play(story)
 
 
-def test_apps_below_what_is_private_are_not_named_to_all() -> None:
+def test_status_hides_apps_under_private_prefixes() -> None:
     async def run() -> None:
         cluster = Cluster()
         cluster.apps = [app(), app(name="ledger", prefix="/internal/ledger/")]
@@ -323,7 +323,7 @@ def test_hot_pages_are_named_unless_they_are_private(is_private: bool) -> None:
     asyncio.run(run())
 
 
-def test_without_the_balancer_metrics_say_so_and_status_is_unavailable() -> None:
+def test_unreachable_balancer_shows_in_metrics_and_status_returns_503() -> None:
     async def story(shown: MonitoringRoutes, cluster: Cluster) -> None:
         cluster.lost = True
         scraped = await get(shown, "/_dws/metrics")
@@ -334,7 +334,7 @@ def test_without_the_balancer_metrics_say_so_and_status_is_unavailable() -> None
     play(story)
 
 
-def test_status_is_asked_once_for_many_that_ask_at_once() -> None:
+def test_concurrent_status_requests_share_one_balancer_query() -> None:
     async def story(shown: MonitoringRoutes, cluster: Cluster) -> None:
         told = await asyncio.gather(*(get(shown, "/_dws/status") for _ in range(20)))
         assert cluster.asked == 1
@@ -344,11 +344,11 @@ def test_status_is_asked_once_for_many_that_ask_at_once() -> None:
     play(story)
 
 
-def test_framing() -> None:
+def test_event_is_encoded_in_the_server_sent_events_format() -> None:
     assert encode_event("feed", 7, b'{"a":"b\\nc"}') == b'event: feed\nid: 7\ndata: {"a":"b\\nc"}\n\n'
 
 
-def test_a_stream_begins_with_the_history_and_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_event_stream_sends_the_history_and_then_live_updates(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(routes, "_POLL_S", 0.05)
 
     async def story(shown: MonitoringRoutes, cluster: Cluster) -> None:
@@ -378,7 +378,7 @@ def test_a_stream_begins_with_the_history_and_goes_on(monkeypatch: pytest.Monkey
     play(story)
 
 
-def test_dashboards_are_bounded_in_number_and_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_event_streams_are_limited_in_number_and_duration(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(routes, "SUBSCRIBERS_MAX", 2)
     monkeypatch.setattr(routes, "STREAM_MAX_S", 0.2)
 
@@ -395,7 +395,7 @@ def test_dashboards_are_bounded_in_number_and_time(monkeypatch: pytest.MonkeyPat
     play(story)
 
 
-def test_a_reader_cannot_make_it_hold_more_than_the_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_event_stream_requests_a_reconnect_at_its_byte_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(routes, "STREAM_MAX_BYTES", 10)
 
     async def story(shown: MonitoringRoutes, cluster: Cluster) -> None:
@@ -416,7 +416,7 @@ def test_closing_ends_every_stream() -> None:
     play(story)
 
 
-def test_a_stream_that_is_just_sending_ends_too() -> None:
+def test_closing_ends_an_event_stream_during_a_send() -> None:
     async def story(shown: MonitoringRoutes, cluster: Cluster) -> None:
         class Closing(Transport):
             async def send_bytes(self, data: bytes) -> None:

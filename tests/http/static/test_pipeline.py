@@ -319,7 +319,7 @@ def test_a_password_applies_as_soon_as_its_bucket_becomes_public(play: Any) -> N
     play(story)
 
 
-def test_visitors_cannot_evict_the_knowledge_that_a_name_is_protected(play: Any) -> None:
+def test_page_stays_known_as_private_under_cache_pressure(play: Any) -> None:
     async def story(bench: Bench) -> None:
         await bench.client.put({"/members/name": b"x", "/members/_headers": PASSWORD})
         get = bench.gateway(100_000)

@@ -47,7 +47,7 @@ def test_small_connection_window_is_shared_in_turn(loop):
     assert all(len(it.body) >= 2 * FRAME_BYTES and it.reset_code is None for it in videos)
 
 
-def test_full_socket_holds_the_source_back(peer):
+def test_full_socket_applies_backpressure_to_the_response_stream(peer):
     peer.connection.pause_writing()
     response = peer.ask("GET /video")
     assert (response.body, peer.app.streamed_bytes) == (b"", 100 * KIB)
