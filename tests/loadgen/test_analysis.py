@@ -45,7 +45,7 @@ def limit(*clients: ClientResult, rate: float | None = None, **fields: object) -
 # -- over time ------------------------------------------------------------------------------
 
 
-def test_slices_of_all_clients_are_added_up_to_the_widest() -> None:
+def test_timeline_sums_all_clients_at_the_widest_slice_width() -> None:
     one = ClientResult(0, 4.0, 0, {}, {}, None, [interval(float(at), 1.0, 2) for at in range(4)])
     two = ClientResult(1, 4.0, 0, {}, {}, None, [interval(0.0, 2.0, 5, 1)])
     found = timeline([one, two])
@@ -62,7 +62,7 @@ def test_slices_without_requests_have_no_percentile_and_gaps_are_filled() -> Non
     assert timeline([ClientResult(0, 3.0, 0, {}, {})]) == []
 
 
-def test_intervals_without_end_are_refused() -> None:
+def test_timeline_refuses_intervals_with_out_of_range_values() -> None:
     for wrong in (interval(1e12, 0.001), Interval(0.0, 1.0, 1, 0, 1, 1, times(0.1).to_plain())):
         wrong.latency.buckets = wrong.latency.buckets or [(10**9, 1)]
         if wrong.at_s == 0:
@@ -72,7 +72,7 @@ def test_intervals_without_end_are_refused() -> None:
 
 
 @given(st.lists(st.integers(0, 5), max_size=40), st.integers(1, 10))
-def test_coarser_slices_lose_nothing(requests: list[int], most: int) -> None:
+def test_coarsening_slices_preserves_request_and_latency_counts(requests: list[int], most: int) -> None:
     fine = [
         Slice(float(at), 1.0, count, pages=count, buckets={5: count}) for at, count in enumerate(requests)
     ]
@@ -104,17 +104,17 @@ OK, BAD, STILL = (5, 0), (0, 1), (0, 0)
         ([], 0.0, None, []),
     ],
 )
-def test_outages(
+def test_outages_are_detected_from_failures_and_unusual_silence(
     parts: list[tuple[int, int]], median_s: float, rate: float | None, found: list[Outage]
 ) -> None:
     assert outages(slices(*parts), len(parts) * 0.5, median_s, rate) == found
 
 
-def test_an_outage_ends_with_the_run() -> None:
+def test_outage_is_clipped_to_the_end_of_the_run() -> None:
     assert outages(slices(OK, BAD), 0.7, 0.01, None) == [Outage(0.5, pytest.approx(0.2))]
 
 
-def test_availability_counts_requests_and_time() -> None:
+def test_availability_reports_the_success_rate_and_the_downtime() -> None:
     parts = [interval(0.0, 1.0, 9), interval(1.0, 1.0, 0, 1)]
     tally = Tally(9, 9, 9, [Failure("TimedOut", 1, 1.5, "no")], times(*[0.01] * 9).to_plain())
     one = ClientResult(0, 2.0, 0.1, {"download": tally}, {}, None, parts)
@@ -129,7 +129,7 @@ def test_availability_counts_requests_and_time() -> None:
 
 
 @given(st.lists(st.integers(0, 10**9), min_size=1, max_size=20))
-def test_jains_index(counts: list[int]) -> None:
+def test_jains_index_stays_in_range_and_is_1_for_equal_counts(counts: list[int]) -> None:
     found = jain(counts)
     if not any(counts):
         assert found is None
@@ -139,12 +139,12 @@ def test_jains_index(counts: list[int]) -> None:
             assert found == pytest.approx(1)
 
 
-def test_jains_index_of_one_that_serves_all() -> None:
+def test_jains_index_is_minimal_if_one_server_serves_everything() -> None:
     assert jain([7, 0, 0, 0]) == 0.25
     assert jain([]) is None
 
 
-def test_what_a_node_used_is_between_its_first_and_last_sample() -> None:
+def test_node_usage_reports_average_rates_and_peak_memory() -> None:
     samples = [NodeSample(at, at / 2, 100 - at, at * 10, at * 20, at * 30, at * 40) for at in range(5)]
     use = use_of(samples)
     assert use is not None
@@ -156,13 +156,13 @@ def test_what_a_node_used_is_between_its_first_and_last_sample() -> None:
     assert use_of([samples[0], samples[0]]) is None
 
 
-def test_a_node_that_died_appears_as_what_it_was() -> None:
+def test_report_shows_when_and_why_a_node_died() -> None:
     node = NodeUse("web-2", "webserver", 9, [], [], 3.25, "killed by signal 9")
     report = Report("2030-01-01", "t", Plan(clients=1), 1, [], False, [client()], nodes=[node])
     assert "✗ web-2 (webserver) died 3.2 s after the start: killed by signal 9." in to_text(report)
 
 
-def test_speed_up_is_by_pages_or_else_by_requests() -> None:
+def test_speed_up_uses_the_page_rate_and_falls_back_to_the_request_rate() -> None:
     report = Report("2030-01-01", "t", Plan(clients=1), 1, [], False, [client()])
     report.baseline = Baseline("before", 50.0, 25.0, 1.0)
     assert summarise(report).speed_up == 4.0
@@ -175,13 +175,13 @@ def test_speed_up_is_by_pages_or_else_by_requests() -> None:
 # -- self-doubt -------------------------------------------------------------------------------
 
 
-def test_a_generator_with_room_to_spare_measures_the_cluster() -> None:
+def test_run_shows_capacity_if_the_generator_has_spare_cpu() -> None:
     found = limit(client(0, 3.0), client(1, 5.0))
     assert found.is_capacity
     assert "busiest process used 50% of a core" in found.because[0]
 
 
-def test_a_busy_process_is_the_limit() -> None:
+def test_saturated_client_process_makes_the_generator_the_bottleneck() -> None:
     found = limit(client(0, 9.5), client(1, 5.0))
     assert (found.by, found.is_capacity) == ("generator", False)
     assert "1 of 2 client processes used up to 0.95 of a core" in found.because[0]
@@ -189,18 +189,18 @@ def test_a_busy_process_is_the_limit() -> None:
 
 
 @pytest.mark.parametrize(("late_s", "by"), [(0.001, "rate"), (0.02, "generator")])
-def test_late_sends_are_the_generators_fault(late_s: float, by: str) -> None:
+def test_late_sends_make_a_busy_generator_the_bottleneck(late_s: float, by: str) -> None:
     late = times(*[0.0001] * 97, *[late_s] * 3)
     assert limit(client(cpu_s=6.0, late=late), rate=100.0).by == by
 
 
-def test_late_sends_of_a_generator_with_little_to_do_have_another_reason() -> None:
+def test_late_sends_of_an_idle_generator_are_attributed_to_threads() -> None:
     found = limit(client(cpu_s=1.0, late=times(*[0.0001] * 97, *[0.02] * 3)), rate=100.0)
     assert (found.by, found.is_capacity) == ("threads", False)
     assert "3.0% of requests" in found.because[0] and "mostly idle" in found.because[0]
 
 
-def test_a_run_with_a_dead_node_or_of_an_instant_is_no_capacity() -> None:
+def test_run_does_not_show_capacity_if_too_short_or_a_node_died() -> None:
     died = limit(client(), nodes=[NodeUse("web-2", "webserver", 9, [], [], 3.0)])
     assert (died.by, died.because) == ("nodes", ["Some nodes were down for part of the run: web-2."])
     assert limit_marks(died)[0] == ("warn", "This run does not show the capacity of the whole cluster.")
@@ -209,23 +209,23 @@ def test_a_run_with_a_dead_node_or_of_an_instant_is_no_capacity() -> None:
     assert limit(short).by == "short"
 
 
-def test_a_capacity_says_when_nobody_looked_at_the_nodes() -> None:
+def test_capacity_verdict_notes_that_nodes_were_not_measured() -> None:
     assert "not measured" in limit(client()).because[-1]
     seen = limit(client(), nodes=[NodeUse("web-2", "webserver", 9, [], [])])
     assert "not measured" not in " ".join(seen.because)
 
 
-def test_up_to_one_late_send_in_a_hundred_is_forgiven() -> None:
+def test_one_percent_of_late_sends_is_tolerated() -> None:
     assert limit(client(late=times(*[0.0001] * 99, 1.0)), rate=100.0).by == "rate"
 
 
-def test_where_all_threads_wait_the_generator_is_not_to_blame() -> None:
+def test_thread_count_is_the_bottleneck_if_all_threads_are_waiting() -> None:
     found = limit(client(late=times(*[0.02] * 100), took_s=0.0395), rate=100.0)
     assert found.by == "threads"
     assert "more threads" in found.because[0]
 
 
-def test_a_machine_shared_with_the_cluster_and_full_is_the_limit() -> None:
+def test_saturated_machine_shared_with_the_cluster_is_the_bottleneck() -> None:
     here = Machine(2, 2**30, "", "", "", "", 0.0)
     samples = [NodeSample(float(at), at * 1.2, 1, 0, 0, 0, 0) for at in range(3)]
     local, remote = NodeUse("w", "webserver", 5, [], samples), NodeUse("w", "webserver", 0, [], samples)
@@ -234,7 +234,7 @@ def test_a_machine_shared_with_the_cluster_and_full_is_the_limit() -> None:
     assert limit(client(cpu_s=5.0), machine=here, nodes=[local]).by == "cluster"
 
 
-def test_a_machine_that_something_else_kept_busy_is_the_limit() -> None:
+def test_machine_saturated_by_other_processes_is_the_bottleneck() -> None:
     here = Machine(2, 2**30, "", "", "", "", 0.0)
     found = limit(client(cpu_s=7.0), machine=here, machine_cpu_share=0.97)
     assert found.by == "machine"
@@ -242,5 +242,5 @@ def test_a_machine_that_something_else_kept_busy_is_the_limit() -> None:
     assert limit(client(cpu_s=7.0), machine=here, machine_cpu_share=0.8).is_capacity
 
 
-def test_a_run_in_which_nothing_succeeded_is_no_capacity() -> None:
+def test_run_without_successful_requests_does_not_show_capacity() -> None:
     assert limit(ClientResult(0, 1.0, 0.9, {}, {})).by == "nothing"

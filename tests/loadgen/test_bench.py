@@ -33,56 +33,56 @@ def result(*measured: Series, foreign: tuple[float, ...] = ()) -> Result:
     return Result(machine, 3, 5, {"theirs": "1.2"}, list(measured), [judge(GOAL, measured)])
 
 
-def test_the_median_counts_and_not_one_slow_round() -> None:
+def test_typical_rate_is_the_median_of_the_rounds() -> None:
     assert typical(series("ours", 100, 1, 104, 102, 98)) == 100
     assert typical(series("ours")) is None
 
 
-def test_spread_is_of_the_median() -> None:
+def test_spread_is_the_range_divided_by_the_median() -> None:
     assert spread([80, 100, 120]) == pytest.approx(0.4)
     assert spread([7]) == spread([]) == spread([0, 0]) == 0
 
 
 @pytest.mark.parametrize(("ours", "mark"), [(80, MET), (79, MISSED), (200, MET)])
-def test_a_goal_is_met_from_its_ratio_on(ours: float, mark: str) -> None:
+def test_goal_is_met_at_or_above_its_target_ratio(ours: float, mark: str) -> None:
     found = judge(GOAL, [series("ours", ours), series("theirs", 100)])
     assert (found.ratio, found.mark, found.wanted) == (ours / 100, mark, 0.8)
 
 
 @pytest.mark.parametrize(("ours", "mark"), [(80, MET), (81, MISSED)])
-def test_where_less_is_better_a_goal_is_met_up_to_its_ratio(ours: float, mark: str) -> None:
+def test_at_most_goal_is_met_at_or_below_its_target_ratio(ours: float, mark: str) -> None:
     goal = Goal("ours", "theirs", 0.8, "less", at_most=True)
     assert judge(goal, [series("ours", ours), series("theirs", 100)]).mark == mark
 
 
-def test_a_goal_without_a_peer_is_for_the_figure_itself() -> None:
+def test_goal_without_a_peer_applies_to_the_absolute_value() -> None:
     found = judge(Goal("ours", "", 400, "bytes", at_most=True), [series("ours", 320, 330, 340)])
     assert (found.ratio, found.mark, found.low, found.high) == (330, MET, 320, 340)
 
 
-def test_what_nothing_is_wanted_of_is_told() -> None:
+def test_goal_without_a_target_only_reports_its_ratio() -> None:
     found = judge(Goal("ours", "theirs", None, "a share"), [series("ours", 10), series("theirs", 100)])
     assert (found.ratio, found.mark) == (0.1, TOLD)
 
 
-def test_single_rounds_are_compared_with_their_own_neighbours() -> None:
+def test_ratio_range_compares_measurements_of_the_same_round() -> None:
     found = judge(GOAL, [series("ours", 100, 50, 90), series("theirs", 100, 100, 30)])
     assert (found.ratio, found.low, found.high) == (0.9, 0.5, 3.0)
 
 
-def test_rounds_of_which_one_side_lacks_some_have_no_ratios_of_their_own() -> None:
+def test_ratio_has_no_range_if_the_round_counts_differ() -> None:
     found = judge(GOAL, [series("ours", 100, 50, 90), series("theirs", 100, 30)])
     assert found.ratio is not None and found.low == found.high == found.ratio
 
 
-def test_an_aim_that_is_missed_is_no_failure() -> None:
+def test_missed_optional_goal_does_not_fail_the_benchmark() -> None:
     measured = [series("ours", 10), series("theirs", 100)]
     told = result(*measured)
     told.outcomes = [judge(Goal("ours", "theirs", 0.8, "an aim", aim=True), measured)]
     assert told.outcomes[0].mark == MISSED and exit_code(told) == 0
 
 
-def test_errors_are_no_answers_however_fast() -> None:
+def test_goal_is_missed_if_any_request_failed() -> None:
     measured = [series("ours", 500, bad=1), series("theirs", 100)]
     assert judge(GOAL, measured).mark == MISSED
     assert "the ours server: 1 requests failed" in notes(result(*measured))
@@ -91,12 +91,12 @@ def test_errors_are_no_answers_however_fast() -> None:
 @pytest.mark.parametrize(
     "measured", [[], [series("ours", 1)], [series("ours"), series("theirs", 1)], [series("theirs", 1)]]
 )
-def test_what_is_missing_is_not_judged(measured: list[Series]) -> None:
+def test_missing_measurement_gives_an_unknown_outcome_and_exit_code_3(measured: list[Series]) -> None:
     assert judge(GOAL, measured).mark == UNKNOWN
     assert exit_code(result(*measured)) == 3
 
 
-def test_exit_codes() -> None:
+def test_exit_code_distinguishes_met_missed_incomplete_and_interrupted() -> None:
     good, bad = series("ours", 90), series("ours", 10)
     theirs = series("theirs", 100)
     assert exit_code(result(good, theirs)) == 0
@@ -108,7 +108,7 @@ def test_exit_codes() -> None:
     assert exit_code(lacking) == 130
 
 
-def test_the_text_says_what_speaks_against_it() -> None:
+def test_text_report_lists_missing_peers_interruption_and_foreign_load() -> None:
     theirs = series("theirs", problem="missing: theirs")
     told = result(series("ours", 90, 110), theirs, foreign=(0.1, 0.6, 0.5))
     told.interrupted = True
@@ -133,7 +133,7 @@ def unbelievable(why: str) -> Result:
 
 
 @pytest.mark.parametrize(("why", "code"), [("before", 4), ("during", 4), ("small", 4), ("interrupted", 130)])
-def test_a_ratio_that_is_not_believed_is_not_told(why: str, code: int) -> None:
+def test_unreliable_ratio_is_withheld_from_reports(why: str, code: int) -> None:
     told = unbelievable(why)
     conclude(told, [GOAL])
     assert not told.believed and exit_code(told) == code
@@ -143,7 +143,7 @@ def test_a_ratio_that_is_not_believed_is_not_told(why: str, code: int) -> None:
 
 
 @pytest.mark.parametrize("why", ["before", "during", "small", "interrupted"])
-def test_who_wants_to_see_it_all_the_same_sees_that_it_is_not_believed(why: str) -> None:
+def test_unreliable_ratio_is_marked_when_shown_on_request(why: str) -> None:
     told = unbelievable(why)
     conclude(told, [GOAL], show_unbelieved=True)
     assert exit_code(told) in (4, 130)
@@ -151,7 +151,7 @@ def test_who_wants_to_see_it_all_the_same_sees_that_it_is_not_believed(why: str)
     assert "2.00" in line and "[unreliable]" in line
 
 
-def test_one_busy_round_of_many_is_no_reason() -> None:
+def test_single_busy_round_does_not_make_the_results_unreliable() -> None:
     told = result(series("ours", 90), series("theirs", 100), foreign=(0.0, 0.9, 0.01, 0.1, 0.0))
     assert not notes(told) and exit_code(told) == 0
 
@@ -165,7 +165,7 @@ def test_html_escapes_and_has_a_bar_for_each_ratio() -> None:
     assert "0.90 · ✓ 0.8" in made
 
 
-def test_cpu_is_a_median_by_process() -> None:
+def test_cpu_table_shows_the_median_of_each_process() -> None:
     one = series("ours", 1, 2, 3)
     one.cpu = {"balancer": [10.0, 30.0, 20.0], "client": [1.0]}
     assert cpu_rows(result(one)) == [

@@ -46,13 +46,13 @@ def test_descendants_are_found_at_any_depth() -> None:
         ([(1, 0, 1.0), (8, 1, 3.0), (9, 8, 50.0)], [(1, 0, 54.5)], {"p1 (1)": pytest.approx(0.5)}),
     ],
 )
-def test_others(
+def test_foreign_cpu_time_counts_only_other_processes_within_the_interval(
     before: list[tuple[int, int, float]], after: list[tuple[int, int, float]], found: object
 ) -> None:
     assert others(seen(*before), seen(*after), OWN) == found
 
 
-def test_our_own_work_is_not_others() -> None:
+def test_own_cpu_time_is_not_counted_as_foreign_load() -> None:
     looks = Looks()
     looks.begin()
     until_s = time.process_time() + 0.1
@@ -63,7 +63,7 @@ def test_our_own_work_is_not_others() -> None:
     assert not any("pytest" in name and cores > 0.5 for name, cores in found.busiest)
 
 
-def test_only_takes_keys_and_groups_in_the_order_of_a_round() -> None:
+def test_only_option_selects_keys_and_groups_in_measurement_order() -> None:
     assert table.chosen(("weed-lookup", "lookup-1"), growth=False) == ["lookup-1", "weed-lookup"]
     assert set(table.chosen(("http",), growth=False)) == set(table.GROUPS["http"])
     assert table.chosen((), growth=False) == list(table.ROUNDS)
@@ -96,7 +96,7 @@ Requests per second:    1061.99 [#/sec]
 """
 
 
-def test_what_weed_benchmark_says() -> None:
+def test_weed_benchmark_output_is_parsed_only_if_complete() -> None:
     found = parse_benchmark(SAID)
     assert found is not None
     assert (found.requests, found.failed, found.requests_per_s) == (5000, 3, 1061.99)
@@ -107,7 +107,7 @@ def test_what_weed_benchmark_says() -> None:
 # -- drivers ---------------------------------------------------------------------------------
 
 
-def test_rates_add_up_and_cpu_is_by_unit() -> None:
+def test_combined_result_sums_rates_and_reports_cpu_per_unit() -> None:
     found = together(
         [Done(100, 2.0, 150, cpu_s=0.3), Done(60, 1.0, 50, cpu_s=0.1, bad=2, problem="no")], {"n": 0.4}
     )
@@ -120,7 +120,7 @@ def test_rates_add_up_and_cpu_is_by_unit() -> None:
 
 
 @pytest.mark.slow
-def test_an_echo_is_driven_and_ends() -> None:
+def test_echo_driver_measures_rate_and_latency() -> None:
     with serving("echo") as endpoint:
         many = drive([Echoes(endpoint, 8, 64, 0.2, 0.05)])
         alone = drive([Echoes(endpoint, 1, 64, 0.2, 0.05)])
@@ -129,7 +129,7 @@ def test_an_echo_is_driven_and_ends() -> None:
 
 
 @pytest.mark.slow
-def test_chunks_commits_and_appends_do_what_they_say(tmp_path: Path) -> None:
+def test_chunk_commit_and_append_drivers_report_their_unit_counts(tmp_path: Path) -> None:
     with serving("chunks") as endpoint:
         assert drive([Chunks(endpoint, 20 << 20)]).units == 20 << 20
     assert drive([Commits(str(tmp_path), 10, 4096, 0.1, 0.02)]).units % 10 == 0
@@ -138,7 +138,7 @@ def test_chunks_commits_and_appends_do_what_they_say(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_driver_that_fails_says_why(tmp_path: Path) -> None:
+def test_failed_driver_raises_an_error_with_the_cause(tmp_path: Path) -> None:
     with pytest.raises(DriverFailed, match=r"commits: .*no-such"):
         drive([Commits(str(tmp_path / "no-such" / "place"), 1, 1, 0.1, 0.0)])
     with pytest.raises(DriverFailed, match=r"lookups: .*no-names"):
@@ -179,23 +179,25 @@ def test_a_missing_peer_is_named_and_the_others_are_measured(
         (["--data", "/no/such/place"], "/no/such/place"),
     ],
 )
-def test_wrong_usage(arguments: list[str], said: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_bench_usage_error_exits_with_2(
+    arguments: list[str], said: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main(["bench", *arguments]) == 2
     assert said in capsys.readouterr().err
 
 
-def test_where_nothing_can_be_written_nothing_is_measured(capsys: pytest.CaptureFixture[str]) -> None:
+def test_bench_refuses_an_unwritable_output_path(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["bench", "--only", "append", "--json", "/no/such/place.json"]) == 2
     assert "/no/such" in capsys.readouterr().err
 
 
-def test_help_tells_keys_and_exit_codes(capsys: pytest.CaptureFixture[str]) -> None:
+def test_bench_help_lists_keys_exit_codes_and_examples(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["bench", "--help"]) == 0
     said = capsys.readouterr().out
     assert "lookup-10" in said and "unreliable results" in said and "Examples" in said
 
 
-def test_cpu_of_several_processes_of_one_name_is_one_figure() -> None:
+def test_cpu_time_is_summed_over_processes_with_the_same_name() -> None:
     own, gone = os.getpid(), subprocess.Popen([sys.executable, "-c", ""])
     gone.wait()
     alone = cpu_of([("us", own)])["us"]

@@ -37,7 +37,7 @@ def small(data: Path, *more: str) -> list[str]:
     return ["--small", "--rounds", "1", "--seconds", "0.3", "--data", str(data), *more]
 
 
-def test_a_small_run_measures_all_and_believes_nothing(tmp_path: Path) -> None:
+def test_small_run_measures_all_selected_keys_and_is_marked_unreliable(tmp_path: Path) -> None:
     made = tmp_path / "bench.json"
     keys = ["echo", "lookup-1", "lookup-10", "read-10", "put-100", "up", "down", "tasks-put", "threads-read"]
     keys.append("s3-written")
@@ -59,7 +59,7 @@ def test_a_small_run_measures_all_and_believes_nothing(tmp_path: Path) -> None:
     assert {path.name for path in tmp_path.iterdir()} == {"bench.json", "bench.html"}
 
 
-def test_an_interrupted_run_says_so_and_leaves_nothing_behind(tmp_path: Path) -> None:
+def test_interrupted_run_is_reported_and_leaves_no_processes_or_files(tmp_path: Path) -> None:
     # Nothing but the signal ends it: one measurement takes ten minutes.
     with running(*small(tmp_path, "--only", "cluster", "--json", "-", "--seconds", "600")) as process:
         program = psutil.Process(process.pid)

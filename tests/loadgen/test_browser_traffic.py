@@ -39,7 +39,7 @@ def test_zipf_weights_fall_with_the_rank() -> None:
     assert counts[0] / counts[9] == pytest.approx(10, rel=0.1)
 
 
-def test_every_server_gets_the_same_draws() -> None:
+def test_random_page_selection_is_deterministic() -> None:
     assert draw_by_zipf(PAGES, 100) == draw_by_zipf(PAGES[::-1], 100)
     assert draw_evenly(PAGES, 100) == draw_evenly(PAGES, 100)
 
@@ -49,7 +49,7 @@ def test_even_draws_favour_no_page() -> None:
     assert all(400 < counts[path] < 600 for path in PAGES)
 
 
-def test_first_reads_are_a_shuffle() -> None:
+def test_first_reads_select_each_page_once_in_shuffled_order() -> None:
     drawn = draw_each_once(PAGES)
     assert drawn != PAGES and sorted(drawn) == sorted(PAGES)
 
@@ -96,7 +96,7 @@ def test_a_share_of_requests_carries_the_etag_of_its_own_page(share: float, leas
     assert least <= sum(etag is not None for _, etag in etags) <= most
 
 
-def test_a_site_is_its_visible_files_within_the_size_limits(tmp_path: Path) -> None:
+def test_read_site_returns_only_visible_files_within_the_size_limits(tmp_path: Path) -> None:
     kept = {"/a/index.html": b"x" * FILE_MIN_BYTES, "/large.png": b"x" * FILE_MAX_BYTES}
     left_out = {"/tiny.js": b"x", "/huge.js": b"x" * (FILE_MAX_BYTES + 1), "/.git/config": BODY}
     write_files(tmp_path, kept | left_out)
@@ -114,14 +114,14 @@ def test_without_a_site_the_rows_are_skipped_with_a_remedy(tmp_path: Path) -> No
     assert not any(series.rates for series in result.series)
 
 
-def test_the_browsers_group_has_both_sides_of_its_goals_and_is_in_a_default_run() -> None:
+def test_browsers_group_covers_its_goals_and_runs_by_default() -> None:
     keys = table.chosen(("browsers",), growth=False)
     wanted = Counter(goal.wanted for goal in table.goals_of(keys))
     assert (wanted[0.7], wanted[0.35], wanted[1.2]) == (7, 2, 1)
     assert set(keys) <= set(table.chosen((), growth=False))
 
 
-def test_an_earlier_key_selects_its_successor() -> None:
+def test_old_benchmark_key_is_an_alias_for_its_replacement() -> None:
     assert table.chosen(("http-disk-first", "http-proxy"), growth=False) == ["browser-first", "first-read"]
     assert set(table.ALIASES.values()) <= set(table.ALL)
     assert not table.ALIASES.keys() & {*table.ALL, *table.GROUPS}
@@ -198,7 +198,7 @@ def test_a_server_that_answers_differently_fails_the_checks(
 
 
 @pytest.mark.skipif(shutil.which("wrk") is None, reason="wrk is not installed here")
-def test_counted_turns_request_no_page_twice(site: Site, tmp_path: Path) -> None:
+def test_successive_counted_sends_never_repeat_a_page(site: Site, tmp_path: Path) -> None:
     paths = [f"/{number}.jpg" for number in range(600)]
     sender = Sender("row", site.url, Browsers(site.url, PAGES).traffic(paths), (), tmp_path)
     turns = [sender.send(4, 200) for _ in range(3)]

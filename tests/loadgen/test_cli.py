@@ -79,7 +79,9 @@ def test_flags_become_the_plan(stand_in: Runner, capsys: pytest.CaptureFixture[s
     assert said.err == "1 page over 64 MiB is skipped.\n"
 
 
-def test_the_environment_names_the_balancer(stand_in: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_variable_overrides_the_default_balancer(
+    stand_in: Runner, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert main(["run"]) == 0
     assert stand_in.asked["balancer"] == "tcp://127.0.0.1:5600"
     monkeypatch.setenv("DWS_BALANCER", "tcp://elsewhere:1")
@@ -87,7 +89,7 @@ def test_the_environment_names_the_balancer(stand_in: Runner, monkeypatch: pytes
     assert stand_in.asked["balancer"] == "tcp://elsewhere:1"
 
 
-def test_pages_are_asked_for_by_http(stand_in: Runner) -> None:
+def test_http_flag_sets_the_url_for_the_survey_and_the_run(stand_in: Runner) -> None:
     assert main(["run", "--http", "http://h:1"]) == 0
     assert stand_in.asked["surveyed"] == stand_in.asked["http"] == "http://h:1"
 
@@ -107,7 +109,7 @@ def test_pages_are_asked_for_by_http(stand_in: Runner) -> None:
         ("--http http://h:1 --choice list:NAMES", False, False),
     ],
 )
-def test_whether_pages_are_asked_for_is_said_by_the_flags_or_by_who_answers(
+def test_flags_and_gateway_detection_select_page_or_plain_http_mode(
     stand_in: Runner, tmp_path: Path, flags: str, is_gateway: bool, is_plain: bool
 ) -> None:
     (tmp_path / "names").write_text("/a\n")
@@ -117,7 +119,7 @@ def test_whether_pages_are_asked_for_is_said_by_the_flags_or_by_who_answers(
     assert ("surveyed" in stand_in.asked) != is_plain
 
 
-def test_any_server_is_asked_without_the_balancer_of_the_environment(
+def test_plain_http_run_ignores_the_balancer_environment_variable(
     stand_in: Runner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DWS_BALANCER", "tcp://elsewhere:1")
@@ -152,7 +154,7 @@ def test_any_server_is_asked_without_the_balancer_of_the_environment(
         ("--scenario loadgen.a:B --option x", "NAME=VALUE"),
     ],
 )
-def test_flags_that_contradict_each_other_are_told(
+def test_conflicting_or_malformed_flags_are_refused_with_the_cause(
     stand_in: Runner, capsys: pytest.CaptureFixture[str], flags: str, said: str
 ) -> None:
     stand_in.is_gateway = False
@@ -160,14 +162,14 @@ def test_flags_that_contradict_each_other_are_told(
     assert said in capsys.readouterr().err
 
 
-def test_a_scenario_of_ones_own_has_an_endpoint_and_options(stand_in: Runner) -> None:
+def test_custom_scenario_receives_its_endpoint_and_options(stand_in: Runner) -> None:
     flags = "--scenario my.module:Name --endpoint tcp://h:1 --option a=b=c --option d="
     assert main(["run", *flags.split()]) == 0
     assert (stand_in.asked["scenario"], stand_in.asked["endpoint"]) == ("my.module:Name", "tcp://h:1")
     assert stand_in.asked["options"] == {"a": "b=c", "d": ""}
 
 
-def test_figures_are_taken_as_people_type_them(stand_in: Runner) -> None:
+def test_numeric_flags_accept_units_and_thousands_separators(stand_in: Runner) -> None:
     flags = "--count 1,000 --rate 1.5k --duration 2m --warmup 500ms --timeout 3s --size 4,096 --idle 0s"
     assert main(["run", *flags.split()]) == 0
     plan = stand_in.asked["plan"]
@@ -175,7 +177,7 @@ def test_figures_are_taken_as_people_type_them(stand_in: Runner) -> None:
     assert (stand_in.asked["timeout_s"], stand_in.asked["idle_s"], plan.size_bytes) == (3.0, 0.0, 4096)
 
 
-def test_names_are_lines_of_a_file(stand_in: Runner, tmp_path: Path) -> None:
+def test_names_file_is_read_without_comments_and_blank_lines(stand_in: Runner, tmp_path: Path) -> None:
     listed = tmp_path / "names"
     listed.write_text("/a\n# not this\n\n/b c\n", encoding="utf-8")
     assert main(["run", "--names", str(listed)]) == 0
@@ -205,7 +207,7 @@ def test_json_goes_to_a_file_or_to_standard_output(
     assert "Failures: none" in said.err
 
 
-def test_a_run_goes_to_an_html_file_with_the_command_that_repeats_it(
+def test_run_saves_an_html_report_and_records_its_command_line(
     stand_in: Runner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DWS_BALANCER", "tcp://elsewhere:1")
@@ -217,7 +219,7 @@ def test_a_run_goes_to_an_html_file_with_the_command_that_repeats_it(
     assert command[-2:] == ["-b", "tcp://elsewhere:1"]
 
 
-def test_a_duration_without_a_count_is_the_only_bound(stand_in: Runner) -> None:
+def test_duration_without_a_count_leaves_the_count_unlimited(stand_in: Runner) -> None:
     assert main(["run", "--duration", "3", "--warmup", "1", "--idle", "0"]) == 0
     plan = stand_in.asked["plan"]
     assert (plan.count, plan.duration_s, plan.warmup_s) == (None, 3.0, 1.0)
@@ -226,7 +228,9 @@ def test_a_duration_without_a_count_is_the_only_bound(stand_in: Runner) -> None:
     assert stand_in.asked["plan"].count == 9
 
 
-def test_several_hosts_start_at_one_moment(stand_in: Runner, capsys: pytest.CaptureFixture[str]) -> None:
+def test_start_at_flag_accepts_only_a_valid_future_time(
+    stand_in: Runner, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main(["run", "--start-at", "2999-01-01T12:00:00"]) == 0
     assert stand_in.asked["start_at"].year == 2999
     for wrong in ("2001-01-01T12:00:00", "noon", "+x"):
@@ -234,14 +238,14 @@ def test_several_hosts_start_at_one_moment(stand_in: Runner, capsys: pytest.Capt
     assert "is in the past" in capsys.readouterr().err
 
 
-def test_a_crossed_threshold_ends_with_99(stand_in: Runner, capsys: pytest.CaptureFixture[str]) -> None:
+def test_crossed_threshold_exits_with_99(stand_in: Runner, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["run", "--fail-if", "pages/s<1000", "--fail-if", "failed>0"]) == 99
     said = capsys.readouterr().out
     assert "✗ fail if pages/s<1000: pages/s is 50" in said
     assert "✓ fail if failed>0: failed is 0" in said
 
 
-def test_thresholds_decide_what_failures_are_too_many(stand_in: Runner) -> None:
+def test_failure_threshold_determines_the_exit_code_unless_interrupted(stand_in: Runner) -> None:
     stand_in.failures = [Failure("TimedOut", 1, 0.5, "no answer")]
     assert main(["run", "--fail-if", "failed>20%"]) == 0
     assert main(["run", "--fail-if", "failed>10%"]) == 99
@@ -249,7 +253,7 @@ def test_thresholds_decide_what_failures_are_too_many(stand_in: Runner) -> None:
     assert main(["run", "--fail-if", "failed>10%"]) == 130
 
 
-def test_a_baseline_is_what_the_run_is_measured_against(
+def test_baseline_flag_compares_the_run_with_a_saved_report(
     stand_in: Runner, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     before = tmp_path / "before.json"
@@ -261,7 +265,7 @@ def test_a_baseline_is_what_the_run_is_measured_against(
     assert main(["run", "--baseline", str(before), "--fail-if", "speedup<1.5"]) == 99
 
 
-def test_failed_requests_end_with_1_and_an_interruption_with_130(stand_in: Runner) -> None:
+def test_run_exits_with_1_on_failed_requests_and_130_on_interruption(stand_in: Runner) -> None:
     stand_in.failures = [Failure("TimedOut", 1, 0.5, "no answer")]
     assert main(["run"]) == 1
     stand_in.interrupted = True
@@ -277,7 +281,7 @@ def test_failed_requests_end_with_1_and_an_interruption_with_130(stand_in: Runne
         (KeyboardInterrupt(), 130),
     ],
 )
-def test_what_cannot_be_run_ends_with_one_line(
+def test_run_error_prints_one_line_and_sets_the_exit_code(
     stand_in: Runner, capsys: pytest.CaptureFixture[str], error: Exception, code: int
 ) -> None:
     stand_in.error = error
@@ -325,7 +329,7 @@ def test_what_cannot_be_run_ends_with_one_line(
         "--nonsense",
     ],
 )
-def test_bad_flags_end_with_2_and_one_line(
+def test_invalid_flags_print_one_line_and_exit_with_2(
     stand_in: Runner, capsys: pytest.CaptureFixture[str], flags: str
 ) -> None:
     assert main(["run", *flags.split()]) == 2
@@ -358,12 +362,12 @@ def test_a_directory_that_cannot_be_uploaded_is_refused(
     assert main([*upload, "--files", "1"]) == 0
 
 
-def test_a_file_of_names_that_is_no_text_is_refused(stand_in: Runner, tmp_path: Path) -> None:
+def test_names_file_with_invalid_utf_8_is_refused(stand_in: Runner, tmp_path: Path) -> None:
     (tmp_path / "names").write_bytes(b"/\xe4")
     assert main(["run", "--names", str(tmp_path / "names")]) == 2
 
 
-def test_without_a_command_there_is_help(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_is_printed_without_a_command_and_on_request(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([]) == 2
     assert "demo" in capsys.readouterr().err
     assert main(["run", "--help"]) == 0
@@ -375,12 +379,12 @@ def test_without_a_command_there_is_help(capsys: pytest.CaptureFixture[str]) -> 
     ("text", "size"),
     [("0", 0), ("4096", 4096), ("4k", 4096), ("4KiB", 4096), ("4 kb", 4000), ("1.5MiB", 3 << 19)],
 )
-def test_sizes(text: str, size: int) -> None:
+def test_parse_size_accepts_binary_and_decimal_units(text: str, size: int) -> None:
     assert parse_size(text) == size
 
 
 @pytest.mark.parametrize("text", ["", "k", "-1", "4 q", "4KiB/s", "0x10", "1e3"])
-def test_what_is_no_size(text: str) -> None:
+def test_parse_size_refuses_invalid_sizes(text: str) -> None:
     with pytest.raises(PlanError, match="size"):
         parse_size(text)
 

@@ -29,7 +29,9 @@ def saved(path: Path, started: str = "2030-01-01T00:00:00+00:00", **plan: Any) -
     return str(path)
 
 
-def test_a_report_is_shown_again(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_show_renders_a_saved_report_as_text_and_html(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     report = saved(tmp_path / "a.json")
     assert main(["show", report, "--html", str(tmp_path / "a.html")]) == 0
     assert "1 client × 4 threads" in capsys.readouterr().out
@@ -65,7 +67,7 @@ def test_reports_are_compared(tmp_path: Path, capsys: pytest.CaptureFixture[str]
     ],
 )
 @pytest.mark.parametrize("command", ["show", "merge", "compare"])
-def test_what_is_no_report_is_refused_in_one_line(
+def test_invalid_report_file_is_refused_with_a_one_line_error(
     command: str, text: bytes, said: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "bad.json").write_bytes(text)
@@ -76,7 +78,7 @@ def test_what_is_no_report_is_refused_in_one_line(
     assert found.err.count("\n") == 1 and said in found.err and "bad.json" in found.err
 
 
-def test_what_is_too_large_for_a_report_is_not_read(
+def test_oversized_report_file_is_refused(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = saved(tmp_path / "a.json")
@@ -107,7 +109,7 @@ def test_files_that_cannot_be_read_or_written_are_named(
         "--choice list:names",
     ],
 )  # fmt: skip
-def test_scale_refuses_what_cannot_be(
+def test_scale_refuses_invalid_flags_before_starting_a_cluster(
     flags: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(scale, "_one", lambda *_: pytest.fail("a cluster was started"))
@@ -146,7 +148,7 @@ def test_scale_reports_each_size_and_the_cores(
 
 @pytest.mark.parametrize("raised", [True, False])
 @pytest.mark.parametrize("whole", [0, 1])
-def test_scale_says_that_it_was_interrupted(
+def test_interrupted_scale_reports_partial_results_and_exits_with_130(
     raised: bool,
     whole: int,
     monkeypatch: pytest.MonkeyPatch,
@@ -171,7 +173,7 @@ def test_scale_says_that_it_was_interrupted(
     assert "Interrupted" in html.read_text(encoding="utf-8")
 
 
-def test_scale_says_where_the_generator_was_the_limit() -> None:
+def test_scale_reports_the_sizes_at_which_the_generator_was_the_bottleneck() -> None:
     steps = [Step(count, 1, 1.0, 1.0, 1.0, 0, 0.1, 0.1, 1.0, None, by) for count, by in LIMITED]
     found = Scaling("", "", Plan(), 1, 1, 64, steps)
     said = scaling.to_text(found)

@@ -24,7 +24,7 @@ def counting() -> tuple[Counts, Shared]:
     return counts, shared
 
 
-def test_what_ends_in_a_slice_is_counted_there() -> None:
+def test_request_is_counted_in_the_time_slice_in_which_it_finishes() -> None:
     counts, shared = counting()
     counts.succeeded("download", 1000.0, 1000.1, DONE)
     counts.succeeded("upload", 1000.0, 1000.1 + WIDTH_S, DONE)
@@ -39,7 +39,7 @@ def test_what_ends_in_a_slice_is_counted_there() -> None:
     assert counts.measured["download"].failures["TimeoutError"].first == "late"
 
 
-def test_failures_of_one_kind_are_one_and_kinds_are_bounded() -> None:
+def test_failure_kinds_and_message_lengths_are_bounded() -> None:
     class Odd(Exception):
         def __init__(self, number: int) -> None:
             super().__init__(f"number\n{number} " + "x" * 1000)
@@ -103,7 +103,7 @@ def test_recording_a_latency_costs_less_than_a_microsecond() -> None:
 
 
 @pytest.mark.parametrize(("error", "said"), [(TimeoutError(), "timed out"), (ValueError("a\n b"), "a b")])
-def test_a_failure_says_one_line(error: Exception, said: str) -> None:
+def test_failure_message_is_one_non_empty_line(error: Exception, said: str) -> None:
     counts, _ = counting()
     counts.has_failed("upload", 1000.0, 1000.0, error)
     (failure,) = counts.measured["upload"].failures.values()

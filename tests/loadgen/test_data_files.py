@@ -23,7 +23,7 @@ from loadgen.templates import URL, Template, media_type_of
         '[\n{"user_id": 1.50,\n"name": "Zoë, B"}, {"user_id": "007", "name": "x"}]'.encode(),
     ],
 )
-def test_rows_are_the_same_however_they_were_saved(tmp_path: Path, saved: bytes) -> None:
+def test_data_rows_are_parsed_equally_from_all_formats_and_encodings(tmp_path: Path, saved: bytes) -> None:
     (tmp_path / "rows").write_bytes(saved)
     rows = read_rows(tmp_path / "rows", ["user_id", "name"])
     assert rows == [{"user_id": "1.50", "name": '"Zoë, B"'}, {"user_id": '"007"', "name": '"x"'}]
@@ -43,7 +43,7 @@ def test_rows_are_the_same_however_they_were_saved(tmp_path: Path, saved: bytes)
         ('{"a": 1, "b": 2}\n{"a"', "line 2"),
     ],
 )
-def test_what_would_be_a_guess_is_refused(tmp_path: Path, saved: str, said: str) -> None:
+def test_ambiguous_or_malformed_data_file_is_refused(tmp_path: Path, saved: str, said: str) -> None:
     (tmp_path / "rows").write_text(saved)
     with pytest.raises(PlanError, match=said):
         read_rows(tmp_path / "rows", ["a", "b"])
@@ -51,7 +51,7 @@ def test_what_would_be_a_guess_is_refused(tmp_path: Path, saved: str, said: str)
 
 @given(st.text(min_size=1))
 @example('a/b?c&d=e+f%20 "g"\\\r\n{n}é')
-def test_a_value_arrives_as_it_was(value: str) -> None:
+def test_template_value_round_trips_in_paths_forms_and_json(value: str) -> None:
     def filled(text: str) -> str:
         return (
             Template(text, media_type_of(text.encode()) or URL)

@@ -42,7 +42,7 @@ def test_the_extremes_the_count_and_the_mean_are_exact(times: list[float]) -> No
 
 
 @given(st.lists(TIMES, max_size=5))
-def test_merged_is_what_one_would_have_counted(parts: list[list[float]]) -> None:
+def test_merged_histogram_equals_a_histogram_of_all_samples(parts: list[list[float]]) -> None:
     together = merged(map(recorded, parts))
     whole = recorded([time for part in parts for time in part])
     assert together.to_plain().buckets == whole.to_plain().buckets
@@ -52,7 +52,7 @@ def test_merged_is_what_one_would_have_counted(parts: list[list[float]]) -> None
 
 
 @given(TIMES)
-def test_json_and_back(times: list[float]) -> None:
+def test_histogram_round_trips_through_json(times: list[float]) -> None:
     plain = recorded(times).to_plain()
     read = msgspec.json.decode(msgspec.json.encode(plain), type=Plain)
     again = from_plain(read)
@@ -62,22 +62,22 @@ def test_json_and_back(times: list[float]) -> None:
     ]
 
 
-def test_an_empty_one_has_zeros() -> None:
+def test_empty_histogram_reports_zeros() -> None:
     empty = Histogram()
     assert (empty.percentile(50), empty.mean_s(), empty.count) == (0.0, 0.0, 0)
     assert from_plain(empty.to_plain()).count == 0
 
 
 @pytest.mark.parametrize("time", [0.0, -1.0, float("nan")])
-def test_no_time_is_the_shortest(time: float) -> None:
+def test_zero_negative_and_nan_times_are_clamped_to_the_minimum(time: float) -> None:
     assert recorded([time]).percentile(50) == SHORTEST_S
 
 
-def test_a_time_beyond_all_is_the_longest() -> None:
+def test_huge_and_infinite_times_are_clamped_to_the_maximum() -> None:
     assert recorded([1e9, float("inf")]).percentile(50) == LONGEST_S
 
 
-def test_memory_does_not_grow_with_the_number_of_times() -> None:
+def test_histogram_memory_does_not_grow_with_the_sample_count() -> None:
     few, many = recorded([0.001]), recorded([0.001 + number / 1000 for number in range(20_000)])
     assert sys.getsizeof(many._counts) == sys.getsizeof(few._counts)
     assert len(many.to_plain().buckets) < 1000
@@ -99,6 +99,6 @@ def test_a_percentile_outside_0_to_100_is_refused(percent: float) -> None:
         (Plain(0, 1.0, 1.0, 1.0, [(5, -1)]), "count -1"),
     ],
 )
-def test_a_foreign_or_damaged_one_is_refused(plain: Plain, text: str) -> None:
+def test_incompatible_or_corrupt_histogram_is_refused(plain: Plain, text: str) -> None:
     with pytest.raises(ValueError, match=text):
         from_plain(plain)

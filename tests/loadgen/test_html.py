@@ -113,7 +113,7 @@ def checked(source: str) -> Page:
     return page
 
 
-def test_a_report_is_one_page_that_says_the_verdict_first() -> None:
+def test_html_report_has_all_sections_and_shows_the_verdict_first() -> None:
     page = checked(to_html(report()))
     for said in (
         "Throughput over time", "Response time over time", "Percentile spectrum", "Share per server",
@@ -129,7 +129,7 @@ def test_a_report_is_one_page_that_says_the_verdict_first() -> None:
     assert page.tags.count("svg") >= 2 * 5
 
 
-def test_outages_and_deaths_are_marked_in_what_runs_over_time() -> None:
+def test_time_charts_mark_outages_and_node_deaths() -> None:
     source = to_html(report())
     over_time = source[source.index("Throughput over time") : source.index("Percentile spectrum")]
     for name in ("web-1 died", "1.5 s of downtime"):
@@ -137,7 +137,7 @@ def test_outages_and_deaths_are_marked_in_what_runs_over_time() -> None:
     assert over_time.count('class="death"') == over_time.count('class="out"') == 4
 
 
-def test_a_node_that_was_gone_for_a_while_leaves_a_gap() -> None:
+def test_missing_node_samples_leave_a_gap_in_the_chart() -> None:
     def lines(gone: bool) -> int:
         one = node("web-1")
         one.loaded = [sample for sample in one.loaded if not (gone and 2 < sample.at_s < 6)]
@@ -150,7 +150,7 @@ def test_a_node_that_was_gone_for_a_while_leaves_a_gap() -> None:
     assert (lines(gone=False), lines(gone=True)) == (1, 2)
 
 
-def test_names_and_failures_are_only_ever_text() -> None:
+def test_html_report_escapes_names_and_failure_messages() -> None:
     source = to_html(report(HOSTILE))
     page = checked(source)
     assert "<script" not in source and "\x00" not in source and "\x1b" not in source
@@ -171,32 +171,32 @@ def test_names_and_failures_are_only_ever_text() -> None:
                nodes=[NodeUse("x", "y", 0, [], [NodeSample(1.0, 0, 0, 0, 0, 0, 0)] * 3)]),
     ],
 )  # fmt: skip
-def test_reports_with_little_in_them(bare: Report) -> None:
+def test_nearly_empty_reports_render_as_valid_html(bare: Report) -> None:
     checked(to_html(bare))
     checked(to_html(from_json(to_json(bare))))
     checked(compared_html(compare(bare, bare, ("a", "b")), bare, bare))
 
 
-def test_a_title_is_the_run_in_one_line() -> None:
+def test_title_summarises_throughput_and_failures() -> None:
     assert html_report.title(summarise(report())) == "200 pages per second, 3 of 203 failed"
     assert html_report.title(summarise(Report("", "", Plan(), 0, [], False, []))) == "No request was made"
 
 
-def test_a_sliver_at_the_end_of_a_run_is_no_slice_of_a_chart() -> None:
+def test_charts_omit_a_very_short_final_slice() -> None:
     whole = report()
     assert len(html_report.slices_of(whole)) == 20
     whole.clients[0].elapsed_s = 9.6
     assert len(html_report.slices_of(whole)) == 19
 
 
-def test_what_became_better_or_worse_has_its_colour() -> None:
+def test_comparison_highlights_worse_values_but_not_unchanged_values() -> None:
     slow = report()
     slow.clients[0].elapsed_s = 20.0
     source = compared_html(compare(report(), slow, ("a", "b")), report(), slow)
     assert '<td class="l worse">worse</td>' in source and '<td class="l">≈</td>' in source
 
 
-def test_a_comparison_is_one_page() -> None:
+def test_html_comparison_shows_the_verdict_and_caveats() -> None:
     first, second = report(), report("web-9")
     page = checked(compared_html(compare(first, second, ("a.json", "b.json")), first, second))
     assert "b.json is about as fast as a.json (ratio 1.00)" in page.text
@@ -226,7 +226,7 @@ def test_a_logarithmic_axis_holds_all_values(values: list[float]) -> None:
     assert 0 == axis.position(axis.low) < axis.position(axis.high) == 1
 
 
-def test_nines_are_further_apart_the_rarer_they_are() -> None:
+def test_percentile_axis_has_a_logarithmic_scale() -> None:
     axis = nines(1000.0)
     assert [said for _, said in axis.ticks] == ["p0", "p50", "p90", "p99", "p99.9"]
     assert axis.position(10) == pytest.approx(1 / 3)
@@ -241,14 +241,14 @@ def test_a_line_never_leaves_the_chart(points: list[tuple[float, float | None]])
     assert "e+" not in drawn
 
 
-def test_a_gap_breaks_a_line_and_a_lonely_point_is_a_dot() -> None:
+def test_chart_breaks_lines_at_gaps_and_draws_isolated_points_as_dots() -> None:
     axis = linear([10.0], str)
     drawn = line_chart("t", [Line("l", [(0, 1), (1, 2), (2, None), (3, 1), (4, None)])], axis, axis)
     narrow = drawn.split("</svg>")[0]
     assert narrow.count("<path") == 1 and narrow.count("<circle") == 1
 
 
-def test_bars_are_escaped_and_never_longer_than_full() -> None:
+def test_bar_labels_are_escaped_and_widths_are_clamped() -> None:
     drawn = bars("t", [Bar('<b>"', 5.0, "5 & 6"), Bar("b", -1.0, "")], most=2.0)
     assert "&lt;b&gt;&quot;" in drawn and "5 &amp; 6" in drawn
     assert re.findall(r'width="([\d.]+)"', drawn) == ["100", "100.00", "100", "0.00"]

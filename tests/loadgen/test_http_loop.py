@@ -89,7 +89,7 @@ def lines() -> list[str]:
 
 
 @pytest.mark.parametrize("rate", [None, 20_000.0])
-def test_the_url_is_asked_for_as_it_stands_on_connections_that_are_kept(url: str, rate: float | None) -> None:
+def test_given_url_is_requested_over_keep_alive_connections(url: str, rate: float | None) -> None:
     result = ran(f"{url}/a%20b?q=ä&x=1", rate=rate)
     tally = result.tallies["download"]
     assert (tally.requests, tally.bytes, tally.pages, tally.failures) == (20, 60, 0, [])
@@ -100,7 +100,7 @@ def test_the_url_is_asked_for_as_it_stands_on_connections_that_are_kept(url: str
     assert (result.late is not None) == (rate is not None)
 
 
-def test_method_fields_and_body_are_sent(url: str) -> None:
+def test_request_has_the_expected_method_headers_and_body(url: str) -> None:
     ran(url, count=1, threads=1, body="{}", headers=["Content-Type: application/json", "host: there"])
     [asked] = Raw.seen
     head, _, body = asked.decode().partition("\r\n\r\n")
@@ -120,13 +120,13 @@ def test_method_fields_and_body_are_sent(url: str) -> None:
     ],
     ids=["chunked", "closed", "without a length", "after a hint"],
 )
-def test_an_answer_ends_where_it_says(url: str, answer: bytes) -> None:
+def test_response_body_is_read_completely_with_each_framing(url: str, answer: bytes) -> None:
     Raw.answer = staticmethod(lambda request: answer)
     tally = ran(url).tallies["download"]
     assert (tally.requests, tally.bytes, tally.failures) == (20, 60, [])
 
 
-def test_an_answer_to_head_has_no_body(url: str) -> None:
+def test_head_response_is_read_without_a_body(url: str) -> None:
     Raw.answer = staticmethod(lambda request: OK.removesuffix(b"yes"))
     tally = ran(url, method="head").tallies["download"]
     assert (tally.requests, tally.bytes, tally.failures) == (20, 0, [])
@@ -146,14 +146,16 @@ def test_an_answer_to_head_has_no_body(url: str) -> None:
     ],
     ids=["status", "short", "nonsense", "nothing"],
 )
-def test_what_is_no_success_fails(url: str, answer: bytes, kind: str, said: str) -> None:
+def test_error_status_or_malformed_response_counts_as_a_failure(
+    url: str, answer: bytes, kind: str, said: str
+) -> None:
     Raw.answer = staticmethod(lambda request: answer)
     tally = ran(url).tallies["download"]
     assert [(one.kind, one.count) for one in tally.failures] == [(kind, 20)]
     assert said in tally.failures[0].first
 
 
-def test_a_request_without_an_answer_is_given_up(url: str) -> None:
+def test_request_without_a_response_times_out(url: str) -> None:
     is_over = threading.Event()
 
     def answer(request: bytes) -> bytes:
@@ -177,7 +179,7 @@ def test_a_large_body_is_sent_and_received_in_parts(url: str) -> None:
     assert tally.bytes > 4 * (4 << 20)
 
 
-def test_tls_is_spoken_where_the_url_says_so(
+def test_https_url_uses_tls_and_verifies_the_certificate_unless_insecure(
     url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made(tmp_path)
@@ -221,12 +223,14 @@ def test_tls_is_spoken_where_the_url_says_so(
         ),
     ],
 )
-def test_an_answer_must_be_as_expected(url: str, answer: bytes, expect: list[str], kinds: list[str]) -> None:
+def test_response_is_checked_against_status_and_body_expectations(
+    url: str, answer: bytes, expect: list[str], kinds: list[str]
+) -> None:
     Raw.answer = staticmethod(lambda request: answer)
     assert [one.kind for one in ran(url, count=2, expect=expect).tallies["download"].failures] == kinds
 
 
-def test_only_the_users_of_a_stage_ask_and_they_think_between(url: str) -> None:
+def test_staged_load_uses_only_active_users_and_applies_think_time(url: str) -> None:
     plan = {"stages": (Stage(3600, 2),), "duration_s": 3600, "think_s": (0.01, 0.01)}
     result = ran(url, count=4, plan=plan)
     assert result.statuses == {"200": 4}

@@ -19,17 +19,19 @@ from loadgen.plan import PlanError
         ("http://bücher.example/", "/", "xn--bcher-kva.example:80", 80),
     ],
 )
-def test_a_url_is_asked_for_as_it_stands(url: str, path: str, authority: str, port: int) -> None:
+def test_url_is_split_into_encoded_path_authority_and_port(
+    url: str, path: str, authority: str, port: int
+) -> None:
     asked = requests_of(url)
     assert (asked.requests, asked.authority, asked.port) == ([("GET", path)], authority, port)
 
 
-def test_a_url_may_lack_its_beginning_and_loses_its_fragment() -> None:
+def test_url_defaults_to_http_and_loses_its_fragment() -> None:
     assert whole_url("localhost:8000/a?b#c") == "http://localhost:8000/a?b"
     assert whole_url("https://host/") == "https://host/"
 
 
-def test_a_file_of_requests_says_methods_and_paths(tmp_path: Path) -> None:
+def test_requests_file_specifies_methods_and_paths(tmp_path: Path) -> None:
     listed = tmp_path / "requests"
     listed.write_text("# a comment\n/a b\nGET /path?query=1 HTTP/1.1\n\npost /form \n", encoding="utf-16")
     asked = requests_of("http://h:1", body="x", listed=listed)
@@ -51,7 +53,7 @@ def test_plain_words_after_a_space_belong_to_the_path(tmp_path: Path) -> None:
     assert requests_of("http://h:1", listed=listed).requests == [("POST", "/search?q=red%20shoes")]
 
 
-def test_a_body_may_be_a_file(tmp_path: Path) -> None:
+def test_request_body_can_be_read_from_a_file(tmp_path: Path) -> None:
     (tmp_path / "body").write_bytes(b"\xff\r\n")
     asked = requests_of("http://h:1", body=f"@{tmp_path / 'body'}")
     assert (asked.requests, asked.body) == ([("POST", "/")], b"\xff\r\n")
@@ -77,7 +79,9 @@ def test_a_body_may_be_a_file(tmp_path: Path) -> None:
         ({"listed": "/a", "url": "http://h/b"}, "remove --method and the URL's path"),
     ],
 )
-def test_what_is_none_is_refused(tmp_path: Path, given: dict[str, Any], said: str) -> None:
+def test_invalid_request_options_are_refused_with_the_cause(
+    tmp_path: Path, given: dict[str, Any], said: str
+) -> None:
     if "listed" in given:
         (tmp_path / "requests").write_text(f"\n{given['listed']}\n")
         given = {**given, "listed": tmp_path / "requests"}
@@ -85,7 +89,7 @@ def test_what_is_none_is_refused(tmp_path: Path, given: dict[str, Any], said: st
         requests_of(**{"url": "http://h", **given})
 
 
-def test_each_line_goes_through_the_rows_with_its_own_body(tmp_path: Path) -> None:
+def test_each_request_template_cycles_through_the_data_rows(tmp_path: Path) -> None:
     (tmp_path / "requests").write_text('POST /items {"id": {id}}\nGET /items/{id}\n')
     (tmp_path / "rows").write_text("id\n1\né\n", encoding="utf-8")
     asked = requests_of("http://me:a%2Fb@h", listed=tmp_path / "requests", data=tmp_path / "rows")
@@ -96,7 +100,7 @@ def test_each_line_goes_through_the_rows_with_its_own_body(tmp_path: Path) -> No
     assert "Authorization: Basic bWU6YS9i\r\n" in sent[1]
 
 
-def test_a_row_adds_no_header_field(tmp_path: Path) -> None:
+def test_data_row_cannot_inject_a_header(tmp_path: Path) -> None:
     (tmp_path / "rows").write_text('id\n"1\nAdmin: yes"\n')
     with pytest.raises(PlanError, match="not allowed in an HTTP header"):
         requests_of("http://h", headers=["Id: {id}"], data=tmp_path / "rows")

@@ -73,7 +73,7 @@ def page(body: bytes) -> tuple[int, dict[str, str], bytes]:
     return 200, {"ETag": f'"{blake3(body).hexdigest()}"'}, body
 
 
-def test_pages_are_got_on_one_connection_and_counted(url: str, scenario: HttpScenario) -> None:
+def test_pages_are_fetched_on_one_connection_and_counted(url: str, scenario: HttpScenario) -> None:
     Site.answers.update({"/a": page(b"one"), "/b%20%C3%A4": page(b"three")})
     done = scenario.perform(["/a", "/b ä"])
     assert (done.pages, done.bytes) == (2, 8)
@@ -81,7 +81,7 @@ def test_pages_are_got_on_one_connection_and_counted(url: str, scenario: HttpSce
     assert scenario.served == {url.removeprefix("http://"): 2}
 
 
-def test_a_token_goes_to_the_url_that_was_named_and_no_further(
+def test_token_is_not_forwarded_on_a_redirect_to_another_host(
     url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DWS_TOKEN", "secret")
@@ -93,7 +93,7 @@ def test_a_token_goes_to_the_url_that_was_named_and_no_further(
     scenario.close()
 
 
-def test_a_redirect_is_followed_to_the_server_that_is_counted(url: str) -> None:
+def test_redirect_is_followed_and_the_page_is_counted_for_its_server(url: str) -> None:
     netloc = url.removeprefix("http://")
     Site.answers.update({"/a": (307, {"Location": f"{url}/there"}, b""), "/there": page(b"page")})
     scenario = HttpScenario(Work(Plan(), 0, "", 30.0, ["/a"] * 10, [], "", url), 0, {netloc: "web-1"})
@@ -102,7 +102,7 @@ def test_a_redirect_is_followed_to_the_server_that_is_counted(url: str) -> None:
     scenario.close()
 
 
-def test_redirects_end(scenario: HttpScenario) -> None:
+def test_redirect_loop_fails_after_five_redirects(scenario: HttpScenario) -> None:
     Site.answers["/a"] = (302, {"Location": "/a"}, b"")
     with pytest.raises(HttpError, match="more than 5 redirects") as failed:
         scenario.perform(["/a"])
@@ -110,9 +110,7 @@ def test_redirects_end(scenario: HttpScenario) -> None:
 
 
 @pytest.mark.parametrize("status", [204, 404, 503])
-def test_an_answer_that_is_no_success_is_a_failure_of_its_own_kind(
-    scenario: HttpScenario, status: int
-) -> None:
+def test_error_status_raises_with_the_status_as_the_failure_kind(scenario: HttpScenario, status: int) -> None:
     Site.answers["/a"] = (status, {}, b"")
     if status == 204:
         assert scenario.perform(["/a"]).bytes == 0
@@ -122,7 +120,7 @@ def test_an_answer_that_is_no_success_is_a_failure_of_its_own_kind(
     assert failed.value.kind == f"HTTP {status}"
 
 
-def test_a_page_that_is_not_what_its_digest_says_is_a_failure(scenario: HttpScenario) -> None:
+def test_digest_mismatch_raises_an_integrity_error(scenario: HttpScenario) -> None:
     Site.answers["/a"] = (200, page(b"right")[1], b"wrong")
     with pytest.raises(IntegrityError, match="/a"):
         scenario.perform(["/a"])
@@ -143,7 +141,7 @@ def test_a_connection_that_was_closed_while_idle_is_opened_again(scenario: HttpS
     assert len({port for _, _, port in Site.seen}) == 3
 
 
-def test_servers_behind_a_gateway_have_names(url: str) -> None:
+def test_server_names_are_read_from_the_gateway_status(url: str) -> None:
     assert servers_behind(url, 2.0) == {}
     servers = [{"name": "web-1", "http_endpoint": "http://127.0.0.1:81"}]
     status = json.dumps({"cluster": {"servers": servers}}).encode()
@@ -153,12 +151,12 @@ def test_servers_behind_a_gateway_have_names(url: str) -> None:
     assert servers_behind(url, 2.0) == {}
 
 
-def test_a_site_of_listed_names_needs_no_balancer(url: str) -> None:
+def test_http_survey_with_listed_names_needs_no_balancer(url: str) -> None:
     site = survey("tcp://127.0.0.1:9", Plan(), ["/b", "/a", "/b"], 1.0, http=url)
     assert (site.servers, site.names) == ([], ["/b", "/a"])
 
 
-def test_nobody_at_the_url_is_unreachable() -> None:
+def test_survey_reports_an_unreachable_url() -> None:
     with pytest.raises(RunError, match=r"no response from http://127\.0\.0\.1:9") as failed:
         survey("tcp://127.0.0.1:9", Plan(), ["/a"], 1.0, http="http://127.0.0.1:9")
     assert failed.value.unreachable
@@ -168,12 +166,12 @@ def test_nobody_at_the_url_is_unreachable() -> None:
     "wrong",
     ["", "nonsense", "ftp://a", "http://", "http://a:0", "http://a:x", "http://a:99999", "http://a/?x=1"],
 )
-def test_what_is_no_url_is_refused(wrong: str) -> None:
+def test_check_url_refuses_invalid_urls(wrong: str) -> None:
     with pytest.raises(PlanError, match="invalid URL"):
         check_url(wrong)
 
 
-def test_a_url_may_have_a_path_and_a_slash_at_its_end() -> None:
+def test_check_url_keeps_the_path_and_strips_the_trailing_slash() -> None:
     assert check_url("http://host:80/site/") == "http://host:80/site"
 
 

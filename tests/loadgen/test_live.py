@@ -14,7 +14,7 @@ def console(*, terminal: bool) -> tuple[Console, io.StringIO]:
     return Console(file=written, force_terminal=terminal, width=100, height=20), written
 
 
-def test_on_a_terminal_the_table_shows_rates_of_the_last_moments() -> None:
+def test_live_table_shows_recent_rates_on_a_terminal() -> None:
     screen, written = console(terminal=True)
     with LiveTable(Plan(count=None, duration_s=10.0), screen) as live:
         for half in range(-2, 9):
@@ -25,7 +25,7 @@ def test_on_a_terminal_the_table_shows_rates_of_the_last_moments() -> None:
     assert "2,000" in written.getvalue()
 
 
-def test_elsewhere_nothing_is_written() -> None:
+def test_live_table_prints_nothing_without_a_terminal() -> None:
     screen, written = console(terminal=False)
     with LiveTable(Plan(), screen) as live:
         live(1.0, Progress(1, 1, 0))
@@ -33,7 +33,7 @@ def test_elsewhere_nothing_is_written() -> None:
     assert written.getvalue() == ""
 
 
-def test_how_much_is_done_is_by_requests_or_by_time() -> None:
+def test_progress_is_the_larger_of_the_request_and_time_fractions() -> None:
     live = LiveTable(Plan(count=50, duration_s=100.0, clients=2), console(terminal=False)[0])
     assert live.done(10.0, Progress(40, 0, 10)) == 0.5
     assert live.done(90.0, Progress(40, 0, 10)) == 0.9

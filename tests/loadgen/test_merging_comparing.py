@@ -38,7 +38,7 @@ def node(name: str, samples: int) -> NodeUse:
     )
 
 
-def test_merged_percentiles_are_of_all_requests() -> None:
+def test_merged_percentiles_cover_the_requests_of_all_reports() -> None:
     quick, slow = report(*[1.0] * 98), report(*[500.0] * 2, plan=Plan(clients=1, seed=2))
     whole = merge([quick, slow], NAMES)
     summary = summarise(whole)
@@ -50,21 +50,21 @@ def test_merged_percentiles_are_of_all_requests() -> None:
     assert whole.merged[1] == "b.json: 1 client, seed 2, 2 cores, Linux"
 
 
-def test_a_merged_report_is_a_report() -> None:
+def test_merged_report_can_be_saved_loaded_and_merged_again() -> None:
     whole = merge([report(1.0), report(2.0)], NAMES)
     again = from_json(to_json(whole))
     assert again.summary == summarise(whole)
     assert merge([again, report(3.0)], NAMES).plan.clients == 3
 
 
-def test_merging_changes_nothing_of_what_is_merged() -> None:
+def test_merge_does_not_modify_its_inputs() -> None:
     first, second = report(1.0), report(2.0)
     before = to_json(first), to_json(second)
     merge([first, second], NAMES)
     assert (to_json(first), to_json(second)) == before
 
 
-def test_a_machine_that_was_full_is_remembered() -> None:
+def test_machine_bottleneck_survives_repeated_merging() -> None:
     busy = [NodeSample(float(at), at * 1.6, 100, 0, 0, 0, 0) for at in range(3)]
     part = report(1.0, nodes=[NodeUse("web-1", "webserver", 7, [], busy)])
     part.clients[0].cpu_s = 1.0
@@ -79,7 +79,7 @@ def test_open_loads_are_merged_to_the_sum_of_their_rates() -> None:
     assert merge(parts, NAMES).plan.rate == 150.0
 
 
-def test_a_node_that_both_looked_at_is_one() -> None:
+def test_merge_keeps_one_entry_per_node_with_the_most_samples() -> None:
     first, second = (
         report(1.0, nodes=[node("web-1", 3)]),
         report(1.0, nodes=[node("web-1", 9), node("web-2", 2)]),
@@ -99,13 +99,13 @@ def test_a_node_that_both_looked_at_is_one() -> None:
         (report(1.0, warmup_s=3.0), "warm-up times differ"),
     ],
 )
-def test_what_is_not_one_load_is_not_merged(other: Report, said: str) -> None:
+def test_merge_refuses_reports_of_incompatible_runs(other: Report, said: str) -> None:
     with pytest.raises(ReportError, match=said) as caught:
         merge([report(1.0), other], NAMES)
     assert "\n" not in str(caught.value)
 
 
-def test_one_report_is_not_merged_and_too_many_clients_neither() -> None:
+def test_merge_refuses_a_single_report_or_too_many_clients() -> None:
     with pytest.raises(ReportError, match="at least two reports"):
         merge([report(1.0)], NAMES[:1])
     many = replace(report(1.0), clients=report(1.0).clients * 40)
@@ -113,7 +113,7 @@ def test_one_report_is_not_merged_and_too_many_clients_neither() -> None:
         merge([many, many], NAMES)
 
 
-def test_a_comparison_says_what_became_better() -> None:
+def test_comparison_marks_metrics_as_better_or_worse() -> None:
     slow, quick = report(*[10.0] * 100), report(*[5.0] * 100, elapsed_s=1.0)
     found = compare(slow, quick, NAMES)
     changes = {row.name: (row.ratio, row.change) for row in found.rows}
@@ -136,7 +136,7 @@ def test_a_comparison_of_a_run_with_itself_finds_nothing() -> None:
     assert {row.change for row in compare(one, one, NAMES).rows} <= {"same", "none"}
 
 
-def test_a_comparison_says_why_it_is_none() -> None:
+def test_comparison_warns_of_different_setups_and_generator_bottlenecks() -> None:
     first = report(1.0)
     second = report(1.0, plan=Plan(clients=1, threads=8), machine=replace(MACHINE, cores=4))
     second.clients[0].cpu_s = 1.95
@@ -149,17 +149,17 @@ def test_a_comparison_says_why_it_is_none() -> None:
     )
 
 
-def test_another_seed_is_the_same_load() -> None:
+def test_comparison_does_not_warn_of_different_seeds() -> None:
     assert not compare(report(1.0), report(1.0, plan=Plan(clients=1, seed=2)), NAMES).caveats
 
 
-def test_an_empty_run_is_compared_without_a_fault() -> None:
+def test_comparison_with_an_empty_run_has_no_speed_up() -> None:
     empty = replace(report(), clients=[])
     assert speed_up(compare(empty, report(1.0), NAMES)) is None
     assert from_plain(Histogram().to_plain()).count == 0
 
 
-def test_http_and_zeromq_are_two_ways() -> None:
+def test_http_and_zeromq_runs_compare_with_a_caveat_and_cannot_be_merged() -> None:
     first, second = report(1.0), report(1.0, http="http://h:1")
     assert (
         "The protocols differ: b.json used HTTP, the other run ZeroMQ."
@@ -170,7 +170,7 @@ def test_http_and_zeromq_are_two_ways() -> None:
         merge([first, second], NAMES)
 
 
-def test_only_jobs_of_a_given_size_are_judged_by_the_time_they_take() -> None:
+def test_turnaround_is_rated_only_for_runs_without_a_duration() -> None:
     def turnaround(**plan: Any) -> str:
         first, second = (report(1.0, elapsed_s=s, plan=Plan(clients=1, **plan)) for s in (2.0, 3.0))
         return next(row.change for row in compare(first, second, NAMES).rows if "turnaround" in row.name)
@@ -179,12 +179,12 @@ def test_only_jobs_of_a_given_size_are_judged_by_the_time_they_take() -> None:
     assert turnaround(duration_s=2.0) == "none"
 
 
-def test_two_runs_that_differ_by_less_than_noise_are_alike() -> None:
+def test_comparison_ignores_differences_below_the_noise_threshold() -> None:
     found = compare(report(*[10.0] * 100), report(*[10.0] * 100, elapsed_s=1.96), NAMES)
     assert {row.name: row.change for row in found.rows}["pages/s"] == "same"
     found = compare(report(*[10.0] * 100), report(*[10.0] * 100, elapsed_s=1.9), NAMES)
     assert {row.name: row.change for row in found.rows}["pages/s"] == "better"
 
 
-def test_how_busy_one_of_several_machines_was_is_not_told_of_all() -> None:
+def test_merged_report_drops_the_machine_cpu_share() -> None:
     assert merge([report(1.0, machine_cpu_share=0.5), report(1.0)], NAMES).machine_cpu_share == 0

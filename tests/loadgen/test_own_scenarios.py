@@ -34,11 +34,11 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.parametrize("named", ["json.py", "json.py:Own"])
-def test_a_file_is_a_scenario_whatever_it_is_called(directory: Path, named: str) -> None:
+def test_scenario_file_loads_even_if_named_like_a_standard_module(directory: Path, named: str) -> None:
     assert find_scenario(named)(None, 0, None).perform("download").bytes == 3
 
 
-def test_a_module_may_lie_in_the_current_directory(directory: Path) -> None:
+def test_scenario_module_is_found_in_the_current_directory(directory: Path) -> None:
     (directory / "own_module.py").write_text(SCENARIO)
     assert find_scenario("own_module:Own").__name__ == "Own"
 
@@ -51,7 +51,7 @@ def test_a_module_may_lie_in_the_current_directory(directory: Path) -> None:
         ("two.py", "found: Own, More"),
     ],
 )
-def test_which_one_is_meant_must_be_clear(directory: Path, named: str, said: str) -> None:
+def test_missing_or_ambiguous_scenario_class_is_refused(directory: Path, named: str, said: str) -> None:
     (directory / "two.py").write_text(f"{SCENARIO}\nclass More(Own):\n    pass\n")
     with pytest.raises(ImportError, match=said):
         find_scenario(named)

@@ -27,19 +27,19 @@ from loadgen.worker import Team
         ("10:2,0:0,10:0,10:2", 1, 11, 25),
     ],
 )
-def test_users_come_and_go_evenly(stages: str, user: int, at_s: float, from_s: float) -> None:
+def test_stages_ramp_users_up_and_down_linearly(stages: str, user: int, at_s: float, from_s: float) -> None:
     assert present_from(parse_stages(stages), user, at_s) == pytest.approx(from_s)
 
 
 @pytest.mark.parametrize("text", ["1s..3s", "1..3", "1000-3000ms", " 1 s .. 3 S "])
-def test_think_time_is_drawn_between_its_ends(text: str) -> None:
+def test_think_time_is_drawn_from_the_whole_configured_range(text: str) -> None:
     user = User(Plan(think_s=parse_think(text)), 0, 0, 0.0)
     moments = [user.next_s(10.0) for _ in range(200)]
     assert 11 <= min(moments) < 11.2
     assert 12.8 < max(moments) <= 13
 
 
-def test_waiting_on_purpose_is_no_response_time() -> None:
+def test_think_time_is_excluded_from_response_time() -> None:
     class Reader(Scenario):
         def perform(self, request: Any) -> Done:
             self.think(0.01)
@@ -57,6 +57,8 @@ def test_waiting_on_purpose_is_no_response_time() -> None:
 
 
 @pytest.mark.parametrize(("took_s", "found"), [(0.01, []), (2.0, [Outage(3.0, 2.0)])])
-def test_a_silence_is_an_outage_only_while_somebody_waits(took_s: float, found: list[Outage]) -> None:
+def test_silence_in_a_paced_run_is_an_outage_only_while_a_request_is_pending(
+    took_s: float, found: list[Outage]
+) -> None:
     slices = [Slice(0.0, 5.0), Slice(5.0, 5.0, requests=1, most_s=took_s)]
     assert outages(slices, 10.0, 0.01, None, is_paced=True) == found

@@ -117,7 +117,7 @@ def test_every_request_is_made_and_counted_once(
 
 
 @pytest.mark.parametrize("rate", [None, 20_000.0])
-def test_as_many_are_under_way_as_the_window_and_no_more(
+def test_requests_in_flight_fill_but_never_exceed_the_window(
     serve: Serve, context: "zmq.Context[Socket]", rate: float | None
 ) -> None:
     held: list[list[bytes]] = []
@@ -149,7 +149,7 @@ def test_as_many_are_under_way_as_the_window_and_no_more(
 
 
 @pytest.mark.parametrize("rate", [None, 2000.0])
-def test_what_is_never_answered_times_out_and_does_not_end_the_run(
+def test_unanswered_requests_time_out_without_stopping_the_run(
     serve: Serve, context: "zmq.Context[Socket]", rate: float | None
 ) -> None:
     def every_third(frames: list[bytes]) -> list[list[bytes]]:
@@ -162,7 +162,7 @@ def test_what_is_never_answered_times_out_and_does_not_end_the_run(
     assert result.elapsed_s < 10 * 1.0, "they are waited for at once, not in turn"
 
 
-def test_a_reply_after_its_time_out_counts_nowhere(serve: Serve, context: "zmq.Context[Socket]") -> None:
+def test_reply_after_its_timeout_is_ignored(serve: Serve, context: "zmq.Context[Socket]") -> None:
     held: list[list[bytes]] = []
 
     def later(frames: list[bytes]) -> list[list[bytes]]:
@@ -174,7 +174,7 @@ def test_a_reply_after_its_time_out_counts_nowhere(serve: Serve, context: "zmq.C
     assert (result.tallies["download"].requests, kinds_of(result)) == (2, {"TimedOut": 1})
 
 
-def test_a_wrong_reply_is_a_failed_request_with_what_it_said(
+def test_wrong_reply_counts_as_a_failure_with_its_error_message(
     serve: Serve, context: "zmq.Context[Socket]"
 ) -> None:
     def cut(frames: list[bytes]) -> list[list[bytes]]:
@@ -186,7 +186,7 @@ def test_a_wrong_reply_is_a_failed_request_with_what_it_said(
     assert failure.first == "the reply (20 bytes) does not match the data that was sent"
 
 
-def test_a_reply_to_nothing_is_passed_over(serve: Serve, context: "zmq.Context[Socket]") -> None:
+def test_reply_without_a_matching_request_is_ignored(serve: Serve, context: "zmq.Context[Socket]") -> None:
     def noisy(frames: list[bytes]) -> list[list[bytes]]:
         cut = frames[1][NUMBER_BYTES - 1 : NUMBER_BYTES]
         return [[frames[0], cut], [frames[0], b""], [frames[0], b"\xff" * 64], frames]
@@ -207,7 +207,9 @@ class InFrames(RouterScenario):
         return Done(2, 6)
 
 
-def test_requests_and_replies_of_several_frames(serve: Serve, context: "zmq.Context[Socket]") -> None:
+def test_pipeline_supports_multi_frame_requests_and_replies(
+    serve: Serve, context: "zmq.Context[Socket]"
+) -> None:
     def reply(frames: list[bytes]) -> list[list[bytes]]:
         assert frames[2:] in ([b"", b"question", b"download"], [b"", b"question", b"upload"])
         return [[*frames[:3], b"answer"]]
@@ -218,7 +220,7 @@ def test_requests_and_replies_of_several_frames(serve: Serve, context: "zmq.Cont
 
 
 @pytest.mark.parametrize("rate", [None, 2000.0])
-def test_the_warm_up_is_made_and_counts_nowhere(
+def test_warm_up_requests_are_sent_but_not_counted(
     serve: Serve, context: "zmq.Context[Socket]", rate: float | None
 ) -> None:
     service = serve(echo)
@@ -227,7 +229,7 @@ def test_the_warm_up_is_made_and_counts_nowhere(
     assert service.received > 50
 
 
-def test_a_service_that_nobody_reaches_fails_what_was_asked(context: "zmq.Context[Socket]") -> None:
+def test_all_requests_to_an_unreachable_service_fail(context: "zmq.Context[Socket]") -> None:
     class Nowhere(EchoScenario):
         def __init__(self, work: Work, thread: int, context: "zmq.Context[Socket]") -> None:
             super().__init__(work, thread, context)
@@ -242,7 +244,7 @@ def test_a_service_that_nobody_reaches_fails_what_was_asked(context: "zmq.Contex
     assert sum(kinds_of(team.result()).values()) == 4
 
 
-def test_stop_ends_it_at_once(serve: Serve, context: "zmq.Context[Socket]") -> None:
+def test_stopping_a_pipelined_run_causes_no_failures(serve: Serve, context: "zmq.Context[Socket]") -> None:
     service = serve(echo)
     work = Work(echo_plan(count=10**9, window=5), 0, service.endpoint, 30.0, [], [], "")
     team = Team(work, lambda work, thread: EchoScenario(work, thread, context))

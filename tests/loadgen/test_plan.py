@@ -63,7 +63,7 @@ NAMES = [f"/p/{number}" for number in range(500)]
         ({"request": "upload", "files": 100, "size_bytes": 1 << 20}, "exceed the batch size limit"),
     ],
 )
-def test_an_impossible_plan_is_refused_in_one_line(fields: dict[str, Any], text: str) -> None:
+def test_invalid_plan_is_refused_with_a_one_line_error(fields: dict[str, Any], text: str) -> None:
     with pytest.raises(PlanError, match=text) as refused:
         Plan(**fields)
     assert "\n" not in str(refused.value)
@@ -82,7 +82,7 @@ NOW = datetime(2030, 1, 31, 12, 0, 0, tzinfo=timezone(timedelta(hours=1)))
         ("2030-01-31T11:00:01Z", NOW + timedelta(seconds=1)),
     ],
 )
-def test_a_moment_is_read_in_the_zone_of_now(text: str, moment: datetime) -> None:
+def test_start_time_is_parsed_relative_to_the_current_time_and_zone(text: str, moment: datetime) -> None:
     assert when(text, NOW) == moment
 
 
@@ -90,14 +90,14 @@ def test_a_moment_is_read_in_the_zone_of_now(text: str, moment: datetime) -> Non
     "text",
     ["", "noon", "25:00", "+", "+-1", "+nan", "+1e300", "11:59", "2030-01-31", "+0", "2030-13-01T00:00"],
 )
-def test_what_is_no_moment_to_come_is_refused_in_one_line(text: str) -> None:
+def test_invalid_or_past_start_time_is_refused_with_a_one_line_error(text: str) -> None:
     with pytest.raises(PlanError) as refused:
         when(text, NOW)
     assert "\n" not in str(refused.value)
 
 
 @given(st.integers(0, 10**6), st.integers(1, 300))
-def test_split_gives_all_in_even_shares(count: int, parts: int) -> None:
+def test_split_divides_the_whole_count_into_even_shares(count: int, parts: int) -> None:
     shares = split(count, parts)
     assert sum(shares) == count
     assert len(shares) == parts
@@ -127,14 +127,14 @@ def test_uploads_of_different_threads_and_requests_have_different_names(
 
 
 @given(SEEDS, st.integers(0, 3))
-def test_arrivals_rise_and_are_the_same_each_time(seed: int, client: int) -> None:
+def test_arrival_times_are_increasing_and_deterministic(seed: int, client: int) -> None:
     plan = Plan(rate=100.0, seed=seed, clients=4)
     times = list(islice(arrivals(plan, client), 200))
     assert times == list(islice(arrivals(plan, client), 200))
     assert all(before < after for before, after in zip([0.0, *times], times, strict=False))
 
 
-def test_arrivals_keep_the_rate_that_the_clients_share() -> None:
+def test_arrival_rate_is_divided_evenly_among_clients() -> None:
     plan = Plan(rate=1000.0, clients=4)
     counts = [sum(1 for _ in _until(arrivals(plan, client), 100.0)) for client in range(4)]
     # 25,000 expected of each; a Poisson process deviates by sqrt(25,000) = 158.
@@ -161,7 +161,7 @@ def test_one_in_five_of_mixed_requests_is_an_upload() -> None:
 
 
 @given(SEEDS, st.integers(1, 500), st.sampled_from(["uniform", "zipf:0.5", "zipf:1", "zipf:10"]))
-def test_a_request_asks_for_different_pages_the_same_each_time(seed: int, files: int, choice: str) -> None:
+def test_chooser_selects_distinct_pages_deterministically(seed: int, files: int, choice: str) -> None:
     plan = Plan(seed=seed, files=files, choice=choice)
     choose, again = (chooser(NAMES, plan, 1, 2) for _ in range(2))
     for _ in range(3):
@@ -171,14 +171,14 @@ def test_a_request_asks_for_different_pages_the_same_each_time(seed: int, files:
         assert set(chosen) <= set(NAMES)
 
 
-def test_threads_and_clients_choose_differently() -> None:
+def test_each_thread_and_client_selects_different_pages() -> None:
     plan = Plan(files=20)
     drawn = {tuple(chooser(NAMES, plan, client, thread)()) for client in range(3) for thread in range(3)}
     assert len(drawn) == 9
 
 
 @pytest.mark.parametrize("files", [1, 10, 300])
-def test_uniform_choice_wants_every_page_as_often(files: int) -> None:
+def test_uniform_choice_selects_all_pages_about_equally_often(files: int) -> None:
     choose = chooser(NAMES, Plan(files=files), 0, 0)
     drawn = Counter(name for _ in range(100_000 // files) for name in choose())
     expected = 100_000 / len(NAMES)
@@ -187,19 +187,19 @@ def test_uniform_choice_wants_every_page_as_often(files: int) -> None:
     assert min(drawn.values()) > expected * 0.6
 
 
-def test_zipf_wants_the_nth_page_one_nth_as_often() -> None:
+def test_zipf_choice_selects_pages_in_inverse_proportion_to_rank() -> None:
     choose = chooser(NAMES, Plan(files=1, choice="zipf:1"), 0, 0)
     drawn = Counter(name for _ in range(100_000) for name in choose())
     for rank in (2, 5, 10):
         assert drawn[NAMES[0]] / drawn[NAMES[rank - 1]] == pytest.approx(rank, rel=0.15)
 
 
-def test_more_pages_a_request_than_there_are_is_refused() -> None:
+def test_chooser_refuses_more_pages_per_request_than_exist() -> None:
     with pytest.raises(PlanError, match="there are only 500"):
         chooser(NAMES, Plan(files=501), 0, 0)
 
 
-def test_choices_are_written_as_in_the_help() -> None:
+def test_zipf_exponent_is_parsed_from_the_choice_option() -> None:
     assert zipf_exponent("uniform") is None
     assert zipf_exponent("zipf:1.1") == 1.1
 
@@ -214,7 +214,7 @@ def test_popularity_depends_on_the_seed_alone(seed: int, random: Any) -> None:
 
 
 @given(st.integers(0, 2**63), st.integers(0, 2**63), st.integers(0, 100))
-def test_made_up_pages_have_their_size_and_differ(one: int, other: int, size: int) -> None:
+def test_generated_pages_are_distinct_and_have_the_requested_size(one: int, other: int, size: int) -> None:
     noise = filling(Plan(size_bytes=size))
     assert len(made_up(one, size, noise)) == size
     if size >= 8:

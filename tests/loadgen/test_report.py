@@ -51,7 +51,7 @@ def report(*clients: ClientResult, **fields: Any) -> Report:
     return Report("2030-01-01T00:00:00+00:00", "test", pages=100, clients=list(clients), **fields)
 
 
-def test_rates_are_over_the_clients_time_and_together_over_the_longest() -> None:
+def test_client_rates_use_their_own_time_and_total_rates_the_longest() -> None:
     summary = summarise(report(client(0, 2.0), client(1, 4.0)))
     assert [one.requests_per_s for one in summary.clients] == [1.5, 0.75]
     together = summary.together
@@ -69,7 +69,7 @@ def test_latencies_of_each_kind_are_merged_over_clients() -> None:
     assert summary.latencies[0].percentiles["p50"] == pytest.approx(0.002, rel=0.01)
 
 
-def test_failures_of_a_kind_are_one_with_the_earliest_example() -> None:
+def test_failures_are_merged_by_kind_and_keep_the_earliest_example() -> None:
     found = merge_failures(
         [
             Failure("TimedOut", 2, 5.0, "late"),
@@ -80,7 +80,7 @@ def test_failures_of_a_kind_are_one_with_the_earliest_example() -> None:
     assert found == [Failure("TimedOut", 3, 3.0, "early"), Failure("NotFound", 1, 1.0, "no")]
 
 
-def test_merging_failures_leaves_what_was_measured_alone() -> None:
+def test_merging_the_same_failures_twice_gives_equal_results() -> None:
     measured = [Failure("TimedOut", 2, 5.0, "a"), Failure("TimedOut", 2, 4.0, "b")]
     assert merge_failures(measured) == merge_failures(measured)
 
@@ -95,7 +95,7 @@ def test_a_server_that_served_nothing_counts_in_the_mean() -> None:
 
 
 @given(st.dictionaries(st.sampled_from(["a", "b", "c", "d"]), st.integers(0, 10**6), min_size=1))
-def test_shares_add_up(served: dict[str, int]) -> None:
+def test_server_shares_add_up_to_one(served: dict[str, int]) -> None:
     shares = server_shares([], [served])
     if any(served.values()):
         assert sum(one.share for one in shares) == pytest.approx(1)
@@ -105,13 +105,13 @@ def test_shares_add_up(served: dict[str, int]) -> None:
         assert all(one.share == one.over_mean == 0 for one in shares)
 
 
-def test_the_spread_is_the_busiest_servers_and_none_without_downloads() -> None:
+def test_spread_is_the_busiest_server_over_the_mean_or_none_without_downloads() -> None:
     assert summarise(report(client(0))).spread == pytest.approx(20 / 15)
     assert summarise(report(client(0, served={}))).spread is None
     assert summarise(report(client(0, served={}), servers=[])).spread is None
 
 
-def test_no_request_at_all_is_reported_without_a_fault() -> None:
+def test_run_interrupted_before_any_request_is_not_reported_as_failed() -> None:
     nothing = report(client(0, 0.0, tallies={}, served={}), interrupted=True)
     assert summarise(nothing).together.requests_per_s == 0
     assert "no request was made" in to_text(nothing)
@@ -120,7 +120,7 @@ def test_no_request_at_all_is_reported_without_a_fault() -> None:
     assert "No request" not in text and "✗" not in text
 
 
-def test_json_and_back() -> None:
+def test_report_round_trips_through_json() -> None:
     failed = tally(failures=[Failure("TimedOut", 2, 1.5, "no answer")])
     whole = report(client(0, tallies={"download": failed}, late=times(0.1).to_plain()))
     text = to_json(whole)
@@ -130,7 +130,7 @@ def test_json_and_back() -> None:
     assert to_text(read) == to_text(whole)
 
 
-def test_the_fields_that_scripts_read() -> None:
+def test_json_report_keeps_its_top_level_and_summary_fields() -> None:
     plain = msgspec.json.decode(to_json(report(client(0))))
     assert plain["schema"] == SCHEMA == 2
     assert set(plain) == {
@@ -190,14 +190,14 @@ SCHEMA_1 = b"""{"started": "2030-01-01T00:00:00+00:00", "made_by": "dws-loadgen 
   "latencies": [], "failures": [], "servers": [], "spread": 1.0, "late": null, "skipped": 0}, "schema": 1}"""
 
 
-def test_the_shape_of_every_part() -> None:
+def test_json_report_keeps_the_fields_of_its_nested_structures() -> None:
     found = msgspec.json.schema(Report)["$defs"]
     shapes = {name: " ".join(one["properties"]) for name, one in found.items()}
     assert {name: shapes[name] for name in SHAPES} == SHAPES
     assert set(shapes) - set(SHAPES) == {"Plan", "Report", "Summary"}
 
 
-def test_a_report_of_schema_1_is_read_and_worked_out_anew() -> None:
+def test_schema_1_report_is_loaded_with_a_recomputed_summary() -> None:
     old = from_json(SCHEMA_1)
     assert old.schema == 1
     assert old.summary is not None and old.summary.limit is not None
@@ -234,12 +234,12 @@ def test_a_report_that_contradicts_itself_is_refused(wrong: bytes) -> None:
         (b"\xff\xfe", "not a dws-loadgen report"),
     ],
 )
-def test_what_is_no_report_is_refused(text: bytes, said: str) -> None:
+def test_from_json_refuses_invalid_reports_and_unknown_schemas(text: bytes, said: str) -> None:
     with pytest.raises(ReportError, match=said):
         from_json(text)
 
 
-def test_the_text_says_what_the_load_was() -> None:
+def test_text_report_describes_open_and_closed_loop_loads() -> None:
     closed = to_text(report(client(0), client(1)))
     assert "download, closed loop: 2 clients × 4 threads, 10 pages per request" in closed
     assert "from each request's start" in closed
@@ -258,24 +258,24 @@ def test_the_text_names_failures_and_their_first_example() -> None:
     assert expected in to_text(failing)
 
 
-def test_uploads_have_no_table_of_servers_and_tell_what_was_skipped() -> None:
+def test_upload_report_omits_the_server_table_and_counts_skipped_pages() -> None:
     uploading = client(0, served={}, tallies={"upload": tally(skipped=7)})
     text = to_text(report(uploading, plan=Plan(request="upload")))
     assert "served per" not in text
     assert "7 pages were not uploaded" in text
 
 
-def test_the_text_fits_on_a_screen() -> None:
+def test_text_report_fits_in_100_columns() -> None:
     assert max(map(len, to_text(report(client(0), client(1))).splitlines())) <= 100
 
 
-def test_a_table_has_its_figures_under_their_headings() -> None:
+def test_table_aligns_numbers_under_their_headings() -> None:
     assert table([("", "pages", "MB"), ("web-1", "1,000", "2"), ("w", "5", "10")]) == (
         "         pages  MB\n  web-1  1,000   2\n  w          5  10"
     )
 
 
-def test_a_check_that_is_only_wished_for_is_no_failure() -> None:
+def test_missed_optional_check_is_not_reported_as_a_failure() -> None:
     wished = Check("as fast as that", False, must=False)
     said = to_text(report(client(0), checks=[Check("all is there", True), wished]))
     assert "✓ Passed: 1 check." in said and "· not reached: as fast as that" in said

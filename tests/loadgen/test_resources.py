@@ -36,14 +36,14 @@ def status(name: str, state: str = "alive", cpu_share: float = 0.0, sent: int = 
     return ServerStatus(**{**zero, **known})
 
 
-def test_the_machine_has_facts() -> None:
+def test_machine_reports_cores_memory_and_software_versions() -> None:
     here = machine()
     assert here.cores >= 1
     assert here.memory_bytes > 1 << 20
     assert all((here.python, here.platform, here.pyzmq, here.libzmq))
 
 
-def test_a_listening_port_leads_to_its_process() -> None:
+def test_listening_port_is_mapped_to_its_process_id() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         assert listeners().get(port) == os.getpid()
@@ -60,11 +60,11 @@ def test_a_listening_port_leads_to_its_process() -> None:
         ("tcp://no-such-host.invalid:1", 0),
     ],
 )
-def test_an_endpoint_is_of_this_machine_or_not(endpoint: str, port: int) -> None:
+def test_local_port_is_zero_for_remote_or_invalid_endpoints(endpoint: str, port: int) -> None:
     assert local_port(endpoint) == port
 
 
-def test_a_process_and_its_children_are_one_and_keep_what_they_used() -> None:
+def test_process_cpu_time_includes_children_and_is_kept_after_exit() -> None:
     code = "import sys, subprocess; subprocess.run([sys.executable, '-c', 'while True: pass'])"
     with subprocess.Popen([sys.executable, "-c", code]) as process:
         family = Family(process.pid)
@@ -88,7 +88,7 @@ def test_a_process_and_its_children_are_one_and_keep_what_they_used() -> None:
 
 
 @LINUX
-def test_the_bytes_of_connections_are_counted_and_kept_when_they_are_closed() -> None:
+def test_tcp_byte_counts_are_kept_after_connections_close() -> None:
     counted = TcpBytes()
     with socket.create_server(("127.0.0.1", 0)) as server:
         near = socket.create_connection(server.getsockname())
@@ -111,7 +111,7 @@ def test_the_bytes_of_connections_are_counted_and_kept_when_they_are_closed() ->
     assert counted.look([1 << 22]) == {1 << 22: Carried()}
 
 
-def test_a_node_that_dies_and_comes_back_keeps_its_sums_and_says_so() -> None:
+def test_restarted_node_keeps_its_totals_and_reports_its_deaths() -> None:
     node = Node("web-1", "webserver", "tcp://127.0.0.1:1")
     assert node.adopt(os.getpid())
     node.look(1.0, {})
@@ -130,13 +130,13 @@ def test_a_node_that_dies_and_comes_back_keeps_its_sums_and_says_so() -> None:
     assert use.note == "it did not come back during the run; it died 2 times in total"
 
 
-def test_a_process_that_is_no_more_is_not_adopted() -> None:
+def test_node_does_not_adopt_an_exited_process() -> None:
     with subprocess.Popen([sys.executable, "-c", ""]) as process:
         process.wait()
     assert not Node("web-1", "webserver", "").adopt(process.pid)
 
 
-def test_of_a_node_elsewhere_heartbeats_tell() -> None:
+def test_remote_node_usage_is_derived_from_heartbeats() -> None:
     node = Node("web-1", "webserver", "tcp://192.0.2.1:1")
     for at_s, sent in ((0.0, 1000), (2.0, 5000), (4.0, 300)):  # it was started again before the third
         node.hear(at_s, status("web-1", cpu_share=0.5, sent=sent))
@@ -158,7 +158,7 @@ class Client:
         return self
 
 
-def test_samples_are_bounded_and_come_further_apart() -> None:
+def test_sampling_interval_grows_to_bound_the_sample_count() -> None:
     watch = Watch("tcp://192.0.2.1:5600")
     client = Client([status("web-1")])
     for _ in range(5 * SAMPLES_MAX):
@@ -167,7 +167,7 @@ def test_samples_are_bounded_and_come_further_apart() -> None:
     assert watch._every_s >= 4 * resources.EVERY_S
 
 
-def test_servers_that_heartbeats_call_dead_have_died() -> None:
+def test_watch_records_server_death_and_recovery_from_heartbeats() -> None:
     watch = Watch("tcp://192.0.2.1:5600")
     for state in ("alive", "suspect", "dead", "dead", "alive"):
         watch.look(Client([status("web-1", state)]))  # type: ignore[arg-type]
@@ -175,11 +175,11 @@ def test_servers_that_heartbeats_call_dead_have_died() -> None:
     assert (node.deaths, node.back_s is not None) == (1, True)
 
 
-def test_no_balancer_has_no_load_book() -> None:
+def test_load_book_is_empty_if_the_balancer_is_unreachable() -> None:
     assert load_book("tcp://127.0.0.1:9", 0.2) == []
 
 
-def test_a_cluster_that_nobody_reaches_is_looked_at_in_vain(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watch_of_an_unreachable_cluster_returns_no_samples(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resources, "_ASK_WITHIN_S", 0.1)
     watch = Watch("tcp://127.0.0.1:9")
     watch.idle(0.1, lambda left_s: False)
@@ -187,7 +187,7 @@ def test_a_cluster_that_nobody_reaches_is_looked_at_in_vain(monkeypatch: pytest.
     assert (use.name, use.idle, use.loaded) == ("balancer", [], [])
 
 
-def test_a_machine_cannot_have_been_busier_than_always() -> None:
+def test_busy_cpu_time_does_not_exceed_total_cpu_time() -> None:
     before = cores_busy()
     end_s = time.process_time() + 0.1
     while time.process_time() < end_s:

@@ -35,7 +35,7 @@ def test_a_download_with_swapped_parts_fails() -> None:
         transfers._verify()
 
 
-def test_private_memory_and_written_bytes_are_seen(tmp_path: Path) -> None:
+def test_private_memory_and_written_bytes_are_measured(tmp_path: Path) -> None:
     nodes, before_bytes = [("test", os.getpid())], written_bytes(os.getpid())
     with peak_private_bytes(nodes) as before:
         (tmp_path / "file").write_bytes(bytes(MIB))

@@ -22,7 +22,7 @@ def figures(interval: Interval) -> tuple[float, int, int, int, int, int]:
     return (interval.at_s, interval.requests, interval.failed, interval.pages, interval.bytes, count)
 
 
-def test_what_ended_together_is_in_one_slice_and_gaps_are_slices_too() -> None:
+def test_series_groups_results_by_time_and_fills_gaps_with_empty_slices() -> None:
     series = Series()
     series.add(0.0, part(2))
     series.add(0.2499, part(1, failed=1))
@@ -38,7 +38,7 @@ def test_what_ended_together_is_in_one_slice_and_gaps_are_slices_too() -> None:
 
 @settings(max_examples=25)  # of up to SLICES_MAX histograms each
 @given(st.lists(st.tuples(st.floats(0, 10**6), st.integers(0, 3), st.integers(0, 3)), max_size=30))
-def test_slices_hold_all_and_stay_few(parts: list[tuple[float, int, int]]) -> None:
+def test_series_keeps_all_counts_in_a_bounded_number_of_slices(parts: list[tuple[float, int, int]]) -> None:
     series = Series()
     for at_s, requests, failed in parts:
         series.add(at_s, part(requests, failed))
@@ -53,7 +53,7 @@ def test_slices_hold_all_and_stay_few(parts: list[tuple[float, int, int]]) -> No
         assert intervals[int(at_s / series.width_s)].requests >= requests
 
 
-def test_a_full_row_is_joined_two_by_two() -> None:
+def test_full_series_merges_adjacent_slices_in_pairs() -> None:
     series = Series()
     for number in range(SLICES_MAX):
         series.add(number * WIDTH_S, part())
@@ -64,7 +64,7 @@ def test_a_full_row_is_joined_two_by_two() -> None:
     assert [one.requests for one in intervals] == [2] * (SLICES_MAX // 2) + [5]
 
 
-def test_a_slice_says_when_it_is_over() -> None:
+def test_slice_end_time_follows_the_current_slice_width() -> None:
     series = Series()
     assert series.ends_s(0.0) == pytest.approx(WIDTH_S)
     assert series.ends_s(WIDTH_S) == pytest.approx(2 * WIDTH_S)

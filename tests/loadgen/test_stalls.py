@@ -18,7 +18,7 @@ def report(times_s: list[float], rate: float | None = None) -> Report:
     return Report("2030-01-01", "test", plan, 0, [], False, clients, http="http://h/", target="server")
 
 
-def test_a_stall_in_which_all_waited_is_told_with_the_p99_that_visitors_would_have_had() -> None:
+def test_stall_of_all_threads_is_reported_with_a_corrected_p99() -> None:
     stalled = report([0.001] * 50_000 + [1.0] * 8)
     found = hidden(stalled)
     assert found is not None
@@ -27,18 +27,18 @@ def test_a_stall_in_which_all_waited_is_told_with_the_p99_that_visitors_would_ha
     assert "This closed-loop test hides a stall: 8 requests took" in to_text(stalled)
 
 
-def test_slow_requests_that_others_did_not_wait_for_are_no_stall() -> None:
+def test_slow_requests_in_only_some_threads_are_not_a_stall() -> None:
     found = hidden(report([0.001] * 50_000 + [1.0] * 7))
     assert found is not None
     assert found.p99_s == 0
     assert "Use --rate 2000 to measure their full effect." in to_text(report([0.001] * 50_000))
 
 
-def test_open_load_hides_none() -> None:
+def test_open_loop_or_empty_run_has_no_hidden_stall() -> None:
     assert hidden(report([0.001] * 100 + [1.0] * 8, rate=50.0)) is None
     assert hidden(report([])) is None
 
 
-def test_a_report_on_any_server_has_no_word_of_clusters() -> None:
+def test_plain_http_report_contains_no_cluster_terms() -> None:
     said = to_text(report([0.001] * 100)).lower()
     assert [word for word in ("page", "cluster", "gateway", "balancer", "node") if word in said] == []

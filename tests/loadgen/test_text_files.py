@@ -25,14 +25,14 @@ def saved(text: str) -> list[bytes]:
     ]
 
 
-def test_names_are_the_same_however_they_are_saved(tmp_path: Path) -> None:
+def test_names_file_is_parsed_equally_in_all_supported_encodings(tmp_path: Path) -> None:
     path = tmp_path / "names"
     for data in saved(NAMES):
         path.write_bytes(data)
         assert read_names(path) == NAMES.split()
 
 
-def test_a_trace_is_the_same_however_it_is_saved(tmp_path: Path) -> None:
+def test_trace_file_is_parsed_equally_in_all_supported_encodings(tmp_path: Path) -> None:
     path = tmp_path / "trace"
     for data in saved(TRACE):
         path.write_bytes(data)
@@ -47,7 +47,9 @@ def test_a_trace_is_the_same_however_it_is_saved(tmp_path: Path) -> None:
     ],
     ids=["code page", "no mark"],
 )
-def test_what_cannot_be_told_is_refused_with_its_cause(tmp_path: Path, data: bytes, said: str) -> None:
+def test_file_with_an_ambiguous_encoding_is_refused_with_the_cause(
+    tmp_path: Path, data: bytes, said: str
+) -> None:
     path = tmp_path / "names"
     path.write_bytes(data)
     with pytest.raises(PlanError, match=said):

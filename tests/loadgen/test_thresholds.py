@@ -40,7 +40,9 @@ def report(failed: int = 0, requests: int = 100) -> Report:
         ("bytes/s<=10MB", "bytes/s", "<=", 10e6, "size", None),
     ],
 )
-def test_thresholds(text: str, figure: str, sign: str, bound: float, unit: str, of: str | None) -> None:
+def test_threshold_is_parsed_into_metric_operator_bound_and_unit(
+    text: str, figure: str, sign: str, bound: float, unit: str, of: str | None
+) -> None:
     assert parse(text) == Threshold(text.strip(), figure, sign, pytest.approx(bound), unit, of)
 
 
@@ -52,7 +54,7 @@ def test_thresholds(text: str, figure: str, sign: str, bound: float, unit: str, 
         "dowload.p99>1s", "p99>50ms; true", "p99>nan ms", "bytes/s<10", "p99>50ms\np99>1ms",
     ],
 )  # fmt: skip
-def test_what_is_no_threshold_is_told_in_one_line(text: str) -> None:
+def test_invalid_threshold_is_refused_with_a_one_line_error(text: str) -> None:
     with pytest.raises(ThresholdError) as caught:
         parse(text)
     assert "\n" not in str(caught.value)
@@ -85,28 +87,30 @@ def test_what_is_no_threshold_is_told_in_one_line(text: str) -> None:
         ("died>0", True, "died is 0"),
     ],
 )
-def test_when_a_threshold_is_crossed(text: str, passed: bool, said: str) -> None:
+def test_check_fails_if_its_threshold_is_crossed_and_reports_the_value(
+    text: str, passed: bool, said: str
+) -> None:
     found = check(parse(text), report(failed=25))
     assert (found.passed, found.text) == (passed, text)
     assert found.said.startswith(said)
 
 
 @pytest.mark.parametrize("text", ["download.p99>1s", "speedup<1", "late.p50>1s"])
-def test_what_was_not_measured_has_not_passed(text: str) -> None:
+def test_threshold_on_an_unmeasured_metric_fails(text: str) -> None:
     closed = report()
     closed.clients[0].late = None
     found = check(parse(text), closed)
     assert (found.passed, found.said) == (False, "not measured")
 
 
-def test_a_run_without_any_request_has_passed_nothing() -> None:
+def test_run_without_requests_fails_every_threshold() -> None:
     idle = report()
     idle.clients = []
     for text in ("p99>1s", "failed>0", "requests/s<0", "spread>2", "downtime>1s"):
         assert not check(parse(text), idle).passed, text
 
 
-def test_where_all_requests_failed_no_response_time_has_passed() -> None:
+def test_latency_threshold_fails_if_all_requests_failed() -> None:
     assert not check(parse("p99>1s"), report(failed=10, requests=0)).passed
 
 

@@ -75,7 +75,7 @@ def recorded(tmp_path: Path, plan: Plan) -> tuple[Path, list[Pages]]:
 
 
 @pytest.mark.parametrize("rate", [None, 5000.0])
-def test_what_is_recorded_is_what_was_asked_for(tmp_path: Path, rate: float | None) -> None:
+def test_trace_records_every_measured_request_in_time_order(tmp_path: Path, rate: float | None) -> None:
     plan = Plan(request="mixed", count=60, clients=2, threads=3, files=4, rate=rate, warmup_s=0.05)
     path, made = recorded(tmp_path, plan)
     read = read_trace(str(path))
@@ -101,7 +101,9 @@ def test_files_that_are_uploaded_are_recorded_with_their_sizes(tmp_path: Path) -
     assert (one.at_s, one.names, one.sizes) == (0.5, ["/load/a.txt", "/load/b"], [5, 2])
 
 
-def test_a_trace_that_is_cut_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_trace_over_the_request_limit_is_truncated_and_marked_incomplete(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(traces, "REQUESTS_MAX", 20)
     path, _ = recorded(tmp_path, Plan(count=11, clients=2, threads=1))
     assert json.loads(path.read_bytes().splitlines()[0])["complete"] is False
@@ -112,7 +114,7 @@ def test_a_trace_that_is_cut_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyP
         read_trace(str(path))
 
 
-def test_a_trace_is_asked_for_again_in_its_order(tmp_path: Path) -> None:
+def test_trace_downloads_are_replayed_in_recorded_order(tmp_path: Path) -> None:
     path, _ = recorded(tmp_path, Plan(count=30, clients=1, threads=1, files=3, request="mixed"))
     downloads = [one.names for one in read_trace(str(path)) if one.kind == "download"]
     rounds = downloads_of(("trace", str(path)), 3)
@@ -122,7 +124,7 @@ def test_a_trace_is_asked_for_again_in_its_order(tmp_path: Path) -> None:
     assert made.asked == downloads
 
 
-def test_clients_share_the_rounds_in_turn() -> None:
+def test_replayed_requests_are_assigned_to_clients_round_robin() -> None:
     rounds = [[f"/{number}"] for number in range(7)]
     nexts = [in_turn(rounds, Plan(clients=3), client) for client in range(3)]
     asked = [following()[0] for _ in range(14) for following in nexts]
@@ -130,14 +132,14 @@ def test_clients_share_the_rounds_in_turn() -> None:
 
 
 @pytest.mark.parametrize("rate", [None, 5000.0])
-def test_whichever_thread_is_free_takes_the_next_of_a_trace(rate: float | None) -> None:
+def test_threads_together_replay_each_trace_request_exactly_once(rate: float | None) -> None:
     rounds = [[f"/{number}"] for number in range(60)]
     plan = Plan(count=60, clients=1, threads=3, rate=rate, choice="trace:x", warmup_s=0.02)
     made = ran(Work(plan, 0, "", 30.0, NAMES, [], "", rounds=rounds))
     assert sorted(str(request) for one in made for request in one.asked) == sorted(map(str, rounds))
 
 
-def test_a_list_is_taken_in_turn_and_begun_again(tmp_path: Path) -> None:
+def test_name_list_is_used_in_order_and_wraps_around(tmp_path: Path) -> None:
     path = tmp_path / "list"
     path.write_text("# in this order\n/c\n/a\n\n/b\n/a\n/d\n", encoding="utf-8")
     assert read_names(path) == ["/c", "/a", "/b", "/a", "/d"]
@@ -157,7 +159,7 @@ def test_a_list_is_taken_in_turn_and_begun_again(tmp_path: Path) -> None:
         ("zipf:1", None),
     ],
 )
-def test_a_choice_names_its_file(choice: str, file: Any) -> None:
+def test_file_path_is_parsed_from_list_and_trace_choices(choice: str, file: Any) -> None:
     assert file_of(choice) == file
 
 
@@ -179,7 +181,7 @@ HEADER = b'{"trace":1}\n'
         (HEADER + b'{"at_s":0,"kind":"upload","names":["/a"]}\n', "no downloads"),
     ],
 )
-def test_what_is_no_trace_is_refused_in_one_line(tmp_path: Path, text: bytes, said: str) -> None:
+def test_invalid_trace_is_refused_with_a_one_line_error(tmp_path: Path, text: bytes, said: str) -> None:
     path = tmp_path / "trace"
     path.write_bytes(text)
     with pytest.raises(PlanError, match=said) as refused:
@@ -187,19 +189,19 @@ def test_what_is_no_trace_is_refused_in_one_line(tmp_path: Path, text: bytes, sa
     assert "\n" not in str(refused.value)
 
 
-def test_fields_that_are_not_known_are_passed_over(tmp_path: Path) -> None:
+def test_unknown_trace_fields_are_ignored(tmp_path: Path) -> None:
     path = tmp_path / "trace"
     path.write_bytes(b'{"trace":1,"x":2}\n{"at_s":0.5,"kind":"download","names":["/a"],"y":[]}\n')
     assert downloads_of(("trace", str(path)), 1) == [["/a"]]
 
 
 @pytest.mark.parametrize("source", ["list", "trace"])
-def test_a_file_that_is_not_there_is_one_line(tmp_path: Path, source: str) -> None:
+def test_missing_list_or_trace_file_raises_a_plan_error(tmp_path: Path, source: str) -> None:
     with pytest.raises(PlanError, match="cannot be read: No such file"):
         downloads_of((source, str(tmp_path / "nowhere")), 1)
 
 
-def test_too_many_threads_are_not_recorded() -> None:
+def test_recording_is_refused_with_too_many_threads() -> None:
     check_recordable(Plan(clients=2, threads=256))
     with pytest.raises(PlanError, match="768 threads"):
         check_recordable(Plan(clients=3, threads=256))

@@ -62,7 +62,7 @@ def test_all_requests_of_a_closed_load_are_made_and_counted() -> None:
     assert result.late is None
 
 
-def test_all_arrivals_of_an_open_load_are_taken_once() -> None:
+def test_open_loop_counts_each_scheduled_request_once() -> None:
     result = ran(Plan(count=200, threads=4, rate=20_000.0, clients=1)).result()
     tally = result.tallies["download"]
     assert tally.requests + sum(failure.count for failure in tally.failures) == 200
@@ -70,7 +70,7 @@ def test_all_arrivals_of_an_open_load_are_taken_once() -> None:
     assert result.late.count == 200
 
 
-def test_open_load_counts_from_the_intended_start() -> None:
+def test_open_loop_latency_is_measured_from_the_scheduled_start() -> None:
     class Slow(Instant):
         def perform(self, request: int) -> Done:
             time.sleep(0.02)
@@ -81,7 +81,7 @@ def test_open_load_counts_from_the_intended_start() -> None:
     assert result.tallies["download"].latency.most_s >= 0.1
 
 
-def test_a_duration_ends_what_has_no_count() -> None:
+def test_run_without_a_count_stops_after_its_duration() -> None:
     result = ran(Plan(count=None, duration_s=0.05, threads=2)).result()
     assert result.tallies["download"].requests > 0
     assert result.elapsed_s >= 0.05
@@ -91,7 +91,7 @@ def test_mixed_load_is_counted_by_kind() -> None:
     assert set(ran(Plan(request="mixed", count=200)).result().tallies) == {"download", "upload"}
 
 
-def test_stop_ends_a_run_and_keeps_what_was_measured() -> None:
+def test_stopped_run_keeps_its_measurements() -> None:
     team = Team(Work(Plan(count=10**9, threads=2), 0, "", 30.0, [], [], ""), Instant)
     assert team.prepare() is None
     team.go(time.monotonic())
@@ -102,7 +102,7 @@ def test_stop_ends_a_run_and_keeps_what_was_measured() -> None:
 
 
 @pytest.mark.parametrize("plan", [Plan(), Plan(rate=1.0)])
-def test_stop_before_the_start_leaves_nothing(plan: Plan) -> None:
+def test_stop_before_the_start_gives_an_empty_result(plan: Plan) -> None:
     team = Team(Work(plan, 0, "", 30.0, [], [], ""), Instant)
     assert team.prepare() is None
     team.stop()
@@ -110,7 +110,7 @@ def test_stop_before_the_start_leaves_nothing(plan: Plan) -> None:
     assert (team.result().tallies, team.result().elapsed_s) == ({}, 0.0)
 
 
-def test_a_thread_that_cannot_connect_is_a_fault() -> None:
+def test_prepare_returns_the_connection_error_of_a_thread() -> None:
     def refused(work: Work, thread: int) -> Scenario:
         if thread == 1:
             raise ConnectionError("nobody there")
@@ -122,7 +122,7 @@ def test_a_thread_that_cannot_connect_is_a_fault() -> None:
     team.join()
 
 
-def test_a_fault_of_the_generator_is_no_failed_request() -> None:
+def test_error_while_building_a_request_is_a_generator_fault() -> None:
     class Broken(Instant):
         def make(self, kind: str) -> Any:
             raise KeyError("a bug")
@@ -130,7 +130,7 @@ def test_a_fault_of_the_generator_is_no_failed_request() -> None:
     assert isinstance(ran(Plan(), Broken).fault(), KeyError)
 
 
-def test_lines_come_whole_and_the_end_shows() -> None:
+def test_line_reader_returns_complete_lines_and_detects_eof() -> None:
     read, write = os.pipe()
     try:
         lines = Lines(read)
@@ -145,7 +145,7 @@ def test_lines_come_whole_and_the_end_shows() -> None:
         os.close(read)
 
 
-def test_a_short_line_after_one_that_came_in_parts_is_found() -> None:
+def test_line_reader_finds_short_lines_after_a_fragmented_line() -> None:
     read, write = os.pipe()
     try:
         lines = Lines(read)
@@ -159,7 +159,7 @@ def test_a_short_line_after_one_that_came_in_parts_is_found() -> None:
         os.close(write)
 
 
-def test_slices_hold_all_that_was_counted() -> None:
+def test_time_slices_add_up_to_the_run_totals() -> None:
     result = ran(Plan(count=None, duration_s=2 * WIDTH_S, threads=2)).result()
     tally = result.tallies["download"]
     failed = sum(failure.count for failure in tally.failures)
@@ -201,7 +201,7 @@ class Noting(Instant):
 
 
 @pytest.mark.parametrize("rate", [None, 2000.0])
-def test_a_warm_up_is_counted_nowhere_and_changes_nothing(rate: float | None) -> None:
+def test_warm_up_is_not_counted_and_does_not_change_the_measured_requests(rate: float | None) -> None:
     asked: list[list[str]] = []
     for warmup_s in (0.0, 0.2):
         Noting.made_all.clear()
@@ -227,7 +227,7 @@ def test_a_warm_up_is_counted_nowhere_and_changes_nothing(rate: float | None) ->
     assert asked[0] == asked[1]
 
 
-def test_stop_in_the_warm_up_leaves_nothing() -> None:
+def test_stop_during_the_warm_up_gives_an_empty_result() -> None:
     team = Team(Work(Plan(threads=2, warmup_s=60), 0, "", 30.0, [], [], ""), Instant)
     assert team.prepare() is None
     team.go(time.monotonic() + 60)
@@ -237,7 +237,7 @@ def test_stop_in_the_warm_up_leaves_nothing() -> None:
     assert (team.result().tallies, team.result().served, team.result().elapsed_s) == ({}, {}, 0.0)
 
 
-def test_open_load_that_nobody_can_send_fails_in_time() -> None:
+def test_overdue_open_loop_requests_fail_as_not_sent() -> None:
     class Slow(Instant):
         def perform(self, request: int) -> Done:
             time.sleep(0.1)

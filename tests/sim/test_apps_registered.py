@@ -17,7 +17,7 @@ def test_after_faults_every_balancer_knows_the_processes_that_run(balancers: int
 
 
 @pytest.mark.parametrize("balancers", [1, 3])
-def test_a_drain_outlasts_the_balancer_that_was_asked_for_it(balancers: int) -> None:
+def test_app_drain_survives_a_balancer_crash(balancers: int) -> None:
     world = World(1, Options(apps=3, balancers=balancers, faults=()), Oracle())
     world.start()
     world.run(4.0)

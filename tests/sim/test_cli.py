@@ -25,14 +25,14 @@ def sim(capsys: pytest.CaptureFixture[str]) -> Callable[..., Told]:
     return call
 
 
-def test_fuzz_says_where_it_begins_and_how_it_went(sim: Callable[..., Told]) -> None:
+def test_fuzz_prints_the_seed_range_and_a_summary(sim: Callable[..., Told]) -> None:
     status, out, _ = sim("fuzz", "--seeds", "3", "--start", "40", "--seconds", "3")
     first, last = out.splitlines()
     assert status == 0 and first == "seeds 40 to 42 in this process; reproduce with --start 40"
     assert last.startswith("3 ok; ") and "simulated seconds" in last
 
 
-def test_a_start_that_is_not_said_is_random(sim: Callable[..., Told]) -> None:
+def test_fuzz_starts_at_a_random_seed_by_default(sim: Callable[..., Told]) -> None:
     starts = {
         sim("fuzz", "--seeds", "1", "--seconds", "1", "--faults", "none")[1].split()[1] for _ in range(2)
     }
@@ -40,7 +40,7 @@ def test_a_start_that_is_not_said_is_random(sim: Callable[..., Told]) -> None:
 
 
 @pytest.mark.slow
-def test_processes_share_the_seeds_and_find_the_same() -> None:
+def test_fuzz_runs_all_seeds_with_parallel_jobs_or_json_lines() -> None:
     words = [sys.executable, "-m", "dws", "sim", "fuzz", "--seeds", "5", "--start", "60", "--seconds", "2"]
     done = subprocess.run([*words, "--jobs", "2"], capture_output=True, text=True, check=True)
     assert "in 2 processes" in done.stdout and "\n5 ok; " in done.stdout
@@ -49,7 +49,7 @@ def test_processes_share_the_seeds_and_find_the_same() -> None:
 
 
 @pytest.mark.parametrize(("kind", "status"), [(BROKEN, 10), (NO_CONVERGENCE, 11), (CRASH, 12)])
-def test_a_failure_is_told_with_the_way_to_see_it_again(
+def test_fuzz_reports_a_failure_with_its_replay_command(
     sim: Callable[..., Told], monkeypatch: pytest.MonkeyPatch, kind: str, status: int
 ) -> None:
     def fails(seed: int, options: Any, **_: Any) -> RunResult:
@@ -72,7 +72,7 @@ def test_a_failure_is_told_with_the_way_to_see_it_again(
     assert code == status and f"{kind}: the reason" in out and "  a line" in out and "digest d1ge57" in out
 
 
-def test_what_was_played_before_an_interruption_is_told(
+def test_interrupted_fuzz_reports_the_completed_seeds(
     sim: Callable[..., Told], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupted(seed: int, options: Any, **_: Any) -> RunResult:
@@ -94,12 +94,12 @@ def test_replay_prints_the_options_first_and_the_digest_last(sim: Callable[..., 
     assert last.startswith("digest ") and len(last.split()[1]) == 32
 
 
-def test_a_trace_tells_every_message(sim: Callable[..., Told]) -> None:
+def test_replay_with_trace_prints_the_messages(sim: Callable[..., Told]) -> None:
     status, out, _ = sim("replay", "5", "--seconds", "1", "--trace")
     assert status == 0 and out.count(" → ") > 50
 
 
-def test_scale_tells_each_stage(sim: Callable[..., Told]) -> None:
+def test_scale_prints_one_line_per_stage(sim: Callable[..., Told]) -> None:
     status, out, _ = sim("scale", "--servers", "12", "--pages", "200", "--seconds", "1", "--clients", "2")
     assert status == 0
     assert [line.split()[0] for line in out.splitlines()] == ["start", "work", "repair"]
@@ -108,14 +108,14 @@ def test_scale_tells_each_stage(sim: Callable[..., Told]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("regions", "killed"), [("2", 6), ("3", 4)])
-def test_scale_loses_a_region_and_no_page(sim: Callable[..., Told], regions: str, killed: int) -> None:
+def test_scale_loses_no_page_when_a_region_fails(sim: Callable[..., Told], regions: str, killed: int) -> None:
     """The work is so long that clients drain servers."""
     status, out, _ = sim("scale", "--servers=12", "--pages=200", "--seconds=15", "--regions", regions)
     assert status == 0, out
     assert f"after {killed} servers were killed" in out and out.splitlines()[-1].startswith("apart ")
 
 
-def test_without_regions_as_many_servers_take_pages_with_them(sim: Callable[..., Told]) -> None:
+def test_scale_without_regions_loses_pages_when_four_servers_fail(sim: Callable[..., Told]) -> None:
     status, out, _ = sim("scale", "--servers", "12", "--pages", "200", "--clients", "2", "--kill", "4")
     assert status == 10 and "pages had all their copies on the servers that were killed" in out
 
@@ -161,7 +161,7 @@ def test_a_thousand_servers_with_a_hundred_thousand_pages_run_on_one_core() -> N
         (["nothing"], "nothing"),
     ],
 )
-def test_what_cannot_be_is_a_usage_error_that_says_which(
+def test_invalid_argument_is_named_in_a_usage_error(
     sim: Callable[..., Told], words: list[str], says: str
 ) -> None:
     status, out, err = sim(*words)

@@ -53,7 +53,7 @@ def visits(options: Options, config: Config) -> Counter[tuple[str, str]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("policy", ["least-load", "round-robin"])
-def test_four_copies_of_a_hot_page_serve_nearly_twice_as_many_as_two(policy: str) -> None:
+def test_doubling_the_copies_of_a_hot_page_nearly_doubles_throughput(policy: str) -> None:
     options, config = Options(servers=4, clients=32), replace(CONFIG, policy=policy)
     two, four = (visits(options, replace(config, copies_max=most)).total() / MEASURED_S for most in (2, 4))
     print(f"{policy}: {two:.0f} visits/s with two copies, {four:.0f} with four, {four / two:.2f} times")

@@ -54,7 +54,7 @@ def page_disk(seed: int = 1, **options: Any) -> PageDisk:
 # -- pages -----------------------------------------------------------------------------
 
 
-def test_until_it_is_synced_nothing_can_be_read() -> None:
+def test_written_page_is_unreadable_until_synced() -> None:
     disk = page_disk()
     disk.write([store(disk, ("/a", 1, b"one"))])
     assert disk.get("/a", 1) is None and disk.number == 0 and disk.usage()[0] == 0
@@ -62,7 +62,7 @@ def test_until_it_is_synced_nothing_can_be_read() -> None:
     assert disk.get("/a", 1) == b"one" and result.change is not None and result.change.number == 1
 
 
-def test_a_crash_in_a_commit_keeps_its_first_operations_whole_or_none_of_them() -> None:
+def test_crash_during_commit_keeps_a_prefix_of_whole_batches() -> None:
     kept = set()
     for seed in range(60):
         disk = page_disk(seed)
@@ -78,7 +78,7 @@ def test_a_crash_in_a_commit_keeps_its_first_operations_whole_or_none_of_them() 
     assert kept == {0, 1, 2, 3}
 
 
-def test_staged_bytes_end_with_the_process_and_committed_ones_do_not() -> None:
+def test_crash_discards_staged_bytes_and_keeps_committed_pages() -> None:
     disk = page_disk()
     disk.commit([WriteStaged(1, 0, b"some"), store(disk, ("/a", 1, b"one"))])
     before = disk.identity
@@ -90,7 +90,7 @@ def test_staged_bytes_end_with_the_process_and_committed_ones_do_not() -> None:
     assert disk.commit([late])[0].code == "stale"
 
 
-def test_a_full_disk_refuses_and_keeps_no_trace() -> None:
+def test_full_disk_refuses_writes_without_changing_usage() -> None:
     disk = page_disk(quota_bytes=5)
     assert [each.code for each in disk.commit([store(disk, ("/a", 1, b"12345"))])] == [""]
     assert disk.commit([store(disk, ("/b", 1, b"1"))])[0].code == "full"
@@ -99,7 +99,7 @@ def test_a_full_disk_refuses_and_keeps_no_trace() -> None:
     assert not disk.commit([drop(disk, ("/a", 1))])[0].code and disk.usage() == (0, 0, 5)
 
 
-def test_rot_changes_bytes_and_nothing_that_is_said_of_them() -> None:
+def test_bit_rot_changes_page_contents_but_not_metadata() -> None:
     disk = page_disk()
     disk.commit([store(disk, ("/a", 1, b"one"), ("/empty", 1, b""))])
     before = disk.summary(), disk.record("/a", 1)
@@ -111,7 +111,7 @@ def test_rot_changes_bytes_and_nothing_that_is_said_of_them() -> None:
     assert not disk.rotten
 
 
-def test_the_log_of_changes_reaches_back_so_far() -> None:
+def test_change_log_keeps_only_the_latest_entries() -> None:
     disk = page_disk(log_max=2)
     for version in (1, 2, 3):
         disk.commit([store(disk, ("/a", version, b"x"))])
@@ -150,7 +150,9 @@ def operations(rng: Random) -> Callable[[Any], list[PageStoreOp]]:
 
 
 @pytest.mark.parametrize("number", range(8))
-def test_it_answers_as_the_store_on_a_real_disk_does(number: int, seed: int, tmp_path: Path) -> None:
+def test_simulated_disk_returns_the_same_results_as_the_lmdb_store(
+    number: int, seed: int, tmp_path: Path
+) -> None:
     rng = Random(f"{seed} {number}")
     simulated = page_disk(quota_bytes=2_000)
     real = followed(LmdbPageStore(tmp_path / "store", quota_bytes=2_000, map_bytes=1 << 26))
@@ -189,7 +191,7 @@ def catalog(seed: int = 1) -> CatalogDisk:
     return disk
 
 
-def test_a_crash_in_a_catalogs_commit_keeps_all_of_it_or_nothing() -> None:
+def test_catalog_commit_is_atomic_across_a_crash() -> None:
     kept = set()
     for seed in range(20):
         disk = catalog(seed)
@@ -202,7 +204,7 @@ def test_a_crash_in_a_catalogs_commit_keeps_all_of_it_or_nothing() -> None:
     assert kept == {0, 2}
 
 
-def test_only_the_last_start_decides_and_a_full_disk_does_nothing() -> None:
+def test_catalog_refuses_commits_with_a_stale_epoch_or_a_full_disk() -> None:
     disk = catalog()
     disk.open()
     with pytest.raises(Stale):
@@ -216,7 +218,7 @@ def test_only_the_last_start_decides_and_a_full_disk_does_nothing() -> None:
     assert disk.outcome(bytes([1]) * 16) is not None and disk.outcome(b"?" * 16) is None
 
 
-def test_a_backup_is_a_catalog_of_its_own_that_lacks_what_came_later() -> None:
+def test_catalog_backup_is_independent_of_later_changes() -> None:
     disk = catalog()
     disk.commit([decision(1, "/a")], 1)
     backup = disk.backup()

@@ -40,7 +40,7 @@ def played(seed: int, options: Options | None = None, **more: Any) -> Any:
 
 
 @pytest.mark.parametrize("first", range(FIRST, FIRST + SEEDS, GROUP))
-def test_nothing_promised_is_broken_and_all_comes_to_rest(first: int) -> None:
+def test_seeds_keep_all_invariants_and_converge(first: int) -> None:
     for seed in range(first, min(first + GROUP, FIRST + SEEDS)):
         played(seed)
 
@@ -53,7 +53,7 @@ def test_simulation_passes(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_puts_of_spans_keep_the_same_promises() -> None:
+def test_puts_of_spans_keep_all_invariants() -> None:
     for seed in range(GROUP):
         played(seed, drawn(seed, spans=True))
 
@@ -116,7 +116,7 @@ def test_every_fault_is_drawn_by_some_seed() -> None:
     assert {fault for seed in range(60) for fault in drawn(seed).faults} == set(FAULTS)
 
 
-def test_every_kind_of_outcome_turns_up() -> None:
+def test_workload_produces_every_expected_kind_of_outcome() -> None:
     wanted = {(kind, "done") for kind in ("put", "remove", "get", "stream", "ask")}
     wanted |= {("put", "conflict"), ("put", "failed"), ("get", "missing"), ("put", "crashed")}
     tally = Tally()
@@ -130,7 +130,7 @@ def test_every_kind_of_outcome_turns_up() -> None:
 # -- options ---------------------------------------------------------------------------
 
 
-def test_what_a_seed_draws_can_be_and_what_is_said_stands() -> None:
+def test_drawn_options_are_deterministic_and_respect_overrides() -> None:
     for seed in range(100):
         assert drawn(seed) == drawn(seed)
         assert drawn(seed, copies=5).servers >= 5
@@ -168,12 +168,12 @@ def test_what_a_seed_draws_can_be_and_what_is_said_stands() -> None:
         ({"large": 2.0}, "large"),
     ],
 )
-def test_what_cannot_be_is_refused_by_the_name_of_its_option(said: dict[str, Any], names: str) -> None:
+def test_invalid_option_value_is_refused_with_the_option_name(said: dict[str, Any], names: str) -> None:
     with pytest.raises(ConfigError, match=f"^[a-z, ]*{names}"):
         drawn(1, **said)
 
 
-def test_an_option_that_there_is_not_is_refused() -> None:
+def test_unknown_simulation_option_is_refused() -> None:
     with pytest.raises(ConfigError, match="no such option: speed"):
         drawn(1, speed=3)
 
@@ -181,12 +181,12 @@ def test_an_option_that_there_is_not_is_refused() -> None:
 # -- verdicts --------------------------------------------------------------------------
 
 
-def test_a_calm_run_is_fine() -> None:
+def test_simulation_without_faults_passes() -> None:
     found = played(1, CALM)
     assert found.calls > 20 and found.faults == 0 and found.at_s < 10
 
 
-def test_a_broken_invariant_is_told_with_its_rule_time_and_event() -> None:
+def test_broken_invariant_is_reported_with_rule_time_and_event() -> None:
     class Strict(SimObserver):
         def returned(self, call: ClientCall) -> None:
             raise BrokenInvariant("no calls", f"{call.kind} returned")
@@ -196,7 +196,7 @@ def test_a_broken_invariant_is_told_with_its_rule_time_and_event() -> None:
     assert 1.0 < found.at_s < 3.0 and found.event > 0 and found.log
 
 
-def test_a_machines_own_check_is_an_invariant_and_an_exception_a_crash() -> None:
+def test_verdict_distinguishes_a_failed_self_check_from_a_crash() -> None:
     def spoil(what: str, error: Exception) -> Any:
         def prepare(world: World) -> None:
             def later() -> None:
@@ -215,7 +215,7 @@ def test_a_machines_own_check_is_an_invariant_and_an_exception_a_crash() -> None
     assert crashed.kind == CRASH and "KeyError: 'web-9' (test_fuzz.py:" in crashed.text
 
 
-def test_the_succession_of_balancers_checks_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_election_self_check_is_a_broken_invariant(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(election: LeaderElection) -> None:
         raise AssertionError("it leads and cannot append")
 
@@ -224,7 +224,7 @@ def test_the_succession_of_balancers_checks_itself(monkeypatch: pytest.MonkeyPat
     assert (found.kind, found.rule) == (BROKEN, "machine") and "cannot append" in found.text
 
 
-def test_a_cluster_that_does_not_come_to_rest_is_told_apart() -> None:
+def test_permanent_partition_is_reported_as_no_convergence() -> None:
     def prepare(world: World) -> None:
         world.at(2.0, world.network.cut, "web-1", "balancer")
         world.network.heal_all = lambda: None  # type: ignore[method-assign]
@@ -234,7 +234,7 @@ def test_a_cluster_that_does_not_come_to_rest_is_told_apart() -> None:
     assert "web-1 is not live" in found.text
 
 
-def test_no_rest_before_the_requests_of_calls_that_have_ended_arrived() -> None:
+def test_cluster_is_not_converged_while_requests_are_in_flight() -> None:
     """A removal that its client has given up can still take effect, for example during the last read."""
     world = World(1, Options())
     world.start()
@@ -245,7 +245,7 @@ def test_no_rest_before_the_requests_of_calls_that_have_ended_arrived() -> None:
 
 
 @pytest.mark.parametrize("options", [Options(hwm=1), Options(line_bytes_s=64e3)], ids=["queue", "line"])
-def test_the_last_read_is_not_blamed_for_a_short_queue_or_a_slow_line(options: Options) -> None:
+def test_final_read_succeeds_with_a_short_queue_or_a_slow_link(options: Options) -> None:
     world = World(1, options)
     preload(world, 6, Random(1), page_bytes=300_000)
     world.contents = {key: held.data for disk in world.disks for key, held in disk.held.items()}
@@ -255,7 +255,7 @@ def test_the_last_read_is_not_blamed_for_a_short_queue_or_a_slow_line(options: O
     assert world.workload.ended == 7
 
 
-def test_holders_of_leases_answer_from_memory() -> None:
+def test_gateway_with_a_lease_serves_visits_from_memory() -> None:
     worlds: list[World] = []
     played(1, Options(holders=1, seconds=3.0, faults=()), prepare=worlds.append)
     assert worlds[0].gateways[0].counters["visits from memory"] > 10
@@ -269,13 +269,13 @@ def test_each_verdict_has_an_exit_code_of_its_own() -> None:
 
 
 @pytest.mark.parametrize("fault", [fault for fault in FAULTS if fault != OLD_CATALOG])
-def test_each_fault_alone_is_survived(fault: str) -> None:
+def test_cluster_survives_each_kind_of_fault_in_isolation(fault: str) -> None:
     balancers = 3 if fault == ETCD else 1
     options = Options(faults=(fault,), fault_s=0.4, seconds=3.0, think_s=0.2, balancers=balancers)
     assert played(1, options).faults
 
 
-def test_an_old_catalog_leads_nobody() -> None:
+def test_cluster_survives_a_balancer_with_an_outdated_catalog() -> None:
     """It turns up, every server refuses it, and the right one is followed again."""
     tally = Tally()
     for seed in range(4):
@@ -285,7 +285,7 @@ def test_an_old_catalog_leads_nobody() -> None:
     assert tally.faults[OLD_CATALOG] >= 2
 
 
-def test_a_full_disk_has_room_again_whichever_copy_of_the_catalog_lay_on_it_meanwhile() -> None:
+def test_full_disk_fault_is_cleared_after_a_catalog_swap() -> None:
     """Or the balancer on the right one would end at every commit for ever."""
     world = World(1, Options(faults=(OLD_CATALOG,), fault_s=1e9, think_s=0.1))
     world.start()

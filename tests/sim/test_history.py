@@ -151,12 +151,12 @@ BAD = {
 
 
 @pytest.mark.parametrize("case", GOOD)
-def test_what_can_have_happened_is_passed(case: str) -> None:
+def test_checker_accepts_linearizable_histories(case: str) -> None:
     assert check(GOOD[case]) == HistoryResult([], [])
 
 
 @pytest.mark.parametrize("case", BAD)
-def test_what_cannot_have_happened_is_found_and_named(case: str) -> None:
+def test_checker_reports_the_rule_that_a_history_violates(case: str) -> None:
     rule, operations = BAD[case]
     verdict = check(operations)
     assert [violation.rule for violation in verdict.violations] == [rule]
@@ -165,19 +165,19 @@ def test_what_cannot_have_happened_is_found_and_named(case: str) -> None:
     assert str(violation).startswith(f"{rule}: ")
 
 
-def test_pages_that_were_there_before() -> None:
+def test_checker_uses_the_initial_page_versions() -> None:
     assert not check([get(0, 1, x=5)], {"x": 5}).violations
     assert check([get(0, 1, x=0)], {"x": 5}).violations
     assert check([get(0, 1, y=5)], {"x": 5}).violations
 
 
-def test_each_page_is_told_of() -> None:
+def test_checker_reports_a_violation_for_each_affected_page() -> None:
     broken = [put(0, 1, x=5, y=5, z=5), get(2, 3, x=0, y=5), get(2, 3, z=0), put(0, 1, q=1), get(2, 3, q=0)]
     names = [violation.names for violation in check(broken).violations]
     assert sorted(names) == [["q"], ["x"], ["z"]]
 
 
-def test_too_much_work_is_told_as_undecided_and_pages_are_judged_alone() -> None:
+def test_checker_falls_back_to_single_pages_at_the_state_limit() -> None:
     rng = Random(1)
     crowd = [put(0, 10, **{rng.choice("pqr"): n, rng.choice("stu"): n}) for n in range(1, 12)]
     ends = [get(11 + n, 12 + n, **{name: 0}) for n, name in enumerate("pqrstu")]
@@ -186,7 +186,7 @@ def test_too_much_work_is_told_as_undecided_and_pages_are_judged_alone() -> None
     assert {violation.rule for violation in verdict.violations} == {LINEARIZABLE}
 
 
-def test_a_page_that_is_too_much_work_even_alone_is_told_as_undecided() -> None:
+def test_single_page_over_the_state_limit_is_reported_as_undecided() -> None:
     pages = {"x": 1, "y": 1}
     crowd = [put(0, 10, **pages), *(put(0, 10, x=n, y=n) for n in range(2, 6)), get(11, 12, x=0, y=0)]
     verdict = check(crowd, states_max=1)
@@ -202,7 +202,7 @@ def test_a_page_that_is_too_much_work_even_alone_is_told_as_undecided() -> None:
         (get(2, 1, x=0), "the operation returned before it was invoked"),
     ],
 )
-def test_a_history_that_cannot_be_is_refused(operation: HistoryOp, told: str) -> None:
+def test_checker_refuses_a_malformed_history(operation: HistoryOp, told: str) -> None:
     with pytest.raises(BadHistory, match=told):
         check([operation])
 
@@ -278,7 +278,7 @@ def histories(draw: st.DrawFn) -> list[HistoryOp]:
 
 @settings(max_examples=5 * settings().max_examples, deadline=None)
 @given(histories())
-def test_it_agrees_with_trying_every_order(operations: list[HistoryOp]) -> None:
+def test_checker_agrees_with_a_brute_force_search(operations: list[HistoryOp]) -> None:
     verdict = check(operations)
     assert not verdict.undecided
     assert bool(verdict.violations) == (not is_possible(operations))
@@ -353,7 +353,7 @@ def test_long_histories_are_decided(seed: int, clients: int, count: int, pages: 
 
 
 @pytest.mark.parametrize(("clients", "pages", "together"), [(8, 1, 1), (16, 200, 1), (6, 12, 3)])
-def test_refused_conditions_cost_decisions_never_truth(
+def test_failed_conditional_puts_cause_no_false_violations(
     seed: int, clients: int, pages: int, together: int
 ) -> None:
     """Who was refused may have met any put of unknown outcome: the search may give up, and never lies."""

@@ -183,7 +183,7 @@ def test_every_node_of_a_cluster_under_faults_replays_to_the_last_effect(
     assert sum(verdict.effects for verdict in verdicts) == recorded.effects > 0
 
 
-def test_leases_replay_and_a_status_that_names_apps_does_without_them(recorded: Recorded) -> None:
+def test_recordings_with_leases_and_apps_replay_without_mismatch(recorded: Recorded) -> None:
     recordings = play(recorded, 1, apps=2, holders=1, seconds=3.0, think_s=0.05, faults=(), large=0.0)
     assert {replayed(data).fault for data in recordings} == {""}
 
@@ -222,7 +222,7 @@ def event_number(bodies: list[bytes], wanted: Callable[[EventFrame], bool]) -> t
     raise AssertionError("no such event")
 
 
-def test_a_byte_that_was_changed_is_found_at_its_event(recording: bytes) -> None:
+def test_replay_reports_a_checksum_error_at_the_corrupt_event(recording: bytes) -> None:
     bodies = frames_of(recording)
     place, number = event_number(bodies, lambda frame: frame.effects > 0)
     begin = recording.index(bodies[place])
@@ -233,7 +233,7 @@ def test_a_byte_that_was_changed_is_found_at_its_event(recording: bytes) -> None
     assert "checksum" in verdict.fault
 
 
-def test_an_event_that_was_left_out_is_found(recording: bytes) -> None:
+def test_replay_detects_a_missing_event(recording: bytes) -> None:
     bodies = frames_of(recording)
     place, number = event_number(bodies, lambda frame: frame.effects > 0)
     cut = recording.index(bodies[place]) - PREFIX.size
@@ -262,7 +262,7 @@ def changed_event(
         ({"changed": Raw(encode("text"))}, "cannot decode the recorded"),
     ],
 )
-def test_a_change_with_its_checksums_made_right_is_found_by_what_it_leads_to(
+def test_replay_detects_an_altered_event_with_valid_checksums(
     recording: bytes, changes: dict[str, Any], says: str
 ) -> None:
     verdict, number = changed_event(recording, lambda frame: frame.effects > 0, **changes)
@@ -270,7 +270,7 @@ def test_a_change_with_its_checksums_made_right_is_found_by_what_it_leads_to(
     assert says in verdict.fault
 
 
-def test_a_read_that_the_machine_does_not_make_is_found(recording: bytes) -> None:
+def test_replay_detects_an_extra_store_read_in_the_recording(recording: bytes) -> None:
     bodies = frames_of(recording)
     place, number = event_number(bodies, lambda frame: True)
     frame = decode_frame(bodies[place])
@@ -284,7 +284,7 @@ def test_a_read_that_the_machine_does_not_make_is_found(recording: bytes) -> Non
     )
 
 
-def test_another_time_leads_to_other_effects_then_or_later(recording: bytes) -> None:
+def test_replay_detects_an_altered_event_time(recording: bytes) -> None:
     verdict, number = changed_event(
         recording, lambda frame: frame.kind == "Tick" and frame.effects > 0, now=1e9
     )
@@ -292,7 +292,7 @@ def test_another_time_leads_to_other_effects_then_or_later(recording: bytes) -> 
     assert verdict.number >= number
 
 
-def test_a_recording_that_is_cut_off_is_played_up_to_there(recording: bytes) -> None:
+def test_truncated_recording_replays_up_to_the_truncation(recording: bytes) -> None:
     verdict = replayed(recording[:-60])
     assert not verdict.fault
     assert verdict.end.startswith("cut off")
@@ -301,12 +301,12 @@ def test_a_recording_that_is_cut_off_is_played_up_to_there(recording: bytes) -> 
 @pytest.mark.parametrize(
     "data", [b"", b"x" * 100, joined([b"\xc1"]), joined([encode(EndFrame("at once"))]), bytes(200)]
 )
-def test_what_is_no_recording_is_refused(data: bytes) -> None:
+def test_replay_refuses_data_that_is_not_a_recording(data: bytes) -> None:
     with pytest.raises(ConfigError, match="not a node recording"):
         replayed(data)
 
 
-def test_whatever_is_in_a_recording_the_replay_says_what_is_wrong(recording: bytes, seed: int) -> None:
+def test_replay_detects_most_random_corruption_without_crashing(recording: bytes, seed: int) -> None:
     rng = Random(seed)
     bodies = frames_of(recording)[:60]
     found = 0
@@ -332,7 +332,7 @@ def test_a_recording_of_another_version_is_refused(recording: bytes) -> None:
         replayed(joined(bodies))
 
 
-def test_a_recording_that_ends_before_the_machine_was_made_says_so(recording: bytes) -> None:
+def test_replay_reports_a_recording_with_only_a_start_frame(recording: bytes) -> None:
     assert "before the state machine was created" in replayed(joined(frames_of(recording)[:1])).fault
 
 
@@ -353,7 +353,7 @@ def balancer_of(recorder_sink: MemorySink) -> tuple[Balancer, Recorder]:
     return machine, recorder
 
 
-def test_a_full_sink_ends_the_recording_and_not_the_node() -> None:
+def test_full_sink_stops_the_recording_but_not_the_node() -> None:
     from dws.balancer.core.events import Tick
 
     sink = MemorySink(room=2_000)
@@ -367,7 +367,7 @@ def test_a_full_sink_ends_the_recording_and_not_the_node() -> None:
     assert machine.wake_at() == pytest.approx(5.0 + 199 * 0.1 + 0.1)
 
 
-def test_a_machine_that_fails_fails_in_the_replay_too() -> None:
+def test_replay_reproduces_a_state_machine_crash() -> None:
     from dws.balancer.core.events import Persisted, Tick
 
     sink = MemorySink()
@@ -381,7 +381,7 @@ def test_a_machine_that_fails_fails_in_the_replay_too() -> None:
     assert (verdict.number, verdict.events) == (2, 2)
 
 
-def test_an_answer_to_nothing_ends_the_recording() -> None:
+def test_event_for_an_unsent_request_stops_the_recording() -> None:
     sink = MemorySink()
     _, recorder = balancer_of(sink)
     with pytest.raises(KeyError, match=r"^1$"):  # the machine is told all the same: it knows no such server
@@ -390,7 +390,7 @@ def test_an_answer_to_nothing_ends_the_recording() -> None:
     assert not replayed(bytes(sink.data)).fault
 
 
-def test_a_complaint_is_recorded_and_no_other_lookup() -> None:
+def test_lookup_is_recorded_only_if_it_lists_servers_to_avoid() -> None:
     sink = MemorySink()
     _, recorder = balancer_of(sink)
     before = len(sink.data)
@@ -402,7 +402,7 @@ def test_a_complaint_is_recorded_and_no_other_lookup() -> None:
     assert replayed(bytes(sink.data)).events == 1
 
 
-def test_what_a_server_reads_of_its_store_comes_from_the_recording() -> None:
+def test_web_server_replays_with_its_counters_and_without_a_store() -> None:
     from dws.webserver.events import ProcessMetrics, Tick
     from dws.webserver.registration import Endpoints
 
@@ -424,7 +424,7 @@ def test_what_a_server_reads_of_its_store_comes_from_the_recording() -> None:
     assert player.machine.book.tallies() == machine.book.tallies()
 
 
-def test_a_recording_from_before_there_were_several_balancers_is_played(recorded: Recorded) -> None:
+def test_recording_in_the_old_single_balancer_format_replays(recorded: Recorded) -> None:
     """It does not say how many there are, nor which one an event is about."""
     play(recorded, 4, seconds=3.0)
     fields = {"BalancerUp": 0, "ReportAnswered": 2, "ReportUnanswered": 1}
@@ -451,7 +451,7 @@ def replay(*arguments: str) -> Any:
     return CliRunner().invoke(program, ["sim", "replay", *arguments])
 
 
-def test_the_command_says_that_all_is_as_recorded_and_shows_events(recording: bytes, tmp_path: Path) -> None:
+def test_replay_command_reports_a_match_and_prints_selected_events(recording: bytes, tmp_path: Path) -> None:
     path = tmp_path / "a.rec"
     path.write_bytes(recording)
     done = replay(str(path), "--events", "2-3")
@@ -488,7 +488,7 @@ def test_the_command_names_the_event_that_differs(recording: bytes, tmp_path: Pa
         (("5", "--events", "4"), "--events is for recordings"),
     ],
 )
-def test_bad_usage_is_one_line_and_exit_2(arguments: tuple[str, ...], says: str) -> None:
+def test_usage_error_prints_one_line_and_exits_with_2(arguments: tuple[str, ...], says: str) -> None:
     done = replay(*arguments)
     assert done.exit_code == 2
     assert says in done.stderr

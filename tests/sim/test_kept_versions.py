@@ -29,7 +29,7 @@ def passes(seed: int, options: Options, **more: Any) -> None:
     assert result.kind == OK, "\n".join([f"seed {seed}: {result.text}", *result.log[-20:]])
 
 
-def test_clients_take_every_step_and_meet_locks() -> None:
+def test_workload_covers_version_actions_and_lock_errors() -> None:
     oracle = RecordingOracle()
     passes(6, Options(history=True, seconds=6.0, think_s=0.05, large=0.0), observer=oracle)
     done = [call for call in oracle.calls if call.outcome == DONE]
@@ -74,12 +74,12 @@ def test_a_rebuild_keeps_every_version() -> None:
 
 
 @pytest.mark.slow
-def test_seeds_with_history_and_faults() -> None:
+def test_seeds_with_history_and_faults_keep_all_invariants() -> None:
     for seed in range(10):
         passes(seed, drawn(seed, history=True))
 
 
-def test_only_the_command_mixes_in_history() -> None:
+def test_history_is_off_by_default_and_mixed_in_for_some_seeds() -> None:
     assert not any(drawn(seed).history for seed in range(100))
     assert 10 < sum(map(mixes_in_history, range(100))) < 30
     assert all(mixes_in_history(seed, (CLOCK,)) for seed in range(100))

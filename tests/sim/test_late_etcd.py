@@ -14,7 +14,7 @@ STEADY_S = 60.0
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("answers_s", "bytes_s"), [(1.0, inf), (0.25, 10_000.0)])
-def test_one_balancer_leads_on(answers_s: float, bytes_s: float) -> None:
+def test_leader_stays_elected_and_commits_with_a_slow_etcd(answers_s: float, bytes_s: float) -> None:
     world = World(1, Options(balancers=3, seconds=STEADY_S + 20), Oracle())
     assert world.shared is not None
     world.shared.answers_s, world.shared.bytes_s = answers_s, bytes_s

@@ -296,7 +296,7 @@ def tampered() -> Tampered:
 
 
 @pytest.mark.parametrize(("rule", "tamper"), CASES, ids=[tamper.__name__ for _, tamper in CASES])
-def test_what_breaks_a_rule_is_found_and_named(
+def test_oracle_reports_the_rule_that_tampering_breaks(
     rule: str, tamper: Callable[[Tampered], None], tampered: Tampered
 ) -> None:
     with pytest.raises(BrokenInvariant) as broken:
@@ -304,19 +304,19 @@ def test_what_breaks_a_rule_is_found_and_named(
     assert broken.value.rule == rule, broken.value
 
 
-def test_without_it_all_is_well(tampered: Tampered) -> None:
+def test_oracle_accepts_an_untampered_cluster(tampered: Tampered) -> None:
     tampered.world.check_all()
     tampered.oracle.check_end()
 
 
-def test_what_a_disk_set_aside_may_count_until_that_is_told(tampered: Tampered) -> None:
+def test_oracle_allows_counting_a_quarantined_copy_until_it_is_reported(tampered: Tampered) -> None:
     """Also where a crash made it durable, so that no commit of it was seen to end."""
     set_aside_on(tampered, holder(tampered))
     assert tampered.world.truth[tampered.name] == tampered.version
     tampered.oracle.check_all()
 
 
-def test_an_order_is_judged_if_its_server_would_follow_it(tampered: Tampered) -> None:
+def test_oracle_checks_a_drop_only_if_the_server_would_accept_it(tampered: Tampered) -> None:
     world = tampered.world
     holder = next(server for server in world.servers if tampered.key in server.disk.held)
     drop = Drop(holder.disk.identity.start_nonce, 0, [Dropped(*tampered.key)])

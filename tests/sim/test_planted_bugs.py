@@ -58,11 +58,11 @@ def test_planted_bugs_are_found(first: int) -> None:
 
 
 @pytest.mark.parametrize("planted", PLANTED, ids=NAMES)
-def test_its_line_is_still_there(planted: Planted) -> None:
+def test_planted_bug_still_applies_to_the_source_code(planted: Planted) -> None:
     compile(broken(planted), planted.module, "exec")
 
 
-def test_they_are_named_and_found_by_what_there_is() -> None:
+def test_planted_bugs_have_unique_names_and_valid_rules_and_scenarios() -> None:
     assert len(PLANTED) >= 20
     assert len(set(NAMES)) == len(NAMES)
     for planted in PLANTED:
@@ -73,7 +73,7 @@ def test_they_are_named_and_found_by_what_there_is() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in SCENARIOS if name])
-def test_a_scenario_does_no_harm_to_the_code_as_it_is(name: str) -> None:
+def test_scenario_passes_without_a_planted_bug(name: str) -> None:
     scenario = SCENARIOS[name]
     for seed in range(2):
         options = drawn(seed, **{"balancers": 1, "apps": 0, "holders": 0, "callers": 0, **scenario.said})

@@ -15,7 +15,7 @@ from dws.supervisor.options import ClusterOptions, check
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_a_recording_is_for_its_owner_alone_and_ends_at_its_bound(tmp_path: Path) -> None:
+def test_recording_file_is_private_and_stops_at_its_size_limit(tmp_path: Path) -> None:
     path = tmp_path / "a.rec"
     file = RecordingFile(path, BYTES_MIN)
     frame = bytes(100_000)
@@ -29,7 +29,7 @@ def test_a_recording_is_for_its_owner_alone_and_ends_at_its_bound(tmp_path: Path
     assert path.stat().st_size == written * 100_000 + 7 <= BYTES_MIN
 
 
-def test_what_is_there_is_never_written_over(tmp_path: Path) -> None:
+def test_recording_never_overwrites_an_existing_file(tmp_path: Path) -> None:
     path = tmp_path / "a.rec"
     path.write_bytes(b"an incident")
     with pytest.raises(ConfigError, match="exists"):
@@ -37,7 +37,7 @@ def test_what_is_there_is_never_written_over(tmp_path: Path) -> None:
     assert path.read_bytes() == b"an incident"
 
 
-def test_a_full_disk_ends_the_recording_with_a_line_in_the_log(
+def test_full_disk_stops_the_recording_and_logs_one_error(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     file = RecordingFile(tmp_path / "a.rec", BYTES_MIN)

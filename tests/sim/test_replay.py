@@ -31,7 +31,7 @@ def told(seed: int) -> tuple[list[str], Any]:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_two_runs_tell_the_same_line_by_line_and_who_looks_on_changes_nothing(seed: int) -> None:
+def test_seed_replays_identically_with_any_observer(seed: int) -> None:
     first, second = told(seed), told(seed)
     assert first == second and len(first[0]) > 100
     assert len(first[1].digest) == 32
@@ -39,7 +39,7 @@ def test_two_runs_tell_the_same_line_by_line_and_who_looks_on_changes_nothing(se
     assert unjudged.digest == digest(seed) == first[1].digest
 
 
-def test_another_process_that_hashes_otherwise_plays_the_same() -> None:
+def test_run_digest_does_not_depend_on_the_python_hash_seed() -> None:
     """Where the order of a set of names decided anything, digests would differ."""
     script = (
         "import json\nfrom dws.sim.fuzz import run\nfrom dws.sim.environment.options import drawn\n"
@@ -53,13 +53,13 @@ def test_another_process_that_hashes_otherwise_plays_the_same() -> None:
     assert json.loads(done.stdout) == [digest(seed) for seed in SEEDS]
 
 
-def test_every_seed_and_every_option_is_another_run() -> None:
+def test_different_seeds_or_options_give_different_digests() -> None:
     digests = {digest(seed) for seed in SEEDS}
     digests.add(run(SEEDS[0], drawn(SEEDS[0], **SAID[SEEDS[0]], servers=2)).digest)
     assert len(digests) == len(SEEDS) + 1
 
 
-def test_the_tale_names_nodes_messages_and_faults() -> None:
+def test_trace_includes_nodes_messages_and_faults() -> None:
     lines, found = told(503)
     text = "\n".join(lines)
     for part in (

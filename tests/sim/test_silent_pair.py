@@ -52,7 +52,7 @@ class Cluster(World):
 
 
 @pytest.mark.parametrize("servers", [3, 4])
-def test_no_put_waits_for_the_pair_after_the_first_that_met_it(servers: int) -> None:
+def test_partition_between_two_servers_delays_at_most_one_put(servers: int) -> None:
     cluster = Cluster(servers)
     cluster.cut()
     took = []
@@ -66,7 +66,7 @@ def test_no_put_waits_for_the_pair_after_the_first_that_met_it(servers: int) -> 
     assert cluster.run(10.0, until=lambda: not cluster.resting), "it is used again soon"
 
 
-def test_a_repair_does_not_wait_for_the_pair() -> None:
+def test_repair_is_not_blocked_by_a_partitioned_server_pair() -> None:
     cluster = Cluster(4)
     for _ in range(30):
         cluster.put()
@@ -82,7 +82,7 @@ def test_a_repair_does_not_wait_for_the_pair() -> None:
     assert cluster.run(10.0, until=is_whole)
 
 
-def test_a_short_cut_is_forgotten_soon() -> None:
+def test_server_pair_is_unblocked_soon_after_a_short_partition() -> None:
     cluster = Cluster(4)
     for _ in range(6):
         cluster.cut()
@@ -91,7 +91,7 @@ def test_a_short_cut_is_forgotten_soon() -> None:
         assert cluster.run(10.0, until=lambda: not cluster.resting)
 
 
-def test_two_servers_alone_store_again_when_they_can_talk() -> None:
+def test_two_server_cluster_accepts_puts_after_a_partition_heals() -> None:
     cluster = Cluster(2)
     cluster.cut()
     _, error = cluster.put()

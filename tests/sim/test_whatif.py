@@ -50,7 +50,7 @@ def erlang_c(workers: int, erlangs: float) -> float:
         pytest.param(0.7, 4, 200_000, marks=pytest.mark.slow),
     ],
 )
-def test_a_random_policy_waits_as_m_m_c_says(load: float, workers: int, requests: int) -> None:
+def test_random_policy_wait_matches_the_m_m_c_formula(load: float, workers: int, requests: int) -> None:
     """One page on every server: a random policy makes of one Poisson process as many as there are servers."""
     findings = studied(
         servers=4, copies=4, pages=1, workers=workers, policies=("random",),
@@ -65,7 +65,7 @@ def test_a_random_policy_waits_as_m_m_c_says(load: float, workers: int, requests
     assert waits_at_all * exp(-found.wait_p999_s * leaves_per_s) == pytest.approx(0.001, rel=0.6)
 
 
-def test_constant_service_waits_half_as_long_as_m_d_1_says() -> None:
+def test_wait_with_constant_service_time_matches_the_m_d_1_formula() -> None:
     findings = studied(
         servers=4, copies=4, pages=1, service="constant", policies=("random",),
         rate=0.8 * 4000, requests=80_000,
@@ -74,7 +74,7 @@ def test_constant_service_waits_half_as_long_as_m_d_1_says() -> None:
     assert findings.outcomes[0].wait_mean_s == pytest.approx(0.8 / (2 * 1000 * 0.2), rel=0.06)
 
 
-def test_round_robin_over_all_servers_waits_less_than_random_as_it_must() -> None:
+def test_round_robin_has_a_lower_mean_wait_than_random() -> None:
     findings = studied(
         servers=4, copies=4, pages=1, policies=("round-robin", "random"), rate=0.8 * 4000, requests=50_000
     )
@@ -83,7 +83,7 @@ def test_round_robin_over_all_servers_waits_less_than_random_as_it_must() -> Non
 
 
 @pytest.mark.slow
-def test_least_load_waits_less_than_random_and_gives_bursts_to_nobody() -> None:
+def test_least_load_waits_less_than_random_and_spreads_load_evenly() -> None:
     """At 70 % of capacity, where a load that does not fade between beats waits five times as long."""
     findings = studied(servers=20, copies=2, pages=20_000, rate=0.7 * 20_000, requests=50_000)
     least, drawn_ = outcome_of(findings, "least-load"), outcome_of(findings, "random")
@@ -95,7 +95,7 @@ def test_least_load_waits_less_than_random_and_gives_bursts_to_nobody() -> None:
 # -- the farm --------------------------------------------------------------------------------
 
 
-def test_a_balancer_hears_of_a_server_in_its_beats_alone() -> None:
+def test_balancer_learns_server_load_only_from_heartbeats() -> None:
     loads = LoadTracker(Config())
     farm = ServerQueues(1, loads, Config(), [0.5])
     before = loads.download[0]
@@ -110,7 +110,7 @@ def test_a_balancer_hears_of_a_server_in_its_beats_alone() -> None:
 
 
 @pytest.mark.parametrize("workers", [1, 3])
-def test_beats_count_every_request_once_whatever_is_under_way(workers: int) -> None:
+def test_heartbeats_count_each_request_as_served_or_waiting(workers: int) -> None:
     rng = Random(workers)
     loads = LoadTracker(Config())
     farm = ServerQueues(workers, loads, Config(), [0.9])
@@ -127,7 +127,7 @@ def test_beats_count_every_request_once_whatever_is_under_way(workers: int) -> N
         assert beat.waiting == sum(end > farm.clock.now for end in ends)
 
 
-def test_idle_time_of_far_servers_is_forgotten_as_the_balancer_does() -> None:
+def test_distant_server_gets_no_credit_for_idle_time() -> None:
     loads = LoadTracker(Config())
     farm = ServerQueues(1, loads, Config(), [0.0])
     loads.probed(0, 0.5)
@@ -147,7 +147,7 @@ def test_a_probe_waits_in_the_queue() -> None:
 # -- demand ----------------------------------------------------------------------------------
 
 
-def test_drawn_requests_come_at_their_rate_and_as_zipf_wants_them() -> None:
+def test_generated_requests_follow_the_rate_and_zipf_distribution() -> None:
     demand = generate(1000.0, 100_000, 50, "zipf:1.1", Random(3), silent)
     assert all(before <= after for before, after in pairwise(demand.times))
     assert demand.rate == pytest.approx(1000, rel=0.02)
@@ -163,7 +163,7 @@ TRACE = b"""{"trace":1,"made_by":"x","plan":null}
 """
 
 
-def test_a_recording_is_its_downloads_page_by_page() -> None:
+def test_trace_yields_one_request_per_downloaded_page() -> None:
     demand = recorded(TRACE.splitlines(), "t")
     assert demand.times == array("d", [0.0, 0.0, 0.25])
     assert list(demand.pages) == [1, 0, 1]
@@ -184,7 +184,7 @@ def test_a_recording_is_its_downloads_page_by_page() -> None:
         (b'{"trace":1}\n{"at_s":1,"kind":"download","names":["/a"]}', "two different times"),
     ],
 )
-def test_what_is_no_recording_is_refused_with_its_line(lines: bytes, says: str) -> None:
+def test_invalid_trace_is_refused_with_its_location_and_reason(lines: bytes, says: str) -> None:
     with pytest.raises(ConfigError, match=says) as error:
         recorded(lines.splitlines(), "the-file")
     assert "the-file" in str(error.value)
@@ -193,7 +193,7 @@ def test_what_is_no_recording_is_refused_with_its_line(lines: bytes, says: str) 
 # -- places and repair ----------------------------------------------------------------------------
 
 
-def test_places_are_even_and_copies_apart() -> None:
+def test_placement_is_even_and_puts_copies_on_different_servers() -> None:
     placed = layout.place(10, 100_000, 100, 1000, Config(copies=3), Random(1), silent)
     assert sum(each.pages for each in placed) == 100_000
     assert all(len(set(each.holders)) == 3 for each in placed)
@@ -219,20 +219,20 @@ def mended(
 BEGUN_S = Config().down_dead_s + Config().repair_after_s
 
 
-def test_repair_takes_detection_and_the_bytes_of_the_longest_lane() -> None:
+def test_repair_time_is_detection_time_plus_transfer_time() -> None:
     found = mended([PlacedBatch(1000, (0, 1))], {0})
     assert (found.pages_short, found.pages_gone, found.bytes_copied) == (1000, 0, 1_000_000)
     assert found.seconds == pytest.approx(BEGUN_S + 1.0)
 
 
-def test_repair_of_busy_servers_takes_longer_and_what_is_gone_is_told() -> None:
+def test_repair_is_slower_on_busy_servers_and_reports_lost_pages() -> None:
     busy = mended([PlacedBatch(1000, (0, 1))], {0}, busy=[0.0, 0.5, 0.5, 0.5])
     assert busy.seconds == pytest.approx(BEGUN_S + 2.0)
     gone = mended([PlacedBatch(1000, (0, 1)), PlacedBatch(10, (1, 2))], {0, 1})
     assert (gone.pages_gone, gone.pages_short, gone.bytes_copied) == (1000, 10, 10_000)
 
 
-def test_repair_keeps_to_the_rate_that_all_servers_share() -> None:
+def test_repair_respects_the_cluster_wide_rate_limit() -> None:
     size_bytes = 1000 * 1_000_000
     found = mended([PlacedBatch(1000, (0, 1))] * 1000, {0}, servers=50, busy=[0.0] * 50, copy_rate_bytes=1e12)
     assert found.bytes_copied == size_bytes
@@ -240,21 +240,21 @@ def test_repair_keeps_to_the_rate_that_all_servers_share() -> None:
     assert found.seconds - BEGUN_S == pytest.approx(whole_s, rel=0.01)
 
 
-def test_two_servers_cannot_be_mended_to_three_copies() -> None:
+def test_repair_copies_nothing_without_a_spare_server() -> None:
     assert mended([PlacedBatch(10, (0, 1))], {0}, servers=2).bytes_copied == 0
 
 
 # -- a study -----------------------------------------------------------------------------------
 
 
-def test_a_study_is_the_same_each_time_and_another_with_another_seed() -> None:
+def test_study_result_is_determined_by_the_seed() -> None:
     options = {"servers": 5, "pages": 500, "requests": 5_000, "batch": 50}
     first, again, other = studied(**options), studied(**options), studied(**options, seed=2)
     assert msgspec.json.encode(first) == msgspec.json.encode(again)
     assert msgspec.json.encode(first.outcomes) != msgspec.json.encode(other.outcomes)
 
 
-def test_a_recorded_demand_says_rate_and_pages_itself() -> None:
+def test_recorded_demand_overrides_page_and_request_counts() -> None:
     demand = RequestSchedule(array("d", [0.0, 0.5, 1.0, 1.5]), array("L", [0, 1, 2, 0]), 3)
     findings = run(Study(servers=3, pages=77), silent, demand)
     assert (findings.study.pages, findings.requests) == (3, 4)
@@ -267,7 +267,7 @@ def test_a_recording_over_capacity_is_refused() -> None:
         run(Study(servers=3), silent, demand)
 
 
-def test_a_page_that_its_holders_cannot_serve_is_told() -> None:
+def test_study_reports_a_hot_page_that_overloads_its_holders() -> None:
     findings = studied(servers=10, pages=100, copies=2, skew="zipf:2", rate=6000, requests=20_000)
     assert findings.holders_needed == 4
     assert findings.outcomes[0].overloaded
@@ -296,7 +296,7 @@ def test_a_page_that_its_holders_cannot_serve_is_told() -> None:
         ({"copy_rate_bytes": 1.0}, "--copy-rate 1"),
     ],
 )
-def test_what_cannot_be_studied_is_refused_by_name(options: dict[str, Any], says: str) -> None:
+def test_invalid_study_option_is_refused_with_a_specific_error(options: dict[str, Any], says: str) -> None:
     with pytest.raises(ConfigError, match=says):
         Study(**options)
 
@@ -345,7 +345,7 @@ def test_the_command_takes_a_recording(tmp_path: Any) -> None:
         (("--trace", __file__, "--rate", "5", "--skew", "uniform"), "--rate, --skew and --trace"),
     ],
 )
-def test_bad_usage_is_one_line_and_exit_2(arguments: tuple[str, ...], says: str) -> None:
+def test_usage_error_prints_one_line_and_exits_with_2(arguments: tuple[str, ...], says: str) -> None:
     done = whatif(*arguments)
     assert done.exit_code == 2
     assert says in done.stderr

@@ -26,7 +26,7 @@ def own_network() -> str:
     return os.readlink("/proc/thread-self/ns/net")
 
 
-def test_a_host_that_is_unplugged_does_not_say_that_its_connections_end(lan: Lan) -> None:
+def test_unplugged_host_cannot_signal_a_connection_close(lan: Lan) -> None:
     lan.plug_in(1)
     lan.plug_in(2)
     with lan.on(1):
@@ -45,7 +45,7 @@ def test_a_host_that_is_unplugged_does_not_say_that_its_connections_end(lan: Lan
             visitor.recv(1)
 
 
-def test_a_host_that_is_plugged_in_again_is_found_and_knows_nobody(lan: Lan) -> None:
+def test_host_accepts_connections_after_it_is_plugged_in_again(lan: Lan) -> None:
     for _ in range(2):
         lan.plug_in(1)
         with lan.on(1):
@@ -55,7 +55,7 @@ def test_a_host_that_is_plugged_in_again_is_found_and_knows_nobody(lan: Lan) -> 
         lan.unplug(1)
 
 
-def test_the_thread_is_where_it_was_after_the_end() -> None:
+def test_closing_the_lan_restores_the_original_network_namespace() -> None:
     before = own_network()
     try:
         made = Lan()
@@ -67,7 +67,7 @@ def test_the_thread_is_where_it_was_after_the_end() -> None:
     assert own_network() == before
 
 
-def test_another_site_is_far_and_can_be_cut_off() -> None:
+def test_remote_site_has_latency_and_can_be_partitioned_and_reconnected() -> None:
     try:
         lan = Lan({1: "north"}, 0.04)
     except NotPossible as error:

@@ -21,7 +21,7 @@ WITHIN_S = 30.0
 # The arithmetic
 
 
-def test_bytes_arrive_one_after_the_other_at_the_rate_and_after_the_distance() -> None:
+def test_arrival_time_includes_queueing_transmission_and_delay() -> None:
     way = Way(bytes_s=1000, delay_s=0.5)
     assert way.carry(100, now=10.0) == pytest.approx(10.6)
     assert way.carry(100, now=10.0) == pytest.approx(10.7)
@@ -30,13 +30,13 @@ def test_bytes_arrive_one_after_the_other_at_the_rate_and_after_the_distance() -
     assert way.passed_bytes == 300
 
 
-def test_a_way_without_a_rate_takes_everything_at_once() -> None:
+def test_link_without_a_rate_limit_adds_only_its_delay() -> None:
     way = Way(delay_s=0.5)
     assert way.carry(10**9, now=1.0) == way.carry(1, now=1.0) == 1.5
     assert way.room_at(1.0) == 1.0
 
 
-def test_the_queue_is_bounded_in_time() -> None:
+def test_link_queue_is_bounded_by_transmission_time() -> None:
     way = Way(bytes_s=1000)
     taken = 0
     while way.room_at(5.0) == 5.0:
@@ -48,13 +48,13 @@ def test_the_queue_is_bounded_in_time() -> None:
 
 
 @pytest.mark.parametrize("bytes_s", [64_000, 1_000_000, 100_000_000])
-def test_a_piece_takes_little_of_the_line_and_a_window_fills_it(bytes_s: int) -> None:
+def test_link_uses_small_pieces_and_a_window_that_covers_its_delay(bytes_s: int) -> None:
     way = Way(bytes_s, delay_s=0.15)
     assert way.piece_bytes / bytes_s <= 0.03
     assert way.window_bytes / bytes_s >= 0.15 + QUEUE_S
 
 
-def test_each_way_has_the_rate_by_itself() -> None:
+def test_each_link_direction_has_its_own_bandwidth() -> None:
     line = Line(bytes_s=1000)
     assert [way.carry(1000, now=0.0) for way in line.ways.values()] == [1.0, 1.0]
 
@@ -82,7 +82,7 @@ def received(link: socket.socket, size: int) -> bytes:
     return bytes(got)
 
 
-def test_what_passes_is_whole_counted_and_no_faster_than_the_line(listener: socket.socket, seed: int) -> None:
+def test_link_delivers_and_counts_all_bytes_within_its_rate_limit(listener: socket.socket, seed: int) -> None:
     body = random.Random(seed).randbytes(200_000)
     with LineProcess(bytes_s=400_000, round_trip_s=0.1) as line:
         near, far = connected(line, listener)
@@ -98,7 +98,7 @@ def test_what_passes_is_whole_counted_and_no_faster_than_the_line(listener: sock
 
 
 @pytest.mark.slow
-def test_a_line_that_one_connection_fills_is_shared_with_the_next(listener: socket.socket) -> None:
+def test_saturated_link_does_not_starve_a_second_connection(listener: socket.socket) -> None:
     """It gets through although the first one never stops."""
     with LineProcess(bytes_s=300_000) as line:
         near, far = connected(line, listener)
@@ -147,12 +147,12 @@ def test_a_line_can_be_cut_healed_and_reset(listener: socket.socket) -> None:
             assert far.recv(1) == b""
 
 
-def test_a_place_that_is_taken_is_told(listener: socket.socket) -> None:
+def test_listen_raises_if_the_address_is_in_use(listener: socket.socket) -> None:
     with LineProcess() as line, pytest.raises(DwsError, match="in use"):
         line.listen(listener.getsockname(), listener.getsockname())
 
 
-def test_the_process_ends_with_whoever_started_it() -> None:
+def test_link_process_exits_when_its_stdin_is_closed() -> None:
     with closing(LineProcess()) as line:
         process = line._process
         assert process.stdin is not None

@@ -30,14 +30,14 @@ from loadgen.drill.workload import READ, VISIT, WRITE, Shape, Workload
 
 
 @pytest.mark.parametrize("size", [HEAD_BYTES, 33, 5_000])
-def test_a_page_tells_which_put_it_is(size: int) -> None:
+def test_page_body_encodes_its_write_number(size: int) -> None:
     data = body("/a", 7, size)
     assert len(data) == size
     assert number_of("/a", data) == 7
 
 
 @pytest.mark.parametrize("size", [HEAD_BYTES + 1, 5_000])
-def test_any_change_is_seen(size: int, seed: int) -> None:
+def test_flipped_bit_in_a_page_body_is_detected(size: int, seed: int) -> None:
     rng = random.Random(seed)
     data = bytearray(body("/a", 7, size))
     data[rng.randrange(size)] ^= 1 << rng.randrange(8)
@@ -46,7 +46,7 @@ def test_any_change_is_seen(size: int, seed: int) -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"hello", body("/b", 7, 100), body("/a", 7, 100)[:-1]])
-def test_what_is_no_page_is_refused(data: bytes) -> None:
+def test_foreign_or_truncated_page_body_is_refused(data: bytes) -> None:
     with pytest.raises(WrongBytesError):
         number_of("/a", data)
 
@@ -95,7 +95,7 @@ def last(load: Workload) -> HistoryOp:
     return load.history[-1]
 
 
-def test_what_clients_saw_is_recorded(load: tuple[Workload, Any]) -> None:
+def test_workload_records_client_reads_and_writes_in_its_history(load: tuple[Workload, Any]) -> None:
     made, client = load
     rng = random.Random(1)
     made.get(client, ["/x"], rng, "c")
@@ -120,7 +120,7 @@ def test_what_clients_saw_is_recorded(load: tuple[Workload, Any]) -> None:
         (errors.OutcomeUnknown("x"), True, "unknown"),
     ],
 )
-def test_what_failed_is_told_apart(error: Exception, shared: bool, outcome: str) -> None:
+def test_write_error_is_recorded_as_failed_or_unknown(error: Exception, shared: bool, outcome: str) -> None:
     made, client = Workload("tcp://127.0.0.1:1", Shape(shared=shared), 1), FakeClient()
     client.error = error
     made._write("put", client, ["/x"], random.Random(1), "c", absent=False)  # type: ignore[arg-type]
@@ -128,7 +128,7 @@ def test_what_failed_is_told_apart(error: Exception, shared: bool, outcome: str)
     assert (made.tally.requests, dict(made.tally.failed)) == (1, {WRITE: 1})
 
 
-def test_a_failed_get_is_counted_and_says_nothing_of_the_page(load: tuple[Workload, Any]) -> None:
+def test_failed_get_is_counted_but_not_added_to_the_history(load: tuple[Workload, Any]) -> None:
     made, client = load
     client.error = errors.Unavailable("x")
     made.get(client, ["/x"], random.Random(1), "c")
@@ -136,7 +136,7 @@ def test_a_failed_get_is_counted_and_says_nothing_of_the_page(load: tuple[Worklo
     assert (made.requests, made.answered, dict(made.tally.failed)) == (1, 0, {READ: 1})
 
 
-def test_what_visitors_saw_is_recorded_too(load: tuple[Workload, Any]) -> None:
+def test_workload_records_visitor_reads_in_its_history(load: tuple[Workload, Any]) -> None:
     made, _ = load
 
     def fails(error: Exception) -> Callable[[], bytes]:
@@ -151,7 +151,7 @@ def test_what_visitors_saw_is_recorded_too(load: tuple[Workload, Any]) -> None:
     assert (len(made.history), dict(made.tally.failed)) == (2, {VISIT: 1})
 
 
-def test_served_counts_from_the_moment_at_which_a_fault_is_complete(load: tuple[Workload, Any]) -> None:
+def test_resetting_the_served_times_keeps_the_request_count(load: tuple[Workload, Any]) -> None:
     made, client = load
     made.get(client, ["/x"], random.Random(1), "c")
     assert READ in made.tally.served_s
@@ -161,7 +161,7 @@ def test_served_counts_from_the_moment_at_which_a_fault_is_complete(load: tuple[
     assert READ in made.tally.served_s
 
 
-def test_what_is_kept_of_a_load_does_not_grow_with_it(
+def test_workload_history_and_error_list_are_bounded(
     load: tuple[Workload, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(workload, "HISTORY_MAX", 30)
@@ -181,7 +181,7 @@ def test_what_is_kept_of_a_load_does_not_grow_with_it(
     assert made.tally.requests == 0 and made.answered == 300
 
 
-def test_wrong_bytes_are_told(load: tuple[Workload, Any]) -> None:
+def test_workload_reports_a_read_with_wrong_bytes(load: tuple[Workload, Any]) -> None:
     made, client = load
     client.pages["/x"] = b"something else"
     made.get(client, ["/x"], random.Random(1), "c")
@@ -214,32 +214,32 @@ def test_a_drill_without_problems_has_passed() -> None:
         report(interrupted=True),
     ],
 )
-def test_any_problem_fails_it(made: DrillReport) -> None:
+def test_any_problem_or_interruption_fails_the_drill(made: DrillReport) -> None:
     assert not made.passed
     assert "PASSED" not in to_text(made)
     assert json.loads(to_json(made))["passed"] is False
 
 
-def test_an_interrupted_drill_says_that_nothing_was_judged() -> None:
+def test_interrupted_drill_reports_that_nothing_was_checked() -> None:
     text = to_text(report(Round(1, "web-1 is killed"), interrupted=True))
     assert "interrupted after 1 round; nothing was read back or checked" in text
     assert "read back:" not in text and "FAILED" not in text
     assert "PROBLEM: round 1: lost" in to_text(report(Round(1, problems=["lost"]), interrupted=True))
 
 
-def test_a_goal_that_is_missed_is_told_and_fails_nothing() -> None:
+def test_missed_goal_is_reported_but_does_not_fail_the_drill() -> None:
     found = Round(1, goals=[Goal("routed away after", 0.4, 0.25)])
     assert "goal NOT reached: routed away after 400 ms, target 250 ms" in round_text(found)
     assert report(found).passed
 
 
-def test_goals_of_all_rounds_are_summed_up() -> None:
+def test_report_summarises_each_goal_over_all_rounds() -> None:
     rounds = [Round(each, goals=[Goal("a first read after", each / 10, 3.0)]) for each in range(1, 6)]
     [told] = [line for line in to_text(report(*rounds)).splitlines() if "a first read" in line]
     assert told.split()[-4:] == ["300", "ms", "500", "ms"]
 
 
-def test_copies_over_time_are_those_of_the_worst_round() -> None:
+def test_report_shows_the_replica_timeline_of_the_worst_round() -> None:
     calm = Round(1, "calm", copies=[Copies(0, 0, 0, 9, 0), Copies(1, 0, 1, 8, 0)])
     worst = Round(2, "worst", copies=[Copies(0, 0, 0, 9, 0), Copies(1, 0, 5, 4, 0), Copies(2, 0, 0, 9, 0)])
     text = to_text(report(calm, worst))
@@ -264,7 +264,7 @@ def test_a_cluster_that_cannot_be_read_back_fails_the_drill(monkeypatch: pytest.
 # Disks
 
 
-def test_damage_changes_a_page_wherever_it_lies(tmp_path: Path) -> None:
+def test_damage_corrupts_pages_in_segments_and_in_separate_files(tmp_path: Path) -> None:
     small, large = body("/small", 1, 5_000), body("/large", 2, 400_000)
     (tmp_path / "pages" / "ab").mkdir(parents=True)
     (tmp_path / "segments").mkdir()
@@ -287,7 +287,7 @@ print("has written", flush=True)
 """
 
 
-def test_a_stalled_disk_holds_up_writers_and_no_readers(tmp_path: Path) -> None:
+def test_stalled_disk_blocks_writers_but_not_readers(tmp_path: Path) -> None:
     path = str(tmp_path / "store.mdb")
     lmdb.open(path, subdir=False).close()
     with StalledDisk(tmp_path):
@@ -331,13 +331,13 @@ def test_every_fault_is_in_the_help() -> None:
         (["--fault", "line", "--line", "1MB,30s"], "at most 1 s"),
     ],
 )
-def test_wrong_usage_is_2(arguments: list[str], told: str) -> None:
+def test_drill_usage_error_exits_with_2(arguments: list[str], told: str) -> None:
     result = CliRunner().invoke(cli.drill, arguments)
     assert result.exit_code == 2
     assert told in result.stderr
 
 
-def test_settings_are_the_faults_unless_the_user_says_otherwise(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_set_flag_overrides_the_default_settings_of_a_fault(monkeypatch: pytest.MonkeyPatch) -> None:
     seen: list[Config] = []
 
     def run(options: DrillOptions, *_: object) -> DrillReport:

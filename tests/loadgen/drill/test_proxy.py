@@ -100,7 +100,9 @@ def test_bytes_pass_unchanged_and_are_counted(proxy: TcpProxy, near: socket.sock
 
 
 @pytest.mark.parametrize("way", [FORWARD, BACK])
-def test_what_is_cut_one_way_comes_when_it_is_healed(proxy: TcpProxy, near: socket.socket, way: str) -> None:
+def test_data_held_by_a_one_way_partition_arrives_after_healing(
+    proxy: TcpProxy, near: socket.socket, way: str
+) -> None:
     near.sendall(b"before")
     assert receive(near, 6) == b"before"
     proxy.cut(way)
@@ -112,7 +114,7 @@ def test_what_is_cut_one_way_comes_when_it_is_healed(proxy: TcpProxy, near: sock
     assert receive(near, 5) == b"while"
 
 
-def test_a_new_connection_through_a_cut_waits(proxy: TcpProxy) -> None:
+def test_new_connection_stalls_until_the_partition_heals(proxy: TcpProxy) -> None:
     proxy.cut()
     with socket.create_connection((proxy.host, proxy.port), timeout=WITHIN_S) as near:
         near.sendall(b"hello")
@@ -121,7 +123,9 @@ def test_a_new_connection_through_a_cut_waits(proxy: TcpProxy) -> None:
         assert receive(near, 5) == b"hello"
 
 
-def test_that_the_peer_has_closed_is_not_told_through_a_cut(proxy: TcpProxy, near: socket.socket) -> None:
+def test_connection_close_is_not_forwarded_until_the_partition_heals(
+    proxy: TcpProxy, near: socket.socket
+) -> None:
     near.sendall(b"x")
     assert receive(near, 1) == b"x"
     proxy.cut()
@@ -141,7 +145,7 @@ def test_a_delay_is_added_each_way(proxy: TcpProxy, near: socket.socket) -> None
     assert time.monotonic() - began >= 0.2
 
 
-def test_a_slow_way_takes_its_time(proxy: TcpProxy, near: socket.socket) -> None:
+def test_proxy_limits_the_rate_of_a_throttled_direction(proxy: TcpProxy, near: socket.socket) -> None:
     proxy.slow(100_000, BACK)
     began = time.monotonic()
     near.sendall(bytes(30_000))
@@ -150,7 +154,7 @@ def test_a_slow_way_takes_its_time(proxy: TcpProxy, near: socket.socket) -> None
     assert time.monotonic() - began >= 0.27
 
 
-def test_a_reset_ends_what_there_is_and_lets_new_ones_in(proxy: TcpProxy, near: socket.socket) -> None:
+def test_reset_closes_existing_connections_and_allows_new_ones(proxy: TcpProxy, near: socket.socket) -> None:
     near.sendall(b"x")
     assert receive(near, 1) == b"x"
     proxy.reset()
@@ -163,7 +167,7 @@ def test_a_reset_ends_what_there_is_and_lets_new_ones_in(proxy: TcpProxy, near: 
         assert receive(again, 1) == b"y"
 
 
-def test_it_may_be_closed_whenever_its_thread_ends_and_more_than_once(
+def test_proxy_close_is_idempotent_and_safe_after_its_thread_exits(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A thread that looks by itself, at that very moment, may be gone before the bell is rung."""
@@ -185,7 +189,7 @@ def test_it_may_be_closed_whenever_its_thread_ends_and_more_than_once(
         socket.create_connection((closed.host, closed.port), timeout=WITHIN_S)
 
 
-def test_a_bell_that_nobody_hears_keeps_nobody_waiting() -> None:
+def test_waking_a_stopped_relay_does_not_block() -> None:
     with TcpProxy(("127.0.0.1", 9)) as proxy:
         proxy._relay.stop()
         proxy._thread.join(WITHIN_S)
@@ -193,7 +197,7 @@ def test_a_bell_that_nobody_hears_keeps_nobody_waiting() -> None:
             proxy.heal()
 
 
-def test_where_nobody_listens_the_connection_ends() -> None:
+def test_proxy_closes_the_connection_if_the_upstream_is_not_listening() -> None:
     with socket.create_server((HOST, 0)) as gone:
         place = gone.getsockname()
     with (

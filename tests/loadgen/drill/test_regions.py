@@ -23,7 +23,7 @@ def test_a_page_is_counted_by_the_regions_of_its_copies(regions: str, counted: C
 
 
 @pytest.mark.parametrize("figure", Census._fields)
-def test_a_status_that_is_off_by_one_page_does_not_agree(figure: str) -> None:
+def test_census_comparison_detects_a_difference_of_one_page(figure: str) -> None:
     held = Census(5, 5, 5, 5, 5, 5)
     more, fewer = held._replace(**{figure: 6}), held._replace(**{figure: 4})
     assert held.is_between(held, held) and held.is_between(more, fewer)
@@ -31,7 +31,9 @@ def test_a_status_that_is_off_by_one_page_does_not_agree(figure: str) -> None:
 
 
 @pytest.mark.parametrize(("cut_off", "excused", "failed"), [("", 1, 1), ("elsewhere", 0, 2)])
-def test_only_who_is_cut_off_may_fail_and_only_then(cut_off: str, excused: int, failed: int) -> None:
+def test_failures_are_excused_only_while_the_client_is_partitioned(
+    cut_off: str, excused: int, failed: int
+) -> None:
     def fail() -> None:
         raise TimedOut("nobody answers")
 
@@ -43,5 +45,5 @@ def test_only_who_is_cut_off_may_fail_and_only_then(cut_off: str, excused: int, 
 
 
 @pytest.mark.parametrize(("far", "text"), [(1, "goal reached: 1 of 100"), (2, "goal NOT reached: 2 of 100")])
-def test_reads_that_cross_over_are_reported(far: int, text: str) -> None:
+def test_cross_region_reads_are_reported_against_their_goal(far: int, text: str) -> None:
     assert text in round_text(Round(1, near_reads=100 - far, far_reads=far))

@@ -30,18 +30,18 @@ def transfer(**fields: Any) -> Transfer:
         ({"hung": True, "took_s": 19.6}, "took 19.6 s (limit: 19.5 s)"),
     ],
 )
-def test_what_is_over_its_bound_is_told(fields: dict[str, Any], told: str) -> None:
+def test_transfer_reports_errors_and_exceeded_limits(fields: dict[str, Any], told: str) -> None:
     problems = transfer(**fields).problems()
     assert len(problems) == bool(told)
     assert told in "".join(problems)
 
 
-def test_downloads_that_share_a_line_end_about_together() -> None:
+def test_uneven_times_of_concurrent_downloads_are_reported() -> None:
     assert not uneven([10.0, 11.0, 12.5])
     assert "the slowest of 3 concurrent downloads took 1.50 times the mean" in uneven([5.0, 10.0, 15.0])
 
 
-def test_a_report_of_lines_has_their_table_and_no_load() -> None:
+def test_line_drill_report_shows_transfers_and_omits_request_counts() -> None:
     found = Round(1, "a line", transfers=[transfer(), transfer(what="repair", hung=True, silent_s=2.5)])
     text = round_text(found)
     assert "dws get 1,000 10.00 s 14.00 s 1.040" in " ".join(text.split())
@@ -67,13 +67,15 @@ def test_a_report_of_lines_has_their_table_and_no_load() -> None:
         ([(1, 9.0), (2, inf)], 8, inf, "1 of 1 puts"),
     ],
 )
-def test_puts_go_on_once_a_pair_is_known(puts: list[Put], first_s: float, later_s: float, told: str) -> None:
+def test_slow_puts_after_partition_detection_are_reported(
+    puts: list[Put], first_s: float, later_s: float, told: str
+) -> None:
     found = judge_puts(puts)
     assert found[:2] == pytest.approx((first_s, later_s))
     assert told in found[2] and bool(told) == bool(found[2])
 
 
-def test_puts_of_the_load_are_those_of_the_time_without_the_pair() -> None:
+def test_puts_of_returns_only_puts_within_the_time_range() -> None:
     history = [
         HistoryOp("put", "a", 1.0, 2.0, OK),
         HistoryOp("put", "a", 5.0, 6.0, OK),
@@ -93,6 +95,8 @@ def test_puts_of_the_load_are_those_of_the_time_without_the_pair() -> None:
         ({}, False),
     ],
 )
-def test_a_finding_names_both_of_a_pair(told: dict[str, Any], named: bool) -> None:
+def test_partition_counts_as_reported_only_if_one_finding_names_both_servers(
+    told: dict[str, Any], named: bool
+) -> None:
     assert is_named(json.dumps(told).encode(), ("web-1", "web-2")) is named
     assert not is_named(b"", ("web-1", "web-2"))
