@@ -108,7 +108,7 @@ def names_in(path: Path) -> frozenset[str]:
     return frozenset(names)
 
 
-def test_names_are_defined_where_they_are_said_to_be() -> None:
+def test_documented_symbols_exist_in_the_referenced_modules() -> None:
     references = found(REFERENCE)
     assert len(references) > 30
     wrong = [
@@ -119,7 +119,7 @@ def test_names_are_defined_where_they_are_said_to_be() -> None:
     assert not wrong, "\n".join(["", *wrong])
 
 
-def test_files_are_there() -> None:
+def test_files_mentioned_in_the_docs_exist() -> None:
     files = found(FILE)
     assert len(files) > 50
     wrong = [
@@ -130,7 +130,7 @@ def test_files_are_there() -> None:
     assert not wrong, "\n".join(["", *wrong])
 
 
-def test_the_table_of_metrics_is_the_gateways() -> None:
+def test_metrics_table_matches_the_exported_metrics() -> None:
     source = (ROOT / "dws/http/monitoring/prometheus.py").read_text("utf-8")
     rows = re.findall(r"^\| (`dws_.+?) \|", (ROOT / "docs" / "reference/http.md").read_text("utf-8"), re.M)
     told = {re.sub(r"_(total|info)$", "", name) for row in rows for name in re.findall(r"dws_\w+", row)}
@@ -148,7 +148,7 @@ def test_the_table_of_page_kinds_matches_the_namespace() -> None:
 # Links
 
 
-def test_links_lead_somewhere() -> None:
+def test_relative_links_point_to_existing_files_and_headings() -> None:
     wrong = []
     for doc in DOCS:
         for (target,) in (match.groups() for match in LINK.finditer(prose(doc))):
@@ -208,17 +208,17 @@ def test_a_wrong_command_does_not_parse(line: str, monkeypatch: pytest.MonkeyPat
         parse(line, monkeypatch, tmp_path)
 
 
-def test_the_table_of_commands_is_the_programs() -> None:
+def test_command_table_matches_the_cli_commands() -> None:
     section = CLI.read_text("utf-8").partition("\n## Commands\n")[2].partition("\n## ")[0]
     assert set(re.findall(r"`([a-z-]+)`", section)) == set(program.list_commands(click.Context(program)))
 
 
-def test_the_table_of_exit_codes_is_the_programs() -> None:
+def test_exit_code_table_matches_the_cli_exit_codes() -> None:
     rows = re.findall(r"^\| (\d+) \| (.+) \|$", CLI.read_text("utf-8"), re.M)
     assert {int(code): meaning for code, meaning in rows} == exits.MEANINGS
 
 
-def test_the_settings_that_are_shown_are_possible() -> None:
+def test_documented_settings_and_variables_are_valid() -> None:
     [file] = re.findall(r"^```toml\n(.*?)^```$", SETTINGS_PAGE.read_text("utf-8"), re.M | re.S)
     settings = Settings({}, tomllib.loads(file))
     assert settings.config({}).quota_bytes == 200 * UNITS["GiB"]
@@ -233,12 +233,12 @@ def test_the_public_names_exist() -> None:
         resolve_name(name)
 
 
-def test_figures_of_the_example_site_are_its_own() -> None:
+def test_documented_size_of_the_example_site_matches_its_files() -> None:
     sizes = [path.stat().st_size for path in (ROOT / "examples/site/docs").rglob("*") if path.is_file()]
     assert f"{len(sizes)} pages, {sum(sizes)} bytes" in PYTHON.read_text("utf-8")
 
 
-def test_headline_figures_are_those_of_their_pages() -> None:
+def test_readme_performance_figures_appear_in_the_detailed_docs() -> None:
     _, _, rest = README.read_text("utf-8").partition("\n## Performance\n")
     headlines = set(re.findall(r"\d+(?:,\d{3})+", rest.partition("\n## ")[0]))
     pages = [
@@ -253,14 +253,14 @@ def test_the_readme_gives_the_measured_memory_for_a_million_pages() -> None:
     assert f"| Balancer's private memory | {figure} |" in prose(ROOT / "docs/reference/performance.md")
 
 
-def test_make_targets_are_there() -> None:
+def test_documented_make_targets_exist() -> None:
     targets = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text("utf-8"), re.M))
     named = {doc: re.findall(r"^make ([a-z-]+)", "\n".join(code_lines(doc)), re.M) for doc in DOCS}
     assert {"demo", "run", "test"} <= set(named[README])
     assert {target for some in named.values() for target in some} <= targets
 
 
-def test_the_python_example_uses_what_there_is() -> None:
+def test_python_examples_use_only_existing_api_names() -> None:
     source = "".join(re.findall(r"^```python\n(.*?)^```$", PYTHON.read_text("utf-8"), re.M | re.S))
     assert source
     owners: dict[str, Callable[[str], object]] = {

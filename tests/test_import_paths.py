@@ -61,7 +61,7 @@ SHOWN = {
 
 
 @pytest.mark.parametrize("path", SHOWN)
-def test_a_path_that_was_shown_is_there(path: str) -> None:
+def test_documented_import_path_still_exports_its_names(path: str) -> None:
     module = import_module(path)
     assert [name for name in SHOWN[path].split() if not hasattr(module, name)] == []
 
@@ -74,7 +74,7 @@ def is_there(name: str) -> bool:
     return True
 
 
-def test_every_name_that_a_release_has_shown_is_there() -> None:
+def test_released_names_resolve_unless_marked_as_removed() -> None:
     lines = (ROOT / "tests" / "released_names.txt").read_text().splitlines()
     names = [line for line in lines if not line.startswith("#")]
     missing = [name for name in names if not is_there(name.removeprefix("-"))]
@@ -159,6 +159,6 @@ def test_a_moved_program_runs_under_its_old_path(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("module", ["dws", "loadgen", "loadgen.echo"])
-def test_a_program_that_was_shown_is_there(module: str) -> None:
+def test_documented_program_still_runs_as_a_module(module: str) -> None:
     command = [sys.executable, "-m", module, "--help"]
     assert subprocess.run(command, cwd=ROOT, capture_output=True, check=False).returncode == 0

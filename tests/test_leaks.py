@@ -58,7 +58,7 @@ def test_has_a_server_start_a_child(server):
 """
 
 
-def test_who_leaves_something_behind_fails(tmp_path: Path) -> None:
+def test_leak_fixtures_fail_only_the_tests_that_leak(tmp_path: Path) -> None:
     shutil.copy(CONFTEST, tmp_path)
     (tmp_path / "test_them.py").write_text(TESTS, "utf-8")
     done = subprocess.run(

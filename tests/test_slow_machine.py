@@ -15,14 +15,14 @@ COMMAND = [sys.executable, str(Path(__file__).with_name("slow_machine.py")), sys
 WAITS = "try:\n print(flush=True)\n input()\nexcept KeyboardInterrupt:\n raise SystemExit(7)"
 
 
-def test_the_status_is_the_commands() -> None:
+def test_wrapper_exits_with_the_status_of_the_command() -> None:
     assert subprocess.run([*COMMAND, "raise SystemExit(5)"], check=False).returncode == 5
 
 
 @pytest.mark.parametrize(
     ("number", "status"), [(signal.SIGINT, 7), (signal.SIGTERM, 128 + 15), (signal.SIGKILL, -9)]
 )
-def test_nothing_is_left_after_a_signal(number: int, status: int) -> None:
+def test_wrapper_leaves_no_child_processes_after_a_signal(number: int, status: int) -> None:
     with subprocess.Popen(
         [*COMMAND, WAITS], stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True
     ) as process:

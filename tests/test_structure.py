@@ -349,7 +349,7 @@ def parsed(path: Path) -> Module:
 # The tree as it is
 
 
-def test_the_packages_keep_the_rules() -> None:
+def test_packages_follow_the_structure_rules() -> None:
     tree = [parsed(path) for path in modules(*PACKAGES)]
     found = [problem for module in tree for rule in RULES for problem in problems(rule, module)]
     assert not found, "\n".join(["", *found])
@@ -366,7 +366,7 @@ def test_the_subpackages_of_dws_have_no_import_cycles() -> None:
     TopologicalSorter(graph).prepare()
 
 
-def test_nothing_pickles_outside_the_packages_either() -> None:
+def test_tests_examples_and_scripts_do_not_use_pickle() -> None:
     paths = [*modules("tests", "examples"), *sorted(ROOT.glob("*.py"))]
     found = [problem for path in paths for problem in problems("pickle", parsed(path))]
     assert not found, "\n".join(["", *found])
@@ -383,7 +383,7 @@ def test_no_folder_of_dws_has_too_many_modules() -> None:
     assert {folder: count for folder, count in counts.items() if count > FOLDER_MAX_MODULES} == {}
 
 
-def test_the_tests_are_no_packages() -> None:
+def test_directories_of_tests_are_not_packages() -> None:
     """With an `__init__`, tests/patterns would be imported in place of the package `patterns`.
 
     A project for which tests/ is but a place to lie in has packages of its own.
@@ -403,7 +403,7 @@ def loaded_by(statements: str) -> set[str]:
     return set(done.stdout.split())
 
 
-def test_patterns_loads_neither_the_system_nor_its_libraries() -> None:
+def test_importing_patterns_loads_neither_dws_nor_its_dependencies() -> None:
     wanted = [m.name for m in map(parsed, modules("patterns")) if not m.name.endswith(".__main__")]
     loaded = loaded_by(f"import patterns, {', '.join(wanted)}")
     assert not loaded & {"dws", "loadgen", "msgspec", "lmdb", "blake3", "psutil", "click", "rich"}
@@ -521,14 +521,14 @@ GOOD = [
 
 
 @pytest.mark.parametrize(("rule", "path", "source"), BAD)
-def test_a_breach_is_reported(rule: str, path: str, source: str) -> None:
+def test_checker_reports_each_rule_violation(rule: str, path: str, source: str) -> None:
     found = problems(rule, Module(path, source))
     assert found
     assert all(problem.startswith(f"{path}:") for problem in found)
 
 
 @pytest.mark.parametrize(("rule", "path", "source"), GOOD)
-def test_what_is_allowed_is_not_reported(rule: str, path: str, source: str) -> None:
+def test_checker_accepts_code_that_follows_the_rules(rule: str, path: str, source: str) -> None:
     assert problems(rule, Module(path, source)) == []
 
 
@@ -549,7 +549,7 @@ def test_a_report_names_the_line_and_the_import() -> None:
         ("from dws import c", False),
     ],
 )
-def test_a_circle_of_imports_is_reported(source: str, is_circle: bool) -> None:
+def test_checker_reports_an_import_cycle(source: str, is_circle: bool) -> None:
     sources = {"a": "from dws.b import B", "b": source, "c": ""}
     found = circle([Module(f"dws/{name}.py", text) for name, text in sources.items()])
     assert set(found) == ({"dws.a", "dws.b"} if is_circle else set())

@@ -260,7 +260,7 @@ def columns_of(data, credentials, *, has_keys):
             yield column
 
 
-def test_gateways_answer_as_the_access_table_says(tmp_path):
+def test_gateway_responses_match_the_access_table(tmp_path):
     labels = ["bucket  request", *(f"{state:8}{request}" for state in STATES for request in REQUESTS)]
     keyed = columns_of(tmp_path / "keyed", CREDENTIALS, has_keys=True)
     keyless = columns_of(tmp_path / "keyless", ["keyless"], has_keys=False)

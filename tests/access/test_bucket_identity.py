@@ -123,7 +123,7 @@ def test_old_files_come_back_only_after_the_bucket_is_reopened(admin, shop):
         admin.reopen_bucket(shop.name)
 
 
-def test_bucket_continues_if_an_undo_brought_its_pages_back(admin, shop):
+def test_recreated_bucket_keeps_its_keys_if_an_undo_restored_its_pages(admin, shop):
     admin.remove_bucket(shop.name)
     admin.undo(shop.folder, shop.stored_at)
     admin.create_bucket(shop.name)
@@ -144,7 +144,7 @@ def test_new_bucket_does_not_get_the_right_to_use_compliance_mode(admin, shop):
     assert not admin.create_bucket(shop.name).allows_compliance
 
 
-def test_link_of_an_admin_ends_with_its_bucket(cluster, admin, shop):
+def test_admin_link_is_refused_after_its_bucket_is_recreated(cluster, admin, shop):
     admin.put({shop.page: OLD})
     api = Api(cluster.console, shop.new_key(admin=True).token)
     url = cluster.console + api.ok("POST", "links", name=shop.page, valid_s=600)["url"]

@@ -138,7 +138,7 @@ def rows_of(admin, role, reads, changes):
         yield role, label, outcome, *("x" if it in {*names, *changed} else "." for it in PAGES.values())
 
 
-def test_front_ends_treat_each_kind_of_page_as_the_name_table_says(tmp_path):
+def test_front_end_handling_of_each_page_kind_matches_the_name_table(tmp_path):
     flags = "--keys", "--s3-port", "0", "--listings"
     with ConsoleCluster(tmp_path / "data", *flags) as cluster, cluster.client() as admin:
         admin.create_bucket("shop", public=True)

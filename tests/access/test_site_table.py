@@ -82,7 +82,7 @@ def bucket_states(admin):
 
 
 @pytest.mark.parametrize("flags", [(), ("--group", "a", "--hash-by", "header:host")], ids=["plain", "group"])
-def test_previews_and_proxies_answer_as_the_site_table_says(tmp_path, flags):
+def test_preview_and_proxy_responses_match_the_site_table(tmp_path, flags):
     with (
         running_upstream() as upstream,
         ConsoleCluster(tmp_path / "data", "--keys", "--set", f"private={CLOSED}") as cluster,

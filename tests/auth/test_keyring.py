@@ -64,12 +64,12 @@ def test_ports_of_nodes_are_closed_to_clients(keyring: Keyring, keys: ClusterKey
     assert all(user(keyring, keys, role) for role in CLIENT_ROLES)
 
 
-def test_keys_of_another_cluster_open_nothing(keyring: Keyring) -> None:
+def test_keys_of_another_cluster_are_rejected(keyring: Keyring) -> None:
     other = ClusterKeys.new(NOW)
     assert not any(user(keyring, other, role) for role in (*CLIENT_ROLES, NODE))
 
 
-def test_a_message_that_a_role_may_not_send_is_refused_in_words(keyring: Keyring, keys: ClusterKeys) -> None:
+def test_forbidden_request_is_refused_with_the_required_role(keyring: Keyring, keys: ClusterKeys) -> None:
     reader, writer = user(keyring, keys, "read"), user(keyring, keys, "write")
     assert not says(keyring, reader, Status())
     assert not says(keyring, writer, Fetch([]))
@@ -80,7 +80,7 @@ def test_a_message_that_a_role_may_not_send_is_refused_in_words(keyring: Keyring
     assert not says(keyring, NODE, Sums(1))
 
 
-def test_a_clients_key_ends_on_connections_that_are_open(
+def test_client_key_expires_on_open_connections(
     tmp_path: Path, keyring: Keyring, keys: ClusterKeys, clock: Clock
 ) -> None:
     old = user(keyring, keys, "read")
@@ -105,7 +105,7 @@ def test_new_key_is_accepted_right_after_a_rotation(tmp_path, keyring, keys) -> 
     assert not says(keyring, user(keyring, rotated, "read"), Status())
 
 
-def test_a_file_that_went_bad_changes_nothing(
+def test_invalid_key_file_is_logged_once_and_loaded_keys_stay_valid(
     tmp_path: Path, keyring: Keyring, keys: ClusterKeys, clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:
     path = tmp_path / "keys"
@@ -128,7 +128,7 @@ def test_a_file_that_went_bad_changes_nothing(
         assert len(found) == 1 and told in found[0].getMessage()
 
 
-def test_without_keys_there_is_no_keyring(tmp_path: Path) -> None:
+def test_missing_key_file_raises_config_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="No such file"):
         Keyring(tmp_path / "keys")
 

@@ -13,7 +13,7 @@ NOW = datetime(2026, 12, 19, 12, tzinfo=UTC)
 DAY = timedelta(days=1)
 
 
-def test_every_role_has_a_key_of_its_own_and_its_line_is_read_back() -> None:
+def test_each_role_has_a_distinct_key_and_client_keys_round_trip() -> None:
     keys = ClusterKeys.new(NOW)
     clients = [keys.client(role, NOW) for role in CLIENT_ROLES]
     assert [ClientKey.parse(f" {client.line()}\n") for client in clients] == clients
@@ -22,7 +22,7 @@ def test_every_role_has_a_key_of_its_own_and_its_line_is_read_back() -> None:
     assert [keys.roles(NOW)[client.pair.public] for client in clients] == list(CLIENT_ROLES)
 
 
-def test_old_and_new_secrets_overlap_and_nodes_use_the_new_one_half_way() -> None:
+def test_rotation_overlaps_secrets_and_nodes_switch_halfway() -> None:
     old = ClusterKeys.new(NOW)
     new = old.rotated(NOW, DAY)
     just_before_end = NOW + DAY - timedelta(seconds=1)
@@ -35,7 +35,7 @@ def test_old_and_new_secrets_overlap_and_nodes_use_the_new_one_half_way() -> Non
     assert {new.client("read", NOW).server, old.client("read", NOW).server} == {old.identity.public}
 
 
-def test_the_file_is_for_its_owner_alone_and_is_read_back(tmp_path: Path) -> None:
+def test_key_file_is_saved_with_mode_600_and_round_trips(tmp_path: Path) -> None:
     path = tmp_path / "keys"
     keys = ClusterKeys.new(NOW).rotated(NOW, DAY)
     keys.save(path)
@@ -65,7 +65,7 @@ def test_a_file_that_others_may_read_is_refused(tmp_path: Path, mode: int) -> No
         ClusterKeys.load(path)
 
 
-def test_a_damaged_file_is_refused_without_its_secrets(tmp_path: Path) -> None:
+def test_damaged_key_file_is_refused_without_leaking_secrets(tmp_path: Path) -> None:
     path = tmp_path / "keys"
     keys = ClusterKeys.new(NOW)
     keys.save(path)
@@ -85,7 +85,7 @@ def test_a_damaged_file_is_refused_without_its_secrets(tmp_path: Path) -> None:
         assert identity[:8] not in str(refused.value)
 
 
-def test_a_damaged_line_is_refused_without_its_secret() -> None:
+def test_damaged_client_key_is_refused_without_leaking_its_secret() -> None:
     line = ClusterKeys.new(NOW).client("write", NOW).line()
     other = line[:20] + ("A" if line[20] != "A" else "B") + line[21:]
     for damaged in (

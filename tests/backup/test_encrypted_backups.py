@@ -145,7 +145,7 @@ def test_a_mostly_unused_pack_is_replaced():
 
 @pytest.mark.parametrize("folder", ["packs/", "lists/", "snapshots/"])
 @pytest.mark.parametrize("cause", ["missing", "truncated", "altered"])
-def test_damage_is_named_and_spares_earlier_and_later_backups(small_objects, folder, cause):
+def test_damage_is_reported_and_does_not_affect_other_backups(small_objects, folder, cause):
     store, old = MemoryStore(), some_pages(1)
     first, before = back_up(store, old).chosen(), set(store.objects)
     second = back_up(store, new := old | {"/new": Random(2).randbytes(1000)}).chosen()
@@ -239,7 +239,7 @@ def test_another_key_can_neither_read_nor_write():
     assert store.objects == before
 
 
-def test_other_files_are_refused_at_first_and_never_deleted():
+def test_foreign_files_block_the_first_backup_and_are_never_pruned():
     with pytest.raises(ConfigError, match="not empty"):
         back_up(MemoryStore({"snapshots/of-another-tool": b"x"}), {})
     back_up(store := MemoryStore(), {"/a": b"a"})

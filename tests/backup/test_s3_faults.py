@@ -120,7 +120,7 @@ def test_transient_faults_are_retried(proxy: Proxy, store: S3Store) -> None:
     assert list(store.list()) == []
 
 
-def test_lasting_faults_are_named_after_bounded_attempts(proxy: Proxy, store: S3Store) -> None:
+def test_persistent_faults_raise_their_cause_after_bounded_attempts(proxy: Proxy, store: S3Store) -> None:
     store.put("pack", DATA)
     for fault, cause, attempts in (
         (error(507, "XMinioStorageFull"), "store is full", 1),
@@ -173,7 +173,7 @@ def test_store_needs_neither_new_checksums_nor_object_lock(proxy: Proxy, store: 
         store.default_retention()
 
 
-def test_unreachable_and_slow_stores_are_named(proxy: Proxy) -> None:
+def test_unreachable_or_slow_store_raises_an_error_with_the_cause(proxy: Proxy) -> None:
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))
         url = f"http://127.0.0.1:{silent.getsockname()[1]}"
@@ -189,7 +189,7 @@ def test_unreachable_and_slow_stores_are_named(proxy: Proxy) -> None:
             store.get("pack")
 
 
-def test_only_the_given_settings_decide_what_is_trusted(
+def test_tls_trust_uses_the_given_ca_and_ignores_the_environment(
     minio: S3Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     certificate, key = self_signed(tmp_path / "store", "127.0.0.1")

@@ -91,7 +91,7 @@ def test_bucket_keeps_the_contract_within_its_prefix(server: S3Server, open_stor
     assert contents(whole) == {f"{PREFIX}/state": b"0123456789", f"{PREFIX}2/state": b"neighbour"}
 
 
-def test_earlier_view_ignores_later_changes(server: S3Server, open_store: Opener) -> None:
+def test_as_of_view_ignores_later_changes(server: S3Server, open_store: Opener) -> None:
     bucket = server.bucket(lock_days=1)
     store = open_store(bucket)
     for name in ("deleted", "gone", "replaced"):
@@ -133,7 +133,7 @@ def test_locks_are_extended_and_never_weakened(server: S3Server, open_store: Ope
         store.retain("absent", "COMPLIANCE", first.timestamp())
 
 
-def test_wrong_settings_are_named(server: S3Server, open_store: Opener) -> None:
+def test_wrong_store_settings_raise_an_error_with_the_cause(server: S3Server, open_store: Opener) -> None:
     bucket = server.bucket()
     stores = {
         "bucket does not exist": open_store("absent"),

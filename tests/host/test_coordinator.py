@@ -220,7 +220,7 @@ def test_operators_etcd_gets_three_balancers_and_no_members():
         (4, 0, "h3", "h2", "lose its majority. First bring back or remove h3"),
     ],
 )
-def test_removal_is_refused(hosts, wanted_copies, down, name, reason):
+def test_unsafe_host_removal_is_refused_even_with_force(hosts, wanted_copies, down, name, reason):
     cluster = Cluster(wanted_copies=wanted_copies).grow(hosts - 1)
     cluster.down.add(down)
     with pytest.raises(Refused, match=reason):

@@ -41,7 +41,7 @@ def test_healthy_hosts_have_no_findings():
         (three_hosts(copies=3), "notice not-highly-available", "at most 2"),
     ],
 )
-def test_each_trouble_has_one_finding(seen, kind, words):
+def test_each_host_problem_produces_exactly_one_finding(seen, kind, words):
     [found] = host_findings(seen)
     assert f"{found.level} {found.code}" == kind
     assert words in found.text + found.next
@@ -53,7 +53,7 @@ def test_removal_whose_pages_cannot_move_is_a_problem():
     assert [each.level for each in host_findings(seen)] == ["problem"]
 
 
-def test_three_hosts_without_etcd_are_told_to_install_it():
+def test_finding_advises_installing_etcd_if_three_hosts_lack_it():
     seen = three_hosts(can_vote=False)
     seen.status.balancers = seen.status.etcd = []
     [found] = host_findings(seen)

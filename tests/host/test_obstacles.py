@@ -3,7 +3,7 @@
 from dws.host.coordinator.obstacles import QUIET_S, Obstacles
 
 
-def test_error_is_shown_only_after_it_has_lasted():
+def test_error_is_shown_only_after_the_quiet_period():
     obstacles = Obstacles()
     for now, awaited, text in [
         (0, {"etcd": "refused", "pages": ""}, "etcd, and for pages"),

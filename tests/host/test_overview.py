@@ -46,13 +46,13 @@ def assert_vulnerable(seen, text):
 
 
 @pytest.mark.parametrize("disks", [1, 2])
-def test_three_healthy_hosts_survive_any_one(disks):
+def test_three_healthy_hosts_survive_the_failure_of_any_host(disks):
     seen = cluster(disks=disks)
     assert survival(seen).sentence == "The cluster survives the failure of any one host."
     assert survival(seen).survives_any_host and is_settled(seen)
 
 
-def test_smaller_clusters_say_what_a_failure_costs():
+def test_small_clusters_report_the_impact_of_a_host_failure():
     assert_vulnerable(cluster("a", copies=1), "keeps only one copy")
     assert_vulnerable(cluster("a", disks=2), "any one disk, but the failure of a host can lose data")
     assert_vulnerable(cluster("ab"), "without a the cluster stops (no other balancer is ready)")
@@ -73,7 +73,7 @@ def test_smaller_clusters_say_what_a_failure_costs():
         ("servers", 2, "disk_full", True, "already failing: uploads are refused", "degraded"),
     ],
 )
-def test_failed_nodes_on_running_hosts_count(nodes, count, field, value, text, health):
+def test_failed_nodes_on_running_hosts_make_the_cluster_vulnerable(nodes, count, field, value, text, health):
     seen = cluster()
     for node in getattr(seen.status, nodes)[-count:]:
         setattr(node, field, value)
@@ -90,7 +90,7 @@ def test_failed_nodes_on_running_hosts_count(nodes, count, field, value, text, h
         ({"log": "no quorum"}, "cannot use etcd"),
     ],
 )
-def test_missing_copies_and_unusable_etcd_count(changes, text):
+def test_missing_copies_or_unusable_etcd_make_the_cluster_vulnerable(changes, text):
     seen = cluster()
     assert_vulnerable(replace(seen, status=replace(seen.status, **changes)), text)
 

@@ -241,7 +241,7 @@ def test_concurrent_write_is_neither_lost_nor_exposed(shop, writes, path):
 @pytest.mark.parametrize(("source", "target", "result"), [
     ("a/x", "y", "y"), ("a/x", "b/", "b/x"), ("a", "b", "b/x"), ("a/", "b/", "b/x"), ("a", "b/", "b/a/x"),
 ])  # fmt: skip
-def test_command_tells_a_new_name_from_a_target_folder(shop, source, target, result):
+def test_mv_distinguishes_a_new_name_from_a_target_folder(shop, source, target, result):
     shop.put({"a/x": b"1"})
     assert shop.mv(source, target, "--dry-run").stdout.startswith("would move 1 page")
     assert json.loads(shop.mv(source, target, "--json").stdout)["moved"] == 1

@@ -70,7 +70,7 @@ def test_commands_and_library_work(system, cluster):
     assert run(system, DWS, "get", "/piped", "-o", "-") == content
 
 
-def test_patterns_work(system):
+def test_patterns_program_runs_on_other_systems(system):
     assert run(system, HERE / "patterns_program.py") == b""
 
 

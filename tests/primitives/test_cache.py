@@ -57,7 +57,7 @@ def test_sections_share_one_budget() -> None:
     assert (len(first), len(second), cache.used_bytes) == (0, 10, 10 * 1_000)
 
 
-def test_a_pinned_value_stays_and_is_counted_until_its_last_user_is_done() -> None:
+def test_pinned_value_is_counted_once_and_is_not_evicted() -> None:
     cache = Cache(10 * 1_000)
     section = Section(cache)
     with section.pinned("large", 4_000), section.pinned("large", 4_000):

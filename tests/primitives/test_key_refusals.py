@@ -3,7 +3,7 @@
 from dws.primitives.key_refusals import COUNTS_MAX, GROUP, RECENT_S, KeyRefusals, Reason, refusals_in
 
 
-def test_a_count_lasts_while_refusals_continue() -> None:
+def test_refusal_count_expires_only_after_refusals_stop() -> None:
     now = 0.0
     refusals = KeyRefusals(lambda: now)
     refusals.add(Reason.FOREIGN)
@@ -17,7 +17,7 @@ def test_a_count_lasts_while_refusals_continue() -> None:
     assert list(refusals.values()) == [1]
 
 
-def test_the_oldest_count_makes_room_for_a_new_one() -> None:
+def test_oldest_refusal_count_is_evicted_at_the_limit() -> None:
     refusals = KeyRefusals(lambda: 0.0)
     for number in range(COUNTS_MAX + 1):
         refusals.add(Reason.UNKNOWN, f"192.0.2.{number}")

@@ -13,12 +13,12 @@ from loadgen.sizes import count_of
         ("1H 30Min", 5400), ("1m30s", 90), ("2 weeks", 1_209_600), ("inf", float("inf")),
     ],
 )  # fmt: skip
-def test_durations(text: str, seconds: float) -> None:
+def test_parse_duration_accepts_numbers_units_and_combinations(text: str, seconds: float) -> None:
     assert parse_duration(text) == pytest.approx(seconds)
 
 
 @pytest.mark.parametrize("text", ["", "s", "-1", "nan", "1,5", "1h30", "3 months", "1" * 10_000 + "!"])
-def test_invalid_durations(text: str) -> None:
+def test_parse_duration_refuses_invalid_durations(text: str) -> None:
     with pytest.raises(ValueError, match="is not a duration"):
         parse_duration(text)
 

@@ -32,7 +32,9 @@ def large_host(monkeypatch: pytest.MonkeyPatch) -> None:
         (V1, {"memory/docker/abc/memory.limit_in_bytes": GIB, "memory/memory.limit_in_bytes": 2**63}, 16, 1),
     ],
 )
-def test_the_lowest_limit_counts(tmp_path: Path, membership, files, cores: int, memory_gib: int) -> None:
+def test_usable_cores_and_memory_follow_the_lowest_limit(
+    tmp_path: Path, membership, files, cores: int, memory_gib: int
+) -> None:
     files = {f"sys/fs/cgroup/{name}": f"{text}\n" for name, text in files.items()}
     for name, text in (files | ({"proc/self/cgroup": membership} if membership else {})).items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)

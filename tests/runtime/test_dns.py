@@ -29,7 +29,9 @@ def answer(monkeypatch: pytest.MonkeyPatch, error: Exception | None) -> None:
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
 
 
-def test_what_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lookup_distinguishes_success_temporary_failure_and_unknown_host(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     answer(monkeypatch, None)
     assert look_up(PLACE, 30.0) == ""
     answer(monkeypatch, NO_SERVER)
@@ -50,14 +52,14 @@ def names(monkeypatch: pytest.MonkeyPatch, known: dict[str, list[str]]) -> None:
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
 
 
-def test_of_several_hosts_one_that_is_known_is_enough(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lookup_succeeds_if_any_host_resolves(monkeypatch: pytest.MonkeyPatch) -> None:
     names(monkeypatch, {"b": ["192.0.2.2"]})
     assert look_up("tcp://a:1,tcp://b:1,tcp://c:1", 30.0) == ""
     with pytest.raises(Unreachable, match="cannot resolve a or c: unknown host"):
         look_up("tcp://a:1, tcp://c:1", 30.0)
 
 
-def test_all_addresses_of_a_name_are_told_and_a_name_with_one_stays_a_name(
+def test_only_names_with_several_addresses_are_expanded_and_refreshed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     known = {"many": ["192.0.2.1", "192.0.2.2"], "one": ["192.0.2.3"]}
@@ -87,7 +89,7 @@ def test_ipv6_addresses_are_used_only_for_a_name_without_ipv4(monkeypatch: pytes
 
 
 @pytest.mark.usefixtures("stuck")
-def test_addresses_are_waited_for_by_nobody() -> None:
+def test_address_lookup_does_not_block_while_dns_is_pending() -> None:
     addresses = Addresses([PLACE])
     assert addresses.look_up(10.0) == addresses.look_up(20.0) == [PLACE]
     assert addresses.is_pending
@@ -103,12 +105,14 @@ def stuck(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("stuck")
-def test_nobody_waits_for_a_name_server_that_does_not_answer() -> None:
+def test_unresponsive_name_server_does_not_block_the_caller() -> None:
     assert look_up(PLACE, 0.01) == "the DNS lookup of balancr has not finished yet"
     log_unknown(PLACE)
 
 
-def test_a_node_logs_it(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+def test_unknown_host_is_logged_as_an_error(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     answer(monkeypatch, UNKNOWN)
     with caplog.at_level(logging.ERROR):
         log_unknown(PLACE)
@@ -116,7 +120,7 @@ def test_a_node_logs_it(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptu
     assert caplog.messages == ["cannot resolve balancr: name or service not known; retrying"]
 
 
-def test_a_command_says_so_in_place_of_a_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_command_reports_an_unknown_host_instead_of_timing_out(monkeypatch: pytest.MonkeyPatch) -> None:
     answer(monkeypatch, UNKNOWN)
     done = CliRunner().invoke(program, ["-b", PLACE, "--timeout", "600", "ls"], env={"DWS_CONFIG": ""})
     assert done.exit_code == 4

@@ -33,7 +33,9 @@ def preflight(origin: str, method: str, asked: str = "") -> bytes:
         (APP, "PUT", "a," * 101, 400, None),
     ],
 )
-def test_preflight_succeeds_only_if_a_cors_rule_matches(secrets, origin: str, method: str, asked: str, status: int, allowed: str | None) -> None:
+def test_preflight_succeeds_only_if_a_cors_rule_matches(
+    secrets, origin: str, method: str, asked: str, status: int, allowed: str | None
+) -> None:
     visit = Visit(preflight(origin, method, asked), secrets, bucket=BUCKET)
     assert (visit.status, visit.headers.get(ALLOW)) == (status, allowed)
 
@@ -55,7 +57,9 @@ def test_responses_and_errors_have_the_headers_of_their_rule() -> None:
 
 
 def test_cross_origin_write_to_a_keyless_cluster_needs_a_cors_rule() -> None:
-    codes = [Visit(signed(fields={"origin": it}), None, bucket=BUCKET).code for it in (APP, "https://other.test")]
+    codes = [
+        Visit(signed(fields={"origin": it}), None, bucket=BUCKET).code for it in (APP, "https://other.test")
+    ]
     assert codes == ["", "AccessDenied"]
 
 

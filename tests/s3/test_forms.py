@@ -107,15 +107,18 @@ REFUSED = {
     "no boundary": (lambda: posted(signed_fields()).replace(b"boundary=", b"b="), "MalformedPOSTRequest"),
     "no file": (lambda: posted(signed_fields()).replace(b'"file"', b'"fill"'), FILE_COUNT),
     "two files": (
-        lambda: posted(signed_fields(), end=part("file", b"") + END), FILE_COUNT,
+        lambda: posted(signed_fields(), end=part("file", b"") + END),
+        FILE_COUNT,
     ),
     "many fields": (lambda: posted({f"f{it}": "" for it in range(5_000)}), TOO_MUCH),
     "a huge field": (lambda: posted({"policy": "a" * MIB}), TOO_MUCH),
     "a huge last field": (
-        lambda: posted(signed_fields(), end=part("a", bytes(MIB)) + END), TOO_MUCH,
+        lambda: posted(signed_fields(), end=part("a", bytes(MIB)) + END),
+        TOO_MUCH,
     ),
     "many file names": (
-        lambda: posted({"key": "${filename}" * 4_000}, filename="a" * 4_000), TOO_MUCH,
+        lambda: posted({"key": "${filename}" * 4_000}, filename="a" * 4_000),
+        TOO_MUCH,
     ),
 }
 
@@ -175,7 +178,9 @@ IMAGES = policy(["starts-with", "$Content-Type", "image/"])
     ],
     ids=lambda value: str(value)[-40:],
 )
-def test_post_policy_is_validated_and_its_conditions_are_enforced(document: bytes, fields: dict[str, str], code: str) -> None:
+def test_post_policy_is_validated_and_its_conditions_are_enforced(
+    document: bytes, fields: dict[str, str], code: str
+) -> None:
     try:
         check_policy(fields | {"policy": b64encode(document).decode()}, "b", 0.0)
     except S3Error as error:

@@ -31,7 +31,7 @@ from dws.supervisor.options import ClusterOptions, node_flags
         ("", {}),
     ],
 )
-def test_sites(text: str, sites: dict[str, str]) -> None:
+def test_parse_sites_normalizes_hosts_and_prefixes(text: str, sites: dict[str, str]) -> None:
     assert parse_sites(text) == sites
 
 
@@ -50,7 +50,7 @@ def test_sites(text: str, sites: dict[str, str]) -> None:
         ("a.test=/x,a.test:80=/y", "two sites, /x and /y"),
     ],
 )
-def test_sites_that_are_none(text: str, said: str) -> None:
+def test_parse_sites_refuses_invalid_input_with_a_reason(text: str, said: str) -> None:
     with pytest.raises(ValueError, match=re.escape(said)):
         parse_sites(text)
 
@@ -64,7 +64,7 @@ def test_sites_that_are_none(text: str, said: str) -> None:
         ("http://[::1]:80", ("http://[::1]",)),
     ],
 )
-def test_public_urls(text: str, urls: tuple[str, ...]) -> None:
+def test_parse_public_urls_splits_and_normalizes_urls(text: str, urls: tuple[str, ...]) -> None:
     assert parse_public_urls(text) == urls
 
 
@@ -72,12 +72,12 @@ def test_public_urls(text: str, urls: tuple[str, ...]) -> None:
     "text", ["www.example.org", "ftp://a.test", "https://", "https://a.test/pages", "https://a.test?x", "http://a.test:x",
              "http://user@a.test", "http://a_b c.test"],
 )  # fmt: skip
-def test_public_urls_that_are_none(text: str) -> None:
+def test_parse_public_urls_refuses_invalid_urls(text: str) -> None:
     with pytest.raises(ValueError, match="a"):
         parse_public_urls(text)
 
 
-def test_modes_and_answers() -> None:
+def test_mode_and_bool_parsers_accept_only_known_words() -> None:
     assert (parse_mode(" Proxy "), parse_bool("True"), parse_bool("no")) == ("proxy", True, False)
     with pytest.raises(ValueError, match="neither redirect nor proxy"):
         parse_mode("reverse")
@@ -105,7 +105,7 @@ def front(tmp_path: Path, file: str, environ: dict[str, str], **flags: Any) -> G
     return build(GatewaySettings, resolve(session, "gateway"), name="g", port=0)
 
 
-def test_flag_before_environment_before_file(tmp_path: Path) -> None:
+def test_flag_overrides_environment_which_overrides_file(tmp_path: Path) -> None:
     told = front(tmp_path, FILE, {})
     assert (told.mode, told.listings, told.sites) == ("proxy", True, SITES)
     assert told.public_urls == ("https://a.test", "https://b.test")
@@ -119,7 +119,7 @@ def test_flag_before_environment_before_file(tmp_path: Path) -> None:
     assert told.max_stale_s == 0.0
 
 
-def test_how_old_pages_may_be_is_said_with_or_without_a_unit(tmp_path: Path) -> None:
+def test_max_stale_accepts_a_duration_with_or_without_a_unit(tmp_path: Path) -> None:
     assert front(tmp_path, FILE, {}, max_stale_s="1s").max_stale_s == 1.0
     assert front(tmp_path, FILE, {"DWS_MAX_STALE_S": "2m"}).max_stale_s == 120.0
     file = '[serve.gateway]\nmode = "proxy"\nmax_stale_s = 0.5'
@@ -141,13 +141,15 @@ def test_how_old_pages_may_be_is_said_with_or_without_a_unit(tmp_path: Path) -> 
         ('[serve]\nmax_stale_s = "2d"', "up to a day"),
     ],
 )
-def test_a_wrong_file_is_an_error_that_names_the_place(tmp_path: Path, file: str, said: str) -> None:
+def test_invalid_settings_file_raises_an_error_with_the_key_or_cause(
+    tmp_path: Path, file: str, said: str
+) -> None:
     with pytest.raises(ConfigError) as raised:
         front(tmp_path, file, {})
     assert said in str(raised.value)
 
 
-def test_a_clusters_gateway_is_told_all_of_it(tmp_path: Path) -> None:
+def test_cluster_passes_gateway_settings_as_flags(tmp_path: Path) -> None:
     options = ClusterOptions(
         data=tmp_path, http_mode="proxy", listings=True, public_urls=("https://a.test",), sites=SITES
     )

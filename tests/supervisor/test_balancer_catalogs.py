@@ -17,7 +17,7 @@ def start(directory: Path, times: int = 1) -> int:
     return epoch
 
 
-def test_the_newest_goes_on(tmp_path: Path) -> None:
+def test_first_balancer_adopts_the_newest_catalog(tmp_path: Path) -> None:
     assert adopt_newest(tmp_path) == "", "there is none yet"
     assert start(tmp_path / "balancer") == 1
     assert adopt_newest(tmp_path) == "", "there is no other"
@@ -31,13 +31,13 @@ def test_the_newest_goes_on(tmp_path: Path) -> None:
     ), "no copy is left there"
 
 
-def test_the_first_ones_catalog_may_be_lost(tmp_path: Path) -> None:
+def test_first_balancer_without_a_catalog_adopts_a_peer_catalog(tmp_path: Path) -> None:
     start(tmp_path / "balancer-2", 3)
     assert adopt_newest(tmp_path) == "balancer-2"
     assert start(tmp_path / "balancer") == 4
 
 
-def test_whoever_follows_a_log_is_not_alone(tmp_path: Path) -> None:
+def test_last_ran_alone_is_true_only_for_a_standalone_catalog(tmp_path: Path) -> None:
     assert not last_ran_alone(tmp_path), "there is none yet"
     with closing(SharedLmdbCatalogStore(tmp_path / "balancer")) as store:
         store.take_in([LogStep(Position(b"log", 1, b"digest"), LogEntry(b"", b"c" * 16, 1, 1, []))])
@@ -47,7 +47,7 @@ def test_whoever_follows_a_log_is_not_alone(tmp_path: Path) -> None:
     assert last_ran_alone(tmp_path)
 
 
-def test_the_others_begin_empty(tmp_path: Path) -> None:
+def test_retiring_catalogs_resets_all_balancers_except_the_first(tmp_path: Path) -> None:
     for name in ("balancer", "balancer-2", "balancer-10"):
         start(tmp_path / name, 3)
     for _ in range(2):

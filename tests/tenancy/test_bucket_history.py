@@ -38,7 +38,7 @@ def test_a_default_retention_ends_on_the_promised_date(lock: LockSettings, start
 
 
 @given(st.integers(0, TIME_MAX), st.integers(1, 100))
-def test_a_node_that_knows_only_seconds_never_shortens_years(at: int, years: int) -> None:
+def test_retention_in_seconds_is_never_shorter_than_in_calendar_years(at: int, years: int) -> None:
     lock = LockSettings.for_years(COMPLIANCE, years)
     assert 0 <= at + lock.retain_s - lock.retain_until(at) <= 2 * DAY_S
 

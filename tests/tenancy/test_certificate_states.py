@@ -48,7 +48,7 @@ def infos(settings: list[Setting], order: Order | None = None, day: float = 0) -
         (replace(ORDERED, removed_at=1), None, 0, "none", "", None),
     ],
 )
-def test_states(
+def test_certificate_and_order_determine_state_cause_and_severity(
     certificate: HostCertificate | None, order: Order | None, day: int, state: str, cause: str,
     level: str | None,
 ) -> None:  # fmt: skip
@@ -59,7 +59,7 @@ def test_states(
     assert all(it.next and info.reason in it.text for it in findings)
 
 
-def test_a_removed_domain_leaves_no_state_but_a_gateways_own_name_has_one() -> None:
+def test_state_is_reported_for_a_gateway_name_but_not_a_removed_domain() -> None:
     assert infos([replace(DOMAIN, removed_at=1), ORDERED], FAILED) == []
     [info] = infos([], replace(FAILED, for_domain=False))
     assert (info.host, info.state, info.retry_at) == (HOST, "failed", 7)
@@ -75,5 +75,7 @@ def test_a_removed_domain_leaves_no_state_but_a_gateways_own_name_has_one() -> N
         ([ORDERED], "blog.example.org", None),
     ],
 )
-def test_precedence(stored: list[HostCertificate], host: str, expected: HostCertificate | None) -> None:
+def test_certificate_lookup_prefers_attached_then_wildcard_then_acme(
+    stored: list[HostCertificate], host: str, expected: HostCertificate | None
+) -> None:
     assert certificate_for({it.host: it for it in stored}, host) == expected

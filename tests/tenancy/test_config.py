@@ -55,7 +55,7 @@ SETTINGS = (
         ("/open/x", "root.test", False, False),
     ],
 )
-def test_which_reads_need_a_token(
+def test_bucket_and_domain_settings_decide_if_a_read_needs_a_token(
     name: str, host: str, with_public_root: bool, with_private_root: bool
 ) -> None:
     for root, expected in ((Bucket("/"), with_public_root), (Bucket("/", public=False), with_private_root)):
@@ -63,7 +63,7 @@ def test_which_reads_need_a_token(
         assert visibility(config, name, host).is_open != expected
 
 
-def test_a_bucket_without_a_quota_takes_that_of_the_root() -> None:
+def test_bucket_without_a_quota_inherits_the_root_quota() -> None:
     buckets = config_of(Bucket("/", quota_bytes=5), Bucket("a", quota_bytes=9), Bucket("b")).buckets
     assert [quota_of(buckets, name) for name in ("a", "b", "other", "/")] == [9, 5, 5, 5]
 

@@ -100,7 +100,7 @@ def hosts(tmp_path: Path) -> Iterator[Hosts]:
         yield Hosts(cluster)
 
 
-def test_whoever_reaches_one_balancer_is_served(hosts: Hosts) -> None:
+def test_every_host_serves_requests_during_a_partial_network_partition(hosts: Hosts) -> None:
     for pair in combinations(HOSTS, 2):
         names = {f"/{pair[0]}{pair[1]}/{page}": f"{pair} {page}".encode() for page in range(PAGES)}
         with hosts.client(1) as client:

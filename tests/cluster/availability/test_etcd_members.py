@@ -103,7 +103,7 @@ def is_in_touch(node: NodeProcess) -> bool:
             return False
 
 
-def test_transactions(etcd: Etcd) -> None:
+def test_etcd_transactions_support_conditions_ranges_and_deletes(etcd: Etcd) -> None:
     first = etcd.transact(
         Transaction((Unchanged("a", 0),), (Put("a", b"1"), Put("log/1", b"\0\xff"))), PATIENT_S
     )
@@ -122,13 +122,13 @@ def test_transactions(etcd: Etcd) -> None:
     assert [item.key for item in third.found[0]] == ["a", "log/3"]
 
 
-def test_prefixes_know_nothing_of_each_other(members: Members, etcd: Etcd) -> None:
+def test_stores_with_different_prefixes_are_isolated(members: Members, etcd: Etcd) -> None:
     etcd.transact(Transaction((), (Put("a", b"1"),)), PATIENT_S)
     with closing(Etcd.parse(f"{members.peers}/other")) as other:
         assert other.transact(Transaction((), (ReadRange("", "~"),)), PATIENT_S).found == ((),)
 
 
-def test_compaction(etcd: Etcd) -> None:
+def test_compaction_is_idempotent_and_rejects_a_future_revision(etcd: Etcd) -> None:
     revision = etcd.transact(Transaction((), (Put("a", b"1"),)), PATIENT_S).revision
     etcd.compact(revision, PATIENT_S)
     etcd.compact(revision, PATIENT_S)
@@ -138,13 +138,13 @@ def test_compaction(etcd: Etcd) -> None:
 
 
 @pytest.mark.parametrize("size_bytes", [1_600_000, 4_000_000])
-def test_what_is_too_large_is_refused(etcd: Etcd, size_bytes: int) -> None:
+def test_oversized_transaction_is_refused(etcd: Etcd, size_bytes: int) -> None:
     with pytest.raises(Refused, match="large"):
         etcd.transact(Transaction((), (Put("a", bytes(size_bytes)),)), PATIENT_S)
     assert etcd.transact(READ, PATIENT_S).found == ((),)
 
 
-def test_a_member_may_be_killed_and_another_hang(tmp_path: Path) -> None:
+def test_store_stays_writable_with_one_killed_or_suspended_member(tmp_path: Path) -> None:
     with started(tmp_path) as members, closing(Etcd.parse(members.peers)) as etcd:
         for number, node in enumerate(members.nodes):
             ask(etcd, READ)
@@ -160,7 +160,7 @@ def test_a_member_may_be_killed_and_another_hang(tmp_path: Path) -> None:
         assert len(ask(etcd, Transaction((), (ReadRange("", "~"),))).found[0]) == 6
 
 
-def test_without_a_majority_only_what_may_lag_is_answered(members: Members, etcd: Etcd) -> None:
+def test_only_stale_reads_succeed_without_a_quorum(members: Members, etcd: Etcd) -> None:
     ask(etcd, Transaction((), (Put("a", b"1"),)))
     until(lambda: is_in_touch(members.nodes[0]), "the remaining member to apply the write")
     for node in members.nodes[1:]:
@@ -176,7 +176,7 @@ def test_without_a_majority_only_what_may_lag_is_answered(members: Members, etcd
     assert ask(etcd, READ).found == found
 
 
-def test_members_are_where_they_were(tmp_path: Path) -> None:
+def test_member_list_is_persisted_and_a_damaged_file_is_refused(tmp_path: Path) -> None:
     assert len(etcd_members.members_in(tmp_path, 4)) == 5
     assert etcd_members.members_in(tmp_path, 1) == etcd_members.members_in(tmp_path, 4)
     (tmp_path / "etcd.json").write_text("{")
@@ -205,7 +205,7 @@ def one_member(data: Path, *flags: str, scheme: str = "http") -> Iterator[str]:
             process.kill()
 
 
-def test_a_full_one_says_what_to_do(tmp_path: Path) -> None:
+def test_full_etcd_raises_an_error_with_a_remedy_and_stays_readable(tmp_path: Path) -> None:
     with (
         one_member(tmp_path, "--quota-backend-bytes", str(8 << 20)) as place,
         closing(Etcd.parse(f"etcd://{place}")) as store,
@@ -217,7 +217,7 @@ def test_a_full_one_says_what_to_do(tmp_path: Path) -> None:
         assert store.transact(READ, PATIENT_S).done
 
 
-def test_with_tls_and_certificates(tmp_path: Path) -> None:
+def test_tls_connection_to_etcd_requires_the_ca_and_a_client_certificate(tmp_path: Path) -> None:
     write_certificates(tmp_path)
     ca, cert, key = (tmp_path / name for name in ("ca.pem", "host.pem", "host.key"))
     flags = ["--trusted-ca-file", ca, "--cert-file", cert, "--key-file", key, "--client-cert-auth"]

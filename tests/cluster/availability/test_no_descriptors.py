@@ -23,7 +23,7 @@ def allow(pid: int, files: int) -> None:
 
 
 @pytest.mark.slow
-def test_a_page_that_no_server_can_open_comes_later(cluster: Make) -> None:
+def test_web_server_recovers_from_file_descriptor_exhaustion(cluster: Make) -> None:
     running = cluster(webservers=2)
     with running.client() as client:
         client.put({"/small": b"small", "/large": LARGE})

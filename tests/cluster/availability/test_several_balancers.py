@@ -31,7 +31,9 @@ def options(data: Path, balancers: int, **more: Any) -> ClusterOptions:
 
 @pytest.mark.slow
 @needs_etcd
-def test_one_balancer_then_three_then_one_then_three(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cluster_keeps_its_pages_when_the_balancer_count_changes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(etcd_members, "_free_ports", free_ports)
     with Supervisor(options(tmp_path, 1)) as cluster, cluster.client(timeout_s=60.0) as client:
         assert [node.name for node in cluster.nodes] == ["balancer", "web-1", "web-2"]
@@ -64,7 +66,7 @@ def test_one_balancer_then_three_then_one_then_three(tmp_path: Path, monkeypatch
         assert client.get("/5") == b"5"
 
 
-def test_a_balancer_that_has_heard_of_no_cluster_yet_says_so(tmp_path: Path) -> None:
+def test_balancer_that_has_never_reached_etcd_replies_try_again(tmp_path: Path) -> None:
     """Whoever asks learns from the answer which cluster it is, and would ask nobody else afterwards."""
     with socket.socket() as nobody, Wire() as wire:
         nobody.bind(("127.0.0.1", 0))
@@ -90,14 +92,18 @@ def test_a_balancer_that_has_heard_of_no_cluster_yet_says_so(tmp_path: Path) -> 
         ({"balancers": 3, "port": 65_520}, "use 1 to 65513, or 0"),
     ],
 )
-def test_what_several_balancers_cannot_be(tmp_path: Path, more: dict[str, Any], named: str) -> None:
+def test_supervisor_rejects_invalid_options_for_multiple_balancers(
+    tmp_path: Path, more: dict[str, Any], named: str
+) -> None:
     with pytest.raises(ConfigError) as caught:
         Supervisor(ClusterOptions(data=tmp_path / "data", **more)).start()
     assert named in str(caught.value)
     assert not (tmp_path / "data").exists()
 
 
-def test_several_balancers_without_etcd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_multiple_balancers_require_etcd_to_be_installed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("PATH", "/nonexistent")
     with pytest.raises(ConfigError, match="apt install etcd-server"):
         Supervisor(options(tmp_path / "data", 3)).start()

@@ -67,7 +67,7 @@ def doctor(lan: Lan, on: int) -> list[str]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_a_pair_that_cannot_talk_is_named_and_gone_round_until_it_can(lan: Lan, tmp_path: Path) -> None:
+def test_partitioned_server_pair_is_reported_and_avoided_until_healed(lan: Lan, tmp_path: Path) -> None:
     def run(number: int, name: str, *flags: str) -> None:
         role = "balancer" if name == "balancer" else "webserver"
         command = [sys.executable, "-m", "dws", "serve", role, *flags, "--bind", address(number)]

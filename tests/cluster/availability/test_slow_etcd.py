@@ -92,7 +92,7 @@ def in_memory(tmp_path: Path) -> Iterator[Path]:
 # A busy disk delays only replies. Distance also delays each handshake, and a handshake and a request together
 # must fit into the 1.4 s timeout of a lease renewal: a timeout closes its connection.
 @pytest.mark.parametrize(("delay_s", "is_far"), [(0.25, True), (1.0, False)])
-def test_one_balancer_leads_on_though_etcd_answers_late(
+def test_leadership_is_stable_despite_slow_etcd_replies(
     in_memory: Path, delay_s: float, is_far: bool
 ) -> None:
     with started(in_memory) as (cluster, client):

@@ -35,7 +35,9 @@ def dws(running: ClusterUnderTest, *arguments: str | Path) -> tuple[int, Any]:
     return done.exit_code, json.loads(done.stdout) if done.stdout else done.stderr
 
 
-def test_what_was_lost_comes_back_as_it_was(running: ClusterUnderTest, tmp_path: Path) -> None:
+def test_restore_recovers_the_content_and_metadata_of_lost_pages(
+    running: ClusterUnderTest, tmp_path: Path
+) -> None:
     large = Random(1).randbytes(3_000_000)
     with running.client() as client:
         client.put({"/large": large}, copies=1, modified={"/large": 1000.5}, keep_s=3600)
@@ -72,7 +74,9 @@ def test_what_was_lost_comes_back_as_it_was(running: ClusterUnderTest, tmp_path:
         assert client.get_many(["/a", "/large", "/b/c"]) == {"/a": b"first", "/large": large, "/b/c": b""}
 
 
-def test_a_page_expires_and_comes_back_only_for_good(running: ClusterUnderTest, tmp_path: Path) -> None:
+def test_expired_page_is_restored_only_with_the_permanent_option(
+    running: ClusterUnderTest, tmp_path: Path
+) -> None:
     file, backups = tmp_path / "large", tmp_path / "backups"
     file.write_bytes(bytes(2_000_000))
     assert dws(running, "put", file, "--keep", "30d")[0] == 0
@@ -90,7 +94,9 @@ def test_a_page_expires_and_comes_back_only_for_good(running: ClusterUnderTest, 
     assert [page["expires"] for page in dws(running, "ls")[1]] == [None]
 
 
-def test_damaged_bytes_are_left_out_and_fetched_again(running: ClusterUnderTest, tmp_path: Path) -> None:
+def test_corrupt_backup_data_is_skipped_by_restore_and_refetched_by_verify(
+    running: ClusterUnderTest, tmp_path: Path
+) -> None:
     with running.client() as client:
         client.put({"/a": b"aaa", "/b": b"bbb"})
         assert dws(running, "backup", tmp_path)[0] == 0
@@ -108,7 +114,7 @@ def test_damaged_bytes_are_left_out_and_fetched_again(running: ClusterUnderTest,
         assert archive.check(blake3(b"bbb").hexdigest())
 
 
-def test_a_backup_that_lost_most_pages_deletes_none_until_forced(
+def test_backup_after_a_mass_deletion_prunes_only_when_forced(
     running: ClusterUnderTest, tmp_path: Path
 ) -> None:
     def prune(*flags: str) -> tuple[int, int]:
@@ -125,9 +131,14 @@ def test_a_backup_that_lost_most_pages_deletes_none_until_forced(
         client.put({f"/other/{number}": b"" for number in range(4)})
         assert [prune("1"), prune("1")] == [(5, 0), (5, 0)]
     good = Archive(tmp_path).backups()[0]
-    assert f"--at {good}" in CliRunner().invoke(
-        program, ["-b", running.endpoint, "restore", str(tmp_path), "--dry-run"], env={"DWS_CONFIG": ""}
-    ).stderr
+    assert (
+        f"--at {good}"
+        in CliRunner()
+        .invoke(
+            program, ["-b", running.endpoint, "restore", str(tmp_path), "--dry-run"], env={"DWS_CONFIG": ""}
+        )
+        .stderr
+    )
     assert dws(running, "backup", tmp_path, "--force-prune")[0] == 2
     assert prune("6", "--force-prune") == (0, 0)
     assert prune("1") == (0, 6), "the loss was accepted once"
@@ -153,7 +164,9 @@ def test_overwrite_restores_expiry_copies_and_type(running: ClusterUnderTest, tm
         assert dws(running, "restore", tmp_path, "--overwrite")[1]["stored"] == 0
 
 
-def test_each_page_is_whole_while_others_write(running: ClusterUnderTest, tmp_path: Path) -> None:
+def test_backup_saves_consistent_pages_during_concurrent_writes(
+    running: ClusterUnderTest, tmp_path: Path
+) -> None:
     """Every version of a page tells its number in each of its bytes."""
     stop = threading.Event()
 

@@ -104,7 +104,9 @@ def restore(cluster: ClusterUnderTest, *arguments: str | Path, code: int = 0, **
 
 
 @pytest.mark.slow
-def test_a_backup_says_what_it_leaves_out(cluster: Callable[..., ClusterUnderTest], tmp_path: Path) -> None:
+def test_backup_reports_omitted_and_locked_older_versions(
+    cluster: Callable[..., ClusterUnderTest], tmp_path: Path
+) -> None:
     running, saved = cluster(webservers=1, copies=1), tmp_path / "saved"
     with running.client() as client:
         client.create_bucket("drafts")
@@ -227,7 +229,7 @@ def test_overwrite_strengthens_locks_and_weakens_none(
     assert versions_in(new, "mixed") == expected
 
 
-def test_delete_markers_neither_empty_a_backup_nor_return_with_it(
+def test_locked_versions_survive_delete_markers_in_backup_and_restore(
     source: ClusterUnderTest, old: Client, tmp_path: Path
 ) -> None:
     fill(old, "robbed", {"a": [(b"a", FIRM)], "b": [(b"b", FIRM)]})
@@ -263,7 +265,7 @@ def test_a_damaged_or_expired_version_leaves_the_page_removed(
     assert restored == {"damaged": [(b"whole", FIRM), None], "expired": [(b"late", FIRM), None]}
 
 
-def test_older_settings_delete_nothing(
+def test_restore_skips_old_bucket_settings_that_would_delete_data(
     source: ClusterUnderTest, target: ClusterUnderTest, old: Client, new: Client, tmp_path: Path
 ) -> None:
     for bucket in ("changed", "inherits"):

@@ -127,7 +127,7 @@ def test_backup_restore_and_doctor_report_an_incomplete_site(dws: Dws, client: C
     assert shown(client, "/blog") == {"a": b"1"}
 
 
-def test_a_release_that_is_swept_during_the_check_is_no_problem(
+def test_site_check_ignores_a_release_that_is_deleted_concurrently(
     dws: Dws, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     deploy(client, b"1", keep=1, grace_s=0)

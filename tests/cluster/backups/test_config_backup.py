@@ -180,7 +180,7 @@ def test_later_changes_survive_a_restore(running: ClusterUnderTest, client: Clie
         assert kept in result.stderr
 
 
-def test_a_missing_record_does_not_undo_what_the_cluster_has_closed(
+def test_restore_does_not_reopen_a_private_bucket_or_a_revoked_key(
     running: ClusterUnderTest, client: Client, tmp_path: Path
 ) -> None:
     imported = ("AKIAIOSFODNN7EXAMPLE", "s" * 40)
@@ -198,7 +198,7 @@ def test_a_missing_record_does_not_undo_what_the_cluster_has_closed(
 
 
 @pytest.mark.parametrize(("prefix", "bucket"), [("/shop/a", "shop"), ("/blog", "blog")])
-def test_a_prefix_stays_private(
+def test_restore_of_a_prefix_keeps_its_bucket_private(
     running: ClusterUnderTest, client: Client, tmp_path: Path, prefix: str, bucket: str
 ) -> None:
     client.set_bucket("/", public=False)
@@ -248,7 +248,9 @@ def test_overwrite_brings_back_the_tags(running: ClusterUnderTest, client: Clien
     assert client.stat(["/blog/a"])[0].record.extra == {TAGS: "k=saved"}
 
 
-def test_passwords_are_never_withheld(running: ClusterUnderTest, client: Client, tmp_path: Path) -> None:
+def test_restore_never_withholds_a_headers_file_with_passwords(
+    running: ClusterUnderTest, client: Client, tmp_path: Path
+) -> None:
     client.put({"/_headers": b"/blog/*\n  Basic-Auth: user:password\n", "/index.html": b"private"})
     client.set_bucket("/", public=False)
     client.set_bucket("blog", public=True)
@@ -277,7 +279,7 @@ def test_an_interrupted_restore_stays_private_and_can_be_finished(
         client.put({"/shop/c": b"c"})
 
 
-def test_a_backup_has_the_buckets_that_come_and_go_meanwhile(
+def test_backup_includes_buckets_added_or_removed_while_it_runs(
     running: ClusterUnderTest, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     save = create._Saver._save_pages
@@ -337,7 +339,7 @@ def test_commands_for_pages_leave_the_configuration_alone(
     assert everything(client) == before
 
 
-def test_doctor_and_restore_report_what_needs_attention(
+def test_doctor_and_restore_report_bucket_key_and_domain_problems(
     running: ClusterUnderTest, client: Client, tmp_path: Path
 ) -> None:
     client.put({S3_BUCKETS + name: b"" for name in ("blog", "closed", "shop", "state")})

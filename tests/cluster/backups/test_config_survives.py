@@ -78,7 +78,7 @@ def start_gateway(running: ClusterUnderTest) -> str:
     return running.nodes["gateway"].endpoint
 
 
-def test_restart_rotation_rebuild_and_restore(
+def test_configuration_survives_restart_key_rotation_rebuild_and_restore(
     cluster: Callable[..., ClusterUnderTest], tmp_path: Path
 ) -> None:
     keys = new_keys(tmp_path / "keys")
@@ -121,7 +121,7 @@ def test_restart_rotation_rebuild_and_restore(
 
 
 @needs_etcd
-def test_failover(tmp_path: Path) -> None:
+def test_configuration_survives_a_leader_failover(tmp_path: Path) -> None:
     options = ClusterOptions(
         data=tmp_path / "data", port=0, webservers=2, balancers=3, http_port=0, http_mode="proxy",
         keys=new_keys(tmp_path / "keys"),

@@ -83,7 +83,7 @@ def test_a_backup_needs_no_recovery_key_and_a_restore_does(dws, client):
     assert names(client, BACKUP_PREFIX) == []
 
 
-def test_a_plain_directory_stays_plain(dws):
+def test_unencrypted_backup_directory_refuses_an_encrypted_backup(dws):
     dws("backup-key")
     dws("backup saved")
     assert "use a new or empty" in dws("backup saved --encrypt", 2).stderr
@@ -91,7 +91,7 @@ def test_a_plain_directory_stays_plain(dws):
     assert "intact" in dws("restore saved --verify").stdout
 
 
-def test_pages_that_the_private_setting_closed_are_not_restored_without_it(dws, client, monkeypatch):
+def test_restore_withholds_private_pages_if_the_private_setting_is_missing(dws, client, monkeypatch):
     Path("site/staff").mkdir(parents=True)
     Path("site/staff/index.html").write_text("internal")
     dws("deploy site --to /shop")
@@ -123,7 +123,7 @@ def test_a_host_without_the_key_file_backs_up_the_rotated_one(dws, client, key_f
         assert reader.key_file(reader.chosen()) == rotated.text()
 
 
-def test_damage_late_in_a_large_page_stores_nothing_of_it_and_spares_the_rest(dws, client):
+def test_restore_skips_a_partly_corrupt_page_and_restores_other_pages(dws, client):
     key = dws("backup-key").stdout
     client.put({"/large": (large := os.urandom(9 << 20))})
     dws("backup saved --encrypt")

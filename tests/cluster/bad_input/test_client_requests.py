@@ -26,14 +26,14 @@ from tests.cluster.bad_input.line import AT_ONCE_S, BAD_NAMES, U64_MAX, Line, pu
 from tests.cluster.conftest import ClusterUnderTest, Wire
 
 
-def test_a_name_that_is_none_is_neither_reserved_nor_removed(to_clients: Line) -> None:
+def test_reserve_and_remove_reject_invalid_page_names(to_clients: Line) -> None:
     for name in BAD_NAMES:
         assert to_clients.refusal(reserve(put_page(), put_page(name))) == "bad-name", name
         remove = Remove(random.randbytes(16), 1, [RemovePage("/a"), RemovePage(name)], 5.0)
         assert to_clients.refusal(remove) == "bad-name", name
 
 
-def test_a_name_that_is_none_names_no_page(to_clients: Line) -> None:
+def test_locate_and_stat_find_no_page_for_an_invalid_name(to_clients: Line) -> None:
     names = [name for name in BAD_NAMES if 0 < len(name) <= 1024]
     assert to_clients.ask(Locate(names)).pages == [None] * len(names)
     assert to_clients.ask(Stat(names)).pages == [None] * len(names)
@@ -70,11 +70,13 @@ def test_a_name_that_is_none_names_no_page(to_clients: Line) -> None:
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_a_batch_that_cannot_be_is_refused(to_clients: Line, batch: Reserve, code: str) -> None:
+def test_invalid_reserve_or_relay_is_refused_with_its_error_code(
+    to_clients: Line, batch: Reserve, code: str
+) -> None:
     assert to_clients.refusal(batch) == code
 
 
-def test_the_largest_numbers_are_numbers(to_clients: Line) -> None:
+def test_balancer_handles_maximum_field_values(to_clients: Line) -> None:
     located = to_clients.ask(Locate(["/a"], U64_MAX, [65_535] * 64))
     assert len(located.pages[0][4]) == 2
     assert to_clients.ask(Await(random.randbytes(16), U64_MAX, 86_400.0)).state == "never"
@@ -83,13 +85,13 @@ def test_the_largest_numbers_are_numbers(to_clients: Line) -> None:
     assert to_clients.ask(List("", "\U0010ffff", 1)).records == []
 
 
-def test_an_id_that_was_told_never_is_never_placed(to_clients: Line) -> None:
+def test_aborted_batch_id_cannot_be_reserved(to_clients: Line) -> None:
     placed = reserve(put_page())
     assert to_clients.ask(Abort(placed.batch)).state == "never"
     assert to_clients.refusal(placed) == "never"
 
 
-def test_a_batch_that_nobody_commits_ends_at_its_deadline(cluster: ClusterUnderTest) -> None:
+def test_uncommitted_batch_expires_at_its_deadline(cluster: ClusterUnderTest) -> None:
     placed = reserve(put_page(), deadline_s=0.0)
     with Wire() as wire:
         assert isinstance(wire.ask(cluster.endpoint, placed), Reserved)

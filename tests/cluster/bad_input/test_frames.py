@@ -29,13 +29,13 @@ WRONG_HEADS: list[tuple[dict[str, Any], str | None]] = [
 ]
 
 
-def test_a_wrong_head_is_told_if_there_is_an_id_to_tell_it_to(line: Line) -> None:
+def test_invalid_header_gets_an_error_reply_or_is_dropped(line: Line) -> None:
     for head, code in WRONG_HEADS:
         reply = line.say(line.frame(PING, **head))
         assert (reply.code if reply else None) == code, head
 
 
-def test_a_head_that_is_cut_short_is_told_once_it_has_an_id(line: Line) -> None:
+def test_truncated_header_gets_an_error_only_if_it_has_a_request_id(line: Line) -> None:
     for length in (0, 1, 3, 4, 11, 12, 20, 27):
         reply = line.say(line.frame(b"")[:length])
         assert (reply.code if reply else None) == ("bad-request" if length >= 12 else None), length
@@ -46,12 +46,12 @@ def test_more_than_one_data_frame_is_dropped(line: Line) -> None:
         assert line.say(line.frame(PING), *extra) is None, len(extra)
 
 
-def test_what_a_req_socket_sends_is_dropped(line: Line) -> None:
+def test_message_with_a_req_socket_envelope_is_dropped(line: Line) -> None:
     frame = line.frame(PING)
     assert line.say(b"", frame) is None
 
 
-def test_a_frame_over_the_bound_costs_the_connection_and_nothing_else(
+def test_oversized_frame_affects_only_its_own_connection(
     cluster: ClusterUnderTest, line: Line, sockets: Sockets
 ) -> None:
     again = sockets(zmq.DEALER, connect=line.socket.last_endpoint)
@@ -100,7 +100,7 @@ NO_MESSAGES = [
 ]
 
 
-def test_a_body_that_is_no_message_is_a_bad_request(line: Line) -> None:
+def test_malformed_body_is_refused_as_a_bad_request(line: Line) -> None:
     for body in NO_MESSAGES:
         assert line.refusal(body) == "bad-request", body[:12]
 
@@ -118,13 +118,13 @@ def test_malformed_requests_are_counted(cluster: ClusterUnderTest, line: Line) -
     assert len(risen) == 2
 
 
-def test_fields_of_a_later_version_are_passed_over(to_clients: Line, to_pages: Line) -> None:
+def test_extra_fields_from_a_newer_version_are_ignored(to_clients: Line, to_pages: Line) -> None:
     for line in (to_clients, to_pages):
         later_fields = [{"new": [1, None]}, bytes(FRAME_MAX_BYTES // 2)]
         assert isinstance(line.ask(["ping", False, False, *later_fields]), Pong)
 
 
-def test_noise(line: Line, seed: int) -> None:
+def test_node_still_replies_after_random_and_mutated_frames(line: Line, seed: int) -> None:
     """Random bytes, and golden frames with some bytes changed, cut out or put in."""
     rng = random.Random(seed)
     goods = [encode(message) for _, message, _ in SAMPLES]

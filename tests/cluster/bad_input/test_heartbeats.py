@@ -25,7 +25,7 @@ def beats_with(**fields: Any) -> bytes:
     return msgpack.packb(["beat", *values.values()])
 
 
-def test_beats_that_are_none_are_counted_and_dropped(
+def test_invalid_heartbeats_are_counted_and_dropped(
     cluster: ClusterUnderTest, sockets: Sockets, realm: bytes, seed: int
 ) -> None:
     rng = random.Random(seed)

@@ -13,7 +13,7 @@ from tests.cluster.bad_input.line import DEEP, PAGES, U64_MAX, Sockets, counted,
 from tests.cluster.conftest import ClusterUnderTest, until
 
 
-def test_jobs_that_are_not_for_this_life_are_counted_and_dropped(
+def test_malformed_misaddressed_and_old_jobs_are_counted_and_dropped(
     cluster: ClusterUnderTest, sockets: Sockets, realm: bytes, web_1: ServerRef, seed: int
 ) -> None:
     rng = random.Random(seed)
@@ -52,7 +52,7 @@ def test_jobs_that_are_not_for_this_life_are_counted_and_dropped(
 
 
 @pytest.mark.slow
-def test_jobs_of_whoever_knows_a_servers_numbers_but_not_the_start(
+def test_jobs_with_a_valid_header_but_a_bad_body_or_nonce_are_not_run(
     another: ClusterUnderTest, sockets: Sockets
 ) -> None:
     """They are not done. But they pass the gate and take its numbers with them, so that the server gets no

@@ -7,7 +7,7 @@ from tests.cluster.bad_input.line import PAGES, U64_MAX, Line
 from tests.cluster.conftest import ClusterUnderTest
 
 
-def test_pages_that_are_not_there_are_said_to_be_not_there(to_pages: Line) -> None:
+def test_web_server_replies_not_held_for_missing_pages(to_pages: Line) -> None:
     assert to_pages.ask(Fetch([("/a", 1), ("no name", U64_MAX)])).sizes == [NOT_HELD, NOT_HELD]
     assert to_pages.refusal(Read("/a", U64_MAX, 0, 1)) == "not-held"
     assert to_pages.refusal(Digests("/a", 0)) == "not-held"
@@ -30,7 +30,7 @@ def test_a_manifest_is_read_from_any_cursor(to_pages: Line, web_1: ServerRef) ->
             assert to_pages.ask(Manifest(web_1.incarnation, bucket, after, 2000)).after == b""
 
 
-def test_another_life_of_the_server_is_not_answered_for(to_pages: Line, web_1: ServerRef) -> None:
+def test_request_for_another_incarnation_is_refused_as_stale(to_pages: Line, web_1: ServerRef) -> None:
     for incarnation in (0, web_1.incarnation + 1, U64_MAX):
         assert to_pages.refusal(Sums(incarnation)) == "stale"
         assert to_pages.refusal(Manifest(incarnation, 0, b"", 1)) == "stale"

@@ -49,7 +49,7 @@ from tests.cluster.conftest import ClusterUnderTest
     ],
     ids=str,
 )  # fmt: skip
-def test_a_hello_that_cannot_be_is_refused(
+def test_invalid_hello_is_refused_with_its_error_code(
     to_servers: Line, realm: bytes, fields: dict[str, Any], code: str
 ) -> None:
     ours = {"cluster": realm} if fields.get("cluster") == "ours" else {}
@@ -85,7 +85,7 @@ class Liar:
         self.router.send_multipart((peer, reply))
 
 
-def test_a_server_that_answers_with_nonsense_is_never_in_sync(
+def test_server_with_malformed_replies_stays_in_the_joining_state(
     cluster: ClusterUnderTest, sockets: Sockets, to_servers: Line
 ) -> None:
     before = {
@@ -126,7 +126,7 @@ def test_a_server_that_answers_with_nonsense_is_never_in_sync(
 
 
 @pytest.mark.slow
-def test_strangers_up_to_the_bound_leave_the_others_working(
+def test_cluster_keeps_working_when_the_server_limit_is_reached(
     another: ClusterUnderTest, sockets: Sockets
 ) -> None:
     """Each is given sockets, and a number for ever: those of the catalog are used up, and that is all."""

@@ -65,7 +65,9 @@ class TestUploads:
     def test_a_stage_without_its_data_frame_is_refused(self, to_pages: Line, web_1: ServerRef) -> None:
         assert to_pages.refusal(self.stage(web_1, (0, 0, 1))) == "bad-request"
 
-    def test_chunks_from_the_future_are_told_where_to_go_on(self, to_pages: Line, web_1: ServerRef) -> None:
+    def test_stage_beyond_the_staged_data_returns_the_resume_offset(
+        self, to_pages: Line, web_1: ServerRef
+    ) -> None:
         assert to_pages.ask(self.stage(web_1, (3, 63 << 30, 1)), b"x") == Staged(3, 0)
         assert to_pages.ask(self.stage(web_1)) == Staged(0, 0)
 
@@ -89,7 +91,7 @@ class TestUploads:
             assert to_pages.ask(self.stage(web_1, *parts), bodies) == Staged(first + 15, 256 * KIB)
         assert to_pages.refusal(self.stage(web_1, (256, 0, 1)), b"x") == "over-bound"
 
-    def test_a_batch_that_nobody_staged_is_not_committed(self, to_pages: Line, web_1: ServerRef) -> None:
+    def test_commit_of_an_unstaged_batch_is_refused(self, to_pages: Line, web_1: ServerRef) -> None:
         page = CommitPage(0, "/new", 1, blake3(b"x").digest(), "", 0.0)
         assert to_pages.refusal(self.commit(web_1, page)) == "not-held"
 
@@ -109,14 +111,14 @@ class TestUploads:
         ],
         ids=lambda value: value if isinstance(value, str) else "",
     )
-    def test_a_commit_that_says_what_is_not_so_is_refused(
+    def test_commit_with_invalid_or_mismatched_metadata_is_refused(
         self, to_pages: Line, web_1: ServerRef, page: CommitPage, code: str
     ) -> None:
         assert to_pages.ask(self.stage(web_1, (0, 0, 1)), b"x") == Staged(0, 1)
         assert to_pages.refusal(self.commit(web_1, page)) == code
 
 
-def test_of_a_refused_stage_nothing_is_taken_in(cluster: ClusterUnderTest, to_clients: Line) -> None:
+def test_refused_stage_leaves_no_partial_data(cluster: ClusterUnderTest, to_clients: Line) -> None:
     """A good part before the bad one is not half there: the batch is stored when it is staged again."""
     bodies = [b"f" * 300 * KIB, b"m" * 10]
     placed = reserve(*(put_page(f"/again/{n}", len(body)) for n, body in enumerate(bodies)), copies=1)

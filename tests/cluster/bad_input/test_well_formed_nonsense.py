@@ -147,7 +147,7 @@ class Nonsense:
 
 
 @pytest.mark.slow
-def test_well_formed_nonsense_on_all_sockets_at_once(
+def test_cluster_survives_random_well_formed_messages_on_all_sockets(
     another: ClusterUnderTest, sockets: Sockets, seed: int
 ) -> None:
     with another.client() as client:

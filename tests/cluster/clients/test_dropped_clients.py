@@ -43,7 +43,7 @@ def run(running: ClusterUnderTest, script: str, *flags: str) -> subprocess.Compl
     return done
 
 
-def test_clients_that_are_not_closed_are_freed_at_once_and_told(running: ClusterUnderTest) -> None:
+def test_unclosed_clients_are_freed_immediately_with_a_warning(running: ClusterUnderTest) -> None:
     script = """
         with dws.connect(endpoint) as client:  # loads whatever is loaded once
             client.get("/g")
@@ -64,7 +64,7 @@ def test_clients_that_are_not_closed_are_freed_at_once_and_told(running: Cluster
     run(running, script)
 
 
-def test_clients_that_the_garbage_collector_finds_are_freed_in_order(running: ClusterUnderTest) -> None:
+def test_garbage_collected_clients_leak_no_descriptors_or_threads(running: ClusterUnderTest) -> None:
     script = """
         with dws.connect(endpoint) as client:
             client.get("/g")
@@ -81,7 +81,7 @@ def test_clients_that_the_garbage_collector_finds_are_freed_in_order(running: Cl
     run(running, script)
 
 
-def test_a_program_that_closes_nothing_ends(running: ClusterUnderTest) -> None:
+def test_program_with_unclosed_clients_exits_cleanly(running: ClusterUnderTest) -> None:
     script = """
         import threading
         client = dws.connect(endpoint)

@@ -40,14 +40,16 @@ def extras_below(client: dws.Client, prefix: str) -> dict[str, dict[str, str]]:
 
 @pytest.mark.parametrize("size", [0, 5, 2 * MIB])
 @pytest.mark.parametrize("is_sized", [False, True])
-def test_a_stream_tells_its_extra_at_its_end(client: dws.Client, size: int, is_sized: bool) -> None:
+def test_extra_callback_is_evaluated_after_the_stream_is_read(
+    client: dws.Client, size: int, is_sized: bool
+) -> None:
     stream = io.BytesIO(bytes(size))
     source = SizedStream(stream, size) if is_sized else stream
     client.put({"/stream": source}, extras={"/stream": lambda: {"read": str(stream.tell())}})
     assert extras_below(client, "/stream") == {"/stream": {"read": str(size)}}
 
 
-def test_nothing_is_stored_with_an_extra_that_cannot_be(client: dws.Client) -> None:
+def test_put_with_an_invalid_extra_stores_nothing(client: dws.Client) -> None:
     with pytest.raises(OverBound, match="4,096"):
         client.put({"/no": io.BytesIO(bytes(2 * MIB))}, extras={"/no": lambda: {"a": "x" * 5000}})
     with pytest.raises(ConfigError, match="'author' is not a page"):
@@ -55,7 +57,7 @@ def test_nothing_is_stored_with_an_extra_that_cannot_be(client: dws.Client) -> N
     assert client.stat(["/no"]) == [None]
 
 
-def test_a_listing_goes_on_after_its_last(client: dws.Client) -> None:
+def test_listing_continues_after_the_last_returned_entry(client: dws.Client) -> None:
     client.put(dict.fromkeys(["/f/a", "/f/a/1", "/f/a/2", "/f/\uffff", "/f/😀/1"], b""))
     first = client.listing("/f/", delimiter="/", limit=2)
     second = client.listing("/f/", delimiter="/", limit=2, after=first.last)
@@ -69,7 +71,7 @@ def test_a_listing_goes_on_after_its_last(client: dws.Client) -> None:
         client.listing(after="\udc80")
 
 
-def test_more_than_a_batch_holds_survive_restore_restart_and_rebuild(
+def test_many_large_extras_survive_restore_restart_and_rebuild(
     cluster: Callable[..., ClusterUnderTest], tmp_path: Path
 ) -> None:
     running = cluster(rebuild_quiet_s=2.0)

@@ -146,7 +146,7 @@ def test_a_missing_key_is_reported_until_it_is_set(fs, folder: str, monkeypatch:
     assert list(fs.walk(folder)) == [(folder, [], ["a"])] and not list(fs.walk(f"{folder}/missing"))
 
 
-def test_errors_are_those_of_a_file_system(running: ClusterUnderTest, fs, folder: str) -> None:
+def test_file_system_raises_standard_python_exceptions(running: ClusterUnderTest, fs, folder: str) -> None:
     for call in (fs.open, fs.info, fs.ls, fs.rm, fs.rm_file, fs.modified, lambda name: fs.cp(name, "/b")):
         with pytest.raises(FileNotFoundError):
             call(f"{folder}/missing")
@@ -322,7 +322,9 @@ UNCLOSED_CACHE_FILE = pytest.mark.filterwarnings("ignore:unclosed file:ResourceW
 @UNCLOSED_CACHE_FILE
 @pytest.mark.parametrize("cache", ["blockcache", "filecache", "simplecache"])
 @pytest.mark.parametrize("size", [9, len(LARGE)])
-def test_a_cache_serves_what_was_read(fs, folder: str, tmp_path: Path, cache: str, size: int) -> None:
+def test_fsspec_caches_serve_previously_read_data(
+    fs, folder: str, tmp_path: Path, cache: str, size: int
+) -> None:
     open_page = partial(fsspec.open, f"{cache}::dws:/{folder}", **{cache: {"cache_storage": str(tmp_path)}})
     with open_page("wb") as file:
         file.write(LARGE[:size])
@@ -372,7 +374,7 @@ def run(*arguments: object) -> str:
     return done.stdout
 
 
-def test_the_pandas_example(fs) -> None:
+def test_pandas_example_writes_and_reads_a_parquet_file(fs) -> None:
     assert run(ROOT / "examples/parquet_with_pandas.py") == "{'Lima': 4, 'Oslo': 8}\n"
     assert fs.cat_file("/reports/sales.parquet", end=4) == b"PAR1"
 

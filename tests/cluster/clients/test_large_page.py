@@ -72,7 +72,7 @@ def run_dws(running: ClusterUnderTest, *arguments: str, stdin: Iterable[bytes] =
 
 
 @pytest.mark.slow
-def test_a_large_page_up_and_down_in_little_memory(cluster: Make, tmp_path: Path) -> None:
+def test_large_page_is_uploaded_and_downloaded_with_bounded_memory(cluster: Make, tmp_path: Path) -> None:
     """Up from a pipe, whose length nobody knows, down to a file, and up from that file."""
     running = cluster(webservers=2)
     file = tmp_path / "large.bin"

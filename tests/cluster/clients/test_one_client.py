@@ -68,7 +68,9 @@ def sent(observer: Mock, kind: str) -> list[Any]:
 
 
 @on_a_loop
-async def test_files_go_up_and_come_down(running: ClusterUnderTest, tmp_path: Path) -> None:
+async def test_async_client_uploads_lists_downloads_and_removes_files(
+    running: ClusterUnderTest, tmp_path: Path
+) -> None:
     (tmp_path / "large").write_bytes(LARGE)
     (tmp_path / "small").write_bytes(b"small")
     async with connect(running, max_stale_s=WITHIN_S) as client:
@@ -83,7 +85,7 @@ async def test_files_go_up_and_come_down(running: ClusterUnderTest, tmp_path: Pa
 
 
 @on_a_loop
-async def test_tasks_share_messages_and_each_has_its_own_end(running: ClusterUnderTest) -> None:
+async def test_concurrent_tasks_share_requests_but_fail_independently(running: ClusterUnderTest) -> None:
     pages, observer = {f"/tasks/{number}": b"%d" % number for number in range(40)}, Mock()
     async with connect(running, observer=observer) as client:
         ends = await asyncio.gather(
@@ -107,7 +109,9 @@ async def test_tasks_share_messages_and_each_has_its_own_end(running: ClusterUnd
 
 @pytest.mark.parametrize("copies", [[2], 2.0])
 @on_a_loop
-async def test_copies_that_are_no_integer_fail_their_own_put(running: ClusterUnderTest, copies: Any) -> None:
+async def test_non_integer_copies_argument_fails_only_its_own_put(
+    running: ClusterUnderTest, copies: Any
+) -> None:
     async with connect(running) as client:
         puts = [client.put({f"/copies/{n}": b""}, copies=each) for n, each in enumerate([copies, 2])]
         wrong, right = await asyncio.gather(*puts, return_exceptions=True)
@@ -125,7 +129,9 @@ async def test_a_page_is_put_from_the_chunks_of_another(running: ClusterUnderTes
 
 @pytest.mark.parametrize("end", [asyncio.CancelledError, TimeoutError, ValueError, dws.DwsError])
 @on_a_loop
-async def test_a_put_ends_while_its_source_waits(running: ClusterUnderTest, end: type[BaseException]) -> None:
+async def test_put_interrupted_while_awaiting_its_source_is_aborted_cleanly(
+    running: ClusterUnderTest, end: type[BaseException]
+) -> None:
     observer, waits, more = Mock(), asyncio.Event(), asyncio.Future[bytes]()
 
     async def chunks() -> AsyncIterator[bytes]:
@@ -163,14 +169,14 @@ async def test_a_cancelled_download_leaves_no_file(running: ClusterUnderTest, tm
 
 
 @on_a_loop
-async def test_the_balancer_that_answers_is_found(running: ClusterUnderTest, silent: str) -> None:
+async def test_async_client_skips_an_unreachable_balancer(running: ClusterUnderTest, silent: str) -> None:
     async with dws.connect_async(f"{silent},{running.endpoint}", timeout_s=WITHIN_S) as client:
         assert await client.get("/small") == b"small"
         assert client.leader == running.endpoint
 
 
 @on_a_loop
-async def test_a_dropped_client_is_closed_and_told(running: ClusterUnderTest) -> None:
+async def test_unclosed_async_client_is_closed_with_a_resource_warning(running: ClusterUnderTest) -> None:
     client = connect(running)
     runner = client._runner
     await client.ping()
@@ -184,7 +190,7 @@ async def test_a_dropped_client_is_closed_and_told(running: ClusterUnderTest) ->
 # -- threads ---------------------------------------------------------------------------------------
 
 
-def test_threads_that_come_and_go_leave_nothing(running: ClusterUnderTest) -> None:
+def test_short_lived_threads_leak_no_file_descriptors(running: ClusterUnderTest) -> None:
     def visit(number: int) -> None:
         name, told_in = f"/threads/{number}", set()
         client.put({name: name.encode()})
@@ -204,7 +210,7 @@ def test_threads_that_come_and_go_leave_nothing(running: ClusterUnderTest) -> No
         assert len(os.listdir("/proc/self/fd")) < descriptors + 16
 
 
-def test_a_stream_that_blocks_holds_up_no_other_thread(running: ClusterUnderTest) -> None:
+def test_blocking_source_stream_does_not_block_other_threads(running: ClusterUnderTest) -> None:
     reading, may_end = threading.Event(), threading.Event()
 
     class Slow:
@@ -231,7 +237,7 @@ def test_after_ctrl_c_the_client_serves_all_threads(running: ClusterUnderTest) -
         assert threads.submit(client.get, "/small").result(WITHIN_S) == client.get("/small") == b"small"
 
 
-def test_close_ends_the_calls_of_other_threads(silent: str) -> None:
+def test_close_fails_the_pending_calls_of_other_threads(silent: str) -> None:
     asked = threading.Semaphore(0)
     observer = Mock(sent=lambda *_, **__: asked.release())
     with ThreadPoolExecutor(3) as threads:

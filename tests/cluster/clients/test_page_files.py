@@ -228,7 +228,9 @@ def test_a_file_that_is_never_closed_is_not_stored(client: dws.Client, wrap) -> 
         (("/missing",), {}, dws.NotFound, "/missing"),
     ],
 )
-def test_a_mistake_is_reported_on_opening(client: dws.Client, arguments, options, error, says: str) -> None:
+def test_open_raises_for_invalid_arguments_or_a_missing_page(
+    client: dws.Client, arguments, options, error, says: str
+) -> None:
     with pytest.raises(error, match=says):
         client.open(*arguments, **options)
 

@@ -38,7 +38,7 @@ def dws(cluster: RealCluster, *arguments: str) -> "subprocess.CompletedProcess[s
     return subprocess.run(command, capture_output=True, text=True, timeout=WITHIN_S, check=False)
 
 
-def test_requests_come_and_answers_go_in_parts(cluster: RealCluster) -> None:
+def test_raw_app_receives_requests_and_sends_responses_in_parts(cluster: RealCluster) -> None:
     with RawApp(cluster.endpoint, "raw", "/raw/") as app:
         eventually(lambda: app.welcome == ["app-welcome", False, "", [], False], "the balancer welcomes it")
         eventually(lambda: is_there(cluster, "/raw/a"), "the gateway knows it")
@@ -55,7 +55,7 @@ def is_there(cluster: RealCluster, path: str) -> bool:
         return False
 
 
-def test_drained_and_resumed_by_name(cluster: RealCluster) -> None:
+def test_raw_app_can_be_drained_and_resumed_by_name(cluster: RealCluster) -> None:
     with RawApp(cluster.endpoint, "to-drain", "/drained/") as app:
         eventually(lambda: "to-drain" in apps(cluster), "the balancer knows it")
         drained = dws(cluster, "node", "drain", "to-drain")
@@ -75,7 +75,7 @@ def test_an_app_with_a_web_servers_name_does_not_get_its_drain(cluster: RealClus
         assert not apps(cluster)["web-1"].draining
 
 
-def test_a_prefix_that_cannot_be_is_refused(cluster: RealCluster) -> None:
+def test_app_with_a_reserved_prefix_is_refused(cluster: RealCluster) -> None:
     with RawApp(cluster.endpoint, "wrong", "/_dws/") as app:
         eventually(lambda: app.welcome, "an answer")
         assert app.welcome[:2] == ["error", "bad-request"] and "is reserved" in app.welcome[2]

@@ -52,7 +52,7 @@ def raw_client(endpoint: str, *arguments: str, **environment: str) -> "subproces
     )  # fmt: skip
 
 
-def test_it_imports_nothing_of_dws() -> None:
+def test_raw_client_imports_only_zmq_msgpack_blake3_and_the_stdlib() -> None:
     nodes = list(ast.walk(ast.parse(SCRIPT.read_text("utf-8"))))
     imported = {alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names}
     imported |= {str(node.module) for node in nodes if isinstance(node, ast.ImportFrom)}
@@ -61,14 +61,14 @@ def test_it_imports_nothing_of_dws() -> None:
 
 
 @pytest.mark.parametrize("name", PAGES)
-def test_pages_come_out_byte_for_byte(
+def test_raw_client_get_returns_the_exact_page_content(
     cluster: ClusterUnderTest, script: Any, name: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert script.get(cluster.endpoint, name) == PAGES[name]
     assert capsys.readouterr() == ("", "")
 
 
-def test_what_there_is_not_is_said_at_once(cluster: ClusterUnderTest, script: Any) -> None:
+def test_raw_client_exits_with_an_error_for_a_missing_page(cluster: ClusterUnderTest, script: Any) -> None:
     with pytest.raises(SystemExit, match=r"^raw_client: page not found: /nowhere$"):
         script.get(cluster.endpoint, "/nowhere")
 
@@ -91,7 +91,7 @@ def test_what_there_is_not_is_said_at_once(cluster: ClusterUnderTest, script: An
     ],
     ids=["new", "changed", "empty", "large", "several, some of them there", "all there"],
 )
-def test_what_it_puts_is_stored_on_two_servers(
+def test_raw_client_put_stores_pages_on_two_servers(
     cluster: ClusterUnderTest, script: Any, pages: dict[str, bytes], capsys: pytest.CaptureFixture[str]
 ) -> None:
     script.put(cluster.endpoint, pages)
@@ -100,7 +100,7 @@ def test_what_it_puts_is_stored_on_two_servers(
     assert {name: script.get(cluster.endpoint, name) for name in pages} == pages
 
 
-def test_a_put_begins_anew_when_the_balancer_restarts(
+def test_raw_client_retries_a_put_after_a_balancer_restart(
     script: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     upload, batches = script.upload, []
@@ -127,14 +127,14 @@ def test_files_are_put_from_the_command_line(cluster: ClusterUnderTest, script: 
     assert script.get(cluster.endpoint, "/two") == LARGE
 
 
-def test_a_put_that_is_refused_says_why(cluster: ClusterUnderTest) -> None:
+def test_raw_client_reports_the_reason_for_a_refused_put(cluster: ClusterUnderTest) -> None:
     result = raw_client(cluster.endpoint, "/slash/", str(SCRIPT))
     assert result.returncode == 1
     assert b"bad-name: page name '/slash/': has an empty segment" in result.stderr
     assert result.stderr.endswith(b"raw_client: nothing was stored\n")
 
 
-def test_the_ping_in_the_document_can_be_pasted(cluster: ClusterUnderTest) -> None:
+def test_ping_example_in_the_protocol_reference_works(cluster: ClusterUnderTest) -> None:
     text = (ROOT / "docs" / "reference/protocol.md").read_text("utf-8")
     [code] = re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
     assert "tcp://127.0.0.1:5600" in code
@@ -143,7 +143,9 @@ def test_the_ping_in_the_document_can_be_pasted(cluster: ClusterUnderTest) -> No
     assert b"\\xa4pong\\xa8balancer" in result.stdout
 
 
-def test_without_blake3_it_says_that_digests_go_unchecked(cluster: ClusterUnderTest, tmp_path: Path) -> None:
+def test_raw_client_warns_of_unverified_digests_without_blake3(
+    cluster: ClusterUnderTest, tmp_path: Path
+) -> None:
     (tmp_path / "blake3.py").write_text("raise ImportError\n", "utf-8")
     result = raw_client(cluster.endpoint, "/large", PYTHONPATH=str(tmp_path))
     assert (result.returncode, result.stdout == LARGE) == (0, True)
@@ -151,13 +153,13 @@ def test_without_blake3_it_says_that_digests_go_unchecked(cluster: ClusterUnderT
     assert result.stderr.splitlines()[0] == b"raw_client: blake3 is not installed; digests not verified"
 
 
-def test_an_endpoint_that_is_none_is_named() -> None:
+def test_raw_client_reports_an_invalid_endpoint() -> None:
     result = raw_client("nonsense", "/small")
     assert result.returncode == 1
     assert result.stderr.startswith(b"raw_client: nonsense: ")
 
 
-def test_a_holder_that_hangs_is_left_for_the_other(
+def test_raw_client_fails_over_from_an_unresponsive_holder(
     cluster: ClusterUnderTest,
     script: Any,
     monkeypatch: pytest.MonkeyPatch,
@@ -177,7 +179,7 @@ def test_a_holder_that_hangs_is_left_for_the_other(
     assert f"raw_client: no reply from {endpoint} to digests within 0.3 s\n" in capsys.readouterr().err
 
 
-def test_nobody_there_is_given_up_with_the_endpoint_named(
+def test_raw_client_times_out_and_names_the_unreachable_endpoint(
     script: Any, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(script, "WAIT_S", 0.1)

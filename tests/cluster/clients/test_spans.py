@@ -23,7 +23,7 @@ from tests.cluster.conftest import ClusterUnderTest
         (dws.Span("/a", 1, 0, -1), dws.BadRequest),
     ],
 )
-def test_spans_that_cannot_be_are_not_sent(source: object, kind: type[Exception]) -> None:
+def test_invalid_spans_are_rejected_before_sending(source: object, kind: type[Exception]) -> None:
     with pytest.raises(kind):
         check_pages({"/new": source}, can_await=False)
 

@@ -71,7 +71,7 @@ def ask(address: str, method: str, path: str, body: bytes | None = None) -> tupl
         return answer.status, answer.read()
 
 
-def test_each_of_many_visitors_reads_what_it_wrote(address: str) -> None:
+def test_concurrent_visitors_read_their_own_writes(address: str) -> None:
     def visit(number: int) -> None:
         path = f"/files/visitor/{number}"
         for size_bytes in (0, 100, 4096):
@@ -85,7 +85,9 @@ def test_each_of_many_visitors_reads_what_it_wrote(address: str) -> None:
         list(visitors.map(visit, range(VISITORS)))
 
 
-def test_a_large_file_is_a_page_of_the_cluster(address: str, cluster: ClusterUnderTest) -> None:
+def test_large_uploaded_file_is_stored_in_the_cluster_and_served(
+    address: str, cluster: ClusterUnderTest
+) -> None:
     body = random.Random(address).randbytes(2 * CHUNK_BYTES + 5)
     assert ask(address, "PUT", "/files/large", body) == (204, b"")
     cluster.check_stored("/files/large", body)

@@ -17,7 +17,7 @@ from dws.host.overview.survival import Survival
         (True, [(120, False)], True, True),
     ],
 )
-def test_wait_ends_when_any_host_may_fail_or_at_its_deadline(
+def test_formation_wait_ends_at_high_availability_or_at_its_deadline(
     monkeypatch, caplog, is_awaited, checks, is_done, warns
 ):
     world = SimpleNamespace(now=0, survives=False)

@@ -55,7 +55,9 @@ def refusal(host: RealHost, *flags: str, toml: str = "") -> str:
         (["--disk", "a,b"], "comma"),
     ],
 )
-def test_invalid_options_found_no_cluster(hosts: RealHosts, flags: list[str], error: str) -> None:
+def test_invalid_options_are_refused_before_a_cluster_is_created(
+    hosts: RealHosts, flags: list[str], error: str
+) -> None:
     assert error in refusal(hosts.new(), *flags)
 
 
@@ -63,7 +65,7 @@ def test_setting_that_a_host_cannot_apply_is_refused(hosts: RealHosts) -> None:
     assert "[serve.webserver]" in refusal(hosts.new(), toml="serve.webserver.data = 'elsewhere'")
 
 
-def test_port_in_use_founds_no_cluster(hosts: RealHosts) -> None:
+def test_port_in_use_is_refused_before_a_cluster_is_created(hosts: RealHosts) -> None:
     host = hosts.new()
     with socket.create_server((host.address, 0)) as taken:
         assert "another --http-port" in refusal(host, "--http-port", str(taken.getsockname()[1]))
@@ -152,7 +154,7 @@ def test_restart_does_not_undo_a_change_by_another_host(tmp_path: Path, caplog) 
     assert hostname_after_start({}) == "third.test"
 
 
-def test_key_file_of_a_host_leads_commands_to_its_balancers(tmp_path: Path) -> None:
+def test_commands_find_the_balancers_from_the_key_file_of_a_host(tmp_path: Path) -> None:
     found(directory := HostDirectory(tmp_path), "a")
     directory.balancers_file.write_text("tcp://192.0.2.1:5600\n")
     keys = str(directory.keys)

@@ -19,7 +19,7 @@ def verify(secret: str, etcd_id: str, year: int) -> None:
 
 
 @pytest.mark.parametrize("year", [1970, 2500])
-def test_hosts_trust_each_other_whatever_their_clocks_say(year: int) -> None:
+def test_etcd_certificates_are_valid_regardless_of_the_clock(year: int) -> None:
     verify("secret", "first", year)
 
 

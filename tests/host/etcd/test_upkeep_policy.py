@@ -20,7 +20,7 @@ DAY_S = 86_400
         pytest.param([(2000, 2000)] * 3, 10, [], id="nearly full, but just tried"),
     ],
 )
-def test_members_to_defragment(
+def test_wasteful_members_are_defragmented_in_turn_unless_nearly_full(
     sizes_mib: list[tuple[int, int]], since_last_s: int, chosen: list[int]
 ) -> None:
     healthy = [Database(number, size << 20, used << 20) for number, (size, used) in enumerate(sizes_mib)]

@@ -180,7 +180,7 @@ def test_newest_roster_comes_from_an_agents_disk(hosts):
     assert newest_roster(hosts.roster, hosts.keys, HANG_S) == newer
 
 
-def test_admin_key_gets_nothing_from_an_agent(hosts):
+def test_agent_refuses_requests_made_with_an_admin_key(hosts):
     admin = hosts.keys.client("admin", datetime.now(UTC))
     for request in (GetReport(), GetRoster(), ReplaceKeys("1", hosts.keys.text())):
         [reply] = ask({hosts.first.agent: request}, admin.secure, HANG_S).values()

@@ -42,7 +42,7 @@ def test_every_changed_or_truncated_invitation_is_refused_without_being_quoted()
             assert LINE[10:20] not in str(refusal.value)
 
 
-def test_damaged_invitation_is_told_from_an_address():
+def test_damaged_invitation_is_distinguished_from_an_address():
     assert looks_like_invitation(LINE[3:]) and looks_like_invitation(LINE[:40])
     assert not any(map(looks_like_invitation, ["10.0.0.1", "dws1-north.example.org", "tcp://[::1]:5600"]))
 
@@ -100,12 +100,12 @@ def test_taken_default_name_gets_a_number_that_a_retry_keeps():
         ([("lo", "127.0.0.1"), ("eth0", "fe80::1%eth0"), ("eth0", "2a00::1")], "2a00::1"),
     ],
 )
-def test_first_host_gets_its_only_private_address_or_else_its_only_one(interfaces, chosen):
+def test_first_host_chooses_a_private_address_over_a_public_address(interfaces, chosen):
     assert choose_address(interfaces) == chosen
 
 
 @pytest.mark.parametrize("addresses", [["127.0.0.1"], ["10.0.0.1", "192.168.0.1"]])
-def test_operator_is_asked_for_an_unclear_address(addresses):
+def test_ambiguous_or_missing_address_requires_the_address_flag(addresses):
     with pytest.raises(ConfigError, match="--address"):
         choose_address(("eth0", address) for address in addresses)
 

@@ -104,7 +104,7 @@ def test_key_file_of_another_cluster_is_refused(hosts: RealHosts, saved: Saved) 
     assert "belongs to another cluster" in refusal(host, *saved.flags)
 
 
-def test_plain_backup_with_access_keys_asks_for_the_key_file(hosts: RealHosts, original: Saved) -> None:
+def test_plain_backup_with_access_keys_requires_the_key_file(hosts: RealHosts, original: Saved) -> None:
     host, plain = hosts.new(), original.path.with_name("plain")
     assert f"key file to {host.directory.keys}" in refusal(host, "--from-backup", str(plain))
 
@@ -116,7 +116,7 @@ def test_key_file_that_was_rotated_after_the_backup_is_kept(hosts: RealHosts, sa
     assert saved.plan(directory, saved.good).keys == rotated
 
 
-def test_host_of_a_cluster_is_refused(hosts: RealHosts, saved: Saved) -> None:
+def test_recovery_is_refused_on_a_host_that_already_has_a_cluster(hosts: RealHosts, saved: Saved) -> None:
     found(directory := hosts.new().directory)
     with pytest.raises(Refused, match="needs an empty host"):
         saved.plan(directory, saved.good)
