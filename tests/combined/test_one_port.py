@@ -76,7 +76,7 @@ def test_each_request_of_a_connection_is_routed_by_its_host(site, first):
     until(lambda: log.read_text().count("?routed") == len(expected), "each request is logged once")
 
 
-def test_no_domain_takes_the_gateways_names(site, first, admin):
+def test_domains_cannot_use_the_gateways_reserved_host_names(site, first, admin):
     assert send(first, NAME, "PUT /shop/new.html", b"new", admin).status == 201
     for path in ("/new.html", "/shop/new.html", "/_dws/"):
         assert visit(first, CONSOLE, path).status == 404
@@ -88,7 +88,7 @@ def test_no_domain_takes_the_gateways_names(site, first, admin):
     assert [CONSOLE in str(it) for it in notices if "domain-reserved" in it.values()] == [True]
 
 
-def test_console_accepts_nothing_that_a_sibling_page_can_send(first, admin):
+def test_console_refuses_cookies_and_preflights_from_a_sibling_origin(first, admin):
     origin = f"http://{NAME}"
     reply = send(first, CONSOLE, "GET /api/keys", Cookie=f"token={admin.token}", Origin=origin)
     preflight = send(first, CONSOLE, "OPTIONS /api/keys", Origin=origin)
@@ -109,7 +109,7 @@ def test_uploads_and_links_continue_at_another_gateway(first, second, admin):
     assert session["gateway_url"] == f"http://{NAME}:{second[1]}"
 
 
-def test_health_checks_are_alike_and_hide_no_data(first, admin):
+def test_health_checks_match_on_all_host_names_and_shadow_no_pages(first, admin):
     for path in HEALTH_PATHS:
         [(status, _)] = {visit(first, host, path)[::2] for host in (NAME, S3, CONSOLE)}
         assert status == 200

@@ -99,7 +99,7 @@ def send_for_customer_b(api, route):
     return api.send(method, path, content, **FOR_CUSTOMER_B[route] or {})
 
 
-def test_every_route_refuses_another_customer_and_a_stranger(cluster, api):
+def test_every_route_isolates_customers_and_requires_authentication(cluster, api):
     for route in ALL_ROUTES:
         reply = send_for_customer_b(api, route)
         if FOR_CUSTOMER_B[route] is None:
@@ -109,7 +109,7 @@ def test_every_route_refuses_another_customer_and_a_stranger(cluster, api):
         assert send_for_customer_b(Api(cluster.console), route).status == 401, route
 
 
-def test_a_read_grant_changes_nothing_and_reveals_no_preview(cluster, api_with):
+def test_read_grant_allows_no_changes_and_reveals_no_preview_url(cluster, api_with):
     cluster.admin.ok("POST", "deploys", deploy_body({"/a": b"a"}), **SITE, preview="true")
     reader = api_with(read=["/bbb/"])
     for route in set(ALL_ROUTES) - {"POST links"}:
@@ -125,7 +125,7 @@ def test_the_documentation_lists_exactly_the_routes():
     assert sorted(map(" ".join, documented)) == sorted(ALL_ROUTES)
 
 
-def test_a_grant_for_a_folder_does_not_cover_names_that_only_start_alike(client, bucket, api_with):
+def test_folder_grant_does_not_cover_siblings_with_the_same_name_prefix(client, bucket, api_with):
     client.put({f"{bucket}a": b"1", f"{bucket}a/x": b"2", f"{bucket}a-private": SECRET})
     api = api_with(write=[f"{bucket}a/"])
     assert api.send("GET", "versions", name=f"{bucket}a").status == 403
@@ -231,7 +231,7 @@ def test_stalled_downloads_block_no_other_file_or_customer(cluster, client, api,
     eventually(lambda: fetch(cluster.console + first).status == 200, "the downloads have ended")
 
 
-def test_a_link_opens_one_file_until_it_expires_or_its_key_ends(cluster, client, api, bucket):
+def test_link_opens_one_file_until_it_expires_or_its_key_is_revoked(cluster, client, api, bucket):
     client.put({f"{bucket}a": b"a", f"{bucket}b": b"b"})
     brief, url = (
         cluster.console + api.ok("POST", "links", name=f"{bucket}a", valid_s=it)["url"] for it in (1, 600)
@@ -267,7 +267,7 @@ def all_pages(api, route, key, **parameters):
     return [entry for page in pages for entry in page[key]]
 
 
-def test_long_lists_come_in_pages(cluster, client, api, bucket):
+def test_long_listings_are_paginated_with_a_cursor(cluster, client, api, bucket):
     names = [f"{bucket}f/{number:04}" for number in range(1_150)]
     client.put(dict.fromkeys(names[:1000], b"x"))
     client.put(dict.fromkeys([*names[1000:], f"{bucket}f/_headers"], b"x"))
@@ -367,7 +367,7 @@ def test_a_quota_refuses_uploads_and_deploys(cluster, api, bucket):
         assert reply.status == 507 and "quota exceeded" in reply.json["error"]
 
 
-def test_without_keys_only_this_host_and_no_other_site_gets_in(tmp_path):
+def test_console_without_keys_accepts_only_local_same_origin_requests(tmp_path):
     with ConsoleCluster(tmp_path / "data") as cluster:
         url = f"{cluster.console}/api/buckets"
         assert fetch(url, headers={"Sec-Fetch-Site": "same-origin"}).status == 200

@@ -26,7 +26,7 @@ SVG = b"""<svg xmlns="http://www.w3.org/2000/svg" width="40" height="40" onload=
 <script>sessionStorage.ran = 1</script><rect width="40" height="40"/></svg>"""
 
 
-def test_signing_in_and_out(console, customer):
+def test_sign_in_uses_only_session_storage_and_sign_out_clears_it(console, customer):
     console.open_signed_out()
     console.type("username", customer.key.id)
     console.type("password", "wrong-secret\n")
@@ -40,7 +40,7 @@ def test_signing_in_and_out(console, customer):
     assert console.script("return sessionStorage.length") == 0
 
 
-def test_a_customer_sees_nothing_of_another(console, customer, bucket):
+def test_customer_cannot_see_another_customers_data(console, customer, bucket):
     console.sign_in(customer)
     assert console.rows("Buckets") == [bucket[1:-1]]
     for page in ("files", "history", "sites", "access", "cluster"):
@@ -76,7 +76,7 @@ def test_a_revoked_key_is_refused_at_its_next_action(console, client, customer, 
     assert "a.txt" not in console.text and stored(client, bucket) == {"a.txt": b"a"}
 
 
-def test_browsing_with_paging_and_search(signed_in, client, bucket):
+def test_folder_view_supports_paging_and_search(signed_in, client, bucket):
     console, names = signed_in, [f"{number:03}.txt" for number in range(150)]
     console.go("files", path=bucket)
     console.sees("This folder is empty")
@@ -107,7 +107,7 @@ def test_dropping_files_and_folders_uploads_them(signed_in, client, bucket, tmp_
     assert stored(client, bucket) == files
 
 
-def test_a_failed_file_is_retried_alone_and_nothing_is_replaced_unasked(
+def test_failed_upload_is_retried_alone_and_overwriting_needs_confirmation(
     console, client, customer, bucket, tmp_path
 ):
     files = {"fits": b"new", "exists": b"new", "large": bytes(20 * MIB)}
@@ -134,7 +134,9 @@ def test_a_failed_file_is_retried_alone_and_nothing_is_replaced_unasked(
     assert stored(client, bucket) == files
 
 
-def test_files_wait_for_the_password_of_their_folder(console, client, customer, bucket, tmp_path):
+def test_uploads_wait_until_their_folders_password_file_is_stored(
+    console, client, customer, bucket, tmp_path
+):
     client.set_bucket(bucket, quota_bytes=10)
     console.sign_in(customer)
     console.go("files", path=bucket)
@@ -171,7 +173,7 @@ def test_previews_never_run_a_stored_file(signed_in, client, bucket):
     assert all("TrustedHTML" in each for each in console.errors())
 
 
-def test_downloading_sharing_and_deleting(signed_in, client, bucket, tmp_path):
+def test_user_can_download_share_and_delete_files(signed_in, client, bucket, tmp_path):
     console, content = signed_in, os.urandom(2 * MIB)
     client.put({bucket + NASTY: content, f"{bucket}old/a": b"a", f"{bucket}old/b/c": b"c"})
     console.go("files", path=bucket)
@@ -199,7 +201,7 @@ def test_downloading_sharing_and_deleting(signed_in, client, bucket, tmp_path):
     assert stored(client, bucket) == {}
 
 
-def test_restoring_a_version_a_deleted_file_and_a_folder(signed_in, client, bucket):
+def test_user_can_restore_a_version_a_deleted_file_and_a_folder(signed_in, client, bucket):
     console, first = signed_in, client.put({bucket + NASTY: b"first", f"{bucket}b": b"b"}).version
     client.put({bucket + NASTY: b"second"})
     console.go("files", name=bucket + NASTY)
@@ -248,7 +250,7 @@ def test_preview_link_uses_the_preview_domain(signed_in, client, bucket, tmp_pat
     signed_in.photograph("preview-link")
 
 
-def test_deploying_previewing_and_rolling_back(signed_in, cluster, client, bucket, tmp_path):
+def test_user_can_deploy_preview_and_roll_back_a_site(signed_in, cluster, client, bucket, tmp_path):
     console, host = signed_in, f"{bucket[1:-1]}.test"
     client.add_domain(host, to=bucket)
 

@@ -180,7 +180,7 @@ def test_removal_that_is_killed_after_any_write_exposes_nothing_and_can_be_repea
     assert 8 <= write_count < 29
 
 
-def test_file_that_arrives_during_a_removal_goes_before_the_release_that_hides_it(client, bucket, deploy):
+def test_file_uploaded_during_removal_is_deleted_before_the_release_hiding_it(client, bucket, deploy):
     deploy(bucket)
     late = [f"{bucket}late.sql"]
 
@@ -225,7 +225,7 @@ def test_app_prefix_is_reserved_again_before_its_data_comes_back(client, bucket,
     assert all(client.stat([marker])) and client.get(orders) == SECRET
 
 
-def test_later_bucket_can_use_the_app_prefix_until_it_is_merged_with_the_removed_one(cluster, client, bucket):
+def test_recreated_bucket_can_use_the_app_prefix_until_old_data_is_restored(cluster, client, bucket):
     marker, page = f"/_dws/apps{bucket}api", f"{bucket}api/page"
     old = client.put({marker: b"", page: SECRET}).version
     remove(client, Target.of_bucket(bucket))
@@ -259,7 +259,7 @@ def test_delete_is_offered_only_if_it_works(cluster, client, bucket, deploy, con
     assert api.ok("GET", "site", site=site)["may_delete"] == is_site_removable
 
 
-def test_lock_or_running_deploy_prevents_every_change(client, bucket, customer, run):
+def test_object_lock_or_running_deploy_blocks_bucket_removal(client, bucket, customer, run):
     client.set_bucket(bucket, object_lock=LockSettings())
     held = client.put({f"{bucket}f": b"1"}).version
     client.set_legal_hold(f"{bucket}f", True)
@@ -321,7 +321,7 @@ def test_user_deletes_a_site_and_then_its_bucket(signed_in, client, bucket, cust
     assert client.audit_log()[-1].by == f"access key {'admin' if is_admin else name}"
 
 
-def test_user_sees_redirects_and_certificate_problems_and_only_an_admin_may_delete_domains(
+def test_user_sees_redirects_and_certificate_errors_but_only_admin_can_delete(
     signed_in, client, bucket, request
 ):
     console, hosts = signed_in, add_domains(client, bucket)

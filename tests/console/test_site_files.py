@@ -91,7 +91,7 @@ def test_edit_of_headers_warns_of_a_lost_password_and_of_bad_rules(cluster, cust
     assert "line 1" in made["warnings"][0] and str(made["warnings"]).count("password") == 1
 
 
-def test_passwords_and_previews_take_a_deploy_grant(cluster, client, site, bucket, tmp_path):
+def test_reading_passwords_and_previews_requires_a_deploy_grant(cluster, client, site, bucket, tmp_path):
     site.deploy(tree(tmp_path / "draft", {"index.html": b"draft"}), preview=True)
     reader = Api(cluster.console, client.create_access_key("reader", read=[bucket]).token)
     builder = Api(cluster.console, client.create_access_key("builder", deploy=[bucket]).token)
@@ -175,7 +175,7 @@ def test_command_line_deploys_a_zipped_project(cluster, client, bucket, tmp_path
     assert f"hidden files: {bucket}.env" in done.stderr and f"private: {bucket}prod.env" in done.stderr
 
 
-def test_browsing_and_downloading_a_deployed_site(signed_in, site, bucket):
+def test_user_can_browse_and_download_a_deployed_site(signed_in, site, bucket):
     console = signed_in
     console.go("files", path=bucket)
     console.sees("Deployed files", "index.html")
@@ -208,7 +208,7 @@ def append(console, text):
     console.control("content").send_keys(Keys.CONTROL, Keys.END, Keys.NULL, text)
 
 
-def test_editing_and_replacing_a_file(signed_in, client, site, bucket, tmp_path):
+def test_editing_or_replacing_a_file_publishes_a_new_release(signed_in, client, site, bucket, tmp_path):
     console = signed_in
     console.go("files", name=f"{bucket}index.html", site=bucket, release=1)
     console.click("Edit")

@@ -307,7 +307,7 @@ def store(hosts: Hosts, tmp_path: Path) -> Iterator[None]:
 @pytest.mark.timeout(1800)
 @needs_pebble
 @needs_etcd
-def test_from_an_empty_host_to_https_and_three_hosts(hosts: Hosts, tmp_path: Path) -> None:
+def test_guide_sets_up_https_on_an_empty_host_and_grows_to_three_hosts(hosts: Hosts, tmp_path: Path) -> None:
     first, second, third, fourth = hosts.values()
     for host in hosts.values():
         host.run(f"install /dev/stdin /usr/local/bin/apt <<'END'\n{APT}END")

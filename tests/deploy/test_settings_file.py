@@ -35,7 +35,7 @@ def is_there(key: str, role: str, table: dict[str, Any]) -> bool:
 
 
 @pytest.mark.parametrize("role", ROLES)
-def test_every_flag_has_its_place(role: str) -> None:
+def test_settings_file_has_an_entry_for_every_node_flag(role: str) -> None:
     table = all_set()
     keys = {setting.flag: key for key, setting in SETTINGS.items()}
     for param in serve.commands[role].params:
@@ -45,7 +45,7 @@ def test_every_flag_has_its_place(role: str) -> None:
             assert is_there(key, role, table), f"{param.opts[-1]} is not in {FILE.name}"
 
 
-def test_it_is_read_as_it_comes_and_with_all_in_force() -> None:
+def test_settings_file_loads_as_shipped_and_with_all_settings_uncommented() -> None:
     text = FILE.read_text("utf-8")
     as_it_comes = Settings({}, tomllib.loads(text))
     server = as_it_comes.of("webserver")

@@ -58,7 +58,7 @@ def rebuild(host: Host) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-def test_from_nothing_to_a_site_and_through_all_that_it_meets(hosts: Hosts) -> None:
+def test_operations_docs_install_rebuild_and_operate_a_three_host_cluster(hosts: Hosts) -> None:
     balancer, *others = hosts.values()
     for host in hosts.values():
         install(host, is_first=host is balancer)

@@ -7,7 +7,7 @@ from dws.protocol.limits import RESPONSE_BOUNDS_S
 from tests.app_processes import app
 
 
-def test_processes_of_one_name_are_summed() -> None:
+def test_summary_sums_the_processes_of_each_app() -> None:
     shop = [app(busy=1), app(busy=2, failed=3), app("dead", busy=9, served=50, response_s=0.3)]
     [blog, summed] = summarize_apps([*shop, app(name="blog", prefix="/blog/")])
     assert (blog.name, summed.name) == ("blog", "shop-1")
@@ -19,7 +19,7 @@ def test_processes_of_one_name_are_summed() -> None:
     assert within_s is not None and RESPONSE_BOUNDS_S[2] < within_s <= RESPONSE_BOUNDS_S[3]
 
 
-def test_one_that_has_answered_nothing_has_no_times() -> None:
+def test_app_that_served_no_requests_has_no_response_times() -> None:
     [summed] = summarize_apps([app(served=0, response_s=0.0, response=[])])
     assert summed.mean_s is None and summed.within_s(0.99) is None
 
@@ -35,7 +35,7 @@ def test_one_that_has_answered_nothing_has_no_times() -> None:
         (["dead"], False, True),
     ],
 )
-def test_an_app_is_emptied_when_all_its_processes_are(
+def test_app_is_emptied_when_all_its_processes_are_drained_or_dead(
     states: list[str], draining: bool, emptied: bool
 ) -> None:
     [summed] = summarize_apps(app(state, draining=state.startswith("drain")) for state in states)

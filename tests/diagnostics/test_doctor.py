@@ -239,14 +239,14 @@ def texts(seen: Observations) -> str:
     return "\n".join(f"{each.where}: {each.text}. {each.next}" for each in examine(seen))
 
 
-def test_a_balancer_that_moved_is_not_taken_for_dead_servers() -> None:
+def test_doctor_suggests_checking_the_balancer_address_if_no_server_connected() -> None:
     told = status(server(1, "dead", incarnation=0), server(2, "dead", incarnation=0), uptime_s=60.0)
     said = texts(Observations(told, told, {}, "tcp://192.0.2.7:5600"))
     assert "web-1: has not connected since the balancer started 60 s ago" in said
     assert "--balancer is the address of this balancer, tcp://192.0.2.7:5600" in said
 
 
-def test_a_leader_that_cannot_be_reached_from_here() -> None:
+def test_doctor_reports_an_unreachable_leader_and_names_the_relay() -> None:
     told = status(balancers=balancers("following", "following"))
     said = texts(Observations(told, told, relay="tcp://in-no-list:5600"))
     assert (
@@ -255,7 +255,7 @@ def test_a_leader_that_cannot_be_reached_from_here() -> None:
     )
 
 
-def test_a_server_that_announces_itself_to_its_own_host_alone() -> None:
+def test_doctor_reports_an_unreachable_server_that_advertises_loopback() -> None:
     told = status(server(1, "joining", unanswered=3), server(2), server(3))
     said = texts(Observations(told, told))
     assert "127.0.0.1 (the default), which only its own host can reach" in said and "set --bind" in said
@@ -266,7 +266,7 @@ def test_a_server_that_announces_itself_to_its_own_host_alone() -> None:
     assert "only its own host" not in texts(Observations(told, told, far, "tcp://127.0.0.1:5600"))
 
 
-def test_servers_that_bring_pages_to_an_empty_catalog_are_not_to_be_emptied() -> None:
+def test_doctor_suggests_a_rebuild_if_an_empty_catalog_refuses_stored_pages() -> None:
     refused = [RefusedServer("web-1", 70, "wrong-cluster", "it belongs to another cluster", 0.5)]
     counters = {"hello refused: wrong-cluster": 9}
     empty = status(servers=[], pages=0, page_copies=[0] * 4, counters=counters, refused=refused)
@@ -279,7 +279,7 @@ def test_servers_that_bring_pages_to_an_empty_catalog_are_not_to_be_emptied() ->
     assert "--balancer of its own cluster" in texts(Observations(full, full))
 
 
-def test_servers_of_another_cluster_at_an_empty_catalog() -> None:
+def test_doctor_suggests_the_old_directory_if_an_empty_catalog_refuses_servers() -> None:
     """They name their cluster in each message, so not even a hello of theirs is read."""
     empty = status(servers=[], pages=0, page_copies=[0] * 4, counters={"refused servers: realm": 9})
     before = replace(empty, counters={"refused servers: realm": 8})
@@ -287,13 +287,13 @@ def test_servers_of_another_cluster_at_an_empty_catalog() -> None:
     assert "start it with its previous data directory" in texts(Observations(before, empty))
 
 
-def test_clients_of_the_cluster_that_was_here_before() -> None:
+def test_doctor_suggests_restarting_clients_of_a_previous_cluster() -> None:
     told = status(counters={"refused clients: realm": 5})
     assert found(told) == [("notice", "frames-refused", "balancer")]
     assert "restart those that should use this cluster" in texts(Observations(told, told))
 
 
-def test_a_name_that_is_taken_is_told_as_such() -> None:
+def test_doctor_reports_a_server_refused_for_a_duplicate_name() -> None:
     taken = RefusedServer("web-1", 0, "refused", "the name web-1 is another server's", 0.5)
     told = status(counters={"hello refused: refused": 9}, refused=[taken])
     said = texts(Observations(told, told))
@@ -301,39 +301,39 @@ def test_a_name_that_is_taken_is_told_as_such() -> None:
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_what_is_found(case: str) -> None:
+def test_each_cluster_status_produces_the_expected_findings(case: str) -> None:
     told, wanted = CASES[case]
     assert found(told) == wanted
 
 
-def test_what_still_happens_is_a_problem() -> None:
+def test_growing_count_of_refused_joins_is_a_problem() -> None:
     before = status(counters={"hello refused: behind": 2})
     after = status(counters={"hello refused: behind": 3})
     assert found(after, before) == [("problem", "hello-refused", "balancer")]
 
 
-def test_an_app_that_fails_just_now_is_a_problem() -> None:
+def test_app_with_new_failures_between_samples_is_a_problem() -> None:
     before = status(apps=[app(served=10_000)])
     after = status(apps=[app(served=10_020, failed=5)])
     assert found(after, before) == [("problem", "app-failing", "shop-1")]
     assert "5 of its last 20 responses" in texts(Observations(before, after))
 
 
-def test_an_app_that_waits_for_its_prefix_is_told_whom_to_drain() -> None:
+def test_doctor_names_the_app_to_drain_when_a_prefix_is_taken() -> None:
     told = status(apps=[app(name="a shop"), app(name="shop-2", text=TAKEN)])
     said = texts(Observations(told, told))
     assert "shop-2: gets no requests: a shop (shop:app) already serves /shop/. to let it take over: " in said
     assert "dws node drain 'a shop'" in said
 
 
-def test_pages_that_an_app_hides() -> None:
+def test_doctor_reports_pages_hidden_by_an_app() -> None:
     told = status(apps=[app()])
     [finding] = examine(Observations(told, told, hidden={"/shop/": "/shop/index.html", "/gone/": "/gone/a"}))
     assert (finding.level, finding.code, finding.where) == ("notice", "hidden-pages", "shop-1")
     assert "such as /shop/index.html" in finding.text
 
 
-def test_servers_that_cannot_be_reached_from_here() -> None:
+def test_doctor_reports_live_servers_that_it_cannot_reach() -> None:
     told = status(server(1), server(2), server(3, "dead"))
     silent = ServerProbe(error="no answer", http_error="refused")
     assert found(told, s1=silent, s3=silent) == [
@@ -344,7 +344,7 @@ def test_servers_that_cannot_be_reached_from_here() -> None:
 
 
 @pytest.mark.parametrize("state", ["suspect", "joining", "dead", "contested"])
-def test_of_a_server_that_the_balancer_does_not_reach_its_state_is_told_alone(state: str) -> None:
+def test_server_that_is_not_alive_is_not_also_reported_as_unreachable(state: str) -> None:
     silent = ServerProbe(error="no answer", http_error="refused")
     told = status(server(1, state), server(2), server(3))
     codes = {code for _, code, where in found(told, status(), s1=silent) if where == "web-1"}
@@ -352,7 +352,7 @@ def test_of_a_server_that_the_balancer_does_not_reach_its_state_is_told_alone(st
 
 
 @pytest.mark.parametrize("before", [{"state": "suspect"}, {"state": "joining"}, {"incarnation": 6}])
-def test_a_server_that_came_back_meanwhile_is_not_said_to_be_reached_by_the_balancer(
+def test_server_that_returned_between_samples_is_not_reported_as_unreachable(
     before: dict[str, Any],
 ) -> None:
     silent = ServerProbe(error="no answer", http_error="refused")
@@ -360,20 +360,20 @@ def test_a_server_that_came_back_meanwhile_is_not_said_to_be_reached_by_the_bala
     assert found(status(), first, s1=silent) == [("notice", "came-back", "web-1")]
 
 
-def test_limits_and_clocks() -> None:
+def test_doctor_reports_a_nearly_reached_file_limit_and_clock_skew() -> None:
     assert found(status(), s1=ServerProbe(files=900, files_max=1000)) == [("problem", "file-limit", "web-1")]
     assert found(status(), s1=ServerProbe(files=700, files_max=1000)) == []
     assert found(status(), s2=ServerProbe(clock_s=-60.0)) == [("notice", "clock", "web-2")]
 
 
-def test_what_still_fits_on_full_servers_is_told() -> None:
+def test_doctor_reports_the_bytes_left_on_full_servers() -> None:
     full = [server(number, bytes_free=35, bytes_stored=2 << 20) for number in (1, 2, 3)]
     findings = {each.code: each.text for each in examine(Observations(status(*full), status(*full)))}
     assert findings["no-room"] == "at most 35 more bytes fit on 2 web servers: larger puts fail"
     assert "35 bytes are left for uploads" in findings["disk-full"]
 
 
-def test_a_pair_that_cannot_talk_is_named_if_it_could_not_at_both_looks() -> None:
+def test_disconnected_server_pair_is_reported_only_if_in_both_samples() -> None:
     told = status(server(1), server(2), server(3))
     torn = replace(told, pairs=[SilentPair("web-2", "web-1", 12.0)])
     found = examine(Observations(torn, torn))
@@ -385,14 +385,14 @@ def test_a_pair_that_cannot_talk_is_named_if_it_could_not_at_both_looks() -> Non
     assert not examine(Observations(torn, told)), "a lost connection, perhaps"
 
 
-def test_of_many_pairs_the_first_are_named() -> None:
+def test_doctor_lists_ten_disconnected_pairs_and_counts_the_rest() -> None:
     pairs = [SilentPair(f"web-{one}", f"web-{two}", 9.0) for one in range(1, 9) for two in range(9, 17)]
     torn = replace(status(server(1), server(2), server(3)), pairs=pairs)
     found = examine(Observations(torn, torn))
     assert len(found) == 11 and "54 more pairs" in found[-1].text
 
 
-def test_too_few_copies_say_how_far_repair_is() -> None:
+def test_too_few_copies_finding_reports_the_repair_progress() -> None:
     def step(repair: RepairStatus) -> str:
         told = status(page_copies=[0, 2, 8, 0], repair=repair)
         return examine(Observations(told, told))[0].next
@@ -402,7 +402,7 @@ def test_too_few_copies_say_how_far_repair_is() -> None:
     assert "is starting" in step(RepairStatus(missing=2))
 
 
-def test_a_name_is_quoted_where_it_is_to_be_typed() -> None:
+def test_server_name_is_shell_quoted_in_the_suggested_command() -> None:
     told = status(server(1), server(2), server(3, "dead", name="we b/1"))
     [dead] = examine(Observations(told, told, {}))
     assert "dws node forget 'we b/1'" in dead.next
@@ -417,7 +417,7 @@ def test_a_name_is_quoted_where_it_is_to_be_typed() -> None:
         ("tcp://127.0.0.1:5600", "tcp://192.0.2.11:5610", False, True),
     ],
 )
-def test_a_cluster_that_others_reach_wants_keys(
+def test_doctor_reports_a_cluster_without_keys_unless_it_is_on_loopback(
     balancer: str, endpoint: str, keyed: bool, is_told: bool
 ) -> None:
     told = status(*(server(number, endpoint=endpoint) for number in (1, 2, 3)))
@@ -425,12 +425,12 @@ def test_a_cluster_that_others_reach_wants_keys(
     assert [(each.level, each.code) for each in findings] == ([("notice", "no-keys")] if is_told else [])
 
 
-def test_a_balancer_that_was_behind_for_a_moment_is_well() -> None:
+def test_balancer_that_lags_in_only_one_sample_is_not_reported() -> None:
     told = status(balancers=balancers("following", behind=5_000))
     assert found(told, status(balancers=balancers("following"))) == []
 
 
-def test_web_servers_that_are_not_found_for_want_of_a_leader_are_not_blamed() -> None:
+def test_unreachable_web_servers_are_not_reported_while_etcd_has_no_quorum() -> None:
     told = status(balancers=balancers("away"), log="no majority of etcd answers")
     assert found(told, s1=ServerProbe(error="not in time", http_error="timed out")) == [
         ("problem", "shared-log", "balancers")
@@ -448,7 +448,7 @@ def test_web_servers_that_are_not_found_for_want_of_a_leader_are_not_blamed() ->
         (10_800, 10_801, True, "notice", "cluster", "sync this host's clock"),
     ],
 )
-def test_what_a_wrong_clock_does(
+def test_clock_skew_finding_names_the_node_and_the_consequence(
     leader_s: float, server_s: float, keyed: bool, level: str, where: str, harm: str
 ) -> None:
     told = status(balancers=balancers("following"))
@@ -458,13 +458,13 @@ def test_what_a_wrong_clock_does(
 
 
 @pytest.mark.parametrize("disk_full", [False, True])
-def test_no_quota_helps_a_full_disk(disk_full: bool) -> None:
+def test_remedy_mentions_the_quota_only_if_the_disk_itself_is_not_full(disk_full: bool) -> None:
     told = status(server(1), server(2, bytes_free=0, disk_full=disk_full))
     assert ["quota" in each.next for each in examine(Observations(told, told))] == [not disk_full] * 2
 
 
 @pytest.mark.parametrize(("name", "called"), [("b-2", "b-2"), ("web-1", "tcp://b-2:5600")])
-def test_a_balancer_is_forgotten_by_its_address_if_a_web_server_has_its_name(name: str, called: str) -> None:
+def test_remedy_uses_a_balancers_address_if_a_web_server_has_the_same_name(name: str, called: str) -> None:
     told = status(balancers=balancers("away", name=name))
     assert examine(Observations(told, told))[0].next.endswith(f"dws node forget {called}")
 

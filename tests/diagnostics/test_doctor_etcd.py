@@ -33,12 +33,12 @@ def test_doctor_reports_etcd_members(healthy: int, other: EtcdMemberStatus, expe
     assert [f"{level} {code}" for level, code, _ in findings] == expected
 
 
-def test_remedy_depends_on_who_manages_etcd() -> None:
+def test_remedy_depends_on_whether_dws_manages_etcd() -> None:
     assert "etcdctl member remove 1f" in next(etcd_findings([member("down")])).next
     assert "dws host remove" in next(etcd_findings([member("down", is_managed=True)])).next
 
 
-def test_summary_says_how_many_members_can_fail() -> None:
+def test_etcd_summary_reports_how_many_members_can_fail() -> None:
     assert etcd_summary([member()] * 3).endswith("m healthy; 1 can fail")
     line = etcd_summary([member(), member(), member("down")])
     assert line.endswith("m down; one more failure stops the cluster")

@@ -45,7 +45,9 @@ def codes_of(desk: Desk) -> list[str]:
         ({"refused_bytes": 5}, ["uploads-refused"]),
     ],
 )
-def test_heartbeats_tell_doctor_about_the_disk(beat: dict[str, float], codes: list[str]) -> None:
+def test_doctor_reports_disk_problems_from_heartbeat_statistics(
+    beat: dict[str, float], codes: list[str]
+) -> None:
     desk = Desk("web-1", "web-2")
     desk.beat(desk.figures["web-1"], **beat)
     assert codes_of(desk) == codes

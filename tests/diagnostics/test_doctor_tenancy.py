@@ -26,7 +26,9 @@ def config_of(*buckets: Bucket, private: tuple[str, ...] = ()) -> ClusterConfig:
         *((config_of(Bucket(name, public)), False) for name in ("shop", "/") for public in (True, False)),
     ],
 )
-def test_a_bucket_that_is_public_by_default(config: ClusterConfig, is_reported: bool) -> None:
+def test_doctor_reports_a_bucket_that_is_public_only_by_default(
+    config: ClusterConfig, is_reported: bool
+) -> None:
     assert len(list(rules.public_bucket_findings(config, ["shop"], is_old=False))) == is_reported
 
 
@@ -40,7 +42,9 @@ def test_a_bucket_that_is_public_by_default(config: ClusterConfig, is_reported: 
         (Bucket("shop", quota_bytes=rules.LIFTED_QUOTA_BYTES), 0, ["quota-lifted"]),
     ],
 )
-def test_quotas(bucket: Bucket, size_bytes: int, codes: list[str]) -> None:
+def test_doctor_reports_nearly_full_buckets_and_lifted_quotas(
+    bucket: Bucket, size_bytes: int, codes: list[str]
+) -> None:
     assert [it.code for it in rules.quota_findings(config_of(bucket), {"shop": size_bytes}, {})] == codes
 
 
@@ -55,12 +59,12 @@ def test_quotas(bucket: Bucket, size_bytes: int, codes: list[str]) -> None:
         (AccessKey("ci", "ID", sealed_for="there", expires_at=NOW + 1, revoked_at=1), []),
     ],
 )
-def test_access_keys(key: AccessKey, codes: list[str]) -> None:
+def test_doctor_reports_expiring_and_unusable_access_keys(key: AccessKey, codes: list[str]) -> None:
     found = [*rules.expiring_key_findings([key], NOW), *rules.foreign_key_findings([key], "here", NOW)]
     assert [it.code for it in found] == codes
 
 
-def test_private_buckets_without_keys() -> None:
+def test_doctor_reports_private_buckets_in_a_cluster_without_keys() -> None:
     assert not list(rules.keyless_findings(config_of(Bucket("blog", True))))
     [finding] = rules.keyless_findings(config_of(Bucket("blog", True), Bucket("shop", False)))
     assert finding.text.endswith(": shop")

@@ -119,7 +119,7 @@ def silenced_after(hand: Watched, answers: int, server: int) -> None:
 # -- what is seen --------------------------------------------------------------------------
 
 
-def test_a_small_page_is_two_round_trips() -> None:
+def test_trace_of_a_small_page_shows_two_round_trips() -> None:
     hand = stream(Library(a=(b"x" * 5000, [2, 1])))
     hand.run()
     assert hand.rows() == [
@@ -139,7 +139,7 @@ def test_a_small_page_is_two_round_trips() -> None:
     assert not hand.trace.counters["errors"] and not hand.trace.unanswered()
 
 
-def test_many_small_pages_go_beside_one_another() -> None:
+def test_trace_of_small_pages_shows_one_parallel_fetch_per_server() -> None:
     hand = read(Library(a=(b"x", [1]), b=(b"yy", [2]), c=(b"z", [1])), "/a", "/b", "/c")
     hand.run()
     legs = {(leg.peer, leg.message): leg.requests for leg in hand.trace.legs.values()}
@@ -147,7 +147,7 @@ def test_many_small_pages_go_beside_one_another() -> None:
     assert (hand.trace.total("requests"), hand.trace.deepest) == (3, 2)
 
 
-def test_a_large_page_goes_under_the_credit() -> None:
+def test_trace_of_a_large_page_shows_reads_within_the_flow_control_window() -> None:
     hand = stream(Library(a=(LARGE, [1, 2])))
     hand.run()
     reads = [step for step in hand.steps if step.message in ("read", "data")]
@@ -160,7 +160,7 @@ def test_a_large_page_goes_under_the_credit() -> None:
     assert not hand.notes()
 
 
-def test_a_page_that_is_not_there() -> None:
+def test_trace_of_a_missing_page_shows_only_the_lookup() -> None:
     hand = stream(Library(), "/none")
     hand.run()
     assert hand.rows() == [(SENT, BALANCER, "locate", ""), (REPLY, BALANCER, "located", "")]
@@ -170,7 +170,7 @@ def test_a_page_that_is_not_there() -> None:
 # -- why again ---------------------------------------------------------------------------------
 
 
-def test_a_server_that_falls_silent_is_left_where_it_stood() -> None:
+def test_trace_shows_failover_of_only_the_reads_that_timed_out() -> None:
     hand = stream(Library(a=(LARGE, [1, 2])))
     silenced_after(hand, 5, 1)  # lookup, digests, three chunks
     hand.run()
@@ -183,7 +183,7 @@ def test_a_server_that_falls_silent_is_left_where_it_stood() -> None:
     assert hand.trace.counters["moved"] == hand.trace.counters[EXPIRED] == len(expired) == 8
 
 
-def test_a_server_that_lies_is_left() -> None:
+def test_trace_shows_failover_from_a_server_that_sends_corrupt_data() -> None:
     library = Library(a=(LARGE, [1, 2]))
     hand = stream(library)
     hand.step()
@@ -195,7 +195,7 @@ def test_a_server_that_lies_is_left() -> None:
     assert hand.trace.counters["moved"] == 8
 
 
-def test_a_server_without_the_page_is_left() -> None:
+def test_trace_shows_failover_from_a_server_that_lacks_the_page() -> None:
     hand = read(Library(a=(b"x", [1, 2]), b=(b"y", [1, 2])), "/a", "/b")
     hand.library.empty.add(1)
     hand.run()
@@ -207,7 +207,7 @@ def test_a_server_without_the_page_is_left() -> None:
     assert hand.trace.counters["errors"] == 1
 
 
-def test_where_no_holder_is_good_everything_is_looked_up_anew() -> None:
+def test_trace_shows_a_new_lookup_if_no_replica_can_serve_the_page() -> None:
     library = Library(a=(b"x", [1]))
     library.silent.add(1)
     hand = stream(library)
@@ -217,7 +217,7 @@ def test_where_no_holder_is_good_everything_is_looked_up_anew() -> None:
     assert locates[1].note == "retry: no replica could serve the page, so all names are looked up again"
 
 
-def test_waiting_for_a_holder_is_told_once_and_then_routine() -> None:
+def test_lookup_retries_after_the_first_are_marked_as_routine() -> None:
     library = Library(a=(b"x", []))
     library.later = [Later(0, 0.1, "")]
     hand = stream(library)
@@ -231,7 +231,7 @@ def test_waiting_for_a_holder_is_told_once_and_then_routine() -> None:
     assert all(step.is_routine for step in locates[4:-1]) and not locates[-1].is_routine
 
 
-def test_a_balancer_that_is_silent_is_asked_again() -> None:
+def test_trace_shows_a_retry_after_a_balancer_timeout() -> None:
     trace = Trace(0.0, BALANCER_AT)
     first = trace.sent(0.5, 1, BALANCER_AT, encode(Ping()), 0, 1.0)
     silence = trace.expired(1.5, 1)
@@ -253,7 +253,7 @@ REFUSED = Error("try-again", "busy", 0.05)
         (Staged(0, 10), ""),
     ],
 )
-def test_a_part_that_was_not_staged_is_sent_again(answer: Any, note: str) -> None:
+def test_trace_gives_the_reason_for_resending_an_upload_part(answer: Any, note: str) -> None:
     trace = Trace(0.0, BALANCER_AT)
     batch, server = bytes(16), ServerRef(3, "web-3", "tcp://w3:1", 9)
     pages = encode(Reserve(batch, 1, [], 0, 1.0))
@@ -267,7 +267,7 @@ def test_a_part_that_was_not_staged_is_sent_again(answer: Any, note: str) -> Non
     trace.check()
 
 
-def test_an_await_that_goes_on_is_no_repetition() -> None:
+def test_repeated_await_is_not_counted_as_a_retry() -> None:
     trace = Trace(0.0, BALANCER_AT)
     for request_id in (1, 2):
         step = trace.sent(0.0, request_id, BALANCER_AT, encode(Await(bytes(16), 0, 1.0)), 0, 2.0)
@@ -278,7 +278,7 @@ def test_an_await_that_goes_on_is_no_repetition() -> None:
 # -- what goes wrong on the wire -----------------------------------------------------------------------
 
 
-def test_a_late_reply_is_told_under_the_number_of_its_request() -> None:
+def test_late_reply_is_reported_with_the_number_of_its_request() -> None:
     trace = Trace(0.0, BALANCER_AT)
     trace.sent(0.0, 7, BALANCER_AT, encode(Ping()), 0, 1.0)
     trace.sent(0.0, 8, BALANCER_AT, encode(Ping()), 0, 1.0)
@@ -291,7 +291,7 @@ def test_a_late_reply_is_told_under_the_number_of_its_request() -> None:
     trace.check()
 
 
-def test_what_cannot_be_read_is_told() -> None:
+def test_trace_reports_a_reply_that_cannot_be_decoded() -> None:
     trace = Trace(0.0, BALANCER_AT)
     trace.sent(0.0, 1, BALANCER_AT, encode(Ping()), 0, 1.0)
     step = trace.received(0.1, 1, b"\x93nonsense", 0)
@@ -300,7 +300,7 @@ def test_what_cannot_be_read_is_told() -> None:
     assert again.note == "retry: the reply from the balancer cannot be decoded"
 
 
-def test_a_request_that_found_its_queue_full_says_so() -> None:
+def test_request_dropped_by_a_full_queue_is_marked_as_not_sent() -> None:
     trace = Trace(0.0, BALANCER_AT)
     read_it = encode(Read("/a", 1, 0, 10))
     step = trace.sent(0.0, 1, "tcp://w:1", read_it, 0, 1.0, is_on_the_way=False)
@@ -415,22 +415,22 @@ TABLE = [
 
 
 @pytest.mark.parametrize(("pattern", "wanted"), TABLE)
-def test_the_first_and_the_last_of_those_alike_are_shown(pattern: str, wanted: str) -> None:
+def test_elision_keeps_the_head_and_tail_of_each_run_of_routine_steps(pattern: str, wanted: str) -> None:
     assert drawn(shown(rows(pattern), head=3, tail=2)) == wanted
 
 
-def test_no_row_is_endless() -> None:
+def test_elision_limits_the_output_even_if_no_step_is_routine() -> None:
     out = shown(rows("!" * 1000), head=3, tail=2, shown_max=20)
     assert drawn(out) == "!" * 20 + "<978>" + "!!"
 
 
-def test_what_is_left_out_is_summed_up() -> None:
+def test_elided_steps_are_summarized_by_count_and_bytes() -> None:
     [elided] = [step for step in shown(rows("." * 10), head=3, tail=2) if isinstance(step, Elided)]
     assert (elided.steps, elided.data_bytes, elided.at_s) == (5, 5, 7.0)
 
 
 @given(st.text("..!", max_size=200), st.integers(0, 5), st.integers(0, 5), st.integers(1, 60))
-def test_every_step_is_shown_or_counted_and_what_matters_is_shown(
+def test_elision_accounts_for_every_step_and_keeps_non_routine_steps(
     pattern: str, head: int, tail: int, shown_max: int
 ) -> None:
     all_rows = rows(pattern)

@@ -80,7 +80,7 @@ def offer_to(secure, endpoint):
     return asyncio.run(ask())
 
 
-def test_only_uploads_that_began_over_tcp_stay_there(keys, endpoint):
+def test_gateway_switches_to_the_unix_socket_except_for_uploads_begun_over_tcp(keys, endpoint):
     async def check():
         async with gateway(keys) as calls:
             early, late = Unstage(b"e" * 16), Unstage(b"l" * 16)
@@ -167,7 +167,7 @@ def test_only_current_nodes_may_skip_encryption(keys, endpoint, key, over_tcp, i
         assert until(monitor.drain, "the end of the handshake")[0] is is_admitted
 
 
-def test_clients_do_not_learn_the_path(endpoint):
+def test_server_does_not_offer_its_unix_socket_to_clients(endpoint):
     assert type(offer_to(KEYS.client("admin", NOW).secure, endpoint)) is Pong
 
 

@@ -38,7 +38,7 @@ def destroy_repository(user: User) -> None:
 
 
 @needs_etcd
-def test_one_undo_each_brings_back_a_repository_and_a_site(tmp_path: Path) -> None:
+def test_undo_restores_a_restic_repository_and_a_site_after_an_attack(tmp_path: Path) -> None:
     keys = new_keys(tmp_path / "keys")
     options = ClusterOptions(
         data=tmp_path / "data", port=0, webservers=3, balancers=3, http_port=0, http_mode="proxy", s3_port=0,

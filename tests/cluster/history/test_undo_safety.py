@@ -45,7 +45,9 @@ def failure(cluster: ClusterUnderTest, *arguments: str) -> str:
 
 
 @pytest.mark.parametrize("is_purged", [False, True])
-def test_page_does_not_return_without_its_password(client: dws.Client, site: str, is_purged: bool) -> None:
+def test_undo_refuses_to_restore_a_page_without_its_password(
+    client: dws.Client, site: str, is_purged: bool
+) -> None:
     page, headers = f"{site}/admin/pay", f"{site}/_headers"
     version, then = client.put({page: b"1", headers: PASSWORD}).version, time.time()
     client.remove([page, headers])
@@ -59,7 +61,7 @@ def test_page_does_not_return_without_its_password(client: dws.Client, site: str
     assert client.get(page) == b"1"
 
 
-def test_undo_warns_when_it_ends_a_password(client: dws.Client, site: str) -> None:
+def test_undo_warns_when_it_removes_a_password(client: dws.Client, site: str) -> None:
     client.put({f"{site}/a": b"public"})
     then = time.time()
     client.put({f"{site}/_headers": PASSWORD})
@@ -68,7 +70,9 @@ def test_undo_warns_when_it_ends_a_password(client: dws.Client, site: str) -> No
     assert not client.undo(site, result.started_at).warnings
 
 
-def test_commands_from_rm_work_in_order(shared: ClusterUnderTest, client: dws.Client, site: str) -> None:
+def test_undo_commands_printed_by_rm_restore_the_pages(
+    shared: ClusterUnderTest, client: dws.Client, site: str
+) -> None:
     pages = {f"{site}/a": b"1", f"{site}/d/b": b"2", f"{site}/_headers": PASSWORD}
     client.put(pages)
     for command in json.loads(run(shared, "rm", "--json", *pages))["undo"]["commands"]:
@@ -76,7 +80,7 @@ def test_commands_from_rm_work_in_order(shared: ClusterUnderTest, client: dws.Cl
     assert client.get_many(list(pages)) == pages
 
 
-def test_password_stays_until_its_content_is_gone(
+def test_undo_keeps_a_password_until_the_protected_content_is_gone(
     shared: ClusterUnderTest, client: dws.Client, site: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client.put(before := folder(site, b"public", b"# nothing"))
@@ -91,7 +95,7 @@ def test_password_stays_until_its_content_is_gone(
     assert (exposed, client.get_many(list(before))) == (set(), before)
 
 
-def test_release_does_not_return_without_the_password_above_it(
+def test_undo_refuses_to_restore_a_release_without_its_parents_password(
     client: dws.Client, site: str, tmp_path: Path
 ) -> None:
     client.put({f"{site}/_headers": b"/blog/admin" + PASSWORD})
@@ -102,7 +106,7 @@ def test_release_does_not_return_without_the_password_above_it(
         client.undo(f"{site}/blog/", then)
 
 
-def test_end_of_releases_does_not_publish_private_files(
+def test_removing_releases_is_refused_if_it_would_publish_private_files(
     shared: ClusterUnderTest, client: dws.Client, site: str, tmp_path: Path
 ) -> None:
     client.put({f"{site}/db.sql": b"1"})
@@ -115,7 +119,9 @@ def test_end_of_releases_does_not_publish_private_files(
     assert client.undo(site, then).changes
 
 
-def test_page_without_its_old_version_stays(shared: ClusterUnderTest, client: dws.Client, site: str) -> None:
+def test_undo_skips_pages_whose_old_version_was_purged(
+    shared: ClusterUnderTest, client: dws.Client, site: str
+) -> None:
     replaced, recreated, added = (f"{site}/{it}" for it in "abc")
     old, then = client.put({replaced: b"1", recreated: b"1"}).version, time.time()
     client.remove([recreated])
@@ -138,7 +144,7 @@ def test_undo_reports_only_the_settings_of_its_bucket(client: dws.Client, site: 
     assert text.endswith(f"bucket set {site[1:]} (public)")
 
 
-def test_version_on_a_dead_server_does_not_replace_a_page(
+def test_undo_skips_a_version_whose_only_copy_is_on_a_dead_server(
     shared: ClusterUnderTest, client: dws.Client, site: str, tmp_path: Path
 ) -> None:
     page, blog = f"{site}/a", dws.Site(client, f"{site}/blog")

@@ -88,14 +88,14 @@ def test_drills_pass(group: str, seed: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-def test_nobody_is_declared_dead_while_all_cores_are_busy(seed: int) -> None:
+def test_no_server_is_declared_dead_while_all_cores_are_busy(seed: int) -> None:
     """Longer than it takes to be declared dead. `--seconds 600` by hand."""
     drills(f"busy --seconds {Config().dead_s + 10} --seed {seed}")
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-def test_pages_pass_ordinary_lines(seed: int) -> None:
+def test_transfers_succeed_over_slow_network_links(seed: int) -> None:
     """`line --rounds 18` by hand: all rates and distances, and how long each may take on an idle machine."""
     skip_unless_possible("line")
     [report] = drills(f"line --line 300KB,300ms --line 4MB,30ms --slower 5 --seed {seed}")
@@ -104,7 +104,7 @@ def test_pages_pass_ordinary_lines(seed: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_a_region_is_lost_and_comes_back(seed: int) -> None:
+def test_cluster_survives_the_loss_and_return_of_a_region(seed: int) -> None:
     """`region --rounds 8` by hand: each region in each way, with the leader and without."""
     skip_unless_possible("region")
     if not os.access("/dev/net/tun", os.W_OK):
@@ -124,7 +124,7 @@ def temporary() -> Iterator[Path]:
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("fault", ["busy --seconds 3000", "hosts --minutes 60"])
-def test_a_drill_that_is_interrupted_leaves_nothing(fault: str, temporary: Path) -> None:
+def test_interrupted_drill_exits_with_130_and_removes_its_directory(fault: str, temporary: Path) -> None:
     """At other moments, and by other signals: test_interrupts.py."""
     skip_unless_possible(fault)
     running = subprocess.Popen(

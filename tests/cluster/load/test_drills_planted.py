@@ -86,12 +86,12 @@ def plant(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Plant:
 
 
 @pytest.mark.parametrize("bug", [ACKNOWLEDGE, DROP, LEASE, STALE], ids=lambda bug: bug.name)
-def test_its_line_is_still_there(bug: Planted) -> None:
+def test_planted_bug_still_applies_to_the_source_and_compiles(bug: Planted) -> None:
     compile(broken(bug), bug.module, "exec")
 
 
 @pytest.mark.slow
-def test_what_is_acknowledged_before_its_fsync_is_lost(cluster: Make, plant: Plant) -> None:
+def test_planted_acknowledgement_before_fsync_loses_the_page(cluster: Make, plant: Plant) -> None:
     """test_kill_during_put.py does the same to the code as it is, which acknowledges nothing then."""
     plant(ACKNOWLEDGE)
     running = cluster(webservers=2)
@@ -105,7 +105,9 @@ def test_what_is_acknowledged_before_its_fsync_is_lost(cluster: Make, plant: Pla
 
 @pytest.mark.slow
 @pytest.mark.parametrize("bug", [None, DROP], ids=["as it is", DROP.name])
-def test_the_last_good_copy_is_one_too_many(cluster: Make, plant: Plant, bug: Planted | None) -> None:
+def test_last_good_copy_survives_only_if_drops_verify_the_other_copies(
+    cluster: Make, plant: Plant, bug: Planted | None
+) -> None:
     """It stays, since the others are read again before it is dropped."""
     if bug is not None:
         plant(bug)
@@ -147,7 +149,7 @@ def has_stale_read(history: list[HistoryOp]) -> bool:
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(not shutil.which("etcd"), reason="there is no etcd (Debian: etcd-server)")
-def test_a_leader_that_is_cut_off_and_answers_on_is_found_out(
+def test_drill_detects_a_partitioned_leader_that_keeps_answering(
     plant: Plant, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """By the history of those who come to it while others write elsewhere."""
@@ -173,7 +175,7 @@ def test_a_leader_that_is_cut_off_and_answers_on_is_found_out(
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_a_gateway_that_shows_a_replaced_page_is_found_out(
+def test_drill_detects_a_gateway_that_serves_stale_pages(
     plant: Plant, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plant(STALE)
@@ -215,7 +217,7 @@ def change_no_byte(data: Path, bodies: list[bytes]) -> list[int]:
     ],
     ids=["hang", "partition", "corrupt"],
 )
-def test_a_drill_that_does_not_hurt_fails(
+def test_drill_fails_if_its_fault_has_no_effect(
     fault: str, owner: Any, name: str, idle: Any, told: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def act(*arguments: Any) -> Any:

@@ -15,7 +15,7 @@ PAGES = {f"/site/{number}": bytes([number % 256]) * 1000 for number in range(100
 
 
 @pytest.mark.slow
-def test_runs_become_reports_that_are_judged_compared_and_merged(
+def test_run_reports_are_checked_against_thresholds_compared_and_merged(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     files = {name: str(tmp_path / name) for name in ("a.json", "b.json", "a.html", "c.html", "m.json")}
@@ -63,7 +63,7 @@ def test_runs_become_reports_that_are_judged_compared_and_merged(
 
 
 @pytest.mark.slow
-def test_clusters_of_one_and_two_servers_are_loaded_alike(
+def test_scale_reports_speed_up_and_efficiency_for_each_cluster_size(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TMPDIR", str(tmp_path))

@@ -104,13 +104,13 @@ def test_pages_of_threads_with_one_client_are_counted_once(site: str, tmp_path: 
     assert sum(client.served.values()) == len(PAGES)
 
 
-def test_the_same_seed_asks_for_the_same_bytes(site: str, tmp_path: Path) -> None:
+def test_runs_with_the_same_seed_download_the_same_number_of_bytes(site: str, tmp_path: Path) -> None:
     reports = [loaded(tmp_path, site, f"--count 40 --seed {seed} --choice zipf:1") for seed in (1, 1, 2)]
     one, again, other = (report.clients[0].tallies["download"].bytes for report in reports)
     assert one == again != other
 
 
-def test_only_listed_pages_are_asked_for(site: str, tmp_path: Path) -> None:
+def test_run_requests_only_the_pages_in_the_names_file(site: str, tmp_path: Path) -> None:
     listed = tmp_path / "names"
     listed.write_text("/site/1\n/site/2\n", encoding="utf-8")
     report = loaded(tmp_path, site, f"--count 10 --files 2 --names {listed}")
@@ -125,7 +125,7 @@ def test_unknown_names_are_refused(site: str, tmp_path: Path, capfd: pytest.Capt
     assert "1 of 2 names are not in the cluster; the first is /nowhere" in capfd.readouterr().err
 
 
-def test_more_pages_a_request_than_there_are_is_refused(site: str, tmp_path: Path) -> None:
+def test_run_refuses_more_files_per_request_than_there_are_pages(site: str, tmp_path: Path) -> None:
     listed = tmp_path / "names"
     listed.write_text("/site/1\n", encoding="utf-8")
     assert main(["run", "-b", site, "--names", str(listed), "--files", "2"]) == 2
@@ -152,7 +152,7 @@ def test_files_of_a_directory_are_uploaded(site: str, tmp_path: Path) -> None:
     assert all(body == bytes([int(name[-5])]) * 10 for name, body in stored.items())
 
 
-def test_open_load_of_both_kinds_keeps_its_rate(site: str, tmp_path: Path) -> None:
+def test_mixed_load_at_a_fixed_rate_reports_both_kinds_and_lateness(site: str, tmp_path: Path) -> None:
     report = loaded(tmp_path, site, "--request mixed --rate 500 --count 100 --threads 4 --files 3")
     assert report.summary is not None
     assert {one.kind for one in report.summary.latencies} == {"download", "upload"}
@@ -161,14 +161,16 @@ def test_open_load_of_both_kinds_keeps_its_rate(site: str, tmp_path: Path) -> No
     assert report.summary.late.count == 100
 
 
-def test_an_unreachable_balancer_ends_with_4_and_one_line(capfd: pytest.CaptureFixture[str]) -> None:
+def test_run_exits_with_4_and_one_error_line_if_the_balancer_is_unreachable(
+    capfd: pytest.CaptureFixture[str],
+) -> None:
     assert main(["run", "-b", "tcp://127.0.0.1:9", "--timeout", "0.5"]) == 4
     said = capfd.readouterr().err
     assert "tcp://127.0.0.1:9" in said
     assert said.count("\n") == 1
 
 
-def test_what_is_no_endpoint_ends_with_2(capfd: pytest.CaptureFixture[str]) -> None:
+def test_run_exits_with_2_for_an_invalid_endpoint(capfd: pytest.CaptureFixture[str]) -> None:
     assert main(["run", "-b", "nonsense"]) == 2
     assert "nonsense" in capfd.readouterr().err
 
@@ -185,14 +187,14 @@ def test_an_interrupted_run_reports_what_it_measured(site: str, tmp_path: Path) 
     assert report["summary"]["together"]["failed"] == 0
 
 
-def test_clients_end_with_their_runner(site: str) -> None:
+def test_client_processes_exit_when_their_runner_is_killed(site: str) -> None:
     process = running(site, *ENDLESS)
     process.kill()
     process.communicate(timeout=WITHIN_S)
     # That its client processes have ended is what the fixture checks that looks for processes left behind.
 
 
-def test_a_client_process_that_dies_ends_the_run_with_one_line(site: str) -> None:
+def test_run_fails_with_one_error_line_if_a_client_process_dies(site: str) -> None:
     process = running(site, *ENDLESS)
     psutil.Process(process.pid).children()[0].kill()
     _, err = process.communicate(timeout=WITHIN_S)
@@ -201,7 +203,7 @@ def test_a_client_process_that_dies_ends_the_run_with_one_line(site: str) -> Non
     assert err.count(b"\n") == 1
 
 
-def test_a_trace_is_recorded_and_asked_for_again(site: str, tmp_path: Path) -> None:
+def test_replayed_trace_downloads_as_many_bytes_as_the_recorded_run(site: str, tmp_path: Path) -> None:
     flags = "--count 30 --files 3 --clients 2 --threads 2 --rate 500 --warmup 0.1"
     once = loaded(tmp_path, site, f"{flags} --record-trace {tmp_path / 'trace'}")
     again = loaded(tmp_path, site, f"{flags} --choice trace:{tmp_path / 'trace'}")
@@ -211,13 +213,13 @@ def test_a_trace_is_recorded_and_asked_for_again(site: str, tmp_path: Path) -> N
     assert [one.name for one in tmp_path.iterdir() if one.name.startswith("dws-trace-")] == []
 
 
-def test_a_list_is_taken_in_turn(site: str, tmp_path: Path) -> None:
+def test_list_choice_cycles_through_the_listed_pages(site: str, tmp_path: Path) -> None:
     (tmp_path / "list").write_text("/site/3\n/site/1\n/site/2\n", encoding="utf-8")
     report = loaded(tmp_path, site, f"--count 6 --files 1 --clients 2 --choice list:{tmp_path / 'list'}")
     assert sum(one.tallies["download"].bytes for one in report.clients) == 4 * (40 + 80 + 120)
 
 
-def test_nodes_are_looked_at_idle_and_loaded_and_books_are_read(report: Report) -> None:
+def test_report_has_idle_and_loaded_node_samples_and_visit_counts(report: Report) -> None:
     assert [node.name for node in report.nodes] == ["balancer", "web-1", "web-2"]
     for node in report.nodes:
         assert node.pid
@@ -234,7 +236,7 @@ def test_nodes_are_looked_at_idle_and_loaded_and_books_are_read(report: Report) 
     assert all(entry.hot for entry in report.book)
 
 
-def test_runners_that_start_at_one_moment_do(site: str, tmp_path: Path) -> None:
+def test_runners_with_the_same_start_time_start_together(site: str, tmp_path: Path) -> None:
     # Late enough for all to have connected by then, on a machine of any speed.
     began_s = time.monotonic()
     flags = "--count 20 --idle 0 --clients 1"
@@ -257,7 +259,7 @@ def test_runners_that_start_at_one_moment_do(site: str, tmp_path: Path) -> None:
     assert len(starts) == 1
 
 
-def test_a_scenario_of_ones_own_loads_any_router() -> None:
+def test_custom_scenario_example_runs_without_failures() -> None:
     said = subprocess.run(
         [sys.executable, ROOT / "examples" / "load_any_router.py"],
         cwd=ROOT / "docs", capture_output=True, text=True, timeout=WITHIN_S, check=True,
@@ -266,12 +268,12 @@ def test_a_scenario_of_ones_own_loads_any_router() -> None:
     assert "Failures: none." in said.stdout
 
 
-def test_a_scenario_that_is_not_there_is_one_line() -> None:
+def test_missing_scenario_module_raises_run_error() -> None:
     with pytest.raises(RunError, match="module not found: No module named 'nowhere'"):
         run_scenario(Plan(clients=1), "nowhere:Nothing", "tcp://127.0.0.1:9")
 
 
-def test_the_echo_measures_the_generator_beside_a_bare_loop() -> None:
+def test_echo_benchmark_compares_the_generator_with_a_bare_loop() -> None:
     """That it measures: how much it reaches is a figure for a machine that does nothing else."""
     said = subprocess.run(
         [sys.executable, "-m", "loadgen.echo", "--rounds", "1", "--seconds", "0.1"],
@@ -282,7 +284,7 @@ def test_the_echo_measures_the_generator_beside_a_bare_loop() -> None:
     assert said.returncode == (0 if "\nreached: " in said.stdout else 1)
 
 
-def test_a_gateway_is_loaded_with_the_same_plan_and_a_killed_server_shows(tmp_path: Path) -> None:
+def test_load_runs_through_a_gateway_and_reports_show_a_killed_server(tmp_path: Path) -> None:
     options = ClusterOptions(
         data=tmp_path / "cluster", webservers=3, port=0, http_port=0, restart_first_s=1.0
     )  # fmt: skip
@@ -319,7 +321,9 @@ def test_a_gateway_is_loaded_with_the_same_plan_and_a_killed_server_shows(tmp_pa
         assert all(by_name[name].died_at_s is None for name in ("balancer", "web-2", "web-3"))
 
 
-def test_the_demo_in_small(capfd: pytest.CaptureFixture[str], monkeypatch: Any, tmp_path: Path) -> None:
+def test_scaled_down_demo_passes_and_writes_an_html_report(
+    capfd: pytest.CaptureFixture[str], monkeypatch: Any, tmp_path: Path
+) -> None:
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     monkeypatch.setattr("tempfile.tempdir", None)
     library = tmp_path / "library"

@@ -20,7 +20,9 @@ def doctor(running: ClusterUnderTest, *flags: str) -> tuple[int, dict[str, Any]]
 
 
 @pytest.mark.slow
-def test_doctor_finds_what_is_wrong(cluster: Callable[..., ClusterUnderTest]) -> None:
+def test_doctor_reports_a_dead_server_and_fails_without_a_balancer(
+    cluster: Callable[..., ClusterUnderTest],
+) -> None:
     running = cluster(webservers=2)
     with running.client() as client:
         client.put({"/page": b"x" * 1000})
@@ -43,7 +45,7 @@ def test_doctor_finds_what_is_wrong(cluster: Callable[..., ClusterUnderTest]) ->
 
 
 @pytest.mark.slow
-def test_doctor_names_the_cause_and_not_what_it_looks_like(cluster: Callable[..., ClusterUnderTest]) -> None:
+def test_doctor_reports_root_causes_instead_of_symptoms(cluster: Callable[..., ClusterUnderTest]) -> None:
     running = cluster(webservers=3)
     with running.client() as client:
         client.put({"/page": b"x" * 1000})

@@ -115,14 +115,16 @@ def end(
 @pytest.mark.parametrize(
     ("command", "moment", "code"), MOMENTS, ids=[f"{one[0].split(' -')[0]} at {one[1]}" for one in MOMENTS]
 )
-def test_it_ends_and_leaves_nothing(command: str, moment: str, code: int, tmp_path: Path, seed: int) -> None:
+def test_signalled_program_exits_cleanly_and_leaves_no_temporary_files(
+    command: str, moment: str, code: int, tmp_path: Path, seed: int
+) -> None:
     found, said = end(tmp_path, command, moment, SIGNALS[seed % len(SIGNALS)], "Dropping")
     assert found == code, said
     assert "Traceback" not in said
 
 
 @pytest.mark.parametrize("number", SIGNALS)
-def test_a_command_that_waits_for_an_answer_ends(number: int, tmp_path: Path) -> None:
+def test_signal_interrupts_a_command_that_waits_for_a_reply(number: int, tmp_path: Path) -> None:
     command = "dws ls -b tcp://127.0.0.1:9 --timeout 3000"
     found, said = end(tmp_path, command, "thread_runner.py:Runner.pump", number, "tell")
     assert (found, said.strip()) == (130, "dws: interrupted")
@@ -132,7 +134,7 @@ def test_a_command_that_waits_for_an_answer_ends(number: int, tmp_path: Path) ->
     ("command", "thread"),
     [("serve balancer", "dws-writer"), ("serve webserver --name web-1 -b tcp://127.0.0.1:9", "dws-checker")],
 )
-def test_a_node_whose_disk_fails_as_it_stops_ends_all_the_same(
+def test_node_exits_with_1_if_its_disk_fails_during_shutdown(
     command: str, thread: str, tmp_path: Path
 ) -> None:
     command = f"dws {command} --port 0 --data data"
@@ -143,7 +145,7 @@ def test_a_node_whose_disk_fails_as_it_stops_ends_all_the_same(
 
 
 @pytest.mark.slow
-def test_a_cluster_whose_terminal_is_closed_stops_in_order(tmp_path: Path) -> None:
+def test_cluster_shuts_down_cleanly_when_its_terminal_is_closed(tmp_path: Path) -> None:
     """Though nobody is there any more to be told."""
     program = (
         "import fcntl, runpy, sys, termios; fcntl.ioctl(0, termios.TIOCSCTTY, 0); sys.path.insert(0, '')"

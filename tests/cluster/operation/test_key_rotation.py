@@ -151,7 +151,9 @@ def test_doctor_reports_a_gateway_that_is_locked_out(
         until(lambda: not problems(running), "doctor finds the cluster healthy")
 
 
-def test_a_web_server_with_an_old_keys_file(running: ClusterUnderTest, tmp_path: Path) -> None:
+def test_web_server_with_old_keys_is_reported_and_rejoins_with_new_keys(
+    running: ClusterUnderTest, tmp_path: Path
+) -> None:
     assert running.keys
     own = shutil.copy(running.keys, tmp_path / "own")
     arguments = running.nodes["web-2"].arguments

@@ -92,7 +92,7 @@ def example(kind: type[Any]) -> bytes:
     return bytes.fromhex(stored["frame"])[HEADER_BYTES:]
 
 
-def test_each_role_may_send_what_the_table_says(keyed: ClusterUnderTest) -> None:
+def test_each_role_may_send_only_its_allowed_requests(keyed: ClusterUnderTest) -> None:
     server = keyed.servers()["web-1"].endpoint
     for role in ROLES:
         for endpoint, union in ((keyed.endpoint, ClientRequest), (server, PageRequest)):
@@ -101,7 +101,7 @@ def test_each_role_may_send_what_the_table_says(keyed: ClusterUnderTest) -> None
         client.resume("web-1")
 
 
-def test_what_another_balancer_passes_on_is_judged_by_the_key_of_who_asked(keyed: ClusterUnderTest) -> None:
+def test_relayed_request_is_authorized_by_the_original_clients_key(keyed: ClusterUnderTest) -> None:
     port, node = with_offset(keyed.endpoint, SERVERS_OFFSET), key_for(keyed, NODE)
     everything = set(get_args(ClientRequest))
     for role in CLIENT_ROLES:
@@ -111,14 +111,14 @@ def test_what_another_balancer_passes_on_is_judged_by_the_key_of_who_asked(keyed
         client.resume("web-1")
 
 
-def test_a_port_for_nodes_takes_no_clients(keyed: ClusterUnderTest) -> None:
+def test_node_port_refuses_client_keys(keyed: ClusterUnderTest) -> None:
     port = with_offset(keyed.endpoint, SERVERS_OFFSET)
     assert refusal(port, key_for(keyed, NODE), WITHIN_S) is None
     for role in CLIENT_ROLES:
         assert refusal(port, key_for(keyed, role), WITHIN_S)
 
 
-def test_whoever_has_no_right_key_is_told(keyed: ClusterUnderTest) -> None:
+def test_missing_or_wrong_key_raises_not_allowed_with_the_reason(keyed: ClusterUnderTest) -> None:
     other = ClusterKeys.new(datetime.now(UTC)).client("read", datetime.now(UTC))
     stale = replace(key_for(keyed, "read"), pair=other.pair)
 
@@ -139,7 +139,7 @@ def test_whoever_has_no_right_key_is_told(keyed: ClusterUnderTest) -> None:
 
 
 @pytest.mark.slow
-def test_a_client_for_asyncio_has_a_key_or_is_told(keyed: ClusterUnderTest) -> None:
+def test_async_client_reads_with_a_key_and_is_refused_without_a_key(keyed: ClusterUnderTest) -> None:
     async def get(key: str | None) -> bytes:
         async with dws.connect_async(keyed.endpoint, key=key, timeout_s=WITHIN_S) as client:
             return await client.get("/a")
@@ -149,7 +149,7 @@ def test_a_client_for_asyncio_has_a_key_or_is_told(keyed: ClusterUnderTest) -> N
         asyncio.run(get(None))
 
 
-def test_a_client_without_dws_has_a_key(keyed: ClusterUnderTest) -> None:
+def test_raw_client_example_authenticates_with_a_key(keyed: ClusterUnderTest) -> None:
     done = subprocess.run(
         [sys.executable, RAW_CLIENT, keyed.endpoint, "/a"],
         env=os.environ | {"DWS_KEY": key_for(keyed, "read").line()}, capture_output=True, check=True,
@@ -157,14 +157,14 @@ def test_a_client_without_dws_has_a_key(keyed: ClusterUnderTest) -> None:
     assert done.stdout == b"a"
 
 
-def test_a_client_of_the_release_before_gets_no_answer(keyed: ClusterUnderTest) -> None:
+def test_unencrypted_request_gets_no_reply_from_a_cluster_with_keys(keyed: ClusterUnderTest) -> None:
     """It has sockets without keys, and knows no more than that nobody answers."""
     with Wire() as wire, pytest.raises(TimeoutError):
         wire.ask(keyed.endpoint, Ping(), within_s=1.0)
 
 
 @pytest.mark.slow
-def test_a_key_at_a_cluster_without_any(tmp_path: Path) -> None:
+def test_client_and_server_with_keys_report_that_the_cluster_has_no_keys(tmp_path: Path) -> None:
     key = ClusterKeys.new(datetime.now(UTC)).client("read", datetime.now(UTC))
     with running_cluster(tmp_path, 1, copies=1) as running:
         with (
@@ -226,7 +226,7 @@ class Load:
 
 
 @pytest.mark.slow
-def test_new_keys_fail_no_request(tmp_path: Path) -> None:
+def test_no_request_fails_during_a_key_rotation(tmp_path: Path) -> None:
     path, now = new_keys(tmp_path / "keys"), datetime.now(UTC)
     keys = ClusterKeys.load(path)
     rotated = keys.rotated(now, timedelta(days=1))

@@ -86,7 +86,7 @@ def test_the_gateway_redirects_to_a_web_server(served: Supervisor) -> None:
     assert get(location) == (200, "", PAGES["/0"])
 
 
-def test_s3(served: Supervisor) -> None:
+def test_s3_gateway_stores_and_serves_objects_over_ipv6(served: Supervisor) -> None:
     key = dict(line.split("=", 1) for line in run(served, "token", "--s3", "/", "--for", "1h").stdout.split())
     client = boto3.client(
         "s3", endpoint_url=served.s3_url, region_name="us-east-1",
@@ -99,7 +99,7 @@ def test_s3(served: Supervisor) -> None:
         assert client.get_object(Bucket="bucket", Key="a")["Body"].read() == b"hello"
 
 
-def test_an_app(served: Supervisor, tmp_path: Path) -> None:
+def test_app_receives_ipv6_client_and_server_addresses(served: Supervisor, tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(APP)
     command = [sys.executable, "-m", "dws", "serve", "app", "shop:app", "--at", "/shop", "--bind", "[::1]"]
     with subprocess.Popen(command, cwd=tmp_path, env=environment(served)) as app:
@@ -125,7 +125,7 @@ def test_the_pages_of_a_killed_web_server_are_repaired(served: Supervisor) -> No
 
 
 @pytest.mark.parametrize("advertise", ["[::1]", "localhost"])
-def test_the_wildcard_accepts_both_families(tmp_path: Path, advertise: str) -> None:
+def test_wildcard_address_accepts_ipv4_and_ipv6_clients(tmp_path: Path, advertise: str) -> None:
     options = ClusterOptions(data=tmp_path, host="::", advertise=advertise, port=0, webservers=2)
     with Supervisor(options) as cluster:
         for host in ("::1", "127.0.0.1"):

@@ -51,7 +51,7 @@ def work(cluster: Supervisor, rng: random.Random) -> None:
 
 
 @pytest.mark.slow
-def test_all_that_happened_to_real_nodes_happens_again(tmp_path: Path, seed: int) -> None:
+def test_node_recordings_replay_exactly_and_tampering_is_detected(tmp_path: Path, seed: int) -> None:
     records = tmp_path / "records"
     options = ClusterOptions(
         data=tmp_path / "data", webservers=3, port=0, config=CONFIG, record=records,

@@ -138,7 +138,7 @@ def read_tree(root: Path) -> dict[str, bytes]:
 
 
 @pytest.mark.slow
-def test_a_cluster_with_keys_says_how_to_ask_it_and_keeps_them(tmp_path: Path) -> None:
+def test_cluster_with_keys_prints_a_working_command_and_keeps_requiring_keys(tmp_path: Path) -> None:
     data = tmp_path / "data"
     with Run(data, "--webservers", "1", "--copies", "1", "--keys") as run:
         [said] = re.findall(r"try `dws (.*)`", run.output)
@@ -150,7 +150,7 @@ def test_a_cluster_with_keys_says_how_to_ask_it_and_keeps_them(tmp_path: Path) -
 
 
 @pytest.mark.slow
-def test_from_a_directory_to_the_same_directory_across_a_restart(tmp_path: Path) -> None:
+def test_uploaded_directory_downloads_unchanged_after_a_cluster_restart(tmp_path: Path) -> None:
     """Up with a site, every command, down without a trace but the data, up again, the same pages."""
     files = site(tmp_path / "site")
     (tmp_path / "first").mkdir()
@@ -228,7 +228,7 @@ def test_a_killed_supervisor_leaves_no_orphan_and_no_lock(tmp_path: Path) -> Non
         assert set(again.pids).isdisjoint(pids)
 
 
-def test_ctrl_c_while_it_starts(tmp_path: Path) -> None:
+def test_ctrl_c_during_startup_stops_all_nodes_and_exits_with_130(tmp_path: Path) -> None:
     """SIGINT goes to the whole foreground group of a terminal; the nodes are not in it."""
     with Run(tmp_path / "data", wait=False) as cluster:
         eventually((tmp_path / "data/logs/balancer.log").exists)
@@ -249,7 +249,7 @@ def refused(data: Path, *flags: str) -> tuple[int, str]:
         return code, cluster.output
 
 
-def test_a_taken_port_is_named(tmp_path: Path) -> None:
+def test_startup_error_names_the_port_that_is_in_use(tmp_path: Path) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -288,7 +288,7 @@ def test_a_taken_port_is_named(tmp_path: Path) -> None:
         ("--frobnicate", "--frobnicate"),
     ],
 )
-def test_impossible_flags_are_2_and_start_nothing(
+def test_invalid_flags_exit_with_2_and_start_nothing(
     tmp_path: Path, flags: str, says: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     data = tmp_path / "data"
@@ -398,7 +398,7 @@ def test_a_lost_catalog_is_refused_until_it_is_rebuilt(
 
 
 @pytest.mark.slow
-def test_restart_never_leaves_it_dead_and_stopping_works_still(tmp_path: Path) -> None:
+def test_supervisor_without_restarts_leaves_a_node_dead_and_stops_cleanly(tmp_path: Path) -> None:
     lines = Lines()
     with Supervisor(options(tmp_path, restart=False), say=lines) as cluster:
         cluster.kill("web-1")
@@ -435,7 +435,7 @@ def test_a_node_that_is_killed_before_it_is_up_is_started_again(
 
 
 @pytest.mark.parametrize("left", [b"", b"\0\0\0\0", b'["/srv/si', b"{}"])
-def test_a_damaged_list_of_uploaded_sites_is_no_reason_not_to_start(tmp_path: Path, left: bytes) -> None:
+def test_damaged_sites_file_skips_the_site_upload_with_a_warning(tmp_path: Path, left: bytes) -> None:
     """As a power loss leaves it. Pages may have changed since the upload: it is not repeated."""
     (tmp_path / "sites.json").write_bytes(left)
     lines = Lines()
@@ -446,7 +446,7 @@ def test_a_damaged_list_of_uploaded_sites_is_no_reason_not_to_start(tmp_path: Pa
     assert "damaged" in line and "dws put" in line and "delete that file" in line
 
 
-def test_a_node_is_not_taken_for_the_one_before_it_that_had_its_pid(
+def test_stale_node_file_with_a_reused_pid_is_ignored(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In a container that was killed, the next start of the cluster gives out the same pids."""
@@ -477,7 +477,7 @@ def test_a_full_disk_does_not_keep_nodes_from_being_started_again(
         assert any("cannot update cluster.json" in line and "No space left" in line for line in lines.lines)
 
 
-def test_a_node_that_fails_to_start_shows_its_last_lines(tmp_path: Path) -> None:
+def test_startup_error_includes_the_failed_nodes_last_log_lines(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     (tmp_path / "data/balancer").write_text("this is no directory")
     with pytest.raises(DwsError, match="balancer did not start: exited with status 1") as raised:
@@ -487,7 +487,7 @@ def test_a_node_that_fails_to_start_shows_its_last_lines(tmp_path: Path) -> None
 
 
 @pytest.mark.slow
-def test_with_http(tmp_path: Path) -> None:
+def test_gateway_serves_the_printed_url_before_and_after_a_restart(tmp_path: Path) -> None:
     """The site's URL is printed and answers; the gateway, killed, comes back at it."""
     (tmp_path / "site").mkdir()
     (tmp_path / "site/index.html").write_text("<h1>hello</h1>")
@@ -536,7 +536,7 @@ def read(url: str) -> bytes:
 # Without processes
 
 
-def test_the_delay_doubles_and_forgets() -> None:
+def test_restart_backoff_doubles_and_resets_after_a_stable_run() -> None:
     backoff = Backoff(3.0, 60.0)
     assert [backoff.after(up_s=1.0) for _ in range(8)] == [0, 3, 6, 12, 24, 48, 60, 60]
     assert backoff.after(up_s=11.0) == 0, "a crash now and then is a first one each time"
@@ -566,12 +566,14 @@ def test_nodes_get_exactly_the_supervisors_config(config: Config) -> None:
         ({"host": "[::1]:5600"}, "must not include a port"),
     ],
 )
-def test_impossible_options(tmp_path: Path, changes: dict[str, Any], says: str) -> None:
+def test_invalid_cluster_options_raise_config_error(
+    tmp_path: Path, changes: dict[str, Any], says: str
+) -> None:
     with pytest.raises(ConfigError, match=says):
         check(options(tmp_path, **changes))
 
 
-def test_which_web_servers_a_directory_has(tmp_path: Path) -> None:
+def test_webservers_in_lists_only_server_directories_in_numeric_order(tmp_path: Path) -> None:
     for name in ("web-10", "web-2", "web-02", "web-x", "balancer", "web-0"):
         (tmp_path / name).mkdir()
     (tmp_path / "web-3").write_text("no directory")

@@ -77,7 +77,7 @@ def served_by(trace_: Any) -> str:
 
 
 @pytest.mark.slow
-def test_a_get_and_a_put_show_every_message(cluster: Make, tmp_path: Path) -> None:
+def test_trace_shows_every_message_of_a_get_and_a_put(cluster: Make, tmp_path: Path) -> None:
     running = cluster(webservers=2)
     (tmp_path / "a.txt").write_bytes(b"a" * 5000)
 
@@ -119,7 +119,7 @@ def test_a_get_and_a_put_show_every_message(cluster: Make, tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-def test_a_server_that_is_killed_in_the_middle_is_left_for_the_other(cluster: Make, seed: int) -> None:
+def test_trace_shows_the_failover_when_a_server_is_killed_during_a_read(cluster: Make, seed: int) -> None:
     running = cluster(webservers=2)
     with running.client() as client:
         client.put({"/large": random.Random(seed).randbytes(CHUNKS * MIB)})

@@ -94,7 +94,7 @@ def prepared(directory: Path, site: str, data: bytes) -> tuple[Contents, Publish
     return contents, PublishRelease(secrets.token_hex(16), "ann", contents.manifest)
 
 
-def test_releases_outlast_puts_and_removals_and_come_back_from_a_backup(dws: Dws, client: Client) -> None:
+def test_releases_survive_put_and_rm_and_are_restored_from_a_backup(dws: Dws, client: Client) -> None:
     one, two = write(Path("one"), a=b"1", b=LARGE, c=b""), write(Path("two"), a=b"2", moved=LARGE)
     client.put({"/blog/old": b"old"})
     assert "release 2 of /blog/ is active in place of release 1" in dws("deploy one --to blog/").stdout
@@ -114,7 +114,7 @@ def test_releases_outlast_puts_and_removals_and_come_back_from_a_backup(dws: Dws
     assert shown(client, "/blog") == two
 
 
-def test_pages_that_were_put_before_do_not_travel_again(dws: Dws, client: Client) -> None:
+def test_first_deploy_does_not_upload_files_already_stored_by_put(dws: Dws, client: Client) -> None:
     write(Path("site"), same=b"1", large=LARGE, empty=b"", changed=b"old")
     dws("put site --to /was")
     files = write(Path("site"), same=b"1", large=LARGE, empty=b"", changed=b"new")
@@ -123,7 +123,7 @@ def test_pages_that_were_put_before_do_not_travel_again(dws: Dws, client: Client
     assert shown(client, "/was") == files
 
 
-def test_a_site_that_grows_and_shrinks_is_its_directory(dws: Dws, client: Client) -> None:
+def test_release_matches_its_directory_as_the_site_grows_and_shrinks(dws: Dws, client: Client) -> None:
     stored = set[bytes]()
     # Within one number of parts, and across.
     for count in (3, 260, 261, 259, 127):
@@ -133,7 +133,7 @@ def test_a_site_that_grows_and_shrinks_is_its_directory(dws: Dws, client: Client
         stored.update(files.values())
 
 
-def test_a_deploy_brings_back_any_blob_that_was_removed(dws: Dws, client: Client) -> None:
+def test_deploy_restores_any_blob_that_was_removed(dws: Dws, client: Client) -> None:
     files = write(Path("site"), a=b"1", b=LARGE)
     dws("deploy site --to /holes")
     for record in list(client.list(releases.blob_name("/holes", b""))):
@@ -142,7 +142,7 @@ def test_a_deploy_brings_back_any_blob_that_was_removed(dws: Dws, client: Client
         assert shown(client, "/holes") == files
 
 
-def test_a_deploy_and_a_restore_bring_back_what_has_lost_all_copies(dws: Dws, tmp_path: Path) -> None:
+def test_deploy_and_restore_replace_pages_that_lost_all_copies(dws: Dws, tmp_path: Path) -> None:
     files = write(Path("site"), a=b"1", b=LARGE)
     with DrillCluster(tmp_path, 2, Config()) as own, connect(own.endpoint, timeout_s=60) as client:
         there = {"DWS_BALANCER": own.endpoint, "DWS_KEYS": ""}
@@ -164,7 +164,7 @@ def test_a_deploy_and_a_restore_bring_back_what_has_lost_all_copies(dws: Dws, tm
         assert shown(client, "/a") == files
 
 
-def test_a_restore_shows_the_saved_release_and_keeps_later_ones(dws: Dws, client: Client) -> None:
+def test_restore_activates_the_saved_release_and_keeps_later_releases(dws: Dws, client: Client) -> None:
     one, two = write(Path("one"), a=b"1"), write(Path("two"), a=b"2")
     dws("deploy one --to /saved --keep 1 --grace 0")
     dws("backup saved")
@@ -178,7 +178,7 @@ def test_a_restore_shows_the_saved_release_and_keeps_later_ones(dws: Dws, client
     assert shown(client, "/saved") == two
 
 
-def test_commands_on_pages_tell_of_the_release_that_visitors_get(dws: Dws, client: Client) -> None:
+def test_page_commands_mention_the_active_release(dws: Dws, client: Client) -> None:
     write(Path("site"), a=b"released", **{"index.html": b""})
     client.put({"/told/a": b"put", "/told/gone": b""})
     assert not dws("get /told/a -o -").stderr
@@ -197,7 +197,7 @@ def test_commands_on_pages_tell_of_the_release_that_visitors_get(dws: Dws, clien
     assert "release 2" in dws("why /told/gone", 3).stderr
 
 
-def test_a_token_deploys_its_site_alone_and_old_files_go(
+def test_deploy_token_is_limited_to_its_site_and_old_blobs_are_removed(
     dws: Dws, cluster: RealCluster, client: Client
 ) -> None:
     token = dws("token --deploy /ci --for 1h").stdout
@@ -227,7 +227,7 @@ def test_the_release_cookie_is_secure_over_https(dws: Dws, cluster: RealCluster)
         assert browser.getresponse().headers["set-cookie"].endswith("; Secure")
 
 
-def test_a_deploy_waits_for_its_turn_and_each_is_told(
+def test_deploy_waits_for_the_lock_and_holder_and_waiter_see_each_other(
     client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dws.deploy.store.TURN_S", 600.0)
@@ -250,7 +250,9 @@ def test_a_lock_without_an_expiry_does_not_block_deploys(client: Client) -> None
     assert link.take(EndTurn("0" * 32)).other == ""
 
 
-def test_a_step_whose_sender_has_left_changes_no_site(cluster: RealCluster, dws: Dws, client: Client) -> None:
+def test_deploy_step_from_a_disconnected_client_does_not_change_the_site(
+    cluster: RealCluster, dws: Dws, client: Client
+) -> None:
     for data in (b"1", b"2"):
         write(Path("site"), a=data)
         dws("deploy site --to /left")
@@ -271,7 +273,7 @@ def test_a_step_whose_sender_has_left_changes_no_site(cluster: RealCluster, dws:
 
 
 @pytest.mark.parametrize("stalls", ["sweep", "publish"])
-def test_a_step_that_stalls_before_it_acts_breaks_no_release(
+def test_stalled_sweep_or_publish_raises_try_again_and_breaks_no_release(
     cluster: RealCluster, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stalls: str
 ) -> None:
     site = f"/{stalls}"
@@ -297,7 +299,9 @@ def test_a_step_that_stalls_before_it_acts_breaks_no_release(
 
 
 @pytest.mark.parametrize("data", [b"12", LARGE], ids=["small", "large"])
-def test_a_file_that_changes_meanwhile_makes_no_release(client: Client, tmp_path: Path, data: bytes) -> None:
+def test_deploy_fails_without_a_release_if_a_file_changes_after_the_scan(
+    client: Client, tmp_path: Path, data: bytes
+) -> None:
     site = f"/changed-{len(data)}"
     contents, publish = prepared(tmp_path, site, data)
     write(tmp_path, a=data[::-1])
@@ -306,7 +310,7 @@ def test_a_file_that_changes_meanwhile_makes_no_release(client: Client, tmp_path
     assert client.stat([releases.state_name(site)]) == [None]
 
 
-def test_a_deploy_that_is_interrupted_gives_up_its_turn(
+def test_interrupted_deploy_releases_its_lock(
     client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dws.deploy.deploy.TURN_S", 600.0)
@@ -320,7 +324,7 @@ def test_a_deploy_that_is_interrupted_gives_up_its_turn(
     assert link.take(TakeTurn("0" * 32, "bob")).other == ""
 
 
-def test_a_deploy_tells_what_it_drops_and_covers(dws: Dws) -> None:
+def test_deploy_reports_removed_releases_and_files_hidden_by_a_nested_site(dws: Dws) -> None:
     write(Path("site"), a=b"1")
     write(Path("site/css"), b=b"")
     assert not dws("deploy site --to /outer").stderr
@@ -331,7 +335,7 @@ def test_a_deploy_tells_what_it_drops_and_covers(dws: Dws) -> None:
     assert "/outer/css/ hides" in told and "removed old releases: 1" in told and "keeps 1 release," in told
 
 
-def test_a_rollback_withdraws_a_file_if_it_is_told_to(dws: Dws) -> None:
+def test_rollback_with_zero_grace_stops_serving_the_newer_releases_file(dws: Dws) -> None:
     for name in ("a.txt", "leak.txt"):
         write(Path("site"), **{name: b"1"})
         dws("deploy site --to /leak")

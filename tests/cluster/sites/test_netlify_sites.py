@@ -64,7 +64,7 @@ def test_rules_survive_downloads_and_edits(
     assert "lacks the password" in run(f"release /shop {opened}").stderr
 
 
-def test_put_is_refused_only_if_it_would_open_protected_files(run: Run, client: dws.Client) -> None:
+def test_put_is_refused_only_if_it_would_expose_protected_files(run: Run, client: dws.Client) -> None:
     build("site", SITE | CONFIG)
     client.create_bucket("sources")
     client.create_bucket("published")
@@ -81,7 +81,7 @@ def test_put_is_refused_only_if_it_would_open_protected_files(run: Run, client: 
         assert "netlify.toml: only a deploy applies it" in run(f"put {source} --to /published").stderr
 
 
-def test_file_that_is_not_applied_is_reported_and_never_served(
+def test_unapplied_netlify_toml_is_reported_and_never_served(
     run: Run, get: Get, cluster: RealCluster, client: dws.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     site, folder = dws.Site(client, "/earlier"), build("site", SITE | CONFIG)

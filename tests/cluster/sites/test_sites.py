@@ -188,7 +188,7 @@ def test_a_deploy_succeeds_if_an_old_node_refuses_the_audit_entry(
     assert [it.state for it in site.releases()] == ["shown"]
 
 
-def test_an_old_gateway_refuses_a_message() -> None:
+def test_deploy_with_a_message_is_refused_by_an_old_gateway() -> None:
     steps = store.Look | store.TakeTurn | store.Store | store.PublishRelease | store.Sweep | store.EndTurn
     seen = []
 
@@ -230,7 +230,9 @@ def test_the_files_of_a_release_are_listed_and_downloaded(run: Run, client: dws.
     assert "no preview named 'x'" in run("releases /files x --files", code=1).stderr
 
 
-def test_a_named_preview_on_the_domain_of_a_private_bucket(run: Run, get: Get, client: dws.Client) -> None:
+def test_named_preview_keeps_its_url_across_deploys_until_it_is_removed(
+    run: Run, get: Get, client: dws.Client
+) -> None:
     site = dws.Site(client, "/branch")
     site.deploy(build("site", {"index.html": b"live"}), domains=["branch.test"])
     blobs = list(client.list(blob_name("/branch", b"")))
@@ -293,7 +295,9 @@ def test_a_deploy_that_loses_the_front_page_warns(run: Run, cluster: RealCluster
     assert not run("deploy site --to /wrong", **ci).stderr
 
 
-def test_the_release_cookie_is_set_only_where_it_matters(get: Get, client: dws.Client) -> None:
+def test_release_cookie_is_omitted_without_a_grace_period_or_if_disabled(
+    get: Get, client: dws.Client
+) -> None:
     def headers(**fields: str) -> tuple[str | None, str | None]:
         answer = get("http://cookie.test/", accept="text/html", **fields)
         return answer.headers["set-cookie"], answer.headers["vary"]
@@ -312,7 +316,7 @@ def test_the_release_cookie_is_set_only_where_it_matters(get: Get, client: dws.C
     assert get("http://cookie.test/", cookie=get(f"http://cookie.test{preview}").cookie).body == b"2"
 
 
-def test_a_trailing_slash_leads_to_the_html_page(get: Get, client: dws.Client) -> None:
+def test_url_with_a_trailing_slash_redirects_to_the_html_page(get: Get, client: dws.Client) -> None:
     files = {"about.html": b"about", "both.html": b"", "both/index.html": b"folder", "secret.html": b""}
     files["_headers"] = b"/secret.html\n  Basic-Auth: a:b\n"
     dws.Site(client, "/slash").deploy(build("site", files), domains=["slash.test"])
@@ -321,7 +325,7 @@ def test_a_trailing_slash_leads_to_the_html_page(get: Get, client: dws.Client) -
     assert [get(f"http://slash.test/{path}").status for path in paths] == [200, 302, 200, 401, 404]
 
 
-def test_an_image_without_a_suffix_gets_its_type(get: Get, client: dws.Client) -> None:
+def test_content_type_of_a_png_without_a_suffix_is_detected(get: Get, client: dws.Client) -> None:
     files = {"logo": PNG, "photo": PNG + LARGE, "logo.unknown": PNG, "page": b"<html>", "icon": b"<svg>"}
     client.put({f"/put-images/{path}": data for path, data in files.items()})
     client.add_domain("put-images.test", to="/put-images")
@@ -369,7 +373,7 @@ def test_new_domain_serves_neither_private_pages_nor_private_releases(get: Get, 
 
 
 @pytest.mark.parametrize("name", ["new-state", "old-state"])
-def test_only_pages_that_were_public_are_the_previous_release(
+def test_release_made_from_existing_pages_serves_only_formerly_public_pages(
     get: Get, client: dws.Client, name: str
 ) -> None:
     client.create_bucket(name)

@@ -63,7 +63,7 @@ ACCEPTED = {
 
 
 @pytest.mark.parametrize(("data", "names"), ACCEPTED.values(), ids=ACCEPTED)
-def test_zip_gives_the_files_of_its_site(data, names):
+def test_unpack_returns_the_sites_files_with_normalized_names(data, names):
     assert unpacked(data) == dict.fromkeys(names, b"content")
 
 

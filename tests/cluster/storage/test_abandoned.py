@@ -29,7 +29,7 @@ def remove(client: dws.Client) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("change", "left"), [(put, b"new"), (remove, None)], ids=["put", "rm"])
-def test_an_upload_whose_client_was_killed_does_not_come_back(
+def test_upload_of_a_killed_client_does_not_override_a_later_put_or_rm(
     cluster: Callable[..., ClusterUnderTest],
     change: Callable[[dws.Client], None],
     left: bytes | None,

@@ -149,7 +149,7 @@ def test_the_scrubber_finds_changed_bytes_and_they_are_replaced(scrubbed: Cluste
     assert "damaged and was quarantined" in scrubbed.log(server)
 
 
-def test_the_last_copy_is_not_served_and_its_bytes_are_kept(scrubbed: ClusterUnderTest) -> None:
+def test_corrupt_last_copy_is_quarantined_and_not_served(scrubbed: ClusterUnderTest) -> None:
     with scrubbed.client() as client:
         client.put({"/alone.html": SMALL}, copies=1)
         server = scrubbed.holders("/alone.html")[0]
@@ -163,7 +163,7 @@ def test_the_last_copy_is_not_served_and_its_bytes_are_kept(scrubbed: ClusterUnd
     assert sum(a != b for a, b in zip(kept, SMALL, strict=True)) == 1
 
 
-def test_a_reader_that_meets_wrong_bytes_has_the_server_look(unscrubbed: ClusterUnderTest) -> None:
+def test_read_of_a_corrupt_copy_triggers_quarantine_and_repair(unscrubbed: ClusterUnderTest) -> None:
     pages = pages_below("/read")
     small, _, large = pages
     with unscrubbed.client() as client:
@@ -185,7 +185,7 @@ def test_a_reader_that_meets_wrong_bytes_has_the_server_look(unscrubbed: Cluster
     wait_two_good_copies(unscrubbed, pages)
 
 
-def test_a_file_that_is_gone_is_noticed_when_it_is_read(unscrubbed: ClusterUnderTest) -> None:
+def test_missing_page_file_is_detected_on_read_and_repaired(unscrubbed: ClusterUnderTest) -> None:
     with unscrubbed.client() as client:
         client.put({"/gone.bin": FILE})
         server = unscrubbed.holders("/gone.bin")[0]
@@ -195,7 +195,7 @@ def test_a_file_that_is_gone_is_noticed_when_it_is_read(unscrubbed: ClusterUnder
     wait_two_good_copies(unscrubbed, {"/gone.bin": FILE})
 
 
-def test_a_request_to_verify_is_answered_with_what_is_good(unscrubbed: ClusterUnderTest) -> None:
+def test_verify_reply_lists_the_intact_and_the_corrupt_pages(unscrubbed: ClusterUnderTest) -> None:
     pages = pages_below("/verified")
     small, _, large = pages
     with unscrubbed.client() as client:
@@ -216,7 +216,7 @@ def test_a_request_to_verify_is_answered_with_what_is_good(unscrubbed: ClusterUn
     wait_two_good_copies(unscrubbed, pages)
 
 
-def test_a_damaged_source_of_a_copy_is_found_out(cluster: Make) -> None:
+def test_corrupt_repair_source_is_detected_and_quarantined(cluster: Make) -> None:
     running = cluster(webservers=3, down_dead_s=1.5, dead_s=3, **UNSCRUBBED)
     with running.client() as client:
         client.put(PAGES)
@@ -243,7 +243,7 @@ def many_pages(count: int) -> dict[str, bytes]:
     return PAGES | {f"/many/{number}": rng.randbytes(6000) for number in range(count)}
 
 
-def test_a_store_that_is_cut_off_is_set_aside_and_filled_again(cluster: Make) -> None:
+def test_truncated_store_is_set_aside_and_its_pages_are_repaired(cluster: Make) -> None:
     running = cluster(webservers=3, down_dead_s=1.5, dead_s=3, **HASTY)
     pages = many_pages(200)
     with running.client() as client:
@@ -283,7 +283,7 @@ def test_a_server_that_is_stopped_and_killed_again_and_again_keeps_its_store(clu
     assert set_aside(running, "web-1") == {}
 
 
-def test_two_deaths_by_a_fault_signal_set_the_store_aside(cluster: Make) -> None:
+def test_store_is_set_aside_after_two_segmentation_faults(cluster: Make) -> None:
     running = cluster(webservers=3, down_dead_s=1.5, dead_s=3, **HASTY)
     with running.client() as client:
         client.put(PAGES)
@@ -301,7 +301,7 @@ def test_two_deaths_by_a_fault_signal_set_the_store_aside(cluster: Make) -> None
     check_all(running)
 
 
-def test_a_file_lost_while_it_was_down_is_one_page_not_the_store(cluster: Make) -> None:
+def test_file_lost_during_downtime_quarantines_only_its_page(cluster: Make) -> None:
     running = cluster(webservers=2, **UNSCRUBBED)
     with running.client() as client:
         client.put(PAGES)
@@ -317,7 +317,7 @@ def test_a_file_lost_while_it_was_down_is_one_page_not_the_store(cluster: Make) 
 # The disk
 
 
-def test_a_disk_that_hangs_while_nobody_writes_is_noticed(unscrubbed: ClusterUnderTest) -> None:
+def test_hung_disk_makes_an_idle_server_suspect(unscrubbed: ClusterUnderTest) -> None:
     with unscrubbed.client() as client:
         client.put(PAGES)
     with unscrubbed.hold_disk("web-1"):
@@ -344,7 +344,7 @@ os.preadv, os.pwritev = refusing(os.preadv, "reads"), refusing(os.pwritev, "writ
 """
 
 
-def test_a_disk_that_refuses_is_told_as_one_and_its_pages_are_served(
+def test_disk_errors_are_reported_and_pages_stay_readable(
     cluster: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "sitecustomize.py").write_text(REFUSING.format(flags=str(tmp_path)), "utf-8")
@@ -382,7 +382,7 @@ os.fsync, os.fdatasync = failing(os.fsync), failing(os.fdatasync)
 """
 
 
-def test_a_failed_fsync_ends_the_process_and_the_next_one_looks_first(
+def test_server_exits_on_a_failed_fsync_and_recovers_after_a_restart(
     cluster: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     flag = tmp_path / "the disk fails"

@@ -222,7 +222,7 @@ OTHERS = {
         ),
     ],
 )
-def test_a_put_outlives_a_kill(kills: Kills, planned: list[tuple[str, str]]) -> None:
+def test_put_succeeds_if_a_node_is_killed_at_any_step(kills: Kills, planned: list[tuple[str, str]]) -> None:
     cluster = kills.cluster
     for number, (role, step) in enumerate(planned):
         print(f"kill the {role} {step}")
@@ -241,7 +241,7 @@ def test_a_put_outlives_a_kill(kills: Kills, planned: list[tuple[str, str]]) -> 
 
 
 @SLOW
-def test_a_stream_whose_primary_is_lost_is_stored_whole_or_never(kills: Kills) -> None:
+def test_streamed_put_is_all_or_nothing_if_its_primary_is_killed(kills: Kills) -> None:
     """The stream cannot be read twice, so the put may fail; then nothing of it turns up with the primary."""
     cluster, wanted = kills.cluster, {}
     for step in (STAGING, COMMITTING, ONE_STORED):
@@ -265,7 +265,7 @@ def test_a_stream_whose_primary_is_lost_is_stored_whole_or_never(kills: Kills) -
 
 
 @SLOW
-def test_an_outcome_is_unknown_while_the_balancer_stays_away(kills: Kills) -> None:
+def test_reserved_put_raises_outcome_unknown_if_the_balancer_stays_down(kills: Kills) -> None:
     cluster, body = kills.cluster, body_of(0)
     for step in (BEFORE_RESERVE, COMMITTING, ONE_STORED, DECIDING, DECIDED):
         print(f"kill the balancer {step}")
@@ -286,7 +286,7 @@ def test_an_outcome_is_unknown_while_the_balancer_stays_away(kills: Kills) -> No
 
 
 @SLOW
-def test_what_a_put_is_told_at_its_deadline_stays_so(kills: Kills) -> None:
+def test_put_at_its_deadline_raises_never_stored_only_if_it_cannot_commit(kills: Kills) -> None:
     cluster, steps, body = kills.cluster, kills.steps, body_of(0)
 
     # Its decision is being written: nobody may say that it failed.
@@ -343,7 +343,7 @@ class RawPut:
         return self._wire.ask(self._balancer, Await(self.batch, seen, 5.0))
 
 
-def test_puts_on_one_condition_are_decided_in_turn_or_not_at_all(
+def test_competing_conditional_puts_get_an_outcome_only_once_it_is_durable(
     cluster: Callable[..., ClusterUnderTest],
 ) -> None:
     running = cluster(webservers=2)

@@ -26,7 +26,7 @@ def hello_of(running: ClusterUnderTest, name: str) -> Hello:
 
 
 @pytest.mark.slow
-def test_a_server_killed_while_it_is_read_is_merged_when_it_returns(cluster: Make) -> None:
+def test_server_missed_by_a_rebuild_has_its_pages_merged_when_it_returns(cluster: Make) -> None:
     # It says for whom it waits after 5 s, and is not over before it has heard the hello below.
     running = cluster(webservers=3, garbage_s=0.3, rebuild_quiet_s=6.0, rebuild_absent_s=8.0)
     with running.client() as client:
@@ -70,7 +70,7 @@ def test_a_server_killed_while_it_is_read_is_merged_when_it_returns(cluster: Mak
 
 
 @pytest.mark.slow
-def test_a_rebuild_that_is_ended_changes_nothing(cluster: Make) -> None:
+def test_interrupted_rebuild_leaves_the_catalog_unchanged(cluster: Make) -> None:
     # So long that it never ends by itself.
     running = cluster(webservers=2, rebuild_quiet_s=60.0)
     with running.client() as client:

@@ -21,7 +21,7 @@ def copies(running: ClusterUnderTest) -> list[int]:
 
 
 @pytest.mark.slow
-def test_a_killed_servers_pages_are_copied_again_and_a_third_copy_goes_when_it_is_back(cluster: Make) -> None:
+def test_dead_servers_pages_are_repaired_and_surplus_copies_dropped_on_return(cluster: Make) -> None:
     """Though the balancer dies with it. The drill `kill` has a server die alone."""
     running = cluster(webservers=3, **SETTINGS)
     with running.client() as client:

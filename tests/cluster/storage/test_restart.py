@@ -39,7 +39,7 @@ def in_thread(run: Callable[[], Any]) -> Iterator[list[Any]]:
 
 
 @pytest.mark.slow
-def test_while_the_balancer_is_away_a_download_goes_on_and_requests_wait(cluster: Make) -> None:
+def test_download_continues_and_requests_wait_while_the_balancer_is_down(cluster: Make) -> None:
     running = cluster(webservers=2)
     # More than the credit of a transfer, so that most of it is yet to be asked for.
     body = random.Random(1).randbytes(24 * MIB)
@@ -79,7 +79,7 @@ def test_while_the_balancer_is_away_a_download_goes_on_and_requests_wait(cluster
     running.check_stored("/large", body)
 
 
-def test_everything_killed_at_once_serves_what_was_acknowledged(cluster: Make) -> None:
+def test_acknowledged_puts_survive_killing_all_nodes_at_once(cluster: Make) -> None:
     """And puts wait for the servers, which start later than the balancer."""
     running = cluster(webservers=2, **PATIENT)
     acknowledged: dict[str, bytes] = {}
@@ -120,7 +120,7 @@ def test_everything_killed_at_once_serves_what_was_acknowledged(cluster: Make) -
 
 
 @pytest.mark.slow
-def test_a_killed_balancer_knows_the_copies_of_servers_that_are_down(cluster: Make) -> None:
+def test_restarted_balancer_remembers_the_copies_on_servers_that_are_down(cluster: Make) -> None:
     running = cluster(webservers=2, **PATIENT)
     saved = running.directory / "balancer" / MAP_NAME
     with running.client() as client:
@@ -140,7 +140,7 @@ def test_a_killed_balancer_knows_the_copies_of_servers_that_are_down(cluster: Ma
 
 
 @pytest.mark.slow
-def test_a_server_that_comes_back_has_missed_what_it_missed(cluster: Make) -> None:
+def test_restarted_server_drops_pages_replaced_or_removed_while_it_was_down(cluster: Make) -> None:
     """While a holder is down, a page of its is overwritten and another one removed."""
     running = cluster(webservers=3, garbage_s=0.3, **PATIENT)
     with running.client() as client:
@@ -175,7 +175,7 @@ def test_a_server_that_comes_back_has_missed_what_it_missed(cluster: Make) -> No
 
 
 @pytest.mark.slow
-def test_a_server_that_was_paused_past_its_death_is_back_in_sync(cluster: Make) -> None:
+def test_paused_server_that_was_declared_dead_resyncs_when_resumed(cluster: Make) -> None:
     running = cluster(webservers=3)
     with running.client() as client:
         client.put({"/page": b"one"})

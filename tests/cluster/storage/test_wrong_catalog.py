@@ -48,7 +48,7 @@ def right_one_again(running: ClusterUnderTest) -> None:
     assert running.status().garbage == 0
 
 
-def test_an_empty_directory_is_another_cluster(cluster: Make) -> None:
+def test_servers_refuse_a_balancer_with_an_empty_data_directory(cluster: Make) -> None:
     running = cluster(webservers=2, garbage_s=0.2)
     with running.client() as client:
         client.put(PAGES)
@@ -59,7 +59,7 @@ def test_an_empty_directory_is_another_cluster(cluster: Make) -> None:
     right_one_again(running)
 
 
-def test_an_older_copy_of_the_catalog_is_behind(cluster: Make) -> None:
+def test_servers_refuse_a_balancer_with_an_outdated_catalog(cluster: Make) -> None:
     running = cluster(webservers=2, garbage_s=0.2)
     with running.client() as client:
         client.put(PAGES)
@@ -85,7 +85,7 @@ def test_an_older_copy_of_the_catalog_is_behind(cluster: Make) -> None:
     right_one_again(running)
 
 
-def test_pages_that_an_old_copy_lacks_are_not_said_to_be_gone(cluster: Make) -> None:
+def test_outdated_catalog_causes_503_instead_of_404_and_refuses_writes(cluster: Make) -> None:
     """Visitors are told to come again, and nobody to forget servers."""
     running = cluster(webservers=2)
     flags = [

@@ -79,13 +79,13 @@ ENDS = int(NOW + HOUR)
         ("." * 100, "is malformed"),
     ],
 )
-def test_a_bad_token_is_refused_and_not_repeated(bad: str, why: str) -> None:
+def test_bad_token_is_refused_and_not_echoed_in_the_error(bad: str, why: str) -> None:
     with pytest.raises(BadToken, match=why) as caught:
         check(bad, SECRETS, NOW)
     assert not bad or bad not in str(caught.value)
 
 
-def test_a_token_lasts_as_long_as_it_says_and_its_key() -> None:
+def test_token_becomes_invalid_when_its_signing_key_expires() -> None:
     rotated = KEYS.rotated(BEGAN, timedelta(hours=1))
     good = token(write=("/",), until=NOW + 5 * HOUR)
     assert check(good, rotated.valid(BEGAN), NOW + HOUR - 1).write == ("/",)
@@ -93,7 +93,7 @@ def test_a_token_lasts_as_long_as_it_says_and_its_key() -> None:
         check(good, rotated.valid(BEGAN + timedelta(hours=1)), NOW + HOUR)
 
 
-def test_a_token_that_would_be_too_long_is_not_made() -> None:
+def test_issuing_an_oversized_token_raises_config_error() -> None:
     with pytest.raises(ConfigError, match=r"too long.*limit"):
         token(write=tuple(f"/{'long' * 20}-{number}/" for number in range(100)))
 
@@ -142,7 +142,7 @@ READER = f"Bearer {token(read=('/internal/', '/site/'))}"
         ("/x/site/a.html", 403),
     ],
 )
-def test_a_token_reaches_its_prefix_and_no_name_that_looks_like_it(path: str, expected: int) -> None:
+def test_token_grants_its_prefix_but_not_similar_paths(path: str, expected: int) -> None:
     """Paths as they come from the server, which has decoded them, once."""
     assert status(True, normalize_path(path), WRITER) == expected
 
@@ -170,15 +170,17 @@ def test_a_token_reaches_its_prefix_and_no_name_that_looks_like_it(path: str, ex
         (True, "/site/a.html", (f"Bearer {'x' * 9000}",), 401),
     ],
 )
-def test_who_may_do_what(writes: bool, name: str, fields: tuple[str, ...], expected: int) -> None:
+def test_writes_and_private_reads_require_a_token_with_a_matching_grant(
+    writes: bool, name: str, fields: tuple[str, ...], expected: int
+) -> None:
     assert status(writes, name, *fields) == expected
 
 
-def test_who_may_write_may_read() -> None:
+def test_write_grant_also_allows_reading() -> None:
     assert status(False, "/internal/a", f"Bearer {token(write=('/internal/',))}") == 200
 
 
-def test_without_keys_writing_is_open_and_what_is_private_closed() -> None:
+def test_cluster_without_keys_allows_writes_and_refuses_private_reads() -> None:
     permission, request = Permission(), Mock(headers=HeaderFields(authorization=READER))
     permission.config = lambda: ClusterConfig(private=PRIVATE)
     permission.check_write(request, "/a")
@@ -189,7 +191,7 @@ def test_without_keys_writing_is_open_and_what_is_private_closed() -> None:
 
 
 @pytest.mark.parametrize("pair", ["ann:{}", "{}:", "{}"])
-def test_a_browser_sends_it_as_a_password(pair: str) -> None:
+def test_token_is_accepted_as_a_basic_auth_password_or_user_name(pair: str) -> None:
     basic = base64.b64encode(pair.format(READER.partition(" ")[2]).encode()).decode()
     assert status(False, "/internal/a", f"Basic {basic}") == 200
     assert not is_bearer([f"Basic {basic}"]) and is_bearer([READER])
@@ -202,7 +204,7 @@ def challenges(writes: bool, *fields: str) -> list[str]:
     return [value for _, value in refused.headers]
 
 
-def test_challenges_are_those_of_rfc_6750_and_browsers_get_one_that_they_know() -> None:
+def test_challenges_follow_rfc_6750_and_reads_also_offer_basic_auth() -> None:
     assert challenges(True) == ['Bearer realm="dws"']
     assert challenges(False) == ['Bearer realm="dws"', 'Basic realm="dws", charset="UTF-8"']
     [bad] = challenges(True, "Bearer rubbish")
@@ -212,7 +214,7 @@ def test_challenges_are_those_of_rfc_6750_and_browsers_get_one_that_they_know() 
     assert 'error="invalid_request"' in challenges(True, WRITER, WRITER)[0]
 
 
-def test_a_refusal_says_what_to_do() -> None:
+def test_refusal_names_the_token_command_or_the_granted_prefix() -> None:
     asked = refusal(True, ("/site/a b/page.html",), (), SECRETS, (), NOW)
     assert asked is not None and "`dws token --write '/site/a b/' --for 30d`" in asked.text
     beyond = refusal(True, ("/b",), (WRITER,), SECRETS, (), NOW)
@@ -228,7 +230,7 @@ def test_a_refusal_says_what_to_do() -> None:
         ("/_dws/version/internal", ("/_dws/version/internal", "/")),
     ],
 )
-def test_a_route_that_tells_of_a_page_is_as_private_as_the_page(path: str, names: tuple[str, ...]) -> None:
+def test_why_and_version_routes_count_as_reads_of_their_page(path: str, names: tuple[str, ...]) -> None:
     assert names_read_by(path) == names
 
 
@@ -242,7 +244,7 @@ def test_a_route_that_tells_of_a_page_is_as_private_as_the_page(path: str, names
         ("/_dws/", "/_dws/"),
     ],
 )
-def test_a_prefix_is_taken_as_people_write_it(text: str, prefix: str) -> None:
+def test_prefix_is_normalized_to_an_absolute_path_with_a_trailing_slash(text: str, prefix: str) -> None:
     assert normalize_prefix(text) == prefix
 
 

@@ -29,7 +29,7 @@ def status(file: str, path: str, *authorization: str) -> int:
         ("/docs/basic-auth.html", "/a", 200),
     ],
 )  # fmt: skip
-def test_a_password_holds_for_each_path_of_a_page(rule, path, expected):
+def test_password_protects_every_path_that_serves_the_page(rule, path, expected):
     assert status(rule + LINE, path) == expected
 
 
@@ -41,7 +41,7 @@ def test_a_password_holds_for_each_path_of_a_page(rule, path, expected):
         (["Basic é"], 401), (["Basic a"], 401), (["Bearer secret"], 401), ([basic("ann:secret")] * 2, 401),
     ],
 )  # fmt: skip
-def test_who_gets_in(fields, expected):
+def test_basic_auth_accepts_only_a_single_header_with_listed_credentials(fields, expected):
     assert status(f"/*{LINE}\tBASIC-AUTH : bob:a:b  jö:ü \r\n", "/", *fields) == expected
 
 
@@ -62,20 +62,20 @@ MISTAKES = [
 
 
 @pytest.mark.parametrize(("file", "elsewhere"), MISTAKES, ids=range(len(MISTAKES)))
-def test_a_mistake_closes_pages_and_tells_no_password(file, elsewhere):
+def test_malformed_rule_blocks_pages_and_does_not_leak_the_password(file, elsewhere):
     assert (status(file, "/a/x", basic("ann:secret")), status(file, "/other")) == (403, elsewhere)
     rules = Rules.parse(file.encode(), file.encode())
     assert any("blocked" in fault for fault in rules.errors)
     assert "secret" not in repr([rules.errors, rules.headers("/a/x")]).replace("\\x00", "")
 
 
-def test_the_deepest_path_decides():
+def test_password_rule_with_the_deepest_path_takes_precedence():
     file = f"/a/*\n  Basic-Auth: bob:x\n/open/*\n  ! Basic-Auth\n/*{LINE}"
     assert [status(file, path, basic("ann:secret")) for path in ("/a/x", "/b")] == [401, 200]
     assert [status(file, path) for path in ("/open/x", "/b")] == [200, 401]
 
 
-def test_a_file_does_not_open_what_one_above_has_closed():
+def test_nested_headers_file_cannot_remove_a_parent_folders_password():
     files = {"/_headers": f"/*{LINE}", "/a/_headers": "/*\n  ! Basic-Auth"}
     guard = {name: Rules.parse(headers=text.encode()).passwords for name, text in files.items()}
     assert auth_rule_for("/a/x", guard) is not None

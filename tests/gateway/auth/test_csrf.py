@@ -30,7 +30,7 @@ OWN = own_hosts("www.example.net", PUBLIC, ["blog.test"])
         {"host": "10.0.0.1:8080", "origin": "https://www.example.org", "sec-fetch-site": "same-origin"},
     ],
 )
-def test_what_may_write(fields: dict[str, str]) -> None:
+def test_same_origin_and_non_browser_writes_are_allowed(fields: dict[str, str]) -> None:
     assert csrf_error(fields, OWN) is None
 
 
@@ -53,13 +53,13 @@ def test_what_may_write(fields: dict[str, str]) -> None:
         ({"origin": "http://evil.test"}, "cross-site write"),
     ],
 )
-def test_what_must_not(fields: dict[str, str], said: str) -> None:
+def test_cross_origin_and_dns_rebinding_writes_are_refused(fields: dict[str, str], said: str) -> None:
     refused = csrf_error(fields, OWN)
     assert refused is not None
     assert said in refused
 
 
-def test_a_refusal_tells_no_control_characters_and_is_short() -> None:
+def test_csrf_error_is_short_and_has_no_control_characters() -> None:
     refused = csrf_error({"host": "x" * 9000, "origin": "http://\x1b[2J" + "y" * 9000}, OWN)
     assert refused is not None
     assert refused.isprintable()

@@ -85,7 +85,7 @@ LARGE = record("/a.html", "text/html", 5_000)
         ("", (200, 0, 10)),
     ],
 )
-def test_range(field: str, expected: tuple[int, int, int]) -> None:
+def test_range_header_determines_the_status_and_byte_range(field: str, expected: tuple[int, int, int]) -> None:
     assert evaluate_conditions(SHOWN, sent(range=field), "GET") == ConditionResult(*expected)
 
 
@@ -93,7 +93,7 @@ def test_range(field: str, expected: tuple[int, int, int]) -> None:
     ("field", "status"),
     [("bytes=0-", 200), ("bytes=0-99", 200), ("bytes=-5", 200), ("bytes=-0", 416), ("bytes=1-", 416)],
 )
-def test_range_of_an_empty_page(field: str, status: int) -> None:
+def test_range_request_for_an_empty_page_returns_200_or_416(field: str, status: int) -> None:
     result = evaluate_conditions(shown_as(record(size=0), True), sent(range=field), "GET")
     assert result == ConditionResult(status, 0, 0)
 
@@ -102,7 +102,7 @@ PLACES = st.none() | st.integers(0, 20)
 
 
 @given(size=st.integers(1, 15), first=PLACES, last=PLACES)
-def test_a_range_is_the_bytes_that_it_names(size: int, first: int | None, last: int | None) -> None:
+def test_any_valid_range_selects_exactly_the_requested_bytes(size: int, first: int | None, last: int | None) -> None:
     places = range(size)
     if first is None:
         named = [at for at in places if last is not None and at >= size - last]
@@ -118,7 +118,7 @@ def test_a_range_is_the_bytes_that_it_names(size: int, first: int | None, last: 
         assert (status, list(places[start:end])) == (206 if named else 416, named)
 
 
-def test_head_has_no_range() -> None:
+def test_head_request_ignores_the_range_header() -> None:
     assert evaluate_conditions(SHOWN, sent(range="bytes=1-2"), "HEAD") == ConditionResult(200, 0, 10)
 
 
@@ -162,13 +162,13 @@ def test_head_has_no_range() -> None:
         (sent(if_range='"x"'), 200),
     ],
 )
-def test_conditions(asked: KnownFields, status: int) -> None:
+def test_conditional_headers_are_evaluated_in_rfc_9110_order(asked: KnownFields, status: int) -> None:
     assert evaluate_conditions(SHOWN, asked, "GET").status == status
     assert evaluate_conditions(SHOWN, asked, "HEAD").status == (200 if status == 206 else status)
 
 
 @pytest.mark.parametrize("field", ["yesterday", "", "0", FOREVER, FOREVER.replace("1995", "9" * 20)])
-def test_what_is_no_date_is_no_condition(field: str) -> None:
+def test_condition_with_an_invalid_date_returns_the_full_page(field: str) -> None:
     assert evaluate_conditions(SHOWN, sent(if_modified_since=field), "GET").status == 200
     assert evaluate_conditions(SHOWN, sent(if_unmodified_since=field), "GET").status == 200
     assert (
@@ -176,7 +176,7 @@ def test_what_is_no_date_is_no_condition(field: str) -> None:
     )
 
 
-def test_a_write_may_name_any_representation() -> None:
+def test_etag_of_any_supported_encoding_matches_the_page() -> None:
     for tag in (TAG, f'"{HEX}-br"', f'"x", "{HEX}-gzip"', f'"{HEX}-br-{HEX[:16]}"', "*", '"x",*'):
         assert etag_matches_page(tag, HEX, weakly=False)
         assert etag_matches_page(tag, HEX, weakly=True)
@@ -189,7 +189,7 @@ def test_a_write_may_name_any_representation() -> None:
 
 
 @pytest.mark.parametrize("field", [DATE, "Sunday, 06-Nov-94 08:49:37 GMT", "Sun Nov  6 08:49:37 1994"])
-def test_each_form_of_a_date(field: str) -> None:
+def test_all_three_http_date_formats_are_parsed(field: str) -> None:
     assert parse_http_date(field) == datetime(1994, 11, 6, 8, 49, 37, tzinfo=UTC)
 
 
@@ -202,12 +202,12 @@ DATE_PARTS = st.sampled_from(
 @given(st.text() | st.lists(DATE_PARTS, max_size=8).map(" ".join))
 @example(FOREVER)
 @example("Mon, 01 Jan 0001 00:00:00 +2359")
-def test_any_text_is_a_date_or_none(field: str) -> None:
+def test_date_parser_returns_a_utc_date_or_none_for_any_text(field: str) -> None:
     found = parse_http_date(field)
     assert found is None or found.tzinfo is UTC
 
 
-def test_dates_at_the_ends_of_time() -> None:
+def test_http_date_formats_extreme_and_negative_timestamps() -> None:
     assert http_date(-62_135_596_800) == "Mon, 01 Jan 0001 00:00:00 GMT"
     assert http_date(253_402_300_799) == "Fri, 31 Dec 9999 23:59:59 GMT"
     assert http_date(-0.5) == "Wed, 31 Dec 1969 23:59:59 GMT"
@@ -226,7 +226,7 @@ def test_dates_at_the_ends_of_time() -> None:
         ("/a", "application/octet-stream", "application/octet-stream"),
     ],
 )
-def test_type_of_a_page(name: str, stored: str, expected: str) -> None:
+def test_page_type_uses_the_suffix_if_the_stored_type_is_generic_or_invalid(name: str, stored: str, expected: str) -> None:
     assert page_type(record(name, stored)) == expected
 
 
@@ -245,7 +245,7 @@ def test_type_of_a_page(name: str, stored: str, expected: str) -> None:
         ("application/octet-stream", "application/octet-stream"),
     ],
 )
-def test_charset_is_said_of_text_where_nothing_else_was(kind: str, expected: str) -> None:
+def test_utf8_charset_is_added_only_to_text_types_without_a_charset(kind: str, expected: str) -> None:
     assert with_charset(kind, is_utf8=True) == expected
     assert with_charset(kind, is_utf8=False) == kind
 
@@ -276,11 +276,11 @@ GREETING = "Grüße"
         (b"Write <meta charset=latin1>: " + GREETING.encode(), "text/plain", True),
     ],
 )
-def test_what_may_be_called_utf8(head: bytes, kind: str, expected: bool) -> None:
+def test_utf8_detection_checks_the_bytes_and_the_declared_charset(head: bytes, kind: str, expected: bool) -> None:
     assert is_utf8(head, True, kind) is expected
 
 
-def test_a_character_that_is_cut_in_two() -> None:
+def test_truncated_character_counts_as_utf8_only_in_a_partial_body() -> None:
     head = GREETING.encode()[:3]
     assert is_utf8(head, False, "text/plain")
     assert not is_utf8(head, True, "text/plain")
@@ -295,7 +295,7 @@ def headers_of(shown: Representation, asked: KnownFields = ANYHOW, **more: bool)
     return dict(found)
 
 
-def test_headers_of_a_page() -> None:
+def test_full_response_has_the_default_headers() -> None:
     assert headers_of(SHOWN) == {
         "content-type": "text/plain; charset=utf-8",
         "content-length": "10",
@@ -310,13 +310,13 @@ def test_headers_of_a_page() -> None:
     assert headers_of(SHOWN, immutable=True)["cache-control"] == "max-age=31536000, immutable"
 
 
-def test_headers_of_a_part() -> None:
+def test_range_response_has_content_range_and_the_partial_length() -> None:
     part = headers_of(SHOWN, sent(range="bytes=2-4"))
     assert part == headers_of(SHOWN) | {"content-range": "bytes 2-4/10", "content-length": "3"}
     assert headers_of(SHOWN, sent(range="bytes=10-"))["content-range"] == "bytes */10"
 
 
-def test_an_encoded_page_is_another_representation() -> None:
+def test_compressed_response_has_its_own_etag_and_no_accept_ranges() -> None:
     plain, encoded = (
         headers_of(shown_as(LARGE, True)),
         headers_of(shown_as(LARGE, True, "br", 700)),
@@ -328,7 +328,7 @@ def test_an_encoded_page_is_another_representation() -> None:
     assert "content-encoding" not in plain
 
 
-def test_conditions_are_judged_before_a_page_is_compressed() -> None:
+def test_conditions_are_evaluated_before_a_page_is_compressed() -> None:
     shown = shown_as(LARGE, True, "zstd")
     assert evaluate_conditions(shown, sent(if_none_match=f'"{HEX}-zstd"'), "GET").status == 304
     assert evaluate_conditions(shown, sent(range="bytes=0-1"), "GET") == ConditionResult(200, 0, -1)
@@ -344,12 +344,12 @@ def test_conditions_are_judged_before_a_page_is_compressed() -> None:
         sent(range="bytes=1-"),
     ],
 )
-def test_each_answer_tells_that_there_are_encodings(asked: KnownFields) -> None:
+def test_every_response_for_a_compressible_page_varies_on_accept_encoding(asked: KnownFields) -> None:
     assert headers_of(shown_as(LARGE, True), asked)["vary"] == "accept-encoding"
     assert "vary" not in headers_of(SHOWN, asked)
 
 
-def test_not_modified_has_what_caches_want_and_nothing_of_the_bytes() -> None:
+def test_not_modified_response_has_cache_headers_but_no_content_headers() -> None:
     assert headers_of(shown_as(LARGE, True, "br"), sent(if_none_match="*")) == {
         "cache-control": "no-cache",
         "etag": f'"{HEX}-br"',
@@ -360,7 +360,7 @@ def test_not_modified_has_what_caches_want_and_nothing_of_the_bytes() -> None:
     }
 
 
-def test_what_the_site_says_goes_before_our_defaults() -> None:
+def test_site_headers_override_the_default_headers() -> None:
     own = [("cache-control", "max-age=60"), ("content-type", "text/x"), ("link", "</a>"), ("link", "</b>")]
     shown, removed = shown_as(LARGE, True), frozenset({"access-control-allow-origin", "vary"})
     found = page_headers(shown, ConditionResult(200, 0, 5_000), own, removed)
@@ -392,5 +392,5 @@ def test_what_the_site_says_goes_before_our_defaults() -> None:
         ({"cache-control": "max-age=0"}, False),
     ],
 )
-def test_who_may_have_a_newer_page_is_not_given_an_old_one(fields: dict[str, str], will_do: bool) -> None:
+def test_stale_page_is_not_allowed_if_the_client_may_have_a_newer_version(fields: dict[str, str], will_do: bool) -> None:
     assert may_be_old(fields, bytes.fromhex(HEX)) == will_do

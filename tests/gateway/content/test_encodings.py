@@ -44,7 +44,9 @@ DECODERS = {"br": brotli.decompress, "zstd": zstandard.decompress, "gzip": gzip.
         ("gzip, " * 10_000, ""),
     ],
 )
-def test_wanted(field: str | None, expected: str) -> None:
+def test_accept_encoding_is_parsed_into_encodings_in_order_of_preference(
+    field: str | None, expected: str
+) -> None:
     assert accepted_encodings(None if field is None else field.encode()) == tuple(expected.split())
 
 
@@ -52,7 +54,7 @@ QUALITIES = st.dictionaries(st.sampled_from([*ENCODINGS, "identity", "*", "defla
 
 
 @given(QUALITIES)
-def test_wanted_is_what_the_rules_say(said: dict[str, int]) -> None:
+def test_accepted_encodings_are_filtered_and_sorted_by_quality_value(said: dict[str, int]) -> None:
     found = accepted_encodings(
         ", ".join(f"{coding};q={quality / 1000:.3f}" for coding, quality in said.items()).encode()
     )
@@ -83,12 +85,12 @@ def test_wanted_is_what_the_rules_say(said: dict[str, int]) -> None:
         ("application/octet-stream", 5_000, False),
     ],
 )
-def test_is_compressible(kind: str, size: int, expected: bool) -> None:
+def test_compressibility_depends_on_content_type_and_size(kind: str, size: int, expected: bool) -> None:
     assert is_compressible(kind, size) is expected
 
 
 @pytest.mark.parametrize("encoding", ENCODINGS)
-def test_what_is_compressed_comes_back(encoding: str, seed: int) -> None:
+def test_compression_round_trips_and_shrinks_text(encoding: str, seed: int) -> None:
     words = ["page", "server", "Größe", "<p>", "\n"]
     text = " ".join(random.Random(seed).choices(words, k=20_000)).encode()
     for body in (b"", b"a", text):
@@ -96,6 +98,6 @@ def test_what_is_compressed_comes_back(encoding: str, seed: int) -> None:
     assert len(compress(text, encoding)) < len(text) / 3
 
 
-def test_no_other_encoding() -> None:
+def test_compress_raises_for_an_unsupported_encoding() -> None:
     with pytest.raises(ValueError, match="deflate"):
         compress(b"", "deflate")

@@ -45,13 +45,15 @@ OF_2 = with_cookie(cookie_for(visitor_of(known_fields(PAGE)), "/", "/s", "", STA
         (PART | with_cookie(set_cookie("/s", "", "4")), "/a.js", 200, [3]),
     ],
 )
-def test_the_order_of_releases(fields: dict[str, str], path: str, now: float, expected: list[int]) -> None:
+def test_release_order_depends_on_request_type_cookie_and_grace_period(
+    fields: dict[str, str], path: str, now: float, expected: list[int]
+) -> None:
     releases = releases_for(visitor_of(known_fields(fields)), path, "/s", STATE, now)
     assert list(dict.fromkeys(each.number for each in releases)) == expected
 
 
 @pytest.mark.parametrize(("fields", "now", "expected"), [(PART, 21, 1), (PART, 26, 2), ({}, 21, 2)])
-def test_a_page_that_is_loading_at_the_first_deploy(
+def test_assets_come_from_the_old_pages_briefly_after_the_first_deploy(
     fields: dict[str, str], now: float, expected: int
 ) -> None:
     assert (
@@ -61,7 +63,7 @@ def test_a_page_that_is_loading_at_the_first_deploy(
 
 
 @pytest.mark.parametrize(("site", "root", "path"), [("/s", "", "/s"), ("/s", "/s", "/"), ("/ü;x", "", "/")])
-def test_the_cookie_is_for_the_sites_urls(site: str, root: str, path: str) -> None:
+def test_release_cookie_path_covers_the_sites_urls(site: str, root: str, path: str) -> None:
     assert f"; Path={path}; " in set_cookie(site, root, "x")
 
 

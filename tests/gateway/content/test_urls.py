@@ -32,18 +32,18 @@ def test_dot_segments_are_resolved_as_browsers_do(path: str, wanted: str) -> Non
     assert normalize_path(wanted) == wanted
 
 
-def test_ours_are_few() -> None:
+def test_only_health_and_dws_paths_are_reserved() -> None:
     assert all(map(is_reserved, ("/health", "/_dws", "/_dws/", "/_dws/x")))
     assert not any(map(is_reserved, ("/", "/healthy", "/_dwsx", "/a/_dws/x")))
 
 
-def test_a_name_that_can_be_none_has_a_reason_and_a_status() -> None:
+def test_invalid_page_name_has_an_error_message_and_an_http_status() -> None:
     assert page_name_error("/fine") is None
     assert page_name_error("/a\ufffd") == "is not valid UTF-8" and name_error_status("/a\ufffd") == 400
     long = "/" + "ü" * (NAME_MAX_BYTES // 2)
     assert page_name_error(long) and name_error_status(long) == 414
 
 
-def test_a_path_in_a_url() -> None:
+def test_url_path_percent_encodes_only_unsafe_characters() -> None:
     assert url_path("/a b/ü?#%41\r\n") == "/a%20b/%C3%BC%3F%23%2541%0D%0A"
     assert url_path("/-._~!$&'()*+,;=:@") == "/-._~!$&'()*+,;=:@"

@@ -43,13 +43,15 @@ def listed(balancer: Balancer, prefix: str) -> Folder:
         ("/nothing/", [], []),
     ],
 )
-def test_a_folder_is_what_lies_directly_below(prefix: str, folders: list[str], files: list[str]) -> None:
+def test_folder_listing_contains_only_direct_children(
+    prefix: str, folders: list[str], files: list[str]
+) -> None:
     folder = listed(Balancer("/a/1", "/a/2", "/a/deep/x", "/a-b/y", "/z.txt"), prefix)
     assert (folder.folders, [file.name for file in folder.files]) == (folders, files)
     assert not folder.is_truncated
 
 
-def test_a_large_folder_below_costs_one_question_more_not_a_thousand() -> None:
+def test_listing_skips_a_large_subfolder_with_one_extra_request() -> None:
     below = [f"/a/{number:05}" for number in range(20_000)]
     balancer = Balancer(*below, "/b", "/a0")
     folder = listed(balancer, "/")
@@ -57,7 +59,7 @@ def test_a_large_folder_below_costs_one_question_more_not_a_thousand() -> None:
     assert len(balancer.asked) == 2
 
 
-def test_a_balancer_tells_a_thousand_folders_a_question() -> None:
+def test_listing_of_1100_folders_takes_two_balancer_requests() -> None:
     desk, asked = Desk(), []
     folders = [f"{number:04}" for number in range(1_100)]
     for name in ("/0500", "/_dws/s3/a", "/z", *(f"/{folder}/{file}" for folder in folders for file in "ab")):
@@ -73,19 +75,19 @@ def test_a_balancer_tells_a_thousand_folders_a_question() -> None:
     assert (found.folders, [file.name for file in found.files], len(asked)) == (folders, ["/0500", "/z"], 2)
 
 
-def test_a_listing_has_a_bound_and_says_so() -> None:
+def test_oversized_listing_is_truncated_with_a_notice() -> None:
     folder = listed(Balancer(*(f"/{number:05}" for number in range(12_000))), "/")
     assert folder.is_truncated and 10_000 <= len(folder.files) < 12_000
     assert "listing is truncated" in render_listing("/", folder)
 
 
-def test_names_stay_text_and_links_lead_there() -> None:
+def test_listing_escapes_names_and_percent_encodes_links() -> None:
     text = render_listing("/a/", Folder(["b c"], [record("/a/<script>&:.txt"), record("/a/c:d")]))
     assert "<script>" not in text and "&lt;script&gt;&amp;:.txt" in text
     assert re.findall('href="([^"]*)"', text) == ["./../", "./b%20c/", "./%3Cscript%3E&amp;:.txt", "./c:d"]
 
 
-def test_visitors_are_told_of_no_hidden_page_and_led_to_none() -> None:
+def test_internal_pages_are_excluded_from_listings_and_version_urls() -> None:
     parts = [f"/_dws/s3/parts/{number}" for number in range(1_500)]
     assert listed(Balancer(*parts, "/a/b"), "/").folders == ["a"]
     assert parse_version_path("/_dws/version/c/1.1/a/b") and not parse_version_path(

@@ -130,7 +130,7 @@ def test_protection_that_cannot_be_applied_is_refused(reason: str) -> None:
     assert "secret" not in str(caught.value)
 
 
-def test_other_files_can_make_a_deploy_fail() -> None:
+def test_deploy_refuses_role_rules_too_many_rules_and_misplaced_netlify_toml() -> None:
     for path, text, reason in [
         ("/_redirects", "/admin/* 200! Role=admin", "line 1: Role"),
         ("/_headers", "/a\n" * RULES_MAX, "exceeds 2,000 rules"),
@@ -146,7 +146,7 @@ PIECES = st.sampled_from(["\n", "\r", "\u2028", " ", "#", "!", "/admin/*", "! Ba
 
 
 @given(st.lists(PIECES, max_size=6).map("".join))
-def test_no_value_can_add_a_rule(text: str) -> None:
+def test_toml_value_cannot_inject_a_rule(text: str) -> None:
     value = json.dumps(text)
     config = f"{PASSWORD}{HEADER}X = {value}\n{value} = 'a'\n[[headers]]\nfor = {value}\n"
     config += f"[[redirects]]\nfrom = '/a'\nto = {value}\n{MOVED}query = {{{value} = {value}}}"

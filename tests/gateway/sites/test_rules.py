@@ -36,7 +36,7 @@ def headers(file: str, path: str) -> dict[str, str]:
     return dict(parsed.headers(path))
 
 
-def test_a_small_site():
+def test_typical_rule_files_apply_redirects_rewrites_and_headers():
     site = Rules.parse(SITE_REDIRECTS.encode(), SITE_HEADERS.encode())
     assert site.errors == []
     assert not site.has_forced
@@ -49,7 +49,7 @@ def test_a_small_site():
     assert site.headers("/one.js") == []
 
 
-def test_a_site_without_such_files():
+def test_site_without_rule_files_has_no_redirects_headers_or_errors():
     assert NO_RULES.target("/x", "", page_exists=False) is None
     assert NO_RULES.headers("/x") == []
     assert NO_RULES.removed("/x") == frozenset()
@@ -113,7 +113,7 @@ def test_a_site_without_such_files():
         ("/x /a%20b.html 200", "/x", "200 = /a b.html"),
     ],
 )  # fmt: skip
-def test_documented_and_common_rules(rule, url, expected):
+def test_netlify_cloudflare_and_common_redirect_rules_give_expected_targets(rule, url, expected):
     assert target(rule, url) == expected
 
 
@@ -143,17 +143,17 @@ def test_a_page_that_exists_is_shown_unless_the_rule_is_forced():
         ("/* /:splat/", "/"),
     ],
 )
-def test_a_redirect_does_not_lead_to_where_the_visitor_is(rule, path):
+def test_redirect_that_would_loop_is_skipped(rule, path):
     assert target(rule, path) is None
 
 
-def test_the_slash_of_a_page_that_exists_is_the_servers_to_settle():
+def test_redirect_that_only_changes_an_existing_pages_trailing_slash_is_skipped():
     assert target("/docs/ /docs 301!", "/docs/", page_exists=True) is None
     assert target("/docs /docs/ 301!", "/docs", page_exists=True) is None
     assert target("/docs old=1 /docs 301!", "/docs?old=1", page_exists=True) == "301 /docs"
 
 
-def test_a_redirect_that_did_not_hold_lets_later_rules_speak():
+def test_later_rules_apply_after_a_looping_redirect_is_skipped():
     assert target("/* /en/:splat 302\n/* /404.html 404", "/en/none") == "404 = /404.html"
 
 
@@ -167,7 +167,7 @@ def test_a_redirect_that_did_not_hold_lets_later_rules_speak():
         ("/go/* /:splat", "/go/\ud800"),
     ],
 )
-def test_what_a_visitor_asks_for_cannot_choose_the_host_or_break_the_header(rule, path):
+def test_request_url_cannot_cause_an_open_redirect_or_header_injection(rule, path):
     found = Rules.parse(rule.encode()).target(path, "q=\r\nü", page_exists=False)
     assert isinstance(found, Redirect)
     assert found.location.isascii()
@@ -176,7 +176,7 @@ def test_what_a_visitor_asks_for_cannot_choose_the_host_or_break_the_header(rule
     assert found.location[0] == "/" and found.location[1] not in "/\\"
 
 
-def test_rules_neither_touch_nor_lead_to_the_clusters_own_pages():
+def test_rules_cannot_match_or_target_internal_paths():
     site = Rules.parse(b"/* /index.html 200!\n", b"/*\n X-A: 1\n ! X-B")
     for path in ("/_dws/", "/_dws", "/_dws/version/x"):
         assert site.target(path, "", page_exists=False) is None
@@ -217,7 +217,7 @@ def test_rules_neither_touch_nor_lead_to_the_clusters_own_pages():
         ("/%E4 /b", "can't decode"),
     ],
 )
-def test_lines_that_are_passed_over_are_told_with_number_and_reason(line, reason):
+def test_invalid_redirect_line_is_skipped_and_reported_with_number_and_reason(line, reason):
     site = Rules.parse(f"# one\n{line}\n/ok /there".encode())
     assert len(site.errors) == 1
     assert site.errors[0].startswith("_redirects, line 2: ")
@@ -266,11 +266,11 @@ CLOUDFLARE_HEADERS = """\
         ("/*\n\tA:\t1\t2 \t", "/x", {"a": "1 2"}),
     ],
 )  # fmt: skip
-def test_documented_headers(file, path, expected):
+def test_netlify_and_cloudflare_header_rules_give_the_expected_headers(file, path, expected):
     assert headers(file, path) == expected
 
 
-def test_removed_headers_are_told_unless_a_later_line_sets_them_again():
+def test_header_stays_removed_unless_a_later_rule_sets_it_again():
     site = Rules.parse(b"", b"/*\n ! Cache-Control\n !X-A\n/x\n Cache-Control: no-store")
     assert site.removed("/y") == {"cache-control", "x-a"}
     assert site.removed("/x") == {"x-a"}
@@ -285,7 +285,7 @@ def test_removed_headers_are_told_unless_a_later_line_sets_them_again():
         "X-A: a\x0bb", "X-A: “self”",
     ],
 )  # fmt: skip
-def test_headers_that_a_site_cannot_set(line):
+def test_reserved_or_malformed_header_is_skipped_and_reported(line):
     site = Rules.parse(b"", f"/*\r\n  {line}\r\n  X-Good: 1".encode())
     assert len(site.errors) == 1
     assert site.errors[0].startswith("_headers, line 2: ")
@@ -293,7 +293,7 @@ def test_headers_that_a_site_cannot_set(line):
     assert site.removed("/") == frozenset()
 
 
-def test_headers_below_a_path_that_is_none_hold_nowhere():
+def test_headers_under_a_missing_or_invalid_path_are_ignored():
     site = Rules.parse(b"", b"X-Lost: 1\n/a\n X-A: 1\nhttps://x.example/*\n X-B: 1\n/_dws/*\n X-C: 1")
     places = [fault.partition(":")[0] for fault in site.errors]
     assert places == ["_headers, line 1", "_headers, line 4", "_headers, line 6"]
@@ -304,7 +304,7 @@ def test_headers_below_a_path_that_is_none_hold_nowhere():
 @pytest.mark.parametrize(
     "encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "cp1252"]
 )  # fmt: skip
-def test_files_as_editors_save_them(encoding, end):
+def test_rule_files_are_parsed_in_common_encodings_and_line_endings(encoding, end):
     site = Rules.parse(
         end.join(["/alt  /straße  301 ", "", "/größe/*\t/neu"]).encode(encoding),
         end.join(["/größe/*", "\tX-A: 1"]).encode(encoding),
@@ -315,7 +315,7 @@ def test_files_as_editors_save_them(encoding, end):
     assert site.headers("/größe/x") == [("x-a", "1")]
 
 
-def test_bounds_are_told():
+def test_rule_file_limits_are_enforced_and_reported():
     many = "".join(f"/{number} /there\n" for number in range(rules.RULES_MAX + 5)).encode()
     site = Rules.parse(many, many.replace(b" /there", b"\n X: 1"))
     assert len(site.errors) == 2
@@ -365,13 +365,13 @@ def slow_match(pattern: str, path: str) -> bool:
 
 
 @given(st.lists(patterns, max_size=6), paths)
-def test_the_index_finds_what_a_search_through_all_rules_finds(texts, path):
+def test_rule_index_finds_the_same_rules_as_a_linear_search(texts, path):
     index = RuleIndex((Pattern(text), text) for text in texts)
     assert [text for text, _ in index.matching(path)] == [text for text in texts if slow_match(text, path)]
 
 
 @given(patterns, paths)
-def test_what_the_wildcards_took_gives_the_path_again(text, path):
+def test_substituting_wildcard_captures_reproduces_the_path(text, path):
     found = Pattern(text).match(path)
     if found is not None and len(set(re.findall(":[xyz]", text))) == len(re.findall(":[xyz]", text)):
         if text.count("*") == 1:
@@ -389,7 +389,7 @@ targets = st.lists(st.sampled_from(["/", "a", "b", ":splat", ":x", ":y", ".a"]),
 
 
 @given(sources, targets, paths)
-def test_no_rule_by_itself_sends_a_visitor_round_for_ever(source, aim, path):
+def test_single_rule_never_causes_a_redirect_loop(source, aim, path):
     site = Rules.parse(f"{source} {aim}".encode())
     for _ in range(30):
         found = site.target(path, "", page_exists=False)
@@ -407,7 +407,7 @@ texts = st.lists(pieces, max_size=30).map("".join)
 
 
 @given(texts, texts, st.binary(max_size=20), texts, texts)
-def test_no_file_and_no_visitor_breaks_a_header_or_reaches_the_clusters_own(file, header, junk, path, query):
+def test_no_rule_or_request_can_inject_a_header_or_reach_internal_paths(file, header, junk, path, query):
     path = "/" + path
     site = Rules.parse(file.encode() + junk + b"\n/* /:splat", header.encode() + junk + b"\n/*\nX-B: :splat")
     found = site.target(path, query, page_exists=False)
