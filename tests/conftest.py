@@ -75,8 +75,23 @@ for _number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
 
 
 def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
+    parser.addoption(
+        "--release", action="store_true", help="add long repetitions, extra seeds and full sizes"
+    )
     if not pluginmanager.hasplugin("timeout"):
         parser.addini("timeout", "has no effect without pytest-timeout")
+
+
+@pytest.fixture(scope="session")
+def is_release_run(request: pytest.FixtureRequest) -> bool:
+    """Return True under `make test-release`, where tests use their full sizes and repetitions."""
+    return request.config.option.release
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if not config.option.release:
+        config.hook.pytest_deselected(items=[it for it in items if it.get_closest_marker("release")])
+        items[:] = [it for it in items if not it.get_closest_marker("release")]
 
 
 @pytest.hookimpl(wrapper=True)
@@ -266,6 +281,26 @@ def sockets(context: zmq.Context[zmq.Socket[bytes]]) -> Iterator[Callable[..., z
     yield make
     for socket in made:
         socket.close(linger=0)
+
+
+# Clusters. The launcher is imported late, because tests/patterns runs without the dependencies of dws.
+
+
+@pytest.fixture(scope="module")
+def shared_cluster(request: pytest.FixtureRequest):
+    """Return a host with two disks. Tests must use their own buckets, and change nothing else on it."""
+    from tests.launcher.launch import launch, shared
+
+    return shared(request, lambda directory: launch(directory, disks=2))
+
+
+@pytest.fixture
+def hosts(tmp_path):
+    """Return a cluster whose hosts the test starts itself."""
+    from tests.launcher.launch import launch
+
+    with launch(tmp_path, hosts=0) as cluster:
+        yield cluster
 
 
 # Randomness

@@ -6,17 +6,24 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+#: A timeout that only a hang can reach.
+WITHIN_S = 60.0
+
 
 def until(condition: Callable[[], Any], what: str, within_s: float = 120.0, every_s: float = 0.01) -> Any:
-    """The condition's first true value; fails, saying what was waited for, when the time is over."""
-    give_up = time.monotonic() + within_s
-    children_cpu_s = os.times().children_user
+    """Return the condition's first true value. Fail with `what` if there is none in time."""
+    started, cpu_s = time.monotonic(), _cpu_s()
     while not (value := condition()):
-        assert time.monotonic() < give_up, f"waited {within_s:g} s in vain: {what}"
-        # A condition that runs a command would otherwise take a whole core from the processes under test.
-        before_s, children_cpu_s = children_cpu_s, os.times().children_user
-        time.sleep(every_s + min(2 * (children_cpu_s - before_s), 1.0))
+        waited_s = time.monotonic() - started
+        assert waited_s < within_s, f"waited {within_s:g} s in vain: {what}"
+        # Long waits and costly conditions would otherwise take CPU time from the processes under test.
+        before_s, cpu_s = cpu_s, _cpu_s()
+        time.sleep(every_s + min(waited_s / 20, 0.2) + min(2 * (cpu_s - before_s), 1.0))
     return value
+
+
+def _cpu_s() -> float:
+    return time.thread_time() + os.times().children_user
 
 
 def suspend(pid: int) -> None:

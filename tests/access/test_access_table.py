@@ -24,8 +24,9 @@ from dws.runtime.processes import Backoff, NodeProcess
 from dws.s3.auth import access_keys
 from dws.tenancy.records import Grant, LockSettings
 from tests.access.tables import assert_table
-from tests.console.cluster import ConsoleCluster, deploy_body, fetch
+from tests.console.api_client import deploy_body, fetch
 from tests.http.protocols import HTTP1, HTTP2, flags_for
+from tests.launcher.launch import HostCluster, launch
 from tests.s3.keyed_cluster import Sender, deletions_xml
 from tests.waiting import until
 
@@ -164,7 +165,7 @@ REQUESTS = {
 
 
 class User(NamedTuple):
-    cluster: ConsoleCluster
+    cluster: HostCluster
     token: str = ""
     s3_key: tuple[str, str] | None = None
 
@@ -239,7 +240,7 @@ def columns_of(data, credentials, *, has_keys):
     private = ",".join(f"/setting-{it}/" for it in credentials)
     flags = ["--s3-port", "0", *(["--keys", "--set", f"private={private}"] if has_keys else [])]
     with (
-        ConsoleCluster(data, *flags) as cluster,
+        launch(data, *flags) as cluster,
         cluster.client() as admin,
         combined_gateway(cluster, HTTP1) if has_keys else nullcontext("") as http1_url,
         combined_gateway(cluster, HTTP2) if has_keys else nullcontext("") as http2_url,

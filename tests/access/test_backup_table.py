@@ -18,7 +18,8 @@ from dws.protocol.roles import CLIENT_ROLES
 from dws.tenancy.backup_results import SCHEDULED_RESULTS_PAGE
 from dws.tenancy.backup_schedule import SCHEDULE_PAGE
 from tests.access.tables import assert_table
-from tests.console.cluster import ConsoleCluster, fetch
+from tests.console.api_client import fetch
+from tests.launcher.launch import HostCluster
 from tests.minio_server import minio_server
 from tests.waiting import until
 
@@ -45,7 +46,7 @@ COMMANDS = (
 )  # fmt: skip
 
 
-class BackedUpCluster(ConsoleCluster):
+class BackedUpCluster(HostCluster):
     def __init__(self, data, minio):
         super().__init__(data, "--keys")
         self._target = f"s3://{minio.bucket()}/{TARGET_FOLDER}"

@@ -13,7 +13,8 @@ from dws.protocol.names import format_version
 from dws.s3.auth import access_keys
 from dws.tenancy.records import Grant
 from tests.access.test_access_table import TAGS, User, named_user
-from tests.console.cluster import Api, ConsoleCluster, fetch
+from tests.console.api_client import Api, fetch
+from tests.launcher.launch import launch
 
 pytestmark = pytest.mark.slow
 
@@ -23,7 +24,7 @@ _numbers = count()
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with ConsoleCluster(tmp_path_factory.mktemp("identity") / "data", "--keys", "--s3-port", "0") as running:
+    with launch(tmp_path_factory.mktemp("identity") / "data") as running:
         yield running
 
 

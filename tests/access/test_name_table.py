@@ -16,7 +16,8 @@ import dws
 from dws.cli.program import program
 from dws.filesystem import DwsFileSystem
 from tests.access.tables import assert_table
-from tests.console.cluster import Api, ConsoleCluster, fetch
+from tests.console.api_client import Api, fetch
+from tests.launcher.launch import launch
 from tests.s3.keyed_cluster import Sender
 
 pytestmark = pytest.mark.slow
@@ -140,7 +141,7 @@ def rows_of(admin, role, reads, changes):
 
 def test_front_end_handling_of_each_page_kind_matches_the_name_table(tmp_path):
     flags = "--keys", "--s3-port", "0", "--listings"
-    with ConsoleCluster(tmp_path / "data", *flags) as cluster, cluster.client() as admin:
+    with launch(tmp_path / "data", *flags) as cluster, cluster.client() as admin:
         admin.create_bucket("shop", public=True)
         (site := tmp_path / "site").mkdir()
         (site / "index.html").write_text("hello")

@@ -14,7 +14,8 @@ from tests.access.tables import assert_table
 from tests.access.test_access_table import user_for
 from tests.access.upstream import BACKEND, running_upstream
 from tests.apps.served import ServedApp
-from tests.console.cluster import ConsoleCluster, fetch, tree
+from tests.console.api_client import fetch, tree
+from tests.launcher.launch import launch
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -85,7 +86,7 @@ def bucket_states(admin):
 def test_preview_and_proxy_responses_match_the_site_table(tmp_path, flags):
     with (
         running_upstream() as upstream,
-        ConsoleCluster(tmp_path / "data", "--keys", "--set", f"private={CLOSED}") as cluster,
+        launch(tmp_path / "data", "--set", f"private={CLOSED}") as cluster,
         ServedApp(cluster, tmp_path / "log", upstream, "/shop/api", f"--keys={cluster.data}/keys", *flags),
         cluster.client() as admin,
     ):

@@ -12,7 +12,9 @@ from types import TracebackType
 from typing import Self
 
 from dws.protocol.messages import AppStatus
-from tests.http.real_cluster import ROOT, WITHIN_S, RealCluster, eventually
+from tests.launcher.launch import SupervisedCluster
+from tests.launcher.supervised import ROOT
+from tests.waiting import WITHIN_S, until
 
 HERE = Path(__file__).resolve().parent
 
@@ -21,7 +23,13 @@ class ServedApp:
     """An app of `directory`, at a prefix of a cluster, until it is left."""
 
     def __init__(
-        self, cluster: RealCluster, log: Path, app: str, prefix: str, *flags: str, directory: Path = HERE
+        self,
+        cluster: SupervisedCluster,
+        log: Path,
+        app: str,
+        prefix: str,
+        *flags: str,
+        directory: Path = HERE,
     ) -> None:
         self._cluster = cluster
         self._log = log
@@ -43,7 +51,7 @@ class ServedApp:
     def __enter__(self) -> Self:
         self.start()
         try:
-            eventually(lambda: self.processes or self.process.poll() is not None, "the app is known")
+            until(lambda: self.processes or self.process.poll() is not None, "the app is known")
             assert self.process.poll() is None, self.output
         except BaseException:
             self.close()

@@ -14,17 +14,18 @@ from loadgen.bench.peers import Missing
 from tests.apps.served import ServedApp
 from tests.apps.test_served import answered, ask
 from tests.http.nginx_front import Front
-from tests.http.real_cluster import WITHIN_S, RealCluster, eventually
+from tests.launcher.launch import SupervisedCluster, launch
+from tests.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SupervisedCluster]:
     directory = tmp_path_factory.mktemp("behind")
     flags = ("--http-mode", "proxy", "--trust-proxy", "127.0.0.1")
     with (
-        RealCluster(directory / "data", *flags, webservers=2, site=None) as running,
+        launch(directory / "data", *flags, layout=SupervisedCluster) as running,
         ServedApp(running, directory / "shop.log", "tried:app", "/shop", "--name", "shop"),
         ServedApp(running, directory / "chat.log", "compared:asgi", "/chat", "--name", "chat"),
     ):
@@ -33,7 +34,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
 
 
 @pytest.fixture
-def nginx(cluster: RealCluster, tmp_path: Path) -> Iterator[str]:
+def nginx(cluster: SupervisedCluster, tmp_path: Path) -> Iterator[str]:
     try:
         front = Front(tmp_path / "nginx", cluster.gateway)
     except Missing as error:
@@ -55,14 +56,14 @@ def test_a_broken_stream_does_not_look_complete(nginx: str) -> None:
         ask(nginx, "/shop/breaks")
 
 
-def test_a_websocket_opens(cluster: RealCluster, nginx: str) -> None:
-    eventually(lambda: ask(cluster.gateway, "/chat/")[0] != 404, "the gateway has found the app")
+def test_a_websocket_opens(cluster: SupervisedCluster, nginx: str) -> None:
+    until(lambda: ask(cluster.gateway, "/chat/")[0] != 404, "the gateway has found the app")
     with connect(f"{nginx.replace('http', 'ws')}/chat/", proxy=None, open_timeout=WITHIN_S) as websocket:
         websocket.send("hello")
         assert websocket.recv(WITHIN_S) == "hello"
 
 
-def test_a_broken_stream_resets_an_http_1_0_connection(cluster: RealCluster) -> None:
+def test_a_broken_stream_resets_an_http_1_0_connection(cluster: SupervisedCluster) -> None:
     url = urlsplit(cluster.gateway)
     with socket.create_connection((url.hostname, url.port), WITHIN_S) as proxy:
         proxy.sendall(b"GET /shop/breaks HTTP/1.0\r\n\r\n")

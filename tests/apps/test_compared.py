@@ -15,7 +15,8 @@ from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import connect
 
 from tests.apps.served import HERE, ServedApp
-from tests.http.real_cluster import WITHIN_S, RealCluster, eventually
+from tests.launcher.launch import SupervisedCluster, launch
+from tests.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -59,14 +60,14 @@ def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, int]]:
     with (
         other_server("gunicorn -b fd://{} compared:wsgi", SCRIPT_NAME="/wsgi", HOME=str(home)) as gunicorn,
         other_server("uvicorn --fd {} --ws websockets-sansio compared:asgi") as uvicorn,
-        RealCluster(home / "data", "--http-mode", "proxy", webservers=2, site=None) as cluster,
+        launch(home / "data", "--http-mode", "proxy", layout=SupervisedCluster) as cluster,
         ServedApp(cluster, home / "wsgi.log", "compared:wsgi", "/wsgi"),
         ServedApp(cluster, home / "asgi.log", "compared:asgi", "/asgi"),
     ):
         port = urlsplit(cluster.gateway).port
         assert port is not None
         for path in ("/wsgi/download", "/asgi/download"):
-            eventually(lambda path=path: answer(port, "GET", path, {}, None)[0] == 200, f"{path} is answered")
+            until(lambda path=path: answer(port, "GET", path, {}, None)[0] == 200, f"{path} is answered")
         yield {"dws": port, "wsgi": gunicorn, "asgi": uvicorn}
 
 

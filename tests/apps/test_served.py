@@ -17,7 +17,8 @@ from dws.protocol.names import format_version
 from tests.apps.served import ServedApp
 from tests.apps.tried import PART
 from tests.http.protocols import HTTP1, PROTOCOLS, connect, flags_for
-from tests.http.real_cluster import RealCluster, eventually
+from tests.launcher.launch import SupervisedCluster, launch
+from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 pytest.importorskip("werkzeug")
@@ -26,10 +27,10 @@ pytest.importorskip("werkzeug")
 @pytest.fixture(scope="module")
 def cluster(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[RealCluster]:
+) -> Iterator[SupervisedCluster]:
     data = tmp_path_factory.mktemp("apps") / "data"
     flags = flags_for(getattr(request, "param", HTTP1), data.parent)
-    with RealCluster(data, "--http-mode", "proxy", *flags, webservers=2, site=None) as running:
+    with launch(data, "--http-mode", "proxy", *flags, layout=SupervisedCluster) as running:
         with running.client() as client:
             client.put({"/index.html": b"the site", "/shop/hidden.html": b"a page"})
         yield running
@@ -45,21 +46,23 @@ def ask(url: str, path: str, method: str = "GET", body: object = None) -> tuple[
         connection.close()
 
 
-def answered(cluster: RealCluster, path: str) -> None:
-    eventually(lambda: ask(cluster.gateway, path)[0] == 200, f"{path} is answered")
+def answered(cluster: SupervisedCluster, path: str) -> None:
+    until(lambda: ask(cluster.gateway, path)[0] == 200, f"{path} is answered")
 
 
-def pids(cluster: RealCluster) -> set[int]:
+def pids(cluster: SupervisedCluster) -> set[int]:
     return {int(ask(cluster.gateway, "/shop/x")[1].split()[0]) for _ in range(20)}
 
 
-def answering(cluster: RealCluster, count: int) -> set[int]:
+def answering(cluster: SupervisedCluster, count: int) -> set[int]:
     """The processes, once so many answer. The next look may miss one that is busy."""
-    return set(eventually(lambda: len(seen := pids(cluster)) == count and seen, f"{count} processes answer"))
+    return set(until(lambda: len(seen := pids(cluster)) == count and seen, f"{count} processes answer"))
 
 
 @pytest.mark.parametrize("cluster", PROTOCOLS, indirect=True)
-def test_app_serves_its_prefix_and_hides_the_pages_below_it(cluster: RealCluster, tmp_path: Path) -> None:
+def test_app_serves_its_prefix_and_hides_the_pages_below_it(
+    cluster: SupervisedCluster, tmp_path: Path
+) -> None:
     with ServedApp(cluster, tmp_path / "log", "tried:app", "/shop", "--workers", "2"):
         answered(cluster, "/shop/x")
         answering(cluster, 2)
@@ -76,7 +79,7 @@ def test_app_serves_its_prefix_and_hides_the_pages_below_it(cluster: RealCluster
             path = f"/_dws/version/{status.cluster.hex()}/{version}{stat.record.name}"
             assert ask(cluster.gateway, path)[0] == expected
         for url in cluster.http_endpoints().values():
-            eventually(lambda url=url: ask(url, "/shop/x")[0] == 200, "a web server sends it on, too")
+            until(lambda url=url: ask(url, "/shop/x")[0] == 200, "a web server sends it on, too")
         connection = connect(cluster.gateway)
         connection.request("GET", "/shop/x")
         answer = connection.getresponse()
@@ -85,7 +88,9 @@ def test_app_serves_its_prefix_and_hides_the_pages_below_it(cluster: RealCluster
 
 
 @pytest.mark.parametrize("cluster", PROTOCOLS, indirect=True)
-def test_large_bodies_are_streamed_and_app_failures_are_logged(cluster: RealCluster, tmp_path: Path) -> None:
+def test_large_bodies_are_streamed_and_app_failures_are_logged(
+    cluster: SupervisedCluster, tmp_path: Path
+) -> None:
     parts = 2000
     with ServedApp(cluster, tmp_path / "log", "tried:app", "/shop") as app:
         answered(cluster, "/shop/x")
@@ -96,9 +101,9 @@ def test_large_bodies_are_streamed_and_app_failures_are_logged(cluster: RealClus
         assert status == 200 and sha256(large).digest() == digest.digest()
         with pytest.raises(http.client.IncompleteRead):
             ask(cluster.gateway, "/shop/breaks")
-        eventually(lambda: "in the midst of an answer" in app.output, "the break is logged")
+        until(lambda: "in the midst of an answer" in app.output, "the break is logged")
         assert ask(cluster.gateway, "/shop/fails")[0] == 500
-        eventually(lambda: "as it was told to" in app.output, "the failure is logged")
+        until(lambda: "as it was told to" in app.output, "the failure is logged")
 
 
 class Visitors:
@@ -133,7 +138,7 @@ class Visitors:
 
 @pytest.mark.parametrize("signal_number", [signal.SIGKILL, signal.SIGSTOP])
 def test_no_get_request_fails_when_a_worker_dies_or_hangs(
-    cluster: RealCluster, tmp_path: Path, signal_number: int
+    cluster: SupervisedCluster, tmp_path: Path, signal_number: int
 ) -> None:
     with ServedApp(cluster, tmp_path / "log", "tried:app", "/shop", "--workers", "3"):
         answered(cluster, "/shop/x")
@@ -143,7 +148,7 @@ def test_no_get_request_fails_when_a_worker_dies_or_hangs(
                 pid = lost.pop()
                 os.kill(pid, signal_number)
                 before = visitors.seen["GET", 200]
-                eventually(lambda: visitors.seen["GET", 200] > before + 200, "requests go on")  # noqa: B023
+                until(lambda: visitors.seen["GET", 200] > before + 200, "requests go on")  # noqa: B023
                 if signal_number == signal.SIGSTOP:
                     os.kill(pid, signal.SIGCONT)
         assert visitors.seen["GET", 200] and visitors.seen["POST", 200]
@@ -152,7 +157,7 @@ def test_no_get_request_fails_when_a_worker_dies_or_hangs(
         assert visitors.seen["POST", 502] <= 4
 
 
-def test_a_rollout_fails_no_request(cluster: RealCluster, tmp_path: Path) -> None:
+def test_a_rollout_fails_no_request(cluster: SupervisedCluster, tmp_path: Path) -> None:
     old = ServedApp(cluster, tmp_path / "old", "tried:app", "/shop", "--name", "shop-1")
     new = ServedApp(cluster, tmp_path / "new", "tried:app", "/shop", "--name", "shop-2")
     with old:
@@ -161,16 +166,16 @@ def test_a_rollout_fails_no_request(cluster: RealCluster, tmp_path: Path) -> Non
             before = answering(cluster, 2)
             with cluster.client() as client:
                 client.drain("shop-1")
-            eventually(lambda: len(pids(cluster)) == 1, "the new one alone answers")
+            until(lambda: len(pids(cluster)) == 1, "the new one alone answers")
             old.close()
             seen = sum(visitors.seen.values())
-            eventually(lambda: sum(visitors.seen.values()) > seen + 200, "requests go on")
+            until(lambda: sum(visitors.seen.values()) > seen + 200, "requests go on")
             assert pids(cluster) < before
             visitors.__exit__()
         assert set(visitors.seen) == {("GET", 200), ("POST", 200)}
 
 
-def test_app_that_cannot_be_loaded_exits_with_the_reason(cluster: RealCluster, tmp_path: Path) -> None:
+def test_app_that_cannot_be_loaded_exits_with_the_reason(cluster: SupervisedCluster, tmp_path: Path) -> None:
     app = ServedApp(cluster, tmp_path / "log", "tried:apple", "/apple").start()
     assert app.process.wait(60) == 2
     assert "apple" in app.output.splitlines()[-1]

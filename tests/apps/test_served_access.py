@@ -27,8 +27,9 @@ from dws.sdk.transport.asyncio_rpc import LoopCalls
 from tests.apps.exchanges import request
 from tests.apps.served import ServedApp
 from tests.gateway.auth.test_basic_auth import basic
-from tests.http.real_cluster import WITHIN_S, RealCluster, eventually
 from tests.http.test_hosted_site import ask
+from tests.launcher.launch import SupervisedCluster, launch
+from tests.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -41,21 +42,23 @@ PAGES = {
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SupervisedCluster]:
     data = tmp_path_factory.mktemp("access") / "data"
     flags = ("--keys", "--http-mode", "proxy", "--set", "private=/internal/")
-    with RealCluster(data, *flags, webservers=2, site=None) as running:
+    with launch(data, *flags, layout=SupervisedCluster) as running:
         with running.client() as client:
             client.put(PAGES)
         yield running
 
 
-def app_at(cluster: RealCluster, log: Path, prefix: str) -> ServedApp:
+def app_at(cluster: SupervisedCluster, log: Path, prefix: str) -> ServedApp:
     name = f"app{prefix.replace('/', '-')}"
-    return ServedApp(cluster, log, "tried:app", prefix, "--name", name, "--keys", str(cluster.data / "keys"))
+    return ServedApp(
+        cluster, log, "tried:app", prefix, "--name", name, "--keys", str(cluster.directory / "keys")
+    )
 
 
-def restart_gateway(cluster: RealCluster) -> None:
+def restart_gateway(cluster: SupervisedCluster) -> None:
     def is_back() -> bool:
         try:
             return cluster.node("gateway")["pid"] != pid and ask(f"{cluster.gateway}/health").status == 200
@@ -63,17 +66,17 @@ def restart_gateway(cluster: RealCluster) -> None:
             return False
 
     os.kill(pid := cluster.node("gateway")["pid"], signal.SIGKILL)
-    eventually(is_back, "the gateway has restarted")
+    until(is_back, "the gateway has restarted")
 
 
-def test_pages_stay_hidden_until_the_prefix_is_released(cluster: RealCluster, tmp_path: Path) -> None:
+def test_pages_stay_hidden_until_the_prefix_is_released(cluster: SupervisedCluster, tmp_path: Path) -> None:
     order = f"{cluster.gateway}/shop/orders/17"
     with app_at(cluster, tmp_path / "log", "/shop"):
-        eventually(lambda: b"GET /shop" in ask(order).body, "the app answers")
+        until(lambda: b"GET /shop" in ask(order).body, "the app answers")
         with cluster.client() as client:
-            eventually(lambda: client.stat(["/_dws/apps/shop"])[0], "its prefix is reserved")
+            until(lambda: client.stat(["/_dws/apps/shop"])[0], "its prefix is reserved")
             [stat] = client.stat(["/shop/orders/17"])
-    eventually(lambda: not cluster.status().apps, "the balancer has forgotten the app")
+    until(lambda: not cluster.status().apps, "the balancer has forgotten the app")
     restart_gateway(cluster)
 
     version = f"/_dws/version/{cluster.status().cluster.hex()}/{format_version(stat.record.version)}"
@@ -82,33 +85,37 @@ def test_pages_stay_hidden_until_the_prefix_is_released(cluster: RealCluster, tm
     assert ask(f"{cluster.gateway}/raw/index.html").body == b"the site"
     assert ask(f"{cluster.gateway}/_dws/apps/shop").status == 404
     assert ask(order).status == 503
-    settings = {"DWS_CONFIG": "", "DWS_BALANCER": cluster.endpoint, "DWS_KEYS": str(cluster.data / "keys")}
+    settings = {
+        "DWS_CONFIG": "",
+        "DWS_BALANCER": cluster.endpoint,
+        "DWS_KEYS": str(cluster.directory / "keys"),
+    }
     report = CliRunner().invoke(program, ["doctor"], env=settings)
     assert "dws rm /_dws/apps/shop" in report.stdout
 
     with cluster.client() as client:
         client.remove(["/_dws/apps/shop"])
-    eventually(lambda: ask(order).body == b"2 kg of apples", "the prefix holds ordinary pages again")
+    until(lambda: ask(order).body == b"2 kg of apples", "the prefix holds ordinary pages again")
 
 
-async def status_for_older_gateway(cluster: RealCluster, app: ServedApp) -> int:
+async def status_for_older_gateway(cluster: SupervisedCluster, app: ServedApp) -> int:
     """Send a request without `is_screened`, as a gateway does that applies no passwords to a proxy."""
     loop, talk = asyncio.get_running_loop(), AppTalk([request()])
     reply = loop.create_future()
-    with closing(LoopCalls(loop, secure=Keyring(cluster.data / "keys").secure)) as calls:
+    with closing(LoopCalls(loop, secure=Keyring(cluster.directory / "keys").secure)) as calls:
         calls.send(app.processes[0].endpoint, talk, WITHIN_S, lambda body, _: reply.set_result(body))
         [head] = decode_app_reply(await reply).items
     return head.status
 
 
-def test_site_password_covers_a_proxy_but_no_python_app(cluster: RealCluster, tmp_path: Path) -> None:
+def test_site_password_covers_a_proxy_but_no_python_app(cluster: SupervisedCluster, tmp_path: Path) -> None:
     """The upstream's port is closed, so 502 shows that a request has reached the proxy."""
     (site := tmp_path / "site").mkdir()
     (site / "_headers").write_text("/*\n  Basic-Auth: ann:secret\n/api/hook\n  ! Basic-Auth\n")
     with cluster.client() as client:
         client.create_bucket("staging", public=True)
         dws.Site(client, "/staging").deploy(site, domains=["staging.test"])
-    flags, password = ("--name", "api", "--keys", str(cluster.data / "keys")), basic("ann:secret")
+    flags, password = ("--name", "api", "--keys", str(cluster.directory / "keys")), basic("ann:secret")
     with socket.socket() as closed, app_at(cluster, tmp_path / "app.log", "/staging/app"):
         closed.bind(("127.0.0.1", 0))
         upstream = f"http://127.0.0.1:{closed.getsockname()[1]}"
@@ -117,13 +124,15 @@ def test_site_password_covers_a_proxy_but_no_python_app(cluster: RealCluster, tm
             fronts = [(f"{it}/staging", {}) for it in (cluster.gateway, *cluster.http_endpoints().values())]
             for url, host in [*fronts, (cluster.gateway, {"Host": "staging.test"})]:
                 visit = partial(status_at, url, **host)
-                eventually(lambda it=visit: (it("/api/hook"), it("/app/")) == (502, 200), "both apps answer")
+                until(lambda it=visit: (it("/api/hook"), it("/app/")) == (502, 200), "both apps answer")
                 for method, path in product(("GET", "POST", "PUT"), ("/api", "/api/x", "/api/hook/../x")):
                     assert visit(path, method) == 401, (url, method, path)
                     assert visit(path, method, Authorization=password) == 502, (url, method, path)
 
 
-def test_upstream_gets_its_own_credentials_but_no_token_of_dws(cluster: RealCluster, tmp_path: Path) -> None:
+def test_upstream_gets_its_own_credentials_but_no_token_of_dws(
+    cluster: SupervisedCluster, tmp_path: Path
+) -> None:
     class Echo(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             self.wfile.write(f"HTTP/1.0 200 OK\r\n\r\n{self.headers['Authorization']}".encode())
@@ -135,15 +144,15 @@ def test_upstream_gets_its_own_credentials_but_no_token_of_dws(cluster: RealClus
         client.create_bucket("customer")
         client.add_domain("customer.test", to="/customer")
         key = client.create_access_key("boss", admin=True).token
-    secret = Keyring(cluster.data / "keys").secrets()[0]
+    secret = Keyring(cluster.directory / "keys").secrets()[0]
     stateless = issue(Grant(write=(), read=("/",), until=time.time() + 3600), secret)
-    flags = ("--name", "echo", "--keys", str(cluster.data / "keys"))
+    flags = ("--name", "echo", "--keys", str(cluster.directory / "keys"))
     with HTTPServer(("127.0.0.1", 0), Echo) as server, ExitStack() as stack:
         Thread(target=server.serve_forever).start()
         stack.callback(server.shutdown)
         url = f"http://127.0.0.1:{server.server_port}"
         stack.enter_context(ServedApp(cluster, tmp_path / "log", url, "/customer/api", *flags))
-        eventually(lambda: seen("/api", "own", Host="customer.test") == b"Bearer own", "the proxy answers")
+        until(lambda: seen("/api", "own", Host="customer.test") == b"Bearer own", "the proxy answers")
         foreign = jwt.encode({"sub": "ann"}, bytes(32), headers={"kid": "of the upstream"})
         assert seen("/api", foreign, Host="customer.test") == f"Bearer {foreign}".encode()
         for token in (key, stateless):
@@ -154,13 +163,13 @@ def status_at(url: str, path: str, method: str = "GET", **headers: str) -> int:
     return ask(url + path, method, **headers).status
 
 
-def test_an_app_at_the_root_is_protected_for_every_method(cluster: RealCluster, tmp_path: Path) -> None:
-    secret = Keyring(cluster.data / "keys").secrets()[0]
+def test_an_app_at_the_root_is_protected_for_every_method(cluster: SupervisedCluster, tmp_path: Path) -> None:
+    secret = Keyring(cluster.directory / "keys").secrets()[0]
     token = issue(Grant(write=(), read=("/internal/",), until=time.time() + 3600), secret)
     credentials = {"/internal/report": f"Bearer {token}", "/admin/": basic("ann:secret")}
     with app_at(cluster, tmp_path / "log", "/"):
         for front in (cluster.gateway, *cluster.http_endpoints().values()):
-            eventually(lambda front=front: ask(f"{front}/open", "POST").status == 200, "the app answers")
+            until(lambda front=front: ask(f"{front}/open", "POST").status == 200, "the app answers")
             for method in ("GET", "POST", "PATCH", "PROPFIND"):
                 for path, authorization in credentials.items():
                     assert ask(front + path, method).status == 401, (method, path)

@@ -16,10 +16,11 @@ from dws.tenancy.accounts import owner_of
 from tests.access.tables import assert_table
 from tests.access.upstream import BACKEND, running_upstream
 from tests.apps.served import ServedApp
-from tests.console.cluster import fetch
-from tests.http.real_cluster import ROOT, WITHIN_S, RealCluster
+from tests.console.api_client import fetch
+from tests.launcher.launch import SupervisedCluster
+from tests.launcher.supervised import ROOT
 from tests.ports import free_port
-from tests.waiting import until
+from tests.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -35,7 +36,7 @@ def account_of(in_two, in_three):
 EAST, WEST, MOVING = (account_of(*it).decode() for it in (["east"] * 2, ["west"] * 2, ["east", "north"]))
 
 
-class GroupCluster(RealCluster):
+class GroupCluster(SupervisedCluster):
     def __init__(self, directory):
         super().__init__(directory / "data", "--keys", webservers=2, site=None)
 

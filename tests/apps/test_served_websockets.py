@@ -17,7 +17,8 @@ from dws.auth.tokens import Grant, issue
 from tests import chromium
 from tests.apps.served import ServedApp
 from tests.http.certificates import made
-from tests.http.real_cluster import WITHIN_S, RealCluster, eventually
+from tests.launcher.launch import SupervisedCluster, launch
+from tests.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -67,12 +68,12 @@ def test_websockets_relay_messages_check_access_and_report_close_codes(tmp_path:
     flags += ["--tls-cert", str(certificate), "--tls-key", str(tmp_path / "one.key")]
     app_flags = ["--keys", str(keys), "--name", "chat", "--threads", "1"]
     with (
-        RealCluster(tmp_path / "data", *flags, webservers=2, site=None) as cluster,
+        launch(tmp_path / "data", *flags, layout=SupervisedCluster) as cluster,
         ServedApp(cluster, tmp_path / "log", "compared:asgi", "/chat", *app_flags) as app,
         asyncio.Runner() as runner,
     ):
         visitors = Visitors(runner, cluster.gateway, certificate)
-        eventually(lambda: visitors.status("/chat/") == 101, "the app is found")
+        until(lambda: visitors.status("/chat/") == 101, "the app is found")
         with cluster.client() as client:
             client.put({"/index.html": b"<title>Chat</title>"})
         seen = chat_in_chromium(tmp_path / "profile", f"{cluster.gateway}/", f"{visitors.url}/chat/")
@@ -86,13 +87,13 @@ def test_websockets_relay_messages_check_access_and_report_close_codes(tmp_path:
         broken = visitors.open("/chat/broken")
         broken.transport.abort()
         visitors.close_code(broken)
-        eventually(lambda: "/chat/broken ended with 1006" in app.output, "the app hears of the break")
+        until(lambda: "/chat/broken ended with 1006" in app.output, "the app hears of the break")
 
         orphan = visitors.open("/chat/")
         runner.run(orphan.send("pid"))
         os.kill(int(runner.run(orphan.recv())), signal.SIGKILL)
         assert visitors.close_code(orphan) == 1006
-        eventually(lambda: visitors.status("/chat/") == 101, "another process is there")
+        until(lambda: visitors.status("/chat/") == 101, "another process is there")
 
         more_than_its_room = [visitors.open("/chat/") for _ in range(8)]
         with cluster.client() as client:

@@ -17,7 +17,7 @@ import pytest
 from dws.backup.stores.interface import StoreError
 from dws.runtime.processes import node_environment
 from dws.tenancy.records import LockSettings
-from tests.cluster.conftest import running_cluster
+from tests.launcher.launch import NodeCluster, launch
 from tests.minio_server import S3Server, minio_server
 from tests.s3.keyed_cluster import keyed_cluster
 from tests.waiting import until
@@ -102,7 +102,7 @@ def delete_and_overwrite(vault: Vault) -> None:
 def test_locked_backups_restore_after_everything_was_deleted(vault: Vault, tmp_path: Path) -> None:
     target = f"s3://{vault.bucket}/dws"
     old, new = {"/files/old": os.urandom(500_000)}, {"/files/new": b"new"}
-    with running_cluster(tmp_path) as cluster, cluster.client() as client:
+    with launch(tmp_path, layout=NodeCluster) as cluster, cluster.client() as client:
         environment = node_environment() | vault.cluster.environment | {"DWS_BALANCER": cluster.endpoint}
 
         def dws(*arguments: str) -> str:

@@ -17,7 +17,7 @@ from dws.protocol.names import format_version
 from dws.sdk.results import Progress
 from dws.tenancy.records import LifecycleRule
 from tests.cli.fake_client import FakeClient, Run, tree
-from tests.cluster.conftest import ClusterUnderTest, running_cluster
+from tests.launcher.launch import NodeCluster, launch
 
 
 class Shell:
@@ -37,19 +37,19 @@ class Shell:
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
-    with running_cluster(tmp_path_factory.mktemp("history")) as cluster:
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
+    with launch(tmp_path_factory.mktemp("history"), layout=NodeCluster) as cluster:
         yield cluster
 
 
 @pytest.fixture
-def real(shared: ClusterUnderTest) -> Iterator[dws.Client]:
+def real(shared: NodeCluster) -> Iterator[dws.Client]:
     with shared.client() as connected:
         yield connected
 
 
 @pytest.fixture
-def sh(shared: ClusterUnderTest, run: Run) -> Shell:
+def sh(shared: NodeCluster, run: Run) -> Shell:
     return Shell(f"tcp://127.0.0.1:{shared.port}")
 
 

@@ -12,7 +12,7 @@ from botocore.credentials import Credentials
 
 from dws.errors import Refused
 from dws.protocol.urls import HEALTH_PATHS, METRICS
-from tests.console.cluster import fetch
+from tests.console.api_client import fetch
 from tests.https.boulder_model import BoulderModel
 from tests.https.gateways import PAGES, WITHIN_S, running_site, secure_visit, visit
 from tests.ports import free_port

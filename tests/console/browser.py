@@ -12,7 +12,7 @@ from selenium.webdriver.common.by import By
 from selenium.webdriver.support.select import Select
 
 from dws.cli.program import program
-from tests.http.real_cluster import eventually
+from tests.waiting import until
 
 _FIND = """
 const [selector, label] = arguments, scope = [...document.querySelectorAll("dialog[open]")].pop() ?? document;
@@ -63,7 +63,7 @@ class Console:
         self.settled()
 
     def settled(self):
-        eventually(lambda: not self.all(".loading"), "everything has loaded")
+        until(lambda: not self.all(".loading"), "everything has loaded")
 
     def all(self, selector):
         return self.driver.find_elements(By.CSS_SELECTOR, selector)
@@ -74,7 +74,7 @@ class Console:
 
     def sees(self, *texts):
         try:
-            eventually(lambda: all(each in self.text for each in texts), f"the page shows {texts}")
+            until(lambda: all(each in self.text for each in texts), f"the page shows {texts}")
         except AssertionError as error:
             raise AssertionError(f"{error}\n{self.text}\n{self.errors()}") from None
 
@@ -88,20 +88,20 @@ class Console:
                     element.click()
                     return True
 
-        eventually(clicked, f"a button or link named {label!r}")
+        until(clicked, f"a button or link named {label!r}")
 
     def confirm(self, label):
         """Click a dialog's button once the dialog is open."""
-        eventually(lambda: self.all("dialog[open]"), "a dialog is open")
+        until(lambda: self.all("dialog[open]"), "a dialog is open")
         self.click(label)
 
     def dismiss(self, label="Cancel"):
         """Close the dialog, and wait until it is gone, so that it cannot be taken for the next one."""
         self.confirm(label)
-        eventually(lambda: not self.all("dialog"), "the dialog is closed")
+        until(lambda: not self.all("dialog"), "the dialog is closed")
 
     def control(self, name):
-        return eventually(lambda: self.all(f"[name={name}]"), f"a control named {name}")[-1]
+        return until(lambda: self.all(f"[name={name}]"), f"a control named {name}")[-1]
 
     def type(self, name, text):
         self.control(name).clear()
@@ -133,7 +133,7 @@ class Console:
         )
 
     def copyable(self, kind, within="body"):
-        found = eventually(lambda: self.all(f"{within} [data-kind={kind}] code"), f"a {kind} to copy")
+        found = until(lambda: self.all(f"{within} [data-kind={kind}] code"), f"a {kind} to copy")
         return found[-1].get_property("textContent")
 
     def command(self, within="#notice"):
@@ -152,13 +152,13 @@ class Console:
         if self.all("#navigation a[href^='#/cluster']"):
             assert self.command(within)[: len(words)] == words
         else:
-            eventually(lambda: self.all(f"{within} *"), f"{within} has content")
+            until(lambda: self.all(f"{within} *"), f"{within} has content")
             assert not self.all(f"{within} [data-kind=command]")
 
     def downloaded(self, name):
         """Wait until the browser has saved a file that is not empty, and return its path."""
         path = self.downloads / name
-        eventually(lambda: path.exists() and path.stat().st_size, f"{name} is downloaded")
+        until(lambda: path.exists() and path.stat().st_size, f"{name} is downloaded")
         return path
 
     def photograph(self, name):

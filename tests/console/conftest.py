@@ -6,14 +6,14 @@ import pytest
 
 from tests.chromium import start
 from tests.console.browser import Console
-from tests.console.cluster import ConsoleCluster
+from tests.launcher.launch import launch
 
 _numbers = count(1)
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with ConsoleCluster(tmp_path_factory.mktemp("console") / "data", "--keys") as running:
+    with launch(tmp_path_factory.mktemp("console") / "data") as running:
         with running.client() as client:
             running.admin = client.create_access_key("admin", admin=True)
             client.create_bucket("rival")

@@ -9,9 +9,10 @@ import psutil
 
 from dws.protocol.limits import BATCH_MAX_PAGES, GIB, KIB, MIB
 from tests.chromium import start
+from tests.console.api_client import Api
 from tests.console.browser import Console
-from tests.console.cluster import Api, ConsoleCluster
 from tests.http.protocols import connect
+from tests.launcher.launch import launch
 
 ROUNDS = 21
 #: Returns the milliseconds from following a link until the folder's first 100 rows have been laid out.
@@ -71,7 +72,7 @@ def measure_zip(api, process, path):
 
 
 def test_measure(tmp_path):
-    with ConsoleCluster(tmp_path / "data", "--keys") as cluster, cluster.client() as client:
+    with launch(tmp_path / "data") as cluster, cluster.client() as client:
         client.create_bucket("files")
         driver = start(tmp_path / "profile", {"browser": "ALL"})
         try:

@@ -16,10 +16,11 @@ from pathlib import Path
 from dws.protocol.traffic import DAY_S, DAYS
 from loadgen.bench.self_signed import self_signed
 from tests.chromium import start
+from tests.console.api_client import Api, deploy_body
 from tests.console.browser import Console
-from tests.console.cluster import Api, ConsoleCluster, deploy_body
 from tests.http.protocols import connect
-from tests.http.real_cluster import eventually
+from tests.launcher.launch import launch
+from tests.waiting import until
 
 PICTURE = Path(__file__).parents[2] / "docs" / "images" / "console.png"
 SITE, HOST = "/bakery/", "www.bakery.example"
@@ -63,7 +64,7 @@ def visit(cluster, client, paths):
         for path in paths:
             connection.request("GET", path, headers={"Host": HOST})
             connection.getresponse().read()
-    eventually(lambda: today() == len(paths), "all requests are counted")
+    until(lambda: today() == len(paths), "all requests are counted")
 
 
 def live_a_month(cluster, client, offset_s):
@@ -90,7 +91,7 @@ def live_a_month(cluster, client, offset_s):
 def test_take_the_picture(tmp_path):
     offset_s = shared_clock(tmp_path)
     offset_s[0] = -DAYS * DAY_S
-    with ConsoleCluster(tmp_path / "data", "--keys") as cluster, cluster.client() as client:
+    with launch(tmp_path / "data") as cluster, cluster.client() as client:
         live_a_month(cluster, client, offset_s)
         for domain in client.domains():
             client.attach_certificate(domain.host, *self_signed(tmp_path / domain.host, domain.host))

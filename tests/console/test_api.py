@@ -18,9 +18,11 @@ from dws.deploy.deploy import ClientLink, DeployLock
 from dws.deploy.store import TakeTurn
 from dws.protocol.limits import MIB
 from dws.protocol.names import LOCKS
-from tests.console.cluster import NASTY, Api, ConsoleCluster, deploy_body, fetch
+from tests.console.api_client import NASTY, Api, deploy_body, fetch
 from tests.http.protocols import PROTOCOLS, connect, flags_for
-from tests.http.real_cluster import ROOT, eventually
+from tests.launcher.launch import launch
+from tests.launcher.supervised import ROOT
+from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -31,7 +33,7 @@ _numbers = count()
 @pytest.fixture(scope="module", params=PROTOCOLS)
 def cluster(request, tmp_path_factory):
     data = tmp_path_factory.mktemp("console") / "data"
-    with ConsoleCluster(data, "--keys", *flags_for(request.param, data.parent)) as running:
+    with launch(data, *flags_for(request.param, data.parent)) as running:
         with running.client() as client:
             client.create_bucket("bbb")
             client.put({"/bbb/secret.txt": SECRET, "/bbb/gone.txt": SECRET})
@@ -228,7 +230,7 @@ def test_stalled_downloads_block_no_other_file_or_customer(cluster, client, api,
             statuses.append(stack.enter_context(visitor.getresponse()).status)
         assert statuses == [200] * 64 + [503] + [200] * 8 + [503]
         assert fetch(cluster.console + other).body == SECRET
-    eventually(lambda: fetch(cluster.console + first).status == 200, "the downloads have ended")
+    until(lambda: fetch(cluster.console + first).status == 200, "the downloads have ended")
 
 
 def test_link_opens_one_file_until_it_expires_or_its_key_is_revoked(cluster, client, api, bucket):
@@ -239,7 +241,7 @@ def test_link_opens_one_file_until_it_expires_or_its_key_is_revoked(cluster, cli
     assert fetch(f"{url}&utm_source=mail").body == b"a"
     for forged in (url.replace("/a?", "/b?"), url.replace("expires=", "expires=1"), f"{url}&version=1"):
         assert fetch(forged).status == 403
-    eventually(lambda: b"expired" in fetch(brief).body, "the link has expired")
+    until(lambda: b"expired" in fetch(brief).body, "the link has expired")
     client.revoke_access_key(api.name)
     assert fetch(url).status == 403
     assert api.send("GET", "session").json == {"error": "the access key was revoked"}
@@ -253,7 +255,7 @@ def test_sessions_and_links_survive_a_key_rotation_and_a_killed_console(cluster,
     leftover = cluster.data / "console" / "deploys" / "dws-deploy-left"
     leftover.mkdir()
     os.kill(killed := cluster.node("console")["pid"], signal.SIGKILL)
-    eventually(lambda: cluster.node("console")["pid"] not in (0, killed) and cluster.console, "a new console")
+    until(lambda: cluster.node("console")["pid"] not in (0, killed) and cluster.console, "a new console")
     assert fetch(url).body == b"a"
     assert api.ok("POST", "deploys", deploy_body({"/a": b"a"}), site=bucket)["is_new"]
     assert not leftover.exists()
@@ -347,9 +349,9 @@ def test_a_deploy_that_is_cancelled_while_it_waits_for_the_lock_publishes_nothin
     with DeployLock(link, print).held(TakeTurn("0" * 32, "someone else")):
         connection = connect(cluster.console)
         connection.request("POST", f"/api/deploys?site={bucket}", deploy_body({"/a": b"a"}), api.headers)
-        eventually(lambda: client.stat([bucket[:-1] + LOCKS[1]])[0], "the deploy waits for the lock")
+        until(lambda: client.stat([bucket[:-1] + LOCKS[1]])[0], "the deploy waits for the lock")
         connection.close()
-    eventually(lambda: not list(spool.iterdir()), "the deploy has ended")
+    until(lambda: not list(spool.iterdir()), "the deploy has ended")
     assert dws.Site(client, bucket).releases() == []
 
 
@@ -368,7 +370,7 @@ def test_a_quota_refuses_uploads_and_deploys(cluster, api, bucket):
 
 
 def test_console_without_keys_accepts_only_local_same_origin_requests(tmp_path):
-    with ConsoleCluster(tmp_path / "data") as cluster:
+    with launch(tmp_path / "data") as cluster:
         url = f"{cluster.console}/api/buckets"
         assert fetch(url, headers={"Sec-Fetch-Site": "same-origin"}).status == 200
         for headers in (

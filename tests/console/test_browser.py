@@ -16,8 +16,9 @@ from selenium.webdriver.common.keys import Keys
 import dws
 from dws.protocol.limits import GIB, MIB
 from dws.tenancy.orders import Order
-from tests.console.cluster import NASTY, Api, deploy_body, fetch, stored, tree
-from tests.http.real_cluster import SITE, eventually
+from tests.console.api_client import NASTY, Api, deploy_body, fetch, stored, tree
+from tests.launcher.supervised import SITE
+from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -85,10 +86,10 @@ def test_folder_view_supports_paging_and_search(signed_in, client, bucket):
     console.click(bucket[1:-1])
     console.click("<i>'s/")
     console.click("Show more")
-    eventually(lambda: console.rows("Contents") == names, "both pages are shown")
+    until(lambda: console.rows("Contents") == names, "both pages are shown")
     console.sees_admin_command(["dws", "ls", "-l", f"{bucket}<i>'s/"], "#view")
     console.type("search", "9.TXT\n")
-    eventually(lambda: console.rows("Contents") == names[9::10], "only the matches are shown")
+    until(lambda: console.rows("Contents") == names[9::10], "only the matches are shown")
     console.type("search", "zz\n")
     console.sees("No name in this folder or its subfolders contains")
 
@@ -103,7 +104,7 @@ def test_dropping_files_and_folders_uploads_them(signed_in, client, bucket, tmp_
     signed_in.sees("Leave out hidden files (1)")
     signed_in.confirm("Upload")
     signed_in.sees("Uploaded 123 of 123 files")
-    eventually(lambda: signed_in.rows("Contents") == ["photos/", NASTY], "the folder is reloaded")
+    until(lambda: signed_in.rows("Contents") == ["photos/", NASTY], "the folder is reloaded")
     assert stored(client, bucket) == files
 
 
@@ -118,7 +119,7 @@ def test_failed_upload_is_retried_alone_and_overwriting_needs_confirmation(
     console.driver.execute_script("HTMLInputElement.prototype.click = () => {}")  # no native file chooser
     console.click("Upload files")
     local = tree(tmp_path / "local", files)
-    eventually(lambda: console.all("[type=file]"), "a chooser")[0].send_keys(
+    until(lambda: console.all("[type=file]"), "a chooser")[0].send_keys(
         "\n".join(str(local / it) for it in files)
     )
     console.sees(
@@ -178,7 +179,7 @@ def test_user_can_download_share_and_delete_files(signed_in, client, bucket, tmp
     client.put({bucket + NASTY: content, f"{bucket}old/a": b"a", f"{bucket}old/b/c": b"c"})
     console.go("files", path=bucket)
     console.click(f"Download {NASTY}")
-    [saved] = eventually(lambda: list((tmp_path / "downloads").glob("*.txt")), "the download has ended")
+    [saved] = until(lambda: list((tmp_path / "downloads").glob("*.txt")), "the download has ended")
     assert saved.read_bytes() == content
     console.sees_admin_command(["dws", "get", bucket + NASTY])
     console.click(f"Share {NASTY}")
@@ -217,7 +218,7 @@ def test_user_can_restore_a_version_a_deleted_file_and_a_folder(signed_in, clien
     console.sees("The history has no deleted files")
 
     before, moment = stored(client, bucket), math.ceil(time.time())
-    eventually(lambda: time.time() > moment, "the next second has begun")
+    until(lambda: time.time() > moment, "the next second has begun")
     client.put({bucket + NASTY: b"third", f"{bucket}added": b"x"})
     client.remove([f"{bucket}b"])
     local = time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(moment))
@@ -237,7 +238,7 @@ def test_user_can_restore_a_version_a_deleted_file_and_a_folder(signed_in, clien
     assert stored(client, bucket) == before
     console.click("Undo this")
     console.confirm("Restore folder")
-    eventually(lambda: not list(client.list(bucket)), "the restore is reversed")
+    until(lambda: not list(client.list(bucket)), "the restore is reversed")
 
 
 def test_preview_link_uses_the_preview_domain(signed_in, client, bucket, tmp_path, request):
@@ -267,7 +268,7 @@ def test_user_can_deploy_preview_and_roll_back_a_site(signed_in, cluster, client
             console.control("preview").click()
         console.confirm("Deploy")
         console.sees(f"{name} {MARKUP}", "Traffic")
-        eventually(lambda: not console.all("dialog"), "the deploy has ended")
+        until(lambda: not console.all("dialog"), "the deploy has ended")
         console.settled()
 
     console.go("sites")
@@ -307,9 +308,7 @@ def test_user_can_deploy_preview_and_roll_back_a_site(signed_in, cluster, client
     console.click("Publish release 3")
     console.sees("Release 3 is live")
     assert visit() == b"three"
-    eventually(
-        lambda: console.go("sites", site=bucket) or console.all(".bars"), "the visits are in the chart"
-    )
+    until(lambda: console.go("sites", site=bucket) or console.all(".bars"), "the visits are in the chart")
 
 
 def test_an_admin_manages_buckets_domains_and_keys(console, cluster, client, bucket):
@@ -396,9 +395,9 @@ def test_the_cluster_page_has_the_dashboard_and_the_findings(console, cluster, c
     for _ in range(2):
         console.click("Cluster")
         console.sees("web-1", "2 / 2", "empty.test", "dws domain rm empty.test", "not scheduled")
-        eventually(lambda: console.all("#live.good"), "the dashboard is live")
+        until(lambda: console.all("#live.good"), "the dashboard is live")
         console.click("Files")
-        eventually(lambda: "Servers alive" not in console.text, "the dashboard is gone")
+        until(lambda: "Servers alive" not in console.text, "the dashboard is gone")
 
 
 def test_a_list_shows_that_it_is_loading_and_that_it_failed(console, customer):
@@ -426,7 +425,7 @@ def test_a_file_can_be_found_and_deleted_by_keyboard_alone(console, client, cust
 
     client.put({f"{bucket}a.txt": b"a"})
     console.open_signed_out()
-    eventually(lambda: console.all("[name=username]:focus"), "the form has the focus")
+    until(lambda: console.all("[name=username]:focus"), "the form has the focus")
     console.press(customer.key.id, Keys.TAB, customer.secret, Keys.ENTER)
     console.sees("Size and quota")
     activate(bucket[1:-1])
@@ -434,12 +433,12 @@ def test_a_file_can_be_found_and_deleted_by_keyboard_alone(console, client, cust
     console.sees("This deletes")
     assert focused() == "Cancel"
     console.press(Keys.ESCAPE)
-    eventually(lambda: focused() == "Delete a.txt", "the focus is back on the button")
+    until(lambda: focused() == "Delete a.txt", "the focus is back on the button")
     console.press(Keys.ENTER)
     console.sees("This deletes")
     activate("Delete")
     console.sees("This folder is empty")
-    eventually(lambda: console.all("h1:focus"), "the heading has the focus")
+    until(lambda: console.all("h1:focus"), "the heading has the focus")
 
 
 def test_every_page_fits_a_phone_and_a_desktop_in_both_schemes(console, cluster, client, tmp_path):

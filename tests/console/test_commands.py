@@ -11,8 +11,8 @@ import pytest
 
 import dws.console
 from dws import Site
-from tests.console.cluster import tree
-from tests.http.real_cluster import WITHIN_S
+from tests.console.api_client import tree
+from tests.waiting import WITHIN_S
 
 
 def test_only_the_login_page_has_a_hard_coded_command():

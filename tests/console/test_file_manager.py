@@ -13,9 +13,9 @@ import pytest
 from selenium.webdriver.common.keys import Keys
 
 from dws.protocol.limits import MIB
-from tests.console.cluster import NASTY, Api, deploy_body, fetch, stored, unzipped
+from tests.console.api_client import NASTY, Api, deploy_body, fetch, stored, unzipped
 from tests.http.protocols import connect
-from tests.http.real_cluster import eventually
+from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -48,7 +48,7 @@ def link(api, name, **options):
 
 
 def shows_rows(console, names, card="Contents"):
-    eventually(lambda: console.rows(card) == names, f"the rows are {names[:5]}")
+    until(lambda: console.rows(card) == names, f"the rows are {names[:5]}")
 
 
 def visit(cluster, url):
@@ -100,7 +100,7 @@ def test_renaming_asks_before_it_merges_folders(signed_in, client, bucket):
     console.control("name")
     console.press("final", Keys.ENTER)
     console.sees("Renamed draft.txt")
-    eventually(lambda: console.script(HEADING) == "final.txt", "the renamed file is shown")
+    until(lambda: console.script(HEADING) == "final.txt", "the renamed file is shown")
     console.go("files", path=bucket)
     console.click("Rename a/")
     console.type("name", " b \n")
@@ -126,7 +126,7 @@ def test_going_back_keeps_the_search_the_order_the_pages_and_the_position(signed
     assert console.script("return scrollY") == 0 < top
     console.driver.back()
     shows_rows(console, names[::-1])
-    eventually(lambda: console.script("return scrollY") == top, "the scroll position is restored")
+    until(lambda: console.script("return scrollY") == top, "the scroll position is restored")
 
 
 def test_pdf_and_video_have_previews_and_html_named_pdf_does_not_run(signed_in, client, bucket):
@@ -136,16 +136,16 @@ def test_pdf_and_video_have_previews_and_html_named_pdf_does_not_run(signed_in, 
     console.sees(page.decode())
     for name in ("c.pdf", "a.pdf"):
         console.go("files", name=bucket + name)
-        eventually(lambda: console.script(FRAME_TYPE) == "application/pdf", "the PDF viewer is open")
+        until(lambda: console.script(FRAME_TYPE) == "application/pdf", "the PDF viewer is open")
         headers = fetch(console.all("iframe")[0].get_property("src")).headers
         assert (headers["content-type"], headers["x-content-type-options"]) == ("application/pdf", "nosniff")
     assert console.script("return sessionStorage.ran") is None
 
     console.go("files", name=f"{bucket}a.webm")
-    [video] = eventually(lambda: console.all("video"), "the video player is shown")
-    eventually(lambda: video.get_property("videoWidth") == 16, "the video is ready")
+    [video] = until(lambda: console.all("video"), "the video player is shown")
+    until(lambda: video.get_property("videoWidth") == 16, "the video is ready")
     console.script("arguments[0].currentTime = 7", video)
-    eventually(lambda: not video.get_property("seeking"), "the seek has ended")
+    until(lambda: not video.get_property("seeking"), "the seek has ended")
     assert video.get_property("currentTime") == 7
 
 

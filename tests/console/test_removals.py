@@ -25,7 +25,7 @@ from dws.tenancy.config import ClusterConfig
 from dws.tenancy.orders import Order
 from dws.tenancy.records import BUCKETS, LockSettings
 from loadgen.bench.self_signed import self_signed
-from tests.console.cluster import Api, fetch, stored, tree
+from tests.console.api_client import Api, fetch, stored, tree
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow

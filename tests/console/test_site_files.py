@@ -11,8 +11,8 @@ from selenium.webdriver.common.keys import Keys
 from dws import Site
 from dws.deploy.store import ReleaseStore
 from dws.errors import OutcomeUnknown, Refused
-from tests.console.cluster import NASTY, Api, deploy_body, fetch, tree, unzipped
-from tests.http.real_cluster import eventually
+from tests.console.api_client import NASTY, Api, deploy_body, fetch, tree, unzipped
+from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -220,7 +220,7 @@ def test_editing_or_replacing_a_file_publishes_a_new_release(signed_in, client, 
     console.sees("not text in UTF-8")
     console.devtools("Page.setInterceptFileChooserDialog", enabled=True)
     console.click("Replace")
-    [chooser] = eventually(lambda: console.all("input[type=file]"), "the file chooser is open")
+    [chooser] = until(lambda: console.all("input[type=file]"), "the file chooser is open")
     chooser.send_keys(str(tree(tmp_path, {"new.txt": b"th\xe9\r"}) / "new.txt"))
     console.confirm("Replace and publish")
     console.sees(f"Release 3 of {bucket} is live")
@@ -263,7 +263,7 @@ def test_dialog_names_what_a_folder_or_zip_would_remove(signed_in, cluster, clie
         console.sees(*texts)
         console.dismiss()
     assert len(site.releases()) == 1
-    eventually(lambda: not any((cluster.data / "console" / "deploys").iterdir()), "the uploads are deleted")
+    until(lambda: not any((cluster.data / "console" / "deploys").iterdir()), "the uploads are deleted")
     console.drop(source)
     console.sees(*losses, "Leave out hidden files (1)")
     console.photograph("zip")

@@ -6,9 +6,10 @@ import signal
 import pytest
 
 from dws.nodes.traffic_file import FILE_NAME
+from tests.console.api_client import Api, fetch
 from tests.console.browser import Console
-from tests.console.cluster import Api, ConsoleCluster, fetch
-from tests.http.real_cluster import eventually
+from tests.launcher.launch import launch
+from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -20,7 +21,7 @@ def open_shop(client):
 
 
 def visit(cluster):
-    eventually(
+    until(
         lambda: fetch(f"{cluster.gateway}/a.bin", headers={"Host": "shop.test"}).status == 200, "it is served"
     )
 
@@ -38,23 +39,23 @@ def wait_for_requests(cluster, key, requests):
         sums = {tuple(sum(row[it] for row in rows) for it in ("requests", "sent_bytes")) for rows in lists}
         return sums == {(requests, 10 * requests)} and not traffic["warnings"]
 
-    eventually(agree, f"the console shows {requests} requests")
+    until(agree, f"the console shows {requests} requests")
 
 
 def test_traffic_survives_restarts_but_not_the_removal_of_its_bucket(tmp_path, driver):
-    with ConsoleCluster(tmp_path / "data", "--keys") as cluster, cluster.client() as client:
+    with launch(tmp_path / "data") as cluster, cluster.client() as client:
         open_shop(client)
         admin = client.create_access_key("admin", admin=True)
         customer = client.create_access_key("shop", read=["/shop"])
         visit(cluster)
         wait_for_requests(cluster, customer, 1)
-        [saved] = eventually(lambda: list(cluster.data.glob(f"web-*/{FILE_NAME}")), "the traffic is saved")
+        [saved] = until(lambda: list(cluster.data.glob(f"web-*/{FILE_NAME}")), "the traffic is saved")
         os.kill(cluster.node(saved.parent.name)["pid"], signal.SIGKILL)
         wait_for_requests(cluster, customer, 1)
         visit(cluster)
         wait_for_requests(cluster, customer, 2)
 
-    with ConsoleCluster(tmp_path / "data", "--keys") as cluster, cluster.client() as client:
+    with launch(tmp_path / "data") as cluster, cluster.client() as client:
         # A visit before the web servers are back could fail, and its repetition would be counted too.
         wait_for_requests(cluster, customer, 2)
         visit(cluster)

@@ -13,7 +13,8 @@ from msgspec.structs import replace
 from dws.cli import exits
 from dws.host.agent.founding import found
 from dws.host.roster import VOTERS
-from tests.host.real_hosts import HTTP_PORT, RealHost, RealHosts
+from tests.launcher.hosts import HTTP_PORT, Host
+from tests.launcher.launch import HostCluster
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -22,7 +23,7 @@ pytestmark = pytest.mark.slow
 class Load:
     """One thread writes pages through a host's gateway, and another reads them. A request gets one retry."""
 
-    def __init__(self, host: RealHost) -> None:
+    def __init__(self, host: Host) -> None:
         self.written: list[str] = []
         self.longest_s = 0.0
         self._address = host.address
@@ -70,12 +71,12 @@ class Load:
         raise AssertionError(f"{method} {name} failed twice: {failures}")
 
 
-def wait_until_highly_available(host: RealHost) -> None:
+def wait_until_highly_available(host: Host) -> None:
     host.wait_for_roster(lambda roster: len(roster.balancers) == VOTERS, "three balancers")
     until(lambda: "any one host" in host.command("host", "ls", check=False).stdout, "high availability")
 
 
-def test_cluster_grows_under_load_and_replaces_a_host_without_restarts(hosts: RealHosts) -> None:
+def test_cluster_grows_under_load_and_replaces_a_host_without_restarts(hosts: HostCluster) -> None:
     # The first invitation moves this host, as it does with one that listens on 127.0.0.1.
     first = hosts.new()
     roster = found(first.directory)
@@ -103,4 +104,4 @@ def test_cluster_grows_under_load_and_replaces_a_host_without_restarts(hosts: Re
     assert "this host was removed" in first.log
     assert any(first.directory.webserver.iterdir())
     assert [host.stop() for host in (second, third, fourth)] == [0, 0, 0]
-    assert not [host.log for host in hosts.all if "Traceback" in host.log]
+    assert not [host.log for host in hosts.hosts if "Traceback" in host.log]

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from loadgen.bench.peers import Nginx
 from tests.http.certificates import made
-from tests.http.real_cluster import ROOT
+from tests.launcher.supervised import ROOT
 
 
 class Front(Nginx):

@@ -16,7 +16,7 @@ from h2 import events
 from h2.connection import H2Connection
 
 from tests.http.certificates import made
-from tests.http.real_cluster import WITHIN_S
+from tests.waiting import WITHIN_S
 
 HTTP1, HTTP2 = PROTOCOLS = ("http1", "http2")
 

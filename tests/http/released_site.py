@@ -26,8 +26,8 @@ from dws.auth.keys import ClusterKeys
 from dws.protocol.config import MODES, Config
 from dws.protocol.roles import ADMIN
 from loadgen.drill.cluster import WEBSERVER, DrillCluster
-from tests.http.real_cluster import ROOT, WITHIN_S
-from tests.waiting import until
+from tests.launcher.supervised import ROOT
+from tests.waiting import WITHIN_S, until
 
 #: What changes with each edition, its number in place of #. The chunk changes its name, too.
 CHANGING = {

@@ -11,7 +11,9 @@ import pytest
 from dws.gateway.content.bodies import PAGE_MAX
 from loadgen.http_scenario import Links
 from loadgen.slowdown import slowed_down
-from tests.http.real_cluster import WITHIN_S, RealCluster, eventually
+from tests.launcher.launch import SupervisedCluster, launch
+from tests.launcher.supervised import SITE
+from tests.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -23,7 +25,7 @@ PATIENT = ("--set", "suspect_s=30", "--set", "down_dead_s=60", "--set", "dead_s=
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     data = tmp_path_factory.mktemp("balancing") / "data"
-    with RealCluster(data, *PATIENT, webservers=2, site=None) as running:
+    with launch(data, *PATIENT, layout=SupervisedCluster) as running:
         with running.client() as client:
             client.put({"/small": b"x", "/large": bytes(PAGE_MAX + 1)})
         yield running
@@ -58,8 +60,8 @@ def slowed_http_process(pid):
 )
 def test_redirects_leave_a_slow_server_and_come_back(cluster, fault, name):
     with fault(cluster.node("web-1")["pid"]):
-        eventually(lambda: share_of_redirects(cluster, name) < 0.1, "redirects avoid the slow server")
-    eventually(lambda: 0.4 < share_of_redirects(cluster, name) < 0.6, "redirects are even again")
+        until(lambda: share_of_redirects(cluster, name) < 0.1, "redirects avoid the slow server")
+    until(lambda: 0.4 < share_of_redirects(cluster, name) < 0.6, "redirects are even again")
 
 
 def test_redirects_for_a_large_page_reuse_lookups(cluster):
@@ -68,11 +70,11 @@ def test_redirects_for_a_large_page_reuse_lookups(cluster):
         share_of_redirects(cluster, "/large")
         return cluster.status().lookups - before
 
-    eventually(lambda: lookups_for_some_redirects() < READS / 2, "most redirects reuse a lookup")
+    until(lambda: lookups_for_some_redirects() < READS / 2, "most redirects reuse a lookup")
 
 
 def test_proxy_gateway_fetches_from_the_server_that_is_not_slow(tmp_path):
-    cluster = RealCluster(tmp_path / "data", *PATIENT, "--http-mode", "proxy", webservers=2, site=None)
+    cluster = launch(tmp_path / "data", *PATIENT, "--http-mode", "proxy", layout=SupervisedCluster)
     numbers = count()
     with cluster, cluster.client() as client:
 
@@ -92,11 +94,20 @@ def test_proxy_gateway_fetches_from_the_server_that_is_not_slow(tmp_path):
 
         # The balancer's own choices ignore the HTTP process, so only the gateway's estimates can avoid it.
         with slowed_http_process(cluster.node("web-1")["pid"]):
-            eventually(lambda: share_of_fetches() < 0.1, "fetches avoid the slow server")
+            until(lambda: share_of_fetches() < 0.1, "fetches avoid the slow server")
 
 
 def test_initial_site_is_spread_over_all_web_servers(tmp_path):
     # A slow host can delay a server by enough to keep uploads away from it.
-    with RealCluster(tmp_path / "data", *PATIENT, "--set", "weight_rtt=0", webservers=4) as cluster:
+    with launch(
+        tmp_path / "data",
+        *PATIENT,
+        "--set",
+        "weight_rtt=0",
+        "--site",
+        SITE,
+        layout=SupervisedCluster,
+        webservers=4,
+    ) as cluster:
         pages = [server.pages for server in cluster.status().servers]
     assert len(pages) == 4 and min(pages) >= max(pages) / 3

@@ -21,7 +21,9 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 import dws
 from tests import chromium
 from tests.apps.served import ServedApp
-from tests.http.real_cluster import ROOT, SITE, WITHIN_S, RealCluster, eventually
+from tests.launcher.launch import SupervisedCluster, launch
+from tests.launcher.supervised import ROOT, SITE
+from tests.waiting import WITHIN_S, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("caddy"), reason="needs caddy")]
 
@@ -91,17 +93,17 @@ class Caddy:
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SupervisedCluster]:
     data = tmp_path_factory.mktemp("cluster") / "data"
     flags = ("--keys", "--http-mode", "proxy", "--trust-proxy", "127.0.0.1")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("DWS_PUBLIC_URL", f"https://{OWN_NAME}")
-        with RealCluster(data, *flags, webservers=2, site=None) as running:
+        with launch(data, *flags, layout=SupervisedCluster) as running:
             yield running
 
 
 @pytest.fixture(scope="module")
-def caddy(cluster: RealCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Caddy]:
+def caddy(cluster: SupervisedCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Caddy]:
     directory = tmp_path_factory.mktemp("caddy")
     front, log = Caddy(directory, cluster.gateway), directory / "log"
     assert front.issuers() == {"internal"}
@@ -111,18 +113,18 @@ def caddy(cluster: RealCluster, tmp_path_factory: pytest.TempPathFactory) -> Ite
         process = subprocess.Popen(command, env=front.environment, stdout=out, stderr=out)
         stack.enter_context(process)
         stack.callback(process.kill)
-        eventually(lambda: "serving initial" in log.read_text() or process.poll() is not None, "Caddy starts")
+        until(lambda: "serving initial" in log.read_text() or process.poll() is not None, "Caddy starts")
         assert process.poll() is None, log.read_text()
         yield front
 
 
-def deploy(cluster: RealCluster, prefix: str, domain: str) -> None:
-    command = [sys.executable, "-m", "dws", "-b", cluster.endpoint, "--keys", str(cluster.data / "keys")]
+def deploy(cluster: SupervisedCluster, prefix: str, domain: str) -> None:
+    command = [sys.executable, "-m", "dws", "-b", cluster.endpoint, "--keys", str(cluster.directory / "keys")]
     command += ["deploy", str(SITE), "--to", prefix, "--domain", domain]
     subprocess.run(command, cwd=ROOT, env=os.environ | {"DWS_CONFIG": ""}, check=True)
 
 
-def test_a_domain_gets_a_certificate_once_it_is_added(cluster: RealCluster, caddy: Caddy) -> None:
+def test_a_domain_gets_a_certificate_once_it_is_added(cluster: SupervisedCluster, caddy: Caddy) -> None:
     assert caddy.curl("www.example.org", "/").returncode == CURL_HANDSHAKE_FAILED
     assert "www.example.org" not in caddy.certified_names()
 
@@ -137,7 +139,7 @@ def test_a_domain_gets_a_certificate_once_it_is_added(cluster: RealCluster, cadd
 
 
 def test_a_browser_gets_a_page_over_http_3(
-    cluster: RealCluster, caddy: Caddy, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: SupervisedCluster, caddy: Caddy, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     host = "quic.example.org"
     deploy(cluster, "/quic", host)
@@ -156,13 +158,13 @@ def test_a_browser_gets_a_page_over_http_3(
     assert (timing["nextHopProtocol"], timing["responseStatus"]) == ("h3", 200)
 
 
-def test_a_wildcard_domain_causes_no_certificate(cluster: RealCluster, caddy: Caddy) -> None:
+def test_a_wildcard_domain_causes_no_certificate(cluster: SupervisedCluster, caddy: Caddy) -> None:
     deploy(cluster, "/landing", "*.example.net")
     assert caddy.curl("invented.example.net", "/").returncode == CURL_HANDSHAKE_FAILED
     assert "invented.example.net" not in caddy.certified_names()
 
 
-def test_only_an_existing_preview_gets_a_certificate(cluster: RealCluster, caddy: Caddy) -> None:
+def test_only_an_existing_preview_gets_a_certificate(cluster: SupervisedCluster, caddy: Caddy) -> None:
     with cluster.client() as client:
         client.add_domain("*.preview.example.org", previews=True)
         link = urlsplit(dws.Site(client, "/next").deploy(SITE, preview=True).release.preview_url)
@@ -180,9 +182,11 @@ def test_the_dashboard_is_not_public(caddy: Caddy) -> None:
     assert caddy.get(OWN_NAME, "/_dws/deploy/www/", "-d", "{}").status == 401
 
 
-def test_an_app_sees_scheme_and_address(cluster: RealCluster, caddy: Caddy, tmp_path: Path) -> None:
+def test_an_app_sees_scheme_and_address(cluster: SupervisedCluster, caddy: Caddy, tmp_path: Path) -> None:
     deploy(cluster, "/shop", "shop.example.org")
-    with ServedApp(cluster, tmp_path / "log", "tried:app", "/shop/api", "--keys", str(cluster.data / "keys")):
-        eventually(lambda: caddy.get("shop.example.org", "/api/").status == 200, "the gateway finds the app")
+    with ServedApp(
+        cluster, tmp_path / "log", "tried:app", "/shop/api", "--keys", str(cluster.directory / "keys")
+    ):
+        until(lambda: caddy.get("shop.example.org", "/api/").status == 200, "the gateway finds the app")
         assert caddy.get("shop.example.org", "/api/scheme").body == "https"
         assert caddy.get("shop.example.org", "/api/address", "--interface", "127.0.0.9").body == "127.0.0.9"

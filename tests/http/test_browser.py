@@ -26,8 +26,10 @@ from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 
 from tests.chromium import start
-from tests.http.real_cluster import SITE, RealCluster, eventually
+from tests.launcher.launch import SupervisedCluster, launch
+from tests.launcher.supervised import SITE
 from tests.raw_app import RawApp
+from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -36,8 +38,10 @@ SCHEMES = ("light", "dark")
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
-    with RealCluster(tmp_path_factory.mktemp("browser") / "data") as running:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SupervisedCluster]:
+    with launch(
+        tmp_path_factory.mktemp("browser") / "data", "--site", SITE, layout=SupervisedCluster, webservers=3
+    ) as running:
         yield running
 
 
@@ -173,7 +177,7 @@ LOADED = """
 
 def check_page(browser: Browser) -> None:
     """Everything that a page of the example site consists of is there and works."""
-    eventually(lambda: is_loaded(browser.script(LOADED)), f"all of {browser.driver.current_url} loaded")
+    until(lambda: is_loaded(browser.script(LOADED)), f"all of {browser.driver.current_url} loaded")
     loaded = browser.script(LOADED)
     assert urlsplit(browser.driver.current_url).netloc in loaded["module"]
     paths = {urlsplit(url).path for url in loaded["resources"]}
@@ -193,7 +197,7 @@ def is_loaded(loaded: dict[str, Any]) -> bool:
     )
 
 
-def test_example_site_loads_with_all_its_assets(cluster: RealCluster, browser: Browser) -> None:
+def test_example_site_loads_with_all_its_assets(cluster: SupervisedCluster, browser: Browser) -> None:
     browser.driver.get(f"{cluster.gateway}/")
     assert browser.driver.title == "dws: pages on two servers"
     # It stands where the page is served, not at the gateway.
@@ -203,9 +207,9 @@ def test_example_site_loads_with_all_its_assets(cluster: RealCluster, browser: B
     check_page(browser)
     # The module has fetched its list, from another origin perhaps, and put it to use.
     find = browser.driver.find_element(By.CSS_SELECTOR, "[data-find] input")
-    eventually(find.is_displayed, "the search field")
+    until(find.is_displayed, "the search field")
     find.send_keys("dealer")
-    eventually(lambda: "of 14 pages" in browser.text(), "the search's result")
+    until(lambda: "of 14 pages" in browser.text(), "the search's result")
 
     requests = browser.take_requests()
     requests.check()
@@ -215,7 +219,9 @@ def test_example_site_loads_with_all_its_assets(cluster: RealCluster, browser: B
     assert "/data/pages.json" in requests.paths()
 
 
-def test_next_links_reach_every_page_of_the_example_site(cluster: RealCluster, browser: Browser) -> None:
+def test_next_links_reach_every_page_of_the_example_site(
+    cluster: SupervisedCluster, browser: Browser
+) -> None:
     """Click after click, down directories and up, through every page that `next` leads to."""
     browser.driver.get(f"{cluster.gateway}/docs/start.html")
     seen = []
@@ -229,22 +235,22 @@ def test_next_links_reach_every_page_of_the_example_site(cluster: RealCluster, b
             break
         before = browser.driver.current_url
         links[0].click()
-        eventually(lambda before=before: browser.driver.current_url != before, f"the page after {path}")
+        until(lambda before=before: browser.driver.current_url != before, f"the page after {path}")
     pages = {f"/{file.relative_to(SITE)}" for file in SITE.rglob("*.html")}
     assert pages - {"/index.html"} <= set(seen)
 
     browser.driver.find_element(By.CSS_SELECTOR, "a.brand").click()
-    eventually(lambda: urlsplit(browser.driver.current_url).path == "/index.html", "the first page")
+    until(lambda: urlsplit(browser.driver.current_url).path == "/index.html", "the first page")
     check_page(browser)
     browser.driver.find_element(By.LINK_TEXT, "ZeroMQ message patterns").click()
-    eventually(lambda: browser.driver.title.startswith("Patterns"), "a directory's index")
+    until(lambda: browser.driver.title.startswith("Patterns"), "a directory's index")
     check_page(browser)
     browser.driver.back()
-    eventually(lambda: browser.driver.title == "dws: pages on two servers", "the page before")
+    until(lambda: browser.driver.title == "dws: pages on two servers", "the page before")
     browser.take_requests().check()
 
 
-def test_browser_shows_a_404_page_with_the_missing_path(cluster: RealCluster, browser: Browser) -> None:
+def test_browser_shows_a_404_page_with_the_missing_path(cluster: SupervisedCluster, browser: Browser) -> None:
     browser.driver.get(f"{cluster.gateway}/no/such/page.html")
     assert "/no/such/page.html" in browser.text()
     assert set(browser.take_requests().answers().values()) <= {404}
@@ -253,7 +259,7 @@ def test_browser_shows_a_404_page_with_the_missing_path(cluster: RealCluster, br
 @pytest.mark.parametrize("width", WIDTHS)
 @pytest.mark.parametrize("scheme", SCHEMES)
 def test_example_site_fits_each_window_width_and_color_scheme(
-    cluster: RealCluster, browser: Browser, screenshots: Path, width: int, scheme: str
+    cluster: SupervisedCluster, browser: Browser, screenshots: Path, width: int, scheme: str
 ) -> None:
     browser.window(width, scheme)
     browser.driver.get(f"{cluster.gateway}/")
@@ -300,18 +306,18 @@ def numbers(text: str) -> list[str]:
     return re.findall(r"\d[\d.,]*", text)
 
 
-def open_dashboard(cluster: RealCluster, browser: Browser) -> None:
+def open_dashboard(cluster: SupervisedCluster, browser: Browser) -> None:
     browser.driver.get(f"{cluster.gateway}/_dws/")
     names = list(cluster.http_endpoints())
-    eventually(lambda: all(name in browser.text() for name in names), "the servers on the dashboard")
+    until(lambda: all(name in browser.text() for name in names), "the servers on the dashboard")
 
 
-def test_the_dashboards_numbers_move_under_load(cluster: RealCluster, browser: Browser) -> None:
+def test_the_dashboards_numbers_move_under_load(cluster: SupervisedCluster, browser: Browser) -> None:
     open_dashboard(cluster, browser)
     with Load(cluster.gateway):
         wait_moved(browser, 5)
         # A page that is read is a hot one; a choice of it has a reason.
-        eventually(lambda: "/index.html" in browser.text(), "a page's name")
+        until(lambda: "/index.html" in browser.text(), "a page's name")
     assert browser.take_errors() == []
     requests = browser.take_requests()
     assert not requests.failed
@@ -320,13 +326,13 @@ def test_the_dashboards_numbers_move_under_load(cluster: RealCluster, browser: B
 
 
 def test_dashboard_fits_each_window_width_and_color_scheme(
-    cluster: RealCluster, browser: Browser, screenshots: Path
+    cluster: SupervisedCluster, browser: Browser, screenshots: Path
 ) -> None:
     with Load(cluster.gateway):
         for width, scheme in itertools.product(WIDTHS, SCHEMES):
             browser.window(width, scheme)
             open_dashboard(cluster, browser)
-            eventually(lambda: "/index.html" in browser.text(), "a page's name")
+            until(lambda: "/index.html" in browser.text(), "a page's name")
             # For whoever looks at the screenshots, charts with a history.
             wait_moved(browser, 40 if "DWS_SCREENSHOTS" in os.environ else 1)
             check_fits(browser, width)
@@ -335,14 +341,14 @@ def test_dashboard_fits_each_window_width_and_color_scheme(
 
 
 def test_dashboard_lists_apps_and_escapes_their_names(
-    cluster: RealCluster, browser: Browser, screenshots: Path
+    cluster: SupervisedCluster, browser: Browser, screenshots: Path
 ) -> None:
     open_dashboard(cluster, browser)
     assert not browser.driver.find_element(By.ID, "apps-card").is_displayed()
     hostile = "<img src=x onerror=document.title='markup'>"
     with RawApp(cluster.endpoint, hostile, "/shop/", app=hostile), RawApp(cluster.endpoint, "shop", "/shop/"):
-        eventually(lambda: browser.text().count(hostile) >= 2, "the app's name, and what it is")
-        eventually(lambda: "/shop/ is already served by" in browser.text(), "why the other gets no requests")
+        until(lambda: browser.text().count(hostile) >= 2, "the app's name, and what it is")
+        until(lambda: "/shop/ is already served by" in browser.text(), "why the other gets no requests")
         for width, scheme in itertools.product(WIDTHS, SCHEMES):
             browser.window(width, scheme)
             browser.script("document.getElementById('apps-card').scrollIntoView()")
@@ -359,11 +365,11 @@ def wait_moved(browser: Browser, times: int) -> None:
         seen.add(tuple(numbers(browser.text())))
         return len(seen) > times
 
-    eventually(moved, f"{times} changes of the figures")
+    until(moved, f"{times} changes of the figures")
 
 
 def test_dashboard_supports_the_keyboard_and_labels_its_elements(
-    cluster: RealCluster, browser: Browser
+    cluster: SupervisedCluster, browser: Browser
 ) -> None:
     open_dashboard(cluster, browser)
     assert browser.script("return document.documentElement.lang")
@@ -386,16 +392,18 @@ def test_dashboard_supports_the_keyboard_and_labels_its_elements(
         )
 
 
-def test_dashboard_reports_a_lost_connection_and_recovers(cluster: RealCluster, browser: Browser) -> None:
+def test_dashboard_reports_a_lost_connection_and_recovers(
+    cluster: SupervisedCluster, browser: Browser
+) -> None:
     open_dashboard(cluster, browser)
     assert not LOST.search(browser.text())
     gateway = cluster.node("gateway")["pid"]
     os.kill(gateway, signal.SIGSTOP)
     try:
-        eventually(lambda: LOST.search(browser.text()), "a word of it")
+        until(lambda: LOST.search(browser.text()), "a word of it")
     finally:
         os.kill(gateway, signal.SIGCONT)
-    eventually(lambda: not LOST.search(browser.text()), "that it is back")
+    until(lambda: not LOST.search(browser.text()), "that it is back")
 
 
 #: As a reader would understand it.

@@ -23,7 +23,9 @@ from dws.http.gateway import Gateway
 from dws.protocol.limits import MIB
 from dws.protocol.messages import ABSENT
 from dws.protocol.names import format_version
-from tests.http.real_cluster import ROOT, WITHIN_S, RealCluster, eventually
+from tests.launcher.launch import SupervisedCluster, launch
+from tests.launcher.supervised import ROOT
+from tests.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -59,12 +61,10 @@ def keys(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory, keys: Path) -> Iterator[RealCluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory, keys: Path) -> Iterator[SupervisedCluster]:
     """A redirecting gateway and two web servers, with the private buckets `aaa` and `bbb`."""
     flags = ("--keys", str(keys), "--set", "private=/aaa/internal/", "--listings")
-    with RealCluster(
-        tmp_path_factory.mktemp("customers") / "data", *flags, webservers=2, site=None
-    ) as running:
+    with launch(tmp_path_factory.mktemp("customers") / "data", *flags, layout=SupervisedCluster) as running:
         with running.client() as client:
             for name in ("aaa", "bbb"):
                 client.create_bucket(name)
@@ -81,13 +81,13 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, keys: Path) -> Iterator[Re
 
 
 @pytest.fixture
-def client(cluster: RealCluster) -> Iterator[dws.Client]:
+def client(cluster: SupervisedCluster) -> Iterator[dws.Client]:
     with cluster.client() as connected:
         yield connected
 
 
 @pytest.fixture(scope="module")
-def urls(cluster: RealCluster) -> list[str]:
+def urls(cluster: SupervisedCluster) -> list[str]:
     """Every process that serves HTTP."""
     return [cluster.gateway, *cluster.http_endpoints().values()]
 
@@ -124,7 +124,7 @@ def test_a_domain_publishes_its_prefix_and_nothing_else(
 
 
 @pytest.fixture(scope="module")
-def tokens(cluster: RealCluster) -> dict[str, str]:
+def tokens(cluster: SupervisedCluster) -> dict[str, str]:
     """A token with every grant on its own bucket, for each of the two customers."""
     with cluster.client() as client:
         grants = {name: [f"/{name}/"] for name in ("aaa", "bbb")}
@@ -136,7 +136,7 @@ def tokens(cluster: RealCluster) -> dict[str, str]:
 
 @pytest.mark.parametrize("route", ["/{page}", *Gateway.routes])
 def test_no_route_or_method_opens_another_customers_data(
-    cluster: RealCluster, urls: list[str], client: dws.Client, tokens: dict[str, str], route: str
+    cluster: SupervisedCluster, urls: list[str], client: dws.Client, tokens: dict[str, str], route: str
 ) -> None:
     [before] = client.list("/bbb/")
     version = f"{client.status().cluster.hex()}/{format_version(before.version)}"
@@ -159,7 +159,7 @@ def test_no_route_or_method_opens_another_customers_data(
 
 
 def test_domain_serves_its_own_health_page_and_refuses_writes(
-    cluster: RealCluster, client: dws.Client
+    cluster: SupervisedCluster, client: dws.Client
 ) -> None:
     assert send(cluster.gateway, "/health", "a.test").body == b"our services"
     assert json.loads(send(cluster.gateway, "/health").body)["status"] == "healthy"
@@ -168,17 +168,19 @@ def test_domain_serves_its_own_health_page_and_refuses_writes(
         assert send(cluster.gateway, path, "a.test", token, method, b"").status == 405
 
 
-def test_error_page_of_a_domain_does_not_mention_dws(cluster: RealCluster) -> None:
+def test_error_page_of_a_domain_does_not_mention_dws(cluster: SupervisedCluster) -> None:
     assert b"dws" in send(cluster.gateway, "/open/missing").body
     assert b"dws" not in send(cluster.gateway, "/missing", "a.test").body
 
 
-def test_a_listing_of_the_root_hides_private_buckets(cluster: RealCluster) -> None:
+def test_a_listing_of_the_root_hides_private_buckets(cluster: SupervisedCluster) -> None:
     listing = send(cluster.gateway, "/").body
     assert b"open/" in listing and b"bbb" not in listing and b"_dws/" not in listing
 
 
-def test_unicode_domains_work_as_wildcards_and_as_redirects(cluster: RealCluster, client: dws.Client) -> None:
+def test_unicode_domains_work_as_wildcards_and_as_redirects(
+    cluster: SupervisedCluster, client: dws.Client
+) -> None:
     client.add_domain("*.Bücher.test", to="/aaa")
     client.add_domain("www.bücher.test", redirect_to="https://a.test/")
     assert send(cluster.gateway, "/", "any.xn--bcher-kva.test").body == b"A"
@@ -234,9 +236,7 @@ def test_sixteen_writers_fill_a_quota_but_never_exceed_it(urls: list[str], clien
     assert sorted(reply.status for reply in replies) == [201] * 50 + [507] * 46
     assert all(b"quota" in reply.body for reply in replies if reply.status == 507)
     assert client.bucket("race").size_bytes == 50_000
-    eventually(
-        lambda: any(it.last_used_at for it in client.access_keys() if it.key.name == "racer"), "last use"
-    )
+    until(lambda: any(it.last_used_at for it in client.access_keys() if it.key.name == "racer"), "last use")
 
 
 def test_a_removed_private_bucket_does_not_come_back_public(urls: list[str], client: dws.Client) -> None:
@@ -257,7 +257,9 @@ def test_a_stream_is_stopped_soon_after_it_passes_the_quota(client: dws.Client) 
     assert stream.tell() < 50 * MIB
 
 
-def test_only_admins_change_the_configuration(cluster: RealCluster, keys: Path, client: dws.Client) -> None:
+def test_only_admins_change_the_configuration(
+    cluster: SupervisedCluster, keys: Path, client: dws.Client
+) -> None:
     entry = next(client.list("/_dws/audit/")).name
     with dws.connect(
         cluster.endpoint, key=ClusterKeys.load(keys).client("write", datetime.now(UTC))
@@ -278,7 +280,9 @@ def test_only_admins_change_the_configuration(cluster: RealCluster, keys: Path, 
         assert all(secret not in repr(record) for record in writer.list("/_dws/"))
 
 
-def run(cluster: RealCluster, keys: Path, line: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
+def run(
+    cluster: SupervisedCluster, keys: Path, line: str, stdin: str = ""
+) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "dws", *line.split(), "-b", cluster.endpoint, "--keys", str(keys)]
     return subprocess.run(
         command, cwd=ROOT, input=stdin, capture_output=True, text=True, timeout=WITHIN_S, check=False
@@ -297,7 +301,7 @@ def test_a_rollback_to_ordinary_pages_warns_that_it_publishes_them(
     assert "serves all pages stored below /moved/" in notices[-1]
 
 
-def test_the_commands_set_up_a_customer_and_take_it_down(cluster: RealCluster, keys: Path) -> None:
+def test_the_commands_set_up_a_customer_and_take_it_down(cluster: SupervisedCluster, keys: Path) -> None:
     def dws_(line: str, stdin: str = "") -> str:
         result = run(cluster, keys, line, stdin)
         assert result.returncode == 0, result.stderr
@@ -345,7 +349,7 @@ def test_the_commands_set_up_a_customer_and_take_it_down(cluster: RealCluster, k
     ],
 )
 def test_bad_input_changes_nothing(
-    cluster: RealCluster, keys: Path, client: dws.Client, line: str, code: int, reason: str
+    cluster: SupervisedCluster, keys: Path, client: dws.Client, line: str, code: int, reason: str
 ) -> None:
     before = client.audit_log()
     result = run(cluster, keys, line)

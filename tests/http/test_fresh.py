@@ -6,7 +6,8 @@ from contextlib import closing
 import pytest
 
 from loadgen.http_scenario import Links
-from tests.http.real_cluster import WITHIN_S, RealCluster, eventually
+from tests.launcher.launch import SupervisedCluster, launch
+from tests.waiting import WITHIN_S, until
 
 pytest.importorskip("werkzeug")
 pytestmark = pytest.mark.slow
@@ -16,8 +17,8 @@ Answer = tuple[int, str]
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
-    with RealCluster(tmp_path_factory.mktemp("fresh") / "data", webservers=2, site=None) as running:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SupervisedCluster]:
+    with launch(tmp_path_factory.mktemp("fresh") / "data", layout=SupervisedCluster) as running:
         yield running
 
 
@@ -27,7 +28,7 @@ def get(url: str) -> Answer:
     return status, answer.getheader("location") or body.decode()
 
 
-def unasked(cluster: RealCluster, url: str) -> set[Answer]:
+def unasked(cluster: SupervisedCluster, url: str) -> set[Answer]:
     """Of some requests in a row during which the balancer has looked nothing up."""
 
     def answers() -> set[Answer]:
@@ -35,10 +36,10 @@ def unasked(cluster: RealCluster, url: str) -> set[Answer]:
         got = {get(url) for _ in range(4)}
         return got if cluster.status().counters["lookups"] == before else set()
 
-    return set(eventually(answers, "answers without a lookup"))
+    return set(until(answers, "answers without a lookup"))
 
 
-def test_each_change_shows_at_the_next_request(cluster: RealCluster) -> None:
+def test_each_change_shows_at_the_next_request(cluster: SupervisedCluster) -> None:
     url = cluster.http_endpoints()["web-1"] + "/folder/page"
     with cluster.client() as client:
         for change, expected in [
@@ -53,7 +54,7 @@ def test_each_change_shows_at_the_next_request(cluster: RealCluster) -> None:
             assert get(url)[: len(expected)] == expected
 
 
-def test_pages_that_have_no_room_in_memory_come_from_the_store(cluster: RealCluster) -> None:
+def test_pages_that_have_no_room_in_memory_come_from_the_store(cluster: SupervisedCluster) -> None:
     url = cluster.http_endpoints()["web-1"]
     pages = {f"/many/{number}": b"%04d" % number * 64_000 for number in range(280)}
     with cluster.client() as client:
@@ -65,8 +66,8 @@ def test_pages_that_have_no_room_in_memory_come_from_the_store(cluster: RealClus
     assert get(f"{url}/many/0") == (200, "new")
 
 
-def test_cached_redirects_are_spread_over_both_holders(cluster: RealCluster) -> None:
+def test_cached_redirects_are_spread_over_both_holders(cluster: SupervisedCluster) -> None:
     with cluster.client() as client:
         client.put({"/page": b"page"})
     holders = {(302, f"{url}/page") for url in cluster.http_endpoints().values()}
-    eventually(lambda: unasked(cluster, f"{cluster.gateway}/page") == holders, "redirects to both holders")
+    until(lambda: unasked(cluster, f"{cluster.gateway}/page") == holders, "redirects to both holders")

@@ -11,8 +11,9 @@ import pytest
 
 from dws.gateway.content.bodies import TEXT_MAX
 from dws.protocol.limits import CACHE_BYTES, KIB, MIB
-from tests.http.real_cluster import WITHIN_S, RealCluster
 from tests.http.test_proxy_gateway import ask
+from tests.launcher.launch import SupervisedCluster, launch
+from tests.waiting import WITHIN_S
 
 pytestmark = pytest.mark.slow
 
@@ -20,19 +21,21 @@ TEXT = b"0123456789abcde\n" * (TEXT_MAX // 16)
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[RealCluster]:
+def cluster(tmp_path: Path) -> Iterator[SupervisedCluster]:
     """A new gateway for each test, because a process reuses the memory that it has freed."""
     data = tmp_path / "data"
-    with RealCluster(data, "--http-mode", "proxy", "--copies", "1", webservers=1, site=None) as running:
+    with launch(
+        data, "--http-mode", "proxy", "--copies", "1", layout=SupervisedCluster, webservers=1
+    ) as running:
         yield running
 
 
-def resident_bytes(cluster: RealCluster) -> int:
+def resident_bytes(cluster: SupervisedCluster) -> int:
     return psutil.Process(cluster.node("gateway")["pid"]).memory_info().rss
 
 
 @contextmanager
-def stalled_readers(cluster: RealCluster, names: Iterable[str]) -> Iterator[None]:
+def stalled_readers(cluster: SupervisedCluster, names: Iterable[str]) -> Iterator[None]:
     url = urlsplit(cluster.gateway)
     with ExitStack() as stack:
         for name in names:
@@ -45,7 +48,7 @@ def stalled_readers(cluster: RealCluster, names: Iterable[str]) -> Iterator[None
         yield
 
 
-def test_readers_of_a_range_share_one_copy(cluster: RealCluster) -> None:
+def test_readers_of_a_range_share_one_copy(cluster: SupervisedCluster) -> None:
     with cluster.client() as client:
         client.put({"/shared.txt": TEXT})
     assert ask(cluster, "/shared.txt")[2] == TEXT
@@ -54,7 +57,7 @@ def test_readers_of_a_range_share_one_copy(cluster: RealCluster) -> None:
         assert resident_bytes(cluster) - before_bytes < 4 * TEXT_MAX
 
 
-def test_gateway_memory_is_bounded_when_readers_of_evicted_pages_stall(cluster: RealCluster) -> None:
+def test_gateway_memory_is_bounded_when_readers_of_evicted_pages_stall(cluster: SupervisedCluster) -> None:
     # More than the cache holds, so that requests load their pages again.
     names = [f"/{number}.txt" for number in range(36)]
     with cluster.client() as client:
@@ -67,7 +70,7 @@ def test_gateway_memory_is_bounded_when_readers_of_evicted_pages_stall(cluster: 
         assert all(ask(cluster, name, Accept_Encoding="identity")[2] == TEXT for name in names)
 
 
-def test_long_accept_encoding_fields_do_not_grow_the_cache_without_bound(cluster: RealCluster) -> None:
+def test_long_accept_encoding_fields_do_not_grow_the_cache_without_bound(cluster: SupervisedCluster) -> None:
     with cluster.client() as client:
         client.put({f"/{number}.html": b"x" for number in range(100)})
     before_bytes = resident_bytes(cluster)

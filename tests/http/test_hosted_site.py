@@ -22,8 +22,10 @@ from dws.protocol.config import MODES
 from dws.protocol.names import format_version
 from tests.gateway.auth.test_basic_auth import basic
 from tests.http.protocols import HTTP1, HTTP2, connect, flags_for
-from tests.http.real_cluster import ROOT, WITHIN_S, RealCluster
 from tests.http.test_browser import Browser, browser, chromium  # noqa: F401, fixtures
+from tests.launcher.launch import SupervisedCluster, launch
+from tests.launcher.supervised import ROOT
+from tests.waiting import WITHIN_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -90,12 +92,12 @@ def ask(url: str, method: str = "GET", **fields: str) -> Answer:
     return ask(there, method, **fields)
 
 
-def put(cluster: RealCluster, pages: dict[str, bytes]) -> None:
+def put(cluster: SupervisedCluster, pages: dict[str, bytes]) -> None:
     with cluster.client() as client:
         client.put(pages)
 
 
-def command(cluster: RealCluster, *words: str) -> str:
+def command(cluster: SupervisedCluster, *words: str) -> str:
     done = subprocess.run(
         [sys.executable, "-m", "dws", "--balancer", cluster.endpoint, *words], cwd=ROOT, check=False,
         env=os.environ | {"DWS_CONFIG": ""}, input="", capture_output=True, text=True, timeout=WITHIN_S,
@@ -103,7 +105,7 @@ def command(cluster: RealCluster, *words: str) -> str:
     return done.stdout + done.stderr
 
 
-def deploy(cluster: RealCluster, pages: dict[str, bytes]) -> list[str]:
+def deploy(cluster: SupervisedCluster, pages: dict[str, bytes]) -> list[str]:
     """In place of all that was there. The URLs of the gateway and the web servers."""
     with cluster.client() as client:
         client.remove([record.name for record in client.list()])
@@ -114,7 +116,7 @@ def deploy(cluster: RealCluster, pages: dict[str, bytes]) -> list[str]:
     return fronts
 
 
-def exact(cluster: RealCluster, name: str) -> str:
+def exact(cluster: SupervisedCluster, name: str) -> str:
     with cluster.client() as client:
         [stat] = client.stat([name])
         return f"/_dws/version/{client.status().cluster.hex()}/{format_version(stat.record.version)}{name}"
@@ -123,7 +125,7 @@ def exact(cluster: RealCluster, name: str) -> str:
 @pytest.fixture(
     scope="module", params=[*((mode, HTTP1) for mode in MODES), ("redirect", HTTP2)], ids="-".join
 )
-def cluster(request, tmp_path_factory) -> Iterator[RealCluster]:
+def cluster(request, tmp_path_factory) -> Iterator[SupervisedCluster]:
     mode, protocol = request.param
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("DWS_LISTINGS", "yes")
@@ -131,12 +133,12 @@ def cluster(request, tmp_path_factory) -> Iterator[RealCluster]:
             patch.setenv("DWS_SITES", "www.example.org=/www")
         data = tmp_path_factory.mktemp("hosted") / "data"
         flags = flags_for(protocol, data.parent)
-        with RealCluster(data, "--http-mode", mode, *flags, webservers=2, site=None) as running:
+        with launch(data, "--http-mode", mode, *flags, layout=SupervisedCluster) as running:
             yield running
 
 
 @pytest.fixture
-def fronts(cluster: RealCluster) -> list[str]:
+def fronts(cluster: SupervisedCluster) -> list[str]:
     return deploy(cluster, SITE)
 
 

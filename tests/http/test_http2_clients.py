@@ -14,10 +14,11 @@ import dws
 from dws.gateway.content.bodies import PAGE_MAX, STREAMS_MAX
 from dws.protocol.limits import MIB
 from tests import chromium
-from tests.console.cluster import Api, ConsoleCluster, fetch
+from tests.console.api_client import Api, fetch
 from tests.http.protocols import HTTP2, connect, flags_for
-from tests.http.real_cluster import WITHIN_S
+from tests.launcher.launch import launch
 from tests.s3.keyed_cluster import Sender
+from tests.waiting import WITHIN_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -60,7 +61,7 @@ def cluster(tmp_path_factory):
     (build / "assets").mkdir()
     for name, content in FILES.items():
         (build / name).write_bytes(content)
-    with ConsoleCluster(home / "data", "--s3-port", "0", *flags_for(HTTP2, home)) as running:
+    with launch(home / "data", *flags_for(HTTP2, home)) as running:
         with running.client() as client:
             dws.Site(client, "/site").deploy(build)
             client.put({"/photos/a.jpg": bytes(PAGE_MAX + 1)})

@@ -14,7 +14,9 @@ import psutil
 import pytest
 
 from dws.protocol.limits import CHUNK_BYTES, MIB
-from tests.http.real_cluster import ROOT, RealCluster, eventually
+from tests.launcher.launch import SupervisedCluster, launch
+from tests.launcher.supervised import ROOT
+from tests.waiting import until
 
 WITHIN_S = 30.0
 PAGE = b"<h1>hello</h1>\n"
@@ -72,7 +74,7 @@ class Place:
 class Site:
     """A cluster with a small and a large page."""
 
-    def __init__(self, cluster: RealCluster) -> None:
+    def __init__(self, cluster: SupervisedCluster) -> None:
         self.cluster = cluster
         processes = _processes_by_port(cluster.process.pid)
         endpoints = cluster.http_endpoints()
@@ -105,7 +107,7 @@ class Site:
         assert time.monotonic() - began < within_s
 
     def staged_bytes(self) -> int:
-        files = self.cluster.data.glob("*/staging/*")
+        files = self.cluster.directory.glob("*/staging/*")
         return sum(file.stat().st_size for file in files)
 
 
@@ -121,7 +123,7 @@ def _processes_by_port(pid: int) -> dict[int, psutil.Process]:
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     data = tmp_path_factory.mktemp("bad") / "data"
-    with RealCluster(data, "--listings", webservers=2, site=None) as cluster:
+    with launch(data, "--listings", layout=SupervisedCluster) as cluster:
         yield Site(cluster)
 
 
@@ -131,7 +133,7 @@ def all_is_well_afterwards(site: Site) -> Iterator[None]:
     site.check_serves()
     for place in site.places:
         assert place.process.is_running()
-    eventually(lambda: not site.staged_bytes(), "nothing is staged")
+    until(lambda: not site.staged_bytes(), "nothing is staged")
 
 
 @pytest.fixture(params=["gateway", "endpoint"])
@@ -376,8 +378,8 @@ def test_disconnects_during_uploads_store_nothing_and_leak_nothing(site: Site, s
                 connection.sendall(bytes(size))
                 if number % 2:
                     _reset(connection)
-    eventually(lambda: not site.staged_bytes(), "nothing is staged")
-    eventually(lambda: not site.cluster.status().open_batches, "no batch is open")
+    until(lambda: not site.staged_bytes(), "nothing is staged")
+    until(lambda: not site.cluster.status().open_batches, "no batch is open")
     with site.cluster.client() as client:
         assert not any(record.name.startswith("/vanished") for record in client.list("/vanished"))
     # Each of the threads that puts stream in keeps its connections to the cluster.
@@ -447,7 +449,7 @@ def test_thousand_slow_connections_do_not_block_other_clients(site: Site) -> Non
         for connection, _ in slow:
             connection.close()
     _until_let_go(site.places, before, _UPLOAD_THREADS * 6)
-    eventually(lambda: not site.staged_bytes(), "nothing is staged")
+    until(lambda: not site.staged_bytes(), "nothing is staged")
     assert site.cluster.status().open_batches == 0
 
 
@@ -486,9 +488,9 @@ def _closed(connection: socket.socket) -> bool:
 
 def _until_let_go(places: list[Place], before: list[int], more: int = _FEW) -> None:
     """Until no client's connection is left, and hardly a descriptor more than before."""
-    eventually(lambda: not any(place.clients() for place in places), "no client is connected")
+    until(lambda: not any(place.clients() for place in places), "no client is connected")
 
     def settled() -> bool:
         return all(place.descriptors() <= known + more for place, known in zip(places, before, strict=True))
 
-    eventually(settled, f"hardly more descriptors than {before}")
+    until(settled, f"hardly more descriptors than {before}")

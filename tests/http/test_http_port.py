@@ -6,13 +6,14 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from tests.cluster.conftest import QUICK, ClusterUnderTest
+from tests.launcher.launch import NodeCluster
+from tests.launcher.nodes import QUICK
 from tests.waiting import until
 
 
 @pytest.mark.slow
 def test_a_web_server_keeps_its_http_port(tmp_path: Path) -> None:
-    cluster = ClusterUnderTest(tmp_path, QUICK | {"copies": 1})
+    cluster = NodeCluster(tmp_path, QUICK | {"copies": 1})
 
     def http_port() -> int:
         def told() -> str:

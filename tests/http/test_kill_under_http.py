@@ -17,7 +17,8 @@ import psutil
 import pytest
 
 from dws.protocol.config import MODES, REDIRECT
-from tests.http.real_cluster import RealCluster, eventually
+from tests.launcher.launch import SupervisedCluster, launch
+from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -96,7 +97,7 @@ def kill(pid: int) -> None:
 @pytest.mark.parametrize("mode", MODES)
 def test_reads_succeed_while_web_servers_are_killed(tmp_path: Path, seed: int, mode: str) -> None:
     flags = ["--set", "down_dead_s=1.0", "--http-mode", mode]
-    with RealCluster(tmp_path / "data", *flags, webservers=4, site=None) as cluster:
+    with launch(tmp_path / "data", *flags, layout=SupervisedCluster, webservers=4) as cluster:
         with cluster.client() as client:
             client.put(PAGES)
         stop = threading.Event()
@@ -121,19 +122,19 @@ def test_reads_succeed_while_web_servers_are_killed(tmp_path: Path, seed: int, m
 
 def read_more(readers: list[Reader]) -> None:
     wanted = sum(reader.counts["read"] for reader in readers) + READS
-    eventually(lambda: sum(reader.counts["read"] for reader in readers) >= wanted, f"{READS} pages more read")
+    until(lambda: sum(reader.counts["read"] for reader in readers) >= wanted, f"{READS} pages more read")
 
 
-def kill_and_await(cluster: RealCluster, name: str, readers: list[Reader]) -> None:
+def kill_and_await(cluster: SupervisedCluster, name: str, readers: list[Reader]) -> None:
     """Killed; then started again by run_cluster.py, in sync, and with its endpoint, while pages are read."""
     pid = cluster.node(name)["pid"]
     kill(pid)
     read_more(readers)
-    eventually(lambda: cluster.node(name)["pid"] not in (pid, None), f"{name} is started again")
-    url = eventually(lambda: cluster.http_endpoints().get(name), f"{name} is back with its endpoint")
+    until(lambda: cluster.node(name)["pid"] not in (pid, None), f"{name} is started again")
+    url = until(lambda: cluster.http_endpoints().get(name), f"{name} is back with its endpoint")
     # Its last life's endpoint may be the one that is still known: this one must answer.
     endpoint = urllib.parse.urlsplit(url)
-    eventually(lambda: answers(endpoint.netloc), f"{name} answers at {endpoint.netloc}")
+    until(lambda: answers(endpoint.netloc), f"{name} answers at {endpoint.netloc}")
 
 
 def answers(address: str) -> bool:

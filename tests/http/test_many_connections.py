@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.conftest import QUICK, ClusterUnderTest
+from tests.launcher.launch import NodeCluster
+from tests.launcher.nodes import QUICK
 from tests.waiting import until
 
 #: What processes are usually started with.
@@ -89,7 +90,7 @@ def test_idle_connections_do_not_block_a_new_client() -> None:
 @pytest.mark.slow
 def test_a_cluster_survives_idle_clients_at_all_its_ports(tmp_path: Path) -> None:
     """Though it is started with the usual limit of open files."""
-    cluster = ClusterUnderTest(tmp_path, QUICK)
+    cluster = NodeCluster(tmp_path, QUICK)
     try:
         with soft_limit(USUAL_FILES):
             cluster.begin(2)

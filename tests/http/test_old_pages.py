@@ -7,8 +7,9 @@ from collections.abc import Iterator
 import pytest
 
 from tests.gateway.auth.test_basic_auth import basic
-from tests.http.real_cluster import RealCluster, eventually
 from tests.http.test_proxy_gateway import ask
+from tests.launcher.launch import SupervisedCluster, launch
+from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -18,20 +19,20 @@ LOCKED = b"/*\n  Basic-Auth: ann:secret\n"
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SupervisedCluster]:
     data = tmp_path_factory.mktemp("old") / "data"
     flags = ("--http-mode", "proxy", "--max-stale", "1h", "--copies", "1")
-    with RealCluster(data, *flags, webservers=1, site=None) as running:
+    with launch(data, *flags, layout=SupervisedCluster, webservers=1) as running:
         yield running
 
 
-def put(cluster: RealCluster, name: str, body: bytes) -> None:
+def put(cluster: SupervisedCluster, name: str, body: bytes) -> None:
     """Past the gateway."""
     with cluster.client() as client:
         client.put({name: body})
 
 
-def test_stale_page_is_refreshed_by_no_cache_or_an_unknown_etag(cluster: RealCluster) -> None:
+def test_stale_page_is_refreshed_by_no_cache_or_an_unknown_etag(cluster: SupervisedCluster) -> None:
     put(cluster, "/a", b"old")
     ask(cluster, "/a")  # the site's rules are looked at first
     old = ask(cluster, "/a")[1]["etag"]
@@ -48,7 +49,7 @@ def test_stale_page_is_refreshed_by_no_cache_or_an_unknown_etag(cluster: RealClu
     assert ask(cluster, "/a", Cache_Control="no-cache")[2] == b"newest"
 
 
-def test_delete_checks_the_current_version_and_refreshes_the_cache(cluster: RealCluster) -> None:
+def test_delete_checks_the_current_version_and_refreshes_the_cache(cluster: SupervisedCluster) -> None:
     put(cluster, "/b", b"old")
     ask(cluster, "/b")
     old = ask(cluster, "/b")[1]["etag"]
@@ -60,7 +61,7 @@ def test_delete_checks_the_current_version_and_refreshes_the_cache(cluster: Real
     assert ask(cluster, "/b")[0] == 404
 
 
-def test_a_reload_gets_a_replaced_precompressed_file(cluster: RealCluster) -> None:
+def test_a_reload_gets_a_replaced_precompressed_file(cluster: SupervisedCluster) -> None:
     old, new = gzip.compress(b"old"), gzip.compress(b"new")
     with cluster.client() as client:
         client.put({"/c.js": b"c", "/c.js.gz": old})
@@ -69,7 +70,7 @@ def test_a_reload_gets_a_replaced_precompressed_file(cluster: RealCluster) -> No
     assert ask(cluster, "/c.js", Accept_Encoding="gzip", Cache_Control="no-cache")[2] == new
 
 
-def test_a_new_password_in_a_subfolder_does_not_wait_for_stale_pages(cluster: RealCluster) -> None:
+def test_a_new_password_in_a_subfolder_does_not_wait_for_stale_pages(cluster: SupervisedCluster) -> None:
     put(cluster, "/team/page", b"open")
     assert [ask(cluster, "/team/page")[0] for _ in range(3)] == [200] * 3
     put(cluster, "/team/_headers", LOCKED)
@@ -81,10 +82,10 @@ def test_a_new_password_in_a_subfolder_does_not_wait_for_stale_pages(cluster: Re
         assert status == 401 or age_s < 2, "open to a request that began after two seconds"
         return status == 401
 
-    eventually(is_closed, "the page asks for a password")
+    until(is_closed, "the page asks for a password")
 
 
-def test_a_stale_page_does_not_outlive_its_password(cluster: RealCluster) -> None:
+def test_a_stale_page_does_not_outlive_its_password(cluster: SupervisedCluster) -> None:
     with cluster.client() as client:
         client.put({"/gone/_headers": LOCKED, "/gone/page": b"secret"})
         assert ask(cluster, "/gone/page", Authorization=basic("ann:secret"))[2] == b"secret"

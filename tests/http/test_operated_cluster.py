@@ -14,7 +14,9 @@ from click.testing import CliRunner
 from dws.cli.program import program
 from tests.http.certificates import made
 from tests.http.protocols import connect
-from tests.http.real_cluster import SITE, WITHIN_S, RealCluster, eventually
+from tests.launcher.launch import SupervisedCluster, launch
+from tests.launcher.supervised import SITE
+from tests.waiting import WITHIN_S, until
 
 
 def get(url: str, path: str, *fields: tuple[str, str]) -> tuple[int, str]:
@@ -34,9 +36,9 @@ def by_node(url: str, metric: str) -> dict[str, float]:
     return {node: float(value) for node, value in found}
 
 
-def check_messages(cluster: RealCluster) -> None:
+def check_messages(cluster: SupervisedCluster) -> None:
     """A deploy prints the gateway's scheme and port, and an upload names its one server in the singular."""
-    eventually(lambda: cluster.status().front_ends, "the gateway is known")
+    until(lambda: cluster.status().front_ends, "the gateway is known")
     settings = {"DWS_CONFIG": "", "DWS_BALANCER": cluster.endpoint, "DWS_TIMEOUT_S": "60"}
     deploy = ["deploy", str(SITE), "--to", "/shop", "--domain", "shop.test"]
     printed = CliRunner().invoke(program, deploy, env=settings).output
@@ -53,7 +55,7 @@ def test_gateway_and_web_server_log_requests_and_report_certificate_expiry(tmp_p
     log, cert = tmp_path / "access.log", made(tmp_path) / "expired.pem"
     flags = ["--copies", "1", "--listings", "--access-log", str(log), "--trust-proxy", "127.0.0.1"]
     flags += ["--tls-cert", str(cert), "--tls-key", str(tmp_path / "one.key"), "--access-log-host"]
-    with RealCluster(tmp_path / "data", *flags, webservers=1) as cluster:
+    with launch(tmp_path / "data", *flags, "--site", SITE, layout=SupervisedCluster, webservers=1) as cluster:
 
         def are_good() -> dict[str, bool]:
             ends = by_node(cluster.gateway, "dws_certificate_end_timestamp_seconds")
@@ -62,12 +64,12 @@ def test_gateway_and_web_server_log_requests_and_report_certificate_expiry(tmp_p
         for url in (cluster.gateway, cluster.http_endpoints()["web-1"]):
             assert get(url, "/assets/", ("X-Forwarded-For", "192.0.2.7"))[0] == 200
             assert get(url, "/", ("Host", "a.test")) == (400, "the request has more than one Host header\n")
-        eventually(lambda: are_good() == {"gateway": False, "web-1": False}, "both have expired")
-        offsets_s = eventually(lambda: by_node(cluster.gateway, "dws_clock_offset_seconds"), "clocks")
+        until(lambda: are_good() == {"gateway": False, "web-1": False}, "both have expired")
+        offsets_s = until(lambda: by_node(cluster.gateway, "dws_clock_offset_seconds"), "clocks")
         assert all(-WITHIN_S < offset_s <= 0 for offset_s in offsets_s.values())
-        assert "has expired" in (cluster.data / "logs" / "web-1.log").read_text()
+        assert "has expired" in (cluster.directory / "logs" / "web-1.log").read_text()
         shutil.copy(tmp_path / "one.pem", cert)
-        eventually(lambda: are_good() == {"gateway": True, "web-1": True}, "both are renewed")
+        until(lambda: are_good() == {"gateway": True, "web-1": True}, "both are renewed")
         check_messages(cluster)
     assert re.search(r'^shop\.test:443 127\.0\.0\.1 .*"GET / HTTP/2.0" ', log.read_text(), re.M)
     assert len(re.findall(r'^\S+ 192\.0\.2\.7 .*"GET /assets/ HTTP/1.1" 200 ', log.read_text(), re.M)) == 2

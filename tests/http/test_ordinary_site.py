@@ -12,9 +12,10 @@ import pytest
 from selenium.webdriver.common.by import By
 
 from dws.protocol.config import MODES
-from tests.http.real_cluster import RealCluster, eventually
 from tests.http.test_browser import Browser, browser, chromium  # noqa: F401, fixtures
 from tests.http.test_real_clients import URLLIB, Stay, curl
+from tests.launcher.launch import SupervisedCluster, launch
+from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -24,30 +25,34 @@ SITE = Path(__file__).with_name("ordinary_site")
 @pytest.fixture(scope="module", params=MODES)
 def cluster(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[RealCluster]:
+) -> Iterator[SupervisedCluster]:
     data = tmp_path_factory.mktemp("ordinary") / "data"
-    with RealCluster(data, "--http-mode", request.param, site=SITE) as running:
+    with launch(
+        data, "--http-mode", request.param, "--site", SITE, layout=SupervisedCluster, webservers=3
+    ) as running:
         yield running
 
 
-def test_ordinary_site_passes_its_own_checks_in_a_browser(cluster: RealCluster, browser: Browser) -> None:  # noqa: F811
+def test_ordinary_site_passes_its_own_checks_in_a_browser(
+    cluster: SupervisedCluster, browser: Browser
+) -> None:  # noqa: F811
     browser.driver.get(f"{cluster.gateway}/index.html?q=a%20b")
-    eventually(lambda: browser.driver.title.startswith("{"), "the site's own verdict", 60.0)
+    until(lambda: browser.driver.title.startswith("{"), "the site's own verdict", 60.0)
     results = json.loads(browser.driver.title)
     assert results and all(results.values()), results
 
     browser.driver.find_element(By.ID, "link").click()
-    eventually(lambda: browser.driver.title == "docs", "the next page")
+    until(lambda: browser.driver.title == "docs", "the next page")
     there = urlsplit(browser.driver.current_url)
     assert (there.path, there.query, there.fragment) == ("/docs/", "from=index", "end")
 
 
-def test_single_page_app_loads_at_a_client_side_route(cluster: RealCluster, browser: Browser) -> None:  # noqa: F811
+def test_single_page_app_loads_at_a_client_side_route(cluster: SupervisedCluster, browser: Browser) -> None:  # noqa: F811
     browser.driver.get(f"{cluster.gateway}/app/users/5")
-    eventually(lambda: browser.driver.title == "app /app/users/5", "the app's own route")
+    until(lambda: browser.driver.title == "app /app/users/5", "the app's own route")
 
 
-def test_custom_404_page_redirects_and_rewrites_are_applied(cluster: RealCluster) -> None:
+def test_custom_404_page_redirects_and_rewrites_are_applied(cluster: SupervisedCluster) -> None:
     missing = curl(f"{cluster.gateway}/nowhere")
     assert missing.status == 404 and missing.body == (SITE / "404.html").read_bytes()
     assert curl(f"{cluster.gateway}/docs/no/such/page").body == missing.body
@@ -58,12 +63,12 @@ def test_custom_404_page_redirects_and_rewrites_are_applied(cluster: RealCluster
     assert (app.status, app.body) == (200, (SITE / "app" / "index.html").read_bytes())
 
 
-def test_site_headers_override_the_default_cache_control(cluster: RealCluster) -> None:
+def test_site_headers_override_the_default_cache_control(cluster: SupervisedCluster) -> None:
     assert curl(f"{cluster.gateway}/style.css?v=3").header("cache-control") == "max-age=3600"
     assert curl(f"{cluster.gateway}/data.json").header("cache-control") == "no-cache"
 
 
-def test_a_redirect_keeps_path_and_query(cluster: RealCluster) -> None:
+def test_a_redirect_keeps_path_and_query(cluster: SupervisedCluster) -> None:
     import urllib.request
 
     ask = urllib.request.build_opener(urllib.request.ProxyHandler({}), Stay())
@@ -75,7 +80,9 @@ def test_a_redirect_keeps_path_and_query(cluster: RealCluster) -> None:
     assert (there.path, there.query) == ("/docs/", "from=a%20b&v=1.1")
 
 
-def test_browser_reload_shows_the_latest_upload_or_removal(cluster: RealCluster, browser: Browser) -> None:  # noqa: F811
+def test_browser_reload_shows_the_latest_upload_or_removal(
+    cluster: SupervisedCluster, browser: Browser
+) -> None:  # noqa: F811
     with cluster.client() as client:
         client.put({"/news.html": b"<title>first</title>"})
         browser.driver.get(f"{cluster.gateway}/news.html")
@@ -89,6 +96,6 @@ def test_browser_reload_shows_the_latest_upload_or_removal(cluster: RealCluster,
         assert browser.driver.title == "not here"
 
 
-def test_html_content_type_includes_the_charset(cluster: RealCluster) -> None:
+def test_html_content_type_includes_the_charset(cluster: SupervisedCluster) -> None:
     with URLLIB.open(f"{cluster.gateway}/index.html", timeout=30) as answer:
         assert answer.headers["content-type"].lower() == "text/html; charset=utf-8"

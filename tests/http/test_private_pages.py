@@ -19,7 +19,8 @@ from selenium.webdriver.chrome.service import Service
 
 from tests.chromium import FLAGS, found
 from tests.http.certificates import made
-from tests.http.real_cluster import RealCluster, eventually
+from tests.launcher.launch import SupervisedCluster
+from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -34,7 +35,7 @@ SITE = {
 }
 
 
-class Keyed(RealCluster):
+class Keyed(SupervisedCluster):
     """With a site of its own. `tokens`: what a request can come with."""
 
     def __init__(self, directory: Path) -> None:
@@ -156,7 +157,7 @@ def test_no_token_is_in_a_log(cluster: Keyed) -> None:
     token = cluster.token("--read", "/internal/")
     cluster.curl(f"{cluster.gateway}/internal/", token=token)
     cluster.curl(f"{cluster.gateway}/internal/", token=token[:-5])
-    written = [path for path in cluster.data.rglob("*.log") if token[:-5] in path.read_text()]
+    written = [path for path in cluster.directory.rglob("*.log") if token[:-5] in path.read_text()]
     assert not written and token[:-5] not in cluster.output
 
 
@@ -190,4 +191,4 @@ def test_a_browser_asks_for_the_token_as_a_password(cluster: Keyed, chromium: Ch
     assert chromium.execute_script(colour) == "rgb(1, 2, 3)"
     chromium.get(f"https://{place}/_dws/")
     shows = "return document.body.innerText.includes('web-2')"
-    eventually(lambda: chromium.execute_script(shows), "the dashboard has figures")
+    until(lambda: chromium.execute_script(shows), "the dashboard has figures")

@@ -9,7 +9,8 @@ import pytest
 
 from dws.protocol.limits import CHUNK_BYTES, MIB
 from tests.http.protocols import PROTOCOLS, connect, flags_for
-from tests.http.real_cluster import RealCluster, eventually
+from tests.launcher.launch import SupervisedCluster, launch
+from tests.waiting import until
 
 pytest.importorskip("werkzeug")
 
@@ -32,13 +33,13 @@ PAGES = {
 @pytest.fixture(scope="module", params=PROTOCOLS)
 def cluster(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[RealCluster]:
+) -> Iterator[SupervisedCluster]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("DWS_SITES", "www.example.org=/www,docs.example.org=/docs")
         data = tmp_path_factory.mktemp("proxy") / "data"
         flags = ["--place", "north", "--place", "south", "--set", "near_s=1h"]
         flags += flags_for(request.param, data.parent)
-        with RealCluster(data, "--http-mode", "proxy", *flags, webservers=2, site=None) as running:
+        with launch(data, "--http-mode", "proxy", *flags, layout=SupervisedCluster) as running:
             with running.client() as client:
                 client.put(PAGES)
                 client.put({"/www/large.bin": LARGE})
@@ -46,7 +47,7 @@ def cluster(
 
 
 def ask(
-    cluster: RealCluster, path: str, host: str = "www.example.org", method: str = "GET", **fields: str
+    cluster: SupervisedCluster, path: str, host: str = "www.example.org", method: str = "GET", **fields: str
 ) -> tuple[int, http.client.HTTPMessage, bytes]:
     connection = connect(cluster.gateway)
     try:
@@ -69,12 +70,12 @@ def ask(
     ],
 )
 def test_host_header_selects_the_site_to_serve(
-    cluster: RealCluster, host: str, path: str, body: bytes
+    cluster: SupervisedCluster, host: str, path: str, body: bytes
 ) -> None:
     assert ask(cluster, path, host)[::2] == (200, body)
 
 
-def test_each_site_has_its_own_404_pages_redirects_and_headers(cluster: RealCluster) -> None:
+def test_each_site_has_its_own_404_pages_redirects_and_headers(cluster: SupervisedCluster) -> None:
     assert ask(cluster, "/none")[::2] == (404, b"none in www")
     assert ask(cluster, "/shop/none/there")[::2] == (404, b"none in the shop")
     assert ask(cluster, "/old?a=1")[1]["location"] == "/shop/?a=1"
@@ -85,7 +86,7 @@ def test_each_site_has_its_own_404_pages_redirects_and_headers(cluster: RealClus
     assert ask(cluster, "/old", "docs.example.org")[0] == 404
 
 
-def test_a_change_is_seen_at_once(cluster: RealCluster) -> None:
+def test_a_change_is_seen_at_once(cluster: SupervisedCluster) -> None:
     with cluster.client() as client:
         for number in range(5):
             client.put({"/www/news": b"%d" % number})
@@ -98,12 +99,12 @@ def test_a_change_is_seen_at_once(cluster: RealCluster) -> None:
         assert ask(cluster, "/news")[0] == 302
         client.put({"/www/_redirects": PAGES["/www/_redirects"]})
         client.put({"/www/_headers": b"/*\n  X-All: yes\n"})
-        eventually(lambda: ask(cluster, "/")[1]["x-all"] == "yes", "new headers")
+        until(lambda: ask(cluster, "/")[1]["x-all"] == "yes", "new headers")
         client.put({"/www/_headers": PAGES["/www/_headers"]})
-        eventually(lambda: ask(cluster, "/")[1]["x-all"] is None, "the old headers")
+        until(lambda: ask(cluster, "/")[1]["x-all"] is None, "the old headers")
 
 
-def test_text_is_compressed_and_declares_its_charset(cluster: RealCluster) -> None:
+def test_text_is_compressed_and_declares_its_charset(cluster: SupervisedCluster) -> None:
     status, headers, body = ask(cluster, "/", Accept_Encoding="gzip")
     assert (status, headers["content-encoding"], headers["vary"].lower()) == (200, "gzip", "accept-encoding")
     assert gzip.decompress(body) == TEXT and len(body) < len(TEXT)
@@ -117,30 +118,32 @@ def test_text_is_compressed_and_declares_its_charset(cluster: RealCluster) -> No
 
 
 @pytest.mark.parametrize("span", [(0, len(LARGE)), (5, 6), (MIB - 1, 3 * MIB + 2), (3 * MIB, len(LARGE))])
-def test_gateway_serves_byte_ranges_of_a_large_page(cluster: RealCluster, span: tuple[int, int]) -> None:
+def test_gateway_serves_byte_ranges_of_a_large_page(
+    cluster: SupervisedCluster, span: tuple[int, int]
+) -> None:
     start, end = span
     status, headers, body = ask(cluster, "/large.bin", Range=f"bytes={start}-{end - 1}")
     assert (status, headers["content-range"]) == (206, f"bytes {start}-{end - 1}/{len(LARGE)}")
     assert body == LARGE[start:end]
 
 
-def test_gateway_answers_get_and_head_for_a_large_page(cluster: RealCluster) -> None:
+def test_gateway_answers_get_and_head_for_a_large_page(cluster: SupervisedCluster) -> None:
     assert ask(cluster, "/large.bin")[::2] == (200, LARGE)
     status, headers, body = ask(cluster, "/large.bin", method="HEAD")
     assert (status, headers["content-length"], body) == (200, str(len(LARGE)), b"")
 
 
-def test_proxied_visits_count_in_the_web_server_statistics(cluster: RealCluster) -> None:
+def test_proxied_visits_count_in_the_web_server_statistics(cluster: SupervisedCluster) -> None:
     def served() -> int:
         return sum(server.served for server in cluster.status().servers)
 
     before = served()
     for _ in range(20):
         ask(cluster, "/shop/")
-    eventually(lambda: served() >= before + 20, "all visits are counted")
+    until(lambda: served() >= before + 20, "all visits are counted")
 
 
-def test_the_near_copy_is_read(cluster: RealCluster) -> None:
+def test_the_near_copy_is_read(cluster: SupervisedCluster) -> None:
     pages = {f"/www/near/{number}": b"near" for number in range(10)}
     with cluster.client() as client:
         client.put(pages)
@@ -149,7 +152,7 @@ def test_the_near_copy_is_read(cluster: RealCluster) -> None:
     assert not pages.keys() & {name for name, _, _ in far.hot + far.hot_last}
 
 
-def test_a_write_goes_to_the_hosts_site(cluster: RealCluster) -> None:
+def test_a_write_goes_to_the_hosts_site(cluster: SupervisedCluster) -> None:
     assert ask(cluster, "/written", method="PUT", Content_Length="0")[0] == 201
     with cluster.client() as client:
         assert client.get("/www/written") == b""

@@ -19,7 +19,9 @@ from typing import NamedTuple
 import pytest
 from httplint import HttpResponseLinter, levels
 
-from tests.http.real_cluster import SITE, RealCluster, eventually
+from tests.launcher.launch import SupervisedCluster, launch
+from tests.launcher.supervised import SITE
+from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -35,8 +37,10 @@ LARGE = bytes(range(256)) * 20_000  # five chunks
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
-    with RealCluster(tmp_path_factory.mktemp("clients") / "data") as running:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SupervisedCluster]:
+    with launch(
+        tmp_path_factory.mktemp("clients") / "data", "--site", SITE, layout=SupervisedCluster, webservers=3
+    ) as running:
         with running.client() as client:
             client.put({name: name.encode() for name in NAMES})
             client.put({"/large.bin": LARGE})
@@ -96,7 +100,7 @@ def quoted(name: str) -> str:
 # -- following redirects ------------------------------------------------------------------
 
 
-def test_curl_is_sent_to_a_server_that_holds_the_page(cluster: RealCluster) -> None:
+def test_curl_is_sent_to_a_server_that_holds_the_page(cluster: SupervisedCluster) -> None:
     answer = curl(f"{cluster.gateway}/index.html")
     assert (answer.status, answer.body, answer.redirects) == (200, INDEX, 1)
     endpoints = cluster.http_endpoints()
@@ -105,13 +109,13 @@ def test_curl_is_sent_to_a_server_that_holds_the_page(cluster: RealCluster) -> N
     assert answer.statuses == [302, 200]
 
 
-def test_wget_gets_the_page(cluster: RealCluster) -> None:
+def test_wget_gets_the_page(cluster: SupervisedCluster) -> None:
     command = ["wget", "-qO-", "--no-proxy", "--tries=1", "--timeout=30", f"{cluster.gateway}/docs/get.html"]
     done = subprocess.run(command, capture_output=True, timeout=60, check=True)
     assert done.stdout == (SITE / "docs" / "get.html").read_bytes()
 
 
-def test_urllib_gets_the_page(cluster: RealCluster) -> None:
+def test_urllib_gets_the_page(cluster: SupervisedCluster) -> None:
     with URLLIB.open(f"{cluster.gateway}/data/pages.json", timeout=30) as answer:
         assert answer.read() == (SITE / "data" / "pages.json").read_bytes()
         assert not answer.url.startswith(cluster.gateway)
@@ -119,19 +123,19 @@ def test_urllib_gets_the_page(cluster: RealCluster) -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_page_names_with_special_characters_are_served(cluster: RealCluster, name: str) -> None:
+def test_page_names_with_special_characters_are_served(cluster: SupervisedCluster, name: str) -> None:
     assert curl(cluster.gateway + quoted(name)).body == name.encode()
 
 
 @pytest.mark.parametrize("path", ["/", "/patterns/", "/patterns"])
-def test_directory_path_serves_its_index_page(cluster: RealCluster, path: str) -> None:
+def test_directory_path_serves_its_index_page(cluster: SupervisedCluster, path: str) -> None:
     answer = curl(cluster.gateway + path)
     assert answer.body == (SITE / path.strip("/") / "index.html").read_bytes()
     # Relative links start from here.
     assert urllib.parse.urlsplit(answer.url).path.startswith(path.rstrip("/") + "/")
 
 
-def test_every_page_of_the_site_is_served_with_its_type(cluster: RealCluster) -> None:
+def test_every_page_of_the_site_is_served_with_its_type(cluster: SupervisedCluster) -> None:
     kinds = {".html": "text/html", ".css": "text/css", ".svg": "image/svg+xml", ".png": "image/png",
              ".woff2": "font/woff2", ".json": "application/json", ".txt": "text/plain"}  # fmt: skip
     for file in SITE.rglob("*.*"):
@@ -141,7 +145,7 @@ def test_every_page_of_the_site_is_served_with_its_type(cluster: RealCluster) ->
                 assert answer.headers.get_content_type() == kinds[file.suffix], file
 
 
-def test_every_server_serves_every_page(cluster: RealCluster) -> None:
+def test_every_server_serves_every_page(cluster: SupervisedCluster) -> None:
     """A visit stays where it was sent, whatever it asks for: small or large, held there or not."""
     for name, body in {"/index.html": INDEX, "/docs/put.html": None, "/large.bin": LARGE}.items():
         for endpoint in cluster.http_endpoints().values():
@@ -150,7 +154,7 @@ def test_every_server_serves_every_page(cluster: RealCluster) -> None:
             assert answer.body == (body or (SITE / name[1:]).read_bytes())
 
 
-def test_redirects_are_temporary_and_not_cacheable(cluster: RealCluster) -> None:
+def test_redirects_are_temporary_and_not_cacheable(cluster: SupervisedCluster) -> None:
     with pytest.raises(urllib.error.HTTPError) as caught:
         urllib.request.build_opener(NO_PROXY, Stay).open(f"{cluster.gateway}/index.html", timeout=30)
     with caught.value as answer:
@@ -161,7 +165,7 @@ def test_redirects_are_temporary_and_not_cacheable(cluster: RealCluster) -> None
         assert "rel=duplicate" in answer.headers["Link"].replace('"', "")
 
 
-def test_redirect_location_ignores_host_and_forwarding_headers(cluster: RealCluster) -> None:
+def test_redirect_location_ignores_host_and_forwarding_headers(cluster: SupervisedCluster) -> None:
     lies = (
         "Host: elsewhere.example",
         "X-Forwarded-Host: elsewhere.example",
@@ -172,20 +176,20 @@ def test_redirect_location_ignores_host_and_forwarding_headers(cluster: RealClus
     assert "elsewhere" not in answer.url
 
 
-def test_visits_count_in_the_load_figures(cluster: RealCluster) -> None:
+def test_visits_count_in_the_load_figures(cluster: SupervisedCluster) -> None:
     def visits() -> int:
         return sum(server.served for server in cluster.status().servers)
 
     before = visits()
     for _ in range(10):
         curl(f"{cluster.gateway}/index.html")
-    eventually(lambda: visits() >= before + 10, "ten visits more in the status")
+    until(lambda: visits() >= before + 10, "ten visits more in the status")
 
 
 # -- conditions and ranges ------------------------------------------------------------------
 
 
-def test_conditional_requests_work_through_a_redirect(cluster: RealCluster) -> None:
+def test_conditional_requests_work_through_a_redirect(cluster: SupervisedCluster) -> None:
     url = f"{cluster.gateway}/index.html"
     first = curl(url)
     etag, modified = first.header("ETag"), first.header("Last-Modified")
@@ -198,7 +202,7 @@ def test_conditional_requests_work_through_a_redirect(cluster: RealCluster) -> N
     assert curl(url, "-H", f"If-Match: {etag}").body == INDEX
 
 
-def test_range_requests_work_through_a_redirect(cluster: RealCluster) -> None:
+def test_range_requests_work_through_a_redirect(cluster: SupervisedCluster) -> None:
     url = f"{cluster.gateway}/large.bin"
     part = curl(url, "-r", "1048570-1048585")
     assert (part.status, part.body) == (206, LARGE[1048570:1048586])
@@ -214,7 +218,7 @@ def test_range_requests_work_through_a_redirect(cluster: RealCluster) -> None:
     assert curl(url, "-r", "0-9", "-H", 'If-Range: "other"').body == LARGE
 
 
-def test_a_download_is_resumed(cluster: RealCluster, tmp_path: Path) -> None:
+def test_a_download_is_resumed(cluster: SupervisedCluster, tmp_path: Path) -> None:
     half = tmp_path / "half.bin"
     half.write_bytes(LARGE[:1_234_567])
     answer = curl(f"{cluster.gateway}/large.bin", "-C", "-", "-o", str(half))
@@ -222,7 +226,7 @@ def test_a_download_is_resumed(cluster: RealCluster, tmp_path: Path) -> None:
     assert half.read_bytes() == LARGE
 
 
-def test_head_request_returns_the_length_through_a_redirect(cluster: RealCluster) -> None:
+def test_head_request_returns_the_length_through_a_redirect(cluster: SupervisedCluster) -> None:
     answer = curl(f"{cluster.gateway}/large.bin", "-I")
     assert answer.statuses == [302, 200]
     assert answer.header("Content-Length") == str(len(LARGE))
@@ -232,7 +236,7 @@ def test_head_request_returns_the_length_through_a_redirect(cluster: RealCluster
 # -- uploads ------------------------------------------------------------------------------------
 
 
-def test_gateway_accepts_an_upload_without_a_redirect(cluster: RealCluster, tmp_path: Path) -> None:
+def test_gateway_accepts_an_upload_without_a_redirect(cluster: SupervisedCluster, tmp_path: Path) -> None:
     file = tmp_path / "page.bin"
     file.write_bytes(LARGE)
     url = f"{cluster.gateway}/uploaded/page.bin"
@@ -248,7 +252,7 @@ def test_gateway_accepts_an_upload_without_a_redirect(cluster: RealCluster, tmp_
     assert curl(url).body == LARGE[::-1]
 
 
-def test_a_page_is_uploaded_and_removed(cluster: RealCluster, tmp_path: Path) -> None:
+def test_a_page_is_uploaded_and_removed(cluster: SupervisedCluster, tmp_path: Path) -> None:
     file = tmp_path / "page.html"
     file.write_bytes(b"<p>hello</p>\n")
     url = f"{cluster.gateway}/a/page.html"
@@ -260,7 +264,9 @@ def test_a_page_is_uploaded_and_removed(cluster: RealCluster, tmp_path: Path) ->
     assert curl(url).status == 404
 
 
-def test_conditional_put_returns_412_if_its_precondition_fails(cluster: RealCluster, tmp_path: Path) -> None:
+def test_conditional_put_returns_412_if_its_precondition_fails(
+    cluster: SupervisedCluster, tmp_path: Path
+) -> None:
     file = tmp_path / "page.txt"
     url = f"{cluster.gateway}/conditional.txt"
 
@@ -302,7 +308,7 @@ def lint(url: str, method: str = "GET", **headers: str) -> tuple[int, str | None
 @pytest.mark.parametrize("name", ["/index.html", "/assets/style.css", "/assets/app.js", "/assets/spread.png",
                                   "/assets/wordmark.woff2", "/assets/favicon.svg", "/data/pages.json",
                                   "/robots.txt", "/large.bin"])  # fmt: skip
-def test_httplint_has_no_warnings_for_a_redirect_and_its_page(cluster: RealCluster, name: str) -> None:
+def test_httplint_has_no_warnings_for_a_redirect_and_its_page(cluster: SupervisedCluster, name: str) -> None:
     for method in ("GET", "HEAD"):
         status, page, said = lint(cluster.gateway + name, method)
         assert (status, said) == (302, [])
@@ -311,7 +317,7 @@ def test_httplint_has_no_warnings_for_a_redirect_and_its_page(cluster: RealClust
         assert (status, said) == (200, [])
 
 
-def test_httplint_has_no_warnings_for_range_error_and_status_responses(cluster: RealCluster) -> None:
+def test_httplint_has_no_warnings_for_range_error_and_status_responses(cluster: SupervisedCluster) -> None:
     _, page, _ = lint(f"{cluster.gateway}/index.html")
     assert page is not None
     etag = curl(page).header("ETag")

@@ -26,8 +26,9 @@ from dws.protocol.releases import (
     preview_path,
     state_name,
 )
-from tests.http.real_cluster import WITHIN_S, RealCluster
 from tests.http.released_site import Build, Hosting
+from tests.launcher.launch import SupervisedCluster, launch
+from tests.waiting import WITHIN_S
 
 pytest.importorskip("werkzeug")
 pytestmark = pytest.mark.slow
@@ -59,7 +60,7 @@ def ask(url: str, method: str = "GET", **fields: str) -> Answer:
 
 
 class Site:
-    def __init__(self, cluster: RealCluster, prefix: str) -> None:
+    def __init__(self, cluster: SupervisedCluster, prefix: str) -> None:
         self.cluster, self.prefix, self.state = cluster, prefix, SiteState()
 
     def put(self, pages: dict[str, bytes]) -> None:
@@ -90,14 +91,14 @@ class Site:
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SupervisedCluster]:
     data = tmp_path_factory.mktemp("releases") / "data"
-    with RealCluster(data, "--listings", webservers=2, site=None) as running:
+    with launch(data, "--listings", layout=SupervisedCluster) as running:
         yield running
 
 
 @pytest.fixture
-def site(cluster: RealCluster, request: pytest.FixtureRequest) -> Site:
+def site(cluster: SupervisedCluster, request: pytest.FixtureRequest) -> Site:
     return Site(cluster, f"/{request.node.name}")
 
 
@@ -284,7 +285,7 @@ def test_site_rules_override_the_lifetime_of_a_hashed_asset(site: Site) -> None:
 
 @pytest.mark.parametrize("way", ["direct", "gateway"])
 def test_deploy_warns_when_a_hashed_name_gets_new_content(
-    cluster: RealCluster, tmp_path: Path, way: str
+    cluster: SupervisedCluster, tmp_path: Path, way: str
 ) -> None:
     def warns(files: dict[str, str], *, preview: bool = False) -> bool:
         notices.clear()

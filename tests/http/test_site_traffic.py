@@ -20,16 +20,17 @@ from dws.protocol.roles import READ
 from dws.sdk import site_calls
 from dws.sdk.site_calls import SiteListing
 from dws.supervisor.options import KEYS_FILE
-from tests.http.real_cluster import WITHIN_S, RealCluster, eventually
+from tests.launcher.launch import SupervisedCluster, launch
+from tests.waiting import WITHIN_S, until
 
 PAGE = b"0123456789"
 LARGE = bytes(40 * 2**20)
 DOMAINS = {"shop.test": "/shop", "www.shop.test": "/shop", "wiki.test": "/all/wiki", "a.test": "/a/blog/api"}
 
 
-def run_dws(cluster: RealCluster, *arguments: str) -> str:
+def run_dws(cluster: SupervisedCluster, *arguments: str) -> str:
     command = [sys.executable, "-P", "-m", "dws", *arguments, "--balancer", cluster.endpoint]
-    command += ["--keys", str(cluster.data / KEYS_FILE)]
+    command += ["--keys", str(cluster.directory / KEYS_FILE)]
     environment = os.environ | {"DWS_CONFIG": ""}
     result = subprocess.run(
         command, env=environment, capture_output=True, text=True, timeout=WITHIN_S, check=False
@@ -39,13 +40,13 @@ def run_dws(cluster: RealCluster, *arguments: str) -> str:
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SupervisedCluster]:
     directory = tmp_path_factory.mktemp("sites")
     (directory / "build").mkdir()
     (directory / "build" / "a.bin").write_bytes(PAGE)
     flags = ["--keys", "--http-mode", "proxy", "--copies", "1"]
     flags += ["--access-log", str(directory / "access.log"), "--access-log-site"]
-    with RealCluster(directory / "data", *flags, webservers=2, site=None) as running:
+    with launch(directory / "data", *flags, layout=SupervisedCluster) as running:
         with running.client() as client:
             client.create_bucket("shop", quota_bytes=2**30)
             client.create_bucket("secret")
@@ -59,8 +60,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
         yield running
 
 
-def read_key(cluster: RealCluster) -> ClientKey:
-    return ClusterKeys.load(cluster.data / KEYS_FILE).client(READ, datetime.now(UTC))
+def read_key(cluster: SupervisedCluster) -> ClientKey:
+    return ClusterKeys.load(cluster.directory / KEYS_FILE).client(READ, datetime.now(UTC))
 
 
 def send(url: str, path: str, method: str = "GET", **headers: str) -> tuple[int, HTTPMessage, bytes]:
@@ -70,7 +71,7 @@ def send(url: str, path: str, method: str = "GET", **headers: str) -> tuple[int,
         return response.status, response.headers, response.read()
 
 
-def exported(cluster: RealCluster, metric: str, label: str) -> dict[str, float]:
+def exported(cluster: SupervisedCluster, metric: str, label: str) -> dict[str, float]:
     totals: dict[str, float] = {}
     for family in text_string_to_metric_families(send(cluster.gateway, "/_dws/metrics")[2].decode()):
         for sample in (each for each in family.samples if each.name == metric):
@@ -78,7 +79,7 @@ def exported(cluster: RealCluster, metric: str, label: str) -> dict[str, float]:
     return totals
 
 
-def test_sites_are_listed_with_domains_releases_and_sizes(cluster: RealCluster) -> None:
+def test_sites_are_listed_with_domains_releases_and_sizes(cluster: SupervisedCluster) -> None:
     listed = json.loads(run_dws(cluster, "sites", "--json"))
     assert [(it["site"], it["domains"], it["release"], it["bytes"]) for it in listed] == [
         ("/a/blog/", [], 1, len(PAGE)),
@@ -91,7 +92,7 @@ def test_sites_are_listed_with_domains_releases_and_sizes(cluster: RealCluster) 
     assert row.startswith("/shop/") and row.endswith("shop.test, www.shop.test, old.test (redirect)")
 
 
-def test_the_asyncio_client_lists_sites_with_a_read_key(cluster: RealCluster) -> None:
+def test_the_asyncio_client_lists_sites_with_a_read_key(cluster: SupervisedCluster) -> None:
     async def sites() -> SiteListing:
         async with dws.connect_async(cluster.endpoint, key=read_key(cluster), timeout_s=WITHIN_S) as client:
             return await client.sites("/a")
@@ -100,7 +101,7 @@ def test_the_asyncio_client_lists_sites_with_a_read_key(cluster: RealCluster) ->
 
 
 def test_a_large_cluster_is_not_listed_completely(
-    cluster: RealCluster, monkeypatch: pytest.MonkeyPatch
+    cluster: SupervisedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(site_calls, "_LISTINGS_MAX", 2)
     names = [f"/b/{number}" for number in range(2_000)]
@@ -114,7 +115,7 @@ def test_a_large_cluster_is_not_listed_completely(
     assert any("has more than 2,000 pages" in warning for warning in listing.warnings)
 
 
-def test_a_damaged_release_list_hides_no_other_site(cluster: RealCluster) -> None:
+def test_a_damaged_release_list_hides_no_other_site(cluster: SupervisedCluster) -> None:
     with cluster.client() as client:
         client.put({state_name("/broken"): b"?"})
         listing = client.sites()
@@ -123,7 +124,7 @@ def test_a_damaged_release_list_hides_no_other_site(cluster: RealCluster) -> Non
     assert any(each.startswith("/broken/: the site's release list cannot") for each in listing.warnings)
 
 
-def test_each_request_counts_once_towards_its_site(cluster: RealCluster) -> None:
+def test_each_request_counts_once_towards_its_site(cluster: SupervisedCluster) -> None:
     with cluster.client() as client:
         token = client.create_access_key("reader", read=["/secret"]).token
     # With one copy of each page, the gateway and one of the web servers have to fetch it.
@@ -150,10 +151,10 @@ def test_each_request_counts_once_towards_its_site(cluster: RealCluster) -> None
         def traffic() -> dict[str, tuple[int, int]]:
             return {it.prefix: (it.requests, it.sent_bytes) for it in client.sites().sites if it.requests}
 
-        eventually(lambda: traffic() == public | {"/secret/": (3, 30)}, "all requests are reported")
+        until(lambda: traffic() == public | {"/secret/": (3, 30)}, "all requests are reported")
 
     requests = {site: count for site, (count, _) in public.items()}
-    eventually(lambda: exported(cluster, "dws_site_requests_total", "site") == requests, "the metrics agree")
+    until(lambda: exported(cluster, "dws_site_requests_total", "site") == requests, "the metrics agree")
     assert exported(cluster, "dws_site_sent_bytes_total", "site")["/shop/"] == 360
     assert exported(cluster, "dws_bucket_size_bytes", "bucket") == {"shop": len(PAGE) + len(LARGE)}
     assert exported(cluster, "dws_bucket_quota_bytes", "bucket") == {"shop": 2**30}
@@ -161,11 +162,11 @@ def test_each_request_counts_once_towards_its_site(cluster: RealCluster) -> None
         assert b"secret" not in send(cluster.gateway, path)[2]
 
     def logged() -> set[tuple[str, str, str]]:
-        lines = (cluster.data.parent / "access.log").read_text("ascii").splitlines()
+        lines = (cluster.directory.parent / "access.log").read_text("ascii").splitlines()
         return {(words[6], words[8], words[-1]) for words in map(str.split, lines)}
 
     expected = {
         ("/a.bin", "304", '"/shop/"'), ("/missing", "404", '"/shop/"'), ("/all/other.bin", "200", '"-"'),
         ("/a/blog/a.bin", "200", '"/a/blog/"'), ("/secret/a.bin", "401", '"/secret/"'),
     }  # fmt: skip
-    eventually(lambda: expected <= logged(), "the access log names the sites")
+    until(lambda: expected <= logged(), "the access log names the sites")

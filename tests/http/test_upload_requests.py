@@ -4,13 +4,14 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.cluster.conftest import QUICK, ClusterUnderTest
 from tests.http.test_uploads import Front, etag
+from tests.launcher.launch import NodeCluster
+from tests.launcher.nodes import QUICK
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
-    running = ClusterUnderTest(tmp_path_factory.mktemp("requests"), QUICK)
+def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
+    running = NodeCluster(tmp_path_factory.mktemp("requests"), QUICK)
     try:
         running.begin(2)
         yield running
@@ -19,13 +20,13 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTe
 
 
 @pytest.fixture(scope="module")
-def front(running: ClusterUnderTest) -> Iterator[Front]:
+def front(running: NodeCluster) -> Iterator[Front]:
     front = Front(running.endpoint)
     yield front
     front.stop()
 
 
-def test_query_string_is_not_part_of_the_page_name(running: ClusterUnderTest, front: Front) -> None:
+def test_query_string_is_not_part_of_the_page_name(running: NodeCluster, front: Front) -> None:
     assert front.put("/queried.html?v=1.1&not=1", b"x").status == 201
     running.check_stored("/queried.html", b"x")
 
@@ -39,7 +40,7 @@ def test_query_string_is_not_part_of_the_page_name(running: ClusterUnderTest, fr
     ],
 )
 def test_form_urlencoded_content_type_is_replaced_by_the_guessed_type(
-    running: ClusterUnderTest, front: Front, said: str, stored: str
+    running: NodeCluster, front: Front, said: str, stored: str
 ) -> None:
     assert front.put("/typed.html", b"x", f"Content-Type: {said}").status in (201, 204)
     with running.client() as client:
@@ -48,7 +49,7 @@ def test_form_urlencoded_content_type_is_replaced_by_the_guessed_type(
     assert stat.record.content_type == stored
 
 
-def test_multipart_form_returns_415_with_a_remedy(running: ClusterUnderTest, front: Front) -> None:
+def test_multipart_form_returns_415_with_a_remedy(running: NodeCluster, front: Front) -> None:
     answer = front.put("/form.html", b"--x--", "Content-Type: multipart/form-data; boundary=x")
     assert (answer.status, "curl -T" in answer.text) == (415, True)
     assert running.holders("/form.html") == []
@@ -72,9 +73,7 @@ def test_invalid_if_unmodified_since_date_is_ignored(front: Front, date: str) ->
 
 
 @pytest.mark.parametrize("announced", [True, False])
-def test_trailer_fields_are_no_part_of_the_page(
-    running: ClusterUnderTest, front: Front, announced: bool
-) -> None:
+def test_trailer_fields_are_no_part_of_the_page(running: NodeCluster, front: Front, announced: bool) -> None:
     headers = ["Transfer-Encoding: chunked", *(["Trailer: Digest"] if announced else [])]
     with front.wire() as wire:
         wire.head(f"PUT /trailed-{announced}", *headers)
@@ -85,9 +84,7 @@ def test_trailer_fields_are_no_part_of_the_page(
         assert client.get(f"/trailed-{announced}") == b"abc"
 
 
-def test_malformed_chunked_body_returns_400_and_is_not_stored(
-    running: ClusterUnderTest, front: Front
-) -> None:
+def test_malformed_chunked_body_returns_400_and_is_not_stored(running: NodeCluster, front: Front) -> None:
     with front.wire() as wire:
         wire.head("PUT /broken", "Transfer-Encoding: chunked")
         # A chunk whose length is none: the connection stands, the body is lost.
@@ -108,7 +105,7 @@ def test_malformed_chunked_body_returns_400_and_is_not_stored(
     ],
 )
 def test_put_from_a_foreign_origin_returns_403(
-    running: ClusterUnderTest, front: Front, host: str, origin: str, status: int
+    running: NodeCluster, front: Front, host: str, origin: str, status: int
 ) -> None:
     name = f"/by-{host}-{status}"
     with front.wire() as wire:

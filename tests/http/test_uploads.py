@@ -21,10 +21,12 @@ from blake3 import blake3
 
 from dws.http.uploads import UploadHandler
 from dws.protocol.limits import CHUNK_BYTES, MIB
-from tests.cluster.conftest import QUICK, ClusterUnderTest, until
 from tests.cluster.storage.half_stored import HalfStored
 from tests.http import certificates
 from tests.http.protocols import HTTP2, PROTOCOLS, connect
+from tests.launcher.launch import NodeCluster
+from tests.launcher.nodes import QUICK
+from tests.waiting import until
 
 WITHIN_S = 30.0
 PAGE_MAX_BYTES = 16 * MIB
@@ -174,8 +176,8 @@ class Http2Front(Front):
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
-    running = ClusterUnderTest(tmp_path_factory.mktemp("uploads"), QUICK)
+def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
+    running = NodeCluster(tmp_path_factory.mktemp("uploads"), QUICK)
     try:
         running.begin(2)
         yield running
@@ -184,14 +186,14 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTe
 
 
 @pytest.fixture(scope="module")
-def front(running: ClusterUnderTest) -> Iterator[Front]:
+def front(running: NodeCluster) -> Iterator[Front]:
     front = Front(running.endpoint, body={"page_max_bytes": PAGE_MAX_BYTES})
     yield front
     front.stop()
 
 
 @pytest.fixture(scope="module")
-def http2_front(running: ClusterUnderTest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Front]:
+def http2_front(running: NodeCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Front]:
     tls = certificates.made(tmp_path_factory.mktemp("tls"))
     front = Http2Front(
         running.endpoint, tls / "one.pem", tls / "one.key", body={"page_max_bytes": PAGE_MAX_BYTES}
@@ -206,7 +208,7 @@ def any_front(request: pytest.FixtureRequest, front: Front, http2_front: Front) 
 
 
 @pytest.fixture(scope="module")
-def narrow(running: ClusterUnderTest) -> Iterator[Front]:
+def narrow(running: NodeCluster) -> Iterator[Front]:
     """Streams one page at a time."""
     front = Front(running.endpoint, streams=1, wait_s=0.2)
     yield front
@@ -214,7 +216,7 @@ def narrow(running: ClusterUnderTest) -> Iterator[Front]:
 
 
 @pytest.fixture(scope="module")
-def impatient(running: ClusterUnderTest) -> Iterator[Front]:
+def impatient(running: NodeCluster) -> Iterator[Front]:
     """Waits for nobody's body."""
     front = Front(running.endpoint, body={"idle_s": 1.0, "small_s": 1.0, "drain_s": 0.2})
     yield front
@@ -222,11 +224,11 @@ def impatient(running: ClusterUnderTest) -> Iterator[Front]:
 
 
 @pytest.fixture
-def clusters(tmp_path: Path) -> Iterator[Callable[..., ClusterUnderTest]]:
-    made: list[ClusterUnderTest] = []
+def clusters(tmp_path: Path) -> Iterator[Callable[..., NodeCluster]]:
+    made: list[NodeCluster] = []
 
-    def make(**settings: Any) -> ClusterUnderTest:
-        made.append(ClusterUnderTest(tmp_path, QUICK | settings))
+    def make(**settings: Any) -> NodeCluster:
+        made.append(NodeCluster(tmp_path, QUICK | settings))
         made[-1].begin(2)
         return made[-1]
 
@@ -239,7 +241,7 @@ def clusters(tmp_path: Path) -> Iterator[Callable[..., ClusterUnderTest]]:
 def fronts() -> Iterator[Callable[..., Front]]:
     made: list[Front] = []
 
-    def make(running: ClusterUnderTest, **bounds: Any) -> Front:
+    def make(running: NodeCluster, **bounds: Any) -> Front:
         made.append(Front(running.endpoint, **bounds))
         return made[-1]
 
@@ -252,7 +254,7 @@ def etag(body: bytes) -> str:
     return f'"{blake3(body).hexdigest()}"'
 
 
-def staged_bytes(running: ClusterUnderTest) -> int:
+def staged_bytes(running: NodeCluster) -> int:
     """Of pages in files that are staged and not stored, on all servers."""
     files = [file for name in running.webservers for file in running.data(name).glob("staging/*")]
     return sum(file.stat().st_size for file in files)
@@ -270,7 +272,7 @@ BODIES = {
 @pytest.mark.parametrize("body", BODIES.values(), ids=BODIES)
 @pytest.mark.parametrize("chunked", [False, True], ids=["sized", "chunked"])
 def test_put_stores_two_copies_and_returns_the_digest_as_etag(
-    running: ClusterUnderTest, any_front: Front, body: bytes, chunked: bool
+    running: NodeCluster, any_front: Front, body: bytes, chunked: bool
 ) -> None:
     name = f"/kinds/{any_front.port}/{len(body)}-{chunked}.html"
     pieces = [body[start : start + 300_000] for start in range(0, len(body), 300_000)]
@@ -285,7 +287,7 @@ def test_put_stores_two_copies_and_returns_the_digest_as_etag(
     assert stat.record.content_type == "text/html"
 
 
-def test_put_stores_the_content_type_of_the_request(running: ClusterUnderTest, front: Front) -> None:
+def test_put_stores_the_content_type_of_the_request(running: NodeCluster, front: Front) -> None:
     assert front.put("/typed.html", b"x", "Content-Type: text/plain; charset=utf-8").status == 201
     with running.client() as client:
         [stat] = client.stat(["/typed.html"])
@@ -293,7 +295,7 @@ def test_put_stores_the_content_type_of_the_request(running: ClusterUnderTest, f
     assert stat.record.content_type == "text/plain; charset=utf-8"
 
 
-def test_concurrent_small_uploads_share_a_batch(running: ClusterUnderTest, front: Front) -> None:
+def test_concurrent_small_uploads_share_a_batch(running: NodeCluster, front: Front) -> None:
     names = [f"/together/{number}" for number in range(200)]
     with ExitStack() as stack:
         wires = [stack.enter_context(front.wire()) for _ in names]
@@ -321,7 +323,7 @@ def test_batched_puts_return_201_for_new_and_204_for_replaced_pages(front: Front
     assert statuses == [204, 201, 201] * 4
 
 
-def test_client_disconnect_does_not_fail_other_uploads(running: ClusterUnderTest, front: Front) -> None:
+def test_client_disconnect_does_not_fail_other_uploads(running: NodeCluster, front: Front) -> None:
     with ExitStack() as stack:
         staying = [stack.enter_context(front.wire()) for _ in range(20)]
         for number, wire in enumerate(staying):
@@ -333,14 +335,14 @@ def test_client_disconnect_does_not_fail_other_uploads(running: ClusterUnderTest
         assert [wire.answer().status for wire in staying] == [201] * len(staying)
 
 
-def test_put_decodes_percent_encoded_page_names(running: ClusterUnderTest, front: Front) -> None:
+def test_put_decodes_percent_encoded_page_names(running: NodeCluster, front: Front) -> None:
     answer = front.put("/%C3%BCn%C3%AF/a%20b%25", b"x")
     assert (answer.status, answer.headers["location"]) == (201, "/%C3%BCn%C3%AF/a%20b%25")
     with running.client() as client:
         assert client.get("/ünï/a b%") == b"x"
 
 
-def test_pages_are_removed(running: ClusterUnderTest, any_front: Front) -> None:
+def test_pages_are_removed(running: NodeCluster, any_front: Front) -> None:
     any_front.put("/gone", b"x")
     assert any_front.ask("DELETE /gone").status == 204
     answer = any_front.ask("DELETE /gone")
@@ -381,7 +383,7 @@ def test_put_and_delete_return_412_if_a_precondition_fails(any_front: Front) -> 
     ],
 )
 def test_empty_and_repeated_preconditions_are_not_dropped(
-    running: ClusterUnderTest, any_front: Front, method: str, fields: list[str], status: int
+    running: NodeCluster, any_front: Front, method: str, fields: list[str], status: int
 ) -> None:
     any_front.put("/guarded", b"old")
     body = b"new" if method == "PUT" else None
@@ -398,9 +400,7 @@ def test_a_conditional_delete_spares_a_page_stored_after_its_check() -> None:
     client.remove.assert_not_called()
 
 
-def test_only_one_of_two_concurrent_conditional_puts_succeeds(
-    running: ClusterUnderTest, front: Front
-) -> None:
+def test_only_one_of_two_concurrent_conditional_puts_succeeds(running: NodeCluster, front: Front) -> None:
     front.put("/race", b"seen")
     with front.wire() as slow:
         # Its conditions hold when they are looked at, and no longer when its body has come.
@@ -478,9 +478,7 @@ def test_invalid_headers_are_refused_even_if_the_body_never_arrives(impatient: F
     assert impatient.ask("PUT /wrong", "Content-Length: 1", "Content-Encoding: br").status == 415
 
 
-def test_oversized_chunked_body_is_refused_and_not_stored(
-    running: ClusterUnderTest, any_front: Front
-) -> None:
+def test_oversized_chunked_body_is_refused_and_not_stored(running: NodeCluster, any_front: Front) -> None:
     parts = [bytes(MIB)] * (PAGE_MAX_BYTES // MIB + 4)
     try:
         assert any_front.put_chunked("/endless", *parts).status == 413
@@ -496,7 +494,7 @@ def test_oversized_chunked_body_is_refused_and_not_stored(
 @pytest.mark.parametrize("size", [3, 12 * MIB], ids=["small", "large"])
 @pytest.mark.parametrize("chunked", [False, True], ids=["sized", "chunked"])
 def test_interrupted_upload_leaves_no_page_or_staged_data(
-    running: ClusterUnderTest, front: Front, size: int, chunked: bool
+    running: NodeCluster, front: Front, size: int, chunked: bool
 ) -> None:
     before = running.servers()
     with front.wire() as wire:
@@ -525,7 +523,7 @@ def test_half_close_during_the_body_returns_400_or_disconnects(front: Front) -> 
         assert answer.status == 400
 
 
-def test_stalled_body_returns_408_and_is_not_stored(running: ClusterUnderTest, impatient: Front) -> None:
+def test_stalled_body_returns_408_and_is_not_stored(running: NodeCluster, impatient: Front) -> None:
     sizes = (3, 3 * MIB)
     with impatient.wire() as small, impatient.wire() as large:
         for wire, size in zip((small, large), sizes, strict=True):
@@ -551,7 +549,7 @@ def test_body_that_arrives_too_slowly_returns_408(impatient: Front) -> None:
         assert time.monotonic() - began >= 1.0
 
 
-def test_abandoned_upload_does_not_restore_a_removed_page(running: ClusterUnderTest, front: Front) -> None:
+def test_abandoned_upload_does_not_restore_a_removed_page(running: NodeCluster, front: Front) -> None:
     body = bytes(12 * MIB)
     half = HalfStored(running)
     with running.client() as client, ExitStack() as stack:
@@ -575,7 +573,7 @@ def test_abandoned_upload_does_not_restore_a_removed_page(running: ClusterUnderT
 
 @pytest.mark.slow
 def test_put_returns_507_without_space_and_503_if_nodes_are_down(
-    clusters: Callable[..., ClusterUnderTest], fronts: Callable[..., Front]
+    clusters: Callable[..., NodeCluster], fronts: Callable[..., Front]
 ) -> None:
     running = clusters(quota_bytes=3 * MIB, free_reserve=0.0)
     front = fronts(running, ask_s=3.0)
@@ -593,7 +591,7 @@ def test_put_returns_507_without_space_and_503_if_nodes_are_down(
     assert "balancer" in answer.text
 
 
-def test_large_upload_beyond_the_stream_limit_returns_503(running: ClusterUnderTest, narrow: Front) -> None:
+def test_large_upload_beyond_the_stream_limit_returns_503(running: NodeCluster, narrow: Front) -> None:
     other = BODIES["a chunk and a byte"]
     with narrow.wire() as wire:
         wire.head("PUT /long", f"Content-Length: {4 * MIB}")
@@ -608,7 +606,7 @@ def test_large_upload_beyond_the_stream_limit_returns_503(running: ClusterUnderT
 
 
 def test_call_limit_returns_503_and_upload_budgets_are_released(
-    running: ClusterUnderTest, fronts: Callable[..., Front]
+    running: NodeCluster, fronts: Callable[..., Front]
 ) -> None:
     front = fronts(running, calls=1, collected_bytes=4 * MIB)
     until(lambda: not running.status().open_batches, "no batch is open")
@@ -623,7 +621,7 @@ def test_call_limit_returns_503_and_upload_budgets_are_released(
 
 
 def test_server_exits_without_waiting_for_a_stalled_upload(
-    running: ClusterUnderTest, fronts: Callable[..., Front]
+    running: NodeCluster, fronts: Callable[..., Front]
 ) -> None:
     # It would wait for the body much longer than the test waits for its end.
     front = fronts(running, body={"idle_s": 300.0, "mib_s": 300.0})
@@ -650,7 +648,7 @@ def test_complete_and_interrupted_uploads_leak_no_file_descriptors(narrow: Front
 
 @pytest.mark.slow
 def test_upload_memory_does_not_grow_with_the_page_size(
-    running: ClusterUnderTest, fronts: Callable[..., Front]
+    running: NodeCluster, fronts: Callable[..., Front]
 ) -> None:
     front = fronts(running)
     front.put("/warm", bytes(2 * MIB))

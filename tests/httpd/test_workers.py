@@ -15,8 +15,9 @@ from dws.http.monitoring.counters import ROW_BYTES, GatewayStats
 from dws.httpd.server import listeners_for
 from dws.protocol.limits import GIB
 from dws.settings.parsers import parse_workers, workers_for
-from tests.http.real_cluster import WITHIN_S, RealCluster
-from tests.waiting import until
+from tests.launcher.launch import SupervisedCluster, launch
+from tests.launcher.supervised import SITE
+from tests.waiting import WITHIN_S, until
 
 VISITS = 40
 
@@ -54,13 +55,15 @@ def test_port_shared_by_workers_cannot_be_bound_by_another_server(workers: int) 
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
-    with RealCluster(tmp_path_factory.mktemp("workers") / "data", webservers=2) as running:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SupervisedCluster]:
+    with launch(
+        tmp_path_factory.mktemp("workers") / "data", "--site", SITE, layout=SupervisedCluster
+    ) as running:
         yield running
 
 
 @contextmanager
-def serving(cluster: RealCluster, data: Path, *arguments: str) -> Iterator[tuple[psutil.Popen, str]]:
+def serving(cluster: SupervisedCluster, data: Path, *arguments: str) -> Iterator[tuple[psutil.Popen, str]]:
     """A node with two workers, and its URL."""
     flags = ["--workers", "2", "--port", "0", "--data", str(data), "--balancer", cluster.endpoint]
     command = [sys.executable, "-m", "dws", "serve", *arguments, *flags]
@@ -97,7 +100,7 @@ def has_ended(process: psutil.Process) -> bool:
 
 @pytest.mark.slow
 def test_gateway_survives_a_killed_worker_and_workers_exit_with_the_gateway(
-    cluster: RealCluster, tmp_path: Path
+    cluster: SupervisedCluster, tmp_path: Path
 ) -> None:
     with serving(cluster, tmp_path, "gateway", "--mode", "proxy") as (gateway, url):
         visit(url)
@@ -115,7 +118,7 @@ def test_gateway_survives_a_killed_worker_and_workers_exit_with_the_gateway(
 
 
 @pytest.mark.slow
-def test_a_web_servers_workers_serve_and_stop_with_it(cluster: RealCluster, tmp_path: Path) -> None:
+def test_a_web_servers_workers_serve_and_stop_with_it(cluster: SupervisedCluster, tmp_path: Path) -> None:
     with serving(cluster, tmp_path, "webserver", "--name", "many", "--http-port", "0") as (server, url):
         visit(url)
         until(lambda: cluster.http_endpoints().get("many") == url, "that the balancer knows its URL")

@@ -20,8 +20,8 @@ from dws.sdk.client import Client
 from dws.tenancy.orders import ORDERS, Order, order_of
 from patterns.address import Address
 from tests.acme_server import AcmeServer
-from tests.cluster.conftest import ClusterUnderTest, running_cluster
-from tests.cluster.operation.test_keys import new_keys
+from tests.launcher.cluster import new_keys
+from tests.launcher.launch import NodeCluster, launch
 from tests.ports import free_port
 from tests.waiting import until
 
@@ -110,7 +110,7 @@ class Site:
     def __init__(self, directory: Path, stack: ExitStack, keys: Path | None) -> None:
         self.directory = directory
         self.keys = keys or new_keys(directory / "keys")
-        self.cluster: ClusterUnderTest = stack.enter_context(running_cluster(directory, keys=self.keys))
+        self.cluster: NodeCluster = stack.enter_context(launch(directory, layout=NodeCluster, keys=self.keys))
         self.client: Client = stack.enter_context(self.cluster.client())
         self.client.put(PAGES)
         self.gateways: dict[str, NodeProcess] = {}

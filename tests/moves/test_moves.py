@@ -20,7 +20,8 @@ from dws.protocol.names import reservation_name
 from dws.protocol.namespace import OBJECTS
 from dws.sdk.client import calls_of
 from dws.sdk.transport.thread_runner import complete
-from tests.console.cluster import NASTY, Api, ConsoleCluster, deploy_body, fetch
+from tests.console.api_client import NASTY, Api, deploy_body, fetch
+from tests.launcher.launch import launch
 
 pytestmark = pytest.mark.slow
 
@@ -32,7 +33,7 @@ _numbers = count()
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     data = tmp_path_factory.mktemp("moves") / "data"
-    with ConsoleCluster(data, "--keys") as running, running.client() as running.admin:
+    with launch(data) as running, running.client() as running.admin:
         yield running
 
 

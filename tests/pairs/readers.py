@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 from botocore.credentials import Credentials
 
 import dws
-from tests.console.cluster import Api, Reply, fetch
+from tests.console.api_client import Api, Reply, fetch
 from tests.pairs.cluster import Cluster
 from tests.pairs.model import PASSWORD, PROXY, Bucket, Credential, Route
 from tests.s3.keyed_cluster import Response, Sender

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from dws.runtime.processes import Backoff, NodeProcess
-from tests.cluster.conftest import running_cluster
 from tests.https.issuing import Issued
+from tests.launcher.launch import NodeCluster, launch
 
 HERE = Path(__file__).parent
 DWS = HERE.parents[1] / "dws/__main__.py"
@@ -48,7 +48,7 @@ def cluster(system, tmp_path, monkeypatch):
     run(system, DWS, "keys", "init", "keys")
     keys = shutil.copy("keys", tmp_path / "server-keys")
     keys.chmod(0o600)
-    with running_cluster(tmp_path, keys=keys, dead_s=60.0) as running:
+    with launch(tmp_path, layout=NodeCluster, keys=keys, dead_s=60.0) as running:
         data = tmp_path / "gateway"
         arguments = ["gateway", "-b", running.endpoint, "--port", "0", f"--keys={keys}", f"--data={data}"]
         log = tmp_path / "gateway.log"

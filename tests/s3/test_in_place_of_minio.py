@@ -14,7 +14,7 @@ from dws.gateway.health import MINIO_HEALTH_PATHS
 from dws.protocol.config import Config
 from dws.protocol.names import reservation_name
 from dws.tenancy.records import token_of
-from tests.console.cluster import fetch
+from tests.console.api_client import fetch
 from tests.s3.boto import Api, code, connect
 from tests.s3.daily_work import program
 from tests.s3.keyed_cluster import WITHIN_S, deletions_xml, keyed_cluster

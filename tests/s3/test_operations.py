@@ -29,7 +29,8 @@ from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor
 from tests.http import protocols
 from tests.http.protocols import PROTOCOLS, flags_for
-from tests.http.real_cluster import RealCluster, eventually
+from tests.launcher.launch import SupervisedCluster, launch
+from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -39,19 +40,21 @@ DATA = random.Random(0).randbytes(3 * MIB + 5)
 @pytest.fixture(scope="module", params=PROTOCOLS)
 def cluster(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[RealCluster]:
+) -> Iterator[SupervisedCluster]:
     data = tmp_path_factory.mktemp("s3") / "data"
-    with RealCluster(data, "--s3-port", "0", *flags_for(request.param, data.parent), site=None) as cluster:
+    with launch(
+        data, "--s3-port", "0", *flags_for(request.param, data.parent), layout=SupervisedCluster, webservers=3
+    ) as cluster:
         yield cluster
 
 
 @pytest.fixture
-def s3(cluster: RealCluster) -> Iterator[Any]:
+def s3(cluster: SupervisedCluster) -> Iterator[Any]:
     with connect(cluster) as client:
         yield client
 
 
-def connect(cluster: RealCluster) -> closing[Any]:
+def connect(cluster: SupervisedCluster) -> closing[Any]:
     return connect_to(cluster.node("s3")["endpoint"])
 
 
@@ -78,7 +81,7 @@ def send_over_http2(request: AWSPreparedRequest, **_: object) -> AWSResponse:
 
 
 @pytest.fixture
-def pages(cluster: RealCluster) -> Iterator[dws.Client]:
+def pages(cluster: SupervisedCluster) -> Iterator[dws.Client]:
     with dws.connect(cluster.endpoint) as client:
         yield client
 
@@ -101,7 +104,7 @@ def refused(code: str) -> Iterator[None]:
     assert caught.value.response["Error"]["Code"] == code
 
 
-def visit(cluster: RealCluster, path: str, method: str = "GET") -> tuple[int, str, bytes]:
+def visit(cluster: SupervisedCluster, path: str, method: str = "GET") -> tuple[int, str, bytes]:
     url = cluster.gateway + path
     for _ in range(3):
         rest = url.split("/", 3)[3]
@@ -166,7 +169,7 @@ def test_object_round_trips_with_metadata_checksums_and_ranges(
 
 
 def test_pages_are_readable_over_s3_and_objects_over_http(
-    cluster: RealCluster, s3: Any, pages: dws.Client
+    cluster: SupervisedCluster, s3: Any, pages: dws.Client
 ) -> None:
     pages.put({"/js/a.js": b"page"}, extras={"/js/a.js": {"etag": "<", "set-cookie": "a", "expires": "\n"}})
     got = s3.get_object(Bucket="js", Key="a.js")
@@ -332,7 +335,7 @@ def test_multipart_upload_validates_and_joins_the_listed_parts(
 
 
 def test_multipart_upload_survives_a_gateway_restart(
-    cluster: RealCluster, s3: Any, at: dict[str, str]
+    cluster: SupervisedCluster, s3: Any, at: dict[str, str]
 ) -> None:
     upload = at | {"UploadId": s3.create_multipart_upload(**at, Metadata={"a": "1"})["UploadId"]}
     first = s3.upload_part(**upload, PartNumber=1, Body=DATA)["ETag"]
@@ -342,7 +345,7 @@ def test_multipart_upload_survives_a_gateway_restart(
         door = cluster.node("s3")
         return door["pid"] != killed and bool(door["endpoint"])
 
-    eventually(is_back, "the door is started again")
+    until(is_back, "the door is started again")
     with connect(cluster) as again:
         second = again.upload_part(**upload, PartNumber=2, Body=b"end")["ETag"]
         parts = [{"PartNumber": 1, "ETag": first}, {"PartNumber": 2, "ETag": second}]
@@ -352,7 +355,7 @@ def test_multipart_upload_survives_a_gateway_restart(
 
 
 def test_upload_parts_are_hidden_have_an_expiry_and_are_removed_on_abort(
-    cluster: RealCluster, s3: Any, pages: dws.Client, bucket: str, at: dict[str, str]
+    cluster: SupervisedCluster, s3: Any, pages: dws.Client, bucket: str, at: dict[str, str]
 ) -> None:
     upload = at | {"UploadId": s3.create_multipart_upload(**at)["UploadId"]}
     s3.upload_part(**upload, PartNumber=1, Body=b"part")

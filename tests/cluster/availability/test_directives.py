@@ -9,20 +9,20 @@ import pytest
 from dws.host.directory import save_document
 from dws.nodes.directives import Directives
 from dws.supervisor import etcd_members
-from tests.cluster.conftest import ClusterUnderTest
+from tests.launcher.launch import NodeCluster
 from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not etcd_members.is_installed(), reason="needs etcd")]
 
 
-def direct(running: ClusterUnderTest, name: str, copies: int, peers: str = "") -> None:
+def direct(running: NodeCluster, name: str, copies: int, peers: str = "") -> None:
     file = running.directory / f"{name}.json"
     if not file.exists():
         running.nodes[name].arguments += ["--directives", str(file), "--name", name]
     save_document(file, Directives(copies, peers))
 
 
-def start_etcd(running: ClusterUnderTest) -> str:
+def start_etcd(running: NodeCluster) -> str:
     members = etcd_members.members_in(running.directory, 1)
     running.add("balancer-etcd")
     node = running.nodes["balancer-etcd"]
@@ -31,7 +31,7 @@ def start_etcd(running: ClusterUnderTest) -> str:
     return etcd_members.peers_of(members)
 
 
-def write_until(running: ClusterUnderTest, done: Event) -> dict[str, bytes]:
+def write_until(running: NodeCluster, done: Event) -> dict[str, bytes]:
     pages = {}
     with running.client(timeout_s=60) as client:
         while not done.wait(0.05):
@@ -41,7 +41,7 @@ def write_until(running: ClusterUnderTest, done: Event) -> dict[str, bytes]:
     return pages
 
 
-def test_balancer_follows_its_directives_and_loses_no_write(cluster: Callable[..., ClusterUnderTest]) -> None:
+def test_balancer_follows_its_directives_and_loses_no_write(cluster: Callable[..., NodeCluster]) -> None:
     running = cluster()
     peers = start_etcd(running)
     running.stop("balancer")

@@ -7,13 +7,13 @@ import pytest
 from dws.sdk.transport.balancer_memory import FILE_NAME
 from dws.supervisor import etcd_members
 from tests.cluster.availability.test_directives import direct, start_etcd
-from tests.cluster.conftest import ClusterUnderTest
+from tests.launcher.launch import NodeCluster
 from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not etcd_members.is_installed(), reason="needs etcd")]
 
 
-def test_servers_and_clients_outlive_their_only_balancer(cluster: Callable[..., ClusterUnderTest]) -> None:
+def test_servers_and_clients_outlive_their_only_balancer(cluster: Callable[..., NodeCluster]) -> None:
     running = cluster()
     peers = start_etcd(running)
     running.stop("balancer")

@@ -7,9 +7,9 @@ import pytest
 
 import dws
 from dws.protocol.limits import INLINE_MAX_BYTES
-from tests.cluster.conftest import ClusterUnderTest
+from tests.launcher.launch import NodeCluster
 
-Make = Callable[..., ClusterUnderTest]
+Make = Callable[..., NodeCluster]
 
 LARGE = bytes(INLINE_MAX_BYTES + 1)  # a file of its own
 # The limit applies to a new descriptor's number. A server keeps these first ones for life, while higher ones

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.conftest import WITHIN_S, until
+from tests.waiting import WITHIN_S, until
 
 #: So long that the kernel, which repeats an attempt to connect after ever longer pauses, would next do so
 #: twenty seconds after its end.

@@ -17,7 +17,7 @@ from dws.runtime.processes import Backoff, NodeProcess
 from dws.supervisor import etcd_members
 from dws.supervisor.options import BALANCERS_APART, ClusterOptions
 from dws.supervisor.supervisor import Supervisor
-from tests.cluster.conftest import Wire
+from tests.launcher.wire import Wire
 from tests.ports import free_ports
 from tests.waiting import until
 

@@ -13,22 +13,23 @@ from click.testing import CliRunner
 
 from dws.backup.archive import Archive
 from dws.cli.program import program
-from tests.cluster.conftest import ClusterUnderTest, running_cluster, until
+from tests.launcher.launch import NodeCluster, launch
+from tests.waiting import until
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
-    with running_cluster(tmp_path_factory.mktemp("cluster")) as cluster:
+def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
+    with launch(tmp_path_factory.mktemp("cluster"), layout=NodeCluster) as cluster:
         yield cluster
 
 
 @pytest.fixture(autouse=True)
-def empty(running: ClusterUnderTest) -> None:
+def empty(running: NodeCluster) -> None:
     with running.client() as client:
         client.remove([record.name for record in client.list()])
 
 
-def dws(running: ClusterUnderTest, *arguments: str | Path) -> tuple[int, Any]:
+def dws(running: NodeCluster, *arguments: str | Path) -> tuple[int, Any]:
     """Its exit code, and what it printed as JSON."""
     command = ["-b", running.endpoint, *map(str, arguments), "--json"]
     done = CliRunner().invoke(program, command, env={"DWS_CONFIG": ""})
@@ -36,7 +37,7 @@ def dws(running: ClusterUnderTest, *arguments: str | Path) -> tuple[int, Any]:
 
 
 def test_restore_recovers_the_content_and_metadata_of_lost_pages(
-    running: ClusterUnderTest, tmp_path: Path
+    running: NodeCluster, tmp_path: Path
 ) -> None:
     large = Random(1).randbytes(3_000_000)
     with running.client() as client:
@@ -75,7 +76,7 @@ def test_restore_recovers_the_content_and_metadata_of_lost_pages(
 
 
 def test_expired_page_is_restored_only_with_the_permanent_option(
-    running: ClusterUnderTest, tmp_path: Path
+    running: NodeCluster, tmp_path: Path
 ) -> None:
     file, backups = tmp_path / "large", tmp_path / "backups"
     file.write_bytes(bytes(2_000_000))
@@ -95,7 +96,7 @@ def test_expired_page_is_restored_only_with_the_permanent_option(
 
 
 def test_corrupt_backup_data_is_skipped_by_restore_and_refetched_by_verify(
-    running: ClusterUnderTest, tmp_path: Path
+    running: NodeCluster, tmp_path: Path
 ) -> None:
     with running.client() as client:
         client.put({"/a": b"aaa", "/b": b"bbb"})
@@ -114,9 +115,7 @@ def test_corrupt_backup_data_is_skipped_by_restore_and_refetched_by_verify(
         assert archive.check(blake3(b"bbb").hexdigest())
 
 
-def test_backup_after_a_mass_deletion_prunes_only_when_forced(
-    running: ClusterUnderTest, tmp_path: Path
-) -> None:
+def test_backup_after_a_mass_deletion_prunes_only_when_forced(running: NodeCluster, tmp_path: Path) -> None:
     def prune(*flags: str) -> tuple[int, int]:
         code, report = dws(running, "backup", tmp_path, "--keep", *flags)
         return code, report["deleted"]
@@ -144,7 +143,7 @@ def test_backup_after_a_mass_deletion_prunes_only_when_forced(
     assert prune("1") == (0, 6), "the loss was accepted once"
 
 
-def test_overwrite_restores_expiry_copies_and_type(running: ClusterUnderTest, tmp_path: Path) -> None:
+def test_overwrite_restores_expiry_copies_and_type(running: NodeCluster, tmp_path: Path) -> None:
     pages = {"/empty": b"", "/large": bytes(2_000_000), "/small": b"small"}
     with running.client() as client:
 
@@ -164,9 +163,7 @@ def test_overwrite_restores_expiry_copies_and_type(running: ClusterUnderTest, tm
         assert dws(running, "restore", tmp_path, "--overwrite")[1]["stored"] == 0
 
 
-def test_backup_saves_consistent_pages_during_concurrent_writes(
-    running: ClusterUnderTest, tmp_path: Path
-) -> None:
+def test_backup_saves_consistent_pages_during_concurrent_writes(running: NodeCluster, tmp_path: Path) -> None:
     """Every version of a page tells its number in each of its bytes."""
     stop = threading.Event()
 

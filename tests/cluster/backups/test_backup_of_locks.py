@@ -22,8 +22,7 @@ from dws.protocol.roles import WRITE
 from dws.sdk.client import Client
 from dws.tenancy.records import LifecycleRule, LockSettings, bucket_page
 from tests.cluster.backups.test_config_backup import dws, dws_json
-from tests.cluster.conftest import ClusterUnderTest, running_cluster
-from tests.cluster.operation.test_keys import new_keys
+from tests.launcher.launch import NodeCluster, launch
 
 DAY_S = 86_400
 SOON = float(int(time.time()) + DAY_S)
@@ -45,26 +44,26 @@ SAVED = WRITTEN | {"edited": [(b"1", FIRM), (LARGE, HELD), (b"3", SOFT)]}
 
 
 @pytest.fixture(scope="module")
-def source(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
-    with running_cluster(tmp_path_factory.mktemp("source"), webservers=1, copies=1) as cluster:
+def source(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
+    with launch(tmp_path_factory.mktemp("source"), layout=NodeCluster, webservers=1, copies=1) as cluster:
         yield cluster
 
 
 @pytest.fixture(scope="module")
-def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
+def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
     directory = tmp_path_factory.mktemp("target")
-    with running_cluster(directory, webservers=1, keys=new_keys(directory / "keys"), copies=1) as cluster:
+    with launch(directory, layout=NodeCluster, webservers=1, keys=True, copies=1) as cluster:
         yield cluster
 
 
 @pytest.fixture
-def old(source: ClusterUnderTest) -> Iterator[Client]:
+def old(source: NodeCluster) -> Iterator[Client]:
     with source.client() as client:
         yield client
 
 
 @pytest.fixture
-def new(target: ClusterUnderTest) -> Iterator[Client]:
+def new(target: NodeCluster) -> Iterator[Client]:
     with target.client() as client:
         yield client
 
@@ -92,7 +91,7 @@ def versions_in(client: Client, bucket: str) -> Versions:
     return found
 
 
-def restore(cluster: ClusterUnderTest, *arguments: str | Path, code: int = 0, **role: str) -> dict[str, int]:
+def restore(cluster: NodeCluster, *arguments: str | Path, code: int = 0, **role: str) -> dict[str, int]:
     """Run `dws restore`, and return the counts of its actions that are not 0."""
     exit_code, report = dws_json(cluster, "restore", *arguments, **role)
     assert exit_code == code, report
@@ -105,7 +104,7 @@ def restore(cluster: ClusterUnderTest, *arguments: str | Path, code: int = 0, **
 
 @pytest.mark.slow
 def test_backup_reports_omitted_and_locked_older_versions(
-    cluster: Callable[..., ClusterUnderTest], tmp_path: Path
+    cluster: Callable[..., NodeCluster], tmp_path: Path
 ) -> None:
     running, saved = cluster(webservers=1, copies=1), tmp_path / "saved"
     with running.client() as client:
@@ -133,7 +132,7 @@ def test_backup_reports_omitted_and_locked_older_versions(
 
 
 def test_a_new_cluster_gets_each_version_with_its_own_lock(
-    source: ClusterUnderTest, target: ClusterUnderTest, old: Client, new: Client, tmp_path: Path
+    source: NodeCluster, target: NodeCluster, old: Client, new: Client, tmp_path: Path
 ) -> None:
     fill(old, "exact")
     rules = (LifecycleRule(expire_at=1, tags=(("k", "v"),)), LifecycleRule(noncurrent_s=DAY_S))
@@ -158,7 +157,7 @@ def test_a_new_cluster_gets_each_version_with_its_own_lock(
 @pytest.mark.slow
 @pytest.mark.parametrize("is_live", [False, True])
 def test_a_restore_can_be_interrupted_after_any_write(
-    source: ClusterUnderTest, target: ClusterUnderTest, old: Client, new: Client, tmp_path: Path,
+    source: NodeCluster, target: NodeCluster, old: Client, new: Client, tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch, is_live: bool,
 ) -> None:  # fmt: skip
     def interrupting(call: Callable[..., object], writes: Iterator[int], last: int) -> Callable[..., object]:
@@ -191,7 +190,7 @@ def test_a_restore_can_be_interrupted_after_any_write(
 
 
 def test_a_bucket_without_object_lock_gets_no_locked_version(
-    source: ClusterUnderTest, target: ClusterUnderTest, old: Client, new: Client, tmp_path: Path
+    source: NodeCluster, target: NodeCluster, old: Client, new: Client, tmp_path: Path
 ) -> None:
     fill(old, "open")
     dws(source, "backup", tmp_path)
@@ -206,7 +205,7 @@ def test_a_bucket_without_object_lock_gets_no_locked_version(
 
 
 def test_overwrite_strengthens_locks_and_weakens_none(
-    source: ClusterUnderTest, target: ClusterUnderTest, old: Client, new: Client, tmp_path: Path
+    source: NodeCluster, target: NodeCluster, old: Client, new: Client, tmp_path: Path
 ) -> None:
     short, long = ObjectLock(GOVERNANCE, SOON - 9), ObjectLock(GOVERNANCE, SOON + 9)
     # The lock in the cluster, in the backup, and after the restore.
@@ -230,7 +229,7 @@ def test_overwrite_strengthens_locks_and_weakens_none(
 
 
 def test_locked_versions_survive_delete_markers_in_backup_and_restore(
-    source: ClusterUnderTest, old: Client, tmp_path: Path
+    source: NodeCluster, old: Client, tmp_path: Path
 ) -> None:
     fill(old, "robbed", {"a": [(b"a", FIRM)], "b": [(b"b", FIRM)]})
     before, good, bad = list(old.list("/robbed/")), tmp_path / "good", tmp_path / "bad"
@@ -249,7 +248,7 @@ def test_locked_versions_survive_delete_markers_in_backup_and_restore(
 
 
 def test_a_damaged_or_expired_version_leaves_the_page_removed(
-    source: ClusterUnderTest, target: ClusterUnderTest, old: Client, new: Client, tmp_path: Path
+    source: NodeCluster, target: NodeCluster, old: Client, new: Client, tmp_path: Path
 ) -> None:
     fill(old, "worn", {"damaged": [(b"whole", FIRM), (b"broken", FIRM)]})
     old.put({"/worn/expired": b"late"}, locks={"/worn/expired": FIRM}, expires={"/worn/expired": SOON})
@@ -266,7 +265,7 @@ def test_a_damaged_or_expired_version_leaves_the_page_removed(
 
 
 def test_restore_skips_old_bucket_settings_that_would_delete_data(
-    source: ClusterUnderTest, target: ClusterUnderTest, old: Client, new: Client, tmp_path: Path
+    source: NodeCluster, target: NodeCluster, old: Client, new: Client, tmp_path: Path
 ) -> None:
     for bucket in ("changed", "inherits"):
         old.create_bucket(bucket, history_s=0)
@@ -289,7 +288,7 @@ def test_restore_skips_old_bucket_settings_that_would_delete_data(
 
 @pytest.mark.slow
 def test_overwrite_brings_back_the_locks_that_a_rebuild_lost(
-    cluster: Callable[..., ClusterUnderTest], tmp_path: Path
+    cluster: Callable[..., NodeCluster], tmp_path: Path
 ) -> None:
     running, saved = cluster(rebuild_quiet_s=4.0), tmp_path / "saved"
     with running.client(timeout_s=60) as client:

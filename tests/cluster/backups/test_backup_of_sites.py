@@ -21,8 +21,9 @@ from dws.deploy.deploy import ClientLink, Deploy
 from dws.deploy.store import TakeTurn
 from dws.protocol import releases
 from dws.protocol.messages import Record
-from tests.cluster.conftest import ClusterUnderTest, until
 from tests.cluster.sites.test_deploys import prepared, shown
+from tests.launcher.launch import NodeCluster
+from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -31,18 +32,18 @@ STATE = releases.state_name("/blog")
 
 
 @pytest.fixture
-def running(cluster: Callable[..., ClusterUnderTest]) -> ClusterUnderTest:
+def running(cluster: Callable[..., NodeCluster]) -> NodeCluster:
     return cluster(rebuild_quiet_s=4.0)
 
 
 @pytest.fixture
-def client(running: ClusterUnderTest) -> Iterator[Client]:
+def client(running: NodeCluster) -> Iterator[Client]:
     with running.client(timeout_s=60) as connected:
         yield connected
 
 
 @pytest.fixture
-def dws(running: ClusterUnderTest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Dws:
+def dws(running: NodeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Dws:
     monkeypatch.chdir(tmp_path)
     settings = {"DWS_CONFIG": "", "DWS_BALANCER": running.endpoint, "DWS_TIMEOUT_S": "60"}
 
@@ -143,7 +144,7 @@ def test_site_check_ignores_a_release_that_is_deleted_concurrently(
 
 
 def test_a_rebuild_keeps_copies_and_a_restore_brings_back_expiry(
-    running: ClusterUnderTest, dws: Dws, client: Client
+    running: NodeCluster, dws: Dws, client: Client
 ) -> None:
     def settings(*names: str) -> list[tuple[int, int] | None]:
         return [page and (page.record.copies, page.record.expires) for page in client.stat(names)]

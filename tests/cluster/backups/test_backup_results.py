@@ -4,8 +4,7 @@ import pytest
 
 from dws.protocol.roles import READ, WRITE
 from tests.cluster.backups.test_config_backup import dws, dws_json
-from tests.cluster.conftest import running_cluster
-from tests.cluster.operation.test_keys import new_keys
+from tests.launcher.launch import NodeCluster, launch
 
 
 @pytest.mark.slow
@@ -16,7 +15,7 @@ def test_manual_backups_are_recorded_whenever_that_is_possible(tmp_path):
     target, foreign = tmp_path / "backups", tmp_path / "documents"
     foreign.mkdir()
     (foreign / "letter.txt").touch()
-    with running_cluster(tmp_path, keys=new_keys(tmp_path / "keys")) as running:
+    with launch(tmp_path, layout=NodeCluster, keys=True) as running:
         for role in (READ, WRITE):
             done = dws(running, "backup", target, role=role)
             assert done.exit_code == 0 and "warning" not in done.stderr

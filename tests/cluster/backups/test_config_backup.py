@@ -30,22 +30,21 @@ from dws.sdk.client import Client
 from dws.sdk.config_calls import BucketInfo
 from dws.tenancy.provisioning import AUTHOR
 from dws.tenancy.records import AccessKey, LifecycleRule, extra_of, page_of
-from tests.cluster.conftest import ClusterUnderTest, running_cluster
-from tests.cluster.operation.test_keys import new_keys
+from tests.launcher.launch import NodeCluster, launch
 from tests.waiting import until
 
 PAGES = {"/shop/a": b"a" * 600, "/shop/b": b"b" * 600, "/blog/a": b"blog"}
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
+def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
     directory = tmp_path_factory.mktemp("cluster")
-    with running_cluster(directory, keys=new_keys(directory / "keys"), private="/closed/") as cluster:
+    with launch(directory, layout=NodeCluster, keys=True, private="/closed/") as cluster:
         yield cluster
 
 
 @pytest.fixture
-def client(running: ClusterUnderTest) -> Iterator[Client]:
+def client(running: NodeCluster) -> Iterator[Client]:
     """Return an admin's client of a cluster with a public folder, and a private bucket above its quota."""
     with running.client() as client:
         wipe(client)
@@ -81,24 +80,24 @@ def buckets_of(client: Client) -> list[BucketInfo]:
     ]  # fmt: skip
 
 
-def dws(running: ClusterUnderTest, *arguments: str | Path, role: str = ADMIN) -> Result:
+def dws(running: NodeCluster, *arguments: str | Path, role: str = ADMIN) -> Result:
     key = running.key(role)
     env = {"DWS_CONFIG": "", "DWS_KEY": key.line() if key else None}
     return CliRunner().invoke(program, ["-b", running.endpoint, *map(str, arguments)], env=env)
 
 
-def dws_json(running: ClusterUnderTest, *arguments: str | Path, role: str = ADMIN) -> tuple[int, Any]:
+def dws_json(running: NodeCluster, *arguments: str | Path, role: str = ADMIN) -> tuple[int, Any]:
     result = dws(running, *arguments, "--json", role=role)
     assert result.stdout, (result.stderr, result.exception)
     return result.exit_code, json.loads(result.stdout)
 
 
-def back_up(running: ClusterUnderTest, directory: Path) -> None:
+def back_up(running: NodeCluster, directory: Path) -> None:
     assert dws_json(running, "backup", directory, role=READ)[0] == 0
 
 
 def test_everything_is_restored_even_above_the_quota(
-    running: ClusterUnderTest, client: Client, tmp_path: Path
+    running: NodeCluster, client: Client, tmp_path: Path
 ) -> None:
     back_up(running, tmp_path)
     credentials = client.create_access_key("ci", write=["/shop"])
@@ -129,7 +128,7 @@ def test_everything_is_restored_even_above_the_quota(
 
 @pytest.mark.parametrize("use", ["none", "created by hand", "made private", "has history"])
 def test_restore_replaces_the_settings_of_a_hosts_bucket_only_while_it_is_unused(
-    running: ClusterUnderTest, client: Client, tmp_path: Path, use: str
+    running: NodeCluster, client: Client, tmp_path: Path, use: str
 ) -> None:
     saved = client.set_bucket("shop", public=True, lifecycle=[LifecycleRule("old", expire_s=86_400)])
     back_up(running, tmp_path)
@@ -150,7 +149,7 @@ def test_restore_replaces_the_settings_of_a_hosts_bucket_only_while_it_is_unused
 
 
 def test_every_kind_that_is_backed_up_is_restored(
-    running: ClusterUnderTest, client: Client, tmp_path: Path
+    running: NodeCluster, client: Client, tmp_path: Path
 ) -> None:
     internal = ["/blog/empty/ ", blob_name("/blog", b"1"), f"/blog{LOCKS[0]}", f"{S3_BUCKETS}blog"]
     client.put(dict.fromkeys([*internal, f"{MULTIPART_PARTS}blog/1/1", f"{FORMER_APPS}shop/api"], b""))
@@ -163,7 +162,7 @@ def test_every_kind_that_is_backed_up_is_restored(
     assert before - everything(client).keys() == {name for name in before if not kind_of(name).is_backed_up}
 
 
-def test_later_changes_survive_a_restore(running: ClusterUnderTest, client: Client, tmp_path: Path) -> None:
+def test_later_changes_survive_a_restore(running: NodeCluster, client: Client, tmp_path: Path) -> None:
     client.set_bucket("blog", public=True)
     client.create_access_key("ci", write=["/shop"])
     client.add_domain("shop.example", to="/shop")
@@ -181,7 +180,7 @@ def test_later_changes_survive_a_restore(running: ClusterUnderTest, client: Clie
 
 
 def test_restore_does_not_reopen_a_private_bucket_or_a_revoked_key(
-    running: ClusterUnderTest, client: Client, tmp_path: Path
+    running: NodeCluster, client: Client, tmp_path: Path
 ) -> None:
     imported = ("AKIAIOSFODNN7EXAMPLE", "s" * 40)
     client.set_bucket("blog", public=True)
@@ -199,7 +198,7 @@ def test_restore_does_not_reopen_a_private_bucket_or_a_revoked_key(
 
 @pytest.mark.parametrize(("prefix", "bucket"), [("/shop/a", "shop"), ("/blog", "blog")])
 def test_restore_of_a_prefix_keeps_its_bucket_private(
-    running: ClusterUnderTest, client: Client, tmp_path: Path, prefix: str, bucket: str
+    running: NodeCluster, client: Client, tmp_path: Path, prefix: str, bucket: str
 ) -> None:
     client.set_bucket("/", public=False)
     client.add_domain("shop.example", to="/shop")
@@ -214,7 +213,7 @@ def test_restore_of_a_prefix_keeps_its_bucket_private(
 
 @pytest.mark.parametrize("role", [WRITE, ADMIN])
 def test_private_pages_are_withheld_if_they_would_be_public(
-    running: ClusterUnderTest, client: Client, tmp_path: Path, role: str
+    running: NodeCluster, client: Client, tmp_path: Path, role: str
 ) -> None:
     back_up(running, tmp_path)
     wipe(client)
@@ -228,7 +227,7 @@ def test_private_pages_are_withheld_if_they_would_be_public(
 
 
 def test_pages_are_withheld_from_a_bucket_that_would_ignore_their_passwords(
-    running: ClusterUnderTest, client: Client, tmp_path: Path
+    running: NodeCluster, client: Client, tmp_path: Path
 ) -> None:
     client.put({"/blog/staff/_headers": b"/*\n  Basic-Auth: user:password\n", "/blog/staff/a": b"secret"})
     back_up(running, tmp_path)
@@ -240,7 +239,7 @@ def test_pages_are_withheld_from_a_bucket_that_would_ignore_their_passwords(
     assert dws_json(running, "restore", tmp_path, "/blog/")[1]["stored"] == 1
 
 
-def test_overwrite_brings_back_the_tags(running: ClusterUnderTest, client: Client, tmp_path: Path) -> None:
+def test_overwrite_brings_back_the_tags(running: NodeCluster, client: Client, tmp_path: Path) -> None:
     client.revise([Step(Action.TAG, "/blog/a", tags="k=saved")])
     back_up(running, tmp_path)
     client.revise([Step(Action.TAG, "/blog/a")])
@@ -249,7 +248,7 @@ def test_overwrite_brings_back_the_tags(running: ClusterUnderTest, client: Clien
 
 
 def test_restore_never_withholds_a_headers_file_with_passwords(
-    running: ClusterUnderTest, client: Client, tmp_path: Path
+    running: NodeCluster, client: Client, tmp_path: Path
 ) -> None:
     client.put({"/_headers": b"/blog/*\n  Basic-Auth: user:password\n", "/index.html": b"private"})
     client.set_bucket("/", public=False)
@@ -261,7 +260,7 @@ def test_restore_never_withholds_a_headers_file_with_passwords(
 
 
 def test_an_interrupted_restore_stays_private_and_can_be_finished(
-    running: ClusterUnderTest, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    running: NodeCluster, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def time_out(*_: object, **__: object) -> None:
         raise TimedOut("interrupted")
@@ -280,7 +279,7 @@ def test_an_interrupted_restore_stays_private_and_can_be_finished(
 
 
 def test_backup_includes_buckets_added_or_removed_while_it_runs(
-    running: ClusterUnderTest, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    running: NodeCluster, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     save = create._Saver._save_pages
 
@@ -303,7 +302,7 @@ def test_backup_includes_buckets_added_or_removed_while_it_runs(
 
 
 def test_the_audit_log_does_not_hide_the_loss_of_all_pages(
-    running: ClusterUnderTest, client: Client, tmp_path: Path
+    running: NodeCluster, client: Client, tmp_path: Path
 ) -> None:
     client.add_domain("shop.example", to="/shop")
     back_up(running, tmp_path)
@@ -312,7 +311,7 @@ def test_the_audit_log_does_not_hide_the_loss_of_all_pages(
 
 
 def test_commands_for_pages_leave_the_configuration_alone(
-    running: ClusterUnderTest, client: Client, tmp_path: Path
+    running: NodeCluster, client: Client, tmp_path: Path
 ) -> None:
     client.put({f"{KEY_USE_PREFIX}ID": b"1"})
     before = everything(client, CONFIG_PREFIX, AUDIT_PREFIX, KEY_USE_PREFIX)
@@ -340,7 +339,7 @@ def test_commands_for_pages_leave_the_configuration_alone(
 
 
 def test_doctor_and_restore_report_bucket_key_and_domain_problems(
-    running: ClusterUnderTest, client: Client, tmp_path: Path
+    running: NodeCluster, client: Client, tmp_path: Path
 ) -> None:
     client.put({S3_BUCKETS + name: b"" for name in ("blog", "closed", "shop", "state")})
     client.create_access_key("short", read=["/shop"], valid_s=3600)
@@ -362,9 +361,7 @@ def test_doctor_and_restore_report_bucket_key_and_domain_problems(
     assert dws_json(running, "restore", tmp_path, "/_dws/config")[1]["unusable_keys"] == ["foreign"]
 
 
-def test_the_prefix_of_a_domain_is_a_site_root(
-    running: ClusterUnderTest, client: Client, tmp_path: Path
-) -> None:
+def test_the_prefix_of_a_domain_is_a_site_root(running: NodeCluster, client: Client, tmp_path: Path) -> None:
     (tmp_path / "_redirects").write_text("/old /new\n")
     assert "no effect" in dws(running, "put", tmp_path, "--to", "/blog").stderr
     assert "rules-misplaced" in dws(running, "doctor", "--json").stdout
@@ -374,7 +371,7 @@ def test_the_prefix_of_a_domain_is_a_site_root(
 
 
 def test_rule_files_in_a_new_bucket_are_reported_until_it_is_a_site(
-    running: ClusterUnderTest, client: Client, tmp_path: Path
+    running: NodeCluster, client: Client, tmp_path: Path
 ) -> None:
     (tmp_path / "_headers").write_text("/*\n  Basic-Auth: user:password\n")
     assert not dws_json(running, "bucket", "create", "media")[1]["site"]
@@ -388,7 +385,7 @@ def test_rule_files_in_a_new_bucket_are_reported_until_it_is_a_site(
 
 
 def test_restore_names_the_settings_that_an_existing_bucket_lacks(
-    running: ClusterUnderTest, client: Client, tmp_path: Path
+    running: NodeCluster, client: Client, tmp_path: Path
 ) -> None:
     client.set_bucket("shop", lifecycle=[LifecycleRule(abort_s=86_400)])
     back_up(running, tmp_path)

@@ -15,10 +15,10 @@ from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor
 from tests.cluster.availability.test_several_balancers import needs_etcd
 from tests.cluster.backups.test_config_backup import buckets_of, dws_json
-from tests.cluster.conftest import WITHIN_S, ClusterUnderTest
 from tests.cluster.operation.test_key_rotation import rotate, serve
-from tests.cluster.operation.test_keys import new_keys
-from tests.waiting import until
+from tests.launcher.cluster import new_keys
+from tests.launcher.launch import NodeCluster
+from tests.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -72,14 +72,14 @@ class Customers:
         assert all(self._audit.values()) and self._audit.items() <= audit.items()
 
 
-def start_gateway(running: ClusterUnderTest) -> str:
+def start_gateway(running: NodeCluster) -> str:
     serve(running, "gateway", "--mode", "proxy")
     until(running.nodes["gateway"].announced, "the gateway listens")
     return running.nodes["gateway"].endpoint
 
 
 def test_configuration_survives_restart_key_rotation_rebuild_and_restore(
-    cluster: Callable[..., ClusterUnderTest], tmp_path: Path
+    cluster: Callable[..., NodeCluster], tmp_path: Path
 ) -> None:
     keys = new_keys(tmp_path / "keys")
     running = cluster(keys=keys, rebuild_quiet_s=2.0)

@@ -17,8 +17,8 @@ from dws.cli.program import program
 from dws.errors import Unavailable
 from dws.protocol.names import BACKUP_KEY_PAGE, BACKUP_PREFIX
 from tests.cluster.backups.test_config_backup import names, wipe
-from tests.cluster.conftest import running_cluster
-from tests.cluster.operation.test_keys import new_keys
+from tests.launcher.cluster import new_keys
+from tests.launcher.launch import NodeCluster, launch
 
 pytestmark = pytest.mark.slow
 
@@ -32,7 +32,7 @@ def key_file(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def running(key_file):
-    with running_cluster(key_file.parent, keys=key_file) as cluster:
+    with launch(key_file.parent, layout=NodeCluster, keys=key_file) as cluster:
         yield cluster
 
 

@@ -9,7 +9,8 @@ from dws.backup.archive import Archive
 from dws.protocol.names import CONFIG_PREFIX
 from dws.sdk.client import Client
 from tests.cluster.backups.test_config_backup import back_up, client, dws_json, names, running, wipe
-from tests.cluster.conftest import ClusterUnderTest, running_cluster, until
+from tests.launcher.launch import NodeCluster, launch
+from tests.waiting import until
 
 __all__ = ["client", "running"]
 
@@ -20,7 +21,7 @@ PASSWORD = b"/*\n  Basic-Auth: ann:secret\n"
 
 @pytest.mark.parametrize(("before", "after"), [(0o755, 0o700), (0o750, 0o750)])
 def test_backup_and_data_directories_are_closed_to_other_users(
-    running: ClusterUnderTest, tmp_path: Path, before: int, after: int
+    running: NodeCluster, tmp_path: Path, before: int, after: int
 ) -> None:
     back_up(running, tmp_path)
     tmp_path.chmod(before)
@@ -31,7 +32,7 @@ def test_backup_and_data_directories_are_closed_to_other_users(
 
 def test_backup_and_restore_finish_after_the_loss_of_a_server(tmp_path: Path) -> None:
     saved = tmp_path / "saved"
-    with running_cluster(tmp_path, webservers=3) as cluster, cluster.client() as client:
+    with launch(tmp_path, layout=NodeCluster, webservers=3) as cluster, cluster.client() as client:
         client.put({"/a/_headers": PASSWORD, "/a/secret": b"secret", "/b": b"b"}, copies=3)
         back_up(cluster, saved)
         back_up(cluster, saved)
@@ -53,7 +54,7 @@ def test_backup_and_restore_finish_after_the_loss_of_a_server(tmp_path: Path) ->
 
 
 def test_page_is_not_restored_without_its_password(
-    running: ClusterUnderTest, client: Client, tmp_path: Path
+    running: NodeCluster, client: Client, tmp_path: Path
 ) -> None:
     client.put({"/blog/_headers": PASSWORD})
     back_up(running, tmp_path)
@@ -65,7 +66,7 @@ def test_page_is_not_restored_without_its_password(
 
 
 def test_overwrite_keeps_the_password_of_newer_pages(
-    running: ClusterUnderTest, client: Client, tmp_path: Path
+    running: NodeCluster, client: Client, tmp_path: Path
 ) -> None:
     client.put({"/blog/_headers": b"# open\n"})
     back_up(running, tmp_path)
@@ -78,7 +79,7 @@ def test_overwrite_keeps_the_password_of_newer_pages(
 
 @pytest.mark.parametrize("has_lineage", [True, False])
 def test_backup_does_not_apply_to_another_bucket_of_the_same_name(
-    running: ClusterUnderTest, client: Client, tmp_path: Path, has_lineage: bool
+    running: NodeCluster, client: Client, tmp_path: Path, has_lineage: bool
 ) -> None:
     key = client.create_access_key("old", write=["/shop"]).key
     client.add_domain("old.example", to="/shop")
@@ -98,7 +99,7 @@ def test_backup_does_not_apply_to_another_bucket_of_the_same_name(
 
 
 def test_pages_saved_from_a_removed_bucket_do_not_reach_its_successor(
-    running: ClusterUnderTest, client: Client, tmp_path: Path
+    running: NodeCluster, client: Client, tmp_path: Path
 ) -> None:
     client.set_bucket("shop", quota_bytes=0, history_s=3600)
     version = client.put({"/shop/old": b"old customer"}).version
@@ -113,7 +114,7 @@ def test_pages_saved_from_a_removed_bucket_do_not_reach_its_successor(
 
 
 def test_removed_bucket_is_reopened_with_its_pages(
-    running: ClusterUnderTest, client: Client, tmp_path: Path
+    running: NodeCluster, client: Client, tmp_path: Path
 ) -> None:
     client.set_bucket("shop", quota_bytes=0)
     back_up(running, tmp_path)

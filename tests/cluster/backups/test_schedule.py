@@ -16,8 +16,8 @@ from dws.backup.stores.s3_access import S3Access, S3Location
 from dws.backup.targets import open_writer
 from dws.cli.program import program
 from dws.tenancy.backup_schedule import SCHEDULE_PAGE
-from tests.host.real_hosts import RealHosts
 from tests.host.test_shrinking import survives_any_host
+from tests.launcher.launch import launch
 from tests.minio_server import minio_server
 from tests.waiting import until
 
@@ -96,7 +96,7 @@ def test_schedule_records_a_crash_and_keeps_the_guard_against_mass_deletion(clus
 
 @pytest.mark.timeout(600)
 def test_another_host_finishes_the_backup_of_a_dead_one(tmp_path, target, monkeypatch):
-    with closing(RealHosts(tmp_path)) as hosts:
+    with launch(tmp_path, hosts=0) as hosts:
         first = hosts.new().start("--name", "a", "--set", "dead_s=4")
         by_name = {"a": first} | {name: hosts.join(first, "--name", name) for name in "bc"}
         key_file = first.directory.keys

@@ -14,13 +14,14 @@ import zmq
 import dws
 from dws.protocol.messages import Ping, ServerRef, Stored
 from tests.cluster.bad_input.line import AT_ONCE_S, PAGES, U64_MAX, Line, Sockets
-from tests.cluster.conftest import ClusterUnderTest, running_cluster, until
+from tests.launcher.launch import NodeCluster, launch
+from tests.waiting import until
 
-RUNNING = pytest.StashKey[ClusterUnderTest]()
+RUNNING = pytest.StashKey[NodeCluster]()
 
 
 @pytest.fixture(scope="module")
-def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> ClusterUnderTest:
+def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> NodeCluster:
     """Started by the first module that asks for it; it ends when the tests leave this directory.
 
     The scope is not the session's: an idle cluster would run beside all later tests.
@@ -29,17 +30,17 @@ def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
     if RUNNING not in directory.stash:
         ends = ExitStack()
         directory.addfinalizer(ends.close)
-        running = ends.enter_context(running_cluster(tmp_path_factory.mktemp("bad")))
+        running = ends.enter_context(launch(tmp_path_factory.mktemp("bad"), layout=NodeCluster))
         with running.client() as client:
             client.put(PAGES)
         directory.stash[RUNNING] = running
         ends.callback(directory.stash.__delitem__, RUNNING)
-    found: ClusterUnderTest = directory.stash[RUNNING]
+    found: NodeCluster = directory.stash[RUNNING]
     return found
 
 
 @pytest.fixture(scope="module")
-def client(cluster: ClusterUnderTest) -> Iterator[dws.Client]:
+def client(cluster: NodeCluster) -> Iterator[dws.Client]:
     """One that behaves, all the while."""
     with cluster.client(timeout_s=AT_ONCE_S) as client:
         yield client
@@ -51,7 +52,7 @@ def unharmed(request: pytest.FixtureRequest) -> Iterator[None]:
     if "cluster" not in request.fixturenames:
         yield
         return
-    cluster: ClusterUnderTest = request.getfixturevalue("cluster")
+    cluster: NodeCluster = request.getfixturevalue("cluster")
     client: dws.Client = request.getfixturevalue("client")
     yield
     assert all(cluster.is_running(name) for name in cluster.nodes)
@@ -71,13 +72,13 @@ def realm(client: dws.Client) -> bytes:
 
 
 @pytest.fixture
-def to_clients(cluster: ClusterUnderTest, sockets: Sockets, realm: bytes) -> Line:
+def to_clients(cluster: NodeCluster, sockets: Sockets, realm: bytes) -> Line:
     """The balancer, as clients reach it."""
     return Line(sockets(zmq.DEALER, connect=cluster.endpoint), realm, Ping())
 
 
 @pytest.fixture
-def to_servers(cluster: ClusterUnderTest, sockets: Sockets, realm: bytes) -> Line:
+def to_servers(cluster: NodeCluster, sockets: Sockets, realm: bytes) -> Line:
     """The balancer, as web servers reach it. A stranger's report is answered: with `refused`."""
     return Line(
         sockets(zmq.DEALER, connect=f"tcp://127.0.0.1:{cluster.port + 1}"), realm, Stored(U64_MAX, [])
@@ -85,13 +86,13 @@ def to_servers(cluster: ClusterUnderTest, sockets: Sockets, realm: bytes) -> Lin
 
 
 @pytest.fixture
-def to_pages(cluster: ClusterUnderTest, sockets: Sockets, realm: bytes) -> Line:
+def to_pages(cluster: NodeCluster, sockets: Sockets, realm: bytes) -> Line:
     """The web server web-1."""
     return Line(sockets(zmq.DEALER, connect=cluster.nodes["web-1"].endpoint), realm, Ping())
 
 
 @pytest.fixture(params=["to_clients", "to_servers", "to_pages"])
-def line(cluster: ClusterUnderTest, request: pytest.FixtureRequest) -> Line:
+def line(cluster: NodeCluster, request: pytest.FixtureRequest) -> Line:
     """Each ROUTER in turn."""
     found: Line = request.getfixturevalue(request.param)
     return found
@@ -105,7 +106,7 @@ def web_1(client: dws.Client) -> ServerRef:
 
 
 @pytest.fixture
-def another(tmp_path: Path) -> Iterator[ClusterUnderTest]:
+def another(tmp_path: Path) -> Iterator[NodeCluster]:
     """A cluster that the test may leave damaged."""
-    with running_cluster(tmp_path) as running:
+    with launch(tmp_path, layout=NodeCluster) as running:
         yield running

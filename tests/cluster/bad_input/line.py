@@ -21,7 +21,7 @@ from dws.protocol import messages
 from dws.protocol.limits import CHUNK_BYTES, KIB
 from dws.protocol.messages import Hello, PutPage, Record, Reserve, encode
 from patterns import request_reply
-from tests.cluster.conftest import ClusterUnderTest
+from tests.launcher.launch import NodeCluster
 
 AT_ONCE_S = 5.0
 BATCH = b"no such batch id"
@@ -104,14 +104,14 @@ class Line:
         return reply.code
 
 
-def counted(cluster: ClusterUnderTest, where: str, counter: str) -> float:
+def counted(cluster: NodeCluster, where: str, counter: str) -> float:
     """The balancer's or a web server's counter."""
     with cluster.client() as client:
         counters: Any = client.status().counters if where == "balancer" else client.node_stats(where).counters
         return float(counters.get(counter, 0))
 
 
-def jobs_endpoint(cluster: ClusterUnderTest, name: str) -> str:
+def jobs_endpoint(cluster: NodeCluster, name: str) -> str:
     """Only the balancer is told it: the other port on which the process listens."""
     node = cluster.nodes[name]
     listening = [

@@ -23,7 +23,8 @@ from dws.protocol.messages import (
     encode,
 )
 from tests.cluster.bad_input.line import AT_ONCE_S, BAD_NAMES, U64_MAX, Line, put_page, reserve
-from tests.cluster.conftest import ClusterUnderTest, Wire
+from tests.launcher.launch import NodeCluster
+from tests.launcher.wire import Wire
 
 
 def test_reserve_and_remove_reject_invalid_page_names(to_clients: Line) -> None:
@@ -91,7 +92,7 @@ def test_aborted_batch_id_cannot_be_reserved(to_clients: Line) -> None:
     assert to_clients.refusal(placed) == "never"
 
 
-def test_uncommitted_batch_expires_at_its_deadline(cluster: ClusterUnderTest) -> None:
+def test_uncommitted_batch_expires_at_its_deadline(cluster: NodeCluster) -> None:
     placed = reserve(put_page(), deadline_s=0.0)
     with Wire() as wire:
         assert isinstance(wire.ask(cluster.endpoint, placed), Reserved)

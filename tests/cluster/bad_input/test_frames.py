@@ -9,8 +9,9 @@ import zmq
 from dws.protocol.limits import FRAME_MAX_BYTES
 from dws.protocol.messages import Listing, Ping, Pong, encode
 from tests.cluster.bad_input.line import DEEP, Line, Sockets, counted
-from tests.cluster.conftest import ClusterUnderTest, until
+from tests.launcher.launch import NodeCluster
 from tests.protocol.test_vectors import SAMPLES
+from tests.waiting import until
 
 # -- envelopes, on every ROUTER ------------------------------------------------------------
 
@@ -52,7 +53,7 @@ def test_message_with_a_req_socket_envelope_is_dropped(line: Line) -> None:
 
 
 def test_oversized_frame_affects_only_its_own_connection(
-    cluster: ClusterUnderTest, line: Line, sockets: Sockets
+    cluster: NodeCluster, line: Line, sockets: Sockets
 ) -> None:
     again = sockets(zmq.DEALER, connect=line.socket.last_endpoint)
     line.socket.send(line.frame(bytes(FRAME_MAX_BYTES)))
@@ -105,7 +106,7 @@ def test_malformed_body_is_refused_as_a_bad_request(line: Line) -> None:
         assert line.refusal(body) == "bad-request", body[:12]
 
 
-def test_malformed_requests_are_counted(cluster: ClusterUnderTest, line: Line) -> None:
+def test_malformed_requests_are_counted(cluster: NodeCluster, line: Line) -> None:
     names = {
         ("balancer", "malformed requests"), ("balancer", "clients too-many-frames"),
         ("balancer", "malformed reports"), ("balancer", "servers too-many-frames"),

@@ -11,7 +11,8 @@ from dws.protocol.limits import FRAME_MAX_BYTES
 from dws.protocol.messages import Beat, Ping, encode
 from patterns import heartbeat
 from tests.cluster.bad_input.line import DEEP, U64_MAX, Sockets, counted
-from tests.cluster.conftest import ClusterUnderTest, until
+from tests.launcher.launch import NodeCluster
+from tests.waiting import until
 
 BEAT = Beat(
     number=0, sums_digest=0, served=0, failed=0, waiting=0, service_s=0.0, workers=1, bytes_stored=0,
@@ -26,7 +27,7 @@ def beats_with(**fields: Any) -> bytes:
 
 
 def test_invalid_heartbeats_are_counted_and_dropped(
-    cluster: ClusterUnderTest, sockets: Sockets, realm: bytes, seed: int
+    cluster: NodeCluster, sockets: Sockets, realm: bytes, seed: int
 ) -> None:
     rng = random.Random(seed)
     publisher = sockets(zmq.PUB, connect=f"tcp://127.0.0.1:{cluster.port + 2}", SNDHWM=0)

@@ -10,11 +10,12 @@ from dws.protocol.limits import FRAME_MAX_BYTES
 from dws.protocol.messages import Copy, Drop, Dropped, Ping, ServerRef, encode
 from patterns import jobs
 from tests.cluster.bad_input.line import DEEP, PAGES, U64_MAX, Sockets, counted, jobs_endpoint, record
-from tests.cluster.conftest import ClusterUnderTest, until
+from tests.launcher.launch import NodeCluster
+from tests.waiting import until
 
 
 def test_malformed_misaddressed_and_old_jobs_are_counted_and_dropped(
-    cluster: ClusterUnderTest, sockets: Sockets, realm: bytes, web_1: ServerRef, seed: int
+    cluster: NodeCluster, sockets: Sockets, realm: bytes, web_1: ServerRef, seed: int
 ) -> None:
     rng = random.Random(seed)
     pusher = sockets(zmq.PUSH, connect=jobs_endpoint(cluster, "web-1"))
@@ -53,7 +54,7 @@ def test_malformed_misaddressed_and_old_jobs_are_counted_and_dropped(
 
 @pytest.mark.slow
 def test_jobs_with_a_valid_header_but_a_bad_body_or_nonce_are_not_run(
-    another: ClusterUnderTest, sockets: Sockets
+    another: NodeCluster, sockets: Sockets
 ) -> None:
     """They are not done. But they pass the gate and take its numbers with them, so that the server gets no
     others until its next life."""

@@ -4,7 +4,7 @@
 
 from dws.protocol.messages import NOT_HELD, Digests, Fetch, Manifest, Read, ReadData, ServerRef, Sums
 from tests.cluster.bad_input.line import PAGES, U64_MAX, Line
-from tests.cluster.conftest import ClusterUnderTest
+from tests.launcher.launch import NodeCluster
 
 
 def test_web_server_replies_not_held_for_missing_pages(to_pages: Line) -> None:
@@ -13,7 +13,7 @@ def test_web_server_replies_not_held_for_missing_pages(to_pages: Line) -> None:
     assert to_pages.refusal(Digests("/a", 0)) == "not-held"
 
 
-def test_reading_past_the_end_gives_nothing(cluster: ClusterUnderTest, to_pages: Line) -> None:
+def test_reading_past_the_end_gives_nothing(cluster: NodeCluster, to_pages: Line) -> None:
     with cluster.client() as client:
         versions = {stat.record.name: stat.record.version for stat in client.stat(list(PAGES)) if stat}
     for name, version in versions.items():

@@ -21,7 +21,7 @@ from tests.cluster.bad_input.line import (
     hello,
     record,
 )
-from tests.cluster.conftest import ClusterUnderTest
+from tests.launcher.launch import NodeCluster
 
 
 @pytest.mark.parametrize(
@@ -86,7 +86,7 @@ class Liar:
 
 
 def test_server_with_malformed_replies_stays_in_the_joining_state(
-    cluster: ClusterUnderTest, sockets: Sockets, to_servers: Line
+    cluster: NodeCluster, sockets: Sockets, to_servers: Line
 ) -> None:
     before = {
         name: counted(cluster, "balancer", name)
@@ -127,7 +127,7 @@ def test_server_with_malformed_replies_stays_in_the_joining_state(
 
 @pytest.mark.slow
 def test_cluster_keeps_working_when_the_server_limit_is_reached(
-    another: ClusterUnderTest, sockets: Sockets
+    another: NodeCluster, sockets: Sockets
 ) -> None:
     """Each is given sockets, and a number for ever: those of the catalog are used up, and that is all."""
     dealer = sockets(zmq.DEALER, connect=f"tcp://127.0.0.1:{another.port + 1}")

@@ -20,7 +20,8 @@ from dws.protocol.messages import (
 )
 from dws.protocol.names import make_version
 from tests.cluster.bad_input.line import BAD_NAMES, BATCH, U64_MAX, Line, put_page, reserve
-from tests.cluster.conftest import ClusterUnderTest, Wire
+from tests.launcher.launch import NodeCluster
+from tests.launcher.wire import Wire
 
 
 class TestUploads:
@@ -118,7 +119,7 @@ class TestUploads:
         assert to_pages.refusal(self.commit(web_1, page)) == code
 
 
-def test_refused_stage_leaves_no_partial_data(cluster: ClusterUnderTest, to_clients: Line) -> None:
+def test_refused_stage_leaves_no_partial_data(cluster: NodeCluster, to_clients: Line) -> None:
     """A good part before the bad one is not half there: the batch is stored when it is staged again."""
     bodies = [b"f" * 300 * KIB, b"m" * 10]
     placed = reserve(*(put_page(f"/again/{n}", len(body)) for n, body in enumerate(bodies)), copies=1)

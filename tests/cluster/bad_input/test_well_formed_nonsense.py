@@ -53,7 +53,8 @@ from tests.cluster.bad_input.line import (
     hello,
     jobs_endpoint,
 )
-from tests.cluster.conftest import ClusterUnderTest, until
+from tests.launcher.launch import NodeCluster
+from tests.waiting import until
 
 
 class Nonsense:
@@ -148,7 +149,7 @@ class Nonsense:
 
 @pytest.mark.slow
 def test_cluster_survives_random_well_formed_messages_on_all_sockets(
-    another: ClusterUnderTest, sockets: Sockets, seed: int
+    another: NodeCluster, sockets: Sockets, seed: int
 ) -> None:
     with another.client() as client:
         client.put(PAGES)

@@ -10,7 +10,7 @@ from textwrap import dedent
 
 import pytest
 
-from tests.cluster.conftest import ClusterUnderTest, running_cluster
+from tests.launcher.launch import NodeCluster, launch
 
 pytestmark = pytest.mark.slow
 
@@ -28,14 +28,14 @@ BEGIN = """
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
-    with running_cluster(tmp_path_factory.mktemp("dropped")) as running:
+def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
+    with launch(tmp_path_factory.mktemp("dropped"), layout=NodeCluster) as running:
         with running.client() as client:
             client.put({"/g": b"good", "/large": bytes(3 << 20)})
         yield running
 
 
-def run(running: ClusterUnderTest, script: str, *flags: str) -> subprocess.CompletedProcess[str]:
+def run(running: NodeCluster, script: str, *flags: str) -> subprocess.CompletedProcess[str]:
     """Run it as a program, which has to succeed."""
     command = [sys.executable, *flags, "-c", dedent(BEGIN) + dedent(script), running.endpoint]
     done = subprocess.run(command, capture_output=True, text=True, timeout=WITHIN_S, check=False)
@@ -43,7 +43,7 @@ def run(running: ClusterUnderTest, script: str, *flags: str) -> subprocess.Compl
     return done
 
 
-def test_unclosed_clients_are_freed_immediately_with_a_warning(running: ClusterUnderTest) -> None:
+def test_unclosed_clients_are_freed_immediately_with_a_warning(running: NodeCluster) -> None:
     script = """
         with dws.connect(endpoint) as client:  # loads whatever is loaded once
             client.get("/g")
@@ -64,7 +64,7 @@ def test_unclosed_clients_are_freed_immediately_with_a_warning(running: ClusterU
     run(running, script)
 
 
-def test_garbage_collected_clients_leak_no_descriptors_or_threads(running: ClusterUnderTest) -> None:
+def test_garbage_collected_clients_leak_no_descriptors_or_threads(running: NodeCluster) -> None:
     script = """
         with dws.connect(endpoint) as client:
             client.get("/g")
@@ -81,7 +81,7 @@ def test_garbage_collected_clients_leak_no_descriptors_or_threads(running: Clust
     run(running, script)
 
 
-def test_program_with_unclosed_clients_exits_cleanly(running: ClusterUnderTest) -> None:
+def test_program_with_unclosed_clients_exits_cleanly(running: NodeCluster) -> None:
     script = """
         import threading
         client = dws.connect(endpoint)

@@ -14,7 +14,7 @@ from dws.cli.program import program
 from dws.errors import BadRequest, ConfigError, OverBound
 from dws.protocol.limits import MIB
 from dws.sdk.inputs.sources import SizedStream
-from tests.cluster.conftest import ClusterUnderTest, running_cluster
+from tests.launcher.launch import NodeCluster, launch
 
 pytestmark = pytest.mark.slow
 
@@ -23,13 +23,13 @@ WITHIN_S = 120.0
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
-    with running_cluster(tmp_path_factory.mktemp("extras")) as running:
+def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
+    with launch(tmp_path_factory.mktemp("extras"), layout=NodeCluster) as running:
         yield running
 
 
 @pytest.fixture
-def client(running: ClusterUnderTest) -> Iterator[dws.Client]:
+def client(running: NodeCluster) -> Iterator[dws.Client]:
     with running.client(timeout_s=WITHIN_S) as client:
         yield client
 
@@ -72,7 +72,7 @@ def test_listing_continues_after_the_last_returned_entry(client: dws.Client) -> 
 
 
 def test_many_large_extras_survive_restore_restart_and_rebuild(
-    cluster: Callable[..., ClusterUnderTest], tmp_path: Path
+    cluster: Callable[..., NodeCluster], tmp_path: Path
 ) -> None:
     running = cluster(rebuild_quiet_s=2.0)
     extras = {f"/many/{number}": {"n": str(number), "ä": "x" * 4000} for number in range(600)}

@@ -18,7 +18,8 @@ import dws
 from dws.protocol.limits import CHUNK_BYTES, LIST_MAX_ENTRIES
 from dws.s3.wire.checksums import CHECKSUM_NAMES
 from dws.s3.wire.metadata import ETAG
-from tests.cluster.conftest import ClusterUnderTest, close_shared_clients, running_cluster
+from tests.cluster.conftest import close_shared_clients
+from tests.launcher.launch import NodeCluster, launch
 
 pytestmark = pytest.mark.slow
 
@@ -29,9 +30,9 @@ COMPRESSIONS = fsspec.available_compressions()
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
+def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
     directory = tmp_path_factory.mktemp("filesystem")
-    with running_cluster(directory, keys=new_keys(directory)) as cluster:
+    with launch(directory, layout=NodeCluster, keys=new_keys(directory)) as cluster:
         yield cluster
         close_shared_clients()
 
@@ -42,7 +43,7 @@ def new_keys(directory: Path) -> Path:
 
 
 @pytest.fixture(autouse=True)
-def environment(running: ClusterUnderTest, monkeypatch: pytest.MonkeyPatch) -> None:
+def environment(running: NodeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DWS_BALANCER", running.endpoint)
     monkeypatch.setenv("DWS_KEY", running.key("write").line())
 
@@ -91,7 +92,7 @@ class TestOpen(abstract.AbstractOpenTests, Fixtures):
     pass
 
 
-def test_every_form_of_url_names_the_same_page(running: ClusterUnderTest, fs, folder: str) -> None:
+def test_every_form_of_url_names_the_same_page(running: NodeCluster, fs, folder: str) -> None:
     fs.pipe(f"{folder}/a b#?.txt", b"text")
     for start in ("dws:/", "dws://", running.endpoint.replace("tcp", "dws")):
         found, path = fsspec.url_to_fs(f"{start}{folder}/a b#?.txt")
@@ -100,7 +101,7 @@ def test_every_form_of_url_names_the_same_page(running: ClusterUnderTest, fs, fo
         fs.rm(f"dws://127.0.0.1:9{folder}", recursive=True)
 
 
-def test_listings_are_complete_and_hide_internal_pages(running: ClusterUnderTest, fs, folder: str) -> None:
+def test_listings_are_complete_and_hide_internal_pages(running: NodeCluster, fs, folder: str) -> None:
     names = [f"{folder}/{number:04}" for number in range(LIST_MAX_ENTRIES)]
     with running.client() as client:
         client.put(dict.fromkeys(names, b""))
@@ -146,7 +147,7 @@ def test_a_missing_key_is_reported_until_it_is_set(fs, folder: str, monkeypatch:
     assert list(fs.walk(folder)) == [(folder, [], ["a"])] and not list(fs.walk(f"{folder}/missing"))
 
 
-def test_file_system_raises_standard_python_exceptions(running: ClusterUnderTest, fs, folder: str) -> None:
+def test_file_system_raises_standard_python_exceptions(running: NodeCluster, fs, folder: str) -> None:
     for call in (fs.open, fs.info, fs.ls, fs.rm, fs.rm_file, fs.modified, lambda name: fs.cp(name, "/b")):
         with pytest.raises(FileNotFoundError):
             call(f"{folder}/missing")
@@ -233,7 +234,7 @@ def test_appending_to_a_zip_archive_is_refused(fs, folder: str) -> None:
         fs.open(folder, "ab", compression="zip")
 
 
-def test_appending_keeps_metadata_and_concurrent_writes(running: ClusterUnderTest, fs, folder: str) -> None:
+def test_appending_keeps_metadata_and_concurrent_writes(running: NodeCluster, fs, folder: str) -> None:
     extra = {"owner": "me", ETAG: "0" * 32} | dict.fromkeys(CHECKSUM_NAMES, "old")
     fs.pipe_file(folder, LARGE, content_type="text/x-mine", extra=extra, keep_s=3600, copies=1)
     with running.client() as client:
@@ -350,7 +351,7 @@ def test_the_block_cache_never_mixes_versions(fs, folder: str, tmp_path: Path, s
     assert cached.cat_file(folder) == bytes(size)
 
 
-def test_urls_keep_their_balancer(running: ClusterUnderTest, fs, folder: str) -> None:
+def test_urls_keep_their_balancer(running: NodeCluster, fs, folder: str) -> None:
     fs.pipe(f"{folder}/a", b"text")
     start, port = running.endpoint.replace("tcp", "dws"), running.endpoint.rpartition(":")[2]
     for each in (start, f"{start},localhost:{port}", "dws://"):
@@ -360,7 +361,7 @@ def test_urls_keep_their_balancer(running: ClusterUnderTest, fs, folder: str) ->
 
 
 @pytest.mark.parametrize("chain", ["", "simplecache::"])
-def test_a_list_of_urls_cannot_mix_clusters(running: ClusterUnderTest, chain: str) -> None:
+def test_a_list_of_urls_cannot_mix_clusters(running: NodeCluster, chain: str) -> None:
     start = chain + running.endpoint.replace("tcp", "dws")
     assert [file.path for file in fsspec.open_files([f"{start}/a", f"{start}/b"])] == ["/a", "/b"]
     with pytest.raises(ValueError, match="is not in the cluster of this file system"):
@@ -415,7 +416,7 @@ def test_data_libraries_read_and_write_by_url() -> None:
     run("-c", LIBRARIES)
 
 
-def test_dask_works_in_several_processes(running: ClusterUnderTest, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dask_works_in_several_processes(running: NodeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DWS_BALANCER", "invalid")  # a call fails if it loses the balancer of its URL
     run(Path(__file__).with_name("dask_program.py"), running.endpoint.replace("tcp", "dws") + "/dask")
 

@@ -10,7 +10,7 @@ import pytest
 
 from dws.auth.keys import ClusterKeys
 from patterns.easy import JobQueue, LockServer, PresenceServer, Publisher, Service, Worker
-from tests.cluster.conftest import ClusterUnderTest, running_cluster
+from tests.launcher.launch import NodeCluster, launch
 
 pytestmark = pytest.mark.slow
 
@@ -35,14 +35,14 @@ GEVENT = [name for name in STARTS if name != "threads"]
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
-    with running_cluster(tmp_path_factory.mktemp("forks")) as running:
+def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
+    with launch(tmp_path_factory.mktemp("forks"), layout=NodeCluster) as running:
         with running.client() as client:
             client.put({"/g": b"good", "/large": bytes(range(256)) * (3 << 12)})
         yield running
 
 
-def run(running: ClusterUnderTest, start: str, script: str, *arguments: str) -> None:
+def run(running: NodeCluster, start: str, script: str, *arguments: str) -> None:
     program = STARTS[start] + dedent(script)
     command = [sys.executable, "-W", "always::ResourceWarning", "-c", program, running.endpoint, *arguments]
     done = subprocess.run(command, capture_output=True, text=True, timeout=WITHIN_S, check=False)
@@ -51,7 +51,7 @@ def run(running: ClusterUnderTest, start: str, script: str, *arguments: str) -> 
 
 
 @pytest.mark.parametrize("start", ["threads", "gevent first"])
-def test_a_dws_client_and_its_files_work_after_a_fork(running: ClusterUnderTest, start: str) -> None:
+def test_a_dws_client_and_its_files_work_after_a_fork(running: NodeCluster, start: str) -> None:
     script = """
         client, closed = connect(endpoint, seed=int(sys.argv[2])), connect(endpoint)
         closed.close()
@@ -104,7 +104,7 @@ def servers() -> Iterator[list[str]]:
 
 
 @pytest.mark.parametrize("start", ["threads", "gevent first"])
-def test_easy_clients_work_after_a_fork(running: ClusterUnderTest, servers: list[str], start: str) -> None:
+def test_easy_clients_work_after_a_fork(running: NodeCluster, servers: list[str], start: str) -> None:
     script = """
         service, queue, locks, members, feed = sys.argv[2:]
         client, producer, lock = Client(service), Producer(queue), Lock(locks, "the lock")
@@ -131,7 +131,7 @@ def test_easy_clients_work_after_a_fork(running: ClusterUnderTest, servers: list
 
 
 @pytest.mark.parametrize("start", GEVENT)
-def test_greenlets_share_clients(running: ClusterUnderTest, start: str) -> None:
+def test_greenlets_share_clients(running: NodeCluster, start: str) -> None:
     script = """
         import gevent
         with connect(endpoint, timeout_s=60) as client, JobQueue(ANY_PORT) as queue:
@@ -153,7 +153,7 @@ def test_greenlets_share_clients(running: ClusterUnderTest, start: str) -> None:
 
 
 @pytest.mark.parametrize("start", GEVENT)
-def test_a_waiting_call_lets_other_greenlets_run(running: ClusterUnderTest, start: str) -> None:
+def test_a_waiting_call_lets_other_greenlets_run(running: NodeCluster, start: str) -> None:
     """The calls get no reply for an hour, so the program ends only if they yield."""
     script = """
         import gevent
@@ -180,5 +180,5 @@ def test_a_wrong_key_is_diagnosed_under_gevent(tmp_path) -> None:
             except dws.NotAllowed as error:
                 assert "another cluster" in str(error)
     """
-    with running_cluster(tmp_path, keys=tmp_path / "keys") as keyed:
+    with launch(tmp_path, layout=NodeCluster, keys=tmp_path / "keys") as keyed:
         run(keyed, "gevent last", script, other.line())

@@ -13,9 +13,10 @@ import pytest
 from blake3 import blake3
 
 from dws.protocol.limits import MIB
-from tests.cluster.conftest import ClusterUnderTest, peak_bytes
+from tests.launcher.launch import NodeCluster
+from tests.launcher.resources import peak_bytes
 
-Make = Callable[..., ClusterUnderTest]
+Make = Callable[..., NodeCluster]
 
 ROOT = Path(__file__).resolve().parents[3]
 CHUNKS = 150
@@ -50,7 +51,7 @@ def read_some(reader: BinaryIO, whole: Any) -> None:
         whole.update(reader.read(MIB))
 
 
-def run_dws(running: ClusterUnderTest, *arguments: str, stdin: Iterable[bytes] = ()) -> int:
+def run_dws(running: NodeCluster, *arguments: str, stdin: Iterable[bytes] = ()) -> int:
     """The command line in a process of its own; the most memory that it had resident."""
     command = [sys.executable, "-m", "dws", *arguments, "--balancer", running.endpoint]
     process = subprocess.Popen(

@@ -7,7 +7,7 @@ import pytest
 import dws
 from dws.protocol.limits import MIB
 from dws.supervisor.supervisor import BALANCER
-from tests.cluster.conftest import ClusterUnderTest
+from tests.launcher.launch import NodeCluster
 
 pytestmark = pytest.mark.slow
 
@@ -15,7 +15,7 @@ LARGE = bytes(MIB + 1)
 
 
 def test_pages_that_were_read_are_read_again_without_the_balancer(
-    cluster: Callable[..., ClusterUnderTest],
+    cluster: Callable[..., NodeCluster],
 ) -> None:
     running = cluster(2)
     pages = {"/a": b"a", "/b": b"b"}

@@ -21,7 +21,7 @@ import dws
 from dws.protocol.limits import MIB
 from dws.protocol.messages import ABSENT
 from dws.sdk.inputs.sources import SizedStream
-from tests.cluster.conftest import ClusterUnderTest, running_cluster
+from tests.launcher.launch import NodeCluster, launch
 
 pytestmark = pytest.mark.slow
 
@@ -31,8 +31,8 @@ LARGE = random.Random(0).randbytes(3 * MIB + 5)
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
-    with running_cluster(tmp_path_factory.mktemp("one-client")) as running:
+def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
+    with launch(tmp_path_factory.mktemp("one-client"), layout=NodeCluster) as running:
         with running.client() as client:
             client.put({"/small": b"small", "/large": LARGE})
         yield running
@@ -54,7 +54,7 @@ def on_a_loop(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
     return run
 
 
-def connect(running: ClusterUnderTest, **options: Any) -> dws.AsyncClient:
+def connect(running: NodeCluster, **options: Any) -> dws.AsyncClient:
     return dws.connect_async(running.endpoint, timeout_s=WITHIN_S, **options)
 
 
@@ -69,7 +69,7 @@ def sent(observer: Mock, kind: str) -> list[Any]:
 
 @on_a_loop
 async def test_async_client_uploads_lists_downloads_and_removes_files(
-    running: ClusterUnderTest, tmp_path: Path
+    running: NodeCluster, tmp_path: Path
 ) -> None:
     (tmp_path / "large").write_bytes(LARGE)
     (tmp_path / "small").write_bytes(b"small")
@@ -85,7 +85,7 @@ async def test_async_client_uploads_lists_downloads_and_removes_files(
 
 
 @on_a_loop
-async def test_concurrent_tasks_share_requests_but_fail_independently(running: ClusterUnderTest) -> None:
+async def test_concurrent_tasks_share_requests_but_fail_independently(running: NodeCluster) -> None:
     pages, observer = {f"/tasks/{number}": b"%d" % number for number in range(40)}, Mock()
     async with connect(running, observer=observer) as client:
         ends = await asyncio.gather(
@@ -109,9 +109,7 @@ async def test_concurrent_tasks_share_requests_but_fail_independently(running: C
 
 @pytest.mark.parametrize("copies", [[2], 2.0])
 @on_a_loop
-async def test_non_integer_copies_argument_fails_only_its_own_put(
-    running: ClusterUnderTest, copies: Any
-) -> None:
+async def test_non_integer_copies_argument_fails_only_its_own_put(running: NodeCluster, copies: Any) -> None:
     async with connect(running) as client:
         puts = [client.put({f"/copies/{n}": b""}, copies=each) for n, each in enumerate([copies, 2])]
         wrong, right = await asyncio.gather(*puts, return_exceptions=True)
@@ -121,7 +119,7 @@ async def test_non_integer_copies_argument_fails_only_its_own_put(
 
 @pytest.mark.parametrize("size", [-1, len(LARGE)])
 @on_a_loop
-async def test_a_page_is_put_from_the_chunks_of_another(running: ClusterUnderTest, size: int) -> None:
+async def test_a_page_is_put_from_the_chunks_of_another(running: NodeCluster, size: int) -> None:
     async with connect(running) as client, await client.open("/large") as page:
         assert (await client.put({f"/copy/{size}": SizedStream(page, size)})).bytes == page.page.size
         assert await client.get(f"/copy/{size}") == LARGE
@@ -130,7 +128,7 @@ async def test_a_page_is_put_from_the_chunks_of_another(running: ClusterUnderTes
 @pytest.mark.parametrize("end", [asyncio.CancelledError, TimeoutError, ValueError, dws.DwsError])
 @on_a_loop
 async def test_put_interrupted_while_awaiting_its_source_is_aborted_cleanly(
-    running: ClusterUnderTest, end: type[BaseException]
+    running: NodeCluster, end: type[BaseException]
 ) -> None:
     observer, waits, more = Mock(), asyncio.Event(), asyncio.Future[bytes]()
 
@@ -160,7 +158,7 @@ async def test_put_interrupted_while_awaiting_its_source_is_aborted_cleanly(
 
 
 @on_a_loop
-async def test_a_cancelled_download_leaves_no_file(running: ClusterUnderTest, tmp_path: Path) -> None:
+async def test_a_cancelled_download_leaves_no_file(running: NodeCluster, tmp_path: Path) -> None:
     async with connect(running) as client:
         task = asyncio.create_task(client.download("/large", tmp_path / "copy", lambda _: task.cancel()))
         with pytest.raises(asyncio.CancelledError):
@@ -169,14 +167,14 @@ async def test_a_cancelled_download_leaves_no_file(running: ClusterUnderTest, tm
 
 
 @on_a_loop
-async def test_async_client_skips_an_unreachable_balancer(running: ClusterUnderTest, silent: str) -> None:
+async def test_async_client_skips_an_unreachable_balancer(running: NodeCluster, silent: str) -> None:
     async with dws.connect_async(f"{silent},{running.endpoint}", timeout_s=WITHIN_S) as client:
         assert await client.get("/small") == b"small"
         assert client.leader == running.endpoint
 
 
 @on_a_loop
-async def test_unclosed_async_client_is_closed_with_a_resource_warning(running: ClusterUnderTest) -> None:
+async def test_unclosed_async_client_is_closed_with_a_resource_warning(running: NodeCluster) -> None:
     client = connect(running)
     runner = client._runner
     await client.ping()
@@ -190,7 +188,7 @@ async def test_unclosed_async_client_is_closed_with_a_resource_warning(running: 
 # -- threads ---------------------------------------------------------------------------------------
 
 
-def test_short_lived_threads_leak_no_file_descriptors(running: ClusterUnderTest) -> None:
+def test_short_lived_threads_leak_no_file_descriptors(running: NodeCluster) -> None:
     def visit(number: int) -> None:
         name, told_in = f"/threads/{number}", set()
         client.put({name: name.encode()})
@@ -210,7 +208,7 @@ def test_short_lived_threads_leak_no_file_descriptors(running: ClusterUnderTest)
         assert len(os.listdir("/proc/self/fd")) < descriptors + 16
 
 
-def test_blocking_source_stream_does_not_block_other_threads(running: ClusterUnderTest) -> None:
+def test_blocking_source_stream_does_not_block_other_threads(running: NodeCluster) -> None:
     reading, may_end = threading.Event(), threading.Event()
 
     class Slow:
@@ -227,7 +225,7 @@ def test_blocking_source_stream_does_not_block_other_threads(running: ClusterUnd
         assert putting.result().pages == 1
 
 
-def test_after_ctrl_c_the_client_serves_all_threads(running: ClusterUnderTest) -> None:
+def test_after_ctrl_c_the_client_serves_all_threads(running: NodeCluster) -> None:
     observer = Mock()
     with running.client(timeout_s=WITHIN_S, observer=observer) as client, ThreadPoolExecutor() as threads:
         observer.received.side_effect = KeyboardInterrupt

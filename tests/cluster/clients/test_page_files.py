@@ -13,7 +13,7 @@ import pytest
 
 import dws
 from dws.protocol.limits import CHUNK_BYTES, GET_MAX_BYTES
-from tests.cluster.conftest import ClusterUnderTest, running_cluster
+from tests.launcher.launch import NodeCluster, launch
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -23,15 +23,15 @@ PAGES = {"/large": LARGE, "/small": b"one\ntwo\n", "/empty": b""}
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
-    with running_cluster(tmp_path_factory.mktemp("files"), garbage_s=0.5) as cluster:
+def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
+    with launch(tmp_path_factory.mktemp("files"), layout=NodeCluster, garbage_s=0.5) as cluster:
         with cluster.client() as client:
             client.put(PAGES)
         yield cluster
 
 
 @pytest.fixture
-def client(running: ClusterUnderTest) -> Iterator[dws.Client]:
+def client(running: NodeCluster) -> Iterator[dws.Client]:
     with running.client(timeout_s=60) as connected:
         yield connected
 
@@ -101,7 +101,7 @@ def test_an_open_file_never_mixes_versions(client: dws.Client) -> None:
 
 
 def test_a_cached_location_of_a_deleted_version_is_not_opened(
-    running: ClusterUnderTest, client: dws.Client
+    running: NodeCluster, client: dws.Client
 ) -> None:
     client.put({"/cached": LARGE})
     with running.client(max_stale_s=600) as caching, caching.open("/cached") as old:
@@ -123,7 +123,7 @@ def test_a_file_is_read_from_another_server_when_one_is_killed(cluster) -> None:
 
 
 @pytest.mark.parametrize("name", PAGES)
-def test_a_ranged_get_is_a_slice(running: ClusterUnderTest, client: dws.Client, name: str) -> None:
+def test_a_ranged_get_is_a_slice(running: NodeCluster, client: dws.Client, name: str) -> None:
     offsets = [None, 0, 3, -3, CHUNK_BYTES, 2 * CHUNK_BYTES + 1, 1 << 40]
     for start in offsets:
         for end in offsets:

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from dws.protocol.limits import CHUNK_BYTES
-from tests.cluster.conftest import ClusterUnderTest, running_cluster
+from tests.launcher.launch import NodeCluster, launch
 
 ROOT = Path(__file__).resolve().parents[3]
 SCRIPT = ROOT / "examples" / "raw_client.py"
@@ -26,8 +26,8 @@ PAGES = {"/small": SMALL, "/empty": b"", "/large": LARGE, "/ünï": b"x", "/chun
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
-    with running_cluster(tmp_path_factory.mktemp("raw")) as running:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
+    with launch(tmp_path_factory.mktemp("raw"), layout=NodeCluster) as running:
         with running.client() as client:
             client.put(PAGES)
         yield running
@@ -62,13 +62,13 @@ def test_raw_client_imports_only_zmq_msgpack_blake3_and_the_stdlib() -> None:
 
 @pytest.mark.parametrize("name", PAGES)
 def test_raw_client_get_returns_the_exact_page_content(
-    cluster: ClusterUnderTest, script: Any, name: str, capsys: pytest.CaptureFixture[str]
+    cluster: NodeCluster, script: Any, name: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert script.get(cluster.endpoint, name) == PAGES[name]
     assert capsys.readouterr() == ("", "")
 
 
-def test_raw_client_exits_with_an_error_for_a_missing_page(cluster: ClusterUnderTest, script: Any) -> None:
+def test_raw_client_exits_with_an_error_for_a_missing_page(cluster: NodeCluster, script: Any) -> None:
     with pytest.raises(SystemExit, match=r"^raw_client: page not found: /nowhere$"):
         script.get(cluster.endpoint, "/nowhere")
 
@@ -92,7 +92,7 @@ def test_raw_client_exits_with_an_error_for_a_missing_page(cluster: ClusterUnder
     ids=["new", "changed", "empty", "large", "several, some of them there", "all there"],
 )
 def test_raw_client_put_stores_pages_on_two_servers(
-    cluster: ClusterUnderTest, script: Any, pages: dict[str, bytes], capsys: pytest.CaptureFixture[str]
+    cluster: NodeCluster, script: Any, pages: dict[str, bytes], capsys: pytest.CaptureFixture[str]
 ) -> None:
     script.put(cluster.endpoint, pages)
     assert capsys.readouterr() == ("", "")
@@ -104,7 +104,7 @@ def test_raw_client_retries_a_put_after_a_balancer_restart(
     script: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     upload, batches = script.upload, []
-    with running_cluster(tmp_path) as cluster:
+    with launch(tmp_path, layout=NodeCluster) as cluster:
 
         def restarting(balancer: str, batch: bytes, *rest: Any) -> None:
             if not batches:
@@ -119,7 +119,7 @@ def test_raw_client_retries_a_put_after_a_balancer_restart(
         cluster.check_stored("/restarted", SMALL)
 
 
-def test_files_are_put_from_the_command_line(cluster: ClusterUnderTest, script: Any, tmp_path: Path) -> None:
+def test_files_are_put_from_the_command_line(cluster: NodeCluster, script: Any, tmp_path: Path) -> None:
     (tmp_path / "one").write_bytes(SMALL)
     (tmp_path / "two").write_bytes(LARGE)
     result = raw_client(cluster.endpoint, "/one", str(tmp_path / "one"), "/two", str(tmp_path / "two"))
@@ -127,14 +127,14 @@ def test_files_are_put_from_the_command_line(cluster: ClusterUnderTest, script: 
     assert script.get(cluster.endpoint, "/two") == LARGE
 
 
-def test_raw_client_reports_the_reason_for_a_refused_put(cluster: ClusterUnderTest) -> None:
+def test_raw_client_reports_the_reason_for_a_refused_put(cluster: NodeCluster) -> None:
     result = raw_client(cluster.endpoint, "/slash/", str(SCRIPT))
     assert result.returncode == 1
     assert b"bad-name: page name '/slash/': has an empty segment" in result.stderr
     assert result.stderr.endswith(b"raw_client: nothing was stored\n")
 
 
-def test_ping_example_in_the_protocol_reference_works(cluster: ClusterUnderTest) -> None:
+def test_ping_example_in_the_protocol_reference_works(cluster: NodeCluster) -> None:
     text = (ROOT / "docs" / "reference/protocol.md").read_text("utf-8")
     [code] = re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
     assert "tcp://127.0.0.1:5600" in code
@@ -143,9 +143,7 @@ def test_ping_example_in_the_protocol_reference_works(cluster: ClusterUnderTest)
     assert b"\\xa4pong\\xa8balancer" in result.stdout
 
 
-def test_raw_client_warns_of_unverified_digests_without_blake3(
-    cluster: ClusterUnderTest, tmp_path: Path
-) -> None:
+def test_raw_client_warns_of_unverified_digests_without_blake3(cluster: NodeCluster, tmp_path: Path) -> None:
     (tmp_path / "blake3.py").write_text("raise ImportError\n", "utf-8")
     result = raw_client(cluster.endpoint, "/large", PYTHONPATH=str(tmp_path))
     assert (result.returncode, result.stdout == LARGE) == (0, True)
@@ -160,7 +158,7 @@ def test_raw_client_reports_an_invalid_endpoint() -> None:
 
 
 def test_raw_client_fails_over_from_an_unresponsive_holder(
-    cluster: ClusterUnderTest,
+    cluster: NodeCluster,
     script: Any,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],

@@ -8,7 +8,7 @@ import pytest
 import dws
 from dws.protocol.limits import MIB, PAGE_MAX_BYTES, SPANS_MAX
 from dws.sdk.inputs.arguments import check_pages
-from tests.cluster.conftest import ClusterUnderTest
+from tests.launcher.launch import NodeCluster
 
 
 @pytest.mark.parametrize(
@@ -30,7 +30,7 @@ def test_invalid_spans_are_rejected_before_sending(source: object, kind: type[Ex
 
 @pytest.mark.slow
 def test_copies_and_joined_pages_outlive_their_source_and_a_kill(
-    cluster: Callable[..., ClusterUnderTest],
+    cluster: Callable[..., NodeCluster],
 ) -> None:
     running, data = cluster(webservers=2), Random(1).randbytes(5 * MIB + 3)
     with running.client() as client:

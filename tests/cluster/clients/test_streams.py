@@ -16,7 +16,7 @@ import pytest
 import dws
 from dws.protocol.limits import CHUNK_BYTES
 from dws.sdk.inputs.sources import SizedStream
-from tests.cluster.conftest import running_cluster
+from tests.launcher.launch import NodeCluster, launch
 
 pytestmark = pytest.mark.slow
 
@@ -25,7 +25,10 @@ LARGE = random.Random(0).randbytes(2 * CHUNK_BYTES + 8)
 
 @pytest.fixture(scope="module")
 def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dws.Client]:
-    with running_cluster(tmp_path_factory.mktemp("streams")) as cluster, cluster.client() as client:
+    with (
+        launch(tmp_path_factory.mktemp("streams"), layout=NodeCluster) as cluster,
+        cluster.client() as client,
+    ):
         client.put({"/large": LARGE})
         yield client
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from dws.protocol.limits import CHUNK_BYTES
-from tests.cluster.conftest import ClusterUnderTest, running_cluster
+from tests.launcher.launch import NodeCluster, launch
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -33,14 +33,14 @@ WITHIN_S = 120.0
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
-    with running_cluster(tmp_path_factory.mktemp("examples")) as running:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
+    with launch(tmp_path_factory.mktemp("examples"), layout=NodeCluster) as running:
         yield running
 
 
 @pytest.fixture(scope="module", params=COMMANDS)
 def address(
-    request: pytest.FixtureRequest, cluster: ClusterUnderTest, tmp_path_factory: pytest.TempPathFactory
+    request: pytest.FixtureRequest, cluster: NodeCluster, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[str]:
     log = tmp_path_factory.mktemp(request.param) / "log"
     command = [sys.executable, "-m", *COMMANDS[request.param].split()]
@@ -85,9 +85,7 @@ def test_concurrent_visitors_read_their_own_writes(address: str) -> None:
         list(visitors.map(visit, range(VISITORS)))
 
 
-def test_large_uploaded_file_is_stored_in_the_cluster_and_served(
-    address: str, cluster: ClusterUnderTest
-) -> None:
+def test_large_uploaded_file_is_stored_in_the_cluster_and_served(address: str, cluster: NodeCluster) -> None:
     body = random.Random(address).randbytes(2 * CHUNK_BYTES + 5)
     assert ask(address, "PUT", "/files/large", body) == (204, b"")
     cluster.check_stored("/files/large", body)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.conftest import ClusterUnderTest, running_cluster
+from tests.launcher.launch import NodeCluster, launch
 
 pytestmark = pytest.mark.slow
 
@@ -18,7 +18,7 @@ def nodes_with(directory: Path, secret: bytes) -> set[str]:
     return {path.relative_to(directory).parts[0] for path in files}
 
 
-def erase(cluster: ClusterUnderTest) -> tuple[int, list[str]]:
+def erase(cluster: NodeCluster) -> tuple[int, list[str]]:
     """Return the exit code, and the servers on which something remains."""
     command = [sys.executable, "-m", "dws", "history", "/shop/.env", "--purge", "--erase", "--yes", "--json"]
     done = subprocess.run([*command, "--balancer", cluster.endpoint], capture_output=True, check=False)
@@ -27,7 +27,7 @@ def erase(cluster: ClusterUnderTest) -> tuple[int, list[str]]:
 
 
 def test_secret_is_erased_from_each_server_that_is_up(tmp_path: Path) -> None:
-    with running_cluster(tmp_path) as cluster, cluster.client() as client:
+    with launch(tmp_path, layout=NodeCluster) as cluster, cluster.client() as client:
         secret, copies = os.urandom(32), len(cluster.webservers)
         client.create_bucket("shop")
         first = client.put({"/shop/.env": secret, "/shop/other": b"other"}, copies=copies).version

@@ -17,17 +17,17 @@ from dws.protocol.messages import View
 from dws.protocol.releases import blob_name
 from dws.sdk.undo_plan import UndoKind
 from dws.tenancy.records import LifecycleRule, LockSettings
-from tests.cluster.conftest import ClusterUnderTest, running_cluster
+from tests.launcher.launch import NodeCluster, launch
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
-    with running_cluster(tmp_path_factory.mktemp("history")) as cluster:
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
+    with launch(tmp_path_factory.mktemp("history"), layout=NodeCluster) as cluster:
         yield cluster
 
 
 @pytest.fixture
-def client(shared: ClusterUnderTest) -> Iterator[dws.Client]:
+def client(shared: NodeCluster) -> Iterator[dws.Client]:
     with shared.client() as connected:
         yield connected
 

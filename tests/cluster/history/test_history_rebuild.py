@@ -9,8 +9,7 @@ from dws.errors import Refused
 from dws.protocol.config import Config
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor
-from tests.cluster.conftest import WITHIN_S
-from tests.waiting import until
+from tests.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
 

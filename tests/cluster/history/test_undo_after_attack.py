@@ -16,7 +16,7 @@ from dws.protocol.messages import ALIVE
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor
 from tests.cluster.availability.test_several_balancers import needs_etcd
-from tests.cluster.operation.test_keys import new_keys
+from tests.launcher.cluster import new_keys
 from tests.s3.daily_work import WITHIN_S, User, program
 from tests.waiting import until
 

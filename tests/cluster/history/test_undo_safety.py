@@ -15,20 +15,20 @@ from dws.cli.program import program
 from dws.errors import Refused
 from dws.protocol.messages import DEAD, Action, Step
 from dws.sdk import undo_plan as plan
-from tests.cluster.conftest import ClusterUnderTest, running_cluster
 from tests.cluster.sites.test_write_order import PASSWORD, SECRET, folder, public_secrets, run, write_tree
+from tests.launcher.launch import NodeCluster, launch
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
-    with running_cluster(tmp_path_factory.mktemp("undo")) as cluster:
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
+    with launch(tmp_path_factory.mktemp("undo"), layout=NodeCluster) as cluster:
         yield cluster
 
 
 @pytest.fixture
-def client(shared: ClusterUnderTest) -> Iterator[dws.Client]:
+def client(shared: NodeCluster) -> Iterator[dws.Client]:
     with shared.client() as connected:
         yield connected
 
@@ -38,7 +38,7 @@ def site(client: dws.Client) -> str:
     return "/" + client.create_bucket(uuid4().hex, is_site=True).name
 
 
-def failure(cluster: ClusterUnderTest, *arguments: str) -> str:
+def failure(cluster: NodeCluster, *arguments: str) -> str:
     done = CliRunner().invoke(program, ["-b", cluster.endpoint, *arguments, "--yes"], env={"DWS_CONFIG": ""})
     assert done.exit_code == 1, done.output
     return done.output
@@ -71,7 +71,7 @@ def test_undo_warns_when_it_removes_a_password(client: dws.Client, site: str) ->
 
 
 def test_undo_commands_printed_by_rm_restore_the_pages(
-    shared: ClusterUnderTest, client: dws.Client, site: str
+    shared: NodeCluster, client: dws.Client, site: str
 ) -> None:
     pages = {f"{site}/a": b"1", f"{site}/d/b": b"2", f"{site}/_headers": PASSWORD}
     client.put(pages)
@@ -81,7 +81,7 @@ def test_undo_commands_printed_by_rm_restore_the_pages(
 
 
 def test_undo_keeps_a_password_until_the_protected_content_is_gone(
-    shared: ClusterUnderTest, client: dws.Client, site: str, monkeypatch: pytest.MonkeyPatch
+    shared: NodeCluster, client: dws.Client, site: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client.put(before := folder(site, b"public", b"# nothing"))
     then = time.time()
@@ -107,7 +107,7 @@ def test_undo_refuses_to_restore_a_release_without_its_parents_password(
 
 
 def test_removing_releases_is_refused_if_it_would_publish_private_files(
-    shared: ClusterUnderTest, client: dws.Client, site: str, tmp_path: Path
+    shared: NodeCluster, client: dws.Client, site: str, tmp_path: Path
 ) -> None:
     client.put({f"{site}/db.sql": b"1"})
     then = time.time()
@@ -120,7 +120,7 @@ def test_removing_releases_is_refused_if_it_would_publish_private_files(
 
 
 def test_undo_skips_pages_whose_old_version_was_purged(
-    shared: ClusterUnderTest, client: dws.Client, site: str
+    shared: NodeCluster, client: dws.Client, site: str
 ) -> None:
     replaced, recreated, added = (f"{site}/{it}" for it in "abc")
     old, then = client.put({replaced: b"1", recreated: b"1"}).version, time.time()
@@ -145,7 +145,7 @@ def test_undo_reports_only_the_settings_of_its_bucket(client: dws.Client, site: 
 
 
 def test_undo_skips_a_version_whose_only_copy_is_on_a_dead_server(
-    shared: ClusterUnderTest, client: dws.Client, site: str, tmp_path: Path
+    shared: NodeCluster, client: dws.Client, site: str, tmp_path: Path
 ) -> None:
     page, blog = f"{site}/a", dws.Site(client, f"{site}/blog")
     blog.deploy(write_tree(tmp_path, {"index.html": b"1"}))

@@ -23,10 +23,11 @@ from loadgen.drill import cluster as drill_cluster
 from loadgen.drill import faults, stage
 from loadgen.drill.disks import damage
 from loadgen.drill.proxy import TcpProxy
-from tests.cluster.conftest import ClusterUnderTest, until
+from tests.launcher.launch import NodeCluster
 from tests.sim.planted import Planted, broken
+from tests.waiting import until
 
-Make = Callable[..., ClusterUnderTest]
+Make = Callable[..., NodeCluster]
 Plant = Callable[[Planted], None]
 
 ACKNOWLEDGE = Planted(

@@ -9,10 +9,11 @@ import pytest
 from click.testing import CliRunner
 
 from dws.cli.program import program
-from tests.cluster.conftest import ClusterUnderTest, until
+from tests.launcher.launch import NodeCluster
+from tests.waiting import until
 
 
-def doctor(running: ClusterUnderTest, *flags: str) -> tuple[int, dict[str, Any]]:
+def doctor(running: NodeCluster, *flags: str) -> tuple[int, dict[str, Any]]:
     """Its exit code, and what it found."""
     arguments = ["-b", running.endpoint, "doctor", "--json", *flags]
     done = CliRunner().invoke(program, arguments, env={"DWS_CONFIG": ""})
@@ -21,7 +22,7 @@ def doctor(running: ClusterUnderTest, *flags: str) -> tuple[int, dict[str, Any]]
 
 @pytest.mark.slow
 def test_doctor_reports_a_dead_server_and_fails_without_a_balancer(
-    cluster: Callable[..., ClusterUnderTest],
+    cluster: Callable[..., NodeCluster],
 ) -> None:
     running = cluster(webservers=2)
     with running.client() as client:
@@ -45,7 +46,7 @@ def test_doctor_reports_a_dead_server_and_fails_without_a_balancer(
 
 
 @pytest.mark.slow
-def test_doctor_reports_root_causes_instead_of_symptoms(cluster: Callable[..., ClusterUnderTest]) -> None:
+def test_doctor_reports_root_causes_instead_of_symptoms(cluster: Callable[..., NodeCluster]) -> None:
     running = cluster(webservers=3)
     with running.client() as client:
         client.put({"/page": b"x" * 1000})

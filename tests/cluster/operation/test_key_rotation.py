@@ -19,10 +19,10 @@ from dws.auth.keys import ClusterKeys
 from dws.errors import NotAllowed
 from dws.protocol.limits import DIRECT_MAX_BYTES
 from dws.runtime.processes import Backoff, NodeProcess
-from tests.cluster.conftest import WITHIN_S, ClusterUnderTest, running_cluster
 from tests.cluster.operation.test_doctor import doctor
-from tests.cluster.operation.test_keys import new_keys
-from tests.waiting import until
+from tests.launcher.cluster import new_keys
+from tests.launcher.launch import NodeCluster, launch
+from tests.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -37,14 +37,14 @@ def app(environ, start_response):
 
 
 @pytest.fixture
-def running(tmp_path: Path) -> Iterator[ClusterUnderTest]:
-    with running_cluster(tmp_path, 2, keys=new_keys(tmp_path / "keys")) as cluster:
+def running(tmp_path: Path) -> Iterator[NodeCluster]:
+    with launch(tmp_path, layout=NodeCluster, keys=True) as cluster:
         with cluster.client() as client:
             client.put({"/page": b"page"})
         yield cluster
 
 
-def serve(running: ClusterUnderTest, role: str, *arguments: str) -> None:
+def serve(running: NodeCluster, role: str, *arguments: str) -> None:
     """Start a gateway, an S3 gateway or an app, named after its role."""
     data = running.directory / role
     flags = ["--balancer", running.endpoint, "--keys", str(running.keys), "--data", str(data), "--port", "0"]
@@ -53,7 +53,7 @@ def serve(running: ClusterUnderTest, role: str, *arguments: str) -> None:
     running.nodes[role].start()
 
 
-def get(running: ClusterUnderTest, name: str, path: str) -> tuple[int, bytes]:
+def get(running: NodeCluster, name: str, path: str) -> tuple[int, bytes]:
     until(running.nodes[name].announced, f"{name} listens")
     with closing(HTTPConnection(urlsplit(running.nodes[name].endpoint).netloc, timeout=WITHIN_S)) as http:
         http.request("GET", path)
@@ -61,7 +61,7 @@ def get(running: ClusterUnderTest, name: str, path: str) -> tuple[int, bytes]:
         return response.status, response.read()
 
 
-def rotate(running: ClusterUnderTest) -> None:
+def rotate(running: NodeCluster) -> None:
     """Rotate the keys without an overlap, and wait until the balancer and web servers refuse the old ones."""
     assert running.keys
     old = running.key()
@@ -72,7 +72,7 @@ def rotate(running: ClusterUnderTest) -> None:
             until(lambda at=endpoint: refusal(at, old, WITHIN_S), f"{name} refuses the old key")
 
 
-def restart(running: ClusterUnderTest, name: str) -> None:
+def restart(running: NodeCluster, name: str) -> None:
     """Restart a node on the same port, so that its peers reconnect with the sockets that they have."""
     node = running.nodes[name]
     endpoint = running.status().apps[0].endpoint if node.role == "app" else node.endpoint
@@ -83,7 +83,7 @@ def restart(running: ClusterUnderTest, name: str) -> None:
     until(lambda: node.role == "app" or node.announced(), f"{name} listens")
 
 
-def problems(running: ClusterUnderTest) -> dict[tuple[str, str], str]:
+def problems(running: NodeCluster) -> dict[tuple[str, str], str]:
     """Return the text and remedy of each problem that `dws doctor` finds, by code and place."""
     found = doctor(running, "--keys", str(running.keys))[1]["problems"]
     return {(each["code"], each["where"]): f"{each['text']}; {each['next']}" for each in found}
@@ -91,7 +91,7 @@ def problems(running: ClusterUnderTest) -> dict[tuple[str, str], str]:
 
 @pytest.mark.parametrize("restarted", ["balancer", "web-1 web-2 app"])
 def test_nodes_reconnect_with_the_new_key(
-    running: ClusterUnderTest, restarted: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    running: NodeCluster, restarted: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "reader.py").write_text(APP)
     monkeypatch.chdir(tmp_path)
@@ -120,7 +120,7 @@ def test_nodes_reconnect_with_the_new_key(
         check_all_paths()
 
 
-def test_status_watch_takes_the_new_key_from_the_keys_file(running: ClusterUnderTest) -> None:
+def test_status_watch_takes_the_new_key_from_the_keys_file(running: NodeCluster) -> None:
     arguments = ["-b", running.endpoint, "status", "--watch", "--json", "--keys", str(running.keys)]
     with subprocess.Popen([sys.executable, "-m", "dws", *arguments], stdout=subprocess.PIPE) as watch:
         try:
@@ -138,7 +138,7 @@ def test_status_watch_takes_the_new_key_from_the_keys_file(running: ClusterUnder
     ("is_other_cluster", "cause"), [(False, "whose key expired"), (True, "key of another cluster")]
 )
 def test_doctor_reports_a_gateway_that_is_locked_out(
-    running: ClusterUnderTest, is_other_cluster: bool, cause: str, tmp_path: Path
+    running: NodeCluster, is_other_cluster: bool, cause: str, tmp_path: Path
 ) -> None:
     assert running.keys
     own = new_keys(tmp_path / "own") if is_other_cluster else shutil.copy(running.keys, tmp_path / "own")
@@ -152,7 +152,7 @@ def test_doctor_reports_a_gateway_that_is_locked_out(
 
 
 def test_web_server_with_old_keys_is_reported_and_rejoins_with_new_keys(
-    running: ClusterUnderTest, tmp_path: Path
+    running: NodeCluster, tmp_path: Path
 ) -> None:
     assert running.keys
     own = shutil.copy(running.keys, tmp_path / "own")

@@ -30,7 +30,9 @@ from dws.protocol.roles import ALLOWED, CLIENT_ROLES, NODE, ROLES
 from dws.runtime.endpoints import SERVERS_OFFSET, with_offset
 from patterns.request_reply import HEADER_BYTES, Requester
 from patterns.zeromq.sockets import make_socket
-from tests.cluster.conftest import ClusterUnderTest, Wire, running_cluster
+from tests.launcher.cluster import new_keys
+from tests.launcher.launch import NodeCluster, launch
+from tests.launcher.wire import Wire
 from tests.waiting import until
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -40,21 +42,16 @@ WITHIN_S = 60.0
 _THREADS: Final = 3
 
 
-def new_keys(path: Path) -> Path:
-    ClusterKeys.new(datetime.now(UTC)).save(path)
-    return path
-
-
 @pytest.fixture(scope="module")
-def keyed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
+def keyed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
     directory = tmp_path_factory.mktemp("keyed")
-    with running_cluster(directory, keys=new_keys(directory / "keys")) as running:
+    with launch(directory, layout=NodeCluster, keys=True) as running:
         with running.client() as client:
             client.put({"/a": b"a"})
         yield running
 
 
-def key_for(running: ClusterUnderTest, role: str) -> ClientKey:
+def key_for(running: NodeCluster, role: str) -> ClientKey:
     assert running.keys
     keys = ClusterKeys.load(running.keys)
     return keys.node(datetime.now(UTC)) if role == NODE else keys.client(role, datetime.now(UTC))
@@ -92,7 +89,7 @@ def example(kind: type[Any]) -> bytes:
     return bytes.fromhex(stored["frame"])[HEADER_BYTES:]
 
 
-def test_each_role_may_send_only_its_allowed_requests(keyed: ClusterUnderTest) -> None:
+def test_each_role_may_send_only_its_allowed_requests(keyed: NodeCluster) -> None:
     server = keyed.servers()["web-1"].endpoint
     for role in ROLES:
         for endpoint, union in ((keyed.endpoint, ClientRequest), (server, PageRequest)):
@@ -101,7 +98,7 @@ def test_each_role_may_send_only_its_allowed_requests(keyed: ClusterUnderTest) -
         client.resume("web-1")
 
 
-def test_relayed_request_is_authorized_by_the_original_clients_key(keyed: ClusterUnderTest) -> None:
+def test_relayed_request_is_authorized_by_the_original_clients_key(keyed: NodeCluster) -> None:
     port, node = with_offset(keyed.endpoint, SERVERS_OFFSET), key_for(keyed, NODE)
     everything = set(get_args(ClientRequest))
     for role in CLIENT_ROLES:
@@ -111,14 +108,14 @@ def test_relayed_request_is_authorized_by_the_original_clients_key(keyed: Cluste
         client.resume("web-1")
 
 
-def test_node_port_refuses_client_keys(keyed: ClusterUnderTest) -> None:
+def test_node_port_refuses_client_keys(keyed: NodeCluster) -> None:
     port = with_offset(keyed.endpoint, SERVERS_OFFSET)
     assert refusal(port, key_for(keyed, NODE), WITHIN_S) is None
     for role in CLIENT_ROLES:
         assert refusal(port, key_for(keyed, role), WITHIN_S)
 
 
-def test_missing_or_wrong_key_raises_not_allowed_with_the_reason(keyed: ClusterUnderTest) -> None:
+def test_missing_or_wrong_key_raises_not_allowed_with_the_reason(keyed: NodeCluster) -> None:
     other = ClusterKeys.new(datetime.now(UTC)).client("read", datetime.now(UTC))
     stale = replace(key_for(keyed, "read"), pair=other.pair)
 
@@ -139,7 +136,7 @@ def test_missing_or_wrong_key_raises_not_allowed_with_the_reason(keyed: ClusterU
 
 
 @pytest.mark.slow
-def test_async_client_reads_with_a_key_and_is_refused_without_a_key(keyed: ClusterUnderTest) -> None:
+def test_async_client_reads_with_a_key_and_is_refused_without_a_key(keyed: NodeCluster) -> None:
     async def get(key: str | None) -> bytes:
         async with dws.connect_async(keyed.endpoint, key=key, timeout_s=WITHIN_S) as client:
             return await client.get("/a")
@@ -149,7 +146,7 @@ def test_async_client_reads_with_a_key_and_is_refused_without_a_key(keyed: Clust
         asyncio.run(get(None))
 
 
-def test_raw_client_example_authenticates_with_a_key(keyed: ClusterUnderTest) -> None:
+def test_raw_client_example_authenticates_with_a_key(keyed: NodeCluster) -> None:
     done = subprocess.run(
         [sys.executable, RAW_CLIENT, keyed.endpoint, "/a"],
         env=os.environ | {"DWS_KEY": key_for(keyed, "read").line()}, capture_output=True, check=True,
@@ -157,7 +154,7 @@ def test_raw_client_example_authenticates_with_a_key(keyed: ClusterUnderTest) ->
     assert done.stdout == b"a"
 
 
-def test_unencrypted_request_gets_no_reply_from_a_cluster_with_keys(keyed: ClusterUnderTest) -> None:
+def test_unencrypted_request_gets_no_reply_from_a_cluster_with_keys(keyed: NodeCluster) -> None:
     """It has sockets without keys, and knows no more than that nobody answers."""
     with Wire() as wire, pytest.raises(TimeoutError):
         wire.ask(keyed.endpoint, Ping(), within_s=1.0)
@@ -166,7 +163,7 @@ def test_unencrypted_request_gets_no_reply_from_a_cluster_with_keys(keyed: Clust
 @pytest.mark.slow
 def test_client_and_server_with_keys_report_that_the_cluster_has_no_keys(tmp_path: Path) -> None:
     key = ClusterKeys.new(datetime.now(UTC)).client("read", datetime.now(UTC))
-    with running_cluster(tmp_path, 1, copies=1) as running:
+    with launch(tmp_path, layout=NodeCluster, webservers=1, copies=1) as running:
         with (
             running.client(key=key, timeout_s=WITHIN_S) as client,
             pytest.raises(NotAllowed, match="no keys"),
@@ -190,7 +187,7 @@ def test_client_and_server_with_keys_report_that_the_cluster_has_no_keys(tmp_pat
 class Load:
     """Threads that write and read until they are told to stop. `line` is the key that they are to use."""
 
-    def __init__(self, running: ClusterUnderTest, line: str) -> None:
+    def __init__(self, running: NodeCluster, line: str) -> None:
         self.line = line
         self.in_use: dict[int, str] = {}
         self._running = running
@@ -232,7 +229,7 @@ def test_no_request_fails_during_a_key_rotation(tmp_path: Path) -> None:
     rotated = keys.rotated(now, timedelta(days=1))
     new, old = rotated.secrets
     old_line, new_line = (each.client("write", now).line() for each in (keys, rotated))
-    with running_cluster(tmp_path, keys=path) as running:
+    with launch(tmp_path, layout=NodeCluster, keys=path) as running:
 
         def save(secrets: tuple[Secret, ...], number: int) -> None:
             replace(rotated, secrets=secrets).save(path)
@@ -255,5 +252,5 @@ def test_no_request_fails_during_a_key_rotation(tmp_path: Path) -> None:
             client.status()
 
 
-def _times_read(running: ClusterUnderTest, name: str) -> int:
+def _times_read(running: NodeCluster, name: str) -> int:
     return running.log(name).count("reloaded the keys")

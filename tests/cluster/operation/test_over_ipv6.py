@@ -20,8 +20,8 @@ from dws.runtime.processes import node_environment
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor
 from patterns.address import Address
-from tests.cluster.conftest import QUICK
 from tests.ipv6 import needs_ipv6
+from tests.launcher.nodes import QUICK
 from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, needs_ipv6]

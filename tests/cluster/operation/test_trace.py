@@ -20,9 +20,9 @@ from dws.cli.program import program
 from dws.cli.session import Session
 from dws.protocol.limits import MIB
 from patterns.line import FAR_BYTES
-from tests.cluster.conftest import ClusterUnderTest
+from tests.launcher.launch import NodeCluster
 
-Make = Callable[..., ClusterUnderTest]
+Make = Callable[..., NodeCluster]
 Rows = list[dict[str, Any]]
 
 CHUNKS = 40
@@ -49,7 +49,7 @@ class Interposed:
 
 
 def trace(
-    running: ClusterUnderTest, *arguments: str, replies: int = 0, act: Callable[[Any], None] | None = None
+    running: NodeCluster, *arguments: str, replies: int = 0, act: Callable[[Any], None] | None = None
 ) -> tuple[int, str]:
     """(exit code, standard output). act: is given the trace, after so many replies."""
 

@@ -29,7 +29,7 @@ from dws.sdk.client import calls_of
 from dws.sdk.inputs.file_scan import scan_tree
 from loadgen.drill.cluster import DrillCluster
 from tests.http.certificates import made
-from tests.http.real_cluster import RealCluster
+from tests.launcher.launch import SupervisedCluster, launch
 from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -39,26 +39,30 @@ Dws = Callable[..., Result]
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SupervisedCluster]:
     home = tmp_path_factory.mktemp("deploys")
     made(home)
     tls = ("--tls-cert", str(home / "one.pem"), "--tls-key", str(home / "one.key"))
-    with RealCluster(
-        home / "data", "--keys", "--set", "private=/_dws/", *tls, webservers=2, site=None
+    with launch(
+        home / "data", "--keys", "--set", "private=/_dws/", *tls, layout=SupervisedCluster
     ) as running:
         yield running
 
 
 @pytest.fixture
-def client(cluster: RealCluster) -> Iterator[Client]:
+def client(cluster: SupervisedCluster) -> Iterator[Client]:
     with cluster.client() as connected:
         yield connected
 
 
 @pytest.fixture
-def dws(cluster: RealCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Dws:
+def dws(cluster: SupervisedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Dws:
     monkeypatch.chdir(tmp_path)
-    settings = {"DWS_CONFIG": "", "DWS_BALANCER": cluster.endpoint, "DWS_KEYS": str(cluster.data / "keys")}
+    settings = {
+        "DWS_CONFIG": "",
+        "DWS_BALANCER": cluster.endpoint,
+        "DWS_KEYS": str(cluster.directory / "keys"),
+    }
 
     def run(line: str, code: int = 0, **more: str) -> Result:
         result = CliRunner().invoke(program, line.split(), env=settings | {"DWS_TIMEOUT_S": "60"} | more)
@@ -198,7 +202,7 @@ def test_page_commands_mention_the_active_release(dws: Dws, client: Client) -> N
 
 
 def test_deploy_token_is_limited_to_its_site_and_old_blobs_are_removed(
-    dws: Dws, cluster: RealCluster, client: Client
+    dws: Dws, cluster: SupervisedCluster, client: Client
 ) -> None:
     token = dws("token --deploy /ci --for 1h").stdout
     job = {
@@ -208,7 +212,7 @@ def test_deploy_token_is_limited_to_its_site_and_old_blobs_are_removed(
     }
     write(Path("site"), a=b"1", b=LARGE)
     assert "certificate" in dws("deploy site --to /ci", 2, **job).stderr
-    job["SSL_CERT_FILE"] = str(cluster.data.parent / "one.pem")
+    job["SSL_CERT_FILE"] = str(cluster.directory.parent / "one.pem")
     for other in ("/", "/ci-2"):
         dws(f"deploy site --to {other}", 6, **job)
     dws("deploy site --to /ci --keep 1 --grace 0", **job)
@@ -218,7 +222,7 @@ def test_deploy_token_is_limited_to_its_site_and_old_blobs_are_removed(
     assert len(list(client.list(releases.blob_name("/ci", b"")))) == 4  # with the manifest and its part
 
 
-def test_the_release_cookie_is_secure_over_https(dws: Dws, cluster: RealCluster) -> None:
+def test_the_release_cookie_is_secure_over_https(dws: Dws, cluster: SupervisedCluster) -> None:
     write(Path("site"), **{"index.html": b""})
     dws("deploy site --to /tls --domain tls.test")
     browser = HTTPSConnection(urlsplit(cluster.gateway).netloc, context=ssl._create_unverified_context())
@@ -251,7 +255,7 @@ def test_a_lock_without_an_expiry_does_not_block_deploys(client: Client) -> None
 
 
 def test_deploy_step_from_a_disconnected_client_does_not_change_the_site(
-    cluster: RealCluster, dws: Dws, client: Client
+    cluster: SupervisedCluster, dws: Dws, client: Client
 ) -> None:
     for data in (b"1", b"2"):
         write(Path("site"), a=data)
@@ -274,7 +278,7 @@ def test_deploy_step_from_a_disconnected_client_does_not_change_the_site(
 
 @pytest.mark.parametrize("stalls", ["sweep", "publish"])
 def test_stalled_sweep_or_publish_raises_try_again_and_breaks_no_release(
-    cluster: RealCluster, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stalls: str
+    cluster: SupervisedCluster, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stalls: str
 ) -> None:
     site = f"/{stalls}"
     contents, publish = prepared(tmp_path, site, b"1")

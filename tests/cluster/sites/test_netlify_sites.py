@@ -11,7 +11,7 @@ from dws.errors import Refused
 from tests.cluster.sites import test_sites
 from tests.cluster.sites.test_sites import Get, Run, build, job
 from tests.gateway.sites.test_netlify_toml import DIST, MOVED, PASSWORD
-from tests.http.real_cluster import RealCluster
+from tests.launcher.launch import SupervisedCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 cluster, client, run, get = test_sites.cluster, test_sites.client, test_sites.run, test_sites.get
@@ -32,7 +32,7 @@ def statuses(get: Get, url: str) -> list[int]:
 
 
 def test_rules_survive_downloads_and_edits(
-    run: Run, get: Get, cluster: RealCluster, client: dws.Client
+    run: Run, get: Get, cluster: SupervisedCluster, client: dws.Client
 ) -> None:
     site, url = dws.Site(client, "/shop"), "http://shop.test"
     run("deploy project/dist --to /shop --domain shop.test")
@@ -82,7 +82,7 @@ def test_put_is_refused_only_if_it_would_expose_protected_files(run: Run, client
 
 
 def test_unapplied_netlify_toml_is_reported_and_never_served(
-    run: Run, get: Get, cluster: RealCluster, client: dws.Client, monkeypatch: pytest.MonkeyPatch
+    run: Run, get: Get, cluster: SupervisedCluster, client: dws.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     site, folder = dws.Site(client, "/earlier"), build("site", SITE | CONFIG)
     client.put({"/plain/netlify.toml": PASSWORD.encode()})

@@ -23,9 +23,9 @@ from dws.deploy.deploy import ClientLink
 from dws.protocol.namespace import ALL_KINDS
 from dws.protocol.releases import DEPLOY, blob_name, claim_name, pack_state, state_name
 from dws.protocol.roles import WRITE
-from tests.http.real_cluster import WITHIN_S, RealCluster
 from tests.http.test_shown_releases import Answer
-from tests.waiting import until
+from tests.launcher.launch import SupervisedCluster, launch
+from tests.waiting import WITHIN_S, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -36,13 +36,13 @@ Get = Callable[..., Answer]
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
-    with RealCluster(tmp_path_factory.mktemp("sites") / "data", "--keys", webservers=2, site=None) as running:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SupervisedCluster]:
+    with launch(tmp_path_factory.mktemp("sites") / "data", "--keys", layout=SupervisedCluster) as running:
         yield running
 
 
 @pytest.fixture
-def client(cluster: RealCluster) -> Iterator[dws.Client]:
+def client(cluster: SupervisedCluster) -> Iterator[dws.Client]:
     with cluster.client() as connected:
         yield connected
 
@@ -53,9 +53,9 @@ def _in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def run(cluster: RealCluster) -> Run:
+def run(cluster: SupervisedCluster) -> Run:
     settings = {
-        "DWS_CONFIG": "", "DWS_BALANCER": cluster.endpoint, "DWS_KEYS": str(cluster.data / "keys"),
+        "DWS_CONFIG": "", "DWS_BALANCER": cluster.endpoint, "DWS_KEYS": str(cluster.directory / "keys"),
         "DWS_TIMEOUT_S": "60", "DWS_PUBLIC_URL": cluster.gateway,
     }  # fmt: skip
 
@@ -68,7 +68,7 @@ def run(cluster: RealCluster) -> Run:
 
 
 @pytest.fixture
-def get(cluster: RealCluster) -> Get:
+def get(cluster: SupervisedCluster) -> Get:
     """Return a function that requests a URL from the test's gateway, whatever the URL's host."""
 
     def get(url: str, method: str = "GET", body: bytes | None = None, **fields: str) -> Answer:
@@ -89,14 +89,14 @@ def build(name: str, files: dict[str, bytes]) -> Path:
     return Path(name)
 
 
-def job(cluster: RealCluster, client: dws.Client, name: str) -> dict[str, str]:
+def job(cluster: SupervisedCluster, client: dws.Client, name: str) -> dict[str, str]:
     """Return the settings of a CI job whose access key may deploy the site of the same name."""
     token = client.create_access_key(name, deploy=[f"/{name}"]).token
     return {"DWS_KEYS": "", "DWS_GATEWAY": cluster.gateway, "DWS_TOKEN": token}
 
 
 def test_one_command_publishes_a_private_bucket_on_its_domains(
-    run: Run, get: Get, cluster: RealCluster, client: dws.Client
+    run: Run, get: Get, cluster: SupervisedCluster, client: dws.Client
 ) -> None:
     build("site", {"index.html": b"shop", "health.html": b"Our health services"})
     urls = run("deploy site --to /shop --domain Shop.test --domain bücher.test").stdout.splitlines()[1:]
@@ -112,7 +112,7 @@ def test_one_command_publishes_a_private_bucket_on_its_domains(
 
 
 def test_deploy_names_the_domains_that_redirect_to_the_site(
-    run: Run, cluster: RealCluster, client: dws.Client
+    run: Run, cluster: SupervisedCluster, client: dws.Client
 ) -> None:
     build("site", {"index.html": b"cafe"})
     client.add_domain("www.cafe.test", redirect_to="https://cafe.test")
@@ -132,12 +132,12 @@ def test_an_existing_folder_keeps_its_visibility(client: dws.Client) -> None:
 
 
 def test_a_deploy_with_a_bad_domain_or_option_changes_nothing(
-    run: Run, cluster: RealCluster, client: dws.Client
+    run: Run, cluster: SupervisedCluster, client: dws.Client
 ) -> None:
     build("site", {"index.html": b""})
     client.put({"/there/a": b""})
     client.add_domain("taken.test", to="/there")
-    key = ClusterKeys.load(cluster.data / "keys").client(WRITE, datetime.now(UTC)).line()
+    key = ClusterKeys.load(cluster.directory / "keys").client(WRITE, datetime.now(UTC)).line()
     before = list(client.list(kinds=ALL_KINDS)), client.audit_log()
     for line, code, why, settings in (
         ("/fresh --domain ok.test --domain bad_host", 2, "invalid host name", {}),
@@ -156,7 +156,7 @@ def test_a_deploy_with_a_bad_domain_or_option_changes_nothing(
 
 
 def test_changes_record_their_message_key_and_audit_entry(
-    run: Run, cluster: RealCluster, client: dws.Client
+    run: Run, cluster: SupervisedCluster, client: dws.Client
 ) -> None:
     since, ci, site = time.time(), job(cluster, client, "audited"), dws.Site(client, "/audited")
     run("deploy --to /audited", str(build("one", {"a": b"1"})), "-m", "First \x1b[31m\n\nDetails", **ci)
@@ -259,7 +259,7 @@ def test_named_preview_keeps_its_url_across_deploys_until_it_is_removed(
 @pytest.mark.parametrize("name", ["direct", "http"])
 @pytest.mark.parametrize("size_bytes", [200_000, 2_000_000])
 def test_a_deploy_over_the_quota_leaves_space_for_a_smaller_one(
-    run: Run, cluster: RealCluster, client: dws.Client, name: str, size_bytes: int
+    run: Run, cluster: SupervisedCluster, client: dws.Client, name: str, size_bytes: int
 ) -> None:
     bucket = f"{name}-{size_bytes}"
     client.create_bucket(bucket, quota_bytes=3 * size_bytes, history_s=0)
@@ -275,7 +275,7 @@ def test_a_deploy_over_the_quota_leaves_space_for_a_smaller_one(
 
 
 def test_a_full_bucket_answers_507_and_can_be_rolled_back(
-    get: Get, cluster: RealCluster, client: dws.Client
+    get: Get, cluster: SupervisedCluster, client: dws.Client
 ) -> None:
     site = dws.Site(client, "/full")
     for data in (b"1", b"2"):
@@ -287,7 +287,9 @@ def test_a_full_bucket_answers_507_and_can_be_rolled_back(
     assert site.rollback().shown == 1
 
 
-def test_a_deploy_that_loses_the_front_page_warns(run: Run, cluster: RealCluster, client: dws.Client) -> None:
+def test_a_deploy_that_loses_the_front_page_warns(
+    run: Run, cluster: SupervisedCluster, client: dws.Client
+) -> None:
     build("site", {"public/index.html": b""})
     ci = job(cluster, client, "wrong")
     assert not run("deploy site/public --to /wrong", **ci).stderr

@@ -7,8 +7,8 @@ import pytest
 
 import dws
 from dws.protocol.limits import CHUNK_BYTES
-from tests.cluster.conftest import ClusterUnderTest, running_cluster
 from tests.cluster.sites.test_write_order import PASSWORD, run, write_tree
+from tests.launcher.launch import NodeCluster, launch
 
 pytestmark = pytest.mark.slow
 
@@ -16,15 +16,15 @@ PAGE_BYTES = 2000
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
+def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
     # With equal loads, placement depends neither on the host's speed nor on what earlier tests stored.
     weights = {"weight_stored": 0, "weight_visits": 0, "weight_rtt": 0}
-    with running_cluster(tmp_path_factory.mktemp("spreading"), 4, None, **weights) as cluster:
+    with launch(tmp_path_factory.mktemp("spreading"), layout=NodeCluster, webservers=4, **weights) as cluster:
         yield cluster
 
 
 @pytest.fixture
-def client(running: ClusterUnderTest) -> Iterator[dws.Client]:
+def client(running: NodeCluster) -> Iterator[dws.Client]:
     with running.client() as client:
         client.remove([record.name for record in client.list()])
         yield client
@@ -43,7 +43,7 @@ def check_spread(client: dws.Client) -> None:
 
 @pytest.mark.parametrize("command", ["put", "put --delete --yes", "deploy"])
 def test_command_spreads_a_small_site(
-    running: ClusterUnderTest, client: dws.Client, tmp_path: Path, command: str
+    running: NodeCluster, client: dws.Client, tmp_path: Path, command: str
 ) -> None:
     run(running, *command.split(), write_tree(tmp_path, pages()), "--to", "/site")
     check_spread(client)
@@ -56,7 +56,7 @@ def test_first_deploy_spreads_the_files_that_it_copies_from_pages(client: dws.Cl
     check_spread(client)
 
 
-def test_restore_spreads_its_pages(running: ClusterUnderTest, client: dws.Client, tmp_path: Path) -> None:
+def test_restore_spreads_its_pages(running: NodeCluster, client: dws.Client, tmp_path: Path) -> None:
     client.put(pages())
     assert len({it.version for it in client.list()}) == 1
     run(running, "backup", tmp_path / "backup")

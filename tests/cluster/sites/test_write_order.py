@@ -21,7 +21,7 @@ from dws.filesystem import DwsFileSystem
 from dws.protocol.limits import CHUNK_BYTES
 from dws.sdk import calls
 from dws.sdk.transport.thread_runner import Runner
-from tests.cluster.conftest import ClusterUnderTest, running_cluster
+from tests.launcher.launch import NodeCluster, launch
 
 pytestmark = pytest.mark.slow
 
@@ -35,13 +35,13 @@ FILES = ["A", "B", "C", "a", "b", "c"]
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
-    with running_cluster(tmp_path_factory.mktemp("order")) as cluster:
+def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
+    with launch(tmp_path_factory.mktemp("order"), layout=NodeCluster) as cluster:
         yield cluster
 
 
 @pytest.fixture
-def client(running: ClusterUnderTest) -> Iterator[dws.Client]:
+def client(running: NodeCluster) -> Iterator[dws.Client]:
     with running.client() as client:
         client.remove([record.name for record in client.list()])
         yield client
@@ -92,7 +92,7 @@ def write_tree(directory: Path, pages: Mapping[str, bytes]) -> Path:
     return directory
 
 
-def run(running: ClusterUnderTest, *arguments: str | Path) -> str:
+def run(running: NodeCluster, *arguments: str | Path) -> str:
     done = CliRunner().invoke(program, ["-b", running.endpoint, *map(str, arguments)], env={"DWS_CONFIG": ""})
     assert done.exit_code == 0, done.output
     return done.stdout
@@ -121,7 +121,7 @@ CHANGES = {
 
 @pytest.mark.parametrize("change", CHANGES)
 def test_put_never_exposes_a_secret(
-    running: ClusterUnderTest, client: dws.Client, exposed: set[str], tmp_path: Path, change: str
+    running: NodeCluster, client: dws.Client, exposed: set[str], tmp_path: Path, change: str
 ) -> None:
     before, after = CHANGES[change]
     if before:
@@ -134,7 +134,7 @@ def test_put_never_exposes_a_secret(
 
 
 def test_upload_replaces_a_secret_before_it_takes_the_password_off(
-    running: ClusterUnderTest, client: dws.Client, exposed: set[str], tmp_path: Path
+    running: NodeCluster, client: dws.Client, exposed: set[str], tmp_path: Path
 ) -> None:
     before, after = CHANGES["folder published"]
     client.put(before)
@@ -150,7 +150,7 @@ def test_upload_changes_a_password_before_its_pages(client: dws.Client, tmp_path
 
 
 def test_fsspec_stores_a_password_before_its_pages(
-    running: ClusterUnderTest, client: dws.Client, tmp_path: Path
+    running: NodeCluster, client: dws.Client, tmp_path: Path
 ) -> None:
     fs = DwsFileSystem(balancer=running.endpoint)
     fs.put(str(write_tree(tmp_path, folder("", SECRET, PASSWORD))), "/put", recursive=True)
@@ -164,7 +164,7 @@ def test_fsspec_stores_a_password_before_its_pages(
         assert (first.name, len(others)) == (f"{prefix}_headers", len(FILES))
 
 
-def test_rm_never_exposes_a_secret(running: ClusterUnderTest, client: dws.Client, exposed: set[str]) -> None:
+def test_rm_never_exposes_a_secret(running: NodeCluster, client: dws.Client, exposed: set[str]) -> None:
     client.put(folder("/x", SECRET, PASSWORD) | folder("/y/z", SECRET, PASSWORD))
     run(running, "rm", "-r", "--yes", "/")
     assert exposed == set()
@@ -172,7 +172,7 @@ def test_rm_never_exposes_a_secret(running: ClusterUnderTest, client: dws.Client
 
 
 def test_restore_never_exposes_a_secret(
-    running: ClusterUnderTest, client: dws.Client, exposed: set[str], tmp_path: Path
+    running: NodeCluster, client: dws.Client, exposed: set[str], tmp_path: Path
 ) -> None:
     pages = {"/A": LARGE_SECRET, "/_headers": PASSWORD}
     client.put(pages)
@@ -184,7 +184,7 @@ def test_restore_never_exposes_a_secret(
 
 
 def test_no_other_batch_starts_before_the_headers_file_is_visible(
-    running: ClusterUnderTest, client: dws.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    running: NodeCluster, client: dws.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started_early: list[str] = []
     begin = Runner.begin
@@ -216,7 +216,7 @@ def test_headers_files_expire_last(client: dws.Client, tmp_path: Path, if_absent
 
 
 def test_put_delete_keeps_the_reservation_of_an_app(
-    running: ClusterUnderTest, client: dws.Client, tmp_path: Path
+    running: NodeCluster, client: dws.Client, tmp_path: Path
 ) -> None:
     client.put({"/_dws/apps/shop": b"", "/old": b""})
     run(running, "put", write_tree(tmp_path, {"/new": b""}), "--to", "/", "--delete", "--yes")

@@ -3,14 +3,15 @@
 from types import TracebackType
 from typing import Self
 
-from tests.cluster.conftest import ClusterUnderTest, until
+from tests.launcher.launch import NodeCluster
+from tests.waiting import until
 
 
 class HalfStored:
     """Of a page over a chunk, on a cluster of two web servers. Made before the put begins, and entered when
     a part of it was sent: the server that has it is its primary."""
 
-    def __init__(self, running: ClusterUnderTest) -> None:
+    def __init__(self, running: NodeCluster) -> None:
         self._running = running
         self._pages = {name: server.pages for name, server in running.servers().items()}
         self.primary = self.backup = ""

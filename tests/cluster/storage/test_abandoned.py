@@ -11,8 +11,8 @@ import pytest
 
 import dws
 from dws.protocol.limits import MIB
-from tests.cluster.conftest import ClusterUnderTest
 from tests.cluster.storage.half_stored import HalfStored
+from tests.launcher.launch import NodeCluster
 
 ROOT = Path(__file__).resolve().parents[3]
 SIZE = 40 * MIB
@@ -30,7 +30,7 @@ def remove(client: dws.Client) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(("change", "left"), [(put, b"new"), (remove, None)], ids=["put", "rm"])
 def test_upload_of_a_killed_client_does_not_override_a_later_put_or_rm(
-    cluster: Callable[..., ClusterUnderTest],
+    cluster: Callable[..., NodeCluster],
     change: Callable[[dws.Client], None],
     left: bytes | None,
 ) -> None:

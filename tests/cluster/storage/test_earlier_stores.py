@@ -6,7 +6,8 @@ import pytest
 
 from dws.errors import NotFound
 from dws.supervisor.supervisor import BALANCER
-from tests.cluster.conftest import QUICK, ClusterUnderTest
+from tests.launcher.launch import NodeCluster
+from tests.launcher.nodes import QUICK
 from tests.stores.earlier_stores import ARCHIVES, DRAINED, PAGES, REMOVED, WEBSERVERS, unpack
 
 pytestmark = pytest.mark.slow
@@ -15,7 +16,7 @@ pytestmark = pytest.mark.slow
 @pytest.mark.parametrize("archive", ARCHIVES, ids=lambda archive: archive.stem)
 def test_a_cluster_starts_on_stores_of_an_earlier_release(tmp_path: Path, archive: Path) -> None:
     unpack(archive, tmp_path)
-    running = ClusterUnderTest(tmp_path, QUICK)
+    running = NodeCluster(tmp_path, QUICK)
     try:
         running.add(BALANCER, port=0)
         running.start(BALANCER)

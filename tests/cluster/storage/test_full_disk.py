@@ -8,15 +8,16 @@ import pytest
 
 from dws.errors import Full
 from dws.protocol.limits import MIB
-from tests.cluster.conftest import ClusterUnderTest, until
+from tests.launcher.launch import NodeCluster
+from tests.waiting import until
 
-Make = Callable[..., ClusterUnderTest]
+Make = Callable[..., NodeCluster]
 
 OLD = random.Random(1).randbytes(6 * MIB)
 NEW = random.Random(2).randbytes(6 * MIB)
 
 
-def has_put(running: ClusterUnderTest, name: str, body: bytes) -> bool:
+def has_put(running: NodeCluster, name: str, body: bytes) -> bool:
     with running.client() as client:
         try:
             client.put({name: body})

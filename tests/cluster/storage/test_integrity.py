@@ -19,11 +19,14 @@ from dws.protocol.limits import INLINE_MAX_BYTES, MIB
 from dws.protocol.messages import Doubt, NodeStats, NodeStatsAre, Verified, Verify
 from dws.protocol.names import bucket_of, page_key
 from dws.stores.pages.segments import unpack_extent
-from tests.cluster.conftest import MAP_BYTES, ClusterUnderTest, Wire, running_cluster, until
+from tests.launcher.launch import NodeCluster, launch
+from tests.launcher.nodes import MAP_BYTES
+from tests.launcher.wire import Wire
+from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 
-Make = Callable[..., ClusterUnderTest]
+Make = Callable[..., NodeCluster]
 
 #: The scrubber as fast as it may be, and round after round.
 HASTY = {"scrub_bytes_s": "512MiB", "scrub_every_s": 0, "disk_check_s": 0.5}
@@ -42,34 +45,36 @@ def pages_below(prefix: str) -> dict[str, bytes]:
 
 
 @pytest.fixture(scope="module")
-def scrubbed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
+def scrubbed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
     """Shared by tests that leave every server running, and use pages of their own."""
-    with running_cluster(tmp_path_factory.mktemp("scrubbed"), **HASTY | {"scrub_every_s": 1}) as running:
+    with launch(
+        tmp_path_factory.mktemp("scrubbed"), layout=NodeCluster, **HASTY | {"scrub_every_s": 1}
+    ) as running:
         yield running
 
 
 @pytest.fixture(scope="module")
-def unscrubbed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
+def unscrubbed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
     """The same, with servers that are read in turn and notice soon that a disk hangs."""
     directory, watched = tmp_path_factory.mktemp("unscrubbed"), {"disk_check_s": 0.5, "sick_s": 1.0}
-    with running_cluster(directory, policy="round-robin", **watched, **UNSCRUBBED) as running:
+    with launch(directory, layout=NodeCluster, policy="round-robin", **watched, **UNSCRUBBED) as running:
         yield running
 
 
-def version_of(running: ClusterUnderTest, name: str) -> int:
+def version_of(running: NodeCluster, name: str) -> int:
     with running.client() as client:
         stat = client.stat([name])[0]
         assert stat is not None
         return stat.record.version
 
 
-def page_file(running: ClusterUnderTest, server: str, name: str) -> Path:
+def page_file(running: NodeCluster, server: str, name: str) -> Path:
     version = version_of(running, name)
     stem = f"{page_key(name).hex()}-{version:016x}"
     return running.data(server) / "pages" / f"{bucket_of(version):02x}" / stem
 
 
-def spoil(running: ClusterUnderTest, server: str, name: str, at: int = 100) -> None:
+def spoil(running: NodeCluster, server: str, name: str, at: int = 100) -> None:
     """One byte of the page changes where it lies on this server's disk."""
     path = page_file(running, server, name)
     if not path.exists():
@@ -84,7 +89,7 @@ def spoil(running: ClusterUnderTest, server: str, name: str, at: int = 100) -> N
         file.write(bytes([byte[0] ^ 1]))
 
 
-def _place(running: ClusterUnderTest, server: str, name: str) -> bytes | None:
+def _place(running: NodeCluster, server: str, name: str) -> bytes | None:
     """Where the bytes of a small page lie, once that was written down."""
     store = str(running.data(server) / "store.mdb")
     key = version_of(running, name).to_bytes(8, "big") + page_key(name)
@@ -95,7 +100,7 @@ def _place(running: ClusterUnderTest, server: str, name: str) -> bytes | None:
             return found
 
 
-def set_aside(running: ClusterUnderTest, server: str) -> dict[str, Path]:
+def set_aside(running: NodeCluster, server: str) -> dict[str, Path]:
     """Pages that the server set aside, each with the file that tells why."""
     found = {}
     for path in (running.data(server) / "quarantine").glob("*.json"):
@@ -105,14 +110,14 @@ def set_aside(running: ClusterUnderTest, server: str) -> dict[str, Path]:
     return found
 
 
-def stats(running: ClusterUnderTest, server: str) -> NodeStatsAre:
+def stats(running: NodeCluster, server: str) -> NodeStatsAre:
     with Wire() as wire:
         reply = wire.ask(running.servers()[server].endpoint, NodeStats(0))
     assert isinstance(reply, NodeStatsAre)
     return reply
 
 
-def wait_two_good_copies(running: ClusterUnderTest, pages: dict[str, bytes] = PAGES) -> None:
+def wait_two_good_copies(running: NodeCluster, pages: dict[str, bytes] = PAGES) -> None:
     def good() -> bool:
         return all(
             list(held.values()).count(pages[name]) >= 2 and set(held.values()) == {pages[name]}
@@ -122,7 +127,7 @@ def wait_two_good_copies(running: ClusterUnderTest, pages: dict[str, bytes] = PA
     until(good, "two good copies of everything")
 
 
-def check_all(running: ClusterUnderTest, pages: dict[str, bytes] = PAGES) -> None:
+def check_all(running: NodeCluster, pages: dict[str, bytes] = PAGES) -> None:
     with running.client() as client:
         assert client.get_many(list(pages)) == pages
 
@@ -130,7 +135,7 @@ def check_all(running: ClusterUnderTest, pages: dict[str, bytes] = PAGES) -> Non
 # A page
 
 
-def test_the_scrubber_finds_changed_bytes_and_they_are_replaced(scrubbed: ClusterUnderTest) -> None:
+def test_the_scrubber_finds_changed_bytes_and_they_are_replaced(scrubbed: NodeCluster) -> None:
     pages = pages_below("/scrubbed")
     with scrubbed.client() as client:
         client.put(pages)
@@ -149,7 +154,7 @@ def test_the_scrubber_finds_changed_bytes_and_they_are_replaced(scrubbed: Cluste
     assert "damaged and was quarantined" in scrubbed.log(server)
 
 
-def test_corrupt_last_copy_is_quarantined_and_not_served(scrubbed: ClusterUnderTest) -> None:
+def test_corrupt_last_copy_is_quarantined_and_not_served(scrubbed: NodeCluster) -> None:
     with scrubbed.client() as client:
         client.put({"/alone.html": SMALL}, copies=1)
         server = scrubbed.holders("/alone.html")[0]
@@ -163,7 +168,7 @@ def test_corrupt_last_copy_is_quarantined_and_not_served(scrubbed: ClusterUnderT
     assert sum(a != b for a, b in zip(kept, SMALL, strict=True)) == 1
 
 
-def test_read_of_a_corrupt_copy_triggers_quarantine_and_repair(unscrubbed: ClusterUnderTest) -> None:
+def test_read_of_a_corrupt_copy_triggers_quarantine_and_repair(unscrubbed: NodeCluster) -> None:
     pages = pages_below("/read")
     small, _, large = pages
     with unscrubbed.client() as client:
@@ -185,7 +190,7 @@ def test_read_of_a_corrupt_copy_triggers_quarantine_and_repair(unscrubbed: Clust
     wait_two_good_copies(unscrubbed, pages)
 
 
-def test_missing_page_file_is_detected_on_read_and_repaired(unscrubbed: ClusterUnderTest) -> None:
+def test_missing_page_file_is_detected_on_read_and_repaired(unscrubbed: NodeCluster) -> None:
     with unscrubbed.client() as client:
         client.put({"/gone.bin": FILE})
         server = unscrubbed.holders("/gone.bin")[0]
@@ -195,7 +200,7 @@ def test_missing_page_file_is_detected_on_read_and_repaired(unscrubbed: ClusterU
     wait_two_good_copies(unscrubbed, {"/gone.bin": FILE})
 
 
-def test_verify_reply_lists_the_intact_and_the_corrupt_pages(unscrubbed: ClusterUnderTest) -> None:
+def test_verify_reply_lists_the_intact_and_the_corrupt_pages(unscrubbed: NodeCluster) -> None:
     pages = pages_below("/verified")
     small, _, large = pages
     with unscrubbed.client() as client:
@@ -232,7 +237,7 @@ def test_corrupt_repair_source_is_detected_and_quarantined(cluster: Make) -> Non
 # The whole store
 
 
-def aside(running: ClusterUnderTest, server: str) -> list[str]:
+def aside(running: NodeCluster, server: str) -> list[str]:
     """Why stores were set aside, the first in front."""
     found = sorted((running.data(server) / "aside").glob("[0-9]*/reason.json"))
     return [json.loads(path.read_text("utf-8"))["reason"] for path in found]
@@ -317,7 +322,7 @@ def test_file_lost_during_downtime_quarantines_only_its_page(cluster: Make) -> N
 # The disk
 
 
-def test_hung_disk_makes_an_idle_server_suspect(unscrubbed: ClusterUnderTest) -> None:
+def test_hung_disk_makes_an_idle_server_suspect(unscrubbed: NodeCluster) -> None:
     with unscrubbed.client() as client:
         client.put(PAGES)
     with unscrubbed.hold_disk("web-1"):

@@ -37,7 +37,9 @@ from dws.protocol.messages import (
 from dws.sdk.client import Progress, PutResult
 from dws.sdk.transport import dispatcher, thread_runner
 from patterns.zeromq.calls import Calls
-from tests.cluster.conftest import ClusterUnderTest, Wire, until
+from tests.launcher.launch import NodeCluster
+from tests.launcher.wire import Wire
+from tests.waiting import until
 
 BEFORE_RESERVE = "before Reserve"
 RESERVED = "after Reserve"
@@ -57,7 +59,7 @@ class Steps:
     """Does each deed once, when its step of a put is reached, with the name of the put's primary
     ("" before there is one)."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, cluster: ClusterUnderTest) -> None:
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, cluster: NodeCluster) -> None:
         self.deeds: dict[str, Deed] = {}
         self._cluster = cluster
         self._primary = ""
@@ -104,7 +106,7 @@ def body_of(seed: int) -> bytes:
 class Kills:
     """Puts, in each of which one node is killed at one step."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, cluster: ClusterUnderTest) -> None:
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, cluster: NodeCluster) -> None:
         self.victim = ""
         self.cluster = cluster
         self.held = ExitStack()
@@ -190,7 +192,7 @@ class Kills:
 
 
 @pytest.fixture
-def kills(cluster: Callable[..., ClusterUnderTest], monkeypatch: pytest.MonkeyPatch) -> Kills:
+def kills(cluster: Callable[..., NodeCluster], monkeypatch: pytest.MonkeyPatch) -> Kills:
     return Kills(monkeypatch, cluster(webservers=3, garbage_s=1.0))
 
 
@@ -344,7 +346,7 @@ class RawPut:
 
 
 def test_competing_conditional_puts_get_an_outcome_only_once_it_is_durable(
-    cluster: Callable[..., ClusterUnderTest],
+    cluster: Callable[..., NodeCluster],
 ) -> None:
     running = cluster(webservers=2)
     with Wire() as wire:

@@ -7,15 +7,17 @@ import pytest
 
 from dws.errors import NotFound, Refused
 from dws.protocol.messages import Hello
-from tests.cluster.conftest import ClusterUnderTest, Wire, until
+from tests.launcher.launch import NodeCluster
+from tests.launcher.wire import Wire
+from tests.waiting import until
 
-Make = Callable[..., ClusterUnderTest]
+Make = Callable[..., NodeCluster]
 
 PAGES = {f"/{number}": bytes([number]) * 1000 for number in range(20)}
 LONE = {f"/lone/{number}": bytes([number]) * 1000 for number in range(30)}
 
 
-def hello_of(running: ClusterUnderTest, name: str) -> Hello:
+def hello_of(running: NodeCluster, name: str) -> Hello:
     """The hello that a server said before it was killed."""
     identity = running.identity(name)
     endpoint = running.nodes[name].endpoint

@@ -6,9 +6,10 @@ from collections.abc import Callable
 import pytest
 
 from dws.errors import Refused
-from tests.cluster.conftest import ClusterUnderTest, until
+from tests.launcher.launch import NodeCluster
+from tests.waiting import until
 
-Make = Callable[..., ClusterUnderTest]
+Make = Callable[..., NodeCluster]
 
 PAGES = {f"/{number}": random.Random(number).randbytes(20_000) for number in range(60)}
 PAGES["/large"] = random.Random(99).randbytes(3_000_000)
@@ -16,7 +17,7 @@ PAGES["/large"] = random.Random(99).randbytes(3_000_000)
 SETTINGS = {"repair_job_bytes": 1 << 20, "garbage_s": 2.0}
 
 
-def copies(running: ClusterUnderTest) -> list[int]:
+def copies(running: NodeCluster) -> list[int]:
     return running.status().page_copies
 
 

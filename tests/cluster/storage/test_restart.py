@@ -11,9 +11,11 @@ import pytest
 from dws.errors import NotFound, TimedOut
 from dws.protocol.limits import MIB
 from dws.stores.catalog.replica_map_file import MAP_NAME
-from tests.cluster.conftest import ClusterUnderTest, Wire, until
+from tests.launcher.launch import NodeCluster
+from tests.launcher.wire import Wire
+from tests.waiting import until
 
-Make = Callable[..., ClusterUnderTest]
+Make = Callable[..., NodeCluster]
 
 #: Whoever is killed is back before its silence tells against it, however slow its start is.
 PATIENT = {"suspect_s": 50.0, "down_dead_s": 60.0, "dead_s": 60.0}

@@ -7,12 +7,13 @@ import pytest
 
 from dws.errors import BehindCatalog
 from dws.runtime.processes import Backoff, NodeProcess
-from tests.cluster.conftest import WITHIN_S, ClusterUnderTest, until
 from tests.cluster.operation.test_doctor import doctor
+from tests.launcher.launch import NodeCluster
+from tests.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
 
-Make = Callable[..., ClusterUnderTest]
+Make = Callable[..., NodeCluster]
 
 PAGES = {f"/{number}": bytes([number]) * 1000 for number in range(20)}
 LATER = {f"/later/{number}": bytes([number]) * 1000 for number in range(20)}
@@ -24,7 +25,7 @@ def _refusal(log: str) -> str:
     return said if line_end else ""
 
 
-def refused(running: ClusterUnderTest, balancer: str, *texts: str) -> None:
+def refused(running: NodeCluster, balancer: str, *texts: str) -> None:
     """Start a balancer that all servers refuse, for long enough to have dropped what it does not know."""
     said_before = {name: len(running.log(name)) for name in running.webservers}
     running.start(balancer)
@@ -41,7 +42,7 @@ def refused(running: ClusterUnderTest, balancer: str, *texts: str) -> None:
     running.stop(balancer)
 
 
-def right_one_again(running: ClusterUnderTest) -> None:
+def right_one_again(running: NodeCluster) -> None:
     running.start("balancer")
     running.wait_alive()
     running.check_all_stored(PAGES | LATER)

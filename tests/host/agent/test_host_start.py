@@ -23,7 +23,8 @@ from dws.host.agent.shared_settings import with_settings
 from dws.host.directory import HostDirectory, Identity
 from dws.host.disks import Disks
 from dws.host.roster import Roster
-from tests.host.real_hosts import RealHost, RealHosts
+from tests.launcher.hosts import Host
+from tests.launcher.launch import HostCluster
 
 
 def session_with(toml: str = "", **variables: str) -> Session:
@@ -32,7 +33,7 @@ def session_with(toml: str = "", **variables: str) -> Session:
     return session
 
 
-def refusal(host: RealHost, *flags: str, toml: str = "") -> str:
+def refusal(host: Host, *flags: str, toml: str = "") -> str:
     own = ["--data", str(host.directory.path), "--bind", host.address, "--http-port", "0"]
     result = CliRunner().invoke(program, ["host", "run", *own, *flags], obj=session_with(toml))
     assert result.exit_code
@@ -56,29 +57,29 @@ def refusal(host: RealHost, *flags: str, toml: str = "") -> str:
     ],
 )
 def test_invalid_options_are_refused_before_a_cluster_is_created(
-    hosts: RealHosts, flags: list[str], error: str
+    hosts: HostCluster, flags: list[str], error: str
 ) -> None:
     assert error in refusal(hosts.new(), *flags)
 
 
-def test_setting_that_a_host_cannot_apply_is_refused(hosts: RealHosts) -> None:
+def test_setting_that_a_host_cannot_apply_is_refused(hosts: HostCluster) -> None:
     assert "[serve.webserver]" in refusal(hosts.new(), toml="serve.webserver.data = 'elsewhere'")
 
 
-def test_port_in_use_is_refused_before_a_cluster_is_created(hosts: RealHosts) -> None:
+def test_port_in_use_is_refused_before_a_cluster_is_created(hosts: HostCluster) -> None:
     host = hosts.new()
     with socket.create_server((host.address, 0)) as taken:
         assert "another --http-port" in refusal(host, "--http-port", str(taken.getsockname()[1]))
 
 
-def test_unwritable_directory_is_refused_with_a_remedy(hosts: RealHosts, monkeypatch) -> None:
+def test_unwritable_directory_is_refused_with_a_remedy(hosts: HostCluster, monkeypatch) -> None:
     host = hosts.new()
     host.directory.path.mkdir()
     monkeypatch.setattr("os.access", lambda *_: False)  # root may write anywhere
     assert "chown -R" in refusal(host)
 
 
-def test_directory_of_another_command_is_refused(hosts: RealHosts) -> None:
+def test_directory_of_another_command_is_refused(hosts: HostCluster) -> None:
     host = hosts.new()
     (host.directory.path / "web-1" / "segments").mkdir(parents=True)
     assert "it has web-1" in refusal(host)

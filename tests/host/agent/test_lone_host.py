@@ -2,11 +2,11 @@ import shutil
 
 import pytest
 
-from tests.host.real_hosts import RealHosts
+from tests.launcher.launch import HostCluster
 
 
 @pytest.mark.slow
-def test_lone_host_survives_a_lost_catalog_and_a_new_address(hosts: RealHosts) -> None:
+def test_lone_host_survives_a_lost_catalog_and_a_new_address(hosts: HostCluster) -> None:
     host = hosts.new().start("--set", "rebuild_quiet_s=1")
     with host.client() as client:
         client.put({"/page": b"kept"})

@@ -14,9 +14,8 @@ from dws.host.agent.provisioner import Provisioner
 from dws.host.directory import HostDirectory
 from dws.tenancy.provisioning import ROOT_KEY_NAME, Provisions, RootKeyPlan, RootLogin, plan_root_key
 from dws.tenancy.records import AccessKey, LockSettings, token_of
-from tests.cluster.conftest import running_cluster
-from tests.cluster.operation.test_keys import new_keys
-from tests.host.real_hosts import HTTP_PORT, RealHost, RealHosts
+from tests.launcher.hosts import HTTP_PORT, Host
+from tests.launcher.launch import HostCluster, NodeCluster, launch
 from tests.waiting import until
 
 LOGIN = RootLogin("admin", "first-password")
@@ -49,7 +48,7 @@ def test_root_user_cannot_take_the_id_of_another_valid_key(change: dict[str, obj
 
 
 def test_hosts_that_start_together_make_each_change_once(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, keys=new_keys(tmp_path / "keys")) as cluster, cluster.client() as client:
+    with launch(tmp_path, layout=NodeCluster, keys=True) as cluster, cluster.client() as client:
         identity = ClusterKeys.load(tmp_path / "keys").identity
 
         def start(name: str, login: RootLogin = LOGIN) -> None:
@@ -70,7 +69,7 @@ def test_hosts_that_start_together_make_each_change_once(tmp_path: Path) -> None
 
 
 def test_listed_folder_becomes_private_but_a_public_bucket_stays_public(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, keys=new_keys(tmp_path / "keys")) as cluster, cluster.client() as client:
+    with launch(tmp_path, layout=NodeCluster, keys=True) as cluster, cluster.client() as client:
         client.put({"/folder/a": b"a"})
         client.create_bucket("media", public=True)
         identity, wanted = ClusterKeys.load(tmp_path / "keys").identity, Provisions(None, ("folder", "media"))
@@ -79,7 +78,7 @@ def test_listed_folder_becomes_private_but_a_public_bucket_stays_public(tmp_path
         assert [(it.public, it.pages) for it in map(client.bucket, wanted.buckets)] == [(False, 1), (True, 0)]
 
 
-def login_status(host: RealHost, password: str) -> int:
+def login_status(host: Host, password: str) -> int:
     """Return the status of a console login, or 0 if the port is closed."""
     headers = {"host": "console.localhost", "authorization": f"Bearer {token_of(LOGIN.user, password)}"}
     with closing(HTTPConnection(host.address, HTTP_PORT, timeout=60)) as connection:
@@ -91,7 +90,7 @@ def login_status(host: RealHost, password: str) -> int:
             return response.status
 
 
-def start_with(host: RealHost, password: str) -> RealHost:
+def start_with(host: Host, password: str) -> Host:
     """Start a host, and check that its first answer already accepts the password."""
     host.variables = {"DWS_ROOT_USER": LOGIN.user, "DWS_ROOT_PASSWORD": password, "DWS_BUCKETS": "media"}
     host.start("--log-level", "debug", wait=False)
@@ -101,7 +100,7 @@ def start_with(host: RealHost, password: str) -> RealHost:
 
 
 @pytest.mark.slow
-def test_root_login_follows_the_environment_through_a_restore(hosts: RealHosts, tmp_path: Path) -> None:
+def test_root_login_follows_the_environment_through_a_restore(hosts: HostCluster, tmp_path: Path) -> None:
     old = start_with(hosts.new(), "first-password")
     with old.client() as client:
         client.set_bucket("media", public=True, object_lock=LockSettings())

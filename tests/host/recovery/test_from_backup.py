@@ -18,11 +18,11 @@ from dws.host.directory import HostDirectory
 from dws.runtime.variables import BACKUP_KEY_VARIABLE
 from tests.cluster.backups.test_backup_of_locks import SAVED, fill, versions_in
 from tests.cluster.backups.test_config_backup import dws, dws_json
-from tests.cluster.conftest import running_cluster
-from tests.cluster.operation.test_keys import new_keys
 from tests.host.agent.test_host_start import refusal
-from tests.host.real_hosts import HTTP_PORT, RealHost, RealHosts
 from tests.https.gateways import visit
+from tests.launcher.cluster import new_keys
+from tests.launcher.hosts import HTTP_PORT, Host
+from tests.launcher.launch import HostCluster, NodeCluster, launch
 from tests.waiting import until
 
 PAGES = {f"/www/{number}.txt": b"page %d" % number for number in range(20)}
@@ -49,7 +49,9 @@ class Saved(NamedTuple):
 def original(tmp_path_factory: pytest.TempPathFactory) -> Saved:
     directory = tmp_path_factory.mktemp("lost")
     keys, path = new_keys(directory / "keys"), directory / "backup"
-    cluster = running_cluster(directory, webservers=1, copies=1, keys=keys, private="/drafts/,/notes/")
+    cluster = launch(
+        directory, layout=NodeCluster, webservers=1, copies=1, keys=keys, private="/drafts/,/notes/"
+    )
     with cluster as lost, lost.client() as client:
         client.put(PAGES | {"/notes/a": b"private"})
         fill(client, "vault")
@@ -68,7 +70,7 @@ def saved(original: Saved, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> S
     return original._replace(path=shutil.copytree(original.path, tmp_path / "backup"))
 
 
-def page_at(host: RealHost, name: str) -> bytes:
+def page_at(host: Host, name: str) -> bytes:
     return visit((host.address, HTTP_PORT), host.address, name).body
 
 
@@ -82,47 +84,47 @@ def page_at(host: RealHost, name: str) -> bytes:
         (["--from-backup", "no-such-directory"], "no-such-directory"),
     ],
 )
-def test_invalid_flags_are_refused(hosts: RealHosts, flags: list[str], error: str) -> None:
+def test_invalid_flags_are_refused(hosts: HostCluster, flags: list[str], error: str) -> None:
     assert error in refusal(hosts.new(), *flags)
 
 
-def test_wrong_key_writes_nothing(hosts: RealHosts, saved: Saved, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wrong_key_writes_nothing(hosts: HostCluster, saved: Saved, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(BACKUP_KEY_VARIABLE, RecoveryKey.generate().text)
     error = refusal(host := hosts.new(), "--from-backup", str(saved.path))
     assert "recovery key" in error and "--at" not in error
     assert not host.directory.path.exists()
 
 
-def test_backup_after_a_mass_deletion_must_be_chosen_explicitly(hosts: RealHosts, saved: Saved) -> None:
+def test_backup_after_a_mass_deletion_must_be_chosen_explicitly(hosts: HostCluster, saved: Saved) -> None:
     assert f"--at {saved.good}" in refusal(hosts.new(), "--from-backup", str(saved.path))
 
 
-def test_key_file_of_another_cluster_is_refused(hosts: RealHosts, saved: Saved) -> None:
+def test_key_file_of_another_cluster_is_refused(hosts: HostCluster, saved: Saved) -> None:
     host = hosts.new()
     host.directory.path.mkdir()
     new_keys(host.directory.keys)
     assert "belongs to another cluster" in refusal(host, *saved.flags)
 
 
-def test_plain_backup_with_access_keys_requires_the_key_file(hosts: RealHosts, original: Saved) -> None:
+def test_plain_backup_with_access_keys_requires_the_key_file(hosts: HostCluster, original: Saved) -> None:
     host, plain = hosts.new(), original.path.with_name("plain")
     assert f"key file to {host.directory.keys}" in refusal(host, "--from-backup", str(plain))
 
 
-def test_key_file_that_was_rotated_after_the_backup_is_kept(hosts: RealHosts, saved: Saved) -> None:
+def test_key_file_that_was_rotated_after_the_backup_is_kept(hosts: HostCluster, saved: Saved) -> None:
     directory, rotated = hosts.new().directory, saved.keys.rotated(datetime.now(UTC), timedelta(days=1))
     directory.path.mkdir()
     rotated.save(directory.keys)
     assert saved.plan(directory, saved.good).keys == rotated
 
 
-def test_recovery_is_refused_on_a_host_that_already_has_a_cluster(hosts: RealHosts, saved: Saved) -> None:
+def test_recovery_is_refused_on_a_host_that_already_has_a_cluster(hosts: HostCluster, saved: Saved) -> None:
     found(directory := hosts.new().directory)
     with pytest.raises(Refused, match="needs an empty host"):
         saved.plan(directory, saved.good)
 
 
-def test_repeated_recovery_never_changes_to_another_backup(hosts: RealHosts, saved: Saved) -> None:
+def test_repeated_recovery_never_changes_to_another_backup(hosts: HostCluster, saved: Saved) -> None:
     directory = hosts.new().directory
     saved.plan(directory, saved.good).found("", "", 5600)
     assert saved.plan(directory, at="").record.backup == saved.good
@@ -131,7 +133,7 @@ def test_repeated_recovery_never_changes_to_another_backup(hosts: RealHosts, sav
 
 
 @pytest.mark.slow
-def test_host_serves_only_after_its_recovery_and_recovers_once(hosts: RealHosts, saved: Saved) -> None:
+def test_host_serves_only_after_its_recovery_and_recovers_once(hosts: HostCluster, saved: Saved) -> None:
     host = hosts.new()
     host.variables = {BACKUP_KEY_VARIABLE: saved.recovery_key, "DWS_BUCKETS": "vault,fresh"}
     hidden = (saved.path / "packs").rename(saved.path.with_name("hidden"))
@@ -167,10 +169,10 @@ def test_host_serves_only_after_its_recovery_and_recovers_once(hosts: RealHosts,
 
 @pytest.mark.slow
 def test_damaged_backup_of_a_cluster_without_keys_is_served_on_request(
-    hosts: RealHosts, tmp_path: Path
+    hosts: HostCluster, tmp_path: Path
 ) -> None:
     path, host = tmp_path / "backup", hosts.new()
-    with running_cluster(tmp_path, webservers=1, copies=1) as lost, lost.client() as client:
+    with launch(tmp_path, layout=NodeCluster, webservers=1, copies=1) as lost, lost.client() as client:
         host.variables = {BACKUP_KEY_VARIABLE: dws(lost, "backup-key").stdout.strip()}
         client.put({"/lost.txt": b"lost"})
         dws(lost, "backup", path, "--encrypt")

@@ -22,8 +22,9 @@ from dws.protocol.messages import ObjectLock
 from dws.sdk.client import Client
 from loadgen.bench.self_signed import self_signed
 from tests.cluster.backups.test_backup_of_locks import SAVED, fill
-from tests.host.real_hosts import HTTP_PORT, RealHost, RealHosts
 from tests.https.gateways import Visit, secure_visit, visit
+from tests.launcher.hosts import HTTP_PORT, Host
+from tests.launcher.launch import HostCluster
 from tests.minio_server import S3Server, minio_server
 from tests.waiting import until
 
@@ -39,13 +40,13 @@ INVOICE, LARGE, HELD = "/acme-customer/invoices/0.pdf", "/acme-customer/large.bi
 NOT_COMPARED = ("/load/", "/news/", "/_dws/", "/shop/_dws-releases/fence")
 
 
-def start(host: RealHost, *flags: str) -> RealHost:
+def start(host: Host, *flags: str) -> Host:
     """Start a host with HTTPS on its own address only."""
     ports = ("--redirect-port", str(REDIRECT_PORT), "--dashboard", f"{host.address}:{DASHBOARD_PORT}")
     return host.start("--http-bind", host.address, *ports, *flags)
 
 
-def deploy(host: RealHost, files: dict[str, str], *flags: str) -> None:
+def deploy(host: Host, files: dict[str, str], *flags: str) -> None:
     directory = host.directory.path.with_name("site")
     directory.mkdir()
     for name, text in files.items():
@@ -86,7 +87,7 @@ def summary(response: Visit) -> tuple[object, ...]:
 class Customers:
     """Fills a cluster, and remembers what its customers know: their keys, certificate and object names."""
 
-    def __init__(self, host: RealHost, random: Random) -> None:
+    def __init__(self, host: Host, random: Random) -> None:
         self.certificate, key_file = self_signed(host.directory.path.with_name("tls"), *NAMES)
         self.logins = {"root": tuple(ROOT.values())}
         self.pages = {LARGE: random.randbytes(17 * MIB), "/bolt-customer/Grüße & empty.txt": b""}
@@ -113,10 +114,10 @@ class Customers:
             for name in NAMES:
                 client.attach_certificate(name, self.certificate, key_file)
 
-    def visit(self, host: RealHost, name: str, path: str = "/") -> Visit:
+    def visit(self, host: Host, name: str, path: str = "/") -> Visit:
         return secure_visit((host.address, HTTP_PORT), name, self.certificate, path)
 
-    def state(self, host: RealHost) -> dict[str, object]:
+    def state(self, host: Host) -> dict[str, object]:
         with host.client() as client:
             state = dict(stored_state(client))
         state["key file"] = host.directory.keys.read_text()
@@ -126,7 +127,7 @@ class Customers:
             state[f"https {name}"] = summary(self.visit(host, name, path))
         return state | dict(self._through_s3(host))
 
-    def _through_s3(self, host: RealHost) -> Iterator[tuple[str, object]]:
+    def _through_s3(self, host: Host) -> Iterator[tuple[str, object]]:
         session, origin = Session(), f"https://{S3_HOST}"
         for user, (key_id, secret) in self.logins.items():
             # This client only signs URLs, and never connects.
@@ -149,7 +150,7 @@ class Load:
         self._stop = threading.Event()
 
     @contextmanager
-    def running(self, host: RealHost) -> Iterator[None]:
+    def running(self, host: Host) -> Iterator[None]:
         with host.client() as client, ThreadPoolExecutor() as pool:
             steps = {
                 "writes": lambda n: client.put({f"/load/{n}": b"write %d" % n}),
@@ -170,7 +171,7 @@ class Load:
             self.done[kind] += 1
 
 
-def check_load(host: RealHost, customers: Customers, before_backup: dict[str, int]) -> None:
+def check_load(host: Host, customers: Customers, before_backup: dict[str, int]) -> None:
     """Check that all that was acknowledged before the backup is there, and that the release is whole."""
     with host.client() as client:
         pages = client.get_many([record.name for record in client.list("/load/")])
@@ -185,7 +186,7 @@ def differences(expected: dict[str, object], found: dict[str, object]) -> dict[s
     return {name: pair for name, pair in pairs.items() if pair[0] != pair[1]}
 
 
-def check_that_damage_is_noticed(host: RealHost, customers: Customers, expected: dict[str, object]) -> None:
+def check_that_damage_is_noticed(host: Host, customers: Customers, expected: dict[str, object]) -> None:
     altered = bytearray(customers.pages[LARGE])
     altered[-1] ^= 1
     with host.client() as client:
@@ -211,7 +212,7 @@ def everything_in(store: S3Server, bucket: str) -> bytes:
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_deleted_cluster_is_recovered_from_each_store(hosts: RealHosts, tmp_path: Path, seed: int) -> None:
+def test_deleted_cluster_is_recovered_from_each_store(hosts: HostCluster, tmp_path: Path, seed: int) -> None:
     with minio_server(tmp_path / "minio") as minio:
         remote, first = hosts.new(), hosts.new()
         remote.variables = first.variables = ROOT

@@ -41,8 +41,10 @@ from dws.runtime.processes import AccessLogSettings
 from dws.s3.process import S3FrontEnd, S3GatewaySettings
 from dws.sdk.transport import asyncio_rpc
 from tests.gateway.auth.test_basic_auth import basic
-from tests.http.real_cluster import ROOT, WITHIN_S, RealCluster, eventually
 from tests.http.test_proxy_gateway import ask
+from tests.launcher.launch import SupervisedCluster, launch
+from tests.launcher.supervised import ROOT
+from tests.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -81,7 +83,7 @@ class Recorder(asyncio.Transport):
 class Bench:
     """A cluster with keys, a client, and any number of proxy gateways, all on the running event loop."""
 
-    def __init__(self, cluster: RealCluster, keys: Path) -> None:
+    def __init__(self, cluster: SupervisedCluster, keys: Path) -> None:
         self.endpoint, self.keys = cluster.endpoint, keys
         self.client = dws.connect_async(self.endpoint, key=admin_key(keys))
         self.gateways: list[tuple[Gateway, HttpService]] = []
@@ -136,16 +138,16 @@ def keys(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory, keys: Path) -> Iterator[RealCluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory, keys: Path) -> Iterator[SupervisedCluster]:
     private = ",".join(f"/site{seed}/private/" for seed in range(10))
     flags = ("--keys", str(keys), "--set", f"private={private}", "--http-mode", "proxy")
     data = tmp_path_factory.mktemp("pipeline") / "data"
-    with RealCluster(data, *flags, webservers=2, site=None) as running:
+    with launch(data, *flags, layout=SupervisedCluster) as running:
         yield running
 
 
 @pytest.fixture
-def play(cluster: RealCluster, keys: Path) -> Callable[[Callable[[Bench], Awaitable[None]]], None]:
+def play(cluster: SupervisedCluster, keys: Path) -> Callable[[Callable[[Bench], Awaitable[None]]], None]:
     async def run(story: Callable[[Bench], Awaitable[None]]) -> None:
         bench = Bench(cluster, keys)
         try:
@@ -342,7 +344,7 @@ def test_long_request_fields_count_against_the_memory_budget(play: Any) -> None:
 
 
 def test_the_dashboard_shows_a_released_site_but_no_protected_page(
-    cluster: RealCluster, play: Any, tmp_path: Path
+    cluster: SupervisedCluster, play: Any, tmp_path: Path
 ) -> None:
     files = {"open.html": "a", "closed.html": "b", "_headers": "/closed*\n Basic-Auth: a:b"}
     for name, text in files.items():
@@ -365,7 +367,7 @@ def test_the_dashboard_shows_a_released_site_but_no_protected_page(
         visited = [page for each in states for page in each["hot"] if page["name"] == "/shown/open.html"]
         return states[-1] if any(page["visits"] >= 60 for page in visited) else None
 
-    choices = eventually(shown, "the visits at the gateway and at both web servers are shown")["choices"]
+    choices = until(shown, "the visits at the gateway and at both web servers are shown")["choices"]
     assert ("/shown/open.html", "served from this gateway's cache") in {
         (each["name"], each["reason"]) for each in choices
     }

@@ -9,7 +9,7 @@ from http import HTTPStatus
 from dws.errors import Full, Refused, TooFewServers
 from dws.runtime.processes import node_environment
 from dws.tenancy.records import LifecycleRule
-from tests.console.cluster import Api
+from tests.console.api_client import Api
 from tests.pairs.cluster import WITHIN_S
 from tests.pairs.model import (
     DRAFT,

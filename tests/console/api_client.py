@@ -1,4 +1,4 @@
-"""A real cluster with a console, and a small client of the console's API."""
+"""A small client of the console's API."""
 
 import http.client
 import io
@@ -9,19 +9,9 @@ from typing import NamedTuple
 from urllib.parse import quote, urlencode, urlsplit
 
 from tests.http.protocols import connect
-from tests.http.real_cluster import RealCluster
 
 #: A file name that would run or break a command if it were ever treated as markup or as shell code.
 NASTY = '<img src=x onerror=alert(1)> "it\'s" $(id) & 100% #1?.txt'
-
-
-class ConsoleCluster(RealCluster):
-    def __init__(self, data, *flags):
-        super().__init__(data, "--console-port", "0", "--http-mode", "proxy", *flags, webservers=2, site=None)
-
-    @property
-    def console(self):
-        return self.node("console")["endpoint"]
 
 
 class Reply(NamedTuple):
