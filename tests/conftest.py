@@ -6,7 +6,7 @@
   test asks for by `request.getfixturevalue` would be.
 - `context` fails a test whose sockets are still open at its end; `sockets` makes ones that close themselves.
 - DWS_TEST_SEED, by default 1, seeds the `seed` fixture, Hypothesis and the `random` module.
-- HYPOTHESIS_PROFILE is `dev` (20 examples; the default) or `ci` (100; the default if CI is set).
+- HYPOTHESIS_PROFILE is `dev` (20 examples, the default), `ci` (40, if CI is set) or `release` (200).
 - tests/patterns needs only pyzmq and pytest. Without psutil, leaked processes are not detected.
 """
 
@@ -59,7 +59,8 @@ else:
     settings.register_profile(
         "dev", max_examples=20, deadline=None, derandomize=False, database=None, print_blob=True
     )
-    settings.register_profile("ci", parent=settings.get_profile("dev"), max_examples=100)
+    settings.register_profile("ci", parent=settings.get_profile("dev"), max_examples=40)
+    settings.register_profile("release", parent=settings.get_profile("dev"), max_examples=200)
     settings.load_profile(PROFILE)
 
 # Handed down through the environment: it finds a descendant whose parent has died; psutil's tree does not.
@@ -288,10 +289,10 @@ def sockets(context: zmq.Context[zmq.Socket[bytes]]) -> Iterator[Callable[..., z
 
 @pytest.fixture(scope="module")
 def shared_cluster(request: pytest.FixtureRequest):
-    """Return a host with two disks. Tests must use their own buckets, and change nothing else on it."""
+    """Return a host with two copies. Tests must use their own buckets, and change nothing else on it."""
     from tests.launcher.launch import launch, shared
 
-    return shared(request, lambda directory: launch(directory, disks=2))
+    return shared(request, lambda directory: launch(directory, disks=2, copies=2))
 
 
 @pytest.fixture

@@ -11,7 +11,6 @@ from contextlib import ExitStack
 from datetime import UTC, datetime
 from functools import cached_property
 from pathlib import Path
-from urllib.parse import urlsplit
 
 from click.testing import Result
 
@@ -21,7 +20,6 @@ from dws.protocol.messages import ClusterStatus, PageStat, ServerStatus
 from dws.protocol.roles import ADMIN
 from dws.runtime.processes import Backoff, NodeProcess
 from dws.supervisor.supervisor import BALANCER, WEBSERVER
-from loadgen.drill.proxy import TcpProxy
 from tests.launcher.commands import run_dws, spawn_dws
 from tests.launcher.wire import Wire
 from tests.waiting import WITHIN_S, suspend, until
@@ -98,14 +96,6 @@ class Cluster(ABC):
     def spawn(self, *arguments: object, env: Mapping = {}, **options) -> subprocess.Popen:
         """Call `spawn_dws` for this cluster."""
         return spawn_dws(*arguments, env={**self.environment, **env}, **options)
-
-    def slow_line(self, url: str, bytes_s: float, round_trip_s: float = 0.0) -> str:
-        """Return a URL that leads to `url` over a line with this rate, which all its connections share."""
-        parts = urlsplit(url)
-        proxy = self._resources.enter_context(TcpProxy((parts.hostname, parts.port)))
-        proxy.slow(bytes_s)
-        proxy.delay(round_trip_s / 2)
-        return parts._replace(netloc=f"{proxy.host}:{proxy.port}").geturl()
 
     # Nodes
 

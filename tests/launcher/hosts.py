@@ -31,7 +31,6 @@ class Host:
 
     Attributes:
         flags: Flags for every start. `variables` is the same for the environment.
-        python: The interpreter of the next start.
         disk: The file system of the host's directory, if its size is limited.
     """
 
@@ -42,7 +41,6 @@ class Host:
         self.s3 = self.console = ""
         self.flags: list[object] = []
         self.variables: dict[str, str | None] = {}
-        self.python = sys.executable
         self.disk: SmallDisk | None = None
         self.cgroups: list[Path] = []
         self.process: subprocess.Popen | None = None
@@ -65,7 +63,7 @@ class Host:
             self._log_from = log.tell()
             self.process = spawn_dws(
                 "host", "run", *own, *self.flags, *flags, env=self.variables,
-                launcher=[*joining(self.cgroups), self.python], stdout=log, stderr=log,
+                launcher=[*joining(self.cgroups), sys.executable], stdout=log, stderr=log,
             )  # fmt: skip
         if wait:
             self.wait_for_log("\nup: ")
@@ -88,6 +86,13 @@ class Host:
     def wait_for_roster(self, condition: Callable[[roster.Roster], object], what: str) -> None:
         until(lambda: condition(self.directory.roster()), what)
 
+    def wait_until_highly_available(self) -> None:
+        def survives_any_host() -> bool:
+            return json.loads(self.command("host", "ls", "--json", check=False).stdout)["survives_any_host"]
+
+        self.wait_for_roster(lambda it: len(it.balancers) == roster.VOTERS, "three balancers")
+        until(survives_any_host, "high availability")
+
     def nodes(self) -> dict[str, psutil.Process]:
         """Return the running nodes by the name of their data directory; the etcd member is `etcd`."""
         found = {}
@@ -103,6 +108,9 @@ class Host:
     def command(self, *arguments: object, env: Mapping = {}, **options) -> Result:
         """Call `run_dws` as an operator on this host would."""
         return run_dws(*arguments, env={"DWS_KEYS": str(self.directory.keys), **env}, **options)
+
+    def spawn(self, *arguments: object, env: Mapping = {}, **options) -> subprocess.Popen:
+        return spawn_dws(*arguments, env={"DWS_KEYS": str(self.directory.keys), **env}, **options)
 
     def invite(self, *flags: str) -> str:
         return self.command("host", "invite", *flags).stdout.strip()
@@ -135,7 +143,7 @@ class HostCluster(Cluster):
 
     Args:
         hosts: The number of hosts to start. With 0, the test starts them with `new` and `join`.
-        disks: The number of web servers on each host.
+        disks: The number of web servers on each host. A lone host keeps one copy unless `copies` is given.
         disk_bytes: The size of each host's file system; 0 means no limit.
         memory_bytes: The memory limit of each host; 0 means no limit.
         variables: The hosts' environment variables.
@@ -165,11 +173,11 @@ class HostCluster(Cluster):
         self.gateway, self.s3, self.console = first.url, first.s3, first.console
         self.keys, self.endpoint = first.directory.keys, first.directory.balancers_url
         server_count = self._host_count * self._disk_count
+        copies = min(server_count, first.directory.roster().wanted_copies or min(2, self._host_count))
 
         def is_ready() -> bool:
             status = self.admin.status()
-            has_copies = status.copies == min(server_count, first.directory.roster().wanted_copies or 2)
-            return has_copies and sum(map(accepts_uploads, status.servers)) == server_count
+            return status.copies == copies and sum(map(accepts_uploads, status.servers)) == server_count
 
         until(is_ready, "all web servers accept uploads")
 

@@ -1,18 +1,30 @@
-"""Limits on the disk and memory of a test's processes. A test is skipped where it may not set them."""
+"""Slow lines, small disks and memory limits. A test is skipped where it may not set such a limit."""
 
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 
 from loadgen.drill.disks import SmallDisk
+from loadgen.drill.proxy import TcpProxy
 from tests.waiting import until
 
 #: The file of the memory limit, by the controllers of a hierarchy. cgroup v2 lists no controllers.
 _MEMORY_LIMITS = {"memory": "memory.limit_in_bytes", "": "memory.max"}
+
+
+@contextmanager
+def slow_line(url: str, bytes_s: float, round_trip_s: float = 0.0) -> Iterator[str]:
+    """Yield a URL that leads to `url` over a line with this rate, which all its connections share."""
+    parts = urlsplit(url)
+    with TcpProxy((parts.hostname, parts.port)) as proxy:
+        proxy.slow(bytes_s)
+        proxy.delay(round_trip_s / 2)
+        yield parts._replace(netloc=f"{proxy.host}:{proxy.port}").geturl()
 
 
 def small_disk(directory: Path, size_bytes: int) -> closing[SmallDisk]:

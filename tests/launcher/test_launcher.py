@@ -12,7 +12,7 @@ import pytest
 import dws
 from dws.protocol.limits import MIB
 from tests.launcher.launch import launch
-from tests.launcher.resources import joining
+from tests.launcher.resources import joining, slow_line
 from tests.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
@@ -21,8 +21,11 @@ pytestmark = pytest.mark.slow
 def test_slow_line_limits_the_rate_of_a_download(shared_cluster):
     name, content = f"/{shared_cluster.bucket(public=True)}/photo.jpg", os.urandom(200_000)
     shared_cluster.admin.put({name: content})
-    url, started = shared_cluster.slow_line(shared_cluster.gateway, bytes_s=200_000), time.monotonic()
-    with urlopen(url + name, timeout=WITHIN_S) as response:
+    started = time.monotonic()
+    with (
+        slow_line(shared_cluster.gateway, bytes_s=200_000) as url,
+        urlopen(url + name, timeout=WITHIN_S) as response,
+    ):
         assert response.read() == content
     assert time.monotonic() - started >= 1
 

@@ -85,7 +85,9 @@ LARGE = record("/a.html", "text/html", 5_000)
         ("", (200, 0, 10)),
     ],
 )
-def test_range_header_determines_the_status_and_byte_range(field: str, expected: tuple[int, int, int]) -> None:
+def test_range_header_determines_the_status_and_byte_range(
+    field: str, expected: tuple[int, int, int]
+) -> None:
     assert evaluate_conditions(SHOWN, sent(range=field), "GET") == ConditionResult(*expected)
 
 
@@ -102,7 +104,9 @@ PLACES = st.none() | st.integers(0, 20)
 
 
 @given(size=st.integers(1, 15), first=PLACES, last=PLACES)
-def test_any_valid_range_selects_exactly_the_requested_bytes(size: int, first: int | None, last: int | None) -> None:
+def test_any_valid_range_selects_exactly_the_requested_bytes(
+    size: int, first: int | None, last: int | None
+) -> None:
     places = range(size)
     if first is None:
         named = [at for at in places if last is not None and at >= size - last]
@@ -171,9 +175,7 @@ def test_conditional_headers_are_evaluated_in_rfc_9110_order(asked: KnownFields,
 def test_condition_with_an_invalid_date_returns_the_full_page(field: str) -> None:
     assert evaluate_conditions(SHOWN, sent(if_modified_since=field), "GET").status == 200
     assert evaluate_conditions(SHOWN, sent(if_unmodified_since=field), "GET").status == 200
-    assert (
-        evaluate_conditions(SHOWN, sent(range="bytes=0-1", if_range=field), "GET").status == 200
-    )
+    assert evaluate_conditions(SHOWN, sent(range="bytes=0-1", if_range=field), "GET").status == 200
 
 
 def test_etag_of_any_supported_encoding_matches_the_page() -> None:
@@ -226,7 +228,9 @@ def test_http_date_formats_extreme_and_negative_timestamps() -> None:
         ("/a", "application/octet-stream", "application/octet-stream"),
     ],
 )
-def test_page_type_uses_the_suffix_if_the_stored_type_is_generic_or_invalid(name: str, stored: str, expected: str) -> None:
+def test_page_type_uses_the_suffix_if_the_stored_type_is_generic_or_invalid(
+    name: str, stored: str, expected: str
+) -> None:
     assert page_type(record(name, stored)) == expected
 
 
@@ -276,7 +280,9 @@ GREETING = "Grüße"
         (b"Write <meta charset=latin1>: " + GREETING.encode(), "text/plain", True),
     ],
 )
-def test_utf8_detection_checks_the_bytes_and_the_declared_charset(head: bytes, kind: str, expected: bool) -> None:
+def test_utf8_detection_checks_the_bytes_and_the_declared_charset(
+    head: bytes, kind: str, expected: bool
+) -> None:
     assert is_utf8(head, True, kind) is expected
 
 
@@ -392,5 +398,7 @@ def test_site_headers_override_the_default_headers() -> None:
         ({"cache-control": "max-age=0"}, False),
     ],
 )
-def test_stale_page_is_not_allowed_if_the_client_may_have_a_newer_version(fields: dict[str, str], will_do: bool) -> None:
+def test_stale_page_is_not_allowed_if_the_client_may_have_a_newer_version(
+    fields: dict[str, str], will_do: bool
+) -> None:
     assert may_be_old(fields, bytes.fromhex(HEX)) == will_do
