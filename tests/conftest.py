@@ -132,23 +132,27 @@ def check_threads(before: set[threading.Thread]) -> None:
 # Processes
 
 
-def is_marked(process: psutil.Process) -> bool:
+def is_marked(pid: int) -> bool:
     try:
-        return process.environ().get(FAMILY_VARIABLE) == FAMILY
+        return psutil.Process(pid).environ().get(FAMILY_VARIABLE) == FAMILY
     except psutil.Error:
-        return False  # it has ended, or is another user's
+        return False  # it has exited, or belongs to another user
 
 
-def is_of_this_test(process: psutil.Process, before: set[int]) -> bool:
-    """Whether it comes from this process, and from none of its descendants that were there before."""
-    ancestors, this = process.parents(), psutil.Process()
-    if this in ancestors:
-        between = ancestors[: ancestors.index(this)]
-    elif is_marked(process):
-        between = [ancestor for ancestor in ancestors if is_marked(ancestor)]
-    else:
-        return False
-    return not any(ancestor.pid in before for ancestor in between)
+def ancestors_of(pid: int) -> Iterator[int]:
+    """Yield the ids of a process's ancestors, up to this process or its parent."""
+    while pid := psutil.Process(pid).ppid():
+        yield pid
+        if pid in (os.getpid(), os.getppid()):
+            return
+
+
+def is_of_this_test(pid: int, before: set[int]) -> bool:
+    """Return True if a process descends from this one, but not through any process in `before`."""
+    ancestors = list(ancestors_of(pid))
+    if os.getpid() in ancestors:
+        return before.isdisjoint(ancestors[:-1])
+    return is_marked(pid) and before.isdisjoint(filter(is_marked, ancestors))
 
 
 def leaked_processes(before: set[int], timeout_s: float) -> list[psutil.Process]:
@@ -162,7 +166,7 @@ def leaked_processes(before: set[int], timeout_s: float) -> list[psutil.Process]
     for pid in set(psutil.pids()) - before:
         try:
             process = psutil.Process(pid)
-            if not is_of_this_test(process, before) or "multiprocessing.resource_tracker" in " ".join(
+            if not is_of_this_test(pid, before) or "multiprocessing.resource_tracker" in " ".join(
                 process.cmdline()
             ):
                 continue
