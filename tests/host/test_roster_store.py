@@ -12,8 +12,7 @@ from dws.errors import NotConfigured, WrongCluster
 from dws.host.roster import Host, OpenInvitation, Roster
 from dws.host.roster_store import RosterStore
 from dws.protocol.names import ROSTER_PAGE
-from dws.supervisor.options import ClusterOptions
-from dws.supervisor.supervisor import Supervisor
+from tests.launcher.launch import NodeCluster, launch
 
 pytestmark = pytest.mark.slow
 
@@ -22,8 +21,7 @@ FIRST = Roster(id="r", hosts=(Host(id="a", name="first-host", address="192.0.2.1
 
 def test_roster_survives_races_forgeries_and_old_copies_and_stays_out_of_backups(tmp_path):
     keys, other_keys = (ClusterKeys.new(datetime.now(UTC)) for _ in range(2))
-    options = ClusterOptions(data=tmp_path / "cluster", port=0, webservers=2, http_port=None)
-    with Supervisor(options) as cluster, cluster.client() as client:
+    with launch(tmp_path / "cluster", layout=NodeCluster) as cluster, cluster.client() as client:
         with pytest.raises(NotConfigured):
             RosterStore(client, keys).read()
         agent = RosterStore(client, keys, FIRST)

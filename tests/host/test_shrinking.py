@@ -1,16 +1,10 @@
 """Real hosts leave a cluster, by removal and by failure, until one is left."""
 
-import json
-
 import pytest
 
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
-
-
-def survives_any_host(host):
-    return json.loads(host.command("host", "ls", "--json", check=False).stdout)["survives_any_host"]
 
 
 @pytest.mark.timeout(900)
@@ -23,8 +17,7 @@ def test_pages_survive_the_removal_of_the_leader_and_a_lost_majority(hosts):
     with first.client() as client:
         for name, content in pages.items():
             client.put({name: content})
-    first.wait_for_roster(lambda roster: len(roster.balancers) == 3, "three balancers")
-    until(lambda: survives_any_host(first), "high availability")
+    first.wait_until_highly_available()
 
     removal = first.command("host", "remove", "a")
     assert "a is removed" in removal.stdout and "not highly available" in removal.stderr

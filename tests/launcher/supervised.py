@@ -32,7 +32,8 @@ class SupervisedCluster(Cluster):
         until(lambda: "up: " in self.output or self.process.poll() is not None, "the cluster is up")
         assert self.process.poll() is None, self.output
         described = self._description()
-        self.endpoint, self.keys = described["balancers"][0], described["keys"] and Path(described["keys"])
+        self.endpoint = ",".join(described["balancers"])
+        self.keys = described["keys"] and Path(described["keys"])
         urls = {node["name"]: node["endpoint"].rstrip("/") for node in self.supervised}
         self.gateway, self.s3, self.console = (urls.get(name, "") for name in ("gateway", "s3", "console"))
         self.wait_endpoints()

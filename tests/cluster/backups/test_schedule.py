@@ -1,12 +1,12 @@
 """`dws backup-schedule` on running clusters, with MinIO as the store."""
 
 import json
+import os
 import time
 from contextlib import closing
 
 import psutil
 import pytest
-from click.testing import CliRunner
 
 from dws.auth.keys import ClusterKeys, admin_key
 from dws.backup.key_record import load_write_key
@@ -14,9 +14,8 @@ from dws.backup.schedule.control import read_state
 from dws.backup.stores.s3 import S3Store
 from dws.backup.stores.s3_access import S3Access, S3Location
 from dws.backup.targets import open_writer
-from dws.cli.program import program
 from dws.tenancy.backup_schedule import SCHEDULE_PAGE
-from tests.host.test_shrinking import survives_any_host
+from tests.launcher.commands import run_dws
 from tests.launcher.launch import launch
 from tests.minio_server import minio_server
 from tests.waiting import until
@@ -41,7 +40,7 @@ def target(minio, monkeypatch):
 
 
 def dws(*arguments, code=0, **variables):
-    done = CliRunner().invoke(program, arguments, env=variables)
+    done = run_dws(*arguments, env={**os.environ, **variables}, check=False)
     assert done.exit_code == code, done.output
     return done.stderr if code else done.stdout
 
@@ -104,8 +103,7 @@ def test_another_host_finishes_the_backup_of_a_dead_one(tmp_path, target, monkey
         recovery_key = dws("backup-key").strip()
         as_admin = {"DWS_KEYS": None, "DWS_KEY": admin_key(key_file).line()}
         assert "key file" in dws("backup-schedule", "set", target, code=6, **as_admin)
-        first.wait_for_roster(lambda roster: len(roster.balancers) == 3, "three balancers")
-        until(lambda: survives_any_host(first), "high availability")
+        first.wait_until_highly_available()
 
         with first.client(timeout_s=120) as client:
             client.put({"/page": b"content"})

@@ -48,7 +48,10 @@ def test_root_user_cannot_take_the_id_of_another_valid_key(change: dict[str, obj
 
 
 def test_hosts_that_start_together_make_each_change_once(tmp_path: Path) -> None:
-    with launch(tmp_path, layout=NodeCluster, keys=True) as cluster, cluster.client() as client:
+    with (
+        launch(tmp_path, layout=NodeCluster, keys=True, webservers=1, copies=1) as cluster,
+        cluster.client() as client,
+    ):
         identity = ClusterKeys.load(tmp_path / "keys").identity
 
         def start(name: str, login: RootLogin = LOGIN) -> None:
@@ -69,7 +72,10 @@ def test_hosts_that_start_together_make_each_change_once(tmp_path: Path) -> None
 
 
 def test_listed_folder_becomes_private_but_a_public_bucket_stays_public(tmp_path: Path) -> None:
-    with launch(tmp_path, layout=NodeCluster, keys=True) as cluster, cluster.client() as client:
+    with (
+        launch(tmp_path, layout=NodeCluster, keys=True, webservers=1, copies=1) as cluster,
+        cluster.client() as client,
+    ):
         client.put({"/folder/a": b"a"})
         client.create_bucket("media", public=True)
         identity, wanted = ClusterKeys.load(tmp_path / "keys").identity, Provisions(None, ("folder", "media"))

@@ -22,7 +22,7 @@ def test_hosts_work_after_a_key_rotation_and_are_listed_without_a_leader(hosts, 
 
     balancer = first.entry.balancer.endpoint
     done = second.command("host", "ls", "--json", "-b", balancer, "--timeout", "1s", check=False)
-    assert done.returncode == 4 and len(done.stderr.splitlines()) == 1
+    assert done.exit_code == 4 and len(done.stderr.splitlines()) == 1
     assert [host["health"] for host in json.loads(done.stdout)["hosts"]] == ["unreachable", "unknown"]
 
     first.start()

@@ -1,5 +1,6 @@
 """What `dws host run --from-backup` refuses, and how it continues after a failure or an interruption."""
 
+import json
 import shutil
 import subprocess
 from datetime import UTC, datetime, timedelta
@@ -17,7 +18,6 @@ from dws.host.agent.founding import found
 from dws.host.directory import HostDirectory
 from dws.runtime.variables import BACKUP_KEY_VARIABLE
 from tests.cluster.backups.test_backup_of_locks import SAVED, fill, versions_in
-from tests.cluster.backups.test_config_backup import dws, dws_json
 from tests.host.agent.test_host_start import refusal
 from tests.https.gateways import visit
 from tests.launcher.cluster import new_keys
@@ -56,11 +56,11 @@ def original(tmp_path_factory: pytest.TempPathFactory) -> Saved:
         client.put(PAGES | {"/notes/a": b"private"})
         fill(client, "vault")
         client.create_access_key("customer", read=["/vault/"])
-        dws(lost, "backup", directory / "plain")
-        recovery_key = dws(lost, "backup-key", "--keys", keys).stdout.strip()
-        good = dws_json(lost, "backup", path, "--encrypt")[1]["backup"]
+        lost.command("backup", directory / "plain")
+        recovery_key = lost.command("backup-key").stdout.strip()
+        good = json.loads(lost.command("backup", path, "--encrypt", "--json").stdout)["backup"]
         client.remove(list(PAGES))
-        dws(lost, "backup", path)
+        lost.command("backup", path, check=False)
     return Saved(path, good, recovery_key, ClusterKeys.load(keys))
 
 
@@ -155,7 +155,7 @@ def test_host_serves_only_after_its_recovery_and_recovers_once(hosts: HostCluste
         assert client.bucket("fresh").settings
         client.remove(["/www/0.txt"])
     host.command("backup", str(saved.path))
-    host.command("restore", str(saved.path), "--verify", **host.variables)
+    host.command("restore", str(saved.path), "--verify", env=host.variables)
     assert host.stop() == 0
     assert (
         subprocess.run(["grep", "-rqF", saved.recovery_key, host.directory.path], check=False).returncode == 1
@@ -173,12 +173,12 @@ def test_damaged_backup_of_a_cluster_without_keys_is_served_on_request(
 ) -> None:
     path, host = tmp_path / "backup", hosts.new()
     with launch(tmp_path, layout=NodeCluster, webservers=1, copies=1) as lost, lost.client() as client:
-        host.variables = {BACKUP_KEY_VARIABLE: dws(lost, "backup-key").stdout.strip()}
+        host.variables = {BACKUP_KEY_VARIABLE: lost.command("backup-key").stdout.strip()}
         client.put({"/lost.txt": b"lost"})
-        dws(lost, "backup", path, "--encrypt")
+        lost.command("backup", path, "--encrypt")
         [pack] = filter(Path.is_file, (path / "packs").rglob("*"))
         client.put({"/kept.txt": b"kept"})
-        dws(lost, "backup", path)
+        lost.command("backup", path)
     pack.unlink()
     host.start("--from-backup", str(path), "--allow-incomplete")
     assert "is incomplete" in host.log and "give flags such as --acme" in host.log

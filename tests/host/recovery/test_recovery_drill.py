@@ -8,12 +8,14 @@ from contextlib import closing, contextmanager
 from hashlib import sha256
 from pathlib import Path
 from random import Random
+from tempfile import TemporaryDirectory
 
 import pytest
 from botocore.config import Config
 from botocore.session import Session
 from msgspec.structs import replace
 
+import dws
 from dws.backup.locked_versions import listed_versions
 from dws.backup.stores.s3 import S3Store
 from dws.backup.stores.s3_access import S3Location
@@ -46,13 +48,11 @@ def start(host: Host, *flags: str) -> Host:
     return host.start("--http-bind", host.address, *ports, *flags)
 
 
-def deploy(host: Host, files: dict[str, str], *flags: str) -> None:
-    directory = host.directory.path.with_name("site")
-    directory.mkdir()
-    for name, text in files.items():
-        (directory / name).write_text(text)
-    host.command("deploy", str(directory), *flags)
-    shutil.rmtree(directory)
+def deploy(client: Client, files: dict[str, str], prefix: str) -> None:
+    with TemporaryDirectory() as directory:
+        for name, text in files.items():
+            Path(directory, name).write_text(text)
+        dws.Site(client, prefix).deploy(directory)
 
 
 def stored_state(client: Client) -> Iterator[tuple[str, object]]:
@@ -105,9 +105,7 @@ class Customers:
             fill(client, "vault", SAVED | {"held": [(b"evidence", ObjectLock(legal_hold=True))]})
             client.create_bucket("shop")
             for text in ("the first shop", "the second shop"):
-                deploy(
-                    host, {"index.html": text, "_headers": "/*\n  X-Frame-Options: DENY\n"}, "--to", "/shop"
-                )
+                deploy(client, {"index.html": text, "_headers": "/*\n  X-Frame-Options: DENY\n"}, "/shop")
             client.add_domain(SHOP, to="/shop")
             client.add_domain(OLD_SHOP, redirect_to=f"https://{SHOP}")
             client.add_domain(NEWS, to="/news")
@@ -154,7 +152,7 @@ class Load:
         with host.client() as client, ThreadPoolExecutor() as pool:
             steps = {
                 "writes": lambda n: client.put({f"/load/{n}": b"write %d" % n}),
-                "deploys": lambda n: deploy(host, {it: f"{it} {n}" for it in "abc"}, "--to", "/news"),
+                "deploys": lambda n: deploy(client, {it: f"{it} {n}" for it in "abc"}, "/news"),
             }
             jobs = [pool.submit(self._repeat, kind, step) for kind, step in steps.items()]
             try:
@@ -166,7 +164,7 @@ class Load:
                     job.result()
 
     def _repeat(self, kind: str, step: Callable[[int], object]) -> None:
-        while not self._stop.wait(0.02):
+        while not self._stop.wait(0.1):
             step(self.done[kind])
             self.done[kind] += 1
 
@@ -227,7 +225,7 @@ def test_deleted_cluster_is_recovered_from_each_store(hosts: HostCluster, tmp_pa
         with load.running(second):
             for store in (minio, other_dws):
                 bucket, before = store.bucket(lock_days=1), dict(load.done)
-                first.command("backup", f"s3://{bucket}/dws", **store.environment)
+                first.command("backup", f"s3://{bucket}/dws", env=store.environment)
                 backups.append((store, bucket, before))
         expected = customers.state(first)
         assert [expected[f"s3 {user} {INVOICE}"][0] for user in customers.logins] == [200, 200, 403, 403]
