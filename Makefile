@@ -9,10 +9,18 @@ VENV   := .venv
 BIN    := $(VENV)/bin
 STAMPS := $(VENV)/.stamps
 LOWEST := $(VENV)/lowest
-PIP     = $(BIN)/python -m pip install -q --disable-pip-version-check
+NEWEST := $(VENV)/newest
+# The newest Python that the classifiers in pyproject.toml claim.
+NEWEST_VERSION = $(shell sed -n 's/.*Python :: \(3\.[0-9]*\)".*/\1/p' pyproject.toml | tail -n 1)
+NEWEST_PYTHON ?= python$(NEWEST_VERSION)
+INSTALL = -m pip install -q --disable-pip-version-check
+PIP     = $(BIN)/python $(INSTALL)
+# The tests import only a small part of their packages, so compiling all of them would waste time.
+PINNED  = --no-compile -c constraints.txt
 # Always write bytecode, even if the environment disables it: the tests start hundreds of processes, and each would
 # otherwise compile the whole program. A dependency installs anyio's pytest plugin, which no test uses.
-PYTEST  = env PYTHONDONTWRITEBYTECODE= PYTHONHASHSEED=1 $(BIN)/python -m pytest -p no:anyio
+pytest  = env PYTHONDONTWRITEBYTECODE= PYTHONHASHSEED=1 $(1)/bin/python -m pytest -p no:anyio
+PYTEST  = $(call pytest,$(VENV))
 # Use more test processes than cores, because the tests mostly wait. With work stealing, each process starts with a
 # contiguous share of the tests, so tests that share a fixture stay together.
 SPREAD  = --dist worksteal -n 4
@@ -26,7 +34,8 @@ CLIENT  = patterns/easy $(filter-out %/lifeline.py,$(wildcard patterns/zeromq/*.
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .DELETE_ON_ERROR:
-.PHONY: help venv install-test demo drill run wheel wheels bench test test-slow test-all test-lowest fuzz slow-machine check clean
+.PHONY: help venv install-test install-slow demo drill run wheel wheels bench test test-slow test-all test-release test-lowest \
+        test-newest newest-version constraints fuzz slow-machine check clean
 
 help: ## list the targets
 	@echo 'usage: make TARGET [PYTHON=python3.11]'
@@ -36,6 +45,8 @@ help: ## list the targets
 venv: $(STAMPS)/venv ## only create .venv
 
 install-test: $(STAMPS)/collected ## only install what the fast tests need
+
+install-slow: $(STAMPS)/test-slow ## only install what the slow tests need
 
 demo: $(STAMPS)/run ## run a 30-second demo: store a site, load-test it, slow a server down and print a report
 	@$(BIN)/python -m loadgen demo
@@ -68,14 +79,31 @@ bench: $(STAMPS)/bench ## benchmark against Caddy, MinIO, nginx and SeaweedFS (a
 test: $(STAMPS)/collected ## run the fast tests in four processes
 	@$(PYTEST) $(SPREAD) -m 'not slow'
 
-# Status 5 is pytest's "no tests collected".
 test-slow: $(STAMPS)/collected $(STAMPS)/test-slow ## run the slow tests in four processes; needs chromium, chromium-driver, curl and wget
-	@$(PYTEST) $(SPREAD) -m slow || { status=$$?; [ $$status -eq 5 ] && echo 'no slow tests'; }
+	@$(PYTEST) $(SPREAD) -m slow
 
 test-all: test test-slow ## run test, then test-slow
 
+test-release: $(STAMPS)/collected $(STAMPS)/test-slow ## run all tests with long repetitions, extra seeds and full sizes
+	@HYPOTHESIS_PROFILE=release $(PYTEST) $(SPREAD) --release $(TESTS)
+
 test-lowest: $(STAMPS)/lowest ## run a short end-to-end test with the lowest versions that pyproject.toml allows
-	@env PYTHONDONTWRITEBYTECODE= PYTHONHASHSEED=1 $(LOWEST)/bin/python -m pytest -p no:anyio $(or $(TESTS),tests/cluster/operation/test_dependencies.py)
+	@$(call pytest,$(LOWEST)) $(or $(TESTS),tests/releases/test_installation.py)
+
+# The tests run in a copy, so that they import the installed wheel instead of the checkout.
+test-newest: wheel ## run the same test with the wheel on the newest supported Python, or on NEWEST_PYTHON
+	@$(NEWEST_PYTHON) -m venv --clear $(NEWEST)
+	@$(NEWEST)/bin/python $(INSTALL) $(PINNED) "$$(ls -t dist/dws_cluster-*.whl | head -n 1)[reload,fsspec]" \
+	    pytest pytest-timeout boto3
+	@cp -r tests pyproject.toml $(NEWEST)
+	@cd $(NEWEST) && $(call pytest,.) tests/releases/test_installation.py
+
+newest-version:
+	@echo $(NEWEST_VERSION)
+
+constraints: $(STAMPS)/venv ## pin the latest versions of all packages in constraints.txt
+	@$(PIP) --dry-run --ignore-installed --report $(VENV)/report.json -e '.[test-slow,check]'
+	@$(BIN)/python .ci/write_constraints.py $(VENV)/report.json
 
 fuzz: $(STAMPS)/collected ## try fresh seeds for FUZZ_S=600 seconds, and add those that fail to tests/fixed_seeds.txt
 	@$(BIN)/python -P tests/fuzz.py $(FUZZ_S) $(TESTS)
@@ -123,15 +151,14 @@ $(STAMPS)/run: $(STAMPS)/venv pyproject.toml
 	@$(PIP) -e .
 	@touch $@
 
-$(STAMPS)/test: $(STAMPS)/venv pyproject.toml
+$(STAMPS)/test: $(STAMPS)/venv pyproject.toml constraints.txt
 	@echo 'installing the project and its test dependencies into $(VENV)'
-	@$(PIP) -e '.[test]'
+	@$(PIP) $(PINNED) -e '.[test]'
 	@touch $@ $(STAMPS)/run
 
-# The tests import only a small part of these packages, so compiling all of them would waste time.
 $(STAMPS)/test-slow: $(STAMPS)/test
 	@echo 'installing S3 clients and data libraries into $(VENV)'
-	@$(PIP) --no-compile -e '.[test-slow]'
+	@$(PIP) $(PINNED) -e '.[test-slow]'
 	@touch $@
 
 # Compile the tests once here; otherwise every process of the first test run would do it. Status 2 means that a module
@@ -145,7 +172,7 @@ $(STAMPS)/lowest: $(STAMPS)/venv pyproject.toml patterns/pyproject.toml .ci/lowe
 	@echo 'installing the lowest allowed versions of the runtime dependencies into $(LOWEST)'
 	@$(BIN)/python -m venv --clear $(LOWEST)
 	@$(BIN)/python .ci/lowest_requirements.py > $(LOWEST)/requirements.txt
-	@$(LOWEST)/bin/python -m pip install -q --disable-pip-version-check --no-compile \
+	@$(LOWEST)/bin/python $(INSTALL) --no-compile \
 	    -r $(LOWEST)/requirements.txt pytest pytest-timeout hypothesis boto3
 	@touch $@
 
@@ -154,7 +181,7 @@ $(STAMPS)/bench: $(STAMPS)/venv pyproject.toml
 	@$(PIP) -e '.[bench]'
 	@touch $@ $(STAMPS)/run
 
-$(STAMPS)/check: $(STAMPS)/venv pyproject.toml
+$(STAMPS)/check: $(STAMPS)/venv pyproject.toml constraints.txt
 	@echo 'installing the project and its lint and type-check tools into $(VENV)'
-	@$(PIP) -e '.[check]'
+	@$(PIP) $(PINNED) -e '.[check]'
 	@touch $@ $(STAMPS)/run

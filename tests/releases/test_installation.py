@@ -1,5 +1,6 @@
-"""A short end-to-end test of the runtime dependencies. `make test-lowest` runs it with their lowest versions.
+"""A short end-to-end test of a host and of the runtime dependencies.
 
+`make test-lowest` runs it with their lowest versions, and `make test-newest` on the newest Python.
 When a lower bound is raised because of a fault in a library, add a test for that fault here.
 """
 
@@ -25,64 +26,49 @@ from botocore.config import Config
 from dws.filesystem import DwsFileSystem
 from dws.protocol.limits import MIB
 from dws.runtime.processes import node_environment
-from dws.supervisor.options import ClusterOptions
-from dws.supervisor.supervisor import Supervisor
+from loadgen.bench.self_signed import self_signed
 from tests.cluster.conftest import close_shared_clients
+from tests.https.gateways import secure_visit
+from tests.launcher.launch import HostCluster, launch
 from tests.minio_server import S3Server
-from tests.waiting import until
+from tests.ports import free_port
+from tests.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
 
-WITHIN_S = 60.0
 TEXT = b"<p>a page that compresses well</p>\n" * 200
 
 
 @pytest.fixture(scope="module")
-def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Supervisor]:
-    directory = tmp_path_factory.mktemp("dependencies")
-    options = ClusterOptions(
-        data=directory / "data", port=0, webservers=2, http_port=0, s3_port=0, http_mode="proxy",
-        keys=directory / "keys",
-    )  # fmt: skip
-    with Supervisor(options) as cluster:
-        with cluster.client(timeout_s=WITHIN_S) as client:
-            client.put({"/index.html": TEXT})
+def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HostCluster]:
+    with launch(tmp_path_factory.mktemp("installation"), "--name", "first", disks=2, copies=2) as cluster:
+        cluster.admin.put({"/index.html": TEXT})
         yield cluster
-
-
-def run(cluster: Supervisor, program: str, *arguments: str, **variables: str) -> str:
-    """Run `dws` or `loadgen` against the cluster, and return its output."""
-    environment = node_environment() | {"DWS_BALANCER": cluster.endpoint, "DWS_KEYS": str(cluster.keys)}
-    done = subprocess.run(
-        [sys.executable, "-m", program, *arguments], env=environment | variables, capture_output=True,
-        text=True, check=False,
-    )  # fmt: skip
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    assert "Traceback" not in cluster.output
 
 
 def request(
-    cluster: Supervisor, method: str, path: str, headers: dict[str, str], body: bytes | None = None
+    cluster: HostCluster, method: str, path: str, headers: dict[str, str], body: bytes | None = None
 ) -> tuple[int, bytes]:
-    with closing(HTTPConnection(urlsplit(cluster.url).netloc, timeout=WITHIN_S)) as connection:
+    with closing(HTTPConnection(urlsplit(cluster.gateway).netloc, timeout=WITHIN_S)) as connection:
         connection.request(method, path, body, headers)
         response = connection.getresponse()
         return response.status, response.read()
 
 
-def test_the_command_line_stores_files(served: Supervisor, tmp_path: Path) -> None:
+def test_the_command_line_stores_files(served: HostCluster, tmp_path: Path) -> None:
     large = os.urandom(3 * MIB)
     (tmp_path / "large").write_bytes(large)
     (tmp_path / "draft.tmp").write_bytes(b"draft")
-    run(served, "dws", "put", str(tmp_path), "--to", "/files", "--exclude", "*.tmp")
-    with served.client(timeout_s=WITHIN_S) as client:
+    served.command("put", str(tmp_path), "--to", "/files", "--exclude", "*.tmp")
+    with served.client() as client:
         assert [record.name for record in client.list("/files/")] == ["/files/large"]
         assert client.get("/files/large") == large
-    assert "web-2" in run(served, "dws", "status")
+    assert "first-disk2" in served.command("status").stdout
 
 
-def test_the_gateway_serves_and_stores_pages(served: Supervisor) -> None:
-    token = run(served, "dws", "token", "--write", "/", "--for", "1h").strip()
+def test_the_gateway_serves_and_stores_pages(served: HostCluster) -> None:
+    token = served.command("token", "--write", "/", "--for", "1h").stdout.strip()
     assert request(served, "PUT", "/new.html", {"Authorization": f"Bearer {token}"}, TEXT)[0] == 201
     assert request(served, "GET", "/new.html", {}) == (200, TEXT)
     decoders = {"gzip": gzip.decompress, "br": brotli.decompress, "zstd": zstandard.decompress}
@@ -91,10 +77,12 @@ def test_the_gateway_serves_and_stores_pages(served: Supervisor) -> None:
     assert b"dws_node_events" in request(served, "GET", "/_dws/metrics", {})[1]
 
 
-def test_the_s3_gateway_stores_objects(served: Supervisor) -> None:
-    key = dict(line.split("=", 1) for line in run(served, "dws", "token", "--s3", "/", "--for", "1h").split())
+def test_the_s3_gateway_stores_objects(served: HostCluster) -> None:
+    key = dict(
+        line.split("=", 1) for line in served.command("token", "--s3", "/", "--for", "1h").stdout.split()
+    )
     client = boto3.client(
-        "s3", endpoint_url=served.s3_url, region_name="us-east-1",
+        "s3", endpoint_url=served.s3, region_name="us-east-1",
         aws_access_key_id=key["AWS_ACCESS_KEY_ID"], aws_secret_access_key=key["AWS_SECRET_ACCESS_KEY"],
         config=Config(s3={"addressing_style": "path"}, proxies={}, defaults_mode="legacy"),
     )  # fmt: skip
@@ -105,17 +93,27 @@ def test_the_s3_gateway_stores_objects(served: Supervisor) -> None:
             assert client.get_object(Bucket="bucket", Key=algorithm)["Body"].read() == TEXT
 
 
-def test_an_encrypted_backup_in_s3_can_be_read(served: Supervisor) -> None:
-    with served.client(timeout_s=WITHIN_S) as client:
+def test_an_encrypted_backup_in_s3_can_be_read(served: HostCluster) -> None:
+    with served.client() as client:
         client.create_bucket("backups")
         made = client.create_access_key("backups", objects=["/backups/"])
-    variables = S3Server.at(served.s3_url, made.key.id, made.secret).environment
-    variables["DWS_BACKUP_KEY"] = run(served, "dws", "backup-key")
-    run(served, "dws", "backup", "s3://backups", **variables)
-    with served.client(timeout_s=WITHIN_S) as client:
+    variables = S3Server.at(served.s3, made.key.id, made.secret).environment
+    variables["DWS_BACKUP_KEY"] = served.command("backup-key").stdout
+    served.command("backup", "s3://backups", env=variables)
+    with served.client() as client:
         client.remove(["/index.html"])
-        run(served, "dws", "restore", "s3://backups", "/index.html", **variables)
+        served.command("restore", "s3://backups", "/index.html", env=variables)
         assert client.get("/index.html") == TEXT
+
+
+def test_deployed_site_is_served_over_https(tmp_path: Path) -> None:
+    (tmp_path / "site").mkdir()
+    (tmp_path / "site" / "index.html").write_bytes(TEXT)
+    chain, key = self_signed(tmp_path / "shop", "shop.test")
+    with launch(tmp_path, "--https", "--redirect-port", free_port()) as cluster:
+        cluster.command("deploy", tmp_path / "site", "--to", "/shop", "--domain", "shop.test")
+        cluster.admin.attach_certificate("shop.test", chain, key)
+        assert secure_visit(("127.0.0.1", urlsplit(cluster.gateway).port), "shop.test", chain).body == TEXT
 
 
 @pytest.mark.parametrize("module", ["dws.apps.asgi_websocket", "dws.stores.etcd", "watchfiles"])
@@ -123,11 +121,11 @@ def test_optional_parts_can_be_imported(module: str) -> None:
     assert import_module(module).__name__ == module
 
 
-def test_a_proxy_forwards_to_its_upstream(served: Supervisor) -> None:
+def test_a_proxy_forwards_to_its_upstream(served: HostCluster) -> None:
     """The upstream is the gateway itself, which has a page at the stripped path."""
-    command = [sys.executable, "-m", "dws", "serve", "proxy", served.url, "--at", "/api", "--strip-prefix"]
-    command += ["--balancer", served.endpoint, "--keys", str(served.keys)]
-    with subprocess.Popen(command, env=node_environment()) as proxy:
+    with served.spawn(
+        "serve", "proxy", served.gateway, "--at", "/api", "--strip-prefix", stderr=None
+    ) as proxy:
         try:
             until(lambda: request(served, "GET", "/api/", {})[0] == 200, "the proxy", every_s=0.2)
             assert request(served, "GET", "/api/index.html", {}) == (200, TEXT)
@@ -136,33 +134,34 @@ def test_a_proxy_forwards_to_its_upstream(served: Supervisor) -> None:
     assert proxy.returncode == 0
 
 
-def test_the_load_generator_runs(served: Supervisor) -> None:
+def test_the_load_generator_runs(served: HostCluster) -> None:
     """With click before 8.4 it fails on import."""
     arguments = ["--count", "5", "--clients", "1", "--files", "1", "--fail-if", "failed>0"]
-    assert "requests" in run(served, "loadgen", "run", *arguments)
+    command = [sys.executable, "-m", "loadgen", "run", *arguments]
+    assert b"requests" in subprocess.check_output(command, env=node_environment() | served.environment)
 
 
 @pytest.mark.parametrize("chunks", [b"1\r\naXY0\r\n\r\n", b"1\rXa\r\n0\r\n\r\n"])
-def test_malformed_chunks_are_refused(served: Supervisor, chunks: bytes) -> None:
+def test_malformed_chunks_are_refused(served: HostCluster, chunks: bytes) -> None:
     """httptools 0.6.2 takes any bytes for the line end after a chunk or its size."""
-    token = run(served, "dws", "token", "--write", "/", "--for", "1h").strip()
-    url = urlsplit(served.url)
+    token = served.command("token", "--write", "/", "--for", "1h").stdout.strip()
+    url = urlsplit(served.gateway)
     head = f"PUT /chunks HTTP/1.1\r\nHost: {url.netloc}\r\nAuthorization: Bearer {token}\r\n"
     with socket.create_connection((url.hostname, url.port), WITHIN_S) as peer, peer.makefile("rb") as answer:
         peer.sendall(f"{head}Transfer-Encoding: chunked\r\n\r\n".encode() + chunks)
         assert answer.readline().split()[1] == b"400"
 
 
-def test_a_long_if_none_match_does_not_hang_the_gateway(served: Supervisor) -> None:
+def test_a_long_if_none_match_does_not_hang_the_gateway(served: HostCluster) -> None:
     """werkzeug before 3.1.9 needs about 15 seconds of CPU time to parse it; later versions, milliseconds."""
-    gateway = psutil.Process(served.node("gateway").pid)
+    gateway = psutil.Process(served.node("gateway")["pid"])
     before_s = gateway.cpu_times().user
     assert request(served, "GET", "/index.html", {"If-None-Match": '"a,' * 20_000}) == (200, TEXT)
     assert gateway.cpu_times().user - before_s < 2.0
 
 
-def test_the_fsspec_file_system_works(served: Supervisor) -> None:
-    key = run(served, "dws", "keys", "show", "write").strip()
+def test_the_fsspec_file_system_works(served: HostCluster) -> None:
+    key = served.command("keys", "show", "write").stdout.strip()
     fs = DwsFileSystem(served.endpoint, key=key)
     fs.pipe_file("/fsspec/a", TEXT, mode="create")
     fs.mv("/fsspec", "/fsspec-copy", recursive=True)
