@@ -23,13 +23,13 @@ from loadgen.drill.cluster import DrillCluster
 from loadgen.drill.fault import Fault
 from loadgen.drill.hosts_cluster import HostsCluster
 from loadgen.drill.report import time_text
-from loadgen.drill.stage import Stage
+from loadgen.drill.stage import WITHIN_S, Stage
 from loadgen.drill.watch import NotObserved
 from loadgen.drill.workload import WRITE, Shape
 from patterns.zeromq import interrupts
 
 #: For so long pages are put one after the other, of both kinds: those that go to both servers at once, and
-#: those that one copies from the other.
+#: those that one copies from the other. The time counts from when the balancer reports the pair.
 _PUTS_S: Final = 20.0
 _SIZES: Final = (2_000, 300_000)
 _PUT_WITHIN_S: Final = 30.0
@@ -85,10 +85,10 @@ class PairCut(Fault):
     def _put(self, stage: Stage) -> list[Put]:
         """Beside the load, which puts pages too."""
         load = stage.workload
-        began = load.now()
+        until = load.now() + WITHIN_S
         puts: list[Put] = []
         with connect(stage.cluster.endpoint) as client:
-            while (now := load.now()) < began + _PUTS_S:
+            while (now := load.now()) < until:
                 interrupts.check()
                 name = f"/drill/pair/{stage.round.number}/{len(puts)}"
                 try:
@@ -96,6 +96,8 @@ class PairCut(Fault):
                 except DwsError as error:
                     stage.round.problems.append(f"a put failed after {load.now() - now:.1f} s: {error}")
                 puts.append((now, load.now()))
+                if stage.status().pairs:
+                    until = min(until, load.now() + _PUTS_S)
         return puts
 
     def _judge(self, stage: Stage, puts: list[Put]) -> None:
