@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import click
+from click.core import ParameterSource
 
 from dws.cli.local_path import LocalPath
 from dws.cli.settings import Settings
@@ -20,19 +21,23 @@ from dws.protocol.config import Config
 from dws.protocol.limits import CHUNK_BYTES, GET_MAX_BYTES
 from dws.supervisor.options import BALANCERS_MOST
 from loadgen.cli_reports import OutputError, writable, write
+from loadgen.drill.agent_faults import HOST_FAULTS
 from loadgen.drill.bodies import HEAD_BYTES
-from loadgen.drill.faults import FAULTS
+from loadgen.drill.faults import FAULTS, HOSTS_LAYOUT, LAYOUTS, NODES_LAYOUT
 from loadgen.drill.hosts_cluster import HostsCluster
 from loadgen.drill.line_cluster import LineCluster
 from loadgen.drill.regions_cluster import RegionsCluster
 from loadgen.plan import PlanError
-from loadgen.sizes import Seconds, parse_size
+from loadgen.sizes import Seconds, SecondsUpTo, parse_size
 
 NOT_RUN: Final = 3
 _ROUNDS_MOST: Final = 10_000
 #: Of a line, in bytes a second.
 _RATES: Final = (16_000, 1_000_000_000)
 _WEBSERVERS: Final = 4
+#: With a longer think time, one client could not make the requests that a round waits for in time.
+_THINK_MOST_S: Final = 0.25
+_NOT_FOR_HOSTS: Final = ("webservers", "balancers", "lines", "slower", "seconds")
 #: A fault is followed by garbage and copies too many; nobody waits a minute for each. What a fault leads to
 #: comes at once: a server that dies is not awaited.
 _HASTY: Final = {"garbage_s": 5.0, "repair_after_s": 0.0}
@@ -46,10 +51,15 @@ Examples:
   dws-loadgen drill --fault partition --rounds 3 --seed 7
   dws-loadgen drill --fault kill --pages 10000 --size 64KiB
   dws-loadgen drill --fault random --rounds 200 --json drill.json
+  dws-loadgen drill --layout hosts --fault all
 
 \b
 Faults:
 {chr(10).join(f"  {name:<14} {fault.title}" for name, fault in FAULTS.items())}
+
+\b
+Faults with --layout hosts:
+{chr(10).join(f"  {name:<14} {fault.title}" for name, fault in HOST_FAULTS.items())}
 
 \b
 Exit codes:
@@ -61,16 +71,24 @@ Exit codes:
 )
 @click.option(
     "--fault",
-    type=click.Choice(list(FAULTS)),
+    type=click.Choice(list(FAULTS | HOST_FAULTS)),
     required=True,
     metavar="FAULT",
     help="The fault to inject (listed below).",
 )
 @click.option(
+    "--layout",
+    type=click.Choice(list(LAYOUTS)),
+    default=NODES_LAYOUT,
+    show_default=True,
+    help="`nodes` starts separate `dws serve` processes. `hosts` starts three `dws host run` processes, "
+    "which always have keys, and requires etcd.",
+)
+@click.option(
     "--rounds",
     type=click.IntRange(1, _ROUNDS_MOST),
     help="Number of times to inject the fault.  [default: 1; 6 for `line`, 4 for `region`, 3 for "
-    "`gateways`; unlimited with --minutes]",
+    "`gateways`, 4 for `crash`, 7 for `all`; unlimited with --minutes]",
 )
 @click.option(
     "--minutes", type=click.FloatRange(0, 1440), help="Do not start new rounds after this many minutes."
@@ -132,6 +150,14 @@ Exit codes:
     help="Number of clients that read and write.",
 )
 @click.option(
+    "--think",
+    "think_s",
+    type=SecondsUpTo(0, _THINK_MOST_S),
+    default=0.0,
+    metavar="TIME",
+    help="The least time that each client waits between two requests, such as 50ms. It lightens the load.",
+)
+@click.option(
     "--callers",
     type=click.IntRange(0, 64),
     default=0,
@@ -170,13 +196,13 @@ def drill(
     fault: str, rounds: int | None, minutes: float | None, seed: int | None, seconds: float,
     webservers: int | None, balancers: int | None, pages: int, size: str, large: str, threads: int,
     copies: int, pairs: tuple[str, ...], log_level: str, keep: Path | None, json_path: Path | None,
-    keys: bool, lines: tuple[str, ...], slower: float, callers: int,
+    keys: bool, lines: tuple[str, ...], slower: float, callers: int, layout: str, think_s: float,
 ) -> int:  # fmt: skip
     """Inject a fault into a test cluster under load.
 
     The drill checks that the cluster keeps its guarantees. Clients read and write throughout, and their
     history is checked for consistency. At the end, every copy of every page is read back. Killed nodes stay
-    down until the drill restarts them.
+    down until the drill restarts them, except in the `crash` fault.
 
     The cluster runs on this machine, on free ports, in a temporary directory that is removed at the end.
     If the drill fails, it keeps the nodes' logs and prints their location.
@@ -185,6 +211,7 @@ def drill(
     from loadgen.drill.report import to_json, to_text
     from loadgen.drill.workload import Shape
 
+    _check_layout(layout, fault)
     writable(json_path)
     to_stdout = str(json_path) == "-"
 
@@ -193,25 +220,27 @@ def drill(
 
     options = DrillOptions(
         fault=fault,
-        rounds=rounds or (_ROUNDS_MOST if minutes else len(lines) or FAULTS[fault].rounds),
+        rounds=rounds or (_ROUNDS_MOST if minutes else len(lines) or LAYOUTS[layout][fault].rounds),
         minutes=minutes or math.inf,
         seed=secrets.randbits(32) if seed is None else seed,
         seconds=seconds,
         webservers=_webservers(fault, webservers),
-        balancers=_balancers(fault, balancers),
+        balancers=_balancers(fault, balancers, layout),
         shape=Shape(
             pages=pages,
             page_bytes=_size("--size", size, CHUNK_BYTES),
             large_bytes=_size("--large", large, GET_MAX_BYTES),
             threads=threads,
             callers=callers,
+            rest_s=think_s,
         ),
-        config=_config(fault, copies, pairs),
+        config=_config(fault, copies, pairs, layout),
         log_level=log_level,
         keep=keep,
         keys=keys,
         lines=_lines(fault, lines),
         slower=slower,
+        layout=layout,
     )  # fmt: skip
     try:
         report = run(options, list(click.get_current_context().obj or []), say)
@@ -232,14 +261,35 @@ def drill(
     return 0 if report.passed else 1
 
 
-def _config(fault: str, copies: int, pairs: tuple[str, ...]) -> Config:
+def _check_layout(layout: str, fault: str) -> None:
+    """Raise UsageError if the fault or a given option does not apply to the layout."""
+    if fault not in LAYOUTS[layout]:
+        needed = NODES_LAYOUT if fault in FAULTS else HOSTS_LAYOUT
+        raise click.UsageError(
+            f"the {fault} fault requires --layout {needed}; the faults of --layout {layout} are "
+            + ", ".join(LAYOUTS[layout])
+        )
+    if layout != HOSTS_LAYOUT:
+        return
+    context = click.get_current_context()
+    flags = {option.name: option.opts[0] for option in context.command.params}
+    for name in _NOT_FOR_HOSTS:
+        if context.get_parameter_source(name) is not ParameterSource.DEFAULT:
+            raise click.UsageError(f"{flags[name]} applies only to --layout {NODES_LAYOUT}; leave it out")
+
+
+def _config(fault: str, copies: int, pairs: tuple[str, ...], layout: str = NODES_LAYOUT) -> Config:
     """The defaults, what the fault wants, then what the user says."""
-    wanted: dict[str, Any] = {"copies": copies, **_HASTY, **FAULTS[fault].config}
+    wanted: dict[str, Any] = {"copies": copies, **_HASTY, **LAYOUTS[layout][fault].config}
     try:
         config = Settings({}, {}).config(wanted, pairs)
     except ConfigError as error:
         raise click.UsageError(str(error)) from error
-    if FAULTS[fault].cluster is RegionsCluster and config.copies != 2:
+    if layout == HOSTS_LAYOUT and config.copies != 2:
+        raise click.UsageError(
+            f"--copies {config.copies}: --layout {layout} requires 2, because a fault leaves two web servers"
+        )
+    if LAYOUTS[layout][fault].cluster is RegionsCluster and config.copies != 2:
         raise click.UsageError(
             f"--copies {config.copies}: the {fault} fault requires 2, because each region has two web servers"
         )
@@ -284,8 +334,8 @@ def _webservers(fault: str, wanted: int | None) -> int:
     return wanted or _WEBSERVERS
 
 
-def _balancers(fault: str, wanted: int | None) -> int:
-    least, most = FAULTS[fault].balancers_least, FAULTS[fault].balancers_most
+def _balancers(fault: str, wanted: int | None, layout: str = NODES_LAYOUT) -> int:
+    least, most = LAYOUTS[layout][fault].balancers_least, LAYOUTS[layout][fault].balancers_most
     count = wanted or least
     if not least <= count <= most:
         takes = f"{least} to {most}" if least < most else least

@@ -24,7 +24,7 @@ from dws.supervisor.etcd_members import check_installed
 from loadgen.connecting import own_cluster
 from loadgen.drill.cluster import DrillCluster, settings_text
 from loadgen.drill.fault import Fault
-from loadgen.drill.faults import FAULTS
+from loadgen.drill.faults import LAYOUTS, NODES_LAYOUT
 from loadgen.drill.readback import PROBLEMS_KEPT, read_back
 from loadgen.drill.report import DrillReport, round_text
 from loadgen.drill.stage import WITHIN_S, Stage
@@ -57,21 +57,24 @@ class DrillOptions(Struct, frozen=True, kw_only=True):
     keys: bool = False
     lines: tuple[tuple[float, float], ...] = ()
     slower: float = 1.0
+    layout: str = NODES_LAYOUT
 
 
 def run(options: DrillOptions, command: list[str], say: Callable[[str], None]) -> DrillReport:
     """Raises DwsError if the drill could not begin; else whatever happens is in the report."""
     if options.balancers > 1:
         check_installed()
-    fault = FAULTS[options.fault](options.seconds)
+    fault = LAYOUTS[options.layout][options.fault](options.seconds)
     fault.lines = options.lines
     fault.slower = options.slower
     shape = fault.shape(options.shape)
+    shape = msgspec.structs.replace(shape, rest_s=max(shape.rest_s, options.shape.rest_s))
     if options.balancers > 1:
         shape = msgspec.structs.replace(shape, newcomers=_NEWCOMERS)
     report = DrillReport(
         options.fault, options.seed, command, options.webservers, shape.pages, shape.page_bytes,
         shape.threads, settings_text(options.config), len(os.sched_getaffinity(0)), options.balancers,
+        layout=options.layout,
     )  # fmt: skip
     with ExitStack() as stack:
         stack.enter_context(interrupts.noted())

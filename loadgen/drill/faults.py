@@ -17,6 +17,7 @@ from typing import ClassVar, Final
 from dws.protocol.limits import GIB, LOCATE_MAX_NAMES, MIB
 from dws.protocol.messages import ALIVE, DEAD, ClusterStatus
 from loadgen.connecting import connect
+from loadgen.drill.agent_faults import HOST_FAULTS
 from loadgen.drill.bodies import body
 from loadgen.drill.cluster import BALANCER, WEBSERVER, DrillCluster
 from loadgen.drill.disks import StalledDisk, damage
@@ -530,3 +531,8 @@ FAULTS: Final[dict[str, type[Fault]]] = {
     "region": RegionLost,
     "gateways": GatewayFails,
 }
+
+NODES_LAYOUT: Final = "nodes"
+HOSTS_LAYOUT: Final = "hosts"
+#: The faults of each value of --layout.
+LAYOUTS: Final = {NODES_LAYOUT: FAULTS, HOSTS_LAYOUT: HOST_FAULTS}

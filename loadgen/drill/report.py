@@ -122,6 +122,7 @@ class DrillReport(Struct):
     interrupted: bool = False
     shared_operations: dict[str, int] = {}
     """Of `operations`, those of callers that share a client: by "thread" and by "task"."""
+    layout: str = "nodes"
 
     @property
     def all_problems(self) -> list[str]:

@@ -19,6 +19,7 @@ from dws.protocol.config import Config
 from dws.sdk.client import PutResult, RemoveResult
 from dws.sim.consistency.operations import HistoryOp
 from loadgen.drill import cli, readback, workload
+from loadgen.drill.agent_faults import HOST_FAULTS
 from loadgen.drill.bodies import HEAD_BYTES, WrongBytesError, body, number_of
 from loadgen.drill.disks import StalledDisk, damage
 from loadgen.drill.drill import DrillOptions
@@ -301,10 +302,12 @@ def test_stalled_disk_blocks_writers_but_not_readers(tmp_path: Path) -> None:
 
 # Flags
 
+ON_HOSTS = ("--layout", "hosts", "--fault")
+
 
 def test_every_fault_is_in_the_help() -> None:
     shown = CliRunner().invoke(cli.drill, ["--help"]).stdout
-    assert all(f"  {name} " in shown for name in FAULTS)
+    assert all(f"  {name} " in shown for name in FAULTS | HOST_FAULTS)
 
 
 @pytest.mark.parametrize(
@@ -329,6 +332,14 @@ def test_every_fault_is_in_the_help() -> None:
         (["--fault", "line", "--line", "much,30ms"], "expected RATE,TIME"),
         (["--fault", "line", "--line", "1KB,30ms"], "must be 16 KB"),
         (["--fault", "line", "--line", "1MB,30s"], "at most 1 s"),
+        (["--fault", "kill", "--think", "1s"], "--think"),
+        (["--fault", "crash"], "the crash fault requires --layout hosts"),
+        ([*ON_HOSTS, "wipe"], "requires --layout nodes; the faults of --layout hosts are kill, leader-host"),
+        ([*ON_HOSTS, "all", "--webservers", "4"], "--webservers applies only to --layout nodes"),
+        ([*ON_HOSTS, "all", "--balancers", "5"], "--balancers applies only"),
+        ([*ON_HOSTS, "all", "--line", "64KB,30ms"], "--line applies only"),
+        ([*ON_HOSTS, "all", "--seconds", "5"], "--seconds applies only"),
+        ([*ON_HOSTS, "all", "--set", "copies=3"], "--layout hosts requires 2"),
     ],
 )
 def test_drill_usage_error_exits_with_2(arguments: list[str], told: str) -> None:
