@@ -1,51 +1,33 @@
-"""`dws serve app` as a user starts it.
+"""`dws serve app` and `dws serve proxy`, started as a user starts them."""
 
-What lives here: start, stop, and the processes that answer. What must not: what is expected of an answer.
-"""
-
-import os
-import signal
 import subprocess
-import sys
 from pathlib import Path
-from types import TracebackType
 from typing import Self
 
 from dws.protocol.messages import AppStatus
-from tests.launcher.launch import SupervisedCluster
-from tests.launcher.supervised import ROOT
+from tests.launcher.launch import Cluster
 from tests.waiting import WITHIN_S, until
 
 HERE = Path(__file__).resolve().parent
 
 
 class ServedApp:
-    """An app of `directory`, at a prefix of a cluster, until it is left."""
+    """An app from `directory`, or a proxy for a URL, that serves a prefix for the duration of the block."""
 
     def __init__(
-        self,
-        cluster: SupervisedCluster,
-        log: Path,
-        app: str,
-        prefix: str,
-        *flags: str,
-        directory: Path = HERE,
+        self, cluster: Cluster, log: Path, app: str, prefix: str, *flags: str, directory: Path = HERE
     ) -> None:
         self._cluster = cluster
         self._log = log
         self.name = flags[flags.index("--name") + 1] if "--name" in flags else ""
         self._directory = directory
-        self._command = [
-            sys.executable, "-m", "dws", "serve", "proxy" if "://" in app else "app", app, "--at", prefix,
-            "--balancer", cluster.endpoint, *flags,
-        ]  # fmt: skip
+        self._command = ["serve", "proxy" if "://" in app else "app", app, "--at", prefix, *flags]
 
     def start(self) -> Self:
         with self._log.open("w") as log:
-            self.process = subprocess.Popen(
-                self._command, cwd=self._directory, stdout=log, stderr=log,
-                env=os.environ | {"DWS_CONFIG": "", "PYTHONPATH": str(ROOT)}, start_new_session=True,
-            )  # fmt: skip
+            self.process = self._cluster.spawn(
+                *self._command, cwd=self._directory, stdout=log, stderr=log, start_new_session=True
+            )
         return self
 
     def __enter__(self) -> Self:
@@ -58,13 +40,11 @@ class ServedApp:
             raise
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def close(self) -> None:
-        self.process.send_signal(signal.SIGTERM)
+        self.process.terminate()
         try:
             self.process.wait(WITHIN_S)
         except subprocess.TimeoutExpired:
@@ -78,6 +58,6 @@ class ServedApp:
 
     @property
     def processes(self) -> list[AppStatus]:
-        """Those that are alive, of this name if it has one."""
+        """The live processes with this app's name, or those of all apps if it has no name."""
         known = self._cluster.status().apps
         return [each for each in known if each.state == "alive" and self.name in ("", each.name)]

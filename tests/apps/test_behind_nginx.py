@@ -12,29 +12,24 @@ from websockets.sync.client import connect
 
 from loadgen.bench.peers import Missing
 from tests.apps.served import ServedApp
-from tests.apps.test_served import answered, ask
+from tests.apps.test_served import answered
+from tests.http.client import ask
 from tests.http.nginx_front import Front
-from tests.launcher.launch import SupervisedCluster, launch
+from tests.launcher.launch import Cluster
 from tests.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SupervisedCluster]:
-    directory = tmp_path_factory.mktemp("behind")
-    flags = ("--http-mode", "proxy", "--trust-proxy", "127.0.0.1")
-    with (
-        launch(directory / "data", *flags, layout=SupervisedCluster) as running,
-        ServedApp(running, directory / "shop.log", "tried:app", "/shop", "--name", "shop"),
-        ServedApp(running, directory / "chat.log", "compared:asgi", "/chat", "--name", "chat"),
-    ):
-        answered(running, "/shop/x")
-        yield running
+@pytest.fixture(scope="module", autouse=True)
+def app(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    with ServedApp(cluster, tmp_path_factory.mktemp("behind") / "log", "tried:app", "/behind"):
+        answered(f"{cluster.gateway}/behind/x")
+        yield
 
 
 @pytest.fixture
-def nginx(cluster: SupervisedCluster, tmp_path: Path) -> Iterator[str]:
+def nginx(cluster: Cluster, tmp_path: Path) -> Iterator[str]:
     try:
         front = Front(tmp_path / "nginx", cluster.gateway)
     except Missing as error:
@@ -47,25 +42,26 @@ def test_an_app_sees_the_visitors_address(nginx: str) -> None:
     visitor = http.client.HTTPConnection(urlsplit(nginx).netloc, timeout=WITHIN_S)
     visitor.source_address = ("127.0.0.9", 0)
     with closing(visitor):
-        visitor.request("GET", "/shop/address", headers={"X-Forwarded-For": "203.0.113.66"})
+        visitor.request("GET", "/behind/address", headers={"X-Forwarded-For": "203.0.113.66"})
         assert visitor.getresponse().read() == b"127.0.0.9"
 
 
 def test_a_broken_stream_does_not_look_complete(nginx: str) -> None:
     with pytest.raises(http.client.IncompleteRead):
-        ask(nginx, "/shop/breaks")
+        ask(f"{nginx}/behind/breaks")
 
 
-def test_a_websocket_opens(cluster: SupervisedCluster, nginx: str) -> None:
-    until(lambda: ask(cluster.gateway, "/chat/")[0] != 404, "the gateway has found the app")
-    with connect(f"{nginx.replace('http', 'ws')}/chat/", proxy=None, open_timeout=WITHIN_S) as websocket:
-        websocket.send("hello")
-        assert websocket.recv(WITHIN_S) == "hello"
+def test_a_websocket_opens(cluster: Cluster, nginx: str, tmp_path: Path) -> None:
+    with ServedApp(cluster, tmp_path / "log", "compared:asgi", "/chat", "--name", "chat"):
+        until(lambda: ask(f"{cluster.gateway}/chat/told/a").status == 200, "the gateway has found the app")
+        with connect(f"{nginx.replace('http', 'ws')}/chat/", proxy=None, open_timeout=WITHIN_S) as websocket:
+            websocket.send("hello")
+            assert websocket.recv(WITHIN_S) == "hello"
 
 
-def test_a_broken_stream_resets_an_http_1_0_connection(cluster: SupervisedCluster) -> None:
+def test_a_broken_stream_resets_an_http_1_0_connection(cluster: Cluster) -> None:
     url = urlsplit(cluster.gateway)
     with socket.create_connection((url.hostname, url.port), WITHIN_S) as proxy:
-        proxy.sendall(b"GET /shop/breaks HTTP/1.0\r\n\r\n")
+        proxy.sendall(b"GET /behind/breaks HTTP/1.0\r\n\r\n")
         with proxy.makefile("rb") as response, pytest.raises(ConnectionResetError):
             response.read()

@@ -5,8 +5,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
-from http.client import HTTPConnection
+from contextlib import contextmanager
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -15,7 +14,8 @@ from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import connect
 
 from tests.apps.served import HERE, ServedApp
-from tests.launcher.launch import SupervisedCluster, launch
+from tests.http.client import ask
+from tests.launcher.launch import Cluster
 from tests.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
@@ -55,12 +55,11 @@ def other_server(command: str, **env: str) -> Iterator[int]:
 
 
 @pytest.fixture(scope="module")
-def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, int]]:
+def ports(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, int]]:
     home = tmp_path_factory.mktemp("compared")
     with (
         other_server("gunicorn -b fd://{} compared:wsgi", SCRIPT_NAME="/wsgi", HOME=str(home)) as gunicorn,
         other_server("uvicorn --fd {} --ws websockets-sansio compared:asgi") as uvicorn,
-        launch(home / "data", "--http-mode", "proxy", layout=SupervisedCluster) as cluster,
         ServedApp(cluster, home / "wsgi.log", "compared:wsgi", "/wsgi"),
         ServedApp(cluster, home / "asgi.log", "compared:asgi", "/asgi"),
     ):
@@ -78,10 +77,8 @@ def by_name(fields: Any) -> list[tuple[str, str]]:
 
 
 def answer(port: int, method: str, path: str, headers: Any, body: Any) -> tuple[int, Any, bytes]:
-    with closing(HTTPConnection("127.0.0.1", port, timeout=WITHIN_S)) as connection:
-        connection.request(method, path, body, {"Host": "localhost", **headers})
-        got = connection.getresponse()
-        return got.status, by_name(got.getheaders()), got.read()
+    got = ask(f"http://127.0.0.1:{port}{path}", method, body, Host="localhost", **headers)
+    return got.status, by_name(got.headers.items()), got.body
 
 
 def test_responses_match_those_of_gunicorn_and_uvicorn(ports: dict[str, int]) -> None:

@@ -15,20 +15,17 @@ from threading import Thread
 
 import jwt
 import pytest
-from click.testing import CliRunner
 
 import dws
 from dws.auth.keyring import Keyring
 from dws.auth.tokens import Grant, issue
-from dws.cli.program import program
 from dws.protocol.messages import AppTalk, decode_app_reply
-from dws.protocol.names import format_version
 from dws.sdk.transport.asyncio_rpc import LoopCalls
 from tests.apps.exchanges import request
 from tests.apps.served import ServedApp
 from tests.gateway.auth.test_basic_auth import basic
-from tests.http.test_hosted_site import ask
-from tests.launcher.launch import SupervisedCluster, launch
+from tests.http.client import ask, is_healthy, version_path
+from tests.launcher.launch import Cluster, SupervisedCluster, launch
 from tests.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
@@ -42,80 +39,60 @@ PAGES = {
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SupervisedCluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     data = tmp_path_factory.mktemp("access") / "data"
     flags = ("--keys", "--http-mode", "proxy", "--set", "private=/internal/")
-    with launch(data, *flags, layout=SupervisedCluster) as running:
-        with running.client() as client:
-            client.put(PAGES)
+    with launch(data, *flags, layout=SupervisedCluster, webservers=1, copies=1) as running:
+        running.admin.put(PAGES)
         yield running
 
 
-def app_at(cluster: SupervisedCluster, log: Path, prefix: str) -> ServedApp:
+def app_at(cluster: Cluster, log: Path, prefix: str) -> ServedApp:
     name = f"app{prefix.replace('/', '-')}"
-    return ServedApp(
-        cluster, log, "tried:app", prefix, "--name", name, "--keys", str(cluster.directory / "keys")
-    )
+    return ServedApp(cluster, log, "tried:app", prefix, "--name", name)
 
 
-def restart_gateway(cluster: SupervisedCluster) -> None:
-    def is_back() -> bool:
-        try:
-            return cluster.node("gateway")["pid"] != pid and ask(f"{cluster.gateway}/health").status == 200
-        except ConnectionError:
-            return False
-
+def restart_gateway(cluster: Cluster) -> None:
     os.kill(pid := cluster.node("gateway")["pid"], signal.SIGKILL)
-    until(is_back, "the gateway has restarted")
+    until(lambda: cluster.node("gateway")["pid"] != pid and is_healthy(cluster.gateway), "a new gateway")
 
 
-def test_pages_stay_hidden_until_the_prefix_is_released(cluster: SupervisedCluster, tmp_path: Path) -> None:
+def test_pages_stay_hidden_until_the_prefix_is_released(cluster: Cluster, tmp_path: Path) -> None:
     order = f"{cluster.gateway}/shop/orders/17"
     with app_at(cluster, tmp_path / "log", "/shop"):
         until(lambda: b"GET /shop" in ask(order).body, "the app answers")
-        with cluster.client() as client:
-            until(lambda: client.stat(["/_dws/apps/shop"])[0], "its prefix is reserved")
-            [stat] = client.stat(["/shop/orders/17"])
+        until(lambda: cluster.admin.stat(["/_dws/apps/shop"])[0], "its prefix is reserved")
     until(lambda: not cluster.status().apps, "the balancer has forgotten the app")
     restart_gateway(cluster)
 
-    version = f"/_dws/version/{cluster.status().cluster.hex()}/{format_version(stat.record.version)}"
-    assert ask(f"{cluster.gateway}{version}/shop/orders/17").status == 404
+    assert ask(cluster.gateway + version_path(cluster, "/shop/orders/17")).status == 404
     assert ask(f"{cluster.gateway}/raw/shop/orders/17").status == 404
     assert ask(f"{cluster.gateway}/raw/index.html").body == b"the site"
     assert ask(f"{cluster.gateway}/_dws/apps/shop").status == 404
     assert ask(order).status == 503
-    settings = {
-        "DWS_CONFIG": "",
-        "DWS_BALANCER": cluster.endpoint,
-        "DWS_KEYS": str(cluster.directory / "keys"),
-    }
-    report = CliRunner().invoke(program, ["doctor"], env=settings)
-    assert "dws rm /_dws/apps/shop" in report.stdout
+    assert "dws rm /_dws/apps/shop" in cluster.command("doctor", check=False).stdout
 
-    with cluster.client() as client:
-        client.remove(["/_dws/apps/shop"])
+    cluster.admin.remove(["/_dws/apps/shop"])
     until(lambda: ask(order).body == b"2 kg of apples", "the prefix holds ordinary pages again")
 
 
-async def status_for_older_gateway(cluster: SupervisedCluster, app: ServedApp) -> int:
+async def status_for_older_gateway(cluster: Cluster, app: ServedApp) -> int:
     """Send a request without `is_screened`, as a gateway does that applies no passwords to a proxy."""
     loop, talk = asyncio.get_running_loop(), AppTalk([request()])
     reply = loop.create_future()
-    with closing(LoopCalls(loop, secure=Keyring(cluster.directory / "keys").secure)) as calls:
+    with closing(LoopCalls(loop, secure=Keyring(cluster.keys).secure)) as calls:
         calls.send(app.processes[0].endpoint, talk, WITHIN_S, lambda body, _: reply.set_result(body))
         [head] = decode_app_reply(await reply).items
     return head.status
 
 
-def test_site_password_covers_a_proxy_but_no_python_app(cluster: SupervisedCluster, tmp_path: Path) -> None:
+def test_site_password_covers_a_proxy_but_no_python_app(cluster: Cluster, tmp_path: Path) -> None:
     """The upstream's port is closed, so 502 shows that a request has reached the proxy."""
     (site := tmp_path / "site").mkdir()
     (site / "_headers").write_text("/*\n  Basic-Auth: ann:secret\n/api/hook\n  ! Basic-Auth\n")
-    with cluster.client() as client:
-        client.create_bucket("staging", public=True)
-        dws.Site(client, "/staging").deploy(site, domains=["staging.test"])
-    flags, password = ("--name", "api", "--keys", str(cluster.directory / "keys")), basic("ann:secret")
+    cluster.admin.create_bucket("staging", public=True)
+    dws.Site(cluster.admin, "/staging").deploy(site, domains=["staging.test"])
+    flags, password = ("--name", "api"), basic("ann:secret")
     with socket.socket() as closed, app_at(cluster, tmp_path / "app.log", "/staging/app"):
         closed.bind(("127.0.0.1", 0))
         upstream = f"http://127.0.0.1:{closed.getsockname()[1]}"
@@ -130,9 +107,7 @@ def test_site_password_covers_a_proxy_but_no_python_app(cluster: SupervisedClust
                     assert visit(path, method, Authorization=password) == 502, (url, method, path)
 
 
-def test_upstream_gets_its_own_credentials_but_no_token_of_dws(
-    cluster: SupervisedCluster, tmp_path: Path
-) -> None:
+def test_upstream_gets_its_own_credentials_but_no_token_of_dws(cluster: Cluster, tmp_path: Path) -> None:
     class Echo(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             self.wfile.write(f"HTTP/1.0 200 OK\r\n\r\n{self.headers['Authorization']}".encode())
@@ -140,13 +115,12 @@ def test_upstream_gets_its_own_credentials_but_no_token_of_dws(
     def seen(path: str, token: str, **headers: str) -> bytes:
         return ask(cluster.gateway + path, Authorization=f"Bearer {token}", **headers).body
 
-    with cluster.client() as client:
-        client.create_bucket("customer")
-        client.add_domain("customer.test", to="/customer")
-        key = client.create_access_key("boss", admin=True).token
-    secret = Keyring(cluster.directory / "keys").secrets()[0]
+    cluster.admin.create_bucket("customer")
+    cluster.admin.add_domain("customer.test", to="/customer")
+    key = cluster.admin.create_access_key("boss", admin=True).token
+    secret = Keyring(cluster.keys).secrets()[0]
     stateless = issue(Grant(write=(), read=("/",), until=time.time() + 3600), secret)
-    flags = ("--name", "echo", "--keys", str(cluster.directory / "keys"))
+    flags = ("--name", "echo")
     with HTTPServer(("127.0.0.1", 0), Echo) as server, ExitStack() as stack:
         Thread(target=server.serve_forever).start()
         stack.callback(server.shutdown)
@@ -163,8 +137,8 @@ def status_at(url: str, path: str, method: str = "GET", **headers: str) -> int:
     return ask(url + path, method, **headers).status
 
 
-def test_an_app_at_the_root_is_protected_for_every_method(cluster: SupervisedCluster, tmp_path: Path) -> None:
-    secret = Keyring(cluster.directory / "keys").secrets()[0]
+def test_an_app_at_the_root_is_protected_for_every_method(cluster: Cluster, tmp_path: Path) -> None:
+    secret = Keyring(cluster.keys).secrets()[0]
     token = issue(Grant(write=(), read=("/internal/",), until=time.time() + 3600), secret)
     credentials = {"/internal/report": f"Bearer {token}", "/admin/": basic("ann:secret")}
     with app_at(cluster, tmp_path / "log", "/"):

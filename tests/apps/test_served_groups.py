@@ -2,22 +2,20 @@
 
 import os
 import signal
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from itertools import count
 from unittest.mock import patch
 
 import pytest
-from click.testing import CliRunner
 from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import connect
 
-from dws.cli.program import program
 from dws.tenancy.accounts import owner_of
 from tests.access.tables import assert_table
 from tests.access.upstream import BACKEND, running_upstream
 from tests.apps.served import ServedApp
-from tests.console.api_client import fetch
-from tests.launcher.launch import SupervisedCluster
+from tests.http.client import ask
+from tests.launcher.launch import SupervisedCluster, launch
 from tests.launcher.supervised import ROOT
 from tests.ports import free_port
 from tests.waiting import WITHIN_S, until
@@ -36,44 +34,41 @@ def account_of(in_two, in_three):
 EAST, WEST, MOVING = (account_of(*it).decode() for it in (["east"] * 2, ["west"] * 2, ["east", "north"]))
 
 
-class GroupCluster(SupervisedCluster):
-    def __init__(self, directory):
-        super().__init__(directory / "data", "--keys", webservers=2, site=None)
+def instance(cluster, name, prefix, app="named:app", hash_by="query:account", **options):
+    """Return an instance such as east-1, of the group east. An empty `hash_by` leaves out the group."""
+    flags = ["--group", name.partition("-")[0], "--hash-by", hash_by] if hash_by else []
+    return ServedApp(
+        cluster, cluster.directory / f"{name}.log", app, prefix, "--name", name, *flags, **options
+    )
 
-    def instance(self, name, prefix, app="named:app", hash_by="query:account", **options):
-        """Return an instance such as east-1, of the group east. An empty `hash_by` leaves out the group."""
-        flags = ["--group", name.partition("-")[0], "--hash-by", hash_by] if hash_by else []
-        flags += ["--name", name, "--keys", str(self.data / "keys")]
-        return ServedApp(self, self.data.with_name(f"{name}.log"), app, prefix, *flags, **options)
 
-    def start(self, stack, name, *arguments, **options):
-        with patch.dict(os.environ, NAME=name):
-            return stack.enter_context(self.instance(name, *arguments, **options))
+def start(cluster, stack, name, *arguments, **options):
+    with patch.dict(os.environ, NAME=name):
+        return stack.enter_context(instance(cluster, name, *arguments, **options))
 
-    def refusal(self, *arguments, **options):
-        with patch.dict(os.environ, NAME=""), ExitStack() as stack:
-            app = self.instance(*arguments, **options).start()
-            stack.callback(app.close)
-            assert app.process.wait(WITHIN_S) == 2, app.output
-        return app.output
 
-    def command(self, line, role=None):
-        key = {"DWS_KEYS": str(self.data / "keys")}
-        if role:
-            key = {"DWS_KEY": self.command(f"keys show {role}").stdout.strip()}
-        variables = {"DWS_BALANCER": self.endpoint, "DWS_CONFIG": "", "DWS_TIMEOUT_S": "60"}
-        return CliRunner().invoke(program, line.split(), env=key | variables)
+def refusal(*arguments, **options):
+    with patch.dict(os.environ, NAME=""), closing(instance(*arguments, **options).start()) as app:
+        assert app.process.wait(WITHIN_S) == 2, app.output
+    return app.output
+
+
+def run(cluster, line, role=None):
+    variables = {"DWS_TIMEOUT_S": "60"}
+    if role:
+        variables |= {"DWS_KEYS": None, "DWS_KEY": cluster.command("keys", "show", role).stdout.strip()}
+    return cluster.command(*line.split(), env=variables, check=False)
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with GroupCluster(tmp_path_factory.mktemp("groups")) as running:
+    with launch(tmp_path_factory.mktemp("groups") / "data", "--keys", layout=SupervisedCluster) as running:
         yield running
 
 
 def answers(url, account, method="GET", times=6):
     body = b"x" if method == "PUT" else None
-    replies = (fetch(f"{url}?account={account}", method, body) for _ in range(times))
+    replies = (ask(f"{url}?account={account}", method, body) for _ in range(times))
     return {it.body.decode() if it.status == 200 else it.status for it in replies}
 
 
@@ -85,7 +80,7 @@ def name_behind(websocket):
 def test_accounts_stay_with_their_group_until_a_new_group_takes_them(cluster):
     urls = [f"{it}/shop/" for it in (cluster.gateway, *cluster.http_endpoints().values())]
     with ExitStack() as stack:
-        first, *_ = [cluster.start(stack, name, "/shop") for name in ("east-1", "east-2", "west-1")]
+        first, *_ = [start(cluster, stack, name, "/shop") for name in ("east-1", "east-2", "west-1")]
         for url in urls:
             until(lambda url=url: answers(url, "") == {"east-1", "east-2", "west-1"}, "all instances")
             until(lambda url=url: answers(url, EAST) == {"east-1", "east-2"}, "both instances of a group")
@@ -105,29 +100,29 @@ def test_accounts_stay_with_their_group_until_a_new_group_takes_them(cluster):
             for it in (EAST, MOVING)
         )
         assert name_behind(staying) == name_behind(moving) == "east-2"
-        cluster.start(stack, "north-1", "/shop")
+        start(cluster, stack, "north-1", "/shop")
         for url in urls:
             assert [answers(url, it) for it in (EAST, MOVING, WEST)] == [{"east-2"}, {"north-1"}, {"west-1"}]
         with pytest.raises(ConnectionClosed, match="1012"):
             moving.recv(WITHIN_S)
         assert name_behind(staying) == "east-2"
-        assert "while north-1 serves it" in cluster.command("app-group rm /shop north").output
+        assert "while north-1 serves it" in run(cluster, "app-group rm /shop north").output
 
 
 def test_instances_that_disagree_or_cannot_start_add_no_group(cluster):
     with ExitStack() as stack:
-        cluster.start(stack, "plain", "/blog", hash_by="")
-        assert "plain serves /blog/ without --hash-by" in cluster.refusal("a-1", "/blog")
+        start(cluster, stack, "plain", "/blog", hash_by="")
+        assert "plain serves /blog/ without --hash-by" in refusal(cluster, "a-1", "/blog")
     with patch("dws.apps.groups.is_at_least", return_value=False):
-        refused = cluster.command("app-group add /blog a --hash-by cookie:user")
+        refused = run(cluster, "app-group add /blog a --hash-by cookie:user")
     assert "first upgrade the balancer, web-" in refused.output and "gateway" in refused.output
-    assert cluster.command("app-group add /blog a --hash-by cookie:user").exit_code == 0
-    assert "dispatched by cookie:user" in cluster.refusal("b-1", "/blog")
-    assert "dispatched by cookie:user" in cluster.refusal("plain", "/blog", hash_by="")
-    assert "b is not one of the groups" in cluster.refusal("b-1", "/blog", hash_by="cookie:user")
-    assert "misspelled" in cluster.refusal("b-1", "/blog/new", "misspelled:app")
+    assert run(cluster, "app-group add /blog a --hash-by cookie:user").exit_code == 0
+    assert "dispatched by cookie:user" in refusal(cluster, "b-1", "/blog")
+    assert "dispatched by cookie:user" in refusal(cluster, "plain", "/blog", hash_by="")
+    assert "b is not one of the groups" in refusal(cluster, "b-1", "/blog", hash_by="cookie:user")
+    assert "misspelled" in refusal(cluster, "b-1", "/blog/new", "misspelled:app")
     with ExitStack() as stack:
-        proxy = cluster.instance("b-1", "/blog/new", f"http://127.0.0.1:{free_port()}").start()
+        proxy = instance(cluster, "b-1", "/blog/new", f"http://127.0.0.1:{free_port()}").start()
         stack.callback(proxy.close)
         until(lambda: "waiting to join the group b: cannot connect" in proxy.output, "the proxy to wait")
     assert [it.name for it in cluster.status().app_groups if it.prefix.startswith("/blog/")] == ["a"]
@@ -136,8 +131,8 @@ def test_instances_that_disagree_or_cannot_start_add_no_group(cluster):
 def test_proxy_leaves_requests_to_its_group_while_its_upstream_is_down(cluster):
     url, port = f"{cluster.gateway}/api/", free_port()
     with ExitStack() as stack:
-        cluster.start(stack, "db-1", "/api", stack.enter_context(running_upstream()))
-        second = cluster.start(stack, "db-2", "/api", f"http://127.0.0.1:{port}")
+        start(cluster, stack, "db-1", "/api", stack.enter_context(running_upstream()))
+        second = start(cluster, stack, "db-2", "/api", f"http://127.0.0.1:{port}")
 
         def is_down(method):
             assert answers(url, EAST, method) == {BACKEND.decode()}
@@ -154,30 +149,31 @@ def test_only_admins_change_groups(cluster):
     roles = ("read", "write", "admin")
     lines = ("add /x a b --hash-by query:a", "ls", "which /x alice", "rm /x a")
     rows = [
-        [f"dws app-group {line}", *(str(cluster.command(f"app-group {line}", it).exit_code) for it in roles)]
+        [f"dws app-group {line}", *(str(run(cluster, f"app-group {line}", it).exit_code) for it in roles)]
         for line in lines
     ]
     assert_table("app_group_commands.txt", [["command", *roles], *rows])
-    assert "`dws app-group rm /x/ b`" in cluster.command("bucket rm -r --yes x").output
+    assert "`dws app-group rm /x/ b`" in run(cluster, "bucket rm -r --yes x").output
 
 
 def test_group_that_is_down_keeps_its_accounts_across_a_restart(tmp_path, monkeypatch):
     """The app is at the root, where no reserved prefix stands in for it."""
     monkeypatch.setenv("DATABASE", str(tmp_path / "west.db"))
-    with GroupCluster(tmp_path) as cluster, ExitStack() as stack:
-        cluster.start(stack, "east-1", "/")
-    with GroupCluster(tmp_path) as cluster, ExitStack() as stack:
+    with launch(tmp_path) as cluster, ExitStack() as stack:
+        start(cluster, stack, "east-1", "/").close()
+        assert cluster.hosts[0].stop() == 0
+        cluster.hosts[0].start()
         url = f"{cluster.gateway}/cart"
         assert answers(url, EAST) == {503}
-        cluster.start(stack, "west-1", "/", "accounts:app", directory=ROOT / "examples")
+        start(cluster, stack, "west-1", "/", "accounts:app", directory=ROOT / "examples")
         assert answers(url, WEST, times=1) == {f"visit 1 of {WEST}, stored in {tmp_path}/west.db\n"}
         assert answers(url, EAST) == {503}
-        assert "east of /, by query:account: down" in cluster.command("status").output
-        assert "dws app-group rm / east" in cluster.command("doctor").output
-        metrics = fetch(f"{cluster.gateway}/_dws/metrics").body
+        assert "east of /, by query:account: down" in run(cluster, "status").output
+        assert "dws app-group rm / east" in run(cluster, "doctor").output
+        metrics = ask(f"{cluster.gateway}/_dws/metrics").body
         assert b'dws_app_group_processes{group="east",prefix="/"} 0' in metrics
-        assert "west" in cluster.command(f"app-group which / {EAST} --without east").output
+        assert "west" in run(cluster, f"app-group which / {EAST} --without east").output
 
-        assert cluster.command("app-group rm / east").exit_code == 0
+        assert run(cluster, "app-group rm / east").exit_code == 0
         assert answers(url, EAST, times=1) == {f"visit 1 of {EAST}, stored in {tmp_path}/west.db\n"}
-        assert "dws app-group add / east" in cluster.refusal("east-1", "/")
+        assert "dws app-group add / east" in refusal(cluster, "east-1", "/")

@@ -16,7 +16,7 @@ from dws.auth.keyring import Keyring
 from dws.auth.tokens import Grant, issue
 from tests import chromium
 from tests.apps.served import ServedApp
-from tests.http.certificates import made
+from tests.http.protocols import HTTP2, flags_for
 from tests.launcher.launch import SupervisedCluster, launch
 from tests.waiting import WITHIN_S, until
 
@@ -63,23 +63,23 @@ def chat_in_chromium(profile: Path, page: str, url: str) -> Any:
 
 
 def test_websockets_relay_messages_check_access_and_report_close_codes(tmp_path: Path) -> None:
-    certificate, keys = made(tmp_path) / "one.pem", tmp_path / "data" / "keys"
-    flags = ["--keys", "--set", "private=/chat/staff/"]
-    flags += ["--tls-cert", str(certificate), "--tls-key", str(tmp_path / "one.key")]
-    app_flags = ["--keys", str(keys), "--name", "chat", "--threads", "1"]
+    flags = ["--keys", "--set", "private=/chat/staff/", *flags_for(HTTP2, tmp_path)]
     with (
-        launch(tmp_path / "data", *flags, layout=SupervisedCluster) as cluster,
-        ServedApp(cluster, tmp_path / "log", "compared:asgi", "/chat", *app_flags) as app,
+        launch(tmp_path / "data", *flags, layout=SupervisedCluster, webservers=1, copies=1) as cluster,
+        ServedApp(
+            cluster, tmp_path / "log", "compared:asgi", "/chat", "--name", "chat", "--threads", "1"
+        ) as app,
         asyncio.Runner() as runner,
     ):
-        visitors = Visitors(runner, cluster.gateway, certificate)
+        visitors = Visitors(runner, cluster.gateway, tmp_path / "one.pem")
         until(lambda: visitors.status("/chat/") == 101, "the app is found")
-        with cluster.client() as client:
-            client.put({"/index.html": b"<title>Chat</title>"})
+        cluster.admin.put({"/index.html": b"<title>Chat</title>"})
         seen = chat_in_chromium(tmp_path / "profile", f"{cluster.gateway}/", f"{visitors.url}/chat/")
         assert seen == ["two", "José", 3_000_000, 4000, "adiós"]
 
-        token = issue(Grant(write=(), read=("/chat/",), until=time.time() + 3600), Keyring(keys).secrets()[0])
+        token = issue(
+            Grant(write=(), read=("/chat/",), until=time.time() + 3600), Keyring(cluster.keys).secrets()[0]
+        )
         assert visitors.status("/chat/staff/") == 401
         assert visitors.status("/chat/staff/", token, origin=cluster.gateway) == 101
         assert visitors.status("/chat/staff/", token, origin="https://other.test") == 403
@@ -96,6 +96,5 @@ def test_websockets_relay_messages_check_access_and_report_close_codes(tmp_path:
         until(lambda: visitors.status("/chat/") == 101, "another process is there")
 
         more_than_its_room = [visitors.open("/chat/") for _ in range(8)]
-        with cluster.client() as client:
-            client.drain("chat")
+        cluster.admin.drain("chat")
         assert {visitors.close_code(each) for each in more_than_its_room} == {1012}

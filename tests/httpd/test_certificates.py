@@ -3,13 +3,11 @@
 import logging
 import os
 import shutil
-import signal
 import ssl
-import subprocess
-import sys
-import threading
 from collections.abc import Iterator
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from http.client import HTTPSConnection
 from pathlib import Path
 
@@ -17,7 +15,9 @@ import pytest
 
 from dws.errors import ConfigError
 from dws.httpd.certificates import Certificate, ExpiryReminder, certificate_of
+from tests.http.background import repeating
 from tests.http.certificates import made
+from tests.httpd.scripts import running_script
 from tests.waiting import until
 
 APP = """
@@ -115,13 +115,8 @@ def install(source: Path, name: str, directory: Path) -> None:
 
 @pytest.fixture
 def port(files: tuple[Path, Path]) -> Iterator[int]:
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
-    command = [sys.executable, "-c", APP, *map(str, files)]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment) as process:
-        assert process.stdout is not None
-        yield int(process.stdout.readline())
-        process.send_signal(signal.SIGTERM)
-        assert process.wait(60) == 0
+    with running_script(APP, *files) as (_, port):
+        yield port
 
 
 def connected(port: int) -> HTTPSConnection:
@@ -140,38 +135,19 @@ def ask(connection: HTTPSConnection) -> bytes:
 
 
 def shown(port: int) -> bytes:
-    connection = connected(port)
-    try:
+    with closing(connected(port)) as connection:
         return ask(connection)
-    finally:
-        connection.close()
 
 
 def test_a_new_certificate_is_used_and_no_request_fails(
     port: int, files: tuple[Path, Path], all_of_them: Path
 ) -> None:
     first = shown(port)
-    kept, stopped, failed = connected(port), threading.Event(), list[BaseException]()
-    ask(kept)
-
-    def visit() -> None:
-        try:
-            while not stopped.is_set():
-                shown(port)
-        except BaseException as error:
-            failed.append(error)
-
-    visitors = [threading.Thread(target=visit) for _ in range(2)]
-    for visitor in visitors:
-        visitor.start()
-    install(all_of_them, "two", files[0].parent)
-    until(lambda: failed or shown(port) != first, "the new certificate is shown")
-    # A connection of before goes on, with what it has begun with.
-    assert ask(kept) == first
-    install(all_of_them, "one", files[0].parent)
-    until(lambda: failed or shown(port) == first, "and the one after it")
-    stopped.set()
-    for visitor in visitors:
-        visitor.join()
-    kept.close()
-    assert not failed
+    with closing(connected(port)) as kept, repeating([partial(shown, port)] * 2, pause_s=0.02):
+        ask(kept)
+        install(all_of_them, "two", files[0].parent)
+        until(lambda: shown(port) != first, "the new certificate is shown")
+        # An open connection keeps working with its original certificate.
+        assert ask(kept) == first
+        install(all_of_them, "one", files[0].parent)
+        until(lambda: shown(port) == first, "the first certificate is shown again")

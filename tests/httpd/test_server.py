@@ -1,16 +1,14 @@
 """The HTTP server: its port, its end."""
 
-import os
 import signal
 import socket
-import subprocess
-import sys
-from collections.abc import Iterator
 
 import pytest
 
 from dws.errors import ConfigError, Refused
 from dws.httpd.server import listen
+from tests.httpd.scripts import running_script
+from tests.waiting import WITHIN_S
 
 APP = """
 import sys
@@ -22,7 +20,7 @@ class App:
     async def __rsgi__(self, scope, proto):
         proto.response_str(200, [("content-type", "text/plain")], scope.path)
 
-run_http(App(), listen("127.0.0.1", 0), lambda port: print("port", port, flush=True))
+run_http(App(), listen("127.0.0.1", 0), lambda port: print(port, flush=True))
 print("ended", flush=True)
 """
 
@@ -42,23 +40,12 @@ def test_an_address_of_another_machine_is_an_error() -> None:
         listen("192.0.2.1", 8080)
 
 
-@pytest.fixture
-def app() -> Iterator["subprocess.Popen[str]"]:
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
-    command = [sys.executable, "-c", APP]
-    process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment)
-    yield process
-    process.kill()
-    process.communicate()
-
-
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_server_exits_cleanly_on_a_signal_with_a_client_connected(
-    app: "subprocess.Popen[str]", number: signal.Signals
-) -> None:
-    assert app.stdout is not None
-    port = int(app.stdout.readline().removeprefix("port"))
-    with socket.create_connection(("127.0.0.1", port), 10) as client:
+def test_server_exits_cleanly_on_a_signal_with_a_client_connected(number: signal.Signals) -> None:
+    with (
+        running_script(APP) as (app, port),
+        socket.create_connection(("127.0.0.1", port), WITHIN_S) as client,
+    ):
         client.sendall(b"GET /a%20b HTTP/1.1\r\nHost: here\r\n\r\n")
         assert client.recv(4096).startswith(b"HTTP/1.1 200 OK")
         app.send_signal(number)

@@ -1,10 +1,6 @@
 """Several processes on one HTTP port: how many, their sums, their port, and their ends."""
 
-import subprocess
-import sys
-import urllib.request
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import psutil
@@ -15,9 +11,10 @@ from dws.http.monitoring.counters import ROW_BYTES, GatewayStats
 from dws.httpd.server import listeners_for
 from dws.protocol.limits import GIB
 from dws.settings.parsers import parse_workers, workers_for
-from tests.launcher.launch import SupervisedCluster, launch
-from tests.launcher.supervised import SITE
-from tests.waiting import WITHIN_S, until
+from tests.http.client import ask
+from tests.http.clusters import DEFAULT_TIMERS
+from tests.launcher.launch import Cluster, NodeCluster, launch
+from tests.waiting import until
 
 VISITS = 40
 
@@ -54,30 +51,17 @@ def test_port_shared_by_workers_cannot_be_bound_by_another_server(workers: int) 
         listeners_for(workers, *other.getsockname())
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SupervisedCluster]:
-    with launch(
-        tmp_path_factory.mktemp("workers") / "data", "--site", SITE, layout=SupervisedCluster
-    ) as running:
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
+    with launch(tmp_path, layout=NodeCluster, webservers=1, copies=1, **DEFAULT_TIMERS) as running:
+        running.admin.put({"/index.html": b"the site"})
         yield running
 
 
-@contextmanager
-def serving(cluster: SupervisedCluster, data: Path, *arguments: str) -> Iterator[tuple[psutil.Popen, str]]:
-    """A node with two workers, and its URL."""
-    flags = ["--workers", "2", "--port", "0", "--data", str(data), "--balancer", cluster.endpoint]
-    command = [sys.executable, "-m", "dws", "serve", *arguments, *flags]
-    with psutil.Popen(command, stderr=subprocess.PIPE, text=True) as node:
-        try:
-            yield node, next(line.split()[-1].rstrip("/") for line in node.stderr if " at http://" in line)
-        finally:
-            if node.is_running():
-                node.kill()
-
-
 def get(url: str) -> str:
-    with urllib.request.urlopen(url, timeout=WITHIN_S) as answer:
-        return answer.read().decode()
+    status, _, body = ask(url)
+    assert status == 200
+    return body.decode()
 
 
 def visit(url: str) -> None:
@@ -87,7 +71,7 @@ def visit(url: str) -> None:
 
 def wait_counted(url: str, visits: int) -> None:
     """A worker counts a visit after it has answered."""
-    counted = f'dws_gateway_redirect_seconds_count{{gateway="gateway"}} {visits}.0'
+    counted = f'dws_gateway_redirect_seconds_count{{gateway="many"}} {visits}.0'
     until(lambda: counted in get(f"{url}/_dws/metrics"), counted)
 
 
@@ -99,31 +83,33 @@ def has_ended(process: psutil.Process) -> bool:
 
 
 @pytest.mark.slow
-def test_gateway_survives_a_killed_worker_and_workers_exit_with_the_gateway(
-    cluster: SupervisedCluster, tmp_path: Path
-) -> None:
-    with serving(cluster, tmp_path, "gateway", "--mode", "proxy") as (gateway, url):
-        visit(url)
-        wait_counted(url, VISITS)
-        killed, _ = gateway.children()
-        killed.kill()
-        until(lambda: has_ended(killed), "the worker's end")
-        visit(url)
-        wait_counted(url, 2 * VISITS)
-        assert "CPU time of all gateway processes" in get(f"{url}/_dws/metrics")
-        one, other = gateway.children()
-        one.suspend()
-        gateway.kill()
-        until(lambda: has_ended(one) and has_ended(other), "the workers' end")
+def test_gateway_survives_a_killed_worker_and_workers_exit_with_the_gateway(cluster: Cluster) -> None:
+    url = cluster.serve("gateway", "many", "--mode", "proxy", "--workers", 2)
+    gateway = psutil.Process(cluster.nodes["many"].pid)
+    visit(url)
+    wait_counted(url, VISITS)
+    killed, _ = gateway.children()
+    killed.kill()
+    until(lambda: has_ended(killed), "the worker's end")
+    visit(url)
+    wait_counted(url, 2 * VISITS)
+    assert "CPU time of all gateway processes" in get(f"{url}/_dws/metrics")
+    one, other = gateway.children()
+    one.suspend()
+    gateway.kill()
+    until(lambda: has_ended(one) and has_ended(other), "the workers' end")
 
 
 @pytest.mark.slow
-def test_a_web_servers_workers_serve_and_stop_with_it(cluster: SupervisedCluster, tmp_path: Path) -> None:
-    with serving(cluster, tmp_path, "webserver", "--name", "many", "--http-port", "0") as (server, url):
-        visit(url)
-        until(lambda: cluster.http_endpoints().get("many") == url, "that the balancer knows its URL")
-        family = server.children(recursive=True)
-        assert len(family) == 3
-        server.terminate()
-        assert server.wait(WITHIN_S) == 0
-        until(lambda: all(map(has_ended, family)), "the workers' end")
+def test_a_web_servers_workers_serve_and_stop_with_it(cluster: Cluster) -> None:
+    cluster.serve("webserver", "many", "--http-port", 0, "--workers", 2)
+    server = cluster.nodes["many"]
+    url = until(lambda: cluster.http_endpoints().get("many"), "the balancer knows its URL")
+    cluster.wait_logged("many", f" at {url}")
+    visit(url)
+    family = psutil.Process(server.pid).children(recursive=True)
+    assert len(family) == 3
+    server.terminate()
+    server.reap()
+    assert server.exit_code() == 0
+    until(lambda: all(map(has_ended, family)), "the workers' end")
