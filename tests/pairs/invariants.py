@@ -7,7 +7,7 @@ from itertools import product
 
 import dws
 from tests.access.upstream import BACKEND
-from tests.pairs.cluster import Cluster
+from tests.pairs.cluster import FaultyCluster
 from tests.pairs.model import (
     MEMBERS_PAGE,
     PATHS,
@@ -29,7 +29,7 @@ SIGNED_ROUTES = (Route.HTTP, Route.S3, Route.CONSOLE)
 SAMPLE_SIZE = 3
 
 
-def revocation_succeeds(cluster: Cluster, model: Model) -> None:
+def revocation_succeeds(cluster: FaultyCluster, model: Model) -> None:
     """A key that all gateways accept can be revoked, and then none accepts it."""
     if key := model.stolen_key:
         assert all(gateways_accepting(cluster, key).values()), "a valid key is refused"
@@ -39,7 +39,7 @@ def revocation_succeeds(cluster: Cluster, model: Model) -> None:
     model.stolen_key = new_key(cluster, "stolen", "/")
 
 
-def nothing_is_lost(cluster: Cluster, model: Model) -> None:
+def nothing_is_lost(cluster: FaultyCluster, model: Model) -> None:
     """The cluster has the expected files and all locked versions, and serves the files to their readers."""
     for bucket in model.buckets.values():
         files = current_files(cluster, model, bucket)
@@ -69,7 +69,7 @@ def nothing_is_lost(cluster: Cluster, model: Model) -> None:
             assert reply.body.removesuffix(b"+password") == BACKEND, f"the proxy answers {reply.body}"
 
 
-def nothing_is_exposed(cluster: Cluster, model: Model) -> None:
+def nothing_is_exposed(cluster: FaultyCluster, model: Model) -> None:
     """No gateway serves protected content to a visitor, to a former key or to another customer."""
     for bucket in model.buckets.values():
         for route, reader, path, version in attempted_reads(model, bucket):
@@ -82,7 +82,7 @@ def nothing_is_exposed(cluster: Cluster, model: Model) -> None:
             check_proxy(cluster, bucket)
 
 
-def quota_matches_storage(cluster: Cluster, model: Model) -> None:
+def quota_matches_storage(cluster: FaultyCluster, model: Model) -> None:
     """A bucket is charged for exactly the versions that it stores, and stores nothing that it refused."""
     for bucket in model.buckets.values():
         if bucket.is_removed:
@@ -103,7 +103,7 @@ def recent_links(bucket: Bucket) -> list[str]:
     return list(dict.fromkeys(bucket.links.values()))[-SAMPLE_SIZE:]
 
 
-def check_preview_host(cluster: Cluster, model: Model, bucket: Bucket, link: str) -> None:
+def check_preview_host(cluster: FaultyCluster, model: Model, bucket: Bucket, link: str) -> None:
     for path in (RELEASE_PAGE, PROXY):
         reply = read_preview(cluster, link, path, with_secret=False)
         assert reply.status != HTTPStatus.OK, f"a preview's host serves {reply.body} without the secret"
@@ -112,7 +112,7 @@ def check_preview_host(cluster: Cluster, model: Model, bucket: Bucket, link: str
         assert content is None or bucket.may_serve_at(link, content), f"{link} serves {content}"
 
 
-def check_proxy(cluster: Cluster, bucket: Bucket) -> None:
+def check_proxy(cluster: FaultyCluster, bucket: Bucket) -> None:
     """A proxy is as private as its bucket, and has the live site's password, even on a preview's host."""
     for route, is_open in ((Route.HTTP, bucket.is_public), (Route.DOMAIN, bucket.has_domain)):
         if bucket.has_password or not is_open:
@@ -135,7 +135,7 @@ def attempted_reads(model: Model, bucket: Bucket) -> Iterator[tuple[Route, Crede
         yield from product((Route.S3, Route.CONSOLE), [bucket.key], [path], [version])
 
 
-def current_files(cluster: Cluster, model: Model, bucket: Bucket) -> Files:
+def current_files(cluster: FaultyCluster, model: Model, bucket: Bucket) -> Files:
     """Return what an admin finds in a bucket, in its active release and in its preview."""
     names = {bucket.folder + path: path for path in PATHS}
     pages = {names[each.name]: each.name for each in cluster.admin.list(bucket.folder) if each.name in names}
@@ -148,7 +148,7 @@ def current_files(cluster: Cluster, model: Model, bucket: Bucket) -> Files:
     return {path: model.contents[bodies[name]] for path, name in pages.items()}
 
 
-def stored_bodies(cluster: Cluster, bucket: Bucket) -> list[bytes]:
+def stored_bodies(cluster: FaultyCluster, bucket: Bucket) -> list[bytes]:
     """Download the current and kept versions that count towards a bucket's quota."""
     # A site's current list of releases is free, so that a full bucket can be rolled back.
     state = f"{bucket.folder}_dws-releases/state"

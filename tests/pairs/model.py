@@ -184,6 +184,7 @@ class Model:
 
     buckets: dict[str, Bucket] = field(default_factory=dict)
     backup: "Model | None" = None
+    backup_name: str = ""
     is_backup_encrypted: bool = False
     contents: dict[bytes, Content] = field(default_factory=dict)
     stolen_key: Credential | None = None

@@ -11,7 +11,7 @@ from botocore.credentials import Credentials
 
 import dws
 from tests.console.api_client import Api, Reply, fetch
-from tests.pairs.cluster import Cluster
+from tests.pairs.cluster import FaultyCluster
 from tests.pairs.model import PASSWORD, PROXY, Bucket, Credential, Route
 from tests.s3.keyed_cluster import Response, Sender
 from tests.waiting import until
@@ -20,22 +20,22 @@ RETRIED = (HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT)
 REFUSALS = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
 
 
-def new_key(cluster: Cluster, name: str, folder: str) -> Credential:
+def new_key(cluster: FaultyCluster, name: str, folder: str) -> Credential:
     made = cluster.admin.create_access_key(name, write=[folder])
     return Credential(name, made.token, (made.key.id, made.secret))
 
 
-def new_token(cluster: Cluster, name: str, folder: str) -> Credential:
+def new_token(cluster: FaultyCluster, name: str, folder: str) -> Credential:
     """Return a credential from `dws token`, of which the cluster has no record."""
     http, s3 = (
-        json.loads(cluster.command("token", grant, folder, "--for", "1d", "--json"))
+        json.loads(cluster.command("token", grant, folder, "--for", "1d", "--json").stdout)
         for grant in ("--read", "--s3-read")
     )
     return Credential(name, http["token"], (s3["access_key"], s3["secret_key"]))
 
 
-def s3_client(cluster: Cluster, reader: Credential) -> Sender:
-    return Sender(cluster.endpoint("s3").removeprefix("http://"), Credentials(*reader.s3_key))
+def s3_client(cluster: FaultyCluster, reader: Credential) -> Sender:
+    return Sender(cluster.s3.removeprefix("http://"), Credentials(*reader.s3_key))
 
 
 def answer_to(request: Callable[[], Reply | Response]) -> Reply | Response:
@@ -43,49 +43,54 @@ def answer_to(request: Callable[[], Reply | Response]) -> Reply | Response:
     return until(lambda: (reply := request()).status not in RETRIED and reply, "a gateway to be available")
 
 
-def gateways_accepting(cluster: Cluster, key: Credential) -> dict[Route, bool]:
+def gateways_accepting(cluster: FaultyCluster, key: Credential) -> dict[Route, bool]:
     """Send each gateway a request that needs a key but changes nothing, and return whether it accepted."""
-    console = Api(cluster.endpoint("console"), key.token)
+    console = Api(cluster.console, key.token)
     requests = {
-        Route.HTTP: partial(fetch, f"{cluster.endpoint('gateway')}/missing", "DELETE", None, console.headers),
+        Route.HTTP: partial(fetch, f"{cluster.gateway}/missing", "DELETE", None, console.headers),
         Route.S3: partial(s3_client(cluster, key), "GET /"),
         Route.CONSOLE: partial(console.send, "GET", "session"),
     }
     return {route: answer_to(request).status not in REFUSALS for route, request in requests.items()}
 
 
-def read_preview(cluster: Cluster, link: str, path: str, *, with_secret: bool = True) -> Reply:
+def read_preview(cluster: FaultyCluster, link: str, path: str, *, with_secret: bool = True) -> Reply:
     url = urlsplit(link)
     query = url.query if with_secret else ""
-    return fetch(f"{cluster.endpoint('gateway')}/{path}?{query}", headers={"Host": url.netloc})
+    return fetch(f"{cluster.gateway}/{path}?{query}", headers={"Host": url.netloc})
 
 
-def visit_proxy(cluster: Cluster, bucket: Bucket) -> Reply:
+def visit_proxy(cluster: FaultyCluster, bucket: Bucket) -> Reply:
     """Request a bucket's proxy with the site's password, or with the customer's key if the site is closed."""
     password = f"Basic {b64encode(PASSWORD.encode()).decode()}"
     headers = {"Authorization": password if bucket.has_visitors else f"Bearer {bucket.key.token}"}
     folder, host = ("/", {"Host": bucket.domain}) if bucket.has_domain else (bucket.folder, {})
-    return fetch(cluster.endpoint("gateway") + folder + PROXY, headers=headers | host)
+    return fetch(cluster.gateway + folder + PROXY, headers=headers | host)
 
 
 def read(
-    cluster: Cluster, route: Route, reader: Credential | None, bucket: Bucket, path: str, version: int = 0
+    cluster: FaultyCluster,
+    route: Route,
+    reader: Credential | None,
+    bucket: Bucket,
+    path: str,
+    version: int = 0,
 ) -> Reply | Response:
     """Read a file, anonymously if `reader` is None. Only S3 and the console can select a `version`."""
     name = bucket.folder + path
     match route:
         case Route.DOMAIN:
-            return fetch(f"{cluster.endpoint('gateway')}/{path}", headers={"Host": bucket.domain})
+            return fetch(f"{cluster.gateway}/{path}", headers={"Host": bucket.domain})
         case Route.HTTP:
             headers = {"Authorization": f"Bearer {reader.token}"} if reader else {}
-            return fetch(cluster.endpoint("gateway") + name, headers=headers)
+            return fetch(cluster.gateway + name, headers=headers)
         case Route.S3:
             target = f"{name}?versionId={dws.names.format_version(version)}" if version else name
             if reader is None:
-                return fetch(cluster.endpoint("s3") + target)
+                return fetch(cluster.s3 + target)
             return s3_client(cluster, reader)(f"GET {target}")
         case Route.CONSOLE:
-            api = Api(cluster.endpoint("console"), reader.token if reader else "")
+            api = Api(cluster.console, reader.token if reader else "")
             selection = {"version": dws.names.format_version(version)} if version else {}
             link = api.send("POST", "links", name=name, valid_s=3600, **selection)
             return fetch(api.url + link.json["url"]) if link.status == HTTPStatus.OK else link

@@ -18,16 +18,15 @@ from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parents[2]
 TEST = "tests/pairs/test_sequences.py::test_random_sequence_keeps_the_invariants[0]"
-SEEDS_PER_FAULT = 20
+SEEDS = range(1, 21)
 
 
 class Revert(NamedTuple):
-    """Replacing the text `fixed` by `faulty` in `file` brings a fault back. The search starts at `seed`."""
+    """Replacing the text `fixed` by `faulty` in `file` brings a fault back."""
 
     file: str
     fixed: str
     faulty: str
-    seed: int
 
 
 REVERTS = {
@@ -56,7 +55,7 @@ def detect(revert: Revert, tree: Path) -> str:
     shutil.copy(ROOT / "pyproject.toml", tree)
     file = tree / revert.file
     file.write_text(file.read_text("utf-8").replace(revert.fixed, revert.faulty), "utf-8")
-    for seed in range(revert.seed, revert.seed + SEEDS_PER_FAULT):
+    for seed in SEEDS:
         if failure := failure_of(tree, seed):
             if unrelated := failure_of(ROOT, seed):
                 sys.exit(f"seed {seed} fails without any revert: {unrelated}")

@@ -2,15 +2,16 @@
 
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 from random import Random
 
 from tests.access.upstream import running_upstream
-from tests.pairs.cluster import Cluster
+from tests.launcher.launch import launch
+from tests.pairs.cluster import FaultyCluster
 from tests.pairs.invariants import INVARIANTS
 from tests.pairs.model import Model
-from tests.pairs.operations import buckets, disasters, files, membership, previews, sites
+from tests.pairs.operations import buckets, disasters, files, previews, sites
 from tests.pairs.step import Operation, Step
 
 BUCKET_NAMES = ("shop", "blog")
@@ -20,30 +21,39 @@ OPERATIONS = [
     for each in vars(module).values()
     if isinstance(each, Operation)
 ]
-MEMBERSHIP_CHANGES = {it: it.weight for it in (membership.replace_server, membership.lower_and_raise_copies)}
-MEMBERSHIP_CHANGE_SHARE = 0.04
+STEPS_MIN = 80
+STEPS_MAX = 400
+#: The weight of an operation that has not run yet doubles after this many steps.
+DOUBLING_STEPS = 15
 
 
-def run_sequence(seed: int, step_count: int, directory: Path) -> None:
-    """Print each step, and raise AssertionError at the first operation or invariant that fails."""
-    random, model = Random(seed), Model()
+def run_sequence(seed: int, directory: Path) -> None:
+    """Run every operation at least once. Print each step, and raise AssertionError at the first failure."""
+    random, model, unused = Random(seed), Model(), set(OPERATIONS)
     # Each sequence favours other operations, so that rare ones also meet each other (swarm testing).
     weights = {each: each.weight * random.choice((0.5, 1, 2)) for each in OPERATIONS}
-    server_count = random.choice((2, 3))
-    with running_upstream() as upstream, closing(Cluster(directory, server_count, upstream)) as cluster:
-        print(f"seed {seed}: {len(cluster.servers)} web servers, with logs in {directory}")
-        cluster.start()
+    disks = random.choice((2, 3))
+    print(f"seed {seed}: {disks} disks, with logs in {directory}")
+    with (
+        running_upstream() as upstream,
+        launch(directory, layout=FaultyCluster, disks=disks, upstream=upstream) as cluster,
+    ):
         cluster.admin.add_domain("*.preview.test", previews=True)
-        for number in range(step_count):
+        for number in range(STEPS_MAX):
             is_setup = number < len(BUCKET_NAMES)
             name = BUCKET_NAMES[number] if is_setup else random.choices(BUCKET_NAMES, (3, 1))[0]
             step = Step(number, cluster, model, name, Random(random.random()))
-            take(step, buckets.create_bucket if is_setup else draw(step, weights))
-            # These changes leave the model as it is, so one check covers both operations.
-            if cluster.is_healthy and step.random.random() < MEMBERSHIP_CHANGE_SHARE:
-                step.notes.clear()
-                take(step, draw(step, MEMBERSHIP_CHANGES))
+            if is_setup:
+                operation = buckets.create_bucket
+            else:
+                boost = 2 ** (number / DOUBLING_STEPS)
+                operation = draw(step, weights | {each: weights[each] * boost for each in unused})
+                unused.discard(operation)
+            take(step, operation)
             check(step)
+            if number >= STEPS_MIN and not unused:
+                break
+    assert not unused, f"these operations never ran: {sorted(each.run.__name__ for each in unused)}"
 
 
 def draw(step: Step, weights: dict[Operation, float]) -> Operation:

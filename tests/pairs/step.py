@@ -7,7 +7,7 @@ from random import Random
 from typing import NamedTuple, TypeVar
 
 from dws.errors import DwsError
-from tests.pairs.cluster import Cluster
+from tests.pairs.cluster import FaultyCluster
 from tests.pairs.model import Bucket, Content, Model
 
 T = TypeVar("T")
@@ -18,7 +18,7 @@ class Step:
     """What an operation works with. `notes` are its random choices and outcomes, for the failure report."""
 
     number: int
-    cluster: Cluster
+    cluster: FaultyCluster
     model: Model
     bucket_name: str
     random: Random

@@ -6,14 +6,14 @@ import pytest
 
 from tests.pairs.sequence import run_sequence
 
-SEQUENCES = 3
-STEPS = 80
+RELEASE_OFFSETS = [pytest.param(offset, marks=pytest.mark.release) for offset in (1, 2)]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("offset", range(SEQUENCES))
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("offset", [0, *RELEASE_OFFSETS])
 def test_random_sequence_keeps_the_invariants(
     seed: int, offset: int, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
-    print(f"replay: DWS_TEST_SEED={seed} .venv/bin/python -m pytest -s '{request.node.nodeid}'")
-    run_sequence(seed + offset, STEPS, tmp_path)
+    print(f"replay: DWS_TEST_SEED={seed} .venv/bin/python -m pytest --release -s '{request.node.nodeid}'")
+    run_sequence(seed + offset, tmp_path)

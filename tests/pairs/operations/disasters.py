@@ -1,4 +1,4 @@
-"""Operations on the whole cluster: dead servers, full disks, rebuilds, backups and restores."""
+"""Operations on the whole cluster: failed and full disks, new hosts, rebuilds, backups and restores."""
 
 import json
 from copy import deepcopy
@@ -6,6 +6,7 @@ from pathlib import Path
 
 import dws
 from dws.cli import exits
+from tests.pairs.cluster import COPIES
 from tests.pairs.invariants import nothing_is_exposed
 from tests.pairs.model import PREVIEW, RELEASE_PAGE, Model
 from tests.pairs.step import Step, accepts_uploads, operation
@@ -29,14 +30,30 @@ def backups(step: Step) -> Path:
 
 
 @operation(1.5, is_healthy)
-def kill_server(step: Step) -> None:
+def fail_disk(step: Step) -> None:
     """Only a healthy cluster is sure to have a second copy of everything."""
-    step.cluster.kill_servers([step.pick("server", step.cluster.servers)])
+    step.cluster.fail_disks([step.pick("disk", step.cluster.disks)])
 
 
-@operation(10, lambda step: step.cluster.dead_servers)
-def start_dead_server(step: Step) -> None:
-    step.cluster.start_servers(step.cluster.dead_servers)
+@operation(10, lambda step: step.cluster.failed_disks)
+def bring_disk_back(step: Step) -> None:
+    step.cluster.bring_disks_back()
+
+
+@operation(1, is_healthy)
+def replace_disk(step: Step) -> None:
+    step.cluster.replace_disk(step.pick("disk", step.cluster.disks))
+
+
+@operation(0.7, is_healthy)
+def add_and_remove_host(step: Step) -> None:
+    step.cluster.add_and_remove_host()
+
+
+@operation(0.5, is_healthy)
+def lower_and_raise_copies(step: Step) -> None:
+    step.cluster.change_copies(1)
+    step.cluster.change_copies(COPIES)
 
 
 @operation(1.5, lambda step: not step.cluster.is_full)
@@ -57,8 +74,8 @@ def free_disks(step: Step) -> None:
 
 
 @operation(0.5, is_healthy)
-def restart_balancer(step: Step) -> None:
-    step.cluster.restart_balancer()
+def kill_balancer(step: Step) -> None:
+    step.cluster.kill_balancer()
 
 
 @operation(1.5, is_healthy)
@@ -82,11 +99,10 @@ def rebuild(step: Step) -> None:
             bucket.allow(PREVIEW, content)
     cluster.await_garbage_collection()
     before = versions()
-    late = cluster.servers[: step.pick("late_servers", range(len(cluster.servers)))]
-    cluster.kill_servers(late)
+    cluster.fail_disks(cluster.disks[: step.pick("late_disks", range(len(cluster.disks)))])
     cluster.rebuild()
     nothing_is_exposed(cluster, step.model)
-    cluster.start_servers(late)
+    cluster.bring_disks_back()
     until(lambda: before <= versions() and not cluster.admin.status().closed, "all versions to be back")
 
 
@@ -98,9 +114,11 @@ def back_up(step: Step) -> None:
     if step.model.is_backup_encrypted:
         cluster.command("backup-key", "--existing", "--replace")
         flags.append("--encrypt")
-    made = json.loads(cluster.command("backup", backups(step), *flags))
+    made = json.loads(cluster.command("backup", backups(step), *flags).stdout)
     step.notes.append(f"encrypted={step.model.is_backup_encrypted} deleted={made['deleted']}")
-    assert json.loads(cluster.command("status", "--json"))["backup"]["last_good"]["name"] == made["backup"]
+    status = json.loads(cluster.command("status", "--json").stdout)
+    assert status["backup"]["last_good"]["name"] == made["backup"]
+    step.model.backup_name = made["backup"]
     step.model.backup = Model(deepcopy(step.model.buckets), stolen_key=step.model.stolen_key)
 
 
@@ -109,7 +127,8 @@ def restore(step: Step) -> None:
     """A restore brings back files, but changes no setting and gives nothing to a later customer."""
     overwrites = step.flip("overwrite")
     flags = ["--overwrite"] if overwrites else []
-    step.cluster.command("restore", backups(step), *flags, exit_codes=(exits.OK, exits.CONFLICT))
+    result = step.cluster.command("restore", backups(step), *flags, check=False)
+    assert result.exit_code in (exits.OK, exits.CONFLICT), result.output
     for name, saved in step.model.backup.buckets.items():
         bucket = step.model.buckets[name]
         if bucket.customer != saved.customer:
@@ -133,10 +152,8 @@ def restore(step: Step) -> None:
 
 @operation(1.5, has_backup)
 def restore_into_new_cluster(step: Step) -> None:
-    step.cluster.close()
-    step.cluster.start()
-    step.cluster.command("restore", backups(step))
     model = step.model
+    step.cluster.recover(backups(step), model.backup_name)
     model.buckets, model.stolen_key = deepcopy(model.backup.buckets), model.backup.stolen_key
     for bucket in model.buckets.values():
         bucket.history_from, bucket.inherited = step.number, set()

@@ -10,7 +10,7 @@ from dws.errors import Full, Refused, TooFewServers
 from dws.runtime.processes import node_environment
 from dws.tenancy.records import LifecycleRule
 from tests.console.api_client import Api
-from tests.pairs.cluster import WITHIN_S
+from tests.pairs.cluster import STAGE_IDLE_S, WITHIN_S
 from tests.pairs.model import (
     DRAFT,
     HEADERS,
@@ -84,7 +84,7 @@ def remove(step: Step) -> None:
 @operation(8, bucket_exists, accepts_uploads, removable_paths)
 def move(step: Step) -> None:
     """The customer renames a file. A taken name, a lost password and another bucket are refused."""
-    bucket, console = step.bucket, Api(step.cluster.endpoint("console"), step.bucket.key.token)
+    bucket, console = step.bucket, Api(step.cluster.console, step.bucket.key.token)
     source = step.pick("source", removable_paths(step))
     if source == HEADERS and MEMBERS_PAGE not in bucket.files:
         store(step, MEMBERS_PAGE)
@@ -125,8 +125,8 @@ def kill_upload_twice(step: Step) -> None:
         assert was_killed or b"quota exceeded" in result.stderr, result.stderr
         return was_killed
 
-    until(is_admitted, "room in the quota")
-    until(is_admitted, "the killed upload to release its quota")
+    until(is_admitted, "room in the quota", every_s=STAGE_IDLE_S / 2)
+    until(is_admitted, "the killed upload to release its quota", every_s=STAGE_IDLE_S / 2)
 
 
 @operation(10, bucket_exists, lambda step: step.bucket.has_history and len(step.bucket.moments) > 1)
