@@ -14,6 +14,7 @@ import pytest
 from dws.backup.stores.s3_access import S3Access
 from dws.backup.stores.s3_client import RetryPolicy, S3Client
 from loadgen.bench.peers import answers
+from tests.launcher.cluster import Cluster, new_name
 from tests.ports import free_port
 from tests.waiting import until
 
@@ -26,6 +27,12 @@ class S3Server(NamedTuple):
     @classmethod
     def at(cls, url: str, key_id: str, secret: str) -> "S3Server":
         return cls(S3Access(endpoint=url, access_key_id=key_id, secret_access_key=secret))
+
+    @classmethod
+    def of(cls, cluster: Cluster, **grants: Any) -> "S3Server":
+        """Return a cluster's S3 gateway with a new access key."""
+        made = cluster.admin.create_access_key(new_name(), **grants)
+        return cls.at(cluster.s3, made.key.id, made.secret)
 
     @property
     def environment(self) -> dict[str, str]:
@@ -48,7 +55,7 @@ class S3Server(NamedTuple):
 
     def bucket(self, lock_days: int = 0) -> str:
         """Create a bucket and return its name. With `lock_days`, it has a default compliance retention."""
-        name = f"b{secrets.token_hex(6)}"
+        name = new_name()
         self.call(name, "create_bucket", ObjectLockEnabledForBucket=bool(lock_days))
         if lock_days:
             self.set_retention(name, lock_days)

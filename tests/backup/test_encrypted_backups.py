@@ -49,7 +49,7 @@ def damage_in(store):
         return list(find_damage(archive, archive.backups(), Warnings()))
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(it, marks=pytest.mark.release) for it in range(1, 6))])
 def test_every_backup_restores_after_random_changes_kills_and_pruning(small_objects, seed):
     random, store, pages, model = Random(seed), MemoryStore(), {}, {}
     for _ in range(15):

@@ -4,22 +4,20 @@ import json
 import os
 import shutil
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
 from dws.backup.stores.interface import StoreError
-from dws.runtime.processes import node_environment
 from dws.tenancy.records import LockSettings
-from tests.launcher.launch import NodeCluster, launch
-from tests.minio_server import S3Server, minio_server
-from tests.s3.keyed_cluster import keyed_cluster
+from tests.launcher.launch import launch
+from tests.minio_server import S3Server
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -57,20 +55,18 @@ def limited_minio_user(minio: S3Server, bucket: str, home: Path) -> S3Server:
     return S3Server.at(minio.access.endpoint, "cluster", "password")
 
 
-@pytest.fixture(params=["minio", "dws"])
-def vault(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Vault]:
+@pytest.fixture(scope="module", params=["minio", "dws"])
+def vault(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Vault]:
     if request.param == "minio":
-        with minio_server(tmp_path / "store") as minio:
-            bucket = minio.bucket(lock_days=1)
-            yield Vault(bucket, minio, limited_minio_user(minio, bucket, tmp_path))
+        minio = request.getfixturevalue("minio")
+        bucket = minio.bucket(lock_days=1)
+        yield Vault(bucket, minio, limited_minio_user(minio, bucket, tmp_path_factory.mktemp("mc")))
     else:
-        with keyed_cluster(tmp_path / "store") as store:
-            bucket = store.bucket()
-            store.admin.set_bucket(bucket, object_lock=LockSettings("compliance", 86_400))
-            owner = store.admin.create_access_key("owner", admin=True)
-            cluster = store.admin.create_access_key("cluster", write=[f"/{bucket}/"])
-            keys = (S3Server.at(f"http://{store.address}", it.key.id, it.secret) for it in (owner, cluster))
-            yield Vault(bucket, *keys)
+        store = request.getfixturevalue("shared_cluster")
+        bucket = store.bucket()
+        store.admin.set_bucket(bucket, object_lock=LockSettings("compliance", 86_400))
+        yield Vault(bucket, S3Server.of(store, admin=True), S3Server.of(store, write=[f"/{bucket}/"]))
+        assert "Traceback" not in store.output
 
 
 def lock_ends(vault: Vault) -> dict[str, datetime]:
@@ -102,15 +98,9 @@ def delete_and_overwrite(vault: Vault) -> None:
 def test_locked_backups_restore_after_everything_was_deleted(vault: Vault, tmp_path: Path) -> None:
     target = f"s3://{vault.bucket}/dws"
     old, new = {"/files/old": os.urandom(500_000)}, {"/files/new": b"new"}
-    with launch(tmp_path, layout=NodeCluster) as cluster, cluster.client() as client:
-        environment = node_environment() | vault.cluster.environment | {"DWS_BALANCER": cluster.endpoint}
-
-        def dws(*arguments: str) -> str:
-            return subprocess.check_output(
-                [sys.executable, "-m", "dws", *arguments], env=environment, text=True
-            )
-
-        environment["DWS_BACKUP_KEY"] = dws("backup-key")
+    with launch(tmp_path) as cluster:
+        client, recovery_key = cluster.admin, cluster.command("backup-key").stdout
+        dws = partial(cluster.command, env=vault.cluster.environment | {"DWS_BACKUP_KEY": recovery_key})
         client.put(old)
         dws("backup", target)
         [reused_pack] = (key for key in lock_ends(vault) if "/packs/" in key)

@@ -19,7 +19,7 @@ from dws.backup.stores.s3 import S3Store
 from dws.backup.stores.s3_access import S3Location
 from dws.backup.stores.s3_client import RetryPolicy
 from loadgen.bench.self_signed import self_signed
-from tests.minio_server import S3Server, minio_server
+from tests.minio_server import S3Server
 
 pytestmark = pytest.mark.slow
 
@@ -87,12 +87,6 @@ class Proxy(ThreadingHTTPServer):
     def store(self, retries: RetryPolicy = QUICK, **changes: str) -> closing[S3Store]:
         access = replace(self.minio.access, **{"endpoint": f"http://127.0.0.1:{self.server_port}"} | changes)
         return closing(S3Store(self.location, access, retries=retries))
-
-
-@pytest.fixture(scope="module")
-def minio(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
-    with minio_server(tmp_path_factory.mktemp("minio")) as server:
-        yield server
 
 
 @pytest.fixture

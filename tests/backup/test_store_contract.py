@@ -18,8 +18,7 @@ from dws.backup.stores.s3 import S3Store
 from dws.backup.stores.s3_access import S3Location
 from dws.errors import ConfigError, IntegrityError
 from dws.protocol.limits import MIB
-from tests.minio_server import S3Server, minio_server
-from tests.s3.keyed_cluster import keyed_cluster
+from tests.minio_server import S3Server
 from tests.waiting import until
 
 PREFIX = "off site/ü+%41"
@@ -27,15 +26,13 @@ Opener = Callable[..., S3Store]
 
 
 @pytest.fixture(scope="module", params=[pytest.param(it, marks=pytest.mark.slow) for it in ("minio", "dws")])
-def server(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
-    directory = tmp_path_factory.mktemp(request.param)
+def server(request: pytest.FixtureRequest) -> Iterator[S3Server]:
     if request.param == "minio":
-        with minio_server(directory) as minio:
-            yield minio
+        yield request.getfixturevalue("minio")
     else:
-        with keyed_cluster(directory) as cluster:
-            made = cluster.admin.create_access_key("root", admin=True)
-            yield S3Server.at(f"http://{cluster.address}", made.key.id, made.secret)
+        cluster = request.getfixturevalue("shared_cluster")
+        yield S3Server.of(cluster, admin=True)
+        assert "Traceback" not in cluster.output
 
 
 @pytest.fixture

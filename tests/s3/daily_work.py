@@ -23,9 +23,11 @@ from urllib.parse import quote, urlsplit
 from urllib.request import Request, urlopen
 
 import pytest
+from botocore.credentials import Credentials
 
 from dws.protocol.limits import MIB
 from tests.conftest import FAMILY_VARIABLE
+from tests.s3.keyed_cluster import Sender
 from tests.waiting import until
 
 PROGRAMS = Path(__file__).parent / "programs"
@@ -314,9 +316,10 @@ def presigned_links(user: User) -> None:
 
 
 def _make_bucket(user: User) -> None:
-    """For the clients that cannot."""
-    aws = user.tool(python_with("awscli"), "-m", "awscli", AWS_CA_BUNDLE=str(user.authority))
-    aws("--endpoint-url", user.url, "s3", "mb", f"s3://{user.bucket}")
+    """Create the bucket for a client that cannot do so itself."""
+    url = urlsplit(user.url)
+    send = Sender(url.netloc, Credentials(user.key, user.secret), scheme=url.scheme)
+    assert send(f"PUT /{user.bucket}").status == 200
 
 
 def s3fs(user: User) -> None:

@@ -1,27 +1,22 @@
-"""A real cluster with keys and an S3 gateway, and a minimal S3 client that never retries."""
+"""A minimal S3 client that never retries, and access keys and gateways for it."""
 
-import secrets
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Any, NamedTuple
+from urllib.parse import urlsplit
 from xml.etree import ElementTree
 
 from botocore.auth import S3SigV4Auth, S3SigV4QueryAuth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
-import dws
 from dws.auth.keys import ClusterKeys
 from dws.s3.auth.access_keys import issue
-from dws.supervisor.options import ClusterOptions
-from dws.supervisor.supervisor import Supervisor
 from dws.tenancy.records import Grant
 from tests.http.protocols import connect
-
-WITHIN_S = 60.0
+from tests.launcher.cluster import Cluster, new_name
 
 
 class Response(NamedTuple):
@@ -80,36 +75,24 @@ def deletions_xml(*keys: str) -> bytes:
     return f"<Delete>{''.join(f'<Object><Key>{key}</Key></Object>' for key in keys)}</Delete>".encode()
 
 
-def new_name() -> str:
-    return f"b{secrets.token_hex(6)}"
+def named_sender(cluster: Cluster, **options: Any) -> Sender:
+    """Return a sender with a new access key. `options` go to `create_access_key`."""
+    made = cluster.admin.create_access_key(new_name(), **options)
+    return Sender(urlsplit(cluster.s3).netloc, Credentials(made.key.id, made.secret), made.key.name)
 
 
-class KeyedCluster(NamedTuple):
-    admin: dws.Client
-    address: str
-    keys: ClusterKeys
-    nodes: Supervisor
-
-    def bucket(self, **settings: Any) -> str:
-        return self.admin.create_bucket(new_name(), **settings).name
-
-    def named(self, **options: Any) -> Sender:
-        made = self.admin.create_access_key(new_name(), **options)
-        return Sender(self.address, Credentials(made.key.id, made.secret), made.key.name)
-
-    def stateless(self, write: tuple[str, ...] = (), read: tuple[str, ...] = ()) -> Sender:
-        secret = self.keys.valid(datetime.now(UTC))[0]
-        return Sender(self.address, Credentials(*issue(Grant(write, read, time.time() + 3600), secret)))
+def stateless_sender(cluster: Cluster, write: tuple[str, ...] = (), read: tuple[str, ...] = ()) -> Sender:
+    secret = ClusterKeys.load(cluster.keys).valid(datetime.now(UTC))[0]
+    key = issue(Grant(write, read, time.time() + 3600), secret)
+    return Sender(urlsplit(cluster.s3).netloc, Credentials(*key))
 
 
 @contextmanager
-def keyed_cluster(data: Path, **more: Any) -> Iterator[KeyedCluster]:
-    options = ClusterOptions(
-        data=data, port=0, webservers=2, s3_port=0, keys=data / "keys", node_settings={"workers": 2}, **more
-    )
-    with Supervisor(options) as nodes, nodes.client(timeout_s=WITHIN_S) as admin:
-        gateway = next(node for node in nodes.nodes if node.role == "s3")
-        address = gateway.endpoint.removeprefix("http://")
-        yield KeyedCluster(admin, address, ClusterKeys.load(data / "keys"), nodes)
-    [log] = data.rglob("s3.log")
-    assert "Traceback" not in log.read_text("utf-8")
+def separate_gateway(cluster: Cluster, *flags: object) -> Iterator[str]:
+    """Yield the URL of a new `dws serve s3`, which must log no traceback."""
+    name = new_name()
+    try:
+        yield cluster.serve("s3", name, *flags)
+    finally:
+        cluster.stop(name)
+    assert "Traceback" not in cluster.log(name)

@@ -1,7 +1,5 @@
-"""Named access keys, prefix grants, private buckets and quotas, through an S3 gateway with two workers."""
+"""Named access keys, prefix grants, private buckets and quotas, through `dws serve s3` with two workers."""
 
-import subprocess
-import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from itertools import product
@@ -14,16 +12,18 @@ from dws.protocol.limits import KIB, MIB
 from dws.protocol.namespace import ALL_KINDS
 from dws.s3.operations.unsupported import UNSUPPORTED
 from dws.s3.routing import OPERATIONS
+from tests.launcher.cluster import new_name
+from tests.launcher.launch import Cluster, NodeCluster, launch
 from tests.s3.keyed_cluster import (
-    KeyedCluster,
     Response,
     Sender,
     deletions_xml,
-    keyed_cluster,
-    new_name,
+    named_sender,
     parts_xml,
+    separate_gateway,
+    stateless_sender,
 )
-from tests.waiting import until
+from tests.waiting import WITHIN_S, until
 
 Route = tuple[str, str, str]
 
@@ -51,8 +51,13 @@ COPY = "x-amz-copy-source"
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[KeyedCluster]:
-    with keyed_cluster(tmp_path_factory.mktemp("customers")) as cluster:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    options = {"webservers": 1, "copies": 1, "keys": True, "beat_s": 0.25, "dead_s": WITHIN_S}
+    with (
+        launch(tmp_path_factory.mktemp("customers"), layout=NodeCluster, **options) as cluster,
+        separate_gateway(cluster, "--workers", 2) as url,
+    ):
+        cluster.s3 = url
         yield cluster
 
 
@@ -86,30 +91,30 @@ def is_denied(response: Response) -> bool:
     return response.status == 403 if not response.body else b"<Code>AccessDenied<" in response.body
 
 
-def stored(cluster: KeyedCluster) -> dict[str, int]:
+def stored(cluster: Cluster) -> dict[str, int]:
     return {it.name: it.version for it in cluster.admin.list("/", kinds=ALL_KINDS)}
 
 
 @pytest.mark.parametrize(
-    ("kind", "grants", "key", "allowed"),
+    ("new_sender", "grants", "key", "allowed"),
     [
-        ("named", {"write": ["/{}-a/"]}, "x", set()),
-        ("stateless", {"write": ["/{}-a/"]}, "x", set()),
-        ("named", {"deploy": ["/{}/", "/"]}, "x", set()),
-        ("named", {"write": ["/{}/uploads/"]}, "uploads", FOR_ANY_GRANT),
-        ("named", {"write": ["/{}/uploads/"]}, "uploads-b/x", FOR_ANY_GRANT),
-        ("named", {"read": ["/{}/"]}, "x", FOR_ANY_GRANT | {it for it in ROUTES if it[0] in READS}),
-        ("stateless", {"read": ["/{}/"]}, "x", {it for it in ROUTES if it[0] in READS}),
+        (named_sender, {"write": ["/{}-a/"]}, "x", set()),
+        (stateless_sender, {"write": ["/{}-a/"]}, "x", set()),
+        (named_sender, {"deploy": ["/{}/", "/"]}, "x", set()),
+        (named_sender, {"write": ["/{}/uploads/"]}, "uploads", FOR_ANY_GRANT),
+        (named_sender, {"write": ["/{}/uploads/"]}, "uploads-b/x", FOR_ANY_GRANT),
+        (named_sender, {"read": ["/{}/"]}, "x", FOR_ANY_GRANT | {it for it in ROUTES if it[0] in READS}),
+        (stateless_sender, {"read": ["/{}/"]}, "x", {it for it in ROUTES if it[0] in READS}),
     ],
     ids=["other customer", "stateless", "deploy", "folder's name", "similar prefix", "read", "old read"],
 )
 def test_every_route_denies_access_outside_the_grants_of_the_key(
-    cluster: KeyedCluster, kind: str, grants: dict[str, list[str]], key: str, allowed: set[Route]
+    cluster: Cluster, new_sender, grants: dict[str, list[str]], key: str, allowed: set[Route]
 ) -> None:
     bucket, own = cluster.bucket(), cluster.bucket()
-    data = Data(cluster.named(write=[bucket]), bucket, key)
+    data = Data(named_sender(cluster, write=[bucket]), bucket, key)
     prefixes = {verb: tuple(it.format(bucket) for it in each) for verb, each in grants.items()}
-    sender = getattr(cluster, kind)(**prefixes | {"write": (*prefixes.get("write", ()), f"/{own}/")})
+    sender = new_sender(cluster, **prefixes | {"write": (*prefixes.get("write", ()), f"/{own}/")})
     mine, before = Data(sender, own, "mine"), stored(cluster)
     assert {route for route in ROUTES if not is_denied(data.send(sender, route, mine.path))} == allowed
     assert stored(cluster) == before
@@ -118,9 +123,9 @@ def test_every_route_denies_access_outside_the_grants_of_the_key(
     assert set(sender("GET /").texts("Name")) == ({own, bucket} if allowed else {own})
 
 
-def test_anonymous_client_can_read_only_objects_and_the_bucket_location(cluster: KeyedCluster) -> None:
+def test_anonymous_client_can_read_only_objects_and_the_bucket_location(cluster: Cluster) -> None:
     bucket = cluster.bucket(public=True)
-    owner = cluster.named(write=[bucket])
+    owner = named_sender(cluster, write=[bucket])
     data, before = Data(owner, bucket, "x"), stored(cluster)
     allowed = {route for route in ROUTES if not is_denied(data.send(owner.unsigned, route, data.path))}
     assert allowed == {("GET", "object", ""), ("HEAD", "object", ""), ("GET", "bucket", "location")}
@@ -128,10 +133,10 @@ def test_anonymous_client_can_read_only_objects_and_the_bucket_location(cluster:
     assert stored(cluster) == before
 
 
-def test_a_prefix_grant_allows_every_operation_within_it(cluster: KeyedCluster) -> None:
+def test_a_prefix_grant_allows_every_operation_within_it(cluster: Cluster) -> None:
     bucket = cluster.bucket()
-    Data(cluster.named(admin=True), bucket, "uploads-b/hidden")
-    sender = cluster.named(write=[f"/{bucket}/uploads/"])
+    Data(named_sender(cluster, admin=True), bucket, "uploads-b/hidden")
+    sender = named_sender(cluster, write=[f"/{bucket}/uploads/"])
     source = Data(sender, bucket, "uploads/").path
     for route in ROUTES:
         if route[1] == "bucket" and route[2] in BUCKET_SETTINGS:
@@ -153,19 +158,19 @@ def test_a_prefix_grant_allows_every_operation_within_it(cluster: KeyedCluster) 
     ]
 
 
-def test_an_upload_id_does_not_open_the_upload_of_another_key(cluster: KeyedCluster) -> None:
+def test_an_upload_id_does_not_open_the_upload_of_another_key(cluster: Cluster) -> None:
     bucket = cluster.bucket()
-    data = Data(cluster.named(admin=True), bucket, "other")
-    sender = cluster.named(write=[f"/{bucket}/uploads/"])
+    data = Data(named_sender(cluster, admin=True), bucket, "other")
+    sender = named_sender(cluster, write=[f"/{bucket}/uploads/"])
     mine = Data(sender, bucket, "uploads/x")
     mine.upload, mine.etag = data.upload.replace("/other", "/uploads/x"), data.etag
     codes = {mine.send(sender, route, mine.path).code for route in ROUTES if route[2] == "uploadId"}
     assert codes == {"NoSuchUpload"}
 
 
-def test_revoking_a_key_invalidates_its_presigned_urls_at_every_worker(cluster: KeyedCluster) -> None:
+def test_revoking_a_key_invalidates_its_presigned_urls_at_every_worker(cluster: Cluster) -> None:
     bucket = cluster.bucket()
-    sender = cluster.named(write=[bucket], imported=("minioadmin", "minioadmin"))
+    sender = named_sender(cluster, write=[bucket], imported=("minioadmin", "minioadmin"))
     assert sender.unsigned(sender.presign(f"PUT /{bucket}/a"), b"a").status == 200
     url = sender.presign(f"GET /{bucket}/a")
     assert {sender.unsigned(url).body for _ in range(30)} == {b"a"}
@@ -177,11 +182,11 @@ def test_revoking_a_key_invalidates_its_presigned_urls_at_every_worker(cluster: 
     )
 
 
-def test_only_a_named_key_creates_private_buckets(cluster: KeyedCluster) -> None:
-    named, new, old, folder = cluster.named(write=["/"]), new_name(), new_name(), new_name()
+def test_only_a_named_key_creates_private_buckets(cluster: Cluster) -> None:
+    named, new, old, folder = named_sender(cluster, write=["/"]), new_name(), new_name(), new_name()
     cluster.admin.put({f"/{folder}/a": b"a"})
-    assert cluster.stateless(write=("/",))(f"PUT /{old}").status == 200
-    assert cluster.named(write=[f"/{new}/part/"])(f"PUT /{new}").code == "AccessDenied"
+    assert stateless_sender(cluster, write=("/",))(f"PUT /{old}").status == 200
+    assert named_sender(cluster, write=[f"/{new}/part/"])(f"PUT /{new}").code == "AccessDenied"
     with ThreadPoolExecutor(6) as pool:
         responses = pool.map(named, [f"PUT /{it}" for it in (*[new] * 4, old, folder)])
     assert {it.status for it in responses} == {200}
@@ -191,15 +196,15 @@ def test_only_a_named_key_creates_private_buckets(cluster: KeyedCluster) -> None
     assert named("PUT /Not_Valid").code == "InvalidBucketName"
 
 
-def test_deleting_a_bucket_cannot_bypass_its_protected_settings(cluster: KeyedCluster) -> None:
+def test_deleting_a_bucket_cannot_bypass_its_protected_settings(cluster: Cluster) -> None:
     plain, limited, published = cluster.bucket(), cluster.bucket(quota_bytes=MIB), cluster.bucket()
     cluster.admin.add_domain(host := f"{published}.example.org", to=f"/{published}/www")
-    writer, admin = cluster.named(write=["/"]), cluster.named(admin=True)
+    writer, admin = named_sender(cluster, write=["/"]), named_sender(cluster, admin=True)
     uploads = [Data(writer, it, "a").upload for it in (plain, limited, published)]
     assert admin(f"DELETE /{plain}").code == "BucketNotEmpty"
     cluster.admin.remove([f"/{it}/a" for it in (plain, limited, published)])
     for sender, bucket, code in (
-        (cluster.stateless(("/",)), plain, "AccessDenied"),
+        (stateless_sender(cluster, ("/",)), plain, "AccessDenied"),
         (writer, limited, "AccessDenied"),
         (writer, published, "AccessDenied"),
         (admin, published, "InvalidBucketState"),
@@ -213,9 +218,9 @@ def test_deleting_a_bucket_cannot_bypass_its_protected_settings(cluster: KeyedCl
 
 
 @pytest.mark.parametrize("size", [KIB, MIB // 2])
-def test_an_upload_that_overlaps_a_removal_stays_private(cluster: KeyedCluster, size: int) -> None:
-    bucket, sender = new_name(), cluster.named(write=["/"])
-    cluster.stateless(("/",))(f"PUT /{bucket}")
+def test_an_upload_that_overlaps_a_removal_stays_private(cluster: Cluster, size: int) -> None:
+    bucket, sender = new_name(), named_sender(cluster, write=["/"])
+    stateless_sender(cluster, ("/",))(f"PUT /{bucket}")
     cluster.admin.set_bucket(bucket, public=False)
 
     def body() -> Iterator[bytes]:
@@ -229,9 +234,9 @@ def test_an_upload_that_overlaps_a_removal_stays_private(cluster: KeyedCluster, 
     assert [it.public for it in cluster.admin.buckets() if it.name == bucket] == expected
 
 
-def test_every_way_to_write_reports_the_quota(cluster: KeyedCluster) -> None:
+def test_every_way_to_write_reports_the_quota(cluster: Cluster) -> None:
     bucket, other = cluster.bucket(quota_bytes=2 * MIB), cluster.bucket()
-    sender, path = cluster.named(write=[bucket, other]), f"/{bucket}/a"
+    sender, path = named_sender(cluster, write=[bucket, other]), f"/{bucket}/a"
     sender(f"PUT /{other}/a", bytes(MIB))
     upload, half = sender.start_upload(path), bytes(2 * MIB * 45 // 100)
     parts = parts_xml(*(sender(f"PUT {upload}&partNumber={number}", half).etag for number in (1, 2)))
@@ -252,17 +257,17 @@ def test_every_way_to_write_reports_the_quota(cluster: KeyedCluster) -> None:
     assert cluster.admin.bucket(bucket).size_bytes == 2 * len(half)
 
 
-def test_aborting_an_upload_frees_its_share_of_the_quota(cluster: KeyedCluster) -> None:
+def test_aborting_an_upload_frees_its_share_of_the_quota(cluster: Cluster) -> None:
     bucket = cluster.bucket(quota_bytes=10)
-    sender = cluster.named(write=[bucket])
+    sender = named_sender(cluster, write=[bucket])
     upload = Data(sender, bucket, "a").upload
     assert sender(f"PUT /{bucket}/b", b"1234").code == "QuotaExceeded"
     assert sender(f"DELETE {upload}").status == 204
     assert sender(f"PUT /{bucket}/b", b"1234").status == 200
 
 
-def test_a_full_bucket_does_not_fail_the_concurrent_writes_of_others(cluster: KeyedCluster) -> None:
-    full, other, sender = cluster.bucket(quota_bytes=5), cluster.bucket(), cluster.named(admin=True)
+def test_a_full_bucket_does_not_fail_the_concurrent_writes_of_others(cluster: Cluster) -> None:
+    full, other, sender = cluster.bucket(quota_bytes=5), cluster.bucket(), named_sender(cluster, admin=True)
     lines = [f"PUT /{bucket}/{number}" for number in range(16) for bucket in (full, other)]
     with ThreadPoolExecutor(16) as pool:
         codes = [it.code for it in pool.map(lambda line: sender(line, b"a"), lines)]
@@ -270,10 +275,9 @@ def test_a_full_bucket_does_not_fail_the_concurrent_writes_of_others(cluster: Ke
 
 
 def test_error_of_bucket_rm_names_a_command_that_aborts_unfinished_uploads(cluster):
-    bucket, sender = cluster.bucket(), cluster.named(admin=True)
+    bucket, sender = cluster.bucket(), named_sender(cluster, admin=True)
     assert sender(f"PUT {sender.start_upload(f'/{bucket}/film')}&partNumber=1", b"part").status == 200
     with pytest.raises(dws.Refused) as refused:
         cluster.admin.remove_bucket(bucket)
-    where = ["-b", cluster.nodes.endpoint, "--keys", cluster.nodes.options.keys, "--yes"]
-    subprocess.run([sys.executable, "-m", *str(refused.value).split("`")[1].split(), *where], check=True)
+    cluster.command(*str(refused.value).split("`")[1].removeprefix("dws ").split(), "--yes")
     cluster.admin.remove_bucket(bucket)

@@ -3,7 +3,6 @@
 import json
 import os
 import subprocess
-import sys
 from contextlib import closing
 from pathlib import Path
 
@@ -11,13 +10,13 @@ import pytest
 
 from dws import Site
 from dws.gateway.health import MINIO_HEALTH_PATHS
-from dws.protocol.config import Config
 from dws.protocol.names import reservation_name
 from dws.tenancy.records import token_of
 from tests.console.api_client import fetch
 from tests.s3.boto import Api, code, connect
 from tests.s3.daily_work import program
-from tests.s3.keyed_cluster import WITHIN_S, deletions_xml, keyed_cluster
+from tests.s3.keyed_cluster import deletions_xml, named_sender, stateless_sender
+from tests.waiting import WITHIN_S
 
 pytestmark = pytest.mark.slow
 
@@ -25,15 +24,8 @@ PUBLIC_READ = {"x-amz-acl": "public-read"}
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
-    config = Config(private=("/site/closed/",))
-    with keyed_cluster(tmp_path_factory.mktemp("minio"), config=config, console_port=0) as cluster:
-        yield cluster
-
-
-@pytest.fixture(scope="module")
 def root(cluster):
-    return cluster.named(admin=True)
+    return named_sender(cluster, admin=True)
 
 
 @pytest.fixture
@@ -84,7 +76,7 @@ def test_usual_script_works_with_mc(root, tmp_path):
         assert root.unsigned(f"GET /{bucket}/{prefix}hello.txt").status == 403
 
 
-def test_health_checks_and_a_bucket_named_minio_both_work(root):
+def test_health_checks_and_a_bucket_named_minio_both_work(cluster, root):
     assert root("PUT /minio", headers=PUBLIC_READ).status == 200
     for path in MINIO_HEALTH_PATHS:
         assert root(f"PUT {path}", b"object").status == 200
@@ -92,6 +84,9 @@ def test_health_checks_and_a_bucket_named_minio_both_work(root):
         assert root.unsigned(f"GET {path}").body == b"ok\n"
     assert root.unsigned("GET /health/live", headers={"host": "minio.s3.localhost"}).body == b"object"
     assert root.unsigned("GET /minio/health/cluster?maintenance=true").status == 412
+    # Other tests need this name.
+    cluster.admin.remove(list(MINIO_HEALTH_PATHS))
+    cluster.admin.remove_bucket("minio")
 
 
 def test_listing_takes_an_explicit_grant(cluster, root, s3):
@@ -101,7 +96,7 @@ def test_listing_takes_an_explicit_grant(cluster, root, s3):
     for setting in ("acl", "policy"):
         assert not root(f"PUT {bucket}?{setting}", root(f"GET {bucket}?{setting}").body).code
         assert listed(root, bucket) == "AccessDenied"
-    assert cluster.stateless(("/",))(f"PUT {bucket}?acl", headers=PUBLIC_READ).status == 200
+    assert stateless_sender(cluster, ("/",))(f"PUT {bucket}?acl", headers=PUBLIC_READ).status == 200
     assert listed(root, bucket) == "AccessDenied"
     s3.put_bucket_acl(ACL="public-read")
     assert listed(root, bucket) == ["a"]
@@ -126,23 +121,18 @@ def test_domain_that_publishes_more_than_the_policy_causes_a_warning(cluster, s3
     resource = f"arn:aws:s3:::{s3.bucket}/public/*"
     statement = {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Resource": resource}
     s3.put_bucket_policy(Policy=json.dumps({"Statement": statement}))
-    flags = ["--balancer", cluster.nodes.endpoint, "--keys", cluster.nodes.options.keys]
-    command = ["domain", "add", f"{s3.bucket}.example.org", "--to", f"/{s3.bucket}/{prefix}"]
-    done = subprocess.run([sys.executable, "-m", "dws", *flags, *command], capture_output=True, check=True)
-    assert (b"opens only some prefixes" in done.stderr) == warns
+    done = cluster.command("domain", "add", f"{s3.bucket}.example.org", "--to", f"/{s3.bucket}/{prefix}")
+    assert ("opens only some prefixes" in done.stderr) == warns
 
 
 def test_command_line_and_console_show_who_can_list(cluster, root, s3):
     s3.put_bucket_acl(ACL="public-read")
-    flags = ["--balancer", cluster.nodes.endpoint, "--keys", cluster.nodes.options.keys]
-    table = subprocess.check_output([sys.executable, "-m", "dws", "bucket", "ls", *flags], timeout=WITHIN_S)
-    assert f"anyone can list /{s3.bucket}/*" in table.decode()
+    assert f"anyone can list /{s3.bucket}/*" in cluster.command("bucket", "ls").stdout
 
-    console = next(node.endpoint for node in cluster.nodes.nodes if node.role == "console")
     token = token_of(root.credentials.access_key, root.credentials.secret_key)
     for bucket, is_listable in ((s3.bucket, True), (cluster.bucket(public=True), False)):
         folder = fetch(
-            f"{console}/api/folder?path=/{bucket}/", "GET", None, {"Authorization": f"Bearer {token}"}
+            f"{cluster.console}/api/folder?path=/{bucket}/", "GET", None, {"Authorization": f"Bearer {token}"}
         )
         assert folder.json["listable"] is is_listable
 
@@ -169,7 +159,7 @@ def test_anonymous_listing_reveals_no_part_of_a_hidden_name(cluster, root, tmp_p
 
 
 def test_leading_slashes_of_a_key_are_dropped_before_the_access_check(cluster, root, s3):
-    bucket, app = s3.bucket, cluster.named(objects=[f"/{s3.bucket}/in/"])
+    bucket, app = s3.bucket, named_sender(cluster, objects=[f"/{s3.bucket}/in/"])
     assert root(f"DELETE /{bucket}//").code == "InvalidArgument"
     assert [app(f"PUT /{bucket}//{key}", b"data").status for key in ("in/a", "out")] == [200, 403]
     s3.copy_object(Key="//in/b", CopySource={"Bucket": bucket, "Key": "/in/a"})

@@ -1,29 +1,24 @@
 """Both addressing styles at NAME.localhost, on one real cluster with two S3 worker processes."""
 
 import socket
-from collections.abc import Iterator
 from contextlib import closing
 
 import pytest
 
+from tests.launcher.cluster import new_name
+from tests.launcher.launch import Cluster
 from tests.s3.boto import Api, code, connect
-from tests.s3.keyed_cluster import KeyedCluster, Sender, keyed_cluster, new_name
+from tests.s3.keyed_cluster import Sender, named_sender, stateless_sender
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[KeyedCluster]:
-    with keyed_cluster(tmp_path_factory.mktemp("hosts")) as cluster:
-        yield cluster
-
-
 @pytest.fixture
-def root(cluster: KeyedCluster, monkeypatch: pytest.MonkeyPatch) -> Sender:
+def root(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Sender:
     """A sender that may write everywhere. All host names resolve to the loopback address."""
     resolve = socket.getaddrinfo
     monkeypatch.setattr(socket, "getaddrinfo", lambda _, *args, **more: resolve("127.0.0.1", *args, **more))
-    return cluster.named(write=["/"])
+    return named_sender(cluster, write=["/"])
 
 
 def at(name: str, sender: Sender) -> Sender:
@@ -36,10 +31,10 @@ def keys_in(bucket: str, root: Sender) -> list[str]:
 
 @pytest.mark.parametrize(("name", "signature"), [("minio", "s3v4"), ("dws", "s3"), ("files.app", "s3v4")])
 def test_a_path_style_client_needs_no_setting(
-    cluster: KeyedCluster, root: Sender, name: str, signature: str
+    cluster: Cluster, root: Sender, name: str, signature: str
 ) -> None:
     bucket = new_name()
-    send = at(name, cluster.named(write=[bucket]))
+    send = at(name, named_sender(cluster, write=[bucket]))
     with closing(connect(send, signature)) as client:
         s3 = Api(client, bucket)
         assert code(s3.head_bucket) == "404"
@@ -56,10 +51,10 @@ def test_a_path_style_client_needs_no_setting(
 
 @pytest.mark.parametrize("is_named", [True, False])
 def test_new_bucket_is_immediately_reachable_at_its_virtual_host(
-    cluster: KeyedCluster, root: Sender, is_named: bool
+    cluster: Cluster, root: Sender, is_named: bool
 ) -> None:
     bucket, other = new_name(), cluster.bucket()
-    send = at(bucket, root if is_named else cluster.stateless(write=("/",)))
+    send = at(bucket, root if is_named else stateless_sender(cluster, write=("/",)))
     keys = ["_dws/livez", *(f"{other}/{number}" for number in range(6))]
     assert {send("GET /a/b").code for _ in keys} == {"NoSuchBucket"}
     assert send("PUT /").code == ""
@@ -89,12 +84,10 @@ def test_a_virtual_hosted_request_for_a_missing_bucket_gets_404(
     assert at("missing", root)(line, b"", headers).status == root("HEAD /empty.txt").status == 404
 
 
-def test_a_virtual_hosted_write_does_not_reach_the_bucket_in_its_key(
-    cluster: KeyedCluster, root: Sender
-) -> None:
+def test_a_virtual_hosted_write_does_not_reach_the_bucket_in_its_key(cluster: Cluster, root: Sender) -> None:
     other, existing, removed, granted = cluster.bucket(), cluster.bucket(), cluster.bucket(), new_name()
     cluster.admin.remove_bucket(removed)
-    limited = cluster.named(write=[other, granted])
+    limited = named_sender(cluster, write=[other, granted])
     for send, error in [
         (at(existing, limited), "AccessDenied"),
         (at(granted, limited), "NoSuchBucket"),
@@ -107,7 +100,7 @@ def test_a_virtual_hosted_write_does_not_reach_the_bucket_in_its_key(
 
 
 def test_a_path_style_write_does_not_reach_a_bucket_named_like_the_endpoint(
-    cluster: KeyedCluster, root: Sender
+    cluster: Cluster, root: Sender
 ) -> None:
     send, bucket = at("minio", root), cluster.bucket()
     assert send("PUT /minio").code == "InvalidRequest"

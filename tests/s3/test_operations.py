@@ -1,4 +1,4 @@
-"""The operations as boto3 sees them, on one real cluster. Each test has a bucket of its own."""
+"""The operations as boto3 sees them, on a cluster without keys. Each test has a bucket of its own."""
 
 import hashlib
 import random
@@ -11,7 +11,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from functools import partial
 from io import BytesIO
-from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -25,11 +24,10 @@ from urllib3 import HTTPResponse
 import dws
 from dws.protocol.limits import MIB
 from dws.s3.wire.names import PARTS, UPLOADS
-from dws.supervisor.options import ClusterOptions
-from dws.supervisor.supervisor import Supervisor
 from tests.http import protocols
-from tests.http.protocols import PROTOCOLS, flags_for
+from tests.http.protocols import HTTP1, HTTP2, PROTOCOLS, flags_for
 from tests.launcher.launch import SupervisedCluster, launch
+from tests.s3.keyed_cluster import separate_gateway
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -37,25 +35,23 @@ pytestmark = pytest.mark.slow
 DATA = random.Random(0).randbytes(3 * MIB + 5)
 
 
-@pytest.fixture(scope="module", params=PROTOCOLS)
-def cluster(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[SupervisedCluster]:
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SupervisedCluster]:
     data = tmp_path_factory.mktemp("s3") / "data"
-    with launch(
-        data, "--s3-port", "0", *flags_for(request.param, data.parent), layout=SupervisedCluster, webservers=3
-    ) as cluster:
+    with launch(data, "--s3-port", 0, layout=SupervisedCluster, webservers=3) as cluster:
         yield cluster
 
 
-@pytest.fixture
-def s3(cluster: SupervisedCluster) -> Iterator[Any]:
-    with connect(cluster) as client:
+@pytest.fixture(scope="module")
+def http2_url(cluster: SupervisedCluster) -> Iterator[str]:
+    with separate_gateway(cluster, *flags_for(HTTP2, cluster.directory.parent)) as url:
+        yield url
+
+
+@pytest.fixture(params=PROTOCOLS)
+def s3(request: pytest.FixtureRequest, cluster: SupervisedCluster, http2_url: str) -> Iterator[Any]:
+    with connect_to(http2_url if request.param == HTTP2 else cluster.node("s3")["endpoint"]) as client:
         yield client
-
-
-def connect(cluster: SupervisedCluster) -> closing[Any]:
-    return connect_to(cluster.node("s3")["endpoint"])
 
 
 def connect_to(url: str) -> closing[Any]:
@@ -81,9 +77,8 @@ def send_over_http2(request: AWSPreparedRequest, **_: object) -> AWSResponse:
 
 
 @pytest.fixture
-def pages(cluster: SupervisedCluster) -> Iterator[dws.Client]:
-    with dws.connect(cluster.endpoint) as client:
-        yield client
+def pages(cluster: SupervisedCluster) -> dws.Client:
+    return cluster.admin
 
 
 @pytest.fixture
@@ -178,6 +173,7 @@ def test_pages_are_readable_over_s3_and_objects_over_http(
     s3.delete_object(Bucket="js", Key="a.js", IfMatch=got["ETag"])
     s3.put_object(Bucket="js", Key="index.html", Body=b"object", ContentType="binary/octet-stream")
     assert visit(cluster, "/js/") == (200, "text/html; charset=utf-8", b"object")
+    pages.remove(["/js/index.html"])
 
 
 def test_put_of_identical_bytes_updates_the_modification_time(
@@ -334,6 +330,7 @@ def test_multipart_upload_validates_and_joins_the_listed_parts(
     assert [record.expires for record in pages.list("/") if f"/{bucket}/" in record.name] == [0]
 
 
+@pytest.mark.parametrize("s3", [HTTP1], indirect=True)
 def test_multipart_upload_survives_a_gateway_restart(
     cluster: SupervisedCluster, s3: Any, at: dict[str, str]
 ) -> None:
@@ -342,11 +339,11 @@ def test_multipart_upload_survives_a_gateway_restart(
     psutil.Process(killed := cluster.node("s3")["pid"]).kill()
 
     def is_back() -> bool:
-        door = cluster.node("s3")
-        return door["pid"] != killed and bool(door["endpoint"])
+        gateway = cluster.node("s3")
+        return gateway["pid"] != killed and bool(gateway["endpoint"])
 
-    until(is_back, "the door is started again")
-    with connect(cluster) as again:
+    until(is_back, "the gateway is started again")
+    with connect_to(cluster.node("s3")["endpoint"]) as again:
         second = again.upload_part(**upload, PartNumber=2, Body=b"end")["ETag"]
         parts = [{"PartNumber": 1, "ETag": first}, {"PartNumber": 2, "ETag": second}]
         again.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})
@@ -424,9 +421,8 @@ def test_a_bucket_in_an_unknown_host_is_refused(s3: Any, bucket: str) -> None:
             assert s3.get_object(Bucket=other, Key="x")["Body"].read() == b"kept"
 
 
-def test_hosts_other_than_the_configured_s3_hosts_are_refused(tmp_path: Path) -> None:
-    options = ClusterOptions(data=tmp_path, port=0, webservers=2, s3_port=0, s3_hosts=("one.s3.example.org",))
-    with Supervisor(options) as nodes, connect_to(nodes.s3_url) as s3:
+def test_hosts_other_than_the_configured_s3_hosts_are_refused(cluster: SupervisedCluster) -> None:
+    with separate_gateway(cluster, "--s3-hostname", "one.s3.example.org") as url, connect_to(url) as s3:
         s3.create_bucket(Bucket="one")
         with sending(s3, ("Host", "One.s3.example.org:443")):
             s3.put_object(Bucket="one", Key="x")

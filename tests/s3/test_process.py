@@ -1,8 +1,6 @@
 """`dws serve s3` with workers, before there is a balancer."""
 
 import json
-import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from http.client import HTTPConnection
@@ -12,7 +10,7 @@ import pytest
 import zmq
 
 from dws.runtime.endpoints import bind_in_a_row
-from dws.runtime.processes import node_environment
+from tests.launcher.commands import spawn_dws
 from tests.waiting import until
 
 
@@ -27,13 +25,12 @@ def silent_balancer() -> Iterator[str]:
 def test_workers_serve_health_checks_redact_signatures_and_exit_on_sigterm(tmp_path: Path) -> None:
     log, announced = tmp_path / "access.log", tmp_path / "node.json"
     flags = ["--port", "0", "--workers", "2", "--data", tmp_path, "--access-log", log]
-    command = [sys.executable, "-m", "dws", "serve", "s3", *flags]
     with (
         silent_balancer() as balancer,
-        subprocess.Popen([*command, "--balancer", balancer], env=node_environment()) as door,
+        spawn_dws("serve", "s3", *flags, "--balancer", balancer, stdout=None, stderr=None) as gateway,
     ):
         try:
-            until(announced.exists, "the door's node.json")
+            until(announced.exists, "the gateway's node.json")
             address = json.loads(announced.read_text())["endpoint"].removeprefix("http://")
             for target, status in (
                 ("/_dws/livez", 200),
@@ -46,6 +43,6 @@ def test_workers_serve_health_checks_redact_signatures_and_exit_on_sigterm(tmp_p
                     connection.request("GET", target)
                     assert connection.getresponse().status == status
         finally:
-            door.terminate()
-    assert door.returncode == 0 and not announced.exists()
+            gateway.terminate()
+    assert gateway.returncode == 0 and not announced.exists()
     assert "/a?X-Amz-Signature=REDACTED" in log.read_text()

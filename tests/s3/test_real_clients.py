@@ -6,12 +6,8 @@ With DWS_S3_MATRIX=1 each does so by HTTP and by HTTPS, with and without kills, 
 import json
 import os
 import shutil
-import subprocess
-import sys
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
 from itertools import product
 from pathlib import Path
 
@@ -19,11 +15,12 @@ import psutil
 import pytest
 
 from dws.protocol.limits import MIB
-from dws.runtime.processes import Backoff, NodeProcess, tls_flags
-from dws.supervisor.options import ClusterOptions
-from dws.supervisor.supervisor import WEBSERVER, Supervisor
+from dws.runtime.processes import tls_flags
+from loadgen.bench.self_signed import self_signed
+from tests.launcher.launch import Cluster, SupervisedCluster, launch
 from tests.s3 import daily_work
-from tests.s3.daily_work import WITHIN_S, User, program
+from tests.s3.daily_work import User
+from tests.s3.keyed_cluster import separate_gateway
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -53,79 +50,46 @@ if os.environ.get("DWS_S3_MATRIX"):
     CALM = KILLED = list(product(dict(CALM), ("http", "https")))
 
 
-class Cluster:
-    """With keys, and a door for each scheme, until the stack is left."""
-
-    def __init__(self, stack: ExitStack, directory: Path, balancers: int) -> None:
-        self._keys, self._certificate = directory / "keys", directory / "door.pem"
-        options = ClusterOptions(
-            data=directory, port=0, webservers=3, balancers=balancers, keys=self._keys, restart=False
-        )
-        self.nodes = stack.enter_context(Supervisor(options))
-        _output(
-            program("openssl"), "req", "-x509", "-nodes", "-subj", "/CN=door", "-newkey", "rsa:2048",
-            "-addext", "subjectAltName=IP:127.0.0.1,DNS:localhost,DNS:*.s3.localhost",
-            "-out", self._certificate, "-keyout", directory / "door.key",
-        )  # fmt: skip
-        self._doors: dict[str, NodeProcess] = {}
-        for scheme, tls in (("http", []), ("https", tls_flags(self._certificate, directory / "door.key"))):
-            data = directory / scheme
-            flags = ["s3", "--balancer", self.nodes.endpoint, "--port", "0", "--keys", str(self._keys), *tls]
-            log = data.with_suffix(".log")
-            door = NodeProcess(scheme, "s3", [*flags, "--data", str(data)], data, log, Backoff())
-            door.start()
-            stack.callback(_stop, door)
-            self._doors[scheme] = door
-
-    def user(self, home: Path, work: Work, scheme: str) -> User:
-        door, bucket = self._doors[scheme], f"{work.__name__.replace('_', '-')}-{scheme}"
-        until(lambda: door.announced() or not door.is_running(), "the door is up")
-        assert door.is_running(), door.tail()
-        if work in STATELESS:
-            flags = ["--s3", f"/{bucket}/", "--for", "1h", "--keys", self._keys, "--json"]
-            key = json.loads(_output(sys.executable, "-m", "dws", "token", *flags))
-            return User(home, door.endpoint, self._certificate, bucket, key["access_key"], key["secret_key"])
-        with self.nodes.client(timeout_s=WITHIN_S) as admin:
-            made = admin.create_access_key(bucket, write=[bucket])
-        return User(home, door.endpoint, self._certificate, bucket, made.key.id, made.secret)
-
-
-def _output(*command: str | Path) -> bytes:
-    return subprocess.check_output(command, timeout=WITHIN_S)
-
-
-def _stop(door: NodeProcess) -> None:
-    door.terminate()
-    door.wait(time.monotonic() + WITHIN_S)
-    log = door.log.read_text("utf-8")
-    assert "Traceback" not in log, log
+@pytest.fixture(scope="module")
+def tls_pair(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
+    return self_signed(tmp_path_factory.mktemp("tls") / "s3", "127.0.0.1", "localhost", "*.s3.localhost")
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with ExitStack() as stack:
-        yield Cluster(stack, tmp_path_factory.mktemp("cluster"), balancers=1)
+def urls(cluster: Cluster, tls_pair) -> Iterator[dict[str, str]]:
+    with separate_gateway(cluster, *tls_flags(*tls_pair)) as secure_url:
+        yield {"http": cluster.s3, "https": secure_url}
+
+
+def new_user(cluster: Cluster, home: Path, url: str, certificate: Path, work: Work) -> User:
+    bucket = f"{work.__name__.replace('_', '-')}-{url.partition(':')[0]}"
+    if work in STATELESS:
+        key = json.loads(cluster.command("token", "--s3", f"/{bucket}/", "--for", "1h", "--json").stdout)
+        return User(home, url, certificate, bucket, key["access_key"], key["secret_key"])
+    made = cluster.admin.create_access_key(bucket, write=[bucket])
+    return User(home, url, certificate, bucket, made.key.id, made.secret)
 
 
 @pytest.mark.parametrize(("work", "scheme"), CALM)
 def test_real_client_completes_its_typical_workload(
-    cluster: Cluster, tmp_path: Path, work: Work, scheme: str
+    cluster: Cluster, urls, tls_pair, tmp_path: Path, work: Work, scheme: str
 ) -> None:
-    work(cluster.user(tmp_path, work, scheme))
+    work(new_user(cluster, tmp_path, urls[scheme], tls_pair[0], work))
 
 
 @pytest.mark.skipif(not shutil.which("etcd"), reason="there is no etcd (Debian: etcd-server)")
 @pytest.mark.parametrize(("work", "scheme"), KILLED)
 def test_real_client_survives_the_loss_of_a_web_server_and_the_leader(
-    tmp_path: Path, work: Work, scheme: str
+    tls_pair, tmp_path: Path, work: Work, scheme: str
 ) -> None:
-    """Amid the first large upload. They stay dead."""
-    with ExitStack() as stack, ThreadPoolExecutor(1) as pool:
-        cluster = Cluster(stack, tmp_path / "cluster", balancers=3)
-        client = stack.enter_context(cluster.nodes.client(timeout_s=WITHIN_S))
-        servers = {
-            each.name: psutil.Process(each.pid) for each in cluster.nodes.nodes if each.role == WEBSERVER
-        }
+    """Both die during the first large upload, and stay dead."""
+    flags = ("--balancers", 3, "--restart", "never", "--keys")
+    with (
+        launch(tmp_path / "cluster", *flags, layout=SupervisedCluster, webservers=3) as cluster,
+        separate_gateway(cluster, *(tls_flags(*tls_pair) if scheme == "https" else ())) as url,
+        ThreadPoolExecutor(1) as pool,
+    ):
+        servers = {name: psutil.Process(cluster.node(name)["pid"]) for name in cluster.servers()}
         before = {name: server.io_counters().write_chars for name, server in servers.items()}
 
         def writing() -> list[str]:
@@ -133,11 +97,11 @@ def test_real_client_survives_the_loss_of_a_web_server_and_the_leader(
                 name for name in servers if servers[name].io_counters().write_chars > before[name] + 3 * MIB
             ]
 
-        working = pool.submit(work, cluster.user(tmp_path / "home", work, scheme))
+        working = pool.submit(work, new_user(cluster, tmp_path / "home", url, tls_pair[0], work))
         until(lambda: working.done() or writing(), "a web server takes an upload")
         if victims := writing():
-            leader = next(each.name for each in client.status().balancers if each.state == "leading")
-            cluster.nodes.kill(victims[0])
-            cluster.nodes.kill(leader)
+            leader = next(each.name for each in cluster.admin.status().balancers if each.state == "leading")
+            servers[victims[0]].kill()
+            psutil.Process(cluster.node(leader)["pid"]).kill()
         working.result()
         assert victims

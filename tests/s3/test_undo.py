@@ -6,28 +6,23 @@ from contextlib import closing
 
 import pytest
 
-from tests.http.test_shown_releases import ask
+from tests.http.client import ask
+from tests.launcher.launch import Cluster
 from tests.s3.boto import Api, code, connect
-from tests.s3.keyed_cluster import KeyedCluster, keyed_cluster
+from tests.s3.keyed_cluster import named_sender
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[KeyedCluster]:
-    with keyed_cluster(tmp_path_factory.mktemp("undo"), http_port=0) as cluster:
-        yield cluster
-
-
 @pytest.fixture
-def s3(cluster: KeyedCluster) -> Iterator[Api]:
+def s3(cluster: Cluster) -> Iterator[Api]:
     bucket = cluster.bucket(public=True, is_site=True)
     cluster.admin.set_bucket(bucket, versioning="enabled")
-    with closing(connect(cluster.named(write=["/"]))) as client:
+    with closing(connect(named_sender(cluster, write=["/"]))) as client:
         yield Api(client, bucket)
 
 
-def test_undo_lists_versions_again_that_were_deleted_by_id(cluster: KeyedCluster, s3: Api) -> None:
+def test_undo_lists_versions_again_that_were_deleted_by_id(cluster: Cluster, s3: Api) -> None:
     s3.delete_object(Key="a", VersionId=s3.put("a", b"deleted before"))
     versions = [(key, s3.put(key, bytes([number]))) for number, key in enumerate("aaabb")]
     marker = ("b", s3.delete_object(Key="b")["VersionId"])
@@ -40,9 +35,9 @@ def test_undo_lists_versions_again_that_were_deleted_by_id(cluster: KeyedCluster
     assert cluster.admin.undo(f"/{s3.bucket}/", then).changes == []
 
 
-def test_if_modified_since_returns_the_restored_page_after_undo(cluster: KeyedCluster, s3: Api) -> None:
+def test_if_modified_since_returns_the_restored_page_after_undo(cluster: Cluster, s3: Api) -> None:
     name = f"/{s3.bucket}/a"
-    url = cluster.nodes.node("gateway").endpoint + name
+    url = cluster.gateway + name
     cluster.admin.put({name: b"good"}, modified={name: 5.0})
     then = time.time()
     assert ask(url).body == s3.read("a") == b"good"

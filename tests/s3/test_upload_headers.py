@@ -13,8 +13,11 @@ from urllib.parse import quote, urlencode
 import pytest
 from urllib3 import encode_multipart_formdata
 
+from tests.launcher.cluster import new_name
+from tests.launcher.launch import Cluster
 from tests.s3.boto import Api, connect
-from tests.s3.keyed_cluster import WITHIN_S, Response, Sender, keyed_cluster, new_name, parts_xml
+from tests.s3.keyed_cluster import Response, Sender, named_sender, parts_xml
+from tests.waiting import WITHIN_S
 
 pytestmark = pytest.mark.slow
 
@@ -45,9 +48,8 @@ FAILING = {
 
 
 @pytest.fixture(scope="module")
-def send(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sender]:
-    with keyed_cluster(tmp_path_factory.mktemp("headers")) as cluster:
-        yield cluster.named(admin=True)
+def send(cluster: Cluster) -> Sender:
+    return named_sender(cluster, admin=True)
 
 
 @pytest.fixture

@@ -19,8 +19,10 @@ from dws.protocol.limits import MIB
 from dws.protocol.names import format_version
 from dws.s3.wire.names import PARTS
 from dws.tenancy.records import LifecycleRule, LockSettings
+from tests.launcher.cluster import new_name
+from tests.launcher.launch import Cluster
 from tests.s3.boto import Api, code, connect, failure
-from tests.s3.keyed_cluster import KeyedCluster, keyed_cluster, new_name
+from tests.s3.keyed_cluster import named_sender, stateless_sender
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -34,17 +36,11 @@ INVALID = "InvalidArgument"
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[KeyedCluster]:
-    with keyed_cluster(tmp_path_factory.mktemp("versioning")) as cluster:
-        yield cluster
-
-
-@pytest.fixture(scope="module")
-def clients(cluster: KeyedCluster) -> Iterator[dict[str, Any]]:
+def clients(cluster: Cluster) -> Iterator[dict[str, Any]]:
     senders = {
-        "writer": cluster.named(write=["/"]),
-        "admin": cluster.named(admin=True),
-        "stateless": cluster.stateless(("/",)),
+        "writer": named_sender(cluster, write=["/"]),
+        "admin": named_sender(cluster, admin=True),
+        "stateless": stateless_sender(cluster, ("/",)),
     }
     with ExitStack() as stack:
         yield {name: stack.enter_context(closing(connect(sender))) for name, sender in senders.items()}
@@ -75,7 +71,7 @@ def admin(clients: dict[str, Any], locked: Api) -> Api:
     return Api(clients["admin"], locked.bucket)
 
 
-def test_bucket_history_is_not_exposed_as_s3_versions(cluster: KeyedCluster, plain: Api) -> None:
+def test_bucket_history_is_not_exposed_as_s3_versions(cluster: Cluster, plain: Api) -> None:
     assert [plain.put("a", b"1"), plain.put("a", b"2")] == [None, None]
     assert "Status" not in plain.get_bucket_versioning()
     assert "VersionId" not in plain.head_object(Key="a", VersionId="null")
@@ -159,7 +155,7 @@ def test_suspended_versioning_replaces_the_null_version(s3: Api) -> None:
 
 
 @pytest.mark.parametrize("delimiter", ["", "/"])
-def test_paging_lists_every_entry_once(cluster: KeyedCluster, plain: Api, delimiter: str) -> None:
+def test_paging_lists_every_entry_once(cluster: Cluster, plain: Api, delimiter: str) -> None:
     # More pages than the balancer examines for one reply are only in the history.
     for batch in range(5 if delimiter else 0):
         names = [f"/{plain.bucket}/b-gone/{batch}-{number}" for number in range(900)]
@@ -187,7 +183,7 @@ def test_paging_lists_every_entry_once(cluster: KeyedCluster, plain: Api, delimi
             found += sorted(named, key=expected.index)
         assert found == expected
         assert latest == sorted({key for key, version in expected if version})
-    raw = cluster.named(read=["/"])(f"GET /{plain.bucket}?versions&prefix=c")
+    raw = named_sender(cluster, read=["/"])(f"GET /{plain.bucket}?versions&prefix=c")
     assert raw.texts("VersionId") == [version for key, version in expected if key == "c"]
 
 
@@ -285,16 +281,14 @@ def test_a_lifecycle_prefix_with_a_wildcard_is_refused(plain: Api) -> None:
     assert code(plain.put_bucket_lifecycle_configuration, LifecycleConfiguration=rules) == INVALID
 
 
-def test_bucket_update_with_stale_expected_settings_raises_conflict(
-    cluster: KeyedCluster, locked: Api
-) -> None:
+def test_bucket_update_with_stale_expected_settings_raises_conflict(cluster: Cluster, locked: Api) -> None:
     checked = cluster.admin.bucket(locked.bucket).settings
     locked.set_default(Mode="COMPLIANCE", Days=1)
     with pytest.raises(Conflict):
         cluster.admin.set_bucket(locked.bucket, object_lock=LockSettings(), expected=checked)
 
 
-def test_recreating_a_bucket_keeps_its_history(cluster: KeyedCluster, s3: Api) -> None:
+def test_recreating_a_bucket_keeps_its_history(cluster: Cluster, s3: Api) -> None:
     cluster.admin.set_bucket(s3.bucket, history_s=inf)
     s3.delete_object(Key="a", VersionId=s3.put("a", b"kept"))
     before = cluster.admin.bucket(s3.bucket).history
@@ -311,7 +305,7 @@ def test_recreating_a_bucket_keeps_its_history(cluster: KeyedCluster, s3: Api) -
 
 
 def test_concurrent_bucket_updates_by_a_stateless_key_are_all_applied(
-    cluster: KeyedCluster, clients: dict[str, Any]
+    cluster: Cluster, clients: dict[str, Any]
 ) -> None:
     s3 = Api(clients["stateless"], new_name())
     s3.create_bucket()
@@ -367,7 +361,7 @@ def test_expiration_header_follows_rules_and_tags(
     assert "Expiration" not in api.head_object(Key="b")
 
 
-def test_expiration_counts_from_the_upload_and_names_a_listed_rule(cluster: KeyedCluster, plain: Api) -> None:
+def test_expiration_counts_from_the_upload_and_names_a_listed_rule(cluster: Cluster, plain: Api) -> None:
     name = f"/{plain.bucket}/a"
     cluster.admin.set_bucket(plain.bucket, lifecycle=[LifecycleRule(expire_s=3_600)])
     cluster.admin.put({name: b""}, modified={name: 5.0})
@@ -377,7 +371,7 @@ def test_expiration_counts_from_the_upload_and_names_a_listed_rule(cluster: Keye
     assert [it["ID"] for it in plain.get_bucket_lifecycle_configuration()["Rules"]] == [rule_id]
 
 
-def test_lifecycle_rule_aborts_incomplete_multipart_uploads(cluster: KeyedCluster, plain: Api) -> None:
+def test_lifecycle_rule_aborts_incomplete_multipart_uploads(cluster: Cluster, plain: Api) -> None:
     rule = ENABLED | {
         "ID": "slow",
         "Prefix": "a",

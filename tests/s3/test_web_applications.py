@@ -1,6 +1,5 @@
 """Web applications that keep their files in dws, as Chromium sees them."""
 
-from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -8,8 +7,10 @@ import pytest
 from botocore.config import Config
 
 from dws.protocol.limits import MIB
+from tests.launcher.launch import Cluster
 from tests.s3.daily_work import PROGRAMS, User, python_with
-from tests.s3.keyed_cluster import WITHIN_S, KeyedCluster, keyed_cluster
+from tests.s3.keyed_cluster import named_sender
+from tests.waiting import WITHIN_S
 
 pytestmark = pytest.mark.slow
 
@@ -28,35 +29,29 @@ fetch(url, fields ? {method: "POST", body: form} : {method: "PUT", body: file})
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[KeyedCluster]:
-    with keyed_cluster(tmp_path_factory.mktemp("applications"), http_port=0) as cluster:
-        yield cluster
-
-
-@pytest.fixture
-def browser(tmp_path: Path):
+def browser(tmp_path_factory: pytest.TempPathFactory):
     from tests import chromium  # selenium is not installed where the fast tests are collected
 
-    with chromium.start(tmp_path / "profile") as browser:
+    with chromium.start(tmp_path_factory.mktemp("profile")) as browser:
         browser.set_script_timeout(WITHIN_S)
         yield browser
 
 
 @pytest.mark.parametrize("signature_version", [None, "s3v4"])
 def test_browser_uploads_cross_origin_with_presigned_urls_and_forms(
-    cluster: KeyedCluster, browser, signature_version
+    cluster: Cluster, browser, signature_version
 ) -> None:
     import boto3
 
     bucket, page = cluster.bucket(), f"/{cluster.bucket(public=True)}/index.html"
     cluster.admin.put({page: b"<h1>Upload</h1>"})
-    browser.get(cluster.nodes.url + page)
+    browser.get(cluster.gateway + page)
     origin = browser.execute_script("return location.origin")
-    access_key, secret, *_ = cluster.named(write=[bucket]).credentials.get_frozen_credentials()
+    access_key, secret, *_ = named_sender(cluster, write=[bucket]).credentials.get_frozen_credentials()
 
     def connect(host: str, style: str):
         config = Config(proxies={}, signature_version=signature_version, s3={"addressing_style": style})
-        url = f"http://{cluster.address.replace('127.0.0.1', host)}"
+        url = cluster.s3.replace("127.0.0.1", host)
         return closing(
             boto3.client("s3", "us-east-1", None, True, None, url, access_key, secret, config=config)
         )
@@ -92,13 +87,11 @@ def test_browser_uploads_cross_origin_with_presigned_urls_and_forms(
         assert keys == ["form/ä b.txt", "open", "open/ä b.txt", "put"]
 
 
-def test_a_django_project_shows_its_media_and_static_files(
-    cluster: KeyedCluster, browser, tmp_path: Path
-) -> None:
-    cluster.admin.create_bucket("media")
+def test_a_django_project_shows_its_media_and_static_files(cluster: Cluster, browser, tmp_path: Path) -> None:
+    cluster.admin.create_bucket("photos")
     cluster.admin.create_bucket("static", public=True)
-    key = cluster.named(write=["media", "static"]).credentials
-    user = User(tmp_path / "home", f"http://{cluster.address}", tmp_path, "", key.access_key, key.secret_key)
+    key = named_sender(cluster, write=["photos", "static"]).credentials
+    user = User(tmp_path / "home", cluster.s3, tmp_path, "", key.access_key, key.secret_key)
     del user.environment["AWS_DEFAULT_REGION"], user.environment["SSL_CERT_FILE"]
     for name, text in (("media/photo.svg", PHOTO), ("static/site.css", f"h1 {{ color: {RED} }}")):
         (user.home / name).parent.mkdir()
@@ -113,5 +106,5 @@ def test_a_django_project_shows_its_media_and_static_files(
     cluster.admin.put(
         {"/static/index.html": b'<!doctype html><link rel="stylesheet" href="site.css"><h1>a</h1>'}
     )
-    browser.get(f"{cluster.nodes.url}/static/")
+    browser.get(f"{cluster.gateway}/static/")
     assert browser.execute_script(color) == RED

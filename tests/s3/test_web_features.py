@@ -3,24 +3,26 @@
 import gzip
 import hashlib
 import json
+import os
 import random
-import subprocess
-import sys
 import zlib
 from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import closing
+from glob import glob
 from typing import Any
 
 import pytest
 import requests
 
 from dws import Site
-from dws.protocol.config import Config
 from dws.protocol.limits import MIB
 from dws.protocol.names import reservation_name
+from tests.launcher.cluster import new_name
+from tests.launcher.launch import Cluster, launch
 from tests.s3.boto import Api, code, connect, failure
-from tests.s3.keyed_cluster import WITHIN_S, KeyedCluster, keyed_cluster, new_name
+from tests.s3.keyed_cluster import named_sender, separate_gateway, stateless_sender
+from tests.waiting import WITHIN_S
 
 pytestmark = pytest.mark.slow
 
@@ -30,17 +32,21 @@ ENABLED = {"Status": "Enabled"}
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[KeyedCluster]:
-    options = {"http_port": 0, "s3_domains": ("s3.example.org",), "s3_region": "eu-1"}
-    with keyed_cluster(
-        tmp_path_factory.mktemp("web"), **options, config=Config(private=("/closed/",))
-    ) as cluster:
-        yield cluster
+def client(cluster: Cluster) -> Iterator[Any]:
+    with closing(connect(named_sender(cluster, write=["/"]))) as client:
+        yield client
 
 
 @pytest.fixture(scope="module")
-def client(cluster: KeyedCluster) -> Iterator[Any]:
-    with closing(connect(cluster.named(write=["/"]))) as client:
+def regional_url(cluster: Cluster) -> Iterator[str]:
+    with separate_gateway(cluster, "--s3-domain", "s3.example.org", "--s3-region", "eu-1") as url:
+        yield url
+
+
+@pytest.fixture
+def regional_client(cluster: Cluster, regional_url: str) -> Iterator[Any]:
+    sender = named_sender(cluster, write=["/"])._replace(address=regional_url.removeprefix("http://"))
+    with closing(connect(sender)) as client:
         yield client
 
 
@@ -57,14 +63,14 @@ def fetch(url: str, method: str = "GET", **options: Any) -> requests.Response:
         return session.request(method, url, timeout=WITHIN_S, **options)
 
 
-def visit(cluster: KeyedCluster, path: str, **options: Any) -> requests.Response:
-    return fetch(f"{cluster.nodes.url}/{path}", **options)
+def visit(cluster: Cluster, path: str, **options: Any) -> requests.Response:
+    return fetch(f"{cluster.gateway}/{path}", **options)
 
 
-def statuses(cluster: KeyedCluster, path: str) -> tuple[int, int]:
+def statuses(cluster: Cluster, path: str) -> tuple[int, int]:
     """Return what an anonymous reader gets from the S3 gateway and from the HTTP gateway."""
     # Several requests, so that each worker has the result in its cache.
-    [over_s3] = {fetch(f"http://{cluster.address}/{path}").status_code for _ in range(6)}
+    [over_s3] = {fetch(f"{cluster.s3}/{path}").status_code for _ in range(6)}
     return over_s3, visit(cluster, path).status_code
 
 
@@ -80,7 +86,7 @@ def views(s3: Api) -> tuple[bool, bool]:
     return "Group" in grantees, s3.get_bucket_policy_status()["PolicyStatus"]["IsPublic"]
 
 
-def test_acl_policy_and_set_bucket_control_the_same_public_setting(cluster: KeyedCluster, s3: Api) -> None:
+def test_acl_policy_and_set_bucket_control_the_same_public_setting(cluster: Cluster, s3: Api) -> None:
     s3.put("a", b"a")
     opens = [
         lambda: s3.put_bucket_acl(ACL="public-read"),
@@ -108,7 +114,7 @@ def test_acl_policy_and_set_bucket_control_the_same_public_setting(cluster: Keye
     assert "public: *" in [it.detail for it in cluster.admin.audit_log() if it.target == s3.bucket]
 
 
-def test_a_policy_opens_only_its_prefix_and_only_current_versions(cluster: KeyedCluster, s3: Api) -> None:
+def test_a_policy_opens_only_its_prefix_and_only_current_versions(cluster: Cluster, s3: Api) -> None:
     s3.put_bucket_versioning(VersioningConfiguration=ENABLED)
     s3.put_bucket_policy(Policy=policy(s3.bucket, "media/"))
     old = s3.put("media/a", b"old")
@@ -119,7 +125,7 @@ def test_a_policy_opens_only_its_prefix_and_only_current_versions(cluster: Keyed
         statuses(cluster, f"{s3.bucket}/{key}") for key in ("media/a", "media/b", "media/none", "secret")
     ]
     assert found == [(200, 200), (200, 200), (404, 404), (403, 401)]
-    url = f"http://{cluster.address}/{s3.bucket}/media"
+    url = f"{cluster.s3}/{s3.bucket}/media"
     response = fetch(f"{url}/a")
     assert response.content == DATA and "x-amz-tagging-count" not in response.headers
     assert fetch(f"{url}/a?versionId={old}").status_code == 403
@@ -135,14 +141,14 @@ def test_a_policy_opens_only_its_prefix_and_only_current_versions(cluster: Keyed
     assert json.loads(s3.get_bucket_policy()["Policy"]) == json.loads(policy(s3.bucket, "media/"))
 
 
-def test_deleting_the_policy_closes_a_folder_without_settings(cluster: KeyedCluster, client: Any) -> None:
+def test_deleting_the_policy_closes_a_folder_without_settings(cluster: Cluster, client: Any) -> None:
     s3 = Api(client, new_name())
     cluster.admin.put({f"/{s3.bucket}/a": b""})
     s3.delete_bucket_policy()
     assert statuses(cluster, f"{s3.bucket}/a") == (403, 401)
 
 
-def test_a_policy_for_a_prefix_closes_the_rest_of_a_folder(cluster: KeyedCluster, client: Any) -> None:
+def test_a_policy_for_a_prefix_closes_the_rest_of_a_folder(cluster: Cluster, client: Any) -> None:
     s3 = Api(client, new_name())
     cluster.admin.put({f"/{s3.bucket}/a": b""})
     assert statuses(cluster, f"{s3.bucket}/a") == (403, 200)
@@ -151,7 +157,7 @@ def test_a_policy_for_a_prefix_closes_the_rest_of_a_folder(cluster: KeyedCluster
 
 
 def test_making_a_bucket_public_depends_on_the_key_and_existing_settings(
-    cluster: KeyedCluster, client: Any, s3: Api
+    cluster: Cluster, client: Any, s3: Api
 ) -> None:
     assert code(s3.create_bucket, ACL="public-read") == "BucketAlreadyOwnedByYou"
     client.create_bucket(Bucket="closed")
@@ -159,7 +165,7 @@ def test_making_a_bucket_public_depends_on_the_key_and_existing_settings(
     (made := Api(client, new_name())).create_bucket(ACL="public-read")
     made.create_bucket(ACL="private")
     assert views(made) == (True, True)
-    with closing(connect(cluster.stateless(("/",)))) as stateless:
+    with closing(connect(stateless_sender(cluster, ("/",)))) as stateless:
         assert code(stateless.put_bucket_acl, Bucket=s3.bucket, ACL="public-read") == "AccessDenied"
         assert code(stateless.delete_bucket_policy, Bucket=made.bucket) == "AccessDenied"
         (folder := Api(stateless, new_name())).create_bucket()
@@ -171,7 +177,7 @@ def test_making_a_bucket_public_depends_on_the_key_and_existing_settings(
         folder.delete_bucket()
 
 
-def test_rule_files_take_effect_only_in_a_site(cluster: KeyedCluster, s3: Api, tmp_path) -> None:
+def test_rule_files_take_effect_only_in_a_site(cluster: Cluster, s3: Api, tmp_path) -> None:
     bucket, admin = s3.bucket, cluster.admin
     s3.put_bucket_acl(ACL="public-read")
     s3.put("2026/a")
@@ -193,7 +199,7 @@ def test_rule_files_take_effect_only_in_a_site(cluster: KeyedCluster, s3: Api, t
 
 
 def test_anonymous_s3_reads_of_app_data_and_password_folders_are_denied(
-    cluster: KeyedCluster, s3: Api, tmp_path
+    cluster: Cluster, s3: Api, tmp_path
 ) -> None:
     bucket, admin = s3.bucket, cluster.admin
     admin.set_bucket(bucket, public=True, is_site=True)
@@ -207,7 +213,7 @@ def test_anonymous_s3_reads_of_app_data_and_password_folders_are_denied(
     assert [statuses(cluster, f"{bucket}/{key}")[0] for key in ("app/data", "staff/a")] == [403, 403]
 
 
-def test_the_http_gateway_sends_the_stored_headers(cluster: KeyedCluster, s3: Api) -> None:
+def test_the_http_gateway_sends_the_stored_headers(cluster: Cluster, s3: Api) -> None:
     s3.put_bucket_acl(ACL="public-read")
     css = b"body { color: red }\n" * 100
     s3.put("a.css", gzip.compress(css), ContentEncoding="gzip", CacheControl="max-age=60")
@@ -230,7 +236,7 @@ def test_the_http_gateway_sends_the_stored_headers(cluster: KeyedCluster, s3: Ap
         assert (headers["content-type"], headers["content-disposition"]) == (served, disposition)
 
 
-def test_precompressed_variant_is_served_only_in_a_site(cluster: KeyedCluster, s3: Api) -> None:
+def test_precompressed_variant_is_served_only_in_a_site(cluster: Cluster, s3: Api) -> None:
     s3.put("a.txt", b"mine")
     s3.put("a.txt.gz", gzip.compress(b"other"))
     for is_site, content in ((False, b"mine"), (True, b"other")):
@@ -238,7 +244,7 @@ def test_precompressed_variant_is_served_only_in_a_site(cluster: KeyedCluster, s
         assert visit(cluster, f"{s3.bucket}/a.txt", headers={"accept-encoding": "gzip"}).content == content
 
 
-def test_private_page_overrides_its_stored_cache_control_header(cluster: KeyedCluster, s3: Api) -> None:
+def test_private_page_overrides_its_stored_cache_control_header(cluster: Cluster, s3: Api) -> None:
     s3.put("a", CacheControl="public, max-age=60")
     token = cluster.admin.create_access_key(new_name(), read=[s3.bucket]).token
     response = visit(cluster, f"{s3.bucket}/a", headers={"authorization": f"Bearer {token}"})
@@ -277,21 +283,19 @@ def test_changing_tags_makes_no_version(s3: Api) -> None:
 
 
 def test_tags_and_settings_outlast_a_restart_and_a_backup(tmp_path) -> None:
-    def check(cluster: KeyedCluster, *old: str) -> None:
-        with closing(connect(cluster.named(read=["/"]))) as client:
+    def check(cluster: Cluster, *old: str) -> None:
+        with closing(connect(named_sender(cluster, read=["/"]))) as client:
             s3 = Api(client, "media")
             assert tags_of(s3, "up/a") == {"k": "new"}
             assert [tags_of(s3, "up/a", VersionId=it) for it in old] == [{"k": "old"}] * len(old)
             assert s3.head_object(Key="up/a", PartNumber=2)["ContentLength"] == 2
-            assert fetch(f"http://{cluster.address}/media/up/a").content == b"abc"
+            assert fetch(f"{cluster.s3}/media/up/a").content == b"abc"
             assert cluster.admin.bucket("media").settings.is_site is None
 
-    def run(cluster: KeyedCluster, data, *words) -> None:
-        where = ["-b", cluster.nodes.endpoint, "--keys", data / "keys"]
-        subprocess.run([sys.executable, "-m", "dws", *words, *where], check=True)
-
-    first, second = tmp_path / "first", tmp_path / "second"
-    with keyed_cluster(first) as cluster, closing(connect(cluster.named(write=["/"]))) as client:
+    with (
+        launch(tmp_path / "first") as cluster,
+        closing(connect(named_sender(cluster, write=["/"]))) as client,
+    ):
         (s3 := Api(client, "media")).create_bucket()
         s3.put_bucket_versioning(VersioningConfiguration=ENABLED)
         s3.put_bucket_policy(Policy=policy("media", "up/"))
@@ -299,25 +303,25 @@ def test_tags_and_settings_outlast_a_restart_and_a_backup(tmp_path) -> None:
         upload(s3, "up/a", [b"a", b"bc"])
         s3.put_object_tagging(Key="up/a", Tagging=tag_set(k="new"))
         s3.put_object_tagging(Key="up/a", VersionId=old, Tagging=tag_set(k="old"))
-    with keyed_cluster(first) as cluster:
+        cluster.hosts[0].stop()
+        cluster.hosts[0].start()
         check(cluster, old)
-        run(cluster, first, "backup", tmp_path / "backup")
-    with keyed_cluster(second) as cluster:
-        run(cluster, second, "restore", tmp_path / "backup", "/media/")
+        cluster.command("backup", tmp_path / "backup")
+        assert "Traceback" not in cluster.output
+    with launch(tmp_path / "second") as cluster:
+        cluster.command("restore", tmp_path / "backup", "/media/")
         check(cluster)
 
 
-def test_multipart_object_shares_part_files_and_reads_across_boundaries(
-    cluster: KeyedCluster, s3: Api
-) -> None:
+def test_multipart_object_shares_part_files_and_reads_across_boundaries(cluster: Cluster, s3: Api) -> None:
     parts = [DATA[: MIB + 1], b"small", DATA]
     whole = b"".join(parts)
     s3.put_bucket_policy(Policy=policy(s3.bucket))
     upload(s3, "joined", parts)
     s3.copy_object(Key="copy", CopySource=f"{s3.bucket}/joined")
     # On each of two servers, the part, the object and its copy share the file.
-    fragments = cluster.nodes.options.data.glob(f"web-*/pages/*/*/*-{len(whole):010x}")
-    assert [file.stat().st_nlink for file in fragments] == [3] * 4
+    fragments = glob(f"{cluster.directory}/**/pages/*/*/*-{len(whole):010x}", recursive=True)
+    assert [os.stat(file).st_nlink for file in fragments] == [3] * 4
     for key in ("joined", "copy"):
         assert s3.read(key) == visit(cluster, f"{s3.bucket}/{key}").content == whole
         ranged = visit(cluster, f"{s3.bucket}/{key}", headers={"Range": f"bytes={MIB}-{MIB + 9}"})
@@ -411,8 +415,8 @@ def test_a_full_object_checksum_also_covers_copied_bytes(s3: Api) -> None:
     assert code(s3.complete_multipart_upload, Key="a", UploadId="0" * 32) == "NoSuchUpload"
 
 
-def test_buckets_are_listed_in_pages_with_their_region(client: Any) -> None:
-    names = [f"{new_name()[:1]}-paged-{number}" for number in range(5)]
+def test_buckets_are_listed_in_pages_with_their_region(regional_client: Any) -> None:
+    client, names = regional_client, [f"b-paged-{number}" for number in range(5)]
     for name in names:
         client.create_bucket(Bucket=name, CreateBucketConfiguration={"LocationConstraint": "eu-1"})
     pages = client.get_paginator("list_buckets").paginate(Prefix="b-paged", PaginationConfig={"PageSize": 2})
@@ -433,7 +437,7 @@ def test_cors_rules_round_trip_and_are_deleted_with_their_bucket(s3: Api) -> Non
     assert (code(s3.get_bucket_cors), views(s3)) == ("NoSuchCORSConfiguration", (False, False))
 
 
-def test_form_upload_at_a_virtual_host_honours_success_action_fields(cluster: KeyedCluster, s3: Api) -> None:
+def test_form_upload_at_a_virtual_host_honours_success_action_fields(regional_url: str, s3: Api) -> None:
     host = f"{s3.bucket}.s3.example.org"
 
     def post(content: bytes = b"a", **fields: str) -> requests.Response:
@@ -443,7 +447,7 @@ def test_form_upload_at_a_virtual_host_honours_success_action_fields(cluster: Ke
         ]
         form = s3.client.generate_presigned_post(s3.bucket, "up/${filename}", fields, conditions)["fields"]
         options = {"data": form, "files": {"file": ("a b.html", content)}, "allow_redirects": False}
-        return fetch(f"http://{cluster.address}/", "POST", headers={"host": host}, **options)
+        return fetch(regional_url, "POST", headers={"host": host}, **options)
 
     too_large = post(DATA)
     assert b"EntityTooLarge" in too_large.content and s3.list_objects_v2()["KeyCount"] == 0

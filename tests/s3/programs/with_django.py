@@ -30,7 +30,7 @@ settings.configure(
     STATIC_URL="/static/",
     STATICFILES_DIRS=["static"],
     STORAGES={
-        "default": {"BACKEND": S3, "OPTIONS": {"bucket_name": "media"}},
+        "default": {"BACKEND": S3, "OPTIONS": {"bucket_name": "photos"}},
         "staticfiles": {
             "BACKEND": S3,
             "OPTIONS": {"bucket_name": "static", "gzip": True, "querystring_auth": False},
