@@ -26,7 +26,7 @@ class AcmeServer(ABC):
         root: The root of the certificates that it issues.
         http_port: The port on which it fetches HTTP-01 challenges.
         requests: The path of every request that it has accepted.
-        accepted_at: The monotonic time of the last of those requests.
+        downloaded_at: The monotonic time of the last download of a certificate.
         before: Called with a request's path. If it returns a response, the request has no effect.
         after: Called with a request's path once it was accepted, before the client gets the response.
     """
@@ -36,7 +36,7 @@ class AcmeServer(ABC):
         self.api_root, self._api_key = self_signed(directory / "api", "127.0.0.1")
         self.root = directory / "root.pem"
         self.requests: list[str] = []
-        self.accepted_at = 0.0
+        self.downloaded_at = 0.0
         self.before: Callable[[str], Response | None] = lambda path: None
         self.after: Callable[[str], None] = lambda path: None
         self.http_port = free_port()
@@ -65,7 +65,8 @@ class AcmeServer(ABC):
         response = self.respond(method, path, headers, body)
         if response[0] < 400:
             self.requests.append(path)
-            self.accepted_at = time.monotonic()
+            if path.startswith(DOWNLOAD):
+                self.downloaded_at = time.monotonic()
             self.after(path)
         return response
 

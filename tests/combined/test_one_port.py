@@ -14,10 +14,10 @@ from dws.errors import Refused
 from dws.protocol.urls import HEALTH_PATHS, METRICS
 from tests.console.api_client import fetch
 from tests.https.boulder_model import BoulderModel
-from tests.https.gateways import PAGES, WITHIN_S, running_site, secure_visit, visit
+from tests.https.gateways import PAGES, running_site, secure_visit, visit
 from tests.ports import free_port
 from tests.s3.keyed_cluster import Sender, parts_xml
-from tests.waiting import until
+from tests.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -147,10 +147,10 @@ def test_each_name_gets_a_certificate_and_the_idle_gateway_stays_small(site, tmp
         site.gateway(1, *FLAGS, "--port", authority.http_port)
         address = site.gateway(4, *FLAGS, *authority.flags, "--redirect-port", -1, "--s3-port", s3_port)
         for name in ("gateway-1", "gateway-4"):
-            stack.callback(site.kill, name)
+            stack.callback(site.cluster.kill, name)
         for host in (NAME, S3, CONSOLE):
             assert secure_visit(address, host, authority.root, "/health").status == 200
-        pid = site.gateways["gateway-4"].pid
+        pid = site.cluster.nodes["gateway-4"].pid
         assert not re.search("awscrt|cryptography", Path(f"/proc/{pid}/maps").read_text())
         assert b"AccessDenied" in visit((address[0], s3_port), NAME, "/", authority.root).body
 

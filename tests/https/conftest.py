@@ -1,3 +1,4 @@
+import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial
@@ -9,8 +10,14 @@ from tests.https.boulder_model import BoulderModel
 from tests.https.gateways import Site, running_site
 from tests.pebble import Pebble, needs_pebble
 
+#: One authority is enough for an ordinary run, because test_lets_encrypt.py covers how the model differs.
+AUTHORITIES = [
+    pytest.param(Pebble, marks=needs_pebble),
+    pytest.param(BoulderModel, marks=pytest.mark.release if shutil.which("pebble") else ()),
+]
 
-@pytest.fixture(params=[pytest.param(Pebble, marks=needs_pebble), BoulderModel])
+
+@pytest.fixture(params=AUTHORITIES)
 def start_authority(request, tmp_path):
     with ExitStack() as stack:
         yield partial(request.param, tmp_path / "authority", stack)

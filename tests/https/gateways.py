@@ -1,33 +1,29 @@
 """Real gateways with HTTPS in front of a real cluster, and a visitor who checks their certificates."""
 
-import signal
 import socket
 import ssl
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import closing, contextmanager
+from functools import cache
 from http.client import HTTPConnection, HTTPException, HTTPMessage
 from pathlib import Path
 from typing import NamedTuple
 
-from click.testing import CliRunner, Result
+from click.testing import Result
 
-from dws.cli.program import program
 from dws.protocol.roles import ADMIN
-from dws.runtime.processes import Backoff, NodeProcess
-from dws.sdk.client import Client
 from dws.tenancy.orders import ORDERS, Order, order_of
 from patterns.address import Address
 from tests.acme_server import AcmeServer
-from tests.launcher.cluster import new_keys
-from tests.launcher.launch import NodeCluster, launch
+from tests.launcher.launch import Cluster, NodeCluster, launch
 from tests.ports import free_port
-from tests.waiting import until
+from tests.waiting import WITHIN_S, until
 
-WITHIN_S = 60.0
 #: The pause between requests while a test waits for a timer. Each handshake costs milliseconds of CPU time.
 IDLE_PAUSE_S = 0.2
+PREVIEWS = "*.preview.localhost"
 PAGES = {"/shop/index.html": b"<title>shop</title>", "/blog/index.html": b"<title>blog</title>"}
 
 
@@ -39,6 +35,13 @@ class Visit(NamedTuple):
     """The serial number of the certificate, or "" for plain HTTP."""
 
 
+@cache
+def _trusting(root_pem: str) -> ssl.SSLContext:
+    context = ssl.create_default_context(cadata=root_pem)
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return context
+
+
 def visit(
     address: tuple[str, int], host: str, path: str = "/", root: Path | None = None, method: str = "GET",
     server_name: str = "",
@@ -47,8 +50,7 @@ def visit(
     with closing(HTTPConnection(*address, timeout=WITHIN_S)) as connection:
         connection.sock, serial = socket.create_connection(address, WITHIN_S), ""
         if root is not None:
-            trust = ssl.create_default_context(cafile=root)
-            trust.verify_flags &= ~ssl.VERIFY_X509_STRICT
+            trust = _trusting(root.read_text())
             connection.sock = trust.wrap_socket(connection.sock, server_hostname=server_name or host)
             serial = connection.sock.getpeercert()["serialNumber"]
         connection.request(method, path, headers={"Host": host})
@@ -75,7 +77,7 @@ def steady_visits(
 ) -> Iterator[list[tuple[float, object]]]:
     """Keep visiting a site on new connections. Yield a list of each visit's end time, and status or error.
 
-    Visits are frequent for two seconds after each step of an order, when the certificate may be replaced.
+    Visits are frequent for two seconds after each download of a certificate, when it replaces the old one.
     """
     results: list[tuple[float, object]] = []
     done = threading.Event()
@@ -84,7 +86,7 @@ def steady_visits(
         visited_at = 0.0
         while not done.wait(0.01):
             now = time.monotonic()
-            if now > authority.accepted_at + 2 and now < visited_at + IDLE_PAUSE_S:
+            if now > authority.downloaded_at + 2 and now < visited_at + 1:
                 continue
             visited_at = now
             try:
@@ -105,62 +107,47 @@ def steady_visits(
 
 
 class Site:
-    """A cluster with keys and two sites. Gateway number N listens on 127.0.0.N."""
+    """Two sites on a cluster with keys."""
 
-    def __init__(self, directory: Path, stack: ExitStack, keys: Path | None) -> None:
-        self.directory = directory
-        self.keys = keys or new_keys(directory / "keys")
-        self.cluster: NodeCluster = stack.enter_context(launch(directory, layout=NodeCluster, keys=self.keys))
-        self.client: Client = stack.enter_context(self.cluster.client())
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster, self.client, self.directory = cluster, cluster.admin, cluster.directory
         self.client.put(PAGES)
-        self.gateways: dict[str, NodeProcess] = {}
-        stack.callback(self._stop_gateways)
 
     def gateway(self, number: int, *flags: object, role: str = "gateway", bind: str = "") -> tuple[str, int]:
-        """Start a gateway, and return the address of its main port."""
-        name, host = f"{role}-{number}", f"127.0.0.{number}"
-        arguments = [
-            role, "--name", name, "--balancer", self.cluster.endpoint, "--keys", self.keys,
-            "--data", self.directory / name, "--bind", bind or host, "--port", free_port(), *flags,
-        ]  # fmt: skip
-        log = self.directory / "logs" / f"{name}.log"
-        node = NodeProcess(name, role, list(map(str, arguments)), self.directory / name, log, Backoff())
-        self.gateways[name] = node
-        self.start(name)
-        return host, Address.parse(node.endpoint).port
+        """Start the node ROLE-NUMBER on 127.0.0.NUMBER, and return the address of its main port."""
+        host = f"127.0.0.{number}"
+        url = self.cluster.serve(role, f"{role}-{number}", "--bind", bind or host, *flags, port=free_port())
+        return host, Address.parse(url).port
 
-    def start(self, name: str) -> None:
-        node = self.gateways[name]
-        node.start()
-        until(lambda: node.announced() or not node.is_running(), f"{name} starts")
-        assert node.is_running(), node.tail()
-
-    def kill(self, name: str) -> None:
-        node = self.gateways[name]
-        node.signal(signal.SIGKILL)
-        node.reap()
-        node.ended()
-
-    def dws(self, *arguments: object, role: str = ADMIN) -> Result:
-        env = {"DWS_CONFIG": "", "DWS_KEY": self.cluster.key(role).line()}
-        return CliRunner().invoke(program, ["-b", self.cluster.endpoint, *map(str, arguments)], env=env)
+    def dws(self, *arguments: object, role: str = ADMIN, **variables: str) -> Result:
+        """Run a command that has a client's key, but not the key file."""
+        env = {"DWS_KEYS": None, "DWS_KEY": self.cluster.key(role).line(), **variables}
+        return self.cluster.command(*arguments, env=env, check=False)
 
     def order(self, host: str) -> Order:
         with self.cluster.client() as client:  # other threads call this too
             [stat] = client.stat([ORDERS + host])
         return order_of(host, stat.record if stat else None)
 
-    def _stop_gateways(self) -> None:
-        for node in self.gateways.values():
-            node.terminate()
-        killed = [it.name for it in self.gateways.values() if not it.wait(time.monotonic() + WITHIN_S)]
-        assert not killed
-        for node in self.gateways.values():
-            assert "Traceback" not in node.log.read_text(), node.log.read_text()
+
+@contextmanager
+def running_site(directory: Path, keys: Path | bool = True) -> Iterator[Site]:
+    """Yield a cluster to which the test adds gateways. They must stop cleanly, and log no traceback."""
+    options = {"webservers": 1, "copies": 1, "keys": keys, "beat_s": 0.25, "dead_s": WITHIN_S}
+    with launch(directory, layout=NodeCluster, **options) as cluster:
+        storage_nodes = set(cluster.nodes)
+        yield Site(cluster)
+        gateways = cluster.nodes.keys() - storage_nodes
+        cluster.stop(*gateways)
+        for name in gateways:
+            assert "Traceback" not in cluster.log(name)
 
 
 @contextmanager
-def running_site(directory: Path, keys: Path | None = None) -> Iterator[Site]:
-    directory.mkdir(parents=True, exist_ok=True)
-    with ExitStack() as stack:
-        yield Site(directory, stack, keys)
+def site_with_previews(directory: Path) -> Iterator[Site]:
+    """Yield a host without HTTPS that has the preview domain PREVIEWS."""
+    with launch(directory, "--hostname", "localhost") as cluster:
+        until(lambda: cluster.admin.status().front_ends, "the gateway's first heartbeat")
+        cluster.command("domain", "add", PREVIEWS, "--previews")
+        yield Site(cluster)
+        assert "Traceback" not in cluster.output

@@ -1,4 +1,4 @@
-"""Automatic certificates, with real gateways. Each test runs against pebble and a model of Let's Encrypt."""
+"""Automatic certificates, with real gateways, from pebble or from a model of Let's Encrypt."""
 
 import json
 import re
@@ -9,16 +9,12 @@ import time
 from itertools import pairwise
 from pathlib import Path
 
-import msgspec
 import pytest
 
-from dws.auth.keys import ClusterKeys
-from dws.auth.sealing import unseal
 from dws.protocol.names import ACME_PREFIX, CONFIG_PREFIX
 from dws.protocol.roles import READ
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor
-from dws.tenancy.records import CERTIFICATES, SealedPair
 from patterns.address import Address
 from tests import chromium
 from tests.acme_server import CHALLENGE, DOWNLOAD, FINALIZE, NEW_ACCOUNT, NEW_ORDER
@@ -73,21 +69,6 @@ def test_three_gateways_share_one_order(authority, site: Site) -> None:
     assert authority.count(NEW_ORDER) == 1
 
 
-def test_attaching_a_certificate_without_its_chain_gives_a_warning(
-    authority, site: Site, tmp_path: Path
-) -> None:
-    address = site.gateway(1, *authority.flags, "--redirect-port", authority.http_port)
-    site.client.add_domain(SHOP, to="/shop")
-    secure_visit(address, SHOP, authority.root)
-    pair = msgspec.json.decode(site.client.get(CERTIFICATES + SHOP), type=SealedPair)
-    key = unseal(pair.sealed_key, ClusterKeys.load(site.keys).identity)
-    leaf = "".join(pair.chain.partition("-----END CERTIFICATE-----\n")[:2])
-    for chain, warns in ((pair.chain, False), (leaf, True)):
-        (tmp_path / "own.pem").write_text(chain + key)
-        result = site.dws("cert", "attach", SHOP, tmp_path / "own.pem")
-        assert (result.exit_code, "no intermediate certificates" in result.stderr) == (0, warns)
-
-
 def test_a_renewal_survives_the_death_of_its_gateway_at_each_step(authority, site: Site) -> None:
     # The first gateway orders nothing. It answers the challenges of the others, and serves the visitors.
     front = site.gateway(1, "--https", "--redirect-port", authority.http_port)
@@ -103,7 +84,7 @@ def test_a_renewal_survives_the_death_of_its_gateway_at_each_step(authority, sit
             def kill_once(path: str, step: str = step, killed: list[str] = killed) -> None:
                 if path.startswith(step) and not killed:
                     killed.append(site.order(SHOP).claimed_by)
-                    site.kill(killed[0])
+                    site.cluster.kill(killed[0])
 
             authority.after = kill_once
             # Once in a hundred orders, pebble reuses an authorization and asks for no challenge.
@@ -114,7 +95,7 @@ def test_a_renewal_survives_the_death_of_its_gateway_at_each_step(authority, sit
             # Only an order whose URL never reached the cluster is placed again.
             assert authority.count(NEW_ORDER) == 1 + (step == NEW_ORDER), step
             assert authority.count(FINALIZE) == 1, step
-            site.start(killed[0])
+            site.cluster.start(killed[0])
 
     assert {outcome for _, outcome in visits} == {200}
     assert state_of(site, SHOP) == "valid"
@@ -213,18 +194,17 @@ def test_certificates_survive_a_rotation_a_restart_without_balancer_and_a_restor
     serial = secure_visit(address, SHOP, authority.root).serial
     until((site.directory / "gateway-1" / "certificates.json").exists, "the certificate is saved")
     assert site.dws("backup", tmp_path / "backup").exit_code == 0
-    assert site.dws("keys", "rotate", "--keys", site.keys).exit_code == 0
+    assert site.dws("keys", "rotate", "--keys", site.cluster.keys).exit_code == 0
 
-    site.kill("gateway-1")
-    site.cluster.kill("balancer")
-    site.start("gateway-1")
+    site.cluster.kill("gateway-1", "balancer")
+    site.cluster.start("gateway-1")
     answer = visit(address, SHOP, root=authority.root)
     assert (answer.status, answer.serial) == (503, serial)
     site.cluster.start("balancer")
     until(lambda: visit(address, SHOP, root=authority.root).status == 200, "the site is back")
-    site.kill("gateway-1")
+    site.cluster.kill("gateway-1")
 
-    with running_site(tmp_path / "same-keys", site.keys) as restored:
+    with running_site(tmp_path / "same-keys", site.cluster.keys) as restored:
         assert restored.dws("restore", tmp_path / "backup").exit_code == 0
         assert secure_visit(restored.gateway(1, *flags), SHOP, authority.root).serial == serial
     assert authority.count(NEW_ORDER) == 1

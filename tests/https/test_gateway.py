@@ -125,6 +125,15 @@ def test_a_chain_that_clients_reject_is_refused(front: Front, tmp_path: Path) ->
     assert (result.exit_code, "clients would reject the chain" in result.stderr) == (2, True)
 
 
+def test_attaching_a_certificate_without_its_chain_gives_a_warning(front: Front, tmp_path: Path) -> None:
+    issuer = Issued("Issuer", Issued("Root"))
+    leaf = Issued("chain.test", issuer)
+    for chain, warns in ((leaf.pem + issuer.pem, False), (leaf.pem, True)):
+        (tmp_path / "own.pem").write_text(chain + leaf.key_pem)
+        result = front.site.dws("cert", "attach", "chain.test", tmp_path / "own.pem")
+        assert (result.exit_code, "no intermediate certificates" in result.stderr) == (0, warns)
+
+
 def test_a_preview_link_uses_a_domain_that_has_a_certificate(front: Front, tmp_path: Path) -> None:
     for host in ("moving.test", "working.test"):
         front.site.client.add_domain(host, to="/moving")
@@ -160,8 +169,7 @@ def test_a_damaged_certificate_does_not_hold_up_the_others(front: Front) -> None
     page = CERTIFICATES + damaged.host
     front.site.client.put({page: b"{"}, extras={page: extra_of(damaged)})
     front.domain()
-    log = front.site.gateways["gateway-1"].log
-    until(lambda: "cannot read the certificate for damaged.test" in log.read_text(), "the damage is logged")
+    front.site.cluster.wait_logged("gateway-1", "cannot read the certificate for damaged.test")
     front.site.client.remove_certificate(damaged.host)
 
 
@@ -221,4 +229,4 @@ def test_one_listener_serves_both_address_families(front: Front, role: str, tmp_
     for address in ("::1", "127.0.0.1"):
         secure_visit((address, port), host, root)
     until(lambda: {it.split()[0] for it in log.read_text().splitlines()} == {"::1", "127.0.0.1"}, "the log")
-    front.site.kill(f"{role}-2")
+    front.site.cluster.kill(f"{role}-2")

@@ -49,11 +49,11 @@ def test_a_validation_that_another_gateway_has_started_is_awaited(boulder):
 
 def test_a_revoked_certificate_is_replaced_on_the_authoritys_hint(boulder, site):
     address, serial = serve_shop(site, boulder)
-    assert "failed" not in site.gateways["gateway-1"].log.read_text()
+    assert "failed" not in site.cluster.log("gateway-1")
     [first] = boulder.orders
     first.is_revoked = boulder.reuses_authorizations = True
-    site.kill("gateway-1")
-    site.start("gateway-1")
+    site.cluster.kill("gateway-1")
+    site.cluster.start("gateway-1")
     secure_visit(address, SHOP, boulder.root, unlike=serial)
     assert [it.replaces for it in boulder.orders] == [None, first]
     assert (boulder.count(CHALLENGE), boulder.conflicts) == (1, 0)
@@ -71,14 +71,14 @@ def test_the_link_that_unpauses_a_name_is_shown_whole(boulder, site):
     boulder.paused.add(SHOP)
     site.gateway(1, *boulder.flags, "--redirect-port", -1)
     site.client.add_domain(SHOP, to="/shop")
-    until(lambda: UNPAUSE_LINK in site.gateways["gateway-1"].log.read_text(), "the link is logged")
+    site.cluster.wait_logged("gateway-1", UNPAUSE_LINK)
     for command in (("domain", "ls"), ("cert", "ls"), ("doctor",)):
         assert UNPAUSE_LINK in site.dws(*command).output.split(), command
 
 
 def test_a_certificate_from_another_authority_is_reported_and_kept(boulder, site, tmp_path):
     _, serial = serve_shop(site, boulder)
-    site.kill("gateway-1")
+    site.cluster.kill("gateway-1")
     with ExitStack() as stack:
         other = BoulderModel(tmp_path / "other", stack)
         address = site.gateway(1, *other.flags, "--redirect-port", other.http_port)

@@ -3,11 +3,10 @@
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 
-from dws.cli.program import program
 from dws.https.authority import retry_after_s
 from dws.settings.parsers import parse_email, parse_listen_address
+from tests.launcher.commands import run_dws
 
 # A refusal comes before any connection, but the authority is on loopback in case one is missing.
 ACME = "--acme ann@example.org --acme-directory https://127.0.0.1:1/dir"
@@ -35,7 +34,7 @@ def test_invalid_https_options_are_refused_before_any_file_is_written(
     line: str, message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    result = CliRunner().invoke(program, line.split(), env={"DWS_CONFIG": ""})
+    result = run_dws(*line.split(), check=False)
     assert result.exit_code == 2
     assert message in result.stderr
     assert list(tmp_path.iterdir()) == []

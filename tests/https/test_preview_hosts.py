@@ -6,6 +6,7 @@ import ssl
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from unittest.mock import Mock
 from urllib.parse import urlsplit
@@ -25,13 +26,12 @@ from loadgen.bench.self_signed import self_signed
 from tests import chromium
 from tests.acme_server import NEW_ORDER
 from tests.apps.served import ServedApp
-from tests.https.gateways import IDLE_PAUSE_S, WITHIN_S, Site, running_site, secure_visit, visit
+from tests.https.gateways import PREVIEWS, Site, secure_visit, site_with_previews, visit
 from tests.pebble import Pebble, needs_pebble
-from tests.waiting import until
+from tests.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
 
-PREVIEWS = "*.preview.localhost"
 ADMIN_PASSWORD = {"_headers": "/admin/*\n  Basic-Auth: ann:secret\n", "admin/index.html": "admin"}
 NETWORK_WORKER = "onfetch = event => event.respondWith(fetch(event.request));"
 OFFLINE_WORKER = """
@@ -39,6 +39,7 @@ oninstall = event => event.waitUntil(caches.open("site").then(cache => cache.add
 onfetch = event => event.respondWith(caches.match(event.request.mode == "navigate" ? "/" : event.request));
 """
 REGISTER = "await navigator.serviceWorker.register('/sw.js'); await navigator.serviceWorker.ready"
+HAS_NO_WORKER = "return !await navigator.serviceWorker.getRegistration()"
 CHAT = "return new Promise(done => new WebSocket('/api/chat').onmessage = m => done(m.data))"
 
 
@@ -66,16 +67,8 @@ def get(link: str, path: str = "", cookie: str | None = None, method: str = "GET
 
 @pytest.fixture(scope="module")
 def agency(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    """A cluster with a preview domain, and a combined gateway without HTTPS."""
-    with running_site(tmp_path_factory.mktemp("agency")) as site:
-        site.gateway(1, "--hostname", "localhost")
-        until(lambda: site.client.status().front_ends, "the gateway's first heartbeat")
-        assert site.dws("domain", "add", PREVIEWS, "--previews").exit_code == 0
+    with site_with_previews(tmp_path_factory.mktemp("agency")) as site:
         yield site
-
-
-def gateway_url(site: Site) -> str:
-    return site.client.status().front_ends[0].url
 
 
 def test_preview_host_serves_only_its_release_with_its_rules(agency: Site) -> None:
@@ -150,7 +143,7 @@ def test_preview_of_a_site_without_a_domain_accepts_full_names(agency: Site) -> 
 
 def test_command_line_http_deploy_and_python_show_the_same_link(agency: Site) -> None:
     token = agency.client.create_access_key("links", deploy=["/links/"]).token
-    remote = dws.Site.via_gateway(gateway_url(agency), "/links", token)
+    remote = dws.Site.via_gateway(agency.cluster.gateway, "/links", token)
     directory = written(agency, {"index.html": "next"})
     link = remote.deploy(directory, preview="x").release.preview_url
     assert get(link).text == "next"
@@ -161,7 +154,7 @@ def test_command_line_http_deploy_and_python_show_the_same_link(agency: Site) ->
 
 
 def test_deploy_prints_urls_with_the_port_of_the_running_gateway(agency: Site) -> None:
-    directory, port = written(agency, {"index.html": "live"}), urlsplit(gateway_url(agency)).port
+    directory, port = written(agency, {"index.html": "live"}), urlsplit(agency.cluster.gateway).port
     local = agency.dws("deploy", directory, "--to", "/port", "--domain", "port.localhost")
     assert get(local.stdout.split()[-1]).text == "live" and "DWS_PUBLIC_URL" not in local.stderr
     public = agency.dws("deploy", directory, "--to", "/port", "--domain", "port.test")
@@ -208,7 +201,7 @@ def test_preview_on_the_sites_host_clears_the_cache_but_keeps_data(
 ) -> None:
     deploy(agency, f"/{name}", edition("live", worker), domains=[f"{name}.localhost"])
     path = deploy(agency, f"/{name}", edition("next", worker), preview=True).preview_path
-    live, off = gateway_url(agency).replace("127.0.0.1", f"{name}.localhost"), "/_dws-releases/preview/off"
+    live, off = agency.cluster.gateway.replace("127.0.0.1", f"{name}.localhost"), "/_dws-releases/preview/off"
     assert title_at(browser, live) == "live"
     browser.execute_script(
         "localStorage.cart = 'full'; document.cookie = 'user=ann';" + (worker and REGISTER)
@@ -224,24 +217,23 @@ def test_preview_on_the_sites_host_clears_the_cache_but_keeps_data(
 def test_preview_host_has_its_own_service_worker_and_the_sites_app(agency: Site, browser: Chrome) -> None:
     deploy(agency, "/pwa", edition("live", OFFLINE_WORKER), domains=["pwa.localhost"])
     made = deploy(agency, "/pwa", edition("next", OFFLINE_WORKER), preview=True)
-    live, link = gateway_url(agency).replace("127.0.0.1", "pwa.localhost"), made.preview_url
+    live, link = agency.cluster.gateway.replace("127.0.0.1", "pwa.localhost"), made.preview_url
     for url, title in [(live, "live"), (link, "next")] * 2:
         assert title_at(browser, url) == title
         browser.execute_script(REGISTER)
 
-    flags = ("preview_app:app", "/pwa/api", "--keys", str(agency.keys), "--name", "api")
+    flags = ("preview_app:app", "/pwa/api", "--name", "api")
     with ServedApp(agency.cluster, agency.directory / "app.log", *flags, directory=Path(__file__).parent):
         until(lambda: get(link, "/api/form", method="POST").text == "/api/form", "the app is found")
         assert get(link, "/api/form", cookie="", method="POST").status_code == 403
         assert browser.execute_script(CHAT) == "/api/chat"
         dws.Site(agency.client, "/pwa").remove_preview(made.number)
         assert get(link, "/api/form").status_code == 404
+    # The update gets a 404 that removes the worker. A page that loads through it meanwhile may never finish.
     browser.execute_script("navigator.serviceWorker.ready.then(it => it.update())")
-    until(
-        lambda: title_at(browser, link) != "next",
-        "the removed preview's worker is gone",
-        every_s=IDLE_PAUSE_S,
-    )
+    until(lambda: browser.execute_script(HAS_NO_WORKER), "the removed preview's worker is gone")
+    browser.get(link)
+    assert "this preview does not exist" in browser.page_source
 
 
 @needs_pebble
@@ -268,9 +260,9 @@ def test_certificates_follow_previews_within_the_budget(site: Site, tmp_path: Pa
             visit(address, "0123456789abcdef-shop.preview.test", root=authority.root)
 
         # A new preview needs no visit to get its certificate, but an older one does.
-        monkeypatch.setenv("DWS_ACME", "admin@example.org")
+        command = partial(site.dws, DWS_ACME="admin@example.org")
         directory = written(site, {"index.html": "new"})
-        printed = site.dws("deploy", directory, "--to", "/shop", "--preview-name", "new").stdout
+        printed = command("deploy", directory, "--to", "/shop", "--preview-name", "new").stdout
         link = urlsplit(printed.split()[-1])
         until(lambda: stored_names() == {link.hostname}, "the new preview has an order")
         opened = secure_visit(address, link.hostname, authority.root, f"/?{link.query}")
@@ -282,7 +274,7 @@ def test_certificates_follow_previews_within_the_budget(site: Site, tmp_path: Pa
         site.client.renew_certificate(link.hostname)
         secure_visit(address, link.hostname, authority.root, unlike=opened.serial)
         dws.Site(site.client, "/shop").remove_preview("old")
-        late = site.dws("deploy", directory, "--to", "/shop", "--preview", "--domain", "shop.test")
+        late = command("deploy", directory, "--to", "/shop", "--preview", "--domain", "shop.test")
         assert "dws cert attach" in late.stderr
         assert f"https://shop.test:{address[1]}/_dws-releases/preview/" in late.stdout
         assert secure_visit(address, "shop.test", authority.root).status == 200

@@ -3,9 +3,9 @@
 import os
 import shutil
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -13,9 +13,9 @@ import pytest
 from selenium.webdriver import Chrome
 
 from tests import chromium
-from tests.https.gateways import WITHIN_S, Site, running_site
+from tests.https.gateways import Site, site_with_previews
 from tests.https.test_preview_hosts import get
-from tests.waiting import until
+from tests.waiting import WITHIN_S, until
 
 PROJECT = Path(__file__).parent / "vite_shop"
 VITE = Path(os.environ.get("NODE_PATH", ""), "vite/bin/vite.js")
@@ -29,9 +29,8 @@ pytestmark = [
 
 
 @contextmanager
-def running(*command: str | Path) -> Iterator[subprocess.Popen[str]]:
-    env = os.environ | {"DWS_CONFIG": ""}
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=env) as process:
+def running(process: subprocess.Popen) -> Iterator[subprocess.Popen]:
+    with process:
         try:
             yield process
         finally:
@@ -40,10 +39,7 @@ def running(*command: str | Path) -> Iterator[subprocess.Popen[str]]:
 
 @pytest.fixture
 def agency(tmp_path: Path) -> Iterator[Site]:
-    with running_site(tmp_path) as site:
-        site.gateway(1, "--hostname", "localhost")
-        until(lambda: site.client.status().front_ends, "the gateway's first heartbeat")
-        site.client.add_domain("*.preview.localhost", previews=True)
+    with site_with_previews(tmp_path) as site:
         yield site
 
 
@@ -68,11 +64,10 @@ def test_vite_site_works_on_its_domain_and_as_a_preview(agency: Site, tmp_path: 
     live = build_and_deploy(agency, "tea", "--domain", "store.localhost")
     preview = build_and_deploy(agency, "coffee", "--preview")
     assert urlsplit(preview).hostname.endswith(".preview.localhost")
-    proxy = (sys.executable, "-m", "dws", "serve", "proxy", "--at", "/store/api")
-    cluster = ("--balancer", agency.cluster.endpoint, "--keys", agency.keys)
+    proxy = partial(agency.cluster.spawn, "serve", "proxy", "--at", "/store/api", stderr=None)
     with (
-        running("node", PROJECT / "backend.mjs") as backend,
-        running(*proxy, f"http://127.0.0.1:{int(backend.stdout.readline())}", *cluster),
+        running(subprocess.Popen(["node", PROJECT / "backend.mjs"], stdout=subprocess.PIPE)) as backend,
+        running(proxy(f"http://127.0.0.1:{int(backend.stdout.readline())}")),
         chromium.start(tmp_path / "profile", flags=[LOCAL_HOSTS]) as browser,
     ):
         until(lambda: get(live, "/api/ready").text.endswith("/api/ready"), "the proxy", every_s=0.1)
