@@ -1,8 +1,8 @@
 """The status that real gateways return for each credential, bucket state, name, action and front end.
 
 Each credential gets its own bucket in each state, and sends REQUESTS to it in order. Every new operation
-belongs in REQUESTS. The expected statuses are in access_table.txt. In the cluster with keys, every second
-bucket is reached through one gateway that serves all front ends by host name, half of them over HTTP/2.
+belongs in REQUESTS. The expected statuses are in access_table.txt. On the host, half of the buckets are
+reached through the port of each front end, and the others by host name, half of those over HTTP/2.
 
 The commands and records of backups belong to no bucket. They are in test_backup_table.py. Preview hosts and
 proxies are in test_site_table.py.
@@ -10,7 +10,6 @@ proxies are in test_site_table.py.
 
 import json
 import time
-from contextlib import contextmanager, nullcontext
 from datetime import UTC, datetime, timedelta
 from itertools import cycle
 from typing import NamedTuple
@@ -20,15 +19,13 @@ from botocore.credentials import Credentials
 
 from dws.auth import tokens
 from dws.auth.keys import ClusterKeys
-from dws.runtime.processes import Backoff, NodeProcess
 from dws.s3.auth import access_keys
 from dws.tenancy.records import Grant, LockSettings
 from tests.access.tables import assert_table
 from tests.console.api_client import deploy_body, fetch
-from tests.http.protocols import HTTP1, HTTP2, flags_for
-from tests.launcher.launch import HostCluster, launch
+from tests.http.protocols import HTTP2, flags_for
+from tests.launcher.launch import Cluster, SupervisedCluster, launch
 from tests.s3.keyed_cluster import Sender, deletions_xml
-from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -165,7 +162,7 @@ REQUESTS = {
 
 
 class User(NamedTuple):
-    cluster: HostCluster
+    cluster: Cluster
     token: str = ""
     s3_key: tuple[str, str] | None = None
 
@@ -174,7 +171,7 @@ class User(NamedTuple):
         body, headers = (content, {}) if isinstance(content, str) else ("", content)
         body = body.replace("BUCKET", bucket).encode() or None
         headers = {name: value.replace("BUCKET", bucket) for name, value in headers.items()}
-        url = self.cluster.node("gateway" if front_end == "http" else front_end)["endpoint"]
+        url = getattr(self.cluster, "gateway" if front_end == "http" else front_end)
         if combined_url:
             url = combined_url
             headers.setdefault("Host", "localhost" if front_end == "http" else f"{front_end}.localhost")
@@ -186,22 +183,25 @@ class User(NamedTuple):
         return fetch(url + target, method, body, headers).status
 
 
-def named_user(cluster, admin, name, /, **grants):
-    made = admin.create_access_key(name, **grants)
+def named_user(cluster, name, /, **grants):
+    made = cluster.admin.create_access_key(name, **grants)
     return User(cluster, made.token, (made.key.id, made.secret))
 
 
-def user_for(cluster, admin, credential, bucket):
+def token_user(cluster, grant):
+    secret = ClusterKeys.load(cluster.keys).valid(datetime.now(UTC))[0]
+    return User(cluster, tokens.issue(grant, secret), access_keys.issue(grant, secret))
+
+
+def user_for(cluster, credential, bucket):
     name = f"{credential}-for-{bucket}"
     if credential in GRANTS:
         grant, prefix = GRANTS[credential]
-        return named_user(cluster, admin, name, **{grant: [prefix.replace("BUCKET", bucket)]})
+        return named_user(cluster, name, **{grant: [prefix.replace("BUCKET", bucket)]})
     if credential == "admin":
-        return named_user(cluster, admin, name, admin=True)
+        return named_user(cluster, name, admin=True)
     if credential == "token":
-        secret = ClusterKeys.load(cluster.data / "keys").valid(datetime.now(UTC))[0]
-        grant = Grant((f"/{bucket}/",), (), time.time() + 3600)
-        return User(cluster, tokens.issue(grant, secret), access_keys.issue(grant, secret))
+        return token_user(cluster, Grant((f"/{bucket}/",), (), time.time() + 3600))
     return User(cluster, s3_key=("any", "any") if credential == "keyless" else None)
 
 
@@ -220,49 +220,32 @@ def create_bucket(admin, owner, state, bucket):
         assert owner.send("s3 PUT /BUCKET?policy", POLICY, bucket) == 204
 
 
-@contextmanager
-def combined_gateway(cluster, protocol):
-    data = cluster.data / protocol
-    arguments = ["gateway", "--name", protocol, "--hostname", "localhost", "--mode", "proxy", "--port", "0"]
-    arguments += ["-b", cluster.endpoint, "--keys", str(cluster.data / "keys"), "--data", str(data)]
-    arguments += flags_for(protocol, cluster.data.parent)
-    node = NodeProcess(protocol, "gateway", arguments, data, data.with_suffix(".log"), Backoff())
-    node.start()
-    try:
-        until(node.announced, "the combined gateway starts")
-        yield node.endpoint
-    finally:
-        node.terminate()
-        node.wait(time.monotonic() + 60)
+def columns_of(cluster, credentials, combined_urls):
+    urls = cycle(combined_urls)
+    owner = named_user(cluster, "owner", write=["/"]) if cluster.keys else None
+    for credential in credentials:
+        column = [credential]
+        for state in STATES:
+            if state == "setting" and not cluster.keys:
+                column += "-" * len(REQUESTS)  # The `private` setting requires keys.
+                continue
+            bucket = f"{state}-{credential}"
+            user = user_for(cluster, credential, bucket)
+            create_bucket(cluster.admin, owner or user, state, bucket)
+            url = next(urls)
+            column += (str(user.send(*request, bucket, url)) for request in REQUESTS.items())
+        yield column
 
 
-def columns_of(data, credentials, *, has_keys):
-    private = ",".join(f"/setting-{it}/" for it in credentials)
-    flags = ["--s3-port", "0", *(["--keys", "--set", f"private={private}"] if has_keys else [])]
-    with (
-        launch(data, *flags) as cluster,
-        cluster.client() as admin,
-        combined_gateway(cluster, HTTP1) if has_keys else nullcontext("") as http1_url,
-        combined_gateway(cluster, HTTP2) if has_keys else nullcontext("") as http2_url,
-    ):
-        urls = cycle(["", http1_url, "", http2_url])
-        owner = named_user(cluster, admin, "owner", write=["/"]) if has_keys else None
-        for credential in credentials:
-            column = [credential]
-            for state in STATES:
-                if state == "setting" and not has_keys:
-                    column += "-" * len(REQUESTS)  # The `private` setting requires keys.
-                    continue
-                bucket = f"{state}-{credential}"
-                user = user_for(cluster, admin, credential, bucket)
-                create_bucket(admin, owner or user, state, bucket)
-                url = next(urls)
-                column += (str(user.send(*request, bucket, url)) for request in REQUESTS.items())
-            yield column
-
-
+@pytest.mark.timeout(1800)
 def test_gateway_responses_match_the_access_table(tmp_path):
-    labels = ["bucket  request", *(f"{state:8}{request}" for state in STATES for request in REQUESTS)]
-    keyed = columns_of(tmp_path / "keyed", CREDENTIALS, has_keys=True)
-    keyless = columns_of(tmp_path / "keyless", ["keyless"], has_keys=False)
-    assert_table("access_table.txt", list(zip(labels, *keyed, *keyless, strict=True)))
+    columns = [["bucket  request", *(f"{state:8}{request}" for state in STATES for request in REQUESTS)]]
+    private = ",".join(f"/setting-{it}/" for it in CREDENTIALS)
+    flags = "--hostname", "localhost", "--mode", "proxy"
+    with launch(tmp_path / "keyed", *flags, private=private) as cluster:
+        http2_url = cluster.serve("gateway", HTTP2, *flags, *flags_for(HTTP2, tmp_path))
+        columns += columns_of(cluster, CREDENTIALS, ["", cluster.gateway, "", http2_url])
+    flags = "--console-port", "0", "--s3-port", "0", "--http-mode", "proxy"
+    with launch(tmp_path / "keyless", *flags, layout=SupervisedCluster, webservers=1, copies=1) as cluster:
+        columns += columns_of(cluster, ["keyless"], [""])
+    assert_table("access_table.txt", list(zip(*columns, strict=True)))

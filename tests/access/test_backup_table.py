@@ -7,19 +7,16 @@ answer that reveals the target of the backups.
 import time
 
 import pytest
-from click.testing import CliRunner
 
 import dws
-from dws.auth.keys import ClientKey
 from dws.cli import exits
-from dws.cli.program import program
 from dws.protocol.names import BACKUP_KEY_PAGE, BACKUP_PREFIX
 from dws.protocol.roles import CLIENT_ROLES
 from dws.tenancy.backup_results import SCHEDULED_RESULTS_PAGE
 from dws.tenancy.backup_schedule import SCHEDULE_PAGE
 from tests.access.tables import assert_table
 from tests.console.api_client import fetch
-from tests.launcher.launch import HostCluster
+from tests.launcher.launch import launch
 from tests.minio_server import minio_server
 from tests.waiting import until
 
@@ -46,42 +43,28 @@ COMMANDS = (
 )  # fmt: skip
 
 
-class BackedUpCluster(HostCluster):
-    def __init__(self, data, minio):
-        super().__init__(data, "--keys")
-        self._target = f"s3://{minio.bucket()}/{TARGET_FOLDER}"
-        self._variables = minio.environment | {"DWS_CONFIG": "", "DWS_TIMEOUT_S": "120"}
-
-    def key_of(self, role):
-        return self.command(f"keys show {role}").stdout.strip()
-
-    def command(self, line, role=None):
-        """Run a command with the client key of a role, or else with the key file."""
-        key = {"DWS_KEY": self.key_of(role)} if role else {"DWS_KEYS": str(self.data / "keys")}
-        variables = self._variables | key | {"DWS_BALANCER": self.endpoint}
-        return CliRunner().invoke(program, line.replace("TARGET", self._target).split(), env=variables)
-
-
 def cell(code, answer):
     return f"{code}{'*' * (TARGET_FOLDER in answer)}"
 
 
 def request_rows(cluster):
-    with cluster.client() as admin:
-        tokens = [admin.create_access_key(name, **grant).token for name, grant in ACCESS_KEYS.items()]
+    tokens = [cluster.admin.create_access_key(name, **grant).token for name, grant in ACCESS_KEYS.items()]
     headers = [{}, *({"Authorization": f"Bearer {token}"} for token in tokens)]
     yield ["request", "none", *ACCESS_KEYS]
     for request in REQUESTS:
         node, method, path = request.split()
-        url, body = cluster.node(node)["endpoint"] + path, b"x" if method == "PUT" else None
+        url, body = getattr(cluster, node) + path, b"x" if method == "PUT" else None
         replies = (fetch(url, method, body, each) for each in headers)
         yield [request, *(cell(it.status, f"{it.headers}{it.body}") for it in replies)]
 
 
-def command_rows(cluster):
+def command_rows(cluster, target, variables):
+    keys = (cluster.command("keys", "show", role).stdout.strip() for role in CLIENT_ROLES)
+    environments = [*(variables | {"DWS_KEY": key, "DWS_KEYS": None} for key in keys), variables]
     yield ["command", *CLIENT_ROLES, "key file"]
     for line in COMMANDS:
-        results = (cluster.command(line, role) for role in (*CLIENT_ROLES, None))
+        words = line.replace("TARGET", target).split()
+        results = (cluster.command(*words, env=it, check=False) for it in environments)
         yield [f"dws {line}", *(cell(it.exit_code, it.output) for it in results)]
     for page in RECORDS:
         for label, is_conditional in (("put", False), ("conditional put", True)):
@@ -94,7 +77,7 @@ def command_rows(cluster):
 
 def put(cluster, role, page, is_conditional):
     """Overwrite a record through the Python client, and return the exit code for the outcome."""
-    with dws.connect(cluster.endpoint, key=ClientKey.parse(cluster.key_of(role)), timeout_s=120) as client:
+    with cluster.client(key=cluster.key(role)) as client:
         [stored] = client.stat([page])
         try:
             client.put({page: b"x"}, conditions={page: stored.record.version} if is_conditional else None)
@@ -104,14 +87,13 @@ def put(cluster, role, page, is_conditional):
 
 
 def test_backup_commands_and_records_follow_their_tables(tmp_path, tmp_path_factory):
-    with (
-        minio_server(tmp_path_factory.mktemp("minio")) as minio,
-        BackedUpCluster(tmp_path / "data", minio) as cluster,
-    ):
+    with minio_server(tmp_path_factory.mktemp("minio")) as minio, launch(tmp_path) as cluster:
+        target = f"s3://{minio.bucket()}/{TARGET_FOLDER}"
+        variables = minio.environment | {"DWS_TIMEOUT_S": "120"}
         an_hour_ago = time.strftime("%H:%M", time.gmtime(time.time() - 3600))
-        for line in ("backup-key", f"backup-schedule set TARGET --at {an_hour_ago}"):
-            assert cluster.command(line).exit_code == exits.OK
+        cluster.command("backup-key", env=variables)
+        cluster.command("backup-schedule", "set", target, "--at", an_hour_ago, env=variables)
         metrics = f"{cluster.gateway}/_dws/metrics"
         until(lambda: b'dws_backup_state{state="ok"} 1' in fetch(metrics).body, "the first backup")
         assert_table("backup_requests.txt", list(request_rows(cluster)))
-        assert_table("backup_commands.txt", list(command_rows(cluster)))
+        assert_table("backup_commands.txt", list(command_rows(cluster, target, variables)))

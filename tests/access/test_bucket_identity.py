@@ -1,45 +1,32 @@
 """What a bucket does and does not get from a removed bucket of the same name, on a real cluster."""
 
 import time
-from datetime import UTC, datetime
-from itertools import count
 
 import pytest
 
 import dws
-from dws.auth import tokens
-from dws.auth.keys import ClusterKeys
 from dws.protocol.names import format_version
-from dws.s3.auth import access_keys
 from dws.tenancy.records import Grant
-from tests.access.test_access_table import TAGS, User, named_user
+from tests.access.test_access_table import TAGS, named_user, token_user
 from tests.console.api_client import Api, fetch
-from tests.launcher.launch import launch
+from tests.launcher.cluster import new_name
 
 pytestmark = pytest.mark.slow
 
 OLD = b"the file of the old customer"
-_numbers = count()
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
-    with launch(tmp_path_factory.mktemp("identity") / "data") as running:
-        yield running
 
 
 @pytest.fixture
-def admin(cluster):
-    with cluster.client() as client:
-        yield client
+def admin(shared_cluster):
+    return shared_cluster.admin
 
 
 class EmptiedBucket:
     """A bucket whose only file is in its history, and the key of its customer."""
 
-    def __init__(self, cluster, admin):
-        self.cluster, self.admin = cluster, admin
-        self.name = admin.create_bucket(f"shop-{next(_numbers)}").name
+    def __init__(self, cluster):
+        self.cluster, admin = cluster, cluster.admin
+        self.name = cluster.bucket()
         self.folder, self.page = f"/{self.name}/", f"/{self.name}/f"
         self.owner = self.new_key()
         self.version = admin.put({self.page: OLD}).version
@@ -48,12 +35,10 @@ class EmptiedBucket:
 
     def new_key(self, **grants):
         grants = grants or {"write": [self.folder]}
-        return named_user(self.cluster, self.admin, f"key-{next(_numbers)}", **grants)
+        return named_user(self.cluster, new_name(), **grants)
 
     def new_token(self):
-        secret = ClusterKeys.load(self.cluster.data / "keys").valid(datetime.now(UTC))[0]
-        grant = Grant((self.folder,), (), time.time() + 3600, time.time())
-        return User(self.cluster, tokens.issue(grant, secret), access_keys.issue(grant, secret))
+        return token_user(self.cluster, Grant((self.folder,), (), time.time() + 3600, time.time()))
 
     def accepts(self, user):
         """Return whether HTTP and S3 accept a write."""
@@ -70,12 +55,12 @@ class EmptiedBucket:
 
 
 @pytest.fixture
-def shop(cluster, admin):
-    return EmptiedBucket(cluster, admin)
+def shop(shared_cluster):
+    return EmptiedBucket(shared_cluster)
 
 
 @pytest.mark.parametrize("is_created", [True, False])
-def test_new_customer_shares_nothing_with_the_old_one(cluster, admin, shop, is_created):
+def test_new_customer_shares_nothing_with_the_old_one(admin, shop, is_created):
     old_token = shop.new_token()
     admin.remove_bucket(shop.name)
     customer = shop.new_key()
@@ -83,10 +68,10 @@ def test_new_customer_shares_nothing_with_the_old_one(cluster, admin, shop, is_c
         admin.create_bucket(shop.name)
     assert shop.accepts(customer) == shop.accepts(shop.new_token()) == {True}
     assert shop.accepts(shop.owner) == shop.accepts(old_token) == {False}
-    assert Api(cluster.console, shop.owner.token).ok("GET", "buckets") == {"buckets": []}
+    assert Api(shop.cluster.console, shop.owner.token).ok("GET", "buckets") == {"buckets": []}
     assert shop.shows_history(customer) == {False}
     assert shop.shows_history(shop.new_key(admin=True)) == {True}
-    api = Api(cluster.console, customer.token)
+    api = Api(shop.cluster.console, customer.token)
     assert api.send("POST", "versions", name=shop.page, version=format_version(shop.version)).status == 404
     preview = api.send("GET", "undo", path=shop.folder, to=shop.stored_at)
     assert preview.status == 409 and shop.page.encode() not in preview.body
@@ -145,10 +130,10 @@ def test_new_bucket_does_not_get_the_right_to_use_compliance_mode(admin, shop):
     assert not admin.create_bucket(shop.name).allows_compliance
 
 
-def test_admin_link_is_refused_after_its_bucket_is_recreated(cluster, admin, shop):
+def test_admin_link_is_refused_after_its_bucket_is_recreated(admin, shop):
     admin.put({shop.page: OLD})
-    api = Api(cluster.console, shop.new_key(admin=True).token)
-    url = cluster.console + api.ok("POST", "links", name=shop.page, valid_s=600)["url"]
+    api = Api(shop.cluster.console, shop.new_key(admin=True).token)
+    url = shop.cluster.console + api.ok("POST", "links", name=shop.page, valid_s=600)["url"]
     assert fetch(url).body == OLD
     admin.remove([shop.page])
     admin.remove_bucket(shop.name)

@@ -10,13 +10,12 @@ from urllib.parse import unquote
 
 import pytest
 from botocore.credentials import Credentials
-from click.testing import CliRunner
 
 import dws
-from dws.cli.program import program
 from dws.filesystem import DwsFileSystem
 from tests.access.tables import assert_table
-from tests.console.api_client import Api, fetch
+from tests.console.api_client import Api, fetch, tree
+from tests.launcher.commands import run_dws
 from tests.launcher.launch import launch
 from tests.s3.keyed_cluster import Sender
 
@@ -36,8 +35,8 @@ PAGES = {
 }
 
 
-def command(*arguments, env=None):
-    result = CliRunner().invoke(program, arguments, env=env, catch_exceptions=False)
+def command(*arguments, env):
+    result = run_dws(*arguments, env=env, check=False)
     if result.exit_code:
         raise dws.DwsError(result.stderr)
     return result.stdout
@@ -97,7 +96,7 @@ def client_actions(client, key, directory):
 
 def gateway_actions(cluster, made):
     console = Api(cluster.console, made.token)
-    s3 = Sender(cluster.node("s3")["endpoint"].removeprefix("http://"), Credentials(made.key.id, made.secret))
+    s3 = Sender(cluster.s3.removeprefix("http://"), Credentials(made.key.id, made.secret))
 
     def s3_names(query):
         keys = re.findall("<Key>(.*?)</Key>", s3(f"GET /shop{query}").body.decode())
@@ -108,7 +107,7 @@ def gateway_actions(cluster, made):
         return found["folders"] + [it["name"] for it in found["files"]]
 
     def http_folder(folder):
-        page = fetch(cluster.node("gateway")["endpoint"] + folder).body.decode()
+        page = fetch(cluster.gateway + folder).body.decode()
         return [folder + unquote(it) for it in re.findall(r'href="\./([^.].*?)"', page)]
 
     reads = {
@@ -140,19 +139,16 @@ def rows_of(admin, role, reads, changes):
 
 
 def test_front_end_handling_of_each_page_kind_matches_the_name_table(tmp_path):
-    flags = "--keys", "--s3-port", "0", "--listings"
-    with launch(tmp_path / "data", *flags) as cluster, cluster.client() as admin:
+    with launch(tmp_path / "data", "--listings") as cluster:
+        admin = cluster.admin
         admin.create_bucket("shop", public=True)
-        (site := tmp_path / "site").mkdir()
-        (site / "index.html").write_text("hello")
-        keys = "--keys", str(cluster.data / "keys")
-        command("deploy", str(site), "--to", "/shop/www", "-b", admin.balancer, *keys)
+        cluster.command("deploy", tree(tmp_path / "site", {"index.html": b"hello"}), "--to", "/shop/www")
         admin.put({name: b"" for kind, name in PAGES.items() if kind not in ("release", "config")})
         rows = [("key", "action", "result", *PAGES)]
         rows += rows_of(admin, "admin", *gateway_actions(cluster, admin.create_access_key("all", admin=True)))
         for role in ("read", "write"):
-            key = command("keys", "show", role, *keys).strip()
-            with dws.connect(admin.balancer, key=key) as client:
+            key = cluster.command("keys", "show", role).stdout.strip()
+            with cluster.client(key=key) as client:
                 reads, changes = client_actions(client, key, tmp_path / role)
                 rows += rows_of(admin, role, reads if role == "read" else {}, changes)
     assert_table("name_table.txt", rows)

@@ -13,7 +13,6 @@ import dws
 from tests.access.tables import assert_table
 from tests.access.test_access_table import user_for
 from tests.access.upstream import BACKEND, running_upstream
-from tests.apps.served import ServedApp
 from tests.console.api_client import fetch, tree
 from tests.launcher.launch import launch
 from tests.waiting import until
@@ -62,14 +61,14 @@ def requests_for(link, other_link, removed_link):
             yield f"{way}: {method} {path}", method, target.format(path), headers
 
 
-def credentials_of(cluster, admin):
+def credentials_of(cluster):
     """Return the request headers for each column."""
     values = {
         f"{it} password": f"Basic {b64encode(f'ann:{it}'.encode()).decode()}" for it in ("live", "draft")
     }
     values["app's token"] = "Bearer not-from-dws"
     for name in ("other", "read", "deploy", "write", "token", "admin"):
-        values[name] = f"Bearer {user_for(cluster, admin, name, 'shop').token}"
+        values[name] = f"Bearer {user_for(cluster, name, 'shop').token}"
     return {"none": {}} | {name: {"Authorization": value} for name, value in values.items()}
 
 
@@ -84,20 +83,17 @@ def bucket_states(admin):
 
 @pytest.mark.parametrize("flags", [(), ("--group", "a", "--hash-by", "header:host")], ids=["plain", "group"])
 def test_preview_and_proxy_responses_match_the_site_table(tmp_path, flags):
-    with (
-        running_upstream() as upstream,
-        launch(tmp_path / "data", "--set", f"private={CLOSED}") as cluster,
-        ServedApp(cluster, tmp_path / "log", upstream, "/shop/api", f"--keys={cluster.data}/keys", *flags),
-        cluster.client() as admin,
-    ):
+    with running_upstream() as upstream, launch(tmp_path / "data", private=CLOSED) as cluster:
+        cluster.add("proxy", upstream, "--at", "/shop/api", *flags, role="proxy").start()
+        admin = cluster.admin
         admin.create_bucket("shop", public=True)
         admin.add_domain("*.preview.test", previews=True)
-        site, url = dws.Site(admin, "/shop"), cluster.node("gateway")["endpoint"]
+        site, url = dws.Site(admin, "/shop"), cluster.gateway
         deploy(site, tmp_path, "live")
         previews = [deploy(site, tmp_path, it, preview=it).release for it in ("draft", "other", "removed")]
         links = [urlsplit(it.preview_url) for it in previews]
         site.remove_preview("removed")
-        credentials = credentials_of(cluster, admin)
+        credentials = credentials_of(cluster)
         until(lambda: fetch(f"{url}/shop/api/f").body == BACKEND, "the gateway to find the proxy")
 
         rows = [["bucket", "request", *credentials]]

@@ -3,16 +3,22 @@
 import os
 import shlex
 from contextlib import contextmanager, suppress
-from pathlib import Path
+from functools import partial
+from itertools import product
 from urllib.parse import urlencode
 
+import pytest
 from selenium.common.exceptions import StaleElementReferenceException
 from selenium.webdriver.common.action_chains import ActionChains
 from selenium.webdriver.common.by import By
 from selenium.webdriver.support.select import Select
 
 from dws.cli.program import program
-from tests.waiting import until
+from tests import waiting
+
+#: Each poll costs CPU time in three processes of the browser.
+until = partial(waiting.until, every_s=0.05)
+in_both_roles = pytest.mark.parametrize("signed_in", ["admin", "customer"], indirect=True)
 
 _FIND = """
 const [selector, label] = arguments, scope = [...document.querySelectorAll("dialog[open]")].pop() ?? document;
@@ -26,7 +32,6 @@ class Console:
         self.driver = driver
         self.url = url
         self.downloads = directory / "downloads"
-        self.screenshots = Path(os.environ.get("DWS_SCREENSHOTS") or directory)
 
     def script(self, code, *arguments):
         return self.driver.execute_script(code, *arguments)
@@ -41,17 +46,18 @@ class Console:
             "Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": scheme}]
         )
 
-    def open_signed_out(self):
+    def _open(self, storage):
         self.driver.get(f"{self.url}/static/icon.svg")
-        self.script("sessionStorage.clear()")
+        self.script("sessionStorage.clear(); Object.assign(sessionStorage, arguments[0])", storage)
         self.driver.get(self.url)
+
+    def open_signed_out(self):
+        self._open({})
         self.sees("Access key id")
 
     def sign_in(self, credentials):
-        self.open_signed_out()
-        self.type("username", credentials.key.id)
-        self.type("password", credentials.secret)
-        self.click("Sign in")
+        """Open the console with a key. This skips the form, which is slow and has its own tests."""
+        self._open({"dws-token": credentials.token})
         self.sees("Sign out")
         self.settled()
 
@@ -161,12 +167,15 @@ class Console:
         until(lambda: path.exists() and path.stat().st_size, f"{name} is downloaded")
         return path
 
-    def photograph(self, name):
-        """Check that the page fits a phone and a desktop, and save a screenshot of each."""
-        for width in (390, 1280):
-            self.window(width)
+    def photograph(self, name, widths=(390, 1280), schemes=("light",)):
+        """Check that the page fits a phone and a desktop. Save screenshots if DWS_SCREENSHOTS is set."""
+        for width, scheme in product(widths, schemes):
+            self.window(width, scheme)
             assert self.script("return document.documentElement.scrollWidth") <= width, name
-            assert self.driver.save_screenshot(str(self.screenshots / f"{name}-{width}.png"))
+            if directory := os.environ.get("DWS_SCREENSHOTS"):
+                self.window(width, scheme, max(700, self.script("return document.body.scrollHeight")))
+                assert self.driver.save_screenshot(f"{directory}/{name}-{width}-{scheme}.png")
+        self.window(1280)
 
     def errors(self):
         """Return the browser's errors since the last call, except for responses with an error status."""

@@ -1,4 +1,4 @@
-"""Fixtures for tests of the console. Each test module gets one cluster and, if it asks, one Chromium."""
+"""Fixtures for tests of the console."""
 
 from itertools import count
 
@@ -6,27 +6,25 @@ import pytest
 
 from tests.chromium import start
 from tests.console.browser import Console
-from tests.launcher.launch import launch
+from tests.launcher.launch import launch, shared
 
 _numbers = count(1)
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with launch(tmp_path_factory.mktemp("console") / "data") as running:
-        with running.client() as client:
-            running.admin = client.create_access_key("admin", admin=True)
-            client.create_bucket("rival")
-            client.put({"/rival/plans.txt": b"secret plans"})
-            client.add_domain("rival.test", to="/rival")
+    """Return a host for one module, because an administrator's pages list what all earlier tests left."""
+    with launch(tmp_path_factory.mktemp("console")) as running:
+        running.admin_key = running.admin.create_access_key("admin", admin=True)
+        running.admin.create_bucket("rival")
+        running.admin.put({"/rival/plans.txt": b"secret plans"})
+        running.admin.add_domain("rival.test", to="/rival")
         yield running
 
 
 @pytest.fixture(scope="module")
-def driver(tmp_path_factory):
-    chromium = start(tmp_path_factory.mktemp("profile"), {"browser": "ALL"})
-    yield chromium
-    chromium.quit()
+def driver(request):
+    return shared(request, lambda profile: start(profile, {"browser": "ALL"}))
 
 
 @pytest.fixture
@@ -55,7 +53,8 @@ def console(driver, cluster, tmp_path):
     assert not page.script("return document.querySelector('main script, main b:not(.legend b), img[src=x]')")
 
 
-@pytest.fixture(params=["admin", "customer"])
+@pytest.fixture(params=[pytest.param("admin", marks=pytest.mark.release), "customer"])
 def signed_in(request, console, cluster, customer):
-    console.sign_in(cluster.admin if request.param == "admin" else customer)
+    """Return the console of each role. Mark a test `in_both_roles` if its expectations depend on the role."""
+    console.sign_in(cluster.admin_key if request.param == "admin" else customer)
     return console

@@ -78,7 +78,7 @@ def test_measure(tmp_path):
         try:
             console, process = (
                 Console(driver, cluster.console, tmp_path),
-                psutil.Process(cluster.node("console")["pid"]),
+                psutil.Process(cluster.node("gateway")["pid"]),
             )
             console.sign_in(user := client.create_access_key("user", write=["/files/"]))
             measure_folders(console, client)

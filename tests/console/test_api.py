@@ -4,11 +4,8 @@ import base64
 import os
 import re
 import signal
-import subprocess
-import sys
 import time
 from contextlib import ExitStack, closing
-from itertools import count
 
 import pytest
 
@@ -20,45 +17,35 @@ from dws.protocol.limits import MIB
 from dws.protocol.names import LOCKS
 from tests.console.api_client import NASTY, Api, deploy_body, fetch
 from tests.http.protocols import PROTOCOLS, connect, flags_for
-from tests.launcher.launch import launch
+from tests.launcher.cluster import new_name
+from tests.launcher.commands import finish, spawn_dws
+from tests.launcher.launch import SupervisedCluster, launch
 from tests.launcher.supervised import ROOT
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 
 SECRET = b"the secret of customer B"
-_numbers = count()
 
 
 @pytest.fixture(scope="module", params=PROTOCOLS)
 def cluster(request, tmp_path_factory):
-    data = tmp_path_factory.mktemp("console") / "data"
-    with launch(data, *flags_for(request.param, data.parent)) as running:
-        with running.client() as client:
-            client.create_bucket("bbb")
-            client.put({"/bbb/secret.txt": SECRET, "/bbb/gone.txt": SECRET})
-            client.remove(["/bbb/gone.txt"])
-            client.add_domain("bbb.test", to="/bbb/site")
-            running.admin = Api(running.console, client.create_access_key("boss", admin=True).token)
-        running.admin.ok("POST", "deploys", deploy_body({"/index.html": SECRET}), site="/bbb/site")
+    directory = tmp_path_factory.mktemp("console")
+    with launch(directory, *flags_for(request.param, directory)) as running:
+        client = running.admin
+        client.create_bucket("bbb")
+        client.put({"/bbb/secret.txt": SECRET, "/bbb/gone.txt": SECRET})
+        client.remove(["/bbb/gone.txt"])
+        client.add_domain("bbb.test", to="/bbb/site")
+        running.admin_api = Api(running.console, client.create_access_key("boss", admin=True).token)
+        running.admin_api.ok("POST", "deploys", deploy_body({"/index.html": SECRET}), site="/bbb/site")
         yield running
-
-
-@pytest.fixture
-def client(cluster):
-    with cluster.client() as connected:
-        yield connected
-
-
-@pytest.fixture
-def bucket(client):
-    return f"/{client.create_bucket(f'customer-{next(_numbers)}').name}/"
 
 
 @pytest.fixture
 def api_with(cluster, client):
     def make(**grants):
-        credentials = client.create_access_key(f"key-{next(_numbers)}", **grants)
+        credentials = client.create_access_key(new_name(), **grants)
         api = Api(cluster.console, credentials.token)
         api.name = credentials.key.name
         return api
@@ -112,11 +99,11 @@ def test_every_route_isolates_customers_and_requires_authentication(cluster, api
 
 
 def test_read_grant_allows_no_changes_and_reveals_no_preview_url(cluster, api_with):
-    cluster.admin.ok("POST", "deploys", deploy_body({"/a": b"a"}), **SITE, preview="true")
+    cluster.admin_api.ok("POST", "deploys", deploy_body({"/a": b"a"}), **SITE, preview="true")
     reader = api_with(read=["/bbb/"])
     for route in set(ALL_ROUTES) - {"POST links"}:
         assert route.startswith("GET") or send_for_customer_b(reader, route).status == 403, route
-    secret = cluster.admin.ok("GET", "site", **SITE)["releases"][0]["preview_path"].rpartition("/")[2]
+    secret = cluster.admin_api.ok("GET", "site", **SITE)["releases"][0]["preview_path"].rpartition("/")[2]
     assert len(secret) == 32 and secret.encode() not in reader.send("GET", "site", **SITE).body
     assert [it["name"] for it in reader.ok("GET", "folder", **FOLDER)["files"]] == ["/bbb/secret.txt"]
 
@@ -143,7 +130,7 @@ def test_folder_grant_does_not_cover_siblings_with_the_same_name_prefix(client, 
 
 def test_folder_names_the_domains_that_publish_it(cluster):
     for path, hosts in {"/bbb/": ["bbb.test"], "/bbb/site/css/": ["bbb.test"], "/bbb/dumps/": []}.items():
-        folder = cluster.admin.ok("GET", "folder", path=path)
+        folder = cluster.admin_api.ok("GET", "folder", path=path)
         assert (folder["public"], folder["published_at"]) == (False, hosts)
 
 
@@ -166,7 +153,7 @@ def test_grant_for_a_folder_covers_its_url_without_the_slash(cluster, client, bu
 
 
 def test_internal_pages_are_hidden_even_from_an_admin(cluster):
-    admin = cluster.admin
+    admin = cluster.admin_api
     for search in ("", "_dws/", "_dws/config/keys/", "bbb/site/", "bbb/site/_dws-releases/"):
         listing = admin.ok("GET", "folder", path="/", search=search)
         assert not [it for it in listing["folders"] + listing["files"] if "_dws" in str(it)], search
@@ -202,9 +189,9 @@ def test_only_a_bearer_token_of_an_access_key_is_accepted(cluster, api):
     ],
 )
 def test_bad_input_is_refused_with_its_cause(cluster, method, route, content, parameters, cause):
-    reply = cluster.admin.send(method, route, content, **parameters)
+    reply = cluster.admin_api.send(method, route, content, **parameters)
     assert reply.status == 400 and cause in reply.json["error"], reply.body
-    assert not list((cluster.data / "console" / "deploys").iterdir())
+    assert not list((cluster.data("gateway") / "deploys").iterdir())
 
 
 @pytest.mark.parametrize("name", ["page.html", "script.js", "drawing.svg", NASTY])
@@ -221,7 +208,7 @@ def test_a_link_never_lets_a_browser_run_the_file(cluster, api, bucket, name):
 def test_stalled_downloads_block_no_other_file_or_customer(cluster, client, api, bucket):
     client.put(dict.fromkeys([f"{bucket}a", f"{bucket}b"], os.urandom(16 * MIB)))
     first, second = (api.ok("POST", "links", name=bucket + it, valid_s=600)["url"] for it in "ab")
-    other = cluster.admin.ok("POST", "links", name="/bbb/secret.txt", valid_s=600)["url"]
+    other = cluster.admin_api.ok("POST", "links", name="/bbb/secret.txt", valid_s=600)["url"]
     with ExitStack() as stack:
         statuses = []
         for url in [first] * 65 + [second] * 9:
@@ -250,12 +237,13 @@ def test_link_opens_one_file_until_it_expires_or_its_key_is_revoked(cluster, cli
 def test_sessions_and_links_survive_a_key_rotation_and_a_killed_console(cluster, client, api, bucket):
     client.put({f"{bucket}a": b"a"})
     url = cluster.console + api.ok("POST", "links", name=f"{bucket}a", valid_s=600)["url"]
-    command = [sys.executable, "-m", "dws", "keys", "rotate", "--keys", str(cluster.data / "keys")]
-    subprocess.run(command, check=True, capture_output=True)
-    leftover = cluster.data / "console" / "deploys" / "dws-deploy-left"
+    cluster.command("keys", "rotate")
+    leftover = cluster.data("gateway") / "deploys" / "dws-deploy-left"
     leftover.mkdir()
-    os.kill(killed := cluster.node("console")["pid"], signal.SIGKILL)
-    until(lambda: cluster.node("console")["pid"] not in (0, killed) and cluster.console, "a new console")
+    pid, announcement = cluster.node("gateway")["pid"], cluster.data("gateway") / "node.json"
+    announcement.unlink()
+    os.kill(pid, signal.SIGKILL)
+    until(announcement.exists, "a new gateway")
     assert fetch(url).body == b"a"
     assert api.ok("POST", "deploys", deploy_body({"/a": b"a"}), site=bucket)["is_new"]
     assert not leftover.exists()
@@ -286,7 +274,9 @@ def test_long_listings_are_paginated_with_a_cursor(cluster, client, api, bucket)
     for quota in range(1, 221):
         client.set_bucket(bucket, quota_bytes=quota)
     details = [
-        it["detail"] for it in all_pages(cluster.admin, "audit", "entries") if it["target"] == bucket[1:-1]
+        it["detail"]
+        for it in all_pages(cluster.admin_api, "audit", "entries")
+        if it["target"] == bucket[1:-1]
     ]
     assert details[:-1] == [f"quota {quota} bytes" for quota in range(220, 0, -1)]
 
@@ -345,7 +335,7 @@ def test_a_deploy_stores_large_and_empty_files_and_reports_bad_rules(client, api
 def test_a_deploy_that_is_cancelled_while_it_waits_for_the_lock_publishes_nothing(
     cluster, client, api, bucket
 ):
-    link, spool = ClientLink(client, bucket[:-1]), cluster.data / "console" / "deploys"
+    link, spool = ClientLink(client, bucket[:-1]), cluster.data("gateway") / "deploys"
     with DeployLock(link, print).held(TakeTurn("0" * 32, "someone else")):
         connection = connect(cluster.console)
         connection.request("POST", f"/api/deploys?site={bucket}", deploy_body({"/a": b"a"}), api.headers)
@@ -362,7 +352,7 @@ def test_deploy_warns_about_a_hashed_asset_with_new_content(api, bucket):
 
 
 def test_a_quota_refuses_uploads_and_deploys(cluster, api, bucket):
-    cluster.admin.ok("PATCH", "buckets", name=bucket, quota_bytes=1000)
+    cluster.admin_api.ok("PATCH", "buckets", name=bucket, quota_bytes=1000)
     upload = api.send("PUT", f"files{bucket}a", bytes(2 * MIB))
     deploy = api.send("POST", "deploys", deploy_body({"/a": bytes(2 * MIB)}), site=bucket)
     for reply in (upload, deploy):
@@ -370,7 +360,7 @@ def test_a_quota_refuses_uploads_and_deploys(cluster, api, bucket):
 
 
 def test_console_without_keys_accepts_only_local_same_origin_requests(tmp_path):
-    with launch(tmp_path / "data") as cluster:
+    with launch(tmp_path / "data", "--console-port", "0", layout=SupervisedCluster) as cluster:
         url = f"{cluster.console}/api/buckets"
         assert fetch(url, headers={"Sec-Fetch-Site": "same-origin"}).status == 200
         for headers in (
@@ -382,6 +372,5 @@ def test_console_without_keys_accepts_only_local_same_origin_requests(tmp_path):
         assert api.send("PUT", "files/a.txt", b"a").status == 201
         assert fetch(cluster.console + api.ok("POST", "links", name="/a.txt", valid_s=60)["url"]).body == b"a"
         assert api.ok("GET", "doctor")["problems"] == []
-    command = [sys.executable, "-m", "dws", "serve", "console", "--bind", "0.0.0.0", "--port", "0"]
-    refused = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
+    refused = finish(spawn_dws("serve", "console", "--bind", "0.0.0.0", "--port", "0"), check=False)
     assert refused.returncode == 2 and "listens only on loopback" in refused.stderr

@@ -1,13 +1,11 @@
 """Every task of the console in Chromium, as an administrator and as a customer.
 
-Screenshots of every page, wide and narrow, light and dark, stay in DWS_SCREENSHOTS or pytest's directory.
+Screenshots of every page, wide and narrow, light and dark, are saved in DWS_SCREENSHOTS if it is set.
 """
 
 import math
 import os
 import time
-from itertools import product
-from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
@@ -17,8 +15,8 @@ import dws
 from dws.protocol.limits import GIB, MIB
 from dws.tenancy.orders import Order
 from tests.console.api_client import NASTY, Api, deploy_body, fetch, stored, tree
+from tests.console.browser import in_both_roles, until
 from tests.launcher.supervised import SITE
-from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -56,14 +54,11 @@ def test_customer_cannot_see_another_customers_data(console, customer, bucket):
         assert "secret plans" not in console.text and "rival.test" not in console.text
 
 
-def test_private_bucket_with_a_long_domain_is_shown_as_published(console, client, customer, bucket, tmp_path):
+def test_private_bucket_with_a_long_domain_is_shown_as_published(console, client, customer, bucket):
     host = client.add_domain(f"{'campaign' * 7}.example.org", to=bucket).host
     console.sign_in(customer)
     console.sees(f"published at {host}")
-    for width in (1280, 380):
-        console.window(width)
-        console.driver.save_screenshot(tmp_path / f"published-{width}.png")
-        assert console.script("return document.documentElement.scrollWidth") <= width
+    console.photograph("published", widths=(380, 1280))
 
 
 def test_a_revoked_key_is_refused_at_its_next_action(console, client, customer, bucket):
@@ -77,6 +72,7 @@ def test_a_revoked_key_is_refused_at_its_next_action(console, client, customer, 
     assert "a.txt" not in console.text and stored(client, bucket) == {"a.txt": b"a"}
 
 
+@in_both_roles
 def test_folder_view_supports_paging_and_search(signed_in, client, bucket):
     console, names = signed_in, [f"{number:03}.txt" for number in range(150)]
     console.go("files", path=bucket)
@@ -174,6 +170,7 @@ def test_previews_never_run_a_stored_file(signed_in, client, bucket):
     assert all("TrustedHTML" in each for each in console.errors())
 
 
+@in_both_roles
 def test_user_can_download_share_and_delete_files(signed_in, client, bucket, tmp_path):
     console, content = signed_in, os.urandom(2 * MIB)
     client.put({bucket + NASTY: content, f"{bucket}old/a": b"a", f"{bucket}old/b/c": b"c"})
@@ -202,6 +199,7 @@ def test_user_can_download_share_and_delete_files(signed_in, client, bucket, tmp
     assert stored(client, bucket) == {}
 
 
+@in_both_roles
 def test_user_can_restore_a_version_a_deleted_file_and_a_folder(signed_in, client, bucket):
     console, first = signed_in, client.put({bucket + NASTY: b"first", f"{bucket}b": b"b"}).version
     client.put({bucket + NASTY: b"second"})
@@ -312,7 +310,7 @@ def test_user_can_deploy_preview_and_roll_back_a_site(signed_in, cluster, client
 
 
 def test_an_admin_manages_buckets_domains_and_keys(console, cluster, client, bucket):
-    console.sign_in(cluster.admin)
+    console.sign_in(cluster.admin_key)
     console.click("Create bucket")
     console.type("name", "Not valid\n")
     console.sees("Invalid bucket name")
@@ -380,7 +378,7 @@ def test_an_admin_retries_a_failed_certificate_order(console, cluster, client, b
     host = client.add_domain("umzüge.test", to=bucket).host
     failed = Order(host, "account", True, error_kind="dns", error="no such record", retry_at=4e9)
     client.put({failed.page: b""}, extras={failed.page: failed.extra})
-    console.sign_in(cluster.admin)
+    console.sign_in(cluster.admin_key)
     console.go("sites", site=bucket)
     console.sees("no such record")
     console.click("Retry umzüge.test")
@@ -391,10 +389,10 @@ def test_an_admin_retries_a_failed_certificate_order(console, cluster, client, b
 
 def test_the_cluster_page_has_the_dashboard_and_the_findings(console, cluster, client):
     client.add_domain("empty.test", to="/nothing-here")
-    console.sign_in(cluster.admin)
+    console.sign_in(cluster.admin_key)
     for _ in range(2):
         console.click("Cluster")
-        console.sees("web-1", "2 / 2", "empty.test", "dws domain rm empty.test", "not scheduled")
+        console.sees(*cluster.servers(), "1 / 1", "empty.test", "dws domain rm empty.test", "not scheduled")
         until(lambda: console.all("#live.good"), "the dashboard is live")
         console.click("Files")
         until(lambda: "Servers alive" not in console.text, "the dashboard is gone")
@@ -455,19 +453,13 @@ def test_every_page_fits_a_phone_and_a_desktop_in_both_schemes(console, cluster,
         body = deploy_body({"/index.html": message.encode()})
         curator.ok("POST", "deploys", body, site="/museum/www/", message=message, preview=preview)
     fetch(f"{cluster.gateway}/", headers={"Host": "museum.example.org"})
-    directory = Path(os.environ.get("DWS_SCREENSHOTS") or tmp_path)
 
     def photograph(name):
-        for width, scheme in product((1280, 390), ("light", "dark")):
-            console.window(width, scheme)
-            console.window(width, scheme, max(700, console.script("return document.body.scrollHeight")))
-            assert console.script("return document.documentElement.scrollWidth") <= width, name
-            assert console.driver.save_screenshot(str(directory / f"console-{name}-{width}-{scheme}.png"))
-        console.window(1280)
+        console.photograph(f"console-{name}", schemes=("light", "dark"))
 
     console.open_signed_out()
     photograph("login")
-    console.sign_in(cluster.admin)
+    console.sign_in(cluster.admin_key)
     for name, page, parameters in [
         ("buckets", "files", {}), ("folder", "files", {"path": "/museum/archive/"}),
         ("file", "files", {"name": "/museum/archive/robots.txt"}), ("histories", "history", {}),

@@ -14,8 +14,8 @@ from selenium.webdriver.common.keys import Keys
 
 from dws.protocol.limits import MIB
 from tests.console.api_client import NASTY, Api, deploy_body, fetch, stored, unzipped
+from tests.console.browser import until
 from tests.http.protocols import connect
-from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 

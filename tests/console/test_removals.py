@@ -2,17 +2,16 @@
 
 import json
 import re
+import shlex
 import time
 from contextlib import suppress
 from itertools import count
 from unittest.mock import Mock
 
 import pytest
-from click.testing import CliRunner
 
 import dws
 from dws.cli import exits, prompts
-from dws.cli.program import program
 from dws.deploy.deploy import ClientLink, DeployLock
 from dws.deploy.store import TakeTurn
 from dws.protocol.names import format_version
@@ -26,6 +25,7 @@ from dws.tenancy.orders import Order
 from dws.tenancy.records import BUCKETS, LockSettings
 from loadgen.bench.self_signed import self_signed
 from tests.console.api_client import Api, fetch, stored, tree
+from tests.console.browser import in_both_roles
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -37,8 +37,7 @@ PASSWORD = b"/*\n  Basic-Auth: ann:secret\n"
 @pytest.fixture
 def run(cluster):
     def command(line, exit_code=exits.OK, answer=None):
-        environment = {"DWS_BALANCER": cluster.endpoint, "DWS_KEYS": str(cluster.data / "keys")}
-        result = CliRunner().invoke(program, line, answer, environment, catch_exceptions=False)
+        result = cluster.command(*shlex.split(line), input=answer, check=False)
         assert result.exit_code == exit_code, result.output
         return result.stdout if "--json" in line else result.output
 
@@ -154,7 +153,6 @@ def kill_after(patch, calls, write_count):
 def test_removal_that_is_killed_after_any_write_exposes_nothing_and_can_be_repeated(
     cluster, client, deploy, target_of
 ):
-    gateway = cluster.node("gateway")["endpoint"]
     for write_count in range(1, 30):
         target = target_of(f"killed-{target_of.__name__[3:]}-{write_count}")
         prefix = target.prefix
@@ -168,8 +166,8 @@ def test_removal_that_is_killed_after_any_write_exposes_nothing_and_can_be_repea
                 remove(client, target)
         except Killed:
             for path in ("www/dump.sql", "members/pay"):
-                assert fetch(gateway + prefix + path).body != SECRET
-                assert fetch(f"{gateway}/{path}", headers={"Host": hosts[0]}).body != SECRET
+                assert fetch(cluster.gateway + prefix + path).body != SECRET
+                assert fetch(f"{cluster.gateway}/{path}", headers={"Host": hosts[0]}).body != SECRET
         else:
             break
         # Nothing is left to remove if only the last, redundant write was missing.
@@ -237,7 +235,9 @@ def test_recreated_bucket_can_use_the_app_prefix_until_old_data_is_restored(clus
     until(lambda: fetch(cluster.gateway + page).body == b"manual", "the new customer's page is served")
 
     client.reopen_bucket(bucket)
-    Api(cluster.console, cluster.admin.token).ok("POST", "versions", name=page, version=format_version(old))
+    Api(cluster.console, cluster.admin_key.token).ok(
+        "POST", "versions", name=page, version=format_version(old)
+    )
     assert all(client.stat([marker])) and client.get(page) == SECRET
 
 
@@ -281,7 +281,7 @@ def test_folder_without_a_bucket_can_be_removed_again_after_it_was_reused(client
 
 
 def test_api_refuses_an_outdated_plan_and_a_customer_without_the_rights(cluster, client, bucket, deploy):
-    admin = Api(cluster.console, cluster.admin.token)
+    admin = Api(cluster.console, cluster.admin_key.token)
     writer = Api(cluster.console, client.create_access_key("writer", write=[bucket]).token)
     plans = [it.ok("GET", "bucket-removal", name=bucket) for it in (admin, writer)]
     assert [it["keys"] for it in plans] == [["writer"], []]
@@ -292,6 +292,7 @@ def test_api_refuses_an_outdated_plan_and_a_customer_without_the_rights(cluster,
     assert b"could lose its protection" in admin.send("GET", "site-removal", site=f"{bucket}www").body
 
 
+@in_both_roles
 def test_user_deletes_a_site_and_then_its_bucket(signed_in, client, bucket, customer, deploy, request):
     console, site, name = signed_in, f"{bucket}www/", bucket[1:-1]
     is_admin = request.node.callspec.params["signed_in"] == "admin"
@@ -321,6 +322,7 @@ def test_user_deletes_a_site_and_then_its_bucket(signed_in, client, bucket, cust
     assert client.audit_log()[-1].by == f"access key {'admin' if is_admin else name}"
 
 
+@in_both_roles
 def test_user_sees_redirects_and_certificate_errors_but_only_admin_can_delete(
     signed_in, client, bucket, request
 ):

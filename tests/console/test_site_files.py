@@ -2,8 +2,6 @@
 
 import gzip
 import shutil
-import subprocess
-import sys
 
 import pytest
 from selenium.webdriver.common.keys import Keys
@@ -54,7 +52,7 @@ def test_edit_sends_one_file_keeps_the_options_and_drops_compressed_copies(clust
     assert (result.sent_files, result.release.message) == (1, "Fix")
     assert (result.after.keep, result.after.grace_s) == (3, 600)
     assert live(client, site) == {"a.js": b"new", ".hidden": b"h"}
-    url = cluster.node("gateway")["endpoint"] + "/open/a.js"
+    url = cluster.gateway + "/open/a.js"
     assert fetch(url, headers={"Accept-Encoding": "gzip, br"}).body == b"new"
 
 
@@ -106,13 +104,13 @@ def test_reading_passwords_and_previews_requires_a_deploy_grant(cluster, client,
 def test_zip_of_a_reader_cannot_become_a_site_without_passwords(cluster, client, site, bucket):
     reader = Api(cluster.console, client.create_access_key("archivist", read=[bucket]).token)
     archive = download(reader, bucket, 1).body
-    reply = Api(cluster.console, cluster.admin.token).send(
+    reply = Api(cluster.console, cluster.admin_key.token).send(
         "POST", "deploys", archive, site=bucket, format="zip"
     )
     assert reply.status == 400 and b"placeholder" in reply.body
     assert live(client, site) == FILES
     client.put({f"/unpacked/{name}": data for name, data in unzipped(archive).items()})
-    blocked = fetch(cluster.node("gateway")["endpoint"] + "/unpacked/members/list.html")
+    blocked = fetch(cluster.gateway + "/unpacked/members/list.html")
     assert blocked.status == 403 and b"_headers" in blocked.body
 
 
@@ -126,7 +124,7 @@ def test_dry_run_refuses_a_folder_without_its_protecting_netlify_toml(cluster, c
 def test_deploy_grant_reveals_no_plain_files(cluster, client):
     client.put({"/plain/unlisted.pdf": b"x"})
     builder = Api(cluster.console, client.create_access_key("plain", deploy=["/plain/"]).token)
-    admin, body = Api(cluster.console, cluster.admin.token), deploy_body({"/index.html": b"x"})
+    admin, body = Api(cluster.console, cluster.admin_key.token), deploy_body({"/index.html": b"x"})
     assert admin.ok("POST", "deploys", body, site="/plain", dry_run="true")["removed"]["count"] == 1
     assert "may not list" in builder.ok("POST", "deploys", body, site="/plain", dry_run="true")["incomplete"]
     builder.ok("POST", "deploys", body, site="/plain")
@@ -146,7 +144,9 @@ def test_deploy_grant_reveals_no_plain_files(cluster, client):
 )
 def test_dry_run_reports_lost_passwords(cluster, site, bucket, rules, unprotected, changes_password):
     body = deploy_body({"/members/list.html": b""} | rules)
-    found = Api(cluster.console, cluster.admin.token).ok("POST", "deploys", body, site=bucket, dry_run="true")
+    found = Api(cluster.console, cluster.admin_key.token).ok(
+        "POST", "deploys", body, site=bucket, dry_run="true"
+    )
     assert (found["unprotected"]["count"], found["changes_password"]) == (unprotected, changes_password)
     assert found["removed"]["count"] == 4 and len(site.releases()) == 1
 
@@ -167,10 +167,7 @@ def test_downloaded_zip_deploys_as_the_same_site(cluster, client, customer, buck
 def test_command_line_deploys_a_zipped_project(cluster, client, bucket, tmp_path):
     built = dict.fromkeys(("dist/index.html", "dist/.env", "dist/a.map", "dist/prod.env", "src/a.ts"), b"x")
     source = zip_of(tmp_path / "site", built | {"netlify.toml": b'[build]\npublish = "dist"\n' + TOML})
-    command = [sys.executable, "-P", "-m", "dws", "deploy", source, "--to", bucket, "--exclude", "*.map"]
-    command += ["-b", cluster.endpoint, "--keys", cluster.data / "keys"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
-    assert done.returncode == 0, done.stderr
+    done = cluster.command("deploy", source, "--to", bucket, "--exclude", "*.map")
     assert sorted(live(client, Site(client, bucket))) == ["_headers", "index.html", "prod.env"]
     assert f"hidden files: {bucket}.env" in done.stderr and f"private: {bucket}prod.env" in done.stderr
 
@@ -263,7 +260,7 @@ def test_dialog_names_what_a_folder_or_zip_would_remove(signed_in, cluster, clie
         console.sees(*texts)
         console.dismiss()
     assert len(site.releases()) == 1
-    until(lambda: not any((cluster.data / "console" / "deploys").iterdir()), "the uploads are deleted")
+    until(lambda: not any((cluster.data("gateway") / "deploys").iterdir()), "the uploads are deleted")
     console.drop(source)
     console.sees(*losses, "Leave out hidden files (1)")
     console.photograph("zip")

@@ -49,13 +49,14 @@ def test_traffic_survives_restarts_but_not_the_removal_of_its_bucket(tmp_path, d
         customer = client.create_access_key("shop", read=["/shop"])
         visit(cluster)
         wait_for_requests(cluster, customer, 1)
-        [saved] = until(lambda: list(cluster.data.glob(f"web-*/{FILE_NAME}")), "the traffic is saved")
-        os.kill(cluster.node(saved.parent.name)["pid"], signal.SIGKILL)
+        until((cluster.data("webserver") / FILE_NAME).exists, "the traffic is saved")
+        os.kill(cluster.node("webserver")["pid"], signal.SIGKILL)
         wait_for_requests(cluster, customer, 1)
         visit(cluster)
         wait_for_requests(cluster, customer, 2)
 
-    with launch(tmp_path / "data") as cluster, cluster.client() as client:
+        assert cluster.hosts[0].stop() == 0
+        cluster.hosts[0].start()
         # A visit before the web servers are back could fail, and its repetition would be counted too.
         wait_for_requests(cluster, customer, 2)
         visit(cluster)

@@ -7,11 +7,8 @@ import time
 from itertools import count
 
 import pytest
-from click.testing import CliRunner
 
 import dws
-from dws.cli.files.moves import mv
-from dws.cli.session import Session
 from dws.moves.execution import run_move
 from dws.moves.rules import Move, Option
 from dws.moves.survey import plan_move
@@ -21,20 +18,12 @@ from dws.protocol.namespace import OBJECTS
 from dws.sdk.client import calls_of
 from dws.sdk.transport.thread_runner import complete
 from tests.console.api_client import NASTY, Api, deploy_body, fetch
-from tests.launcher.launch import launch
+from tests.launcher.cluster import new_name
 
 pytestmark = pytest.mark.slow
 
 PASSWORD = b"/*\n  Basic-Auth: ann:secret\n"
 PROTECTED = {"a/_headers": PASSWORD, "a/pay": b"pay"}
-_numbers = count()
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
-    data = tmp_path_factory.mktemp("moves") / "data"
-    with launch(data) as running, running.client() as running.admin:
-        yield running
 
 
 class Shop:
@@ -42,12 +31,12 @@ class Shop:
 
     def __init__(self, cluster):
         self.cluster, self.admin = cluster, cluster.admin
-        self.name = self.admin.create_bucket(f"shop-{next(_numbers)}", public=True, is_site=True).name
+        self.name = cluster.bucket(public=True, is_site=True)
         self.folder = f"/{self.name}/"
         self.use_key(write=[self.folder], deploy=[self.folder])
 
     def use_key(self, **grants):
-        key = self.admin.create_access_key(f"key-{next(_numbers)}", **grants)
+        key = self.admin.create_access_key(new_name(), **grants)
         self.api = Api(self.cluster.console, key.token)
 
     def put(self, files):
@@ -63,12 +52,10 @@ class Shop:
         )
 
     def visit(self, path, headers=None):
-        return fetch(self.cluster.node("gateway")["endpoint"] + self.folder + path, headers=headers)
+        return fetch(self.cluster.gateway + self.folder + path, headers=headers)
 
     def mv(self, source, target, *flags):
-        environment = {"DWS_BALANCER": self.cluster.endpoint, "DWS_KEYS": str(self.cluster.data / "keys")}
-        arguments = [self.folder + source, self.folder + target, *flags]
-        return CliRunner(env=environment).invoke(mv, arguments, obj=Session())
+        return self.cluster.command("mv", self.folder + source, self.folder + target, *flags, check=False)
 
     def move_with(self, before_write, *options):
         """Move a/ to b/, and call `before_write` with the number of each put or removal."""
@@ -88,8 +75,8 @@ class Shop:
 
 
 @pytest.fixture
-def shop(cluster):
-    return Shop(cluster)
+def shop(shared_cluster):
+    return Shop(shared_cluster)
 
 
 def test_folder_moves_with_its_empty_files_markers_and_password(shop):
@@ -122,7 +109,7 @@ def test_guessed_content_type_follows_the_new_suffix(shop):
 @pytest.mark.parametrize("size_bytes", [MIB // 3, 9 * MIB])
 def test_large_files_are_not_written_again(shop, size_bytes):
     def inodes():
-        command = ["find", shop.cluster.data, "-ignore_readdir_race", "-size", f"{size_bytes}c"]
+        command = ["find", shop.cluster.directory, "-ignore_readdir_race", "-size", f"{size_bytes}c"]
         return set(subprocess.check_output([*command, "-printf", "%i "]).split())
 
     shop.put({"a/1": os.urandom(size_bytes), "a/2": os.urandom(size_bytes), "a/small": b"x"})
@@ -188,8 +175,8 @@ def test_move_neither_publishes_on_a_domain_nor_takes_its_folder(shop):
     assert f"{shop.name}.test" in shop.move("www/", "b/").json["error"]
 
 
-def test_move_to_another_bucket_needs_its_grant_and_an_option(shop, cluster):
-    other = Shop(cluster)
+def test_move_to_another_bucket_needs_its_grant_and_an_option(shop):
+    other = Shop(shop.cluster)
     shop.put({"a": b"1"})
     names = {"source": f"{shop.folder}a", "target": f"{other.folder}a"}
     for customer in (shop, other):
@@ -251,5 +238,5 @@ def test_mv_distinguishes_a_new_name_from_a_target_folder(shop, source, target, 
 
 def test_command_names_the_flag_that_allows_a_move(shop):
     shop.put(PROTECTED)
-    assert "pass --allow-public" in str(shop.mv("a/pay", "pay").exception)
+    assert "pass --allow-public" in shop.mv("a/pay", "pay").stderr
     assert shop.mv("a/pay", "pay", "--allow-public").exit_code == 0
