@@ -10,12 +10,15 @@ Exports are loaded lazily, so that importing a state machine does not load ZeroM
 
 import sys
 from importlib import import_module
-from importlib.machinery import ModuleSpec
+from importlib.machinery import ModuleSpec, PathFinder
+
+from dws.moved import MOVED, MOVED_NAMES, OLD_NAMES
 
 # Importing typing would dominate the import time. Type checkers recognize this constant by its name.
 TYPE_CHECKING = False
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
     from types import CodeType, ModuleType
     from typing import Any
 
@@ -109,19 +112,39 @@ def __getattr__(name: str) -> "Any":
         return globals().setdefault(name, getattr(import_module(homes[name]), name))
     if name == "__all__":
         return sorted(homes)
-    if name == "errors" or f"dws.{name}" in import_module("dws.moved").MOVED:
+    if name == "errors" or f"dws.{name}" in MOVED:
         return import_module(f"dws.{name}")
     raise AttributeError(f"module 'dws' has no attribute {name!r}")
+
+
+def _module_with_old_names(spec: ModuleSpec) -> "ModuleType":
+    """Return an empty module that imports each name that has left it when the name is used."""
+
+    def old_name(name: str) -> object:
+        if (place := MOVED_NAMES.get(spec.name, {}).get(name)) is None:
+            raise AttributeError(f"module {spec.name!r} has no attribute {name!r}")
+        home, _, new_name = place.partition(":")
+        return getattr(import_module(home), new_name or name)
+
+    module = type(sys)(spec.name)
+    vars(module)["__getattr__"] = old_name
+    return module
+
+
+class _MovedNames:
+    """An import hook for the modules that still exist, but have lost a name. They are loaded as usual."""
+
+    def find_spec(self, name: str, path: "Sequence[str] | None", target: object = None) -> ModuleSpec | None:
+        if name not in MOVED_NAMES or (spec := PathFinder.find_spec(name, path)) is None:
+            return None
+        vars(spec.loader)["create_module"] = _module_with_old_names
+        return spec
 
 
 class _MovedModules:
     """An import hook that keeps the old paths of renamed modules working. Python tries it last."""
 
     def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
-        if not name.startswith(("dws.", "loadgen.")):
-            return None
-        from dws.moved import MOVED
-
         # This class does not inherit from Loader, because importlib.abc is slow to import.
         loader: Any = self
         if name not in MOVED:
@@ -129,12 +152,10 @@ class _MovedModules:
         is_package = any(other.startswith(f"{name}.") for other in MOVED)
         return ModuleSpec(name, loader, loader_state=MOVED[name].split(), is_package=is_package)
 
-    def create_module(self, spec: ModuleSpec) -> None:
-        """Return None, so that Python creates the module object in the default way."""
+    def create_module(self, spec: ModuleSpec) -> "ModuleType":
+        return _module_with_old_names(spec)
 
     def exec_module(self, module: "ModuleType") -> None:
-        from dws.moved import OLD_NAMES
-
         assert module.__spec__
         for home in module.__spec__.loader_state:
             for name, value in vars(import_module(home)).items():
@@ -144,10 +165,9 @@ class _MovedModules:
 
     def get_code(self, name: str) -> "CodeType":
         """Return code that runs the renamed module, so that `python -m` still works with its old name."""
-        from dws.moved import MOVED
-
         source = f"import runpy; runpy.run_module({MOVED[name].split()[0]!r}, run_name='__main__')"
         return compile(source, name, "exec")
 
 
+sys.meta_path.insert(sys.meta_path.index(PathFinder) if PathFinder in sys.meta_path else 0, _MovedNames())
 sys.meta_path.append(_MovedModules())

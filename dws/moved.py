@@ -1,6 +1,6 @@
-"""Module paths of earlier releases, mapped to the modules that now hold their contents.
+"""Module paths and names of earlier releases, mapped to their current places.
 
-The import hook in `dws/__init__.py` keeps the old paths importable. The project itself does not use them.
+The import hooks in `dws/__init__.py` keep the old paths importable. The project itself does not use them.
 """
 
 #: Modules that kept their names, as (old package, new package): names.
@@ -274,4 +274,51 @@ OLD_NAMES = {
     "StoreLifecycle": "StoreLife",
     "SurplusReplicas": "Surplus",
     "SuspectPages": "Suspects",
+}
+
+_ADAPTED = "dws.cli.compatibility.old_signatures"
+
+#: Functions and classes that left a module, as old module: {old name: new place}. A place is a module, with
+#: `:name` if the name has changed too. The new object must accept every call that the old one accepted.
+MOVED_NAMES = {
+    "dws.balancer.history.rebuilding": {
+        "with_history_from": "dws.balancer.history.rebuilding:rebuilt_record",
+    },
+    "dws.balancer.requests.batch": {"validate_removal": _ADAPTED},
+    "dws.cli.output": {"grouped": "dws.primitives.grouping", "period_text": "dws.primitives.units"},
+    "dws.cli.pages": {"has_terminal": "dws.cli.prompts"},
+    "dws.cli.released": {
+        "is_folder": "dws.protocol.namespace:is_releases_folder",
+        "reject_release_names": _ADAPTED,
+    },
+    "dws.cli.serve": {"log_to_stderr": _ADAPTED},
+    "dws.cli.session": {"load_settings": _ADAPTED, "setting_options": _ADAPTED},
+    "dws.cli.setup.options": {"address_towards": _ADAPTED, "webserver_name": _ADAPTED},
+    "dws.cli.setup.services": {"gateway_front": _ADAPTED, "plain_http_listener": _ADAPTED},
+    "dws.cli.times": {"seconds": _ADAPTED},
+    "dws.cli.trees": {"is_tenancy_name": _ADAPTED, "reject_tenancy_names": _ADAPTED},
+    "dws.console.process": {"serve": f"{_ADAPTED}:serve_console"},
+    "dws.console.requests.responses": {"status_of": _ADAPTED},
+    "dws.console.services.traffic": {"TrafficInterval": "dws.protocol.traffic"},
+    "dws.deploy.blobs": {"records": _ADAPTED},
+    "dws.http.app_proxy.translate": {"filter_response_headers": "dws.httpd.forwarding"},
+    "dws.http.content.conditional": {"plain_headers": _ADAPTED},
+    "dws.http.endpoint": {"serve_as_worker": f"{_ADAPTED}:serve_endpoint_worker", "serve_endpoint": _ADAPTED},
+    "dws.http.gateway": {
+        "serve": f"{_ADAPTED}:serve_gateway",
+        "serve_as_worker": f"{_ADAPTED}:serve_gateway_worker",
+    },
+    "dws.httpd.bodies": {"BodyFailed": "dws.httpd.headers:HttpError"},
+    "dws.httpd.headers": {"HttpProtocolError": "dws.httpd.headers:HttpError"},
+    "dws.httpd.server": {"PlainPort": "dws.httpd.server:ExtraPort"},
+    "dws.httpd.writer": {"send_stream": _ADAPTED},
+    "dws.nodes.balancer_ha": {"serve_ha": "dws.nodes.balancer:serve"},
+    "dws.s3.permissions": {"not_signed": _ADAPTED},
+    "dws.s3.policies": {"public_prefixes": _ADAPTED},
+    "dws.s3.process": {"serve": f"{_ADAPTED}:serve_s3", "serve_as_worker": f"{_ADAPTED}:serve_s3_worker"},
+    "dws.sim.cluster": {"current_after": _ADAPTED},
+    "dws.sim.fuzz": {"count_good_copies": _ADAPTED},
+    "dws.stores.backup_archive": {"BackupLock": "dws.backup.base.manifest"},
+    "dws.supervisor.options": {"check_free_port": _ADAPTED, "check_http_port": f"{_ADAPTED}:check_free_port"},
+    "dws.tenancy.config": {"is_public": _ADAPTED, "is_public_page": _ADAPTED},
 }

@@ -1,25 +1,36 @@
-"""The module paths of all releases. They are kept in a file, so that the tests need no git history.
+"""The module paths of all releases, with their public functions and classes since 0.5.0.
 
-To add the modules of a release, run `python -P tests/released_modules.py COMMIT`.
+They are kept in a file, one module per line, so that the tests need no git history. To add a release, run
+`python -P tests/released_modules.py COMMIT`.
 """
 
+import ast
+import io
 import subprocess
 import sys
 from pathlib import Path
+from zipfile import ZipFile
 
 LIST = Path(__file__).resolve().with_suffix(".txt")
+DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
 
 
-def released_modules() -> list[str]:
-    return LIST.read_text("utf-8").split()
+def released_modules() -> dict[str, set[str]]:
+    return {path: set(names) for path, *names in map(str.split, LIST.read_text("utf-8").splitlines())}
 
 
 def add_release(commit: str) -> None:
-    command = ["git", "ls-tree", "-r", "--name-only", commit, "dws", "loadgen", "patterns"]
-    files = subprocess.check_output(command, cwd=LIST.parents[1], encoding="utf-8").splitlines()
-    paths = (it.removesuffix(".py").removesuffix("/__init__") for it in files if it.endswith(".py"))
-    modules = {*released_modules(), *(path.replace("/", ".") for path in paths)}
-    LIST.write_text("".join(f"{name}\n" for name in sorted(modules)), "utf-8")
+    command = ["git", "archive", "--format=zip", commit, "dws", "loadgen", "patterns"]
+    modules = released_modules()
+    with ZipFile(io.BytesIO(subprocess.check_output(command, cwd=LIST.parents[1]))) as archive:
+        for file in (it for it in archive.namelist() if it.endswith(".py")):
+            path = file.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+            # Importing a __main__ module would run its program.
+            body = [] if path.endswith(".__main__") else ast.parse(archive.read(file)).body
+            names = (it.name for it in body if isinstance(it, DEFINITIONS))
+            modules.setdefault(path, set()).update(it for it in names if not it.startswith("_"))
+    lines = (" ".join([path, *sorted(modules[path])]) for path in sorted(modules))
+    LIST.write_text("".join(f"{line}\n" for line in lines), "utf-8")
 
 
 if __name__ == "__main__":

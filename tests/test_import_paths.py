@@ -91,6 +91,27 @@ def test_every_module_of_every_release_can_be_imported() -> None:
     assert missing == [], "add these paths to dws/moved.py"
 
 
+def test_released_functions_and_classes_import_from_their_modules() -> None:
+    modules = released_modules().items()
+    missing = [f"{path}:{it}" for path, names in modules for it in names if not is_there(f"{path}:{it}")]
+    assert missing == [], "add these names to MOVED_NAMES in dws/moved.py"
+
+
+def test_restored_functions_accept_their_old_arguments() -> None:
+    from dws.cli.setup.options import webserver_name
+    from dws.cli.trees import reject_tenancy_names
+    from dws.http.content.conditional import plain_headers
+    from dws.tenancy.config import is_public
+
+    buckets = {"/": dws.Bucket("/", public=False), "open": dws.Bucket("open", public=True)}
+    assert [is_public(buckets, folder=it) for it in ("/", "open", "other")] == [False, True, False]
+    assert webserver_name(flag="web-1") == "web-1"
+    assert plain_headers(("a", "b"))[-1] == ("a", "b")
+    with pytest.raises(dws.BadName, match="/_dws/config"):
+        reject_tenancy_names(["/a", "/_dws/config"])
+    assert not is_there("dws.tenancy.config:nothing")
+
+
 @pytest.mark.parametrize(
     "program",
     [

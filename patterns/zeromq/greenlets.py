@@ -5,6 +5,7 @@ gevent's event loop, or it stops all of them. gevent is imported only if the pro
 """
 
 import os
+import select
 import sys
 from types import ModuleType
 from typing import Any, Final
@@ -24,6 +25,11 @@ def unpatched(module: ModuleType, name: str) -> Any:
     """Return a module's own attribute, even if gevent has removed it. Raises AttributeError."""
     monkey = sys.modules.get("gevent.monkey")
     return getattr(module, name) if monkey is None else monkey.get_original(module.__name__, name)
+
+
+def make_epoll() -> Any:
+    """Return a new `select.epoll`, even if gevent has removed it. Raises AttributeError except on Linux."""
+    return unpatched(select, "epoll")()
 
 
 def wait_cooperatively(descriptor: int, timeout_s: float) -> None:

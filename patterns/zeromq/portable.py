@@ -14,7 +14,7 @@ from contextlib import suppress
 from math import inf
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
-from patterns.zeromq.greenlets import park_if_forked, threads_are_greenlets, unpatched
+from patterns.zeromq.greenlets import make_epoll, park_if_forked, threads_are_greenlets
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -158,10 +158,10 @@ class _Epoll(Protocol):
 
 def make_poller() -> _Epoll | SelectPoller:
     try:
-        epoll: type[_Epoll] = unpatched(select, "epoll")
+        epoll: _Epoll = make_epoll()
     except AttributeError:
         return SelectPoller()
-    return epoll()
+    return epoll
 
 
 def wait_steps(timeout_s: float | None) -> Iterator[float | None]:

@@ -1,0 +1,1 @@
+"""Code that exists only for programs that import names of earlier releases."""

@@ -1,0 +1,180 @@
+"""Functions of earlier releases whose successors are called differently.
+
+Each one only adapts its old signature. `dws.moved` offers it at its old path, and nothing else imports this
+module. It is in the top layer, because the successors are in all layers.
+"""
+
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from functools import reduce
+
+import click
+from msgspec.structs import asdict
+
+from dws.access.visibility import stored_visibility
+from dws.balancer.requests.batch import validate_targets
+from dws.cli.session import Decorator, Session, setting_option
+from dws.cli.settings import Settings
+from dws.cli.setup.plan import _address_towards
+from dws.cli.setup.services import Front, gateway_values
+from dws.combined.process import CombinedProcess
+from dws.combined.settings import CombinedSettings
+from dws.console.process import ConsoleProcess
+from dws.console.settings import ConsoleSettings
+from dws.errors import DwsError
+from dws.host.names import host_name
+from dws.http.endpoint import HttpEndpointProcess
+from dws.http.gateway import GatewaySettings
+from dws.httpd.exchange import Exchange
+from dws.httpd.headers import TEXT_HEADERS, Headers
+from dws.httpd.workers import Worker
+from dws.https.settings import HttpsSettings
+from dws.nodes.endpoint_process import EndpointProcessSettings
+from dws.primitives.units import parse_duration
+from dws.protocol.error_table import report_of
+from dws.protocol.messages import Error, Record, Remove
+from dws.protocol.namespace import ALL_KINDS, DATA, RELEASES, SYSTEM, check_changeable, kind_of
+from dws.runtime.log_format import log_to
+from dws.s3.auth.permissions import NOT_SIGNED
+from dws.s3.operations.policies import public_access
+from dws.s3.process import S3GatewaySettings, S3Process
+from dws.s3.wire.errors import S3Error
+from dws.sdk.calls import ClientCalls
+from dws.sdk.paging import pages_of
+from dws.settings.declarations import Setting
+from dws.sim.cluster import Cluster, apply_change
+from dws.stores.interface import Decision
+from dws.supervisor.options import fault_of_port
+from dws.tenancy.records import Bucket
+from patterns.address import Address
+
+
+def address_towards(endpoints: str) -> str:
+    return _address_towards(endpoints)
+
+
+def check_free_port(host: str, port: int, flag: str = "--http-port") -> None:
+    if reason := fault_of_port(host, port):
+        raise DwsError(f"port {port} on {host}: {reason}; free the port, or choose another {flag}")
+
+
+def count_good_copies(world: Cluster) -> dict[str, int]:
+    return {label: world.good_copies(key) for label, key in world.stored.items()}
+
+
+def current_after(truth: dict[str, int], decision: Decision) -> dict[str, int]:
+    return apply_change(dict(truth), decision)
+
+
+def gateway_front(settings: Settings) -> tuple[HttpsSettings, int]:
+    front = Front.of(gateway_values(settings))
+    return front.https, front.main.port
+
+
+def is_public(buckets: Mapping[str, Bucket], folder: str) -> bool:
+    return is_public_page(buckets, f"/{folder}/")
+
+
+def is_public_page(buckets: Mapping[str, Bucket], name: str) -> bool:
+    return stored_visibility(buckets, name).is_open
+
+
+def is_tenancy_name(name: str) -> bool:
+    return kind_of(f"{name}/") in SYSTEM
+
+
+def load_settings() -> Settings:
+    return Session().settings
+
+
+def log_to_stderr(level: str) -> None:
+    log_to(sys.stderr, level)
+
+
+def not_signed() -> S3Error:
+    return S3Error("AccessDenied", NOT_SIGNED)
+
+
+def plain_headers(*more: tuple[str, str]) -> Headers:
+    return [*TEXT_HEADERS, *more]
+
+
+def plain_http_listener(settings: Settings) -> Address | None:
+    return Front.of(gateway_values(settings)).plain
+
+
+def public_prefixes(policy: dict[str, object], bucket: str) -> list[str]:
+    return list(public_access(policy, bucket).readable)
+
+
+def records(client: ClientCalls, prefix: str, delimiter: str = "") -> AsyncIterator[Record]:
+    return pages_of(client, prefix, delimiter=delimiter).records()
+
+
+def reject_release_names(names: Iterable[str]) -> None:
+    for name in names:
+        check_changeable(name, ALL_KINDS - RELEASES)
+
+
+def reject_tenancy_names(names: Iterable[str]) -> None:
+    for name in names:
+        check_changeable(name, DATA)
+
+
+def seconds(_context: click.Context, parameter: click.Parameter, text: str | None) -> float | None:
+    try:
+        return None if text is None else parse_duration(text)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param=parameter) from None
+
+
+async def send_stream(
+    responder: Exchange, status: int, headers: Headers, part: bytes | memoryview,
+    next_part: Callable[[], Awaitable[bytes | memoryview]],
+) -> None:  # fmt: skip
+    await Exchange.send_stream(responder, status, headers, part, next_part)
+
+
+def serve_console(settings: ConsoleSettings) -> int:
+    return ConsoleProcess(settings).serve()
+
+
+def serve_endpoint(settings: EndpointProcessSettings) -> int:
+    process = HttpEndpointProcess(settings)
+    return process.serve(process.previous_port())
+
+
+def serve_endpoint_worker(settings: EndpointProcessSettings, worker: Worker) -> None:
+    HttpEndpointProcess(settings).serve_as_worker(worker)
+
+
+def serve_gateway(settings: GatewaySettings) -> int:
+    return CombinedProcess(CombinedSettings(**asdict(settings))).serve()
+
+
+def serve_gateway_worker(settings: GatewaySettings, worker: Worker) -> None:
+    CombinedProcess(CombinedSettings(**asdict(settings))).serve_as_worker(worker)
+
+
+def serve_s3(settings: S3GatewaySettings) -> int:
+    return S3Process(settings).serve()
+
+
+def serve_s3_worker(settings: S3GatewaySettings, worker: Worker) -> None:
+    S3Process(settings).serve_as_worker(worker)
+
+
+def setting_options(*settings: Setting) -> Decorator:
+    return lambda command: reduce(lambda inner, it: setting_option(it)(inner), reversed(settings), command)
+
+
+def status_of(error: DwsError) -> int:
+    return report_of(error).http_status
+
+
+def validate_removal(request: Remove) -> Error | None:
+    return validate_targets(request.pages)
+
+
+def webserver_name(flag: str) -> str:
+    return host_name(flag)
