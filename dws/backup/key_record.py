@@ -15,6 +15,7 @@ from msgspec import Struct
 from dws.auth.keys import ClusterKeys
 from dws.backup.encrypted.keys import RecoveryKey, WriteKey
 from dws.errors import ConfigError, Conflict, NotAllowed
+from dws.primitives.unknown_fields import rewritten_json
 from dws.protocol.messages import ABSENT, ANY
 from dws.protocol.names import BACKUP_KEY_PAGE
 from dws.sdk.audited import put_audited
@@ -51,8 +52,9 @@ def load_write_key(client: Client, keys: ClusterKeys | None) -> WriteKey:
     if page is None:
         raise ConfigError("this cluster has no key for encrypted backups; create one with `dws backup-key`")
     remedy = "put your recovery key in DWS_BACKUP_KEY, and run `dws backup-key --existing --replace`"
+    stored = client.get(BACKUP_KEY_PAGE)
     try:
-        record = msgspec.json.decode(client.get(BACKUP_KEY_PAGE), type=_KeyRecord)
+        record = msgspec.json.decode(stored, type=_KeyRecord)
     except msgspec.DecodeError:
         raise ConfigError(f"the cluster's backup key is damaged; {remedy}") from None
     if keys is None:
@@ -62,7 +64,7 @@ def load_write_key(client: Client, keys: ClusterKeys | None) -> WriteKey:
     if record.fingerprint != keys.fingerprint():
         record = _signed(record.key, keys)
         with suppress(Conflict, NotAllowed):  # this backup has the new key file in any case
-            _store(client, record, "backup-key refresh", page.record.version)
+            _store(client, record, "backup-key refresh", page.record.version, stored)
     return record.key
 
 
@@ -79,9 +81,9 @@ def _signature(key: WriteKey, fingerprint: str, keys: ClusterKeys) -> bytes:
     return blake3(msgspec.json.encode(signed), key=signing_key).digest()
 
 
-def _store(client: Client, record: _KeyRecord, action: str, version: int) -> None:
+def _store(client: Client, record: _KeyRecord, action: str, version: int, stored: bytes = b"") -> None:
     pages, entry = (
-        {BACKUP_KEY_PAGE: msgspec.json.encode(record)},
+        {BACKUP_KEY_PAGE: rewritten_json(stored, record)},
         AuditEntry(time.time(), "", action, record.key.id),
     )
     complete(put_audited(calls_of(client), pages, entry, conditions={BACKUP_KEY_PAGE: version}))

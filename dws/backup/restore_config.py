@@ -44,9 +44,10 @@ from dws.protocol.names import (
     site_of,
 )
 from dws.protocol.namespace import Kind, kind_of
-from dws.sdk.audited import OLD_BALANCER, put_audited
+from dws.sdk.audited import OLD_BALANCER, RecordWrite, write_records
 from dws.sdk.client import calls_of
 from dws.sdk.transport.thread_runner import complete
+from dws.tenancy import rewriting
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange, changed
 from dws.tenancy.config import ClusterConfig, is_in_site, top_folder
@@ -62,7 +63,6 @@ from dws.tenancy.records import (
     Setting,
     bucket_named_by,
     bucket_page,
-    extra_of,
     page_of,
     setting_of,
 )
@@ -141,13 +141,20 @@ class ConfigRestore:
         for name in filter(is_bucket, sorted((folders | new.keys()) - self._buckets.keys())):
             if _is_open(planned, name) and not _is_open(self._saved, name):
                 new[name] = replace(new.get(name) or Bucket(name, created_at=time.time()), public=False)
-        versions = {bucket_page(name): live.bucket_versions[name] for name in unused}
-        refused = self._store_config({page_of(it): extra_of(it) for it in new.values()}, versions)
+        versions = {name: live.bucket_versions[name] for name in unused}
+        writes = [self._bucket_write(bucket, versions.get(name, ABSENT)) for name, bucket in new.items()]
+        refused = self._store_config(writes)
         self._buckets |= unused
         self._buckets |= {name: bucket for name, bucket in new.items() if page_of(bucket) not in refused}
         self._warn_of_expiry()
         for name, action in actions.items():
             yield self._outcome(bucket_page(name), action, refused)
+
+    def _bucket_write(self, bucket: Bucket, version: int) -> RecordWrite:
+        """Return the write of a restored bucket, which takes its unknown fields from the backup."""
+        saved = self._entries.get(page_of(bucket))
+        extra = rewriting.restored(saved.extra if saved else {}, bucket)
+        return RecordWrite(page_of(bucket), None, extra, version)
 
     def _replaceable_buckets(self, live: ClusterConfig) -> Iterator[Bucket]:
         """Yield the cluster's unused buckets whose names belong to other buckets in the backup."""
@@ -160,8 +167,8 @@ class ConfigRestore:
         """Reopen the removed buckets that get their pages back, or the next bucket of that name gets them."""
         for name in sorted(folders & live.buckets.keys()):
             if self._saved_config.bucket(name) and not live.bucket(name):
-                bucket, page = live.buckets[name].reopened(), bucket_page(name)
-                if self._store_config({page: extra_of(bucket)}, {page: live.bucket_versions[name]}):
+                bucket = live.buckets[name].reopened()
+                if self._store_config([RecordWrite.of(bucket, live.bucket_versions[name])]):
                     self._foreign.add(name)
                 else:
                     self._buckets[name] = bucket
@@ -299,12 +306,12 @@ class ConfigRestore:
     def _apply_quotas(self, current: Mapping[str, Record]) -> None:
         """Replace the lifted quotas with those of the backup, also if an interrupted restore left them."""
         buckets = ClusterConfig(current.values()).buckets
-        extras = {
-            bucket_page(name): extra_of(replace(buckets[name], quota_bytes=self._saved[name].quota_bytes))
+        limited = [
+            replace(buckets[name], quota_bytes=self._saved[name].quota_bytes)
             for name in self._wanted_buckets
             if name in buckets and buckets[name].quota_bytes == LIFTED_QUOTA_BYTES
-        }
-        self._store_config(extras, {page: current[page].version for page in extras}, "quota of ")
+        ]
+        self._store_config([RecordWrite.of(it, current[page_of(it)].version) for it in limited], "quota of ")
 
     def _keys_and_domains(self, current: Mapping[str, Record]) -> Iterator[PlannedRestore]:
         buckets = set(map(bucket_page, self._saved))
@@ -325,13 +332,13 @@ class ConfigRestore:
             actions[name] = Outcome.SAME if name in same else Outcome.KEPT if is_taken else Outcome.STORE
             if actions[name] == Outcome.STORE:
                 actions[name] = self._missing_action(setting, is_too_old)
-        contents = {}
+        writes = []
         for name in (name for name in wanted if actions[name] == Outcome.STORE):
             if (content := self._content_of(wanted[name])) is None:
                 actions[name] = Outcome.DAMAGED
             else:
-                contents[name] = content
-        refused = self._store_config({name: wanted[name].extra for name in contents}, contents=contents)
+                writes.append(RecordWrite(name, None, wanted[name].extra, ABSENT, content))
+        refused = self._store_config(writes)
         for name, action in actions.items():
             yield self._outcome(name, action, refused)
         present = (name for name in keys if actions[name] in (Outcome.STORE, Outcome.SAME))
@@ -383,31 +390,20 @@ class ConfigRestore:
         }
         return ", ".join(label for label, (now, before) in settings.items() if before and not now)
 
-    def _store_config(
-        self,
-        extras: Mapping[str, Mapping[str, str]],
-        versions: Mapping[str, int] | None = None,
-        what: str = "",
-        contents: Mapping[str, bytes] | None = None,
-    ) -> set[str]:
+    def _store_config(self, writes: Sequence[RecordWrite], what: str = "") -> set[str]:
         """Store configuration pages with an audit entry, and return the names of those that were refused.
 
-        A page must have its version in `versions`, or else must not exist. Otherwise this raises Conflict.
+        Raises Conflict if a page has changed in the meantime.
         """
+        by_page = {it.page: it for it in writes}
 
         def put(pages: Sequence[str]) -> None:
             detail = what + ", ".join(page.removeprefix(CONFIG_PREFIX) for page in pages)
-            complete(
-                put_audited(
-                    calls_of(self._client), {page: (contents or {}).get(page, b"") for page in pages},
-                    AuditEntry(time.time(), "", "restore", f"backup {self._job.backup}", detail),
-                    conditions={page: (versions or {}).get(page, ABSENT) for page in pages},
-                    extras={page: extras[page] for page in pages},
-                )
-            )  # fmt: skip
+            entry = AuditEntry(time.time(), "", "restore", f"backup {self._job.backup}", detail)
+            complete(write_records(calls_of(self._client), [by_page[page] for page in pages], entry))
 
         refused: set[str] = set()
-        for pages in grouped(list(extras), _BATCH_PAGES):
+        for pages in grouped(list(by_page), _BATCH_PAGES):
             if not self._try(put, pages, needs_admin=True):
                 refused.update(pages)
         return refused

@@ -9,7 +9,9 @@ from msgspec.structs import replace
 from dws.backup.create import BackupResult
 from dws.errors import Conflict, ErrorReason, Refused
 from dws.protocol.messages import ABSENT
-from dws.sdk.client import Client
+from dws.sdk.audited import RecordWrite, write_status
+from dws.sdk.client import Client, calls_of
+from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.backup_results import (
     MANUAL_RESULTS_PAGE,
     SCHEDULED_RESULTS_PAGE,
@@ -44,11 +46,9 @@ def record_run(
     for _ in range(_ATTEMPTS):
         [page] = client.stat([name])
         results = results_in(page.record if page else None, status.cluster).after(run)
+        write = RecordWrite(name, results, results.extra, page.record.version if page else ABSENT)
         try:
-            client.put(
-                {name: b""}, conditions={name: page.record.version if page else ABSENT},
-                extras={name: results.extra}, timeout_s=_WRITE_TIMEOUT_S,
-            )  # fmt: skip
+            complete(write_status(calls_of(client), write, _WRITE_TIMEOUT_S))
         except Conflict:
             continue
         return

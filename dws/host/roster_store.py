@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from dws.auth.keys import ClusterKeys
 from dws.errors import Conflict, NotConfigured, NotFound, Unavailable, WrongCluster
 from dws.host.roster import Roster
+from dws.primitives.unknown_fields import rewritten_json
 from dws.protocol.messages import ABSENT
 from dws.protocol.names import ROSTER_PAGE
 from dws.sdk.client import Client
@@ -46,6 +47,7 @@ class RosterStore:
         self._wait_until = time.monotonic() + _START_S
         self._version = ABSENT
         self._stored: Roster | None = None
+        self._stored_json = b""
 
     def read(self) -> Roster:
         """Return the current roster. While the page is unchanged, this takes one request to the balancer."""
@@ -101,11 +103,13 @@ class RosterStore:
             if self.known is not None and len(self.known.hosts) == 1:
                 return None
             raise
-        return signed_roster(page, self.keys)
+        if roster := signed_roster(page, self.keys):
+            self._stored_json = page.partition(b"\n")[2]
+        return roster
 
     def _write(self, roster: Roster) -> bool:
-        """Store the roster. Return False if another writer was first."""
-        body = msgspec.json.encode(roster)
+        """Store the roster with the fields of newer hosts. Return False if another writer was first."""
+        body = rewritten_json(self._stored_json, roster)
         pages = {ROSTER_PAGE: _signature(body, self.keys) + b"\n" + body}
         try:
             self.client.put(pages, conditions={ROSTER_PAGE: self._version}, timeout_s=_WRITE_TIMEOUT_S)

@@ -17,10 +17,10 @@ from dws.protocol.names import S3_BUCKETS
 from dws.removal.plan import RemovalPlan, Target
 from dws.removal.survey import pages_in, s3_versions_in
 from dws.sdk.all_calls import AllCalls
-from dws.sdk.audited import put_audited
+from dws.sdk.audited import RecordWrite, put_audited, write_records
 from dws.sdk.bucket_reuse import record_former_apps
 from dws.tenancy.audit import AuditEntry
-from dws.tenancy.records import Bucket, bucket_page, extra_of, stored_bucket
+from dws.tenancy.records import Bucket, bucket_page, stored_bucket
 
 #: A removal takes one pass for each of four stages. The others catch pages that arrive in the meantime.
 _PASSES_MAX: Final = 12
@@ -72,14 +72,11 @@ async def _make_private(client: AllCalls, name: str, by: str) -> None:
 
     Unlike `set_bucket`, this does not bring a removed bucket and its ended grants back into use.
     """
-    page = bucket_page(name)
-    [stat] = await client.stat([page])
+    [stat] = await client.stat([bucket_page(name)])
     bucket = stored_bucket(name, stat.record) if stat else Bucket(name)
-    await put_audited(
-        client, {page: b""}, AuditEntry(time.time(), by, "bucket set", name, "private, for its removal"),
-        conditions={page: stat.record.version if stat else ABSENT},
-        extras={page: extra_of(bucket.with_visibility(False))},
-    )  # fmt: skip
+    write = RecordWrite.of(bucket.with_visibility(False), stat.record.version if stat else ABSENT)
+    entry = AuditEntry(time.time(), by, "bucket set", name, "private, for its removal")
+    await write_records(client, [write], entry)
 
 
 async def _remove_pages(client: AllCalls, target: Target, on_removed: Callable[[int], None]) -> None:

@@ -1,19 +1,25 @@
-"""Writes that are recorded in the audit log."""
+"""Writes that are recorded in the audit log, and the one writer of configuration records.
+
+That writer keeps the fields that a newer version has stored; see `dws.tenancy.rewriting`.
+"""
 
 import getpass
 import os
 import secrets
 import socket
-from collections.abc import Mapping
-from typing import Final
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.errors import BadName, ErrorReason, Refused
-from dws.protocol.messages import ABSENT
+from dws.protocol.messages import ABSENT, ANY
 from dws.protocol.temporary_pages import AUDIT_KEEP_S
 from dws.sdk.calls import ClientCalls, IsWanted
 from dws.tenancy.audit import AuditEntry
+from dws.tenancy.records import Setting, extra_of, page_of
+from dws.tenancy.rewriting import rewritten
 
 OLD_BALANCER: Final = (
     "buckets, access keys and domains need dws 0.2.0 or later on every node; first upgrade the balancer"
@@ -50,3 +56,45 @@ async def put_audited(
         if error.reason == ErrorReason.OLD_NODE:
             raise Refused(OLD_BALANCER, reason=error.reason) from None
         raise
+
+
+class RecordWrite(NamedTuple):
+    """A page to store, provided that it still has `version`.
+
+    Attributes:
+        record: The structure that `extra` encodes, or None to replace the page with exactly this metadata.
+    """
+
+    page: str
+    record: Struct | None
+    extra: Mapping[str, str]
+    version: int
+    content: bytes = b""
+
+    @classmethod
+    def of(cls, setting: Setting, version: int, content: bytes = b"") -> "RecordWrite":
+        return cls(page_of(setting), setting, extra_of(setting), version, content)
+
+
+async def write_records(client: ClientCalls, writes: Sequence[RecordWrite], entry: AuditEntry) -> None:
+    """Store records and their audit entry atomically. Raises Conflict or Refused."""
+    extras = {it.page: await _extra_for(client, it) for it in writes}
+    conditions = {it.page: it.version for it in writes}
+    pages = {it.page: it.content for it in writes}
+    await put_audited(client, pages, entry, conditions=conditions, extras=extras)
+
+
+async def write_status(client: ClientCalls, write: RecordWrite, timeout_s: float) -> int:
+    """Store a record that the cluster updates without an audit entry, and return its new version."""
+    pages, extras = {write.page: write.content}, {write.page: await _extra_for(client, write)}
+    put = await client.put(pages, conditions={write.page: write.version}, extras=extras, timeout_s=timeout_s)
+    return put.version
+
+
+async def _extra_for(client: ClientCalls, write: RecordWrite) -> Mapping[str, str]:
+    if write.record is None:
+        return write.extra
+    stat = None if write.version == ABSENT else (await client.stat([write.page]))[0]
+    # With another version, the put fails its condition.
+    stored = stat.record.extra if stat and write.version in (ANY, stat.record.version) else {}
+    return rewritten(write.page, stored, write.extra, write.record)

@@ -11,10 +11,10 @@ from msgspec.structs import replace
 
 from dws.errors import ConfigError, Conflict, IntegrityError, NotConfigured, Refused
 from dws.protocol.limits import KIB
-from dws.protocol.messages import ABSENT
+from dws.protocol.messages import ABSENT, ANY
 from dws.protocol.names import CONFIG_PREFIX
 from dws.runtime.optional_dependencies import has_tokens, how_to_install
-from dws.sdk.audited import put_audited
+from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.calls import ClientCalls
 from dws.tenancy import records, validation
 from dws.tenancy.audit import AuditEntry
@@ -191,10 +191,7 @@ async def update_certificate(
     [stat] = await client.stat([page])
     if stat is None or records.setting_of(stat.record) != old:
         raise Conflict(f"the certificate for {old.host} has just changed; try again")
-    await put_audited(
-        client, {page: await client.get(page)}, entry, conditions={page: stat.record.version},
-        extras={page: records.extra_of(new)},
-    )  # fmt: skip
+    await write_records(client, [RecordWrite.of(new, stat.record.version, await client.get(page))], entry)
 
 
 async def _store(
@@ -202,11 +199,9 @@ async def _store(
     entry: AuditEntry,
 ) -> None:  # fmt: skip
     """Write a certificate's page together with its order's, which ends any attempt that is under way."""
-    page = records.page_of(certificate)
     # The time makes the content new, because a put skips unchanged pages and their versions would stay.
-    pages = {page: content, order.page: repr(entry.at).encode()}
-    extras = {page: records.extra_of(certificate), order.page: order.extra}
-    await put_audited(client, pages, entry, conditions={order.page: version}, extras=extras)
+    ended = RecordWrite(order.page, None, order.extra, version, repr(entry.at).encode())
+    await write_records(client, [RecordWrite.of(certificate, ANY, content), ended], entry)
 
 
 def _contended(host: str) -> Conflict:

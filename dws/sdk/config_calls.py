@@ -28,7 +28,7 @@ from dws.protocol.names import (
 )
 from dws.protocol.public_names import is_reserved_host
 from dws.runtime.optional_dependencies import how_to_install
-from dws.sdk.audited import OLD_BALANCER, put_audited
+from dws.sdk.audited import OLD_BALANCER, RecordWrite, write_records
 from dws.sdk.bucket_reuse import back_in_use
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of, versions_of
@@ -539,9 +539,7 @@ class ConfigCalls(ClientCalls):
 
     async def _change_all(self, changes: Sequence[tuple[Setting, int]], entry: AuditEntry) -> None:
         """Store records atomically with an audit entry, provided that their pages have these versions."""
-        conditions = {records.page_of(setting): version for setting, version in changes}
-        extras = {records.page_of(setting): records.extra_of(setting) for setting, _ in changes}
-        await put_audited(self, dict.fromkeys(extras, b""), entry, conditions=conditions, extras=extras)
+        await write_records(self, [RecordWrite.of(*change) for change in changes], entry)
 
 
 def _checked_flag(name: str, value: bool | None) -> bool | None:

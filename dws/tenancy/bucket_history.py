@@ -118,9 +118,7 @@ def _with_lock_limits(bucket: Bucket, change: HistoryChange) -> Bucket:
 def after_removal(bucket: Bucket, before: Mapping[str, Bucket], now: float) -> Bucket:
     """Return a removed bucket without its S3 settings. Its history stays, so the removal can be undone."""
     since = _complete_since(before, bucket.name, now) if bucket.history_s else 0.0
-    return replace(
-        bucket, history_since=since, versioning="", object_lock=None, lifecycle=(), cors=(), tags=()
-    )
+    return replace(bucket.without_s3_settings(), history_since=since)
 
 
 def _complete_since(buckets: Mapping[str, Bucket], name: str, now: float) -> float:

@@ -29,10 +29,10 @@ APPS: Final = f"{CONFIG_PREFIX}apps/"
 _ROOT_PAGE: Final = f"{CONFIG_PREFIX}root"
 #: The start of an access key's bearer token. It also lets secret scanners recognize one.
 TOKEN_PREFIX: Final = "dwskey:"
-_DOCUMENT: Final = "config"
+DOCUMENT: Final = "config"
 #: A bucket's selective lifecycle rules by position. Versions before 0.5.0 ignore unknown fields, and would
 #: apply such a rule to all pages if it were in the main document. Later versions always write this entry.
-_SELECTIVE: Final = "selective"
+SELECTIVE: Final = "selective"
 #: The stored `history_s` of a bucket that never deletes old versions.
 FOREVER: Final = -1
 #: The states of S3 versioning. A bucket that was never set to the first one has "".
@@ -317,6 +317,10 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
         """Return these settings with one visibility for the whole bucket, which replaces any policy."""
         return replace(self, public=public, public_prefixes=(), listable_prefixes=(), policy="")
 
+    def without_s3_settings(self) -> "Bucket":
+        """Return these settings without those that end when the bucket is removed."""
+        return replace(self, versioning="", object_lock=None, lifecycle=(), cors=(), tags=())
+
     def retired(self) -> "Bucket":
         """Return a removed bucket with all its grants ended."""
         return replace(self, lineage=replace(self.lineage or Lineage(), is_retired=True))
@@ -515,17 +519,17 @@ def page_of(setting: Setting) -> str:
 
 def extra_of(setting: Setting) -> dict[str, str]:
     """Return the user metadata of the page that stores a record."""
-    documents: dict[str, object] = {_DOCUMENT: setting}
+    documents: dict[str, object] = {DOCUMENT: setting}
     if isinstance(setting, Bucket):
         selective = {at: rule for at, rule in enumerate(setting.lifecycle) if rule.is_selective}
         plain = setting.without_selective_rules().lifecycle + ((_PLACEHOLDER_RULE,) if selective else ())
-        documents = {_DOCUMENT: replace(setting, lifecycle=plain), _SELECTIVE: selective}
+        documents = {DOCUMENT: replace(setting, lifecycle=plain), SELECTIVE: selective}
     return {key: msgspec.json.encode(document).decode() for key, document in documents.items()}
 
 
 def writer_knows_selective_rules(extra: Mapping[str, str]) -> bool:
     """Return True if the user metadata of a bucket's page was written by dws 0.5.0 or later."""
-    return _SELECTIVE in extra
+    return SELECTIVE in extra
 
 
 def check_bucket_size(bucket: Bucket, what: str) -> None:
@@ -553,7 +557,7 @@ def bucket_in(name: str, extra: Mapping[str, str]) -> Bucket:
     """
     bucket = _decoded(bucket_page(name), extra, Bucket)
     try:
-        selective = _decode_rules(extra.get(_SELECTIVE, "{}"))
+        selective = _decode_rules(extra.get(SELECTIVE, "{}"))
     except msgspec.DecodeError:
         selective = None
     if bucket is None or selective is None:
@@ -592,7 +596,7 @@ def domain_in(page: str, extra: Mapping[str, str]) -> Domain | None:
 
 def _decoded(page: str, extra: Mapping[str, str], kind: type[_Setting]) -> _Setting | None:
     try:
-        setting = msgspec.json.decode(extra.get(_DOCUMENT, ""), type=kind)
+        setting = msgspec.json.decode(extra.get(DOCUMENT, ""), type=kind)
     except msgspec.DecodeError:
         return None
     return setting if page_of(setting) == page else None

@@ -10,7 +10,8 @@ from dws.protocol.limits import EXTRA_MAX_BYTES
 from dws.protocol.messages import AppRequest
 from dws.tenancy.accounts import checked_hash_by, group_of, owner_of
 from dws.tenancy.app_groups import GROUPS_MAX, checked_group, with_groups, without_groups
-from dws.tenancy.records import AppGroups, extra_of
+from dws.tenancy.records import AppGroups, extra_of, page_of
+from dws.tenancy.rewriting import rewritten
 
 #: With this many groups, a misread account almost never has the right owner.
 MANY = tuple(f"g{number}" for number in range(1000))
@@ -89,6 +90,6 @@ def test_largest_list_of_groups_fits_in_a_record():
         if len(app.groups) == GROUPS_MAX:
             app = without_groups(app, {app.groups[0]}, 1.0)
         app = with_groups(app, f"header:{'h' * 100}", {f"{number:032}"})
-    assert len(pack_extra(extra_of(app))) <= EXTRA_MAX_BYTES
+    assert len(pack_extra(rewritten(page_of(app), {}, extra_of(app), app))) <= EXTRA_MAX_BYTES
     with pytest.raises(Refused, match="limit: 64"):
         with_groups(app, app.hash_by, {"more"})

@@ -2,7 +2,7 @@
 
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Final
 
 from dws.balancer.backup_scheduler import PAUSE_MAX_S, is_resumed
@@ -17,7 +17,7 @@ from dws.errors import (
 )
 from dws.primitives.versions import is_at_least
 from dws.protocol.messages import ANY, ClusterStatus
-from dws.sdk.audited import put_audited
+from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.client import Client, calls_of
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.audit import AuditEntry
@@ -65,7 +65,7 @@ def check_balancers(status: ClusterStatus) -> None:
 def store_schedule(client: Client, schedule: BackupSchedule, sealed_access: bytes) -> None:
     """Replace the schedule. The leading balancer then starts a backup."""
     entry = _entry("set", schedule, str(schedule))
-    _store(client, SCHEDULE_PAGE, sealed_access, extra_of(schedule), ANY, entry)
+    _store(client, SCHEDULE_PAGE, sealed_access, schedule, ANY, entry)
 
 
 def end_schedule(client: Client) -> BackupSchedule | None:
@@ -73,7 +73,7 @@ def end_schedule(client: Client) -> BackupSchedule | None:
     state = read_state(client)
     if state.schedule is not None:
         # The page stays, because a rebuild of the catalog can bring a removed page back.
-        _store(client, SCHEDULE_PAGE, b"", {}, state.schedule_version, _entry("off", state.schedule))
+        _store(client, SCHEDULE_PAGE, b"", None, state.schedule_version, _entry("off", state.schedule))
     return state.schedule
 
 
@@ -87,7 +87,7 @@ def run_now(client: Client, options: RunOptions, on_start: Callable[[Run], None]
         "run", schedule, ("--force-prune " * options.force_prune + "--verify" * options.verify).strip()
     )
     # A page with unchanged content would keep its version.
-    _store(client, REQUEST_PAGE, os.urandom(16), extra_of(options), state.request_version, entry)
+    _store(client, REQUEST_PAGE, os.urandom(16), options, state.request_version, entry)
     return _await_run(client, schedule, read_state(client, schedule.cluster).request_version, on_start)
 
 
@@ -119,7 +119,12 @@ def _entry(command: str, schedule: BackupSchedule, detail: str = "") -> AuditEnt
 
 
 def _store(
-    client: Client, page: str, content: bytes, extra: Mapping[str, str], version: int, entry: AuditEntry
+    client: Client,
+    page: str,
+    content: bytes,
+    record: BackupSchedule | RunOptions | None,
+    version: int,
+    entry: AuditEntry,
 ) -> None:
-    calls = calls_of(client)
-    complete(put_audited(calls, {page: content}, entry, conditions={page: version}, extras={page: extra}))
+    write = RecordWrite(page, record, extra_of(record) if record else {}, version, content)
+    complete(write_records(calls_of(client), [write], entry))

@@ -15,8 +15,9 @@ from dws.protocol.extras import pack_extra
 from dws.protocol.limits import TIME_MAX
 from dws.protocol.messages import GOVERNANCE, ObjectLock, Record, Revision
 from dws.stores.interface import StoredRevision
+from dws.tenancy import rewriting
 from dws.tenancy.history import HistoryPolicy
-from dws.tenancy.records import bucket_in, bucket_named_by, extra_of
+from dws.tenancy.records import bucket_in, bucket_named_by
 
 
 def rebuilt_record(record: Record, wall: float) -> Record:
@@ -29,7 +30,9 @@ def rebuilt_record(record: Record, wall: float) -> Record:
         return record
     bucket = bucket_in(name, record.extra)
     rebuilt = replace(bucket.after_rebuild(), history_since=wall if bucket.history_since else 0.0)
-    return record if rebuilt == bucket else replace(record, packed_extra=pack_extra(extra_of(rebuilt)))
+    if rebuilt == bucket:
+        return record
+    return replace(record, packed_extra=pack_extra(rewriting.rebuilt(record.extra, rebuilt)))
 
 
 def disables_rules(record: Record) -> bool:

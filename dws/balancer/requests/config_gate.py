@@ -3,6 +3,8 @@
 A deliberate change adds an audit entry in the same batch. A program that copies pages does not, so it may
 only add the records that are missing. The roster of hosts and the records of backups, which the cluster
 updates by itself, can be changed by conditional writes instead.
+
+No write erases fields that its client does not know; see `dws.tenancy.rewriting`.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -13,7 +15,7 @@ from msgspec.structs import replace
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
 from dws.errors import ErrorReason, OverBound, Refused
-from dws.protocol.extras import is_extra, unpack_extra
+from dws.protocol.extras import is_extra, pack_extra, unpack_extra
 from dws.protocol.limits import (
     BUCKET_NAMES_MAX,
     CONFIG_LEVEL,
@@ -34,8 +36,8 @@ from dws.tenancy.records import (
     bucket_in,
     bucket_named_by,
     domain_in,
-    writer_knows_selective_rules,
 )
+from dws.tenancy.rewriting import admitted
 
 _NAMES_SHOWN: Final = 20
 
@@ -56,6 +58,10 @@ def admit_config(
     records = [page for page in pages if kind_of(page.name) is Kind.CONFIG]
     if error := _damage_error(request, records, catalog):
         return error
+    try:
+        request = replace(request, pages=[_with_unknown_fields(page, catalog) for page in request.pages])
+    except (Refused, OverBound) as refusal:
+        return Error.of(refusal)
     if error := _limit_error(records, catalog):
         return error
     running = [it for it in servers if it.incarnation and it.liveness != DEAD]
@@ -115,21 +121,21 @@ def _damage_error(request: Reserve, records: list[PutPage], catalog: Catalog) ->
         if page.expires or request.keep_s or not (is_deliberate or _is_harmless_copy(page, catalog)):
             text = f"{page.name} is part of the cluster's configuration, which an ordinary put cannot change"
             return Error(Refused.code, f"{text}; leave out /_dws/, or use `dws backup` and `dws restore`")
-        name = bucket_named_by(page.name)
-        if name and _selective_rules(name, catalog) and not writer_knows_selective_rules(_extra_in(page)):
-            return _old_client(f"some lifecycle rules of the bucket {name!r}", "0.5.0")
-    for bucket in _buckets_in(records):
-        stored = catalog.tenants.buckets.get(bucket.name)
-        if stored and not stored.removed_at and stored.lock_limits and not bucket.lock_limits:
-            return _old_client(f"the Object Lock limits of the bucket {bucket.name!r}", "0.3.0")
-        if stored and stored.lineage and not bucket.lineage:
-            return _old_client(f"what separates the bucket {bucket.name!r} from a removed one", "0.4.0")
     return None
 
 
-def _old_client(dropped: str, release: str) -> Error:
-    text = f"this change would drop {dropped}; upgrade this client or gateway to dws {release} or later"
-    return Error(Refused.code, text, reason=ErrorReason.OLD_CLIENT)
+def _with_unknown_fields(page: PutPage, catalog: Catalog) -> PutPage:
+    """Return a page with the stored fields that its writer does not know. Raises Refused or OverBound."""
+    stored = catalog.pages.get(page.name) if kind_of(page.name) is Kind.CONFIG else None
+    # With another version, the write fails its condition, or it repeats a request that is committed already.
+    if stored is None or page.condition not in (ANY, stored.version):
+        return page
+    written = _extra_in(page)
+    try:
+        extra = admitted(page.name, unpack_extra(stored.packed_extra), written)
+    except RecursionError:
+        raise Refused(f"the JSON in the metadata of {page.name:.300} is nested too deeply") from None
+    return page if extra == written else replace(page, packed_extra=pack_extra(extra))
 
 
 def _is_harmless_copy(page: PutPage, catalog: Catalog) -> bool:

@@ -16,13 +16,13 @@ from dws.errors import IntegrityError
 from dws.host.agent.output import FailureLog
 from dws.host.directory import HostDirectory, load_document, save_document
 from dws.protocol.messages import ABSENT
-from dws.sdk.audited import put_audited
+from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.client import Client, calls_of
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.provisioning import AUTHOR, ROOT_KEY_NAME, Provisions, RootLogin, plan_root_key
-from dws.tenancy.records import BUCKETS, KEYS, AccessKey, extra_of, page_of, setting_of
+from dws.tenancy.records import BUCKETS, KEYS, AccessKey, page_of, setting_of
 from patterns.zeromq.curve import KeyPair
 
 _log = logging.getLogger("dws.host")
@@ -106,16 +106,11 @@ class Provisioner:
         sealed = seal(login.password, public_key)
         root = AccessKey(ROOT_KEY_NAME, login.user, sealed, public_key.decode(), admin=True, created_at=now)
         revoked = [replace(keys[name], sealed_secret=b"", revoked_at=now) for name in plan.replaces]
-        extras = {page_of(key): extra_of(key) for key in (root, *revoked)}
         versions = {record.name: record.version for record in records}
         detail = ", replaces ".join([root.grants_text, *plan.replaces])
-        complete(
-            put_audited(
-                calls_of(client), dict.fromkeys(extras, b""),
-                AuditEntry(now, AUTHOR, "access-key create", root.name, detail),
-                conditions={page: versions.get(page, ABSENT) for page in extras}, extras=extras,
-            )
-        )  # fmt: skip
+        writes = [RecordWrite.of(key, versions.get(page_of(key), ABSENT)) for key in (root, *revoked)]
+        entry = AuditEntry(now, AUTHOR, "access-key create", root.name, detail)
+        complete(write_records(calls_of(client), writes, entry))
         _log.info("set the access key %s from DWS_ROOT_USER and DWS_ROOT_PASSWORD", root.name)
 
     def _digest(self, login: RootLogin) -> str:

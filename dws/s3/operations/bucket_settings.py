@@ -14,12 +14,12 @@ from dws.protocol.messages import ABSENT
 from dws.s3.context.request import S3Request
 from dws.s3.context.storage import Storage, no_such_bucket
 from dws.s3.wire.errors import S3Error
-from dws.sdk.audited import put_audited
+from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.bucket_reuse import back_in_use
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.config import ClusterConfig
-from dws.tenancy.records import Bucket, bucket_page, check_bucket_size, extra_of, stored_bucket
+from dws.tenancy.records import Bucket, bucket_page, check_bucket_size, stored_bucket
 
 _RETRY_S: Final = 30.0
 _PAUSE_MAX_S: Final = 0.1
@@ -68,9 +68,7 @@ async def store_settings(
         version, by_owner = record.version if record else ABSENT, request.permissions.owns(name)
         wanted = await back_in_use(storage.client, wanted, version, by_owner=by_owner)
         entry = AuditEntry(now, request.sender.author, "bucket set", name, detail)
-        await put_audited(
-            storage.client, {page: b""}, entry, conditions={page: version}, extras={page: extra_of(wanted)}
-        )
+        await write_records(storage.client, [RecordWrite.of(wanted, version)], entry)
 
     await retry_conflicts(storage, name, attempt)
 
