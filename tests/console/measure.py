@@ -73,12 +73,14 @@ def measure_zip(api, process, path):
 
 def test_measure(tmp_path):
     with launch(tmp_path / "data") as cluster, cluster.client() as client:
+        # In a process of its own, the console's memory can be told from that of the gateway.
+        url = cluster.serve("console", "console")
         client.create_bucket("files")
         driver = start(tmp_path / "profile", {"browser": "ALL"})
         try:
             console, process = (
-                Console(driver, cluster.console, tmp_path),
-                psutil.Process(cluster.node("gateway")["pid"]),
+                Console(driver, url, tmp_path),
+                psutil.Process(cluster.node("console")["pid"]),
             )
             console.sign_in(user := client.create_access_key("user", write=["/files/"]))
             measure_folders(console, client)
@@ -86,6 +88,6 @@ def test_measure(tmp_path):
             for count, size_bytes in ((200, 16 * KIB), (2_000, 16 * KIB), (1, 256 * MIB), (1, 2 * GIB)):
                 measure_upload(console, process, tmp_path / f"{count}-{size_bytes}", count, size_bytes)
             for folder in (f"1-{256 * MIB}", f"1-{2 * GIB}", "100000"):
-                measure_zip(Api(cluster.console, user.token), process, f"/files/{folder}/")
+                measure_zip(Api(url, user.token), process, f"/files/{folder}/")
         finally:
             driver.quit()
