@@ -22,7 +22,10 @@ FROM runtime AS build
 RUN apt-get update && apt-get install -y --no-install-recommends binutils python3-pip
 COPY . /src
 RUN python3 -m venv --without-pip /opt/dws \
-    && python3 -m pip --python /opt/dws/bin/python install --no-cache-dir /src \
+    # With this variable, bytecode is validated by a hash. Buildah rounds modification times, which would make
+    # half of the bytecode stale.
+    && SOURCE_DATE_EPOCH=$(date +%s) python3 -m pip --python /opt/dws/bin/python install \
+        --no-cache-dir -c /src/constraints.txt /src \
     # Debug symbols are much of the size of these libraries.
     && cd /opt/dws/lib/python3*/site-packages \
     && strip --strip-unneeded _awscrt*.so _brotli*.so blake3/*.so cryptography/hazmat/bindings/*.so \
@@ -30,10 +33,8 @@ RUN python3 -m venv --without-pip /opt/dws \
         aiohttp/*.so aiohttp/_websocket/*.so frozenlist/*.so multidict/*.so propcache/*.so yarl/*.so \
     # rich depends on a syntax highlighter and a Markdown parser, which dws never loads.
     && rm -r [Pp]ygments* markdown_it* /opt/dws/bin/pygmentize /opt/dws/bin/markdown-it \
-    # botocore describes hundreds of services, and backups need only S3. Without the package's metadata, pip
-    # installs it in full again if a derived image asks for it.
+    # botocore describes hundreds of services, and backups need only S3.
     && find botocore/data -mindepth 1 -maxdepth 1 -type d ! -name s3 -exec rm -r {} + \
-    && rm -r botocore-*.dist-info \
     && gzip botocore/data/endpoints.json \
     # zstandard's second backend is for PyPy.
     && rm -f zstandard/_cffi*.so \
@@ -42,6 +43,7 @@ RUN python3 -m venv --without-pip /opt/dws \
     && find . -regex '.*\.\(c\|cpp\|pyx\|pyi\)' -delete \
     # No node loads the load generator or the simulator, so they can do without precompiled bytecode.
     && find loadgen dws/sim -name __pycache__ -prune -exec rm -r {} + \
+    && /opt/dws/bin/python /src/deploy/container/update_records.py \
     && chmod -R a+rX /opt/dws \
     && install -D -m 644 /src/deploy/container/dws.toml /etc/dws/dws.toml
 

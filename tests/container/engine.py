@@ -69,7 +69,7 @@ class Engine:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self._prefix: list[str] = []
-        self._variables = {"PATH": os.environ["PATH"], "HOME": str(directory)}
+        self._variables = {"PATH": os.environ["PATH"], "HOME": str(directory), "TMPDIR": str(directory)}
         for name, text in (("CONTAINERS_CONF", _ENGINE_CONF), ("CONTAINERS_STORAGE_CONF", _STORAGE_CONF)):
             (directory / name).write_text(text.format(directory=directory))
             self._variables[name] = str(directory / name)
@@ -108,7 +108,7 @@ class Engine:
         self.run(
             "mmdebstrap", "--variant=minbase", "--dpkgopt=force-unsafe-io", *unwanted,
             *(f"--aptopt={it}" for it in Path("/etc/apt/apt.conf.d").glob("*") if _is_for_downloads(it)),
-            "bookworm", archive,
+            '--aptopt=Acquire::Languages "none"', "bookworm", archive,
         )  # fmt: skip
         self.run("unshare", "--mount", "podman", "import", archive, "localhost/base")
         archive.unlink()

@@ -4,13 +4,14 @@ import json
 import os
 import shutil
 import sys
-import time
+from collections.abc import Iterator
 from pathlib import Path
 from subprocess import CompletedProcess
 
 import pytest
 
 from tests.container.engine import ROOT, RUN, Engine, missing
+from tests.launcher.resources import small_disk
 from tests.minio_server import S3Server
 from tests.waiting import until
 
@@ -53,7 +54,7 @@ class Project:
 
     def wait(self, condition, what: str) -> None:
         """Wait with long pauses, because each check starts several processes."""
-        until(lambda: condition() or time.sleep(1), what, within_s=400)
+        until(condition, what, within_s=400, every_s=1)
 
     def log(self, container: str) -> str:
         done = self.engine.attempt("podman", "logs", container)
@@ -121,6 +122,9 @@ def check_image(engine: Engine) -> None:
     assert image["Size"] - base["Size"] <= ADDED_MAX_BYTES
     assert image["User"] == "10001:10001"
     assert image["Healthcheck"]["Test"] == ["CMD", "dws", "host", "ready"]
+    script = Path(__file__).with_name("check_packages.py").read_text()
+    pins = (ROOT / "constraints.txt").read_text().split()
+    engine.run(*RUN, "--network=none", "--read-only", "--entrypoint=python", "dws", "-c", script, *pins)
 
 
 def check_misplaced_volume(engine: Engine) -> None:
@@ -225,22 +229,28 @@ def check_three_hosts(project: Project, content: str) -> None:
     assert project.curl(f"{S3}/media/hello.txt") == "hello\n"
 
 
-def test_compose_files_keep_their_data_when_the_containers_are_recreated(tmp_path: Path) -> None:
-    """This is a single test, so that parallel pytest processes do not each build the image."""
+@pytest.fixture
+def engine(tmp_path: Path) -> Iterator[Engine]:
     if lacking := missing():
         pytest.skip(f"containers need {', '.join(lacking)}")
-    engine = Engine(tmp_path)
-    engine.build_base()
-    engine.build()
+    # The build creates and deletes tens of thousands of files, which is much faster in memory.
+    with small_disk(tmp_path, 16 << 30):
+        engine = Engine(tmp_path)
+        engine.build_base()
+        engine.build()
+        with engine.isolated():
+            yield engine
+
+
+def test_compose_files_keep_their_data_when_the_containers_are_recreated(engine: Engine) -> None:
+    """This is a single test, so that parallel pytest processes do not each build the image."""
     check_image(engine)
+    check_misplaced_volume(engine)
     content = os.urandom(1 << 20).hex()
-    with engine.isolated():
-        check_misplaced_volume(engine)
-        for name, check in (("one-host", check_one_host), ("three-hosts", check_three_hosts)):
-            project = Project(engine, name)
-            try:
-                check(project, content)
-            finally:
-                print(*map(project.log, project.containers), sep="\n")
-                engine.run("podman", "rm", "--all", "--force", "--time=0")
-    shutil.rmtree(tmp_path / "storage")
+    for name, check in (("one-host", check_one_host), ("three-hosts", check_three_hosts)):
+        project = Project(engine, name)
+        try:
+            check(project, content)
+        finally:
+            print(*map(project.log, project.containers), sep="\n")
+            engine.run("podman", "rm", "--all", "--force", "--time=0")
