@@ -1,14 +1,13 @@
 """Another dws inside the test hosts' own network, as the store for their backups."""
 
-import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from dws.runtime.processes import node_environment
 from tests.deploy.hosts import OUTSIDE, Host
-from tests.waiting import until
+from tests.deploy.several import poll
+from tests.launcher.commands import spawn_dws
 
 _URL, _USER, _PASSWORD = f"http://{OUTSIDE}:9000", "store", "password-of-the-store"
 
@@ -22,14 +21,12 @@ def with_store(commands: str) -> str:
 @contextmanager
 def backup_store(host: Host, directory: Path) -> Iterator[None]:
     """Run the store, with a bucket named `backups`."""
-    command = [
-        "nsenter", f"--net=/proc/{host.net}/ns/net", sys.executable, "-P", "-m", "dws", "host", "run",
-        "--data", directory, "--http-bind", OUTSIDE, "--s3-port", "9000",
-    ]  # fmt: skip
+    inside = ["nsenter", f"--net=/proc/{host.net}/ns/net", sys.executable]
+    command = ["host", "run", "--data", directory, "--http-bind", OUTSIDE, "--s3-port", 9000]
     variables = {"DWS_ROOT_USER": _USER, "DWS_ROOT_PASSWORD": _PASSWORD, "DWS_BUCKETS": "backups"}
-    with subprocess.Popen(command, env=node_environment() | variables) as process:
+    with spawn_dws(*command, env=variables, launcher=inside, stdout=None, stderr=None) as process:
         try:
-            until(lambda: not host.attempt(f"curl -f {_URL}/_dws/readyz").returncode, "the store is ready")
+            poll(lambda: not host.attempt(f"curl -f {_URL}/_dws/readyz").returncode, "the store is ready")
             yield
         finally:
             process.terminate()

@@ -1,11 +1,7 @@
-"""Hosts of their own on this machine: containers in which systemd is PID 1, on a network that leads nowhere.
+"""Test hosts: containers in which systemd is PID 1, on a network without a route to the outside.
 
-Each has this machine's /usr, read-only but for /usr/local/bin. The rest of its file system is empty and in
-memory: a Debian without a setting. With a disk it finds its own part again when it is switched on again.
-What lives here: starting and ending them, and running commands there.
-What must not: what is installed and expected (test_three_hosts.py).
-
-It takes root, systemd-nspawn, and a kernel that lets it. `Missing` says what there is not.
+Each host has this machine's /usr, which is read-only except for /usr/local/bin. The rest of its file system
+starts empty and is in memory. The hosts need root, systemd-nspawn, and a kernel that allows containers.
 """
 
 import os
@@ -15,17 +11,17 @@ import subprocess
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from types import TracebackType
 from typing import Final, Self
 
 import psutil
 
+from tests.launcher.resources import child_cgroup, joining, own_cgroup
 from tests.waiting import until
 
 #: The packages of Debian that bring these commands: .ci/run installs them.
 COMMANDS: Final = {"systemd-nspawn": "systemd-container", "ip": "iproute2", "nsenter": "util-linux"}
 BRIDGE: Final = "dws"
-#: Of a process of this machine that is in their network.
+#: The address of this machine's processes in the hosts' network.
 OUTSIDE: Final = "192.0.2.1"
 #: What is on a host's disk, if it has one.
 _ON_DISK: Final = ("etc", "srv", "usr/local/bin", "var")
@@ -33,12 +29,13 @@ _ENVIRONMENT: Final = {
     "PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin",
     "HOME": "/root",
     "LANG": "C.UTF-8",
+    "PIP_NO_INDEX": "1",
+    "PIP_FIND_LINKS": "/root/wheels",
 }
-#: Of this machine's /usr the containers start no more than the network, whatever else is installed.
+#: The containers start only the network, whichever services this machine has installed.
 _PRESET: Final = "enable systemd-networkd.service\nenable systemd-networkd-wait-online.service\ndisable *\n"
-#: The network would be up only when nobody had answered for some seconds.
+#: IPv6 autoconfiguration would delay the network by several seconds.
 _NO_IPV6: Final = "LinkLocalAddressing=no\nIPv6AcceptRA=no\n"
-_BOOTS_WITHIN_S: Final = 120.0
 
 
 class Missing(Exception):
@@ -47,7 +44,7 @@ class Missing(Exception):
 
 @contextmanager
 def network() -> Iterator[int]:
-    """A network namespace with a bridge in it, where it is OUTSIDE; the id of a process that is there."""
+    """Create a network namespace with a bridge at OUTSIDE, and yield the id of a process in it."""
     if os.geteuid() != 0:
         raise Missing("containers take root")
     for command, package in COMMANDS.items():
@@ -68,9 +65,9 @@ def network() -> Iterator[int]:
 
 
 class Host:
-    """One host, up until it is left. `shared` are directories of this machine, by their path there.
+    """A host that is switched on while its context is entered.
 
-    disk: a directory of this machine for what it is to find again when it is entered once more.
+    `shared` maps paths on the host to directories of this machine. `disk` keeps its files between boots.
     """
 
     def __init__(
@@ -113,27 +110,25 @@ class Host:
         ]  # fmt: skip
 
     def __enter__(self) -> Self:
-        groups = [self._groups.enter_context(_own_group(path, self.name)) for path in _systemds_groups()]
-        join = "".join(f"echo $$ > {group}/cgroup.procs && " for group in groups)
+        # Two containers in one cgroup would take each other's units for their own.
+        parents = filter(None, map(own_cgroup, ["name=systemd", ""]))
+        groups = [self._groups.enter_context(child_cgroup(parent, self.name)) for parent in parents]
         with self._log.open("w") as log:
             self._nspawn = subprocess.Popen(
-                ["sh", "-c", f'{join}exec "$@"', "sh", *self._command],
-                stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-            )  # fmt: skip
+                [*joining(groups), *self._command], stdin=subprocess.DEVNULL, stdout=log, stderr=log
+            )
         try:
-            until(self._is_up, f"{self.name} is up", _BOOTS_WITHIN_S)
+            until(self._is_up, f"{self.name} is up", every_s=0.2)
         except (AssertionError, Missing) as error:
             self.close()
             raise Missing(f"no container with systemd comes up: {error}: {self.log[-2000:]}") from None
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def close(self) -> None:
-        """As if it were unplugged: nothing in it is to outlive the test."""
+        """Kill all the host's processes, as a power cut does."""
         if leader := self._leader():
             with suppress(ProcessLookupError):
                 os.kill(leader, signal.SIGKILL)
@@ -143,8 +138,8 @@ class Host:
         self._groups.close()
 
     def switch_off(self) -> None:
-        """As its power button does: every service is told to stop, and may take its time."""
-        # It may be gone before the command has its answer.
+        """Shut the host down cleanly."""
+        # The shutdown may kill this command.
         self.attempt("systemctl poweroff")
         until(lambda: self._nspawn.poll() is not None, f"{self.name} is off")
         self.close()
@@ -158,7 +153,7 @@ class Host:
         return self._log.read_text("utf-8", "replace")
 
     def run(self, command: str, **more: str) -> str:
-        """What a shell of root's prints there; fails unless it succeeds. `more` are variables."""
+        """Return the output of a script that must succeed. It runs as root, with the variables in `more`."""
         done = self.attempt(command, **more)
         assert done.returncode == 0, f"{self.name}: {command}: status {done.returncode}\n{done.stdout}"
         return done.stdout
@@ -173,12 +168,12 @@ class Host:
         )  # fmt: skip
 
     def fetched(self, url: str) -> str:
-        """What a browser there is given."""
+        """Return the body of a GET request from this host."""
         code = f"from urllib.request import urlopen; print(urlopen('{url}', timeout=60).read().decode())"
         return self.run(f'python3 -c "{code}"')
 
     def _leader(self) -> int:
-        """Its PID 1, by its id here; 0 if there is none yet. systemd-nspawn has other children before."""
+        """Return this machine's id of the host's PID 1, or 0. At first, nspawn has only other children."""
         if not self.is_on:
             return 0
         with suppress(psutil.Error):
@@ -194,37 +189,4 @@ class Host:
         return self.attempt("systemctl is-active multi-user.target").returncode == 0
 
 
-#: By their names.
 Hosts = dict[str, Host]
-
-
-def _systemds_groups() -> list[Path]:
-    """This process's control groups in the hierarchies where systemd keeps its units."""
-    found = []
-    for line in Path("/proc/self/cgroup").read_text().splitlines():
-        _, controllers, path = line.split(":", 2)
-        places = {"name=systemd": ["systemd"], "": ["unified", ""]}.get(controllers, [])
-        mounts = [Path("/sys/fs/cgroup") / place for place in places]
-        found += [mount / path.lstrip("/") for mount in mounts if (mount / "cgroup.procs").exists()][:1]
-    return found
-
-
-@contextmanager
-def _own_group(parent: Path, name: str) -> Iterator[Path]:
-    """Two containers in one would take each other's units for their own."""
-    group = parent / f"dws-test-{os.getpid()}-{name}"
-    group.mkdir()
-    yield group
-    for directory, _, _ in os.walk(group, topdown=False):
-        until(lambda: _removed(Path(directory)), f"{directory} is empty")  # noqa: B023
-
-
-def _removed(group: Path) -> bool:
-    """The kernel takes its time with processes that have ended."""
-    try:
-        group.rmdir()
-    except FileNotFoundError:
-        pass
-    except OSError:
-        return False
-    return True

@@ -10,7 +10,7 @@ from typing import Any
 
 from tests.deploy.hosts import Host
 from tests.deploy.pages import Page, configure
-from tests.waiting import until
+from tests.deploy.several import poll
 
 PAGE = Page("operations/maintenance.md")
 MONITORING = Page("operations/monitoring.md")
@@ -32,18 +32,14 @@ def has_live(host: Host, count: int) -> bool:
     return [server["state"] for server in servers(host)].count("alive") == count
 
 
-def operate(balancer: Host, first: Host, second: Host, site: str) -> None:
-    hosts = [balancer, first, second]
-    page = first.fetched(site)
-    until(lambda: is_healthy(first), "all is well to begin with")
+def operate(balancer: Host, first: Host, second: Host) -> None:
+    poll(lambda: is_healthy(first), "all is well to begin with")
     back_up_and_restore(first)
     restart(first, second)
     add_one(balancer)
     take_away(first, second)
     lose_a_disk(second)
-    move_the_balancer(hosts, first)
-    update(hosts)
-    assert second.fetched(site) == page
+    move_the_balancer([balancer, first, second], first)
 
 
 def back_up_and_restore(host: Host) -> None:
@@ -61,33 +57,33 @@ def back_up_and_restore(host: Host) -> None:
 def restart(host: Host, other: Host) -> None:
     host.run(PAGE.commands("Restart a host")[0].replace("dws-1", host.name))
     host.run(f"systemctl restart dws-webserver@{host.name}")
-    until(lambda: is_healthy(other), f"{host.name} is back")
+    poll(lambda: is_healthy(other), f"{host.name} is back")
 
 
 def add_one(host: Host) -> None:
     host.run(f"systemctl enable --now {NEW_SERVER}")
-    until(lambda: has_live(host, 3), "the new server is alive")
+    poll(lambda: has_live(host, 3), "the new server is alive")
     # It ends when old copies were dropped, a minute after the last change.
     host.run(PAGE.commands("Add a host or a disk")[1].strip() + " --no-wait")
-    until(lambda: all(server["pages"] for server in servers(host)), "it gets old pages")
+    poll(lambda: all(server["pages"] for server in servers(host)), "it gets old pages")
 
 
 def take_away(host: Host, other: Host) -> None:
     drain, forget = "".join(PAGE.commands("Remove a disk")).replace("dws-1-disk2", host.name).splitlines()
     other.run(drain)
     host.run(f"systemctl disable --now dws-webserver@{host.name}")
-    until(lambda: other.attempt(forget).returncode == 0, f"{host.name} is forgotten")
-    until(lambda: is_healthy(other), "nobody misses it")
+    poll(lambda: other.attempt(forget).returncode == 0, f"{host.name} is forgotten")
+    poll(lambda: is_healthy(other), "nobody misses it")
 
 
 def lose_a_disk(host: Host) -> None:
     unit = f"dws-webserver@{host.name}"
     host.run(f"systemctl stop {unit}; rm -r /var/lib/dws/webserver/{host.name}; systemctl start {unit}")
     forget = re.compile(r"dws node forget \S+ --number \d+")
-    until(lambda: has_live(host, 2), "it has joined as a new server")
-    told = until(lambda: forget.search(host.attempt("dws doctor").stdout), "advice to forget the dead one")
+    poll(lambda: has_live(host, 2), "it has joined as a new server")
+    told = poll(lambda: forget.search(host.attempt("dws doctor").stdout), "advice to forget the dead one")
     host.run(told[0])
-    until(lambda: is_healthy(host), "every page has its copies again")
+    poll(lambda: is_healthy(host), "every page has its copies again")
 
 
 def move_the_balancer(hosts: list[Host], to: Host) -> None:
@@ -96,18 +92,18 @@ def move_the_balancer(hosts: list[Host], to: Host) -> None:
         host.run(f"echo '192.0.2.10 {NAME}' >> /etc/hosts")
         configure(host, f'balancer = "tcp://{NAME}:5600"')
         host.run("systemctl restart 'dws-*'")
-    until(lambda: is_healthy(to), "all find the balancer by its name")
+    poll(lambda: is_healthy(to), "all find the balancer by its name")
     old = hosts[0]
     old.run("systemctl disable --now dws-balancer; tar -C / -cf wheels/balancer.tar var/lib/dws/balancer")
     to.run("tar -C / -xf wheels/balancer.tar; systemctl enable --now dws-balancer")
     for host in hosts:
         host.run(f"echo '192.0.2.11 {NAME}' > /etc/hosts")
-    until(lambda: is_healthy(to), "all have followed it")
+    poll(lambda: is_healthy(to), "all have followed it")
 
 
-def update(hosts: list[Host]) -> None:
+def update(hosts: list[Host], with_dependencies: bool) -> None:
     script, wait = PAGE.commands("Update")
     for host in reversed(hosts):
-        host.run(f"cd wheels; {script}", PIP_NO_INDEX="1", PIP_FIND_LINKS=".")
-        until(lambda host=host: host.attempt(wait).returncode == 0, f"all is well after {host.name}'s update")
+        host.run(f"cd wheels; {script}", PIP_NO_DEPS=str(not with_dependencies))
+        poll(lambda host=host: host.attempt(wait).returncode == 0, f"all is well after {host.name}'s update")
         script = re.sub(r".*/pip install .*\n", "", script)  # the hosts share /opt/dws

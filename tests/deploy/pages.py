@@ -5,12 +5,12 @@ from pathlib import Path
 
 from tests.deploy.hosts import Host
 
-_DOCS = Path(__file__).resolve().parents[2] / "docs"
+ROOT = Path(__file__).resolve().parents[2]
 
 
 class Page:
     def __init__(self, name: str) -> None:
-        self._text = (_DOCS / name).read_text("utf-8")
+        self._text = (ROOT / "docs" / name).read_text("utf-8")
 
     def section(self, heading: str) -> str:
         return self._text.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]

@@ -7,9 +7,10 @@ import pytest
 
 from tests.deploy.hosts import Host
 from tests.deploy.pages import Page
+from tests.waiting import until
 
 PAGE = Page("operations/high-availability.md")
-SURVIVES = "The cluster survives the failure of any one host."
+_SURVIVES = "The cluster survives the failure of any one host."
 #: What Debian's package does besides bringing files and starting its service.
 ETCDS_PACKAGE = """
 id etcd || useradd --system --home-dir /var/lib/etcd etcd
@@ -25,8 +26,13 @@ def join(member: Host, new: Host) -> None:
     new.run(f"/opt/dws/bin/dws setup --join {member.run('dws host invite 2>/dev/null')}")
 
 
-def survives(host: Host) -> bool:
-    return SURVIVES in host.attempt("dws host ls").stdout
+def poll(condition, what: str):
+    """Wait with long pauses, for a condition that takes seconds and whose check starts processes."""
+    return until(condition, what, every_s=2)
+
+
+def wait_until_redundant(host: Host) -> None:
+    poll(lambda: _SURVIVES in host.attempt("dws host ls").stdout, "the cluster survives the loss of any host")
 
 
 def leader(host: Host) -> str:

@@ -9,18 +9,16 @@ all three hosts share. It stands for a database server, which is no part of dws 
 
 import json
 import shutil
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from tests.deploy.hosts import Host, Hosts
-from tests.deploy.installing import install_program
-from tests.deploy.pages import Page
-from tests.deploy.several import SURVIVES, join, leader, needs_etcd, survives
+from tests.deploy.pages import ROOT, Page
+from tests.deploy.several import join, leader, needs_etcd, poll, wait_until_redundant
 from tests.deploy.visitor import Visitor
-from tests.waiting import until
 
-ROOT = Path(__file__).resolve().parents[2]
 PAGE = Page("guides/apps.md")
 SERVICE = "Run an app with systemd"
 ADDRESSES = {"front": "192.0.2.10", "web-1": "192.0.2.11", "web-2": "192.0.2.12", "web-3": "192.0.2.13"}
@@ -33,11 +31,10 @@ KEPT = 500
 
 def set_up(first: Host, others: list[Host], front: Host) -> None:
     """The front host joins last, so it gets no vote. Its gateway is the visitor's."""
-    install_program(first)
     first.run("/opt/dws/bin/dws setup")
     for host in others:
         join(first, host)
-    until(lambda: survives(first), SURVIVES)
+    wait_until_redundant(first)
     front.run(f"mkdir /etc/dws; echo DWS_HTTP_BIND={front.address} > /etc/dws/dws.env")
     join(first, front)
 
@@ -49,8 +46,8 @@ def add_apps(hosts: list[Host]) -> None:
         assert host.disk
         shutil.copytree(GUESTBOOK, host.disk / "srv" / "guestbook")
         shutil.copytree(POLLS, host.disk / "srv" / "polls")
-        host.run(need, PIP_NO_INDEX="1", PIP_FIND_LINKS="wheels")
-    first.run("/opt/dws/bin/pip install django", PIP_NO_INDEX="1", PIP_FIND_LINKS="wheels")
+        host.run(need)
+    first.run("/opt/dws/bin/pip install django")
     first.run("dws put /opt/dws/share/dws/site && dws put /srv/guestbook/site --to /")
 
     of_project = "cd /srv/polls; export PATH=/opt/dws/bin:$PATH"
@@ -82,10 +79,13 @@ def is_whole(host: Host) -> bool:
     )
 
 
-def come_back(host: Host, visitor: Visitor, other: Host) -> None:
-    visitor.goes_on(3)
+def interrupt(host: Host, stop: Callable[[Host], None], visitor: Visitor, other: Host) -> None:
+    with visitor.at_full_speed():
+        visitor.goes_on(1)
+        stop(host)
+        visitor.goes_on(3)
     host.__enter__()
-    until(lambda: is_whole(other), f"{host.name} is back")
+    poll(lambda: is_whole(other), f"{host.name} is back")
 
 
 def check(visitor: Visitor, host: Host) -> None:
@@ -105,17 +105,12 @@ def test_apps_stay_available_when_the_leaders_host_goes_down(hosts: Hosts, tmp_p
     front, *others = hosts.values()
     set_up(others[0], others[1:], front)
     add_apps(others)
-    until(lambda: is_whole(front), "all processes of both apps are there")
+    poll(lambda: is_whole(front), "all processes of both apps are there")
 
     visitor = Visitor(f"http://{front.address}:8080")
     with visitor.visiting(front.net, tmp_path):
-        visitor.goes_on(2)
-        host = hosts[leader(front)]
-        host.switch_off()
-        come_back(host, visitor, front)
+        interrupt(hosts[leader(front)], Host.switch_off, visitor, front)
         assert not visitor.unsure
-        host = hosts[leader(front)]
-        host.close()
-        come_back(host, visitor, front)
+        interrupt(hosts[leader(front)], Host.close, visitor, front)
     print(f"{visitor.rounds} rounds; what may have failed: {visitor.unsure}")
     check(visitor, front)

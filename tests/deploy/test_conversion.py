@@ -8,23 +8,15 @@ import pytest
 from dws.cli.setup.settings_file import ONE_COPY
 from tests.deploy.hosts import Host, Hosts
 from tests.deploy.installing import PAGE as INSTALLING
-from tests.deploy.installing import give_keys, install, install_program
+from tests.deploy.installing import give_keys, install_units
 from tests.deploy.pages import Page, configure
-from tests.deploy.several import ETCDS_PACKAGE, PAGE, SURVIVES, needs_etcd, survives
+from tests.deploy.several import ETCDS_PACKAGE, PAGE, needs_etcd, wait_until_redundant
 from tests.waiting import until
 
 ADDRESSES = {"one": "192.0.2.11", "two": "192.0.2.12", "three": "192.0.2.13"}
 [CONVERT] = INSTALLING.commands("Convert to one service")
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800), needs_etcd]
-
-
-@pytest.fixture
-def empty(hosts: Hosts) -> list[Host]:
-    """Hosts that have only the program."""
-    if hosts["one"].attempt("test -e /opt/dws/bin/dws").returncode:
-        install_program(hosts["one"])
-    return [*hosts.values()]
 
 
 def identity(host: Host) -> object:
@@ -84,9 +76,9 @@ def convert_two_hosts(first: Host, second: Host) -> None:
     convert(second, before, listeners(second))
 
 
-def test_separate_services_convert_and_then_grow_by_invitation(empty: list[Host]) -> None:
-    first, second, third = empty
-    install(first, is_first=False)
+def test_separate_services_convert_and_then_grow_by_invitation(hosts: Hosts) -> None:
+    first, second, third = hosts.values()
+    install_units(first)
     give_keys(first, [])
     configure(first, 'keys = "/etc/dws/keys"\n[serve.webserver]\nhttp_port = -1')
     configure(first, '[serve.gateway]\nmode = "proxy"')
@@ -99,11 +91,11 @@ def test_separate_services_convert_and_then_grow_by_invitation(empty: list[Host]
     for verb in ("daemon-reload", "enable"):
         kill_after(third, verb, command)
     third.run(command)
-    until(lambda: survives(third), SURVIVES)
+    wait_until_redundant(third)
 
 
-def test_script_for_separate_services_works_on_new_hosts(empty: list[Host]) -> None:
-    first, second, _ = empty
+def test_script_for_separate_services_works_on_new_hosts(hosts: Hosts) -> None:
+    first, second, _ = hosts.values()
     first.run("/opt/dws/bin/dws setup")
     join_by_address(first, second)
     first.run("systemctl enable --now dws-s3")
@@ -128,31 +120,31 @@ def start_etcd(host: Host) -> None:
     host.run(f"{ETCDS_PACKAGE}cat > /etc/default/etcd <<'END'\n{text}END\nsystemctl start --no-block etcd")
 
 
-def test_hosts_with_the_operators_etcd_convert_one_by_one(empty: list[Host]) -> None:
-    first, second, third = empty
+def test_hosts_with_the_operators_etcd_convert_one_by_one(hosts: Hosts) -> None:
+    first, second, third = hosts.values()
     peers = PAGE.commands("Use your own etcd")[0].split()[-1]
-    balancers = ",".join(f"tcp://{host.address}:5600" for host in empty)
-    for host in empty:
-        install(host, is_first=False)
+    balancers = ",".join(f"tcp://{host.address}:5600" for host in hosts.values())
+    for host in hosts.values():
+        install_units(host)
         start_etcd(host)
     give_keys(first, [second, third])
-    for host in empty:
+    for host in hosts.values():
         configure(host, f'balancer = "{balancers}"\nkeys = "/etc/dws/keys"\n[serve]\nbind = "{host.address}"')
         configure(host, f'[serve.balancer]\npeers = "{peers}"')
         host.run(f"systemctl enable --now dws-balancer dws-gateway dws-webserver@web-{host.name}")
-    for host in empty:
+    for host in hosts.values():
         host.run("dws setup")
     first.run("echo text | dws put - --to /page")
     before = identity(first)
-    for host in empty:
+    for host in hosts.values():
         convert(host, before, listeners(host))
-    until(lambda: survives(first), SURVIVES)
+    wait_until_redundant(first)
 
-    for host in empty:
+    for host in hosts.values():
         host.run("systemctl kill --signal=KILL etcd; systemctl stop etcd; rm -r /var/lib/etcd/default")
-    for host in empty:
+    for host in hosts.values():
         start_etcd(host)
-    recover_from_lost_etcd_data(empty)
+    recover_from_lost_etcd_data([first, second, third])
 
 
 def recover_from_lost_etcd_data(hosts: list[Host]) -> None:
@@ -162,5 +154,5 @@ def recover_from_lost_etcd_data(hosts: list[Host]) -> None:
 
     newest = max(hosts, key=applied_entries)
     newest.run(PAGE.commands("Recover from a lost majority")[0].replace(" recover ", " recover --yes "))
-    until(lambda: survives(newest), SURVIVES)
+    wait_until_redundant(newest)
     assert {host.run("dws get /page -o -") for host in hosts} == {"text\n"}

@@ -17,10 +17,10 @@ import pytest
 from dws.backup.encrypted.keys import RecoveryKey
 from tests.deploy.authority import FLAGS, ISSUING_ROOT, authority, point
 from tests.deploy.backup_store import backup_store, with_store
-from tests.deploy.conftest import ROOT
 from tests.deploy.hosts import Host, Hosts
-from tests.deploy.pages import Page
-from tests.deploy.several import ETCDS_PACKAGE, SURVIVES, needs_etcd, survives
+from tests.deploy.installing import PIP_COMMANDS
+from tests.deploy.pages import ROOT, Page
+from tests.deploy.several import ETCDS_PACKAGE, needs_etcd, poll, wait_until_redundant
 from tests.pebble import needs_pebble
 from tests.waiting import until
 
@@ -46,7 +46,7 @@ MAPPING = re.compile(r"^\w+-\w+ \S+ (\S+ \S+ \d+).*?^Rss: +(\d+).*?^Anonymous: +
 def follow(host: Host, commands: str) -> str:
     """Run commands of the guide in the directory that has the wheel."""
     commands = re.sub(r"--acme \S+", rf"\g<0> {FLAGS}", commands)
-    return host.run(f"cd wheels\n{commands}", PIP_NO_INDEX="1", PIP_FIND_LINKS=".")
+    return host.run(f"cd wheels\n{commands}")
 
 
 def visit(visitor: Host, gateway: str, url: str, flags: str = "") -> str:
@@ -91,8 +91,9 @@ def test_the_guide_has_at_most_five_commands() -> None:
 
 def go_online(first: Host, visitor: Host) -> dict[str, str]:
     """Return the variables of the admin key."""
-    *install, setup, deploy = INSTALL.splitlines()
-    follow(first, "\n".join(install))
+    apt, *install, setup, deploy = INSTALL.splitlines()
+    assert install == PIP_COMMANDS, "the guide differs from the commands that have filled /opt/dws"
+    follow(first, apt)
     first.run("systemd-run --unit=other-server --service-type=exec python3 -m http.server -d /srv 80")
     until(lambda: public_ports(first) == {80}, "another web server listens")
     assert "port 80 is in use by python3" in first.attempt(f"{setup} {FLAGS}").stdout
@@ -196,7 +197,7 @@ def grow_under_load(first: Host, second: Host, third: Host, visitor: Host, token
     assert [len(each.splitlines()) for each in commands] == [1, 1]
     assert "2 copies" in join(first, second, *commands)
     join(second, third, *commands)
-    until(lambda: survives(third), SURVIVES)
+    wait_until_redundant(third)
     visitor.run("touch /srv/stop")
     until(lambda: visitor.attempt("systemctl is-active load").returncode, "the load has checked its pages")
     print(logged := visitor.run("journalctl --sync; journalctl -o cat -u load"))
@@ -205,7 +206,7 @@ def grow_under_load(first: Host, second: Host, third: Host, visitor: Host, token
     assert states == ["inactive", "inactive", "active"], "only an etcd with data keeps running"
     third.run("systemctl disable --now etcd")
     assert public_ports(third) == {80, 443, *range(5600, 5606), 5610, 5611}
-    until(lambda: not findings(second), "dws doctor finds nothing")
+    poll(lambda: not findings(second), "dws doctor finds nothing")
 
 
 def check_idle_memory(host: Host) -> None:
@@ -229,20 +230,20 @@ def add_disk(host: Host) -> None:
     assert "4 web servers" in host.run(f"{MOUNT}; {command}")
 
 
-def switch_off_in_turn(members: list[Host], visitor: Host, key: dict[str, str]) -> None:
+def switch_off_in_turn(chosen: list[Host], members: list[Host], visitor: Host, key: dict[str, str]) -> None:
     """The last host comes back without its second disk."""
-    for host in members:
-        until(lambda host=host: survives(host), SURVIVES)
+    for host in chosen:
+        wait_until_redundant(host)
         host.switch_off()
         for other in members:
             if other is not host:
                 check_serving(visitor, other, key, f"{other.name}-without-{host.name}")
         host.__enter__()
-    last = members[-1]
-    until(lambda: "/mnt/second/dws is missing" in last.attempt("dws host ls").stdout, "the disk is missed")
+    last = chosen[-1]
+    poll(lambda: "/mnt/second/dws is missing" in last.attempt("dws host ls").stdout, "the disk is missed")
     check_serving(visitor, last, key, "without-a-disk")
     last.run(MOUNT)
-    until(lambda: not findings(last), "the disk is back in use")
+    poll(lambda: not findings(last), "the disk is back in use")
 
 
 def replace_dead_host(dead: Host, survivors: list[Host], new: Host, key: dict[str, str]) -> None:
@@ -251,7 +252,7 @@ def replace_dead_host(dead: Host, survivors: list[Host], new: Host, key: dict[st
     dead.close()
     print(survivors[0].run(remove.replace("NAME", dead.name)))
     join(survivors[0], new, invite, setup)
-    until(lambda: survives(new), SURVIVES)
+    wait_until_redundant(new)
     assert s3(survivors[0], new, key, "first") == "first 200"
     assert [installed_state(host) for host in survivors] == before
 
@@ -307,7 +308,9 @@ def store(hosts: Hosts, tmp_path: Path) -> Iterator[None]:
 @pytest.mark.timeout(1800)
 @needs_pebble
 @needs_etcd
-def test_guide_sets_up_https_on_an_empty_host_and_grows_to_three_hosts(hosts: Hosts, tmp_path: Path) -> None:
+def test_guide_sets_up_https_on_an_empty_host_and_grows_to_three_hosts(
+    hosts: Hosts, tmp_path: Path, is_release_run: bool
+) -> None:
     first, second, third, fourth = hosts.values()
     for host in hosts.values():
         host.run(f"install /dev/stdin /usr/local/bin/apt <<'END'\n{APT}END")
@@ -324,7 +327,8 @@ def test_guide_sets_up_https_on_an_empty_host_and_grows_to_three_hosts(hosts: Ho
     for host in (third, second, first):
         check_idle_memory(host)
     add_disk(third)
-    switch_off_in_turn([first, second, third], fourth, admin)
+    members = [first, second, third]
+    switch_off_in_turn(members if is_release_run else [first, third], members, fourth, admin)
     replace_dead_host(first, [second, third], fourth, admin)
 
     third.close()

@@ -5,17 +5,15 @@ from a directory, since these hosts reach nobody but each other.
 """
 
 import re
-from pathlib import Path
 
 import pytest
 
 from tests.deploy.hosts import Host, Hosts
-from tests.deploy.installing import PAGE, give_keys, install
-from tests.deploy.operations import has_live, operate
-from tests.deploy.pages import configure
+from tests.deploy.installing import PAGE, give_keys, install_units
+from tests.deploy.operations import has_live, operate, update
+from tests.deploy.pages import ROOT, configure
 from tests.waiting import until
 
-ROOT = Path(__file__).resolve().parents[2]
 ADDRESSES = {"balancer": "192.0.2.10", "web-1": "192.0.2.11", "web-2": "192.0.2.12"}
 #: A unit that never ended, as systemctl shows it.
 STEADY = ["NRestarts=0", "ActiveState=active"]
@@ -58,10 +56,12 @@ def rebuild(host: Host) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-def test_operations_docs_install_rebuild_and_operate_a_three_host_cluster(hosts: Hosts) -> None:
+def test_operations_docs_install_rebuild_and_operate_a_three_host_cluster(
+    hosts: Hosts, is_release_run: bool
+) -> None:
     balancer, *others = hosts.values()
     for host in hosts.values():
-        install(host, is_first=host is balancer)
+        install_units(host)
     run_whole_cluster(balancer)
 
     give_keys(balancer, others)
@@ -94,4 +94,6 @@ def test_operations_docs_install_rebuild_and_operate_a_three_host_cluster(hosts:
     assert others[0].fetched(site).strip() == page
     assert state(balancer, "dws-balancer") == STEADY
 
-    operate(balancer, *others, site)
+    operate(balancer, *others)
+    update([balancer, *others], with_dependencies=is_release_run)
+    assert others[1].fetched(site).strip() == page

@@ -23,6 +23,8 @@ from tests.chromium import start
 from tests.waiting import until
 
 _BAD_GATEWAY = 502
+#: The pause between rounds. Without it, the browser uses a whole core.
+_PAUSE_S = 5.0
 #: Of the page that a click led to: how it was answered, how often it was sent on before, and what it lacks.
 #: For an icon, which is "other", the browser asks of its own accord.
 _LOADED = """
@@ -40,6 +42,7 @@ class Visitor:
     def __init__(self, site: str) -> None:
         self._site = site
         self._stop = Event()
+        self._hurry = Event()
         self._visit: Future[None] = Future()
         self.rounds = 0
         self.signed: list[str] = []
@@ -55,6 +58,13 @@ class Visitor:
             self._visit.result()
 
     @contextmanager
+    def at_full_speed(self) -> Iterator[None]:
+        """Leave out the pauses, so that a fault hits requests in flight."""
+        self._hurry.set()
+        yield
+        self._hurry.clear()
+
+    @contextmanager
     def visiting(self, net: int, profile: Path) -> Iterator[None]:
         """Visit the site until this is left; fails if anything did there."""
         with ThreadPoolExecutor(1) as pool:
@@ -63,6 +73,7 @@ class Visitor:
                 yield
             finally:
                 self._stop.set()
+                self._hurry.set()
             self._visit.result()
 
     def _browse(self, net: int, profile: Path) -> None:
@@ -74,6 +85,7 @@ class Visitor:
                 self._sign(f"Round {self.rounds}")
                 self._vote()
                 self.rounds += 1
+                self._hurry.wait(_PAUSE_S)
         finally:
             self._driver.quit()
 
