@@ -85,7 +85,7 @@ class Histogram:
         return self.total_s / self.count if self.count else 0.0
 
     def to_plain(self) -> Plain:
-        buckets = [(index, count) for index, count in enumerate(self._counts) if count]
+        buckets = [(index, count) for index, count in enumerate(self._counts) if count] if self.count else []
         return Plain(self.count, self.total_s, self.least_s, self.most_s, buckets)
 
 

@@ -38,6 +38,7 @@ _DAMAGED_PAGES: Final = 20
 _ROT_BYTES: Final = 20_000
 _ROT_BATCH: Final = 5
 _FREE_ENOUGH: Final = MIB
+_SMALL_DISK_BYTES: Final = GIB
 
 
 class Kill(Fault):
@@ -111,8 +112,7 @@ class Wipe(Fault):
 
     def play(self, stage: Stage) -> None:
         name = stage.victim()
-        before = stage.watch.look()
-        server = server_of(before, name) if before else None
+        server = server_of(stage.status(), name)
         if server is None or not server.pages:
             raise NotObserved(f"{name} stores no pages, so wiping it would test nothing")
         stage.strike(f"{name} is killed and its disk wiped")
@@ -122,8 +122,7 @@ class Wipe(Fault):
         # Its name is free again once the one that it was is dead.
         stage.await_dead(name)
         stage.bring_back(name)
-        after = stage.watch.look()
-        fresh = server_of(after, name) if after else None
+        fresh = server_of(stage.status(), name)
         if fresh is None or fresh.number == server.number:
             raise NotObserved(f"{name} came back with its old identity, so its disk was not wiped")
         stage.await_repaired()
@@ -189,9 +188,7 @@ class Corrupt(Fault):
         stage.await_repaired(goal=False)
 
     def _all_but_one(self, stage: Stage) -> None:
-        told = stage.watch.look()
-        if told is None:
-            raise NotObserved("the balancer does not respond")
+        told = stage.status()
         last = max((server for server in told.servers if server.state == ALIVE), key=lambda one: one.number)
         before = self._count_but(told, last.name)
         stage.strike(f"{last.name} is killed, and comes back when its pages have two copies again")
@@ -274,8 +271,7 @@ class Corrupt(Fault):
                     stage.round.problems.append(f"{name} was returned with wrong content")
 
     def _damaged(self, stage: Stage, name: str) -> int:
-        told = stage.watch.look()
-        return self._count(told, name) if told else 0
+        return self._count(stage.status(), name)
 
     def _count_but(self, told: ClusterStatus, name: str) -> int:
         return sum(server.damaged for server in told.servers if server.name != name)
@@ -296,7 +292,7 @@ class FullDisk(Fault):
     def prepare(self, cluster: DrillCluster) -> None:
         self._victim = cluster.webservers[0]
         try:
-            cluster.small_disk(self._victim, GIB)
+            cluster.small_disk(self._victim, _SMALL_DISK_BYTES)
         except NotPossible as error:
             self._why_quota = str(error)
 

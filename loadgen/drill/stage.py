@@ -103,9 +103,7 @@ class Stage:
 
     def victim(self) -> str:
         """A web server, of those that hold so much that it matters."""
-        told = self.watch.look()
-        if told is None:
-            raise NotObserved("the balancer does not respond")
+        told = self.status()
         pages = {name: server.pages for name in self.cluster.webservers if (server := server_of(told, name))}
         return self.rng.choice(
             [name for name in pages if 2 * pages[name] * len(pages) >= sum(pages.values())]

@@ -1,7 +1,6 @@
 """The bench as a process, with its clusters and peers: a small run, and one that is interrupted."""
 
 import json
-import shutil
 import signal
 import subprocess
 import sys
@@ -78,7 +77,6 @@ def test_interrupted_run_is_reported_and_leaves_no_processes_or_files(tmp_path: 
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.skipif(shutil.which("wrk") is None, reason="wrk is not installed here")
 def test_a_missing_program_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     with running(*small(tmp_path, "--only", "http-nginx-large")) as process:

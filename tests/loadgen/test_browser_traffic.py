@@ -5,6 +5,7 @@ import shutil
 import threading
 from collections import Counter
 from collections.abc import Iterator
+from functools import cache
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
@@ -24,6 +25,11 @@ URL = "http://127.0.0.1:8080/docs"
 PAGES = [f"/{number}.html" for number in range(100)]
 VALIDATORS = {path: f'If-None-Match: "{path}"\r\n' for path in PAGES}
 BODY = b"text " * 100
+
+
+@cache
+def browsers_of(url: str) -> Browsers:
+    return Browsers(url, PAGES)
 
 
 def fields_of(request: str) -> dict[str, str]:
@@ -65,7 +71,7 @@ def test_first_reads_select_each_page_once_in_shuffled_order() -> None:
     ],
 )
 def test_a_request_has_the_fields_for_its_file_type(path: str, destination: str, accept: str) -> None:
-    request = Browsers(URL, PAGES).traffic([path]).request(0)
+    request = browsers_of(URL).traffic([path]).request(0)
     fields = fields_of(request)
     assert request.startswith(f"GET /docs{path} HTTP/1.1\r\n")
     assert len(fields) == 12 and fields["Host"] == "127.0.0.1:8080"
@@ -73,7 +79,7 @@ def test_a_request_has_the_fields_for_its_file_type(path: str, destination: str,
 
 
 def test_paths_are_percent_encoded() -> None:
-    assert Browsers(URL, PAGES).traffic(["/a é.js"]).request(0).startswith("GET /docs/a%20%C3%A9.js ")
+    assert browsers_of(URL).traffic(["/a é.js"]).request(0).startswith("GET /docs/a%20%C3%A9.js ")
 
 
 def test_cookies_and_referrers_vary_and_include_the_site_cookie() -> None:
@@ -90,7 +96,7 @@ def test_cookies_and_referrers_vary_and_include_the_site_cookie() -> None:
 @pytest.mark.parametrize(("share", "least", "most"), [(0.0, 0, 0), (0.4, 1_900, 2_100), (1.0, 5_000, 5_000)])
 def test_a_share_of_requests_carries_the_etag_of_its_own_page(share: float, least: int, most: int) -> None:
     paths = draw_by_zipf(PAGES, 5_000)
-    traffic = Browsers(URL, PAGES).traffic(paths, share, VALIDATORS)
+    traffic = browsers_of(URL).traffic(paths, share, VALIDATORS)
     etags = [(path, fields_of(traffic.request(n)).get("If-None-Match")) for n, path in enumerate(paths)]
     assert all(etag in (None, f'"{path}"') for path, etag in etags)
     assert least <= sum(etag is not None for _, etag in etags) <= most

@@ -3,7 +3,6 @@
 import json
 import os
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -19,12 +18,12 @@ import dws
 from dws.protocol.config import Config
 from loadgen.drill.hosts_cluster import HostsCluster
 from loadgen.drill.lan import Lan, address
+from tests.launcher.commands import run_dws
 from tests.waiting import until
 
 HOSTS = 1, 2, 3
 PAGES = 6
 WITHIN_S = 90.0
-ROOT = Path(__file__).resolve().parents[3]
 
 pytestmark = [
     pytest.mark.slow,
@@ -86,12 +85,9 @@ class Hosts:
         print(f"host {host}: {method} {path} took {time.monotonic() - began:.2f} s")
         return got[-1][1]
 
-    def command(self, host: int, *arguments: str) -> subprocess.CompletedProcess[str]:
+    def report(self, host: int, command: str) -> dict:
         with self.lan.on(host):
-            return subprocess.run(
-                [sys.executable, "-m", "dws", *arguments, "-b", self.balancers],
-                capture_output=True, text=True, timeout=WITHIN_S, cwd=ROOT, check=False,
-            )  # fmt: skip
+            return json.loads(run_dws(command, "--json", "-b", self.balancers, check=False).stdout)
 
 
 @pytest.fixture
@@ -100,8 +96,14 @@ def hosts(tmp_path: Path) -> Iterator[Hosts]:
         yield Hosts(cluster)
 
 
-def test_every_host_serves_requests_during_a_partial_network_partition(hosts: Hosts) -> None:
-    for pair in combinations(HOSTS, 2):
+def test_every_host_serves_requests_during_a_partial_network_partition(
+    hosts: Hosts, is_release_run: bool
+) -> None:
+    # The `pair` drill covers a partition between two followers.
+    with hosts.client(1) as client:
+        until(lambda: is_whole(client.status()), "all servers are there")
+        leader = host_of(client.status().balancers[0].endpoint)
+    for pair in combinations(HOSTS, 2) if is_release_run else [(leader, leader % len(HOSTS) + 1)]:
         names = {f"/{pair[0]}{pair[1]}/{page}": f"{pair} {page}".encode() for page in range(PAGES)}
         with hosts.client(1) as client:
             until(lambda: is_whole(client.status()), "all servers are there")
@@ -110,6 +112,10 @@ def test_every_host_serves_requests_during_a_partial_network_partition(hosts: Ho
             for host in HOSTS:
                 check_pages(hosts, host, names)
                 check_reports(hosts, host, pair)
+
+
+def host_of(endpoint: str) -> int:
+    return next(host for host in HOSTS if address(host) in endpoint)
 
 
 def is_whole(status: Any) -> bool:
@@ -133,9 +139,9 @@ def check_reports(hosts: Hosts, host: int, pair: tuple[int, int]) -> None:
     """They say whether the balancer that leads is reached from there; another one may lead since."""
 
     def is_told() -> bool:
-        told = json.loads(hosts.command(host, "status", "--json").stdout)
-        leads = next(each for each in HOSTS if address(each) in told["balancers"][0]["endpoint"])
-        problems = json.loads(hosts.command(host, "doctor", "--json").stdout)["problems"]
+        told = hosts.report(host, "status")
+        leads = host_of(told["balancers"][0]["endpoint"])
+        problems = hosts.report(host, "doctor")["problems"]
         is_cut_off = "leader-not-reached" in [each["code"] for each in problems]
         return ({host, leads} == set(pair)) == is_cut_off == bool(told["relay"])
 

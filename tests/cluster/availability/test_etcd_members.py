@@ -2,7 +2,6 @@
 
 import datetime
 import ipaddress
-import shutil
 import signal
 import subprocess
 import time
@@ -22,12 +21,10 @@ from dws.runtime.processes import Backoff, NodeProcess
 from dws.stores.etcd import Etcd
 from dws.stores.shared_log import Delete, Has, Item, Put, ReadRange, Transacted, Transaction, Unchanged
 from dws.supervisor import etcd_members
+from tests.cluster.availability.test_several_balancers import needs_etcd
 from tests.waiting import suspend, until
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(not shutil.which("etcd"), reason="there is no etcd (Debian: etcd-server)"),
-]
+pytestmark = [pytest.mark.slow, needs_etcd]
 
 READ = Transaction((), (ReadRange("a"),))
 #: For what takes a moment, on a machine that is slow.

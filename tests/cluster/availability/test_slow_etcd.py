@@ -15,14 +15,12 @@ from dws.protocol.config import Config
 from dws.protocol.limits import BATCH_MAX_PAGES, NAME_MAX_BYTES
 from loadgen.drill.cluster import DrillCluster
 from loadgen.drill.proxy import BACK, FORWARD, TcpProxy
+from tests.cluster.availability.test_several_balancers import needs_etcd
+from tests.launcher.cluster import accepts_uploads
 from tests.waiting import until
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(not shutil.which("etcd"), reason="there is no etcd (Debian: etcd-server)"),
-]
+pytestmark = [pytest.mark.slow, needs_etcd]
 
-STEADY_S = 60.0
 #: For calls that take some seconds, on a machine that is slow.
 PATIENT_S = 120.0
 LINE_BYTES_S = 1e6
@@ -67,12 +65,7 @@ def started(directory: Path) -> Iterator[tuple[ClusterFarFromEtcd, dws.Client]]:
         ClusterFarFromEtcd(directory) as cluster,
         dws.connect(cluster.endpoint, timeout_s=PATIENT_S) as client,
     ):
-        until(
-            lambda: (
-                sum(each.state == "alive" and each.bytes_free > 0 for each in client.status().servers) == 2
-            ),
-            "both servers to join",
-        )
+        until(lambda: sum(map(accepts_uploads, client.status().servers)) == 2, "both servers to join")
         yield cluster, client
 
 
@@ -89,22 +82,21 @@ def in_memory(tmp_path: Path) -> Iterator[Path]:
         yield Path(directory)
 
 
-# A busy disk delays only replies. Distance also delays each handshake, and a handshake and a request together
-# must fit into the 1.4 s timeout of a lease renewal: a timeout closes its connection.
-@pytest.mark.parametrize(("delay_s", "is_far"), [(0.25, True), (1.0, False)])
-def test_leadership_is_stable_despite_slow_etcd_replies(
-    in_memory: Path, delay_s: float, is_far: bool
-) -> None:
+@pytest.mark.timeout(400)
+def test_leadership_is_stable_despite_slow_etcd_replies(in_memory: Path, is_release_run: bool) -> None:
+    # Even the shorter time spans several leases.
+    steady_s = 60.0 if is_release_run else 8.0
     with started(in_memory) as (cluster, client):
-        cluster.answers_late(delay_s, is_far)
-        client.put({"/late": b"1"})
-        lives, puts = cluster.lives(), 0
-        over = time.monotonic() + STEADY_S
-        while time.monotonic() < over:
-            client.put({f"/{puts}": b"1"})
-            puts += 1
-        assert cluster.lives() == lives
-        print(f"{puts} puts in {STEADY_S:g} s")
+        # A busy disk delays only replies. Distance also delays each handshake, and a handshake and a request
+        # together must fit into the 1.4 s timeout of a lease renewal: a timeout closes its connection.
+        for delay_s, is_far in ((0.25, True), (1.0, False)):
+            cluster.answers_late(delay_s, is_far)
+            client.put({f"/{delay_s}/first": b"1"})
+            lives = cluster.lives()
+            over = time.monotonic() + steady_s
+            while (now := time.monotonic()) < over:
+                client.put({f"/{delay_s}/{now}": b"1"})
+            assert cluster.lives() == lives, f"the leader changed with a delay of {delay_s} s"
 
 
 def test_a_balancer_catches_up_with_large_entries_over_a_slow_line(tmp_path: Path) -> None:

@@ -6,7 +6,6 @@ disks show. Nothing is left to chance: a kill, or damage, comes when the bug is 
 
 import json
 import random
-import shutil
 import signal
 import tempfile
 from collections.abc import Callable
@@ -23,6 +22,9 @@ from loadgen.drill import cluster as drill_cluster
 from loadgen.drill import faults, stage
 from loadgen.drill.disks import damage
 from loadgen.drill.proxy import TcpProxy
+from tests.cluster.availability.test_several_balancers import needs_etcd
+from tests.cluster.load.short_drill import shorten
+from tests.launcher.cluster import config_flags
 from tests.launcher.launch import NodeCluster
 from tests.sim.planted import Planted, broken
 from tests.waiting import until
@@ -31,16 +33,14 @@ Make = Callable[..., NodeCluster]
 Plant = Callable[[Planted], None]
 
 ACKNOWLEDGE = Planted(
-    name="acknowledge before fsync",
-    breaks="what is told to be visible is durable",
+    description="acknowledge before fsync",
     module="dws/nodes/balancer.py",
     old="        store.commit(decisions, head.epoch)\n",
     new="        import threading\n"
     "        threading.Thread(target=store.commit, args=(decisions, head.epoch)).start()\n",
 )
 DROP = Planted(
-    name="drop before verified",
-    breaks="a surplus copy is dropped after those that stay were read again",
+    description="drop before verified",
     module="dws/balancer/replication/over_replicated.py",
     old="            effects += self._begin(key, server, share)\n",
     new="            effects += self._begin(key, server, share)\n"
@@ -49,16 +49,14 @@ DROP = Planted(
     "            self._drop(check, now)\n",
 )
 LEASE = Planted(
-    name="answer after the lease",
-    breaks="a balancer answers only while no other can lead",
+    description="answer after the lease",
     module="dws/balancer/ha/election.py",
     old="            if now < self._serves_until:\n",
     # It must not step down either, or a slow machine makes too few requests while two balancers answer.
     new="            self._unanswered_since = None\n            if self._serves_until:\n",
 )
 STALE = Planted(
-    name="confirm a change, and keep the page",
-    breaks="what a gateway answers from memory is visible",
+    description="confirm a change, and keep the page",
     module="dws/client/lease.py",
     old="self._changed[name] = held.told.decision",
     new="self._changed[name] = 0",
@@ -68,9 +66,9 @@ PLANTER = """
 import sys
 
 sys.path.append({directory!r})
-from planted import Planted, plant
+from planted import Planted, _Finder
 
-plant({bug!r})
+sys.meta_path.insert(0, _Finder({bug!r}))
 """
 
 
@@ -86,7 +84,7 @@ def plant(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Plant:
     return plant
 
 
-@pytest.mark.parametrize("bug", [ACKNOWLEDGE, DROP, LEASE, STALE], ids=lambda bug: bug.name)
+@pytest.mark.parametrize("bug", [ACKNOWLEDGE, DROP, LEASE, STALE], ids=lambda bug: bug.description)
 def test_planted_bug_still_applies_to_the_source_and_compiles(bug: Planted) -> None:
     compile(broken(bug), bug.module, "exec")
 
@@ -105,7 +103,7 @@ def test_planted_acknowledgement_before_fsync_loses_the_page(cluster: Make, plan
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("bug", [None, DROP], ids=["as it is", DROP.name])
+@pytest.mark.parametrize("bug", [None, DROP], ids=["as it is", DROP.description])
 def test_last_good_copy_survives_only_if_drops_verify_the_other_copies(
     cluster: Make, plant: Plant, bug: Planted | None
 ) -> None:
@@ -135,6 +133,23 @@ def test_last_good_copy_survives_only_if_drops_verify_the_other_copies(
         until(lambda: running.status().page_copies == [1, 0, 0, 0], "the page has no copy left")
 
 
+@pytest.fixture
+def failed_drill(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., dict]:
+    """Return a function that runs a drill in this process, expects a failure, and returns the report."""
+    # A failed drill leaves its logs in the temporary directory.
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    shorten(monkeypatch.setattr)
+
+    def run(fault: str, *flags: str) -> dict:
+        report = tmp_path / "report.json"
+        small = ["--pages", "20", "--large", "1MiB", "--threads", "2", "--json", str(report)]
+        small += [] if "--layout" in flags else ["--webservers", "3"]
+        assert cli.main(["drill", "--seed", "1", "--fault", fault, *small, *flags]) == 1
+        return json.loads(report.read_text("utf-8"))
+
+    return run
+
+
 def has_stale_read(history: list[HistoryOp]) -> bool:
     """Return True if a read saw a put that had been replaced before the read began."""
     writes = [it for it in history if it.writes and it.outcome == OK]
@@ -149,43 +164,51 @@ def has_stale_read(history: list[HistoryOp]) -> bool:
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.skipif(not shutil.which("etcd"), reason="there is no etcd (Debian: etcd-server)")
+@needs_etcd
 def test_drill_detects_a_partitioned_leader_that_keeps_answering(
-    plant: Plant, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    plant: Plant, failed_drill, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """By the history of those who come to it while others write elsewhere."""
     await_requests = stage.Stage.await_requests
 
     def await_more_requests(self: stage.Stage, when: str) -> None:
-        # A new client must happen to ask the old leader for a page that has changed during the partition.
-        for _ in range(3 if when == "during the partition" else 1):
-            await_requests(self, when)
-        # The planted leader never steps down. Once it has done harm, do not wait for the drill's timeouts.
+        await_requests(self, when)
         history = self.workload.history
+        if when == "during the partition":
+            # A new client must happen to ask the old leader for a page that has changed meanwhile.
+            until(lambda: has_stale_read(history[:]), "a stale read")
+        # The planted leader never steps down. Once it has done harm, do not wait for the drill's timeouts.
         self.watch._trouble = lambda: "a stale read" if has_stale_read(history[:]) else self.cluster.ended()
 
     monkeypatch.setattr(stage.Stage, "await_requests", await_more_requests)
     plant(LEASE)
-    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    report = tmp_path / "report.json"
-    flags = ["--pages", "20", "--large", "1MiB", "--threads", "2", "--webservers", "3", "--json", str(report)]
-    assert cli.main(["drill", "--seed", "1", "--fault", "split", *flags]) == 1
-    problems = json.loads(report.read_text("utf-8"))["problems"]
+    problems = failed_drill("split", "--think", "10ms")["problems"]
     assert any("/drill/" in problem for problem in problems)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_drill_detects_a_gateway_that_serves_stale_pages(
-    plant: Plant, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_drill_detects_a_gateway_that_serves_stale_pages(plant: Plant, failed_drill, monkeypatch) -> None:
+    def await_stale_read(_, played: stage.Stage) -> None:
+        until(lambda: has_stale_read(played.workload.history[:]), "a stale read")
+
+    # This bug does its harm without any fault.
+    monkeypatch.setattr(faults.GatewayFails, "play", await_stale_read)
     plant(STALE)
-    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    report = tmp_path / "report.json"
-    flags = ["--pages", "20", "--large", "1MiB", "--threads", "2", "--webservers", "3", "--json", str(report)]
-    assert cli.main(["drill", "--seed", "1", "--fault", "gateways", "--rounds", "1", *flags]) == 1
-    problems = json.loads(report.read_text("utf-8"))["problems"]
-    assert any("/drill/" in problem for problem in problems)
+    assert any("/drill/" in problem for problem in failed_drill("gateways")["problems"])
+
+
+@pytest.mark.slow
+@pytest.mark.release
+@pytest.mark.timeout(300)
+@needs_etcd
+def test_drill_detects_a_crash_that_the_host_hides_by_a_restart(failed_drill, monkeypatch) -> None:
+    def crash(_, played: stage.Stage) -> None:
+        played.cluster.agents["host-2"].listening_nodes()["webserver"].kill()
+
+    monkeypatch.setattr(faults.HOST_FAULTS["kill"], "play", crash)
+    problems = failed_drill("kill", "--layout", "hosts", "--think", "100ms")["problems"]
+    assert "the webserver of host-2 exited unexpectedly; see host-2.log" in problems
 
 
 # Faults that do no harm
@@ -219,7 +242,7 @@ def change_no_byte(data: Path, bodies: list[bytes]) -> list[int]:
     ids=["hang", "partition", "corrupt"],
 )
 def test_drill_fails_if_its_fault_has_no_effect(
-    fault: str, owner: Any, name: str, idle: Any, told: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    fault: str, owner: Any, name: str, idle: Any, told: str, failed_drill, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def act(*arguments: Any) -> Any:
         # What must follow never comes, so from now on nobody waits long for it.
@@ -229,14 +252,7 @@ def test_drill_fails_if_its_fault_has_no_effect(
         return idle(*arguments)
 
     monkeypatch.setattr(owner, name, act)
-    # The logs that a failed drill leaves.
-    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     # Of two kinds of damage the second: the first waits half a minute for copies to be dropped.
     monkeypatch.setattr(faults.Corrupt, "_all_but_one", lambda *_: None)
-    report = tmp_path / "report.json"
-    flags = ["--webservers", "3", "--pages", "20", "--large", "1MiB", "--threads", "2", "--json", str(report)]
-    for setting, value in PATIENT.items():
-        flags += ["--set", f"{setting}={value}"]
-    assert cli.main(["drill", "--seed", "1", "--fault", fault, *flags]) == 1
-    [played] = json.loads(report.read_text("utf-8"))["rounds"]
+    [played] = failed_drill(fault, "--think", "20ms", *config_flags(PATIENT))["rounds"]
     assert told in played["problems"][0]

@@ -5,11 +5,9 @@ from pathlib import Path
 
 import pytest
 
-import dws
-from dws.supervisor.options import ClusterOptions
-from dws.supervisor.supervisor import Supervisor
 from loadgen.cli import main
 from loadgen.reports.report import from_json
+from tests.launcher.launch import NodeCluster, launch
 
 PAGES = {f"/site/{number}": bytes([number % 256]) * 1000 for number in range(100)}
 
@@ -19,23 +17,10 @@ def test_run_reports_are_checked_against_thresholds_compared_and_merged(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     files = {name: str(tmp_path / name) for name in ("a.json", "b.json", "a.html", "c.html", "m.json")}
-    with Supervisor(ClusterOptions(data=tmp_path / "cluster", webservers=2, port=0)) as cluster:
-        with dws.connect(cluster.endpoint) as client:
-            client.put(PAGES)
+    with launch(tmp_path / "cluster", layout=NodeCluster) as cluster:
+        cluster.admin.put(PAGES)
         # At a rate, so that it lasts for longer than nodes take to tell what they use, however fast they are.
-        load = [
-            "run",
-            "-b",
-            cluster.endpoint,
-            "--count",
-            "100",
-            "--rate",
-            "40",
-            "--clients",
-            "1",
-            "--idle",
-            "0.3",
-        ]
+        load = f"run -b {cluster.endpoint} --count 100 --rate 40 --clients 1 --idle 0.3".split()
         holds = ["--fail-if", "failed>0", "--fail-if", "p99>9s"]
         assert main([*load, *holds, "--json", files["a.json"], "--html", files["a.html"]]) == 0
         crossed = ["--fail-if", "requests<1000", "--baseline", files["a.json"]]

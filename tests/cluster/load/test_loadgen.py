@@ -15,10 +15,7 @@ import psutil
 import pytest
 
 import dws
-from dws.protocol.config import Config
 from dws.protocol.limits import MIB
-from dws.supervisor.options import ClusterOptions
-from dws.supervisor.supervisor import Supervisor
 from loadgen import demo
 from loadgen.cli import main
 from loadgen.clients import RunError
@@ -27,34 +24,27 @@ from loadgen.reports.report import Report, from_json
 from loadgen.resources import EVERY_S
 from loadgen.runner import run_scenario
 from loadgen.slowdown import Schedule
-from tests.waiting import until
+from tests.launcher.launch import NodeCluster, launch
+from tests.launcher.supervised import ROOT
+from tests.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
 
-ROOT = Path(__file__).resolve().parents[3]
 PAGES = {f"/site/{number}": bytes([number % 256]) * (number * 40) for number in range(200)}
-WITHIN_S = 60.0
+LIGHT = ("--files", "3", "--clients", "1", "--rate", "100")
 ENDLESS_COUNT = "1000000000"
 ENDLESS = ("--count", ENDLESS_COUNT, "--idle", "0")
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Supervisor]:
-    # One period of statistics for all tests: what one of them reads begins in none of its runs.
-    config = Config(period_s=3600.0)
-    options = ClusterOptions(data=tmp_path_factory.mktemp("cluster"), webservers=2, port=0, config=config)
-    with Supervisor(options) as running:
-        yield running
-
-
-@pytest.fixture(scope="module")
-def site(cluster: Supervisor) -> str:
-    """The balancer of a cluster that has PAGES."""
-    # First of all while there are none: a load needs pages.
-    assert main(["run", "-b", cluster.endpoint]) == 2
-    with dws.connect(cluster.endpoint) as client:
-        client.put(PAGES)
-    return cluster.endpoint
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """Return the balancer of a cluster that has PAGES."""
+    # The visit counts would be reset if a statistics period ended during a run.
+    directory = tmp_path_factory.mktemp("cluster")
+    with launch(directory, layout=NodeCluster, period_s=3600.0, dead_s=15) as cluster:
+        assert main(["run", "-b", cluster.endpoint]) == 2, "a cluster without pages must be refused"
+        cluster.admin.put(PAGES)
+        yield cluster.endpoint
 
 
 def loaded(tmp_path: Path, balancer: str, flags: str, code: int = 0) -> Report:
@@ -67,7 +57,7 @@ def loaded(tmp_path: Path, balancer: str, flags: str, code: int = 0) -> Report:
 def running(balancer: str, *flags: str) -> "subprocess.Popen[bytes]":
     """A run as a process of its own, once it makes requests."""
     process = subprocess.Popen(
-        [sys.executable, "-m", "loadgen", "run", "-b", balancer, "--files", "3", "--clients", "1", *flags],
+        [sys.executable, "-m", "loadgen", "run", "-b", balancer, *LIGHT, *flags],
         cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
     )  # fmt: skip
     with dws.connect(balancer) as client:
@@ -285,14 +275,10 @@ def test_echo_benchmark_compares_the_generator_with_a_bare_loop() -> None:
 
 
 def test_load_runs_through_a_gateway_and_reports_show_a_killed_server(tmp_path: Path) -> None:
-    options = ClusterOptions(
-        data=tmp_path / "cluster", webservers=3, port=0, http_port=0, restart_first_s=1.0
-    )  # fmt: skip
-    with Supervisor(options) as local:
-        with dws.connect(local.endpoint) as client:
-            for number in range(20):  # a batch each: on different pairs of servers
-                client.put({f"/site/{number}/{page}": bytes([page]) * 500 for page in range(5)})
-        gateway = local.node("gateway").endpoint
+    with launch(tmp_path / "cluster", layout=NodeCluster, webservers=3) as local:
+        for number in range(20):  # a batch each: on different pairs of servers
+            local.admin.put({f"/site/{number}/{page}": bytes([page]) * 500 for page in range(5)})
+        gateway = local.serve("gateway", "gateway")
         flags = f"--http {gateway} --request mixed --count 40 --clients 2 --files 3 --size 1KiB --idle 0.5"
         report = loaded(tmp_path, local.endpoint, flags)
         assert report.summary is not None
@@ -302,11 +288,11 @@ def test_load_runs_through_a_gateway_and_reports_show_a_killed_server(tmp_path: 
 
         killed = tmp_path / "killed"
         load = running(local.endpoint, "--json", str(killed), "--count", ENDLESS_COUNT)
-        pid = local.node("web-1").pid
+        pid = local.nodes["web-1"].pid
         killed_at = time.monotonic()
         local.kill("web-1")
-        until(lambda: local.node("web-1").pid not in (0, pid), "it is started again")
-        local.wait_until_alive(WITHIN_S)
+        local.start("web-1")
+        local.wait_alive()
         # The runner shows its samples only at the end, and takes them less often on a slow machine.
         time.sleep(4 * EVERY_S + time.monotonic() - killed_at)
         load.send_signal(signal.SIGINT)

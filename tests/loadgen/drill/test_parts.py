@@ -18,13 +18,14 @@ from dws import errors
 from dws.protocol.config import Config
 from dws.sdk.client import PutResult, RemoveResult
 from dws.sim.consistency.operations import HistoryOp
-from loadgen.drill import cli, readback, workload
+from loadgen.drill import cli, readback, watch, workload
 from loadgen.drill.agent_faults import HOST_FAULTS
 from loadgen.drill.bodies import HEAD_BYTES, WrongBytesError, body, number_of
 from loadgen.drill.disks import StalledDisk, damage
 from loadgen.drill.drill import DrillOptions
 from loadgen.drill.faults import FAULTS
 from loadgen.drill.report import Copies, DrillReport, Goal, ReadBack, Round, round_text, to_json, to_text
+from loadgen.drill.stage import Stage
 from loadgen.drill.workload import READ, VISIT, WRITE, Shape, Workload
 
 # Pages
@@ -187,6 +188,15 @@ def test_workload_reports_a_read_with_wrong_bytes(load: tuple[Workload, Any]) ->
     client.pages["/x"] = b"something else"
     made.get(client, ["/x"], random.Random(1), "c")
     assert made.wrong and last(made).reads == {}
+
+
+def test_choice_of_a_victim_outlasts_an_unanswered_status_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    server = Mock(pages=1, number=1)
+    server.name = "web-1"
+    answers = [errors.TimedOut("slow"), Mock(log="", page_copies=[0, 0, 1, 0], servers=[server])]
+    monkeypatch.setattr(watch, "connect", lambda *_, **__: Mock(status=Mock(side_effect=answers)))
+    watcher = watch.Watch("", clock=lambda: 0.0, trouble=lambda: "")
+    assert Stage(Mock(webservers=["web-1"]), Mock(), watcher, random.Random(1), print).victim() == "web-1"
 
 
 # The report
