@@ -3,11 +3,9 @@
 import asyncio
 import os
 import signal
-import sys
 from contextlib import ExitStack, asynccontextmanager, closing, contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from subprocess import Popen
 from unittest.mock import Mock
 
 import pytest
@@ -24,6 +22,7 @@ from dws.sdk.transport.asyncio_rpc import LoopCalls
 from patterns.address import Address
 from patterns.zeromq.curve import dial_unencrypted
 from patterns.zeromq.sockets import Monitor
+from tests.launcher.commands import spawn_dws
 from tests.waiting import until
 
 FETCH = Fetch([("/missing", 1)])
@@ -39,9 +38,9 @@ def web_server(data, keys, *flags):
     with zmq.Context() as context, ExitStack() as stack:
         silent = [stack.enter_context(context.socket(kind)) for kind in (zmq.ROUTER, zmq.ROUTER, zmq.SUB)]
         balancer = f"tcp://127.0.0.1:{bind_in_a_row(silent, '127.0.0.1', 0)}"
-        command = [sys.executable, "-m", "dws", "serve", "webserver", "--name", "a", "--data", data]
+        command = ["serve", "webserver", "--name", "a", "--data", data]
         command += ["--balancer", balancer, "--http-port", "-1", *flags, *(["--keys", keys] if keys else [])]
-        with Popen(command) as process:
+        with spawn_dws(*command, stdout=None, stderr=None) as process:
             try:
                 yield process, until(lambda: announced_endpoint(data, process.pid), "the web server's start")
             finally:

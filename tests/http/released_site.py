@@ -1,33 +1,17 @@
-"""A site whose files tell which edition they are of, a cluster to deploy it to, and visitors who notice a
-mixture.
+"""A site whose files name their edition, and visitors who notice a mixture of editions."""
 
-All of it goes by the `dws` command and by HTTP, and knows nothing of how releases are stored.
-"""
-
-import json
-import os
 import re
-import subprocess
-import sys
-import threading
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
-from datetime import UTC, datetime
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
-from typing import Any
-from urllib.parse import urljoin, urlsplit
+from urllib.parse import urljoin
 
 import requests
 
-import dws
-from dws.auth.keys import ClusterKeys
-from dws.protocol.config import MODES, Config
-from dws.protocol.roles import ADMIN
-from loadgen.drill.cluster import WEBSERVER, DrillCluster
-from tests.launcher.supervised import ROOT
-from tests.waiting import WITHIN_S, until
+from tests.http.background import repeating
+from tests.waiting import WITHIN_S
 
 #: What changes with each edition, its number in place of #. The chunk changes its name, too.
 CHANGING = {
@@ -44,7 +28,7 @@ CHANGING = {
 _PARTS = ("style.css", "app.js", "chunk-#.js", "data.json", "latest")
 _ABOUT = "<title>about</title><script src=app.js></script>"
 _ARTICLE_BYTES = 4096
-_THINKS_S = 0.02
+_THINKS_S = 0.15
 
 
 class Build:
@@ -76,70 +60,6 @@ class Build:
 
 def article(name: str, edition: int) -> str:
     return f"{name} of edition {edition}".ljust(_ARTICLE_BYTES)
-
-
-class Hosting(DrillCluster):
-    """With keys, and a gateway of each mode, called as its mode is. Each node that speaks HTTP has a loopback
-    address of its own, since ports do not keep cookies apart."""
-
-    def __init__(self, directory: Path) -> None:
-        super().__init__(directory, 2, Config(), keys=directory / "keys")
-        self.gateways: dict[str, str] = {}
-
-    def _start_all(self) -> None:
-        ClusterKeys.new(datetime.now(UTC)).save(self._keys)
-        super()._start_all()
-        for mode in MODES:
-            self._add(mode, ["gateway", "--mode", mode, "--name", mode, "--balancer", self.endpoint])
-        self.start(*MODES)
-        for mode in MODES:
-            self.gateways[mode] = self.nodes[mode].endpoint.rstrip("/")
-            self.set_argument(mode, "--port", str(urlsplit(self.gateways[mode]).port))
-        self.await_webservers()
-
-    def _add(self, name: str, arguments: list[str]) -> None:
-        if port := {WEBSERVER: "--http-port", "gateway": "--port"}.get(arguments[0]):
-            arguments += [port, "0", "--bind", f"127.0.0.{len(self.nodes) + 1}"]
-        super()._add(name, arguments)
-
-    def await_webservers(self) -> None:
-        with self.client() as client:
-
-            def serving() -> set[str]:
-                servers = client.status().servers
-                return {each.name for each in servers if each.state == "alive" and each.http_endpoint}
-
-            until(lambda: serving() == set(self.webservers), "all web servers speak HTTP")
-
-    def client(self) -> dws.Client:
-        key = ClusterKeys.load(self._keys).client(ADMIN, datetime.now(UTC))
-        return dws.connect(self.endpoint, timeout_s=WITHIN_S, key=key)
-
-    def urls(self, site: str) -> list[str]:
-        return [f"{gateway}{site}/" for gateway in self.gateways.values()]
-
-    def ci_job(self, site: str, gateway: str) -> dict[str, str]:
-        """The settings of a job that has no key."""
-        return {"DWS_GATEWAY": gateway, "DWS_TOKEN": self.run("token", "--deploy", site, "--for", "1h")}
-
-    def begin(self, *words: object, **settings: str) -> "subprocess.Popen[str]":
-        """A command of `dws`. settings: in place of the operator's."""
-        settings = settings or {"DWS_BALANCER": self.endpoint, "DWS_KEYS": str(self._keys)}
-        return subprocess.Popen(
-            [sys.executable, "-m", "dws", *map(str, words)], cwd=ROOT, text=True,
-            env=os.environ | {"DWS_CONFIG": "", "no_proxy": "*"} | settings,
-            stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
-        )  # fmt: skip
-
-    def run(self, *words: object, **settings: str) -> str:
-        process = self.begin(*words, **settings)
-        out, err = process.communicate()
-        assert process.returncode == 0, err
-        return out.strip()
-
-    def deploy(self, build: Build, site: str, *flags: str, **settings: str) -> dict[str, Any]:
-        """The next edition."""
-        return json.loads(self.run("deploy", build.next(), "--to", site, "--json", *flags, **settings))
 
 
 class Visitor(requests.Session):
@@ -184,27 +104,20 @@ def _edition_in(text: str) -> int:
 
 @contextmanager
 def crowd(urls: Sequence[str], *, outages: bool = False) -> Iterator[Counter[int]]:
-    """Two visitors at each URL, again and again. Afterwards it has their visits by edition, and raises what
-    they met. outages: whether a 503 or a broken connection is expected."""
-    ended = threading.Event()
+    """Keep two visitors busy at each URL, and count their visits by edition.
 
-    def visit(url: str) -> Counter[int]:
-        with Visitor(url) as visitor:
-            seen = Counter([] if outages else [visitor.visit()])
-            while not ended.wait(_THINKS_S):
-                try:
-                    seen[visitor.visit()] += 1
-                except requests.RequestException:
-                    if not outages:
-                        raise
-        return seen
-
+    With `outages`, a 503 or a broken connection is no failure.
+    """
     visits: Counter[int] = Counter()
-    with ThreadPoolExecutor(2 * len(urls)) as pool:
-        visitors = [pool.submit(visit, url) for url in (*urls, *urls)]
+
+    def visit(visitor: Visitor) -> None:
         try:
+            visits[visitor.visit()] += 1
+        except requests.RequestException:
+            if not outages:
+                raise
+
+    with ExitStack() as stack:
+        visitors = [stack.enter_context(Visitor(url)) for url in (*urls, *urls)]
+        with repeating([partial(visit, it) for it in visitors], _THINKS_S):
             yield visits
-        finally:
-            ended.set()
-    for visitor in visitors:
-        visits.update(visitor.result())

@@ -11,23 +11,21 @@ import pytest
 from dws.gateway.content.bodies import PAGE_MAX
 from loadgen.http_scenario import Links
 from loadgen.slowdown import slowed_down
-from tests.launcher.launch import SupervisedCluster, launch
+from tests.http.clusters import PATIENT, proxy_gateway
+from tests.launcher.launch import Cluster, SupervisedCluster, launch
 from tests.launcher.supervised import SITE
 from tests.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
 
 READS = 100
-#: The servers must not become suspect on a slow host, because that alone would move the reads.
-PATIENT = ("--set", "suspect_s=30", "--set", "down_dead_s=60", "--set", "dead_s=60")
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     data = tmp_path_factory.mktemp("balancing") / "data"
-    with launch(data, *PATIENT, layout=SupervisedCluster) as running:
-        with running.client() as client:
-            client.put({"/small": b"x", "/large": bytes(PAGE_MAX + 1)})
+    with launch(data, layout=SupervisedCluster, **PATIENT) as running:
+        running.admin.put({"/small": b"x", "/large": bytes(PAGE_MAX + 1)})
         yield running
 
 
@@ -73,10 +71,9 @@ def test_redirects_for_a_large_page_reuse_lookups(cluster):
     until(lambda: lookups_for_some_redirects() < READS / 2, "most redirects reuse a lookup")
 
 
-def test_proxy_gateway_fetches_from_the_server_that_is_not_slow(tmp_path):
-    cluster = launch(tmp_path / "data", *PATIENT, "--http-mode", "proxy", layout=SupervisedCluster)
+def test_proxy_gateway_fetches_from_the_server_that_is_not_slow(cluster):
     numbers = count()
-    with cluster, cluster.client() as client:
+    with proxy_gateway(cluster) as gateway, cluster.client() as client:
 
         def sent_bytes():
             return Counter({it: client.node_stats(it).counters["bytes sent"] for it in ("web-1", "web-2")})
@@ -86,9 +83,9 @@ def test_proxy_gateway_fetches_from_the_server_that_is_not_slow(tmp_path):
             pages = {f"/{next(numbers)}.png": os.urandom(1000) for _ in range(30)}
             client.put(pages)
             with closing(Links(WITHIN_S)) as links:
-                assert {links.ask("HEAD", cluster.gateway + name)[0] for name in pages} == {200}
+                assert {links.ask("HEAD", gateway + name)[0] for name in pages} == {200}
                 before = sent_bytes()
-                assert {name: links.ask("GET", cluster.gateway + name)[2] for name in pages} == pages
+                assert {name: links.ask("GET", gateway + name)[2] for name in pages} == pages
             sent = sent_bytes() - before
             return sent["web-1"] / sent.total()
 
@@ -99,15 +96,7 @@ def test_proxy_gateway_fetches_from_the_server_that_is_not_slow(tmp_path):
 
 def test_initial_site_is_spread_over_all_web_servers(tmp_path):
     # A slow host can delay a server by enough to keep uploads away from it.
-    with launch(
-        tmp_path / "data",
-        *PATIENT,
-        "--set",
-        "weight_rtt=0",
-        "--site",
-        SITE,
-        layout=SupervisedCluster,
-        webservers=4,
-    ) as cluster:
+    options = {"layout": Cluster, "webservers": 4, "weight_rtt": 0, **PATIENT}
+    with launch(tmp_path / "data", "--site", SITE, **options) as cluster:
         pages = [server.pages for server in cluster.status().servers]
     assert len(pages) == 4 and min(pages) >= max(pages) / 3

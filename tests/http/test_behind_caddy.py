@@ -3,9 +3,7 @@
 import json
 import os
 import shutil
-import socket
 import subprocess
-import sys
 from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -21,8 +19,9 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 import dws
 from tests import chromium
 from tests.apps.served import ServedApp
-from tests.launcher.launch import SupervisedCluster, launch
+from tests.launcher.launch import Cluster, launch
 from tests.launcher.supervised import ROOT, SITE
+from tests.ports import free_ports
 from tests.waiting import WITHIN_S, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("caddy"), reason="needs caddy")]
@@ -52,8 +51,7 @@ class Caddy:
     """Caddy with the shipped file. Only the gateway's address is replaced, and ISOLATION is added."""
 
     def __init__(self, directory: Path, gateway: str) -> None:
-        with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as two:
-            self.http_port, self.https_port = one.getsockname()[1], two.getsockname()[1]
+        self.http_port, self.https_port = free_ports(2)
         options = ISOLATION.format(http_port=self.http_port, https_port=self.https_port)
         text = (ROOT / "deploy/caddy/Caddyfile").read_text("utf-8")
         text = text.replace("127.0.0.1:8080", urlsplit(gateway).netloc).replace("\n{\n", "\n{" + options, 1)
@@ -93,17 +91,14 @@ class Caddy:
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SupervisedCluster]:
-    data = tmp_path_factory.mktemp("cluster") / "data"
-    flags = ("--keys", "--http-mode", "proxy", "--trust-proxy", "127.0.0.1")
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("DWS_PUBLIC_URL", f"https://{OWN_NAME}")
-        with launch(data, *flags, layout=SupervisedCluster) as running:
-            yield running
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    flags = ("--trust-proxy", "127.0.0.1", "--public-url", f"https://{OWN_NAME}")
+    with launch(tmp_path_factory.mktemp("cluster"), *flags) as running:
+        yield running
 
 
 @pytest.fixture(scope="module")
-def caddy(cluster: SupervisedCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Caddy]:
+def caddy(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Caddy]:
     directory = tmp_path_factory.mktemp("caddy")
     front, log = Caddy(directory, cluster.gateway), directory / "log"
     assert front.issuers() == {"internal"}
@@ -118,13 +113,11 @@ def caddy(cluster: SupervisedCluster, tmp_path_factory: pytest.TempPathFactory) 
         yield front
 
 
-def deploy(cluster: SupervisedCluster, prefix: str, domain: str) -> None:
-    command = [sys.executable, "-m", "dws", "-b", cluster.endpoint, "--keys", str(cluster.directory / "keys")]
-    command += ["deploy", str(SITE), "--to", prefix, "--domain", domain]
-    subprocess.run(command, cwd=ROOT, env=os.environ | {"DWS_CONFIG": ""}, check=True)
+def deploy(cluster: Cluster, prefix: str, domain: str) -> None:
+    cluster.command("deploy", SITE, "--to", prefix, "--domain", domain)
 
 
-def test_a_domain_gets_a_certificate_once_it_is_added(cluster: SupervisedCluster, caddy: Caddy) -> None:
+def test_a_domain_gets_a_certificate_once_it_is_added(cluster: Cluster, caddy: Caddy) -> None:
     assert caddy.curl("www.example.org", "/").returncode == CURL_HANDSHAKE_FAILED
     assert "www.example.org" not in caddy.certified_names()
 
@@ -139,7 +132,7 @@ def test_a_domain_gets_a_certificate_once_it_is_added(cluster: SupervisedCluster
 
 
 def test_a_browser_gets_a_page_over_http_3(
-    cluster: SupervisedCluster, caddy: Caddy, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, caddy: Caddy, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     host = "quic.example.org"
     deploy(cluster, "/quic", host)
@@ -158,13 +151,13 @@ def test_a_browser_gets_a_page_over_http_3(
     assert (timing["nextHopProtocol"], timing["responseStatus"]) == ("h3", 200)
 
 
-def test_a_wildcard_domain_causes_no_certificate(cluster: SupervisedCluster, caddy: Caddy) -> None:
+def test_a_wildcard_domain_causes_no_certificate(cluster: Cluster, caddy: Caddy) -> None:
     deploy(cluster, "/landing", "*.example.net")
     assert caddy.curl("invented.example.net", "/").returncode == CURL_HANDSHAKE_FAILED
     assert "invented.example.net" not in caddy.certified_names()
 
 
-def test_only_an_existing_preview_gets_a_certificate(cluster: SupervisedCluster, caddy: Caddy) -> None:
+def test_only_an_existing_preview_gets_a_certificate(cluster: Cluster, caddy: Caddy) -> None:
     with cluster.client() as client:
         client.add_domain("*.preview.example.org", previews=True)
         link = urlsplit(dws.Site(client, "/next").deploy(SITE, preview=True).release.preview_url)
@@ -182,11 +175,9 @@ def test_the_dashboard_is_not_public(caddy: Caddy) -> None:
     assert caddy.get(OWN_NAME, "/_dws/deploy/www/", "-d", "{}").status == 401
 
 
-def test_an_app_sees_scheme_and_address(cluster: SupervisedCluster, caddy: Caddy, tmp_path: Path) -> None:
+def test_an_app_sees_scheme_and_address(cluster: Cluster, caddy: Caddy, tmp_path: Path) -> None:
     deploy(cluster, "/shop", "shop.example.org")
-    with ServedApp(
-        cluster, tmp_path / "log", "tried:app", "/shop/api", "--keys", str(cluster.directory / "keys")
-    ):
+    with ServedApp(cluster, tmp_path / "log", "tried:app", "/shop/api"):
         until(lambda: caddy.get("shop.example.org", "/api/").status == 200, "the gateway finds the app")
         assert caddy.get("shop.example.org", "/api/scheme").body == "https"
         assert caddy.get("shop.example.org", "/api/address", "--interface", "127.0.0.9").body == "127.0.0.9"

@@ -13,9 +13,8 @@ import json
 import os
 import re
 import signal
-import threading
-import urllib.request
 from collections.abc import Iterator
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -26,7 +25,9 @@ from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 
 from tests.chromium import start
-from tests.launcher.launch import SupervisedCluster, launch
+from tests.http.background import repeating
+from tests.http.client import follow
+from tests.launcher.launch import Cluster
 from tests.launcher.supervised import SITE
 from tests.raw_app import RawApp
 from tests.waiting import until
@@ -35,14 +36,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 WIDTHS = {1280: 900, 390: 844}
 SCHEMES = ("light", "dark")
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SupervisedCluster]:
-    with launch(
-        tmp_path_factory.mktemp("browser") / "data", "--site", SITE, layout=SupervisedCluster, webservers=3
-    ) as running:
-        yield running
 
 
 @pytest.fixture(scope="module")
@@ -197,7 +190,7 @@ def is_loaded(loaded: dict[str, Any]) -> bool:
     )
 
 
-def test_example_site_loads_with_all_its_assets(cluster: SupervisedCluster, browser: Browser) -> None:
+def test_example_site_loads_with_all_its_assets(cluster: Cluster, browser: Browser) -> None:
     browser.driver.get(f"{cluster.gateway}/")
     assert browser.driver.title == "dws: pages on two servers"
     # It stands where the page is served, not at the gateway.
@@ -219,9 +212,7 @@ def test_example_site_loads_with_all_its_assets(cluster: SupervisedCluster, brow
     assert "/data/pages.json" in requests.paths()
 
 
-def test_next_links_reach_every_page_of_the_example_site(
-    cluster: SupervisedCluster, browser: Browser
-) -> None:
+def test_next_links_reach_every_page_of_the_example_site(cluster: Cluster, browser: Browser) -> None:
     """Click after click, down directories and up, through every page that `next` leads to."""
     browser.driver.get(f"{cluster.gateway}/docs/start.html")
     seen = []
@@ -250,7 +241,7 @@ def test_next_links_reach_every_page_of_the_example_site(
     browser.take_requests().check()
 
 
-def test_browser_shows_a_404_page_with_the_missing_path(cluster: SupervisedCluster, browser: Browser) -> None:
+def test_browser_shows_a_404_page_with_the_missing_path(cluster: Cluster, browser: Browser) -> None:
     browser.driver.get(f"{cluster.gateway}/no/such/page.html")
     assert "/no/such/page.html" in browser.text()
     assert set(browser.take_requests().answers().values()) <= {404}
@@ -259,7 +250,7 @@ def test_browser_shows_a_404_page_with_the_missing_path(cluster: SupervisedClust
 @pytest.mark.parametrize("width", WIDTHS)
 @pytest.mark.parametrize("scheme", SCHEMES)
 def test_example_site_fits_each_window_width_and_color_scheme(
-    cluster: SupervisedCluster, browser: Browser, screenshots: Path, width: int, scheme: str
+    cluster: Cluster, browser: Browser, screenshots: Path, width: int, scheme: str
 ) -> None:
     browser.window(width, scheme)
     browser.driver.get(f"{cluster.gateway}/")
@@ -276,45 +267,30 @@ def check_fits(browser: Browser, width: int) -> None:
 # -- the dashboard ---------------------------------------------------------------------------
 
 
-class Load:
-    """Pages read through the gateway, one after the other, in two threads."""
+def load(gateway: str) -> AbstractContextManager[None]:
+    """Return a context during which the site's pages are read through the gateway."""
+    files = itertools.cycle(file.relative_to(SITE) for file in SITE.rglob("*.html"))
 
-    def __init__(self, gateway: str) -> None:
-        self._gateway = gateway
-        self._stop = threading.Event()
-        self._threads = [threading.Thread(target=self._read) for _ in range(2)]
+    def read() -> None:
+        for file in ("index.html", next(files)):
+            assert follow(f"{gateway}/{file}").status == 200
 
-    def _read(self) -> None:
-        read = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        files = [file.relative_to(SITE) for file in SITE.rglob("*.html")]
-        while not self._stop.is_set():
-            for file in files:
-                with read.open(f"{self._gateway}/{file}", timeout=30) as answer:
-                    answer.read()
-
-    def __enter__(self) -> None:
-        for thread in self._threads:
-            thread.start()
-
-    def __exit__(self, *_: object) -> None:
-        self._stop.set()
-        for thread in self._threads:
-            thread.join()
+    return repeating([read], pause_s=0.1)
 
 
 def numbers(text: str) -> list[str]:
     return re.findall(r"\d[\d.,]*", text)
 
 
-def open_dashboard(cluster: SupervisedCluster, browser: Browser) -> None:
+def open_dashboard(cluster: Cluster, browser: Browser) -> None:
     browser.driver.get(f"{cluster.gateway}/_dws/")
     names = list(cluster.http_endpoints())
     until(lambda: all(name in browser.text() for name in names), "the servers on the dashboard")
 
 
-def test_the_dashboards_numbers_move_under_load(cluster: SupervisedCluster, browser: Browser) -> None:
+def test_the_dashboards_numbers_move_under_load(cluster: Cluster, browser: Browser) -> None:
     open_dashboard(cluster, browser)
-    with Load(cluster.gateway):
+    with load(cluster.gateway):
         wait_moved(browser, 5)
         # A page that is read is a hot one; a choice of it has a reason.
         until(lambda: "/index.html" in browser.text(), "a page's name")
@@ -326,9 +302,9 @@ def test_the_dashboards_numbers_move_under_load(cluster: SupervisedCluster, brow
 
 
 def test_dashboard_fits_each_window_width_and_color_scheme(
-    cluster: SupervisedCluster, browser: Browser, screenshots: Path
+    cluster: Cluster, browser: Browser, screenshots: Path
 ) -> None:
-    with Load(cluster.gateway):
+    with load(cluster.gateway):
         for width, scheme in itertools.product(WIDTHS, SCHEMES):
             browser.window(width, scheme)
             open_dashboard(cluster, browser)
@@ -341,7 +317,7 @@ def test_dashboard_fits_each_window_width_and_color_scheme(
 
 
 def test_dashboard_lists_apps_and_escapes_their_names(
-    cluster: SupervisedCluster, browser: Browser, screenshots: Path
+    cluster: Cluster, browser: Browser, screenshots: Path
 ) -> None:
     open_dashboard(cluster, browser)
     assert not browser.driver.find_element(By.ID, "apps-card").is_displayed()
@@ -365,12 +341,10 @@ def wait_moved(browser: Browser, times: int) -> None:
         seen.add(tuple(numbers(browser.text())))
         return len(seen) > times
 
-    until(moved, f"{times} changes of the figures")
+    until(moved, f"{times} changes of the figures", every_s=0.3)
 
 
-def test_dashboard_supports_the_keyboard_and_labels_its_elements(
-    cluster: SupervisedCluster, browser: Browser
-) -> None:
+def test_dashboard_supports_the_keyboard_and_labels_its_elements(cluster: Cluster, browser: Browser) -> None:
     open_dashboard(cluster, browser)
     assert browser.script("return document.documentElement.lang")
     assert browser.driver.title
@@ -392,15 +366,13 @@ def test_dashboard_supports_the_keyboard_and_labels_its_elements(
         )
 
 
-def test_dashboard_reports_a_lost_connection_and_recovers(
-    cluster: SupervisedCluster, browser: Browser
-) -> None:
+def test_dashboard_reports_a_lost_connection_and_recovers(cluster: Cluster, browser: Browser) -> None:
     open_dashboard(cluster, browser)
     assert not LOST.search(browser.text())
     gateway = cluster.node("gateway")["pid"]
     os.kill(gateway, signal.SIGSTOP)
     try:
-        until(lambda: LOST.search(browser.text()), "a word of it")
+        until(lambda: LOST.search(browser.text()), "a message about the lost connection", every_s=0.3)
     finally:
         os.kill(gateway, signal.SIGCONT)
     until(lambda: not LOST.search(browser.text()), "that it is back")

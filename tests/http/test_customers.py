@@ -1,69 +1,40 @@
 """Several customers on one real cluster: private buckets, access keys, domains and quotas over HTTP."""
 
-import http.client
 import json
 import os
 import re
-import subprocess
-import sys
-import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from datetime import UTC, datetime
 from io import BytesIO
 from pathlib import Path
-from typing import NamedTuple
-from urllib.parse import urlsplit
 
 import pytest
 
 import dws
-from dws.auth.keys import ClusterKeys
 from dws.http.gateway import Gateway
 from dws.protocol.limits import MIB
 from dws.protocol.messages import ABSENT
 from dws.protocol.names import format_version
-from tests.launcher.launch import SupervisedCluster, launch
-from tests.launcher.supervised import ROOT
-from tests.waiting import WITHIN_S, until
+from tests.http.background import repeating
+from tests.http.client import Answer, ask
+from tests.launcher.launch import Cluster, SupervisedCluster, launch
+from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 
 SECRET = b"the secret of customer B"
 
 
-class Reply(NamedTuple):
-    status: int
-    headers: http.client.HTTPMessage
-    body: bytes
-
-
 def send(
     url: str, path: str, host: str = "", token: str = "", method: str = "GET", body: object = None
-) -> Reply:
-    connection = http.client.HTTPConnection(urlsplit(url).netloc, timeout=WITHIN_S)
-    try:
-        headers = ({"Host": host} if host else {}) | ({"Authorization": f"Bearer {token}"} if token else {})
-        connection.request(method, path, body, headers)
-        response = connection.getresponse()
-        is_endless = method == "GET" and "event-stream" in response.headers.get("content-type", "")
-        first_event = (line for line in response if line.startswith(b"data:"))
-        return Reply(response.status, response.headers, next(first_event) if is_endless else response.read())
-    finally:
-        connection.close()
+) -> Answer:
+    return ask(url + path, method, body, token=token, **({"Host": host} if host else {}))
 
 
 @pytest.fixture(scope="module")
-def keys(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    path = tmp_path_factory.mktemp("keys") / "keys"
-    ClusterKeys.new(datetime.now(UTC)).save(path)
-    return path
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory, keys: Path) -> Iterator[SupervisedCluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """A redirecting gateway and two web servers, with the private buckets `aaa` and `bbb`."""
-    flags = ("--keys", str(keys), "--set", "private=/aaa/internal/", "--listings")
+    flags = ("--keys", "--set", "private=/aaa/internal/", "--listings")
     with launch(tmp_path_factory.mktemp("customers") / "data", *flags, layout=SupervisedCluster) as running:
         with running.client() as client:
             for name in ("aaa", "bbb"):
@@ -81,13 +52,13 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, keys: Path) -> Iterator[Su
 
 
 @pytest.fixture
-def client(cluster: SupervisedCluster) -> Iterator[dws.Client]:
+def client(cluster: Cluster) -> Iterator[dws.Client]:
     with cluster.client() as connected:
         yield connected
 
 
 @pytest.fixture(scope="module")
-def urls(cluster: SupervisedCluster) -> list[str]:
+def urls(cluster: Cluster) -> list[str]:
     """Every process that serves HTTP."""
     return [cluster.gateway, *cluster.http_endpoints().values()]
 
@@ -124,7 +95,7 @@ def test_a_domain_publishes_its_prefix_and_nothing_else(
 
 
 @pytest.fixture(scope="module")
-def tokens(cluster: SupervisedCluster) -> dict[str, str]:
+def tokens(cluster: Cluster) -> dict[str, str]:
     """A token with every grant on its own bucket, for each of the two customers."""
     with cluster.client() as client:
         grants = {name: [f"/{name}/"] for name in ("aaa", "bbb")}
@@ -136,7 +107,7 @@ def tokens(cluster: SupervisedCluster) -> dict[str, str]:
 
 @pytest.mark.parametrize("route", ["/{page}", *Gateway.routes])
 def test_no_route_or_method_opens_another_customers_data(
-    cluster: SupervisedCluster, urls: list[str], client: dws.Client, tokens: dict[str, str], route: str
+    cluster: Cluster, urls: list[str], client: dws.Client, tokens: dict[str, str], route: str
 ) -> None:
     [before] = client.list("/bbb/")
     version = f"{client.status().cluster.hex()}/{format_version(before.version)}"
@@ -158,9 +129,7 @@ def test_no_route_or_method_opens_another_customers_data(
     assert list(client.list("/bbb/")) == [before]
 
 
-def test_domain_serves_its_own_health_page_and_refuses_writes(
-    cluster: SupervisedCluster, client: dws.Client
-) -> None:
+def test_domain_serves_its_own_health_page_and_refuses_writes(cluster: Cluster, client: dws.Client) -> None:
     assert send(cluster.gateway, "/health", "a.test").body == b"our services"
     assert json.loads(send(cluster.gateway, "/health").body)["status"] == "healthy"
     token = client.create_access_key("domain-writer", admin=True).token
@@ -168,19 +137,17 @@ def test_domain_serves_its_own_health_page_and_refuses_writes(
         assert send(cluster.gateway, path, "a.test", token, method, b"").status == 405
 
 
-def test_error_page_of_a_domain_does_not_mention_dws(cluster: SupervisedCluster) -> None:
+def test_error_page_of_a_domain_does_not_mention_dws(cluster: Cluster) -> None:
     assert b"dws" in send(cluster.gateway, "/open/missing").body
     assert b"dws" not in send(cluster.gateway, "/missing", "a.test").body
 
 
-def test_a_listing_of_the_root_hides_private_buckets(cluster: SupervisedCluster) -> None:
+def test_a_listing_of_the_root_hides_private_buckets(cluster: Cluster) -> None:
     listing = send(cluster.gateway, "/").body
     assert b"open/" in listing and b"bbb" not in listing and b"_dws/" not in listing
 
 
-def test_unicode_domains_work_as_wildcards_and_as_redirects(
-    cluster: SupervisedCluster, client: dws.Client
-) -> None:
+def test_unicode_domains_work_as_wildcards_and_as_redirects(cluster: Cluster, client: dws.Client) -> None:
     client.add_domain("*.Bücher.test", to="/aaa")
     client.add_domain("www.bücher.test", redirect_to="https://a.test/")
     assert send(cluster.gateway, "/", "any.xn--bcher-kva.test").body == b"A"
@@ -194,40 +161,31 @@ def test_access_changes_apply_immediately_and_do_not_affect_other_sites(
 ) -> None:
     client.create_bucket("changing", public=True)
     client.put({"/changing/x": b"x"})
-    is_done = threading.Event()
 
-    def visit() -> set[int]:
-        seen = set()
-        while not is_done.is_set():
-            seen |= statuses(urls, "/", "a.test")
-        return seen
+    def visit() -> None:
+        assert statuses(urls, "/", "a.test") == {200}
 
-    with ThreadPoolExecutor(2) as pool:
-        visitors = [pool.submit(visit) for _ in range(2)]
-        try:
-            for _ in range(5):
-                assert statuses(urls, "/changing/x") == {200, 302}
-                client.set_bucket("changing", public=False)
-                assert statuses(urls, "/changing/x") == {401}
-                token = client.create_access_key("reader", read=["/changing"]).token
-                assert statuses(urls, "/changing/x", token=token) == {200}
-                client.revoke_access_key("reader")
-                assert statuses(urls, "/changing/x", token=token) == {401}
-                client.add_domain("changing.test", to="/changing")
-                assert statuses(urls, "/x", "changing.test") == {200}
-                client.remove_domain("changing.test")
-                assert statuses(urls, "/x", "changing.test") == {404}
-                client.set_bucket("changing", public=True)
-        finally:
-            is_done.set()
-    assert [each.result() for each in visitors] == [{200}, {200}]
+    with repeating([visit] * 2, pause_s=0.02):
+        for _ in range(5):
+            assert statuses(urls, "/changing/x") == {200, 302}
+            client.set_bucket("changing", public=False)
+            assert statuses(urls, "/changing/x") == {401}
+            token = client.create_access_key("reader", read=["/changing"]).token
+            assert statuses(urls, "/changing/x", token=token) == {200}
+            client.revoke_access_key("reader")
+            assert statuses(urls, "/changing/x", token=token) == {401}
+            client.add_domain("changing.test", to="/changing")
+            assert statuses(urls, "/x", "changing.test") == {200}
+            client.remove_domain("changing.test")
+            assert statuses(urls, "/x", "changing.test") == {404}
+            client.set_bucket("changing", public=True)
 
 
 def test_sixteen_writers_fill_a_quota_but_never_exceed_it(urls: list[str], client: dws.Client) -> None:
     client.create_bucket("race", quota_bytes=50_000)
     token = client.create_access_key("racer", write=["/race/"]).token
 
-    def fill(writer: int) -> list[Reply]:
+    def fill(writer: int) -> list[Answer]:
         url = urls[writer % len(urls)]
         return [send(url, f"/race/{writer}-{n}", "", token, "PUT", os.urandom(1_000)) for n in range(6)]
 
@@ -257,13 +215,9 @@ def test_a_stream_is_stopped_soon_after_it_passes_the_quota(client: dws.Client) 
     assert stream.tell() < 50 * MIB
 
 
-def test_only_admins_change_the_configuration(
-    cluster: SupervisedCluster, keys: Path, client: dws.Client
-) -> None:
+def test_only_admins_change_the_configuration(cluster: Cluster, client: dws.Client) -> None:
     entry = next(client.list("/_dws/audit/")).name
-    with dws.connect(
-        cluster.endpoint, key=ClusterKeys.load(keys).client("write", datetime.now(UTC))
-    ) as writer:
+    with cluster.client(key=cluster.key("write")) as writer:
         for attempt in (
             lambda: writer.set_bucket("bbb", public=True),
             lambda: writer.create_access_key("mine", admin=True),
@@ -280,15 +234,6 @@ def test_only_admins_change_the_configuration(
         assert all(secret not in repr(record) for record in writer.list("/_dws/"))
 
 
-def run(
-    cluster: SupervisedCluster, keys: Path, line: str, stdin: str = ""
-) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "dws", *line.split(), "-b", cluster.endpoint, "--keys", str(keys)]
-    return subprocess.run(
-        command, cwd=ROOT, input=stdin, capture_output=True, text=True, timeout=WITHIN_S, check=False
-    )
-
-
 def test_a_rollback_to_ordinary_pages_warns_that_it_publishes_them(
     client: dws.Client, tmp_path: Path
 ) -> None:
@@ -301,11 +246,9 @@ def test_a_rollback_to_ordinary_pages_warns_that_it_publishes_them(
     assert "serves all pages stored below /moved/" in notices[-1]
 
 
-def test_the_commands_set_up_a_customer_and_take_it_down(cluster: SupervisedCluster, keys: Path) -> None:
+def test_the_commands_set_up_a_customer_and_take_it_down(cluster: Cluster) -> None:
     def dws_(line: str, stdin: str = "") -> str:
-        result = run(cluster, keys, line, stdin)
-        assert result.returncode == 0, result.stderr
-        return result.stdout
+        return cluster.command(*line.split(), input=stdin).stdout
 
     dws_("bucket create shop --quota 5GiB")
     old_key = "AWS_ACCESS_KEY_ID=minioadmin\nAWS_SECRET_ACCESS_KEY=old-secret\n"
@@ -321,11 +264,9 @@ def test_the_commands_set_up_a_customer_and_take_it_down(cluster: SupervisedClus
     assert "serves /shop/" in dws_("domain ls")
     for line in ("rm /shop/x", "domain rm shop.test", "access-key revoke shop-app", "bucket rm shop"):
         dws_(line)
-    assert (
-        "no bucket 'later'"
-        in run(cluster, keys, "access-key create early --read /later --write /later").stderr
-    )
-    assert "already have access to it: early" in run(cluster, keys, "bucket create later").stderr
+    early = cluster.command("access-key", "create", "early", "--read", "/later", "--write", "/later")
+    assert "no bucket 'later'" in early.stderr
+    assert "already have access to it: early" in cluster.command("bucket", "create", "later").stderr
     entries = [it for it in json.loads(dws_("audit --since 1h --json")) if it["target"].startswith("shop")]
     actions = "bucket create, access-key create, domain add, domain rm, access-key revoke, bucket rm"
     assert ", ".join(entry["action"] for entry in entries) == actions
@@ -349,9 +290,9 @@ def test_the_commands_set_up_a_customer_and_take_it_down(cluster: SupervisedClus
     ],
 )
 def test_bad_input_changes_nothing(
-    cluster: SupervisedCluster, keys: Path, client: dws.Client, line: str, code: int, reason: str
+    cluster: Cluster, client: dws.Client, line: str, code: int, reason: str
 ) -> None:
     before = client.audit_log()
-    result = run(cluster, keys, line)
-    assert result.returncode == code and reason in result.stderr
+    result = cluster.command(*line.split(), check=False)
+    assert result.exit_code == code and reason in result.stderr
     assert client.audit_log() == before

@@ -13,60 +13,47 @@ from typing import Any
 import psutil
 import pytest
 
-import dws
 from dws.protocol.limits import CHUNK_BYTES, MIB
 from dws.protocol.messages import ServerStatus
-from dws.protocol.names import format_version
-from dws.runtime.processes import Backoff, NodeProcess
 from dws.stores.pages.page_reader import SharedPageReader
-from tests.waiting import until
+from tests.http.client import Answer, ask, version_path
+from tests.http.clusters import DEFAULT_TIMERS
+from tests.launcher.launch import NodeCluster, launch
+from tests.waiting import WITHIN_S, until
 
 pytest.importorskip("werkzeug")
 
-WITHIN_S = 30.0
 SMALL = os.urandom(4096)
 MIDDLE = os.urandom(300_000)  # a file of its own, and one chunk
 LARGE = os.urandom(3 * CHUNK_BYTES + 12_345)
 NAMES = {"/small": SMALL, "/dir/index.html": b"<h1>hello</h1>", "/a b/ü%41?#": b"odd", "/empty": b""}
+OPTIONS = DEFAULT_TIMERS | {
+    "webservers": 1,
+    "copies": 1,
+    "garbage_s": 0.5,
+    "down_dead_s": 1,
+    "period_s": 3600,
+}
 
 
 class Site:
-    """A balancer and one web server with an HTTP endpoint."""
+    """The only web server of a cluster, and its HTTP endpoint."""
 
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory
-        self.data = directory / "web-1"
-        balancer = ["balancer", "--data", str(directory / "balancer"), "--port", "0"]
-        sets = ["--set", "copies=1", "--set", "garbage_s=0.5", "--set", "down_dead_s=1", "--period=3600"]
-        self.balancer = self._node("balancer", balancer + sets)
-        self.balancer.start()
-        until(self.balancer.announced, "the balancer is up")
-        flags = ["webserver", "--name", "web-1", "--data", str(self.data), "--port", "0", *sets]
-        flags += ["--balancer", self.balancer.endpoint, "--http-port", "0"]
-        self.web = self._node("web-1", flags)
-        self.web.start()
+    def __init__(self, cluster: NodeCluster) -> None:
+        self.cluster, self.put = cluster, cluster.admin.put
+        self.data, self.web = cluster.data("web-1"), cluster.nodes["web-1"]
         self.wait_up()
-
-    def _node(self, name: str, arguments: list[str]) -> NodeProcess:
-        log = self.directory / f"{name}.log"
-        return NodeProcess(name, arguments[0], arguments, self.directory / name, log, Backoff())
-
-    def close(self) -> None:
-        for node in (self.web, self.balancer):
-            node.terminate()
-        for node in (self.web, self.balancer):
-            assert node.wait(time.monotonic() + WITHIN_S), node.name
 
     def wait_up(self) -> None:
         def up() -> bool:
             server = self.server()
-            if server is None or server.state != "alive" or not server.bytes_free or not server.http_endpoint:
+            if server.state != "alive" or not server.bytes_free or not server.http_endpoint:
                 return False
             self.host = server.http_endpoint.removeprefix("http://")
             try:
                 return self.get("/_dws/readyz")[0] == 200
             except ConnectionError:
-                return False  # where its last life was
+                return False  # The balancer still reports the previous process's address.
 
         until(up, "the web server and its endpoint are up")
 
@@ -79,34 +66,11 @@ class Site:
         endpoint.wait(WITHIN_S)
         return self.web.exit_code()
 
-    def client(self) -> dws.Client:
-        return dws.connect(self.balancer.endpoint, timeout_s=WITHIN_S)
+    def server(self) -> ServerStatus:
+        return self.cluster.servers()["web-1"]
 
-    def server(self) -> ServerStatus | None:
-        with self.client() as client:
-            return next(iter(client.status().servers), None)
-
-    def put(self, pages: dict[str, Any]) -> None:
-        with self.client() as client:
-            client.put(pages)
-
-    def version(self, name: str) -> str:
-        with self.client() as client:
-            [stat] = client.stat([name])
-        assert stat is not None
-        return format_version(stat.record.version)
-
-    def get(
-        self, target: str, method: str = "GET", **fields: str
-    ) -> tuple[int, http.client.HTTPMessage, bytes]:
-        connection = http.client.HTTPConnection(self.host, timeout=WITHIN_S)
-        try:
-            headers = {name.replace("_", "-"): value for name, value in fields.items()}
-            connection.request(method, target, headers=headers)
-            response = connection.getresponse()
-            return response.status, response.headers, response.read()
-        finally:
-            connection.close()
+    def get(self, target: str, method: str = "GET", **options: Any) -> Answer:
+        return ask(f"http://{self.host}{target}", method, **options)
 
     def endpoint_process(self) -> psutil.Process | None:
         children = psutil.Process(self.web.pid).children()
@@ -115,12 +79,10 @@ class Site:
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    made = Site(tmp_path_factory.mktemp("site"))
-    made.put(NAMES)
-    made.put({"/large": LARGE})
-    made.put({"/middle": MIDDLE})
-    yield made
-    made.close()
+    with launch(tmp_path_factory.mktemp("site"), "--http-port", 0, layout=NodeCluster, **OPTIONS) as cluster:
+        for pages in (NAMES, {"/large": LARGE}, {"/middle": MIDDLE}):
+            cluster.admin.put(pages)
+        yield Site(cluster)
 
 
 def test_small_page_supports_head_conditional_and_range_requests(site: Site) -> None:
@@ -183,20 +145,14 @@ def test_single_chunk_page_is_served_whole_and_by_range(site: Site) -> None:
 
 
 def test_endpoint_stores_and_serves_an_uploaded_page(site: Site) -> None:
-    connection = http.client.HTTPConnection(site.host, timeout=WITHIN_S)
-    connection.request("PUT", "/uploaded", body=b"from afar", headers={"Content-Type": "text/plain"})
-    response = connection.getresponse()
-    response.read()
-    connection.close()
-    assert response.status == 201
+    assert site.get("/uploaded", "PUT", body=b"from afar", Content_Type="text/plain").status == 201
     assert site.get("/uploaded")[2] == b"from afar"
 
 
 def test_version_url_serves_only_that_version_as_immutable(site: Site) -> None:
-    with site.client() as client:
-        cluster = client.status().cluster.hex()
+    cluster = site.cluster.admin.status().cluster.hex()
     site.put({"/news": b"first"})
-    first = f"/_dws/version/{cluster}/{site.version('/news')}/news"
+    first = version_path(site.cluster, "/news")
     status, headers, body = site.get(first)
     assert (status, body) == (200, b"first")
     assert headers["cache-control"] == "max-age=31536000, immutable"
@@ -221,8 +177,7 @@ def test_a_dropped_page_is_no_longer_served(site: Site) -> None:
     site.put({"/going": b"soon gone"})
     target = "/going"
     assert site.get(target)[0] == 200
-    with site.client() as client:
-        client.remove(["/going"])
+    site.cluster.admin.remove(["/going"])
     assert site.get(target)[0] == 404
 
 
@@ -240,7 +195,7 @@ def test_a_damaged_page_is_not_served(site: Site) -> None:
     # The web server was told, and looked itself.
     until(lambda: list(site.data.glob("quarantine/*.json")), "it is set aside")
     assert not file.exists()
-    until(lambda: site.server().damaged == 1, "the balancer knows")  # type: ignore[union-attr]
+    until(lambda: site.server().damaged == 1, "the balancer knows")
 
 
 def test_killed_endpoint_restarts_at_the_same_address(site: Site) -> None:
@@ -256,8 +211,8 @@ def test_killed_endpoint_restarts_at_the_same_address(site: Site) -> None:
 
 @pytest.mark.slow
 def test_endpoint_reports_visits_and_exits_with_its_web_server(tmp_path: Path) -> None:
-    made = Site(tmp_path)
-    try:
+    with launch(tmp_path, "--http-port", 0, layout=NodeCluster, **OPTIONS) as cluster:
+        made = Site(cluster)
         made.put({"/small": SMALL})
         made.put({"/large": LARGE})
         with closing(SharedPageReader(made.data)) as reader:
@@ -270,31 +225,28 @@ def test_endpoint_reports_visits_and_exits_with_its_web_server(tmp_path: Path) -
 
         def figures() -> tuple[int, int]:
             server = made.server()
-            assert server is not None
             return server.served, server.bytes_sent
 
         until(lambda: figures() == (52, 50 * 4096 + 200), "all visits are counted, once")
-        with made.client() as client:
-            assert client.node_stats("web-1").demand == [("/small", 50), ("/large", 1)]
+        assert cluster.admin.node_stats("web-1").demand == [("/small", 50), ("/large", 1)]
         assert made.end(signal.SIGKILL) == -signal.SIGKILL
         made.web.ended()
         made.web.start()
         made.wait_up()
         assert made.end(signal.SIGTERM) == 0
-    finally:
-        made.close()
 
 
 @pytest.mark.slow
-def test_a_large_page_is_read_slowly_in_constant_memory(site: Site, tmp_path: Path) -> None:
-    size = 256 * MIB
+def test_a_large_page_is_read_slowly_in_constant_memory(
+    site: Site, tmp_path: Path, is_release_run: bool
+) -> None:
+    size = (256 if is_release_run else 128) * MIB
     source = tmp_path / "large"
     block = os.urandom(MIB)
     with source.open("wb") as file:
         for _ in range(size // MIB):
             file.write(block)
-    with site.client() as client:
-        client.put({"/slow": source}, timeout_s=60)
+    site.cluster.admin.put({"/slow": source}, timeout_s=60)
     source.unlink()
     endpoint = site.endpoint_process()
     assert endpoint is not None
@@ -329,8 +281,7 @@ def test_idle_endpoint_uses_less_than_one_percent_of_a_core(site: Site) -> None:
 
 
 def test_last_modified_is_never_later_than_date(site: Site) -> None:
-    with site.client() as client:
-        client.put({"/future": b"x"}, modified={"/future": time.time() + 3600})
+    site.cluster.admin.put({"/future": b"x"}, modified={"/future": time.time() + 3600})
     for _ in range(3):
         headers = site.get("/future")[1]
         assert parsedate_to_datetime(headers["last-modified"]) <= parsedate_to_datetime(headers["date"])

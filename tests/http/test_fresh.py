@@ -1,13 +1,12 @@
 """A gateway and web servers that hold leases: they ask nobody, and show each change at once all the same."""
 
 from collections.abc import Iterator
-from contextlib import closing
 
 import pytest
 
-from loadgen.http_scenario import Links
-from tests.launcher.launch import SupervisedCluster, launch
-from tests.waiting import WITHIN_S, until
+from tests.http.client import ask
+from tests.launcher.launch import Cluster, SupervisedCluster, launch
+from tests.waiting import until
 
 pytest.importorskip("werkzeug")
 pytestmark = pytest.mark.slow
@@ -17,18 +16,18 @@ Answer = tuple[int, str]
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SupervisedCluster]:
-    with launch(tmp_path_factory.mktemp("fresh") / "data", layout=SupervisedCluster) as running:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    data = tmp_path_factory.mktemp("fresh") / "data"
+    with launch(data, "--cache-size", "16MiB", layout=SupervisedCluster) as running:
         yield running
 
 
 def get(url: str) -> Answer:
-    with closing(Links(WITHIN_S)) as links:
-        status, answer, body = links.ask("GET", url)
-    return status, answer.getheader("location") or body.decode()
+    status, headers, body = ask(url)
+    return status, headers["location"] or body.decode()
 
 
-def unasked(cluster: SupervisedCluster, url: str) -> set[Answer]:
+def unasked(cluster: Cluster, url: str) -> set[Answer]:
     """Of some requests in a row during which the balancer has looked nothing up."""
 
     def answers() -> set[Answer]:
@@ -39,35 +38,32 @@ def unasked(cluster: SupervisedCluster, url: str) -> set[Answer]:
     return set(until(answers, "answers without a lookup"))
 
 
-def test_each_change_shows_at_the_next_request(cluster: SupervisedCluster) -> None:
+def test_each_change_shows_at_the_next_request(cluster: Cluster) -> None:
     url = cluster.http_endpoints()["web-1"] + "/folder/page"
-    with cluster.client() as client:
-        for change, expected in [
-            (lambda: client.put({"/folder/page": b"one"}), (200, "one")),
-            (lambda: client.put({"/folder/page": b"two"}), (200, "two")),
-            (lambda: client.put({"/folder/_headers": b"/*\n  Basic-Auth: ann:secret\n"}), (401,)),
-            (lambda: client.remove(["/folder/_headers"]), (200, "two")),
-            (lambda: client.remove(["/folder/page"]), (404,)),
-        ]:
-            assert len(unasked(cluster, url)) == 1
-            change()
-            assert get(url)[: len(expected)] == expected
+    for change, expected in [
+        (lambda: cluster.admin.put({"/folder/page": b"one"}), (200, "one")),
+        (lambda: cluster.admin.put({"/folder/page": b"two"}), (200, "two")),
+        (lambda: cluster.admin.put({"/folder/_headers": b"/*\n  Basic-Auth: ann:secret\n"}), (401,)),
+        (lambda: cluster.admin.remove(["/folder/_headers"]), (200, "two")),
+        (lambda: cluster.admin.remove(["/folder/page"]), (404,)),
+    ]:
+        assert len(unasked(cluster, url)) == 1
+        change()
+        assert get(url)[: len(expected)] == expected
 
 
-def test_pages_that_have_no_room_in_memory_come_from_the_store(cluster: SupervisedCluster) -> None:
+def test_pages_that_have_no_room_in_memory_come_from_the_store(cluster: Cluster) -> None:
     url = cluster.http_endpoints()["web-1"]
-    pages = {f"/many/{number}": b"%04d" % number * 64_000 for number in range(280)}
-    with cluster.client() as client:
-        for half in (0, 1):
-            client.put(dict(list(pages.items())[half::2]))
-        for name in [*pages, "/many/0", "/many/1"]:
-            assert get(url + name) == (200, pages[name].decode())
-        client.put({"/many/0": b"new"})
+    pages = {f"/many/{number}": b"%04d" % number * 64_000 for number in range(80)}
+    for half in (0, 1):
+        cluster.admin.put(dict(list(pages.items())[half::2]))
+    for name in [*pages, "/many/0", "/many/1"]:
+        assert get(url + name) == (200, pages[name].decode())
+    cluster.admin.put({"/many/0": b"new"})
     assert get(f"{url}/many/0") == (200, "new")
 
 
-def test_cached_redirects_are_spread_over_both_holders(cluster: SupervisedCluster) -> None:
-    with cluster.client() as client:
-        client.put({"/page": b"page"})
+def test_cached_redirects_are_spread_over_both_holders(cluster: Cluster) -> None:
+    cluster.admin.put({"/page": b"page"})
     holders = {(302, f"{url}/page") for url in cluster.http_endpoints().values()}
     until(lambda: unasked(cluster, f"{cluster.gateway}/page") == holders, "redirects to both holders")

@@ -33,9 +33,9 @@ from dws.protocol.messages import (
 from dws.protocol.names import make_version
 from dws.runtime.processes import Backoff, NodeProcess
 from patterns.request_reply import Replier
-from tests.waiting import until
+from tests.http.client import ask
+from tests.waiting import WITHIN_S, until
 
-WITHIN_S = 30.0
 VERSION = make_version(3, 17)
 DIGEST = bytes(32)
 
@@ -134,13 +134,8 @@ class Site:
     def ask(
         self, target: str, method: str = "GET", **headers: str
     ) -> tuple[int, http.client.HTTPMessage, str]:
-        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=WITHIN_S)
-        try:
-            connection.request(method, target, headers=headers)
-            response = connection.getresponse()
-            return response.status, response.headers, response.read().decode()
-        finally:
-            connection.close()
+        status, fields, body = ask(f"http://127.0.0.1:{self.port}{target}", method, **headers)
+        return status, fields, body.decode()
 
     def status(self, target: str, method: str = "GET") -> int:
         return self.ask(target, method)[0]
@@ -157,8 +152,7 @@ class Site:
 def gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[int, FakeBalancer]]:
     directory = tmp_path_factory.mktemp("gateway")
     balancer = FakeBalancer()
-    endpoint = f"tcp://127.0.0.1:{balancer.port}"
-    node = started(directory, "--balancer", endpoint)
+    node = started(directory, balancer)
     yield int(node.endpoint.rpartition(":")[2]), balancer
     node.terminate()
     assert node.wait(time.monotonic() + WITHIN_S), "it ends by itself"
@@ -167,7 +161,8 @@ def gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[int, Fak
     balancer.close()
 
 
-def started(directory: Path, *flags: str, port: int = 0) -> NodeProcess:
+def started(directory: Path, balancer: FakeBalancer, port: int = 0) -> NodeProcess:
+    flags = ["--balancer", f"tcp://127.0.0.1:{balancer.port}"]
     arguments = ["gateway", *flags, "--port", str(port), "--data", str(directory / "g")]
     node = NodeProcess("gateway", "gateway", arguments, directory / "g", directory / "log", Backoff())
     node.start()
@@ -348,7 +343,7 @@ def test_redirect_skips_holders_without_an_http_endpoint(site: Site) -> None:
 def test_gateway_returns_503_during_a_balancer_outage_and_recovers(site: Site, tmp_path: Path) -> None:
     site.balancer.silent = True
     endpoint = f"tcp://127.0.0.1:{site.balancer.port}"
-    another = started(tmp_path, "--balancer", endpoint)
+    another = started(tmp_path, site.balancer)
     try:
         asked = ("/page", "/none", "/_dws/readyz")
         with ThreadPoolExecutor(len(asked)) as pool:
@@ -439,11 +434,11 @@ def test_why_route_reports_the_server_chosen_for_a_page(site: Site) -> None:
     assert site.status("/_dws/why/" + "a" * 1500) == 414
 
 
-def test_gateway_exits_with_a_one_line_error_if_its_port_is_in_use(tmp_path: Path) -> None:
+def test_gateway_exits_with_a_one_line_error_if_its_port_is_in_use(site: Site, tmp_path: Path) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
-        node = started(tmp_path, port=taken.getsockname()[1])
+        node = started(tmp_path, site.balancer, port=taken.getsockname()[1])
     assert node.exit_code() == 1
     said = node.log.read_text()
     assert len(said.splitlines()) == 1

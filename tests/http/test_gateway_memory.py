@@ -3,7 +3,6 @@
 import socket
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from pathlib import Path
 from urllib.parse import urlsplit
 
 import psutil
@@ -11,8 +10,9 @@ import pytest
 
 from dws.gateway.content.bodies import TEXT_MAX
 from dws.protocol.limits import CACHE_BYTES, KIB, MIB
-from tests.http.test_proxy_gateway import ask
-from tests.launcher.launch import SupervisedCluster, launch
+from tests.http.client import ask
+from tests.http.clusters import proxy_gateway
+from tests.launcher.launch import Cluster, launch
 from tests.waiting import WITHIN_S
 
 pytestmark = pytest.mark.slow
@@ -20,23 +20,26 @@ pytestmark = pytest.mark.slow
 TEXT = b"0123456789abcde\n" * (TEXT_MAX // 16)
 
 
-@pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[SupervisedCluster]:
-    """A new gateway for each test, because a process reuses the memory that it has freed."""
-    data = tmp_path / "data"
-    with launch(
-        data, "--http-mode", "proxy", "--copies", "1", layout=SupervisedCluster, webservers=1
-    ) as running:
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with launch(tmp_path_factory.mktemp("memory")) as running:
         yield running
 
 
-def resident_bytes(cluster: SupervisedCluster) -> int:
-    return psutil.Process(cluster.node("gateway")["pid"]).memory_info().rss
+@pytest.fixture
+def gateway(cluster: Cluster) -> Iterator[str]:
+    """A new gateway for each test, because a process reuses the memory that it has freed."""
+    with proxy_gateway(cluster) as url:
+        yield url
+
+
+def resident_bytes(cluster: Cluster) -> int:
+    return psutil.Process(cluster.node("proxy")["pid"]).memory_info().rss
 
 
 @contextmanager
-def stalled_readers(cluster: SupervisedCluster, names: Iterable[str]) -> Iterator[None]:
-    url = urlsplit(cluster.gateway)
+def stalled_readers(gateway: str, names: Iterable[str]) -> Iterator[None]:
+    url = urlsplit(gateway)
     with ExitStack() as stack:
         for name in names:
             reader = stack.enter_context(socket.socket())
@@ -48,32 +51,33 @@ def stalled_readers(cluster: SupervisedCluster, names: Iterable[str]) -> Iterato
         yield
 
 
-def test_readers_of_a_range_share_one_copy(cluster: SupervisedCluster) -> None:
-    with cluster.client() as client:
-        client.put({"/shared.txt": TEXT})
-    assert ask(cluster, "/shared.txt")[2] == TEXT
+def test_readers_of_a_range_share_one_copy(cluster: Cluster, gateway: str) -> None:
+    cluster.admin.put({"/shared.txt": TEXT})
+    assert ask(f"{gateway}/shared.txt")[2] == TEXT
     before_bytes = resident_bytes(cluster)
-    with stalled_readers(cluster, ["/shared.txt"] * 40):
+    with stalled_readers(gateway, ["/shared.txt"] * 40):
         assert resident_bytes(cluster) - before_bytes < 4 * TEXT_MAX
 
 
-def test_gateway_memory_is_bounded_when_readers_of_evicted_pages_stall(cluster: SupervisedCluster) -> None:
+def test_gateway_memory_is_bounded_when_readers_of_evicted_pages_stall(
+    cluster: Cluster, gateway: str
+) -> None:
     # More than the cache holds, so that requests load their pages again.
     names = [f"/{number}.txt" for number in range(36)]
-    with cluster.client() as client:
-        for name in names:
-            client.put({name: TEXT})
+    for name in names:
+        cluster.admin.put({name: TEXT})
     before_bytes = resident_bytes(cluster)
-    with stalled_readers(cluster, names * 3):
+    with stalled_readers(gateway, names * 3):
         # The allowance is for the readers that are streamed to.
         assert resident_bytes(cluster) - before_bytes < CACHE_BYTES + 236 * MIB
-        assert all(ask(cluster, name, Accept_Encoding="identity")[2] == TEXT for name in names)
+        assert all(ask(gateway + name, Accept_Encoding="identity")[2] == TEXT for name in names)
 
 
-def test_long_accept_encoding_fields_do_not_grow_the_cache_without_bound(cluster: SupervisedCluster) -> None:
-    with cluster.client() as client:
-        client.put({f"/{number}.html": b"x" for number in range(100)})
+def test_long_accept_encoding_fields_do_not_grow_the_cache_without_bound(
+    cluster: Cluster, gateway: str
+) -> None:
+    cluster.admin.put({f"/{number}.html": b"x" for number in range(100)})
     before_bytes = resident_bytes(cluster)
     for number in range(3_100):
-        assert ask(cluster, f"/{number % 100}.html", Accept_Encoding=f"x{number}" + "y" * 60_000)[0] == 200
+        assert ask(f"{gateway}/{number % 100}.html", Accept_Encoding=f"x{number}" + "y" * 60_000)[0] == 200
     assert resident_bytes(cluster) - before_bytes < 100 * MIB

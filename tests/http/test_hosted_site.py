@@ -3,29 +3,23 @@
 Each of cases/ says in its RIGHT.txt what is right. SITE has all of that in one, and more.
 """
 
+# ruff: noqa: F811
+
 import gzip
-import http.client
-import os
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple
-from urllib.parse import urljoin, urlsplit
 
 import brotli
 import pytest
 
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.gateway.content.bodies import TEXT_MAX
-from dws.protocol.config import MODES
-from dws.protocol.names import format_version
+from dws.protocol.config import PROXY, REDIRECT
 from tests.gateway.auth.test_basic_auth import basic
-from tests.http.protocols import HTTP1, HTTP2, connect, flags_for
+from tests.http.client import follow, version_path
+from tests.http.protocols import HTTP1, HTTP2, flags_for
 from tests.http.test_browser import Browser, browser, chromium  # noqa: F401, fixtures
-from tests.launcher.launch import SupervisedCluster, launch
-from tests.launcher.supervised import ROOT
-from tests.waiting import WITHIN_S
+from tests.launcher.launch import Cluster, SupervisedCluster, launch
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -67,78 +61,34 @@ SITE = {
 }
 
 
-class Answer(NamedTuple):
-    status: int
-    headers: http.client.HTTPMessage
-    body: bytes
-
-
-def ask(url: str, method: str = "GET", **fields: str) -> Answer:
-    """Follows a redirect as clients do: without the password, if it leads to another server."""
-    host = urlsplit(url).netloc
-    connection = connect(url)
-    try:
-        headers = {name.replace("_", "-"): value for name, value in fields.items()}
-        connection.request(method, url.partition(host)[2], headers=headers)
-        response = connection.getresponse()
-        answer = Answer(response.status, response.headers, response.read())
-    finally:
-        connection.close()
-    if answer.status != 302:
-        return answer
-    there = urljoin(url, answer.headers["location"])
-    if urlsplit(there).netloc != host:
-        fields.pop("Authorization", None)
-    return ask(there, method, **fields)
-
-
-def put(cluster: SupervisedCluster, pages: dict[str, bytes]) -> None:
-    with cluster.client() as client:
-        client.put(pages)
-
-
-def command(cluster: SupervisedCluster, *words: str) -> str:
-    done = subprocess.run(
-        [sys.executable, "-m", "dws", "--balancer", cluster.endpoint, *words], cwd=ROOT, check=False,
-        env=os.environ | {"DWS_CONFIG": ""}, input="", capture_output=True, text=True, timeout=WITHIN_S,
-    )  # fmt: skip
-    return done.stdout + done.stderr
-
-
-def deploy(cluster: SupervisedCluster, pages: dict[str, bytes]) -> list[str]:
+def deploy(cluster: Cluster, pages: dict[str, bytes]) -> list[str]:
     """In place of all that was there. The URLs of the gateway and the web servers."""
-    with cluster.client() as client:
-        client.remove([record.name for record in client.list()])
-        client.put(pages)
+    cluster.admin.remove([record.name for record in cluster.admin.list()])
+    cluster.admin.put(pages)
     fronts = [cluster.gateway, *cluster.http_endpoints().values()]
     for front in fronts:
-        ask(f"{front}/none")  # a page that is missing has the rules read at once
+        follow(f"{front}/none")  # a page that is missing has the rules read at once
     return fronts
 
 
-def exact(cluster: SupervisedCluster, name: str) -> str:
-    with cluster.client() as client:
-        [stat] = client.stat([name])
-        return f"/_dws/version/{client.status().cluster.hex()}/{format_version(stat.record.version)}{name}"
-
-
 @pytest.fixture(
-    scope="module", params=[*((mode, HTTP1) for mode in MODES), ("redirect", HTTP2)], ids="-".join
+    scope="module",
+    params=[(PROXY, HTTP1), (REDIRECT, HTTP2), pytest.param((REDIRECT, HTTP1), marks=pytest.mark.release)],
+    ids="-".join,
 )
-def cluster(request, tmp_path_factory) -> Iterator[SupervisedCluster]:
+def cluster(request, tmp_path_factory) -> Iterator[Cluster]:
     mode, protocol = request.param
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("DWS_LISTINGS", "yes")
-        if mode == "proxy":
-            patch.setenv("DWS_SITES", "www.example.org=/www")
-        data = tmp_path_factory.mktemp("hosted") / "data"
-        flags = flags_for(protocol, data.parent)
-        with launch(data, "--http-mode", mode, *flags, layout=SupervisedCluster) as running:
-            yield running
+    data = tmp_path_factory.mktemp("hosted") / "data"
+    flags = ["--listings", *flags_for(protocol, data.parent)]
+    with launch(data, *flags, layout=SupervisedCluster) as running:
+        if mode == PROXY:
+            flags += ["--mode", PROXY, "--site", "www.example.org=/www"]
+            running.gateway = running.serve("gateway", PROXY, *flags)
+        yield running
 
 
 @pytest.fixture
-def fronts(cluster: SupervisedCluster) -> list[str]:
+def fronts(cluster: Cluster) -> list[str]:
     return deploy(cluster, SITE)
 
 
@@ -158,23 +108,23 @@ def test_sites_built_for_other_static_hosts_get_the_expected_responses(
     site = CASES / case / "site"
     pages = {f"/{file.relative_to(site)}": file.read_bytes() for file in site.rglob("*") if file.is_file()}
     for front in deploy(cluster, pages):
-        answer = ask(front + path, Accept_Encoding="gzip, br")
+        answer = follow(front + path, Accept_Encoding="gzip, br")
         assert (answer.status, answer.headers[header]) == (status, value)
         assert page is None or answer.body == pages[page]
 
 
-def test_uploaded_site_with_header_and_redirect_rules_works_in_a_browser(cluster, browser: Browser, tmp_path):  # noqa: F811
+def test_uploaded_site_with_header_and_redirect_rules_works_in_a_browser(cluster, browser: Browser, tmp_path):
     for name, body in SITE.items():
         file = tmp_path / f"site{name}"
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_bytes(body)
-    told = command(cluster, "put", str(tmp_path / "site"), "--to", "/", "--delete", "-y")
+    told = cluster.command("put", tmp_path / "site", "--to", "/", "--delete", "-y").output
     assert ".env" in told and "--no-hidden" in told
-    for output in (told, command(cluster, "doctor")):
+    for output in (told, cluster.command("doctor", check=False).output):
         assert "_headers" in output and "line 10" in output and "ann:secret" not in output
     servers = list(cluster.http_endpoints().values())
     for front in (cluster.gateway, *servers):
-        assert ask(f"{front}/_headers").status == 404
+        assert follow(f"{front}/_headers").status == 404
 
     driver = browser.driver
 
@@ -186,7 +136,7 @@ def test_uploaded_site_with_header_and_redirect_rules_works_in_a_browser(cluster
         assert driver.title == title
     assert driver.execute_script("return [game, app]") == ["runs", "sibling"]
     assert "home" in fetched("/assets/late.js", "it.text()")
-    put(cluster, {"/assets/late.js": b"there again"})
+    cluster.admin.put({"/assets/late.js": b"there again"})
     assert fetched("/assets/late.js", "it.text()") == "there again"
     assert "immutable" in fetched("/assets/late.js", "it.headers.get('cache-control')")
     kind = fetched("/.well-known/apple-app-site-association", "it.headers.get('content-type')")
@@ -204,42 +154,48 @@ def test_password_is_required_on_every_route_to_a_protected_page(cluster, fronts
     paths = [
         "/admin", "/admin/", "/admin/index", "/admin/index.html", "//admin/./", "/x/../%61dmin%2F", "/door",
         "/raw/admin/", "/files/plan", "/files/plan.html", "/files/plan.html.gz", "/www/", "/raw/www/",
-        exact(cluster, "/admin/index.html"), exact(cluster, "/www/index.html"),
+        version_path(cluster, "/admin/index.html"), version_path(cluster, "/www/index.html"),
     ]  # fmt: skip
     for url in (front + path for front in fronts for path in paths):
-        status, headers, _ = ask(url, Authorization=ANN)  # first, so that it is in memory
+        status, headers, _ = follow(url, Authorization=ANN)  # first, so that it is in memory
         assert (status, headers["cache-control"], headers["basic-auth"]) == (200, "private, no-cache", None)
         for fields in (
             {}, {"method": "HEAD"}, {"Range": "bytes=0-1"}, {"If_None_Match": headers["etag"]},
             {"Accept_Encoding": "gzip"}, {"Authorization": basic("ann:wrong")},
         ):  # fmt: skip
-            assert ask(url, **fields).status == 401, (url, fields)
+            assert follow(url, **fields).status == 401, (url, fields)
     for path in ("/admin/none", "/_dws/why/admin/", "/_dws/why/www/index.html"):
-        assert ask(cluster.gateway + path).status == 401
-    assert ask(f"{cluster.gateway}/", Host="www.example.org").body != INSIDE
-    assert b"/admin/index.html" not in ask(f"{cluster.gateway}/_dws/status").body
-    listing = ask(f"{cluster.gateway}/files/").body
+        assert follow(cluster.gateway + path).status == 401
+    assert follow(f"{cluster.gateway}/", Host="www.example.org").body != INSIDE
+    assert b"/admin/index.html" not in follow(f"{cluster.gateway}/_dws/status").body
+    listing = follow(f"{cluster.gateway}/files/").body
     assert b"open.txt" in listing and b"plan" not in listing
 
 
 def test_headers_and_redirects_files_are_never_served(cluster, fronts):
-    paths = ("/_headers", "/%5Fredirects", "/raw/_headers", "/www/_headers", exact(cluster, "/_headers"))
-    assert {ask(front + path, Authorization=ANN).status for front in fronts for path in paths} == {404}
+    paths = (
+        "/_headers",
+        "/%5Fredirects",
+        "/raw/_headers",
+        "/www/_headers",
+        version_path(cluster, "/_headers"),
+    )
+    assert {follow(front + path, Authorization=ANN).status for front in fronts for path in paths} == {404}
 
 
 def test_password_change_applies_to_the_next_request(cluster, fronts):
     for text, status in [(b"", 200), (LOCKED, 401), (b"", 200), (b"#" * (FILE_MAX_BYTES + 1), 403)]:
-        put(cluster, {"/_headers": text})
-        assert {ask(f"{front}/about.html").status for front in fronts * 3} == {status}
+        cluster.admin.put({"/_headers": text})
+        assert {follow(f"{front}/about.html").status for front in fronts * 3} == {status}
 
 
 def test_exact_name_wins_and_encoding_rules_follow_the_served_page(fronts):
     for front in fronts:
-        assert ask(f"{front}/both").body == SITE["/both"]
-        assert ask(f"{front}/about.html?v=9.99").body == SITE["/about.html"]
+        assert follow(f"{front}/both").body == SITE["/both"]
+        assert follow(f"{front}/about.html?v=9.99").body == SITE["/about.html"]
         for path in ("/gone.js.gz", "/assets/gone.js.gz"):
-            assert ask(front + path).headers["content-encoding"] is None
-        assert ask(f"{front}/raw/game.js.gz").headers["content-encoding"] == "gzip"
+            assert follow(front + path).headers["content-encoding"] is None
+        assert follow(f"{front}/raw/game.js.gz").headers["content-encoding"] == "gzip"
 
 
 @pytest.mark.parametrize("size", [1_000, TEXT_MAX + 1])
@@ -248,14 +204,14 @@ def test_precompressed_file_is_served_if_accepted_and_not_outdated(cluster, size
     packed = gzip.compress(body, mtime=1)
     urls = [f"{front}/a.js" for front in deploy(cluster, {"/a.js": body, "/a.js.gz": packed})]
     for url in urls * 2:
-        _, headers, sent = ask(url, Accept_Encoding="br, gzip")
+        _, headers, sent = follow(url, Accept_Encoding="br, gzip")
         assert (sent, headers["content-encoding"], headers["vary"]) == (packed, "gzip", "accept-encoding")
         assert headers["content-type"] == "text/javascript; charset=utf-8"
-        assert ask(url, Accept_Encoding="gzip", If_None_Match=headers["etag"]).status == 304
-        assert ask(url, Accept_Encoding="gzip", Range="bytes=0-1").body == b"aa"
-        assert ask(url, "HEAD").headers["content-length"] == str(size)
-    put(cluster, {"/a.js": b"b" * size})
-    assert all(ask(url, Accept_Encoding="gzip").body != packed for url in urls)
+        assert follow(url, Accept_Encoding="gzip", If_None_Match=headers["etag"]).status == 304
+        assert follow(url, Accept_Encoding="gzip", Range="bytes=0-1").body == b"aa"
+        assert follow(url, "HEAD").headers["content-length"] == str(size)
+    cluster.admin.put({"/a.js": b"b" * size})
+    assert all(follow(url, Accept_Encoding="gzip").body != packed for url in urls)
 
 
 @pytest.mark.parametrize("size", [1_000, TEXT_MAX + 1])
@@ -264,27 +220,25 @@ def test_a_replaced_or_removed_precompressed_file_is_not_served(cluster, size):
     wrong, right = gzip.compress(b"wrong build"), gzip.compress(body, mtime=1)
     urls = [f"{front}/a.js" for front in deploy(cluster, {"/a.js": body, "/a.js.gz": wrong})]
     # Several times, so that each level of caching has the response.
-    [tag] = {ask(url, Accept_Encoding="gzip").headers["etag"] for url in urls * 4}
-    put(cluster, {"/a.js.gz": right})
+    [tag] = {follow(url, Accept_Encoding="gzip").headers["etag"] for url in urls * 4}
+    cluster.admin.put({"/a.js.gz": right})
     for url in urls * 4:
-        assert ask(url, Accept_Encoding="gzip").body == right
-        assert ask(url, Accept_Encoding="gzip", If_None_Match=tag).status == 200
-    with cluster.client() as client:
-        client.remove(["/a.js.gz"])
-    assert right not in [ask(url, Accept_Encoding="gzip").body for url in urls]
+        assert follow(url, Accept_Encoding="gzip").body == right
+        assert follow(url, Accept_Encoding="gzip", If_None_Match=tag).status == 200
+    cluster.admin.remove(["/a.js.gz"])
+    assert right not in [follow(url, Accept_Encoding="gzip").body for url in urls]
 
 
 @pytest.mark.parametrize("successor", [{}, {"/www/index.html": b"public now"}])
 def test_old_version_stays_inaccessible_after_its_password_is_removed(cluster, fronts, successor):
-    protected, public = exact(cluster, "/www/index.html"), exact(cluster, "/about.html")
+    protected, public = version_path(cluster, "/www/index.html"), version_path(cluster, "/about.html")
     for front in fronts:
-        assert ask(front + protected, Authorization=ANN).body == INSIDE
-        assert ask(f"{front}/about.html").status == 200
-    with cluster.client() as client:
-        client.remove(["/www/index.html", "/www/_headers", "/about.html"])
-        if successor:
-            client.put(successor)
-    assert {ask(front + protected).status for front in fronts * 2} == {404}
+        assert follow(front + protected, Authorization=ANN).body == INSIDE
+        assert follow(f"{front}/about.html").status == 200
+    cluster.admin.remove(["/www/index.html", "/www/_headers", "/about.html"])
+    if successor:
+        cluster.admin.put(successor)
+    assert {follow(front + protected).status for front in fronts * 2} == {404}
     # A Range request has no cached response, and the store's index may not list so young a page yet.
     for fields in ({"Range": "bytes=0-"}, {}):
-        assert {ask(front + public, **fields).body for front in fronts[1:]} == {SITE["/about.html"]}
+        assert {follow(front + public, **fields).body for front in fronts[1:]} == {SITE["/about.html"]}

@@ -14,7 +14,8 @@ import dws
 from dws.gateway.content.bodies import PAGE_MAX, STREAMS_MAX
 from dws.protocol.limits import MIB
 from tests import chromium
-from tests.console.api_client import Api, fetch
+from tests.console.api_client import Api
+from tests.http.client import ask
 from tests.http.protocols import HTTP2, connect, flags_for
 from tests.launcher.launch import launch
 from tests.s3.keyed_cluster import Sender
@@ -62,10 +63,14 @@ def cluster(tmp_path_factory):
     for name, content in FILES.items():
         (build / name).write_bytes(content)
     with launch(home / "data", *flags_for(HTTP2, home)) as running:
-        with running.client() as client:
-            dws.Site(client, "/site").deploy(build)
-            client.put({"/photos/a.jpg": bytes(PAGE_MAX + 1)})
+        dws.Site(running.admin, "/site").deploy(build)
+        running.admin.put({"/photos/a.jpg": bytes(PAGE_MAX + 1)})
         yield running
+
+
+@pytest.fixture(scope="module")
+def access(cluster):
+    return cluster.admin.create_access_key("photographer", read=["/photos/"], write=["/photos/"])
 
 
 def run(*command):
@@ -119,17 +124,16 @@ def test_chromium_gets_the_same_responses_over_http2_and_http1(cluster, tmp_path
 
 
 def test_each_request_of_a_connection_is_authorized_by_its_own_host(cluster):
-    with cluster.client() as client:
-        for name in ("aaa", "bbb"):
-            client.create_bucket(name)
-            client.add_domain(f"{name}.test", to=f"/{name}")
-        client.put({"/aaa/x": b"A", "/bbb/x": b"B", "/bbb/_headers": b"/*\n  Basic-Auth: a:b"})
+    for name in ("aaa", "bbb"):
+        cluster.admin.create_bucket(name)
+        cluster.admin.add_domain(f"{name}.test", to=f"/{name}")
+    cluster.admin.put({"/aaa/x": b"A", "/bbb/x": b"B", "/bbb/_headers": b"/*\n  Basic-Auth: a:b"})
     requests = [
         ("/x", {"host": "aaa.test"}, b"A"),
         ("/x", {"host": "bbb.test", "authorization": "Basic YTpi"}, b"B"),
         ("/x", {"host": "bbb.test"}, 401),
         ("/bbb/x", {"host": "aaa.test"}, 404),
-        ("/aaa/x", {}, 403),
+        ("/aaa/x", {}, 401),
     ]
     with closing(connect(cluster.gateway)) as connection:
         for _ in ("resolved", "cached"):
@@ -158,16 +162,17 @@ def statuses_at_once(*arguments):
     return [entry["response"]["status"] for entry in report["log"]["entries"]]
 
 
-def test_hundred_share_links_load_on_one_connection(cluster):
-    link = Api(cluster.console).ok("POST", "links", name="/photos/a.jpg", valid_s=600)["url"]
+def test_hundred_share_links_load_on_one_connection(cluster, access):
+    link = Api(cluster.console, access.token).ok("POST", "links", name="/photos/a.jpg", valid_s=600)["url"]
     assert statuses_at_once("--multiply=100", cluster.console + link) == [200] * 100
 
 
 @pytest.mark.parametrize(("node", "status"), [("gateway", 201), ("s3", 200)])
-def test_hundred_uploads_succeed_on_one_connection(cluster, tmp_path, node, status):
+def test_hundred_uploads_succeed_on_one_connection(cluster, access, tmp_path, node, status):
     (photo := tmp_path / "photo").write_bytes(content := FILES["video.mp4"][: MIB + 1])
-    url, paths = cluster.node(node)["endpoint"], [f"/photos/{node}-{number}" for number in range(100)]
-    signer = Sender(url.removeprefix("https://"), Credentials("any", "any"))
+    url, paths = getattr(cluster, node), [f"/photos/{node}-{number}" for number in range(100)]
+    signer = Sender(url.removeprefix("https://"), Credentials(access.key.id, access.secret))
     urls = [url + (signer.presign(f"PUT {it}").split()[1] if node == "s3" else it) for it in paths]
-    assert statuses_at_once("-H:method: PUT", f"--data={photo}", *urls) == [status] * 100
-    assert fetch(cluster.gateway + paths[-1]).body == content
+    flags = [] if node == "s3" else [f"-Hauthorization: Bearer {access.token}"]
+    assert statuses_at_once("-H:method: PUT", *flags, f"--data={photo}", *urls) == [status] * 100
+    assert ask(cluster.gateway + paths[-1]).body == content

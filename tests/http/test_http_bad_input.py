@@ -14,11 +14,12 @@ import psutil
 import pytest
 
 from dws.protocol.limits import CHUNK_BYTES, MIB
-from tests.launcher.launch import SupervisedCluster, launch
+from tests.http.client import ask
+from tests.http.clusters import staged_bytes
+from tests.launcher.launch import Cluster, SupervisedCluster, launch
 from tests.launcher.supervised import ROOT
-from tests.waiting import until
+from tests.waiting import WITHIN_S, until
 
-WITHIN_S = 30.0
 PAGE = b"<h1>hello</h1>\n"
 LARGE = random.Random(1).randbytes(24 * CHUNK_BYTES + 7)
 _FEW = 6
@@ -74,13 +75,12 @@ class Place:
 class Site:
     """A cluster with a small and a large page."""
 
-    def __init__(self, cluster: SupervisedCluster) -> None:
+    def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
         processes = _processes_by_port(cluster.process.pid)
         endpoints = cluster.http_endpoints()
-        with cluster.client() as client:
-            client.put({"/page.html": PAGE})
-            client.put({"/large.bin": LARGE})
+        cluster.admin.put({"/page.html": PAGE})
+        cluster.admin.put({"/large.bin": LARGE})
         self.gateway = Place(cluster.gateway, processes[urlsplit(cluster.gateway).port or 0])
         self.endpoints = {
             name: Place(url, processes[urlsplit(url).port or 0]) for name, url in endpoints.items()
@@ -96,19 +96,8 @@ class Site:
         began = time.monotonic()
         status, headers, _ = self.gateway.ask("GET", "/page.html")
         assert status == 302
-        target = urlsplit(headers["location"])
-        connection = http.client.HTTPConnection(target.hostname or "", target.port, timeout=within_s)
-        try:
-            connection.request("GET", target.path)
-            response = connection.getresponse()
-            assert (response.status, response.read()) == (200, PAGE)
-        finally:
-            connection.close()
+        assert ask(headers["location"])[::2] == (200, PAGE)
         assert time.monotonic() - began < within_s
-
-    def staged_bytes(self) -> int:
-        files = self.cluster.directory.glob("*/staging/*")
-        return sum(file.stat().st_size for file in files)
 
 
 def _processes_by_port(pid: int) -> dict[int, psutil.Process]:
@@ -133,7 +122,7 @@ def all_is_well_afterwards(site: Site) -> Iterator[None]:
     site.check_serves()
     for place in site.places:
         assert place.process.is_running()
-    until(lambda: not site.staged_bytes(), "nothing is staged")
+    until(lambda: not staged_bytes(site.cluster), "nothing is staged")
 
 
 @pytest.fixture(params=["gateway", "endpoint"])
@@ -185,8 +174,7 @@ def test_invalid_page_names_return_400_or_414(place: Place, method: str) -> None
 
 
 def test_gateway_and_web_servers_all_serve_folder_listings(site: Site) -> None:
-    with site.cluster.client() as client:
-        client.put({"/files/a.txt": b"a"})
+    site.cluster.admin.put({"/files/a.txt": b"a"})
     for server in site.places:
         assert b'href="./a.txt"' in server.ask("GET", "/files/")[2]
 
@@ -361,16 +349,18 @@ def test_bytes_beyond_the_content_length_are_not_stored(site: Site) -> None:
         connection.sendall(b"PUT /longer HTTP/1.1\r\nHost: x\r\nContent-Length: 3\r\n\r\nabcdefgh\r\n\r\n")
         answer = _read_all(connection)
     assert answer.startswith(b"HTTP/1.1 201")
-    with site.cluster.client() as client:
-        assert client.get("/longer") == b"abc"
+    assert site.cluster.admin.get("/longer") == b"abc"
 
 
 @pytest.mark.parametrize("size", [10, 12 * MIB], ids=["small", "large"])
-def test_disconnects_during_uploads_store_nothing_and_leak_nothing(site: Site, size: int) -> None:
+def test_disconnects_during_uploads_store_nothing_and_leak_nothing(
+    site: Site, size: int, is_release_run: bool
+) -> None:
+    large_count = 8 if is_release_run else 2
     places = list(site.endpoints.values())
     before = [place.descriptors() for place in places]
     for place in places:
-        for number in range(60 if size < MIB else 8):
+        for number in range(60 if size < MIB else large_count):
             with place.connect() as connection:
                 connection.sendall(
                     b"PUT /vanished-%d HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % (number, size + 1)
@@ -378,10 +368,9 @@ def test_disconnects_during_uploads_store_nothing_and_leak_nothing(site: Site, s
                 connection.sendall(bytes(size))
                 if number % 2:
                     _reset(connection)
-    until(lambda: not site.staged_bytes(), "nothing is staged")
+    until(lambda: not staged_bytes(site.cluster), "nothing is staged")
     until(lambda: not site.cluster.status().open_batches, "no batch is open")
-    with site.cluster.client() as client:
-        assert not any(record.name.startswith("/vanished") for record in client.list("/vanished"))
+    assert not any(record.name.startswith("/vanished") for record in site.cluster.admin.list("/vanished"))
     # Each of the threads that puts stream in keeps its connections to the cluster.
     _until_let_go(places, before, _FEW if size < MIB else _UPLOAD_THREADS * 6)
 
@@ -449,7 +438,7 @@ def test_thousand_slow_connections_do_not_block_other_clients(site: Site) -> Non
         for connection, _ in slow:
             connection.close()
     _until_let_go(site.places, before, _UPLOAD_THREADS * 6)
-    until(lambda: not site.staged_bytes(), "nothing is staged")
+    until(lambda: not staged_bytes(site.cluster), "nothing is staged")
     assert site.cluster.status().open_batches == 0
 
 

@@ -6,28 +6,20 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from tests.launcher.launch import NodeCluster
-from tests.launcher.nodes import QUICK
+from tests.launcher.launch import NodeCluster, launch
 from tests.waiting import until
 
 
 @pytest.mark.slow
 def test_a_web_server_keeps_its_http_port(tmp_path: Path) -> None:
-    cluster = NodeCluster(tmp_path, QUICK | {"copies": 1})
-
     def http_port() -> int:
         def told() -> str:
-            with cluster.client() as client:
-                [server] = client.status().servers
+            [server] = cluster.admin.status().servers
             return server.http_endpoint if server.endpoint == cluster.nodes["web-1"].endpoint else ""
 
         return urlsplit(until(told, "web-1 tells its HTTP endpoint")).port or 0
 
-    try:
-        cluster.begin(1)
-        cluster.stop("web-1")
-        cluster.nodes["web-1"].arguments += ["--http-port", "0"]
-        cluster.start("web-1")
+    with launch(tmp_path, "--http-port", 0, layout=NodeCluster, webservers=1, copies=1) as cluster:
         port = http_port()
         for end in (cluster.stop, cluster.kill):
             end("web-1")
@@ -43,5 +35,3 @@ def test_a_web_server_keeps_its_http_port(tmp_path: Path) -> None:
         (cluster.data("web-1") / "http" / "port").write_text("no port")
         cluster.start("web-1")
         assert http_port()
-    finally:
-        cluster.close()

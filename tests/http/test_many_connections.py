@@ -1,23 +1,20 @@
 """Thousands of clients that stay connected and ask for nothing: everybody else is served as before."""
 
-import os
 import resource
 import socket
-import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 
-from tests.launcher.launch import NodeCluster
-from tests.launcher.nodes import QUICK
-from tests.waiting import until
+from tests.http.client import ask
+from tests.httpd.scripts import running_script
+from tests.launcher.launch import NodeCluster, launch
+from tests.waiting import WITHIN_S
 
 #: What processes are usually started with.
 USUAL_FILES = 1024
-WITHIN_S = 60.0
 
 #: Where nothing is asked for, nobody is let go: what the test sees does not depend on how long it takes.
 APP = """
@@ -65,42 +62,24 @@ def connected(port: int, count: int, sends: bytes = b"") -> Iterator[list[socket
         yield clients
 
 
-def get(port: int, path: str = "/") -> bytes:
-    with socket.create_connection(("127.0.0.1", port), WITHIN_S) as client:
-        client.sendall(f"GET {path} HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n".encode())
-        return client.recv(65_536)
-
-
 @pytest.mark.slow
 def test_idle_connections_do_not_block_a_new_client() -> None:
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
-    command = [sys.executable, "-c", APP]
-    with soft_limit(USUAL_FILES):
-        process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment)
-    try:
-        assert process.stdout is not None
-        port = int(process.stdout.readline())
-        with connected(port, 4200, b"GET / HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n"):
-            assert get(port).endswith(b"here")
-    finally:
-        process.kill()
-        process.communicate()
+    with (
+        soft_limit(USUAL_FILES),
+        running_script(APP) as (_, port),
+        connected(port, 4200, b"GET / HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n"),
+    ):
+        assert ask(f"http://127.0.0.1:{port}/").body == b"here"
 
 
 @pytest.mark.slow
 def test_a_cluster_survives_idle_clients_at_all_its_ports(tmp_path: Path) -> None:
     """Though it is started with the usual limit of open files."""
-    cluster = NodeCluster(tmp_path, QUICK)
-    try:
-        with soft_limit(USUAL_FILES):
-            cluster.begin(2)
+    with soft_limit(USUAL_FILES), launch(tmp_path, layout=NodeCluster) as cluster:
         for name in cluster.nodes:
             port = int(cluster.nodes[name].endpoint.rpartition(":")[2])
             with connected(port, USUAL_FILES + 100), cluster.client() as client:
                 client.put({"/met-at": name.encode()})
                 assert client.get("/met-at") == name.encode()
             assert cluster.is_running(name), cluster.log(name)
-        with cluster.client() as client:
-            until(lambda: all(each.state == "alive" for each in client.status().servers), "all alive")
-    finally:
-        cluster.close()
+        cluster.wait_alive(*cluster.webservers)

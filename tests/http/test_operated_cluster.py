@@ -9,12 +9,10 @@ from http.client import HTTPSConnection
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 
-from dws.cli.program import program
 from tests.http.certificates import made
-from tests.http.protocols import connect
-from tests.launcher.launch import SupervisedCluster, launch
+from tests.http.client import ask
+from tests.launcher.launch import Cluster, SupervisedCluster, launch
 from tests.launcher.supervised import SITE
 from tests.waiting import WITHIN_S, until
 
@@ -36,18 +34,13 @@ def by_node(url: str, metric: str) -> dict[str, float]:
     return {node: float(value) for node, value in found}
 
 
-def check_messages(cluster: SupervisedCluster) -> None:
+def check_messages(cluster: Cluster) -> None:
     """A deploy prints the gateway's scheme and port, and an upload names its one server in the singular."""
     until(lambda: cluster.status().front_ends, "the gateway is known")
-    settings = {"DWS_CONFIG": "", "DWS_BALANCER": cluster.endpoint, "DWS_TIMEOUT_S": "60"}
-    deploy = ["deploy", str(SITE), "--to", "/shop", "--domain", "shop.test"]
-    printed = CliRunner().invoke(program, deploy, env=settings).output
+    printed = cluster.command("deploy", SITE, "--to", "/shop", "--domain", "shop.test").output
     assert f"https://shop.test:{cluster.gateway.rpartition(':')[2]}/\n" in printed
-    with closing(connect(cluster.gateway)) as link:
-        link.request("PUT", "/new.txt", b"ab")
-        assert link.getresponse().read() == b"stored /new.txt: 2 bytes on 1 server\n"
-        link.request("GET", "/", headers={"Host": "shop.test"})
-        link.getresponse().read()
+    assert ask(f"{cluster.gateway}/new.txt", "PUT", b"ab").body == b"stored /new.txt: 2 bytes on 1 server\n"
+    ask(f"{cluster.gateway}/", Host="shop.test")
 
 
 @pytest.mark.slow

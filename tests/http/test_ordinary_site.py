@@ -3,6 +3,8 @@
 The site, in ordinary_site/, tells in its title what works. It was made for any web server.
 """
 
+# ruff: noqa: F811
+
 import json
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,10 +13,11 @@ from urllib.parse import urlsplit
 import pytest
 from selenium.webdriver.common.by import By
 
-from dws.protocol.config import MODES
+from dws.protocol.config import MODES, PROXY
+from tests.http.client import ask
 from tests.http.test_browser import Browser, browser, chromium  # noqa: F401, fixtures
-from tests.http.test_real_clients import URLLIB, Stay, curl
-from tests.launcher.launch import SupervisedCluster, launch
+from tests.http.test_real_clients import curl
+from tests.launcher.launch import Cluster, SupervisedCluster, launch
 from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -22,21 +25,21 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 SITE = Path(__file__).with_name("ordinary_site")
 
 
-@pytest.fixture(scope="module", params=MODES)
-def cluster(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[SupervisedCluster]:
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     data = tmp_path_factory.mktemp("ordinary") / "data"
-    with launch(
-        data, "--http-mode", request.param, "--site", SITE, layout=SupervisedCluster, webservers=3
-    ) as running:
+    with launch(data, "--site", SITE, layout=SupervisedCluster, webservers=3) as running:
+        running.serve("gateway", PROXY, "--mode", PROXY)
         yield running
 
 
-def test_ordinary_site_passes_its_own_checks_in_a_browser(
-    cluster: SupervisedCluster, browser: Browser
-) -> None:  # noqa: F811
-    browser.driver.get(f"{cluster.gateway}/index.html?q=a%20b")
+@pytest.fixture(params=MODES)
+def gateway(request: pytest.FixtureRequest, cluster: Cluster) -> str:
+    return cluster.nodes[PROXY].endpoint if request.param == PROXY else cluster.gateway
+
+
+def test_ordinary_site_passes_its_own_checks_in_a_browser(gateway: str, browser: Browser) -> None:
+    browser.driver.get(f"{gateway}/index.html?q=a%20b")
     until(lambda: browser.driver.title.startswith("{"), "the site's own verdict", 60.0)
     results = json.loads(browser.driver.title)
     assert results and all(results.values()), results
@@ -47,45 +50,39 @@ def test_ordinary_site_passes_its_own_checks_in_a_browser(
     assert (there.path, there.query, there.fragment) == ("/docs/", "from=index", "end")
 
 
-def test_single_page_app_loads_at_a_client_side_route(cluster: SupervisedCluster, browser: Browser) -> None:  # noqa: F811
-    browser.driver.get(f"{cluster.gateway}/app/users/5")
+def test_single_page_app_loads_at_a_client_side_route(gateway: str, browser: Browser) -> None:
+    browser.driver.get(f"{gateway}/app/users/5")
     until(lambda: browser.driver.title == "app /app/users/5", "the app's own route")
 
 
-def test_custom_404_page_redirects_and_rewrites_are_applied(cluster: SupervisedCluster) -> None:
-    missing = curl(f"{cluster.gateway}/nowhere")
+def test_custom_404_page_redirects_and_rewrites_are_applied(gateway: str) -> None:
+    missing = curl(f"{gateway}/nowhere")
     assert missing.status == 404 and missing.body == (SITE / "404.html").read_bytes()
-    assert curl(f"{cluster.gateway}/docs/no/such/page").body == missing.body
-    old = curl(f"{cluster.gateway}/old.html")
+    assert curl(f"{gateway}/docs/no/such/page").body == missing.body
+    old = curl(f"{gateway}/old.html")
     assert old.statuses[0] == 301 or old.statuses[:2] == [302, 301]
     assert old.body == (SITE / "docs" / "index.html").read_bytes()
-    app = curl(f"{cluster.gateway}/app/users/5")
+    app = curl(f"{gateway}/app/users/5")
     assert (app.status, app.body) == (200, (SITE / "app" / "index.html").read_bytes())
 
 
-def test_site_headers_override_the_default_cache_control(cluster: SupervisedCluster) -> None:
-    assert curl(f"{cluster.gateway}/style.css?v=3").header("cache-control") == "max-age=3600"
-    assert curl(f"{cluster.gateway}/data.json").header("cache-control") == "no-cache"
+def test_site_headers_override_the_default_cache_control(gateway: str) -> None:
+    assert curl(f"{gateway}/style.css?v=3").header("cache-control") == "max-age=3600"
+    assert curl(f"{gateway}/data.json").header("cache-control") == "no-cache"
 
 
-def test_a_redirect_keeps_path_and_query(cluster: SupervisedCluster) -> None:
-    import urllib.request
-
-    ask = urllib.request.build_opener(urllib.request.ProxyHandler({}), Stay())
-    with pytest.raises(urllib.error.HTTPError) as raised:
-        ask.open(f"{cluster.gateway}/docs?from=a%20b&v=1.1", timeout=30)
-    with raised.value as answer:
-        assert answer.code == 302
-        there = urlsplit(answer.headers["location"])
-    assert (there.path, there.query) == ("/docs/", "from=a%20b&v=1.1")
+def test_a_redirect_keeps_path_and_query(gateway: str) -> None:
+    answer = ask(f"{gateway}/docs?from=a%20b&v=1.1")
+    there = urlsplit(answer.headers["location"])
+    assert (answer.status, there.path, there.query) == (302, "/docs/", "from=a%20b&v=1.1")
 
 
 def test_browser_reload_shows_the_latest_upload_or_removal(
-    cluster: SupervisedCluster, browser: Browser
-) -> None:  # noqa: F811
+    cluster: Cluster, gateway: str, browser: Browser
+) -> None:
     with cluster.client() as client:
         client.put({"/news.html": b"<title>first</title>"})
-        browser.driver.get(f"{cluster.gateway}/news.html")
+        browser.driver.get(f"{gateway}/news.html")
         assert browser.driver.title == "first"
         for title in ("second", "third", "fourth"):
             client.put({"/news.html": f"<title>{title}</title>".encode()})
@@ -94,8 +91,3 @@ def test_browser_reload_shows_the_latest_upload_or_removal(
         client.remove(["/news.html"])
         browser.driver.refresh()
         assert browser.driver.title == "not here"
-
-
-def test_html_content_type_includes_the_charset(cluster: SupervisedCluster) -> None:
-    with URLLIB.open(f"{cluster.gateway}/index.html", timeout=30) as answer:
-        assert answer.headers["content-type"].lower() == "text/html; charset=utf-8"

@@ -9,17 +9,16 @@
 import http.client
 import subprocess
 import time
-import urllib.error
 import urllib.parse
 import urllib.request
-from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 from httplint import HttpResponseLinter, levels
 
-from tests.launcher.launch import SupervisedCluster, launch
+from tests.http.client import ask
+from tests.launcher.launch import Cluster
 from tests.launcher.supervised import SITE
 from tests.waiting import until
 
@@ -36,15 +35,9 @@ NAMES = (
 LARGE = bytes(range(256)) * 20_000  # five chunks
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SupervisedCluster]:
-    with launch(
-        tmp_path_factory.mktemp("clients") / "data", "--site", SITE, layout=SupervisedCluster, webservers=3
-    ) as running:
-        with running.client() as client:
-            client.put({name: name.encode() for name in NAMES})
-            client.put({"/large.bin": LARGE})
-        yield running
+@pytest.fixture(scope="module", autouse=True)
+def pages(cluster: Cluster) -> None:
+    cluster.admin.put({name: name.encode() for name in NAMES} | {"/large.bin": LARGE})
 
 
 class Answer(NamedTuple):
@@ -82,25 +75,13 @@ def curl(url: str, *flags: str) -> Answer:
     return Answer(int(status), effective, int(redirects), int(uploaded), body, trace)
 
 
-NO_PROXY = urllib.request.ProxyHandler({})
-URLLIB = urllib.request.build_opener(NO_PROXY)
-
-
-class Stay(urllib.request.HTTPRedirectHandler):
-    """Follows no redirect."""
-
-    def redirect_request(self, *args: object) -> None:
-        return None
-
-
-def quoted(name: str) -> str:
-    return urllib.parse.quote(name)
+URLLIB = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 # -- following redirects ------------------------------------------------------------------
 
 
-def test_curl_is_sent_to_a_server_that_holds_the_page(cluster: SupervisedCluster) -> None:
+def test_curl_is_sent_to_a_server_that_holds_the_page(cluster: Cluster) -> None:
     answer = curl(f"{cluster.gateway}/index.html")
     assert (answer.status, answer.body, answer.redirects) == (200, INDEX, 1)
     endpoints = cluster.http_endpoints()
@@ -109,13 +90,13 @@ def test_curl_is_sent_to_a_server_that_holds_the_page(cluster: SupervisedCluster
     assert answer.statuses == [302, 200]
 
 
-def test_wget_gets_the_page(cluster: SupervisedCluster) -> None:
+def test_wget_gets_the_page(cluster: Cluster) -> None:
     command = ["wget", "-qO-", "--no-proxy", "--tries=1", "--timeout=30", f"{cluster.gateway}/docs/get.html"]
     done = subprocess.run(command, capture_output=True, timeout=60, check=True)
     assert done.stdout == (SITE / "docs" / "get.html").read_bytes()
 
 
-def test_urllib_gets_the_page(cluster: SupervisedCluster) -> None:
+def test_urllib_gets_the_page(cluster: Cluster) -> None:
     with URLLIB.open(f"{cluster.gateway}/data/pages.json", timeout=30) as answer:
         assert answer.read() == (SITE / "data" / "pages.json").read_bytes()
         assert not answer.url.startswith(cluster.gateway)
@@ -123,19 +104,19 @@ def test_urllib_gets_the_page(cluster: SupervisedCluster) -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_page_names_with_special_characters_are_served(cluster: SupervisedCluster, name: str) -> None:
-    assert curl(cluster.gateway + quoted(name)).body == name.encode()
+def test_page_names_with_special_characters_are_served(cluster: Cluster, name: str) -> None:
+    assert curl(cluster.gateway + urllib.parse.quote(name)).body == name.encode()
 
 
 @pytest.mark.parametrize("path", ["/", "/patterns/", "/patterns"])
-def test_directory_path_serves_its_index_page(cluster: SupervisedCluster, path: str) -> None:
+def test_directory_path_serves_its_index_page(cluster: Cluster, path: str) -> None:
     answer = curl(cluster.gateway + path)
     assert answer.body == (SITE / path.strip("/") / "index.html").read_bytes()
     # Relative links start from here.
     assert urllib.parse.urlsplit(answer.url).path.startswith(path.rstrip("/") + "/")
 
 
-def test_every_page_of_the_site_is_served_with_its_type(cluster: SupervisedCluster) -> None:
+def test_every_page_of_the_site_is_served_with_its_type(cluster: Cluster) -> None:
     kinds = {".html": "text/html", ".css": "text/css", ".svg": "image/svg+xml", ".png": "image/png",
              ".woff2": "font/woff2", ".json": "application/json", ".txt": "text/plain"}  # fmt: skip
     for file in SITE.rglob("*.*"):
@@ -145,7 +126,7 @@ def test_every_page_of_the_site_is_served_with_its_type(cluster: SupervisedClust
                 assert answer.headers.get_content_type() == kinds[file.suffix], file
 
 
-def test_every_server_serves_every_page(cluster: SupervisedCluster) -> None:
+def test_every_server_serves_every_page(cluster: Cluster) -> None:
     """A visit stays where it was sent, whatever it asks for: small or large, held there or not."""
     for name, body in {"/index.html": INDEX, "/docs/put.html": None, "/large.bin": LARGE}.items():
         for endpoint in cluster.http_endpoints().values():
@@ -154,29 +135,17 @@ def test_every_server_serves_every_page(cluster: SupervisedCluster) -> None:
             assert answer.body == (body or (SITE / name[1:]).read_bytes())
 
 
-def test_redirects_are_temporary_and_not_cacheable(cluster: SupervisedCluster) -> None:
-    with pytest.raises(urllib.error.HTTPError) as caught:
-        urllib.request.build_opener(NO_PROXY, Stay).open(f"{cluster.gateway}/index.html", timeout=30)
-    with caught.value as answer:
-        assert answer.code == 302
-        assert answer.headers["Cache-Control"] == "no-store"
-        assert answer.headers["Access-Control-Allow-Origin"] == "*"
-        # The other holder.
-        assert "rel=duplicate" in answer.headers["Link"].replace('"', "")
-
-
-def test_redirect_location_ignores_host_and_forwarding_headers(cluster: SupervisedCluster) -> None:
-    lies = (
-        "Host: elsewhere.example",
-        "X-Forwarded-Host: elsewhere.example",
-        "Forwarded: host=elsewhere.example",
+def test_redirects_are_temporary_and_not_cacheable(cluster: Cluster) -> None:
+    status, headers, _ = ask(f"{cluster.gateway}/index.html")
+    assert (status, headers["Cache-Control"], headers["Access-Control-Allow-Origin"]) == (
+        302,
+        "no-store",
+        "*",
     )
-    answer = curl(f"{cluster.gateway}/index.html", *(word for lie in lies for word in ("-H", lie)))
-    assert answer.body == INDEX
-    assert "elsewhere" not in answer.url
+    assert "rel=duplicate" in headers["Link"].replace('"', ""), "the other holder"
 
 
-def test_visits_count_in_the_load_figures(cluster: SupervisedCluster) -> None:
+def test_visits_count_in_the_load_figures(cluster: Cluster) -> None:
     def visits() -> int:
         return sum(server.served for server in cluster.status().servers)
 
@@ -189,7 +158,7 @@ def test_visits_count_in_the_load_figures(cluster: SupervisedCluster) -> None:
 # -- conditions and ranges ------------------------------------------------------------------
 
 
-def test_conditional_requests_work_through_a_redirect(cluster: SupervisedCluster) -> None:
+def test_conditional_requests_work_through_a_redirect(cluster: Cluster) -> None:
     url = f"{cluster.gateway}/index.html"
     first = curl(url)
     etag, modified = first.header("ETag"), first.header("Last-Modified")
@@ -202,7 +171,7 @@ def test_conditional_requests_work_through_a_redirect(cluster: SupervisedCluster
     assert curl(url, "-H", f"If-Match: {etag}").body == INDEX
 
 
-def test_range_requests_work_through_a_redirect(cluster: SupervisedCluster) -> None:
+def test_range_requests_work_through_a_redirect(cluster: Cluster) -> None:
     url = f"{cluster.gateway}/large.bin"
     part = curl(url, "-r", "1048570-1048585")
     assert (part.status, part.body) == (206, LARGE[1048570:1048586])
@@ -218,7 +187,7 @@ def test_range_requests_work_through_a_redirect(cluster: SupervisedCluster) -> N
     assert curl(url, "-r", "0-9", "-H", 'If-Range: "other"').body == LARGE
 
 
-def test_a_download_is_resumed(cluster: SupervisedCluster, tmp_path: Path) -> None:
+def test_a_download_is_resumed(cluster: Cluster, tmp_path: Path) -> None:
     half = tmp_path / "half.bin"
     half.write_bytes(LARGE[:1_234_567])
     answer = curl(f"{cluster.gateway}/large.bin", "-C", "-", "-o", str(half))
@@ -226,7 +195,7 @@ def test_a_download_is_resumed(cluster: SupervisedCluster, tmp_path: Path) -> No
     assert half.read_bytes() == LARGE
 
 
-def test_head_request_returns_the_length_through_a_redirect(cluster: SupervisedCluster) -> None:
+def test_head_request_returns_the_length_through_a_redirect(cluster: Cluster) -> None:
     answer = curl(f"{cluster.gateway}/large.bin", "-I")
     assert answer.statuses == [302, 200]
     assert answer.header("Content-Length") == str(len(LARGE))
@@ -236,7 +205,7 @@ def test_head_request_returns_the_length_through_a_redirect(cluster: SupervisedC
 # -- uploads ------------------------------------------------------------------------------------
 
 
-def test_gateway_accepts_an_upload_without_a_redirect(cluster: SupervisedCluster, tmp_path: Path) -> None:
+def test_gateway_accepts_an_upload_without_a_redirect(cluster: Cluster, tmp_path: Path) -> None:
     file = tmp_path / "page.bin"
     file.write_bytes(LARGE)
     url = f"{cluster.gateway}/uploaded/page.bin"
@@ -252,7 +221,7 @@ def test_gateway_accepts_an_upload_without_a_redirect(cluster: SupervisedCluster
     assert curl(url).body == LARGE[::-1]
 
 
-def test_a_page_is_uploaded_and_removed(cluster: SupervisedCluster, tmp_path: Path) -> None:
+def test_a_page_is_uploaded_and_removed(cluster: Cluster, tmp_path: Path) -> None:
     file = tmp_path / "page.html"
     file.write_bytes(b"<p>hello</p>\n")
     url = f"{cluster.gateway}/a/page.html"
@@ -264,9 +233,7 @@ def test_a_page_is_uploaded_and_removed(cluster: SupervisedCluster, tmp_path: Pa
     assert curl(url).status == 404
 
 
-def test_conditional_put_returns_412_if_its_precondition_fails(
-    cluster: SupervisedCluster, tmp_path: Path
-) -> None:
+def test_conditional_put_returns_412_if_its_precondition_fails(cluster: Cluster, tmp_path: Path) -> None:
     file = tmp_path / "page.txt"
     url = f"{cluster.gateway}/conditional.txt"
 
@@ -308,7 +275,7 @@ def lint(url: str, method: str = "GET", **headers: str) -> tuple[int, str | None
 @pytest.mark.parametrize("name", ["/index.html", "/assets/style.css", "/assets/app.js", "/assets/spread.png",
                                   "/assets/wordmark.woff2", "/assets/favicon.svg", "/data/pages.json",
                                   "/robots.txt", "/large.bin"])  # fmt: skip
-def test_httplint_has_no_warnings_for_a_redirect_and_its_page(cluster: SupervisedCluster, name: str) -> None:
+def test_httplint_has_no_warnings_for_a_redirect_and_its_page(cluster: Cluster, name: str) -> None:
     for method in ("GET", "HEAD"):
         status, page, said = lint(cluster.gateway + name, method)
         assert (status, said) == (302, [])
@@ -317,7 +284,7 @@ def test_httplint_has_no_warnings_for_a_redirect_and_its_page(cluster: Supervise
         assert (status, said) == (200, [])
 
 
-def test_httplint_has_no_warnings_for_range_error_and_status_responses(cluster: SupervisedCluster) -> None:
+def test_httplint_has_no_warnings_for_range_error_and_status_responses(cluster: Cluster) -> None:
     _, page, _ = lint(f"{cluster.gateway}/index.html")
     assert page is not None
     etag = curl(page).header("ETag")

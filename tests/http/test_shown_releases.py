@@ -1,21 +1,16 @@
 """What a gateway and a web server show of releases, which the test stores by itself."""
 
 import gzip
-import http.client
+import json
 import time
-from collections.abc import Iterator
-from contextlib import closing
 from pathlib import Path
 from tempfile import mkdtemp
-from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 import pytest
 from blake3 import blake3
 
 import dws
-from dws.protocol.config import PROXY
-from dws.protocol.names import format_version
 from dws.protocol.releases import (
     File,
     Release,
@@ -26,9 +21,10 @@ from dws.protocol.releases import (
     preview_path,
     state_name,
 )
-from tests.http.released_site import Build, Hosting
-from tests.launcher.launch import SupervisedCluster, launch
-from tests.waiting import WITHIN_S
+from tests.http.client import Answer, ask, version_path
+from tests.http.released_site import Build
+from tests.launcher.cluster import new_name
+from tests.launcher.launch import Cluster, launch
 
 pytest.importorskip("werkzeug")
 pytestmark = pytest.mark.slow
@@ -38,34 +34,17 @@ FOR_GOOD = "max-age=31536000, immutable"
 LOCKED = b"/*\n  Basic-Auth: a:b\n"
 
 
-class Answer(NamedTuple):
-    status: int
-    body: bytes
-    headers: Any
-
-    @property
-    def cookie(self) -> str:
-        return str(self.headers["set-cookie"]).partition(";")[0]
-
-
-def ask(url: str, method: str = "GET", **fields: str) -> Answer:
-    """Follows a gateway to a web server."""
-    parts = urlsplit(url)
-    with closing(http.client.HTTPConnection(parts.netloc, timeout=WITHIN_S)) as link:
-        link.request(method, parts.path, headers={name.replace("_", "-"): it for name, it in fields.items()})
-        answer = link.getresponse()
-        got = Answer(answer.status, answer.read(), answer.headers)
-    location = got.headers.get("location", "")
-    return ask(location, method, **fields) if location.startswith("http") else got
+def ask_server(url: str, method: str = "GET", **fields: str) -> Answer:
+    """Follow a gateway's redirect to a web server, but no redirect within a site."""
+    answer = ask(url, method, **fields)
+    location = answer.headers.get("location", "")
+    return ask_server(location, method, **fields) if location.startswith("http") else answer
 
 
 class Site:
-    def __init__(self, cluster: SupervisedCluster, prefix: str) -> None:
+    def __init__(self, cluster: Cluster, prefix: str) -> None:
         self.cluster, self.prefix, self.state = cluster, prefix, SiteState()
-
-    def put(self, pages: dict[str, bytes]) -> None:
-        with self.cluster.client() as client:
-            client.put(pages)
+        self.put = cluster.admin.put
 
     def deploy(self, files: dict[str, bytes], *, is_shown: bool = True) -> None:
         """Without files: the ordinary pages."""
@@ -83,23 +62,16 @@ class Site:
 
     def get(self, path: str, **fields: str) -> Answer:
         """The long way, the shortcut and the replay agree."""
-        answers = [ask(self.cluster.gateway + self.prefix + path, **fields) for _ in range(4)]
+        answers = [ask_server(self.cluster.gateway + self.prefix + path, **fields) for _ in range(4)]
         for each in answers:
             del each.headers["date"]
         assert len({(each.status, each.body, str(each.headers)) for each in answers}) == 1
         return answers[0]
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SupervisedCluster]:
-    data = tmp_path_factory.mktemp("releases") / "data"
-    with launch(data, "--listings", layout=SupervisedCluster) as running:
-        yield running
-
-
 @pytest.fixture
-def site(cluster: SupervisedCluster, request: pytest.FixtureRequest) -> Site:
-    return Site(cluster, f"/{request.node.name}")
+def site(cluster: Cluster) -> Site:
+    return Site(cluster, f"/{new_name()}")
 
 
 def test_assets_match_their_page_across_a_deploy_and_a_rollback(site: Site) -> None:
@@ -129,7 +101,7 @@ def test_release_applies_its_own_rules_and_static_site_conventions(site: Site) -
     assert site.get("/about").headers["x-a"] == "1"
     assert site.get("/d/a.css", accept_encoding="gzip").body == packed
     assert site.get("/old").headers["location"] == f"{site.prefix}/about"
-    got = [site.get(path)[:2] for path in ("/app/x", "/_headers", "/empty")]
+    got = [site.get(path)[::2] for path in ("/app/x", "/_headers", "/empty")]
     assert got == [(200, b"same"), (404, b"none"), (200, b"")]
     listing = site.get("/").body
     assert b'"./d/"' in listing and b'"./about.html"' in listing and b'"./_' not in listing
@@ -151,8 +123,12 @@ def test_preview_is_visible_only_through_its_secret_url(site: Site) -> None:
     site.deploy({"/index.html": b"shown"})
     site.deploy({"/index.html": b"next", "/new.js": b""}, is_shown=False)
     address = site.cluster.gateway + preview_path(site.prefix, site.state.releases[1])
-    assert site.get("/", cookie=ask(address).cookie).body == b"next"
-    assert (site.get("/").body, site.get("/new.js").status, ask(f"{address}x").status) == (b"shown", 404, 404)
+    assert site.get("/", cookie=ask_server(address).cookie).body == b"next"
+    assert (site.get("/").body, site.get("/new.js").status, ask_server(f"{address}x").status) == (
+        b"shown",
+        404,
+        404,
+    )
     assert "Max-Age=0" in site.get("/_dws-releases/preview/off").headers["set-cookie"]
 
 
@@ -165,14 +141,11 @@ def test_no_route_serves_pages_outside_the_release(site: Site) -> None:
     site.put({late: b""})
     assert (site.get("/a.html").body, site.get("/late.js").status) == (b"released", 404)
     assert site.get("/late.js", sec_fetch_dest="script").status == 404
-    gateway, cluster = site.cluster.gateway, site.cluster.status().cluster.hex()
-    with site.cluster.client() as client:
-        records = [stat.record for stat in client.stat([page, state])]
-    paths = [f"/_dws/version/{cluster}/{format_version(each.version)}{each.name}" for each in records]
+    gateway, paths = site.cluster.gateway, [version_path(site.cluster, name) for name in (page, state)]
     paths += [state, state.removesuffix("state"), f"/_dws/why{late}"]
-    assert {ask(gateway + path).status for path in paths} == {404}
-    assert [ask(f"{gateway}/_dws/why{name}").status for name in (page, state)] == [200, 400]
-    assert {ask(gateway + state, method).status for method in ("PUT", "DELETE")} == {400}
+    assert {ask_server(gateway + path).status for path in paths} == {404}
+    assert [ask_server(f"{gateway}/_dws/why{name}").status for name in (page, state)] == [200, 400]
+    assert {ask_server(gateway + state, method).status for method in ("PUT", "DELETE")} == {400}
     site.show(1)
     assert site.get("/a.html").body == b"ordinary"
     assert b"_dws-releases" not in site.get("/").body
@@ -192,7 +165,7 @@ def test_rollback_of_a_header_rule_changes_the_etag(site: Site) -> None:
     site.deploy({"/index.html": b"same", "/_headers": b"/*\n  Content-Security-Policy: script-src 'none'"})
     tag = site.get("/").headers["etag"]
     assert site.get("/", if_none_match=tag).status == 304
-    assert site.get("/", if_range=tag, range="bytes=1-")[:2] == (206, b"ame")
+    assert site.get("/", if_range=tag, range="bytes=1-")[::2] == (206, b"ame")
     site.show(1)
     assert site.get("/", if_none_match=tag).status == 200
 
@@ -220,31 +193,21 @@ def test_404_for_a_page_outside_the_release_suggests_a_deploy(site: Site) -> Non
 
 
 def test_a_preview_opens_at_a_host_name_for_a_folder_of_its_site(tmp_path: Path) -> None:
-    class Named(Hosting):
-        def _add(self, name: str, arguments: list[str]) -> None:
-            super()._add(name, arguments + (["--site", "a.test=/all/0"] if name == PROXY else []))
-
-    with Named(tmp_path) as hosting:
-        gateway, preview = (
-            hosting.gateways[PROXY],
-            hosting.deploy(Build(tmp_path / "site"), "/all", "--preview"),
-        )
-        led = ask(gateway + urlsplit(preview["preview"]).path, host="a.test")
+    with launch(tmp_path, "--site", "a.test=/all/0") as cluster:
+        build = Build(tmp_path / "site").next()
+        report = json.loads(cluster.command("deploy", build, "--to", "/all", "--json", "--preview").stdout)
+        led = ask(cluster.gateway + urlsplit(report["preview"]).path, host="a.test")
         assert (led.status, led.headers["location"]) == (302, "/")
-        assert [ask(f"{gateway}/0.txt", host="a.test", cookie=it).status for it in (led.cookie, "")] == [
-            200,
-            404,
-        ]
+        for cookie, status in ((led.cookie, 200), ("", 404)):
+            assert ask(f"{cluster.gateway}/0.txt", host="a.test", cookie=cookie).status == status
 
 
 def test_gateway_serves_assets_directly_for_a_page_that_it_served(site: Site) -> None:
     site.deploy({"/404.html": b"none", "/a.js": b"one"})
     cookie = site.get("/nothing").cookie
-    with closing(http.client.HTTPConnection(urlsplit(site.cluster.gateway).netloc, timeout=WITHIN_S)) as link:
-        for _ in range(3):
-            link.request("GET", f"{site.prefix}/a.js", headers={"cookie": cookie, "sec-fetch-dest": "script"})
-            answer = link.getresponse()
-            assert (answer.status, answer.read()) == (200, b"one")
+    for _ in range(3):
+        answer = ask(f"{site.cluster.gateway}{site.prefix}/a.js", cookie=cookie, sec_fetch_dest="script")
+        assert (answer.status, answer.body) == (200, b"one")
 
 
 def test_hashed_asset_is_immutable_only_under_its_own_name_in_the_active_release(site: Site) -> None:
@@ -284,9 +247,7 @@ def test_site_rules_override_the_lifetime_of_a_hashed_asset(site: Site) -> None:
 
 
 @pytest.mark.parametrize("way", ["direct", "gateway"])
-def test_deploy_warns_when_a_hashed_name_gets_new_content(
-    cluster: SupervisedCluster, tmp_path: Path, way: str
-) -> None:
+def test_deploy_warns_when_a_hashed_name_gets_new_content(cluster: Cluster, tmp_path: Path, way: str) -> None:
     def warns(files: dict[str, str], *, preview: bool = False) -> bool:
         notices.clear()
         build = Path(mkdtemp(dir=tmp_path))

@@ -2,45 +2,29 @@
 
 import asyncio
 import json
-import os
-import subprocess
-import sys
 from collections.abc import Iterator
-from contextlib import closing
-from datetime import UTC, datetime
-from http.client import HTTPConnection, HTTPMessage
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 import dws
-from dws.auth.keys import ClientKey, ClusterKeys
 from dws.protocol.releases import state_name
 from dws.protocol.roles import READ
 from dws.sdk import site_calls
 from dws.sdk.site_calls import SiteListing
-from dws.supervisor.options import KEYS_FILE
-from tests.launcher.launch import SupervisedCluster, launch
+from tests.http.client import ask
+from tests.launcher.launch import Cluster, SupervisedCluster, launch
 from tests.waiting import WITHIN_S, until
+
+pytestmark = pytest.mark.slow
 
 PAGE = b"0123456789"
 LARGE = bytes(40 * 2**20)
 DOMAINS = {"shop.test": "/shop", "www.shop.test": "/shop", "wiki.test": "/all/wiki", "a.test": "/a/blog/api"}
 
 
-def run_dws(cluster: SupervisedCluster, *arguments: str) -> str:
-    command = [sys.executable, "-P", "-m", "dws", *arguments, "--balancer", cluster.endpoint]
-    command += ["--keys", str(cluster.directory / KEYS_FILE)]
-    environment = os.environ | {"DWS_CONFIG": ""}
-    result = subprocess.run(
-        command, env=environment, capture_output=True, text=True, timeout=WITHIN_S, check=False
-    )
-    assert result.returncode == 0, result.stderr
-    return result.stdout
-
-
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SupervisedCluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("sites")
     (directory / "build").mkdir()
     (directory / "build" / "a.bin").write_bytes(PAGE)
@@ -56,31 +40,20 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SupervisedClus
                 client.add_domain(host, to=prefix)
             client.add_domain("old.test", redirect_to="https://shop.test")
         for site in ("/a/blog", "/secret"):
-            run_dws(running, "deploy", str(directory / "build"), "--to", site)
+            running.command("deploy", str(directory / "build"), "--to", site)
         yield running
 
 
-def read_key(cluster: SupervisedCluster) -> ClientKey:
-    return ClusterKeys.load(cluster.directory / KEYS_FILE).client(READ, datetime.now(UTC))
-
-
-def send(url: str, path: str, method: str = "GET", **headers: str) -> tuple[int, HTTPMessage, bytes]:
-    with closing(HTTPConnection(url.removeprefix("http://"), timeout=WITHIN_S)) as connection:
-        connection.request(method, path, headers={name.replace("_", "-"): it for name, it in headers.items()})
-        response = connection.getresponse()
-        return response.status, response.headers, response.read()
-
-
-def exported(cluster: SupervisedCluster, metric: str, label: str) -> dict[str, float]:
+def exported(cluster: Cluster, metric: str, label: str) -> dict[str, float]:
     totals: dict[str, float] = {}
-    for family in text_string_to_metric_families(send(cluster.gateway, "/_dws/metrics")[2].decode()):
+    for family in text_string_to_metric_families(ask(f"{cluster.gateway}/_dws/metrics")[2].decode()):
         for sample in (each for each in family.samples if each.name == metric):
             totals[sample.labels[label]] = totals.get(sample.labels[label], 0) + sample.value
     return totals
 
 
-def test_sites_are_listed_with_domains_releases_and_sizes(cluster: SupervisedCluster) -> None:
-    listed = json.loads(run_dws(cluster, "sites", "--json"))
+def test_sites_are_listed_with_domains_releases_and_sizes(cluster: Cluster) -> None:
+    listed = json.loads(cluster.command("sites", "--json").stdout)
     assert [(it["site"], it["domains"], it["release"], it["bytes"]) for it in listed] == [
         ("/a/blog/", [], 1, len(PAGE)),
         ("/a/blog/api/", ["a.test"], None, None),
@@ -88,21 +61,19 @@ def test_sites_are_listed_with_domains_releases_and_sizes(cluster: SupervisedClu
         ("/secret/", [], 1, len(PAGE)),
         ("/shop/", ["shop.test", "www.shop.test"], None, len(PAGE) + len(LARGE)),
     ]
-    _, row = run_dws(cluster, "sites", "shop").splitlines()
+    _, row = cluster.command("sites", "shop").stdout.splitlines()
     assert row.startswith("/shop/") and row.endswith("shop.test, www.shop.test, old.test (redirect)")
 
 
-def test_the_asyncio_client_lists_sites_with_a_read_key(cluster: SupervisedCluster) -> None:
+def test_the_asyncio_client_lists_sites_with_a_read_key(cluster: Cluster) -> None:
     async def sites() -> SiteListing:
-        async with dws.connect_async(cluster.endpoint, key=read_key(cluster), timeout_s=WITHIN_S) as client:
+        async with dws.connect_async(cluster.endpoint, key=cluster.key(READ), timeout_s=WITHIN_S) as client:
             return await client.sites("/a")
 
     assert [site.prefix for site in asyncio.run(sites()).sites] == ["/a/blog/", "/a/blog/api/"]
 
 
-def test_a_large_cluster_is_not_listed_completely(
-    cluster: SupervisedCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_large_cluster_is_not_listed_completely(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(site_calls, "_LISTINGS_MAX", 2)
     names = [f"/b/{number}" for number in range(2_000)]
     with cluster.client() as client:
@@ -115,38 +86,36 @@ def test_a_large_cluster_is_not_listed_completely(
     assert any("has more than 2,000 pages" in warning for warning in listing.warnings)
 
 
-def test_a_damaged_release_list_hides_no_other_site(cluster: SupervisedCluster) -> None:
-    with cluster.client() as client:
-        client.put({state_name("/broken"): b"?"})
-        listing = client.sites()
-        client.remove([state_name("/broken")])
+def test_a_damaged_release_list_hides_no_other_site(cluster: Cluster) -> None:
+    cluster.admin.put({state_name("/broken"): b"?"})
+    listing = cluster.admin.sites()
+    cluster.admin.remove([state_name("/broken")])
     assert {"/broken/", "/shop/"} <= {site.prefix for site in listing.sites}
     assert any(each.startswith("/broken/: the site's release list cannot") for each in listing.warnings)
 
 
-def test_each_request_counts_once_towards_its_site(cluster: SupervisedCluster) -> None:
-    with cluster.client() as client:
-        token = client.create_access_key("reader", read=["/secret"]).token
+def test_each_request_counts_once_towards_its_site(cluster: Cluster) -> None:
+    token = cluster.admin.create_access_key("reader", read=["/secret"]).token
     # With one copy of each page, the gateway and one of the web servers have to fetch it.
     urls = [cluster.gateway, *cluster.http_endpoints().values()]
     for url in urls:
-        etag = send(url, "/a.bin", Host="shop.test")[1]["ETag"]
+        etag = ask(f"{url}/a.bin", Host="shop.test")[1]["ETag"]
         statuses = [
-            send(url, "/a.bin", Host="www.shop.test")[0],
-            send(url, "/a.bin", Host="shop.test", If_None_Match=etag)[0],
-            send(url, "/a.bin", "HEAD", Host="shop.test")[0],
-            send(url, "/large.bin", Host="shop.test", Range="bytes=5-104")[0],
-            send(url, "/a/blog/a.bin")[0],
-            send(url, "/all/wiki/a.bin")[0],
-            send(url, "/secret/a.bin", Authorization=f"Bearer {token}")[0],
-            send(url, "/all/other.bin")[0],
-            send(url, "/missing", Host="shop.test")[0],
-            send(url, "/secret/a.bin")[0],
+            ask(f"{url}/a.bin", Host="www.shop.test")[0],
+            ask(f"{url}/a.bin", Host="shop.test", If_None_Match=etag)[0],
+            ask(f"{url}/a.bin", "HEAD", Host="shop.test")[0],
+            ask(f"{url}/large.bin", Host="shop.test", Range="bytes=5-104")[0],
+            ask(f"{url}/a/blog/a.bin")[0],
+            ask(f"{url}/all/wiki/a.bin")[0],
+            ask(f"{url}/secret/a.bin", Authorization=f"Bearer {token}")[0],
+            ask(f"{url}/all/other.bin")[0],
+            ask(f"{url}/missing", Host="shop.test")[0],
+            ask(f"{url}/secret/a.bin")[0],
         ]
         assert statuses == [200, 304, 200, 206, 200, 200, 200, 200, 404, 401]
     public = {"/shop/": (15, 360), "/a/blog/": (3, 30), "/all/wiki/": (3, 30)}
 
-    with dws.connect(cluster.endpoint, key=read_key(cluster), timeout_s=WITHIN_S) as client:
+    with cluster.client(key=cluster.key(READ)) as client:
 
         def traffic() -> dict[str, tuple[int, int]]:
             return {it.prefix: (it.requests, it.sent_bytes) for it in client.sites().sites if it.requests}
@@ -159,7 +128,7 @@ def test_each_request_counts_once_towards_its_site(cluster: SupervisedCluster) -
     assert exported(cluster, "dws_bucket_size_bytes", "bucket") == {"shop": len(PAGE) + len(LARGE)}
     assert exported(cluster, "dws_bucket_quota_bytes", "bucket") == {"shop": 2**30}
     for path in ("/_dws/metrics", "/_dws/status"):
-        assert b"secret" not in send(cluster.gateway, path)[2]
+        assert b"secret" not in ask(cluster.gateway + path)[2]
 
     def logged() -> set[tuple[str, str, str]]:
         lines = (cluster.directory.parent / "access.log").read_text("ascii").splitlines()

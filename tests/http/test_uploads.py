@@ -2,17 +2,14 @@
 
 import asyncio
 import json
-import os
 import random
 import select
 import socket
-import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 from unittest.mock import AsyncMock, Mock
 
 import psutil
@@ -23,12 +20,12 @@ from dws.http.uploads import UploadHandler
 from dws.protocol.limits import CHUNK_BYTES, MIB
 from tests.cluster.storage.half_stored import HalfStored
 from tests.http import certificates
+from tests.http.clusters import staged_bytes
 from tests.http.protocols import HTTP2, PROTOCOLS, connect
-from tests.launcher.launch import NodeCluster
-from tests.launcher.nodes import QUICK
-from tests.waiting import until
+from tests.httpd.scripts import running_script
+from tests.launcher.launch import NodeCluster, launch
+from tests.waiting import WITHIN_S, until
 
-WITHIN_S = 30.0
 PAGE_MAX_BYTES = 16 * MIB
 
 APP = """
@@ -58,11 +55,10 @@ run_http(App(), listen("127.0.0.1", 0), lambda port: print(port, flush=True), ce
 """
 
 
-class Answer:
-    def __init__(self, status: int, headers: dict[str, str], text: str) -> None:
-        self.status = status
-        self.headers = headers
-        self.text = text
+class Answer(NamedTuple):
+    status: int
+    headers: dict[str, str]
+    text: str
 
 
 class Wire:
@@ -107,13 +103,9 @@ class Front:
     """A process that answers uploads. `bounds` are UploadBounds' fields, and ask_s, its client's time-out."""
 
     def __init__(self, balancer: str, *tls_files: Path, **bounds: Any) -> None:
-        environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
-        self.process = subprocess.Popen(
-            [sys.executable, "-c", APP, balancer, json.dumps(bounds), *tls_files],
-            stdout=subprocess.PIPE, text=True, env=environment,
-        )  # fmt: skip
-        assert self.process.stdout is not None
-        self.port = int(self.process.stdout.readline())
+        self._resources = ExitStack()
+        script = running_script(APP, balancer, json.dumps(bounds), *tls_files)
+        self.process, self.port = self._resources.enter_context(script)
 
     def wire(self) -> Wire:
         return Wire(self.port)
@@ -147,16 +139,7 @@ class Front:
         return process.num_fds()
 
     def stop(self) -> None:
-        """Ends it, by itself."""
-        if self.process.poll() is None:
-            self.process.terminate()
-        try:
-            assert self.process.wait(WITHIN_S) == 0
-        finally:
-            self.process.kill()
-            self.process.wait()
-            assert self.process.stdout is not None
-            self.process.stdout.close()
+        self._resources.close()
 
 
 class Http2Front(Front):
@@ -177,12 +160,8 @@ class Http2Front(Front):
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
-    running = NodeCluster(tmp_path_factory.mktemp("uploads"), QUICK)
-    try:
-        running.begin(2)
-        yield running
-    finally:
-        running.close()
+    with launch(tmp_path_factory.mktemp("uploads"), layout=NodeCluster) as cluster:
+        yield cluster
 
 
 @pytest.fixture(scope="module")
@@ -224,17 +203,9 @@ def impatient(running: NodeCluster) -> Iterator[Front]:
 
 
 @pytest.fixture
-def clusters(tmp_path: Path) -> Iterator[Callable[..., NodeCluster]]:
-    made: list[NodeCluster] = []
-
-    def make(**settings: Any) -> NodeCluster:
-        made.append(NodeCluster(tmp_path, QUICK | settings))
-        made[-1].begin(2)
-        return made[-1]
-
-    yield make
-    for each in made:
-        each.close()
+def small_cluster(tmp_path: Path) -> Iterator[NodeCluster]:
+    with launch(tmp_path, layout=NodeCluster, quota_bytes=3 * MIB, free_reserve=0.0) as cluster:
+        yield cluster
 
 
 @pytest.fixture
@@ -252,12 +223,6 @@ def fronts() -> Iterator[Callable[..., Front]]:
 
 def etag(body: bytes) -> str:
     return f'"{blake3(body).hexdigest()}"'
-
-
-def staged_bytes(running: NodeCluster) -> int:
-    """Of pages in files that are staged and not stored, on all servers."""
-    files = [file for name in running.webservers for file in running.data(name).glob("staging/*")]
-    return sum(file.stat().st_size for file in files)
 
 
 BODIES = {
@@ -281,16 +246,14 @@ def test_put_stores_two_copies_and_returns_the_digest_as_etag(
         assert (answer.status, answer.headers["etag"]) == (status, etag(body)), answer.text
         assert answer.headers["content-location"] == name
     running.check_stored(name, body)
-    with running.client() as client:
-        [stat] = client.stat([name])
+    [stat] = running.admin.stat([name])
     assert stat is not None
     assert stat.record.content_type == "text/html"
 
 
 def test_put_stores_the_content_type_of_the_request(running: NodeCluster, front: Front) -> None:
     assert front.put("/typed.html", b"x", "Content-Type: text/plain; charset=utf-8").status == 201
-    with running.client() as client:
-        [stat] = client.stat(["/typed.html"])
+    [stat] = running.admin.stat(["/typed.html"])
     assert stat is not None
     assert stat.record.content_type == "text/plain; charset=utf-8"
 
@@ -306,9 +269,8 @@ def test_concurrent_small_uploads_share_a_batch(running: NodeCluster, front: Fro
     assert [(answer.status, answer.headers["etag"]) for answer in answers] == [
         (201, f'"{blake3(name.encode()).hexdigest()}"') for name in names
     ]
-    with running.client() as client:
-        assert client.get_many(names) == {name: name.encode() for name in names}
-        versions = {each.record.version for each in client.stat(names) if each}
+    assert running.admin.get_many(names) == {name: name.encode() for name in names}
+    versions = {each.record.version for each in running.admin.stat(names) if each}
     assert len(versions) < len(names) / 2
 
 
@@ -338,8 +300,7 @@ def test_client_disconnect_does_not_fail_other_uploads(running: NodeCluster, fro
 def test_put_decodes_percent_encoded_page_names(running: NodeCluster, front: Front) -> None:
     answer = front.put("/%C3%BCn%C3%AF/a%20b%25", b"x")
     assert (answer.status, answer.headers["location"]) == (201, "/%C3%BCn%C3%AF/a%20b%25")
-    with running.client() as client:
-        assert client.get("/ünï/a b%") == b"x"
+    assert running.admin.get("/ünï/a b%") == b"x"
 
 
 def test_pages_are_removed(running: NodeCluster, any_front: Front) -> None:
@@ -348,6 +309,97 @@ def test_pages_are_removed(running: NodeCluster, any_front: Front) -> None:
     answer = any_front.ask("DELETE /gone")
     assert (answer.status, answer.text) == (404, "no such page: /gone\n")
     assert running.holders("/gone") == []
+
+
+# -- requests as other programs send them
+
+
+def test_query_string_is_not_part_of_the_page_name(running: NodeCluster, front: Front) -> None:
+    assert front.put("/queried.html?v=1.1&not=1", b"x").status == 201
+    running.check_stored("/queried.html", b"x")
+
+
+@pytest.mark.parametrize(
+    ("said", "stored"),
+    [
+        ("application/x-www-form-urlencoded", "text/html"),
+        ("Application/X-WWW-Form-URLencoded; charset=UTF-8", "text/html"),
+        ("application/json", "application/json"),
+    ],
+)
+def test_form_urlencoded_content_type_is_replaced_by_the_guessed_type(
+    running: NodeCluster, front: Front, said: str, stored: str
+) -> None:
+    assert front.put("/guessed.html", b"x", f"Content-Type: {said}").status in (201, 204)
+    [stat] = running.admin.stat(["/guessed.html"])
+    assert stat is not None
+    assert stat.record.content_type == stored
+
+
+def test_multipart_form_returns_415_with_a_remedy(running: NodeCluster, front: Front) -> None:
+    answer = front.put("/form.html", b"--x--", "Content-Type: multipart/form-data; boundary=x")
+    assert (answer.status, "curl -T" in answer.text) == (415, True)
+    assert running.holders("/form.html") == []
+
+
+@pytest.mark.parametrize("coding", ["br", "gzip", "zstd"])
+def test_etag_of_a_compressed_response_works_in_put_preconditions(front: Front, coding: str) -> None:
+    name, old, new = f"/tag-{coding}", b"old", b"new"
+    got = etag(old).removesuffix('"') + f'-{coding}"'
+    assert front.put(name, old).status == 201
+    assert front.put(name, new, f"If-None-Match: {got}").status == 412
+    assert front.put(name, new, f"If-Match: W/{got}").status == 412
+    assert front.put(name, new, f"If-Match: {got}").status == 204
+    assert front.put(name, old, f"If-Match: {got}").status == 412
+
+
+@pytest.mark.parametrize("date", ["Mon, 99999999999999999999 Nov 1995 00:00:00 GMT", "yesterday", "0"])
+def test_invalid_if_unmodified_since_date_is_ignored(front: Front, date: str) -> None:
+    front.put("/dated", b"old")
+    assert front.put("/dated", b"new", f"If-Unmodified-Since: {date}").status == 204
+
+
+@pytest.mark.parametrize("announced", [True, False])
+def test_trailer_fields_are_no_part_of_the_page(running: NodeCluster, front: Front, announced: bool) -> None:
+    headers = ["Transfer-Encoding: chunked", *(["Trailer: Digest"] if announced else [])]
+    with front.wire() as wire:
+        wire.head(f"PUT /trailed-{announced}", *headers)
+        wire.send(b"3\r\nabc\r\n0\r\nDigest: x\r\n\r\n")
+        answer = wire.answer()
+    assert answer.status == 201
+    assert running.admin.get(f"/trailed-{announced}") == b"abc"
+
+
+def test_malformed_chunked_body_returns_400_and_is_not_stored(running: NodeCluster, front: Front) -> None:
+    with front.wire() as wire:
+        wire.head("PUT /malformed", "Transfer-Encoding: chunked")
+        # A chunk whose length is none: the connection stands, the body is lost.
+        wire.send(b"3\r\nabc\r\nzz\r\n")
+        assert wire.answer().status == 400
+    assert running.holders("/malformed") == []
+
+
+# -- from browsers
+
+
+@pytest.mark.parametrize(
+    ("host", "origin", "status"),
+    [
+        ("127.0.0.1:8080", "http://127.0.0.1:8080", 201),
+        ("127.0.0.1:8080", "http://evil.test", 403),
+        ("evil.test:8080", "http://evil.test:8080", 403),
+    ],
+)
+def test_put_from_a_foreign_origin_returns_403(
+    running: NodeCluster, front: Front, host: str, origin: str, status: int
+) -> None:
+    name = f"/by-{host}-{status}"
+    with front.wire() as wire:
+        lines = (f"PUT {name} HTTP/1.1", f"Host: {host}", f"Origin: {origin}", "Content-Length: 1", "", "x")
+        wire.send("\r\n".join(lines).encode())
+        answer = wire.answer()
+    assert answer.status == status, answer.text
+    assert bool(running.holders(name)) == (status == 201)
 
 
 # -- conditions
@@ -573,19 +625,18 @@ def test_abandoned_upload_does_not_restore_a_removed_page(running: NodeCluster, 
 
 @pytest.mark.slow
 def test_put_returns_507_without_space_and_503_if_nodes_are_down(
-    clusters: Callable[..., NodeCluster], fronts: Callable[..., Front]
+    small_cluster: NodeCluster, fronts: Callable[..., Front]
 ) -> None:
-    running = clusters(quota_bytes=3 * MIB, free_reserve=0.0)
-    front = fronts(running, ask_s=3.0)
+    front = fronts(small_cluster, ask_s=3.0)
     assert front.put("/small", b"x").status == 201
     answer = front.put("/large", bytes(8 * MIB))
     assert answer.status == 507, answer.text
-    running.kill("web-2")
-    running.wait_state("web-2", "dead")
+    small_cluster.kill("web-2")
+    small_cluster.wait_state("web-2", "dead")
     answer = front.put("/small", b"y")
     assert answer.status == 503, answer.text
     assert answer.headers["retry-after"]
-    running.kill("balancer")
+    small_cluster.kill("balancer")
     answer = front.put("/small", b"z")
     assert answer.status == 503
     assert "balancer" in answer.text

@@ -169,6 +169,13 @@ async def until(condition: Callable[[], bool]) -> None:
             await asyncio.sleep(0.01)
 
 
+async def samples(shown: MonitoringRoutes) -> dict[tuple[str, ...], float]:
+    shown._snapshot = None
+    scraped = await get(shown, "/_dws/metrics")
+    families = text_string_to_metric_families(scraped.body.decode())
+    return {(s.name, *s.labels.values()): s.value for each in families for s in each.samples}
+
+
 def test_routes_skip_other_paths_refuse_post_and_add_a_missing_slash() -> None:
     async def story(shown: MonitoringRoutes, cluster: Cluster) -> None:
         assert not await shown.handle("/_dws/why/a", Proto("GET", ""))
@@ -231,12 +238,6 @@ def test_metrics_parse_and_name_no_pages() -> None:
 
 
 def test_metrics_report_the_state_and_lag_of_each_balancer() -> None:
-    async def samples(shown: MonitoringRoutes) -> dict[tuple[str, ...], float]:
-        shown._snapshot = None
-        scraped = await get(shown, "/_dws/metrics")
-        families = text_string_to_metric_families(scraped.body.decode())
-        return {(s.name, *s.labels.values()): s.value for each in families for s in each.samples}
-
     async def story(shown: MonitoringRoutes, cluster: Cluster) -> None:
         assert ("dws_shared_log_trouble",) not in await samples(shown), "there is but one"
         cluster.balancers = [
@@ -270,12 +271,6 @@ def test_metrics_report_server_pairs_that_cannot_reach_each_other() -> None:
 
 
 def test_metrics_report_the_state_and_traffic_of_each_app_process() -> None:
-    async def samples(shown: MonitoringRoutes) -> dict[tuple[str, ...], float]:
-        shown._snapshot = None
-        scraped = await get(shown, "/_dws/metrics")
-        families = text_string_to_metric_families(scraped.body.decode())
-        return {(s.name, *s.labels.values()): s.value for each in families for s in each.samples}
-
     async def story(shown: MonitoringRoutes, cluster: Cluster) -> None:
         assert not [name for name, *_ in await samples(shown) if name.startswith("dws_app_")]
         # It has the address of the one that died before it, and the other one tells no histogram.

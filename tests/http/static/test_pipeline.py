@@ -9,11 +9,9 @@ import json
 import random
 import re
 import subprocess
-import sys
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from datetime import UTC, datetime
 from itertools import count
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -22,7 +20,6 @@ import pytest
 
 import dws
 from dws.auth.keyring import Keyring
-from dws.auth.keys import ClusterKeys, admin_key
 from dws.auth.tokens import Grant, issue
 from dws.console.process import ConsoleFrontEnd
 from dws.console.settings import ConsoleSettings
@@ -41,9 +38,8 @@ from dws.runtime.processes import AccessLogSettings
 from dws.s3.process import S3FrontEnd, S3GatewaySettings
 from dws.sdk.transport import asyncio_rpc
 from tests.gateway.auth.test_basic_auth import basic
-from tests.http.test_proxy_gateway import ask
-from tests.launcher.launch import SupervisedCluster, launch
-from tests.launcher.supervised import ROOT
+from tests.http.client import ask
+from tests.launcher.launch import Cluster, SupervisedCluster, launch
 from tests.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
@@ -83,9 +79,9 @@ class Recorder(asyncio.Transport):
 class Bench:
     """A cluster with keys, a client, and any number of proxy gateways, all on the running event loop."""
 
-    def __init__(self, cluster: SupervisedCluster, keys: Path) -> None:
-        self.endpoint, self.keys = cluster.endpoint, keys
-        self.client = dws.connect_async(self.endpoint, key=admin_key(keys))
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster, self.endpoint, self.keys = cluster, cluster.endpoint, cluster.keys
+        self.client = dws.connect_async(self.endpoint, key=cluster.key())
         self.gateways: list[tuple[Gateway, HttpService]] = []
 
     def gateway(
@@ -116,10 +112,14 @@ class Bench:
 
         return request
 
-    async def command(self, *words: str) -> None:
-        """Run `dws` in a thread, because the gateways must go on confirming invalidations meanwhile."""
-        command = [sys.executable, "-m", "dws", *words, "-b", self.endpoint, "--keys", str(self.keys)]
-        await asyncio.to_thread(subprocess.check_output, command, cwd=ROOT, timeout=WITHIN_S)
+    async def deploy(self, directory: Path, prefix: str) -> None:
+        """Deploy in a thread, because the gateways must go on confirming invalidations meanwhile."""
+
+        def run() -> None:
+            with self.cluster.client() as client:
+                dws.Site(client, prefix).deploy(directory)
+
+        await asyncio.to_thread(run)
 
     async def close(self) -> None:
         for gateway, _ in self.gateways:
@@ -131,25 +131,18 @@ class Bench:
 
 
 @pytest.fixture(scope="module")
-def keys(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    path = tmp_path_factory.mktemp("keys") / "keys"
-    ClusterKeys.new(datetime.now(UTC)).save(path)
-    return path
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory, keys: Path) -> Iterator[SupervisedCluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     private = ",".join(f"/site{seed}/private/" for seed in range(10))
-    flags = ("--keys", str(keys), "--set", f"private={private}", "--http-mode", "proxy")
+    flags = ("--keys", "--set", f"private={private}", "--http-mode", "proxy")
     data = tmp_path_factory.mktemp("pipeline") / "data"
     with launch(data, *flags, layout=SupervisedCluster) as running:
         yield running
 
 
 @pytest.fixture
-def play(cluster: SupervisedCluster, keys: Path) -> Callable[[Callable[[Bench], Awaitable[None]]], None]:
+def play(cluster: Cluster) -> Callable[[Callable[[Bench], Awaitable[None]]], None]:
     async def run(story: Callable[[Bench], Awaitable[None]]) -> None:
-        bench = Bench(cluster, keys)
+        bench = Bench(cluster)
         try:
             await asyncio.wait_for(story(bench), 5 * WITHIN_S)
         finally:
@@ -189,7 +182,7 @@ def test_a_304_for_an_image_without_a_suffix_fetches_no_body(play: Any, sent: li
 def test_only_a_trusted_proxy_makes_the_release_cookie_secure(play: Any, tmp_path: Path) -> None:
     async def story(bench: Bench) -> None:
         (tmp_path / "index.html").write_text("page")
-        await bench.command("deploy", str(tmp_path), "--to", "/secure")
+        await bench.deploy(tmp_path, "/secure")
         for network, scheme, is_secure in (
             ("192.0.2.1", "https", False), ("127.0.0.1", "https", True), ("127.0.0.1", "http", False),
         ):  # fmt: skip
@@ -343,22 +336,19 @@ def test_long_request_fields_count_against_the_memory_budget(play: Any) -> None:
     play(story)
 
 
-def test_the_dashboard_shows_a_released_site_but_no_protected_page(
-    cluster: SupervisedCluster, play: Any, tmp_path: Path
-) -> None:
+def test_the_dashboard_shows_a_released_site_but_no_protected_page(cluster: Cluster, tmp_path: Path) -> None:
     files = {"open.html": "a", "closed.html": "b", "_headers": "/closed*\n Basic-Auth: a:b"}
     for name, text in files.items():
         (tmp_path / name).write_text(text)
-    play(lambda bench: bench.command("deploy", str(tmp_path), "--to", "/shown"))
-    play(lambda bench: bench.command("put", str(tmp_path), "--to", "/plain"))
+    cluster.command("deploy", str(tmp_path), "--to", "/shown")
+    cluster.command("put", str(tmp_path), "--to", "/plain")
     paths = ("/shown/open.html", "/shown/closed.html", "/plain/closed.html")
     for url in (cluster.gateway, *cluster.http_endpoints().values()):
         for _ in range(20):
-            command = ["curl", "-fsS", "-u", "a:b", *(url + path for path in paths)]
-            assert subprocess.check_output(command) == b"abb"
+            assert [ask(url + it, Authorization=basic("a:b")).body for it in paths] == [b"a", b"b", b"b"]
 
     def shown() -> dict[str, Any] | None:
-        assert ask(cluster, "/shown/open.html")[0] == 200
+        assert ask(f"{cluster.gateway}/shown/open.html")[0] == 200
         command = ["curl", "-sN", "--max-time", "2", f"{cluster.gateway}/_dws/events"]
         stream = subprocess.run(command, capture_output=True, text=True, check=False).stdout
         assert "closed" not in stream and "_dws-releases" not in stream
@@ -419,7 +409,7 @@ def random_fields(rng: random.Random, token: str, seen: dict[str, list[str]]) ->
     return [f"{name}: {rng.choice(values)}" for name, values in chosen.items()]
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [0, 3, *(pytest.param(it, marks=pytest.mark.release) for it in (1, 2))])
 def test_gateways_with_and_without_a_cache_answer_identically(play: Any, tmp_path: Path, seed: int) -> None:
     """Between the requests, the site is changed by uploads, removals and, with odd seeds, deploys."""
     rng, site = random.Random(seed), f"/site{seed}"
@@ -431,7 +421,7 @@ def test_gateways_with_and_without_a_cache_answer_identically(play: Any, tmp_pat
             for name, content in (random_files(rng, 0.7) | {"index.html": b"%d" % step}).items():
                 (path := tmp_path / str(step) / name).parent.mkdir(parents=True, exist_ok=True)
                 path.write_bytes(content)
-            await bench.command("deploy", str(tmp_path / str(step)), "--to", site)
+            await bench.deploy(tmp_path / str(step), site)
         else:
             files = random_files(rng, 0.2 if step else 0.8) or {"a": b"a"}
             await bench.client.put({f"{site}/{name}": content for name, content in files.items()})
@@ -439,7 +429,7 @@ def test_gateways_with_and_without_a_cache_answer_identically(play: Any, tmp_pat
 
     async def story(bench: Bench) -> None:
         options = {"sites": {"mapped": site}, "listings": seed >= 2}
-        uncached, *cached = (bench.gateway(size, **options) for size in (0, 100_000, CACHE_BYTES))
+        uncached, *_ = gateways = [bench.gateway(size, **options) for size in (0, 100_000, CACHE_BYTES)]
         grant = Grant(write=(), read=(f"{site}/private/",), until=time.time() + 3600)
         token = issue(grant, Keyring(bench.keys).secrets()[0])
         for step in range(12):
@@ -448,11 +438,11 @@ def test_gateways_with_and_without_a_cache_answer_identically(play: Any, tmp_pat
                 host, method = rng.choice(["mapped", "mapped", "h"]), rng.choice(["GET", "GET", "HEAD"])
                 target = f"{site * (host == 'h')}/{path}{rng.choice(['', '', '', '?id=d.txt'])}"
                 fields = random_fields(rng, token, seen)
-                # The choice of a release also depends on the time, so a deadline can pass between requests.
-                order = (uncached, *cached, uncached)
-                responses = [await get(target, *fields, method=method, host=host) for get in order]
-                before, *answers, after = responses
-                assert all(answer in (before, after) for answer in answers), (step, host, target, fields)
+                before, *answers = [await get(target, *fields, method=method, host=host) for get in gateways]
+                if set(answers) != {before}:
+                    # The choice of a release depends on the time, so a deadline may have passed meanwhile.
+                    after = await uncached(target, *fields, method=method, host=host)
+                    assert set(answers) <= {before, after}, (step, host, target, fields)
                 statuses[before.status] += 1
                 for name, values in seen.items():
                     values += filter(None, [before.header(name).partition("; ")[0]])
