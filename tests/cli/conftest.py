@@ -33,3 +33,19 @@ def run(client: FakeClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
         return CliRunner().invoke(program, arguments, obj=Session(client.connect), input=stdin)
 
     return invoke
+
+
+@pytest.fixture
+def statuses(client: FakeClient, monkeypatch: pytest.MonkeyPatch) -> list:
+    """Return a list for the successive results of `client.status`. An exception in it is raised."""
+    results = []
+
+    def status():
+        if isinstance(result := results.pop(0), BaseException):
+            raise result
+        return result
+
+    monkeypatch.setattr(client, "status", status)
+    for command in ("maintenance", "rebalance"):
+        monkeypatch.setattr(f"dws.cli.nodes.{command}._POLL_INTERVAL_S", 0.0)
+    return results

@@ -1,65 +1,34 @@
 """`dws history`, `dws undo` and the history options of other commands, against one real cluster."""
 
-import json
-import shlex
 import time
-from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
-from click.testing import CliRunner, Result
+from click.testing import Result
 
 import dws
-from dws.cli.program import program
 from dws.errors import BadRequest
 from dws.protocol.names import format_version
 from dws.sdk.results import Progress
 from dws.tenancy.records import LifecycleRule
-from tests.cli.fake_client import FakeClient, Run, tree
-from tests.launcher.launch import NodeCluster, launch
-
-
-class Shell:
-    """Runs command lines as a user types them."""
-
-    def __init__(self, balancer: str) -> None:
-        self._balancer = balancer
-
-    def __call__(self, line: str, code: int = 0, stdin: str | None = None) -> Result:
-        words = shlex.split(line.removeprefix("dws "))
-        result = CliRunner().invoke(program, words, input=stdin, env={"DWS_BALANCER": self._balancer})
-        assert result.exit_code == code, result.output
-        return result
-
-    def json(self, line: str, code: int = 0) -> Any:
-        return json.loads(self(f"{line} --json", code).stdout)
-
-
-@pytest.fixture(scope="module")
-def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
-    with launch(tmp_path_factory.mktemp("history"), layout=NodeCluster) as cluster:
-        yield cluster
+from tests.cli.fake_client import FakeClient, Run, on_a_terminal, tree
+from tests.cluster.actions import Shell
+from tests.launcher.launch import Cluster
 
 
 @pytest.fixture
-def real(shared: NodeCluster) -> Iterator[dws.Client]:
-    with shared.client() as connected:
-        yield connected
+def real(shared_cluster: Cluster) -> dws.Client:
+    return shared_cluster.admin
 
 
 @pytest.fixture
-def sh(shared: NodeCluster, run: Run) -> Shell:
-    return Shell(f"tcp://127.0.0.1:{shared.port}")
+def sh(shared_cluster: Cluster, run: Run) -> Shell:
+    return Shell(shared_cluster)
 
 
 def printed_command(result: Result, start: str) -> str:
     [line] = [line for line in result.stderr.splitlines() if line.startswith(start)]
     return line.partition(": ")[2]
-
-
-def on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dws.cli.prompts.has_terminal", lambda: True)
 
 
 def test_the_times_and_versions_of_the_history_select_each_state(sh: Shell, real: dws.Client) -> None:

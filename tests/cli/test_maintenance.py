@@ -1,7 +1,7 @@
 """`dws node`: draining a server, taking it back, forgetting it."""
 
 import json
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
@@ -18,22 +18,6 @@ def drained(
     server = told.servers[0]
     server.state, server.draining, server.to_move = state, draining, to_move
     server.incarnation = incarnation
-    return told
-
-
-@pytest.fixture
-def statuses(client: FakeClient, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
-    """What `status` says, one after the other; an exception is raised."""
-    told: list[Any] = []
-
-    def status() -> ClusterStatus:
-        next_one = told.pop(0)
-        if isinstance(next_one, BaseException):
-            raise next_one
-        return cast(ClusterStatus, next_one)
-
-    monkeypatch.setattr(client, "status", status)
-    monkeypatch.setattr("dws.cli.nodes.maintenance._POLL_INTERVAL_S", 0.0)
     return told
 
 

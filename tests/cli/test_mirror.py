@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from dws import errors
-from tests.cli.fake_client import FakeClient, Run, tree
+from tests.cli.fake_client import FakeClient, Run, on_a_terminal, tree
 
 MIRROR = ("put", "site", "--to", "/x", "--delete")
 
@@ -19,10 +19,6 @@ def was_put(client: FakeClient, run: Run) -> None:
     client.add("/x/same", b"this is site/same")
     for name in ("/x/changed", "/x/old", "/x/deep/old", "/x/drafts/gone", "/x", "/xy", "/other"):
         client.add(name)
-
-
-def answer(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dws.cli.prompts.has_terminal", lambda: True)
 
 
 def test_put_delete_makes_the_prefix_match_the_directory(run: Run, client: FakeClient) -> None:
@@ -63,7 +59,7 @@ def test_put_delete_requires_confirmation_before_any_change(
     run: Run, client: FakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert "pass --yes" in run(*MIRROR).stderr  # there is nobody to ask
-    answer(monkeypatch)
+    on_a_terminal(monkeypatch)
     result = run(*MIRROR, stdin=b"n\n")
     assert result.exit_code == 1
     assert "store 4 pages, and remove 3 pages below /x/?" in result.stderr

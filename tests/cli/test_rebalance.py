@@ -1,9 +1,7 @@
 """`dws rebalance`: it waits for the end, says how far it is, and begins again with a new balancer."""
 
 import json
-from typing import Any, cast
-
-import pytest
+from typing import Any
 
 from dws import errors
 from dws.protocol.messages import ClusterStatus, RebalanceStatus
@@ -14,22 +12,6 @@ def spread(copied: int, running: bool = True, text: str = "", epoch: int = 3) ->
     told = FakeClient().status()
     told.epoch = epoch
     told.rebalance = RebalanceStatus(running, copied, copied * 1024, 3.0, 3072.0, 0.5, text)
-    return told
-
-
-@pytest.fixture
-def statuses(client: FakeClient, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
-    """What `status` says, one after the other; an exception is raised."""
-    told: list[Any] = []
-
-    def status() -> ClusterStatus:
-        next_one = told.pop(0)
-        if isinstance(next_one, BaseException):
-            raise next_one
-        return cast(ClusterStatus, next_one)
-
-    monkeypatch.setattr(client, "status", status)
-    monkeypatch.setattr("dws.cli.nodes.rebalance._POLL_INTERVAL_S", 0.0)
     return told
 
 

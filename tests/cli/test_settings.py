@@ -129,14 +129,13 @@ def test_unknown_variable_warning_suggests_the_closest_name(variable: str, near:
     assert Settings({variable: "1"}, {}).warnings() == [f"unknown variable {variable}; did you mean {near}?"]
 
 
-@pytest.mark.parametrize(
-    "variable",
-    ["DWS_CONFIG", "DWS_SEED_OF_MINE", "DWS_PID", "DWS_HOME", "DWS_VERSION", "DWSCOPYS", "COPYS",
-     "DWS_TEST_SEED", "DWS_TEST_FAMILY", "DWS_SCREENSHOTS", "DWS_WRITE_TRANSCRIPTS", "DWS_WRITE_VECTORS",
-     "DWS_SIM_SEEDS", "DWS_SIM_FIRST", *(setting.variable for setting in SETTINGS.values())],
-)  # fmt: skip
-def test_known_and_unrelated_variables_cause_no_warning(variable: str) -> None:
-    assert Settings({variable: "1"}, {}).warnings() == []
+def test_known_and_unrelated_variables_cause_no_warning() -> None:
+    variables = [
+        "DWS_CONFIG", "DWS_SEED_OF_MINE", "DWS_PID", "DWS_HOME", "DWS_VERSION", "DWSCOPYS", "COPYS",
+        "DWS_TEST_SEED", "DWS_TEST_FAMILY", "DWS_SCREENSHOTS", "DWS_WRITE_TRANSCRIPTS", "DWS_WRITE_VECTORS",
+        "DWS_SIM_SEEDS", "DWS_SIM_FIRST", *(setting.variable for setting in SETTINGS.values()),
+    ]  # fmt: skip
+    assert [variable for variable in variables if Settings({variable: "1"}, {}).warnings()] == []
 
 
 def test_config_file_in_an_inaccessible_directory_is_ignored(tmp_path: Path) -> None:

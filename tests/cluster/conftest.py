@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from dws.apps.cluster import _clients
-from tests.launcher.launch import NodeCluster, launch
+from tests.cluster.actions import RELAXED, remove_all
+from tests.launcher.launch import NodeCluster, launch, shared
 
 
 def close_shared_clients() -> None:
@@ -28,3 +29,11 @@ def cluster(tmp_path: Path) -> Iterator[Callable[..., NodeCluster]]:
             )
 
         yield make
+
+
+@pytest.fixture(scope="module")
+def shared_nodes(request: pytest.FixtureRequest) -> NodeCluster:
+    """Return separate nodes without keys, which are emptied for each module. Tests must create no buckets."""
+    nodes = shared(request, lambda directory: launch(directory, layout=NodeCluster, garbage_s=0.5, **RELAXED))
+    remove_all(nodes.admin)
+    return nodes

@@ -13,7 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from dws.runtime.processes import Backoff, NodeProcess
 from tests.https.issuing import Issued
 from tests.launcher.launch import NodeCluster, launch
 
@@ -49,11 +48,7 @@ def cluster(system, tmp_path, monkeypatch):
     keys = shutil.copy("keys", tmp_path / "server-keys")
     keys.chmod(0o600)
     with launch(tmp_path, layout=NodeCluster, keys=keys, dead_s=60.0) as running:
-        data = tmp_path / "gateway"
-        arguments = ["gateway", "-b", running.endpoint, "--port", "0", f"--keys={keys}", f"--data={data}"]
-        log = tmp_path / "gateway.log"
-        running.nodes["gateway"] = NodeProcess("gateway", "gateway", arguments, data, log, Backoff())
-        running.start("gateway")
+        running.gateway = running.serve("gateway", "gateway")
         monkeypatch.setenv("DWS_BALANCER", running.endpoint)
         monkeypatch.setenv("DWS_KEYS", "keys")
         monkeypatch.setenv("DWS_TIMEOUT_S", "60")
@@ -63,7 +58,7 @@ def cluster(system, tmp_path, monkeypatch):
 def test_commands_and_library_work(system, cluster):
     certificate = Issued("shop.test", issuer := Issued("Issuer"))
     Path("pair.pem").write_text(certificate.pem + issuer.pem + certificate.key_pem)
-    run(system, HERE / "commands_program.py", cluster.nodes["gateway"].endpoint)
+    run(system, HERE / "commands_program.py", cluster.gateway)
     run(system, HERE / "library_program.py", run(system, DWS, "keys", "show", "write").decode().strip())
     content = bytes(range(256)) + b"\r\n"
     run(system, DWS, "put", "-", "--to", "/piped", stdin=content)

@@ -1,39 +1,16 @@
 """`dws backup` and `dws restore` on a running cluster."""
 
-import json
 import threading
-from collections.abc import Iterator
 from pathlib import Path
 from random import Random
-from typing import Any
 
 import pytest
 from blake3 import blake3
-from click.testing import CliRunner
 
 from dws.backup.archive import Archive
-from dws.cli.program import program
-from tests.launcher.launch import NodeCluster, launch
+from tests.cluster.backups.test_config_backup import dws, dws_json
+from tests.launcher.launch import NodeCluster
 from tests.waiting import until
-
-
-@pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
-    with launch(tmp_path_factory.mktemp("cluster"), layout=NodeCluster) as cluster:
-        yield cluster
-
-
-@pytest.fixture(autouse=True)
-def empty(running: NodeCluster) -> None:
-    with running.client() as client:
-        client.remove([record.name for record in client.list()])
-
-
-def dws(running: NodeCluster, *arguments: str | Path) -> tuple[int, Any]:
-    """Its exit code, and what it printed as JSON."""
-    command = ["-b", running.endpoint, *map(str, arguments), "--json"]
-    done = CliRunner().invoke(program, command, env={"DWS_CONFIG": ""})
-    return done.exit_code, json.loads(done.stdout) if done.stdout else done.stderr
 
 
 def test_restore_recovers_the_content_and_metadata_of_lost_pages(
@@ -44,23 +21,23 @@ def test_restore_recovers_the_content_and_metadata_of_lost_pages(
         client.put({"/large": large}, copies=1, modified={"/large": 1000.5}, keep_s=3600)
         client.put({"/a": b"first", "/b/c": b"", "/ä": b"x"}, content_types={"/a": "text/x-mine"})
         before = {record.name: record for record in client.list()}
-        code, told = dws(running, "backup", tmp_path / "backup")
+        code, told = dws_json(running, "backup", tmp_path / "backup")
         assert (code, told["pages"], told["new_bytes"], told["one_moment"]) == (0, 4, len(large) + 6, True)
-        code, told = dws(running, "backup", tmp_path / "backup")
+        code, told = dws_json(running, "backup", tmp_path / "backup")
         assert (code, told["pages"], told["new_bytes"]) == (0, 4, 0)
 
         client.remove(["/large", "/b/c", "/ä"])
         client.put({"/a": b"second", "/new": b"new"})
-        code, plan = dws(running, "restore", tmp_path / "backup", "--dry-run")
+        code, plan = dws_json(running, "restore", tmp_path / "backup", "--dry-run")
         assert code == 5
         assert {page["name"]: page["action"] for page in plan} == {
             "/large": "store", "/b/c": "store", "/ä": "store", "/a": "differs",
         }  # fmt: skip
         assert len(list(client.list())) == 2
-        code, told = dws(running, "restore", tmp_path / "backup")
+        code, told = dws_json(running, "restore", tmp_path / "backup")
         assert (code, told["stored"], told["differs"]) == (5, 3, 1)
         assert client.get("/a") == b"second"
-        code, told = dws(running, "restore", tmp_path / "backup", "/a", "/b", "--overwrite")
+        code, told = dws_json(running, "restore", tmp_path / "backup", "/a", "/b", "--overwrite")
         assert (code, told["stored"], told["same"]) == (0, 1, 1)
 
         after = {record.name: record for record in client.list()}
@@ -80,19 +57,19 @@ def test_expired_page_is_restored_only_with_the_permanent_option(
 ) -> None:
     file, backups = tmp_path / "large", tmp_path / "backups"
     file.write_bytes(bytes(2_000_000))
-    assert dws(running, "put", file, "--keep", "30d")[0] == 0
-    [listed] = dws(running, "ls")[1]
+    assert dws_json(running, "put", file, "--keep", "30d")[0] == 0
+    [listed] = dws_json(running, "ls")[1]
     assert listed["expires"] == pytest.approx(listed["modified"] + 30 * 86_400, abs=3600)
-    assert dws(running, "backup", backups)[0] == 0
-    assert dws(running, "put", file, "--keep", "1s")[1]["skipped"] == 1
-    until(lambda: not dws(running, "ls")[1], "the page has expired")
+    assert dws_json(running, "backup", backups)[0] == 0
+    assert dws_json(running, "put", file, "--keep", "1s")[1]["skipped"] == 1
+    until(lambda: not dws_json(running, "ls")[1], "the page has expired")
 
     [manifest] = (backups / "manifests").iterdir()
     manifest.write_text(manifest.read_text().replace(f'"expires":{listed["expires"]}', '"expires":1'))
-    code, told = dws(running, "restore", backups)
+    code, told = dws_json(running, "restore", backups)
     assert (code, told["stored"], told["expired"]) == (0, 0, 1)
-    assert dws(running, "restore", backups, "--permanent")[0] == 0
-    assert [page["expires"] for page in dws(running, "ls")[1]] == [None]
+    assert dws_json(running, "restore", backups, "--permanent")[0] == 0
+    assert [page["expires"] for page in dws_json(running, "ls")[1]] == [None]
 
 
 def test_corrupt_backup_data_is_skipped_by_restore_and_refetched_by_verify(
@@ -100,24 +77,24 @@ def test_corrupt_backup_data_is_skipped_by_restore_and_refetched_by_verify(
 ) -> None:
     with running.client() as client:
         client.put({"/a": b"aaa", "/b": b"bbb"})
-        assert dws(running, "backup", tmp_path)[0] == 0
+        assert dws_json(running, "backup", tmp_path)[0] == 0
         archive = Archive(tmp_path)
         archive.path(blake3(b"aaa").hexdigest()).write_bytes(b"aXa")
         client.remove(["/a", "/b"])
-        code, told = dws(running, "restore", tmp_path)
+        code, told = dws_json(running, "restore", tmp_path)
         assert (code, told["stored"], told["damaged"]) == (5, 1, 1)
         assert [record.name for record in client.list()] == ["/b"]
-        assert dws(running, "backup", tmp_path, "--verify")[0] == 5, "no page has them any more"
+        assert dws_json(running, "backup", tmp_path, "--verify")[0] == 5, "no page has them any more"
 
         archive.path(blake3(b"bbb").hexdigest()).write_bytes(b"bXb")
-        code, told = dws(running, "backup", tmp_path, "--verify", "--keep", "1")
+        code, told = dws_json(running, "backup", tmp_path, "--verify", "--keep", "1")
         assert (code, told["damaged"], told["deleted"]) == (0, 1, 2)
         assert archive.check(blake3(b"bbb").hexdigest())
 
 
 def test_backup_after_a_mass_deletion_prunes_only_when_forced(running: NodeCluster, tmp_path: Path) -> None:
     def prune(*flags: str) -> tuple[int, int]:
-        code, report = dws(running, "backup", tmp_path, "--keep", *flags)
+        code, report = dws_json(running, "backup", tmp_path, "--keep", *flags)
         return code, report["deleted"]
 
     with running.client() as client:
@@ -130,15 +107,8 @@ def test_backup_after_a_mass_deletion_prunes_only_when_forced(running: NodeClust
         client.put({f"/other/{number}": b"" for number in range(4)})
         assert [prune("1"), prune("1")] == [(5, 0), (5, 0)]
     good = Archive(tmp_path).backups()[0]
-    assert (
-        f"--at {good}"
-        in CliRunner()
-        .invoke(
-            program, ["-b", running.endpoint, "restore", str(tmp_path), "--dry-run"], env={"DWS_CONFIG": ""}
-        )
-        .stderr
-    )
-    assert dws(running, "backup", tmp_path, "--force-prune")[0] == 2
+    assert f"--at {good}" in dws(running, "restore", tmp_path, "--dry-run").stderr
+    assert dws(running, "backup", tmp_path, "--force-prune").exit_code == 2
     assert prune("6", "--force-prune") == (0, 0)
     assert prune("1") == (0, 6), "the loss was accepted once"
 
@@ -153,14 +123,14 @@ def test_overwrite_restores_expiry_copies_and_type(running: NodeCluster, tmp_pat
         client.put(pages, copies=1, keep_s=3600, content_types={"/small": "text/x-mine"})
         client.put({"/removed": b"removed"}, copies=1)
         saved = settings()
-        assert dws(running, "backup", tmp_path)[0] == 0
+        assert dws_json(running, "backup", tmp_path)[0] == 0
         client.put(pages)
-        code, report = dws(running, "restore", tmp_path)
+        code, report = dws_json(running, "restore", tmp_path)
         assert (code, report["same"]) == (0, 4) and settings() != saved
         client.remove(["/removed"])
-        code, report = dws(running, "restore", tmp_path, "--overwrite")
+        code, report = dws_json(running, "restore", tmp_path, "--overwrite")
         assert (code, report["stored"], settings()) == (0, 4, saved)
-        assert dws(running, "restore", tmp_path, "--overwrite")[1]["stored"] == 0
+        assert dws_json(running, "restore", tmp_path, "--overwrite")[1]["stored"] == 0
 
 
 def test_backup_saves_consistent_pages_during_concurrent_writes(running: NodeCluster, tmp_path: Path) -> None:
@@ -181,7 +151,7 @@ def test_backup_saves_consistent_pages_during_concurrent_writes(running: NodeClu
         with running.client() as client:
             until(lambda: len(list(client.list())) == 6, "every page is there")
         for _ in range(5):
-            code, told = dws(running, "backup", tmp_path)
+            code, told = dws_json(running, "backup", tmp_path)
             assert (code, told["pages"]) == (0, 6)
     finally:
         stop.set()

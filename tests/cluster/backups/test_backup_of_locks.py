@@ -4,7 +4,6 @@ Locked versions cannot be wiped, so each test uses its own bucket in a source an
 """
 
 import json
-import shutil
 import time
 from collections.abc import Callable, Iterator
 from itertools import count
@@ -21,8 +20,11 @@ from dws.protocol.messages import COMPLIANCE, GOVERNANCE, ObjectLock
 from dws.protocol.roles import WRITE
 from dws.sdk.client import Client
 from dws.tenancy.records import LifecycleRule, LockSettings, bucket_page
+from tests.cluster.actions import RELAXED, rebuild_catalog
 from tests.cluster.backups.test_config_backup import dws, dws_json
 from tests.launcher.launch import NodeCluster, launch
+
+pytestmark = pytest.mark.slow
 
 DAY_S = 86_400
 SOON = float(int(time.time()) + DAY_S)
@@ -45,14 +47,16 @@ SAVED = WRITTEN | {"edited": [(b"1", FIRM), (LARGE, HELD), (b"3", SOFT)]}
 
 @pytest.fixture(scope="module")
 def source(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
-    with launch(tmp_path_factory.mktemp("source"), layout=NodeCluster, webservers=1, copies=1) as cluster:
+    with launch(
+        tmp_path_factory.mktemp("source"), layout=NodeCluster, webservers=1, copies=1, **RELAXED
+    ) as cluster:
         yield cluster
 
 
 @pytest.fixture(scope="module")
 def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
     directory = tmp_path_factory.mktemp("target")
-    with launch(directory, layout=NodeCluster, webservers=1, keys=True, copies=1) as cluster:
+    with launch(directory, layout=NodeCluster, webservers=1, keys=True, copies=1, **RELAXED) as cluster:
         yield cluster
 
 
@@ -102,7 +106,6 @@ def restore(cluster: NodeCluster, *arguments: str | Path, code: int = 0, **role:
     }
 
 
-@pytest.mark.slow
 def test_backup_reports_omitted_and_locked_older_versions(
     cluster: Callable[..., NodeCluster], tmp_path: Path
 ) -> None:
@@ -154,8 +157,7 @@ def test_a_new_cluster_gets_each_version_with_its_own_lock(
     assert versions_in(new, "exact") == SAVED
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("is_live", [False, True])
+@pytest.mark.parametrize("is_live", [pytest.param(False, marks=pytest.mark.release), True])
 def test_a_restore_can_be_interrupted_after_any_write(
     source: NodeCluster, target: NodeCluster, old: Client, new: Client, tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch, is_live: bool,
@@ -286,20 +288,16 @@ def test_restore_skips_old_bucket_settings_that_would_delete_data(
     assert (policy.keep_s, policy.lifecycle) == (30 * DAY_S, ())
 
 
-@pytest.mark.slow
 def test_overwrite_brings_back_the_locks_that_a_rebuild_lost(
     cluster: Callable[..., NodeCluster], tmp_path: Path
 ) -> None:
     running, saved = cluster(rebuild_quiet_s=4.0), tmp_path / "saved"
-    with running.client(timeout_s=60) as client:
+    with running.client() as client:
         fill(client, "bare")
         client.set_bucket("bare", object_lock=LockSettings())
         fill(client, "default", {"a": [(b"1", FIRM), (b"2", FIRM)]})
         dws(running, "backup", saved)
-        running.stop("balancer")
-        shutil.rmtree(running.data("balancer"))
-        running.nodes["balancer"].arguments.append("--rebuild")
-        running.start("balancer")
+        rebuild_catalog(running)
         running.wait_alive()
         assert versions_in(client, "bare")["removed"] == [(b"a", None), (b"b", None)]
         assert {it[1].mode for it in versions_in(client, "default")["a"] if it and it[1]} == {GOVERNANCE}

@@ -1,7 +1,5 @@
 """Deployed sites in backups: deploys during a backup, incomplete sites, and recovery after a rebuild."""
 
-import json
-import shutil
 import time
 from collections.abc import Callable, Iterator
 from itertools import count
@@ -10,53 +8,30 @@ from typing import Any
 
 import pytest
 from blake3 import blake3
-from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
 from dws import Client
 from dws.backup import missing_blobs
 from dws.backup.archive import Archive
-from dws.cli.program import program
 from dws.deploy.deploy import ClientLink, Deploy
 from dws.deploy.store import TakeTurn
 from dws.protocol import releases
 from dws.protocol.messages import Record
+from tests.cluster.actions import Shell, rebuild_catalog, remove_all
 from tests.cluster.sites.test_deploys import prepared, shown
 from tests.launcher.launch import NodeCluster
 from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
-Dws = Callable[..., Result]
 STATE = releases.state_name("/blog")
-
-
-@pytest.fixture
-def running(cluster: Callable[..., NodeCluster]) -> NodeCluster:
-    return cluster(rebuild_quiet_s=4.0)
+SWEPT = {"keep": 1, "grace_s": 0}
 
 
 @pytest.fixture
 def client(running: NodeCluster) -> Iterator[Client]:
-    with running.client(timeout_s=60) as connected:
+    with running.client() as connected:
         yield connected
-
-
-@pytest.fixture
-def dws(running: NodeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Dws:
-    monkeypatch.chdir(tmp_path)
-    settings = {"DWS_CONFIG": "", "DWS_BALANCER": running.endpoint, "DWS_TIMEOUT_S": "60"}
-
-    def run(line: str, code: int = 0) -> Result:
-        result = CliRunner().invoke(program, line.split(), env=settings)
-        assert result.exit_code == code, result.output
-        return result
-
-    return run
-
-
-def remove_all(client: Client) -> None:
-    client.remove([record.name for record in client.list()])
 
 
 def deploy(client: Client, data: bytes, **settings: Any) -> None:
@@ -66,10 +41,17 @@ def deploy(client: Client, data: bytes, **settings: Any) -> None:
     deployer.run(replace(publish, **settings))
 
 
-@pytest.mark.parametrize("settings", [{}, {"keep": 1, "grace_s": 0}], ids=["kept", "swept"])
-@pytest.mark.parametrize("moment", ["before the state is listed", "after the state is listed"])
+@pytest.mark.parametrize(
+    ("moment", "settings"),
+    [
+        ("before the state is listed", {}),
+        ("after the state is listed", SWEPT),
+        pytest.param("before the state is listed", SWEPT, marks=pytest.mark.release),
+        pytest.param("after the state is listed", {}, marks=pytest.mark.release),
+    ],
+)
 def test_a_backup_during_deploys_restores_a_complete_site(
-    dws: Dws, client: Client, monkeypatch: pytest.MonkeyPatch, settings: dict[str, int], moment: str
+    dws: Shell, client: Client, monkeypatch: pytest.MonkeyPatch, settings: dict[str, int], moment: str
 ) -> None:
     deploy(client, b"0", **settings)
     Path("key").write_text(dws("backup-key").stdout)
@@ -87,7 +69,7 @@ def test_a_backup_during_deploys_restores_a_complete_site(
 
     with monkeypatch.context() as patched:
         patched.setattr(Client, "list", list_during_deploys)
-        assert not json.loads(dws("backup saved --json").stdout)["one_moment"]
+        assert not dws.json("backup saved")["one_moment"]
         dws("backup encrypted --encrypt")
     dws("restore encrypted --verify --backup-key key")
     archive = Archive(Path("saved"))
@@ -103,19 +85,19 @@ def test_a_backup_during_deploys_restores_a_complete_site(
 
 
 @pytest.mark.parametrize("lost", ["file", "part", "manifest"])
-def test_backup_restore_and_doctor_report_an_incomplete_site(dws: Dws, client: Client, lost: str) -> None:
-    deploy(client, b"1", keep=1, grace_s=0)
+def test_backup_restore_and_doctor_report_an_incomplete_site(dws: Shell, client: Client, lost: str) -> None:
+    deploy(client, b"1", **SWEPT)
     dws("backup saved")
     [manifest] = releases.read_state(client.get(STATE)).manifests
     [part] = releases.read_manifest(client.get(releases.blob_name("/blog", manifest))).parts
     digest = {"file": blake3(b"1").digest(), "part": part, "manifest": manifest}[lost]
     client.remove([releases.blob_name("/blog", digest)])
 
-    report = json.loads(dws("backup saved --keep 1 --json", 5).stdout)
+    report = dws.json("backup saved --keep 1", 5)
     assert (report["incomplete_sites"], report["deleted"]) == (["/blog/"], 0)
     dws("backup-key")
-    assert json.loads(dws("backup encrypted --encrypt --json", 5).stdout)["incomplete_sites"] == ["/blog/"]
-    problems = {each["code"]: each for each in json.loads(dws("doctor --json", 1).stdout)["problems"]}
+    assert dws.json("backup encrypted --encrypt", 5)["incomplete_sites"] == ["/blog/"]
+    problems = {each["code"]: each for each in dws.json("doctor", 1)["problems"]}
     assert "1 stored file is missing from release 1 (shown)" in problems["site-incomplete"]["text"]
     assert "/blog/ is incomplete in backup" in dws("restore saved --dry-run", 5).stderr
 
@@ -129,9 +111,9 @@ def test_backup_restore_and_doctor_report_an_incomplete_site(dws: Dws, client: C
 
 
 def test_site_check_ignores_a_release_that_is_deleted_concurrently(
-    dws: Dws, client: Client, monkeypatch: pytest.MonkeyPatch
+    dws: Shell, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    deploy(client, b"1", keep=1, grace_s=0)
+    deploy(client, b"1", **SWEPT)
     listing = Client.list
 
     def list_before_a_deploy(self: Client, prefix: str) -> Iterator[Record]:
@@ -144,8 +126,12 @@ def test_site_check_ignores_a_release_that_is_deleted_concurrently(
 
 
 def test_a_rebuild_keeps_copies_and_a_restore_brings_back_expiry(
-    running: NodeCluster, dws: Dws, client: Client
+    cluster: Callable[..., NodeCluster], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.chdir(tmp_path)
+    running = cluster(rebuild_quiet_s=4.0)
+    dws, client = Shell(running), running.admin
+
     def settings(*names: str) -> list[tuple[int, int] | None]:
         return [page and (page.record.copies, page.record.expires) for page in client.stat(names)]
 
@@ -162,10 +148,7 @@ def test_a_rebuild_keeps_copies_and_a_restore_brings_back_expiry(
     dws("restore saved --overwrite")
     assert settings("/past") == [(0, 0)], "without a rebuild, a restore removes no page"
 
-    running.stop("balancer")
-    shutil.rmtree(running.data("balancer"))
-    running.nodes["balancer"].arguments.append("--rebuild")
-    running.start("balancer")
+    rebuild_catalog(running)
     running.wait_alive()
     assert settings("/small", "/large", "/past") == [(1, 0), (2, 0), (0, 0)]
     assert settings(part) == [(0, pytest.approx(time.time() + 7 * 86_400, abs=600))]
@@ -173,7 +156,7 @@ def test_a_rebuild_keeps_copies_and_a_restore_brings_back_expiry(
     deploy(client, b"2")
 
     assert "--overwrite restores them" in dws("restore saved /small").stderr
-    report = json.loads(dws("restore saved /small /past --overwrite --json").stdout)
+    report = dws.json("restore saved /small /past --overwrite")
     assert (report["stored"], report["expire"]) == (1, 1)
     until(lambda: settings("/small", "/past") == [(1, end), None], "the expiry is back")
     dws("restore saved /past --permanent")

@@ -6,11 +6,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from click.testing import CliRunner, Result
+from click.testing import Result
 from msgspec.structs import replace
 
 from dws.backup import create
-from dws.cli.program import program
 from dws.errors import Full, TimedOut
 from dws.protocol.extras import TAGS
 from dws.protocol.messages import Action, Step
@@ -30,24 +29,15 @@ from dws.sdk.client import Client
 from dws.sdk.config_calls import BucketInfo
 from dws.tenancy.provisioning import AUTHOR
 from dws.tenancy.records import AccessKey, LifecycleRule, extra_of, page_of
-from tests.launcher.launch import NodeCluster, launch
-from tests.waiting import until
+from tests.launcher.launch import NodeCluster
 
 PAGES = {"/shop/a": b"a" * 600, "/shop/b": b"b" * 600, "/blog/a": b"blog"}
-
-
-@pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
-    directory = tmp_path_factory.mktemp("cluster")
-    with launch(directory, layout=NodeCluster, keys=True, private="/closed/") as cluster:
-        yield cluster
 
 
 @pytest.fixture
 def client(running: NodeCluster) -> Iterator[Client]:
     """Return an admin's client of a cluster with a public folder, and a private bucket above its quota."""
     with running.client() as client:
-        wipe(client)
         client.create_bucket("shop", history_s=0)
         client.put(PAGES)
         client.set_bucket("shop", quota_bytes=1000)
@@ -82,13 +72,13 @@ def buckets_of(client: Client) -> list[BucketInfo]:
 
 def dws(running: NodeCluster, *arguments: str | Path, role: str = ADMIN) -> Result:
     key = running.key(role)
-    env = {"DWS_CONFIG": "", "DWS_KEY": key.line() if key else None}
-    return CliRunner().invoke(program, ["-b", running.endpoint, *map(str, arguments)], env=env)
+    env = {"DWS_KEYS": None, "DWS_KEY": key.line() if key else None}
+    return running.command(*arguments, env=env, check=False)
 
 
 def dws_json(running: NodeCluster, *arguments: str | Path, role: str = ADMIN) -> tuple[int, Any]:
     result = dws(running, *arguments, "--json", role=role)
-    assert result.stdout, (result.stderr, result.exception)
+    assert result.stdout, result.stderr
     return result.exit_code, json.loads(result.stdout)
 
 
@@ -144,8 +134,6 @@ def test_restore_replaces_the_settings_of_a_hosts_bucket_only_while_it_is_unused
     expected = saved if use == "none" else own
     assert replace(client.bucket("shop").settings, history_since=expected.history_since) == expected
     assert names(client, "/shop/") == ["/shop/a", "/shop/b"]
-    client.set_bucket("shop", history_s=0)
-    until(lambda: not client.bucket("shop").kept_versions, "the history is purged for the next test")
 
 
 def test_every_kind_that_is_backed_up_is_restored(

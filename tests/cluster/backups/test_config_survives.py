@@ -1,24 +1,20 @@
 """Customers' buckets, access keys and domains at the HTTP gateway, after each operation on the cluster."""
 
-import shutil
 from collections.abc import Callable
-from contextlib import closing
-from http.client import HTTPConnection
 from pathlib import Path
-from urllib.parse import urlsplit
 
 import pytest
 
 from dws.protocol.names import AUDIT_PREFIX
 from dws.sdk.client import Client
-from dws.supervisor.options import ClusterOptions
-from dws.supervisor.supervisor import Supervisor
+from tests.cluster.actions import kill_leader, rebuild_catalog
 from tests.cluster.availability.test_several_balancers import needs_etcd
 from tests.cluster.backups.test_config_backup import buckets_of, dws_json
-from tests.cluster.operation.test_key_rotation import rotate, serve
+from tests.cluster.operation.test_key_rotation import rotate
+from tests.http.client import ask
 from tests.launcher.cluster import new_keys
-from tests.launcher.launch import NodeCluster
-from tests.waiting import WITHIN_S, until
+from tests.launcher.launch import NodeCluster, SupervisedCluster, launch
+from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -45,12 +41,8 @@ class Customers:
         """Assert that the gateway treats the customers as it did at first. Only a 503 may precede that."""
 
         def status(path: str, host: str = "", token: str = "", body: bytes | None = None) -> int | None:
-            headers = ({"Host": host} if host else {}) | (
-                {"Authorization": f"Bearer {token}"} if token else {}
-            )
-            with closing(HTTPConnection(urlsplit(gateway).netloc, timeout=WITHIN_S)) as http:
-                http.request("GET" if body is None else "PUT", path, body, headers)
-                code = http.getresponse().status
+            headers = {"host": host} if host else {}
+            code = ask(gateway + path, "GET" if body is None else "PUT", body, token=token, **headers).status
             return None if code == 503 else code
 
         for request, expected in (
@@ -64,18 +56,15 @@ class Customers:
             (("/vault/a.txt", "", self.token), 200 if has_same_keys else 401),
             (("/vault/b.txt", "", self.token, b"more"), 507 if has_same_keys else 401),
         ):
-            assert until(lambda it=request: status(*it), f"an answer to {request[:2]}") == expected, request[
-                :2
-            ]
+            found = until(lambda it=request: status(*it), f"an answer to {request[:2]}")
+            assert found == expected, request[:2]
         assert buckets_of(client) == self._buckets
         audit = {record.name: record.expires for record in client.list(AUDIT_PREFIX)}
         assert all(self._audit.values()) and self._audit.items() <= audit.items()
 
 
 def start_gateway(running: NodeCluster) -> str:
-    serve(running, "gateway", "--mode", "proxy")
-    until(running.nodes["gateway"].announced, "the gateway listens")
-    return running.nodes["gateway"].endpoint
+    return running.serve("gateway", "gateway", "--mode", "proxy")
 
 
 def test_configuration_survives_restart_key_rotation_rebuild_and_restore(
@@ -102,10 +91,7 @@ def test_configuration_survives_restart_key_rotation_rebuild_and_restore(
     rotate(running)
     check()
 
-    running.stop("balancer")
-    shutil.rmtree(running.data("balancer"))
-    running.nodes["balancer"].arguments.append("--rebuild")
-    running.start("balancer")
+    rebuild_catalog(running)
     check()
     assert "check `dws bucket ls`" in running.log("balancer")
     running.close()
@@ -121,19 +107,16 @@ def test_configuration_survives_restart_key_rotation_rebuild_and_restore(
 
 
 @needs_etcd
-def test_configuration_survives_a_leader_failover(tmp_path: Path) -> None:
-    options = ClusterOptions(
-        data=tmp_path / "data", port=0, webservers=2, balancers=3, http_port=0, http_mode="proxy",
-        keys=new_keys(tmp_path / "keys"),
-    )  # fmt: skip
-    with Supervisor(options) as cluster, cluster.client(timeout_s=60.0) as client:
-        customers, gateway = Customers(client), cluster.node("gateway").endpoint
+def test_configuration_survives_a_leader_failover(tmp_path: Path, is_release_run: bool) -> None:
+    flags = "--balancers", 3 if is_release_run else 2, "--http-mode", "proxy", "--keys"
+    with launch(tmp_path / "data", *flags, layout=SupervisedCluster) as cluster, cluster.client() as client:
+        customers, gateway = Customers(client), cluster.gateway
         customers.check(client, gateway)
-        for _ in range(2):
+        for _ in range(2 if is_release_run else 1):
             token = client.create_access_key("temporary", write=["/vault"]).token
-            cluster.kill(next(it.name for it in client.status().balancers if it.state == "leading"))
+            kill_leader(cluster)
             # A change made through the new leader must reach the gateway that held the old leader's lease.
             client.revoke_access_key("temporary")
             customers.revoked = token
             customers.check(client, gateway)
-            cluster.wait_until_alive(60.0)
+            cluster.wait_endpoints()

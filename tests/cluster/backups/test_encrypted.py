@@ -1,67 +1,29 @@
 """`dws backup-key`, and encrypted backups of a real cluster."""
 
-import json
 import os
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 
 from dws import Client
 from dws.auth.keys import ClusterKeys
 from dws.backup.encrypted.keys import RecoveryKey
 from dws.backup.key_record import install_key, load_write_key
 from dws.backup.targets import open_reader
-from dws.cli.program import program
 from dws.errors import Unavailable
 from dws.protocol.names import BACKUP_KEY_PAGE, BACKUP_PREFIX
 from tests.cluster.backups.test_config_backup import names, wipe
-from tests.launcher.cluster import new_keys
-from tests.launcher.launch import NodeCluster, launch
 
 pytestmark = pytest.mark.slow
 
 PAGES = {f"/payroll/{number}": b"salary %d" % number for number in range(4)}
 
 
-@pytest.fixture(scope="module")
-def key_file(tmp_path_factory):
-    return new_keys(tmp_path_factory.mktemp("cluster") / "keys")
-
-
-@pytest.fixture(scope="module")
-def running(key_file):
-    with launch(key_file.parent, layout=NodeCluster, keys=key_file) as cluster:
-        yield cluster
-
-
-@pytest.fixture
+@pytest.fixture(autouse=True)
 def client(running):
-    with running.client(timeout_s=60) as client:
-        wipe(client)
-        client.put(PAGES)
-        yield client
-
-
-@pytest.fixture
-def dws(running, key_file, client, tmp_path, monkeypatch):
-    """Run a command with the key file, or only with the key of a role."""
-    monkeypatch.chdir(tmp_path)
-
-    def run(line, code=0, *, role="", key=None):
-        env = {
-            "DWS_CONFIG": "",
-            "DWS_BALANCER": running.endpoint,
-            "DWS_TIMEOUT_S": "60",
-            "DWS_BACKUP_KEY": key,
-        }
-        env |= {"DWS_KEY": running.key(role).line()} if role else {"DWS_KEYS": str(key_file)}
-        result = CliRunner().invoke(program, line.split(), env=env)
-        assert result.exit_code == code, result.output
-        return result
-
-    return run
+    running.admin.put(PAGES)
+    return running.admin
 
 
 def test_a_backup_needs_no_recovery_key_and_a_restore_does(dws, client):
@@ -70,15 +32,15 @@ def test_a_backup_needs_no_recovery_key_and_a_restore_does(dws, client):
     assert dws("backup-key", 5).stdout == ""
     assert key.strip().encode() not in client.get(BACKUP_KEY_PAGE)
     dws("backup saved --encrypt", role="read")
-    assert json.loads(dws("backup saved --json").stdout)["new_bytes"] == 0
+    assert dws.json("backup saved")["new_bytes"] == 0
     stored = b"".join(bytes(it) + it.read_bytes() for it in Path("saved").rglob("*") if it.is_file())
     assert b"payroll" not in stored and b"salary" not in stored
     wipe(client)
     assert "DWS_BACKUP_KEY" in dws("restore saved", 2).stderr
-    assert "wrong recovery key" in dws("restore saved", 6, key=RecoveryKey.generate().text).stderr
+    assert "wrong recovery key" in dws("restore saved", 6, DWS_BACKUP_KEY=RecoveryKey.generate().text).stderr
     assert key.strip() not in dws(f"restore saved --backup-key {key}", 2).stderr
-    assert dws("restore saved --verify", key=key).stdout.count("intact") == 2
-    dws("restore saved", key=key)
+    assert dws("restore saved --verify", DWS_BACKUP_KEY=key).stdout.count("intact") == 2
+    dws("restore saved", DWS_BACKUP_KEY=key)
     assert client.get_many(list(PAGES)) == PAGES
     assert names(client, BACKUP_PREFIX) == []
 
@@ -100,9 +62,9 @@ def test_restore_withholds_private_pages_if_the_private_setting_is_missing(dws, 
         patch.setattr(Client, "private_prefixes", lambda self: ("/payroll/", "/shop/staff/"))
         dws("backup saved --encrypt")
     wipe(client)
-    assert "`private` setting" in dws("restore saved", 5, key=key).stderr
+    assert "`private` setting" in dws("restore saved", 5, DWS_BACKUP_KEY=key).stderr
     assert names(client, "/payroll/") == names(client, "/shop/") == []
-    dws("restore saved --allow-public", key=key)
+    dws("restore saved --allow-public", DWS_BACKUP_KEY=key)
     assert client.get_many(list(PAGES)) == PAGES
 
 
@@ -113,10 +75,10 @@ def test_an_admin_key_cannot_get_the_key_file(dws, client):
     assert load_write_key(client, None).key_file == b""
 
 
-def test_a_host_without_the_key_file_backs_up_the_rotated_one(dws, client, key_file):
+def test_a_host_without_the_key_file_backs_up_the_rotated_one(dws, client, running):
     key = RecoveryKey.generate()
-    dws("backup-key --existing", key=key.text)
-    rotated = ClusterKeys.load(key_file).rotated(datetime.now(UTC), timedelta(hours=1))
+    dws("backup-key --existing", DWS_BACKUP_KEY=key.text)
+    rotated = ClusterKeys.load(running.keys).rotated(datetime.now(UTC), timedelta(hours=1))
     load_write_key(client, rotated)
     dws("backup saved --encrypt", role="read")
     with open_reader(Path("saved"), key) as reader:
@@ -131,12 +93,12 @@ def test_restore_skips_a_partly_corrupt_page_and_restores_other_pages(dws, clien
     [pack] = Path("saved/packs").iterdir()
     good = pack.read_bytes()
     pack.write_bytes(good[: 6 << 20] + bytes(8) + good[(6 << 20) + 8 :])
-    assert f"/large: {pack} is damaged" in dws("restore saved", 5, key=key).stderr
+    assert f"/large: {pack} is damaged" in dws("restore saved", 5, DWS_BACKUP_KEY=key).stderr
     assert [it.name for it in client.list()] == list(PAGES)
-    [problem] = json.loads(dws("restore saved --verify --json", 5, key=key).stdout)["problems"]
+    [problem] = dws.json("restore saved --verify", 5, DWS_BACKUP_KEY=key)["problems"]
     assert problem["name"] == "/large"
     pack.write_bytes(good)
-    dws("restore saved", key=key)
+    dws("restore saved", DWS_BACKUP_KEY=key)
     assert client.get("/large") == large
 
 
@@ -147,7 +109,7 @@ def test_a_deleted_and_a_damaged_snapshot_are_reported_with_remedies_that_work(d
     deleted, _, damaged = sorted(Path("saved/snapshots").iterdir())
     deleted.unlink()
     damaged.write_bytes(b"junk")
-    assert "--at" in dws("restore saved", 5, key=key).stderr
+    assert "--at" in dws("restore saved", 5, DWS_BACKUP_KEY=key).stderr
     said = dws("backup saved --keep 2 --force-prune", 5).stderr
     assert f"such as {deleted.name}, were deleted" in said and "delete snapshots/NAME" in said
     damaged.unlink()
@@ -161,7 +123,7 @@ def test_nothing_is_pruned_after_a_mass_deletion(dws, client):
     for _ in range(2):
         assert "lacks 4 of the 4 pages" in dws("backup saved --keep 1", 5).stderr
     dws("backup saved --keep 1 --prune-only", 5)
-    assert "restores that one" in dws("restore saved /payroll", 3, key=key).stderr
+    assert "restores that one" in dws("restore saved /payroll", 3, DWS_BACKUP_KEY=key).stderr
     assert "deleted 2 " in dws("backup saved --keep 1 --prune-only --force-prune").stdout
 
 
@@ -181,5 +143,5 @@ def test_a_page_that_is_replaced_during_its_download_is_saved_in_its_new_version
     key = dws("backup-key").stdout
     dws("backup saved --encrypt")
     wipe(client)
-    dws("restore saved", key=key)
+    dws("restore saved", DWS_BACKUP_KEY=key)
     assert client.get("/large") == b"new"

@@ -8,11 +8,10 @@ from blake3 import blake3
 from dws.backup.archive import Archive
 from dws.protocol.names import CONFIG_PREFIX
 from dws.sdk.client import Client
-from tests.cluster.backups.test_config_backup import back_up, client, dws_json, names, running, wipe
+from tests.cluster.backups.test_config_backup import back_up, client, dws_json, names, wipe
 from tests.launcher.launch import NodeCluster, launch
-from tests.waiting import until
 
-__all__ = ["client", "running"]
+__all__ = ["client"]
 
 pytestmark = pytest.mark.slow
 
@@ -40,7 +39,7 @@ def test_backup_and_restore_finish_after_the_loss_of_a_server(tmp_path: Path) ->
         client.put({"/a/_headers": PASSWORD + b"\n"}, copies=1)
         client.put({"/c": b"c"})
         cluster.kill(victim := client.stat(["/a/_headers"])[0].holders[0].name)
-        until(lambda: cluster.servers()[victim].state == "dead", "the server's death")
+        cluster.wait_state(victim, "dead")
         for _ in range(2):
             code, result = dws_json(cluster, "backup", saved, "--keep", "1")
             assert (code, [it["name"] for it in result["unreadable"]]) == (5, ["/a/_headers"])

@@ -5,7 +5,6 @@ and every page is where it was (`unharmed`). A test that may leave a cluster dam
 """
 
 from collections.abc import Iterator
-from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -14,29 +13,15 @@ import zmq
 import dws
 from dws.protocol.messages import Ping, ServerRef, Stored
 from tests.cluster.bad_input.line import AT_ONCE_S, PAGES, U64_MAX, Line, Sockets
-from tests.launcher.launch import NodeCluster, launch
+from tests.launcher.launch import NodeCluster, launch, shared
 from tests.waiting import until
-
-RUNNING = pytest.StashKey[NodeCluster]()
 
 
 @pytest.fixture(scope="module")
-def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> NodeCluster:
-    """Started by the first module that asks for it; it ends when the tests leave this directory.
-
-    The scope is not the session's: an idle cluster would run beside all later tests.
-    """
-    directory = request.node.parent
-    if RUNNING not in directory.stash:
-        ends = ExitStack()
-        directory.addfinalizer(ends.close)
-        running = ends.enter_context(launch(tmp_path_factory.mktemp("bad"), layout=NodeCluster))
-        with running.client() as client:
-            client.put(PAGES)
-        directory.stash[RUNNING] = running
-        ends.callback(directory.stash.__delitem__, RUNNING)
-    found: NodeCluster = directory.stash[RUNNING]
-    return found
+def cluster(request: pytest.FixtureRequest) -> NodeCluster:
+    running = shared(request, lambda directory: launch(directory, layout=NodeCluster))
+    running.admin.put(PAGES)
+    return running
 
 
 @pytest.fixture(scope="module")

@@ -21,10 +21,12 @@ from dws.protocol import messages
 from dws.protocol.limits import CHUNK_BYTES, KIB
 from dws.protocol.messages import Hello, PutPage, Record, Reserve, encode
 from patterns import request_reply
+from tests.cluster.actions import unused_endpoint
 from tests.launcher.launch import NodeCluster
 
 AT_ONCE_S = 5.0
 BATCH = b"no such batch id"
+NOWHERE = unused_endpoint()
 U64_MAX = (1 << 64) - 1
 
 PAGES = {"/a": b"a" * 10, "/b": b"b" * 300 * KIB, "/large": random.Random(1).randbytes(CHUNK_BYTES + 7)}
@@ -137,7 +139,7 @@ def hello(**fields: Any) -> Hello:
     """Of a new server that has nothing; nobody listens where it says."""
     said: dict[str, Any] = {
         "server": random.randbytes(16), "name": f"stranger-{random.getrandbits(32):x}",
-        "incarnation": 1 << 32, "pages_endpoint": "tcp://127.0.0.1:9", "jobs_endpoint": "tcp://127.0.0.1:9",
+        "incarnation": 1 << 32, "pages_endpoint": NOWHERE, "jobs_endpoint": NOWHERE,
         "http_endpoint": "", "cluster": b"", "start_epoch": 0, "start_nonce": 0, "decision": 0, "number": 0,
         "pages": 0, "bytes_stored": 0, "bytes_free": 0,
     }  # fmt: skip

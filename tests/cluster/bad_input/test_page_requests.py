@@ -1,7 +1,5 @@
 """What a web server may be asked of its pages, with versions, offsets, bounds and lives that cannot be."""
 
-
-
 from dws.protocol.messages import NOT_HELD, Digests, Fetch, Manifest, Read, ReadData, ServerRef, Sums
 from tests.cluster.bad_input.line import PAGES, U64_MAX, Line
 from tests.launcher.launch import NodeCluster

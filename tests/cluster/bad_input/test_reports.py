@@ -1,7 +1,5 @@
 """Reports to the balancer, of strangers and of a web server that it knows, which cannot be true."""
 
-
-
 from dws.protocol.messages import Change, CopyFailed, Dropped, Pong, ServerRef, Stored
 from tests.cluster.bad_input.line import BATCH, PAGES, U64_MAX, Line, record
 

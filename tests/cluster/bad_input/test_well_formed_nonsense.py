@@ -44,6 +44,7 @@ from dws.protocol.messages import (
 from dws.protocol.names import make_version
 from patterns import heartbeat, jobs, request_reply
 from tests.cluster.bad_input.line import (
+    NOWHERE,
     PAGES,
     U64_MAX,
     Line,
@@ -117,7 +118,7 @@ class Nonsense:
             lambda: following(
                 hello(
                     server=b"a fuzzing server", name="fuzzer", incarnation=one.number,
-                    pages_endpoint=self._rng.choice(("tcp://127.0.0.1:9", "tcp://-:99999", "tcp://_:0")),
+                    pages_endpoint=self._rng.choice((NOWHERE, "tcp://-:99999", "tcp://_:0")),
                 ),
                 self._welcome,
             ),
@@ -141,7 +142,7 @@ class Nonsense:
         ))()  # fmt: skip
 
     def job(self) -> Any:
-        source = ServerRef(1, "w", self._rng.choice(("nonsense", "tcp://127.0.0.1:9", "tcp://:1")), 0)
+        source = ServerRef(1, "w", self._rng.choice(("nonsense", NOWHERE, "tcp://:1")), 0)
         if self._rng.random() < 0.5:
             return Copy(self._welcome.nonce, 0, source, self.some(self.record))
         return Drop(self._welcome.nonce, 0, self.some(lambda: Dropped(self.other, self.version)))
@@ -149,7 +150,7 @@ class Nonsense:
 
 @pytest.mark.slow
 def test_cluster_survives_random_well_formed_messages_on_all_sockets(
-    another: NodeCluster, sockets: Sockets, seed: int
+    another: NodeCluster, sockets: Sockets, seed: int, is_release_run: bool
 ) -> None:
     with another.client() as client:
         client.put(PAGES)
@@ -166,7 +167,7 @@ def test_cluster_survives_random_well_formed_messages_on_all_sockets(
     web_1 = Line(sockets(zmq.DEALER, connect=another.nodes["web-1"].endpoint), realm, Ping())
     pusher = sockets(zmq.PUSH, connect=jobs_endpoint(another, "web-1"))
     publisher = sockets(zmq.PUB, connect=f"tcp://127.0.0.1:{another.port + 2}")
-    for number in range(1, 15_000):
+    for number in range(1, 15_000 if is_release_run else 5_000):
         match rng.randrange(8):
             case 0 | 1:
                 clients.socket.send(clients.frame(encode(one.to_clients())))

@@ -5,12 +5,11 @@ Each test is a child process of its own, since what it looks for would hang this
 
 import subprocess
 import sys
-from collections.abc import Iterator
 from textwrap import dedent
 
 import pytest
 
-from tests.launcher.launch import NodeCluster, launch
+from tests.launcher.launch import NodeCluster
 
 pytestmark = pytest.mark.slow
 
@@ -28,11 +27,9 @@ BEGIN = """
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
-    with launch(tmp_path_factory.mktemp("dropped"), layout=NodeCluster) as running:
-        with running.client() as client:
-            client.put({"/g": b"good", "/large": bytes(3 << 20)})
-        yield running
+def running(shared_nodes: NodeCluster) -> NodeCluster:
+    shared_nodes.admin.put({"/g": b"good", "/large": bytes(3 << 20)})
+    return shared_nodes
 
 
 def run(running: NodeCluster, script: str, *flags: str) -> subprocess.CompletedProcess[str]:

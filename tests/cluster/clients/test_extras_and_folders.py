@@ -2,36 +2,25 @@
 
 import asyncio
 import io
-import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 
 import dws
-from dws.cli.program import program
 from dws.errors import BadRequest, ConfigError, OverBound
 from dws.protocol.limits import MIB
 from dws.sdk.inputs.sources import SizedStream
-from tests.launcher.launch import NodeCluster, launch
+from tests.cluster.actions import Shell, rebuild_catalog
+from tests.launcher.launch import NodeCluster
+from tests.waiting import WITHIN_S
 
 pytestmark = pytest.mark.slow
 
-#: For what hangs.
-WITHIN_S = 120.0
-
-
-@pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
-    with launch(tmp_path_factory.mktemp("extras"), layout=NodeCluster) as running:
-        yield running
-
 
 @pytest.fixture
-def client(running: NodeCluster) -> Iterator[dws.Client]:
-    with running.client(timeout_s=WITHIN_S) as client:
-        yield client
+def client(shared_nodes: NodeCluster) -> dws.Client:
+    return shared_nodes.admin
 
 
 def extras_below(client: dws.Client, prefix: str) -> dict[str, dict[str, str]]:
@@ -81,26 +70,19 @@ def test_many_large_extras_survive_restore_restart_and_rebuild(
         async with dws.connect_async(running.endpoint, timeout_s=WITHIN_S) as shared:
             await asyncio.gather(*(shared.put({name: b""}, extras={name: extras[name]}) for name in extras))
 
-    def run(*arguments: str) -> str:
-        done = CliRunner().invoke(program, ["-b", running.endpoint, *arguments], env={"DWS_CONFIG": ""})
-        assert done.exit_code == 0, done.output
-        return done.stdout
-
     asyncio.run(put_each())
-    assert "  extra     n: 7\n" in run("stat", "/many/7")
-    run("backup", str(tmp_path / "backup"))
-    with running.client(timeout_s=WITHIN_S) as client:
+    run = Shell(running)
+    assert "  extra     n: 7\n" in run("stat /many/7").stdout
+    run(f"backup {tmp_path}/backup")
+    with running.client() as client:
         client.put(dict.fromkeys(extras, b""))
         assert not any(extras_below(client, "/many/").values())
-        run("restore", str(tmp_path / "backup"), "--overwrite")
+        run(f"restore {tmp_path}/backup --overwrite")
 
         running.kill("balancer")
         running.start("balancer")
         assert extras_below(client, "/many/") == extras
 
-        running.stop("balancer")
-        shutil.rmtree(running.data("balancer"))
-        running.nodes["balancer"].arguments.append("--rebuild")
-        running.start("balancer")
+        rebuild_catalog(running)
         running.wait_alive()
         assert extras_below(client, "/many/") == extras

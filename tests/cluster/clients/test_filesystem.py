@@ -7,7 +7,6 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from functools import partial
-from itertools import count
 from pathlib import Path
 
 import fsspec
@@ -18,32 +17,32 @@ import dws
 from dws.protocol.limits import CHUNK_BYTES, LIST_MAX_ENTRIES
 from dws.s3.wire.checksums import CHECKSUM_NAMES
 from dws.s3.wire.metadata import ETAG
+from tests.cluster.actions import unused_endpoint
 from tests.cluster.conftest import close_shared_clients
-from tests.launcher.launch import NodeCluster, launch
+from tests.launcher.cluster import new_name
+from tests.launcher.launch import Cluster
+from tests.ports import free_port
 
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).resolve().parents[3]
-FOLDERS = count()
 LARGE = random.Random(0).randbytes(3 * CHUNK_BYTES + 5)
 COMPRESSIONS = fsspec.available_compressions()
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
-    directory = tmp_path_factory.mktemp("filesystem")
-    with launch(directory, layout=NodeCluster, keys=new_keys(directory)) as cluster:
-        yield cluster
-        close_shared_clients()
+def running(shared_cluster: Cluster) -> Iterator[Cluster]:
+    yield shared_cluster
+    close_shared_clients()
 
 
-def new_keys(directory: Path) -> Path:
-    subprocess.run([sys.executable, "-m", "dws", "keys", "init", directory / "keys"], check=True)
-    return directory / "keys"
+@pytest.fixture
+def balancer_url(running: Cluster) -> str:
+    return running.node("balancer")["endpoint"].replace("tcp", "dws")
 
 
 @pytest.fixture(autouse=True)
-def environment(running: NodeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def environment(running: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DWS_BALANCER", running.endpoint)
     monkeypatch.setenv("DWS_KEY", running.key("write").line())
 
@@ -55,7 +54,7 @@ def fs():
 
 @pytest.fixture
 def folder() -> str:
-    return f"/test-{next(FOLDERS)}"
+    return f"/{new_name()}"
 
 
 class Fixtures(abstract.AbstractFixtures):
@@ -92,16 +91,16 @@ class TestOpen(abstract.AbstractOpenTests, Fixtures):
     pass
 
 
-def test_every_form_of_url_names_the_same_page(running: NodeCluster, fs, folder: str) -> None:
+def test_every_form_of_url_names_the_same_page(balancer_url: str, fs, folder: str) -> None:
     fs.pipe(f"{folder}/a b#?.txt", b"text")
-    for start in ("dws:/", "dws://", running.endpoint.replace("tcp", "dws")):
+    for start in ("dws:/", "dws://", balancer_url):
         found, path = fsspec.url_to_fs(f"{start}{folder}/a b#?.txt")
         assert (path, found.cat_file(path, 1, -1)) == (f"{folder}/a b#?.txt", b"ex")
     with pytest.raises(ValueError, match="is not in the cluster of this file system"):
-        fs.rm(f"dws://127.0.0.1:9{folder}", recursive=True)
+        fs.rm(f"dws://127.0.0.1:{free_port()}{folder}", recursive=True)
 
 
-def test_listings_are_complete_and_hide_internal_pages(running: NodeCluster, fs, folder: str) -> None:
+def test_listings_are_complete_and_hide_internal_pages(running: Cluster, fs, folder: str) -> None:
     names = [f"{folder}/{number:04}" for number in range(LIST_MAX_ENTRIES)]
     with running.client() as client:
         client.put(dict.fromkeys(names, b""))
@@ -147,7 +146,7 @@ def test_a_missing_key_is_reported_until_it_is_set(fs, folder: str, monkeypatch:
     assert list(fs.walk(folder)) == [(folder, [], ["a"])] and not list(fs.walk(f"{folder}/missing"))
 
 
-def test_file_system_raises_standard_python_exceptions(running: NodeCluster, fs, folder: str) -> None:
+def test_file_system_raises_standard_python_exceptions(running: Cluster, fs, folder: str) -> None:
     for call in (fs.open, fs.info, fs.ls, fs.rm, fs.rm_file, fs.modified, lambda name: fs.cp(name, "/b")):
         with pytest.raises(FileNotFoundError):
             call(f"{folder}/missing")
@@ -167,7 +166,7 @@ def test_file_system_raises_standard_python_exceptions(running: NodeCluster, fs,
 
 
 def test_an_unreachable_cluster_is_not_taken_for_a_missing_file() -> None:
-    unreachable = fsspec.filesystem("dws", balancer="tcp://127.0.0.1:9", timeout_s=0.05)
+    unreachable = fsspec.filesystem("dws", balancer=unused_endpoint(), timeout_s=0.05)
     for call in (unreachable.exists, unreachable.isfile, unreachable.isdir):
         with pytest.raises(dws.Unreachable):
             call("/a")
@@ -234,7 +233,7 @@ def test_appending_to_a_zip_archive_is_refused(fs, folder: str) -> None:
         fs.open(folder, "ab", compression="zip")
 
 
-def test_appending_keeps_metadata_and_concurrent_writes(running: NodeCluster, fs, folder: str) -> None:
+def test_appending_keeps_metadata_and_concurrent_writes(running: Cluster, fs, folder: str) -> None:
     extra = {"owner": "me", ETAG: "0" * 32} | dict.fromkeys(CHECKSUM_NAMES, "old")
     fs.pipe_file(folder, LARGE, content_type="text/x-mine", extra=extra, keep_s=3600, copies=1)
     with running.client() as client:
@@ -351,21 +350,20 @@ def test_the_block_cache_never_mixes_versions(fs, folder: str, tmp_path: Path, s
     assert cached.cat_file(folder) == bytes(size)
 
 
-def test_urls_keep_their_balancer(running: NodeCluster, fs, folder: str) -> None:
+def test_urls_keep_their_balancer(balancer_url: str, fs, folder: str) -> None:
     fs.pipe(f"{folder}/a", b"text")
-    start, port = running.endpoint.replace("tcp", "dws"), running.endpoint.rpartition(":")[2]
-    for each in (start, f"{start},localhost:{port}", "dws://"):
+    for each in (balancer_url, f"{balancer_url},localhost:{free_port()}", "dws://"):
         [file] = fsspec.open_files(f"{each}{folder}/*", use_listings_cache=False)
         assert file.full_name == f"{each}{folder}/a"
         assert file.fs.cat(file.full_name) == b"text"
 
 
 @pytest.mark.parametrize("chain", ["", "simplecache::"])
-def test_a_list_of_urls_cannot_mix_clusters(running: NodeCluster, chain: str) -> None:
-    start = chain + running.endpoint.replace("tcp", "dws")
+def test_a_list_of_urls_cannot_mix_clusters(balancer_url: str, chain: str) -> None:
+    start = chain + balancer_url
     assert [file.path for file in fsspec.open_files([f"{start}/a", f"{start}/b"])] == ["/a", "/b"]
     with pytest.raises(ValueError, match="is not in the cluster of this file system"):
-        fsspec.open_files([f"{start}/a", f"{chain}dws://other.invalid:5600/b"])
+        fsspec.open_files([f"{start}/a", f"{chain}dws://127.0.0.1:{free_port()}/b"])
 
 
 def run(*arguments: object) -> str:
@@ -416,9 +414,9 @@ def test_data_libraries_read_and_write_by_url() -> None:
     run("-c", LIBRARIES)
 
 
-def test_dask_works_in_several_processes(running: NodeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dask_works_in_several_processes(balancer_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DWS_BALANCER", "invalid")  # a call fails if it loses the balancer of its URL
-    run(Path(__file__).with_name("dask_program.py"), running.endpoint.replace("tcp", "dws") + "/dask")
+    run(Path(__file__).with_name("dask_program.py"), balancer_url + "/dask")
 
 
 def test_reading_one_parquet_column_transfers_little_more_than_that_column() -> None:

@@ -10,7 +10,8 @@ import pytest
 
 from dws.auth.keys import ClusterKeys
 from patterns.easy import JobQueue, LockServer, PresenceServer, Publisher, Service, Worker
-from tests.launcher.launch import NodeCluster, launch
+from tests.cluster.actions import unused_endpoint
+from tests.launcher.launch import Cluster, NodeCluster
 
 pytestmark = pytest.mark.slow
 
@@ -35,14 +36,12 @@ GEVENT = [name for name in STARTS if name != "threads"]
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
-    with launch(tmp_path_factory.mktemp("forks"), layout=NodeCluster) as running:
-        with running.client() as client:
-            client.put({"/g": b"good", "/large": bytes(range(256)) * (3 << 12)})
-        yield running
+def running(shared_nodes: NodeCluster) -> NodeCluster:
+    shared_nodes.admin.put({"/g": b"good", "/large": bytes(range(256)) * (3 << 12)})
+    return shared_nodes
 
 
-def run(running: NodeCluster, start: str, script: str, *arguments: str) -> None:
+def run(running: Cluster, start: str, script: str, *arguments: str) -> None:
     program = STARTS[start] + dedent(script)
     command = [sys.executable, "-W", "always::ResourceWarning", "-c", program, running.endpoint, *arguments]
     done = subprocess.run(command, capture_output=True, text=True, timeout=WITHIN_S, check=False)
@@ -157,7 +156,7 @@ def test_a_waiting_call_lets_other_greenlets_run(running: NodeCluster, start: st
     """The calls get no reply for an hour, so the program ends only if they yield."""
     script = """
         import gevent
-        nobody = "tcp://127.0.0.1:9"
+        nobody = sys.argv[2]
         with connect(nobody, timeout_s=3600) as client, Producer(nobody, timeout_s=3600) as producer:
             calls = [gevent.spawn(client.get, "/g") for _ in range(3)] + [gevent.spawn(producer.submit, "a")]
             # Waits that block would allow only a few of these turns per second.
@@ -166,11 +165,10 @@ def test_a_waiting_call_lets_other_greenlets_run(running: NodeCluster, start: st
             assert not any(call.ready() for call in calls)
             gevent.killall(calls)
     """
-    run(running, start, script)
+    run(running, start, script, unused_endpoint())
 
 
-def test_a_wrong_key_is_diagnosed_under_gevent(tmp_path) -> None:
-    subprocess.run([sys.executable, "-m", "dws", "keys", "init", tmp_path / "keys"], check=True)
+def test_a_wrong_key_is_diagnosed_under_gevent(shared_cluster: Cluster) -> None:
     other = ClusterKeys.new(datetime.now(UTC)).client("read", datetime.now(UTC))
     script = """
         with connect(endpoint, key=sys.argv[2], timeout_s=60) as client:
@@ -180,5 +178,4 @@ def test_a_wrong_key_is_diagnosed_under_gevent(tmp_path) -> None:
             except dws.NotAllowed as error:
                 assert "another cluster" in str(error)
     """
-    with launch(tmp_path, layout=NodeCluster, keys=tmp_path / "keys") as keyed:
-        run(keyed, "gevent last", script, other.line())
+    run(shared_cluster, "gevent last", script, other.line())

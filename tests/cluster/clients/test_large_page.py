@@ -1,8 +1,6 @@
 """A page far larger than any process's memory, up and down, and down past two failing holders."""
 
-import random
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -18,18 +16,15 @@ from tests.launcher.resources import peak_bytes
 
 Make = Callable[..., NodeCluster]
 
-ROOT = Path(__file__).resolve().parents[3]
-CHUNKS = 150
-SIZE = CHUNKS * MIB + 12_345
+SIZE = 150 * MIB + 12_345
 #: Each process has about 50.
 RESIDENT_MAX_BYTES = 100 * MIB
 
 
 def chunks(seed: int) -> Iterator[bytes]:
-    rng = random.Random(seed)
-    for _ in range(CHUNKS):
-        yield rng.randbytes(MIB)
-    yield rng.randbytes(SIZE % MIB)
+    stream = blake3(bytes([seed]))
+    for start in range(0, SIZE, MIB):
+        yield stream.digest(min(MIB, SIZE - start), seek=start)
 
 
 def digest_of(parts: Iterator[bytes]) -> bytes:
@@ -51,13 +46,9 @@ def read_some(reader: BinaryIO, whole: Any) -> None:
         whole.update(reader.read(MIB))
 
 
-def run_dws(running: NodeCluster, *arguments: str, stdin: Iterable[bytes] = ()) -> int:
-    """The command line in a process of its own; the most memory that it had resident."""
-    command = [sys.executable, "-m", "dws", *arguments, "--balancer", running.endpoint]
-    process = subprocess.Popen(
-        command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE
-    )
-    assert process.stdin is not None
+def peak_of(running: NodeCluster, *arguments: str, stdin: Iterable[bytes] = ()) -> int:
+    """Run a command as a process, and return its peak resident memory in bytes."""
+    process = running.spawn(*arguments, stdin=subprocess.PIPE, text=False)
     peak = 0
     with suppress(BrokenPipeError), process.stdin:  # if it fails, it says why below
         for part in stdin:
@@ -66,7 +57,6 @@ def run_dws(running: NodeCluster, *arguments: str, stdin: Iterable[bytes] = ()) 
     while process.poll() is None:
         peak = max(peak, peak_bytes(process.pid))
         time.sleep(0.01)
-    assert process.stdout is not None and process.stderr is not None
     with process.stdout, process.stderr:
         assert process.returncode == 0, (process.stdout.read(), process.stderr.read())
     return peak
@@ -77,9 +67,9 @@ def test_large_page_is_uploaded_and_downloaded_with_bounded_memory(cluster: Make
     """Up from a pipe, whose length nobody knows, down to a file, and up from that file."""
     running = cluster(webservers=2)
     file = tmp_path / "large.bin"
-    up = run_dws(running, "put", "-", "--to", "/piped", stdin=chunks(1))
-    down = run_dws(running, "get", "/piped", "-o", str(file))
-    up_again = run_dws(running, "put", str(file), "--to", "/up")
+    up = peak_of(running, "put", "-", "--to", "/piped", stdin=chunks(1))
+    down = peak_of(running, "get", "/piped", "-o", str(file))
+    up_again = peak_of(running, "put", str(file), "--to", "/up")
     wanted = digest_of(chunks(1))
     with file.open("rb") as data:
         assert digest_of(iter(lambda: data.read(MIB), b"")) == wanted

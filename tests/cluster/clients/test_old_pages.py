@@ -24,7 +24,7 @@ def test_pages_that_were_read_are_read_again_without_the_balancer(
         client.put({"/large": LARGE})
         assert client.get_many(list(pages)) == pages
         assert client.get("/large") == LARGE
-        other.put({"/a": b"new"})
+        running.admin.put({"/a": b"new"})
         running.kill(BALANCER)
         assert client.get_many(list(pages)) == pages
         for _ in range(4):

@@ -5,9 +5,8 @@ import gc
 import io
 import os
 import random
-import socket
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import wraps
 from pathlib import Path
@@ -21,7 +20,8 @@ import dws
 from dws.protocol.limits import MIB
 from dws.protocol.messages import ABSENT
 from dws.sdk.inputs.sources import SizedStream
-from tests.launcher.launch import NodeCluster, launch
+from tests.cluster.actions import unused_endpoint
+from tests.launcher.launch import NodeCluster
 
 pytestmark = pytest.mark.slow
 
@@ -31,19 +31,9 @@ LARGE = random.Random(0).randbytes(3 * MIB + 5)
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
-    with launch(tmp_path_factory.mktemp("one-client"), layout=NodeCluster) as running:
-        with running.client() as client:
-            client.put({"/small": b"small", "/large": LARGE})
-        yield running
-
-
-@pytest.fixture
-def silent() -> Iterator[str]:
-    """An endpoint at which nothing listens."""
-    with socket.socket() as held:
-        held.bind(("127.0.0.1", 0))
-        yield f"tcp://127.0.0.1:{held.getsockname()[1]}"
+def running(shared_nodes: NodeCluster) -> NodeCluster:
+    shared_nodes.admin.put({"/small": b"small", "/large": LARGE})
+    return shared_nodes
 
 
 def on_a_loop(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
@@ -167,8 +157,8 @@ async def test_a_cancelled_download_leaves_no_file(running: NodeCluster, tmp_pat
 
 
 @on_a_loop
-async def test_async_client_skips_an_unreachable_balancer(running: NodeCluster, silent: str) -> None:
-    async with dws.connect_async(f"{silent},{running.endpoint}", timeout_s=WITHIN_S) as client:
+async def test_async_client_skips_an_unreachable_balancer(running: NodeCluster) -> None:
+    async with dws.connect_async(f"{unused_endpoint()},{running.endpoint}", timeout_s=WITHIN_S) as client:
         assert await client.get("/small") == b"small"
         assert client.leader == running.endpoint
 
@@ -235,11 +225,11 @@ def test_after_ctrl_c_the_client_serves_all_threads(running: NodeCluster) -> Non
         assert threads.submit(client.get, "/small").result(WITHIN_S) == client.get("/small") == b"small"
 
 
-def test_close_fails_the_pending_calls_of_other_threads(silent: str) -> None:
+def test_close_fails_the_pending_calls_of_other_threads() -> None:
     asked = threading.Semaphore(0)
     observer = Mock(sent=lambda *_, **__: asked.release())
     with ThreadPoolExecutor(3) as threads:
-        with dws.connect(silent, timeout_s=WITHIN_S, observer=observer) as client:
+        with dws.connect(unused_endpoint(), timeout_s=WITHIN_S, observer=observer) as client:
             calls = [threads.submit(call) for call in (client.ping, client.status, lambda: client.get("/a"))]
             assert all(asked.acquire(timeout=WITHIN_S) for _ in calls)
         assert [str(call.exception(WITHIN_S)) for call in calls] == ["the client is closed"] * 3

@@ -13,7 +13,7 @@ import pytest
 
 import dws
 from dws.protocol.limits import CHUNK_BYTES, GET_MAX_BYTES
-from tests.launcher.launch import NodeCluster, launch
+from tests.launcher.launch import NodeCluster
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -23,16 +23,14 @@ PAGES = {"/large": LARGE, "/small": b"one\ntwo\n", "/empty": b""}
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
-    with launch(tmp_path_factory.mktemp("files"), layout=NodeCluster, garbage_s=0.5) as cluster:
-        with cluster.client() as client:
-            client.put(PAGES)
-        yield cluster
+def running(shared_nodes: NodeCluster) -> NodeCluster:
+    shared_nodes.admin.put(PAGES)
+    return shared_nodes
 
 
 @pytest.fixture
 def client(running: NodeCluster) -> Iterator[dws.Client]:
-    with running.client(timeout_s=60) as connected:
+    with running.client() as connected:
         yield connected
 
 
@@ -113,7 +111,7 @@ def test_a_cached_location_of_a_deleted_version_is_not_opened(
 
 def test_a_file_is_read_from_another_server_when_one_is_killed(cluster) -> None:
     running = cluster()
-    with running.client(timeout_s=60) as client:
+    with running.client() as client:
         client.put({"/large": LARGE})
         with client.open("/large") as file:
             assert file.read(9) == LARGE[:9]

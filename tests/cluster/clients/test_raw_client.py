@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from dws.protocol.limits import CHUNK_BYTES
+from tests.cluster.actions import unused_endpoint
 from tests.launcher.launch import NodeCluster, launch
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -26,11 +27,9 @@ PAGES = {"/small": SMALL, "/empty": b"", "/large": LARGE, "/ünï": b"x", "/chun
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
-    with launch(tmp_path_factory.mktemp("raw"), layout=NodeCluster) as running:
-        with running.client() as client:
-            client.put(PAGES)
-        yield running
+def cluster(shared_nodes: NodeCluster) -> NodeCluster:
+    shared_nodes.admin.put(PAGES)
+    return shared_nodes
 
 
 @pytest.fixture(scope="module")
@@ -100,6 +99,7 @@ def test_raw_client_put_stores_pages_on_two_servers(
     assert {name: script.get(cluster.endpoint, name) for name in pages} == pages
 
 
+@pytest.mark.slow
 def test_raw_client_retries_a_put_after_a_balancer_restart(
     script: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -174,6 +174,7 @@ def test_raw_client_fails_over_from_an_unresponsive_holder(
         assert script.get(cluster.endpoint, "/large") == LARGE
     finally:
         cluster.resume(hanging)
+        cluster.wait_alive()
     assert f"raw_client: no reply from {endpoint} to digests within 0.3 s\n" in capsys.readouterr().err
 
 
@@ -182,7 +183,8 @@ def test_raw_client_times_out_and_names_the_unreachable_endpoint(
 ) -> None:
     monkeypatch.setattr(script, "WAIT_S", 0.1)
     monkeypatch.setattr(script, "GIVE_UP_S", 0.3)
+    endpoint = unused_endpoint()
     with pytest.raises(SystemExit, match=r"^raw_client: gave up on /small after 0\.3 s$"):
-        script.get("tcp://127.0.0.1:9", "/small")
+        script.get(endpoint, "/small")
     said = capsys.readouterr().err.splitlines()
-    assert set(said) == {"raw_client: no reply from tcp://127.0.0.1:9 to locate within 0.1 s"}
+    assert set(said) == {f"raw_client: no reply from {endpoint} to locate within 0.1 s"}

@@ -16,7 +16,7 @@ import pytest
 import dws
 from dws.protocol.limits import CHUNK_BYTES
 from dws.sdk.inputs.sources import SizedStream
-from tests.launcher.launch import NodeCluster, launch
+from tests.launcher.launch import NodeCluster
 
 pytestmark = pytest.mark.slow
 
@@ -24,13 +24,9 @@ LARGE = random.Random(0).randbytes(2 * CHUNK_BYTES + 8)
 
 
 @pytest.fixture(scope="module")
-def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dws.Client]:
-    with (
-        launch(tmp_path_factory.mktemp("streams"), layout=NodeCluster) as cluster,
-        cluster.client() as client,
-    ):
-        client.put({"/large": LARGE})
-        yield client
+def client(shared_nodes: NodeCluster) -> dws.Client:
+    shared_nodes.admin.put({"/large": LARGE})
+    return shared_nodes.admin
 
 
 @pytest.fixture

@@ -15,7 +15,8 @@ from pathlib import Path
 import pytest
 
 from dws.protocol.limits import CHUNK_BYTES
-from tests.launcher.launch import NodeCluster, launch
+from tests.http.client import ask
+from tests.launcher.launch import Cluster
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -32,20 +33,15 @@ VISITORS = 16
 WITHIN_S = 120.0
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
-    with launch(tmp_path_factory.mktemp("examples"), layout=NodeCluster) as running:
-        yield running
-
-
 @pytest.fixture(scope="module", params=COMMANDS)
 def address(
-    request: pytest.FixtureRequest, cluster: NodeCluster, tmp_path_factory: pytest.TempPathFactory
+    request: pytest.FixtureRequest, shared_cluster: Cluster, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[str]:
     log = tmp_path_factory.mktemp(request.param) / "log"
     command = [sys.executable, "-m", *COMMANDS[request.param].split()]
+    settings = {"DWS_BALANCER": shared_cluster.endpoint, "DWS_KEY": shared_cluster.key("write").line()}
     # gunicorn creates its control socket in XDG_RUNTIME_DIR.
-    environment = os.environ | {"DWS_BALANCER": cluster.endpoint, "XDG_RUNTIME_DIR": str(log.parent)}
+    environment = os.environ | settings | {"XDG_RUNTIME_DIR": str(log.parent)}
 
     def announced() -> re.Match[str] | None:
         assert server.poll() is None, log.read_text("utf-8")
@@ -64,11 +60,9 @@ def address(
     assert "Traceback" not in log.read_text("utf-8")
 
 
-def ask(address: str, method: str, path: str, body: bytes | None = None) -> tuple[int, bytes]:
-    with closing(HTTPConnection(address, timeout=WITHIN_S)) as connection:
-        connection.request(method, path, body)
-        answer = connection.getresponse()
-        return answer.status, answer.read()
+def send(address: str, method: str, path: str, body: bytes | None = None) -> tuple[int, bytes]:
+    reply = ask(f"http://{address}{path}", method, body)
+    return reply.status, reply.body
 
 
 def test_concurrent_visitors_read_their_own_writes(address: str) -> None:
@@ -76,31 +70,33 @@ def test_concurrent_visitors_read_their_own_writes(address: str) -> None:
         path = f"/files/visitor/{number}"
         for size_bytes in (0, 100, 4096):
             body = random.Random(number).randbytes(size_bytes)
-            assert ask(address, "PUT", path, body) == (204, b"")
-            assert ask(address, "GET", path) == (200, body)
-        assert ask(address, "DELETE", path) == (204, b"")
-        assert ask(address, "GET", path)[0] == 404
+            assert send(address, "PUT", path, body) == (204, b"")
+            assert send(address, "GET", path) == (200, body)
+        assert send(address, "DELETE", path) == (204, b"")
+        assert send(address, "GET", path)[0] == 404
 
     with ThreadPoolExecutor(VISITORS) as visitors:
         list(visitors.map(visit, range(VISITORS)))
 
 
-def test_large_uploaded_file_is_stored_in_the_cluster_and_served(address: str, cluster: NodeCluster) -> None:
+def test_large_uploaded_file_is_stored_in_the_cluster_and_served(
+    address: str, shared_cluster: Cluster
+) -> None:
     body = random.Random(address).randbytes(2 * CHUNK_BYTES + 5)
-    assert ask(address, "PUT", "/files/large", body) == (204, b"")
-    cluster.check_stored("/files/large", body)
-    assert ask(address, "GET", "/files/large") == (200, body)
+    assert send(address, "PUT", "/files/large", body) == (204, b"")
+    shared_cluster.check_stored("/files/large", body)
+    assert send(address, "GET", "/files/large") == (200, body)
 
 
 @pytest.mark.parametrize("size_bytes", [1000, 3 * CHUNK_BYTES])
 def test_a_truncated_upload_leaves_the_page_unchanged(address: str, size_bytes: int) -> None:
-    assert ask(address, "PUT", "/files/kept", b"good") == (204, b"")
+    assert send(address, "PUT", "/files/kept", b"good") == (204, b"")
     with closing(HTTPConnection(address, timeout=WITHIN_S)) as connection:
         connection.request("PUT", "/files/kept", bytes(size_bytes // 2), {"Content-Length": str(size_bytes)})
         connection.sock.shutdown(socket.SHUT_WR)
         connection.sock.recv(1)  # Wait until the server answers or closes the connection.
-    assert ask(address, "GET", "/files/kept") == (200, b"good")
+    assert send(address, "GET", "/files/kept") == (200, b"good")
 
 
 def test_a_bad_name_is_refused(address: str) -> None:
-    assert ask(address, "PUT", "/files/a%00b", b"x")[0] == 400
+    assert send(address, "PUT", "/files/a%00b", b"x")[0] == 400

@@ -2,8 +2,6 @@
 
 import json
 import os
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -20,10 +18,9 @@ def nodes_with(directory: Path, secret: bytes) -> set[str]:
 
 def erase(cluster: NodeCluster) -> tuple[int, list[str]]:
     """Return the exit code, and the servers on which something remains."""
-    command = [sys.executable, "-m", "dws", "history", "/shop/.env", "--purge", "--erase", "--yes", "--json"]
-    done = subprocess.run([*command, "--balancer", cluster.endpoint], capture_output=True, check=False)
-    assert b"backups" in done.stderr
-    return done.returncode, [it["server"] for it in json.loads(done.stdout)["remains"]]
+    done = cluster.command("history", "/shop/.env", "--purge", "--erase", "--yes", "--json", check=False)
+    assert "backups" in done.stderr
+    return done.exit_code, [it["server"] for it in json.loads(done.stdout)["remains"]]
 
 
 def test_secret_is_erased_from_each_server_that_is_up(tmp_path: Path) -> None:

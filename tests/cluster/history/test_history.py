@@ -3,7 +3,6 @@
 import math
 import os
 import time
-from collections.abc import Iterator
 from datetime import datetime
 from pathlib import Path
 
@@ -17,19 +16,14 @@ from dws.protocol.messages import View
 from dws.protocol.releases import blob_name
 from dws.sdk.undo_plan import UndoKind
 from dws.tenancy.records import LifecycleRule, LockSettings
-from tests.launcher.launch import NodeCluster, launch
+from tests.launcher.launch import Cluster
 
-
-@pytest.fixture(scope="module")
-def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
-    with launch(tmp_path_factory.mktemp("history"), layout=NodeCluster) as cluster:
-        yield cluster
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def client(shared: NodeCluster) -> Iterator[dws.Client]:
-    with shared.client() as connected:
-        yield connected
+def client(shared_cluster: Cluster) -> dws.Client:
+    return shared_cluster.admin
 
 
 def test_undo_brings_back_bytes_types_and_metadata_and_can_be_undone(client: dws.Client) -> None:
@@ -61,7 +55,7 @@ def test_undo_brings_back_bytes_types_and_metadata_and_can_be_undone(client: dws
     assert [it.action for it in client.history("/undone/a")] == ["restore", "remove", "put"]
     client.undo("/undone/", result.started_at)
     assert list(client.list("/undone/")) == damaged
-    assert [it.target for it in client.audit_log() if it.action == "undo"] == ["/undone", "/undone/"]
+    assert [it.target for it in client.audit_log(good) if it.action == "undo"] == ["/undone", "/undone/"]
 
 
 def test_an_interrupted_undo_is_finished_by_repeating_it(client: dws.Client) -> None:

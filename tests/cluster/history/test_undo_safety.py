@@ -1,47 +1,36 @@
 """An undo publishes nothing that was protected, and makes no page worse."""
 
-import json
 import shlex
 import time
-from collections.abc import Iterator
+from collections.abc import Callable
 from pathlib import Path
-from uuid import uuid4
 
 import pytest
-from click.testing import CliRunner
 
 import dws
-from dws.cli.program import program
 from dws.errors import Refused
 from dws.protocol.messages import DEAD, Action, Step
 from dws.sdk import undo_plan as plan
-from tests.cluster.sites.test_write_order import PASSWORD, SECRET, folder, public_secrets, run, write_tree
-from tests.launcher.launch import NodeCluster, launch
+from tests.cluster.actions import Shell, write_tree
+from tests.cluster.sites.test_write_order import PASSWORD, SECRET, folder, public_secrets
+from tests.launcher.launch import Cluster, NodeCluster
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(scope="module")
-def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
-    with launch(tmp_path_factory.mktemp("undo"), layout=NodeCluster) as cluster:
-        yield cluster
+@pytest.fixture
+def client(shared_cluster: Cluster) -> dws.Client:
+    return shared_cluster.admin
 
 
 @pytest.fixture
-def client(shared: NodeCluster) -> Iterator[dws.Client]:
-    with shared.client() as connected:
-        yield connected
+def run(shared_cluster: Cluster) -> Shell:
+    return Shell(shared_cluster)
 
 
 @pytest.fixture
-def site(client: dws.Client) -> str:
-    return "/" + client.create_bucket(uuid4().hex, is_site=True).name
-
-
-def failure(cluster: NodeCluster, *arguments: str) -> str:
-    done = CliRunner().invoke(program, ["-b", cluster.endpoint, *arguments, "--yes"], env={"DWS_CONFIG": ""})
-    assert done.exit_code == 1, done.output
-    return done.output
+def site(shared_cluster: Cluster) -> str:
+    return "/" + shared_cluster.bucket(is_site=True)
 
 
 @pytest.mark.parametrize("is_purged", [False, True])
@@ -70,18 +59,16 @@ def test_undo_warns_when_it_removes_a_password(client: dws.Client, site: str) ->
     assert not client.undo(site, result.started_at).warnings
 
 
-def test_undo_commands_printed_by_rm_restore_the_pages(
-    shared: NodeCluster, client: dws.Client, site: str
-) -> None:
+def test_undo_commands_printed_by_rm_restore_the_pages(run: Shell, client: dws.Client, site: str) -> None:
     pages = {f"{site}/a": b"1", f"{site}/d/b": b"2", f"{site}/_headers": PASSWORD}
     client.put(pages)
-    for command in json.loads(run(shared, "rm", "--json", *pages))["undo"]["commands"]:
-        run(shared, *shlex.split(command)[1:], "--yes")
+    for command in run.json(f"rm {shlex.join(pages)}")["undo"]["commands"]:
+        run(f"{command} --yes")
     assert client.get_many(list(pages)) == pages
 
 
 def test_undo_keeps_a_password_until_the_protected_content_is_gone(
-    shared: NodeCluster, client: dws.Client, site: str, monkeypatch: pytest.MonkeyPatch
+    shared_cluster: Cluster, client: dws.Client, site: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client.put(before := folder(site, b"public", b"# nothing"))
     then = time.time()
@@ -90,7 +77,7 @@ def test_undo_keeps_a_password_until_the_protected_content_is_gone(
         client.undo(f"{site}/_headers", then)
     monkeypatch.setattr(plan, "BATCH_MAX_PAGES", 3)
     exposed: set[str] = set()
-    with shared.client() as visitor:
+    with shared_cluster.client() as visitor:
         client.undo(site, then, on_progress=lambda _: exposed.update(public_secrets(visitor)))
     assert (exposed, client.get_many(list(before))) == (set(), before)
 
@@ -107,21 +94,19 @@ def test_undo_refuses_to_restore_a_release_without_its_parents_password(
 
 
 def test_removing_releases_is_refused_if_it_would_publish_private_files(
-    shared: NodeCluster, client: dws.Client, site: str, tmp_path: Path
+    run: Shell, client: dws.Client, site: str, tmp_path: Path
 ) -> None:
     client.put({f"{site}/db.sql": b"1"})
     then = time.time()
     dws.Site(client, site).deploy(write_tree(tmp_path, {"index.html": b"2"}))
     client.add_domain("shop.example", to=f"{site}/")
-    assert "db.sql" in failure(shared, "undo", site, "--to", f"@{then}")
-    assert "db.sql" in failure(shared, "rm", "-r", "--releases", f"{site}/_dws-releases")
+    assert "db.sql" in run(f"undo {site} --to @{then} --yes", 1).output
+    assert "db.sql" in run(f"rm -r --releases {site}/_dws-releases --yes", 1).output
     client.remove_domain("shop.example")
     assert client.undo(site, then).changes
 
 
-def test_undo_skips_pages_whose_old_version_was_purged(
-    shared: NodeCluster, client: dws.Client, site: str
-) -> None:
+def test_undo_skips_pages_whose_old_version_was_purged(run: Shell, client: dws.Client, site: str) -> None:
     replaced, recreated, added = (f"{site}/{it}" for it in "abc")
     old, then = client.put({replaced: b"1", recreated: b"1"}).version, time.time()
     client.remove([recreated])
@@ -129,7 +114,7 @@ def test_undo_skips_pages_whose_old_version_was_purged(
     for content in (b"2", b"3"):
         client.put(dict.fromkeys([replaced, recreated, added], content))
     client.revise([Step(Action.PURGE, replaced, old)])  # Like an expiry, this leaves no audit entry.
-    assert "except for 2 pages" in failure(shared, "undo", site, "--to", f"@{then}")
+    assert "except for 2 pages" in run(f"undo {site} --to @{then} --yes", 1).output
     assert [it.name for it in client.list(site)] == [replaced, recreated]
     with pytest.raises(Refused, match="purged or has expired"):
         client.undo(site, then)
@@ -145,20 +130,22 @@ def test_undo_reports_only_the_settings_of_its_bucket(client: dws.Client, site: 
 
 
 def test_undo_skips_a_version_whose_only_copy_is_on_a_dead_server(
-    shared: NodeCluster, client: dws.Client, site: str, tmp_path: Path
+    cluster: Callable[..., NodeCluster], tmp_path: Path
 ) -> None:
+    running = cluster()
+    client, site = running.admin, "/" + running.bucket(is_site=True)
     page, blog = f"{site}/a", dws.Site(client, f"{site}/blog")
-    blog.deploy(write_tree(tmp_path, {"index.html": b"1"}))
+    blog.deploy(write_tree(tmp_path / "blog", {"index.html": b"1"}))
     old, then = client.put({page: b"1"}, copies=1).version, time.time()
-    [holder] = shared.holders(page)
+    [holder] = running.holders(page)
     client.put({page: b"2"})
-    blog.deploy(write_tree(tmp_path, {"index.html": b"2"}))
-    shared.pause(holder)
-    shared.wait_state(holder, DEAD)
+    blog.deploy(write_tree(tmp_path / "blog", {"index.html": b"2"}))
+    running.pause(holder)
+    running.wait_state(holder, DEAD)
     result = client.undo(site, then)
     assert result.changes and list(result.left) == [page] and client.get(page) == b"2"
     with pytest.raises(Refused, match="no live server"):
         client.restore_version(page, old)
-    shared.resume(holder)
-    shared.wait_alive()
+    running.resume(holder)
+    running.wait_alive()
     assert not client.undo(site, then).left and client.get(page) == b"1"

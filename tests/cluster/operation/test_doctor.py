@@ -6,27 +6,24 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from click.testing import CliRunner
 
-from dws.cli.program import program
 from tests.launcher.launch import NodeCluster
 from tests.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 def doctor(running: NodeCluster, *flags: str) -> tuple[int, dict[str, Any]]:
-    """Its exit code, and what it found."""
-    arguments = ["-b", running.endpoint, "doctor", "--json", *flags]
-    done = CliRunner().invoke(program, arguments, env={"DWS_CONFIG": ""})
+    """Return the exit code and the report of `dws doctor`."""
+    done = running.command("doctor", "--json", *flags, check=False)
     return done.exit_code, json.loads(done.stdout) if done.stdout else {}
 
 
-@pytest.mark.slow
 def test_doctor_reports_a_dead_server_and_fails_without_a_balancer(
     cluster: Callable[..., NodeCluster],
 ) -> None:
     running = cluster(webservers=2)
-    with running.client() as client:
-        client.put({"/page": b"x" * 1000})
+    running.admin.put({"/page": b"x" * 1000})
 
     def is_well() -> bool:
         code, told = doctor(running)
@@ -45,11 +42,9 @@ def test_doctor_reports_a_dead_server_and_fails_without_a_balancer(
     assert doctor(running, "--timeout", "1") == (4, {})
 
 
-@pytest.mark.slow
 def test_doctor_reports_root_causes_instead_of_symptoms(cluster: Callable[..., NodeCluster]) -> None:
     running = cluster(webservers=3)
-    with running.client() as client:
-        client.put({"/page": b"x" * 1000})
+    running.admin.put({"/page": b"x" * 1000})
 
     def problems() -> set[tuple[str, str]]:
         return {(each["code"], each["where"]) for each in doctor(running)[1]["problems"]}
@@ -62,9 +57,7 @@ def test_doctor_reports_root_causes_instead_of_symptoms(cluster: Callable[..., N
     until(lambda: problems() == {("dead-namesake", "web-3")}, "nothing is said of the new one")
 
     # One announces an address at which the balancer finds nobody.
-    running.add("web-4")
-    running.nodes["web-4"].arguments += ["--advertise", "127.0.0.9"]
-    running.start("web-4")
+    running.serve("webserver", "web-4", "--advertise", "127.0.0.9")
     until(lambda: ("not-reached", "web-4") in problems(), "it is not waited for")
     running.kill("web-4")
 
@@ -80,8 +73,7 @@ def test_doctor_reports_root_causes_instead_of_symptoms(cluster: Callable[..., N
     shutil.copytree(running.directory / "backup", running.data("web-2"))
     running.start("web-2")
     until(lambda: ("older-directory", "web-2") in problems(), "nobody looks for a second process")
-    with running.client() as client:
-        client.forget("web-2")
+    running.admin.forget("web-2")
     running.wait_alive("web-2")
 
     # The balancer is started on an empty directory.

@@ -16,6 +16,7 @@ from typing import Final
 import pytest
 
 from patterns.zeromq.interrupts import SIGNALS
+from tests.cluster.actions import unused_endpoint
 
 ROOT = Path(__file__).resolve().parents[3]
 WITHIN_S = 100.0
@@ -32,13 +33,13 @@ class Dropping:
     def __del__(self):
         tell()
 
-def look(frame, event, _):
+def look(frame, *_):
     code = frame.f_code
-    if event == "call" and code.co_qualname == function and code.co_filename.endswith(file):
-        sys.setprofile(None)
+    if code.co_qualname == function and code.co_filename.endswith(file):
+        sys.settrace(None)
         {tell}()
 
-sys.setprofile(look)
+sys.settrace(look)
 sys.argv = {command!r}
 if sys.argv[0].endswith(".py"):
     sys.path.insert(0, "")
@@ -56,19 +57,21 @@ CLUSTER: Final = "run_cluster.py --data data --port 0 --http-port 0 --webservers
 MOMENTS: Final = [
     (DRILL + "busy", "subprocess.py:Popen._execute_child", 130),
     (DRILL + "busy", "drill/workload.py:Workload.start", 130),
-    (DRILL + "partition", "drill/proxy.py:TcpProxy.__init__", 130),
-    (DRILL + "balancer", "drill/cluster.py:DrillCluster.kill", 130),
     (CLUSTER, "supervisor/supervisor.py:Supervisor._start_webservers", 130),
-    (CLUSTER, "supervisor/supervisor.py:Supervisor._upload_site", 130),
-    (CLUSTER, "supervisor/supervisor.py:Supervisor.wait", 0),
     ("dws cluster run --data data --port 0 --no-http", "supervisor/supervisor.py:Supervisor.wait", 0),
     ("loadgen scale --webservers 2 --duration 3000", "loadgen/clients.py:Conversation.until_finished", 130),
     ("loadgen demo", "loadgen/demo.py:Story._store", 130),
-    ("loadgen run -b tcp://127.0.0.1:9 --timeout 3000", "thread_runner.py:Runner.pump", 130),
+    ("loadgen run -b NOWHERE --timeout 3000", "thread_runner.py:Runner.pump", 130),
     ("loadgen.echo --seconds 600", "loadgen/echo.py:bare_rate", 130),
     ("dws serve balancer --port 0 --data data", "nodes/balancer_node.py:BalancerNode.__init__", 130),
     ("dws serve balancer --port 0 --data data", "zeromq/reactor.py:Reactor.run", 0),
     ("patterns demo heartbeat", "demos/processes.py:Parent.start", 130),
+]
+RELEASE_MOMENTS: Final = [
+    (DRILL + "partition", "drill/proxy.py:TcpProxy.__init__", 130),
+    (DRILL + "balancer", "drill/cluster.py:DrillCluster.kill", 130),
+    (CLUSTER, "supervisor/supervisor.py:Supervisor._upload_site", 130),
+    (CLUSTER, "supervisor/supervisor.py:Supervisor.wait", 0),
 ]
 
 
@@ -94,6 +97,7 @@ def end(
     """
     # Not in `directory`: the path of an ipc socket has some hundred characters.
     temporary = Path(tempfile.mkdtemp(prefix="dws-"))
+    command = command.replace("NOWHERE", unused_endpoint())
     words = [word.replace("examples", str(ROOT / "examples")) for word in command.split()]
     words[0] = str(ROOT / words[0]) if words[0].endswith(".py") else words[0]
     program = AT_CALL.format(moment=moment, number=int(number), command=words, tell=tell)
@@ -113,7 +117,8 @@ def end(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("command", "moment", "code"), MOMENTS, ids=[f"{one[0].split(' -')[0]} at {one[1]}" for one in MOMENTS]
+    ("command", "moment", "code"),
+    [*MOMENTS, *(pytest.param(*it, marks=pytest.mark.release) for it in RELEASE_MOMENTS)],
 )
 def test_signalled_program_exits_cleanly_and_leaves_no_temporary_files(
     command: str, moment: str, code: int, tmp_path: Path, seed: int
@@ -125,14 +130,14 @@ def test_signalled_program_exits_cleanly_and_leaves_no_temporary_files(
 
 @pytest.mark.parametrize("number", SIGNALS)
 def test_signal_interrupts_a_command_that_waits_for_a_reply(number: int, tmp_path: Path) -> None:
-    command = "dws ls -b tcp://127.0.0.1:9 --timeout 3000"
+    command = "dws ls -b NOWHERE --timeout 3000"
     found, said = end(tmp_path, command, "thread_runner.py:Runner.pump", number, "tell")
     assert (found, said.strip()) == (130, "dws: interrupted")
 
 
 @pytest.mark.parametrize(
     ("command", "thread"),
-    [("serve balancer", "dws-writer"), ("serve webserver --name web-1 -b tcp://127.0.0.1:9", "dws-checker")],
+    [("serve balancer", "dws-writer"), ("serve webserver --name web-1 -b NOWHERE", "dws-checker")],
 )
 def test_node_exits_with_1_if_its_disk_fails_during_shutdown(
     command: str, thread: str, tmp_path: Path

@@ -3,14 +3,9 @@
 import json
 import os
 import shutil
-import subprocess
-import sys
 from collections.abc import Iterator
-from contextlib import closing
 from datetime import UTC, datetime, timedelta
-from http.client import HTTPConnection
 from pathlib import Path
-from urllib.parse import urlsplit
 
 import pytest
 
@@ -18,8 +13,8 @@ from dws.auth.key_mismatch import refusal
 from dws.auth.keys import ClusterKeys
 from dws.errors import NotAllowed
 from dws.protocol.limits import DIRECT_MAX_BYTES
-from dws.runtime.processes import Backoff, NodeProcess
 from tests.cluster.operation.test_doctor import doctor
+from tests.http.client import ask
 from tests.launcher.cluster import new_keys
 from tests.launcher.launch import NodeCluster, launch
 from tests.waiting import WITHIN_S, until
@@ -44,26 +39,14 @@ def running(tmp_path: Path) -> Iterator[NodeCluster]:
         yield cluster
 
 
-def serve(running: NodeCluster, role: str, *arguments: str) -> None:
-    """Start a gateway, an S3 gateway or an app, named after its role."""
-    data = running.directory / role
-    flags = ["--balancer", running.endpoint, "--keys", str(running.keys), "--data", str(data), "--port", "0"]
-    log = running.directory / f"{role}.log"
-    running.nodes[role] = NodeProcess(role, role, [role, *flags, *arguments], data, log, Backoff())
-    running.nodes[role].start()
-
-
 def get(running: NodeCluster, name: str, path: str) -> tuple[int, bytes]:
     until(running.nodes[name].announced, f"{name} listens")
-    with closing(HTTPConnection(urlsplit(running.nodes[name].endpoint).netloc, timeout=WITHIN_S)) as http:
-        http.request("GET", path)
-        response = http.getresponse()
-        return response.status, response.read()
+    reply = ask(running.nodes[name].endpoint + path)
+    return reply.status, reply.body
 
 
 def rotate(running: NodeCluster) -> None:
     """Rotate the keys without an overlap, and wait until the balancer and web servers refuse the old ones."""
-    assert running.keys
     old = running.key()
     ClusterKeys.load(running.keys).rotated(datetime.now(UTC), timedelta()).save(running.keys)
     for name in ("balancer", *running.webservers):
@@ -85,7 +68,7 @@ def restart(running: NodeCluster, name: str) -> None:
 
 def problems(running: NodeCluster) -> dict[tuple[str, str], str]:
     """Return the text and remedy of each problem that `dws doctor` finds, by code and place."""
-    found = doctor(running, "--keys", str(running.keys))[1]["problems"]
+    found = doctor(running)[1]["problems"]
     return {(each["code"], each["where"]): f"{each['text']}; {each['next']}" for each in found}
 
 
@@ -95,9 +78,9 @@ def test_nodes_reconnect_with_the_new_key(
 ) -> None:
     (tmp_path / "reader.py").write_text(APP)
     monkeypatch.chdir(tmp_path)
-    serve(running, "gateway", "--mode", "proxy")
-    serve(running, "s3")
-    serve(running, "app", "reader:app", "--at", "/app")
+    running.add("gateway", "--mode", "proxy", role="gateway").start()
+    running.add("s3", role="s3").start()
+    running.add("app", "reader:app", "--at", "/app", role="app").start()
 
     def check_all_paths() -> None:
         running.wait_alive()
@@ -121,10 +104,8 @@ def test_nodes_reconnect_with_the_new_key(
 
 
 def test_status_watch_takes_the_new_key_from_the_keys_file(running: NodeCluster) -> None:
-    arguments = ["-b", running.endpoint, "status", "--watch", "--json", "--keys", str(running.keys)]
-    with subprocess.Popen([sys.executable, "-m", "dws", *arguments], stdout=subprocess.PIPE) as watch:
+    with running.spawn("status", "--watch", "--json", stderr=None) as watch:
         try:
-            assert watch.stdout
             reports = map(json.loads, watch.stdout)
             until(lambda: "error" not in next(reports), "the first report")
             rotate(running)
@@ -140,10 +121,9 @@ def test_status_watch_takes_the_new_key_from_the_keys_file(running: NodeCluster)
 def test_doctor_reports_a_gateway_that_is_locked_out(
     running: NodeCluster, is_other_cluster: bool, cause: str, tmp_path: Path
 ) -> None:
-    assert running.keys
     own = new_keys(tmp_path / "own") if is_other_cluster else shutil.copy(running.keys, tmp_path / "own")
     rotate(running)
-    serve(running, "gateway", "--keys", str(own))
+    running.add("gateway", "--keys", own, role="gateway").start()
     until(lambda: cause in problems(running).get(("key-refused", "cluster"), ""), "doctor names it", WITHIN_S)
     if not is_other_cluster:
         shutil.copy(running.keys, own)
@@ -154,7 +134,6 @@ def test_doctor_reports_a_gateway_that_is_locked_out(
 def test_web_server_with_old_keys_is_reported_and_rejoins_with_new_keys(
     running: NodeCluster, tmp_path: Path
 ) -> None:
-    assert running.keys
     own = shutil.copy(running.keys, tmp_path / "own")
     arguments = running.nodes["web-2"].arguments
     arguments[arguments.index("--keys") + 1] = str(own)

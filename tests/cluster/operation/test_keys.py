@@ -30,22 +30,24 @@ from dws.protocol.roles import ALLOWED, CLIENT_ROLES, NODE, ROLES
 from dws.runtime.endpoints import SERVERS_OFFSET, with_offset
 from patterns.request_reply import HEADER_BYTES, Requester
 from patterns.zeromq.sockets import make_socket
+from tests.cluster.actions import RELAXED
 from tests.launcher.cluster import new_keys
 from tests.launcher.launch import NodeCluster, launch
 from tests.launcher.wire import Wire
-from tests.waiting import until
+from tests.waiting import WITHIN_S, until
+
+pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).resolve().parents[3]
 VECTORS = ROOT / "tests" / "vectors"
 RAW_CLIENT = ROOT / "examples" / "raw_client.py"
-WITHIN_S = 60.0
 _THREADS: Final = 3
 
 
 @pytest.fixture(scope="module")
 def keyed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
     directory = tmp_path_factory.mktemp("keyed")
-    with launch(directory, layout=NodeCluster, keys=True) as running:
+    with launch(directory, layout=NodeCluster, keys=True, **RELAXED) as running:
         with running.client() as client:
             client.put({"/a": b"a"})
         yield running
@@ -120,7 +122,7 @@ def test_missing_or_wrong_key_raises_not_allowed_with_the_reason(keyed: NodeClus
     stale = replace(key_for(keyed, "read"), pair=other.pair)
 
     def is_told(key: ClientKey | None, says: str) -> None:
-        with keyed.client(key=key, timeout_s=WITHIN_S) as client:
+        with keyed.client(key=key) as client:
             for _ in range(2):
                 with pytest.raises(NotAllowed, match=says):
                     client.get("/a")
@@ -135,7 +137,6 @@ def test_missing_or_wrong_key_raises_not_allowed_with_the_reason(keyed: NodeClus
             reader.put({"/b": b"b"})
 
 
-@pytest.mark.slow
 def test_async_client_reads_with_a_key_and_is_refused_without_a_key(keyed: NodeCluster) -> None:
     async def get(key: str | None) -> bytes:
         async with dws.connect_async(keyed.endpoint, key=key, timeout_s=WITHIN_S) as client:
@@ -160,12 +161,11 @@ def test_unencrypted_request_gets_no_reply_from_a_cluster_with_keys(keyed: NodeC
         wire.ask(keyed.endpoint, Ping(), within_s=1.0)
 
 
-@pytest.mark.slow
 def test_client_and_server_with_keys_report_that_the_cluster_has_no_keys(tmp_path: Path) -> None:
     key = ClusterKeys.new(datetime.now(UTC)).client("read", datetime.now(UTC))
     with launch(tmp_path, layout=NodeCluster, webservers=1, copies=1) as running:
         with (
-            running.client(key=key, timeout_s=WITHIN_S) as client,
+            running.client(key=key) as client,
             pytest.raises(NotAllowed, match="no keys"),
         ):
             client.status()
@@ -199,8 +199,8 @@ class Load:
         done = 0
         while not self._over.is_set():
             line = self.line
-            with self._running.client(key=line, timeout_s=WITHIN_S) as client:
-                while self.line == line and not self._over.is_set():
+            with self._running.client(key=line) as client:
+                while self.line == line and not self._over.wait(0.02):
                     page = f"/{thread}/{done}"
                     client.put({page: page.encode()})
                     assert client.get(page) == page.encode()
@@ -222,7 +222,6 @@ class Load:
             assert load.result(), "no request was made"
 
 
-@pytest.mark.slow
 def test_no_request_fails_during_a_key_rotation(tmp_path: Path) -> None:
     path, now = new_keys(tmp_path / "keys"), datetime.now(UTC)
     keys = ClusterKeys.load(path)
@@ -238,6 +237,7 @@ def test_no_request_fails_during_a_key_rotation(tmp_path: Path) -> None:
                 until(lambda each=read_again: each() == number, f"{name} has read its keys again")
 
         with Load(running, old_line) as load:
+            load.change(old_line)
             # As time would have it: all know the new keys, then the nodes use them, then the old ones end.
             save((new, old), 1)
             in_use = replace(new, used_from=now - timedelta(days=1))
@@ -248,7 +248,7 @@ def test_no_request_fails_during_a_key_rotation(tmp_path: Path) -> None:
         running.stop("web-1")
         running.start("web-1")
         running.wait_alive()
-        with running.client(key=old_line, timeout_s=WITHIN_S) as client, pytest.raises(NotAllowed):
+        with running.client(key=old_line) as client, pytest.raises(NotAllowed):
             client.status()
 
 

@@ -5,17 +5,15 @@ import re
 import shutil
 import signal
 import subprocess
-import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner, Result
 from prometheus_client.parser import text_string_to_metric_families
 
-from dws.cli.program import program
-from dws.supervisor.options import ClusterOptions
-from dws.supervisor.supervisor import Supervisor
+from tests.cluster.actions import Shell, kill_leader, kill_node
+from tests.http.client import ask
+from tests.launcher.launch import SupervisedCluster, launch
 from tests.waiting import until
 
 DASHBOARD = json.loads((Path(__file__).parents[3] / "deploy/grafana/dws-cluster.json").read_text("utf-8"))
@@ -26,23 +24,20 @@ MATCHER = re.compile(r'(\w+)[=!]~?=?"([^"]*)"')
 Scraped = dict[str, list[dict[str, str]]]
 
 
-@pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Supervisor]:
-    options = ClusterOptions(
-        data=tmp_path_factory.mktemp("monitored"), webservers=2, balancers=2, port=0, http_port=0, s3_port=0,
-        console_port=0, http_mode="proxy", restart=False,
-    )  # fmt: skip
-    with Supervisor(options) as supervisor:
-        yield supervisor
+@pytest.fixture
+def running(tmp_path: Path) -> Iterator[SupervisedCluster]:
+    flags = "--balancers=2", "--s3-port=0", "--console-port=0", "--http-mode=proxy", "--restart=never"
+    with launch(tmp_path / "data", *flags, layout=SupervisedCluster) as cluster:
+        yield cluster
 
 
-def get(running: Supervisor, node: str, path: str, **headers: str) -> str:
-    request = urllib.request.Request(running.node(node).endpoint + path, headers=headers)
-    with urllib.request.urlopen(request, timeout=60) as response:
-        return response.read().decode()
+def get(running: SupervisedCluster, node: str, path: str, **headers: str) -> str:
+    reply = ask(running.node(node)["endpoint"] + path, **headers)
+    assert reply.status == 200, reply.body
+    return reply.body.decode()
 
 
-def scrape(running: Supervisor) -> Scraped:
+def scrape(running: SupervisedCluster) -> Scraped:
     """Return what Prometheus would store after it has scraped both gateways."""
     scraped: Scraped = {}
     for node in ("gateway", "s3"):
@@ -78,7 +73,7 @@ def test_grafana_queries_are_valid_promql(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_grafana_queries_use_only_metrics_and_labels_that_are_exported(running: Supervisor) -> None:
+def test_grafana_queries_use_only_metrics_and_labels_that_are_exported(running: SupervisedCluster) -> None:
     with running.client() as client:
         client.create_bucket("shop", public=True)
         client.put({"/shop/index.html": b"hello"})
@@ -94,24 +89,24 @@ def test_grafana_queries_use_only_metrics_and_labels_that_are_exported(running: 
 
 
 @pytest.mark.slow
-def test_killed_front_end_is_reported_after_a_failover_until_it_is_forgotten(running: Supervisor) -> None:
-    def dws(*arguments: str) -> Result:
-        return CliRunner().invoke(program, ["-b", running.endpoint, *arguments], env={"DWS_CONFIG": ""})
-
-    with running.client(timeout_s=60) as client:
+def test_killed_front_end_is_reported_after_a_failover_until_it_is_forgotten(
+    running: SupervisedCluster,
+) -> None:
+    dws = Shell(running)
+    with running.client() as client:
 
         def states() -> dict[str, str]:
             return {each.name: each.state for each in client.status().front_ends}
 
         until(lambda: list(states().values()) == ["alive"] * 3, "all front ends are listed")
-        running.kill("s3")
-        running.kill("console", signal.SIGTERM)
-        running.kill(client.status().balancers[0].name)
+        kill_node(running, "s3")
+        kill_node(running, "console", signal.SIGTERM)
+        kill_leader(running)
         expected = {"gateway": "alive", "s3": "dead", "console": "stopped"}
         until(lambda: states() == expected, "the new leader knows all three")
-        problems = json.loads(dws("doctor", "--json").stdout)["problems"]
+        problems = dws.json("doctor", 1)["problems"]
         assert [each["where"] for each in problems if each["code"] == "front-end-dead"] == ["s3"]
         assert re.search(r"^s3 +dead ", dws("status").stdout, re.M)
-        assert dws("node", "forget", "gateway").exit_code == 1
-        assert dws("node", "forget", "s3").exit_code == 0
+        dws("node forget gateway", 1)
+        dws("node forget s3")
         assert states().keys() == {"gateway", "console"}

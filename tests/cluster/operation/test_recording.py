@@ -1,22 +1,25 @@
 """Real nodes that record, and their recordings played back: every effect, in another process."""
 
 import random
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
-import dws
 from dws.errors import NotFound
-from dws.protocol.config import Config
 from dws.sim.incident import Player, ReplayResult
-from dws.supervisor.options import ClusterOptions
-from dws.supervisor.supervisor import Supervisor
+from tests.cluster.actions import kill_node
+from tests.launcher.commands import finish, run_dws, spawn_dws
+from tests.launcher.launch import SupervisedCluster, launch
 
-ROOT = Path(__file__).resolve().parents[3]
 #: Reports of state come sooner, and a server is dead soon enough for copies to be made elsewhere.
-CONFIG = Config(policy="two-choices", down_dead_s=1.0, dead_s=4.0, garbage_s=1.0, period_s=2.0, probe_s=0.5)
+SETTINGS = {
+    "policy": "two-choices",
+    "down_dead_s": 1,
+    "dead_s": 4,
+    "garbage_s": 1,
+    "period_s": 2,
+    "probe_s": 0.5,
+}
 
 
 def replayed(path: Path) -> ReplayResult:
@@ -27,20 +30,22 @@ def replayed(path: Path) -> ReplayResult:
     return player.verdict
 
 
-def work(cluster: Supervisor, rng: random.Random) -> None:
+def work(cluster: SupervisedCluster, rng: random.Random) -> None:
     """Puts small and large, reads, questions, a kill in the middle, an rm."""
     large = rng.randbytes(3 << 20)
-    with dws.connect(cluster.endpoint) as client:
+    with cluster.client() as client:
         client.put({f"/page-{number}": rng.randbytes(2_000) for number in range(40)})
         client.put({"/large": large})
         assert client.get("/large") == large
         client.get_many([f"/page-{number}" for number in range(40)])
         client.status()
         client.why("/large")
-        cluster.kill("web-2")
+        incarnation = cluster.servers()["web-2"].incarnation
+        kill_node(cluster, "web-2")
         # While one of three is down, two copies can still be made.
         client.put({"/meanwhile": rng.randbytes(300_000)})
-        cluster.wait_until_alive(60.0)
+        cluster.wait_servers(lambda known: known["web-2"].incarnation != incarnation, "web-2 has restarted")
+        cluster.wait_endpoints()
         for number in range(40):
             client.get(f"/page-{number}")
         client.put({"/page-0": b"again"})
@@ -53,11 +58,9 @@ def work(cluster: Supervisor, rng: random.Random) -> None:
 @pytest.mark.slow
 def test_node_recordings_replay_exactly_and_tampering_is_detected(tmp_path: Path, seed: int) -> None:
     records = tmp_path / "records"
-    options = ClusterOptions(
-        data=tmp_path / "data", webservers=3, port=0, config=CONFIG, record=records,
-        restart_first_s=0.5, start_timeout_s=60,
-    )  # fmt: skip
-    with Supervisor(options) as cluster:
+    with launch(
+        tmp_path / "data", "--record", records, layout=SupervisedCluster, webservers=3, **SETTINGS
+    ) as cluster:
         work(cluster, random.Random(seed))
     made = sorted(path.name for path in records.iterdir())
     assert made == ["balancer-1.rec", "web-1-1.rec", "web-2-1.rec", "web-2-2.rec", "web-3-1.rec"]
@@ -68,13 +71,11 @@ def test_node_recordings_replay_exactly_and_tampering_is_detected(tmp_path: Path
     assert {verdict.end for verdict in verdicts.values()} == {"the node was stopped"}
     assert verdicts["balancer-1.rec"].effects > 60
     # A process with other hashes, so that nothing rests on the order of a set.
-    words = [sys.executable, "-m", "dws", "sim", "replay", str(records / "balancer-1.rec")]
-    done = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
-    assert done.returncode == 0, done.stderr
-    assert "as recorded: " in done.stdout
+    words = "sim", "replay", records / "balancer-1.rec"
+    assert "as recorded: " in finish(spawn_dws(*words, env={"PYTHONHASHSEED": "2"})).stdout
     _tamper(records / "balancer-1.rec")
-    done = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
-    assert done.returncode == 13
+    done = run_dws(*words, check=False)
+    assert done.exit_code == 13
     assert "dws: error: event " in done.stderr
 
 

@@ -6,7 +6,6 @@ Nothing here waits for a time: a test waits for a line, a file, an exit or a sta
 import errno
 import json
 import os
-import random
 import re
 import shlex
 import shutil
@@ -23,11 +22,10 @@ from typing import Any
 import msgspec
 import psutil
 import pytest
-from click.testing import CliRunner, Result
+from click.testing import Result
 
 import dws
 import run_cluster
-from dws.cli.program import program
 from dws.cli.settings import Settings
 from dws.errors import ConfigError, DwsError, Refused, TimedOut
 from dws.protocol.config import Config, impatient
@@ -35,10 +33,12 @@ from dws.runtime.processes import LOG_MAX_BYTES, Backoff, NodeProcess
 from dws.supervisor import supervisor
 from dws.supervisor.options import ClusterOptions, check, config_flags, fault_of_port, webservers_in
 from dws.supervisor.supervisor import Supervisor
-from tests.waiting import until
+from tests.cluster.actions import write_tree
+from tests.launcher.commands import run_dws
+from tests.ports import free_ports
+from tests.waiting import WITHIN_S, until
 
 ROOT = Path(__file__).resolve().parents[3]
-WITHIN_S = 30.0
 
 
 def eventually(what: Callable[[], Any]) -> Any:
@@ -104,9 +104,7 @@ class Run:
 
 
 def command(balancer: str, *arguments: str, code: int = 0, stdin: bytes = b"") -> Result:
-    """`dws`, as in a process of its own."""
-    environment = {"DWS_BALANCER": balancer, "DWS_CONFIG": ""}
-    done = CliRunner().invoke(program, arguments, input=stdin, env=environment)
+    done = run_dws(*arguments, env={"DWS_BALANCER": balancer}, input=stdin, check=False)
     assert done.exit_code == code, done.stderr
     return done
 
@@ -122,9 +120,7 @@ def site(root: Path) -> dict[str, bytes]:
         "large.bin": os.urandom(3 * (1 << 20) + 17),
     }
     files |= {f"many/{number}": str(number).encode() * number for number in range(300)}
-    for name, data in files.items():
-        (root / name).parent.mkdir(parents=True, exist_ok=True)
-        (root / name).write_bytes(data)
+    write_tree(root, files)
     return files
 
 
@@ -512,9 +508,7 @@ def test_gateway_serves_the_printed_url_before_and_after_a_restart(tmp_path: Pat
 
 @pytest.mark.slow
 def test_web_servers_can_have_fixed_ports(tmp_path: Path) -> None:
-    # This range is below the ports that Linux and other tests choose from.
-    starts = random.sample(range(6000, 8000), 50)
-    first = next(at for at in starts if not any(fault_of_port("127.0.0.1", at + n) for n in range(6)))
+    first = free_ports(6)[0]
     flags = ("--webservers", "2", "--http-port", "0", "--webserver-port", str(first))
     with Run(tmp_path / "data", *flags) as run:
         nodes = {node["name"]: node for node in run.description["nodes"]}

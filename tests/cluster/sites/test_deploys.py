@@ -1,11 +1,10 @@
 """Deploys on a cluster with keys and HTTPS: what is stored, and what comes of steps that cross."""
 
-import json
 import secrets
 import shutil
 import socket
 import ssl
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing
 from http.client import HTTPSConnection
 from pathlib import Path
@@ -15,67 +14,48 @@ from urllib.parse import urlsplit
 import msgspec
 import psutil
 import pytest
-from click.testing import CliRunner, Result
 
-from dws import Client, connect
-from dws.cli.program import program
+from dws import Client
 from dws.deploy.deploy import ClientLink, Contents, Deploy
 from dws.deploy.store import EndTurn, PublishRelease, Show, Store, Sweep, TakeTurn
 from dws.errors import Conflict, TryAgain
 from dws.protocol import releases
-from dws.protocol.config import Config
 from dws.protocol.names import LOCKS
 from dws.sdk.client import calls_of
 from dws.sdk.inputs.file_scan import scan_tree
-from loadgen.drill.cluster import DrillCluster
+from tests.cluster.actions import Shell, write_tree
 from tests.http.certificates import made
-from tests.launcher.launch import SupervisedCluster, launch
+from tests.launcher.launch import Cluster, NodeCluster, launch
 from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 LARGE = bytes(range(256)) * 9000
-Dws = Callable[..., Result]
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SupervisedCluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     home = tmp_path_factory.mktemp("deploys")
     made(home)
     tls = ("--tls-cert", str(home / "one.pem"), "--tls-key", str(home / "one.key"))
-    with launch(
-        home / "data", "--keys", "--set", "private=/_dws/", *tls, layout=SupervisedCluster
-    ) as running:
+    with launch(home, *tls, private="/_dws/") as running:
         yield running
 
 
 @pytest.fixture
-def client(cluster: SupervisedCluster) -> Iterator[Client]:
+def client(cluster: Cluster) -> Iterator[Client]:
     with cluster.client() as connected:
         yield connected
 
 
 @pytest.fixture
-def dws(cluster: SupervisedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Dws:
+def dws(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Shell:
     monkeypatch.chdir(tmp_path)
-    settings = {
-        "DWS_CONFIG": "",
-        "DWS_BALANCER": cluster.endpoint,
-        "DWS_KEYS": str(cluster.directory / "keys"),
-    }
-
-    def run(line: str, code: int = 0, **more: str) -> Result:
-        result = CliRunner().invoke(program, line.split(), env=settings | {"DWS_TIMEOUT_S": "60"} | more)
-        assert result.exit_code == code, result.output
-        return result
-
-    return run
+    return Shell(cluster)
 
 
 def write(directory: Path, **files: bytes) -> dict[str, bytes]:
-    directory.mkdir(exist_ok=True)
-    for name, data in files.items():
-        (directory / name).write_bytes(data)
+    write_tree(directory, files)
     return files
 
 
@@ -98,12 +78,12 @@ def prepared(directory: Path, site: str, data: bytes) -> tuple[Contents, Publish
     return contents, PublishRelease(secrets.token_hex(16), "ann", contents.manifest)
 
 
-def test_releases_survive_put_and_rm_and_are_restored_from_a_backup(dws: Dws, client: Client) -> None:
+def test_releases_survive_put_and_rm_and_are_restored_from_a_backup(dws: Shell, client: Client) -> None:
     one, two = write(Path("one"), a=b"1", b=LARGE, c=b""), write(Path("two"), a=b"2", moved=LARGE)
     client.put({"/blog/old": b"old"})
     assert "release 2 of /blog/ is active in place of release 1" in dws("deploy one --to blog/").stdout
     assert client.get("/blog/old") == b"old"
-    assert json.loads(dws("deploy two --to /blog --preview --json").stdout)["sent_files"] == 1
+    assert dws.json("deploy two --to /blog --preview")["sent_files"] == 1
     assert "visitors do not see" in dws("put two --to /blog --delete -y").stderr
     assert "release 1 consists of `dws put` pages" in dws("rm -r -y /blog").stderr
     assert "by `dws put`, were deleted" in dws("rollback /blog", 1).stderr
@@ -118,26 +98,26 @@ def test_releases_survive_put_and_rm_and_are_restored_from_a_backup(dws: Dws, cl
     assert shown(client, "/blog") == two
 
 
-def test_first_deploy_does_not_upload_files_already_stored_by_put(dws: Dws, client: Client) -> None:
+def test_first_deploy_does_not_upload_files_already_stored_by_put(dws: Shell, client: Client) -> None:
     write(Path("site"), same=b"1", large=LARGE, empty=b"", changed=b"old")
     dws("put site --to /was")
     files = write(Path("site"), same=b"1", large=LARGE, empty=b"", changed=b"new")
-    assert json.loads(dws("deploy site --to /was --json").stdout)["sent_files"] == 1
+    assert dws.json("deploy site --to /was")["sent_files"] == 1
     dws("rm -r -y /was")
     assert shown(client, "/was") == files
 
 
-def test_release_matches_its_directory_as_the_site_grows_and_shrinks(dws: Dws, client: Client) -> None:
+def test_release_matches_its_directory_as_the_site_grows_and_shrinks(dws: Shell, client: Client) -> None:
     stored = set[bytes]()
     # Within one number of parts, and across.
     for count in (3, 260, 261, 259, 127):
         files = write(Path(f"d{count}"), n=b"n" * count, **{f"f{it}": b"%d" % it for it in range(count)})
-        told = json.loads(dws(f"deploy d{count} --to /grows --json").stdout)
+        told = dws.json(f"deploy d{count} --to /grows")
         assert (shown(client, "/grows"), told["sent_files"]) == (files, len(set(files.values()) - stored))
         stored.update(files.values())
 
 
-def test_deploy_restores_any_blob_that_was_removed(dws: Dws, client: Client) -> None:
+def test_deploy_restores_any_blob_that_was_removed(dws: Shell, client: Client) -> None:
     files = write(Path("site"), a=b"1", b=LARGE)
     dws("deploy site --to /holes")
     for record in list(client.list(releases.blob_name("/holes", b""))):
@@ -146,29 +126,30 @@ def test_deploy_restores_any_blob_that_was_removed(dws: Dws, client: Client) -> 
         assert shown(client, "/holes") == files
 
 
-def test_deploy_and_restore_replace_pages_that_lost_all_copies(dws: Dws, tmp_path: Path) -> None:
+def test_deploy_and_restore_replace_pages_that_lost_all_copies(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
     files = write(Path("site"), a=b"1", b=LARGE)
-    with DrillCluster(tmp_path, 2, Config()) as own, connect(own.endpoint, timeout_s=60) as client:
-        there = {"DWS_BALANCER": own.endpoint, "DWS_KEYS": ""}
-
-        def await_servers(*states: str) -> None:
-            until(lambda: sorted(each.state for each in client.status().servers) == list(states), str(states))
-
-        await_servers("alive", "alive")
+    with launch(tmp_path, layout=NodeCluster) as own:
+        dws, client = Shell(own), own.admin
         for line in ("deploy site --to /a", "put site --to /b", "backup saved"):
-            dws(line, **there)
+            dws(line)
         own.kill(*own.webservers)
         for name in own.webservers:
             shutil.rmtree(own.data(name))
         own.start(*own.webservers)
-        await_servers("alive", "alive", "dead", "dead")
-        dws(f"restore saved /b {releases.state_name('/a')}", **there)
+        states = ["alive", "alive", "dead", "dead"]
+        until(
+            lambda: sorted(it.state for it in client.status().servers) == states, "the servers are replaced"
+        )
+        dws(f"restore saved /b {releases.state_name('/a')}")
         assert client.get("/b/b") == LARGE
-        dws("deploy site --to /a", **there)
+        dws("deploy site --to /a")
         assert shown(client, "/a") == files
 
 
-def test_restore_activates_the_saved_release_and_keeps_later_releases(dws: Dws, client: Client) -> None:
+def test_restore_activates_the_saved_release_and_keeps_later_releases(dws: Shell, client: Client) -> None:
     one, two = write(Path("one"), a=b"1"), write(Path("two"), a=b"2")
     dws("deploy one --to /saved --keep 1 --grace 0")
     dws("backup saved")
@@ -182,7 +163,7 @@ def test_restore_activates_the_saved_release_and_keeps_later_releases(dws: Dws, 
     assert shown(client, "/saved") == two
 
 
-def test_page_commands_mention_the_active_release(dws: Dws, client: Client) -> None:
+def test_page_commands_mention_the_active_release(dws: Shell, client: Client) -> None:
     write(Path("site"), a=b"released", **{"index.html": b""})
     client.put({"/told/a": b"put", "/told/gone": b""})
     assert not dws("get /told/a -o -").stderr
@@ -202,7 +183,7 @@ def test_page_commands_mention_the_active_release(dws: Dws, client: Client) -> N
 
 
 def test_deploy_token_is_limited_to_its_site_and_old_blobs_are_removed(
-    dws: Dws, cluster: SupervisedCluster, client: Client
+    dws: Shell, cluster: Cluster, client: Client
 ) -> None:
     token = dws("token --deploy /ci --for 1h").stdout
     job = {
@@ -212,7 +193,7 @@ def test_deploy_token_is_limited_to_its_site_and_old_blobs_are_removed(
     }
     write(Path("site"), a=b"1", b=LARGE)
     assert "certificate" in dws("deploy site --to /ci", 2, **job).stderr
-    job["SSL_CERT_FILE"] = str(cluster.directory.parent / "one.pem")
+    job["SSL_CERT_FILE"] = str(cluster.directory / "one.pem")
     for other in ("/", "/ci-2"):
         dws(f"deploy site --to {other}", 6, **job)
     dws("deploy site --to /ci --keep 1 --grace 0", **job)
@@ -222,7 +203,7 @@ def test_deploy_token_is_limited_to_its_site_and_old_blobs_are_removed(
     assert len(list(client.list(releases.blob_name("/ci", b"")))) == 4  # with the manifest and its part
 
 
-def test_the_release_cookie_is_secure_over_https(dws: Dws, cluster: SupervisedCluster) -> None:
+def test_the_release_cookie_is_secure_over_https(dws: Shell, cluster: Cluster) -> None:
     write(Path("site"), **{"index.html": b""})
     dws("deploy site --to /tls --domain tls.test")
     browser = HTTPSConnection(urlsplit(cluster.gateway).netloc, context=ssl._create_unverified_context())
@@ -255,7 +236,7 @@ def test_a_lock_without_an_expiry_does_not_block_deploys(client: Client) -> None
 
 
 def test_deploy_step_from_a_disconnected_client_does_not_change_the_site(
-    cluster: SupervisedCluster, dws: Dws, client: Client
+    cluster: Cluster, dws: Shell, client: Client
 ) -> None:
     for data in (b"1", b"2"):
         write(Path("site"), a=data)
@@ -278,7 +259,7 @@ def test_deploy_step_from_a_disconnected_client_does_not_change_the_site(
 
 @pytest.mark.parametrize("stalls", ["sweep", "publish"])
 def test_stalled_sweep_or_publish_raises_try_again_and_breaks_no_release(
-    cluster: SupervisedCluster, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stalls: str
+    cluster: Cluster, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stalls: str
 ) -> None:
     site = f"/{stalls}"
     contents, publish = prepared(tmp_path, site, b"1")
@@ -318,7 +299,7 @@ def test_interrupted_deploy_releases_its_lock(
     client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dws.deploy.deploy.TURN_S", 600.0)
-    link, (contents, publish) = ClientLink(client, "/left"), prepared(tmp_path, "/left", b"1")
+    link, (contents, publish) = ClientLink(client, "/cut"), prepared(tmp_path, "/cut", b"1")
 
     def interrupt(progress: object) -> None:
         raise KeyboardInterrupt
@@ -328,7 +309,7 @@ def test_interrupted_deploy_releases_its_lock(
     assert link.take(TakeTurn("0" * 32, "bob")).other == ""
 
 
-def test_deploy_reports_removed_releases_and_files_hidden_by_a_nested_site(dws: Dws) -> None:
+def test_deploy_reports_removed_releases_and_files_hidden_by_a_nested_site(dws: Shell) -> None:
     write(Path("site"), a=b"1")
     write(Path("site/css"), b=b"")
     assert not dws("deploy site --to /outer").stderr
@@ -339,7 +320,7 @@ def test_deploy_reports_removed_releases_and_files_hidden_by_a_nested_site(dws: 
     assert "/outer/css/ hides" in told and "removed old releases: 1" in told and "keeps 1 release," in told
 
 
-def test_rollback_with_zero_grace_stops_serving_the_newer_releases_file(dws: Dws) -> None:
+def test_rollback_with_zero_grace_stops_serving_the_newer_releases_file(dws: Shell) -> None:
     for name in ("a.txt", "leak.txt"):
         write(Path("site"), **{name: b"1"})
         dws("deploy site --to /leak")

@@ -8,13 +8,14 @@ import pytest
 import dws
 from dws.deploy import deploy, rule_files, store
 from dws.errors import Refused
+from tests.cluster.actions import Shell, write_tree
 from tests.cluster.sites import test_sites
-from tests.cluster.sites.test_sites import Get, Run, build, job
+from tests.cluster.sites.test_sites import Get, job
 from tests.gateway.sites.test_netlify_toml import DIST, MOVED, PASSWORD
-from tests.launcher.launch import SupervisedCluster
+from tests.launcher.launch import Cluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
-cluster, client, run, get = test_sites.cluster, test_sites.client, test_sites.run, test_sites.get
+client, run, get = test_sites.client, test_sites.run, test_sites.get
 
 SITE = {"index.html": b"home", "admin/index.html": b"payroll"}
 CONFIG = {"netlify.toml": (DIST + MOVED + PASSWORD).encode()}
@@ -23,8 +24,8 @@ CONFIG = {"netlify.toml": (DIST + MOVED + PASSWORD).encode()}
 @pytest.fixture(autouse=True)
 def _project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    build("project", CONFIG)
-    build("project/dist", SITE)
+    write_tree("project", CONFIG)
+    write_tree("project/dist", SITE)
 
 
 def statuses(get: Get, url: str) -> list[int]:
@@ -32,40 +33,40 @@ def statuses(get: Get, url: str) -> list[int]:
 
 
 def test_rules_survive_downloads_and_edits(
-    run: Run, get: Get, cluster: SupervisedCluster, client: dws.Client
+    run: Shell, get: Get, shared_cluster: Cluster, client: dws.Client
 ) -> None:
-    site, url = dws.Site(client, "/shop"), "http://shop.test"
-    run("deploy project/dist --to /shop --domain shop.test")
+    site, url = dws.Site(client, "/store"), "http://store.test"
+    run("deploy project/dist --to /store --domain store.test")
     assert statuses(get, url) == [401, 301, 404]
     assert get(f"{url}/admin/", authorization=f"Basic {b64encode(b'ann:secret').decode()}").body == b"payroll"
     assert (
-        "has these files already" in run("deploy project --to /shop", **job(cluster, client, "shop")).stdout
+        "has these files already" in run("deploy project --to /store", **job(shared_cluster, "store")).stdout
     )
     assert "/netlify.toml" not in [file.path for file in site.download("project/copy")]
     assert not site.deploy("project/copy").is_new
-    assert not site.deploy(build("project/copy", CONFIG)).is_new
+    assert not site.deploy(write_tree("project/copy", CONFIG)).is_new
 
     site.edit({"/_headers": b"/*\n  X-New: 1"})
     assert (get(f"{url}/").headers["x-new"], statuses(get, url)) == ("1", [401, 301, 404])
     site.edit({"/netlify.toml": PASSWORD.encode()})
     assert statuses(get, url) == [401, 404, 404]
 
-    build("project", {"netlify.toml": PASSWORD.encode()[:-2]})
-    assert "not valid TOML" in run("deploy project/dist --to /shop", code=2).stderr
+    write_tree("project", {"netlify.toml": PASSWORD.encode()[:-2]})
+    assert "not valid TOML" in run("deploy project/dist --to /store", code=2).stderr
     assert statuses(get, url) == [401, 404, 404]
-    build("artifact", SITE)
-    assert "comes from netlify.toml" in run("deploy artifact --to /shop", code=1).stderr
+    write_tree("artifact", SITE)
+    assert "comes from netlify.toml" in run("deploy artifact --to /store", code=1).stderr
     assert statuses(get, url) == [401, 404, 404]
-    build("artifact", {"netlify.toml": b""})
-    assert "lacks the password" in run("deploy artifact --to /shop").stderr
+    write_tree("artifact", {"netlify.toml": b""})
+    assert "lacks the password" in run("deploy artifact --to /store").stderr
     assert statuses(get, url) == [200, 404, 404]
     opened = site.state().shown
-    assert "password" not in run("rollback /shop").stderr
-    assert "lacks the password" in run(f"release /shop {opened}").stderr
+    assert "password" not in run("rollback /store").stderr
+    assert "lacks the password" in run(f"release /store {opened}").stderr
 
 
-def test_put_is_refused_only_if_it_would_expose_protected_files(run: Run, client: dws.Client) -> None:
-    build("site", SITE | CONFIG)
+def test_put_is_refused_only_if_it_would_expose_protected_files(run: Shell, client: dws.Client) -> None:
+    write_tree("site", SITE | CONFIG)
     client.create_bucket("sources")
     client.create_bucket("published")
     client.add_domain("published.test", to="/published")
@@ -75,16 +76,16 @@ def test_put_is_refused_only_if_it_would_expose_protected_files(run: Run, client
             assert not list(client.list(f"{prefix}/"))
         run(f"put {source} --to /sources")
     run("put project/dist --to /opened --exclude netlify.toml")
-    build("site", {"_headers": b"/admin/*\n  Basic-Auth: ann:secret\n"})
+    write_tree("site", {"_headers": b"/admin/*\n  Basic-Auth: ann:secret\n"})
     # The first upload brings the password, and the second one finds it in the cluster.
     for source in ("site", "project/dist"):
         assert "netlify.toml: only a deploy applies it" in run(f"put {source} --to /published").stderr
 
 
 def test_unapplied_netlify_toml_is_reported_and_never_served(
-    run: Run, get: Get, cluster: SupervisedCluster, client: dws.Client, monkeypatch: pytest.MonkeyPatch
+    run: Shell, get: Get, shared_cluster: Cluster, client: dws.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    site, folder = dws.Site(client, "/earlier"), build("site", SITE | CONFIG)
+    site, folder = dws.Site(client, "/earlier"), write_tree("site", SITE | CONFIG)
     client.put({"/plain/netlify.toml": PASSWORD.encode()})
     with monkeypatch.context() as older:
         older.setattr(deploy, "rule_changes", lambda *_: rule_files.RuleChanges({}, [], []))
@@ -95,6 +96,6 @@ def test_unapplied_netlify_toml_is_reported_and_never_served(
     report = run("doctor", code=1).stdout
     for prefix in ("/plain", "/earlier"):
         assert f"{prefix}/netlify.toml" in report
-        assert get(f"{cluster.gateway}{prefix}/netlify.toml").status == 404
+        assert get(f"{shared_cluster.gateway}{prefix}/netlify.toml").status == 404
     site.edit({"/index.html": b"new"})
-    assert get(f"{cluster.gateway}/earlier/admin/").status == 401
+    assert get(f"{shared_cluster.gateway}/earlier/admin/").status == 401

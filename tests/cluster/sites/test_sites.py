@@ -3,48 +3,36 @@
 import json
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import closing
-from datetime import UTC, datetime
-from http.client import HTTPConnection
+from collections.abc import Callable
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from urllib.parse import urlsplit
 
 import msgspec
 import pytest
-from click.testing import CliRunner, Result
 
 import dws
-from dws.auth.keys import ClusterKeys
-from dws.cli.program import program
 from dws.deploy import claim, store
 from dws.deploy.deploy import ClientLink
+from dws.protocol.names import CONFIG_PREFIX
 from dws.protocol.namespace import ALL_KINDS
 from dws.protocol.releases import DEPLOY, blob_name, claim_name, pack_state, state_name
 from dws.protocol.roles import WRITE
-from tests.http.test_shown_releases import Answer
-from tests.launcher.launch import SupervisedCluster, launch
-from tests.waiting import WITHIN_S, until
+from tests.cluster.actions import Shell, write_tree
+from tests.http.client import Answer, ask
+from tests.launcher.launch import Cluster
+from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 LARGE = bytes(range(256)) * 9000
 PNG = b"\x89PNG\r\n\x1a\n" + bytes(40)
-Run = Callable[..., Result]
 Get = Callable[..., Answer]
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SupervisedCluster]:
-    with launch(tmp_path_factory.mktemp("sites") / "data", "--keys", layout=SupervisedCluster) as running:
-        yield running
-
-
 @pytest.fixture
-def client(cluster: SupervisedCluster) -> Iterator[dws.Client]:
-    with cluster.client() as connected:
-        yield connected
+def client(shared_cluster: Cluster) -> dws.Client:
+    return shared_cluster.admin
 
 
 @pytest.fixture(autouse=True)
@@ -53,115 +41,100 @@ def _in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def run(cluster: SupervisedCluster) -> Run:
-    settings = {
-        "DWS_CONFIG": "", "DWS_BALANCER": cluster.endpoint, "DWS_KEYS": str(cluster.directory / "keys"),
-        "DWS_TIMEOUT_S": "60", "DWS_PUBLIC_URL": cluster.gateway,
-    }  # fmt: skip
-
-    def run(line: str, *words: str, code: int = 0, **more: str) -> Result:
-        result = CliRunner().invoke(program, [*line.split(), *words], env=settings | more)
-        assert result.exit_code == code, result.output
-        return result
-
-    return run
+def run(shared_cluster: Cluster) -> Shell:
+    return Shell(shared_cluster, DWS_PUBLIC_URL=shared_cluster.gateway)
 
 
 @pytest.fixture
-def get(cluster: SupervisedCluster) -> Get:
+def get(shared_cluster: Cluster) -> Get:
     """Return a function that requests a URL from the test's gateway, whatever the URL's host."""
 
     def get(url: str, method: str = "GET", body: bytes | None = None, **fields: str) -> Answer:
-        parts = urlsplit(url)
-        headers = {name.replace("_", "-"): value for name, value in fields.items()} | {"host": parts.netloc}
-        with closing(HTTPConnection(urlsplit(cluster.gateway).netloc, timeout=WITHIN_S)) as connection:
-            connection.request(method, url.partition(parts.netloc)[2], body, headers)
-            response = connection.getresponse()
-            return Answer(response.status, response.read(), response.headers)
+        host = urlsplit(url).netloc
+        return ask(shared_cluster.gateway + url.partition(host)[2], method, body, host=host, **fields)
 
     return get
 
 
-def build(name: str, files: dict[str, bytes]) -> Path:
-    for path, data in files.items():
-        (file := Path(name, path)).parent.mkdir(parents=True, exist_ok=True)
-        file.write_bytes(data)
-    return Path(name)
-
-
-def job(cluster: SupervisedCluster, client: dws.Client, name: str) -> dict[str, str]:
+def job(shared_cluster: Cluster, name: str) -> dict[str, str]:
     """Return the settings of a CI job whose access key may deploy the site of the same name."""
-    token = client.create_access_key(name, deploy=[f"/{name}"]).token
-    return {"DWS_KEYS": "", "DWS_GATEWAY": cluster.gateway, "DWS_TOKEN": token}
+    token = shared_cluster.admin.create_access_key(name, deploy=[f"/{name}"]).token
+    return {"DWS_KEYS": "", "DWS_GATEWAY": shared_cluster.gateway, "DWS_TOKEN": token}
 
 
 def test_one_command_publishes_a_private_bucket_on_its_domains(
-    run: Run, get: Get, cluster: SupervisedCluster, client: dws.Client
+    run: Shell, get: Get, shared_cluster: Cluster
 ) -> None:
-    build("site", {"index.html": b"shop", "health.html": b"Our health services"})
+    write_tree("site", {"index.html": b"shop", "health.html": b"Our health services"})
     urls = run("deploy site --to /shop --domain Shop.test --domain bücher.test").stdout.splitlines()[1:]
-    port = urlsplit(cluster.gateway).port
+    port = urlsplit(shared_cluster.gateway).port
     assert urls == [f"http://shop.test:{port}/", f"http://xn--bcher-kva.test:{port}/"]
     assert [get(url).body for url in urls] == [b"shop", b"shop"]
     assert get("http://shop.test/health").body == b"Our health services"
-    assert get(f"{cluster.gateway}/shop/").status == 401
-    later = run("deploy site --to /shop --json", **job(cluster, client, "shop"))
+    assert get(f"{shared_cluster.gateway}/shop/").status == 401
+    later = run("deploy site --to /shop --json", **job(shared_cluster, "shop"))
     assert json.loads(later.stdout)["urls"] == urls
     assert "\nhttps://shop.test/\n" in run("deploy site --to /shop", DWS_PUBLIC_URL="https://gw.test").stdout
     assert "set DWS_PUBLIC_URL" in run("deploy site --to /shop", DWS_PUBLIC_URL="").stderr
 
 
 def test_deploy_names_the_domains_that_redirect_to_the_site(
-    run: Run, cluster: SupervisedCluster, client: dws.Client
+    run: Shell, shared_cluster: Cluster, client: dws.Client
 ) -> None:
-    build("site", {"index.html": b"cafe"})
+    write_tree("site", {"index.html": b"cafe"})
     client.add_domain("www.cafe.test", redirect_to="https://cafe.test")
     client.add_domain("bar.test", to="/bar")
     client.add_domain("www.bar.test", redirect_to="https://bar.test")
     first = run("deploy site --to /cafe --domain cafe.test")
     assert "www.cafe.test redirects to https://cafe.test" in first.stderr
-    later = run("deploy site --to /cafe --json", **job(cluster, client, "cafe"))
+    later = run("deploy site --to /cafe --json", **job(shared_cluster, "cafe"))
     assert json.loads(later.stdout)["redirects"] == ["www.cafe.test"]
 
 
 def test_an_existing_folder_keeps_its_visibility(client: dws.Client) -> None:
     client.put({"/Old_Site/a": b""})
     site = dws.Site(client, "/Old_Site")
-    site.deploy(build("site", {"a": b"1"}), domains=["old.test"])
+    site.deploy(write_tree("site", {"a": b"1"}), domains=["old.test"])
     assert (client.bucket("Old_Site").public, [it.host for it in site.domains()]) == (True, ["old.test"])
 
 
 def test_a_deploy_with_a_bad_domain_or_option_changes_nothing(
-    run: Run, cluster: SupervisedCluster, client: dws.Client
+    run: Shell, shared_cluster: Cluster, client: dws.Client
 ) -> None:
-    build("site", {"index.html": b""})
+    write_tree("site", {"index.html": b""})
     client.put({"/there/a": b""})
     client.add_domain("taken.test", to="/there")
-    key = ClusterKeys.load(cluster.directory / "keys").client(WRITE, datetime.now(UTC)).line()
-    before = list(client.list(kinds=ALL_KINDS)), client.audit_log()
+
+    def stored() -> list[object]:
+        # Elsewhere, the locks of earlier tests expire and the gateway records its traffic.
+        prefixes = "/fresh", "/there", "/Not_Valid", CONFIG_PREFIX
+        return [client.audit_log(), *(list(client.list(it, kinds=ALL_KINDS)) for it in prefixes)]
+
+    before, gateway = stored(), shared_cluster.gateway
     for line, code, why, settings in (
         ("/fresh --domain ok.test --domain bad_host", 2, "invalid host name", {}),
         ("/fresh --domain taken.test", 1, "already leads to /there/", {}),
         ("/Not_Valid --domain ok.test", 2, "invalid bucket name", {}),
-        ("/fresh --domain ok.test", 6, "requires the admin role", {"DWS_KEYS": "", "DWS_KEY": key}),
-        ("/there --domain ok.test", 6, "requires the admin role", {"DWS_KEYS": "", "DWS_KEY": key}),
-        (f"/fresh --domain ok.test --gateway {cluster.gateway}", 2, "not possible through a gateway", {}),
+        ("/fresh --domain ok.test", 6, "requires the admin role", {"role": WRITE}),
+        ("/there --domain ok.test", 6, "requires the admin role", {"role": WRITE}),
+        (f"/fresh --domain ok.test --gateway {gateway}", 2, "not possible through a gateway", {}),
         ("/fresh --domain ok.test --preview-name=", 2, "invalid preview name", {}),
         (f"/fresh --domain ok.test -m {'x' * 1001}", 2, "message is too long", {}),
     ):
         assert why in run(f"deploy site --to {line}", code=code, **settings).stderr
     with pytest.raises(dws.BadRequest, match="keep"):
         dws.Site(client, "/fresh").deploy("site", keep=0)
-    assert (list(client.list(kinds=ALL_KINDS)), client.audit_log()) == before
+    assert stored() == before
 
 
 def test_changes_record_their_message_key_and_audit_entry(
-    run: Run, cluster: SupervisedCluster, client: dws.Client
+    run: Shell, shared_cluster: Cluster, client: dws.Client
 ) -> None:
-    since, ci, site = time.time(), job(cluster, client, "audited"), dws.Site(client, "/audited")
-    run("deploy --to /audited", str(build("one", {"a": b"1"})), "-m", "First \x1b[31m\n\nDetails", **ci)
+    since, ci, site = time.time(), job(shared_cluster, "audited"), dws.Site(client, "/audited")
+    write_tree("one", {"a": b"1"})
+    run("deploy one --to /audited -m 'First \x1b[31m\n\nDetails'", **ci)
     assert "message was not stored" in run("deploy one --to /audited -m again", **ci).stderr
-    site.release(site.deploy(build("two", {"a": b"2"}), preview=True).release.number)
+    site.release(site.deploy(write_tree("two", {"a": b"2"}), preview=True).release.number)
     run("rollback /audited", **ci)
     site.deploy("two", preview="x")
     run("releases /audited --remove-preview x", **ci)
@@ -184,7 +157,7 @@ def test_a_deploy_succeeds_if_an_old_node_refuses_the_audit_entry(
 
     monkeypatch.setattr(store, "put_audited", refuse)
     site = dws.Site(client, "/mixed")
-    site.deploy(build("site", {"a": b"1"}))
+    site.deploy(write_tree("site", {"a": b"1"}))
     assert [it.state for it in site.releases()] == ["shown"]
 
 
@@ -210,17 +183,18 @@ def test_deploy_with_a_message_is_refused_by_an_old_gateway() -> None:
         try:
             site = dws.Site.via_gateway(f"http://127.0.0.1:{server.server_port}", "/a")
             with pytest.raises(dws.Refused, match="is too old"):
-                site.deploy(build("site", {"a": b"1"}), message="hello")
+                site.deploy(write_tree("site", {"a": b"1"}), message="hello")
         finally:
             server.shutdown()
     assert [type(each) for each in seen[-2:]] == [store.Sweep, store.EndTurn]
 
 
-def test_the_files_of_a_release_are_listed_and_downloaded(run: Run, client: dws.Client) -> None:
+def test_the_files_of_a_release_are_listed_and_downloaded(run: Shell, client: dws.Client) -> None:
     files = {"a b/ü.txt": b"1", "empty": b"", "large": LARGE, "same": b"1"}
     client.put({"/files/old": b"old"})
-    run("deploy --to /files", str(build("site", files)))
-    listed = json.loads(run("releases /files --files --json").stdout)
+    write_tree("site", files)
+    run("deploy site --to /files")
+    listed = run.json("releases /files --files")
     assert {it["path"][1:]: it["bytes"] for it in listed} == {path: len(it) for path, it in files.items()}
     run("releases /files --download copy")
     assert {path: Path("copy", path).read_bytes() for path in files} == files
@@ -231,15 +205,15 @@ def test_the_files_of_a_release_are_listed_and_downloaded(run: Run, client: dws.
 
 
 def test_named_preview_keeps_its_url_across_deploys_until_it_is_removed(
-    run: Run, get: Get, client: dws.Client
+    run: Shell, get: Get, client: dws.Client
 ) -> None:
     site = dws.Site(client, "/branch")
-    site.deploy(build("site", {"index.html": b"live"}), domains=["branch.test"])
+    site.deploy(write_tree("site", {"index.html": b"live"}), domains=["branch.test"])
     blobs = list(client.list(blob_name("/branch", b"")))
 
     def deploy(text: bytes) -> str:
-        build("site", {"docs/index.html": text})
-        return json.loads(run("deploy site --to /branch --preview-name feature/x --json").stdout)["preview"]
+        write_tree("site", {"docs/index.html": text})
+        return run.json("deploy site --to /branch --preview-name feature/x")["preview"]
 
     url = deploy(b"one")
     assert (urlsplit(url).hostname, urlsplit(url).path[:15]) == ("branch.test", "/_dws-releases/")
@@ -259,13 +233,13 @@ def test_named_preview_keeps_its_url_across_deploys_until_it_is_removed(
 @pytest.mark.parametrize("name", ["direct", "http"])
 @pytest.mark.parametrize("size_bytes", [200_000, 2_000_000])
 def test_a_deploy_over_the_quota_leaves_space_for_a_smaller_one(
-    run: Run, cluster: SupervisedCluster, client: dws.Client, name: str, size_bytes: int
+    run: Shell, shared_cluster: Cluster, client: dws.Client, name: str, size_bytes: int
 ) -> None:
     bucket = f"{name}-{size_bytes}"
     client.create_bucket(bucket, quota_bytes=3 * size_bytes, history_s=0)
-    settings = job(cluster, client, bucket) if name == "http" else {}
-    build("big", {str(it): bytes([it]) * size_bytes for it in range(5)})
-    build("small", {"a": b"a" * 2 * size_bytes})
+    settings = job(shared_cluster, bucket) if name == "http" else {}
+    write_tree("big", {str(it): bytes([it]) * size_bytes for it in range(5)})
+    write_tree("small", {"a": b"a" * 2 * size_bytes})
     assert "quota exceeded" in run(f"deploy big --to /{bucket}", code=1, **settings).stderr
     assert client.bucket(bucket).size_bytes == 0
     link = ClientLink(client, f"/{bucket}")
@@ -275,23 +249,21 @@ def test_a_deploy_over_the_quota_leaves_space_for_a_smaller_one(
 
 
 def test_a_full_bucket_answers_507_and_can_be_rolled_back(
-    get: Get, cluster: SupervisedCluster, client: dws.Client
+    get: Get, shared_cluster: Cluster, client: dws.Client
 ) -> None:
     site = dws.Site(client, "/full")
     for data in (b"1", b"2"):
-        site.deploy(build("site", {"a": data}))
+        site.deploy(write_tree("site", {"a": data}))
     client.set_bucket("full", quota_bytes=1)
-    token, step = job(cluster, client, "full")["DWS_TOKEN"], msgspec.msgpack.encode(store.Store([b"3"]))
-    answer = get(f"{cluster.gateway}{DEPLOY}/full/", "POST", step, authorization=f"Bearer {token}")
+    token, step = job(shared_cluster, "full")["DWS_TOKEN"], msgspec.msgpack.encode(store.Store([b"3"]))
+    answer = get(f"{shared_cluster.gateway}{DEPLOY}/full/", "POST", step, authorization=f"Bearer {token}")
     assert (answer.status, b"may hold 1 bytes" in answer.body) == (507, True)
     assert site.rollback().shown == 1
 
 
-def test_a_deploy_that_loses_the_front_page_warns(
-    run: Run, cluster: SupervisedCluster, client: dws.Client
-) -> None:
-    build("site", {"public/index.html": b""})
-    ci = job(cluster, client, "wrong")
+def test_a_deploy_that_loses_the_front_page_warns(run: Shell, shared_cluster: Cluster) -> None:
+    write_tree("site", {"public/index.html": b""})
+    ci = job(shared_cluster, "wrong")
     assert not run("deploy site/public --to /wrong", **ci).stderr
     assert "release 2 has no index.html" in run("deploy site --to /wrong", **ci).stderr
     assert not run("deploy site --to /wrong", **ci).stderr
@@ -305,15 +277,15 @@ def test_release_cookie_is_omitted_without_a_grace_period_or_if_disabled(
         return answer.headers["set-cookie"], answer.headers["vary"]
 
     site = dws.Site(client, "/cookie")
-    site.deploy(build("site", {"index.html": b"1"}), domains=["cookie.test"], keep=1, grace_s=0)
+    site.deploy(write_tree("site", {"index.html": b"1"}), domains=["cookie.test"], keep=1, grace_s=0)
     assert headers() == (None, None)
     site.deploy("site", grace_s=600)
     cookie, vary = headers()
     assert (cookie.startswith("dws-release-"), "Secure" in cookie, vary) == (True, False, "cookie")
-    site.deploy(build("site", {"_headers": b"/*\n  ! Set-Cookie\n"}))
+    site.deploy(write_tree("site", {"_headers": b"/*\n  ! Set-Cookie\n"}))
     assert headers() == (None, None)
     assert "Max-Age=0" in headers(cookie=cookie.partition(";")[0])[0]
-    preview = site.deploy(build("site", {"index.html": b"2"}), preview=True).release.preview_path
+    preview = site.deploy(write_tree("site", {"index.html": b"2"}), preview=True).release.preview_path
     assert headers() == (None, "cookie")
     assert get("http://cookie.test/", cookie=get(f"http://cookie.test{preview}").cookie).body == b"2"
 
@@ -321,7 +293,7 @@ def test_release_cookie_is_omitted_without_a_grace_period_or_if_disabled(
 def test_url_with_a_trailing_slash_redirects_to_the_html_page(get: Get, client: dws.Client) -> None:
     files = {"about.html": b"about", "both.html": b"", "both/index.html": b"folder", "secret.html": b""}
     files["_headers"] = b"/secret.html\n  Basic-Auth: a:b\n"
-    dws.Site(client, "/slash").deploy(build("site", files), domains=["slash.test"])
+    dws.Site(client, "/slash").deploy(write_tree("site", files), domains=["slash.test"])
     assert get("http://slash.test/about/?a=1").headers["location"] == "/about?a=1"
     paths = ("about", "about/", "both/", "secret/", "none/")
     assert [get(f"http://slash.test/{path}").status for path in paths] == [200, 302, 200, 401, 404]
@@ -331,17 +303,17 @@ def test_content_type_of_a_png_without_a_suffix_is_detected(get: Get, client: dw
     files = {"logo": PNG, "photo": PNG + LARGE, "logo.unknown": PNG, "page": b"<html>", "icon": b"<svg>"}
     client.put({f"/put-images/{path}": data for path, data in files.items()})
     client.add_domain("put-images.test", to="/put-images")
-    dws.Site(client, "/images").deploy(build("site", files), domains=["images.test"])
+    dws.Site(client, "/images").deploy(write_tree("site", files), domains=["images.test"])
     for host in ("images.test", "put-images.test"):
         for method in ("HEAD", "GET"):
             types = [get(f"http://{host}/{path}", method).headers["content-type"] for path in files]
             assert types == ["image/png"] * 2 + ["application/octet-stream"] * 3
 
 
-def test_host_rules_apply_among_the_domains_of_a_site(run: Run, get: Get) -> None:
+def test_host_rules_apply_among_the_domains_of_a_site(run: Shell, get: Get) -> None:
     rules = b"https://www.apex.test/* https://apex.test/:splat 301!\n"
     rules += b"http://www.apex.test/* http://apex.test/:splat 301!\n"
-    build("site", {"index.html": b"", "_redirects": rules})
+    write_tree("site", {"index.html": b"", "_redirects": rules})
     assert "rules for www.apex.test" in run("deploy site --to /apex --domain apex.test").stderr
     assert not run("deploy site --to /apex --domain www.apex.test").stderr
     answer = get("http://www.apex.test/x")
@@ -349,8 +321,8 @@ def test_host_rules_apply_among_the_domains_of_a_site(run: Run, get: Get) -> Non
     assert get("http://apex.test/").status == 200
 
 
-def test_deploy_leaves_out_hidden_files_unless_they_are_included(run: Run, client: dws.Client) -> None:
-    build("site", dict.fromkeys(["a", ".env", ".git/config", ".well-known/b", ".well-known/.c"], b""))
+def test_deploy_leaves_out_hidden_files_unless_they_are_included(run: Shell, client: dws.Client) -> None:
+    write_tree("site", dict.fromkeys(["a", ".env", ".git/config", ".well-known/b", ".well-known/.c"], b""))
     site = dws.Site(client, "/dots")
     assert "left out hidden files: .env, .git/, .well-known/.c;" in run("deploy site --to /dots").stderr
     assert [file.path for file in site.files()] == ["/.well-known/b", "/a"]
@@ -365,11 +337,11 @@ def test_deploy_leaves_out_hidden_files_unless_they_are_included(run: Run, clien
 def test_new_domain_serves_neither_private_pages_nor_private_releases(get: Get, client: dws.Client) -> None:
     client.create_bucket("vault")
     client.put({"/vault/db.sql": b"private"})
-    site, draft = dws.Site(client, "/vault"), build("draft", {"draft.pdf": b"private"})
+    site, draft = dws.Site(client, "/vault"), write_tree("draft", {"draft.pdf": b"private"})
     with pytest.raises(dws.Refused, match="would publish private files such as /vault/db"):
         site.deploy(draft, preview=True, domains=["vault.test"])
     site.deploy(draft)
-    site.deploy(build("site", {"a.js": b"a"}), domains=["vault.test"])
+    site.deploy(write_tree("site", {"a.js": b"a"}), domains=["vault.test"])
     statuses = [get(f"http://vault.test/{path}").status for path in ("a.js", "db.sql", "draft.pdf")]
     assert statuses == [200, 404, 404] and len(site.releases()) == 2
 
@@ -382,7 +354,7 @@ def test_release_made_from_existing_pages_serves_only_formerly_public_pages(
     client.add_domain(f"www.{name}.test", to=f"/{name}/www")
     client.put({f"/{name}/db.sql": b"private", f"/{name}/www/old.js": b"public"})
     site = dws.Site(client, f"/{name}")
-    state = site.deploy(build("site", {"a.js": b"a"}), domains=[f"{name}.test"]).after
+    state = site.deploy(write_tree("site", {"a.js": b"a"}), domains=[f"{name}.test"]).after
     if name == "old-state":
         state = msgspec.structs.replace(state, public_prefixes=msgspec.UNSET)
         client.put({state_name(site.prefix): pack_state(state)})
@@ -399,11 +371,11 @@ def test_release_made_from_existing_pages_serves_only_formerly_public_pages(
 def test_state_from_another_cluster_publishes_no_hidden_page(get: Get, client: dws.Client) -> None:
     client.put({"/copied/old.js": b"public"})
     site = dws.Site(client, "/copied")
-    state = site.deploy(build("site", {"a.js": b"a"}), domains=["copied.test"]).after
+    state = site.deploy(write_tree("site", {"a.js": b"a"}), domains=["copied.test"]).after
     copied = msgspec.structs.replace(state, replaced_version=dws.make_version(99, 0))
     client.put({"/copied/db.sql": b"hidden", state_name("/copied"): pack_state(copied)})
     assert get("http://copied.test/db.sql").status == 404
-    assert site.deploy(build("site", {"a.js": b"b"})).after.replaced_version == 0
+    assert site.deploy(write_tree("site", {"a.js": b"b"})).after.replaced_version == 0
 
 
 def test_refused_and_interrupted_deploys_give_their_quota_back(
@@ -419,10 +391,10 @@ def test_refused_and_interrupted_deploys_give_their_quota_back(
     client.create_bucket("tight", quota_bytes=1_000_000)
     site = dws.Site(client, "/tight")
     with pytest.raises(dws.Full):
-        site.deploy(build("large", {str(it): bytes([it]) * 200_000 for it in range(6)}))
+        site.deploy(write_tree("large", {str(it): bytes([it]) * 200_000 for it in range(6)}))
     assert stored_bytes() == 0
     interrupted_deploy(bytes(900_000), b"reused")
-    assert site.deploy(build("site", {"a": b"reused", "b": bytes(200_000)})).sent_files == 1
+    assert site.deploy(write_tree("site", {"a": b"reused", "b": bytes(200_000)})).sent_files == 1
     assert (released_bytes := stored_bytes()) < 201_000
     monkeypatch.setattr(claim, "KEEP_WITH_QUOTA_S", 600.0)
     interrupted_deploy(bytes(700_000), b"reused")

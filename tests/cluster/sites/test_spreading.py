@@ -7,7 +7,8 @@ import pytest
 
 import dws
 from dws.protocol.limits import CHUNK_BYTES
-from tests.cluster.sites.test_write_order import PASSWORD, run, write_tree
+from tests.cluster.actions import remove_all, write_tree
+from tests.cluster.sites.test_write_order import PASSWORD
 from tests.launcher.launch import NodeCluster, launch
 
 pytestmark = pytest.mark.slow
@@ -26,7 +27,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
 @pytest.fixture
 def client(running: NodeCluster) -> Iterator[dws.Client]:
     with running.client() as client:
-        client.remove([record.name for record in client.list()])
+        remove_all(client)
         yield client
 
 
@@ -45,7 +46,7 @@ def check_spread(client: dws.Client) -> None:
 def test_command_spreads_a_small_site(
     running: NodeCluster, client: dws.Client, tmp_path: Path, command: str
 ) -> None:
-    run(running, *command.split(), write_tree(tmp_path, pages()), "--to", "/site")
+    running.command(*command.split(), write_tree(tmp_path, pages()), "--to", "/site")
     check_spread(client)
 
 
@@ -59,9 +60,9 @@ def test_first_deploy_spreads_the_files_that_it_copies_from_pages(client: dws.Cl
 def test_restore_spreads_its_pages(running: NodeCluster, client: dws.Client, tmp_path: Path) -> None:
     client.put(pages())
     assert len({it.version for it in client.list()}) == 1
-    run(running, "backup", tmp_path / "backup")
+    running.command("backup", tmp_path / "backup")
     client.remove(list(pages()))
-    run(running, "restore", tmp_path / "backup")
+    running.command("restore", tmp_path / "backup")
     check_spread(client)
 
 

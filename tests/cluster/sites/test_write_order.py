@@ -4,24 +4,23 @@ Batches hold two pages here, and the cluster's content is checked after each of 
 failure after that batch would leave behind.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 from blake3 import blake3
-from click.testing import CliRunner
 
 import dws
 from dws.access.basic_auth import auth_rule_for
 from dws.access.exposure import removal_order
 from dws.access.site_rules import Rules
-from dws.cli.program import program
 from dws.filesystem import DwsFileSystem
 from dws.protocol.limits import CHUNK_BYTES
 from dws.sdk import calls
 from dws.sdk.transport.thread_runner import Runner
-from tests.launcher.launch import NodeCluster, launch
+from tests.cluster.actions import remove_all, write_tree
+from tests.launcher.launch import NodeCluster
 
 pytestmark = pytest.mark.slow
 
@@ -34,16 +33,10 @@ SECRET_DIGESTS = {blake3(SECRET).digest(), blake3(LARGE_SECRET).digest()}
 FILES = ["A", "B", "C", "a", "b", "c"]
 
 
-@pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
-    with launch(tmp_path_factory.mktemp("order"), layout=NodeCluster) as cluster:
-        yield cluster
-
-
 @pytest.fixture
-def client(running: NodeCluster) -> Iterator[dws.Client]:
-    with running.client() as client:
-        client.remove([record.name for record in client.list()])
+def client(shared_nodes: NodeCluster) -> Iterator[dws.Client]:
+    with shared_nodes.client() as client:
+        remove_all(client)
         yield client
 
 
@@ -84,20 +77,6 @@ def folder(path: str, content: bytes, headers: bytes | None = None) -> dict[str,
     return {f"{path}/{name}": content for name in FILES} | ({f"{path}/_headers": headers} if headers else {})
 
 
-def write_tree(directory: Path, pages: Mapping[str, bytes]) -> Path:
-    for name, data in pages.items():
-        path = directory / name.lstrip("/")
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_bytes(data)
-    return directory
-
-
-def run(running: NodeCluster, *arguments: str | Path) -> str:
-    done = CliRunner().invoke(program, ["-b", running.endpoint, *map(str, arguments)], env={"DWS_CONFIG": ""})
-    assert done.exit_code == 0, done.output
-    return done.stdout
-
-
 def contents(client: dws.Client) -> dict[str, bytes]:
     return client.get_many([record.name for record in client.list()])
 
@@ -121,24 +100,24 @@ CHANGES = {
 
 @pytest.mark.parametrize("change", CHANGES)
 def test_put_never_exposes_a_secret(
-    running: NodeCluster, client: dws.Client, exposed: set[str], tmp_path: Path, change: str
+    shared_nodes: NodeCluster, client: dws.Client, exposed: set[str], tmp_path: Path, change: str
 ) -> None:
     before, after = CHANGES[change]
     if before:
         client.put(before)
-    report = run(running, "put", write_tree(tmp_path, after), "--to", "/", "--delete", "--yes")
+    report = shared_nodes.command("put", write_tree(tmp_path, after), "--to", "/", "--delete", "--yes")
     assert exposed == set()
     assert contents(client) == after
-    assert f"stored {len(after)} page" in report
-    assert f"removed {len(before.keys() - after.keys())} page" in report
+    assert f"stored {len(after)} page" in report.stdout
+    assert f"removed {len(before.keys() - after.keys())} page" in report.stdout
 
 
 def test_upload_replaces_a_secret_before_it_takes_the_password_off(
-    running: NodeCluster, client: dws.Client, exposed: set[str], tmp_path: Path
+    shared_nodes: NodeCluster, client: dws.Client, exposed: set[str], tmp_path: Path
 ) -> None:
     before, after = CHANGES["folder published"]
     client.put(before)
-    with running.client() as uploader:
+    with shared_nodes.client() as uploader:
         uploader.upload(write_tree(tmp_path, after))
     assert (exposed, contents(client)) == (set(), after)
 
@@ -150,9 +129,9 @@ def test_upload_changes_a_password_before_its_pages(client: dws.Client, tmp_path
 
 
 def test_fsspec_stores_a_password_before_its_pages(
-    running: NodeCluster, client: dws.Client, tmp_path: Path
+    shared_nodes: NodeCluster, client: dws.Client, tmp_path: Path
 ) -> None:
-    fs = DwsFileSystem(balancer=running.endpoint)
+    fs = DwsFileSystem(balancer=shared_nodes.endpoint)
     fs.put(str(write_tree(tmp_path, folder("", SECRET, PASSWORD))), "/put", recursive=True)
     fs.copy("/put", "/copy", recursive=True)
     fs.pipe(folder("/pipe", SECRET, PASSWORD))
@@ -164,27 +143,27 @@ def test_fsspec_stores_a_password_before_its_pages(
         assert (first.name, len(others)) == (f"{prefix}_headers", len(FILES))
 
 
-def test_rm_never_exposes_a_secret(running: NodeCluster, client: dws.Client, exposed: set[str]) -> None:
+def test_rm_never_exposes_a_secret(shared_nodes: NodeCluster, client: dws.Client, exposed: set[str]) -> None:
     client.put(folder("/x", SECRET, PASSWORD) | folder("/y/z", SECRET, PASSWORD))
-    run(running, "rm", "-r", "--yes", "/")
+    shared_nodes.command("rm", "-r", "--yes", "/")
     assert exposed == set()
     assert contents(client) == {}
 
 
 def test_restore_never_exposes_a_secret(
-    running: NodeCluster, client: dws.Client, exposed: set[str], tmp_path: Path
+    shared_nodes: NodeCluster, client: dws.Client, exposed: set[str], tmp_path: Path
 ) -> None:
     pages = {"/A": LARGE_SECRET, "/_headers": PASSWORD}
     client.put(pages)
-    run(running, "backup", tmp_path / "backup")
+    shared_nodes.command("backup", tmp_path / "backup")
     client.remove(list(pages))
-    run(running, "restore", tmp_path / "backup")
+    shared_nodes.command("restore", tmp_path / "backup")
     assert exposed == set()
     assert contents(client) == pages
 
 
 def test_no_other_batch_starts_before_the_headers_file_is_visible(
-    running: NodeCluster, client: dws.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    shared_nodes: NodeCluster, client: dws.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started_early: list[str] = []
     begin = Runner.begin
@@ -196,7 +175,7 @@ def test_no_other_batch_starts_before_the_headers_file_is_visible(
 
     monkeypatch.setattr(Runner, "begin", recorded_begin)
     monkeypatch.setattr(calls, "_UPLOAD_WINDOW", 4)
-    with running.client() as uploader:
+    with shared_nodes.client() as uploader:
         uploader.upload(write_tree(tmp_path, folder("/x", SECRET, PASSWORD)))
     assert started_early == ["/x/_headers"]
 
@@ -216,10 +195,10 @@ def test_headers_files_expire_last(client: dws.Client, tmp_path: Path, if_absent
 
 
 def test_put_delete_keeps_the_reservation_of_an_app(
-    running: NodeCluster, client: dws.Client, tmp_path: Path
+    shared_nodes: NodeCluster, client: dws.Client, tmp_path: Path
 ) -> None:
     client.put({"/_dws/apps/shop": b"", "/old": b""})
-    run(running, "put", write_tree(tmp_path, {"/new": b""}), "--to", "/", "--delete", "--yes")
+    shared_nodes.command("put", write_tree(tmp_path, {"/new": b""}), "--to", "/", "--delete", "--yes")
     assert set(contents(client)) == {"/_dws/apps/shop", "/new"}
 
 

@@ -110,13 +110,13 @@ def test_bad_zip_is_refused_in_bounded_memory(data, reason):
 
 
 @pytest.mark.parametrize("zip64_from_bytes", [0, MIB], ids=["zip64", "ordinary"])
-def test_damaged_byte_never_changes_the_site(monkeypatch, zip64_from_bytes):
+def test_damaged_byte_never_changes_the_site(monkeypatch, zip64_from_bytes, is_release_run):
     with monkeypatch.context() as patch:
         patch.setattr(zipfile, "ZIP64_LIMIT", zip64_from_bytes)
         data = zipped("a", "_headers")
     files = unpacked(data)
     assert list(files) == ["_headers", "a"]
-    for index, mask in product(range(len(data)), (0x01, 0x40, 0xFF)):
+    for index, mask in product(range(len(data)), (0x01, 0x40, 0xFF) if is_release_run else (0x01,)):
         damaged = bytearray(data)
         damaged[index] ^= mask
         with suppress(*REFUSALS):

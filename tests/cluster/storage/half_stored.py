@@ -1,6 +1,6 @@
-"""A put that comes to a stand when one of its two copies is stored, by a disk that is held, not by chance."""
+"""An upload that a stalled disk stops when exactly one of its two copies is stored."""
 
-from types import TracebackType
+from contextlib import ExitStack
 from typing import Self
 
 from tests.launcher.launch import NodeCluster
@@ -8,27 +8,25 @@ from tests.waiting import until
 
 
 class HalfStored:
-    """Of a page over a chunk, on a cluster of two web servers. Made before the put begins, and entered when
-    a part of it was sent: the server that has it is its primary."""
+    """Controls the upload of a page of several chunks to a cluster of two web servers.
+
+    Create it before the upload begins. Enter it after some data was sent, which identifies the primary.
+    """
 
     def __init__(self, running: NodeCluster) -> None:
         self._running = running
         self._pages = {name: server.pages for name, server in running.servers().items()}
         self.primary = self.backup = ""
+        self._stall = ExitStack()
 
     def __enter__(self) -> Self:
         self.primary = until(self._staging, "a part of it is staged")
         (self.backup,) = set(self._running.webservers) - {self.primary}
-        self._disk = self._running.hold_disk(self.backup)
-        self._disk.__enter__()
-        self._is_held = True
+        self._stall.enter_context(self._running.hold_disk(self.backup))
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        if self._is_held:
-            self._disk.release()
+    def __exit__(self, *_: object) -> None:
+        self._stall.close()
 
     def reach(self) -> None:
         """Return when one copy is stored: all was sent, and its Commit."""
@@ -36,8 +34,7 @@ class HalfStored:
 
     def go_on(self) -> None:
         """Return when the other copy is stored, too, and the balancer has heard of it."""
-        self._is_held = False
-        self._disk.release()
+        self._stall.close()
         self._wait_stored(self.backup)
         self._running.wait_alive()
         with self._running.client() as client:

@@ -2,10 +2,8 @@
 
 import random
 import subprocess
-import sys
 from collections.abc import Callable
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 
@@ -14,7 +12,6 @@ from dws.protocol.limits import MIB
 from tests.cluster.storage.half_stored import HalfStored
 from tests.launcher.launch import NodeCluster
 
-ROOT = Path(__file__).resolve().parents[3]
 SIZE = 40 * MIB
 
 
@@ -28,7 +25,11 @@ def remove(client: dws.Client) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("change", "left"), [(put, b"new"), (remove, None)], ids=["put", "rm"])
+@pytest.mark.parametrize(
+    ("change", "left"),
+    [(put, b"new"), pytest.param(remove, None, marks=pytest.mark.release)],
+    ids=["put", "rm"],
+)
 def test_upload_of_a_killed_client_does_not_override_a_later_put_or_rm(
     cluster: Callable[..., NodeCluster],
     change: Callable[[dws.Client], None],
@@ -36,13 +37,12 @@ def test_upload_of_a_killed_client_does_not_override_a_later_put_or_rm(
 ) -> None:
     running = cluster(2)
     old = random.Random(1).randbytes(SIZE)
-    command = [sys.executable, "-m", "dws", "put", "-", "--to", "/page", "--balancer", running.endpoint]
     with running.client() as client:
         client.put({"/page": b"first"})
         half = HalfStored(running)
-        with subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE) as putting, ExitStack() as stack:
+        putting = running.spawn("put", "-", "--to", "/page", stdin=subprocess.PIPE, text=False)
+        with putting, ExitStack() as stack:
             stack.callback(putting.kill)
-            assert putting.stdin is not None
             putting.stdin.write(old[: SIZE // 2])
             stack.enter_context(half)
             putting.stdin.write(old[SIZE // 2 :])

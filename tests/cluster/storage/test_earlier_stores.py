@@ -5,9 +5,7 @@ from pathlib import Path
 import pytest
 
 from dws.errors import NotFound
-from dws.supervisor.supervisor import BALANCER
-from tests.launcher.launch import NodeCluster
-from tests.launcher.nodes import QUICK
+from tests.launcher.launch import NodeCluster, launch
 from tests.stores.earlier_stores import ARCHIVES, DRAINED, PAGES, REMOVED, WEBSERVERS, unpack
 
 pytestmark = pytest.mark.slow
@@ -16,11 +14,7 @@ pytestmark = pytest.mark.slow
 @pytest.mark.parametrize("archive", ARCHIVES, ids=lambda archive: archive.stem)
 def test_a_cluster_starts_on_stores_of_an_earlier_release(tmp_path: Path, archive: Path) -> None:
     unpack(archive, tmp_path)
-    running = NodeCluster(tmp_path, QUICK)
-    try:
-        running.add(BALANCER, port=0)
-        running.start(BALANCER)
-        running.endpoint = running.nodes[BALANCER].endpoint
+    with launch(tmp_path, layout=NodeCluster, webservers=0) as running:
         for name in (*WEBSERVERS, DRAINED):
             running.add(name)
         running.start(*WEBSERVERS, DRAINED)
@@ -35,5 +29,3 @@ def test_a_cluster_starts_on_stores_of_an_earlier_release(tmp_path: Path, archiv
             client.resume(DRAINED)
         running.wait_alive(DRAINED)
         running.check_stored("/replaced", b"the third version")
-    finally:
-        running.close()

@@ -11,6 +11,8 @@ from dws.protocol.limits import MIB
 from tests.launcher.launch import NodeCluster
 from tests.waiting import until
 
+pytestmark = pytest.mark.slow
+
 Make = Callable[..., NodeCluster]
 
 OLD = random.Random(1).randbytes(6 * MIB)
@@ -41,7 +43,6 @@ def test_an_upload_over_the_quota_is_refused_until_there_is_room(cluster: Make) 
     running.check_stored("/small", b"small")
 
 
-@pytest.mark.slow
 def test_shortening_the_history_frees_full_disks(cluster: Make) -> None:
     running = cluster(webservers=2, garbage_s=0.5, quota_bytes="10MiB")
     with running.client() as client:

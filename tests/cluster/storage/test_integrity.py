@@ -28,8 +28,8 @@ pytestmark = pytest.mark.slow
 
 Make = Callable[..., NodeCluster]
 
-#: The scrubber as fast as it may be, and round after round.
-HASTY = {"scrub_bytes_s": "512MiB", "scrub_every_s": 0, "disk_check_s": 0.5}
+#: The scrubber checks everything once per second.
+HASTY = {"scrub_bytes_s": "512MiB", "scrub_every_s": 1, "disk_check_s": 0.5}
 #: No scrubber: damage is found by others.
 UNSCRUBBED = {"scrub_bytes_s": 0}
 
@@ -44,28 +44,21 @@ def pages_below(prefix: str) -> dict[str, bytes]:
     return {prefix + name: body for name, body in PAGES.items()}
 
 
-@pytest.fixture(scope="module")
-def scrubbed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
-    """Shared by tests that leave every server running, and use pages of their own."""
-    with launch(
-        tmp_path_factory.mktemp("scrubbed"), layout=NodeCluster, **HASTY | {"scrub_every_s": 1}
-    ) as running:
-        yield running
+@pytest.fixture
+def scrubbed(cluster: Make) -> NodeCluster:
+    return cluster(**HASTY)
 
 
 @pytest.fixture(scope="module")
 def unscrubbed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
-    """The same, with servers that are read in turn and notice soon that a disk hangs."""
+    """Return shared servers that are read in turn, and that soon notice a hung disk."""
     directory, watched = tmp_path_factory.mktemp("unscrubbed"), {"disk_check_s": 0.5, "sick_s": 1.0}
     with launch(directory, layout=NodeCluster, policy="round-robin", **watched, **UNSCRUBBED) as running:
         yield running
 
 
 def version_of(running: NodeCluster, name: str) -> int:
-    with running.client() as client:
-        stat = client.stat([name])[0]
-        assert stat is not None
-        return stat.record.version
+    return running.admin.stat([name])[0].record.version
 
 
 def page_file(running: NodeCluster, server: str, name: str) -> Path:
@@ -128,8 +121,7 @@ def wait_two_good_copies(running: NodeCluster, pages: dict[str, bytes] = PAGES) 
 
 
 def check_all(running: NodeCluster, pages: dict[str, bytes] = PAGES) -> None:
-    with running.client() as client:
-        assert client.get_many(list(pages)) == pages
+    assert running.admin.get_many(list(pages)) == pages
 
 
 # A page
@@ -137,8 +129,7 @@ def check_all(running: NodeCluster, pages: dict[str, bytes] = PAGES) -> None:
 
 def test_the_scrubber_finds_changed_bytes_and_they_are_replaced(scrubbed: NodeCluster) -> None:
     pages = pages_below("/scrubbed")
-    with scrubbed.client() as client:
-        client.put(pages)
+    scrubbed.admin.put(pages)
     server = scrubbed.holders("/scrubbed/small.html")[0]
     before = stats(scrubbed, server).counters
     for name in pages:
@@ -168,63 +159,9 @@ def test_corrupt_last_copy_is_quarantined_and_not_served(scrubbed: NodeCluster) 
     assert sum(a != b for a, b in zip(kept, SMALL, strict=True)) == 1
 
 
-def test_read_of_a_corrupt_copy_triggers_quarantine_and_repair(unscrubbed: NodeCluster) -> None:
-    pages = pages_below("/read")
-    small, _, large = pages
-    with unscrubbed.client() as client:
-        client.put(pages)
-
-        def read_until_set_aside(server: str, name: str) -> None:
-            until(
-                lambda: client.get(name) == pages[name] and name in set_aside(unscrubbed, server),
-                f"{server} set {name} aside",
-            )
-
-        for server in unscrubbed.holders(small):
-            spoil(unscrubbed, server, small)
-            read_until_set_aside(server, small)
-            wait_two_good_copies(unscrubbed, pages)
-        server = unscrubbed.holders(large)[1]
-        spoil(unscrubbed, server, large, 2 * MIB)
-        read_until_set_aside(server, large)
-    wait_two_good_copies(unscrubbed, pages)
-
-
-def test_missing_page_file_is_detected_on_read_and_repaired(unscrubbed: NodeCluster) -> None:
-    with unscrubbed.client() as client:
-        client.put({"/gone.bin": FILE})
-        server = unscrubbed.holders("/gone.bin")[0]
-        page_file(unscrubbed, server, "/gone.bin").unlink()
-        for _ in range(20):
-            assert client.get("/gone.bin") == FILE
-    wait_two_good_copies(unscrubbed, {"/gone.bin": FILE})
-
-
-def test_verify_reply_lists_the_intact_and_the_corrupt_pages(unscrubbed: NodeCluster) -> None:
-    pages = pages_below("/verified")
-    small, _, large = pages
-    with unscrubbed.client() as client:
-        client.put(pages)
-    server = unscrubbed.holders(large)[0]
-    spoil(unscrubbed, server, large, 3 * MIB)
-    known = unscrubbed.servers()[server]
-    records = [(name, version_of(unscrubbed, name)) for name in pages]
-    with Wire() as wire:
-        absurd = [("/unknown", 5), *records, records[0], (small, 2**64 - 1)]
-        reply = wire.ask(known.endpoint, Verify(known.incarnation, absurd))
-        assert reply == Verified([1, 2, 4], [3])
-        late = wire.ask(known.endpoint, Verify(known.incarnation ^ 1, records))
-        assert late.code == "stale"
-        many = [(f"/unknown/{number}", number) for number in range(1000)]
-        for _ in range(20):  # more than are worked on at once
-            assert wire.ask(known.endpoint, Verify(known.incarnation, many)) == Verified([], [])
-    wait_two_good_copies(unscrubbed, pages)
-
-
 def test_corrupt_repair_source_is_detected_and_quarantined(cluster: Make) -> None:
     running = cluster(webservers=3, down_dead_s=1.5, dead_s=3, **UNSCRUBBED)
-    with running.client() as client:
-        client.put(PAGES)
+    running.admin.put(PAGES)
     damaged, good = running.holders("/large.bin")
     spoil(running, damaged, "/large.bin", 2 * MIB)
     running.kill(good)
@@ -251,8 +188,7 @@ def many_pages(count: int) -> dict[str, bytes]:
 def test_truncated_store_is_set_aside_and_its_pages_are_repaired(cluster: Make) -> None:
     running = cluster(webservers=3, down_dead_s=1.5, dead_s=3, **HASTY)
     pages = many_pages(200)
-    with running.client() as client:
-        client.put(pages)
+    running.admin.put(pages)
     server = running.holders("/many/0")[0]
     os.truncate(running.data(server) / "store.mdb", 8 << 10)
     code = until(running.nodes[server].exit_code, f"{server} fell over its store")
@@ -269,8 +205,7 @@ def test_truncated_store_is_set_aside_and_its_pages_are_repaired(cluster: Make) 
 def test_a_server_that_is_stopped_and_killed_again_and_again_keeps_its_store(cluster: Make) -> None:
     running = cluster(webservers=2, **HASTY)
     pages = many_pages(200)
-    with running.client() as client:
-        client.put(pages)
+    running.admin.put(pages)
     before = running.identity("web-1").server
     # A clean stop needs no look at the store.
     running.stop("web-1")
@@ -290,8 +225,7 @@ def test_a_server_that_is_stopped_and_killed_again_and_again_keeps_its_store(clu
 
 def test_store_is_set_aside_after_two_segmentation_faults(cluster: Make) -> None:
     running = cluster(webservers=3, down_dead_s=1.5, dead_s=3, **HASTY)
-    with running.client() as client:
-        client.put(PAGES)
+    running.admin.put(PAGES)
     server = running.holders("/large.bin")[0]
     before = running.identity(server).server
     for deaths in (1, 2):
@@ -308,8 +242,7 @@ def test_store_is_set_aside_after_two_segmentation_faults(cluster: Make) -> None
 
 def test_file_lost_during_downtime_quarantines_only_its_page(cluster: Make) -> None:
     running = cluster(webservers=2, **UNSCRUBBED)
-    with running.client() as client:
-        client.put(PAGES)
+    running.admin.put(PAGES)
     lost = page_file(running, "web-1", "/large.bin")
     running.kill("web-1")
     lost.unlink()
@@ -320,17 +253,6 @@ def test_file_lost_during_downtime_quarantines_only_its_page(cluster: Make) -> N
 
 
 # The disk
-
-
-def test_hung_disk_makes_an_idle_server_suspect(unscrubbed: NodeCluster) -> None:
-    with unscrubbed.client() as client:
-        client.put(PAGES)
-    with unscrubbed.hold_disk("web-1"):
-        note = "has not completed writes"
-        until(lambda: note in unscrubbed.servers()["web-1"].note, "the hung disk is noticed")
-        unscrubbed.wait_state("web-1", "suspect")
-        check_all(unscrubbed)
-    unscrubbed.wait_state("web-1", "alive")
 
 
 REFUSING = """
@@ -355,8 +277,7 @@ def test_disk_errors_are_reported_and_pages_stay_readable(
     (tmp_path / "sitecustomize.py").write_text(REFUSING.format(flags=str(tmp_path)), "utf-8")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     running = cluster(webservers=2, disk_check_s=0.5, sick_s=1.0, **UNSCRUBBED)
-    with running.client() as client:
-        client.put(PAGES)
+    running.admin.put(PAGES)
     for what, why in (("reads", "Input/output error"), ("writes", "Read-only file system")):
         (tmp_path / what).touch()
         note = f"its disk refuses {what}: {why}"
@@ -410,16 +331,82 @@ def test_server_exits_on_a_failed_fsync_and_recovers_after_a_restart(
     check_all(running, PAGES | more)
 
 
-def test_a_damaged_file_is_repaired_under_all_its_names(cluster: Make) -> None:
-    running, names = cluster(webservers=2, **UNSCRUBBED), ["/source", "/copy-1", "/copy-2"]
+# The tests on the shared cluster come last, so that it does not run beside the others.
+
+
+def test_read_of_a_corrupt_copy_triggers_quarantine_and_repair(unscrubbed: NodeCluster) -> None:
+    pages = pages_below("/read")
+    small, _, large = pages
+    with unscrubbed.client() as client:
+        client.put(pages)
+
+        def read_until_set_aside(server: str, name: str) -> None:
+            until(
+                lambda: client.get(name) == pages[name] and name in set_aside(unscrubbed, server),
+                f"{server} set {name} aside",
+            )
+
+        for server in unscrubbed.holders(small):
+            spoil(unscrubbed, server, small)
+            read_until_set_aside(server, small)
+            wait_two_good_copies(unscrubbed, pages)
+        server = unscrubbed.holders(large)[1]
+        spoil(unscrubbed, server, large, 2 * MIB)
+        read_until_set_aside(server, large)
+    wait_two_good_copies(unscrubbed, pages)
+
+
+def test_missing_page_file_is_detected_on_read_and_repaired(unscrubbed: NodeCluster) -> None:
+    with unscrubbed.client() as client:
+        client.put({"/gone.bin": FILE})
+        server = unscrubbed.holders("/gone.bin")[0]
+        page_file(unscrubbed, server, "/gone.bin").unlink()
+        for _ in range(20):
+            assert client.get("/gone.bin") == FILE
+    wait_two_good_copies(unscrubbed, {"/gone.bin": FILE})
+
+
+def test_verify_reply_lists_the_intact_and_the_corrupt_pages(unscrubbed: NodeCluster) -> None:
+    pages = pages_below("/verified")
+    small, _, large = pages
+    unscrubbed.admin.put(pages)
+    server = unscrubbed.holders(large)[0]
+    spoil(unscrubbed, server, large, 3 * MIB)
+    known = unscrubbed.servers()[server]
+    records = [(name, version_of(unscrubbed, name)) for name in pages]
+    with Wire() as wire:
+        absurd = [("/unknown", 5), *records, records[0], (small, 2**64 - 1)]
+        reply = wire.ask(known.endpoint, Verify(known.incarnation, absurd))
+        assert reply == Verified([1, 2, 4], [3])
+        late = wire.ask(known.endpoint, Verify(known.incarnation ^ 1, records))
+        assert late.code == "stale"
+        many = [(f"/unknown/{number}", number) for number in range(1000)]
+        for _ in range(20):  # more than are worked on at once
+            assert wire.ask(known.endpoint, Verify(known.incarnation, many)) == Verified([], [])
+    wait_two_good_copies(unscrubbed, pages)
+
+
+def test_hung_disk_makes_an_idle_server_suspect(unscrubbed: NodeCluster) -> None:
+    unscrubbed.admin.put(PAGES)
+    with unscrubbed.hold_disk("web-1"):
+        note = "has not completed writes"
+        until(lambda: note in unscrubbed.servers()["web-1"].note, "the hung disk is noticed")
+        unscrubbed.wait_state("web-1", "suspect")
+        check_all(unscrubbed)
+    unscrubbed.wait_state("web-1", "alive")
+
+
+def test_a_damaged_file_is_repaired_under_all_its_names(unscrubbed: NodeCluster) -> None:
+    running, names = unscrubbed, ["/source", "/copy-1", "/copy-2"]
     with running.client() as client:
         version = client.put({"/source": LARGE}).version
         for name in names[1:]:
             client.put({name: Span("/source", version, 0, len(LARGE))})
     assert page_file(running, "web-1", "/source").stat().st_nlink == 3
+    expected = {*set_aside(running, "web-1"), *names}
     spoil(running, "web-1", "/source")
     with Wire() as wire:
         wire.ask(running.servers()["web-1"].endpoint, Doubt([("/source", version)]))
-    until(lambda: set(set_aside(running, "web-1")) == set(names), "all names are quarantined")
+    until(lambda: set(set_aside(running, "web-1")) == expected, "all names are quarantined")
     files = [page_file(running, "web-1", name) for name in names]
     until(lambda: all(file.exists() and file.read_bytes() == LARGE for file in files), "all are repaired")

@@ -41,6 +41,8 @@ from tests.launcher.launch import NodeCluster
 from tests.launcher.wire import Wire
 from tests.waiting import until
 
+pytestmark = pytest.mark.slow
+
 BEFORE_RESERVE = "before Reserve"
 RESERVED = "after Reserve"
 STAGING = "during Stage"
@@ -199,9 +201,12 @@ def kills(cluster: Callable[..., NodeCluster], monkeypatch: pytest.MonkeyPatch) 
 # A put that can be made again outlives every kill
 
 
-SLOW = pytest.mark.slow
-#: Of either web server the step at which most is at stake; the balancer has a quick test of its own, below.
-FIRST = [("primary", ONE_STORED), ("backup", DECIDING)]
+#: Every role and every step occurs at least once.
+SAMPLE = [
+    ("backup", BEFORE_RESERVE), ("balancer", RESERVED), ("primary", STAGING),
+    ("restarted primary", COMMITTING), ("primary", ONE_STORED), ("backup", DECIDING),
+    ("balancer", DECIDED), ("primary", VISIBLE),
+]  # fmt: skip
 #: What is not here is the same as the step after it: to a client whose Stage nobody answers, say, or to any
 #: server but the primary before there is a backup.
 OTHERS = {
@@ -217,9 +222,9 @@ OTHERS = {
 @pytest.mark.parametrize(
     "planned",
     [
-        pytest.param(FIRST, id="where most is at stake"),
+        pytest.param(SAMPLE, id="sample"),
         *(
-            pytest.param([(role, step) for step in steps], id=role, marks=SLOW)
+            pytest.param([(role, step) for step in steps], id=role, marks=pytest.mark.release)
             for role, steps in OTHERS.items()
         ),
     ],
@@ -242,11 +247,10 @@ def test_put_succeeds_if_a_node_is_killed_at_any_step(kills: Kills, planned: lis
 # A put that cannot be made again, or not in time
 
 
-@SLOW
-def test_streamed_put_is_all_or_nothing_if_its_primary_is_killed(kills: Kills) -> None:
+def test_streamed_put_is_all_or_nothing_if_its_primary_is_killed(kills: Kills, is_release_run: bool) -> None:
     """The stream cannot be read twice, so the put may fail; then nothing of it turns up with the primary."""
     cluster, wanted = kills.cluster, {}
-    for step in (STAGING, COMMITTING, ONE_STORED):
+    for step in (STAGING, COMMITTING, ONE_STORED) if is_release_run else (ONE_STORED,):
         print(f"kill the primary {step}")
         name, body = f"/{step}", body_of(0)
         try:
@@ -266,10 +270,12 @@ def test_streamed_put_is_all_or_nothing_if_its_primary_is_killed(kills: Kills) -
         cluster.check_stored(name, body)
 
 
-@SLOW
-def test_reserved_put_raises_outcome_unknown_if_the_balancer_stays_down(kills: Kills) -> None:
+def test_reserved_put_raises_outcome_unknown_if_the_balancer_stays_down(
+    kills: Kills, is_release_run: bool
+) -> None:
     cluster, body = kills.cluster, body_of(0)
-    for step in (BEFORE_RESERVE, COMMITTING, ONE_STORED, DECIDING, DECIDED):
+    undecided = (COMMITTING, ONE_STORED, DECIDING) if is_release_run else (DECIDING,)
+    for step in (BEFORE_RESERVE, *undecided, DECIDED):
         print(f"kill the balancer {step}")
         # What was never reserved is known not to be there.
         error: type[DwsError] = Unreachable if step == BEFORE_RESERVE else OutcomeUnknown
@@ -287,7 +293,6 @@ def test_reserved_put_raises_outcome_unknown_if_the_balancer_stays_down(kills: K
             client.remove(["/page"])
 
 
-@SLOW
 def test_put_at_its_deadline_raises_never_stored_only_if_it_cannot_commit(kills: Kills) -> None:
     cluster, steps, body = kills.cluster, kills.steps, body_of(0)
 

@@ -1,15 +1,17 @@
 """A rebuild with real processes: a server killed after its hello is named, left out, and loses nothing."""
 
-import shutil
 from collections.abc import Callable
 
 import pytest
 
 from dws.errors import NotFound, Refused
 from dws.protocol.messages import Hello
+from tests.cluster.actions import rebuild_catalog
 from tests.launcher.launch import NodeCluster
 from tests.launcher.wire import Wire
 from tests.waiting import until
+
+pytestmark = pytest.mark.slow
 
 Make = Callable[..., NodeCluster]
 
@@ -27,7 +29,6 @@ def hello_of(running: NodeCluster, name: str) -> Hello:
     )  # fmt: skip
 
 
-@pytest.mark.slow
 def test_server_missed_by_a_rebuild_has_its_pages_merged_when_it_returns(cluster: Make) -> None:
     # It says for whom it waits after 5 s, and is not over before it has heard the hello below.
     running = cluster(webservers=3, garbage_s=0.3, rebuild_quiet_s=6.0, rebuild_absent_s=8.0)
@@ -47,9 +48,7 @@ def test_server_missed_by_a_rebuild_has_its_pages_merged_when_it_returns(cluster
     running.stop("balancer")
     hello = hello_of(running, victim)
     running.kill(victim)
-    shutil.rmtree(running.data("balancer"))
-    running.nodes["balancer"].arguments.append("--rebuild")
-    running.start("balancer")
+    rebuild_catalog(running)
     servers = f"tcp://127.0.0.1:{running.port + 1}"
     with Wire() as wire:
         assert wire.ask(servers, hello).code == "try-again"
@@ -71,12 +70,10 @@ def test_server_missed_by_a_rebuild_has_its_pages_merged_when_it_returns(cluster
         assert client.get_many(list(LONE)) == LONE
 
 
-@pytest.mark.slow
 def test_interrupted_rebuild_leaves_the_catalog_unchanged(cluster: Make) -> None:
     # So long that it never ends by itself.
     running = cluster(webservers=2, rebuild_quiet_s=60.0)
-    with running.client() as client:
-        client.put(PAGES)
+    running.admin.put(PAGES)
     running.stop("balancer")
     hello = hello_of(running, "web-2")
     running.kill("web-2")
@@ -91,11 +88,9 @@ def test_interrupted_rebuild_leaves_the_catalog_unchanged(cluster: Make) -> None
     node.arguments.remove("--rebuild")
     running.start("balancer", "web-2")
     running.wait_alive()
-    with running.client() as client:
-        assert client.get_many(list(PAGES)) == PAGES
+    assert running.admin.get_many(list(PAGES)) == PAGES
 
 
-@pytest.mark.slow
 def test_admin_opens_a_cluster_whose_bucket_record_is_lost_for_good(cluster: Make) -> None:
     running = cluster(webservers=2, garbage_s=0.3, rebuild_quiet_s=0.5)
     with running.client() as client:
@@ -107,10 +102,7 @@ def test_admin_opens_a_cluster_whose_bucket_record_is_lost_for_good(cluster: Mak
         running.wait_alive("web-2")
         first = client.put({"/vault/pay": b"first"}, copies=1).version
         client.put({"/vault/pay": b"second"}, copies=1)
-    running.stop("balancer")
-    shutil.rmtree(running.data("balancer"))
-    running.nodes["balancer"].arguments.append("--rebuild")
-    running.start("balancer")
+    rebuild_catalog(running)
     running.wait_alive("web-2")
     with running.client() as client:
         with pytest.raises(Refused, match="Start the missing web servers"):
@@ -120,7 +112,6 @@ def test_admin_opens_a_cluster_whose_bucket_record_is_lost_for_good(cluster: Mak
         client.set_bucket("/", public=True)
         running.wait_logged("balancer", "the cluster is open again")
     running.kill("balancer")
-    running.nodes["balancer"].arguments.remove("--rebuild")
     running.start("balancer")
     running.wait_alive("web-2")
     with running.client() as client:

@@ -9,6 +9,8 @@ from dws.errors import Refused
 from tests.launcher.launch import NodeCluster
 from tests.waiting import until
 
+pytestmark = pytest.mark.slow
+
 Make = Callable[..., NodeCluster]
 
 PAGES = {f"/{number}": random.Random(number).randbytes(20_000) for number in range(60)}
@@ -21,12 +23,10 @@ def copies(running: NodeCluster) -> list[int]:
     return running.status().page_copies
 
 
-@pytest.mark.slow
 def test_dead_servers_pages_are_repaired_and_surplus_copies_dropped_on_return(cluster: Make) -> None:
     """Though the balancer dies with it. The drill `kill` has a server die alone."""
     running = cluster(webservers=3, **SETTINGS)
-    with running.client() as client:
-        client.put(PAGES)
+    running.admin.put(PAGES)
     victim = running.holders("/large")[0]
     running.kill(victim, "balancer")
     running.start("balancer")
@@ -39,7 +39,6 @@ def test_dead_servers_pages_are_repaired_and_surplus_copies_dropped_on_return(cl
     running.check_all_stored(PAGES)
 
 
-@pytest.mark.slow
 def test_pages_are_spread_over_servers_that_were_added(cluster: Make) -> None:
     running = cluster(webservers=2, **SETTINGS)
     pages = {name: data for name, data in PAGES.items() if name != "/large"}
@@ -56,7 +55,6 @@ def test_pages_are_spread_over_servers_that_were_added(cluster: Make) -> None:
     running.check_all_stored(pages)
 
 
-@pytest.mark.slow
 def test_a_drained_server_can_be_stopped_and_forgotten(cluster: Make) -> None:
     running = cluster(webservers=3, **SETTINGS)
     with running.client() as client:

@@ -15,6 +15,8 @@ from tests.launcher.launch import NodeCluster
 from tests.launcher.wire import Wire
 from tests.waiting import until
 
+pytestmark = pytest.mark.slow
+
 Make = Callable[..., NodeCluster]
 
 #: Whoever is killed is back before its silence tells against it, however slow its start is.
@@ -40,7 +42,6 @@ def in_thread(run: Callable[[], Any]) -> Iterator[list[Any]]:
         thread.join()
 
 
-@pytest.mark.slow
 def test_download_continues_and_requests_wait_while_the_balancer_is_down(cluster: Make) -> None:
     running = cluster(webservers=2)
     # More than the credit of a transfer, so that most of it is yet to be asked for.
@@ -56,7 +57,7 @@ def test_download_continues_and_requests_wait_while_the_balancer_is_down(cluster
 
         def request(method: str, *arguments: Any) -> Callable[[], Any]:
             def run() -> Any:
-                with running.client(timeout_s=60.0) as client:
+                with running.client() as client:
                     result = getattr(client, method)(*arguments)
                     return [record.name for record in result] if method == "list" else result
 
@@ -89,7 +90,7 @@ def test_acknowledged_puts_survive_killing_all_nodes_at_once(cluster: Make) -> N
 
     def put_on_and_on() -> None:
         rng = random.Random(2)
-        with running.client(timeout_s=60.0) as client:
+        with running.client() as client:
             while not stop.is_set():
                 sizes = rng.choices((0, 100, 5_000, 300_000), k=5)
                 pages = {f"/{len(acknowledged)}/{size}": rng.randbytes(size) for size in sizes}
@@ -121,12 +122,10 @@ def test_acknowledged_puts_survive_killing_all_nodes_at_once(cluster: Make) -> N
         running.check_stored(name, acknowledged[name])
 
 
-@pytest.mark.slow
 def test_restarted_balancer_remembers_the_copies_on_servers_that_are_down(cluster: Make) -> None:
     running = cluster(webservers=2, **PATIENT)
     saved = running.directory / "balancer" / MAP_NAME
-    with running.client() as client:
-        client.put({"/saved": b"saved"})
+    running.admin.put({"/saved": b"saved"})
     until(lambda: saved.exists() and b"/saved" in saved.read_bytes(), "the replica map is saved")
     running.kill(*running.nodes)
     running.start("balancer")
@@ -141,7 +140,6 @@ def test_restarted_balancer_remembers_the_copies_on_servers_that_are_down(cluste
     running.check_stored("/saved", b"saved")
 
 
-@pytest.mark.slow
 def test_restarted_server_drops_pages_replaced_or_removed_while_it_was_down(cluster: Make) -> None:
     """While a holder is down, a page of its is overwritten and another one removed."""
     running = cluster(webservers=3, garbage_s=0.3, **PATIENT)
@@ -176,7 +174,6 @@ def test_restarted_server_drops_pages_replaced_or_removed_while_it_was_down(clus
         assert running.servers()[victim].pages == 1
 
 
-@pytest.mark.slow
 def test_paused_server_that_was_declared_dead_resyncs_when_resumed(cluster: Make) -> None:
     running = cluster(webservers=3)
     with running.client() as client:

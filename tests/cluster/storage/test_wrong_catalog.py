@@ -1,15 +1,14 @@
 """A balancer on a wrong catalog, and directories in use twice: refused, said so, and nothing lost."""
 
-import http.client
 from collections.abc import Callable
 
 import pytest
 
 from dws.errors import BehindCatalog
-from dws.runtime.processes import Backoff, NodeProcess
 from tests.cluster.operation.test_doctor import doctor
+from tests.http.client import ask
 from tests.launcher.launch import NodeCluster
-from tests.waiting import WITHIN_S, until
+from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -89,21 +88,7 @@ def test_servers_refuse_a_balancer_with_an_outdated_catalog(cluster: Make) -> No
 def test_outdated_catalog_causes_503_instead_of_404_and_refuses_writes(cluster: Make) -> None:
     """Visitors are told to come again, and nobody to forget servers."""
     running = cluster(webservers=2)
-    flags = [
-        "gateway",
-        "--balancer",
-        running.endpoint,
-        "--port",
-        "0",
-        "--data",
-        str(running.directory / "gw"),
-    ]
-    log = running.directory / "gateway.log"
-    running.nodes["gateway"] = NodeProcess(
-        "gateway", "gateway", flags, running.directory / "gw", log, Backoff()
-    )
-    running.start("gateway")
-    host = running.nodes["gateway"].endpoint.removeprefix("http://")
+    gateway = running.serve("gateway", "gateway")
     with running.client() as client:
         client.put(PAGES)
         running.copy_data("balancer", "older")
@@ -114,23 +99,14 @@ def test_outdated_catalog_causes_503_instead_of_404_and_refuses_writes(cluster: 
     running.add("balancer-older", data="older")
     running.start("balancer-older")
     for name in ("/later/1", "/1"):
-        assert http_status(host, name) == 503
-    with running.client(timeout_s=WITHIN_S) as client:
+        assert ask(gateway + name).status == 503
+    with running.client() as client:
         with pytest.raises(BehindCatalog, match="--rebuild") as refused:
             client.remove(["/1"])
         assert "forget" not in str(refused.value)
         with pytest.raises(BehindCatalog):
             client.put({"/new": b"x"})
-    assert http_status(host, "/later/1") == 503
-
-
-def http_status(host: str, target: str) -> int:
-    connection = http.client.HTTPConnection(host, timeout=WITHIN_S)
-    try:
-        connection.request("GET", target)
-        return connection.getresponse().status
-    finally:
-        connection.close()
+    assert ask(gateway + "/later/1").status == 503
 
 
 def test_a_directory_or_port_in_use_is_refused(cluster: Make) -> None:
