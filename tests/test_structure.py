@@ -23,8 +23,9 @@ import subprocess
 import sys
 from collections import Counter
 from collections.abc import Iterator
-from functools import cached_property
+from functools import cache, cached_property
 from graphlib import CycleError, TopologicalSorter
+from itertools import chain
 from pathlib import Path
 
 import pytest
@@ -106,9 +107,11 @@ GRANT_CODEC = "dws.s3.auth.access_keys"
 FOLDER_MAX_MODULES = 25
 
 #: The kinds of nodes that the rules are shown.
-JUDGED = (ast.Import, ast.ImportFrom, ast.Attribute, ast.Call, ast.Compare)
+JUDGED = {ast.Import, ast.ImportFrom, ast.Attribute, ast.Call, ast.Compare}
+LEAVES = {ast.Name, ast.Constant, ast.Load, str, type(None)}
 
 
+@cache
 def within(name: str, packages: frozenset[str] | tuple[str, ...]) -> bool:
     """Whether a dotted name is one of the packages or lies below one."""
     return any(name == package or name.startswith(package + ".") for package in packages)
@@ -133,6 +136,27 @@ def is_type_checking(test: ast.expr) -> bool:
     )
 
 
+def judged_nodes(roots: list[ast.AST]) -> tuple[list[ast.AST], list[ast.AST]]:
+    """Return the nodes for the rules in two lists: those that run, and those below `if TYPE_CHECKING:`."""
+    running, for_types, pending = [], [], list(roots)
+    # This loop is several times faster than ast.walk.
+    for node in pending:
+        kind = type(node)
+        if kind in LEAVES:
+            continue
+        if kind is list:
+            pending += node
+        elif kind is ast.If and is_type_checking(node.test):
+            for_types += chain(*judged_nodes(node.body))
+            pending += node.orelse
+        else:
+            if kind in JUDGED:
+                running.append(node)
+            for field in getattr(node, "_fields", ()):
+                pending.append(getattr(node, field))
+    return running, for_types
+
+
 class Module:
     """One module's imports and uses, split into those that run and those for types only."""
 
@@ -145,16 +169,17 @@ class Module:
         self.source = source
 
     @cached_property
-    def tree(self) -> ast.Module:
-        return ast.parse(self.source, self.path)
+    def _split(self) -> tuple[list[ast.AST], list[ast.AST]]:
+        return judged_nodes([ast.parse(self.source, self.path)])
 
     @cached_property
     def nodes(self) -> list[ast.AST]:
-        return [node for node in ast.walk(self.tree) if isinstance(node, JUDGED)]
+        running, for_types = self._split
+        return running + for_types
 
-    @cached_property
+    @property
     def running(self) -> list[ast.AST]:
-        return [node for node in self._walk(self.tree) if isinstance(node, JUDGED)]
+        return self._split[0]
 
     @property
     def top(self) -> str:
@@ -164,20 +189,9 @@ class Module:
     def is_pure(self) -> bool:
         return self.top in PURE_PACKAGES and not is_shell(self.name) and not self.name.endswith(".__main__")
 
-    @property
+    @cached_property
     def room(self) -> str:
         return room_of(self.name)
-
-    def _walk(self, node: ast.AST) -> Iterator[ast.AST]:
-        """Every node but those below `if TYPE_CHECKING:`."""
-        left = [node]
-        while left:
-            node = left.pop()
-            yield node
-            if isinstance(node, ast.If) and is_type_checking(node.test):
-                left += node.orelse
-            else:
-                left += ast.iter_child_nodes(node)
 
     def imports(self, nodes: list[ast.AST]) -> Iterator[tuple[int, str, tuple[str, ...]]]:
         """(line, module, names taken from it) of each import; relative ones resolved."""
@@ -292,19 +306,24 @@ def pickle_problems(module: Module) -> Iterator[tuple[int, str]]:
             yield node.lineno, f"{node.attr} pickles"
 
 
+def last_name(node: ast.expr) -> str:
+    """Return "b" for the expressions `b` and `a.b`, and "" for all other kinds."""
+    return getattr(node, "attr", "") or getattr(node, "id", "")
+
+
 def front_end_problems(module: Module) -> Iterator[tuple[int, str]]:
     for node in module.nodes if within(module.name, FRONT_ENDS) else ():
         tested: list[ast.expr] = []
         if isinstance(node, ast.ImportFrom) and any(it.name == "is_in_releases" for it in node.names):
             yield node.lineno, "tests for an internal name; use kind_of"
         elif isinstance(node, ast.Attribute) and module.name != GRANT_CODEC:
-            if GRANT_FIELD.fullmatch(ast.unparse(node)):
+            if GRANT_FIELD.fullmatch(f"{last_name(node.value)}.{node.attr}"):
                 yield node.lineno, "inspects a grant; use decide"
         elif isinstance(node, ast.Compare):
             tested = [it for it in (node.left, *node.comparators) if not isinstance(it, ast.Await)]
-        elif isinstance(node, ast.Call) and ast.unparse(node.func).rpartition(".")[2] in STRING_TESTS:
+        elif isinstance(node, ast.Call) and last_name(node.func) in STRING_TESTS:
             tested = node.args
-        if any(INTERNAL_NAME.search(ast.unparse(it)) for it in tested):
+        if tested and any(INTERNAL_NAME.search(ast.unparse(it)) for it in tested):
             yield node.lineno, "tests for an internal name; use kind_of"
 
 
@@ -349,15 +368,16 @@ def parsed(path: Path) -> Module:
 # The tree as it is
 
 
-def test_packages_follow_the_structure_rules() -> None:
+def test_packages_follow_the_structure_rules_and_have_no_import_cycles() -> None:
+    """These checks are one test, so that only one worker parses all modules."""
     tree = [parsed(path) for path in modules(*PACKAGES)]
     found = [problem for module in tree for rule in RULES for problem in problems(rule, module)]
     assert not found, "\n".join(["", *found])
     assert circle(tree) == []
+    check_no_package_cycle([module for module in tree if module.package.startswith("dws.")])
 
 
-def test_the_subpackages_of_dws_have_no_import_cycles() -> None:
-    tree = [parsed(path) for path in modules("dws") if path.parent.name != "dws"]
+def check_no_package_cycle(tree: list[Module]) -> None:
     package_of = {module.name: module.package for module in tree}
     graph: dict[str, set[str]] = {module.package: set() for module in tree}
     for module in tree:

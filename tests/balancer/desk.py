@@ -5,6 +5,8 @@ when the test says so. Nothing is lost or late unless the test leaves it lying.
 """
 
 from collections import Counter
+from collections.abc import Iterable
+from functools import lru_cache
 from random import Random
 from typing import Any
 
@@ -82,6 +84,20 @@ def record(name: str, version: int, data: bytes = b"bytes", batch: bytes = ME) -
     return Record(name, version, batch, len(data), blake3(data).digest(), b"", "", 0.0, RECORD_FORMAT)
 
 
+def _sums(pages: Iterable[tuple[str, int]]) -> list[int]:
+    sums = [0] * 256
+    for name, version in pages:
+        bucket = bucket_of(version)
+        sums[bucket] = (sums[bucket] + record_hash(page_key(name), version)) & MASK_64
+    return sums
+
+
+@lru_cache
+def _digest(pages: tuple[tuple[str, int], ...]) -> bytes:
+    """Return the digest for a heartbeat. It is cached because most heartbeats repeat the previous one."""
+    return sums_digest(_sums(pages))
+
+
 class Figure(Struct):
     """A web server as its balancer may see it."""
 
@@ -123,18 +139,14 @@ class Figure(Struct):
         return sum(each.size for each in self.held.values())
 
     def sums(self) -> list[int]:
-        sums = [0] * 256
-        for name, version in self.held:
-            bucket = bucket_of(version)
-            sums[bucket] = (sums[bucket] + record_hash(page_key(name), version)) & MASK_64
-        return sums
+        return _sums(self.held)
 
     def manifest(self, bucket: int) -> list[Record]:
         return [each for each in self.held.values() if bucket_of(each.version) == bucket]
 
     def beat(self, **changed: Any) -> Beat:
         fields: dict[str, Any] = {
-            "number": self.number, "sums_digest": sums_digest(self.sums()), "served": 0, "failed": 0,
+            "number": self.number, "sums_digest": _digest(tuple(self.held)), "served": 0, "failed": 0,
             "waiting": 0, "service_s": 0.0, "workers": 1, "bytes_stored": self.bytes_stored,
             "bytes_free": self.bytes_free, "pages": len(self.held), "visits_last": 0,
             "period_left_s": 0.0, "cpu_share": 0.0, "bytes_sent": 0, "last_write_age_s": -1.0,

@@ -170,8 +170,8 @@ class Model:
                     self.end(owner, stop.value)
 
 
-def test_faults_cause_bounded_attempts_and_then_one_backup_a_day(seed):
-    for number in range(20):
+def test_faults_cause_bounded_attempts_and_then_one_backup_a_day(seed, is_release_run):
+    for number in range(20 if is_release_run else 5):
         model = Model(Random(f"{seed}-{number}"))
         model.run(days=10, fault_rate=0.02)
         model.run(days=2, fault_rate=0)

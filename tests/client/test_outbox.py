@@ -9,6 +9,7 @@ from dws.client.outbox import Outbox
 from dws.protocol.limits import CHUNK_BYTES, KIB, MIB
 from patterns.line import NEAR_BYTES, PIECE_MIN_BYTES, START_BYTES, Line, Share
 from tests.client.upload_by_hand import VERSION, item
+from tests.seeds import seeds
 
 SIZES = [0, 1, 300 * KIB, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, 3 * CHUNK_BYTES, 11 * MIB + 5]
 
@@ -52,7 +53,7 @@ def test_outbox_sends_all_bytes_and_computes_the_size_and_digest(size: int, know
     assert outbox.bytes_done == outbox.size_bytes == size
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", seeds(4, release=10))
 def test_refused_and_early_chunks_are_sent_again_in_any_order(seed: int) -> None:
     data = Random(seed).randbytes(5 * CHUNK_BYTES + seed)
     outbox = Outbox([item("/a", data, known=bool(seed % 2))], set(), VERSION, 1)

@@ -51,7 +51,7 @@ def test_a_page_that_was_located_already_is_not_looked_up() -> None:
 
 
 @pytest.mark.parametrize("fault", ["silent", "lying", "empty"])
-@pytest.mark.parametrize("after", range(0, 9, 2))
+@pytest.mark.parametrize("after", [0, 4, *(pytest.param(it, marks=pytest.mark.release) for it in (2, 6, 8))])
 def test_stream_fails_over_and_resumes_at_the_current_chunk(fault: str, after: int) -> None:
     library = Library(a=(LARGE, [1, 2]))
     hand = stream(library)

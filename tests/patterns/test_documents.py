@@ -2,6 +2,7 @@
 
 import ast
 import importlib
+import inspect
 import re
 from pathlib import Path
 from types import ModuleType
@@ -73,8 +74,8 @@ def test_every_pattern_has_a_demo_and_a_deterministic_sequence_diagram(name: str
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_every_benchmark_can_be_run(name: str) -> None:
-    assert callable(importlib.import_module(f"patterns.bench.{name}").run)
+def test_every_benchmark_has_a_run_function_that_needs_no_arguments(name: str) -> None:
+    inspect.signature(importlib.import_module(f"patterns.bench.{name}").run).bind()
 
 
 def test_a_state_diagram_has_an_arrow_for_every_line_of_its_table() -> None:

@@ -9,6 +9,7 @@ import pytest
 
 from patterns.easy import FileServer, HandlerError, fetch, fetch_async
 from patterns.easy.files import CHUNK_BYTES
+from tests.waiting import until
 
 ANY_PORT = "tcp://127.0.0.1:*"
 
@@ -61,18 +62,25 @@ def test_concurrent_fetches_to_the_same_target_do_not_corrupt_it(
     assert (tmp_path / "here").read_bytes() == (shared / "any").read_bytes()
 
 
-def test_fetch_from_several_servers_produces_the_complete_file(
-    server: FileServer, shared: Path, tmp_path: Path
-) -> None:
-    (shared / "any").write_bytes(os.urandom(20 * CHUNK_BYTES))
+def test_concurrent_fetches_use_all_servers_and_produce_complete_files(shared: Path, tmp_path: Path) -> None:
+    (shared / "any").write_bytes(os.urandom(10 * CHUNK_BYTES))
+    used: set[str] = set()
 
-    async def main(endpoints: list[str]) -> None:
+    class RecordingServer(FileServer):
+        def read(self, *arguments) -> bytes:
+            used.add(self.endpoint)
+            return FileServer.read(self, *arguments)
+
+    async def uses_all(*endpoints: str) -> bool:
+        used.clear()
         await asyncio.gather(*(fetch_async(endpoints, "any", tmp_path / name) for name in ("one", "two")))
+        for name in ("one", "two"):
+            assert (tmp_path / name).read_bytes() == (shared / "any").read_bytes()
+        return used == set(endpoints)
 
-    with FileServer(ANY_PORT, shared) as other:
-        asyncio.run(main([server.endpoint, other.endpoint]))
-    for name in ("one", "two"):
-        assert (tmp_path / name).read_bytes() == (shared / "any").read_bytes()
+    with RecordingServer(ANY_PORT, shared) as one, RecordingServer(ANY_PORT, shared) as other:
+        # A fetch does not wait for its second connection, so it can finish without that server.
+        until(lambda: asyncio.run(uses_all(one.endpoint, other.endpoint)), "both servers are used")
 
 
 def test_server_refuses_unshared_paths_and_modified_files(

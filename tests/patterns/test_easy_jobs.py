@@ -202,13 +202,14 @@ def test_queue_with_a_file_resumes_after_a_restart(tmp_path: Path) -> None:
         with Producer(queue.endpoint) as producer, worker_of(queue, square):
             assert producer.submit_as("done", "square", 2).result() == 4
         with Producer(queue.endpoint) as producer:
-            producer.submit_as("to do", "square", 3)
+            pending = producer.submit_as("to do", "square", 3)
         with pytest.raises(OSError, match=r"jobs\.sqlite: the file is already in use"):
             JobQueue(ANY_PORT, file).__enter__()
     with JobQueue(queue.endpoint, file) as queue, Producer(queue.endpoint) as producer:
         # Nobody works yet: this result was kept.
         assert producer.submit_as("done", "square", 2).result() == 4
         with worker_of(queue, square):
+            assert producer.job(pending.id).result() == 9
             assert producer.submit_as("to do", "square", 3).result() == 9
 
 

@@ -172,7 +172,7 @@ def test_a_full_service_refuses_and_a_closed_client_fails() -> None:
         door.opened.set()
 
 
-def test_slow_call_times_out_and_the_client_stays_usable(client: Client) -> None:
+def test_slow_call_times_out_and_the_client_stays_usable() -> None:
     door = Door("late")
     with serving(door.method()) as slow, Client(slow.endpoint, timeout_s=60) as impatient:
         assert impatient.call("same", 1) == 1

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import zmq
 
-from examples import task_farm
+from examples import rendezvous_or_classic, task_farm
 from patterns.request_reply import Requester
 from tests.waiting import until
 
@@ -154,10 +154,13 @@ def test_task_farm_reports_its_progress_and_fails_if_no_worker_is_left(workers: 
 
 
 @pytest.mark.slow
-def test_rendezvous_moves_the_least_and_the_classic_scheme_about_half() -> None:
-    done = example("rendezvous_or_classic")
-    assert done.returncode == 0, done.stderr
-    rows = [line.split() for line in done.stdout.splitlines() if line.endswith("%)")]
+def test_rendezvous_moves_the_least_and_the_classic_scheme_about_half(
+    is_release_run: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    if not is_release_run:
+        monkeypatch.setattr(rendezvous_or_classic, "SERVERS", rendezvous_or_classic.SERVERS[:4])
+    rendezvous_or_classic.main()
+    rows = [line.split() for line in capsys.readouterr().out.splitlines() if line.endswith("%)")]
     assert len(rows) > 10
     for *_, classic, _, _, rendezvous, least in rows:
         assert float(classic.rstrip("%")) > 40

@@ -329,7 +329,7 @@ def test_polling_only_at_wake_at_detects_a_dead_peer_on_time(down: bool, start: 
         watching.check()
     assert watching.state(PEER) == DEAD
     assert now == start + (down_dead_s if down else dead_s)
-    assert changes == [(PEER, DEAD)] if down else [(PEER, SUSPECT), (PEER, DEAD)]
+    assert changes == ([(PEER, DEAD)] if down else [(PEER, SUSPECT), (PEER, DEAD)])
     assert watching.counters["asleep"] == 0
 
 

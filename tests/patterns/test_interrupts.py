@@ -48,8 +48,8 @@ def test_signal_exits_the_program_immediately_by_default(number: int) -> None:
 
 @pytest.mark.parametrize("number", interrupts.SIGNALS)
 def test_signal_kills_descendants_and_removes_the_scratch_directory(number: int, tmp_path: Path) -> None:
+    """The descendants include a grandchild, and a stopped process that cannot handle signals."""
     psutil = pytest.importorskip("psutil")
-    """Also a grandchild, and a process that is stopped and would hear nothing."""
     done = play(
         "from pathlib import Path\n"
         f"with interrupts.scratch('left-', Path({str(tmp_path)!r})) as place:\n"

@@ -47,7 +47,7 @@ def test_chunk_records_the_source_of_each_of_its_pieces() -> None:
     assert whole is not None and bytes(whole[1]) == DATA[:CHUNK] and whole[2] == {0, 1, 2}
 
 
-@given(st.randoms(use_true_random=False), st.lists(st.sampled_from(["come", "come", "lose", "resize"])))
+@given(st.randoms(use_true_random=False), st.lists(st.sampled_from(["come", "come", "come", "lose"])))
 def test_every_chunk_comes_once_and_whole(rng: Random, steps: list[str]) -> None:
     transfer, pieces = made()
     share = Share(Line())

@@ -38,7 +38,7 @@ def test_a_demo_runs_from_the_wheel_in_an_empty_environment(tmp_path: Path, monk
     [wheel] = tmp_path.glob("*.whl")
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "empty"], check=True)
     python = tmp_path / "empty" / "bin" / "python"
-    subprocess.run([*pip, "--python", python, "install", wheel], check=True)
+    subprocess.run([*pip, "--python", python, "install", "--no-compile", wheel], check=True)
     shutil.rmtree(tmp_path / "patterns")
     done = subprocess.run(
         [python, "-m", "patterns", "demo", "pool"], cwd=tmp_path, capture_output=True, text=True, check=False

@@ -6,6 +6,7 @@ from contextlib import ExitStack
 import pytest
 
 from dws.primitives.cache import ENTRY_BYTES, Cache, Section
+from tests.seeds import seeds
 
 SIZE = 1_000 - ENTRY_BYTES
 
@@ -78,7 +79,7 @@ def test_a_failed_load_returns_its_reservation() -> None:
     assert (cache.used_bytes, len(section)) == (0, 0)
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", seeds(5, release=20))
 def test_random_use_keeps_the_budget_and_returns_only_the_latest_values(seed: int) -> None:
     rng, cache = random.Random(seed), Cache(30_000)
     section, latest, pins = Section(cache), {}, {}

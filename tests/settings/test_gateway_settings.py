@@ -69,11 +69,20 @@ def test_parse_public_urls_splits_and_normalizes_urls(text: str, urls: tuple[str
 
 
 @pytest.mark.parametrize(
-    "text", ["www.example.org", "ftp://a.test", "https://", "https://a.test/pages", "https://a.test?x", "http://a.test:x",
-             "http://user@a.test", "http://a_b c.test"],
-)  # fmt: skip
-def test_parse_public_urls_refuses_invalid_urls(text: str) -> None:
-    with pytest.raises(ValueError, match="a"):
+    ("text", "reason"),
+    [
+        ("www.example.org", "is not a URL"),
+        ("ftp://a.test", "is not a URL"),
+        ("https://", "is not a URL"),
+        ("https://a.test/pages", "no path, query or user"),
+        ("https://a.test?x", "no path, query or user"),
+        ("http://user@a.test", "no path, query or user"),
+        ("http://a.test:x", "Port"),
+        ("http://a_b c.test", "is not a host name"),
+    ],
+)
+def test_parse_public_urls_refuses_invalid_urls(text: str, reason: str) -> None:
+    with pytest.raises(ValueError, match=reason):
         parse_public_urls(text)
 
 

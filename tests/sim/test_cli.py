@@ -1,8 +1,6 @@
 """dws sim fuzz, replay and scale: what they print, their exit codes, and what they refuse."""
 
 import json
-import subprocess
-import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -10,6 +8,7 @@ import pytest
 
 from dws.cli import main
 from dws.sim.fuzz import BROKEN, CRASH, NO_CONVERGENCE, RunResult
+from tests.launcher.commands import finish, spawn_dws
 
 Told = tuple[int, str, str]
 
@@ -26,7 +25,7 @@ def sim(capsys: pytest.CaptureFixture[str]) -> Callable[..., Told]:
 
 
 def test_fuzz_prints_the_seed_range_and_a_summary(sim: Callable[..., Told]) -> None:
-    status, out, _ = sim("fuzz", "--seeds", "3", "--start", "40", "--seconds", "3")
+    status, out, _ = sim("fuzz", "--seeds", "3", "--start", "40", "--seconds", "1")
     first, last = out.splitlines()
     assert status == 0 and first == "seeds 40 to 42 in this process; reproduce with --start 40"
     assert last.startswith("3 ok; ") and "simulated seconds" in last
@@ -40,12 +39,12 @@ def test_fuzz_starts_at_a_random_seed_by_default(sim: Callable[..., Told]) -> No
 
 
 @pytest.mark.slow
-def test_fuzz_runs_all_seeds_with_parallel_jobs_or_json_lines() -> None:
-    words = [sys.executable, "-m", "dws", "sim", "fuzz", "--seeds", "5", "--start", "60", "--seconds", "2"]
-    done = subprocess.run([*words, "--jobs", "2"], capture_output=True, text=True, check=True)
-    assert "in 2 processes" in done.stdout and "\n5 ok; " in done.stdout
-    lines = subprocess.run([*words, "--lines"], capture_output=True, text=True, check=True).stdout
-    assert [json.loads(line)["seed"] for line in lines.splitlines()] == list(range(60, 65))
+def test_fuzz_runs_all_seeds_with_parallel_jobs_or_json_lines(sim: Callable[..., Told]) -> None:
+    words = ["fuzz", "--seeds", "3", "--start", "60", "--seconds", "2"]
+    status, out, _ = sim(*words, "--jobs", "2")
+    assert status == 0 and "in 2 processes" in out and "\n3 ok; " in out
+    status, out, _ = sim(*words, "--lines")
+    assert status == 0 and [json.loads(line)["seed"] for line in out.splitlines()] == [60, 61, 62]
 
 
 @pytest.mark.parametrize(("kind", "status"), [(BROKEN, 10), (NO_CONVERGENCE, 11), (CRASH, 12)])
@@ -67,7 +66,7 @@ def test_fuzz_reports_a_failure_with_its_replay_command(
     assert "dws sim replay 51 --servers 3 --faults crash,pause --trace" in out
     assert f"1 ok, 1 {kind}; " in out, "it stops there"
     code, out, _ = sim("fuzz", "--seeds", "9", "--start", "50", "--all")
-    assert (code == status and f"8 ok, 1 {kind}; " in out) or f"1 {kind}" in out
+    assert code == status and f"8 ok, 1 {kind}; " in out
     code, out, _ = sim("replay", "51")
     assert code == status and f"{kind}: the reason" in out and "  a line" in out and "digest d1ge57" in out
 
@@ -107,7 +106,7 @@ def test_scale_prints_one_line_per_stage(sim: Callable[..., Told]) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("regions", "killed"), [("2", 6), ("3", 4)])
+@pytest.mark.parametrize(("regions", "killed"), [("2", 6), pytest.param("3", 4, marks=pytest.mark.release)])
 def test_scale_loses_no_page_when_a_region_fails(sim: Callable[..., Told], regions: str, killed: int) -> None:
     """The work is so long that clients drain servers."""
     status, out, _ = sim("scale", "--servers=12", "--pages=200", "--seconds=15", "--regions", regions)
@@ -122,13 +121,15 @@ def test_scale_without_regions_loses_pages_when_four_servers_fail(sim: Callable[
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-def test_a_thousand_servers_with_a_hundred_thousand_pages_run_on_one_core() -> None:
-    done = subprocess.run(
-        [sys.executable, "-m", "dws", "sim", "scale"], capture_output=True, text=True, check=False
-    )
-    print(done.stdout)
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "1,000 servers with 100,000 pages are in sync" in done.stdout
+@pytest.mark.parametrize(
+    ("flags", "size"),
+    [
+        (["--servers=60", "--pages=3000"], "60 servers with 3,000 pages"),
+        pytest.param([], "1,000 servers with 100,000 pages", marks=pytest.mark.release),
+    ],
+)
+def test_scale_syncs_and_repairs_a_large_cluster(flags: list[str], size: str) -> None:
+    assert f"{size} are in sync" in finish(spawn_dws("sim", "scale", *flags)).stdout
 
 
 @pytest.mark.parametrize(
@@ -173,3 +174,4 @@ def test_invalid_argument_is_named_in_a_usage_error(
 def test_help_has_examples_and_exit_codes(sim: Callable[..., Told], command: str) -> None:
     status, out, _ = sim(command, "--help")
     assert status == 0 and "Examples:" in out and f"dws sim {command}" in out
+    assert "exit code" in " ".join(out.lower().split())

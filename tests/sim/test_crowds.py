@@ -52,7 +52,7 @@ def visits(options: Options, config: Config) -> Counter[tuple[str, str]]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("policy", ["least-load", "round-robin"])
+@pytest.mark.parametrize("policy", ["least-load", pytest.param("round-robin", marks=pytest.mark.release)])
 def test_doubling_the_copies_of_a_hot_page_nearly_doubles_throughput(policy: str) -> None:
     options, config = Options(servers=4, clients=32), replace(CONFIG, policy=policy)
     two, four = (visits(options, replace(config, copies_max=most)).total() / MEASURED_S for most in (2, 4))

@@ -23,6 +23,7 @@ from dws.stores.interface import (
     WriteStaged,
 )
 from dws.stores.pages.page_store import LmdbPageStore
+from tests.seeds import seeds
 
 EPOCH = 3
 CLUSTER = b"c" * 16
@@ -149,7 +150,7 @@ def operations(rng: Random) -> Callable[[Any], list[PageStoreOp]]:
     return make
 
 
-@pytest.mark.parametrize("number", range(8))
+@pytest.mark.parametrize("number", seeds(3, release=8))
 def test_simulated_disk_returns_the_same_results_as_the_lmdb_store(
     number: int, seed: int, tmp_path: Path
 ) -> None:

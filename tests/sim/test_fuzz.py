@@ -1,13 +1,10 @@
-"""Seeds played: nothing that was promised is broken, all comes to rest, and each way to fail has its name.
+"""Simulation runs keep all invariants and converge, and each kind of failure is reported by name.
 
-DWS_SIM_SEEDS plays more seeds in the first test, DWS_SIM_FIRST begins elsewhere. The slow test begins
-at DWS_TEST_SEED.
+DWS_SIM_SEEDS sets the number of seeds in the first test, and DWS_SIM_FIRST sets its first seed.
 """
 
 import os
 import re
-import subprocess
-import sys
 from collections import Counter
 from random import Random
 from typing import Any
@@ -24,10 +21,11 @@ from dws.sim.fuzz import BROKEN, CRASH, EXIT_CODES, NO_CONVERGENCE, OK, play, ru
 from dws.sim.oracle import Oracle
 from dws.sim.scale import preload
 from dws.sim.world import World
+from tests.launcher.commands import finish, spawn_dws
+from tests.seeds import seeds
 
-SEEDS = int(os.environ.get("DWS_SIM_SEEDS", "7"))
+SEEDS = int(os.environ.get("DWS_SIM_SEEDS", "2"))
 FIRST = int(os.environ.get("DWS_SIM_FIRST", "0"))
-GROUP = 10
 CALM = Options(seconds=3.0, think_s=0.1, faults=())
 
 
@@ -39,10 +37,9 @@ def played(seed: int, options: Options | None = None, **more: Any) -> Any:
     return found
 
 
-@pytest.mark.parametrize("first", range(FIRST, FIRST + SEEDS, GROUP))
-def test_seeds_keep_all_invariants_and_converge(first: int) -> None:
-    for seed in range(first, min(first + GROUP, FIRST + SEEDS)):
-        played(seed)
+@pytest.mark.parametrize("number", range(FIRST, FIRST + SEEDS))
+def test_seeds_keep_all_invariants_and_converge(number: int) -> None:
+    played(number)
 
 
 def test_simulation_passes(seed: int) -> None:
@@ -53,36 +50,18 @@ def test_simulation_passes(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_puts_of_spans_keep_all_invariants() -> None:
-    for seed in range(GROUP):
-        played(seed, drawn(seed, spans=True))
+@pytest.mark.parametrize("number", seeds(3, release=10))
+def test_puts_of_spans_keep_all_invariants(number: int) -> None:
+    played(number, drawn(number, spans=True))
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-def test_hundreds_of_seeds_pass_on_two_processes(
-    seed: int, capsys: pytest.CaptureFixture[str]
-) -> None:
+@pytest.mark.parametrize(("count", "jobs"), [(30, 1), pytest.param(200, 2, marks=pytest.mark.release)])
+def test_fuzz_command_passes_many_seeds(seed: int, count: int, jobs: int) -> None:
     start = seed % 10_000_000
-    with capsys.disabled():
-        print(f"\ndws sim fuzz --seeds 200 --start {start} --jobs 2")
-    words = [
-        sys.executable,
-        "-m",
-        "dws",
-        "sim",
-        "fuzz",
-        "--seeds",
-        "200",
-        "--start",
-        str(start),
-        "--jobs",
-        "2",
-    ]
-    done = subprocess.run(words, capture_output=True, text=True, check=False)
-    print(done.stdout)
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert done.stdout.startswith(f"seeds {start} to ") and "\n200 ok; " in done.stdout
+    output = finish(spawn_dws("sim", "fuzz", "--seeds", count, "--start", start, "--jobs", jobs)).stdout
+    assert output.startswith(f"seeds {start} to ") and f"\n{count} ok; " in output
 
 
 class Tally:

@@ -39,6 +39,7 @@ from dws.sim.environment import options
 from dws.sim.environment.disks import CatalogDisk, PageDisk
 from dws.sim.incident import Player, ReplayResult
 from dws.webserver.webserver import WebServer
+from tests.seeds import seeds
 
 STOPPED = "stopped by the test"
 
@@ -171,7 +172,7 @@ def play(recorded: Recorded, seed: int, **said: Any) -> list[bytes]:
     return [bytes(sink.data) for sink in recorded.sinks]
 
 
-@pytest.mark.parametrize("number", range(2))
+@pytest.mark.parametrize("number", seeds(1, release=2))
 def test_every_node_of_a_cluster_under_faults_replays_to_the_last_effect(
     recorded: Recorded, seed: int, number: int
 ) -> None:

@@ -12,6 +12,7 @@ from dws.sim.environment.wall_clock import YEAR_S
 from dws.sim.fuzz import OK, run
 from dws.sim.oracle import Oracle
 from dws.sim.world import World
+from tests.seeds import seeds
 
 
 class RecordingOracle(Oracle):
@@ -41,8 +42,10 @@ def test_workload_covers_version_actions_and_lock_errors() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("balancers", [1, 3])
-@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize(
+    ("balancers", "restarts"),
+    [(1, False), (1, True), (3, True), pytest.param(3, False, marks=pytest.mark.release)],
+)
 def test_a_clock_that_is_a_year_ahead_for_a_minute_loses_no_version(balancers: int, restarts: bool) -> None:
     def prepare(world: World) -> None:
         def set_clocks(error_s: float) -> None:
@@ -74,9 +77,9 @@ def test_a_rebuild_keeps_every_version() -> None:
 
 
 @pytest.mark.slow
-def test_seeds_with_history_and_faults_keep_all_invariants() -> None:
-    for seed in range(10):
-        passes(seed, drawn(seed, history=True))
+@pytest.mark.parametrize("number", seeds(3, release=10))
+def test_seeds_with_history_and_faults_keep_all_invariants(number: int) -> None:
+    passes(number, drawn(number, history=True))
 
 
 def test_history_is_off_by_default_and_mixed_in_for_some_seeds() -> None:

@@ -27,12 +27,13 @@ from dws.sim.processes.server_node import ServerNode
 from dws.sim.rules import RULES
 from dws.sim.world import World
 from dws.stores.interface import Damaged, Decision, SetAside
+from tests.sim.planted import PLANTED
 
 OPTIONS = Options(servers=4, clients=3, think_s=0.1, large=0.0)
 
 
 class Tampered:
-    """A cluster after some seconds of work, with at least two pages that were put again and again."""
+    """A cluster after a short workload, with at least two pages that were put again and again."""
 
     def __init__(self) -> None:
         self.oracle = Oracle()
@@ -40,7 +41,7 @@ class Tampered:
         self.world.start()
         self.world.run(1.0)
         self.world.workload.begin()
-        self.world.run(2.0)
+        self.world.run(0.8)
         self.world.check_all()
         names = sorted(self.world.truth)
         self.name, self.other = names[0], names[1]
@@ -327,7 +328,4 @@ def test_oracle_checks_a_drop_only_if_the_server_would_accept_it(tampered: Tampe
 
 
 def test_every_rule_is_shown_to_be_breakable() -> None:
-    from tests.sim.planted import PLANTED
-
-    shown = {rule for rule, _ in CASES} | {rule for planted in PLANTED for rule in planted.found_by}
-    assert RULES.keys() <= shown
+    assert RULES.keys() <= {rule for rule, _ in CASES} | PLANTED.keys()

@@ -1,8 +1,6 @@
 """--record: where recordings go, where they end, and what is refused."""
 
 import logging
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -11,8 +9,7 @@ from dws.errors import ConfigError
 from dws.nodes import recording
 from dws.nodes.recording import BYTES_MIN, RecordingFile, RecordSettings, open_file
 from dws.supervisor.options import ClusterOptions, check
-
-ROOT = Path(__file__).resolve().parents[2]
+from tests.launcher.commands import finish, spawn_dws
 
 
 def test_recording_file_is_private_and_stops_at_its_size_limit(tmp_path: Path) -> None:
@@ -88,9 +85,9 @@ def test_a_node_that_cannot_record_does_not_start(
     tmp_path: Path, role: tuple[str, ...], flags: tuple[str, ...], says: str, code: int
 ) -> None:
     (tmp_path / "there").write_bytes(b"")
-    words = [sys.executable, "-m", "dws", "serve", *role, "--data", str(tmp_path / "data"), "--port", "0"]
+    words = ["serve", *role, "--data", tmp_path / "data", "--port", "0"]
     words += [flag.format(tmp=tmp_path) for flag in flags]
-    done = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, check=False)
+    done = finish(spawn_dws(*words), check=False)
     assert done.returncode == code, done.stderr
     last = done.stderr.splitlines()[-1]
     assert last.startswith("dws: error: ")

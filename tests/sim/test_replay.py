@@ -30,7 +30,7 @@ def told(seed: int) -> tuple[list[str], Any]:
     return lines, run(seed, drawn(seed, **SAID[seed]), prepare=lambda world: narrate(world, lines.append))
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", [502, pytest.param(503, marks=pytest.mark.release)])
 def test_seed_replays_identically_with_any_observer(seed: int) -> None:
     first, second = told(seed), told(seed)
     assert first == second and len(first[0]) > 100

@@ -46,7 +46,7 @@ def erlang_c(workers: int, erlangs: float) -> float:
     ("load", "workers", "requests"),
     [
         (0.5, 1, 80_000),
-        pytest.param(0.8, 1, 200_000, marks=pytest.mark.slow),
+        pytest.param(0.8, 1, 200_000, marks=[pytest.mark.slow, pytest.mark.release]),
         pytest.param(0.7, 4, 200_000, marks=pytest.mark.slow),
     ],
 )

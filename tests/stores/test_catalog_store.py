@@ -269,7 +269,10 @@ WRITER = dedent("""
     def record(name, version):
         return Record(name, version, b"b" * 16, 10, b"d" * 32, b"", "x", 1.5, 1)
 
+    begun = threading.Event()
+
     def die():
+        begun.wait()
         time.sleep(int(sys.argv[2]) / 1e6)
         os.kill(os.getpid(), signal.SIGKILL)
 
@@ -284,6 +287,7 @@ WRITER = dedent("""
             made.append(Decision(number, batch, number, puts, gone, 1e12))
         store.commit(made, store.head.epoch)
         os.write(1, b"%d\\n" % number)
+        begun.set()
 """)
 
 

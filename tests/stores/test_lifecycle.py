@@ -25,8 +25,8 @@ from dws.stores.pages.consistency_check import CheckFailed, CheckResult, look, w
 from dws.stores.pages.lifecycle import ASIDE_MAX, FAULTS_WITHIN_S, StoreLifecycle
 from dws.stores.pages.page_store import LmdbPageStore
 from dws.stores.pages.page_tables import inline_key, record_key
-from tests.stores.pages import blob, storing
-from tests.stores.test_quarantine import page_file, put, spoil
+from tests.stores.pages import blob, page_file, put, storing
+from tests.stores.test_quarantine import spoil
 
 GOOD = CheckResult(text="all is well")
 
@@ -113,7 +113,7 @@ def test_damaged_pages_found_at_startup_are_reported_as_lost(lives: Lives) -> No
 def test_corrupt_store_is_set_aside_and_replaced_by_an_empty_store(lives: Lives) -> None:
     life = lives.begin()
     store = LmdbPageStore(lives.path, quota_bytes=1 << 30, lock=life.lock)
-    put(store, "/p", INLINE_MAX_BYTES + 1)
+    put(store, "/p", 1, INLINE_MAX_BYTES + 1)
     old = store.identity.server
     store.close()
     lives.die(life)
@@ -210,8 +210,8 @@ def test_inconclusive_check_fails_startup_but_keeps_the_store(lives: Lives) -> N
 def test_page_files_without_a_record_store_are_not_deleted(lives: Lives) -> None:
     life = lives.begin()
     store = LmdbPageStore(lives.path, quota_bytes=1 << 30, lock=life.lock)
-    put(store, "/p", INLINE_MAX_BYTES + 1)
-    name = page_file(store, "/p").name
+    put(store, "/p", 1, INLINE_MAX_BYTES + 1)
+    name = page_file(store, "/p", 1).name
     store.close()
     life.end()
     (lives.path / "store.mdb").unlink()
@@ -228,7 +228,7 @@ def test_interrupted_set_aside_is_completed_at_the_next_startup(
         lives.walked = GOOD
         life = lives.begin()
         store = LmdbPageStore(lives.path, quota_bytes=1 << 30, lock=life.lock)
-        put(store, "/p", INLINE_MAX_BYTES + 1)
+        put(store, "/p", 1, INLINE_MAX_BYTES + 1)
         store.close()
         lives.die(life)
         lives.walked = CheckResult("broken")
@@ -286,9 +286,9 @@ def path(tmp_path: Path) -> Path:
     """A store of some pages, closed."""
     store = LmdbPageStore(tmp_path / "store", quota_bytes=1 << 30)
     for number in range(50):
-        put(store, f"/small/{number}", 100 * number)
-    put(store, "/file", INLINE_MAX_BYTES + 1)
-    put(store, "/large", 2 * CHUNK_BYTES + 1)
+        put(store, f"/small/{number}", 1, 100 * number)
+    put(store, "/file", 1, INLINE_MAX_BYTES + 1)
+    put(store, "/large", 1, 2 * CHUNK_BYTES + 1)
     store.close()
     return tmp_path / "store"
 
@@ -344,7 +344,7 @@ def test_a_damaged_record_store_does_not_pass(
 
 def test_check_reports_damaged_pages_without_failing_the_store(path: Path) -> None:
     store = LmdbPageStore(path, quota_bytes=1 << 30)
-    page_file(store, "/file").unlink()
+    page_file(store, "/file", 1).unlink()
     spoil(store, "/large", CHUNK_BYTES + 1)
     spoil(store, "/small/7", 1)
     store.close()

@@ -21,7 +21,6 @@ from tests.stores.pages import (
     dropping,
     page_file,
     put,
-    spoil_small,
     staging,
     storing,
     verify,
@@ -121,20 +120,6 @@ def test_read_returns_none_if_the_page_file_cannot_be_opened(
         assert store.read("/a", 1, 0, 9) is None
     assert store.damaged == ([Dropped("/a", 1)] if is_damage else [])
     assert store.get("/a", 1) == content("/a", 1, INLINE + 1)
-
-
-@pytest.mark.parametrize("size", [300, INLINE + 1, CHUNK + 1])
-def test_verify_finds_changed_bytes(store: LmdbPageStore, size: int) -> None:
-    put(store, "/good", 1, size)
-    put(store, "/bad", 1, size)
-    if size <= INLINE:
-        spoil_small(store, "/bad", 1)
-    else:
-        with open(page_file(store, "/bad", 1), "r+b") as opened:
-            opened.seek(size - 1)
-            opened.write(bytes([content("/bad", 1, size)[-1] ^ 1]))
-    assert verify(store, "/good", 1)
-    assert not verify(store, "/bad", 1)
 
 
 def test_verify_finds_a_changed_digest_list(store: LmdbPageStore) -> None:

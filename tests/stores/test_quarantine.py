@@ -11,11 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from blake3 import blake3
 
 from dws.protocol import names
 from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES
-from dws.protocol.messages import Dropped, Record
+from dws.protocol.messages import Dropped
 from dws.stores.interface import (
     GOOD,
     NOT_THERE,
@@ -33,44 +32,15 @@ from dws.stores.interface import (
 from dws.stores.pages import disk_reads, page_store
 from dws.stores.pages.page_store import LmdbPageStore
 from dws.stores.pages.quarantine import Quarantine
-from tests.stores.pages import spoil_byte, spoil_small
+from tests.stores.pages import content, page_file, put, spoil_byte, spoil_small
 
 SMALL, ONE_CHUNK, LARGE = 300, INLINE_MAX_BYTES + 1, 3 * CHUNK_BYTES + 7
 WHOLE = 1 << 16
 
 
-def content(name: str, size: int) -> bytes:
-    return blake3(name.encode()).digest(size)
-
-
-def digests_of(data: bytes) -> bytes:
-    if len(data) <= CHUNK_BYTES:
-        return b""
-    return b"".join(blake3(data[at : at + CHUNK_BYTES]).digest() for at in range(0, len(data), CHUNK_BYTES))
-
-
-def put(store: LmdbPageStore, name: str, size: int, version: int = 1) -> OpResult:
-    data = content(name, size)
-    digests = digests_of(data)
-    list_digest = blake3(digests).digest() if digests else b""
-    record = Record(name, version, b"b" * 16, size, blake3(data).digest(), list_digest, "text/html", 1.5, 1)
-    identity = store.identity
-    if size <= INLINE_MAX_BYTES:
-        blob = Blob(record, data, 0, digests)
-        return store.commit([StoreBatch([blob], identity.incarnation, identity.start_epoch)])[0]
-    blob = Blob(record, None, 7, digests)
-    writes = [WriteStaged(7, 0, data)]
-    return store.commit([*writes, StoreBatch([blob], identity.incarnation, identity.start_epoch)])[-1]
-
-
-def page_file(store: LmdbPageStore, name: str) -> Path:
-    stem = f"{names.page_key(name).hex()}-{1:016x}"
-    return store.path / "pages" / f"{names.bucket_of(1):02x}" / stem
-
-
 def spoil(store: LmdbPageStore, name: str, at: int = 0) -> None:
     """Change one byte of the page where it lies."""
-    file = page_file(store, name)
+    file = page_file(store, name, 1)
     if file.exists():
         spoil_byte(file, at)
     else:
@@ -108,20 +78,20 @@ def store(tmp_path: Path) -> Iterator[LmdbPageStore]:
 
 @pytest.mark.parametrize("size", [0, SMALL, ONE_CHUNK, LARGE])
 def test_check_reports_an_intact_page_as_good(store: LmdbPageStore, size: int) -> None:
-    put(store, "/p", size)
+    put(store, "/p", 1, size)
     assert store.check([Part("/p", 1, 0, WHOLE), Part("/p", 1, 0, 1)]) == [GOOD, GOOD]
 
 
 @pytest.mark.parametrize(("size", "at"), [(SMALL, 0), (SMALL, SMALL - 1), (ONE_CHUNK, 5), (LARGE, LARGE - 1)])
 def test_a_changed_byte_is_found(store: LmdbPageStore, size: int, at: int) -> None:
-    put(store, "/p", size)
-    put(store, "/other", size)
+    put(store, "/p", 1, size)
+    put(store, "/other", 1, size)
     spoil(store, "/p", at)
     assert store.check([Part("/p", 1, 0, WHOLE), Part("/other", 1, 0, WHOLE)]) == [WRONG, GOOD]
 
 
 def test_chunks_are_checked_one_by_one(store: LmdbPageStore) -> None:
-    put(store, "/p", LARGE)
+    put(store, "/p", 1, LARGE)
     spoil(store, "/p", 2 * CHUNK_BYTES + 5)
     assert store.check([Part("/p", 1, chunk, 1) for chunk in range(4)]) == [GOOD, GOOD, WRONG, GOOD]
     assert store.check([Part("/p", 1, 0, 2), Part("/p", 1, 2, 2)]) == [GOOD, WRONG]
@@ -129,16 +99,16 @@ def test_chunks_are_checked_one_by_one(store: LmdbPageStore) -> None:
 
 def test_check_detects_a_missing_truncated_or_oversized_file(store: LmdbPageStore) -> None:
     for name in ("/gone", "/short", "/long"):
-        put(store, name, ONE_CHUNK)
-    page_file(store, "/gone").unlink()
-    os.truncate(page_file(store, "/short"), 1000)
-    with page_file(store, "/long").open("ab") as opened:
+        put(store, name, 1, ONE_CHUNK)
+    page_file(store, "/gone", 1).unlink()
+    os.truncate(page_file(store, "/short", 1), 1000)
+    with page_file(store, "/long", 1).open("ab") as opened:
         opened.write(b"x")
     assert store.check([Part(name, 1, 0, 1) for name in ("/gone", "/short", "/long")]) == [WRONG] * 3
 
 
 def test_check_reports_an_unknown_page_version_as_absent(store: LmdbPageStore) -> None:
-    put(store, "/p", SMALL)
+    put(store, "/p", 1, SMALL)
     assert store.check([Part("/p", 2, 0, 1), Part("/other", 1, 0, 1)]) == [NOT_THERE, NOT_THERE]
 
 
@@ -146,7 +116,7 @@ def test_file_descriptor_exhaustion_is_not_treated_as_corruption(
     store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Or both copies of a good page could be set aside, where crowds of clients take all descriptors."""
-    put(store, "/p", ONE_CHUNK)
+    put(store, "/p", 1, ONE_CHUNK)
 
     def fails(*_: object) -> int:
         raise OSError(errno.EMFILE, "too many open files")
@@ -161,7 +131,7 @@ def test_file_descriptor_exhaustion_is_not_treated_as_corruption(
 def test_check_reports_a_read_error_as_unreadable_not_corrupt(
     store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    put(store, "/p", ONE_CHUNK)
+    put(store, "/p", 1, ONE_CHUNK)
 
     def fails(descriptor: int, buffers: list[memoryview], offset: int) -> int:
         raise OSError(errno.EIO, "the disk says no")
@@ -173,11 +143,12 @@ def test_check_reports_a_read_error_as_unreadable_not_corrupt(
 
 
 def test_repeated_checks_do_not_leak_file_descriptors(store: LmdbPageStore) -> None:
+    put(store, "/p", 1, ONE_CHUNK)
     store.read_back()
     before = len(os.listdir("/proc/self/fd"))
     for _ in range(20):
         store.read_back()
-        store.check([Part("/p", 1, 0, 1)])
+        assert store.check([Part("/p", 1, 0, 1)]) == [GOOD]
     assert len(os.listdir("/proc/self/fd")) == before
 
 
@@ -186,8 +157,8 @@ def test_repeated_checks_do_not_leak_file_descriptors(store: LmdbPageStore) -> N
 
 @pytest.mark.parametrize("size", [SMALL, ONE_CHUNK, LARGE])
 def test_damaged_page_moves_to_quarantine_in_one_change(store: LmdbPageStore, size: int) -> None:
-    put(store, "/p", size)
-    put(store, "/good", size)
+    put(store, "/p", 1, size)
+    put(store, "/good", 1, size)
     spoil(store, "/p", 3)
     number, sums = store.summary()
     result = set_aside(store, "/p")
@@ -201,34 +172,34 @@ def test_damaged_page_moves_to_quarantine_in_one_change(store: LmdbPageStore, si
     key = names.page_key("/p")
     bucket = names.bucket_of(1)
     assert store.summary()[1][bucket] == (sums[bucket] - names.record_hash(key, 1)) % (1 << 64)
-    assert not page_file(store, "/p").exists()
-    wrong = bytearray(content("/p", size))
+    assert not page_file(store, "/p", 1).exists()
+    wrong = bytearray(content("/p", 1, size))
     wrong[3] ^= 1
     told, data = kept(store)["/p"]
     assert data == bytes(wrong)
     assert (told["reason"], told["version"], told["size"]) == ("a test says so", "0.1", size)
     assert usage(store) == (1, size)
-    assert store.get("/good", 1) == content("/good", size)
+    assert store.get("/good", 1) == content("/good", 1, size)
 
 
 @pytest.mark.parametrize("size", [SMALL, ONE_CHUNK, LARGE])
 def test_intact_page_is_not_quarantined(store: LmdbPageStore, size: int) -> None:
-    put(store, "/p", size)
+    put(store, "/p", 1, size)
     number = store.number
     assert set_aside(store, "/p", "/unknown") == OpResult()
     assert store.number == number
-    assert store.get("/p", 1) == content("/p", size)
+    assert store.get("/p", 1) == content("/p", 1, size)
     assert kept(store) == {}
 
 
 @pytest.mark.parametrize("size", [SMALL, ONE_CHUNK])
 def test_the_same_version_can_be_stored_again(store: LmdbPageStore, size: int) -> None:
-    put(store, "/p", size)
+    put(store, "/p", 1, size)
     assert store.get("/p", 1) is not None  # the file is open
     spoil(store, "/p")
     set_aside(store, "/p")
-    put(store, "/p", size)
-    assert store.get("/p", 1) == content("/p", size)
+    put(store, "/p", 1, size)
+    assert store.get("/p", 1) == content("/p", 1, size)
     assert store.check([Part("/p", 1, 0, 1)]) == [GOOD]
     # And be damaged again.
     spoil(store, "/p")
@@ -243,10 +214,10 @@ def test_pages_that_share_a_damaged_file_are_reported(
     monkeypatch.setattr(page_store, "_LINKS_MAX", links_max)
     linked = [f"/link-{number}" for number in range(5)]
     for name in ("/p", "/other", *linked):
-        put(store, name, ONE_CHUNK)
+        put(store, name, 1, ONE_CHUNK)
     for name in linked:
-        page_file(store, name).unlink()
-        page_file(store, name).hardlink_to(page_file(store, "/p"))
+        page_file(store, name, 1).unlink()
+        page_file(store, name, 1).hardlink_to(page_file(store, "/p", 1))
     spoil(store, "/p")
     set_aside(store, "/p")
     while reported := store.take_damaged():
@@ -257,9 +228,9 @@ def test_pages_that_share_a_damaged_file_are_reported(
 
 
 def test_page_can_be_quarantined_and_stored_again_in_one_commit(store: LmdbPageStore) -> None:
-    put(store, "/p", ONE_CHUNK)
+    put(store, "/p", 1, ONE_CHUNK)
     spoil(store, "/p")
-    data = content("/p", ONE_CHUNK)
+    data = content("/p", 1, ONE_CHUNK)
     record = store.record("/p", 1)
     assert record is not None
     blob = Blob(record, None, 8, b"")
@@ -271,8 +242,8 @@ def test_page_can_be_quarantined_and_stored_again_in_one_commit(store: LmdbPageS
 
 
 def test_page_with_a_missing_file_is_quarantined_without_contents(store: LmdbPageStore) -> None:
-    put(store, "/p", ONE_CHUNK)
-    page_file(store, "/p").unlink()
+    put(store, "/p", 1, ONE_CHUNK)
+    page_file(store, "/p", 1).unlink()
     assert set_aside(store, "/p").change is not None
     told, data = kept(store)["/p"]
     assert (told["name"], data) == ("/p", b"")
@@ -281,7 +252,7 @@ def test_page_with_a_missing_file_is_quarantined_without_contents(store: LmdbPag
 def test_quarantined_pages_survive_a_reopen(tmp_path: Path) -> None:
     store = LmdbPageStore(tmp_path, quota_bytes=1 << 30)
     for name in ("/a", "/b"):
-        put(store, name, ONE_CHUNK)
+        put(store, name, 1, ONE_CHUNK)
         spoil(store, name)
     set_aside(store, "/a", "/b")
     store.close()
@@ -295,7 +266,7 @@ def test_quarantined_pages_survive_a_reopen(tmp_path: Path) -> None:
 def test_full_quarantine_evicts_the_oldest_pages(tmp_path: Path) -> None:
     store = LmdbPageStore(tmp_path, quota_bytes=1 << 30, set_aside_bytes=ONE_CHUNK)
     for name in ("/a", "/b", "/c"):
-        put(store, name, ONE_CHUNK)
+        put(store, name, 1, ONE_CHUNK)
         spoil(store, name)
         set_aside(store, name)
     assert set(kept(store)) == {"/c"}
@@ -308,7 +279,7 @@ def test_full_quarantine_evicts_the_oldest_pages(tmp_path: Path) -> None:
 def test_damaged_page_stays_in_the_store_if_quarantine_lacks_disk_space(
     store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    put(store, "/p", SMALL)
+    put(store, "/p", 1, SMALL)
     spoil(store, "/p")
 
     def full(self: Quarantine, *arguments: object) -> None:
@@ -323,7 +294,7 @@ def test_damaged_page_stays_in_the_store_if_quarantine_lacks_disk_space(
 
 def test_drop_and_quarantine_can_share_a_commit(store: LmdbPageStore) -> None:
     for name in ("/a", "/b"):
-        put(store, name, SMALL)
+        put(store, name, 1, SMALL)
     spoil(store, "/b")
     identity = store.identity
     drop = DropRecords([Dropped("/a", 1)], identity.incarnation, identity.start_epoch)

@@ -24,14 +24,9 @@ from dws.webserver.effects import Inspect, Write
 from dws.webserver.integrity import Integrity, SmallRead, SmallWrite
 from dws.webserver.readback import GROUP_BYTES, RECORD_BYTES, Job, Pieces, Readback, Scrubber, parts_of
 from dws.webserver.suspect_pages import AGAIN_S, SUSPECTS_MAX, TRANSITIONS, PageSetAside
+from tests.stores.pages import digests_of
 
 VERSION = 7
-
-
-def digests_of(data: bytes) -> bytes:
-    if len(data) <= CHUNK_BYTES:
-        return b""
-    return b"".join(blake3(data[at : at + CHUNK_BYTES]).digest() for at in range(0, len(data), CHUNK_BYTES))
 
 
 def held(name: str, size: int) -> DiskPage:
@@ -211,6 +206,7 @@ class Bench:
         self.integrity = Integrity(disk, config, self.counters, self.now)
         self.verdicts: dict[str, int] = {}
         self.reads: list[Part] = []
+        self.probe_reads = 0
         self.answers: dict[int, Any] = {}
         self.log: list[str] = []
         self.writes: list[Write] = []
@@ -221,6 +217,7 @@ class Bench:
             match effect:
                 case Inspect(parts, tag):
                     self.reads += parts
+                    self.probe_reads += not parts
                     found = self.disk.check(parts)
                     told = [self.verdicts.get(part.name, v) for part, v in zip(parts, found, strict=True)]
                     self.do(self.integrity.inspected(tag, told, self.now))
@@ -455,10 +452,11 @@ def test_verify_refuses_oversized_or_too_many_requests() -> None:
 # The disk
 
 
-def test_disk_health_check_writes_at_the_configured_interval() -> None:
+def test_disk_health_check_writes_and_reads_at_the_configured_interval() -> None:
     bench = Bench(disk_with(a=10), disk_check_s=2.0)
     bench.wait(10.0)
     assert [type(write.op) for write in bench.writes] == [KeepCursor] * 5
+    assert bench.probe_reads == 5
 
 
 def test_disk_health_check_does_not_repeat_a_pending_operation() -> None:

@@ -11,6 +11,7 @@ from dws.protocol.messages import NULL_VERSION, Action, Step, View
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from dws.tenancy.records import ENABLED, SUSPENDED
 from tests.balancer.history.bucket_desk import HOUR_S, BucketDesk
+from tests.seeds import seeds
 
 NAMES = ["/b/a", "/b/d/1", "/b/d/2", "/b/e"]
 
@@ -81,7 +82,7 @@ def act(rng: Random, bucket: BucketDesk, model: Model, stored: dict[str, list[in
 
 
 @pytest.mark.parametrize("history_s", [0, HOUR_S])
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", seeds(2, release=8))
 def test_every_view_matches_the_model(seed: int, history_s: int, tmp_path: Path) -> None:
     rng, bucket, model = Random(seed), BucketDesk(history_s=history_s), Model()
     stored: dict[str, list[int]] = {name: [] for name in NAMES}

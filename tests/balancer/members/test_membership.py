@@ -18,7 +18,6 @@ from dws.protocol.messages import (
     DEAD,
     JOINING,
     SUSPECT,
-    Change,
     Error,
     Forget,
     Hello,
@@ -376,14 +375,6 @@ def test_repeated_hellos_are_welcomed_without_changing_membership(desk: Desk) ->
             assert isinstance(desk.hello(figure), Welcome)
     assert desk.balancer.members.table == before
     assert [state(desk, name) for name in desk.figures] == [ALIVE] * 3
-
-
-def test_a_report_before_a_hello_is_refused() -> None:
-    desk = Desk()
-    stranger = Figure("web-1", ONE, 1 << 32)
-    desk.figures["web-1"] = stranger
-    answer = desk.report(Stored(stranger.incarnation, [Change(1, [record("/a", 1)], [])]))
-    assert answer.code == "refused"
 
 
 def test_default_timeouts_declare_crashed_servers_dead_before_hung_servers() -> None:

@@ -178,6 +178,9 @@ def test_server_death_clears_its_blocked_pairs(desk: Desk) -> None:
     cut(desk, "web-1", "web-2")
     desk.die(desk.figures["web-2"])
     assert not resting(desk)
+    desk.silent.clear()
+    desk.rejoin(desk.figures["web-2"])
+    assert not resting(desk)
 
 
 # -- what they are not used for -----------------------------------------------------------------------

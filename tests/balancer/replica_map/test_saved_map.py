@@ -16,6 +16,7 @@ from dws.protocol.releases import state_name
 from dws.sim.environment.disks import CatalogDisk
 from dws.stores.interface import Decision, KnownServer, PageChange
 from tests.balancer.desk import record
+from tests.seeds import seeds
 
 SERVERS = (1, 2, 3)
 QUICK = SaveSettings(append_s=1, step_s=1, step_pages=2, rewrite_min=5, settle_s=3, unsaved_max=4, retry_s=10)
@@ -99,7 +100,7 @@ def filled():
     return scene
 
 
-@pytest.mark.parametrize("seed", range(25))
+@pytest.mark.parametrize("seed", seeds(3, release=25))
 def test_saved_map_restores_the_catalog_state_after_every_write(seed):
     scene, rng = Scene(), Random(seed)
     for _ in range(150):

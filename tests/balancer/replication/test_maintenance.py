@@ -66,6 +66,7 @@ def test_drain_copies_pages_elsewhere_and_keeps_the_originals(desk: Desk) -> Non
     told = tell(desk, Drain("web-1"))
     assert (told.name, told.draining, told.to_move, told.to_move_bytes) == ("web-1", True, 6, 30)
     assert status_of(desk, "web-1").state == DRAINING
+    assert desk.figures["web-1"].no in desk.get(Locate(["/0"])).pages[0][4], "it still serves reads"
     assert sorted(copy_all(desk)) == [f"/{number}" for number in range(6)]
     server = status_of(desk, "web-1")
     assert server.draining and not server.to_move

@@ -9,7 +9,7 @@ from dws.balancer.core.events import Answered, Unanswered
 from dws.balancer.replication.over_replicated import TRANSITIONS
 from dws.protocol.limits import VERIFY_MAX_BYTES
 from dws.protocol.messages import Change, Copy, Drain, Drop, Dropped, Locate, Status, Stored, Verified, Verify
-from tests.balancer.desk import HASTY, Desk, Figure, record
+from tests.balancer.desk import HASTY, Desk, record
 
 QUIET = HASTY.garbage_s + 2.0
 
@@ -26,24 +26,11 @@ def three_copies(desk: Desk, name: str = "/a", number: int = 1) -> int:
     return version
 
 
-def verifications(desk: Desk) -> dict[str, Verify]:
-    """Who is asked to verify, taken off the desk."""
-    asks = [ask for ask in desk.asks if isinstance(ask.message, Verify)]
-    desk.asks = [ask for ask in desk.asks if ask not in asks]
-    return {desk.figure(ask.server).name: ask.message for ask in asks}
-
-
 def drops(desk: Desk) -> dict[str, list[tuple[str, int]]]:
     return {
         desk.figure(job.server).name: [(each.name, each.version) for each in job.message.records]
         for job in desk.take_jobs(Drop)
     }
-
-
-def loser(desk: Desk, name: str = "/a") -> Figure:
-    """Whose copy does not count."""
-    holders = desk.balancer.catalog.pages[name].holders
-    return next(each for each in desk.figures.values() if each.no not in holders)
 
 
 def holders(desk: Desk, name: str = "/a") -> list[int]:
@@ -135,14 +122,10 @@ def test_excess_copy_is_kept_if_page_or_holder_changes_during_verification(desk:
         case "superseded":
             desk.put(2, "/a", b"new", on=("web-1", "web-2"))
         case "is drained":
-            desk.ask(drain(stays.name))
+            desk.ask(Drain(stays.name))
             desk.fsync()
     watch.answer(second)
     assert not any(("/a", version) in records for records in drops(desk).values())
-
-
-def drain(name: str) -> Any:
-    return Drain(name)
 
 
 def test_copy_with_a_pending_drop_is_not_counted_and_repair_waits_for_the_drop(desk: Desk) -> None:

@@ -257,13 +257,13 @@ def test_repair_waits_for_free_space_and_reports_the_blocked_page(desk: Desk) ->
 # -- what becomes of an order ----------------------------------------------------------------------
 
 
-def test_repair_job_is_not_reissued_to_a_dead_target(desk: Desk) -> None:
-    desk.put(1, "/a", on=("web-1", "web-2", "web-3"))
+def test_repair_job_of_a_dead_target_goes_to_another_server(desk: Desk) -> None:
+    desk.put(1, "/a", on=("web-1", "web-2"))
     desk.die(desk.figures["web-1"])
     (first,) = repairs(desk)
     desk.die(desk.figure(first.server))
-    assert not [job for job in repairs(desk) if job.server == first.server and job.number > first.number]
-    desk.balancer.check()
+    (second,) = repairs(desk)
+    assert {route(desk, first), route(desk, second)} == {("web-2", "web-3"), ("web-2", "web-4")}
 
 
 def test_failed_repair_verifies_the_source_and_retries_pages_separately(desk: Desk) -> None:

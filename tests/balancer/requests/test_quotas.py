@@ -31,6 +31,7 @@ from dws.protocol.messages import (
 from dws.protocol.names import CONFIG_PREFIX
 from dws.tenancy.records import Bucket, Domain
 from tests.balancer.desk import HASTY, Desk, batch_id, page, record
+from tests.seeds import seeds
 from tests.tenancy.test_config import stored
 
 PART = "/_dws/s3/parts/shop/upload/00001"
@@ -138,7 +139,7 @@ def test_stream_gets_the_remaining_quota_and_fails_if_it_exceeds_it(shop: Shop, 
     assert shop.desk.outcome(number).state == "never" and shop.put("/shop/b", 70)
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", seeds(4, release=20))
 def test_racing_writers_never_exceed_the_quota(shop: Shop, seed: int) -> None:
     rng, uploading, fullest = Random(seed), [], 0
     for _ in range(150):

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -20,6 +21,7 @@ from patterns.mutex.group import ALGORITHMS, COORDINATOR, TOKEN_RING, Timing, co
 from patterns.mutex.interface import HELD, IDLE, Message, pack
 from patterns.mutex.resource import Resource
 from patterns.zeromq.mutex import FRAME_MAX_BYTES, HWM, MutexNode
+from patterns.zeromq.sockets import Monitor
 
 ROOT = Path(__file__).resolve().parents[3]
 REALM = b"R" * 16
@@ -195,13 +197,15 @@ def test_node_counts_invalid_messages_and_keeps_working(
 
 
 @of_coordinator
-def test_node_still_acquires_the_lock_after_an_oversized_frame(
+def test_oversized_frame_disconnects_its_sender_and_the_lock_still_works(
     group: Nodes, until: Until, sockets: Callable[..., zmq.Socket[bytes]]
 ) -> None:
     if group.nodes[0].endpoint.startswith("inproc"):
         pytest.skip("inproc has no bound on frames")
     attacker = sockets(zmq.PUSH, connect=group.nodes[0].endpoint)
-    attacker.send(bytes(FRAME_MAX_BYTES + 1))
+    with closing(Monitor(attacker)) as monitor:
+        attacker.send(bytes(FRAME_MAX_BYTES + 1))
+        until(lambda: zmq.EVENT_DISCONNECTED in monitor.events(), group.step)
     group.nodes[0].request()
     until(lambda: group.granted, group.step, group.later)
 

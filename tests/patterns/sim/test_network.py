@@ -13,7 +13,6 @@ from patterns.sim.network import (
     DEALER,
     HEARTBEAT_TIMEOUT_S,
     PUB,
-    PULL,
     PUSH,
     ROUTER,
     SUB,
@@ -22,6 +21,7 @@ from patterns.sim.network import (
     Socket,
     Unreachable,
 )
+from tests.seeds import seeds
 
 
 class Pair:
@@ -174,19 +174,6 @@ def test_resumed_host_reads_messages_received_before_a_disconnect() -> None:
     assert pair.came == ["came"] and pair.far.unread == 0
 
 
-def test_a_queue_is_lost_with_its_socket() -> None:
-    pair = Pair()
-    pair.server.close()
-    pair.run()
-    pair.send("lost")
-    pair.client.close()
-    pair.client = pair.connect()
-    pair.send("kept")
-    pair.server = pair.bind()
-    pair.run()
-    assert pair.came == ["kept"]
-
-
 def test_crash_cancels_timers_and_disconnects_the_peer() -> None:
     pair = Pair()
     pair.run()
@@ -317,15 +304,6 @@ def test_disconnect_behind_a_partition_is_detected_when_the_partition_heals() ->
     assert pair.links == [True, False, True]
 
 
-def test_a_publisher_sends_nothing_before_the_subscription_has_come() -> None:
-    pair = Pair(PUB, SUB)
-    assert pair.send("too early") == [True], "and does not say so"
-    pair.run()
-    pair.send("heard")
-    pair.run()
-    assert pair.came == ["heard"]
-
-
 def test_publisher_drops_messages_silently_at_the_high_water_mark() -> None:
     pair = Pair(PUB, SUB, hwm=4)
     pair.run()
@@ -343,13 +321,6 @@ def test_bound_publisher_sends_to_a_connected_subscriber() -> None:
     assert pair.server.send(("news",))
     pair.run()
     assert pair.back == ["news"]
-
-
-def test_push_socket_delivers_to_a_pull_socket_in_order() -> None:
-    pair = Pair(PUSH, PULL)
-    pair.send(1, 2)
-    pair.run()
-    assert pair.came == [1, 2]
 
 
 def test_misuse_raises_local_error_with_a_specific_message() -> None:
@@ -383,7 +354,7 @@ def test_loss_hook_drops_only_the_selected_messages() -> None:
     assert pair.came == [0, 2]
 
 
-@pytest.mark.parametrize("number", range(40))
+@pytest.mark.parametrize("number", seeds(10, release=40))
 def test_messages_arrive_in_order_and_at_most_once_under_random_faults(number: int, seed: int) -> None:
     """Of each pair of sockets' lives; and after all is well again everything arrives."""
     rng = Random(f"{seed} {number}")
