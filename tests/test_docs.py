@@ -38,7 +38,7 @@ CLI = ROOT / "docs" / "reference/cli.md"
 PYTHON = ROOT / "docs" / "guides/python.md"
 SETTINGS_PAGE = ROOT / "docs" / "reference" / "settings.md"
 PUBLIC_API = ROOT / "docs" / "reference" / "public-api.md"
-DOCS = [README, ROOT / "CONTRIBUTING.md", *PAGES]
+DOCS = [README, ROOT / "CONTRIBUTING.md", ROOT / "SECURITY.md", *PAGES]
 
 REFERENCE = re.compile(r"`([\w./-]+\.py)::([\w.]+)`")
 TOPS = "patterns|dws|loadgen|tests|docs|deploy|examples"
