@@ -16,6 +16,7 @@ import dws
 from dws.auth.keys import admin_key
 from dws.host import roster
 from dws.host.directory import HostDirectory
+from loadgen.drill.agent_process import has_exited
 from loadgen.drill.disks import SmallDisk
 from tests.launcher.cluster import Cluster, accepts_uploads, config_flags
 from tests.launcher.commands import run_dws, spawn_dws
@@ -128,14 +129,7 @@ class Host:
             nodes = psutil.Process(self.process.pid).children(recursive=True)
             self.process.kill()
             self.process.wait()
-            until(lambda: all(map(_is_gone, nodes)), "the nodes die with their agent")
-
-
-def _is_gone(process: psutil.Process) -> bool:
-    try:
-        return process.status() == psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return True
+            until(lambda: all(map(has_exited, nodes)), "the nodes die with their agent")
 
 
 class HostCluster(Cluster):
@@ -155,9 +149,8 @@ class HostCluster(Cluster):
     ) -> None:  # fmt: skip
         super().__init__(directory, None, settings)
         # No other cluster can get this network while the port that it is named after stays bound.
-        port = self._resources.enter_context(socket.create_server(("127.0.0.1", free_port()))).getsockname()[
-            1
-        ]
+        port = free_port()
+        self._resources.enter_context(socket.create_server(("127.0.0.1", port)))
         self.network = f"127.{100 + port // 256}.{port % 256}"
         self.hosts: list[Host] = []
         self._flags, self._variables = [*config_flags(settings), *flags], variables

@@ -92,10 +92,8 @@ def test_previous_commands_deploy_a_site_and_change_its_settings(shared_cluster,
 
     old_dws(shared_cluster, "bucket", "set", bucket, "--private", "--quota", "1MiB")
     assert admin.bucket(bucket).settings.quota_bytes == 1 << 20
-    page, token = (
-        f"{shared_cluster.gateway}/{bucket}/",
-        admin.create_access_key(bucket, read=[f"/{bucket}/"]).token,
-    )
+    page = f"{shared_cluster.gateway}/{bucket}/"
+    token = admin.create_access_key(bucket, read=[f"/{bucket}/"]).token
     assert (get(page).status_code, get(page, authorization=f"Bearer {token}").text) == (401, "first")
     old_dws(shared_cluster, "access-key", "revoke", bucket)
     assert get(page, authorization=f"Bearer {token}").status_code == 401
@@ -114,6 +112,7 @@ def test_three_hosts_are_upgraded_one_by_one_under_load(hosts, previous, old_dws
     with first.client(timeout_s=WITHIN_S) as client:
         pages = {"/large": os.urandom(3 << 20)}
         client.put(pages)
+        client.set_bucket("shop", quota_bytes=1 << 20)
         # The load passes through an old gateway twice, and then through a new one.
         for host, neighbor in zip(members, [*others, first], strict=True):
             with closing(Load(neighbor)) as load:
@@ -126,6 +125,7 @@ def test_three_hosts_are_upgraded_one_by_one_under_load(hosts, previous, old_dws
             pages |= {name: name.encode() for name in load.written}
             assert [get(it.url, host="shop.test").text for it in members] == ["shop"] * 3
         assert client.get_many(list(pages)) == pages
+        assert client.bucket("shop").settings.quota_bytes == 1 << 20
         until(
             lambda: all(len(it.holders) >= 2 for it in client.stat(list(pages))), "each page has two copies"
         )

@@ -52,9 +52,8 @@ def start_drill(flags: str, *, is_full=False, **variables) -> subprocess.Popen:
     """Start a drill, or skip the test if this machine cannot run it. `flags` begins with the fault."""
     name, _, rest = flags.partition(" ")
     fault = FAULTS.get(name.partition(",")[0])
-    if ("--layout" in rest or "--balancers" in rest or fault.balancers_least > 1) and not shutil.which(
-        "etcd"
-    ):
+    needs_etcd = "--layout" in rest or "--balancers" in rest or fault.balancers_least > 1
+    if needs_etcd and not shutil.which("etcd"):
         pytest.skip("there is no etcd (Debian: etcd-server)")
     if fault and issubclass(fault.cluster, HostsCluster | LineCluster) and os.geteuid() != 0:
         pytest.skip("network namespaces require root")
