@@ -12,25 +12,18 @@ from loadgen.reports.record import Limit
 from loadgen.reports.report import Baseline, Report
 from loadgen.reports.text import limit_marks, to_text
 from loadgen.timeline import Outage, Slice, coarser, outages, timeline
-
-NOTHING = Histogram().to_plain()
-
-
-def times(*seconds: float) -> Histogram:
-    made = Histogram()
-    for one in seconds:
-        made.record(one)
-    return made
+from tests.loadgen.helpers import histogram_of
 
 
 def interval(at_s: float, width_s: float = 1.0, requests: int = 0, failed: int = 0) -> Interval:
-    return Interval(at_s, width_s, requests, failed, requests, requests, times(*[0.01] * requests).to_plain())
+    latency = histogram_of([0.01] * requests).to_plain()
+    return Interval(at_s, width_s, requests, failed, requests, requests, latency)
 
 
 def client(
     number: int = 0, cpu_s: float = 1.0, late: Histogram | None = None, took_s: float = 0.01
 ) -> ClientResult:
-    tally = Tally(1000, 1000, 1000, [], times(*[took_s] * 1000).to_plain())
+    tally = Tally(1000, 1000, 1000, [], histogram_of([took_s] * 1000).to_plain())
     return ClientResult(number, 10.0, cpu_s, {"download": tally}, {}, late.to_plain() if late else None)
 
 
@@ -63,11 +56,10 @@ def test_slices_without_requests_have_no_percentile_and_gaps_are_filled() -> Non
 
 
 def test_timeline_refuses_intervals_with_out_of_range_values() -> None:
-    for wrong in (interval(1e12, 0.001), Interval(0.0, 1.0, 1, 0, 1, 1, times(0.1).to_plain())):
-        wrong.latency.buckets = wrong.latency.buckets or [(10**9, 1)]
-        if wrong.at_s == 0:
-            wrong.latency.buckets = [(10**9, 1)]
-        with pytest.raises(ValueError):
+    bad_bucket = interval(0.0, requests=1)
+    bad_bucket.latency.buckets = [(10**9, 1)]
+    for wrong, message in ((interval(1e12, 0.001), "the timeline needs"), (bad_bucket, "bucket")):
+        with pytest.raises(ValueError, match=message):
             timeline([ClientResult(0, 1.0, 0, {}, {}, None, [wrong])])
 
 
@@ -116,7 +108,7 @@ def test_outage_is_clipped_to_the_end_of_the_run() -> None:
 
 def test_availability_reports_the_success_rate_and_the_downtime() -> None:
     parts = [interval(0.0, 1.0, 9), interval(1.0, 1.0, 0, 1)]
-    tally = Tally(9, 9, 9, [Failure("TimedOut", 1, 1.5, "no")], times(*[0.01] * 9).to_plain())
+    tally = Tally(9, 9, 9, [Failure("TimedOut", 1, 1.5, "no")], histogram_of([0.01] * 9).to_plain())
     one = ClientResult(0, 2.0, 0.1, {"download": tally}, {}, None, parts)
     report = Report("2030-01-01", "t", Plan(clients=1), 1, [], False, [one])
     found = summarise(report).availability
@@ -190,12 +182,12 @@ def test_saturated_client_process_makes_the_generator_the_bottleneck() -> None:
 
 @pytest.mark.parametrize(("late_s", "by"), [(0.001, "rate"), (0.02, "generator")])
 def test_late_sends_make_a_busy_generator_the_bottleneck(late_s: float, by: str) -> None:
-    late = times(*[0.0001] * 97, *[late_s] * 3)
+    late = histogram_of([0.0001] * 97 + [late_s] * 3)
     assert limit(client(cpu_s=6.0, late=late), rate=100.0).by == by
 
 
 def test_late_sends_of_an_idle_generator_are_attributed_to_threads() -> None:
-    found = limit(client(cpu_s=1.0, late=times(*[0.0001] * 97, *[0.02] * 3)), rate=100.0)
+    found = limit(client(cpu_s=1.0, late=histogram_of([0.0001] * 97 + [0.02] * 3)), rate=100.0)
     assert (found.by, found.is_capacity) == ("threads", False)
     assert "3.0% of requests" in found.because[0] and "mostly idle" in found.because[0]
 
@@ -216,11 +208,11 @@ def test_capacity_verdict_notes_that_nodes_were_not_measured() -> None:
 
 
 def test_one_percent_of_late_sends_is_tolerated() -> None:
-    assert limit(client(late=times(*[0.0001] * 99, 1.0)), rate=100.0).by == "rate"
+    assert limit(client(late=histogram_of([0.0001] * 99 + [1.0])), rate=100.0).by == "rate"
 
 
 def test_thread_count_is_the_bottleneck_if_all_threads_are_waiting() -> None:
-    found = limit(client(late=times(*[0.02] * 100), took_s=0.0395), rate=100.0)
+    found = limit(client(late=histogram_of([0.02] * 100), took_s=0.0395), rate=100.0)
     assert found.by == "threads"
     assert "more threads" in found.because[0]
 

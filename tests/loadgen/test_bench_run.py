@@ -38,9 +38,9 @@ def small(data: Path, *more: str) -> list[str]:
 
 def test_small_run_measures_all_selected_keys_and_is_marked_unreliable(tmp_path: Path) -> None:
     made = tmp_path / "bench.json"
-    keys = ["echo", "lookup-1", "lookup-10", "read-10", "put-100", "up", "down", "tasks-put", "threads-read"]
+    keys = ["echo", "lookup-1", "lookup-10", "read-10", "put-100", "up", "down", "threads-read", "tasks-put"]
     keys.append("s3-written")
-    only = [word for key in keys for word in ("--only", key)]
+    only = [word for key in sorted(keys) for word in ("--only", key)]
     # Long enough for each to get something done on a machine that is busy.
     files = ["--json", str(made), "--html", str(tmp_path / "bench.html")]
     with running(*small(tmp_path, *only, *files, "--seconds", "2")) as process:
@@ -49,7 +49,7 @@ def test_small_run_measures_all_selected_keys_and_is_marked_unreliable(tmp_path:
     assert "UNRELIABLE RESULTS" in out and "small: --small uses reduced" in out
     result = json.loads(made.read_text("utf-8"))
     by_key = {one["key"]: one for one in result["series"]}
-    assert [one["key"] for one in result["series"]] == sorted(keys, key=list(by_key).index)
+    assert [one["key"] for one in result["series"]] == keys, "the order of the flags does not matter"
     assert all(
         len(one["rates"]) == 1 and one["rates"][0] > 0 and not one["bad"] for one in by_key.values()
     ), by_key

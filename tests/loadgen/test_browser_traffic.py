@@ -2,7 +2,6 @@
 
 import gzip
 import shutil
-import threading
 from collections import Counter
 from collections.abc import Iterator
 from functools import cache
@@ -20,6 +19,7 @@ from loadgen.bench.run import SMALL, Run
 from loadgen.bench.site_files import FILE_MAX_BYTES, FILE_MIN_BYTES, precompress, read_site, write_files
 from loadgen.bench.stages import measure_round
 from loadgen.bench.traffic import VISITORS, Browsers, draw_by_zipf, draw_each_once, draw_evenly
+from tests.loadgen.helpers import serving
 
 URL = "http://127.0.0.1:8080/docs"
 PAGES = [f"/{number}.html" for number in range(100)]
@@ -168,12 +168,8 @@ class Handler(BaseHTTPRequestHandler):
 
 @pytest.fixture
 def site() -> Iterator[Site]:
-    with Site() as server:
-        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
-        thread.start()
+    with Site() as server, serving(server):
         yield server
-        server.shutdown()
-        thread.join()
 
 
 def check_site(site: Site) -> dict[str, str]:

@@ -7,23 +7,20 @@ import pytest
 
 from loadgen import cli_reports, scale
 from loadgen.cli import main
-from loadgen.histogram import Histogram
 from loadgen.measured import ClientResult, Tally
 from loadgen.plan import Plan
 from loadgen.reports import scaling
 from loadgen.reports.report import Report, from_json, to_json
 from loadgen.reports.scaling import Scaling, Step
+from tests.loadgen.helpers import times_ms
 
 #: (web servers, what was the limit)
 LIMITED = ((1, "generator"), (2, "cluster"), (4, "machine"), (8, "threads"))
 
 
 def saved(path: Path, started: str = "2030-01-01T00:00:00+00:00", **plan: Any) -> str:
-    times = Histogram()
-    times.record(0.01)
-    clients = [
-        ClientResult(0, 1.0, 0.1, {"download": Tally(1, 10, 1000, [], times.to_plain())}, {"web-1": 10})
-    ]
+    tally = Tally(1, 10, 1000, [], times_ms(10).to_plain())
+    clients = [ClientResult(0, 1.0, 0.1, {"download": tally}, {"web-1": 10})]
     made = Report(started, "test", Plan(clients=1, **plan), 100, ["web-1"], False, clients)
     path.write_bytes(to_json(made))
     return str(path)

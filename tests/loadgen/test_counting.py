@@ -46,13 +46,13 @@ def test_failure_kinds_and_message_lengths_are_bounded() -> None:
             self.kind = f"odd {number}"
 
     counts, _ = counting()
-    for number in range(1000):
+    for number in [0, *range(999)]:
         counts.has_failed("download", 1001.0, 1002.0, Odd(number))
     failures = counts.measured["download"].failures
     assert len(failures) == 101
     assert sum(one.count for one in failures.values()) == counts.measured["download"].failed == 1000
     assert all(len(one.first) <= 300 and "\n" not in one.first for one in failures.values())
-    assert failures["odd 0"].at_s == 1.0
+    assert (failures["odd 0"].count, failures["odd 0"].at_s) == (2, 1.0)
 
 
 def test_memory_does_not_grow_with_the_number_of_requests() -> None:

@@ -9,16 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from loadgen.histogram import LONGEST_S, SHORTEST_S, Histogram, Plain, from_plain, merged
+from tests.loadgen.helpers import histogram_of
 
 TIMES = st.lists(st.floats(SHORTEST_S, LONGEST_S), min_size=1, max_size=200)
 PERCENTS = (0, 1, 50, 90, 99, 99.9, 100)
-
-
-def recorded(times: list[float]) -> Histogram:
-    made = Histogram()
-    for time in times:
-        made.record(time)
-    return made
 
 
 def exact(times: list[float], percent: float) -> float:
@@ -27,14 +21,14 @@ def exact(times: list[float], percent: float) -> float:
 
 @given(TIMES)
 def test_a_percentile_is_within_one_percent_of_the_exact_one(times: list[float]) -> None:
-    histogram = recorded(times)
+    histogram = histogram_of(times)
     for percent in PERCENTS:
         assert histogram.percentile(percent) == pytest.approx(exact(times, percent), rel=0.01)
 
 
 @given(TIMES)
 def test_the_extremes_the_count_and_the_mean_are_exact(times: list[float]) -> None:
-    histogram = recorded(times)
+    histogram = histogram_of(times)
     assert histogram.least_s == min(times)
     assert histogram.most_s == histogram.percentile(100) == max(times)
     assert histogram.count == len(times)
@@ -43,8 +37,8 @@ def test_the_extremes_the_count_and_the_mean_are_exact(times: list[float]) -> No
 
 @given(st.lists(TIMES, max_size=5))
 def test_merged_histogram_equals_a_histogram_of_all_samples(parts: list[list[float]]) -> None:
-    together = merged(map(recorded, parts))
-    whole = recorded([time for part in parts for time in part])
+    together = merged(map(histogram_of, parts))
+    whole = histogram_of([time for part in parts for time in part])
     assert together.to_plain().buckets == whole.to_plain().buckets
     assert [together.percentile(percent) for percent in PERCENTS] == [
         whole.percentile(percent) for percent in PERCENTS
@@ -53,12 +47,12 @@ def test_merged_histogram_equals_a_histogram_of_all_samples(parts: list[list[flo
 
 @given(TIMES)
 def test_histogram_round_trips_through_json(times: list[float]) -> None:
-    plain = recorded(times).to_plain()
+    plain = histogram_of(times).to_plain()
     read = msgspec.json.decode(msgspec.json.encode(plain), type=Plain)
     again = from_plain(read)
     assert again.to_plain() == plain
     assert [again.percentile(percent) for percent in PERCENTS] == [
-        recorded(times).percentile(percent) for percent in PERCENTS
+        histogram_of(times).percentile(percent) for percent in PERCENTS
     ]
 
 
@@ -70,15 +64,15 @@ def test_empty_histogram_reports_zeros() -> None:
 
 @pytest.mark.parametrize("time", [0.0, -1.0, float("nan")])
 def test_zero_negative_and_nan_times_are_clamped_to_the_minimum(time: float) -> None:
-    assert recorded([time]).percentile(50) == SHORTEST_S
+    assert histogram_of([time]).percentile(50) == SHORTEST_S
 
 
 def test_huge_and_infinite_times_are_clamped_to_the_maximum() -> None:
-    assert recorded([1e9, float("inf")]).percentile(50) == LONGEST_S
+    assert histogram_of([1e9, float("inf")]).percentile(50) == LONGEST_S
 
 
 def test_histogram_memory_does_not_grow_with_the_sample_count() -> None:
-    few, many = recorded([0.001]), recorded([0.001 + number / 1000 for number in range(20_000)])
+    few, many = histogram_of([0.001]), histogram_of([0.001 + number / 1000 for number in range(20_000)])
     assert sys.getsizeof(many._counts) == sys.getsizeof(few._counts)
     assert len(many.to_plain().buckets) < 1000
 

@@ -8,7 +8,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from loadgen.histogram import Histogram
 from loadgen.measured import (
     BookEntry,
     ClientResult,
@@ -26,19 +25,13 @@ from loadgen.reports.html_charts import Axis, Bar, Line, bars, line_chart, linea
 from loadgen.reports.html_compare import to_html as compared_html
 from loadgen.reports.html_report import to_html
 from loadgen.reports.report import Check, Report, from_json, summarise, to_json
+from tests.loadgen.helpers import times_ms
 
 HOSTILE = "<script>alert('x')</script>\"'&\x00\x1b[31m"
 
 
-def times(*milliseconds: float) -> Histogram:
-    made = Histogram()
-    for time in milliseconds:
-        made.record(time / 1000)
-    return made
-
-
 def interval(at_s: float, requests: int, failed: int = 0) -> Interval:
-    latency = times(*[5.0] * requests).to_plain()
+    latency = times_ms(*[5.0] * requests).to_plain()
     return Interval(at_s, 0.5, requests, failed, requests * 10, requests * 1000, latency)
 
 
@@ -52,11 +45,11 @@ def node(name: str, **fields: Any) -> NodeUse:
 def report(name: str = "web-1", **fields: Any) -> Report:
     failures = [Failure(f"Timed{name}", 3, 4.2, f"no answer from {name}")]
     tallies = {
-        "download": Tally(180, 1800, 180_000, failures, times(*range(1, 181)).to_plain()),
-        "upload": Tally(20, 200, 20_000, [], times(*range(1, 21)).to_plain()),
+        "download": Tally(180, 1800, 180_000, failures, times_ms(*range(1, 181)).to_plain()),
+        "upload": Tally(20, 200, 20_000, [], times_ms(*range(1, 21)).to_plain()),
     }
     intervals = [interval(at / 2, 0 if 8 <= at < 11 else 20, 1 if at == 8 else 0) for at in range(20)]
-    client = ClientResult(0, 10.0, 3.0, tallies, {name: 2000}, times(0.1).to_plain(), intervals, 10.5)
+    client = ClientResult(0, 10.0, 3.0, tallies, {name: 2000}, times_ms(0.1).to_plain(), intervals, 10.5)
     fields.setdefault("plan", Plan(clients=1, rate=20.0, request="mixed"))
     fields.setdefault("machine", Machine(64, 2**34, "3.11", name, "27.0", "4.3.5", 0.5))
     return Report(

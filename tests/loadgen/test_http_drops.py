@@ -3,7 +3,6 @@
 import json
 import select
 import socket
-import time
 from contextlib import closing
 from functools import partial
 from http.client import IncompleteRead, RemoteDisconnected
@@ -22,8 +21,8 @@ from loadgen.reports.report import from_json, to_json
 from loadgen.reports.text import to_text
 from loadgen.reports.thresholds import check, parse
 from loadgen.talk import Work
-from loadgen.worker import Team
-from tests.loadgen.test_http_loop import OK, Raw, ran, url
+from tests.loadgen.helpers import finished
+from tests.loadgen.test_http_loop import OK, Raw, ran, respond_with, url
 from tests.loadgen.test_report import client, report
 
 __all__ = ["url"]
@@ -33,19 +32,8 @@ EARLY_HINTS = b"HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n"
 WITHIN_S = 30.0
 
 
-def respond_with(*responses: bytes) -> None:
-    """Make the server use these responses in rotation. An empty response drops the request."""
-    Raw.answer = staticmethod(lambda request: responses[(len(Raw.seen) - 1) % len(responses)])
-
-
 def failures(result: ClientResult) -> dict[str, int]:
     return {failure.label: failure.count for failure in result.tallies["download"].failures}
-
-
-def finish(team: Team) -> ClientResult:
-    team.go(time.monotonic())
-    team.join()
-    return team.result()
 
 
 @pytest.mark.parametrize("method", ["POST", "PATCH", "PURGE"])
@@ -94,9 +82,7 @@ def test_connection_that_was_closed_while_idle_is_replaced_without_a_drop(
         patch.setattr(Raw, "handle", lambda self: None)
         load = open_load(work, 0)
         assert select.select([load.poller], [], [], WITHIN_S)[0]
-    team = Team(work, lambda work, thread: load)
-    assert team.prepare() is None
-    result = finish(team)
+    result = finished(work, lambda work, thread: load).result()
     assert (len(Raw.seen), failures(result), result.drops) == (1, {}, Drops(0, 0))
 
 
@@ -143,9 +129,7 @@ def test_head_keeps_its_connection_if_the_response_allows_it(
 def test_page_scenario_reports_its_retries(url: str) -> None:
     respond_with(OK, b"")
     work = Work(Plan(count=3, threads=1, clients=1, files=1), 0, "", WITHIN_S, ["/a"], [], "", url)
-    team = Team(work, partial(HttpScenario, names={}))
-    assert team.prepare() is None
-    result = finish(team)
+    result = finished(work, partial(HttpScenario, names={})).result()
     assert (failures(result), result.drops) == ({}, Drops(2, 2))
 
 

@@ -17,15 +17,15 @@ from loadgen.http_requests import requests_of
 from loadgen.measured import ClientResult
 from loadgen.plan import Plan, Stage
 from loadgen.talk import Work
-from loadgen.worker import Team
 from tests.http.certificates import made
+from tests.loadgen.helpers import prepared, serving
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nyes"
 
 
 class Raw(socketserver.BaseRequestHandler):
-    """Answers each request with what `answer` makes of it, and the connection's first with `first`. Empty: it
-    closes without a word. It closes, too, where an answer says so, or has no length."""
+    """Answers each request with what `answer` makes of it. It closes the connection if the answer
+    is empty, says "close", or has no length."""
 
     answer: ClassVar[Callable[[bytes], bytes]] = staticmethod(lambda request: OK)
     seen: ClassVar[list[bytes]] = []
@@ -62,12 +62,8 @@ class Server(socketserver.ThreadingTCPServer):
 @pytest.fixture
 def url() -> Iterator[str]:
     Raw.answer, Raw.seen, Raw.connections = staticmethod(lambda request: OK), [], 0
-    with Server(("127.0.0.1", 0), Raw) as server:
-        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
-        thread.start()
-        yield f"http://127.0.0.1:{server.server_address[1]}"
-        server.shutdown()
-        thread.join()
+    with Server(("127.0.0.1", 0), Raw) as server, serving(server) as address:
+        yield address
 
 
 def ran(url: str, count: int = 20, threads: int = 2, timeout_s: float = 30.0, **how: Any) -> ClientResult:
@@ -76,12 +72,16 @@ def ran(url: str, count: int = 20, threads: int = 2, timeout_s: float = 30.0, **
         count=count, threads=threads, clients=1, files=1, rate=how.pop("rate", None), **how.pop("plan", {})
     )
     work = Work(plan, 0, "", 30.0, [], [], "", requests=requests_of(url, **how))
-    team = Team(work, open_load)
-    assert team.prepare() is None
+    team = prepared(work, open_load)
     work.timeout_s = timeout_s
     team.go(time.monotonic())
     team.join()
     return team.result()
+
+
+def respond_with(*responses: bytes) -> None:
+    """Make the server use these responses in rotation. An empty response drops the request."""
+    Raw.answer = staticmethod(lambda request: responses[(len(Raw.seen) - 1) % len(responses)])
 
 
 def lines() -> list[str]:
@@ -121,13 +121,13 @@ def test_request_has_the_expected_method_headers_and_body(url: str) -> None:
     ids=["chunked", "closed", "without a length", "after a hint"],
 )
 def test_response_body_is_read_completely_with_each_framing(url: str, answer: bytes) -> None:
-    Raw.answer = staticmethod(lambda request: answer)
+    respond_with(answer)
     tally = ran(url).tallies["download"]
     assert (tally.requests, tally.bytes, tally.failures) == (20, 60, [])
 
 
 def test_head_response_is_read_without_a_body(url: str) -> None:
-    Raw.answer = staticmethod(lambda request: OK.removesuffix(b"yes"))
+    respond_with(OK.removesuffix(b"yes"))
     tally = ran(url, method="head").tallies["download"]
     assert (tally.requests, tally.bytes, tally.failures) == (20, 0, [])
 
@@ -149,7 +149,7 @@ def test_head_response_is_read_without_a_body(url: str) -> None:
 def test_error_status_or_malformed_response_counts_as_a_failure(
     url: str, answer: bytes, kind: str, said: str
 ) -> None:
-    Raw.answer = staticmethod(lambda request: answer)
+    respond_with(answer)
     tally = ran(url).tallies["download"]
     assert [(one.kind, one.count) for one in tally.failures] == [(kind, 20)]
     assert said in tally.failures[0].first
@@ -200,9 +200,7 @@ def test_https_url_uses_tls_and_verifies_the_certificate_unless_insecure(
         ran(url.replace("http:", "https:"))
     trusting = Access(cacert=str(tmp_path / "one.pem"))
     assert ran(url.replace("http://127.0.0.1", "https://localhost"), access=trusting).statuses == {"200": 20}
-    Raw.answer = staticmethod(
-        lambda request: b"HTTP/1.1 200 OK\r\nContent-Length: 50000\r\n\r\n" + b"x" * 50000
-    )
+    respond_with(b"HTTP/1.1 200 OK\r\nContent-Length: 50000\r\n\r\n" + b"x" * 50000)
     tally = ran(url.replace("http:", "https:"), access=Access(insecure=True)).tallies["download"]
     assert (tally.requests, tally.bytes, tally.failures) == (20, 1_000_000, [])
 
@@ -226,7 +224,7 @@ def test_https_url_uses_tls_and_verifies_the_certificate_unless_insecure(
 def test_response_is_checked_against_status_and_body_expectations(
     url: str, answer: bytes, expect: list[str], kinds: list[str]
 ) -> None:
-    Raw.answer = staticmethod(lambda request: answer)
+    respond_with(answer)
     assert [one.kind for one in ran(url, count=2, expect=expect).tallies["download"].failures] == kinds
 
 

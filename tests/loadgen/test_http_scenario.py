@@ -1,7 +1,6 @@
 """Pages over HTTP, against a server in a thread: redirects, digests, kept connections, what is no answer."""
 
 import json
-import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import ClassVar
@@ -14,6 +13,7 @@ from loadgen.http_scenario import HttpError, HttpScenario, Links, check_url, ser
 from loadgen.plan import Plan, PlanError
 from loadgen.runner import RunError, survey
 from loadgen.talk import Work
+from tests.loadgen.helpers import serving
 
 
 class Site(BaseHTTPRequestHandler):
@@ -53,13 +53,8 @@ class Site(BaseHTTPRequestHandler):
 @pytest.fixture
 def url() -> Iterator[str]:
     Site.answers, Site.seen, Site.tokens, Site.closes = {}, [], [], False
-    with ThreadingHTTPServer(("127.0.0.1", 0), Site) as server:
-        server.daemon_threads = True
-        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
-        thread.start()
-        yield f"http://127.0.0.1:{server.server_port}"
-        server.shutdown()
-        thread.join()
+    with ThreadingHTTPServer(("127.0.0.1", 0), Site) as server, serving(server) as address:
+        yield address
 
 
 @pytest.fixture
@@ -94,8 +89,8 @@ def test_token_is_not_forwarded_on_a_redirect_to_another_host(
 
 
 def test_redirect_is_followed_and_the_page_is_counted_for_its_server(url: str) -> None:
-    netloc = url.removeprefix("http://")
-    Site.answers.update({"/a": (307, {"Location": f"{url}/there"}, b""), "/there": page(b"page")})
+    netloc = url.replace("http://127.0.0.1", "localhost")
+    Site.answers.update({"/a": (307, {"Location": f"http://{netloc}/there"}, b""), "/there": page(b"page")})
     scenario = HttpScenario(Work(Plan(), 0, "", 30.0, ["/a"] * 10, [], "", url), 0, {netloc: "web-1"})
     assert scenario.perform(["/a"]).bytes == 4
     assert scenario.served == {"web-1": 1}

@@ -5,24 +5,22 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from loadgen.histogram import Histogram, from_plain
 from loadgen.measured import ClientResult, Machine, NodeSample, NodeUse, Tally
 from loadgen.plan import Plan
 from loadgen.reports.comparing import compare, speed_up
 from loadgen.reports.comparing import to_text as comparison_text
 from loadgen.reports.merging import merge
 from loadgen.reports.report import Report, ReportError, from_json, summarise, to_json
+from tests.loadgen.helpers import times_ms
 
 NAMES = ("a.json", "b.json")
 MACHINE = Machine(2, 1 << 30, "3.11", "Linux", "27", "4.3.5", 0.1)
 
 
 def report(
-    *times_ms: float, elapsed_s: float = 2.0, started: str = "2030-01-01T00:00:00+00:00", **fields: Any
+    *took_ms: float, elapsed_s: float = 2.0, started: str = "2030-01-01T00:00:00+00:00", **fields: Any
 ) -> Report:
-    times = Histogram()
-    for one in times_ms:
-        times.record(one / 1000)
+    times = times_ms(*took_ms)
     tally = Tally(times.count, times.count * 10, times.count * 1000, [], times.to_plain())
     client = ClientResult(0, elapsed_s, 0.5, {"download": tally}, {"web-1": 10}, turnaround_s=elapsed_s)
     fields.setdefault("plan", Plan(clients=1))
@@ -156,7 +154,6 @@ def test_comparison_does_not_warn_of_different_seeds() -> None:
 def test_comparison_with_an_empty_run_has_no_speed_up() -> None:
     empty = replace(report(), clients=[])
     assert speed_up(compare(empty, report(1.0), NAMES)) is None
-    assert from_plain(Histogram().to_plain()).count == 0
 
 
 def test_http_and_zeromq_runs_compare_with_a_caveat_and_cannot_be_merged() -> None:

@@ -1,6 +1,5 @@
 """Stages and think time: who asks when, and that waiting on purpose is neither response time nor outage."""
 
-import time
 from math import inf
 from typing import Any
 
@@ -11,7 +10,7 @@ from loadgen.plan import Plan
 from loadgen.scenarios import Done, Scenario
 from loadgen.talk import Work
 from loadgen.timeline import Outage, Slice, outages
-from loadgen.worker import Team
+from tests.loadgen.helpers import finished
 
 
 @pytest.mark.parametrize(
@@ -46,11 +45,7 @@ def test_think_time_is_excluded_from_response_time() -> None:
             return Done()
 
     plan = Plan(count=3, threads=1, clients=1, think_s=(0.01, 0.01))
-    team = Team(Work(plan, 0, "", 30.0, [], [], ""), Reader)
-    assert team.prepare() is None
-    team.go(time.monotonic())
-    team.join()
-    result = team.result()
+    result = finished(Work(plan, 0, "", 30.0, [], [], ""), Reader).result()
     assert result.tallies["download"].requests == 3
     assert result.thought_s >= 0.03
     assert result.tallies["download"].latency.total_s <= result.elapsed_s - result.thought_s - 0.02

@@ -12,7 +12,7 @@ from loadgen.plan import Kind, Plan
 from loadgen.router_scenario import NUMBER_BYTES, EchoScenario, RouterScenario
 from loadgen.scenarios import Done
 from loadgen.talk import Work
-from loadgen.worker import Team
+from tests.loadgen.helpers import finished, prepared
 from tests.waiting import until
 
 Socket = zmq.Socket[bytes]
@@ -75,10 +75,7 @@ def loaded(
     timeout_s: float = 30.0,
 ) -> ClientResult:
     work = Work(plan, 0, service.endpoint, timeout_s, [], [], "")
-    team = Team(work, lambda work, thread: scenario(work, thread, context))
-    assert team.prepare() is None
-    team.go(time.monotonic() + plan.warmup_s)
-    team.join()
+    team = finished(work, lambda work, thread: scenario(work, thread, context))
     assert team.fault() is None
     return team.result()
 
@@ -236,10 +233,7 @@ def test_all_requests_to_an_unreachable_service_fail(context: "zmq.Context[Socke
             self.socket.setsockopt(zmq.IMMEDIATE, 1)
 
     work = Work(echo_plan(count=4, window=2), 0, "tcp://127.0.0.1:9", 0.2, [], [], "")
-    team = Team(work, lambda work, thread: Nowhere(work, thread, context))
-    assert team.prepare() is None
-    team.go(time.monotonic())
-    team.join()
+    team = finished(work, lambda work, thread: Nowhere(work, thread, context))
     assert set(kinds_of(team.result())) <= {"TimedOut", "NotSent"}
     assert sum(kinds_of(team.result()).values()) == 4
 
@@ -247,8 +241,7 @@ def test_all_requests_to_an_unreachable_service_fail(context: "zmq.Context[Socke
 def test_stopping_a_pipelined_run_causes_no_failures(serve: Serve, context: "zmq.Context[Socket]") -> None:
     service = serve(echo)
     work = Work(echo_plan(count=10**9, window=5), 0, service.endpoint, 30.0, [], [], "")
-    team = Team(work, lambda work, thread: EchoScenario(work, thread, context))
-    assert team.prepare() is None
+    team = prepared(work, lambda work, thread: EchoScenario(work, thread, context))
     team.go(time.monotonic())
     until(lambda: team.progress().requests >= 100, "a hundred requests")
     team.stop()

@@ -7,7 +7,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from loadgen.histogram import Histogram
 from loadgen.plan import Plan
 from loadgen.reports.analysis import even, server_shares
 from loadgen.reports.report import (
@@ -24,17 +23,11 @@ from loadgen.reports.report import (
     to_json,
 )
 from loadgen.reports.text import table, to_text
-
-
-def times(*milliseconds: float) -> Histogram:
-    made = Histogram()
-    for time in milliseconds:
-        made.record(time / 1000)
-    return made
+from tests.loadgen.helpers import times_ms
 
 
 def tally(requests: int = 3, failures: list[Failure] | None = None, **fields: Any) -> Tally:
-    latency = times(*range(1, requests + 1)).to_plain()
+    latency = times_ms(*range(1, requests + 1)).to_plain()
     return Tally(requests, requests * 10, requests * 1000, failures or [], latency, **fields)
 
 
@@ -80,9 +73,10 @@ def test_failures_are_merged_by_kind_and_keep_the_earliest_example() -> None:
     assert found == [Failure("TimedOut", 3, 3.0, "early"), Failure("NotFound", 1, 1.0, "no")]
 
 
-def test_merging_the_same_failures_twice_gives_equal_results() -> None:
+def test_merging_failures_does_not_modify_its_input() -> None:
     measured = [Failure("TimedOut", 2, 5.0, "a"), Failure("TimedOut", 2, 4.0, "b")]
-    assert merge_failures(measured) == merge_failures(measured)
+    assert merge_failures(measured) == [Failure("TimedOut", 4, 4.0, "b")]
+    assert measured == [Failure("TimedOut", 2, 5.0, "a"), Failure("TimedOut", 2, 4.0, "b")]
 
 
 def test_a_server_that_served_nothing_counts_in_the_mean() -> None:
@@ -122,7 +116,7 @@ def test_run_interrupted_before_any_request_is_not_reported_as_failed() -> None:
 
 def test_report_round_trips_through_json() -> None:
     failed = tally(failures=[Failure("TimedOut", 2, 1.5, "no answer")])
-    whole = report(client(0, tallies={"download": failed}, late=times(0.1).to_plain()))
+    whole = report(client(0, tallies={"download": failed}, late=times_ms(0.1).to_plain()))
     text = to_json(whole)
     read = from_json(text)
     assert read.summary == summarise(whole)
@@ -245,7 +239,7 @@ def test_text_report_describes_open_and_closed_loop_loads() -> None:
     assert "from each request's start" in closed
     assert "Failures: none." in closed
     assert "busiest: 1.333 times the mean" in closed
-    opened = to_text(report(client(0, late=times(0.1, 0.2).to_plain()), plan=Plan(rate=50.0, clients=1)))
+    opened = to_text(report(client(0, late=times_ms(0.1, 0.2).to_plain()), plan=Plan(rate=50.0, clients=1)))
     assert "open loop, 50 requests per second: 1 client × 4 threads" in opened
     assert "from each request's scheduled start" in opened
     assert "send delay" in opened

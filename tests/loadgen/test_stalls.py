@@ -1,18 +1,15 @@
 """What a closed load hides is said, with what an open one would have shown."""
 
-from loadgen.histogram import Histogram
 from loadgen.plan import Plan
 from loadgen.reports.analysis import hidden
 from loadgen.reports.report import ClientResult, Report, Tally
 from loadgen.reports.text import to_text
+from tests.loadgen.helpers import histogram_of
 
 
 def report(times_s: list[float], rate: float | None = None) -> Report:
     """Of 10 s on 8 connections."""
-    times = Histogram()
-    for time_s in times_s:
-        times.record(time_s)
-    tally = Tally(len(times_s), 0, 0, [], times.to_plain())
+    tally = Tally(len(times_s), 0, 0, [], histogram_of(times_s).to_plain())
     plan = Plan(count=None, duration_s=10.0, clients=1, threads=8, rate=rate)
     clients = [ClientResult(0, 10.0, 1.0, {"download": tally}, {})]
     return Report("2030-01-01", "test", plan, 0, [], False, clients, http="http://h/", target="server")

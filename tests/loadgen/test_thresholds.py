@@ -3,24 +3,20 @@
 import msgspec
 import pytest
 
-from loadgen.histogram import Histogram
 from loadgen.measured import ClientResult, Failure, Tally
 from loadgen.plan import Plan
 from loadgen.reports.report import Report
 from loadgen.reports.thresholds import Threshold, ThresholdError, check, parse
+from tests.loadgen.helpers import times_ms
 
 
 def report(failed: int = 0, requests: int = 100) -> Report:
     """Response times of 1 … 100 ms."""
-    times = Histogram()
-    for number in range(requests):
-        times.record((number + 1) / 1000)
+    times = times_ms(*range(1, requests + 1))
     failures = [Failure("TimedOut", failed, 0.5, "no answer")] if failed else []
     tally = Tally(requests, requests * 10, requests * 1000, failures, times.to_plain())
-    late = Histogram()
-    late.record(0.002)
     client = ClientResult(
-        0, 2.0, 0.5, {"upload": tally}, {"web-1": 600, "web-2": 400}, late.to_plain(), turnaround_s=2.5
+        0, 2.0, 0.5, {"upload": tally}, {"web-1": 600, "web-2": 400}, times_ms(2).to_plain(), turnaround_s=2.5
     )
     return Report("2030-01-01T00:00:00+00:00", "t", Plan(clients=1), 100, ["web-1", "web-2"], False, [client])
 

@@ -1,7 +1,6 @@
 """Traces and lists of names: what is recorded is what is read, in order; what is none is refused."""
 
 import json
-import time
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -22,7 +21,7 @@ from loadgen.traces import (
     read_names,
     read_trace,
 )
-from loadgen.worker import Team
+from tests.loadgen.helpers import finished
 
 NAMES = [f"/p/{number}" for number in range(50)]
 
@@ -56,10 +55,7 @@ def ran(work: Work) -> list[Pages]:
         made.append(Pages(work, thread, turns))
         return made[-1]
 
-    team = Team(work, scenario)
-    assert team.prepare() is None
-    team.go(time.monotonic() + work.plan.warmup_s)
-    team.join()
+    team = finished(work, scenario)
     assert team.fault() is None
     return made
 

@@ -14,6 +14,7 @@ from loadgen.scenarios import Done, Scenario
 from loadgen.series import WIDTH_S
 from loadgen.talk import Lines, Work
 from loadgen.worker import Team
+from tests.loadgen.helpers import finished, prepared
 from tests.waiting import until
 
 
@@ -44,11 +45,7 @@ class Instant(Scenario):
 
 
 def ran(plan: Plan, scenario: Callable[[Work, int], Scenario] = Instant) -> Team:
-    team = Team(Work(plan, 0, "", 30.0, [], [], ""), scenario)
-    assert team.prepare() is None
-    team.go(time.monotonic())
-    team.join()
-    return team
+    return finished(Work(plan, 0, "", 30.0, [], [], ""), scenario)
 
 
 def test_all_requests_of_a_closed_load_are_made_and_counted() -> None:
@@ -92,8 +89,7 @@ def test_mixed_load_is_counted_by_kind() -> None:
 
 
 def test_stopped_run_keeps_its_measurements() -> None:
-    team = Team(Work(Plan(count=10**9, threads=2), 0, "", 30.0, [], [], ""), Instant)
-    assert team.prepare() is None
+    team = prepared(Work(Plan(count=10**9, threads=2), 0, "", 30.0, [], [], ""), Instant)
     team.go(time.monotonic())
     until(lambda: team.progress().requests >= 10, "ten requests")
     team.stop()
@@ -103,8 +99,7 @@ def test_stopped_run_keeps_its_measurements() -> None:
 
 @pytest.mark.parametrize("plan", [Plan(), Plan(rate=1.0)])
 def test_stop_before_the_start_gives_an_empty_result(plan: Plan) -> None:
-    team = Team(Work(plan, 0, "", 30.0, [], [], ""), Instant)
-    assert team.prepare() is None
+    team = prepared(Work(plan, 0, "", 30.0, [], [], ""), Instant)
     team.stop()
     team.join()
     assert (team.result().tallies, team.result().elapsed_s) == ({}, 0.0)
@@ -206,8 +201,7 @@ def test_warm_up_is_not_counted_and_does_not_change_the_measured_requests(rate: 
     for warmup_s in (0.0, 0.2):
         Noting.made_all.clear()
         plan = Plan(request="mixed", count=50, threads=1, rate=rate, clients=1, warmup_s=warmup_s)
-        team = Team(Work(plan, 0, "", 30.0, [], [], ""), Noting)
-        assert team.prepare() is None
+        team = prepared(Work(plan, 0, "", 30.0, [], [], ""), Noting)
         start_s = time.monotonic() + warmup_s
         team.go(start_s)
         team.join()
@@ -228,8 +222,7 @@ def test_warm_up_is_not_counted_and_does_not_change_the_measured_requests(rate: 
 
 
 def test_stop_during_the_warm_up_gives_an_empty_result() -> None:
-    team = Team(Work(Plan(threads=2, warmup_s=60), 0, "", 30.0, [], [], ""), Instant)
-    assert team.prepare() is None
+    team = prepared(Work(Plan(threads=2, warmup_s=60), 0, "", 30.0, [], [], ""), Instant)
     team.go(time.monotonic() + 60)
     time.sleep(0.05)
     team.stop()
@@ -244,11 +237,7 @@ def test_overdue_open_loop_requests_fail_as_not_sent() -> None:
             return Done(1, 1)
 
     plan = Plan(count=1000, threads=1, rate=10_000.0, clients=1)
-    team = Team(Work(plan, 0, "", 0.3, [], [], ""), Slow)
-    assert team.prepare() is None
-    team.go(time.monotonic())
-    team.join()
-    result = team.result()
+    result = finished(Work(plan, 0, "", 0.3, [], [], ""), Slow).result()
     tally = result.tallies["download"]
     # Each of them would take 0.1 s.
     assert result.elapsed_s < 50

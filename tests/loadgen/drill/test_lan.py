@@ -12,14 +12,17 @@ from loadgen.drill.lan import Lan, address
 from loadgen.drill.links import NotPossible
 
 
-@pytest.fixture
-def lan() -> Iterator[Lan]:
+def lan_or_skip(*arguments: object) -> Lan:
     try:
-        made = Lan()
+        return Lan(*arguments)
     except NotPossible as error:
         pytest.skip(str(error))
-    yield made
-    made.close()
+
+
+@pytest.fixture
+def lan() -> Iterator[Lan]:
+    with closing(lan_or_skip()) as made:
+        yield made
 
 
 def own_network() -> str:
@@ -57,10 +60,7 @@ def test_host_accepts_connections_after_it_is_plugged_in_again(lan: Lan) -> None
 
 def test_closing_the_lan_restores_the_original_network_namespace() -> None:
     before = own_network()
-    try:
-        made = Lan()
-    except NotPossible as error:
-        pytest.skip(str(error))
+    made = lan_or_skip()
     assert own_network() != before
     made.close()
     made.close()
@@ -68,11 +68,7 @@ def test_closing_the_lan_restores_the_original_network_namespace() -> None:
 
 
 def test_remote_site_has_latency_and_can_be_partitioned_and_reconnected() -> None:
-    try:
-        lan = Lan({1: "north"}, 0.04)
-    except NotPossible as error:
-        pytest.skip(str(error))
-    with closing(lan):
+    with closing(lan_or_skip({1: "north"}, 0.04)) as lan:
         lan.plug_in(1)
         with lan.on(1):
             listener = socket.create_server((address(1), 0))

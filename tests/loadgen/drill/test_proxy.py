@@ -5,12 +5,14 @@ import socket
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 
 import pytest
 
 from loadgen.drill.proxy import BACK, FORWARD, TcpProxy
 from tests import waiting
+from tests.loadgen.drill.test_line import received
 
 WITHIN_S = 10.0
 until = partial(waiting.until, within_s=WITHIN_S)
@@ -72,13 +74,6 @@ def near(proxy: TcpProxy) -> Iterator[socket.socket]:
         yield near
 
 
-def receive(near: socket.socket, size: int) -> bytes:
-    got = b""
-    while len(got) < size and (data := near.recv(size - len(got))):
-        got += data
-    return got
-
-
 def is_silent(near: socket.socket) -> bool:
     near.settimeout(SILENCE_S)
     try:
@@ -93,7 +88,7 @@ def test_bytes_pass_unchanged_and_are_counted(proxy: TcpProxy, near: socket.sock
     body = random.Random(seed).randbytes(3_000_000)
     sender = threading.Thread(target=near.sendall, args=(body,))
     sender.start()
-    assert receive(near, len(body)) == body
+    assert received(near, len(body)) == body
     sender.join()
     # A piece is counted after it was sent: whoever has it may be ahead of the count.
     until(lambda: proxy.passed_bytes() == 2 * len(body), "every byte is counted")
@@ -104,14 +99,14 @@ def test_data_held_by_a_one_way_partition_arrives_after_healing(
     proxy: TcpProxy, near: socket.socket, way: str
 ) -> None:
     near.sendall(b"before")
-    assert receive(near, 6) == b"before"
+    assert received(near, 6) == b"before"
     proxy.cut(way)
     near.sendall(b"while")
     assert is_silent(near)
     # The other way is open: with only the answers cut, the question arrives.
     until(lambda: proxy.line.ways[FORWARD].passed_bytes == (6 if way == FORWARD else 11), "the question")
     proxy.heal()
-    assert receive(near, 5) == b"while"
+    assert received(near, 5) == b"while"
 
 
 def test_new_connection_stalls_until_the_partition_heals(proxy: TcpProxy) -> None:
@@ -120,14 +115,14 @@ def test_new_connection_stalls_until_the_partition_heals(proxy: TcpProxy) -> Non
         near.sendall(b"hello")
         assert is_silent(near)
         proxy.heal()
-        assert receive(near, 5) == b"hello"
+        assert received(near, 5) == b"hello"
 
 
 def test_connection_close_is_not_forwarded_until_the_partition_heals(
     proxy: TcpProxy, near: socket.socket
 ) -> None:
     near.sendall(b"x")
-    assert receive(near, 1) == b"x"
+    assert received(near, 1) == b"x"
     proxy.cut()
     near.shutdown(socket.SHUT_WR)
     until(lambda: proxy.connections == 1, "the connection stands")
@@ -141,7 +136,7 @@ def test_a_delay_is_added_each_way(proxy: TcpProxy, near: socket.socket) -> None
     proxy.delay(0.1)
     began = time.monotonic()
     near.sendall(b"x")
-    assert receive(near, 1) == b"x"
+    assert received(near, 1) == b"x"
     assert time.monotonic() - began >= 0.2
 
 
@@ -149,22 +144,20 @@ def test_proxy_limits_the_rate_of_a_throttled_direction(proxy: TcpProxy, near: s
     proxy.slow(100_000, BACK)
     began = time.monotonic()
     near.sendall(bytes(30_000))
-    assert receive(near, 30_000) == bytes(30_000)
+    assert received(near, 30_000) == bytes(30_000)
     # All but the first part has to wait for the parts before it.
     assert time.monotonic() - began >= 0.27
 
 
 def test_reset_closes_existing_connections_and_allows_new_ones(proxy: TcpProxy, near: socket.socket) -> None:
     near.sendall(b"x")
-    assert receive(near, 1) == b"x"
+    assert received(near, 1) == b"x"
     proxy.reset()
-    try:
+    with suppress(ConnectionResetError):
         assert near.recv(1) == b""
-    except ConnectionResetError:
-        pass
     with socket.create_connection((proxy.host, proxy.port), timeout=WITHIN_S) as again:
         again.sendall(b"y")
-        assert receive(again, 1) == b"y"
+        assert received(again, 1) == b"y"
 
 
 def test_proxy_close_is_idempotent_and_safe_after_its_thread_exits(
@@ -193,6 +186,7 @@ def test_waking_a_stopped_relay_does_not_block() -> None:
     with TcpProxy(("127.0.0.1", 9)) as proxy:
         proxy._relay.stop()
         proxy._thread.join(WITHIN_S)
+        assert not proxy._thread.is_alive()
         for _ in range(10_000):
             proxy.heal()
 
@@ -203,8 +197,6 @@ def test_proxy_closes_the_connection_if_the_upstream_is_not_listening() -> None:
     with (
         TcpProxy(place, HOST) as proxy,
         socket.create_connection((proxy.host, proxy.port), timeout=WITHIN_S) as near,
+        suppress(ConnectionResetError),
     ):
-        try:
-            assert near.recv(1) == b""
-        except ConnectionResetError:
-            pass
+        assert near.recv(1) == b""
