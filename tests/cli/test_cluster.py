@@ -3,6 +3,7 @@
 import json
 
 from dws import errors
+from dws.cli.diagnostics.cluster import StatusWatch, status_text
 from dws.cli.session import Session
 from dws.protocol.messages import BalancerStatus, HotPage, RepairStatus, SeparationStatus, SilentPair
 from tests.app_processes import app
@@ -19,8 +20,6 @@ def test_status_shows_pages_and_servers_as_text_and_json(run: Run) -> None:
 
 
 def test_status_shows_repair_and_drain_progress() -> None:
-    from dws.cli.diagnostics.cluster import status_text
-
     told = FakeClient().status()
     assert "repair" not in status_text(told)
     told.repair = RepairStatus(5, 4096, 2, 10, 999, 2.0, 2048.0, 2.0, 3, 0, 1)
@@ -38,8 +37,6 @@ def test_status_shows_repair_and_drain_progress() -> None:
 
 
 def test_status_shows_files_and_internal_records_if_the_balancer_counts_them() -> None:
-    from dws.cli.diagnostics.cluster import status_text
-
     status = FakeClient().status()
     assert "internal" not in status_text(status)
     status.pages, status.bytes_visible, status.files, status.file_bytes = 19, 30, 4, 20
@@ -47,8 +44,6 @@ def test_status_shows_files_and_internal_records_if_the_balancer_counts_them() -
 
 
 def test_status_shows_failure_domains_and_hot_pages() -> None:
-    from dws.cli.diagnostics.cluster import status_text
-
     told = FakeClient().status()
     assert "place" not in status_text(told)
     told.servers[0].place = "north/a"
@@ -64,8 +59,6 @@ def test_status_shows_failure_domains_and_hot_pages() -> None:
 
 
 def test_status_lists_server_pairs_that_cannot_reach_each_other() -> None:
-    from dws.cli.diagnostics.cluster import status_text
-
     told = FakeClient().status()
     told.pairs = [SilentPair("web-1", "web-2", 40.0)]
     assert "web-1 cannot reach web-2 for 40 s" in status_text(told)
@@ -74,8 +67,6 @@ def test_status_lists_server_pairs_that_cannot_reach_each_other() -> None:
 
 
 def test_status_shows_the_role_and_lag_of_each_balancer() -> None:
-    from dws.cli.diagnostics.cluster import status_text
-
     told = FakeClient().status()
     assert "balancers" not in status_text(told)
     told.balancers = [
@@ -97,8 +88,6 @@ def test_status_shows_the_role_and_lag_of_each_balancer() -> None:
 
 
 def test_status_watch_reports_an_unreachable_balancer(run: Run, client: FakeClient) -> None:
-    from dws.cli.diagnostics.cluster import StatusWatch
-
     now = [100.0]
     watch = StatusWatch(Session(client.connect), clock=lambda: now[0])
     assert "NO RESPONSE" not in watch.report(client)  # type: ignore[arg-type]
@@ -112,8 +101,6 @@ def test_status_watch_reports_an_unreachable_balancer(run: Run, client: FakeClie
 
 
 def test_status_shows_app_statistics_and_drain_state() -> None:
-    from dws.cli.diagnostics.cluster import status_text
-
     told = FakeClient().status()
     assert "prefix" not in status_text(told)
     why = "/shop/ is served by shop:app (shop-1): drain that one, or choose another prefix"
@@ -132,8 +119,6 @@ def test_status_shows_app_statistics_and_drain_state() -> None:
 
 
 def test_status_groups_the_nodes_by_version() -> None:
-    from dws.cli.diagnostics.cluster import status_text
-
     status = FakeClient().status()
     status.dws_version = "0.3.0"
     assert "version   0.3.0: balancer\nversion   unknown or 0.1.0: web-1" in status_text(status)

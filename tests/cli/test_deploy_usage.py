@@ -1,4 +1,4 @@
-"""What `dws deploy` refuses before it sends anything."""
+"""Invalid arguments of `dws deploy` and `dws release`."""
 
 from pathlib import Path
 

@@ -8,7 +8,7 @@ from blake3 import blake3
 
 from dws.protocol.names import format_version, page_key
 from dws.protocol.releases import blob_name, state_name
-from tests.cli.fake_client import FakeClient, Run
+from tests.cli.fake_client import FakeClient, Run, on_a_terminal
 
 
 def test_ls_lists_the_pages_within_a_prefix_as_text_and_json(run: Run, client: FakeClient) -> None:
@@ -60,7 +60,7 @@ def test_recursive_rm_prompts_for_confirmation_on_a_terminal(
     run: Run, client: FakeClient, monkeypatch: pytest.MonkeyPatch, answer: str, left: int
 ) -> None:
     client.add("/docs/c")
-    monkeypatch.setattr("dws.cli.prompts.has_terminal", lambda: True)
+    on_a_terminal(monkeypatch)
     result = run("rm", "-r", "/docs", stdin=answer.encode())
     assert "remove 1 page within /docs?" in result.stderr
     assert len(client.pages) == left

@@ -7,6 +7,7 @@ tests/cluster/operation/test_trace.py.
 import json
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, Self
 
 import pytest
@@ -100,14 +101,10 @@ class Pretender:
     def __exit__(self, *_: object) -> None:
         pass
 
-    def download(self, _name: str, _target: Path) -> Any:
+    def _play(self, *_: Any, **__: Any) -> Any:
         return self.script(Teller(self.observer, self.observer.trace.began))
 
-    def get_many(self, _names: Any) -> Any:
-        return self.script(Teller(self.observer, self.observer.trace.began))
-
-    def put(self, _pages: Any, **_: Any) -> Any:
-        return self.script(Teller(self.observer, self.observer.trace.began))
+    download = get_many = put = _play
 
 
 def run(script: Script, *arguments: str) -> Result:
@@ -116,26 +113,19 @@ def run(script: Script, *arguments: str) -> Result:
     return CliRunner().invoke(program, command, obj=Session(client.connect))
 
 
-class Got:
-    """What a download returns."""
-
-    def __init__(self, size: int) -> None:
-        self.size = size
-
-
 def locate(teller: Teller, size: int = 5000) -> None:
     asked = teller.ask(BALANCER_AT, Locate(["/a"]))
     page = (VERSION, size, bytes(32), bytes(32), [2, 1])
     teller.answer(asked, Located(3, 9, SERVERS, [page]))
 
 
-def small(teller: Teller) -> Got:
+def small(teller: Teller) -> SimpleNamespace:
     locate(teller)
     teller.answer(teller.ask("tcp://web-2:1", Read("/a", VERSION, 0, 5000)), ReadData(0, 5000), 5000)
-    return Got(5000)
+    return SimpleNamespace(size=5000)
 
 
-def large(teller: Teller, chunks: int = 100) -> Got:
+def large(teller: Teller, chunks: int = 100) -> SimpleNamespace:
     """One chunk after the other; web-2 is silent at the fiftieth."""
     locate(teller, chunks * MIB)
     for chunk in range(chunks):
@@ -146,7 +136,7 @@ def large(teller: Teller, chunks: int = 100) -> Got:
             teller.late(asked, "tcp://web-2:1", ReadData(chunk * MIB, MIB))
             asked = again
         teller.answer(asked, ReadData(chunk * MIB, MIB), MIB)
-    return Got(chunks * MIB)
+    return SimpleNamespace(size=chunks * MIB)
 
 
 def squeezed(lines: list[str]) -> list[str]:

@@ -30,9 +30,10 @@ CALM = Options(seconds=3.0, think_s=0.1, faults=())
 
 
 def played(seed: int, options: Options | None = None, **more: Any) -> Any:
-    found = run(seed, options or drawn(seed), **more)
+    options = options or drawn(seed)
+    found = run(seed, options, **more)
     log = "\n".join(found.log[-20:])
-    replay = f"dws sim replay {seed} --history no --trace"
+    replay = f"dws sim replay {seed} --history {'yes' if options.history else 'no'} --trace"
     assert found.kind == OK, f"seed {seed}: {found.kind}: {found.text}\n{log}\n{replay}"
     return found
 

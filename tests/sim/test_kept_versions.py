@@ -9,10 +9,10 @@ from dws.protocol.messages import Action
 from dws.sim.environment.observer import DONE, FAILED, READ_VERSION, ClientCall
 from dws.sim.environment.options import CLOCK, Options, drawn, mixes_in_history
 from dws.sim.environment.wall_clock import YEAR_S
-from dws.sim.fuzz import OK, run
 from dws.sim.oracle import Oracle
 from dws.sim.world import World
 from tests.seeds import seeds
+from tests.sim.test_fuzz import played
 
 
 class RecordingOracle(Oracle):
@@ -25,14 +25,9 @@ class RecordingOracle(Oracle):
         self.calls.append(call)
 
 
-def passes(seed: int, options: Options, **more: Any) -> None:
-    result = run(seed, options, **more)
-    assert result.kind == OK, "\n".join([f"seed {seed}: {result.text}", *result.log[-20:]])
-
-
 def test_workload_covers_version_actions_and_lock_errors() -> None:
     oracle = RecordingOracle()
-    passes(6, Options(history=True, seconds=6.0, think_s=0.05, large=0.0), observer=oracle)
+    played(6, Options(history=True, seconds=6.0, think_s=0.05, large=0.0), observer=oracle)
     done = [call for call in oracle.calls if call.outcome == DONE]
     assert {step.action for call in done for step in call.steps} == set(Action) - {Action.CHECK}
     assert any(call.kind == READ_VERSION for call in done)
@@ -59,27 +54,27 @@ def test_a_clock_that_is_a_year_ahead_for_a_minute_loses_no_version(balancers: i
             world.at(7.0, lambda: world.kill(world.balancer, 4.0))
 
     options = Options(history=True, balancers=balancers, seconds=15.0, think_s=0.2, large=0.0)
-    passes(1, options, prepare=prepare)
+    played(1, options, prepare=prepare)
 
 
 def test_a_clock_that_was_behind_makes_no_lifecycle_rule_act_early() -> None:
-    passes(290, drawn(290, history=True))
+    played(290, drawn(290, history=True))
 
 
 def test_a_bypassed_lock_does_not_stop_all_purging() -> None:
-    passes(244, drawn(244, history=True))
+    played(244, drawn(244, history=True))
 
 
 def test_a_rebuild_keeps_every_version() -> None:
     worlds: list[World] = []
-    passes(1, Options(history=True, rebuild=True, seconds=2.0, think_s=0.1), prepare=worlds.append)
+    played(1, Options(history=True, rebuild=True, seconds=2.0, think_s=0.1), prepare=worlds.append)
     assert worlds[0].catalog.rebuilt and worlds[0].kept
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", seeds(3, release=10))
 def test_seeds_with_history_and_faults_keep_all_invariants(number: int) -> None:
-    passes(number, drawn(number, history=True))
+    played(number, drawn(number, history=True))
 
 
 def test_history_is_off_by_default_and_mixed_in_for_some_seeds() -> None:

@@ -98,24 +98,21 @@ def test_issuing_an_oversized_token_raises_config_error() -> None:
         token(write=tuple(f"/{'long' * 20}-{number}/" for number in range(100)))
 
 
-def refusal(
-    writes: bool, names: tuple[str, ...], fields: tuple[str, ...], secrets: list[Secret],
-    private: tuple[str, ...], now: float,
-) -> HttpError | None:  # fmt: skip
-    keyring = Mock(secrets=lambda: secrets)
+def refusal(writes: bool, name: str, *fields: str, private: tuple[str, ...] = PRIVATE) -> HttpError | None:
+    keyring = Mock(secrets=lambda: SECRETS)
     permission, request = Permission(keyring), Mock(headers=Mock(get_all=lambda _: list(fields)))
     permission.config = lambda: ClusterConfig(private=private)
-    with patch("dws.gateway.auth.permission.time", time=lambda: now):
+    with patch("dws.gateway.auth.permission.time", time=lambda: NOW):
         try:
-            permission.check_write(request, *names) if writes else permission.check_read(request, names)
+            permission.check_write(request, name) if writes else permission.check_read(request, (name,))
         except HttpError as error:
             return error
     return None
 
 
-def status(writes: bool, name: str, *fields: str, private: tuple[str, ...] = PRIVATE) -> int:
+def status(writes: bool, name: str, *fields: str) -> int:
     """200 if the request is carried out."""
-    refused = refusal(writes, (name,), fields, SECRETS, private, NOW)
+    refused = refusal(writes, name, *fields)
     return 200 if refused is None else refused.status
 
 
@@ -198,7 +195,7 @@ def test_token_is_accepted_as_a_basic_auth_password_or_user_name(pair: str) -> N
 
 
 def challenges(writes: bool, *fields: str) -> list[str]:
-    refused = refusal(writes, ("/internal/a",), fields, SECRETS, PRIVATE, NOW)
+    refused = refusal(writes, "/internal/a", *fields)
     assert refused is not None
     assert {name for name, _ in refused.headers} == {"www-authenticate"}
     return [value for _, value in refused.headers]
@@ -215,9 +212,9 @@ def test_challenges_follow_rfc_6750_and_reads_also_offer_basic_auth() -> None:
 
 
 def test_refusal_names_the_token_command_or_the_granted_prefix() -> None:
-    asked = refusal(True, ("/site/a b/page.html",), (), SECRETS, (), NOW)
+    asked = refusal(True, "/site/a b/page.html", private=())
     assert asked is not None and "`dws token --write '/site/a b/' --for 30d`" in asked.text
-    beyond = refusal(True, ("/b",), (WRITER,), SECRETS, (), NOW)
+    beyond = refusal(True, "/b", WRITER, private=())
     assert beyond is not None and "access to /b: it may write only below /site/" in beyond.text
 
 

@@ -341,7 +341,6 @@ def test_rule_file_limits_are_enforced_and_reported():
 # The obvious way to match, on paths of few letters so that much matches.
 
 words = st.sampled_from(["a", "b", "ab", "ba"])
-plain = st.lists(words, max_size=3)
 placeholder = st.builds("{}{}".format, st.sampled_from([":x", ":y", ":z"]), st.sampled_from(["", ".a", "-b"]))
 starred = st.one_of(st.just("*"), st.builds("{}*{}".format, words, st.sampled_from(["", "a", "/b", "/*b"])))
 patterns = st.builds(

@@ -2,7 +2,7 @@
 
 import asyncio
 import threading
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing
 from math import inf
 from typing import Any
@@ -61,13 +61,10 @@ def peer() -> Iterator[Answering]:
     answering.close()
 
 
-def run(use: Callable[[LoopCalls], Coroutine[Any, Any, Any]]) -> Any:
+def run(use: Callable[[LoopCalls], Awaitable[Any]]) -> Any:
     async def main() -> Any:
-        calls = LoopCalls(asyncio.get_running_loop())
-        try:
+        with closing(LoopCalls(asyncio.get_running_loop())) as calls:
             return await use(calls)
-        finally:
-            calls.close()
 
     return asyncio.run(main())
 
@@ -89,31 +86,20 @@ def test_many_concurrent_requests_all_get_replies(peer: Answering) -> None:
 
 def test_error_reply_raises_the_matching_exception(peer: Answering) -> None:
     peer.answer = lambda number: encode(Error("not-found", "no such page"))
-
-    async def use(calls: LoopCalls) -> None:
-        await calls.ask(peer.endpoint, Ping(), WITHIN_S)
-
     with pytest.raises(NotFound, match="no such page"):
-        run(use)
+        run(lambda calls: calls.ask(peer.endpoint, Ping(), WITHIN_S))
 
 
 @pytest.mark.parametrize("body", [None, b"\xc1 no message"])
 def test_missing_or_malformed_reply_raises_unreachable(peer: Answering, body: bytes | None) -> None:
     peer.answer = lambda number: body
-
-    async def use(calls: LoopCalls) -> None:
-        await calls.ask(peer.endpoint, Ping(), 0.1)
-
     with pytest.raises(Unreachable):
-        run(use)
+        run(lambda calls: calls.ask(peer.endpoint, Ping(), 0.1))
 
 
 def test_invalid_endpoint_raises_unreachable() -> None:
-    async def use(calls: LoopCalls) -> None:
-        await calls.ask("nonsense", Ping(), WITHIN_S)
-
     with pytest.raises(Unreachable, match="nonsense"):
-        run(use)
+        run(lambda calls: calls.ask("nonsense", Ping(), WITHIN_S))
 
 
 def test_requests_over_the_bound_are_refused(peer: Answering) -> None:

@@ -17,11 +17,8 @@ WITHIN_S = 60.0
 def ask(*endpoints: str, within_s: float = WITHIN_S, times: int = 1) -> Any:
     async def main() -> Any:
         balancer = ",".join(endpoints)
-        calls = LeaderCalls(asyncio.get_running_loop(), balancer)
-        try:
+        with closing(LeaderCalls(asyncio.get_running_loop(), balancer)) as calls:
             return await asyncio.gather(*(calls.ask(balancer, Ping(), within_s) for _ in range(times)))
-        finally:
-            calls.close()
 
     return [pong.epoch for pong in asyncio.run(main())]
 
