@@ -4,8 +4,7 @@ Its servers are figures without machines: what they hold is a dict, and they ans
 when the test says so. Nothing is lost or late unless the test leaves it lying.
 """
 
-from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import lru_cache
 from random import Random
 from typing import Any
@@ -39,6 +38,7 @@ from dws.protocol.messages import (
     Drop,
     Dropped,
     Hello,
+    Locate,
     Manifest,
     ManifestPage,
     NodeStats,
@@ -52,6 +52,8 @@ from dws.protocol.messages import (
     Remove,
     RemovePage,
     Reserve,
+    ServerStatus,
+    Status,
     Stored,
     Sums,
     SumsAre,
@@ -196,6 +198,8 @@ class Desk:
         """Servers that neither beat nor answer."""
         self.cut: set[frozenset[str]] = set()
         """Pairs of servers that do not reach each other."""
+        self.overrides: dict[type, Callable[[Figure, Any], Any]] = {}
+        """Functions that answer one type of request in place of the servers."""
         self._owed: list[tuple[float, Ask]] = []  # what the silent were asked, and until when
         self._token = 0
         for name in names:
@@ -217,6 +221,12 @@ class Desk:
     def get(self, message: Any) -> Any:
         """A client asks and is answered at once."""
         return self.answers[self.ask(message)]
+
+    def commit(self, message: Any) -> Any:
+        """Send a client's request, make its decision durable, and return the answer."""
+        token = self.ask(message)
+        self.fsync()
+        return self.answers[token]
 
     def report(self, message: Any) -> Any:
         """A server asks and is answered at once."""
@@ -291,6 +301,16 @@ class Desk:
         self.answer_asks()
         self.beat(figure)
 
+    def restarted(self, *absent: str) -> "Desk":
+        """Return a new balancer on the same catalog. All servers rejoin it, except the `absent` ones."""
+        again = Desk(store=self.store)
+        again.figures = dict(self.figures)
+        again.silent = set(absent)
+        for name, figure in again.figures.items():
+            if name not in absent:
+                again.rejoin(figure)
+        return again
+
     def answer_asks(self) -> None:
         """Servers answer all that they were asked, unless they are silent."""
         while self.asks:
@@ -305,6 +325,8 @@ class Desk:
             self.happen(Unanswered(owed[1].tag))
 
     def answer_of(self, figure: Figure, question: Any) -> Any:
+        if override := self.overrides.get(type(question)):
+            return override(figure, question)
         match question:
             case Ping():
                 return Pong(figure.name, 0, 1, figure.incarnation)
@@ -433,5 +455,20 @@ class Desk:
         jobs, self.jobs = self.jobs, []
         return [job for job in jobs if isinstance(job.message, kind)]
 
-    def errors(self) -> Counter[str]:
-        return Counter(line.split(":")[0] for line in self.log)
+    def take_repairs(self) -> list[Job]:
+        """Take all jobs, and return the copy jobs that belong to no upload."""
+        return [job for job in self.take_jobs(Copy) if job.message.job]
+
+    def take_drops(self) -> dict[str, list[tuple[str, int]]]:
+        """Take all jobs, and return the versions that each server must delete."""
+        return {
+            self.figure(job.server).name: [(each.name, each.version) for each in job.message.records]
+            for job in self.take_jobs(Drop)
+        }
+
+    def located(self, name: str) -> list[int]:
+        """Return the numbers of the servers that a lookup gives for the page."""
+        return list(self.get(Locate([name])).pages[0][4])
+
+    def status_of(self, name: str) -> ServerStatus:
+        return next(server for server in self.get(Status()).servers if server.name == name)

@@ -12,12 +12,6 @@ from dws.protocol.messages import ANY, Copy, Locate, Pong, Reserved, Status
 from tests.balancer.desk import Desk, page, record
 
 
-@pytest.fixture
-def desk() -> Desk:
-    """Three servers that have joined and are alive."""
-    return Desk("web-1", "web-2", "web-3")
-
-
 def holders(desk: Desk, name: str) -> set[str]:
     """Whom a reader of this page is told of."""
     [found] = desk.get(Locate([name])).pages

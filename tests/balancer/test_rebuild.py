@@ -104,8 +104,12 @@ class Site:
         return {each.name: each.version for each in self.result.records}
 
 
-def test_the_highest_version_of_each_name_is_visible() -> None:
-    site = Site()
+@pytest.fixture
+def site() -> Site:
+    return Site()
+
+
+def test_the_highest_version_of_each_name_is_visible(site: Site) -> None:
     site.hello("web-1", record("/a", 1), record("/b", 2))
     site.hello("web-2", record("/a", 3))
     site.wait(CONFIG.rebuild_quiet_s + 0.5)
@@ -113,8 +117,7 @@ def test_the_highest_version_of_each_name_is_visible() -> None:
 
 
 @pytest.mark.parametrize("copies", [(3, 0), (0, 3)])
-def test_copies_is_taken_from_any_server_that_recorded_it(copies: tuple[int, int]) -> None:
-    site = Site()
+def test_copies_is_taken_from_any_server_that_recorded_it(site: Site, copies: tuple[int, int]) -> None:
     for name, recorded in zip(("web-1", "web-2"), copies, strict=True):
         site.hello(name, replace(record("/a", 2), copies=recorded), replace(record("/a", 1), copies=4))
     site.wait(CONFIG.rebuild_quiet_s + 0.5)
@@ -135,8 +138,7 @@ def test_rebuild_preserves_the_draining_state_of_servers() -> None:
     assert {each.name: each.draining for each in site.result.servers} == {"web-1": False, "web-2": True}
 
 
-def test_rebuild_logs_and_awaits_a_silent_server_then_skips_it() -> None:
-    site = Site()
+def test_rebuild_logs_and_awaits_a_silent_server_then_skips_it(site: Site) -> None:
     site.stops_after["web-2"] = 100
     site.hello("web-1", record("/a", 1))
     site.hello("web-2", record("/a", 9), record("/only", 9))
@@ -151,8 +153,7 @@ def test_rebuild_logs_and_awaits_a_silent_server_then_skips_it() -> None:
     assert known == {"web-1", "web-2"}, "known, so that its pages are awaited"
 
 
-def test_a_server_that_comes_back_in_time_is_read_from_the_start() -> None:
-    site = Site()
+def test_a_server_that_comes_back_in_time_is_read_from_the_start(site: Site) -> None:
     site.stops_after["web-2"] = 100
     site.hello("web-1", record("/a", 1))
     site.hello("web-2", record("/a", 9), record("/gone", 9))
@@ -164,8 +165,7 @@ def test_a_server_that_comes_back_in_time_is_read_from_the_start() -> None:
     assert not site.told("warning", "skipped")
 
 
-def test_skipped_server_is_read_if_it_responds_before_the_rebuild_ends() -> None:
-    site = Site()
+def test_skipped_server_is_read_if_it_responds_before_the_rebuild_ends(site: Site) -> None:
     site.silent |= {"web-1", "web-2"}
     site.hello("web-1", record("/a", 1))
     site.hello("web-2", record("/a", 9))
@@ -186,8 +186,7 @@ def test_rebuild_without_servers_waits_and_logs_the_expected_names() -> None:
 
 
 @pytest.mark.parametrize("cursors", [[b"\x05", b"\x05"], [b"\x05", b"\x03"]], ids=["stands", "falls"])
-def test_rebuild_skips_a_server_whose_cursor_does_not_advance(cursors: list[bytes]) -> None:
-    site = Site()
+def test_rebuild_skips_a_server_whose_cursor_does_not_advance(site: Site, cursors: list[bytes]) -> None:
     site.hello("web-1", record("/a", 1))
     site.page = lambda name, question: ManifestPage(  # type: ignore[method-assign]
         question.bucket, [record("/wrong", 9)], cursors[1 if question.after else 0]
@@ -201,8 +200,7 @@ def test_rebuild_skips_a_server_whose_cursor_does_not_advance(cursors: list[byte
     assert site.told("warning", "not read", "web-2")
 
 
-def test_failed_manifest_requests_are_retried_with_delays_until_timeout() -> None:
-    site = Site()
+def test_failed_manifest_requests_are_retried_with_delays_until_timeout(site: Site) -> None:
     site.hello("web-1")
     site.page = lambda name, question: Error(Stale.code, "another one")  # type: ignore[method-assign]
     site.hello("web-2", record("/a", 9))
@@ -212,8 +210,7 @@ def test_failed_manifest_requests_are_retried_with_delays_until_timeout() -> Non
     assert site.versions() == {} and site.told("warning", "web-2", "skipped")
 
 
-def test_a_server_is_read_in_far_fewer_round_trips_than_it_has_hash_buckets() -> None:
-    site = Site()
+def test_a_server_is_read_in_far_fewer_round_trips_than_it_has_hash_buckets(site: Site) -> None:
     unanswered: list[Ask] = []
     site.answer = lambda name, ask: unanswered.append(ask) or []  # type: ignore[method-assign]
     records = [record(f"/{number}", number) for number in range(1, 20)]

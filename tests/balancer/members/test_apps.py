@@ -91,8 +91,12 @@ class Town:
         return self.registry.maintain(Resume(name), self.now)
 
 
-def test_process_is_routable_immediately_after_its_hello() -> None:
-    town = Town()
+@pytest.fixture
+def town() -> Town:
+    return Town()
+
+
+def test_process_is_routable_immediately_after_its_hello(town: Town) -> None:
     assert town.getting() == ""
     assert town.start("a1") == AppWelcome(False, "")
     town.start("a2")
@@ -109,17 +113,15 @@ def test_process_is_routable_immediately_after_its_hello() -> None:
     ],
 )
 def test_silent_process_becomes_suspect_then_dead_then_unlisted(
-    silence_s: float, state: str, getting: str
+    town: Town, silence_s: float, state: str, getting: str
 ) -> None:
-    town = Town()
     town.start("a1")
     town.stop("a1")
     town.wait(silence_s)
     assert (town.states(), town.getting()) == (state, getting)
 
 
-def test_hello_or_heartbeat_revives_a_dead_process() -> None:
-    town = Town()
+def test_hello_or_heartbeat_revives_a_dead_process(town: Town) -> None:
     town.start("a1")
     hello = town.hellos.pop("a1")
     town.wait(DEAD_S)
@@ -131,8 +133,7 @@ def test_hello_or_heartbeat_revives_a_dead_process() -> None:
     assert (town.states(), town.getting()) == ("alive", "a1")
 
 
-def test_routing_table_is_resent_only_after_it_changes() -> None:
-    town = Town()
+def test_routing_table_is_resent_only_after_it_changes(town: Town) -> None:
     town.start("a1")
     table = town.registry.routing_table(Apps(), town.now).table
     assert table > TABLE
@@ -156,8 +157,7 @@ def test_new_balancer_reports_unsettled_routes_and_defers_drains() -> None:
 # -- two apps at one prefix ------------------------------------------------------------------------
 
 
-def test_older_app_keeps_the_prefix_and_newer_app_gets_the_reason() -> None:
-    town = Town()
+def test_older_app_keeps_the_prefix_and_newer_app_gets_the_reason(town: Town) -> None:
     town.start("b1", since=20.0, **V2)
     assert town.getting() == "b1"
     # This balancer hears of the older one later.
@@ -172,8 +172,7 @@ def test_older_app_keeps_the_prefix_and_newer_app_gets_the_reason() -> None:
 
 
 @pytest.mark.parametrize("end", ["drain", "death"])
-def test_waiting_app_takes_the_prefix_when_its_owner_drains_or_dies(end: str) -> None:
-    town = Town()
+def test_waiting_app_takes_the_prefix_when_its_owner_drains_or_dies(town: Town, end: str) -> None:
     town.start("a1", **V1)
     town.start("b1", since=200.0, **V2)
     if end == "drain":
@@ -187,8 +186,7 @@ def test_waiting_app_takes_the_prefix_when_its_owner_drains_or_dies(end: str) ->
     assert town.answers["b1"] == AppWelcome(False, "")
 
 
-def test_resumed_app_regains_its_prefix() -> None:
-    town = Town()
+def test_resumed_app_regains_its_prefix(town: Town) -> None:
     town.start("a1", **V1)
     town.start("b1", since=200.0, **V2)
     town.drain("old")
@@ -198,8 +196,7 @@ def test_resumed_app_regains_its_prefix() -> None:
     assert town.getting() == "a1 (b1)"
 
 
-def test_instances_of_one_app_and_apps_at_other_prefixes_do_not_conflict() -> None:
-    town = Town()
+def test_instances_of_one_app_and_apps_at_other_prefixes_do_not_conflict(town: Town) -> None:
     town.start("a1", name="shop-a")
     town.start("b1", name="shop-b")
     town.start("c1", app="blog:app", prefix="/")
@@ -209,8 +206,7 @@ def test_instances_of_one_app_and_apps_at_other_prefixes_do_not_conflict() -> No
 # -- drains -----------------------------------------------------------------------------------------
 
 
-def test_drain_and_resume_apply_to_all_processes_with_the_name() -> None:
-    town = Town()
+def test_drain_and_resume_apply_to_all_processes_with_the_name(town: Town) -> None:
     for process in ("a1", "a2"):
         town.start(process)
         town.beats[process] = AppBeat(3, 9, 0, 0, 0.0, [], 0.0)
@@ -225,9 +221,8 @@ def test_drain_and_resume_apply_to_all_processes_with_the_name() -> None:
     assert town.getting() == "a1 a2 b1" and town.answers["a1"] == AppWelcome(False, "")
 
 
-def test_process_is_drained_when_idle_after_the_notification_delay() -> None:
+def test_process_is_drained_when_idle_after_the_notification_delay(town: Town) -> None:
     """One that has nothing to do at the moment of the drain may get a request a moment later."""
-    town = Town()
     town.start("a1")
     town.drain("shop")
     town.wait(NOTIFIED_S - 0.5)
@@ -240,8 +235,7 @@ def test_process_is_drained_when_idle_after_the_notification_delay() -> None:
     assert town.states() == "drained"
 
 
-def test_drain_persists_across_a_process_restart() -> None:
-    town = Town()
+def test_drain_persists_across_a_process_restart(town: Town) -> None:
     town.start("a1")
     town.drain("shop")
     town.stop("a1")
@@ -249,8 +243,7 @@ def test_drain_persists_across_a_process_restart() -> None:
     assert town.start("a2") == AppWelcome(True, "")
 
 
-def test_graceful_shutdown_clears_the_drain_for_new_processes() -> None:
-    town = Town()
+def test_graceful_shutdown_clears_the_drain_for_new_processes(town: Town) -> None:
     town.start("a1")
     town.drain("shop")
     town.hellos["a1"].ending = True
@@ -263,8 +256,7 @@ def test_graceful_shutdown_clears_the_drain_for_new_processes() -> None:
     assert town.states() == "alive", "one that has ended is not shown as dead"
 
 
-def test_draining_an_unknown_app_returns_an_error() -> None:
-    town = Town()
+def test_draining_an_unknown_app_returns_an_error(town: Town) -> None:
     assert not town.registry.knows("shop")
     assert isinstance(town.drain("shop"), Error)
     town.start("a1")
@@ -306,8 +298,9 @@ def test_standby_learns_that_a_drain_has_ended() -> None:
         ({"endpoint": "ipc:///tmp/x"}, "is not an endpoint"),
     ],
 )
-def test_hello_with_an_invalid_prefix_or_endpoint_is_refused(fields: dict[str, Any], says: str) -> None:
-    town = Town()
+def test_hello_with_an_invalid_prefix_or_endpoint_is_refused(
+    town: Town, fields: dict[str, Any], says: str
+) -> None:
     refusal = town.start("a1", **fields)
     assert isinstance(refusal, Error) and refusal.code == "bad-request" and says in refusal.text
     assert town.getting() == town.states() == ""
@@ -323,14 +316,12 @@ def test_number_of_registered_app_processes_is_bounded() -> None:
     assert len(registry.status(1.0)) == APPS_MAX
 
 
-def test_heartbeat_of_an_unknown_process_is_ignored() -> None:
-    town = Town()
+def test_heartbeat_of_an_unknown_process_is_ignored(town: Town) -> None:
     town.registry.beat(b"x" * 16, 1, 1, AppBeat(9, 9, 9, 9, 9.0, [], 9.0), town.now)
     assert town.states() == ""
 
 
-def test_status_reports_the_statistics_of_the_last_heartbeat() -> None:
-    town = Town()
+def test_status_reports_the_statistics_of_the_last_heartbeat(town: Town) -> None:
     town.start("a1")
     town.beats["a1"] = AppBeat(2, 30, 4, 5000, 6.0, [30], 0.5)
     town.wait(0.5)
@@ -361,8 +352,7 @@ def store_groups(town, *groups):
         ({"since": 0.0}, "is dispatched by cookie:user", True),
     ],
 )
-def test_process_gets_requests_only_if_it_fits_the_stored_groups(second, text, is_refused):
-    town = Town()
+def test_process_gets_requests_only_if_it_fits_the_stored_groups(town, second, text, is_refused):
     store_groups(town, "east", "west")
     town.start("a1", app="http://a:3000", **EAST)
     assert town.start("b1", **second).is_refused == is_refused
@@ -370,8 +360,7 @@ def test_process_gets_requests_only_if_it_fits_the_stored_groups(second, text, i
     assert text in town.status("b1").text
 
 
-def test_change_of_the_stored_groups_reaches_gateways_and_processes():
-    town = Town()
+def test_change_of_the_stored_groups_reaches_gateways_and_processes(town):
     store_groups(town, "west")
     town.start("a1", **EAST)
     before = town.registry.routing_table(Apps(), town.now)

@@ -10,23 +10,10 @@ from dws.balancer.core.events import Unanswered
 from dws.balancer.members.health import Health, Probe
 from dws.balancer.members.server import Server
 from dws.protocol.config import Config
-from dws.protocol.messages import ALIVE, Copy, Locate, Ping, Pong, Status, Why
-from tests.balancer.desk import HASTY, Desk, Figure
+from dws.protocol.messages import ALIVE, Copy, Ping, Pong, Status, Why
+from tests.balancer.desk import HASTY, Desk
 
 SILENT = Config()
-
-
-@pytest.fixture
-def desk() -> Desk:
-    return Desk("web-1", "web-2", "web-3")
-
-
-def state(desk: Desk, name: str) -> str:
-    return next(server.state for server in desk.get(Status()).servers if server.name == name)
-
-
-def holders(desk: Desk, name: str = "/a") -> list[int]:
-    return list(desk.get(Locate([name])).pages[0][4])
 
 
 # -- probes, by themselves ---------------------------------------------------------------------------
@@ -60,8 +47,12 @@ class Bench:
         return self.health.unanswered(self.server, asked_at, self.now)
 
 
-def test_server_is_suspect_after_two_failed_probes_until_a_probe_succeeds() -> None:
-    bench = Bench()
+@pytest.fixture
+def bench() -> Bench:
+    return Bench()
+
+
+def test_server_is_suspect_after_two_failed_probes_until_a_probe_succeeds(bench: Bench) -> None:
     assert not bench.fail() and not bench.server.unhealthy
     assert bench.fail() and "2 probes" in bench.server.unhealthy
     assert bench.server.state == "suspect"
@@ -70,23 +61,20 @@ def test_server_is_suspect_after_two_failed_probes_until_a_probe_succeeds() -> N
     assert bench.health.answered(bench.server, bench.now) and not bench.server.unhealthy
 
 
-def test_a_failed_probe_is_followed_at_once_by_another() -> None:
-    bench = Bench()
+def test_a_failed_probe_is_followed_at_once_by_another(bench: Bench) -> None:
     bench.fail()
     before = bench.now
     assert bench.probe() - before < 0.2
 
 
-def test_successful_probe_resets_the_failure_count() -> None:
-    bench = Bench()
+def test_successful_probe_resets_the_failure_count(bench: Bench) -> None:
     bench.fail()
     bench.probe()
     bench.health.answered(bench.server, bench.now)
     assert not bench.fail() and not bench.server.unhealthy
 
 
-def test_probe_timeouts_during_a_balancer_stall_are_ignored() -> None:
-    bench = Bench()
+def test_probe_timeouts_during_a_balancer_stall_are_ignored(bench: Bench) -> None:
     for _ in range(5):
         asked_at = bench.probe()
         bench.now += 2.0  # nobody ticked
@@ -95,8 +83,7 @@ def test_probe_timeouts_during_a_balancer_stall_are_ignored() -> None:
     assert not bench.server.unhealthy
 
 
-def test_failed_probe_of_a_previous_incarnation_is_ignored() -> None:
-    bench = Bench()
+def test_failed_probe_of_a_previous_incarnation_is_ignored(bench: Bench) -> None:
     asked_at = bench.probe()
     bench.now += 1.0
     bench.health.watch(1, bench.now)
@@ -104,8 +91,7 @@ def test_failed_probe_of_a_previous_incarnation_is_ignored() -> None:
     assert not bench.fail() and not bench.server.unhealthy
 
 
-def test_complaint_triggers_a_probe_without_marking_the_server_unhealthy() -> None:
-    bench = Bench()
+def test_complaint_triggers_a_probe_without_marking_the_server_unhealthy(bench: Bench) -> None:
     bench.probe()
     bench.health.answered(bench.server, bench.now)
     before = bench.now
@@ -117,21 +103,17 @@ def test_complaint_triggers_a_probe_without_marking_the_server_unhealthy() -> No
 # -- in a balancer -----------------------------------------------------------------------------------
 
 
-def stuck(desk: Desk, figure: Figure, wait_s: float, **changed: float) -> None:
-    desk.beat(figure, write_wait_s=wait_s, **changed)
-
-
 def test_stalled_disk_makes_a_server_suspect_despite_heartbeats(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1", "web-2"))
     figure = desk.figures["web-1"]
-    stuck(desk, figure, HASTY.sick_s - 0.1)
-    assert state(desk, "web-1") == ALIVE
-    stuck(desk, figure, HASTY.sick_s)
-    assert state(desk, "web-1") == "suspect" and holders(desk) == [desk.figures["web-2"].no]
-    told = next(server for server in desk.get(Status()).servers if server.name == "web-1")
+    desk.beat(figure, write_wait_s=HASTY.sick_s - 0.1)
+    assert desk.status_of("web-1").state == ALIVE
+    desk.beat(figure, write_wait_s=HASTY.sick_s)
+    assert desk.status_of("web-1").state == "suspect" and desk.located("/a") == [desk.figures["web-2"].no]
+    told = desk.status_of("web-1")
     assert "its disk has not completed writes" in told.note
-    stuck(desk, figure, 0.0)
-    assert state(desk, "web-1") == ALIVE and len(holders(desk)) == 2
+    desk.beat(figure, write_wait_s=0.0)
+    assert desk.status_of("web-1").state == ALIVE and len(desk.located("/a")) == 2
 
 
 @pytest.mark.parametrize(
@@ -150,7 +132,7 @@ def test_status_and_why_report_the_cause_of_a_disk_failure(
 ) -> None:
     desk.put(1, "/a", on=("web-1", "web-2"))
     desk.beat(desk.figures["web-1"], **beat)
-    told = next(server for server in desk.get(Status()).servers if server.name == "web-1")
+    told = desk.status_of("web-1")
     assert (told.state, told.note, told.disk_full) == ("suspect", note, False)
     reasons = {choice.server: choice.reason for choice in desk.get(Why("/a")).choices if choice.holds}
     assert reasons == {"web-1": f"is suspect; {note}", "web-2": "eligible"}
@@ -161,9 +143,9 @@ def test_server_with_a_full_disk_stays_alive_and_is_logged_once(desk: Desk) -> N
     figure, logged = desk.figures["web-1"], len(desk.log)
     for _ in range(3):
         desk.beat(figure, bytes_free=0, disk_full=True)
-    told = next(server for server in desk.get(Status()).servers if server.name == "web-1")
+    told = desk.status_of("web-1")
     assert (told.state, told.note, told.disk_full) == (ALIVE, "", True)
-    assert len(holders(desk)) == 2, "readers go there"
+    assert len(desk.located("/a")) == 2, "readers go there"
     reasons = {choice.server: choice.reason for choice in desk.get(Why("/a")).choices if choice.holds}
     assert reasons == {"web-1": "eligible; its disk is full", "web-2": "eligible"}
     desk.beat(figure)
@@ -173,8 +155,7 @@ def test_server_with_a_full_disk_stays_alive_and_is_logged_once(desk: Desk) -> N
     ]
 
 
-def test_pages_on_a_persistently_failing_disk_are_copied_elsewhere() -> None:
-    desk = Desk("web-1", "web-2", "web-3")
+def test_pages_on_a_persistently_failing_disk_are_copied_elsewhere(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1", "web-2"))
     desk.take_jobs()
     figure = desk.figures["web-1"]
@@ -189,41 +170,30 @@ def test_pages_on_a_persistently_failing_disk_are_copied_elsewhere() -> None:
 
 def test_lookup_returns_the_only_holder_even_if_it_is_unhealthy(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1",))
-    stuck(desk, desk.figures["web-1"], 99.0)
-    assert holders(desk) == [desk.figures["web-1"].no]
+    desk.beat(desk.figures["web-1"], write_wait_s=99.0)
+    assert desk.located("/a") == [desk.figures["web-1"].no]
 
 
 def test_probe_answered_by_another_server_counts_as_failed(desk: Desk) -> None:
     """On a port that was used again, before the balancer has heard of it."""
     lost, other = desk.figures["web-1"], desk.figures["web-2"]
-    whole = desk.answer_of
-
-    def answer_of(figure: Figure, question: Any) -> Any:
-        return whole(other if isinstance(question, Ping) else figure, question)
-
-    desk.answer_of = answer_of  # type: ignore[method-assign]
+    desk.overrides[Ping] = lambda *_: Pong(other.name, 0, 1, other.incarnation)
     desk.wait(HASTY.probe_s + 0.5)
-    assert state(desk, lost.name) == "suspect" and state(desk, other.name) == ALIVE
+    assert desk.status_of(lost.name).state == "suspect" and desk.status_of(other.name).state == ALIVE
     assert desk.balancer.counters["probes unanswered"] >= 2
     assert {each.name: each.unanswered > 0 for each in desk.get(Status()).servers}[lost.name]
-    desk.answer_of = whole  # type: ignore[method-assign]
+    desk.overrides.clear()
     desk.wait(HASTY.probe_s)
-    assert state(desk, lost.name) == ALIVE
+    assert desk.status_of(lost.name).state == ALIVE
 
 
 def test_probe_answered_by_another_incarnation_counts_as_failed(desk: Desk) -> None:
     """The same server, started again at the same place: that it lives its hello will tell."""
     figure = desk.figures["web-1"]
-    before = figure.incarnation
-    whole = desk.answer_of
-
-    def answer_of(each: Figure, question: Any) -> Any:
-        late = each is figure and isinstance(question, Ping)
-        return Pong(figure.name, 0, 1, before + 1) if late else whole(each, question)
-
-    desk.answer_of = answer_of  # type: ignore[method-assign]
+    restarted = {figure.name: figure.incarnation + 1}
+    desk.overrides[Ping] = lambda each, _: Pong(each.name, 0, 1, restarted.get(each.name, each.incarnation))
     desk.wait(HASTY.probe_s + 0.5)
-    assert state(desk, "web-1") == "suspect"
+    assert desk.status_of("web-1").state == "suspect"
 
 
 def test_probe_timeout_before_a_restart_adds_no_latency_penalty(desk: Desk) -> None:
@@ -240,19 +210,12 @@ def test_probe_timeout_before_a_restart_adds_no_latency_penalty(desk: Desk) -> N
 
 def test_pong_without_an_incarnation_is_matched_by_server_name(desk: Desk) -> None:
     """Its pong has no incarnation."""
-    whole = desk.answer_of
-
-    def answer_of(figure: Figure, question: Any) -> Any:
-        return Pong(figure.name, 0, 1) if isinstance(question, Ping) else whole(figure, question)
-
-    desk.answer_of = answer_of  # type: ignore[method-assign]
+    desk.overrides[Ping] = lambda figure, _: Pong(figure.name, 0, 1)
     desk.wait(2 * HASTY.probe_s)
-    assert state(desk, "web-1") == ALIVE
-    desk.answer_of = lambda figure, question: (  # type: ignore[method-assign]
-        Pong("balancer", 0, 1) if isinstance(question, Ping) else whole(figure, question)
-    )
+    assert desk.status_of("web-1").state == ALIVE
+    desk.overrides[Ping] = lambda *_: Pong("balancer", 0, 1)
     desk.wait(2 * HASTY.probe_s)
-    assert state(desk, "web-1") == "suspect"
+    assert desk.status_of("web-1").state == "suspect"
 
 
 # -- what cannot be ----------------------------------------------------------------------------------
@@ -268,10 +231,10 @@ def test_pong_without_an_incarnation_is_matched_by_server_name(desk: Desk) -> No
 def test_impossible_heartbeat_values_are_ignored_counted_and_logged_once(
     desk: Desk, figures: dict[str, int]
 ) -> None:
-    before = next(server for server in desk.get(Status()).servers if server.name == "web-1")
+    before = desk.status_of("web-1")
     for _ in range(3):
         desk.beat(desk.figures["web-1"], **figures)
-    after = next(server for server in desk.get(Status()).servers if server.name == "web-1")
+    after = desk.status_of("web-1")
     assert (after.bytes_free, after.bytes_stored, after.upload_load) == (
         before.bytes_free, before.bytes_stored, before.upload_load,
     )  # fmt: skip

@@ -247,8 +247,7 @@ def test_only_large_differences_in_service_time_affect_the_load() -> None:
     assert made.per_page_s[2] == pytest.approx(20 * MS), "a slow machine is no noise"
 
 
-def test_lookup_prefers_the_least_loaded_holder_and_counts_assignments() -> None:
-    desk = Desk("web-1", "web-2", "web-3")
+def test_lookup_prefers_the_least_loaded_holder_and_counts_assignments(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1", "web-2", "web-3"))
     busy, idle, dead = (desk.figures[name] for name in ("web-1", "web-2", "web-3"))
     desk.beat(busy, waiting=100)

@@ -173,11 +173,6 @@ def test_rebuilt_catalog_accepts_unknown_decisions_from_before_the_rebuild() -> 
 # -- states ----------------------------------------------------------------------------
 
 
-@pytest.fixture
-def desk() -> Desk:
-    return Desk("web-1", "web-2", "web-3")
-
-
 def state(desk: Desk, name: str) -> str:
     return desk.balancer.members.by_number[desk.figures[name].no].state
 
@@ -258,7 +253,7 @@ def test_restarted_server_gets_reads_only_after_it_syncs(desk: Desk) -> None:
     (later,) = desk.get(Locate(["/a"])).later
     assert later.retry_s > 0
     desk.answer_asks()
-    assert list(desk.get(Locate(["/a"])).pages[0][4]) == [figure.no]
+    assert desk.located("/a") == [figure.no]
 
 
 def test_repeated_hello_does_not_restart_a_running_comparison(desk: Desk) -> None:
@@ -326,14 +321,13 @@ def test_balancer_with_a_wrong_catalog_refuses_servers_and_issues_no_jobs() -> N
             assert refusal.code in ("behind", "wrong-cluster"), refusal
         wrong.wait(3 * wrong.config.garbage_s)
         assert not wrong.jobs and not wrong.linked
-        assert wrong.errors()["error"] >= 2
+        assert sum(line.startswith("error:") for line in wrong.log) >= 2
     assert desk.version("/b") == version
 
 
-def test_delayed_hello_does_not_confirm_an_outdated_catalog() -> None:
+def test_delayed_hello_does_not_confirm_an_outdated_catalog(desk: Desk) -> None:
     """Said before its sender was told more, and read by a balancer on an old copy: that offers itself, which
     the sender refuses, and counts on nobody."""
-    desk = Desk("web-1", "web-2", "web-3")
     desk.put(1, "/a", on=("web-1", "web-2"))
     backup = desk.store.backup()
     late = [figure.hello(decision=backup.decision) for figure in desk.figures.values()]
@@ -429,8 +423,7 @@ def test_removal_does_not_wait_if_no_servers_are_registered() -> None:
     again.silent = {"web-1", "web-2"}
     again.wait(20.0)
     for name in ("web-1", "web-2"):
-        again.ask(Forget(name, force=True))
-        again.fsync()
+        again.commit(Forget(name, force=True))
     assert removal_error(again) == ""
     assert removal_error(Desk()) == ""
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from dws.balancer.members import partitions
-from dws.protocol.messages import Copy, CopyFailed, Drop, Error, Reach, Reached, Rebalance, Status
+from dws.protocol.messages import Copy, CopyFailed, Error, Reach, Reached, Rebalance, Status
 from tests.balancer.desk import Desk, Figure, Job, batch_id, page, record
 
 ONE_TWO = frozenset({"web-1", "web-2"})
@@ -109,16 +109,13 @@ def test_hung_server_is_not_treated_as_a_partition(desk: Desk) -> None:
 
 def test_old_servers_get_one_reach_request_and_are_unblocked_by_timeout(desk: Desk) -> None:
     """Of an earlier release; it is tried by use, after longer rests each time."""
-    answer_of = desk.answer_of
     asked = []
 
     def answer(figure: Figure, question: Any) -> Any:
-        if isinstance(question, Reach):
-            asked.append(figure.name)
-            return Error("bad-request", "no request that a web server takes")
-        return answer_of(figure, question)
+        asked.append(figure.name)
+        return Error("bad-request", "no request that a web server takes")
 
-    desk.answer_of = answer  # type: ignore[method-assign]
+    desk.overrides[Reach] = answer
     desk.wait(20.0)
     assert sorted(asked) == ["web-1", "web-2", "web-3", "web-4"]
     version, job = ordered(desk)
@@ -158,14 +155,11 @@ def test_reachable_pair_with_failing_copies_is_blocked_with_backoff(desk: Desk) 
 def test_one_way_partition_is_detected_in_either_direction(desk: Desk) -> None:
     """As where a firewall lets connections begin from one side alone."""
     deaf = ""
-    answer_of = desk.answer_of
 
     def answer(figure: Figure, question: Any) -> Any:
-        if isinstance(question, Reach) and figure.name == deaf and {deaf, question.server.name} == ONE_TWO:
-            return Reached(False)
-        return answer_of(figure, question)
+        return Reached(figure.name != deaf or {deaf, question.server.name} != ONE_TWO)
 
-    desk.answer_of = answer  # type: ignore[method-assign]
+    desk.overrides[Reach] = answer
     for deaf in ("web-1", "web-2", "web-1"):
         desk.wait(30.0)
         assert [pair.server for pair in desk.get(Status()).pairs] == [deaf]
@@ -270,14 +264,8 @@ def test_rebalance_avoids_a_blocked_pair_and_completes() -> None:
     routes = set()
     for _ in range(1_500):
         desk.wait(0.1)
-        for job in desk.take_jobs():
-            figure = desk.figure(job.server)
-            if isinstance(job.message, Drop):
-                held = tuple((each.name, each.version) for each in job.message.records)
-                desk.store_on(figure, drop=held)
-            else:
-                routes.add(route(desk, job))
-                desk.store_on(figure, *job.message.records)
+        routes |= {route(desk, job) for job in desk.jobs if isinstance(job.message, Copy)}
+        desk.carry_out()
         if not desk.get(Status()).rebalance.running:
             break
     assert frozenset({"web-2", "web-3"}) in routes and ONE_TWO not in routes

@@ -88,8 +88,7 @@ def test_extra_probes_are_bounded_and_reach_every_slowed_server():
     assert health.extra_probes(EXTRA_PROBES_S) == [] and health.extra_due == inf
 
 
-def test_estimates_include_queued_reads_and_the_lag_of_the_http_process():
-    desk = Desk("web-1", "web-2", "web-3")
+def test_estimates_include_queued_reads_and_the_lag_of_the_http_process(desk):
     queued, lagging, dead = desk.figures.values()
     desk.die(dead)
     desk.now += 0.1

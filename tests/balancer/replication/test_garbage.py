@@ -18,28 +18,15 @@ from tests.balancer.desk import HASTY, Desk, Figure, page, record
 MINUTE = HASTY.garbage_s
 
 
-@pytest.fixture
-def desk() -> Desk:
-    return Desk("web-1", "web-2", "web-3")
-
-
-def drops(desk: Desk) -> dict[str, list[tuple[str, int]]]:
-    """Server → what it was ordered to delete since the last look."""
-    return {
-        desk.figure(job.server).name: [(each.name, each.version) for each in job.message.records]
-        for job in desk.take_jobs(Drop)
-    }
-
-
 def test_superseded_version_is_dropped_after_the_grace_period(desk: Desk) -> None:
     old = desk.put(1, "/a", b"old", on=("web-1", "web-2"))
     desk.wait(3 * MINUTE)
-    assert not drops(desk)
+    assert not desk.take_drops()
     new = desk.put(2, "/a", b"new", on=("web-2", "web-3"))
     desk.wait(MINUTE - 0.5)
-    assert not drops(desk), "readers that were told of it may still be at it"
+    assert not desk.take_drops(), "readers that were told of it may still be at it"
     desk.wait(0.7)
-    assert drops(desk) == {"web-1": [("/a", old)], "web-2": [("/a", old)]}
+    assert desk.take_drops() == {"web-1": [("/a", old)], "web-2": [("/a", old)]}
     assert desk.version("/a") == new
 
 
@@ -52,7 +39,7 @@ def test_removed_and_abandoned_records_are_dropped_after_the_grace_period(desk: 
     desk.wait(1.2)
     assert desk.outcome(3).state == "never"
     desk.wait(MINUTE)
-    assert drops(desk) == {
+    assert desk.take_drops() == {
         "web-1": [("/a", removed)],
         "web-2": [("/a", removed)],
         "web-3": [("/b", abandoned.version)],
@@ -63,18 +50,24 @@ def test_a_record_of_an_open_batch_is_spared_however_long_it_takes(desk: Desk) -
     reserved = desk.reserve(1, page("/a"), deadline_s=5 * MINUTE)
     desk.store_on(desk.figures["web-1"], record("/a", reserved.version))
     desk.wait(4 * MINUTE)
-    assert not drops(desk)
+    assert not desk.take_drops()
     desk.store_on(desk.figures["web-2"], record("/a", reserved.version))
     desk.wait(0.5)
-    assert not drops(desk), "nor while its decision is written"
+    assert not desk.take_drops(), "nor while its decision is written"
     desk.fsync()
     desk.wait(2 * MINUTE)
-    assert not drops(desk)
+    assert not desk.take_drops()
+
+
+def superseded(desk: Desk) -> int:
+    """Store /a twice on web-1, and return the older version."""
+    old = desk.put(1, "/a", b"old", on=("web-1",))
+    desk.put(2, "/a", b"new", on=("web-1",))
+    return old
 
 
 def test_drop_job_is_reissued_until_the_deletion_is_reported(desk: Desk) -> None:
-    old = desk.put(1, "/a", b"old", on=("web-1",))
-    desk.put(2, "/a", b"new", on=("web-1",))
+    old = superseded(desk)
     desk.wait(MINUTE + 0.2)
     (first,) = desk.take_jobs(Drop)
     desk.wait(desk.config.job_reissue_s - 0.5)
@@ -88,10 +81,9 @@ def test_drop_job_is_reissued_until_the_deletion_is_reported(desk: Desk) -> None
 
 
 def test_unreported_drop_completes_when_the_restarted_server_syncs(desk: Desk) -> None:
-    old = desk.put(1, "/a", b"old", on=("web-1",))
-    desk.put(2, "/a", b"new", on=("web-1",))
+    old = superseded(desk)
     desk.wait(MINUTE + 0.2)
-    assert drops(desk)
+    assert desk.take_drops()
     figure = desk.figures["web-1"]
     desk.store_on(figure, drop=(("/a", old),), tell=False)
     desk.rejoin(figure)
@@ -113,11 +105,10 @@ def test_server_gets_one_drop_job_of_bounded_size_at_a_time(desk: Desk) -> None:
 
 
 def test_nothing_is_dropped_on_a_server_that_is_not_synced_or_dead(desk: Desk) -> None:
-    desk.put(1, "/a", b"old", on=("web-1",))
-    desk.put(2, "/a", b"new", on=("web-1",))
+    superseded(desk)
     desk.die(desk.figures["web-1"])
     desk.wait(2 * MINUTE)
-    assert not drops(desk)
+    assert not desk.take_drops()
     figure = desk.figures["web-1"]
     desk.silent.clear()
     figure.restart()
@@ -125,12 +116,11 @@ def test_nothing_is_dropped_on_a_server_that_is_not_synced_or_dead(desk: Desk) -
     desk.asks.clear()  # it does not answer what it holds
     desk.silent.add("web-1")
     desk.wait(0.5)
-    assert not drops(desk)
+    assert not desk.take_drops()
 
 
 def test_drop_job_carries_the_start_nonce_and_decision_number(desk: Desk) -> None:
-    desk.put(1, "/a", b"old", on=("web-1",))
-    desk.put(2, "/a", b"new", on=("web-1",))
+    superseded(desk)
     desk.wait(MINUTE + 0.2)
     (job,) = desk.take_jobs(Drop)
     assert job.message.start_nonce == desk.store.head.nonce
@@ -139,14 +129,13 @@ def test_drop_job_carries_the_start_nonce_and_decision_number(desk: Desk) -> Non
 
 def test_balancer_restart_resets_the_garbage_grace_period(desk: Desk) -> None:
     """The balancer does not know since when a record is garbage: a reader may just have been told of it."""
-    old = desk.put(1, "/a", b"old", on=("web-1",))
-    desk.put(2, "/a", b"new", on=("web-1",))
+    old = superseded(desk)
     after = Desk(store=desk.store)
     figure = after.join("web-1", list(desk.figures["web-1"].held.values()), told=desk.figures["web-1"].told)
     after.wait(MINUTE - 0.5)
-    assert not drops(after)
+    assert not after.take_drops()
     after.wait(1.0)
-    assert drops(after) == {figure.name: [("/a", old)]}
+    assert after.take_drops() == {figure.name: [("/a", old)]}
 
 
 # -- on a catalog that was rebuilt -----------------------------------------------------
@@ -167,7 +156,7 @@ def test_unknown_records_are_kept_and_reported_after_a_rebuild() -> None:
     held = [record("/unknown", make_version(before, 1)), record("/named", make_version(before, 9))]
     desk.join("web-1", held, told=(desk.store.cluster, before, 1, 0))
     desk.wait(2 * MINUTE)
-    assert not drops(desk), "the second is of a higher version than the catalog names"
+    assert not desk.take_drops(), "the second is of a higher version than the catalog names"
     (status,) = desk.balancer.report.status(desk.now).servers
     assert "2 records that are not in the cluster's catalog" in status.note
 
@@ -177,7 +166,7 @@ def test_after_a_rebuild_expired_locks_and_parts_are_dropped() -> None:
     held = [(name, make_version(before, 1)) for name in ("/_dws-releases/turn", "/_dws/s3/parts/b/id/00001")]
     desk.join("web-1", [record(*each) for each in held], told=(desk.store.cluster, before, 1, 0))
     desk.wait(MINUTE + 1)
-    assert set(drops(desk)["web-1"]) == set(held)
+    assert set(desk.take_drops()["web-1"]) == set(held)
 
 
 def test_superseded_versions_are_dropped_after_a_rebuild() -> None:
@@ -188,7 +177,7 @@ def test_superseded_versions_are_dropped_after_a_rebuild() -> None:
     newer = desk.put(2, "/a", b"newer", on=("web-1",))
     assert newer > new > 1 << COUNTER_BITS
     desk.wait(MINUTE + 1)
-    (dropped,) = drops(desk).values()
+    (dropped,) = desk.take_drops().values()
     assert set(dropped) == {("/a", make_version(7, 4)), ("/a", make_version(7, 5)), ("/a", new)}
 
 
@@ -200,7 +189,7 @@ def test_bounded_sweep_finds_garbage_behind_many_retained_records(monkeypatch: p
     held = [*spared, record("/named", make_version(before, 4))]
     figure = desk.join("web-1", held, told=(desk.store.cluster, before, 1, 0))
     desk.wait(MINUTE + 2)
-    assert drops(desk) == {"web-1": [("/named", make_version(7, 4))]}
+    assert desk.take_drops() == {"web-1": [("/named", make_version(7, 4))]}
     desk.store_on(figure, drop=(("/named", make_version(7, 4)),))
     desk.wait(2)
     assert desk.balancer.garbage.spared == {figure.no: 35}
@@ -216,12 +205,12 @@ def test_a_damaged_or_empty_manifest_never_causes_a_deletion(desk: Desk) -> None
     kept, figure.held = figure.held, {}
     desk.rejoin(figure)
     desk.wait(2 * MINUTE)
-    assert not drops(desk)
+    assert not desk.take_drops()
     (stat,) = desk.get(Stat(["/a"])).pages
     assert [holder.name for holder in stat.holders] == ["web-2"]
     figure.held = kept
     desk.rejoin(figure)
     desk.wait(2 * MINUTE)
-    assert not drops(desk)
+    assert not desk.take_drops()
     (stat,) = desk.get(Stat(["/a"])).pages
     assert [holder.name for holder in stat.holders] == ["web-1", "web-2"]

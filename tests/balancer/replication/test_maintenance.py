@@ -20,7 +20,7 @@ from dws.protocol.messages import (
     Resume,
     Status,
 )
-from tests.balancer.desk import HASTY, Desk, Figure, Job, page, record
+from tests.balancer.desk import HASTY, Desk, Figure, page, record
 
 
 @pytest.fixture
@@ -36,21 +36,12 @@ def tell(desk: Desk, message: Any) -> Any:
     return desk.answers[token]
 
 
-def status_of(desk: Desk, name: str) -> Any:
-    return next(server for server in desk.get(Status()).servers if server.name == name)
-
-
-def repairs(desk: Desk) -> list[Job]:
-    """Orders of repair since the last look."""
-    return [job for job in desk.take_jobs(Copy) if job.message.job]
-
-
 def copy_all(desk: Desk) -> list[str]:
     """Carry out what is ordered, until nothing is."""
     copied = []
     for _ in range(40):
         desk.wait(0.1)
-        for job in repairs(desk):
+        for job in desk.take_repairs():
             copied += [each.name for each in job.message.records]
             desk.store_on(desk.figure(job.server), *job.message.records)
     return copied
@@ -65,10 +56,10 @@ def test_drain_copies_pages_elsewhere_and_keeps_the_originals(desk: Desk) -> Non
     desk.put(9, "/elsewhere", on=("web-3", "web-4"))
     told = tell(desk, Drain("web-1"))
     assert (told.name, told.draining, told.to_move, told.to_move_bytes) == ("web-1", True, 6, 30)
-    assert status_of(desk, "web-1").state == DRAINING
+    assert desk.status_of("web-1").state == DRAINING
     assert desk.figures["web-1"].no in desk.get(Locate(["/0"])).pages[0][4], "it still serves reads"
     assert sorted(copy_all(desk)) == [f"/{number}" for number in range(6)]
-    server = status_of(desk, "web-1")
+    server = desk.status_of("web-1")
     assert server.draining and not server.to_move
     assert desk.get(Status()).page_copies == [0, 0, 1, 6], "what it has is not dropped"
     desk.die(desk.figures["web-1"])
@@ -89,15 +80,15 @@ def test_drain_waits_for_an_upload_in_progress_on_the_server(desk: Desk) -> None
     reserved = desk.reserve(1, page("/a"))
     primary = reserved.primary.name
     tell(desk, Drain(primary))
-    assert status_of(desk, primary).to_move == 1, "being staged there"
+    assert desk.status_of(primary).to_move == 1, "being staged there"
     desk.store_on(desk.figures[primary], record("/a", reserved.version))
     (job,) = desk.take_jobs(Copy)
-    assert (status_of(desk, primary).to_move, tell(desk, Drain(primary)).to_move) == (1, 1), "stored there"
+    assert (desk.status_of(primary).to_move, tell(desk, Drain(primary)).to_move) == (1, 1), "stored there"
     desk.store_on(desk.figure(job.server), *job.message.records)
-    assert status_of(desk, primary).to_move == 1, "being decided, with one copy that will count"
+    assert desk.status_of(primary).to_move == 1, "being decided, with one copy that will count"
     desk.fsync()
-    assert desk.version("/a") and status_of(desk, primary).to_move == 1
-    assert copy_all(desk) == ["/a"] and not status_of(desk, primary).to_move
+    assert desk.version("/a") and desk.status_of(primary).to_move == 1
+    assert copy_all(desk) == ["/a"] and not desk.status_of(primary).to_move
 
 
 def test_expired_or_unrelated_upload_does_not_delay_a_drain(desk: Desk) -> None:
@@ -105,16 +96,16 @@ def test_expired_or_unrelated_upload_does_not_delay_a_drain(desk: Desk) -> None:
     primary = desk.figures[reserved.primary.name]
     (other,) = [name for name in desk.figures if name != primary.name][:1]
     tell(desk, Drain(other))
-    assert not status_of(desk, other).to_move
+    assert not desk.status_of(other).to_move
     tell(desk, Resume(other))
     tell(desk, Drain(primary.name))
     desk.wait(6.0)
-    assert desk.outcome(1).state == "never" and not status_of(desk, primary.name).to_move
+    assert desk.outcome(1).state == "never" and not desk.status_of(primary.name).to_move
 
 
 def test_drain_is_acknowledged_only_after_it_is_durable(desk: Desk) -> None:
     token = desk.ask(Drain("web-1"))
-    assert token not in desk.answers and status_of(desk, "web-1").state == ALIVE
+    assert token not in desk.answers and desk.status_of("web-1").state == ALIVE
     desk.fsync()
     assert desk.answers[token].draining
 
@@ -122,13 +113,10 @@ def test_drain_is_acknowledged_only_after_it_is_durable(desk: Desk) -> None:
 def test_drain_survives_a_balancer_restart(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1", "web-2"))
     tell(desk, Drain("web-1"))
-    again = Desk(store=desk.store)
-    for figure in desk.figures.values():
-        again.figures[figure.name] = figure
-        again.rejoin(figure)
+    again = desk.restarted()
     again.wait(1.0)
-    assert status_of(again, "web-1").state == DRAINING
-    assert copy_all(again) == ["/a"] and not status_of(again, "web-1").to_move
+    assert again.status_of("web-1").state == DRAINING
+    assert copy_all(again) == ["/a"] and not again.status_of("web-1").to_move
 
 
 def test_a_drain_that_leaves_too_few_servers_is_refused(desk: Desk) -> None:
@@ -183,7 +171,7 @@ def test_forgotten_server_rejoins_with_a_new_number(desk: Desk) -> None:
     desk.rejoin(figure)
     desk.fsync()
     desk.wait(0.5)
-    assert figure.no > before and status_of(desk, "web-1").state == ALIVE
+    assert figure.no > before and desk.status_of("web-1").state == ALIVE
     assert desk.get(Status()).page_copies[0] == 0
     desk.balancer.catalog.check()
 
@@ -201,26 +189,18 @@ def test_forgetting_the_last_holder_of_a_page_requires_force(desk: Desk) -> None
     assert isinstance(tell(desk, Forget("web-1", force=True)), Maintained)
 
 
-def test_forget_is_refused_after_a_restart_while_holders_are_unknown(desk: Desk) -> None:
-    desk.put(1, "/a", on=("web-1",))
-    again = Desk(store=desk.store)
-    again.figures = dict(desk.figures)
-    again.silent = set(again.figures)
-    again.wait(HASTY.dead_s + 0.5)
-    assert status_of(again, "web-2").state == DEAD
-    assert isinstance(tell(again, Forget("web-2")), Error), "it is not known who had it"
-
-
 def restarted_without(desk: Desk, *absent: str) -> Desk:
     """A balancer started again on the same catalog; those that are not absent come back and are compared."""
-    again = Desk(store=desk.store)
-    again.figures = dict(desk.figures)
-    again.silent = set(absent)
-    for name, figure in again.figures.items():
-        if name not in absent:
-            again.rejoin(figure)
+    again = desk.restarted(*absent)
     again.wait(HASTY.dead_s + 0.5)
     return again
+
+
+def test_forget_is_refused_after_a_restart_while_holders_are_unknown(desk: Desk) -> None:
+    desk.put(1, "/a", on=("web-1",))
+    again = restarted_without(desk, *desk.figures)
+    assert again.status_of("web-2").state == DEAD
+    assert isinstance(tell(again, Forget("web-2")), Error), "it is not known who had it"
 
 
 def test_forget_refuses_an_unsynced_server_if_a_page_has_no_live_copy(desk: Desk) -> None:
@@ -276,13 +256,13 @@ def test_pause_postpones_repair_until_it_expires(desk: Desk) -> None:
     told = tell(desk, Pause("web-1", for_s=60.0))
     assert (told.state, told.paused_s, told.draining) == (ALIVE, 60.0, False)
     desk.die(desk.figures["web-1"])
-    assert list(desk.get(Locate(["/a"])).pages[0][4]) == [desk.figures["web-2"].no], "readers go elsewhere"
+    assert desk.located("/a") == [desk.figures["web-2"].no], "readers go elsewhere"
     desk.wait(40.0)
-    assert not repairs(desk)
-    server = status_of(desk, "web-1")
+    assert not desk.take_repairs()
+    server = desk.status_of("web-1")
     assert server.state == DEAD and 10.0 < server.paused_s < 20.0
     desk.wait(20.0)
-    assert [job.message.records[0].name for job in repairs(desk)] == ["/a"], "its time is over"
+    assert [job.message.records[0].name for job in desk.take_repairs()] == ["/a"], "its time is over"
 
 
 def test_second_pause_resets_the_duration_and_resume_ends_the_pause(desk: Desk) -> None:
@@ -291,10 +271,10 @@ def test_second_pause_resets_the_duration_and_resume_ends_the_pause(desk: Desk) 
     assert tell(desk, Pause("web-1", for_s=30.0)).paused_s == 30.0
     desk.die(desk.figures["web-1"])
     desk.wait(5.0)
-    assert not repairs(desk)
+    assert not desk.take_repairs()
     assert tell(desk, Resume("web-1")).paused_s == 0.0
     desk.wait(1.0)
-    assert len(repairs(desk)) == 1
+    assert len(desk.take_repairs()) == 1
 
 
 def test_pausing_an_already_dead_server_postpones_repair() -> None:
@@ -304,7 +284,7 @@ def test_pausing_an_already_dead_server_postpones_repair() -> None:
     desk.die(desk.figures["web-1"])
     tell(desk, Pause("web-1", for_s=60.0))
     desk.wait(30.0)
-    assert not repairs(desk)
+    assert not desk.take_repairs()
     desk.silent.clear()
     desk.rejoin(desk.figures["web-1"])
     desk.wait(1.0)

@@ -49,8 +49,7 @@ def test_no_host_has_both_copies_after_uploads_repair_and_drain() -> None:
     desk.die(desk.figures["a1"])
     desk.work(2.0)
     assert hosts(desk) == {"ab"}
-    desk.ask(Drain("b1"))
-    desk.fsync()
+    desk.commit(Drain("b1"))
     desk.work(2.0)
     desk.die(desk.figures["b1"])
     assert hosts(desk) == {"ab"}

@@ -8,15 +8,10 @@ from dws.balancer.core.effects import Ask
 from dws.balancer.core.events import Answered, Unanswered
 from dws.balancer.replication.over_replicated import TRANSITIONS
 from dws.protocol.limits import VERIFY_MAX_BYTES
-from dws.protocol.messages import Change, Copy, Drain, Drop, Dropped, Locate, Status, Stored, Verified, Verify
-from tests.balancer.desk import HASTY, Desk, record
+from dws.protocol.messages import Change, Copy, Drain, Dropped, Status, Stored, Verified, Verify
+from tests.balancer.desk import HASTY, Desk, Figure, record
 
 QUIET = HASTY.garbage_s + 2.0
-
-
-@pytest.fixture
-def desk() -> Desk:
-    return Desk("web-1", "web-2", "web-3")
 
 
 def three_copies(desk: Desk, name: str = "/a", number: int = 1) -> int:
@@ -26,21 +21,17 @@ def three_copies(desk: Desk, name: str = "/a", number: int = 1) -> int:
     return version
 
 
-def drops(desk: Desk) -> dict[str, list[tuple[str, int]]]:
-    return {
-        desk.figure(job.server).name: [(each.name, each.version) for each in job.message.records]
-        for job in desk.take_jobs(Drop)
-    }
+def pending_drop(desk: Desk) -> tuple[int, Figure]:
+    """Return the version of /a, and the server that was told to drop its excess copy."""
+    version = three_copies(desk)
+    desk.wait(QUIET)
+    (name,) = desk.take_drops()
+    return version, desk.figures[name]
 
 
 def holders(desk: Desk, name: str = "/a") -> list[int]:
     """Who counts as one, live or not."""
     return list(desk.balancer.catalog.pages[name].holders)
-
-
-def locate(desk: Desk, name: str = "/a") -> list[int]:
-    found = desk.get(Locate([name])).pages[0]
-    return list(found[4])
 
 
 class Watch:
@@ -73,14 +64,16 @@ def test_excess_copy_is_dropped_after_the_other_copies_are_verified(desk: Desk) 
     first, second = watch.asks
     assert first.message.records == second.message.records == [("/a", version)]
     watch.answer(first)
-    assert not drops(desk) and len(locate(desk)) == 3
+    assert not desk.take_drops() and len(desk.located("/a")) == 3
     watch.answer(second)
-    (gone,) = drops(desk)
+    (gone,) = desk.take_drops()
     assert gone not in (desk.figure(first.server).name, desk.figure(second.server).name)
-    assert sorted(locate(desk)) == sorted((first.server, second.server)), "it is named to nobody from now on"
+    assert sorted(desk.located("/a")) == sorted((first.server, second.server)), (
+        "it is named to nobody from now on"
+    )
     desk.store_on(desk.figures[gone], drop=(("/a", version),))
     desk.wait(3.0)
-    assert not drops(desk) and not desk.balancer.dispatcher.pending_jobs()
+    assert not desk.take_drops() and not desk.balancer.dispatcher.pending_jobs()
     told = desk.get(Status())
     assert (told.repair.surplus, told.repair.surplus_dropped, told.page_copies) == (0, 1, [0, 0, 1, 0])
 
@@ -101,7 +94,7 @@ def test_excess_copy_is_kept_if_verification_fails(desk: Desk, what: str) -> Non
     else:
         watch.answer(second, answers[what])
     desk.wait(1.0)
-    assert not drops(desk) and len(locate(desk)) == 3
+    assert not desk.take_drops() and len(desk.located("/a")) == 3
 
 
 @pytest.mark.parametrize("what", ["restarts", "dies", "loses it", "superseded", "is drained"])
@@ -122,37 +115,32 @@ def test_excess_copy_is_kept_if_page_or_holder_changes_during_verification(desk:
         case "superseded":
             desk.put(2, "/a", b"new", on=("web-1", "web-2"))
         case "is drained":
-            desk.ask(Drain(stays.name))
-            desk.fsync()
+            desk.commit(Drain(stays.name))
     watch.answer(second)
-    assert not any(("/a", version) in records for records in drops(desk).values())
+    assert not any(("/a", version) in records for records in desk.take_drops().values())
 
 
 def test_copy_with_a_pending_drop_is_not_counted_and_repair_waits_for_the_drop(desk: Desk) -> None:
-    version = three_copies(desk)
-    desk.wait(QUIET)
-    (gone,) = drops(desk)
-    stays = next(each for each in desk.figures.values() if each.no in locate(desk))
+    version, figure = pending_drop(desk)
+    stays = next(each for each in desk.figures.values() if each.no in desk.located("/a"))
     desk.die(stays)
-    assert len(locate(desk)) == 1, "a copy that is about to go is no copy"
+    assert len(desk.located("/a")) == 1, "a copy that is about to go is no copy"
     desk.wait(2.0)
-    assert not [job for job in desk.take_jobs(Copy) if desk.figure(job.server).name == gone], (
+    assert not [job for job in desk.take_jobs(Copy) if job.server == figure.no], (
         "nor is it copied to where a drop may still come"
     )
-    desk.store_on(desk.figures[gone], drop=(("/a", version),))
+    desk.store_on(figure, drop=(("/a", version),))
     desk.wait(2.0)
     (job,) = desk.take_jobs(Copy)
-    assert desk.figure(job.server).name == gone
+    assert job.server == figure.no
 
 
 def test_server_restart_cancels_a_drop_and_the_copy_counts_again(desk: Desk) -> None:
-    three_copies(desk)
-    desk.wait(QUIET)
-    (gone,) = drops(desk)
-    desk.rejoin(desk.figures[gone])
+    _, figure = pending_drop(desk)
+    desk.rejoin(figure)
     desk.wait(1.0)
-    assert not drops(desk), "it named the life before"
-    assert len(locate(desk)) == 3
+    assert not desk.take_drops(), "it named the life before"
+    assert len(desk.located("/a")) == 3
     desk.balancer.catalog.check()
 
 
@@ -161,7 +149,7 @@ def test_page_in_a_pending_drop_is_not_recopied_or_counted_on_that_server(desk: 
     first = three_copies(desk, "/a", 1)
     second = three_copies(desk, "/b", 2)
     desk.wait(QUIET)
-    ((gone, named),) = drops(desk).items()
+    ((gone, named),) = desk.take_drops().items()
     assert named == [("/a", first), ("/b", second)]
     figure = desk.figures[gone]
     stay = sorted(each.no for each in desk.figures.values() if each is not figure)
@@ -180,16 +168,13 @@ def test_page_in_a_pending_drop_is_not_recopied_or_counted_on_that_server(desk: 
 @pytest.mark.parametrize("what", ["was dropped", "is there"])
 def test_copy_with_a_cancelled_drop_counts_only_if_the_manifest_lists_it(desk: Desk, what: str) -> None:
     """The life before may have dropped it and ended before it said so."""
-    version = three_copies(desk)
-    desk.wait(QUIET)
-    (gone,) = drops(desk)
-    figure = desk.figures[gone]
+    version, figure = pending_drop(desk)
     stay = sorted(each.no for each in desk.figures.values() if each is not figure)
     if what == "was dropped":
         desk.store_on(figure, drop=(("/a", version),), tell=False)
     figure.restart()
     desk.hello(figure)
-    desk.silent.add(gone)
+    desk.silent.add(figure.name)
     for _ in range(8):
         # Neither at its hello nor while its sums and its manifest are on the way.
         assert holders(desk) == stay and not desk.balancer.catalog.holds(figure.no, "/a", version)
@@ -203,47 +188,38 @@ def test_copy_with_a_cancelled_drop_counts_only_if_the_manifest_lists_it(desk: D
 
 def test_endpoint_change_does_not_revive_a_copy_with_a_pending_drop(desk: Desk) -> None:
     """The drop may be on its way there still: no incarnation ended that it named."""
-    three_copies(desk)
-    desk.wait(QUIET)
-    (gone,) = drops(desk)
-    figure = desk.figures[gone]
+    _, figure = pending_drop(desk)
     desk.hello(figure, pages_endpoint="tcp://elsewhere:1", jobs_endpoint="tcp://elsewhere:2")
     desk.wait(2.0)
     assert desk.balancer.members.by_number[figure.no].live
-    assert figure.no not in locate(desk)
+    assert figure.no not in desk.located("/a")
     desk.balancer.catalog.check()
 
 
 def test_resync_does_not_revive_a_copy_with_a_pending_drop(desk: Desk) -> None:
-    version = three_copies(desk)
-    desk.wait(QUIET)
-    (gone,) = drops(desk)
-    figure = desk.figures[gone]
+    version, figure = pending_drop(desk)
     desk.store_on(figure, record("/other", version), tell=False)  # so that its manifest is read
     desk.wait(2.0)
     assert desk.balancer.catalog.holds(figure.no, "/other", version)
-    assert figure.no not in locate(desk)
+    assert figure.no not in desk.located("/a")
     desk.store_on(figure, drop=(("/a", version),))
     desk.balancer.catalog.check()
 
 
 def test_copy_recreated_by_a_late_job_is_not_counted_and_is_dropped_again(desk: Desk) -> None:
     """The server did as it was told, and then an older order to copy the page, which was slow."""
-    version = three_copies(desk)
-    desk.wait(QUIET)
-    (gone,) = drops(desk)
-    figure = desk.figures[gone]
+    version, figure = pending_drop(desk)
     changes = [Change(figure.number + 1, [], [Dropped("/a", version)]),
                Change(figure.number + 2, [record("/a", version)], [])]  # fmt: skip
     figure.number += 2
     desk.report(Stored(figure.incarnation, changes))
-    assert figure.no not in locate(desk)
+    assert figure.no not in desk.located("/a")
     desk.balancer.check()
     desk.wait(2.0)
-    assert gone in drops(desk), "what was made anew is dropped as well"
-    desk.store_on(desk.figures[gone], drop=(("/a", version),))
+    assert figure.name in desk.take_drops(), "what was made anew is dropped as well"
+    desk.store_on(figure, drop=(("/a", version),))
     assert not desk.balancer.dispatcher.pending_jobs()
-    assert len(locate(desk)) == 2
+    assert len(desk.located("/a")) == 2
 
 
 def test_excess_copies_are_kept_while_a_server_keeps_restarting(desk: Desk) -> None:
@@ -251,7 +227,7 @@ def test_excess_copies_are_kept_while_a_server_keeps_restarting(desk: Desk) -> N
     for _ in range(6):
         desk.wait(HASTY.garbage_s / 2)
         desk.rejoin(desk.figures["web-1"])
-    assert not drops(desk)
+    assert not desk.take_drops()
 
 
 def test_repeated_hellos_do_not_delay_dropping_excess_copies(desk: Desk) -> None:
@@ -260,7 +236,7 @@ def test_repeated_hellos_do_not_delay_dropping_excess_copies(desk: Desk) -> None
         desk.wait(QUIET / 4)
         for figure in desk.figures.values():
             desk.hello(figure)
-    assert drops(desk)
+    assert desk.take_drops()
 
 
 def test_verification_request_is_bounded_in_bytes(desk: Desk) -> None:

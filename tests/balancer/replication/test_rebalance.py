@@ -39,8 +39,7 @@ def go_on(desk: Desk, seconds: float, *, at_least: int = 2) -> RebalanceStatus:
     """So long, or until it has ended. No page ever has fewer copies than this."""
     until = desk.now + seconds
     while told(desk).running and desk.now < until:
-        desk.wait(0.1)
-        desk.carry_out()
+        desk.work(0.1)
         assert min(copies(desk).values()) >= at_least
     return told(desk)
 
@@ -122,8 +121,7 @@ def test_rebalance_skips_draining_dead_full_and_suspect_targets(desk: Desk, why:
     figure = desk.figures["web-4"]
     match why:
         case "draining":
-            desk.ask(Drain("web-4"))
-            desk.fsync()
+            desk.commit(Drain("web-4"))
         case "dead":
             desk.die(figure)
         case "full":
@@ -181,12 +179,7 @@ def test_excess_copies_of_a_rebalance_are_dropped_after_a_balancer_restart(desk:
     desk.wait(0.3)
     desk.carry_out()
     assert 3 in copies(desk).values()
-    again = Desk(config=HASTY, store=desk.store)
-    for figure in desk.figures.values():
-        again.figures[figure.name] = figure
-        again.rejoin(figure)
+    again = desk.restarted()
     assert not told(again).running
-    for _ in range(200):
-        again.wait(0.1)
-        again.carry_out()
+    again.work(20.0)
     assert set(copies(again).values()) == {2}

@@ -18,11 +18,6 @@ def desk() -> Desk:
     return Desk("web-1", "web-2", "web-3", "web-4")
 
 
-def repairs(desk: Desk) -> list[Job]:
-    """Orders of repair since the last look."""
-    return [job for job in desk.take_jobs(Copy) if job.message.job]
-
-
 def carry_out(desk: Desk, job: Job) -> None:
     desk.store_on(desk.figure(job.server), *job.message.records)
 
@@ -42,13 +37,13 @@ def test_pages_of_a_dead_server_are_copied_from_a_holder_to_a_new_server(desk: D
     version = desk.put(1, "/a", on=("web-1", "web-2"))
     desk.put(2, "/b", on=("web-3", "web-4"))
     desk.die(desk.figures["web-1"])
-    (job,) = repairs(desk)
+    (job,) = desk.take_repairs()
     assert [(each.name, each.version) for each in job.message.records] == [("/a", version)]
     source, target = route(desk, job)
     assert source == "web-2" and target in ("web-3", "web-4")
     carry_out(desk, job)
     desk.wait(2.0)
-    assert not repairs(desk) and not desk.balancer.dispatcher.pending_jobs()
+    assert not desk.take_repairs() and not desk.balancer.dispatcher.pending_jobs()
     told = desk.get(Status())
     assert told.page_copies == [0, 0, 2, 0]
     assert (told.repair.missing, told.repair.copied, told.repair.copied_bytes) == (0, 1, 5)
@@ -58,7 +53,7 @@ def test_suspect_server_triggers_no_repair(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1", "web-2"))
     desk.silent.add("web-1")
     desk.wait(HASTY.suspect_s + 0.5)
-    assert not repairs(desk)
+    assert not desk.take_repairs()
 
 
 def test_repair_waits_a_grace_period_for_a_dead_server_to_return() -> None:
@@ -67,59 +62,53 @@ def test_repair_waits_a_grace_period_for_a_dead_server_to_return() -> None:
     desk.put(1, "/a", on=("web-1", "web-2"))
     desk.die(desk.figures["web-1"])
     desk.wait(8.0)
-    assert not repairs(desk)
+    assert not desk.take_repairs()
     told = desk.get(Status())
     assert told.page_copies == [0, 1, 0, 0] and told.repair.missing == 1, "that is said all the same"
     assert "for web-1 to come back" in told.repair.text
     desk.silent.clear()
     desk.rejoin(desk.figures["web-1"])
     desk.wait(5.0)
-    assert not repairs(desk)
+    assert not desk.take_repairs()
     desk.die(desk.figures["web-1"])
     desk.wait(9.0)
-    assert not repairs(desk), "each time anew"
+    assert not desk.take_repairs(), "each time anew"
     desk.wait(2.0)
-    assert len(repairs(desk)) == 1
+    assert len(desk.take_repairs()) == 1
 
 
 def test_drain_counts_a_page_as_unmoved_while_its_other_holder_is_down() -> None:
     desk = Desk("web-1", "web-2", "web-3", "web-4", config=replace(HASTY, repair_after_s=10.0))
     desk.put(1, "/a", on=("web-1", "web-2"))
     desk.die(desk.figures["web-1"])
-    token = desk.ask(Drain("web-2"))
-    desk.fsync()
-    assert desk.answers[token].to_move == 1
+    assert desk.commit(Drain("web-2")).to_move == 1
 
 
 def test_forgetting_a_server_ends_the_repair_grace_period() -> None:
     desk = Desk("web-1", "web-2", "web-3", config=replace(HASTY, repair_after_s=60.0))
     desk.put(1, "/a", on=("web-1", "web-2"))
     desk.die(desk.figures["web-1"])
-    desk.ask(Forget("web-1"))
-    desk.fsync()
+    desk.commit(Forget("web-1"))
     desk.wait(0.5)
-    assert len(repairs(desk)) == 1
+    assert len(desk.take_repairs()) == 1
 
 
 def test_a_page_gets_the_copies_that_its_put_asked_for(desk: Desk) -> None:
     desk.put(1, "/three", on=("web-1", "web-2", "web-3"))
     desk.put(2, "/one", on=("web-4",))
     desk.wait(2.0)
-    assert not repairs(desk)
+    assert not desk.take_repairs()
     desk.die(desk.figures["web-1"])
-    (job,) = repairs(desk)
+    (job,) = desk.take_repairs()
     assert names(job) == ["/three"] and route(desk, job)[1] == "web-4"
 
 
 def test_requested_copy_count_survives_a_balancer_restart(desk: Desk) -> None:
     desk.put(1, "/one", on=("web-1",))
     desk.put(2, "/two", on=("web-1", "web-2"))
-    again = Desk(store=desk.store)
-    for figure in desk.figures.values():
-        again.figures[figure.name] = figure
-        again.rejoin(figure)
+    again = desk.restarted()
     again.wait(2.0)
-    assert not repairs(again), "one copy was all that was asked for"
+    assert not again.take_repairs(), "one copy was all that was asked for"
 
 
 def test_page_without_a_live_copy_is_repaired_when_a_holder_returns(desk: Desk) -> None:
@@ -128,12 +117,12 @@ def test_page_without_a_live_copy_is_repaired_when_a_holder_returns(desk: Desk) 
         desk.die(desk.figures[name])
     desk.take_jobs()
     desk.wait(3.0)
-    assert not repairs(desk)
+    assert not desk.take_repairs()
     assert desk.get(Status()).page_copies == [1, 0, 0, 0]
     desk.silent.discard("web-2")
     desk.rejoin(desk.figures["web-2"])
     desk.wait(0.5)
-    (job,) = repairs(desk)
+    (job,) = desk.take_repairs()
     assert route(desk, job)[0] == "web-2"
 
 
@@ -141,25 +130,20 @@ def test_copy_lost_by_a_live_server_is_repaired(desk: Desk) -> None:
     version = desk.put(1, "/a", on=("web-1", "web-2"))
     desk.store_on(desk.figures["web-1"], drop=(("/a", version),))
     desk.wait(1.5)
-    (job,) = repairs(desk)
+    (job,) = desk.take_repairs()
     assert route(desk, job)[0] == "web-2"
 
 
 def test_repair_waits_while_servers_are_still_syncing(desk: Desk) -> None:
     """After a start of the balancer every page seems to have too few copies, until all have told."""
     desk.put(1, "/a", on=("web-1", "web-2"))
-    again = Desk(store=desk.store)
-    for figure in desk.figures.values():
-        again.figures[figure.name] = figure
-    again.silent = {"web-2", "web-4"}
-    for name in ("web-1", "web-3"):
-        again.rejoin(desk.figures[name])
+    again = desk.restarted("web-2", "web-4")
     again.wait(1.5)
-    assert not repairs(again), "web-2 may have it, and has"
+    assert not again.take_repairs(), "web-2 may have it, and has"
     told = again.get(Status()).repair
     assert told.missing == 1 and "still syncing" in told.text
     again.wait(HASTY.dead_s)  # those who did not come are dead by now
-    (job,) = repairs(again)
+    (job,) = again.take_repairs()
     assert route(again, job) == ("web-1", "web-3")
 
 
@@ -174,7 +158,7 @@ def test_repair_prioritizes_fewest_copies_then_most_visits() -> None:
     desk.figures["web-2"].hot = [("/300", 5, 5), ("/200", 9, 9), ("/safer", 99, 1), ("/gone", 100, 1)]
     desk.die(desk.figures["web-1"])
     orders: list[str] = []
-    while jobs := repairs(desk):
+    while jobs := desk.take_repairs():
         for job in jobs:
             orders += names(job)
             carry_out(desk, job)
@@ -197,7 +181,7 @@ def test_repair_jobs_are_bounded_in_size_and_concurrency() -> None:
     desk.die(desk.figures["web-1"])
     seen = 0
     for _ in range(20):
-        jobs = repairs(desk)
+        jobs = desk.take_repairs()
         assert len(jobs) <= HASTY.repair_jobs
         for job in jobs:
             assert sum(each.size for each in job.message.records) <= HASTY.repair_job_bytes
@@ -214,7 +198,7 @@ def test_repair_respects_the_byte_rate_limit() -> None:
     desk.die(desk.figures["web-1"])
     copied = 0
     for _ in range(50):
-        for job in repairs(desk):
+        for job in desk.take_repairs():
             copied += len(job.message.records)
             carry_out(desk, job)
         desk.wait(0.1)
@@ -234,7 +218,7 @@ def test_pages_that_fit_nowhere_do_not_block_other_repairs(monkeypatch: pytest.M
     desk.wait(0.5)
     desk.die(desk.figures["web-1"])
     desk.wait(2.0)
-    (job,) = repairs(desk)
+    (job,) = desk.take_repairs()
     assert names(job) == ["/web-2"]
 
 
@@ -245,12 +229,12 @@ def test_repair_waits_for_free_space_and_reports_the_blocked_page(desk: Desk) ->
     desk.wait(0.5)
     desk.die(desk.figures["web-1"])
     desk.wait(1.5)
-    assert not repairs(desk)
+    assert not desk.take_repairs()
     told = desk.get(Status()).repair
     assert told.missing == 1 and "/a" in told.text
     desk.figures["web-3"].bytes_free = 1 << 30
     desk.wait(1.5)
-    (job,) = repairs(desk)
+    (job,) = desk.take_repairs()
     assert route(desk, job)[1] == "web-3"
 
 
@@ -260,9 +244,9 @@ def test_repair_waits_for_free_space_and_reports_the_blocked_page(desk: Desk) ->
 def test_repair_job_of_a_dead_target_goes_to_another_server(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1", "web-2"))
     desk.die(desk.figures["web-1"])
-    (first,) = repairs(desk)
+    (first,) = desk.take_repairs()
     desk.die(desk.figure(first.server))
-    (second,) = repairs(desk)
+    (second,) = desk.take_repairs()
     assert {route(desk, first), route(desk, second)} == {("web-2", "web-3"), ("web-2", "web-4")}
 
 
@@ -270,7 +254,7 @@ def test_failed_repair_verifies_the_source_and_retries_pages_separately(desk: De
     for number in range(3):
         desk.put(number + 1, f"/{number}", on=("web-1", "web-2"))
     desk.die(desk.figures["web-1"])
-    (first,) = repairs(desk)
+    (first,) = desk.take_repairs()
     assert len(first.message.records) == 3
     target = desk.figure(first.server)
     bad = first.message.records[0]
@@ -283,7 +267,7 @@ def test_failed_repair_verifies_the_source_and_retries_pages_separately(desk: De
     alone = []
     for _ in range(30):
         desk.wait(0.1)
-        for job in repairs(desk):
+        for job in desk.take_repairs():
             alone.append(names(job))
             carry_out(desk, job)
     assert sorted(alone) == [["/0"], ["/1"], ["/2"]], "one bad page holds up no others"
@@ -293,14 +277,14 @@ def test_failed_repair_is_retried_from_another_source(desk: Desk) -> None:
     """The link between two servers may be cut, which neither of them is dead for."""
     desk.put(1, "/a", on=("web-1", "web-2", "web-3"))
     desk.die(desk.figures["web-1"])
-    (first,) = repairs(desk)
+    (first,) = desk.take_repairs()
     target, source = desk.figure(first.server), first.message.source
     no_way = CopyFailed(
         target.incarnation, batch_id(1), 1, "no answer", source.number, first.message.job, "unreachable"
     )
     desk.report(no_way)
     desk.wait(repair._BACKOFF_S + 2.0)
-    (again,) = repairs(desk)
+    (again,) = desk.take_repairs()
     assert again.server == first.server, "there is no other"
     assert again.message.source.number != source.number
 
@@ -308,26 +292,26 @@ def test_failed_repair_is_retried_from_another_source(desk: Desk) -> None:
 def test_repair_is_retried_on_another_target_after_a_disk_full_error(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1", "web-2"))
     desk.die(desk.figures["web-1"])
-    (first,) = repairs(desk)
+    (first,) = desk.take_repairs()
     target = desk.figure(first.server)
     full = CopyFailed(target.incarnation, batch_id(1), 1, "no room", 2, first.message.job, "full")
     desk.report(full)
     desk.wait(2.5)
-    (again,) = repairs(desk)
+    (again,) = desk.take_repairs()
     assert again.server != first.server
 
 
 def test_mismatched_failure_report_does_not_cancel_a_repair_job(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1", "web-2"))
     desk.die(desk.figures["web-1"])
-    (job,) = repairs(desk)
+    (job,) = desk.take_repairs()
     stranger = next(each for each in desk.figures.values() if each.no not in (1, job.server))
     late = CopyFailed(stranger.incarnation, batch_id(1), 1, "late", 2, job.message.job, "full")
     desk.report(late)
     desk.report(replace(late, job=job.message.job + 7, incarnation=desk.figure(job.server).incarnation))
     carry_out(desk, job)
     desk.wait(1.5)
-    assert not repairs(desk) and desk.get(Status()).repair.copied == 1
+    assert not desk.take_repairs() and desk.get(Status()).repair.copied == 1
 
 
 def test_failure_report_for_another_source_does_not_cancel_a_backup_copy() -> None:
@@ -350,11 +334,11 @@ def test_failure_report_for_another_source_does_not_cancel_a_backup_copy() -> No
 def test_page_replaced_during_repair_needs_no_further_repair(desk: Desk) -> None:
     desk.put(1, "/a", b"old", on=("web-1", "web-2"))
     desk.die(desk.figures["web-1"])
-    (job,) = repairs(desk)
+    (job,) = desk.take_repairs()
     desk.put(2, "/a", b"new", on=("web-3", "web-4"))
     carry_out(desk, job)
     desk.wait(1.5)
-    assert not repairs(desk)
+    assert not desk.take_repairs()
     assert desk.get(Status()).page_copies == [0, 0, 1, 0]
 
 

@@ -6,6 +6,7 @@ until the test says `fsync`, so each test chooses what happens before, during an
 
 import itertools
 from collections import Counter
+from collections.abc import Callable
 
 import pytest
 from msgspec.structs import replace
@@ -36,11 +37,6 @@ from dws.protocol.messages import (
 )
 from dws.protocol.names import epoch_of
 from tests.balancer.desk import HASTY, Desk, Figure, Job, batch_id, page, record
-
-
-@pytest.fixture
-def desk() -> Desk:
-    return Desk("web-1", "web-2", "web-3")
 
 
 def primary_of(desk: Desk, reserved: Reserved) -> Figure:
@@ -84,9 +80,7 @@ def test_puts_and_reads_are_retryable_while_servers_rejoin_after_a_restart(desk:
 
 
 def test_put_fails_at_once_if_too_few_usable_servers_are_registered(desk: Desk) -> None:
-    token = desk.ask(Drain("web-3"))
-    desk.fsync()
-    assert isinstance(desk.answers[token], Maintained)
+    assert isinstance(desk.commit(Drain("web-3")), Maintained)
     assert desk.reserve(1, page("/b"), copies=3).code == "too-few-servers", "one that is emptied takes none"
     again = Desk(store=desk.store)
     assert again.reserve(2, page("/b"), copies=4).code == "too-few-servers"
@@ -335,6 +329,15 @@ def test_backup_with_the_batch_becomes_primary_in_a_two_server_cluster() -> None
     assert primary_of(desk, again) is backup
 
 
+def fall_silent(desk: Desk, figure: Figure) -> None:
+    """Long enough to be suspect, and not dead."""
+    desk.silent.add(figure.name)
+    desk.wait(HASTY.suspect_s + 0.2)
+    assert figure.no not in [
+        server.number for server in desk.get(Status()).servers if server.state == "alive"
+    ]
+
+
 def test_copy_job_prefers_a_healthy_source_to_a_suspect_source() -> None:
     desk = Desk("web-1", "web-2", "web-3", "web-4")
     reserved = desk.reserve(1, page("/a"), copies=3, direct=True)
@@ -426,28 +429,10 @@ def test_batch_of_large_or_unknown_size_gets_no_direct_backups(desk: Desk, pages
     assert desk.reserve(3, page("/d")).backups == [], "nobody asked"
 
 
-def test_dead_backup_is_replaced_by_another_server(desk: Desk) -> None:
+@pytest.mark.parametrize("fail", [Desk.die, fall_silent], ids=["dead", "hung"])
+def test_failed_backup_is_replaced_by_another_server(desk: Desk, fail: Callable[..., None]) -> None:
     reserved, primary, job = staged(desk, 1, "/a")
-    desk.die(desk.figure(job.server))
-    (other,) = desk.take_jobs(Copy)
-    assert other.server not in (primary.no, job.server)
-    desk.store_on(desk.figure(other.server), record("/a", reserved.version))
-    desk.fsync()
-    assert desk.version("/a") == reserved.version
-
-
-def fall_silent(desk: Desk, figure: Figure) -> None:
-    """Long enough to be suspect, and not dead."""
-    desk.silent.add(figure.name)
-    desk.wait(HASTY.suspect_s + 0.2)
-    assert figure.no not in [
-        server.number for server in desk.get(Status()).servers if server.state == "alive"
-    ]
-
-
-def test_a_put_does_not_wait_for_a_backup_that_hangs(desk: Desk) -> None:
-    reserved, primary, job = staged(desk, 1, "/a")
-    fall_silent(desk, desk.figure(job.server))
+    fail(desk, desk.figure(job.server))
     (other,) = desk.take_jobs(Copy)
     assert other.server not in (primary.no, job.server)
     desk.store_on(desk.figure(other.server), record("/a", reserved.version))
@@ -758,6 +743,18 @@ class Race:
         return int(outcome.asked)
 
 
+def overtaken(desk: Desk, again: int = 0) -> tuple[Race, int]:
+    """Let newer puts overtake a put and `again` of its confirmations. Return it and its last Await token."""
+    race = Race(desk)
+    waiting = desk.await_(1, seen=9)
+    race.others_put()
+    race.arrive()
+    for number in range(10, 10 + again):
+        race.others_put(number)
+        waiting = desk.await_(1, seen=9, asked=race.asked(waiting))
+    return race, waiting
+
+
 def test_abandoned_put_does_not_overwrite_a_newer_write(desk: Desk) -> None:
     race = Race(desk)
     newer = race.others_put()
@@ -819,10 +816,7 @@ def test_late_await_of_an_overtaken_put_gets_a_confirmation_request_at_once(desk
 
 
 def test_put_needs_another_confirmation_if_its_page_changes_again(desk: Desk) -> None:
-    race = Race(desk)
-    waiting = desk.await_(1, seen=9)
-    race.others_put()
-    race.arrive()
+    race, waiting = overtaken(desk)
     race.others_put(4)
     again = desk.await_(1, seen=9, asked=race.asked(waiting))
     assert not desk.handed
@@ -844,10 +838,7 @@ def test_old_client_confirms_a_put_by_repeating_await(desk: Desk) -> None:
 
 
 def test_confirmation_stays_valid_while_lost_copies_are_stored_again(desk: Desk) -> None:
-    race = Race(desk)
-    waiting = desk.await_(1, seen=9)
-    race.others_put()
-    race.arrive()
+    race, waiting = overtaken(desk)
     web = desk.figures["web-1"]
     desk.store_on(web, drop=(("/a", race.version),))
     desk.await_(1, seen=9, asked=race.asked(waiting))
@@ -859,13 +850,7 @@ def test_confirmation_stays_valid_while_lost_copies_are_stored_again(desk: Desk)
 
 def test_repeatedly_overtaken_put_gets_priority_over_new_writes(desk: Desk) -> None:
     """While its answer is on the way others have always changed the page again."""
-    race = Race(desk)
-    waiting = desk.await_(1, seen=9)
-    race.others_put()
-    race.arrive()
-    for number in range(10, 18):
-        race.others_put(number)
-        waiting = desk.await_(1, seen=9, asked=race.asked(waiting))
+    race, waiting = overtaken(desk, again=8)
     other = desk.reserve(20, page("/a", b"20"), copies=1)
     desk.store_on(desk.figures["web-1"], record("/a", other.version, b"20"))
     assert not desk.handed, "who comes now gives way"
@@ -882,13 +867,7 @@ def test_repeatedly_overtaken_put_gets_priority_over_new_writes(desk: Desk) -> N
 
 
 def test_overtaken_put_blocks_new_writes_only_briefly(desk: Desk) -> None:
-    race = Race(desk)
-    waiting = desk.await_(1, seen=9)
-    race.others_put()
-    race.arrive()
-    for number in range(10, 18):
-        race.others_put(number)
-        waiting = desk.await_(1, seen=9, asked=race.asked(waiting))
+    overtaken(desk, again=8)
     other = desk.reserve(20, page("/a", b"20"), copies=1)
     desk.store_on(desk.figures["web-1"], record("/a", other.version, b"20"))
     desk.wait(1.2)

@@ -28,9 +28,7 @@ def removal(shop: Shop, names: list[str], by_version: bool = False, **fields: An
 def test_generic_removal_succeeds_and_removes_only_files(files: list[str], by_version: bool) -> None:
     shop = Shop()
     assert all(shop.put(name, 1) for name in (ENTRY, *files))
-    token = shop.desk.ask(removal(shop, [RECORD, ENTRY, *files], by_version))
-    shop.desk.fsync()
-    outcome = shop.desk.answers[token]
+    outcome = shop.desk.commit(removal(shop, [RECORD, ENTRY, *files], by_version))
     assert (outcome.state, outcome.names) == ("visible", [RECORD, ENTRY])
     assert shop.desk.version(RECORD) and shop.desk.version(ENTRY) and not shop.usage().pages
 
@@ -39,8 +37,7 @@ def test_only_a_deliberate_removal_needs_an_admin_and_removes_a_record() -> None
     shop = Shop()
     deliberate = removal(shop, [RECORD], with_config=True)
     assert admin_only_change(deliberate) and not admin_only_change(removal(shop, [RECORD]))
-    shop.desk.ask(deliberate)
-    shop.desk.fsync()
+    shop.desk.commit(deliberate)
     assert not shop.desk.balancer.catalog.tenants.buckets
 
 

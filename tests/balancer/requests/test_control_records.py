@@ -55,8 +55,14 @@ class Cluster(Desk):
         self.fsync()
 
 
-def test_revocation_commits_as_soon_as_a_hung_server_is_suspect_and_is_repaired_later() -> None:
-    cluster = Cluster()
+@pytest.fixture
+def cluster() -> Cluster:
+    return Cluster()
+
+
+def test_revocation_commits_as_soon_as_a_hung_server_is_suspect_and_is_repaired_later(
+    cluster: Cluster,
+) -> None:
     cluster.silent.add("web-2")
     assert not cluster.change(REVOKED) and not cluster.version(page_of(KEY))
     cluster.run(1.0)
@@ -77,8 +83,7 @@ def test_revocation_is_retried_until_the_only_server_has_sent_a_heartbeat() -> N
     assert not cluster.change(REVOKED)
 
 
-def test_control_record_waits_only_briefly_for_a_healthy_server_that_stores_nothing() -> None:
-    cluster = Cluster()
+def test_control_record_waits_only_briefly_for_a_healthy_server_that_stores_nothing(cluster: Cluster) -> None:
     reserved = cluster.reserve(1, page(STATE), copies=0)
     cluster.store_on(cluster.figure(reserved.primary.number), record(STATE, reserved.version))
     token = cluster.await_(1, seen=99)
@@ -89,16 +94,14 @@ def test_control_record_waits_only_briefly_for_a_healthy_server_that_stores_noth
     assert (cluster.answers[token].state, cluster.answers[token].copies) == ("visible", 1)
 
 
-def test_control_record_upload_replaces_a_suspect_primary() -> None:
-    cluster = Cluster()
+def test_control_record_upload_replaces_a_suspect_primary(cluster: Cluster) -> None:
     hung = cluster.reserve(1, page(STATE), copies=0).primary.name
     cluster.silent.add(hung)
     cluster.wait(1.0)
     assert cluster.outcome(1).lost and cluster.reserve(1, page(STATE), copies=0).primary.name != hung
 
 
-def test_only_small_control_records_without_explicit_copies_commit_with_one_server() -> None:
-    cluster = Cluster()
+def test_only_small_control_records_without_explicit_copies_commit_with_one_server(cluster: Cluster) -> None:
     cluster.die(cluster.figures["web-2"])
     assert cluster.write(record(STATE, 0), record("/shop/a", 0)) == TooFewServers.code
     assert cluster.write(record(STATE, 0, bytes(MIB))) == TooFewServers.code
@@ -115,9 +118,7 @@ def test_configuration_reaches_new_and_full_servers_and_delays_no_drain() -> Non
     repair = cluster.get(Status()).repair
     assert len(cluster.holders(page_of(KEY))) == 4
     assert (repair.missing, repair.surplus, repair.surplus_dropped) == (0, 0, 0)
-    token = cluster.ask(Drain("web-4"))
-    cluster.fsync()
-    assert cluster.answers[token].to_move == 0
+    assert cluster.commit(Drain("web-4")).to_move == 0
 
 
 def test_guards_and_logs_reach_every_server_that_has_room() -> None:
@@ -129,8 +130,7 @@ def test_guards_and_logs_reach_every_server_that_has_room() -> None:
     assert [len(cluster.holders(name)) for name in names] == [3, 3, 3, 2]
 
 
-def test_customer_cannot_use_up_the_reserve_of_others_or_of_the_admin() -> None:
-    cluster = Cluster()
+def test_customer_cannot_use_up_the_reserve_of_others_or_of_the_admin(cluster: Cluster) -> None:
     cluster.write(record("/shop/a", 0), record("/blog/a", 0))
     cluster.change(shop := Bucket("shop", history_s=600))
     cluster.fill()
@@ -143,8 +143,7 @@ def test_customer_cannot_use_up_the_reserve_of_others_or_of_the_admin() -> None:
     assert not cluster.change(REVOKED) and not cluster.write(state)
 
 
-def test_full_error_names_the_history_but_no_bucket() -> None:
-    cluster = Cluster()
+def test_full_error_names_the_history_but_no_bucket(cluster: Cluster) -> None:
     cluster.change(Bucket("shop", history_s=600))
     for _ in range(2):
         cluster.write(record("/shop/a", 0, bytes(5_000)))

@@ -1,6 +1,7 @@
 """What servers say that cannot be true: refused, counted, logged once; no page is lost or dropped for it."""
 
 import pytest
+from msgspec.structs import replace
 
 from dws.balancer.core.events import Answered
 from dws.balancer.members.anti_entropy import Summing
@@ -89,7 +90,7 @@ def test_checksum_request_is_retried_after_an_error_response(desk: Desk) -> None
     desk.asks.remove(ask)
     desk.happen(Answered(ask.tag, Error("bad-request", "what?")))
     desk.wait(1.0)
-    assert next(server for server in desk.get(Status()).servers if server.name == "web-3").state == "alive"
+    assert desk.status_of("web-3").state == "alive"
 
 
 def test_report_from_an_unknown_server_is_refused(desk: Desk) -> None:
@@ -125,8 +126,6 @@ def test_duplicate_server_id_is_refused_or_marked_contested(desk: Desk) -> None:
 
 
 def test_the_names_of_open_batches_are_bounded_in_bytes() -> None:
-    from msgspec.structs import replace
-
     desk = Desk("web-1", "web-2", config=replace(HASTY, open_batches_bytes=2 << 20))
     answers = []
     for number in range(1, 6):
