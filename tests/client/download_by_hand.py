@@ -30,7 +30,7 @@ from dws.protocol.messages import (
     ServerRef,
 )
 from patterns.line import NEAR_BYTES, PATIENCE_MIN_S
-from tests.webserver.test_copying import digest_list
+from tests.stores.pages import digests_of
 
 LARGE = Random(1).randbytes(11 * MIB + 3)
 SERVERS = [ServerRef(number, f"web-{number}", f"tcp://web-{number}:1", number) for number in (1, 2, 3)]
@@ -68,7 +68,7 @@ class Library:
                 return Fetched(sizes), b"".join(data or b"" for data in found)
             case Digests(name, version):
                 data = self._bytes(send.server, name, version)
-                joined = digest_list(data or b"")
+                joined = digests_of(data or b"")
                 return (DigestList(len(joined) // 32), joined) if data else (Error("not-held", ""), b"")
             case Read(name, version, offset, length):
                 data = self._bytes(send.server, name, version)
@@ -87,7 +87,7 @@ class Library:
                 found.append(None)
                 continue
             version, data, holders = self.pages[name]
-            listed = blake3(digest_list(data)).digest() if len(data) > CHUNK_BYTES else b""
+            listed = blake3(digests_of(data)).digest() if len(data) > CHUNK_BYTES else b""
             found.append((version, len(data), blake3(data).digest(), listed, list(holders)))
         return Located(5, 9, None if table == 9 else SERVERS, found, self.later)
 
@@ -148,6 +148,10 @@ class Hand:
         else:
             self.pass_time()
         self.keep(self.operation.tick(self.now))
+
+    def advance(self, steps: int) -> None:
+        for _ in range(steps):
+            self.step()
 
     def pass_time(self) -> None:
         for send in self.unanswered:

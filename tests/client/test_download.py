@@ -39,8 +39,7 @@ def test_read_without_a_live_holder_retries_or_reports_the_last_holder() -> None
     library = Library(a=(b"x", []))
     library.later = [Later(0, 0.1, "web-3")]
     hand = read(library, "/a")
-    for _ in range(6):
-        hand.step()
+    hand.advance(6)
     assert not hand.operation.finished and len(hand.kinds(Locate)) >= 2
     library.pages["/a"], library.later = (1, b"x", [1]), []
     assert hand.run().operation.result == ({"/a": b"x"}, [])
@@ -49,33 +48,22 @@ def test_read_without_a_live_holder_retries_or_reports_the_last_holder() -> None
     assert isinstance(hand.operation.error, errors.Unavailable) and "last seen on web-3" in text(hand)
 
 
-@pytest.mark.parametrize("wrong", ["too few pages", "no holders", "an index out of range", "another message"])
-def test_read_fails_on_a_malformed_lookup_reply(wrong: str) -> None:
-    hand = read(Library(), "/a")
-    page = (1, 1, b"d" * 32, b"", [1])
-    answers: dict[str, Any] = {
-        "too few pages": Located(5, 9, SERVERS, []),
-        "no holders": Located(5, 9, SERVERS, [(*page[:4], [])]),
-        "an index out of range": Located(5, 9, SERVERS, [page], [Later(7, 0.1, "")]),
-        "another message": Pong("balancer", 0, 1),
-    }
-    hand.operation.answered(hand.open[0].tag, answers[wrong], b"", hand.now)
-    assert isinstance(hand.operation.error, errors.BadRequest)
-
-
+@pytest.mark.parametrize("kind", [LocatePages, ReadPages])
 @pytest.mark.parametrize(
     "answer",
     [
-        Pong("balancer", 0, 1),
-        Located(1, 1, [], []),
-        Located(1, 1, [], [None, None]),
-        Located(1, 1, [], [(1, 1, bytes(32), b"", [])]),
-        Located(1, 1, [], [(1, 1, bytes(32), b"", [])], [Later(1, 0.0, "")]),
+        pytest.param(Pong("balancer", 0, 1), id="another message"),
+        pytest.param(Located(1, 1, SERVERS, []), id="too few pages"),
+        pytest.param(Located(1, 1, [], [None, None]), id="too many pages"),
+        pytest.param(Located(1, 1, SERVERS, [(1, 1, bytes(32), b"", [])]), id="no holders"),
+        pytest.param(Located(1, 1, [], [(1, 1, bytes(32), b"", [])], [Later(1, 0.0, "")]), id="wrong index"),
+        pytest.param(
+            Located(1, 1, SERVERS, [(1, 1, bytes(32), b"", [1])], [Later(7, 0.1, "")]), id="stray index"
+        ),
     ],
-    ids=repr,
 )
-def test_lookup_fails_with_bad_request_on_a_malformed_reply(answer: Any) -> None:
-    lookup = LocatePages(Directory(), 10.0, ["/a"])
+def test_lookup_fails_with_bad_request_on_a_malformed_reply(kind: type[Any], answer: Any) -> None:
+    lookup = kind(Directory(), 10.0, ["/a"])
     (send,) = lookup.start(0.0)
     assert lookup.answered(send.tag, answer, b"", 0.0) == []
     assert isinstance(lookup.error, errors.BadRequest)
@@ -100,8 +88,7 @@ def test_read_timeout_names_the_page_and_the_unresponsive_servers(
     library = Library(a=(b"x", [1, 2]))
     library.silent = {1, 2}
     hand = make(library, "/a", **{"deadline_s" if make is read else "patience_s": 1.5})
-    for _ in range(3):
-        hand.step()
+    hand.advance(3)
     hand.now += 0.6
     hand.operation.tick(hand.now)
     assert isinstance(hand.operation.error, errors.TimedOut)
@@ -205,8 +192,7 @@ def test_read_in_pieces_fails_over_without_duplicate_requests(fault: str, after:
     hand = Hand(
         lambda directory, now: ReadPages(directory, now + 10, list(library.pages)), library, Directory()
     )
-    for _ in range(after):
-        hand.step()
+    hand.advance(after)
     getattr(library, fault).add(1)
     assert hand.run(10_000).operation.result[0] == {"/a": data, "/b": data[::-1], "/c": b"small"}
     reads = [(send.server, send.message.name, send.message.offset) for send in hand.kinds(Read)]

@@ -33,10 +33,7 @@ class Uploaded(Cluster):
         self.home = [each for each in self.servers if each.disk.held]
 
     def begin(self, page: PutItem) -> PutBatch:
-        client = self.clients[0]
-        put = PutBatch(client.directory, self.now + 200, lambda: self.rng_work.randbytes(16), [page], 2)
-        client.run(put, lambda _: None)
-        return put
+        return self.submit(page, deadline_s=200)
 
     def finish(self, *puts: PutBatch) -> None:
         assert self.run(200, until=lambda: all(put.finished for put in puts))

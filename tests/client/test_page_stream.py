@@ -55,8 +55,7 @@ def test_a_page_that_was_located_already_is_not_looked_up() -> None:
 def test_stream_fails_over_and_resumes_at_the_current_chunk(fault: str, after: int) -> None:
     library = Library(a=(LARGE, [1, 2]))
     hand = stream(library)
-    for _ in range(after):
-        hand.step()
+    hand.advance(after)
     getattr(library, fault).add(1)
     assert chunks_of(hand.run()) == LARGE
     position = min((send.message.offset for send in hand.kinds(Read) if send.server == 2), default=0)
@@ -80,8 +79,7 @@ def test_wrong_digest_list_causes_a_failover() -> None:
 def test_stream_continues_after_a_new_lookup_if_both_holders_fail() -> None:
     library = Library(a=(LARGE, [1, 2]))
     hand = stream(library)
-    for _ in range(5):
-        hand.step()
+    hand.advance(5)
     library.silent = {1, 2}
     while len(hand.kinds(Locate)) < 2:
         hand.step()
@@ -95,8 +93,7 @@ def test_a_stream_never_mixes_two_versions() -> None:
     """It was replaced while it was read, and its holders are gone: an error, if any of it was handed on."""
     library = Library(a=(LARGE, [1]))
     hand = stream(library)
-    for _ in range(6):
-        hand.step()
+    hand.advance(6)
     assert hand.operation.ready  # type: ignore[attr-defined]
     library.pages["/a"] = (2, LARGE[::-1], [2])
     hand.run()
@@ -146,8 +143,7 @@ def test_a_stream_waits_as_long_as_there_is_progress() -> None:
 def test_stalled_stream_fails_with_unavailable() -> None:
     library = Library(a=(LARGE, [1]))
     hand = stream(library, patience_s=3.0)
-    for _ in range(4):
-        hand.step()
+    hand.advance(4)
     library.silent = {1}
     hand.run()
     assert isinstance(hand.operation.error, errors.Unavailable)

@@ -43,9 +43,7 @@ class Stocked(Cluster):
         for number, server in self.balancer.machine.members.by_number.items():
             if primary is not None and server.name != primary.name:
                 client.directory.penalize(number, self.now)
-        put = PutBatch(client.directory, self.now + 30, lambda: self.rng_work.randbytes(16), [*items], copies)
-        client.run(put, lambda _: None)
-        return put
+        return self.submit(*items, copies=copies)
 
     def finish(self, put: PutBatch) -> Any:
         """Its error."""
@@ -57,6 +55,11 @@ class Stocked(Cluster):
 
     def served(self) -> int:
         return sum(each.machine.book.served for each in self.servers)
+
+
+@pytest.fixture
+def cluster() -> Stocked:
+    return Stocked()
 
 
 @pytest.mark.parametrize("is_held", [True, False])
@@ -107,15 +110,15 @@ def test_full_batch_of_spans_succeeds_with_one_dead_server() -> None:
 
 @pytest.mark.parametrize("cut", [WHOLE, MOST])
 @pytest.mark.parametrize("primary", [0, 1])
-def test_span_put_stores_correct_data_despite_one_corrupt_source_copy(cut: Cut, primary: int) -> None:
-    cluster = Stocked()
+def test_span_put_stores_correct_data_despite_one_corrupt_source_copy(
+    cluster: Stocked, cut: Cut, primary: int
+) -> None:
     cluster.holding[0].disk.rot("/large", cluster.version)
     assert cluster.finish(cluster.begin(cluster.spans(cut), primary=cluster.holding[primary])) is None
     assert cluster.has(cut)
 
 
-def test_span_put_fails_and_quarantines_copies_if_all_are_corrupt() -> None:
-    cluster = Stocked()
+def test_span_put_fails_and_quarantines_copies_if_all_are_corrupt(cluster: Stocked) -> None:
     for holder in cluster.holding:
         holder.disk.rot("/small", cluster.version)
     put = cluster.begin(cluster.spans(("/small", 0, 10)), primary=cluster.holding[0])
@@ -123,8 +126,7 @@ def test_span_put_fails_and_quarantines_copies_if_all_are_corrupt() -> None:
     assert cluster.run(5, until=lambda: all(holder.disk.aside for holder in cluster.holding))
 
 
-def test_invalid_span_put_raises_its_error_and_leaves_no_data() -> None:
-    cluster = Stocked()
+def test_invalid_span_put_raises_its_error_and_leaves_no_data(cluster: Stocked) -> None:
     cluster.put("/small", b"replaced")
     before = cluster.truth
     for wrong, kind in [
@@ -139,8 +141,7 @@ def test_invalid_span_put_raises_its_error_and_leaves_no_data() -> None:
     assert cluster.truth == before and not any(each.disk.staged for each in cluster.servers)
 
 
-def test_a_source_without_a_live_holder_is_unavailable() -> None:
-    cluster = Stocked()
+def test_a_source_without_a_live_holder_is_unavailable(cluster: Stocked) -> None:
     for holder in cluster.holding:
         holder.crash()
     put = cluster.begin(cluster.spans(MOST), primary=cluster.other, copies=1)
@@ -148,8 +149,7 @@ def test_a_source_without_a_live_holder_is_unavailable() -> None:
 
 
 @pytest.mark.parametrize("role", ["balancer", "primary", "holder"])
-def test_span_put_survives_a_node_crash_during_staging(role: str) -> None:
-    cluster = Stocked()
+def test_span_put_survives_a_node_crash_during_staging(cluster: Stocked, role: str) -> None:
     put = cluster.begin(cluster.spans(MOST, WHOLE), primary=cluster.other)
     assert cluster.run(1, until=lambda: bool(cluster.other.disk.staged))
     node = {"balancer": cluster.balancer, "primary": cluster.other, "holder": cluster.holding[0]}[role]
@@ -157,16 +157,14 @@ def test_span_put_survives_a_node_crash_during_staging(role: str) -> None:
     assert cluster.finish(put) is None and cluster.has(MOST, WHOLE)
 
 
-def test_span_put_succeeds_if_its_first_primary_reaches_no_holder() -> None:
-    cluster = Stocked()
+def test_span_put_succeeds_if_its_first_primary_reaches_no_holder(cluster: Stocked) -> None:
     for holder in cluster.holding:
         cluster.network.cut(cluster.other.name, holder.name)
     assert cluster.finish(cluster.begin(cluster.spans(MOST), primary=cluster.other)) is None
     assert cluster.has(MOST)
 
 
-def test_span_puts_beyond_the_concurrent_assembly_limit_all_succeed() -> None:
-    cluster = Stocked()
+def test_span_puts_beyond_the_concurrent_assembly_limit_all_succeed(cluster: Stocked) -> None:
     items = [cluster.spans(("/small", 0, 5), name=f"/{n}") for n in range(2 * ASSEMBLIES_MAX)]
     puts = [cluster.begin(each, primary=cluster.other) for each in items]
     assert {cluster.finish(put) for put in puts} == {None}
@@ -179,8 +177,7 @@ def test_span_put_error_names_a_server_with_an_older_dws_version(monkeypatch: py
     assert isinstance(error, Refused) and f"{cluster.other.name} runs an older dws version" in str(error)
 
 
-def test_a_put_fails_if_the_disks_of_its_backups_fill_up() -> None:
-    cluster = Stocked()
+def test_a_put_fails_if_the_disks_of_its_backups_fill_up(cluster: Stocked) -> None:
     put = cluster.begin(cluster.spans(MOST), primary=cluster.other)
     for server in cluster.holding:
         server.disk.quota_bytes = 0

@@ -41,6 +41,21 @@ from tests.client.upload_by_hand import (
     reserved,
 )
 
+
+def reserved_put(*items: PutItem, **options: Any) -> Hand:
+    """Return a put that the balancer has assigned to PRIMARY."""
+    hand = put(*items, **options)
+    hand.place()
+    return hand
+
+
+def staged_put(*items: PutItem, **options: Any) -> Hand:
+    """Return a put whose bytes PRIMARY has acknowledged."""
+    hand = reserved_put(*items, **options)
+    hand.stage()
+    return hand
+
+
 # -- a put, step by step ---------------------------------------------------------------
 
 
@@ -105,9 +120,7 @@ def test_progress_callbacks_receive_staged_bytes_and_stored_copies() -> None:
 
 
 def test_put_confirms_to_the_balancer_that_it_is_still_waiting() -> None:
-    hand = put()
-    hand.place()
-    hand.stage()
+    hand = staged_put()
     assert hand.next(Await).message.asked == 0
     hand.outcome("open", stored=2, asked=7)
     assert hand.next(Await).message.asked == 7
@@ -117,9 +130,7 @@ def test_put_confirms_to_the_balancer_that_it_is_still_waiting() -> None:
 
 def test_cancelled_put_is_aborted_after_a_concurrent_write() -> None:
     """A gateway whose browser is gone does not answer for it."""
-    hand = put()
-    hand.place()
-    hand.stage()
+    hand = staged_put()
     hand.operation.is_wanted = lambda: False
     hand.outcome("open", stored=2)
     assert Abort.__name__ not in hand.kinds(), "nobody minds it"
@@ -191,9 +202,7 @@ def test_silent_balancer_causes_outcome_unknown_only_after_a_commit() -> None:
     hand.silence(Reserve)
     hand.wait(5.0)
     assert hand.error is errors.Unreachable, "nothing was committed: it cannot have been decided"
-    hand = put(deadline_s=5.0)
-    hand.place()
-    hand.stage()
+    hand = staged_put(deadline_s=5.0)
     hand.silence(Await)
     hand.wait(5.0)
     assert hand.error is errors.OutcomeUnknown
@@ -205,9 +214,7 @@ def test_silent_balancer_causes_outcome_unknown_only_after_a_commit() -> None:
 )
 def test_put_aborts_at_its_deadline_and_reports_the_final_outcome(last_word: str, ends_as: Any) -> None:
     """Not "timed out": the answer to the abort is certain."""
-    hand = put(deadline_s=5.0)
-    hand.place()
-    hand.stage()
+    hand = staged_put(deadline_s=5.0)
     hand.wait(5.0)
     assert not hand.operation.finished and "Abort" in hand.kinds()
     hand.answer(Abort, Outcome(last_word, VERSION, 2, 2))
@@ -216,8 +223,7 @@ def test_put_aborts_at_its_deadline_and_reports_the_final_outcome(last_word: str
 
 
 def test_an_abort_without_an_answer_is_repeated_and_then_the_outcome_is_unknown() -> None:
-    hand = put(deadline_s=5.0)
-    hand.place()
+    hand = reserved_put(deadline_s=5.0)
     hand.wait(5.0)
     hand.silence(Abort)
     assert "Abort" in hand.kinds() and not hand.operation.finished
@@ -228,9 +234,7 @@ def test_an_abort_without_an_answer_is_repeated_and_then_the_outcome_is_unknown(
 @pytest.mark.parametrize("code", ["over-bound", "integrity", "bad-request"])
 def test_commit_error_is_raised_only_after_the_abort_is_confirmed(code: str) -> None:
     """An earlier primary may have stored it: what is raised must not be contradicted later."""
-    hand = put()
-    hand.place()
-    hand.stage()
+    hand = staged_put()
     hand.answer(Commit, Error(code, "the disk"))
     assert not hand.operation.finished
     hand.answer(Abort, Outcome("never", VERSION, 0, 2))
@@ -238,17 +242,14 @@ def test_commit_error_is_raised_only_after_the_abort_is_confirmed(code: str) -> 
 
 
 def test_a_failed_stage_before_the_commit_needs_no_abort() -> None:
-    hand = put(item("/a", bytes(3 * MIB)))
-    hand.place()
+    hand = reserved_put(item("/a", bytes(3 * MIB)))
     hand.answer(Stage, Error("over-bound", "too much"))
     assert hand.error is errors.OverBound
 
 
 def staging() -> Hand:
     """A large page of which something has been sent to its primary."""
-    hand = put(item("/a", bytes(20 * MIB), known=False, rereadable=False))
-    hand.answer(Ping, Pong("balancer", 0, 3))
-    hand.answer(Reserve, reserved())
+    hand = reserved_put(item("/a", bytes(20 * MIB), known=False, rereadable=False))
     assert hand.next(Stage)
     return hand
 
@@ -265,9 +266,7 @@ def test_failed_or_cancelled_put_aborts_and_unstages_its_batch() -> None:
 
 
 def test_once_a_commit_was_sent_nothing_is_unstaged() -> None:
-    hand = put(item("/a"))
-    hand.answer(Ping, Pong("balancer", 0, 3))
-    hand.answer(Reserve, reserved())
+    hand = reserved_put(item("/a"))
     assert hand.next(Commit)
     assert [type(send.message) for send in hand.operation.abort()] == [Abort]
 
@@ -275,8 +274,7 @@ def test_once_a_commit_was_sent_nothing_is_unstaged() -> None:
 def test_time_spent_reading_the_source_does_not_count_toward_the_timeout() -> None:
     hand = put(item("/a", bytes(20 * MIB), known=False, rereadable=False))
     hand.operation._patience_s = 5.0
-    hand.answer(Ping, Pong("balancer", 0, 3))
-    hand.answer(Reserve, reserved())
+    hand.place()
     # Reading the first chunks took that long; the time of the answer was before.
     hand.wait(8.0)
     assert not hand.operation.finished
@@ -298,13 +296,11 @@ def test_wait_for_the_abort_reply_is_shorter_than_the_put_timeout() -> None:
 
 
 def test_never_stored_outcome_is_retried_only_after_an_epoch_change() -> None:
-    hand = put()
-    hand.place()
+    hand = reserved_put()
     hand.outcome("never", text="by the deadline")
     hand.answer(Ping, Pong("balancer", 0, 3))
     assert hand.error is errors.NeverStored and "by the deadline" in str(hand.operation.error)
-    hand = put()
-    hand.place()
+    hand = reserved_put()
     hand.outcome("never", text="no such batch")
     hand.answer(Ping, Pong("balancer", 0, 4))
     request = hand.next(Reserve).message
@@ -315,8 +311,7 @@ def test_never_stored_outcome_is_retried_only_after_an_epoch_change() -> None:
 
 
 def test_never_stored_outcome_is_not_final_while_there_is_no_leader() -> None:
-    hand = put()
-    hand.place()
+    hand = reserved_put()
     hand.outcome("never", text="no such batch")
     hand.answer(Ping, Error("try-again", "stands by", 0.1, leader=""))
     hand.wait(0.2)
@@ -346,8 +341,7 @@ def test_reserve_refused_as_never_stored_is_retried_in_a_new_epoch() -> None:
 
 
 def test_a_conflict_is_raised_and_names_the_page() -> None:
-    hand = put(item("/a", condition=ABSENT))
-    hand.place()
+    hand = reserved_put(item("/a", condition=ABSENT))
     hand.outcome("conflict", text="not the expected version: /a", names=["/a"])
     assert hand.error is errors.Conflict and "/a" in str(hand.operation.error)
 
@@ -377,8 +371,7 @@ def test_conflict_on_both_skipped_and_conditional_pages_is_raised() -> None:
 
 
 def test_unresponsive_primary_is_retried_and_then_replaced() -> None:
-    hand = put()
-    hand.place()
+    hand = reserved_put()
     hand.silence(Commit)
     assert "Commit" in hand.kinds()
     hand.silence(Commit)
@@ -391,8 +384,7 @@ def test_unresponsive_primary_is_retried_and_then_replaced() -> None:
 
 @pytest.mark.parametrize("kind", [Stage, Commit])
 def test_a_primary_whose_disk_is_full_is_replaced_once(kind: type[Any]) -> None:
-    hand = put(item("/a", bytes(3 * MIB)))
-    hand.place()
+    hand = reserved_put(item("/a", bytes(3 * MIB)))
     if kind is Commit:
         hand.stage()
     hand.answer(kind, Error("full", "no room"))
@@ -415,8 +407,7 @@ def test_a_stream_that_meets_a_full_disk_fails() -> None:
 
 @pytest.mark.parametrize("message", [Staged(0, 5), None, *(Error(code, "", 0.1) for code in LATE)], ids=str)
 def test_late_replies_from_a_replaced_primary_are_ignored(message: Any) -> None:
-    hand = put()
-    hand.place()
+    hand = reserved_put()
     old = hand.next(Stage), hand.next(Commit)
     hand.outcome("open", lost=True)
     hand.sent.clear()
@@ -436,9 +427,7 @@ def test_late_replies_from_a_replaced_primary_are_ignored(message: Any) -> None:
 
 @pytest.mark.parametrize("code", ["stale", "not-held"])
 def test_put_resends_staged_data_to_a_restarted_primary(code: str) -> None:
-    hand = put()
-    hand.place()
-    hand.stage()
+    hand = staged_put()
     hand.answer(Commit, Error(code, "restarted"))
     hand.wait(0.1)
     hand.place(primary=ServerRef(1, "web-1", "tcp://web-1:1", 12))
@@ -447,8 +436,7 @@ def test_put_resends_staged_data_to_a_restarted_primary(code: str) -> None:
 
 
 def test_a_commit_that_overtook_refused_bytes_is_sent_again_after_them() -> None:
-    hand = put()
-    hand.place()
+    hand = reserved_put()
     hand.answer(Commit, Error("not-held", "0 of 5 bytes are staged"))
     hand.answer(Stage, Error("try-again", "the disk is behind", 0.1))
     assert "Commit" not in hand.kinds()
@@ -457,9 +445,7 @@ def test_a_commit_that_overtook_refused_bytes_is_sent_again_after_them() -> None
 
 
 def test_commit_is_retried_after_try_again_without_restaging() -> None:
-    hand = put()
-    hand.place()
-    hand.stage()
+    hand = staged_put()
     hand.answer(Commit, Error("try-again", "the disk is behind", 0.1))
     assert not hand.operation.finished and "Commit" not in hand.kinds()
     hand.wait(0.2)
@@ -468,8 +454,7 @@ def test_commit_is_retried_after_try_again_without_restaging() -> None:
 
 def test_a_large_page_that_the_primary_forgot_is_staged_from_its_start() -> None:
     """Not chunk after chunk, each too early, until the deadline."""
-    hand = put(item("/a", bytes(20 * MIB)))
-    hand.place()
+    hand = reserved_put(item("/a", bytes(20 * MIB)))
     hand.answer(Stage, Staged(0, MIB))
     hand.answer(Stage, Staged(0, 0))
     hand.wait(0.1)
@@ -479,15 +464,11 @@ def test_a_large_page_that_the_primary_forgot_is_staged_from_its_start() -> None
 
 
 def test_a_lost_primary_is_replaced_unless_the_source_cannot_be_read_again() -> None:
-    hand = put(item("/a", b"stream", known=False, rereadable=False))
-    hand.place()
-    hand.stage()
+    hand = staged_put(item("/a", b"stream", known=False, rereadable=False))
     hand.outcome("open", lost=True)
     hand.answer(Abort, Outcome("never", VERSION, 0, 2))
     assert hand.error is errors.NeverStored and "cannot be read again" in str(hand.operation.error)
-    hand = put(item("/a", b"stream", known=False))
-    hand.place()
-    hand.stage()
+    hand = staged_put(item("/a", b"stream", known=False))
     hand.outcome("open", lost=True)
     assert "Reserve" in hand.kinds()
 
@@ -500,8 +481,7 @@ def test_a_lost_primary_is_replaced_unless_the_source_cannot_be_read_again() -> 
 def test_a_source_that_changes_its_size_while_it_is_read_fails_the_put(size: int, by: int) -> None:
     """Neither cut nor mixed of two: what was announced is what is stored, or nothing."""
     changing = PutItem("/a", Source(bytes(size + by)), size)
-    hand = put(changing)
-    hand.place()
+    hand = reserved_put(changing)
     for _ in range(10):
         if hand.operation.finished:
             break
@@ -515,8 +495,7 @@ def test_a_source_that_cannot_be_read_fails_the_put() -> None:
         def read(self, offset: int, length: int) -> bytes:
             raise OSError("no such device")
 
-    hand = put(PutItem("/a", Broken(b""), 5))
-    hand.place()
+    hand = reserved_put(PutItem("/a", Broken(b""), 5))
     assert hand.error is errors.DwsError and "no such device" in str(hand.operation.error)
 
 
@@ -585,8 +564,7 @@ def test_a_small_page_that_changes_its_size_fails_the_put() -> None:
 
 
 def test_put_reuses_the_cached_epoch_but_removal_pings_again() -> None:
-    hand = put()
-    hand.place()
+    hand = reserved_put()
     again = PutBatch(hand.directory, 200.0, hand._new_id, [item("/b")], 2)
     assert [type(each.message) for each in again.start(hand.now)] == [Reserve]
     removal = RemovePages(hand.directory, 200.0, hand._new_id, {"/b": ANY})
@@ -616,14 +594,14 @@ def reserves(hand: Hand) -> list[list[int]]:
 
 
 def test_put_avoids_a_server_that_recently_failed() -> None:
-    hand = Hand(PutBatch, [item("/a")], 2)
+    hand = put()
     hand.directory.penalize(PRIMARY.number, hand.now)
     hand.answer(Ping, Pong("balancer", 0, 3))
     assert reserves(hand) == [[PRIMARY.number]]
 
 
 def test_put_drops_its_avoid_list_if_no_other_server_has_room() -> None:
-    hand = Hand(PutBatch, [item("/a")], 2)
+    hand = put()
     hand.directory.penalize(PRIMARY.number, hand.now)
     hand.answer(Ping, Pong("balancer", 0, 3))
     hand.answer(Reserve, Error("try-again", "the servers that have room are the ones to avoid", 0.1))
@@ -632,8 +610,7 @@ def test_put_drops_its_avoid_list_if_no_other_server_has_room() -> None:
 
 
 def test_put_returns_to_a_silent_primary_if_no_other_server_is_left() -> None:
-    hand = put()
-    hand.place()
+    hand = reserved_put()
     hand.silence(Commit)
     hand.silence(Commit)
     hand.answer(Reserve, Error("try-again", "the servers that have room are the ones to avoid", 0.1))
@@ -642,8 +619,7 @@ def test_put_returns_to_a_silent_primary_if_no_other_server_is_left() -> None:
 
 
 def test_put_stops_waiting_for_its_primary_once_the_balancer_has_restarted() -> None:
-    hand = put(item("/a", bytes(3 * MIB)))
-    hand.place()
+    hand = reserved_put(item("/a", bytes(3 * MIB)))
     hand.directory.epoch += 1
     hand.silence(Stage)
     assert "Await" in hand.kinds()
@@ -651,9 +627,7 @@ def test_put_stops_waiting_for_its_primary_once_the_balancer_has_restarted() -> 
 
 def test_backup_server_that_stays_silent_in_a_direct_put_is_avoided() -> None:
     for waited_s, avoided in ((0.2, []), (1.1, [BACKUP.number])):
-        hand = Hand(PutBatch, [item("/a")], 2)
-        hand.answer(Ping, Pong("balancer", 0, 3))
-        hand.answer(Reserve, Reserved(3, VERSION, PRIMARY, [], 30.0, 2, [BACKUP]))
+        hand = direct()
         hand.answer(Commit, Committed(1))
         hand.wait(waited_s)
         hand.answer(Await, Outcome("visible", VERSION, 2, 2))

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from dws.client.outcome import BatchOperation
+from dws.client.outbox import PutItem
 from dws.client.upload import PutBatch
 from dws.errors import NeverStored
 from dws.protocol.effects import Answer
@@ -35,19 +35,17 @@ class Cluster(World):
         self.replies += 1
         return self.replies in self.lose
 
-    def put(self, name: str, data: bytes, deadline_s: float = 30.0, **known: Any) -> BatchOperation:
-        client = self.clients[0]
-        operation = PutBatch(
-            client.directory,
-            self.now + deadline_s,
-            lambda: self.rng_work.randbytes(16),
-            [item(name, data, **known)],
-            2,
-        )
-        ended: list[Any] = []
-        client.run(operation, ended.append)
-        assert self.run(deadline_s + 5, until=lambda: bool(ended))
-        return operation
+    def submit(self, *items: PutItem, deadline_s: float = 30.0, copies: int = 2) -> PutBatch:
+        """Start a put without waiting for its result."""
+        client, deadline = self.clients[0], self.now + deadline_s
+        put = PutBatch(client.directory, deadline, lambda: self.rng_work.randbytes(16), [*items], copies)
+        client.run(put, lambda _: None)
+        return put
+
+    def put(self, name: str, data: bytes, **known: Any) -> PutBatch:
+        put = self.submit(item(name, data, **known))
+        assert self.run(35, until=lambda: put.finished)
+        return put
 
     def holders(self, name: str, data: bytes) -> int:
         version = self.truth.get(name, 0)
@@ -92,9 +90,7 @@ def test_a_put_outlives_a_restart_at_any_moment(role: str, after_s: float) -> No
 def test_a_stream_waits_for_a_silent_primary_but_not_for_a_dead_one(is_killed: bool) -> None:
     cluster = Cluster()
     client = cluster.clients[0]
-    stream = item("/a", bytes(10 * MIB), rereadable=False)
-    operation = PutBatch(client.directory, cluster.now + 60, lambda: bytes(16), [stream], 2)
-    client.run(operation, lambda _: None)
+    operation = cluster.submit(item("/a", bytes(10 * MIB), rereadable=False), deadline_s=60)
     assert cluster.run(1, until=lambda: any(server.disk.staged for server in cluster.servers))
     primary = next(server for server in cluster.servers if server.disk.staged)
     if is_killed:
