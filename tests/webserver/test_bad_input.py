@@ -1,13 +1,12 @@
-"""Requests and jobs that are well formed and absurd, to the web server's machine."""
+"""Requests that are well formed and absurd, to the web server's machine."""
 
 from collections.abc import Iterator
 from typing import Any
 
 from dws.errors import OverBound
 from dws.protocol.config import Config
-from dws.protocol.messages import NO_ROOM, NOT_HELD, Drop, Dropped, Fetch
+from dws.protocol.messages import NO_ROOM, NOT_HELD, Fetch
 from dws.stores.interface import Identity
-from dws.webserver.events import JobCame
 from dws.webserver.registration import Endpoints
 from dws.webserver.webserver import WebServer
 
@@ -49,10 +48,3 @@ def test_fetch_stops_reading_at_the_first_page_that_does_not_fit() -> None:
     server, shelf = shelf_server()
     fetched, data = server.fetch(Fetch([("/small", 1), *[("/4 MiB", 1)] * 999]))
     assert (fetched.sizes[:2], len(data), shelf.reads) == ([1, NO_ROOM], 1, 2)
-
-
-def test_job_with_an_unknown_start_nonce_is_ignored() -> None:
-    server, _ = shelf_server()
-    effects = server.handle(JobCame(Drop(78, 0, [Dropped("/small", 1)])), 0.0)
-    assert [type(effect).__name__ for effect in effects] == ["Log"]
-    assert server.counters["jobs of another catalog"] == 1

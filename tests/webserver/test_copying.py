@@ -34,6 +34,7 @@ from dws.webserver.effects import AskPeer, Report, Write
 from dws.webserver.jobs import CopyCommit, CopyJobs
 from patterns.line import NEAR_BYTES, PIECE_MIN_BYTES, START_BYTES, Line
 from tests.balancer.desk import batch_id
+from tests.stores.pages import digests_of
 
 VERSION = 9
 SOURCE = ServerRef(1, "web-1", "tcp://web-1:1", 5)
@@ -41,13 +42,8 @@ OTHER = ServerRef(3, "web-3", "tcp://web-3:1", 6)
 CREDIT = 2 * CHUNK_BYTES
 
 
-def digest_list(data: bytes) -> bytes:
-    cut = range(0, len(data), CHUNK_BYTES)
-    return b"".join(blake3(data[begin : begin + CHUNK_BYTES]).digest() for begin in cut)
-
-
 def record_of(name: str, data: bytes, version: int = VERSION) -> Record:
-    joined = digest_list(data) if len(data) > CHUNK_BYTES else b""
+    joined = digests_of(data)
     listed = blake3(joined).digest() if joined else b""
     digest = blake3(data).digest()
     return Record(name, version, batch_id(version), len(data), digest, listed, "", 0.0, RECORD_FORMAT)
@@ -116,7 +112,7 @@ class Bench:
                 found = [self.pages[name] for name, _ in pages]
                 return Fetched([len(each) for each in found]), b"".join(found)
             case Digests(name):
-                joined = digest_list(self.pages[name])
+                joined = digests_of(self.pages[name])
                 return DigestList(len(joined) // 32), joined
             case Read(name, _, offset, length):
                 return ReadData(offset, length), self.pages[name][offset : offset + length]
@@ -146,6 +142,13 @@ class Bench:
         return {name: held.data for (name, _), held in self.store.held.items()}
 
 
+def ordered(pages: dict[str, bytes], **options: Any) -> Bench:
+    """Return a server that has received a job to copy the pages."""
+    bench = Bench(pages, **options)
+    bench.order()
+    return bench
+
+
 SIZES = [
     0,
     1,
@@ -160,16 +163,14 @@ SIZES = [
 
 @pytest.mark.parametrize("size", SIZES)
 def test_a_page_of_any_size_is_copied_byte_by_byte(size: int) -> None:
-    bench = Bench({"/a": Random(size).randbytes(size)}, copy_credit_bytes=CREDIT)
-    bench.order()
+    bench = ordered({"/a": Random(size).randbytes(size)}, copy_credit_bytes=CREDIT)
     bench.run()
     assert bench.stored() == bench.pages
     assert not bench.store.staged and not bench.reports
 
 
 def test_a_batch_is_stored_in_one_transaction() -> None:
-    bench = Bench({f"/{size}": bytes(size) for size in SIZES}, copy_credit_bytes=CREDIT)
-    bench.order()
+    bench = ordered({f"/{size}": bytes(size) for size in SIZES}, copy_credit_bytes=CREDIT)
     bench.run()
     assert bench.stored() == bench.pages
     (change,) = bench.store.log
@@ -178,8 +179,7 @@ def test_a_batch_is_stored_in_one_transaction() -> None:
 
 
 def test_small_pages_are_batched_into_requests_of_bounded_size() -> None:
-    bench = Bench({f"/{number}": bytes(INLINE_MAX_BYTES) for number in range(40)}, copy_credit_bytes=CREDIT)
-    bench.order()
+    bench = ordered({f"/{number}": bytes(INLINE_MAX_BYTES) for number in range(40)}, copy_credit_bytes=CREDIT)
     sizes = []
     while bench.asked:
         assert sum(len(each.message.pages) for each in bench.asked) * INLINE_MAX_BYTES <= NEAR_BYTES
@@ -190,8 +190,7 @@ def test_small_pages_are_batched_into_requests_of_bounded_size() -> None:
 
 
 def test_a_slow_disk_slows_the_source_down() -> None:
-    bench = Bench({"/a": bytes(30 * CHUNK_BYTES)}, copy_credit_bytes=CREDIT)
-    bench.order()
+    bench = ordered({"/a": bytes(30 * CHUNK_BYTES)}, copy_credit_bytes=CREDIT)
     while bench.asked:
         assert sum(each.message.length for each in list(bench.asked)[1:]) <= NEAR_BYTES
         bench.answer()
@@ -202,8 +201,7 @@ def test_a_slow_disk_slows_the_source_down() -> None:
 
 @pytest.mark.parametrize("size", SIZES)
 def test_copy_over_an_unmeasured_link_starts_with_small_reads(size: int) -> None:
-    bench = Bench({"/a": Random(size).randbytes(size), "/b": b"small"}, is_near=False)
-    bench.order()
+    bench = ordered({"/a": Random(size).randbytes(size), "/b": b"small"}, is_near=False)
     first = [each.message for each in bench.asked if isinstance(each.message, Read)]
     assert sum(each.length for each in first) <= START_BYTES
     assert all(each.length <= PIECE_MIN_BYTES for each in first)
@@ -235,8 +233,7 @@ SPOILT = {
 
 @pytest.mark.parametrize("how", SPOILT)
 def test_corrupt_or_unexpected_reply_fails_the_copy(how: str) -> None:
-    bench = Bench({"/a": b"bytes"})
-    bench.order()
+    bench = ordered({"/a": b"bytes"})
     bench.answer(SPOILT[how])
     assert not bench.to_write and not bench.stored()
     (report,) = bench.reports
@@ -246,8 +243,7 @@ def test_corrupt_or_unexpected_reply_fails_the_copy(how: str) -> None:
 @pytest.mark.parametrize("at", [0, 1, 2, 3])
 @pytest.mark.parametrize("how", ["another byte", "one byte less", "an error"])
 def test_a_large_page_fails_at_the_chunk_that_is_wrong_and_leaves_no_file(at: int, how: str) -> None:
-    bench = Bench({"/a": Random(1).randbytes(3 * CHUNK_BYTES)}, copy_credit_bytes=CREDIT)
-    bench.order()
+    bench = ordered({"/a": Random(1).randbytes(3 * CHUNK_BYTES)}, copy_credit_bytes=CREDIT)
     for _ in range(at):
         bench.answer()
         bench.write()
@@ -257,8 +253,7 @@ def test_a_large_page_fails_at_the_chunk_that_is_wrong_and_leaves_no_file(at: in
 
 
 def test_failed_copy_with_pending_writes_leaves_no_staged_file() -> None:
-    bench = Bench({"/a": bytes(3 * CHUNK_BYTES)}, copy_credit_bytes=CREDIT)
-    bench.order()
+    bench = ordered({"/a": bytes(3 * CHUNK_BYTES)}, copy_credit_bytes=CREDIT)
     bench.answer()
     bench.answer()
     assert len(bench.to_write) == 1
@@ -268,8 +263,7 @@ def test_failed_copy_with_pending_writes_leaves_no_staged_file() -> None:
 
 
 def test_copy_fails_without_a_retry_if_the_source_never_responds() -> None:
-    bench = Bench({"/a": b"bytes"})
-    bench.order()
+    bench = ordered({"/a": b"bytes"})
     bench.unanswered()
     assert len(bench.reports) == 1 and not bench.asked
     assert bench.reports[0].silent, "the two may not reach each other"
@@ -279,8 +273,7 @@ def test_copy_fails_without_a_retry_if_the_source_never_responds() -> None:
 def test_copy_retries_once_if_the_source_times_out_after_progress(size: int) -> None:
     """Its connection may have broken, with all that was on the way."""
     pages = {"/a": Random(1).randbytes(size), "/b": Random(2).randbytes(size)}
-    bench = Bench(pages, is_near=False)
-    bench.order()
+    bench = ordered(pages, is_near=False)
     bench.answer()
     bench.answer()
     bench.unanswered()
@@ -295,8 +288,7 @@ def test_copy_retries_once_if_the_source_times_out_after_progress(size: int) -> 
 
 
 def test_reply_from_the_source_extends_the_deadline_of_pending_reads() -> None:
-    bench = Bench({"/a": Random(1).randbytes(4 * CHUNK_BYTES)}, is_near=False)
-    bench.order()
+    bench = ordered({"/a": Random(1).randbytes(4 * CHUNK_BYTES)}, is_near=False)
     digests, first, second = bench.asked.popleft(), bench.asked.popleft(), bench.asked[0]
     bench.now += 1.5
     for ask in (digests, first):
@@ -317,8 +309,7 @@ def test_a_full_disk_fails_the_copy() -> None:
 
 
 def test_duplicate_copy_job_runs_only_once() -> None:
-    bench = Bench({"/a": b"bytes"})
-    bench.order()
+    bench = ordered({"/a": b"bytes"})
     bench.order()
     assert len(bench.asked) == 1
     bench.run()
@@ -327,8 +318,7 @@ def test_duplicate_copy_job_runs_only_once() -> None:
 
 def test_copy_restarts_when_reissued_with_another_source() -> None:
     """The balancer gave up the first source: what it still sends is late."""
-    bench = Bench({"/a": Random(1).randbytes(3 * CHUNK_BYTES)}, copy_credit_bytes=CREDIT)
-    bench.order()
+    bench = ordered({"/a": Random(1).randbytes(3 * CHUNK_BYTES)}, copy_credit_bytes=CREDIT)
     bench.answer()
     late = list(bench.asked)
     bench.asked.clear()

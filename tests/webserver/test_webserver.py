@@ -78,6 +78,7 @@ from tests.balancer.desk import batch_id, record
 
 CLUSTER = b"C" * 16
 EPOCH, NONCE = 4, 44
+LARGE = bytes(INLINE_MAX_BYTES + 1)
 
 
 def welcome(epoch: int = EPOCH, nonce: int = NONCE, decision: int = 10, cluster: bytes = CLUSTER) -> Welcome:
@@ -373,7 +374,7 @@ def test_duplicate_welcome_persists_the_epoch_only_once(bench: Bench) -> None:
 
 
 def test_pages_are_stored_in_one_change_and_served(bench: Bench) -> None:
-    pages = [b"", b"small", bytes(INLINE_MAX_BYTES + 1), bytes(range(256)) * 8192]
+    pages = [b"", b"small", LARGE, bytes(range(256)) * 8192]
     version = bench.put(*pages)
     (change,) = bench.store.log
     assert [each.name for each in change.added] == ["/0", "/1", "/2", "/3"]
@@ -382,12 +383,11 @@ def test_pages_are_stored_in_one_change_and_served(bench: Bench) -> None:
 
 
 def test_a_stage_is_answered_when_it_is_written_and_a_commit_when_it_is_durable(bench: Bench) -> None:
-    large = bytes(INLINE_MAX_BYTES + 1)
-    token = bench.ask(bench.stage(large), large)
+    token = bench.ask(bench.stage(LARGE), LARGE)
     assert token not in bench.answers
     bench.write()
-    assert bench.answers[token] == Staged(0, len(large))
-    token = bench.ask(bench.commit(large))
+    assert bench.answers[token] == Staged(0, len(LARGE))
+    token = bench.ask(bench.commit(LARGE))
     assert token not in bench.answers
     bench.write()
     assert bench.answers[token] == Committed(1)
@@ -413,8 +413,9 @@ def test_inline_commit_succeeds_if_some_pages_are_already_staged(bench: Bench) -
         (b"one", b"on", "bad-request"),
         (b"one", b"", "bad-request"),
         (b"one", b"two", "integrity"),
-        (bytes(INLINE_MAX_BYTES + 1), bytes(INLINE_MAX_BYTES + 1), "over-bound"),
+        (LARGE, LARGE, "over-bound"),
     ],
+    ids=["too short", "empty", "other bytes", "too large"],
 )
 def test_inline_commit_with_mismatched_or_oversized_data_is_refused(
     bench: Bench, page: bytes, data: bytes, code: str
@@ -477,8 +478,7 @@ def test_permanent_commit_errors_have_no_retry_delay(
 
 @pytest.mark.parametrize(("code", "is_final"), [("full", True), ("stale", True), ("try-again", False)])
 def test_write_error_has_a_retry_delay_only_if_transient(bench: Bench, code: str, is_final: bool) -> None:
-    large = bytes(INLINE_MAX_BYTES + 1)
-    staged = bench.ask(bench.stage(large), large)
+    staged = bench.ask(bench.stage(LARGE), LARGE)
     bench.write(spoil=OpResult(code=code, text="why"))
     bench.get(bench.stage(b"x", number=2), b"x")
     committed = bench.ask(bench.commit(b"x", number=2))
@@ -489,24 +489,22 @@ def test_write_error_has_a_retry_delay_only_if_transient(bench: Bench, code: str
 
 
 def test_a_wrong_digest_is_refused_and_the_upload_forgotten(bench: Bench) -> None:
-    large = bytes(INLINE_MAX_BYTES + 1)
-    bench.get(bench.stage(large), large)
-    assert bench.get(bench.commit(b"x" * len(large))).code == "integrity"
-    assert bench.get(bench.commit(large)).code == "not-held"
+    bench.get(bench.stage(LARGE), LARGE)
+    assert bench.get(bench.commit(b"x" * len(LARGE))).code == "integrity"
+    assert bench.get(bench.commit(LARGE)).code == "not-held"
     assert not bench.store.staged
 
 
 def test_a_full_disk_refuses_the_upload_and_accepts_again_when_there_is_room(bench: Bench) -> None:
     version = bench.put(b"kept")
     bench.store.quota_bytes = 1000
-    large = bytes(INLINE_MAX_BYTES + 1)
-    assert bench.get(bench.stage(large, number=2), large).code == "full"
+    assert bench.get(bench.stage(LARGE, number=2), LARGE).code == "full"
     small = bytes(2000)
     bench.get(bench.stage(small, number=3), small)
     assert bench.get(bench.commit(small, number=3)).code == "full"
     assert bench.store.get("/0", version) == b"kept"
     bench.store.quota_bytes = 10 * MIB
-    bench.put(large, number=2)
+    bench.put(LARGE, number=2)
 
 
 def test_failed_chunk_write_restarts_the_upload_from_offset_zero(bench: Bench) -> None:
@@ -525,12 +523,11 @@ def test_failed_chunk_write_restarts_the_upload_from_offset_zero(bench: Bench) -
 
 
 def test_write_failure_of_one_part_fails_the_whole_stage_request(bench: Bench) -> None:
-    two = bytes(INLINE_MAX_BYTES + 1)
-    token = bench.ask(bench.stage(two, two), two + two)
+    token = bench.ask(bench.stage(LARGE, LARGE), LARGE + LARGE)
     bench.write(1, spoil=OpResult(code="full", text="no room"))
     bench.write()
     assert bench.answers[token].code == "full"
-    assert bench.get(bench.commit(two, two)).code == "not-held"
+    assert bench.get(bench.commit(LARGE, LARGE)).code == "not-held"
     assert not bench.store.staged
 
 
@@ -546,12 +543,11 @@ def test_uploads_get_try_again_while_the_write_queue_is_full() -> None:
 
 
 def test_staged_data_is_discarded_on_unstage_timeout_or_new_epoch(bench: Bench) -> None:
-    large = bytes(INLINE_MAX_BYTES + 1)
-    bench.get(bench.stage(large), large)
+    bench.get(bench.stage(LARGE), LARGE)
     assert bench.get(Unstage(batch_id(1))) == Unstaged()
     assert not bench.store.staged
     for ends in (lambda: bench.wait(31.0), lambda: bench.follow(epoch=EPOCH + 1, nonce=5)):
-        bench.get(bench.stage(large), large)
+        bench.get(bench.stage(LARGE), LARGE)
         assert bench.store.staged
         ends()
         bench.wait(0.5)
@@ -577,9 +573,10 @@ def test_drop_job_deletes_existing_pages_in_one_change(bench: Bench) -> None:
 
 def test_job_with_an_unknown_start_nonce_is_refused(bench: Bench) -> None:
     version = bench.put(b"a")
-    bench.happen(JobCame(drop(("/0", version), nonce=NONCE + 1)))
-    assert not bench.to_write and bench.store.held
-    assert bench.log[-1].startswith("error") and bench.server.counters["jobs of another catalog"] == 1
+    (effect,) = bench.server.handle(JobCame(drop(("/0", version), nonce=NONCE + 1)), bench.now)
+    bench.server.check()
+    assert isinstance(effect, Log) and not bench.to_write and bench.store.held
+    assert effect.level == "error" and bench.server.counters["jobs of another catalog"] == 1
 
 
 def test_a_drop_that_waits_when_the_epoch_ends_deletes_nothing(bench: Bench) -> None:
