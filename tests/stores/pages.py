@@ -109,6 +109,15 @@ def page_file(store: LmdbPageStore, name: str, version: int) -> Path:
     return store.path / "pages" / f"{names.bucket_of(version):02x}" / file_name(name, version)
 
 
+def spoil(store: LmdbPageStore, name: str, at: int = 0) -> None:
+    """Change one byte of the page where it lies."""
+    file = page_file(store, name, 1)
+    if file.exists():
+        spoil_byte(file, at)
+    else:
+        spoil_small(store, name, 1, at)
+
+
 def spoil_small(store: LmdbPageStore, name: str, version: int, at: int = 0) -> None:
     """Change one byte of a page that lies in a segment."""
     extent = store._extent(page_tables.record_key(name, version))

@@ -1,5 +1,6 @@
 """A file that is written whole: what is on the disk at each moment, and when it is made durable."""
 
+import errno
 import os
 from pathlib import Path
 
@@ -7,6 +8,7 @@ import pytest
 
 from dws.stores.atomic_files import write_atomic
 from dws.stores.store_directory import SyncFailed
+from tests.stores.helpers import failing
 
 
 def test_atomic_write_syncs_file_before_rename_and_directory_after(
@@ -38,13 +40,9 @@ def test_atomic_write_replaces_a_leftover_temporary_file(tmp_path: Path) -> None
     assert [(each.name, each.read_text()) for each in tmp_path.iterdir()] == [("told.json", "new")]
 
 
-def test_failed_sync_leaves_the_old_file_unchanged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail(descriptor: int) -> None:
-        raise OSError(5, "Input/output error")
-
+def test_failed_sync_leaves_the_old_file_unchanged(tmp_path: Path) -> None:
     path = tmp_path / "told.json"
     path.write_text("old")
-    monkeypatch.setattr(os, "fdatasync", fail)
-    with pytest.raises(SyncFailed, match=r"told\.json"):
+    with failing(os, "fdatasync", errno.EIO), pytest.raises(SyncFailed, match=r"told\.json"):
         write_atomic(path, "new")
     assert path.read_text() == "old"

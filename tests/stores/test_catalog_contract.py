@@ -5,7 +5,6 @@ What a killed process leaves on a disk depends on the engine, and is for its own
 
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
 from pathlib import Path
 from random import Random
 
@@ -17,6 +16,7 @@ from dws.sim.environment.disks import CatalogDisk
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from dws.stores.interface import CatalogStore, Decision, KnownServer, RememberedBatch, SavedTime
 from tests.stores.decisions import NOW, Clock, batch_id, decision, loaded, record
+from tests.stores.helpers import reopening
 
 #: Opens the same catalog each time.
 Opener = Callable[[], CatalogStore]
@@ -39,27 +39,11 @@ def simulated(directory: Path, clock: Clock) -> Opener:
 ENGINES = [on_lmdb, simulated]
 
 
-@pytest.fixture
-def clock() -> Clock:
-    return Clock()
-
-
 @pytest.fixture(params=ENGINES)
 def opener(request: pytest.FixtureRequest, tmp_path: Path, clock: Clock) -> Iterator[Opener]:
     """Opens the test's catalog, having closed it if it is open."""
-    start = request.param(tmp_path, clock)
-    with ExitStack() as opened:
-
-        def reopen() -> CatalogStore:
-            opened.close()
-            return opened.enter_context(closing(start()))
-
+    with reopening(request.param(tmp_path, clock)) as reopen:
         yield reopen
-
-
-@pytest.fixture
-def store(opener: Opener) -> CatalogStore:
-    return opener()
 
 
 def test_a_new_catalog_is_empty(store: CatalogStore) -> None:

@@ -7,9 +7,9 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from textwrap import dedent
-from typing import Any
 from unittest.mock import Mock
 
 import lmdb
@@ -25,6 +25,7 @@ from dws.stores.catalog.catalog_rebuild import write_rebuilt
 from dws.stores.catalog.catalog_store import CATALOG_NAME, JOURNAL_NAME, LmdbCatalogStore
 from dws.stores.interface import KnownServer, RememberedBatch
 from tests.stores.decisions import NOW, Clock, batch_id, decision, loaded, record
+from tests.stores.helpers import reopening
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 
@@ -43,29 +44,10 @@ Opener = Callable[..., LmdbCatalogStore]
 
 
 @pytest.fixture
-def clock() -> Clock:
-    return Clock()
-
-
-@pytest.fixture
 def opener(tmp_path: Path, clock: Clock) -> Iterator[Opener]:
     """Opens the test's catalog, having closed it if it is open."""
-    opened: list[LmdbCatalogStore] = []
-
-    def open_store(**options: Any) -> LmdbCatalogStore:
-        while opened:
-            opened.pop().close()
-        opened.append(LmdbCatalogStore(tmp_path / "catalog", **({"wall_clock": clock} | options)))
-        return opened[0]
-
-    yield open_store
-    while opened:
-        opened.pop().close()
-
-
-@pytest.fixture
-def store(opener: Opener) -> LmdbCatalogStore:
-    return opener()
+    with reopening(partial(LmdbCatalogStore, tmp_path / "catalog", wall_clock=clock)) as reopen:
+        yield reopen
 
 
 # Starts

@@ -76,7 +76,7 @@ class Member:
 
 @contextmanager
 def dead_machine() -> Iterator[str]:
-    """A address where nothing answers a connection, not even by a refusal: its queue is full."""
+    """An address where nothing answers a connection, not even by a refusal: its queue is full."""
     with ExitStack() as stack:
         listener = stack.enter_context(socket.socket())
         listener.bind(("127.0.0.1", 0))
@@ -90,14 +90,18 @@ def dead_machine() -> Iterator[str]:
 
 @contextmanager
 def stopped_member() -> Iterator[str]:
-    """A address that refuses connections, and that nobody else takes meanwhile."""
+    """An address that refuses connections, and that nobody else takes meanwhile."""
     with socket.socket() as held:
         held.bind(("127.0.0.1", 0))
         yield f"127.0.0.1:{held.getsockname()[1]}"
 
 
+MakeMember = Callable[..., Member]
+MakeEtcd = Callable[..., Etcd]
+
+
 @pytest.fixture
-def member() -> Iterator[Callable[..., Member]]:
+def member() -> Iterator[MakeMember]:
     made: list[Member] = []
 
     def make(*says: Any) -> Member:
@@ -110,7 +114,7 @@ def member() -> Iterator[Callable[..., Member]]:
 
 
 @pytest.fixture
-def etcd() -> Iterator[Callable[..., Etcd]]:
+def etcd() -> Iterator[MakeEtcd]:
     """Of these members, in this order."""
     with ExitStack() as stack:
 
@@ -184,9 +188,7 @@ def test_invalid_etcd_address_is_refused_with_a_reason(text: str, named: str) ->
 # What is asked, and what is made of the answer
 
 
-def test_transaction_and_response_use_the_etcd_json_format(
-    member: Callable[..., Member], etcd: Callable[..., Etcd]
-) -> None:
+def test_transaction_and_response_use_the_etcd_json_format(member: MakeMember, etcd: MakeEtcd) -> None:
     found = {"kvs": [{"key": base64("test/log/1"), "value": base64("one"), "mod_revision": "5"}]}
     one = member((200, {"header": {"revision": "9"}, "succeeded": True, "responses": [
         {"response_put": {"header": {"revision": "9"}}}, {"response_range": found}, {"response_range": {}},
@@ -214,9 +216,7 @@ def test_transaction_and_response_use_the_etcd_json_format(
     })]  # fmt: skip
 
 
-def test_only_read_only_transactions_allow_stale_reads(
-    member: Callable[..., Member], etcd: Callable[..., Etcd]
-) -> None:
+def test_only_read_only_transactions_allow_stale_reads(member: MakeMember, etcd: MakeEtcd) -> None:
     one = member()
     store = etcd(one)
     store.transact(Transaction((), (ReadRange("a"),), may_lag=True), PATIENT_S)
@@ -225,9 +225,7 @@ def test_only_read_only_transactions_allow_stale_reads(
     assert reads == [True, False]
 
 
-def test_compare_only_transaction_adds_a_read_to_be_linearizable(
-    member: Callable[..., Member], etcd: Callable[..., Etcd]
-) -> None:
+def test_compare_only_transaction_adds_a_read_to_be_linearizable(member: MakeMember, etcd: MakeEtcd) -> None:
     """etcd asks the others only where something is read, which then is none of the answer."""
     one = member((200, {"header": {"revision": "9"}, "responses": [{"response_range": {"count": "4"}}]}))
     assert etcd(one).transact(Transaction((Has("a", b"x"),)), PATIENT_S) == Transacted(False, 9)
@@ -259,8 +257,8 @@ def told(text: str, code: int) -> dict[str, Any]:
     ],
 )
 def test_etcd_error_responses_map_to_descriptive_exceptions(
-    member: Callable[..., Member],
-    etcd: Callable[..., Etcd],
+    member: MakeMember,
+    etcd: MakeEtcd,
     status: int,
     body: Any,
     kind: type[DwsError],
@@ -272,7 +270,7 @@ def test_etcd_error_responses_map_to_descriptive_exceptions(
 
 
 def test_compact_ignores_a_compacted_revision_but_refuses_a_future_revision(
-    member: Callable[..., Member], etcd: Callable[..., Etcd]
+    member: MakeMember, etcd: MakeEtcd
 ) -> None:
     one = member((400, told("etcdserver: mvcc: required revision has been compacted", 11)))
     store = etcd(one)
@@ -286,7 +284,7 @@ def test_compact_ignores_a_compacted_revision_but_refuses_a_future_revision(
 # Members that do not answer
 
 
-def test_client_skips_members_that_are_down(member: Callable[..., Member], etcd: Callable[..., Etcd]) -> None:
+def test_client_skips_members_that_are_down(member: MakeMember, etcd: MakeEtcd) -> None:
     with stopped_member() as stopped, dead_machine() as dead:
         one = member()
         store = etcd(stopped, dead, one)
@@ -297,7 +295,7 @@ def test_client_skips_members_that_are_down(member: Callable[..., Member], etcd:
 
 
 def test_only_the_connect_timeout_is_divided_among_members(
-    etcd: Callable[..., Etcd], monkeypatch: pytest.MonkeyPatch
+    etcd: MakeEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An answer takes as long as etcd's disks and lines do, however many members there are."""
     given: list[tuple[float, float]] = []
@@ -314,9 +312,7 @@ def test_only_the_connect_timeout_is_divided_among_members(
 
 
 @pytest.mark.slow
-def test_client_skips_a_member_with_an_unanswered_request(
-    member: Callable[..., Member], etcd: Callable[..., Etcd]
-) -> None:
+def test_client_skips_a_member_with_an_unanswered_request(member: MakeMember, etcd: MakeEtcd) -> None:
     silent, one = member(None), member()
     store = etcd(silent, one)
     with ThreadPoolExecutor(1) as pool:
@@ -330,7 +326,7 @@ def test_client_skips_a_member_with_an_unanswered_request(
 
 @pytest.mark.parametrize(("later_s", "tried"), [(1.0, "abb"), (6.0, "abab")])
 def test_busy_member_is_preferred_to_one_that_was_just_unreachable(
-    etcd: Callable[..., Etcd], monkeypatch: pytest.MonkeyPatch, later_s: float, tried: str
+    etcd: MakeEtcd, monkeypatch: pytest.MonkeyPatch, later_s: float, tried: str
 ) -> None:
     hosts, clock = [], [100.0]
 
@@ -351,17 +347,13 @@ def test_busy_member_is_preferred_to_one_that_was_just_unreachable(
     assert "".join(hosts) == tried
 
 
-def test_failed_read_is_retried_on_the_next_member(
-    member: Callable[..., Member], etcd: Callable[..., Etcd]
-) -> None:
+def test_failed_read_is_retried_on_the_next_member(member: MakeMember, etcd: MakeEtcd) -> None:
     without_leader, one = member((503, told("etcdserver: no leader", 14))), member()
     etcd(without_leader, one).transact(READ, PATIENT_S)
     assert (len(without_leader.asked), len(one.asked)) == (1, 1)
 
 
-def test_timed_out_write_is_not_resent_to_another_member(
-    member: Callable[..., Member], etcd: Callable[..., Etcd]
-) -> None:
+def test_timed_out_write_is_not_resent_to_another_member(member: MakeMember, etcd: MakeEtcd) -> None:
     """It may have taken effect: only its caller knows what to ask then."""
     silent, one = member(None), member()
     store = etcd(silent, one)
@@ -373,7 +365,7 @@ def test_timed_out_write_is_not_resent_to_another_member(
     assert (len(silent.asked), len(one.asked)) == (1, 1)
 
 
-def test_timeout_error_lists_the_failure_of_each_member(etcd: Callable[..., Etcd]) -> None:
+def test_timeout_error_lists_the_failure_of_each_member(etcd: MakeEtcd) -> None:
     with stopped_member() as stopped, dead_machine() as dead:
         store = etcd(stopped, dead)
         began = time.monotonic()
@@ -386,7 +378,7 @@ def test_timeout_error_lists_the_failure_of_each_member(etcd: Callable[..., Etcd
 
 
 def test_client_returns_to_the_local_member_after_its_recovery(
-    member: Callable[..., Member], etcd: Callable[..., Etcd], monkeypatch: pytest.MonkeyPatch
+    member: MakeMember, etcd: MakeEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dws.stores.etcd.failover._is_local", lambda host: host == "127.0.0.1")
     monkeypatch.setattr("dws.stores.etcd.failover._LOCAL_RETRY_S", 0.0)

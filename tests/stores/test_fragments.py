@@ -15,6 +15,7 @@ from dws.stores.interface import GOOD, WRONG, Blob, Damaged, LinkStaged, Part, S
 from dws.stores.pages.consistency_check import look
 from dws.stores.pages.page_files import OPEN_FILES_MAX
 from dws.stores.pages.page_store import LmdbPageStore
+from tests.stores.helpers import failing
 from tests.stores.pages import (
     CHUNK,
     INLINE,
@@ -87,15 +88,10 @@ def test_a_page_adopts_its_parts_and_outlives_them(store: LmdbPageStore) -> None
     assert not [*store.path.glob("pages/*/*"), *store.path.glob("staging/*")]
 
 
-def test_a_part_that_cannot_be_linked_is_written(
-    store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def refuse(*_: object) -> None:
-        raise OSError(errno.EPERM, "no hard links here")
-
+def test_a_part_that_cannot_be_linked_is_written(store: LmdbPageStore) -> None:
     writes = put_parts(store)
-    monkeypatch.setattr(os, "link", refuse)
-    assert links(join(store, writes)) == [1, 1, 1]
+    with failing(os, "link", errno.EPERM):
+        assert links(join(store, writes)) == [1, 1, 1]
 
 
 @pytest.mark.parametrize("is_repaired", [False, True])

@@ -25,8 +25,8 @@ from dws.stores.pages.consistency_check import CheckFailed, CheckResult, look, w
 from dws.stores.pages.lifecycle import ASIDE_MAX, FAULTS_WITHIN_S, StoreLifecycle
 from dws.stores.pages.page_store import LmdbPageStore
 from dws.stores.pages.page_tables import inline_key, record_key
-from tests.stores.pages import blob, page_file, put, storing
-from tests.stores.test_quarantine import spoil
+from tests.stores.helpers import failing
+from tests.stores.pages import blob, page_file, put, spoil, storing
 
 GOOD = CheckResult(text="all is well")
 
@@ -173,9 +173,7 @@ def test_store_is_kept_if_segfaults_are_far_apart_or_not_consecutive(lives: Live
     assert lives.aside == []
 
 
-def test_interval_between_segfaults_ignores_the_wall_clock(
-    lives: Lives, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_interval_between_segfaults_ignores_the_wall_clock(lives: Lives) -> None:
     lives.die(lives.begin(), fault_at=1000.0)
     life = lives.begin()
     life.tick(time.monotonic() + FAULTS_WITHIN_S - 5.0)
@@ -399,15 +397,10 @@ def test_fault_log_records_sigsegv_and_sigbus_but_not_sigkill(
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.ENOMEM])
-def test_check_reports_eio_as_a_store_fault_but_raises_enomem(
-    path: Path, monkeypatch: pytest.MonkeyPatch, number: int
-) -> None:
-    def fail(self: object) -> CheckResult:
-        raise OSError(number, os.strerror(number))
-
-    monkeypatch.setattr(consistency_check._Checker, "walk", fail)
-    if number == errno.EIO:
-        assert "disk read error" in look(path, 5.0).fault
-    else:
-        with pytest.raises(OSError, match=os.strerror(number)):
-            look(path, 5.0)
+def test_check_reports_eio_as_a_store_fault_but_raises_enomem(path: Path, number: int) -> None:
+    with failing(consistency_check._Checker, "walk", number):
+        if number == errno.EIO:
+            assert "disk read error" in look(path, 5.0).fault
+        else:
+            with pytest.raises(OSError, match=os.strerror(number)):
+                look(path, 5.0)

@@ -12,6 +12,7 @@ from dws.stores.pages import page_index, page_reader, page_tables
 from dws.stores.pages.page_files import PageFiles
 from dws.stores.pages.page_store import LmdbPageStore
 from dws.stores.pages.segments import SegmentReader
+from tests.stores.helpers import failing
 from tests.stores.pages import (
     CHUNK,
     INLINE,
@@ -106,15 +107,10 @@ def test_truncated_page_file_is_reported_as_damaged(store: LmdbPageStore) -> Non
     ],
 )
 def test_read_returns_none_if_the_page_file_cannot_be_opened(
-    store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch, number: int, is_damage: bool
+    store: LmdbPageStore, number: int, is_damage: bool
 ) -> None:
     put(store, "/a", 1, INLINE + 1)
-
-    def refuse(*_: object) -> int:
-        raise OSError(number, os.strerror(number))
-
-    with monkeypatch.context() as patched:
-        patched.setattr(os, "open", refuse)
+    with failing(os, "open", number):
         assert store.get("/a", 1) is None
         assert list(store.get_each([("/a", 1)])) == [None]
         assert store.read("/a", 1, 0, 9) is None

@@ -5,7 +5,6 @@ Crashes, damaged bytes and full disks depend on the engine, and are for its own 
 """
 
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing
 from pathlib import Path
 from random import Random
 
@@ -28,6 +27,7 @@ from dws.stores.interface import (
     WriteStaged,
 )
 from dws.stores.pages.page_store import LmdbPageStore
+from tests.stores.helpers import reopening
 from tests.stores.pages import (
     CHUNK,
     CLUSTER,
@@ -74,13 +74,7 @@ ENGINES = [on_lmdb, simulated]
 @pytest.fixture(params=ENGINES)
 def opener(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Opener]:
     """Opens the test's store, having closed it if it is open."""
-    start = request.param(tmp_path)
-    with ExitStack() as opened:
-
-        def reopen() -> PageStore:
-            opened.close()
-            return opened.enter_context(closing(start()))
-
+    with reopening(request.param(tmp_path)) as reopen:
         yield reopen
 
 

@@ -1,5 +1,6 @@
 """What a failing disk, a kill or a lost file leaves of a page store."""
 
+import errno
 import os
 import signal
 import subprocess
@@ -14,6 +15,7 @@ from dws.protocol.messages import Dropped
 from dws.stores.interface import WriteStaged
 from dws.stores.pages.page_store import LmdbPageStore
 from dws.stores.store_directory import SyncFailed
+from tests.stores.helpers import failing
 from tests.stores.pages import (
     INLINE,
     Opener,
@@ -39,19 +41,11 @@ ROOT = Path(__file__).resolve().parent.parent.parent
 
 
 @pytest.mark.parametrize("call", ["fdatasync", "fsync"])
-def test_failed_sync_blocks_commits_until_the_store_is_reopened(
-    opener: Opener, monkeypatch: pytest.MonkeyPatch, call: str
-) -> None:
+def test_failed_sync_blocks_commits_until_the_store_is_reopened(opener: Opener, call: str) -> None:
     store = opener()
-
-    def fail(_: int) -> None:
-        raise OSError(5, "Input/output error")
-
     store.commit(staging(1, content("/p", 1, INLINE + 1)))
-    with monkeypatch.context() as patched:
-        patched.setattr(os, call, fail)
-        with pytest.raises(SyncFailed, match="Input/output error"):
-            store.commit([storing(store, blob("/p", 1, INLINE + 1, 1), blob("/q", 1, 1))])
+    with failing(os, call, errno.EIO), pytest.raises(SyncFailed, match="Input/output error"):
+        store.commit([storing(store, blob("/p", 1, INLINE + 1, 1), blob("/q", 1, 1))])
     with pytest.raises(Refused, match="reopen the store"):
         store.commit([storing(store, blob("/q", 1, 1))])
     assert store.record("/q", 1) is None
@@ -61,30 +55,16 @@ def test_failed_sync_blocks_commits_until_the_store_is_reopened(
     assert put(store, "/q", 1, 1).code == ""
 
 
-def test_page_is_absent_after_a_failed_sync_and_a_reopen(
-    opener: Opener, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_page_is_absent_after_a_failed_sync_and_a_reopen(opener: Opener) -> None:
     store = opener()
     put(store, "/p", 1, 1)
-
-    def fail(_: int) -> None:
-        raise OSError(5, "Input/output error")
-
-    with monkeypatch.context() as patched:
-        patched.setattr(os, "fdatasync", fail)
-        with pytest.raises(SyncFailed, match="Input/output error"):
-            put(store, "/q", 1, 1)
+    with failing(os, "fdatasync", errno.EIO), pytest.raises(SyncFailed, match="Input/output error"):
+        put(store, "/q", 1, 1)
     assert [record.name for record in whole_manifest(opener(), 10)] == ["/p"]
 
 
-def test_failed_staging_write_blocks_later_commits(
-    store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def fail(*_: object) -> int:
-        raise OSError(5, "Input/output error")
-
-    monkeypatch.setattr(os, "pwrite", fail)
-    with pytest.raises(OSError, match="Input/output error"):
+def test_failed_staging_write_blocks_later_commits(store: LmdbPageStore) -> None:
+    with failing(os, "pwrite", errno.EIO), pytest.raises(OSError, match="Input/output error"):
         store.commit([WriteStaged(1, 0, b"x")])
     with pytest.raises(Refused):
         store.commit([])

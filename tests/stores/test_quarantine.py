@@ -6,8 +6,6 @@ Bytes are changed where they lie, by other means than the store's own.
 import errno
 import json
 import os
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -22,29 +20,19 @@ from dws.stores.interface import (
     WRONG,
     Blob,
     Damaged,
-    DropRecords,
     OpResult,
     Part,
     SetAside,
-    StoreBatch,
     WriteStaged,
 )
-from dws.stores.pages import disk_reads, page_store
+from dws.stores.pages import page_store
 from dws.stores.pages.page_store import LmdbPageStore
 from dws.stores.pages.quarantine import Quarantine
-from tests.stores.pages import content, page_file, put, spoil_byte, spoil_small
+from tests.stores.helpers import failing
+from tests.stores.pages import Opener, codes, content, dropping, page_file, put, spoil, storing
 
 SMALL, ONE_CHUNK, LARGE = 300, INLINE_MAX_BYTES + 1, 3 * CHUNK_BYTES + 7
 WHOLE = 1 << 16
-
-
-def spoil(store: LmdbPageStore, name: str, at: int = 0) -> None:
-    """Change one byte of the page where it lies."""
-    file = page_file(store, name, 1)
-    if file.exists():
-        spoil_byte(file, at)
-    else:
-        spoil_small(store, name, 1, at)
 
 
 def set_aside(store: LmdbPageStore, *names: str, chunk: int = 0) -> OpResult:
@@ -64,13 +52,6 @@ def kept(store: LmdbPageStore) -> dict[str, tuple[dict[str, Any], bytes]]:
         page = path.with_suffix(".page")
         found[told["name"]] = (told, page.read_bytes() if page.exists() else b"")
     return found
-
-
-@pytest.fixture
-def store(tmp_path: Path) -> Iterator[LmdbPageStore]:
-    store = LmdbPageStore(tmp_path / "store", quota_bytes=1 << 30)
-    yield store
-    store.close()
 
 
 # Finding it
@@ -112,33 +93,19 @@ def test_check_reports_an_unknown_page_version_as_absent(store: LmdbPageStore) -
     assert store.check([Part("/p", 2, 0, 1), Part("/other", 1, 0, 1)]) == [NOT_THERE, NOT_THERE]
 
 
-def test_file_descriptor_exhaustion_is_not_treated_as_corruption(
-    store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_file_descriptor_exhaustion_is_not_treated_as_corruption(store: LmdbPageStore) -> None:
     """Or both copies of a good page could be set aside, where crowds of clients take all descriptors."""
     put(store, "/p", 1, ONE_CHUNK)
-
-    def fails(*_: object) -> int:
-        raise OSError(errno.EMFILE, "too many open files")
-
-    monkeypatch.setattr(store._files, "slices", fails)
-    assert store.check([Part("/p", 1, 0, 1)]) == [NOT_THERE]
-    set_aside(store, "/p")
-    monkeypatch.undo()
+    with failing(store._files, "slices", errno.EMFILE):
+        assert store.check([Part("/p", 1, 0, 1)]) == [NOT_THERE]
+        set_aside(store, "/p")
     assert store.check([Part("/p", 1, 0, 1)]) == [GOOD]
 
 
-def test_check_reports_a_read_error_as_unreadable_not_corrupt(
-    store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_check_reports_a_read_error_as_unreadable_not_corrupt(store: LmdbPageStore) -> None:
     put(store, "/p", 1, ONE_CHUNK)
-
-    def fails(descriptor: int, buffers: list[memoryview], offset: int) -> int:
-        raise OSError(errno.EIO, "the disk says no")
-
-    monkeypatch.setattr(disk_reads.os, "preadv", fails)
-    assert store.check([Part("/p", 1, 0, 1)]) == [UNREADABLE]
-    monkeypatch.undo()
+    with failing(os, "preadv", errno.EIO):
+        assert store.check([Part("/p", 1, 0, 1)]) == [UNREADABLE]
     assert store.check([Part("/p", 1, 0, 1)]) == [GOOD]
 
 
@@ -233,11 +200,9 @@ def test_page_can_be_quarantined_and_stored_again_in_one_commit(store: LmdbPageS
     data = content("/p", 1, ONE_CHUNK)
     record = store.record("/p", 1)
     assert record is not None
-    blob = Blob(record, None, 8, b"")
-    identity = store.identity
-    batch = StoreBatch([blob], identity.incarnation, identity.start_epoch)
+    batch = storing(store, Blob(record, None, 8, b""))
     ops = [SetAside([Damaged("/p", 1, 0, "")]), WriteStaged(8, 0, data), batch]
-    assert [result.code for result in store.commit(ops)] == ["", "", ""]
+    assert codes(store.commit(ops)) == ["", "", ""]
     assert store.get("/p", 1) == data
 
 
@@ -249,22 +214,20 @@ def test_page_with_a_missing_file_is_quarantined_without_contents(store: LmdbPag
     assert (told["name"], data) == ("/p", b"")
 
 
-def test_quarantined_pages_survive_a_reopen(tmp_path: Path) -> None:
-    store = LmdbPageStore(tmp_path, quota_bytes=1 << 30)
+def test_quarantined_pages_survive_a_reopen(opener: Opener) -> None:
+    store = opener()
     for name in ("/a", "/b"):
         put(store, name, 1, ONE_CHUNK)
         spoil(store, name)
     set_aside(store, "/a", "/b")
-    store.close()
-    store = LmdbPageStore(tmp_path, quota_bytes=1 << 30)
+    store = opener()
     assert usage(store) == (2, 2 * ONE_CHUNK)
     assert store.damaged == []
     assert set(kept(store)) == {"/a", "/b"}
-    store.close()
 
 
-def test_full_quarantine_evicts_the_oldest_pages(tmp_path: Path) -> None:
-    store = LmdbPageStore(tmp_path, quota_bytes=1 << 30, set_aside_bytes=ONE_CHUNK)
+def test_full_quarantine_evicts_the_oldest_pages(opener: Opener) -> None:
+    store = opener(set_aside_bytes=ONE_CHUNK)
     for name in ("/a", "/b", "/c"):
         put(store, name, 1, ONE_CHUNK)
         spoil(store, name)
@@ -273,22 +236,14 @@ def test_full_quarantine_evicts_the_oldest_pages(tmp_path: Path) -> None:
     assert usage(store) == (1, ONE_CHUNK)
     assert store.quarantine.counters["evicted"] == 2
     assert len(os.listdir(store.quarantine.directory)) == 2
-    store.close()
 
 
-def test_damaged_page_stays_in_the_store_if_quarantine_lacks_disk_space(
-    store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_damaged_page_stays_in_the_store_if_quarantine_lacks_disk_space(store: LmdbPageStore) -> None:
     put(store, "/p", 1, SMALL)
     spoil(store, "/p")
-
-    def full(self: Quarantine, *arguments: object) -> None:
-        raise OSError(errno.ENOSPC, "no space left")
-
-    monkeypatch.setattr(Quarantine, "keep", full)
-    assert set_aside(store, "/p").code == "full"
-    assert store.record("/p", 1) is not None
-    monkeypatch.undo()
+    with failing(Quarantine, "keep", errno.ENOSPC):
+        assert set_aside(store, "/p").code == "full"
+        assert store.record("/p", 1) is not None
     assert set_aside(store, "/p").change is not None
 
 
@@ -296,8 +251,7 @@ def test_drop_and_quarantine_can_share_a_commit(store: LmdbPageStore) -> None:
     for name in ("/a", "/b"):
         put(store, name, 1, SMALL)
     spoil(store, "/b")
-    identity = store.identity
-    drop = DropRecords([Dropped("/a", 1)], identity.incarnation, identity.start_epoch)
+    drop = dropping(store, ("/a", 1))
     results = store.commit([drop, SetAside([Damaged("/a", 1, 0, ""), Damaged("/b", 1, 0, "")])])
     assert [result.change.dropped for result in results if result.change] == [
         [Dropped("/a", 1)],

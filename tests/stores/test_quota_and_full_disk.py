@@ -13,6 +13,7 @@ from dws.stores.pages import page_store, segments
 from dws.stores.pages.page_store import LmdbPageStore
 from dws.stores.store_directory import ReadOnly
 from tests.stores.disk_space import DiskSpace
+from tests.stores.helpers import failing
 from tests.stores.pages import (
     CHUNK,
     INLINE,
@@ -127,14 +128,8 @@ def test_full_disk_reclaims_the_space_of_dropped_pages(
     assert "full" in codes(store.commit([storing(store, blob(name, 99, INLINE)) for name in names]))
 
 
-def test_full_disk_during_staging_fails_only_that_write(
-    store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def no_room(*_: object) -> int:
-        raise OSError(28, "No space left on device")
-
-    with monkeypatch.context() as patched:
-        patched.setattr(os, "pwrite", no_room)
+def test_full_disk_during_staging_fails_only_that_write(store: LmdbPageStore) -> None:
+    with failing(os, "pwrite", errno.ENOSPC):
         [result] = store.commit([WriteStaged(1, 0, b"x")])
     assert result.code == "full" and "No space left" in result.text
     assert codes(store.commit([*staging(1, content("/p", 1, 9)), storing(store, blob("/p", 1, 9, 1))])) == [
@@ -181,21 +176,15 @@ def test_a_small_write_on_a_full_disk_moves_no_pages(opener: Opener, monkeypatch
     assert all(store.get(name, 1) == content(name, 1, INLINE) for name in names[1::2])
 
 
-def test_store_serves_reads_after_the_file_system_becomes_read_only(
-    store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_store_serves_reads_after_the_file_system_becomes_read_only(store: LmdbPageStore) -> None:
     put(store, "/a", 1, 9)
-
-    def refuses(*_: object) -> int:
-        raise OSError(errno.EROFS, os.strerror(errno.EROFS))
-
-    monkeypatch.setattr(os, "pwritev", refuses)
-    with pytest.raises(ReadOnly, match="Read-only file system"):
-        put(store, "/b", 1, 9)
-    with pytest.raises(Refused):
-        put(store, "/b", 1, 9)
-    assert store.rest() is None
-    assert store.get("/a", 1) == content("/a", 1, 9) and store.get("/b", 1) is None
+    with failing(os, "pwritev", errno.EROFS):
+        with pytest.raises(ReadOnly, match="Read-only file system"):
+            put(store, "/b", 1, 9)
+        with pytest.raises(Refused):
+            put(store, "/b", 1, 9)
+        assert store.rest() is None
+        assert store.get("/a", 1) == content("/a", 1, 9) and store.get("/b", 1) is None
 
 
 def test_index_io_error_is_raised_unless_the_disk_is_full(
@@ -233,15 +222,9 @@ def test_store_without_inodes_is_full_but_deletes_pages(
     assert codes(store.commit(writes)) == ["", ""] and any(spare.iterdir())
 
 
-def test_write_that_a_user_quota_refuses_is_reported_until_one_succeeds(
-    store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def refuse(*_: object) -> int:
-        raise OSError(errno.EDQUOT, "Disk quota exceeded")
-
+def test_write_that_a_user_quota_refuses_is_reported_until_one_succeeds(store: LmdbPageStore) -> None:
     writes = [storing(store, blob("/a", 1, INLINE))]
-    with monkeypatch.context() as patch:
-        patch.setattr(os, "pwritev", refuse)
+    with failing(os, "pwritev", errno.EDQUOT):
         assert codes(store.commit(writes)) == ["full"]
     assert store.refused_bytes == INLINE
     assert codes(store.commit(writes)) == [""] and not store.refused_bytes

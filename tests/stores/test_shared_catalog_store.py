@@ -12,11 +12,10 @@ from dws.protocol.limits import RECORD_FORMAT
 from dws.protocol.messages import Record, encode
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from dws.stores.catalog.shared_catalog_store import SharedLmdbCatalogStore, install_copy
-from dws.stores.interface import Decision, KnownServer, LogEntry, LogStep, Position, SharedCatalogStore
+from dws.stores.interface import Decision, LogEntry, LogStep, Position, SharedCatalogStore
 
 CLUSTER = b"c" * 16
 LOG = Position(b"l" * 16)
-WEB_1 = KnownServer(1, b"s" * 16, "web-1")
 
 
 def put(number: int, *names: str) -> Decision:

@@ -1,0 +1,28 @@
+"""Helpers for the tests of every store: reopening a store, and making a system call fail."""
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from typing import Any
+from unittest.mock import patch
+
+
+@contextmanager
+def reopening(open_store: Callable[..., Any]) -> Iterator[Callable[..., Any]]:
+    """Yield a version of `open_store` that first closes the previous store. Close the last store on exit."""
+    with ExitStack() as opened:
+
+        def reopen(**options: Any) -> Any:
+            opened.close()
+            return opened.enter_context(closing(open_store(**options)))
+
+        yield reopen
+
+
+def failing(owner: object, function: str, number: int) -> AbstractContextManager[object]:
+    """Make a function of `owner` raise an OSError with the given errno inside a `with` block."""
+
+    def fail(*_: object) -> None:
+        raise OSError(number, os.strerror(number))
+
+    return patch.object(owner, function, fail)
