@@ -9,6 +9,7 @@ from time import monotonic, sleep
 import pytest
 import zmq
 
+from patterns.easy import JobQueue, Producer
 from patterns.zeromq.sockets import DEFAULT_HWM, make_socket
 
 WITHIN_S = 60.0
@@ -55,3 +56,10 @@ def until() -> Callable[..., None]:
             sleep(0.0005)
 
     return wait
+
+
+@pytest.fixture
+def producer(queue: JobQueue) -> Iterator[Producer]:
+    """A producer for the `queue` fixture of the test's module."""
+    with Producer(queue.endpoint) as connected:
+        yield connected

@@ -19,8 +19,8 @@ from patterns.easy.kinds import QUESTION
 from patterns.easy.values import MESSAGE_MAX_BYTES, pack_call, pack_value
 from patterns.errors import RemoteError
 from patterns.request_reply import REPLY, REQUEST, Requester
+from tests.patterns.helpers import ANY_PORT
 
-ANY_PORT = "tcp://127.0.0.1:*"
 WITHIN_S = 120
 LARGE_BYTES = MESSAGE_MAX_BYTES - 100
 LINK_BYTES_PER_S = 1_250_000

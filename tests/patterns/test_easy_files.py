@@ -9,9 +9,8 @@ import pytest
 
 from patterns.easy import FileServer, HandlerError, fetch, fetch_async
 from patterns.easy.files import CHUNK_BYTES
+from tests.patterns.helpers import ANY_PORT
 from tests.waiting import until
-
-ANY_PORT = "tcp://127.0.0.1:*"
 
 
 @pytest.fixture

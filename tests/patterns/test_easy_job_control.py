@@ -14,9 +14,9 @@ from patterns.easy import AsyncProducer, AsyncWorker, HandlerError, JobAborted, 
 from patterns.easy.aborts import Abortable
 from patterns.easy.jobs import protocol, server
 from patterns.easy.journal import JobsFile
+from tests.patterns.helpers import ANY_PORT, worker_of
 from tests.waiting import until
 
-ANY_PORT = "tcp://127.0.0.1:*"
 WITHIN_S = 60
 
 
@@ -24,19 +24,6 @@ WITHIN_S = 60
 def queue() -> Iterator[JobQueue]:
     with JobQueue(ANY_PORT, retry_after_s=0.01) as running:
         yield running
-
-
-@pytest.fixture
-def producer(queue: JobQueue) -> Iterator[Producer]:
-    with Producer(queue.endpoint) as connected:
-        yield connected
-
-
-def worker_of(queue: JobQueue, *tasks, **options) -> Worker:
-    worker = Worker(queue.endpoint, **options)
-    for task in tasks:
-        worker.task(task)
-    return worker
 
 
 class Gate:

@@ -3,11 +3,10 @@
 import asyncio
 import sqlite3
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 import zmq
@@ -27,28 +26,14 @@ from patterns.easy.journal import JobsFile
 from patterns.easy.values import pack, pack_call, pack_failure, pack_value
 from patterns.request_reply import HEADER_BYTES, Requester
 from patterns.zeromq.sockets import make_socket
+from tests.patterns.helpers import ANY_PORT, worker_of
 from tests.waiting import until
-
-ANY_PORT = "tcp://127.0.0.1:*"
 
 
 @pytest.fixture
 def queue() -> Iterator[JobQueue]:
     with JobQueue(ANY_PORT, retry_after_s=0.01, tries_max=3) as running:
         yield running
-
-
-@pytest.fixture
-def producer(queue: JobQueue) -> Iterator[Producer]:
-    with Producer(queue.endpoint) as connected:
-        yield connected
-
-
-def worker_of(queue: JobQueue, *tasks: Callable[..., Any], threads: int = 1) -> Worker:
-    made = Worker(queue.endpoint, threads=threads)
-    for task in tasks:
-        assert made.task(task) is task
-    return made
 
 
 def square(number: int) -> int:

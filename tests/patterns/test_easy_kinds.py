@@ -16,9 +16,9 @@ from patterns import easy
 from patterns.easy import WrongServer
 from patterns.easy.keys import keys_of
 from patterns.easy.kinds import Kind, judge_answer, judge_greeting
+from tests.patterns.helpers import ANY_PORT
 from tests.waiting import until
 
-ANY_PORT = "tcp://127.0.0.1:*"
 KEY, OTHER_KEY = "k" * 32, "o" * 32
 SERVERS: dict[Kind, Callable[..., Any]] = {kind: getattr(easy, kind) for kind in Kind}
 SERVERS[Kind.FILES] = partial(easy.FileServer, directory=Path(__file__).parent)

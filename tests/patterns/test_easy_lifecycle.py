@@ -21,10 +21,10 @@ import zmq
 from patterns import easy
 from patterns.easy.kinds import QUESTION
 from patterns.request_reply import Requester
+from tests.patterns.helpers import ANY_PORT
 from tests.ports import free_port
 from tests.waiting import until
 
-ANY_PORT = "tcp://127.0.0.1:*"
 WITHIN_S = 60
 SERVERS = [
     easy.Service, partial(easy.FileServer, directory="."), easy.JobQueue, easy.LockServer,

@@ -22,9 +22,8 @@ from patterns.easy import (
     Subscriber,
 )
 from patterns.request_reply import Requester
+from tests.patterns.helpers import ANY_PORT
 from tests.waiting import until
-
-ANY_PORT = "tcp://127.0.0.1:*"
 
 
 def test_client_logs_an_endpoint_without_a_listener_and_connects_later(

@@ -7,9 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from patterns.easy import AsyncLock, Lock, LockLost, LockServer
+from tests.patterns.helpers import ANY_PORT
 from tests.waiting import until
-
-ANY_PORT = "tcp://127.0.0.1:*"
 
 
 @pytest.fixture(scope="module")
@@ -45,9 +44,7 @@ def test_lock_is_exclusive_and_its_fencing_tokens_increase(server: LockServer) -
     other = Lock(server.endpoint, "window")
     with other as number:
         assert number > numbers[-1]
-    with pytest.raises(
-        TimeoutError, match=r"'door' within 0\.01 s: another thread of this process holds it"
-    ):
+    with pytest.raises(TimeoutError, match=r"'door' within 0\.01 s: another thread of this process holds it"):
         shared.acquire(0.01)
     waiting = Lock(server.endpoint, "door")
     until(lambda: _reason(waiting).startswith("another client holds it"), "it is connected")

@@ -6,9 +6,8 @@ from collections.abc import Iterator
 import pytest
 
 from patterns.easy import AsyncPresence, Change, Presence, PresenceServer
+from tests.patterns.helpers import ANY_PORT
 from tests.waiting import until
-
-ANY_PORT = "tcp://127.0.0.1:*"
 
 
 @pytest.fixture

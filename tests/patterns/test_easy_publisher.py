@@ -9,8 +9,7 @@ import pytest
 
 from patterns.easy import AsyncPublisher, AsyncSubscriber, Publisher, Subscriber, Update
 from patterns.easy.subscriber import Subscribing
-
-ANY_PORT = "tcp://127.0.0.1:*"
+from tests.patterns.helpers import ANY_PORT
 
 
 @pytest.fixture

@@ -11,9 +11,8 @@ import pytest
 
 from patterns.easy import AsyncClient, AsyncService, Client, HandlerError, Service
 from patterns.easy.values import MESSAGE_MAX_BYTES
+from tests.patterns.helpers import ANY_PORT
 from tests.waiting import until
-
-ANY_PORT = "tcp://127.0.0.1:*"
 
 
 def echo(*values: Any, **named: Any) -> list[Any]:

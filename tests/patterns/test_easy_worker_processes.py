@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from patterns.easy import HandlerError, JobQueue, Producer
+from patterns.easy import HandlerError, JobQueue
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -90,12 +90,6 @@ def queue(request: pytest.FixtureRequest) -> Iterator[JobQueue]:
     """A queue in which a job fails if it is blamed for a single death."""
     with JobQueue("tcp://127.0.0.1:*", tries_max=1, **getattr(request, "param", {})) as running:
         yield running
-
-
-@pytest.fixture
-def producer(queue: JobQueue) -> Iterator[Producer]:
-    with Producer(queue.endpoint) as connected:
-        yield connected
 
 
 @pytest.fixture

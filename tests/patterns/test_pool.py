@@ -39,7 +39,6 @@ DEADLINE = 100.0
 PROBE_S, LOST_S = 2, 6
 
 Pooled = Pool[str, str]
-Effects = list[Effect[str, str]]
 
 
 def pool_of(*workers: str, room: int = 2, waiting_max: int = 10, tries_max: int = 5) -> Pooled:

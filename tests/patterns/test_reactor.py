@@ -12,9 +12,7 @@ import pytest
 import zmq
 
 from patterns.zeromq.reactor import Reactor
-
-Socket = zmq.Socket[bytes]
-Make = Callable[..., Socket]
+from tests.patterns.helpers import Make
 
 
 def never() -> None:

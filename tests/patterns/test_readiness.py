@@ -5,16 +5,13 @@ Asking a socket for its events takes its news as a send or a receive may, but fo
 
 import os
 import select
-from collections.abc import Callable
 
 import pytest
 import zmq
 
 from patterns.zeromq.readiness import Readiness
 from patterns.zeromq.sockets import is_readable
-
-Socket = zmq.Socket[bytes]
-Make = Callable[..., Socket]
+from tests.patterns.helpers import Make, Socket
 
 WITHIN_S = 60.0
 

@@ -8,7 +8,6 @@ import socket
 import struct
 import sys
 from collections import Counter
-from collections.abc import Callable
 from contextlib import ExitStack
 from itertools import count
 from random import Random
@@ -23,19 +22,9 @@ from patterns.transfer import Transfer
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.service import Service
 from patterns.zeromq.sockets import Monitor, is_readable
-
-Socket = zmq.Socket[bytes]
-Make = Callable[..., Socket]
-Address = Callable[[], str]
-Until = Callable[..., None]
+from tests.patterns.helpers import Address, Make, Socket, Until, bound
 
 REALM, PEER = b"R" * 16, b"P" * 16
-
-
-def bound(socket: Socket, address: str) -> str:
-    """Binds the socket; the endpoint to connect to."""
-    socket.bind(address)
-    return socket.getsockopt_string(zmq.LAST_ENDPOINT)
 
 
 # Heartbeats over PUB/SUB

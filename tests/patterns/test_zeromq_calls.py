@@ -6,7 +6,7 @@ serving; what nobody reads is dropped and never blocks it.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from socket import create_server
 from typing import Any
 
@@ -17,10 +17,7 @@ from patterns.request_reply import Replier, Requester, request_id_of
 from patterns.zeromq.calls import UNAWAITED_MAX, Calls
 from patterns.zeromq.service import Service
 from patterns.zeromq.sockets import DEFAULT_HWM, Monitor
-
-Socket = zmq.Socket[bytes]
-Make = Callable[..., Socket]
-Until = Callable[..., None]
+from tests.patterns.helpers import Address, Make, Socket, Until, bound
 
 REALM = b"R" * 16
 
@@ -29,8 +26,7 @@ class Echo:
     """A service that answers each request with what came in it, or keeps silent."""
 
     def __init__(self, socket: Socket, address: str) -> None:
-        socket.bind(address)
-        self.endpoint = socket.getsockopt_string(zmq.LAST_ENDPOINT)
+        self.endpoint = bound(socket, address)
         self.service = Service(socket, Replier(REALM), self.answer, self.refuse)
         self.asked: list[tuple[bytes, bytes]] = []
         self.refused: list[tuple[bytes, str]] = []
@@ -70,7 +66,7 @@ class Client:
 
 
 @pytest.fixture
-def echo(make: Make, address: Callable[[], str]) -> Echo:
+def echo(make: Make, address: Address) -> Echo:
     return Echo(make(zmq.ROUTER), address())
 
 
@@ -109,7 +105,7 @@ def test_data_travels_in_a_frame_of_its_own_both_ways(
 
 
 def test_requests_to_several_services_are_answered_by_each(
-    make: Make, address: Callable[[], str], client: Client, until: Until
+    make: Make, address: Address, client: Client, until: Until
 ) -> None:
     echoes = [Echo(make(zmq.ROUTER), address()) for _ in range(3)]
     for tag, echo in enumerate(echoes):
@@ -195,7 +191,7 @@ def test_call_to_an_invalid_endpoint_leaves_no_pending_request(client: Client) -
 
 
 def test_the_link_used_least_recently_is_closed_for_a_new_one(
-    context: zmq.Context[Socket], make: Make, address: Callable[[], str], until: Until
+    context: zmq.Context[Socket], make: Make, address: Address, until: Until
 ) -> None:
     client = Client(context, links_max=2)
     echoes = [Echo(make(zmq.ROUTER), address()) for _ in range(3)]
@@ -323,7 +319,7 @@ def test_a_reply_to_a_peer_that_left_is_counted(
 
 @pytest.mark.parametrize("size", [None, 10, 100_000], ids=["no data", "small data", "data not copied"])
 def test_a_peer_that_does_not_read_never_blocks_the_service(
-    make: Make, address: Callable[[], str], client: Client, until: Until, size: int | None
+    make: Make, address: Address, client: Client, until: Until, size: int | None
 ) -> None:
     echo = Echo(make(zmq.ROUTER, hwm=3), address())
     deaf = make(zmq.DEALER, hwm=3)
@@ -346,11 +342,10 @@ def test_a_peer_that_does_not_read_never_blocks_the_service(
 
 
 def test_malformed_replies_and_extra_frames_are_counted(
-    make: Make, client: Client, until: Until, address: Callable[[], str]
+    make: Make, client: Client, until: Until, address: Address
 ) -> None:
     rogue = make(zmq.ROUTER)
-    rogue.bind(address())
-    client.calls.call(rogue.getsockopt_string(zmq.LAST_ENDPOINT), b"", "tag", deadline=1.0)
+    client.calls.call(bound(rogue, address()), b"", "tag", deadline=1.0)
     peer, request = rogue.recv_multipart()
     for frames in ([b""], [b"junk"], [request], [b"", b"", b""]):
         rogue.send_multipart([peer, *frames])

@@ -18,11 +18,8 @@ from patterns.request_reply import Replier, Requester
 from patterns.snapshot import APPLY, LIVE, Feed, Follower
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.service import Service
+from tests.patterns.helpers import Address, Make, Socket, Until, bound
 
-Socket = zmq.Socket[bytes]
-Make = Callable[..., Socket]
-Address = Callable[[], str]
-Until = Callable[..., None]
 Answer = Callable[[bytes], bytes | None]
 
 
@@ -30,8 +27,7 @@ class Asked:
     """A service whose answers a function makes; None: it keeps silent."""
 
     def __init__(self, socket: Socket, address: str, answer: Answer) -> None:
-        socket.bind(address)
-        self.endpoint = socket.getsockopt_string(zmq.LAST_ENDPOINT)
+        self.endpoint = bound(socket, address)
         self._answer = answer
         self._service = Service(socket, Replier(), self._asked, lambda *_refused: None)
 

@@ -5,7 +5,6 @@ from collections.abc import Callable
 import pytest
 
 from patterns.errors import LocalError, RemoteError
-from patterns.mutex import coordinator
 from patterns.mutex.coordinator import (
     COORDINATOR_TRANSITIONS,
     FREE,
@@ -30,6 +29,7 @@ from patterns.mutex.interface import (
     Message,
     Send,
 )
+from tests.patterns.mutex.transitions import check_transition
 
 A, B, C, SERVER = 1, 2, 3, 9
 LEASE_S, MARGIN_S, HELD_MAX_S, RETRY_S = 4.0, 1.0, 10.0, 1.0
@@ -83,21 +83,7 @@ EVENTS: dict[str, Callable[[Member], object]] = {
 def test_member_follows_its_transition_table(pair: tuple[str, str]) -> None:
     made = member()
     TO_STATE[pair[0]](made)
-    assert made.state == pair[0]
-    EVENTS[pair[1]](made)
-    assert made.state == TRANSITIONS[pair]
-    made.check()
-
-
-@pytest.mark.parametrize("pair", TRANSITIONS, ids=" ".join)
-def test_member_raises_if_a_transition_is_missing_from_its_table(
-    pair: tuple[str, str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    made = member()
-    TO_STATE[pair[0]](made)
-    monkeypatch.delitem(coordinator.TRANSITIONS, pair)
-    with pytest.raises(LocalError):
-        EVENTS[pair[1]](made)
+    check_transition(made, EVENTS[pair[1]], TRANSITIONS, pair, LocalError)
 
 
 SERVER_TO_STATE: dict[str, Callable[[], Coordinator]] = {
@@ -122,20 +108,7 @@ def taken(made: Coordinator) -> Coordinator:
 @pytest.mark.parametrize("pair", COORDINATOR_TRANSITIONS, ids=" ".join)
 def test_coordinator_follows_its_transition_table(pair: tuple[str, str]) -> None:
     made = SERVER_TO_STATE[pair[0]]()
-    assert made.state == pair[0]
-    SERVER_EVENTS[pair[1]](made)
-    assert made.state == COORDINATOR_TRANSITIONS[pair]
-    made.check()
-
-
-@pytest.mark.parametrize("pair", COORDINATOR_TRANSITIONS, ids=" ".join)
-def test_coordinator_raises_if_a_transition_is_missing_from_its_table(
-    pair: tuple[str, str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    made = SERVER_TO_STATE[pair[0]]()
-    monkeypatch.delitem(coordinator.COORDINATOR_TRANSITIONS, pair)
-    with pytest.raises(KeyError):
-        SERVER_EVENTS[pair[1]](made)
+    check_transition(made, SERVER_EVENTS[pair[1]], COORDINATOR_TRANSITIONS, pair, KeyError)
 
 
 # The coordinator

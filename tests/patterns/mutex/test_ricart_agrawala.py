@@ -5,9 +5,9 @@ from collections.abc import Callable
 import pytest
 
 from patterns.errors import LocalError, RemoteError
-from patterns.mutex import ricart_agrawala
 from patterns.mutex.interface import HELD, IDLE, LOST, WAITING, Effect, Granted, Lost, Message, Send
 from patterns.mutex.ricart_agrawala import REPLY, REQUEST, TRANSITIONS, WAIT, RicartAgrawala
+from tests.patterns.mutex.transitions import check_transition
 
 A, B, C = 1, 2, 3
 RETRY_S, SUSPECT_S = 1.0, 3.0
@@ -70,21 +70,7 @@ EVENTS: dict[str, Callable[[RicartAgrawala], object]] = {
 def test_member_follows_its_transition_table(pair: tuple[str, str]) -> None:
     made = member()
     TO_STATE[pair[0]](made)
-    assert made.state == pair[0]
-    EVENTS[pair[1]](made)
-    assert made.state == TRANSITIONS[pair]
-    made.check()
-
-
-@pytest.mark.parametrize("pair", TRANSITIONS, ids=" ".join)
-def test_member_raises_if_a_transition_is_missing_from_its_table(
-    pair: tuple[str, str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    made = member()
-    TO_STATE[pair[0]](made)
-    monkeypatch.delitem(ricart_agrawala.TRANSITIONS, pair)
-    with pytest.raises(LocalError):
-        EVENTS[pair[1]](made)
+    check_transition(made, EVENTS[pair[1]], TRANSITIONS, pair, LocalError)
 
 
 def test_member_acquires_the_lock_once_all_peers_have_replied() -> None:

@@ -5,7 +5,6 @@ from collections.abc import Callable
 import pytest
 
 from patterns.errors import LocalError, RemoteError
-from patterns.mutex import token_ring
 from patterns.mutex.interface import HELD, IDLE, LOST, WAITING, Effect, Granted, Lost, Message, Send
 from patterns.mutex.token_ring import (
     ANSWER,
@@ -18,6 +17,7 @@ from patterns.mutex.token_ring import (
     WATCHING,
     TokenRing,
 )
+from tests.patterns.mutex.transitions import check_transition
 
 A, B, C = 1, 2, 3
 RING = (A, B, C)
@@ -76,22 +76,9 @@ EVENTS: dict[str, Callable[[TokenRing], object]] = {
 def test_member_follows_its_transition_table(pair: tuple[str, str]) -> None:
     made = member()
     TO_STATE[pair[0]](made)
-    assert made.state == pair[0]
-    EVENTS[pair[1]](made)
     # A holder that releases passes the token on at once.
-    assert made.state == (IDLE if pair == (HELD, "release") else TRANSITIONS[pair])
-    made.check()
-
-
-@pytest.mark.parametrize("pair", TRANSITIONS, ids=" ".join)
-def test_member_raises_if_a_transition_is_missing_from_its_table(
-    pair: tuple[str, str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    made = member()
-    TO_STATE[pair[0]](made)
-    monkeypatch.delitem(token_ring.TRANSITIONS, pair)
-    with pytest.raises(LocalError):
-        EVENTS[pair[1]](made)
+    ends_in = IDLE if pair == (HELD, "release") else TRANSITIONS[pair]
+    check_transition(made, EVENTS[pair[1]], TRANSITIONS, pair, LocalError, ends_in=ends_in)
 
 
 WATCH_TO_STATE: dict[str, Callable[[TokenRing], object]] = {
@@ -110,21 +97,7 @@ WATCH_EVENTS: dict[str, Callable[[TokenRing], object]] = {
 def test_token_watch_follows_its_transition_table(pair: tuple[str, str]) -> None:
     made = member(B)
     WATCH_TO_STATE[pair[0]](made)
-    assert made.watch == pair[0]
-    WATCH_EVENTS[pair[1]](made)
-    assert made.watch == WATCH_TRANSITIONS[pair]
-    made.check()
-
-
-@pytest.mark.parametrize("pair", WATCH_TRANSITIONS, ids=" ".join)
-def test_token_watch_raises_if_a_transition_is_missing_from_its_table(
-    pair: tuple[str, str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    made = member(B)
-    WATCH_TO_STATE[pair[0]](made)
-    monkeypatch.delitem(token_ring.WATCH_TRANSITIONS, pair)
-    with pytest.raises(KeyError):
-        WATCH_EVENTS[pair[1]](made)
+    check_transition(made, WATCH_EVENTS[pair[1]], WATCH_TRANSITIONS, pair, KeyError, attribute="watch")
 
 
 # Passing

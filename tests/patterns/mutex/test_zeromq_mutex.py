@@ -22,11 +22,11 @@ from patterns.mutex.interface import HELD, IDLE, Message, pack
 from patterns.mutex.resource import Resource
 from patterns.zeromq.mutex import FRAME_MAX_BYTES, HWM, MutexNode
 from patterns.zeromq.sockets import Monitor
+from tests.patterns.helpers import Until
 
 ROOT = Path(__file__).resolve().parents[3]
 REALM = b"R" * 16
 MEMBERS = (0, 1, 2)
-Until = Callable[..., None]
 
 
 class Clock:

@@ -79,6 +79,13 @@ class Pair:
             connection.lose()
 
 
+def connected(*kinds: str, **options: Any) -> Pair:
+    """Return a pair whose connection is established."""
+    pair = Pair(*kinds, **options)
+    pair.run()
+    return pair
+
+
 def test_messages_arrive_in_order_after_a_delay() -> None:
     pair = Pair()
     pair.network.late_s = 5.0
@@ -129,8 +136,7 @@ def test_messages_wait_for_the_connection_up_to_the_high_water_mark() -> None:
 
 
 def test_disconnect_loses_in_flight_messages_but_not_queued_messages() -> None:
-    pair = Pair()
-    pair.run()
+    pair = connected()
     pair.send("on the way")
     pair.lose()
     pair.send("into the void: this end does not know yet")
@@ -162,8 +168,7 @@ def test_unread_counts_only_messages_that_can_still_be_delivered() -> None:
 
 
 def test_resumed_host_reads_messages_received_before_a_disconnect() -> None:
-    pair = Pair()
-    pair.run()
+    pair = connected()
     pair.far.pause()
     pair.send("came")
     pair.run()
@@ -175,8 +180,7 @@ def test_resumed_host_reads_messages_received_before_a_disconnect() -> None:
 
 
 def test_crash_cancels_timers_and_disconnects_the_peer() -> None:
-    pair = Pair()
-    pair.run()
+    pair = connected()
     pair.far.after(0.5, pair.came.append, "a timer of a life that is over")
     pair.far.crash()
     pair.far.after(0.1, pair.came.append, "a timer of nobody")
@@ -199,8 +203,7 @@ def test_router_cannot_reach_a_crashed_client() -> None:
 
 
 def test_resumed_host_handles_pending_messages_before_timers() -> None:
-    pair = Pair()
-    pair.run()
+    pair = connected()
     pair.far.after(0.5, pair.came.append, "timer")
     pair.far.pause()
     pair.send("a", "b")
@@ -215,8 +218,7 @@ def test_resumed_host_handles_pending_messages_before_timers() -> None:
 
 
 def test_sends_to_a_paused_host_fail_once_both_queues_are_full() -> None:
-    pair = Pair(hwm=2)
-    pair.run()
+    pair = connected(hwm=2)
     pair.far.pause()
     assert pair.send(*range(6)) == [True] * 4 + [False] * 2
     pair.run()
@@ -226,8 +228,7 @@ def test_sends_to_a_paused_host_fail_once_both_queues_are_full() -> None:
 
 
 def test_pause_longer_than_the_heartbeat_timeout_drops_the_connection() -> None:
-    pair = Pair()
-    pair.run()
+    pair = connected()
     pair.far.pause()
     pair.send("has come, and can be read")
     pair.run(HEARTBEAT_TIMEOUT_S + 0.1)
@@ -240,8 +241,7 @@ def test_pause_longer_than_the_heartbeat_timeout_drops_the_connection() -> None:
 
 
 def test_short_partition_only_delays_messages() -> None:
-    pair = Pair()
-    pair.run()
+    pair = connected()
     pair.network.cut("near", "far")
     pair.send("a", "b")
     pair.run(HEARTBEAT_TIMEOUT_S - 1)
@@ -267,8 +267,7 @@ def test_one_way_partition_blocks_only_one_direction() -> None:
 
 
 def test_long_partition_drops_the_connection_and_prevents_reconnecting() -> None:
-    pair = Pair()
-    pair.run()
+    pair = connected()
     pair.network.cut("near", "far")
     pair.send("lost")
     pair.run(HEARTBEAT_TIMEOUT_S + 2.0)
@@ -282,8 +281,7 @@ def test_long_partition_drops_the_connection_and_prevents_reconnecting() -> None
 
 
 def test_crash_behind_a_partition_is_detected_by_the_heartbeat_timeout() -> None:
-    pair = Pair()
-    pair.run()
+    pair = connected()
     pair.network.cut("far", "near")
     pair.far.crash()
     pair.run(HEARTBEAT_TIMEOUT_S - 1)
@@ -293,8 +291,7 @@ def test_crash_behind_a_partition_is_detected_by_the_heartbeat_timeout() -> None
 
 
 def test_disconnect_behind_a_partition_is_detected_when_the_partition_heals() -> None:
-    pair = Pair()
-    pair.run()
+    pair = connected()
     pair.network.cut("far", "near")
     pair.lose()
     pair.run(1.0)
@@ -305,8 +302,7 @@ def test_disconnect_behind_a_partition_is_detected_when_the_partition_heals() ->
 
 
 def test_publisher_drops_messages_silently_at_the_high_water_mark() -> None:
-    pair = Pair(PUB, SUB, hwm=4)
-    pair.run()
+    pair = connected(PUB, SUB, hwm=4)
     pair.far.pause()
     assert all(pair.send(*range(20)))
     pair.run()
@@ -316,8 +312,7 @@ def test_publisher_drops_messages_silently_at_the_high_water_mark() -> None:
 
 
 def test_bound_publisher_sends_to_a_connected_subscriber() -> None:
-    pair = Pair(SUB, PUB)
-    pair.run()
+    pair = connected(SUB, PUB)
     assert pair.server.send(("news",))
     pair.run()
     assert pair.back == ["news"]
@@ -396,15 +391,8 @@ def test_messages_arrive_in_order_and_at_most_once_under_random_faults(number: i
 # Distances and rates
 
 
-def away(away_s: float = 0.0, bytes_s: float = inf) -> Pair:
-    """The binding host is far away, or has a slow line."""
-    pair = Pair(away_s=away_s, bytes_s=bytes_s)
-    pair.run()
-    return pair
-
-
 def test_a_message_to_a_host_that_is_far_takes_longer() -> None:
-    pair = away(away_s=0.3)
+    pair = connected(away_s=0.3)
     pair.send(b"x")
     pair.run(0.29)
     assert not pair.came
@@ -413,7 +401,7 @@ def test_a_message_to_a_host_that_is_far_takes_longer() -> None:
 
 
 def test_slow_link_delays_a_large_message_and_the_messages_behind_it() -> None:
-    pair = away(bytes_s=1000)
+    pair = connected(bytes_s=1000)
     pair.send(bytes(500), b"small")
     pair.run(0.49)
     assert not pair.came
@@ -427,7 +415,7 @@ def test_slow_link_delays_a_large_message_and_the_messages_behind_it() -> None:
 
 
 def test_frame_that_takes_the_whole_heartbeat_timeout_drops_the_connection() -> None:
-    pair = away(bytes_s=1000)
+    pair = connected(bytes_s=1000)
     pair.send(bytes(int(1000 * HEARTBEAT_TIMEOUT_S)), b"behind it")
     pair.run(HEARTBEAT_TIMEOUT_S + 5)
     assert pair.came == []
@@ -439,7 +427,7 @@ def test_frame_that_takes_the_whole_heartbeat_timeout_drops_the_connection() -> 
 
 
 def test_link_is_steady_only_while_messages_keep_arriving() -> None:
-    pair = away(bytes_s=1000)
+    pair = connected(bytes_s=1000)
     [connection] = pair.network.connections()
     way, began = connection.there, pair.clock.now
     pair.send(*[bytes(300)] * 10)

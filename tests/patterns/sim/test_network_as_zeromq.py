@@ -24,8 +24,6 @@ END = b"end"
 class Virtual:
     """Scenarios on the simulated network: `near` connects, `far` binds."""
 
-    Unreachable = sim.Unreachable
-
     def __init__(self) -> None:
         self.clock = Clock()
         self.network = sim.Network(self.clock, Random(1))
