@@ -11,6 +11,7 @@ Exports are loaded lazily, so that importing a state machine does not load ZeroM
 import sys
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
+from types import CodeType, ModuleType
 
 from dws.moved import MOVED, MOVED_NAMES, OLD_NAMES
 
@@ -19,7 +20,6 @@ TYPE_CHECKING = False
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
-    from types import CodeType, ModuleType
     from typing import Any
 
     from dws.deploy.site import Site as Site
@@ -117,7 +117,7 @@ def __getattr__(name: str) -> "Any":
     raise AttributeError(f"module 'dws' has no attribute {name!r}")
 
 
-def _module_with_old_names(spec: ModuleSpec) -> "ModuleType":
+def _module_with_old_names(spec: ModuleSpec) -> ModuleType:
     """Return an empty module that imports each name that has left it when the name is used."""
 
     def old_name(name: str) -> object:
@@ -126,7 +126,7 @@ def _module_with_old_names(spec: ModuleSpec) -> "ModuleType":
         home, _, new_name = place.partition(":")
         return getattr(import_module(home), new_name or name)
 
-    module = type(sys)(spec.name)
+    module = ModuleType(spec.name)
     vars(module)["__getattr__"] = old_name
     return module
 
@@ -152,10 +152,10 @@ class _MovedModules:
         is_package = any(other.startswith(f"{name}.") for other in MOVED)
         return ModuleSpec(name, loader, loader_state=MOVED[name].split(), is_package=is_package)
 
-    def create_module(self, spec: ModuleSpec) -> "ModuleType":
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
         return _module_with_old_names(spec)
 
-    def exec_module(self, module: "ModuleType") -> None:
+    def exec_module(self, module: ModuleType) -> None:
         assert module.__spec__
         for home in module.__spec__.loader_state:
             for name, value in vars(import_module(home)).items():
@@ -163,7 +163,7 @@ class _MovedModules:
                     vars(module).setdefault(name, value)
                     vars(module).setdefault(OLD_NAMES.get(name, name), value)
 
-    def get_code(self, name: str) -> "CodeType":
+    def get_code(self, name: str) -> CodeType:
         """Return code that runs the renamed module, so that `python -m` still works with its old name."""
         source = f"import runpy; runpy.run_module({MOVED[name].split()[0]!r}, run_name='__main__')"
         return compile(source, name, "exec")
