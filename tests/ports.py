@@ -11,7 +11,8 @@ from functools import cache
 from itertools import cycle, islice
 
 BLOCK_PORTS = 200
-_BLOCKS = range(10_000, 20_000, BLOCK_PORTS)
+#: Browsers refuse to connect to some lower ports, of which 10080 is the highest.
+_BLOCKS = range(10_200, 20_000, BLOCK_PORTS)
 
 
 def free_port() -> int:
