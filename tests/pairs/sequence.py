@@ -25,6 +25,22 @@ STEPS_MIN = 80
 STEPS_MAX = 400
 #: The weight of an operation that has not run yet doubles after this many steps.
 DOUBLING_STEPS = 15
+#: While an operation has not run and cannot run, the one that makes it possible is favoured in its place.
+ENABLED_BY = {
+    buckets.create_bucket: buckets.remove_bucket,
+    buckets.make_private: buckets.make_public,
+    buckets.make_public: buckets.make_private,
+    buckets.turn_history_off: buckets.turn_history_on,
+    buckets.turn_history_on: buckets.turn_history_off,
+    disasters.bring_disk_back: disasters.fail_disk,
+    disasters.free_disks: disasters.fill_disks,
+    files.undo: buckets.turn_history_on,
+    previews.activate_preview: previews.deploy_preview,
+    previews.remove_preview: previews.deploy_preview,
+    sites.edit: sites.deploy,
+    sites.remove_domain: sites.add_domain,
+    sites.rollback: sites.deploy,
+}
 
 
 def run_sequence(seed: int, directory: Path) -> None:
@@ -46,8 +62,7 @@ def run_sequence(seed: int, directory: Path) -> None:
             if is_setup:
                 operation = buckets.create_bucket
             else:
-                boost = 2 ** (number / DOUBLING_STEPS)
-                operation = draw(step, weights | {each: weights[each] * boost for each in unused})
+                operation = draw(step, weights, unused)
                 unused.discard(operation)
             take(step, operation)
             check(step)
@@ -56,9 +71,12 @@ def run_sequence(seed: int, directory: Path) -> None:
     assert not unused, f"these operations never ran: {sorted(each.run.__name__ for each in unused)}"
 
 
-def draw(step: Step, weights: dict[Operation, float]) -> Operation:
+def draw(step: Step, weights: dict[Operation, float], unused: set[Operation]) -> Operation:
     possible = [each for each in weights if all(holds(step) for holds in each.preconditions)]
-    return step.random.choices(possible, [weights[each] for each in possible])[0]
+    favoured = {each if each in possible else ENABLED_BY.get(each) for each in unused}
+    boost = 2 ** (step.number / DOUBLING_STEPS)
+    chances = [weights[each] * (boost if each in favoured else 1) for each in possible]
+    return step.random.choices(possible, chances)[0]
 
 
 def take(step: Step, operation: Operation) -> None:
