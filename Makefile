@@ -156,10 +156,10 @@ $(STAMPS)/test: $(STAMPS)/venv pyproject.toml constraints.txt
 	@$(PIP) $(PINNED) -e '.[test]'
 	@touch $@ $(STAMPS)/run
 
-$(STAMPS)/test-slow: $(STAMPS)/test
+$(STAMPS)/test-slow: $(STAMPS)/venv pyproject.toml constraints.txt
 	@echo 'installing S3 clients and data libraries into $(VENV)'
 	@$(PIP) $(PINNED) -e '.[test-slow]'
-	@touch $@
+	@touch $@ $(STAMPS)/test $(STAMPS)/run
 
 # Compile the tests once here; otherwise every process of the first test run would do it. Status 2 means that a module
 # cannot be imported, which the test run will report.
