@@ -51,14 +51,14 @@ def test_simulation_passes(seed: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", seeds(3, release=10))
+@pytest.mark.parametrize("number", seeds(2, release=10))
 def test_puts_of_spans_keep_all_invariants(number: int) -> None:
     played(number, drawn(number, spans=True))
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize(("count", "jobs"), [(30, 1), pytest.param(200, 2, marks=pytest.mark.release)])
+@pytest.mark.parametrize(("count", "jobs"), [(20, 1), pytest.param(200, 2, marks=pytest.mark.release)])
 def test_fuzz_command_passes_many_seeds(seed: int, count: int, jobs: int) -> None:
     start = seed % 10_000_000
     output = finish(spawn_dws("sim", "fuzz", "--seeds", count, "--start", start, "--jobs", jobs)).stdout

@@ -106,14 +106,14 @@ def test_drill_passes_under_full_load(flags: str, seed: int) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_three_hosts_survive_each_fault(seed: int, is_release_run: bool) -> None:
-    flags = "" if is_release_run else "--rounds 4 --think 200ms"
+    flags = "" if is_release_run else "--think 200ms"
     [report] = drills(seed, f"all --layout hosts {flags}", is_full=is_release_run)
     check_report(report)
     assert (report["layout"], report["balancers"], report["webservers"]) == ("hosts", 3, 3)
     assert [re.sub(r"( of)? host-\d", "", each["what"]) for each in report["rounds"]] == [
         "the follower is killed", "the leader is killed", "the leader is paused (SIGSTOP)",
         "the webserver is killed", "the gateway is killed", "the etcd is killed", "the balancer is killed",
-    ][: None if is_release_run else 4]  # fmt: skip
+    ]  # fmt: skip
     assert all(each["slowest_visit_s"] for each in report["rounds"])
 
 
@@ -140,11 +140,10 @@ def test_transfers_succeed_over_slow_network_links(seed: int) -> None:
 @pytest.mark.skipif(not os.access("/dev/net/tun", os.W_OK), reason="emulated latency requires /dev/net/tun")
 def test_cluster_survives_the_loss_and_return_of_a_region(seed: int, is_release_run: bool) -> None:
     """The first round cuts a region off, and the second one switches a region off."""
-    rounds = 2 if is_release_run else 1
-    flags = f"region --rounds {rounds} --pages 80 --large 2MiB --threads 2"
+    flags = "region --rounds 2 --pages 80 --large 2MiB --threads 2"
     [report] = drills(seed, flags, is_full=is_release_run)
     assert report["operations"] > 0 and report["read_back"]["pages"] > 80
-    assert [each["near_reads"] > each["far_reads"] for each in report["rounds"]] == [True] * rounds
+    assert [each["near_reads"] > each["far_reads"] for each in report["rounds"]] == [True, True]
 
 
 @pytest.fixture

@@ -409,7 +409,7 @@ def random_fields(rng: random.Random, token: str, seen: dict[str, list[str]]) ->
     return [f"{name}: {rng.choice(values)}" for name, values in chosen.items()]
 
 
-@pytest.mark.parametrize("seed", [0, 3, *(pytest.param(it, marks=pytest.mark.release) for it in (1, 2))])
+@pytest.mark.parametrize("seed", [3, *(pytest.param(it, marks=pytest.mark.release) for it in range(3))])
 def test_gateways_with_and_without_a_cache_answer_identically(play: Any, tmp_path: Path, seed: int) -> None:
     """Between the requests, the site is changed by uploads, removals and, with odd seeds, deploys."""
     rng, site = random.Random(seed), f"/site{seed}"
