@@ -12,7 +12,7 @@ from dws.gateway.content.bodies import PAGE_MAX
 from loadgen.http_scenario import Links
 from loadgen.slowdown import slowed_down
 from tests.http.clusters import PATIENT, proxy_gateway
-from tests.launcher.launch import Cluster, SupervisedCluster, launch
+from tests.launcher.launch import SupervisedCluster, launch
 from tests.launcher.supervised import SITE
 from tests.waiting import WITHIN_S, until
 
@@ -96,7 +96,7 @@ def test_proxy_gateway_fetches_from_the_server_that_is_not_slow(cluster):
 
 def test_initial_site_is_spread_over_all_web_servers(tmp_path):
     # A slow host can delay a server by enough to keep uploads away from it.
-    options = {"layout": Cluster, "webservers": 4, "weight_rtt": 0, **PATIENT}
+    options = {"layout": SupervisedCluster, "webservers": 4, "weight_rtt": 0, **PATIENT}
     with launch(tmp_path / "data", "--site", SITE, **options) as cluster:
         pages = [server.pages for server in cluster.status().servers]
     assert len(pages) == 4 and min(pages) >= max(pages) / 3

@@ -18,7 +18,7 @@ Answer = tuple[int, str]
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     data = tmp_path_factory.mktemp("fresh") / "data"
-    with launch(data, "--cache-size", "16MiB", layout=SupervisedCluster) as running:
+    with launch(data, "--cache-size", "32MiB", layout=SupervisedCluster) as running:
         yield running
 
 
@@ -54,7 +54,7 @@ def test_each_change_shows_at_the_next_request(cluster: Cluster) -> None:
 
 def test_pages_that_have_no_room_in_memory_come_from_the_store(cluster: Cluster) -> None:
     url = cluster.http_endpoints()["web-1"]
-    pages = {f"/many/{number}": b"%04d" % number * 64_000 for number in range(80)}
+    pages = {f"/many/{number}": b"%04d" % number * 64_000 for number in range(160)}
     for half in (0, 1):
         cluster.admin.put(dict(list(pages.items())[half::2]))
     for name in [*pages, "/many/0", "/many/1"]:

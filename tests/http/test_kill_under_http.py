@@ -17,7 +17,7 @@ import pytest
 from dws.protocol.config import MODES, REDIRECT
 from tests.http.background import repeating
 from tests.http.client import follow, is_healthy
-from tests.launcher.launch import Cluster, launch
+from tests.launcher.launch import SupervisedCluster, launch
 from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -75,7 +75,7 @@ def test_reads_succeed_while_web_servers_are_killed(tmp_path: Path, mode: str, i
         # The balancer may still report the endpoint of the killed process.
         until(lambda: is_healthy(url), f"{name} answers at {url}")
 
-    options = {"layout": Cluster, "webservers": 4 if is_release_run else 3, "down_dead_s": 1.0}
+    options = {"layout": SupervisedCluster, "webservers": 4 if is_release_run else 3, "down_dead_s": 1.0}
     with launch(tmp_path / "data", "--http-mode", mode, **options) as cluster:
         cluster.admin.put(PAGES)
         with repeating([read] * THREADS, pause_s=0 if is_release_run else 0.03):

@@ -275,7 +275,8 @@ def test_echo_benchmark_compares_the_generator_with_a_bare_loop() -> None:
 
 
 def test_load_runs_through_a_gateway_and_reports_show_a_killed_server(tmp_path: Path) -> None:
-    with launch(tmp_path / "cluster", layout=NodeCluster, webservers=3) as local:
+    with launch(tmp_path / "cluster", "--http-port", 0, layout=NodeCluster, webservers=3) as local:
+        until(lambda: len(local.http_endpoints()) == 3, "each web server has an HTTP endpoint")
         for number in range(20):  # a batch each: on different pairs of servers
             local.admin.put({f"/site/{number}/{page}": bytes([page]) * 500 for page in range(5)})
         gateway = local.serve("gateway", "gateway")
