@@ -25,7 +25,7 @@ from tests.access.tables import assert_table
 from tests.console.api_client import deploy_body, fetch
 from tests.http.protocols import HTTP2, flags_for
 from tests.launcher.launch import Cluster, SupervisedCluster, launch
-from tests.s3.keyed_cluster import Sender, deletions_xml
+from tests.s3.sender import Sender, deletions_xml
 
 pytestmark = pytest.mark.slow
 

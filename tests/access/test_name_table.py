@@ -17,7 +17,7 @@ from tests.access.tables import assert_table
 from tests.console.api_client import Api, fetch, tree
 from tests.launcher.commands import run_dws
 from tests.launcher.launch import launch
-from tests.s3.keyed_cluster import Sender
+from tests.s3.sender import Sender
 
 pytestmark = pytest.mark.slow
 

@@ -16,7 +16,7 @@ from tests.console.api_client import fetch
 from tests.https.boulder_model import BoulderModel
 from tests.https.gateways import PAGES, running_site, secure_visit, visit
 from tests.ports import free_port
-from tests.s3.keyed_cluster import Sender, parts_xml
+from tests.s3.sender import Sender, parts_xml
 from tests.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow

@@ -261,9 +261,8 @@ def test_long_listings_are_paginated_with_a_cursor(cluster, client, api, bucket)
     names = [f"{bucket}f/{number:04}" for number in range(1_150)]
     client.put(dict.fromkeys(names[:1000], b"x"))
     client.put(dict.fromkeys([*names[1000:], f"{bucket}f/_headers"], b"x"))
-    assert [it["name"] for it in all_pages(api, "folder", "files", path=f"{bucket}f/", search="0")] == names[
-        :1000
-    ]
+    found = all_pages(api, "folder", "files", path=f"{bucket}f/", search="0")
+    assert [it["name"] for it in found] == names[:1000]
     assert api.ok("GET", "folder-size", path=f"{bucket}f/")["files"] == 1_151
     assert api.ok("DELETE", "folder", path=f"{bucket}f/") == {"removed": 1_151}
     assert [it["name"] for it in all_pages(api, "deleted", "files", path=bucket)][:-1] == names

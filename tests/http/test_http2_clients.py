@@ -18,7 +18,7 @@ from tests.console.api_client import Api
 from tests.http.client import ask
 from tests.http.protocols import HTTP2, connect, flags_for
 from tests.launcher.launch import launch
-from tests.s3.keyed_cluster import Sender
+from tests.s3.sender import Sender
 from tests.waiting import WITHIN_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]

@@ -12,7 +12,7 @@ from loadgen.reports.record import Limit
 from loadgen.reports.report import Baseline, Report
 from loadgen.reports.text import limit_marks, to_text
 from loadgen.timeline import Outage, Slice, coarser, outages, timeline
-from tests.loadgen.helpers import histogram_of
+from tests.loadgen.builders import histogram_of
 
 
 def interval(at_s: float, width_s: float = 1.0, requests: int = 0, failed: int = 0) -> Interval:

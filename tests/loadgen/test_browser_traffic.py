@@ -19,7 +19,7 @@ from loadgen.bench.run import SMALL, Run
 from loadgen.bench.site_files import FILE_MAX_BYTES, FILE_MIN_BYTES, precompress, read_site, write_files
 from loadgen.bench.stages import measure_round
 from loadgen.bench.traffic import VISITORS, Browsers, draw_by_zipf, draw_each_once, draw_evenly
-from tests.loadgen.helpers import serving
+from tests.loadgen.builders import serving
 
 URL = "http://127.0.0.1:8080/docs"
 PAGES = [f"/{number}.html" for number in range(100)]

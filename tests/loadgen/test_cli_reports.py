@@ -12,7 +12,7 @@ from loadgen.plan import Plan
 from loadgen.reports import scaling
 from loadgen.reports.report import Report, from_json, to_json
 from loadgen.reports.scaling import Scaling, Step
-from tests.loadgen.helpers import times_ms
+from tests.loadgen.builders import times_ms
 
 #: (web servers, what was the limit)
 LIMITED = ((1, "generator"), (2, "cluster"), (4, "machine"), (8, "threads"))

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from loadgen.histogram import LONGEST_S, SHORTEST_S, Histogram, Plain, from_plain, merged
-from tests.loadgen.helpers import histogram_of
+from tests.loadgen.builders import histogram_of
 
 TIMES = st.lists(st.floats(SHORTEST_S, LONGEST_S), min_size=1, max_size=200)
 PERCENTS = (0, 1, 50, 90, 99, 99.9, 100)

@@ -25,7 +25,7 @@ from loadgen.reports.html_charts import Axis, Bar, Line, bars, line_chart, linea
 from loadgen.reports.html_compare import to_html as compared_html
 from loadgen.reports.html_report import to_html
 from loadgen.reports.report import Check, Report, from_json, summarise, to_json
-from tests.loadgen.helpers import times_ms
+from tests.loadgen.builders import times_ms
 
 HOSTILE = "<script>alert('x')</script>\"'&\x00\x1b[31m"
 

@@ -21,7 +21,7 @@ from loadgen.reports.report import from_json, to_json
 from loadgen.reports.text import to_text
 from loadgen.reports.thresholds import check, parse
 from loadgen.talk import Work
-from tests.loadgen.helpers import finished
+from tests.loadgen.builders import finished
 from tests.loadgen.test_http_loop import OK, Raw, ran, respond_with, url
 from tests.loadgen.test_report import client, report
 

@@ -18,7 +18,7 @@ from loadgen.measured import ClientResult
 from loadgen.plan import Plan, Stage
 from loadgen.talk import Work
 from tests.http.certificates import made
-from tests.loadgen.helpers import prepared, serving
+from tests.loadgen.builders import prepared, serving
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nyes"
 

@@ -13,7 +13,7 @@ from loadgen.http_scenario import HttpError, HttpScenario, Links, check_url, ser
 from loadgen.plan import Plan, PlanError
 from loadgen.runner import RunError, survey
 from loadgen.talk import Work
-from tests.loadgen.helpers import serving
+from tests.loadgen.builders import serving
 
 
 class Site(BaseHTTPRequestHandler):

@@ -11,7 +11,7 @@ from loadgen.reports.comparing import compare, speed_up
 from loadgen.reports.comparing import to_text as comparison_text
 from loadgen.reports.merging import merge
 from loadgen.reports.report import Report, ReportError, from_json, summarise, to_json
-from tests.loadgen.helpers import times_ms
+from tests.loadgen.builders import times_ms
 
 NAMES = ("a.json", "b.json")
 MACHINE = Machine(2, 1 << 30, "3.11", "Linux", "27", "4.3.5", 0.1)

@@ -10,7 +10,7 @@ from loadgen.plan import Plan
 from loadgen.scenarios import Done, Scenario
 from loadgen.talk import Work
 from loadgen.timeline import Outage, Slice, outages
-from tests.loadgen.helpers import finished
+from tests.loadgen.builders import finished
 
 
 @pytest.mark.parametrize(

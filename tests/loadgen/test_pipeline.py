@@ -12,7 +12,7 @@ from loadgen.plan import Kind, Plan
 from loadgen.router_scenario import NUMBER_BYTES, EchoScenario, RouterScenario
 from loadgen.scenarios import Done
 from loadgen.talk import Work
-from tests.loadgen.helpers import finished, prepared
+from tests.loadgen.builders import finished, prepared
 from tests.waiting import until
 
 Socket = zmq.Socket[bytes]

@@ -23,7 +23,7 @@ from loadgen.reports.report import (
     to_json,
 )
 from loadgen.reports.text import table, to_text
-from tests.loadgen.helpers import times_ms
+from tests.loadgen.builders import times_ms
 
 
 def tally(requests: int = 3, failures: list[Failure] | None = None, **fields: Any) -> Tally:

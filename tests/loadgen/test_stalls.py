@@ -4,7 +4,7 @@ from loadgen.plan import Plan
 from loadgen.reports.analysis import hidden
 from loadgen.reports.report import ClientResult, Report, Tally
 from loadgen.reports.text import to_text
-from tests.loadgen.helpers import histogram_of
+from tests.loadgen.builders import histogram_of
 
 
 def report(times_s: list[float], rate: float | None = None) -> Report:

@@ -7,7 +7,7 @@ from loadgen.measured import ClientResult, Failure, Tally
 from loadgen.plan import Plan
 from loadgen.reports.report import Report
 from loadgen.reports.thresholds import Threshold, ThresholdError, check, parse
-from tests.loadgen.helpers import times_ms
+from tests.loadgen.builders import times_ms
 
 
 def report(failed: int = 0, requests: int = 100) -> Report:

@@ -21,7 +21,7 @@ from loadgen.traces import (
     read_names,
     read_trace,
 )
-from tests.loadgen.helpers import finished
+from tests.loadgen.builders import finished
 
 NAMES = [f"/p/{number}" for number in range(50)]
 

@@ -14,7 +14,7 @@ from loadgen.scenarios import Done, Scenario
 from loadgen.series import WIDTH_S
 from loadgen.talk import Lines, Work
 from loadgen.worker import Team
-from tests.loadgen.helpers import finished, prepared
+from tests.loadgen.builders import finished, prepared
 from tests.waiting import until
 
 

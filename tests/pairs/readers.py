@@ -13,7 +13,7 @@ import dws
 from tests.console.api_client import Api, Reply, fetch
 from tests.pairs.cluster import FaultyCluster
 from tests.pairs.model import PASSWORD, PROXY, Bucket, Credential, Route
-from tests.s3.keyed_cluster import Response, Sender
+from tests.s3.sender import Response, Sender
 from tests.waiting import until
 
 RETRIED = (HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT)

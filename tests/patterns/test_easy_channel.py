@@ -19,7 +19,7 @@ from patterns.easy.kinds import QUESTION
 from patterns.easy.values import MESSAGE_MAX_BYTES, pack_call, pack_value
 from patterns.errors import RemoteError
 from patterns.request_reply import REPLY, REQUEST, Requester
-from tests.patterns.helpers import ANY_PORT
+from tests.patterns.endpoints import ANY_PORT
 
 WITHIN_S = 120
 LARGE_BYTES = MESSAGE_MAX_BYTES - 100

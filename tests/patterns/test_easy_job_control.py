@@ -14,7 +14,7 @@ from patterns.easy import AsyncProducer, AsyncWorker, HandlerError, JobAborted, 
 from patterns.easy.aborts import Abortable
 from patterns.easy.jobs import protocol, server
 from patterns.easy.journal import JobsFile
-from tests.patterns.helpers import ANY_PORT, worker_of
+from tests.patterns.endpoints import ANY_PORT, worker_of
 from tests.waiting import until
 
 WITHIN_S = 60

@@ -16,7 +16,7 @@ from patterns import easy
 from patterns.easy import WrongServer
 from patterns.easy.keys import keys_of
 from patterns.easy.kinds import Kind, judge_answer, judge_greeting
-from tests.patterns.helpers import ANY_PORT
+from tests.patterns.endpoints import ANY_PORT
 from tests.waiting import until
 
 KEY, OTHER_KEY = "k" * 32, "o" * 32

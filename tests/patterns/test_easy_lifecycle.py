@@ -21,7 +21,7 @@ import zmq
 from patterns import easy
 from patterns.easy.kinds import QUESTION
 from patterns.request_reply import Requester
-from tests.patterns.helpers import ANY_PORT
+from tests.patterns.endpoints import ANY_PORT
 from tests.ports import free_port
 from tests.waiting import until
 

@@ -22,7 +22,7 @@ from patterns.easy import (
     Subscriber,
 )
 from patterns.request_reply import Requester
-from tests.patterns.helpers import ANY_PORT
+from tests.patterns.endpoints import ANY_PORT
 from tests.waiting import until
 
 

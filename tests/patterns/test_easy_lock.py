@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from patterns.easy import AsyncLock, Lock, LockLost, LockServer
-from tests.patterns.helpers import ANY_PORT
+from tests.patterns.endpoints import ANY_PORT
 from tests.waiting import until
 
 

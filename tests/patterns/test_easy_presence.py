@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 
 from patterns.easy import AsyncPresence, Change, Presence, PresenceServer
-from tests.patterns.helpers import ANY_PORT
+from tests.patterns.endpoints import ANY_PORT
 from tests.waiting import until
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from patterns.easy import AsyncPublisher, AsyncSubscriber, Publisher, Subscriber, Update
 from patterns.easy.subscriber import Subscribing
-from tests.patterns.helpers import ANY_PORT
+from tests.patterns.endpoints import ANY_PORT
 
 
 @pytest.fixture

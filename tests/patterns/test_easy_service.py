@@ -11,7 +11,7 @@ import pytest
 
 from patterns.easy import AsyncClient, AsyncService, Client, HandlerError, Service
 from patterns.easy.values import MESSAGE_MAX_BYTES
-from tests.patterns.helpers import ANY_PORT
+from tests.patterns.endpoints import ANY_PORT
 from tests.waiting import until
 
 

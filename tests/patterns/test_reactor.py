@@ -12,7 +12,7 @@ import pytest
 import zmq
 
 from patterns.zeromq.reactor import Reactor
-from tests.patterns.helpers import Make
+from tests.patterns.endpoints import Make
 
 
 def never() -> None:

@@ -11,7 +11,7 @@ import zmq
 
 from patterns.zeromq.readiness import Readiness
 from patterns.zeromq.sockets import is_readable
-from tests.patterns.helpers import Make, Socket
+from tests.patterns.endpoints import Make, Socket
 
 WITHIN_S = 60.0
 

@@ -22,7 +22,7 @@ from patterns.transfer import Transfer
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.service import Service
 from patterns.zeromq.sockets import Monitor, is_readable
-from tests.patterns.helpers import Address, Make, Socket, Until, bound
+from tests.patterns.endpoints import Address, Make, Socket, Until, bound
 
 REALM, PEER = b"R" * 16, b"P" * 16
 

@@ -17,7 +17,7 @@ from patterns.request_reply import Replier, Requester, request_id_of
 from patterns.zeromq.calls import UNAWAITED_MAX, Calls
 from patterns.zeromq.service import Service
 from patterns.zeromq.sockets import DEFAULT_HWM, Monitor
-from tests.patterns.helpers import Address, Make, Socket, Until, bound
+from tests.patterns.endpoints import Address, Make, Socket, Until, bound
 
 REALM = b"R" * 16
 

@@ -18,7 +18,7 @@ from patterns.request_reply import Replier, Requester
 from patterns.snapshot import APPLY, LIVE, Feed, Follower
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.service import Service
-from tests.patterns.helpers import Address, Make, Socket, Until, bound
+from tests.patterns.endpoints import Address, Make, Socket, Until, bound
 
 Answer = Callable[[bytes], bytes | None]
 

@@ -8,7 +8,7 @@ import pytest
 from botocore.config import Config
 from botocore.exceptions import ClientError
 
-from tests.s3.keyed_cluster import Sender
+from tests.s3.sender import Sender
 
 
 def connect(sender: Sender, signature_version: str = "s3v4") -> Any:

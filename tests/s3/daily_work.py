@@ -27,7 +27,7 @@ from botocore.credentials import Credentials
 
 from dws.protocol.limits import MIB
 from tests.conftest import FAMILY_VARIABLE
-from tests.s3.keyed_cluster import Sender
+from tests.s3.sender import Sender
 from tests.waiting import until
 
 PROGRAMS = Path(__file__).parent / "programs"

@@ -14,7 +14,7 @@ from dws.s3.operations.unsupported import UNSUPPORTED
 from dws.s3.routing import OPERATIONS
 from tests.launcher.cluster import new_name
 from tests.launcher.launch import Cluster, NodeCluster, launch
-from tests.s3.keyed_cluster import (
+from tests.s3.sender import (
     Response,
     Sender,
     deletions_xml,

@@ -15,7 +15,7 @@ from dws.tenancy.records import token_of
 from tests.console.api_client import fetch
 from tests.s3.boto import Api, code, connect
 from tests.s3.daily_work import program
-from tests.s3.keyed_cluster import deletions_xml, named_sender, stateless_sender
+from tests.s3.sender import deletions_xml, named_sender, stateless_sender
 from tests.waiting import WITHIN_S
 
 pytestmark = pytest.mark.slow

@@ -8,7 +8,7 @@ import pytest
 from tests.launcher.cluster import new_name
 from tests.launcher.launch import Cluster
 from tests.s3.boto import Api, code, connect
-from tests.s3.keyed_cluster import Sender, named_sender, stateless_sender
+from tests.s3.sender import Sender, named_sender, stateless_sender
 
 pytestmark = pytest.mark.slow
 

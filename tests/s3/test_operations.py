@@ -27,7 +27,7 @@ from dws.s3.wire.names import PARTS, UPLOADS
 from tests.http import protocols
 from tests.http.protocols import HTTP1, HTTP2, PROTOCOLS, flags_for
 from tests.launcher.launch import SupervisedCluster, launch
-from tests.s3.keyed_cluster import separate_gateway
+from tests.s3.sender import separate_gateway
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow

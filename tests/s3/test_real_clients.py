@@ -20,7 +20,7 @@ from loadgen.bench.self_signed import self_signed
 from tests.launcher.launch import Cluster, SupervisedCluster, launch
 from tests.s3 import daily_work
 from tests.s3.daily_work import User
-from tests.s3.keyed_cluster import separate_gateway
+from tests.s3.sender import separate_gateway
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow

@@ -9,7 +9,7 @@ import pytest
 from tests.http.client import ask
 from tests.launcher.launch import Cluster
 from tests.s3.boto import Api, code, connect
-from tests.s3.keyed_cluster import named_sender
+from tests.s3.sender import named_sender
 
 pytestmark = pytest.mark.slow
 

@@ -16,7 +16,7 @@ from urllib3 import encode_multipart_formdata
 from tests.launcher.cluster import new_name
 from tests.launcher.launch import Cluster
 from tests.s3.boto import Api, connect
-from tests.s3.keyed_cluster import Response, Sender, named_sender, parts_xml
+from tests.s3.sender import Response, Sender, named_sender, parts_xml
 from tests.waiting import WITHIN_S
 
 pytestmark = pytest.mark.slow

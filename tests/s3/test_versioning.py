@@ -22,7 +22,7 @@ from dws.tenancy.records import LifecycleRule, LockSettings
 from tests.launcher.cluster import new_name
 from tests.launcher.launch import Cluster
 from tests.s3.boto import Api, code, connect, failure
-from tests.s3.keyed_cluster import named_sender, stateless_sender
+from tests.s3.sender import named_sender, stateless_sender
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow

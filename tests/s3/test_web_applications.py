@@ -9,7 +9,7 @@ from botocore.config import Config
 from dws.protocol.limits import MIB
 from tests.launcher.launch import Cluster
 from tests.s3.daily_work import PROGRAMS, User, python_with
-from tests.s3.keyed_cluster import named_sender
+from tests.s3.sender import named_sender
 from tests.waiting import WITHIN_S
 
 pytestmark = pytest.mark.slow

@@ -21,7 +21,7 @@ from dws.protocol.names import reservation_name
 from tests.launcher.cluster import new_name
 from tests.launcher.launch import Cluster, launch
 from tests.s3.boto import Api, code, connect, failure
-from tests.s3.keyed_cluster import named_sender, separate_gateway, stateless_sender
+from tests.s3.sender import named_sender, separate_gateway, stateless_sender
 from tests.waiting import WITHIN_S
 
 pytestmark = pytest.mark.slow

@@ -9,7 +9,7 @@ import pytest
 from dws.stores.interface import Remember
 from dws.stores.pages.page_store import LmdbPageStore
 from tests.stores.decisions import Clock
-from tests.stores.helpers import reopening
+from tests.stores.interruptions import reopening
 from tests.stores.pages import CLUSTER, EPOCH, QUOTA, Opener
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from dws.stores.atomic_files import write_atomic
 from dws.stores.store_directory import SyncFailed
-from tests.stores.helpers import failing
+from tests.stores.interruptions import failing
 
 
 def test_atomic_write_syncs_file_before_rename_and_directory_after(

@@ -16,7 +16,7 @@ from dws.sim.environment.disks import CatalogDisk
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from dws.stores.interface import CatalogStore, Decision, KnownServer, RememberedBatch, SavedTime
 from tests.stores.decisions import NOW, Clock, batch_id, decision, loaded, record
-from tests.stores.helpers import reopening
+from tests.stores.interruptions import reopening
 
 #: Opens the same catalog each time.
 Opener = Callable[[], CatalogStore]

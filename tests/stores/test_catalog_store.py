@@ -25,7 +25,7 @@ from dws.stores.catalog.catalog_rebuild import write_rebuilt
 from dws.stores.catalog.catalog_store import CATALOG_NAME, JOURNAL_NAME, LmdbCatalogStore
 from dws.stores.interface import KnownServer, RememberedBatch
 from tests.stores.decisions import NOW, Clock, batch_id, decision, loaded, record
-from tests.stores.helpers import reopening
+from tests.stores.interruptions import reopening
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 

@@ -15,7 +15,7 @@ from dws.stores.interface import GOOD, WRONG, Blob, Damaged, LinkStaged, Part, S
 from dws.stores.pages.consistency_check import look
 from dws.stores.pages.page_files import OPEN_FILES_MAX
 from dws.stores.pages.page_store import LmdbPageStore
-from tests.stores.helpers import failing
+from tests.stores.interruptions import failing
 from tests.stores.pages import (
     CHUNK,
     INLINE,

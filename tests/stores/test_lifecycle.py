@@ -25,7 +25,7 @@ from dws.stores.pages.consistency_check import CheckFailed, CheckResult, look, w
 from dws.stores.pages.lifecycle import ASIDE_MAX, FAULTS_WITHIN_S, StoreLifecycle
 from dws.stores.pages.page_store import LmdbPageStore
 from dws.stores.pages.page_tables import inline_key, record_key
-from tests.stores.helpers import failing
+from tests.stores.interruptions import failing
 from tests.stores.pages import blob, page_file, put, spoil, storing
 
 GOOD = CheckResult(text="all is well")

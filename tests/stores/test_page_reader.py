@@ -12,7 +12,7 @@ from dws.stores.pages import page_index, page_reader, page_tables
 from dws.stores.pages.page_files import PageFiles
 from dws.stores.pages.page_store import LmdbPageStore
 from dws.stores.pages.segments import SegmentReader
-from tests.stores.helpers import failing
+from tests.stores.interruptions import failing
 from tests.stores.pages import (
     CHUNK,
     INLINE,

@@ -27,7 +27,7 @@ from dws.stores.interface import (
     WriteStaged,
 )
 from dws.stores.pages.page_store import LmdbPageStore
-from tests.stores.helpers import reopening
+from tests.stores.interruptions import reopening
 from tests.stores.pages import (
     CHUNK,
     CLUSTER,

@@ -15,7 +15,7 @@ from dws.protocol.messages import Dropped
 from dws.stores.interface import WriteStaged
 from dws.stores.pages.page_store import LmdbPageStore
 from dws.stores.store_directory import SyncFailed
-from tests.stores.helpers import failing
+from tests.stores.interruptions import failing
 from tests.stores.pages import (
     INLINE,
     Opener,

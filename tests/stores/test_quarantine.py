@@ -28,7 +28,7 @@ from dws.stores.interface import (
 from dws.stores.pages import page_store
 from dws.stores.pages.page_store import LmdbPageStore
 from dws.stores.pages.quarantine import Quarantine
-from tests.stores.helpers import failing
+from tests.stores.interruptions import failing
 from tests.stores.pages import Opener, codes, content, dropping, page_file, put, spoil, storing
 
 SMALL, ONE_CHUNK, LARGE = 300, INLINE_MAX_BYTES + 1, 3 * CHUNK_BYTES + 7

@@ -13,7 +13,7 @@ from dws.stores.pages import page_store, segments
 from dws.stores.pages.page_store import LmdbPageStore
 from dws.stores.store_directory import ReadOnly
 from tests.stores.disk_space import DiskSpace
-from tests.stores.helpers import failing
+from tests.stores.interruptions import failing
 from tests.stores.pages import (
     CHUNK,
     INLINE,

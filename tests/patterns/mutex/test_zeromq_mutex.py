@@ -22,7 +22,7 @@ from patterns.mutex.interface import HELD, IDLE, Message, pack
 from patterns.mutex.resource import Resource
 from patterns.zeromq.mutex import FRAME_MAX_BYTES, HWM, MutexNode
 from patterns.zeromq.sockets import Monitor
-from tests.patterns.helpers import Until
+from tests.patterns.endpoints import Until
 
 ROOT = Path(__file__).resolve().parents[3]
 REALM = b"R" * 16

@@ -1,4 +1,4 @@
-"""The types of the fixtures in conftest.py, and helpers that several test modules use."""
+"""Endpoints to bind and connect to, and the types of the fixtures in conftest.py."""
 
 from collections.abc import Callable
 from typing import Any

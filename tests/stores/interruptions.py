@@ -1,4 +1,4 @@
-"""Helpers for the tests of every store: reopening a store, and making a system call fail."""
+"""Ways to interrupt any store: reopening it, and making a system call fail."""
 
 import os
 from collections.abc import Callable, Iterator
