@@ -18,12 +18,14 @@ PIP     = $(BIN)/python $(INSTALL)
 # The tests import only a small part of their packages, so compiling all of them would waste time.
 PINNED  = --no-compile -c constraints.txt
 # Always write bytecode, even if the environment disables it: the tests start hundreds of processes, and each would
-# otherwise compile the whole program. A dependency installs anyio's pytest plugin, which no test uses.
-pytest  = env PYTHONDONTWRITEBYTECODE= PYTHONHASHSEED=1 $(1)/bin/python -m pytest -p no:anyio
+# otherwise compile the whole program. anyio and zarr install pytest plugins, which no test uses.
+pytest  = env PYTHONDONTWRITEBYTECODE= PYTHONHASHSEED=1 $(1)/bin/python -m pytest -p no:anyio -p no:zarr
 PYTEST  = $(call pytest,$(VENV))
 # Use more test processes than cores, because the tests mostly wait. With work stealing, each process starts with a
 # contiguous share of the tests, so tests that share a fixture stay together.
 SPREAD  = --dist worksteal -n 4
+# Modules with only slow tests import browsers and S3 clients, so the fast run does not even load them.
+FAST    = -m 'not slow' $(addprefix --ignore=,$(shell grep -rlE --include='test_*.py' '^pytestmark = .?pytest.mark.slow' tests))
 # The code that also runs on macOS and Windows.
 CLIENT  = patterns/easy $(filter-out %/lifeline.py,$(wildcard patterns/zeromq/*.py)) \
           $(addprefix dws/,auth backup client deploy filesystem sdk settings runtime/dns.py runtime/endpoints.py) \
@@ -77,7 +79,7 @@ bench: $(STAMPS)/bench ## benchmark against Caddy, MinIO, nginx and SeaweedFS (a
 	@$(BIN)/python -m loadgen bench --rounds 3 --seconds 2 --json bench.json --html bench.html $(BENCH)
 
 test: $(STAMPS)/collected ## run the fast tests in four processes
-	@$(PYTEST) $(SPREAD) -m 'not slow'
+	@$(PYTEST) $(SPREAD) $(FAST)
 
 test-slow: $(STAMPS)/collected $(STAMPS)/test-slow ## run the slow tests in four processes; needs chromium, chromium-driver, curl and wget
 	@$(PYTEST) $(SPREAD) -m slow
@@ -109,7 +111,7 @@ fuzz: $(STAMPS)/collected ## try fresh seeds for FUZZ_S=600 seconds, and add tho
 	@$(BIN)/python -P tests/fuzz.py $(FUZZ_S) $(TESTS)
 
 slow-machine: $(STAMPS)/collected ## run the fast tests with all cores busy; TESTS='-m slow tests/sim' selects other tests
-	@$(BIN)/python tests/slow_machine.py $(PYTEST) $(SPREAD) $(or $(TESTS),-m 'not slow')
+	@$(BIN)/python tests/slow_machine.py $(PYTEST) $(SPREAD) $(or $(TESTS),$(FAST))
 
 check: $(STAMPS)/check ## run ruff on everything, and mypy --strict on patterns/, dws/ and the new modules of loadgen/, with clients also as macOS and Windows
 	@$(BIN)/ruff check .

@@ -159,11 +159,10 @@ def test_a_moved_name_is_the_same_object() -> None:
         import_module("dws.nowhere")
 
 
-@pytest.mark.parametrize("old_path", MOVED)
-def test_an_old_module_path_imports_and_hides_no_module(old_path: str) -> None:
-    module = import_module(old_path)
-    assert not hasattr(module, "__file__"), "a real module has taken this path"
-    assert hasattr(module, "__path__") or [name for name in vars(module) if not name.startswith("_")]
+def test_old_module_paths_import_and_hide_no_module() -> None:
+    for module in map(import_module, MOVED):
+        assert not hasattr(module, "__file__"), f"a real module has taken the path {module.__name__}"
+        assert hasattr(module, "__path__") or [it for it in vars(module) if not it.startswith("_")], module
 
 
 def test_a_moved_program_runs_under_its_old_path(tmp_path: Path) -> None:

@@ -26,6 +26,8 @@ from tests.httpd.scripts import running_script
 from tests.launcher.launch import NodeCluster, launch
 from tests.waiting import WITHIN_S, until
 
+pytestmark = pytest.mark.slow
+
 PAGE_MAX_BYTES = 16 * MIB
 
 APP = """
@@ -623,7 +625,6 @@ def test_abandoned_upload_does_not_restore_a_removed_page(running: NodeCluster, 
 # -- a cluster that cannot
 
 
-@pytest.mark.slow
 def test_put_returns_507_without_space_and_503_if_nodes_are_down(
     small_cluster: NodeCluster, fronts: Callable[..., Front]
 ) -> None:
@@ -697,7 +698,6 @@ def test_complete_and_interrupted_uploads_leak_no_file_descriptors(narrow: Front
     assert after(50) <= before + 2
 
 
-@pytest.mark.slow
 def test_upload_memory_does_not_grow_with_the_page_size(
     running: NodeCluster, fronts: Callable[..., Front]
 ) -> None:

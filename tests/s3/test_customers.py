@@ -25,6 +25,8 @@ from tests.s3.sender import (
 )
 from tests.waiting import WITHIN_S, until
 
+pytestmark = pytest.mark.slow
+
 Route = tuple[str, str, str]
 
 READS = ("GET", "HEAD")

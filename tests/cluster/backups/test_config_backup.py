@@ -31,6 +31,8 @@ from dws.tenancy.provisioning import AUTHOR
 from dws.tenancy.records import AccessKey, LifecycleRule, extra_of, page_of
 from tests.launcher.launch import NodeCluster
 
+pytestmark = pytest.mark.slow
+
 PAGES = {"/shop/a": b"a" * 600, "/shop/b": b"b" * 600, "/blog/a": b"blog"}
 
 
