@@ -103,9 +103,13 @@ test-newest: wheel ## run the same test with the wheel on the newest supported P
 newest-version:
 	@echo $(NEWEST_VERSION)
 
-constraints: $(STAMPS)/venv ## pin the latest versions of all packages in constraints.txt
-	@$(PIP) --dry-run --ignore-installed --report $(VENV)/report.json -e '.[test-slow,check]'
-	@$(BIN)/python .ci/write_constraints.py $(VENV)/report.json
+# pip's resolver takes minutes for these packages. uv's header is left out, because it can name a package index.
+constraints: $(STAMPS)/venv ## pin the latest versions of the runtime, test and check packages in constraints.txt
+	@$(PIP) uv
+	@head -n 1 constraints.txt > $(VENV)/constraints.txt
+	@$(BIN)/uv pip compile pyproject.toml --extra test-slow --extra check --python-version 3.11 --no-annotate --no-header \
+	    >> $(VENV)/constraints.txt
+	@mv $(VENV)/constraints.txt constraints.txt
 
 fuzz: $(STAMPS)/collected ## try fresh seeds for FUZZ_S=600 seconds, and add those that fail to tests/fixed_seeds.txt
 	@$(BIN)/python -P tests/fuzz.py $(FUZZ_S) $(TESTS)
