@@ -43,6 +43,10 @@ _NOT_FOR_HOSTS: Final = ("webservers", "balancers", "lines", "slower", "seconds"
 _HASTY: Final = {"garbage_s": 5.0, "repair_after_s": 0.0}
 
 
+class _ThinkTime(SecondsUpTo):
+    like = "50ms or 0.2s"
+
+
 @click.command(
     "drill",
     epilog=f"""\b
@@ -152,7 +156,7 @@ Exit codes:
 @click.option(
     "--think",
     "think_s",
-    type=SecondsUpTo(0, _THINK_MOST_S),
+    type=_ThinkTime(0, _THINK_MOST_S),
     default=0.0,
     metavar="TIME",
     help="The least time that each client waits between two requests, such as 50ms. It lightens the load.",
