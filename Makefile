@@ -24,8 +24,6 @@ PYTEST  = $(call pytest,$(VENV))
 # Use more test processes than cores, because the tests mostly wait. With work stealing, each process starts with a
 # contiguous share of the tests, so tests that share a fixture stay together.
 SPREAD  = --dist worksteal -n 4
-# Modules with only slow tests import browsers and S3 clients, so the fast run does not even load them.
-FAST    = -m 'not slow' $(addprefix --ignore=,$(shell grep -rlE --include='test_*.py' '^pytestmark = .?pytest.mark.slow' tests))
 # The code that also runs on macOS and Windows.
 CLIENT  = patterns/easy $(filter-out %/lifeline.py,$(wildcard patterns/zeromq/*.py)) \
           $(addprefix dws/,auth backup client deploy filesystem sdk settings runtime/dns.py runtime/endpoints.py) \
@@ -79,7 +77,7 @@ bench: $(STAMPS)/bench ## benchmark against Caddy, MinIO, nginx and SeaweedFS (a
 	@$(BIN)/python -m loadgen bench --rounds 3 --seconds 2 --json bench.json --html bench.html $(BENCH)
 
 test: $(STAMPS)/collected ## run the fast tests in four processes
-	@$(PYTEST) $(SPREAD) $(FAST)
+	@$(PYTEST) $(SPREAD) -m 'not slow'
 
 test-slow: $(STAMPS)/collected $(STAMPS)/test-slow ## run the slow tests in four processes; needs chromium, chromium-driver, curl and wget
 	@$(PYTEST) $(SPREAD) -m slow
@@ -115,7 +113,7 @@ fuzz: $(STAMPS)/collected ## try fresh seeds for FUZZ_S=600 seconds, and add tho
 	@$(BIN)/python -P tests/fuzz.py $(FUZZ_S) $(TESTS)
 
 slow-machine: $(STAMPS)/collected ## run the fast tests with all cores busy; TESTS='-m slow tests/sim' selects other tests
-	@$(BIN)/python tests/slow_machine.py $(PYTEST) $(SPREAD) $(or $(TESTS),$(FAST))
+	@$(BIN)/python tests/slow_machine.py $(PYTEST) $(SPREAD) $(or $(TESTS),-m 'not slow')
 
 check: $(STAMPS)/check ## run ruff on everything, and mypy --strict on patterns/, dws/ and the new modules of loadgen/, with clients also as macOS and Windows
 	@$(BIN)/ruff check .

@@ -15,12 +15,14 @@ from __future__ import annotations
 import gc
 import os
 import random
+import re
 import secrets
 import signal
 import sys
 import threading
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack
+from pathlib import Path
 from time import monotonic
 from typing import Any
 
@@ -87,6 +89,14 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
 def is_release_run(request: pytest.FixtureRequest) -> bool:
     """Return True under `make test-release`, where tests use their full sizes and repetitions."""
     return request.config.option.release
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Keep modules with only slow tests out of the fast run, because they import browsers and S3 clients."""
+    if config.option.markexpr == "not slow" and collection_path.match("test_*.py"):
+        if re.search(rb"\npytestmark = \[?pytest\.mark\.slow\b", collection_path.read_bytes()):
+            return True
+    return None
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
