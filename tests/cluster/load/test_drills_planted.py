@@ -18,6 +18,7 @@ from dws.errors import NotFound
 from dws.runtime.processes import NodeProcess
 from dws.sim.consistency.operations import OK, HistoryOp
 from loadgen import cli
+from loadgen.connecting import connect
 from loadgen.drill import cluster as drill_cluster
 from loadgen.drill import faults, stage
 from loadgen.drill.disks import damage
@@ -182,18 +183,29 @@ def test_drill_detects_a_partitioned_leader_that_keeps_answering(
 
     monkeypatch.setattr(stage.Stage, "await_requests", await_more_requests)
     plant(LEASE)
-    problems = failed_drill("split", "--think", "10ms")["problems"]
+    # A stale read is possible only while the web servers keep the replaced version.
+    problems = failed_drill("split", "--think", "10ms", "--set", "garbage_s=600")["problems"]
     assert any("/drill/" in problem for problem in problems)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_drill_detects_a_gateway_that_serves_stale_pages(plant: Plant, failed_drill, monkeypatch) -> None:
+    preload = faults.GatewayFails.preload
+
+    def store_changing_pages(fault, workload, endpoint: str) -> None:
+        """The planted gateways keep their first answer for ever, so it must be a page instead of a 404."""
+        with connect(endpoint) as client:
+            for names in workload.families:
+                workload._write("put", client, names, random.Random(1), "drill", absent=False)
+        preload(fault, workload, endpoint)
+
     def await_stale_read(_, played: stage.Stage) -> None:
         until(lambda: has_stale_read(played.workload.history[:]), "a stale read")
 
     # This bug does its harm without any fault.
     monkeypatch.setattr(faults.GatewayFails, "play", await_stale_read)
+    monkeypatch.setattr(faults.GatewayFails, "preload", store_changing_pages)
     plant(STALE)
     assert any("/drill/" in problem for problem in failed_drill("gateways")["problems"])
 
