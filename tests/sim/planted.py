@@ -122,6 +122,7 @@ PLANTED = {
         old=" and end <= self.position + self._credit_bytes",
         new="",
         scenario="large",
+        options={"clients": 1, "servers": 2, "copies": 2, "pages": 4},
         first_seed=10,
     ),
     "apart": Planted(
