@@ -20,6 +20,8 @@ from tests.launcher.launch import Cluster, SupervisedCluster, launch
 from tests.launcher.supervised import ROOT
 from tests.waiting import WITHIN_S, until
 
+pytestmark = pytest.mark.slow
+
 PAGE = b"<h1>hello</h1>\n"
 LARGE = random.Random(1).randbytes(24 * CHUNK_BYTES + 7)
 _FEW = 6
@@ -391,7 +393,6 @@ def test_disconnects_during_downloads_leak_no_file_descriptors(site: Site) -> No
     _until_let_go(places, before)
 
 
-@pytest.mark.slow
 def test_thousand_slow_connections_do_not_block_other_clients(site: Site) -> None:
     """Heads that trickle, bodies that trickle, readers that do not read, and those that say nothing."""
     before = [place.descriptors() for place in site.places]

@@ -14,7 +14,7 @@ from tests.launcher.cluster import accepts_uploads, new_name
 from tests.launcher.launch import Cluster, launch
 from tests.waiting import until
 
-pytest.importorskip("werkzeug")
+pytestmark = pytest.mark.slow
 
 Get = Callable[..., Answer]
 

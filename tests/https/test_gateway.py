@@ -23,6 +23,8 @@ from tests.https.issuing import Issued
 from tests.ports import free_ports
 from tests.waiting import until
 
+pytestmark = pytest.mark.slow
+
 OWN = "gateway.example.net"
 _numbers = count()
 

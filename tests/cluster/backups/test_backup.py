@@ -12,6 +12,8 @@ from tests.cluster.backups.test_config_backup import dws, dws_json
 from tests.launcher.launch import NodeCluster
 from tests.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 def test_restore_recovers_the_content_and_metadata_of_lost_pages(
     running: NodeCluster, tmp_path: Path
