@@ -174,9 +174,9 @@ $(STAMPS)/collected: $(STAMPS)/test
 
 $(STAMPS)/lowest: $(STAMPS)/venv pyproject.toml patterns/pyproject.toml .ci/lowest_requirements.py
 	@echo 'installing the lowest allowed versions of the runtime dependencies into $(LOWEST)'
-	@$(BIN)/python -m venv --clear $(LOWEST)
+	@$(BIN)/python -m venv --clear --without-pip $(LOWEST)
 	@$(BIN)/python .ci/lowest_requirements.py > $(LOWEST)/requirements.txt
-	@$(LOWEST)/bin/python $(INSTALL) --no-compile \
+	@$(BIN)/python -m pip --python $(LOWEST) install -q --disable-pip-version-check --no-compile \
 	    -r $(LOWEST)/requirements.txt pytest pytest-timeout hypothesis boto3
 	@touch $@
 
