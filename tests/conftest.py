@@ -41,6 +41,8 @@ TERM_WITHIN_S = 30.0
 SOCKET_TIMEOUT_MS = 30_000
 
 COLLECT_EVERY_OBJECTS = 20_000
+#: Single tests in these folders take minutes.
+LONGEST_FOLDERS = ("tests/container/", "tests/deploy/", "tests/host/", "tests/pairs/")
 
 SEED = int(os.environ.get("DWS_TEST_SEED") or 1)
 
@@ -99,10 +101,24 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     return None
 
 
+@pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if not config.option.release:
         config.hook.pytest_deselected(items=[it for it in items if it.get_closest_marker("release")])
         items[:] = [it for it in items if not it.get_closest_marker("release")]
+    if hasattr(config, "workerinput") and config.option.markexpr != "not slow":
+        start_longest_first(items, config.workerinput["workercount"])
+
+
+def start_longest_first(items: list[pytest.Item], processes: int) -> None:
+    """Begin each process's contiguous share with long tests, so that no core is idle at the end of a run."""
+    total = len(items)
+    folders = LONGEST_FOLDERS[:processes]
+    groups = [[it for it in items if it.nodeid.startswith(folder)] for folder in folders]
+    items[:] = [it for it in items if not it.nodeid.startswith(folders)]
+    for number, group in enumerate(groups):
+        start = number * total // processes
+        items[start:start] = group
 
 
 @pytest.hookimpl(wrapper=True)
