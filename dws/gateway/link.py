@@ -27,6 +27,7 @@ class ClusterLink:
     def __init__(self, settings: ProcessSettings, keyring: Keyring | None) -> None:
         self.loop = asyncio.get_running_loop()
         self.balancer = settings.balancer
+        self.memory = settings.memory
         self.keyring = keyring
         self.key = keyring.key if keyring else None
         self.calls = LocalCalls(self.loop, self.balancer, keyring, settings.max_stale_s, settings.place)

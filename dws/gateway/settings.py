@@ -6,6 +6,7 @@ from msgspec import Struct
 
 from dws.https.settings import HttpsSettings
 from dws.protocol.limits import CACHE_BYTES
+from dws.runtime.memory_budget import MemoryBudget, own_budget
 from dws.runtime.processes import AccessLogSettings
 from patterns.address import plain_host
 
@@ -40,6 +41,11 @@ class ProcessSettings(Struct, frozen=True, kw_only=True):
     workers: int = 1
     cache_bytes: int = CACHE_BYTES
     max_stale_s: float = 0.0
+
+    @property
+    def memory(self) -> MemoryBudget:
+        """One worker's part of the host's memory."""
+        return own_budget(self.workers)
 
     @property
     def host(self) -> str:
