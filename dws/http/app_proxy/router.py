@@ -80,7 +80,7 @@ _TUNNELS_MAX: Final = 4096
 #: The grace period for responses in progress at shutdown.
 _SHUTDOWN_GRACE_S: Final = 5.0
 #: Only a stalled request body times out here. The app decides how large a body may be.
-_BODY_LIMITS: Final = BodyLimits(small_s=3600.0, mib_s=3600.0, idle_s=60.0, page_max_bytes=1 << 62)
+_BODY_LIMITS: Final = BodyLimits(page_max_bytes=1 << 62)
 
 
 class _App:
