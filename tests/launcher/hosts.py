@@ -41,7 +41,8 @@ class Host:
         self.url = f"http://{address}:{HTTP_PORT}"
         self.s3 = self.console = ""
         self.flags: list[object] = []
-        self.variables: dict[str, str | None] = {}
+        # By default, the number of processes would depend on the machine.
+        self.variables: dict[str, str | None] = {"DWS_HTTP_WORKERS": "1"}
         self.disk: SmallDisk | None = None
         self.cgroups: list[Path] = []
         self.process: subprocess.Popen | None = None

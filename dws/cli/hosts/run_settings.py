@@ -21,7 +21,9 @@ from dws.host.directory import HostDirectory
 from dws.host.joining.host_list import host_list
 from dws.protocol.addresses import split_list
 from dws.protocol.config import PROXY
+from dws.runtime import cgroups
 from dws.settings.declarations import DECLARED, HOST, as_text, declared_for
+from dws.settings.parsers import workers_for
 from dws.supervisor.node_group import BALANCER, CONSOLE, GATEWAY, S3, WEBSERVER
 from dws.supervisor.options import fault_of_port
 from patterns.address import plain_host
@@ -37,6 +39,14 @@ _OF_THE_HOST: Final = {
     "serve.http_port": "The port for sites, S3 and the console. The default is 8080, or 443 with --acme.",
     PEERS: "Use an etcd that you run, such as etcd://HOST:2379,HOST:2379,HOST:2379.",
 }
+_WORKERS: Final = "serve.http_workers"
+#: The gateway's settings that have another default on a host.
+_OTHER_DEFAULTS: Final = {
+    "serve.mode": DECLARED["serve.mode"]._replace(default=PROXY),
+    _WORKERS: DECLARED[_WORKERS]._replace(
+        default=None, help=f"{DECLARED[_WORKERS].help} The default is like auto, but leaves one core free."
+    ),
+}
 #: Global flags that choose a cluster to connect to.
 _CLIENT_KEYS: Final = ("balancer", "key", "keys", "timeout_s")
 
@@ -45,7 +55,7 @@ def host_flags() -> Decorator:
     """Return a decorator that adds the flags of a host, followed by those of its gateway."""
     own = [DECLARED[key]._replace(help=text, default=None) for key, text in _OF_THE_HOST.items()]
     gateway = [
-        each._replace(default=PROXY) if each.field == "mode" else each
+        _OTHER_DEFAULTS.get(each.key, each)
         for each in declared_for(GATEWAY)
         if each.key not in (*_OF_THE_HOST, *_CLIENT_KEYS)
     ]
@@ -109,6 +119,9 @@ def _nodes(session: Session, pairs: tuple[str, ...]) -> dict[str, Values]:
     if http["port"] == -1:
         raise ConfigError("--http-port -1: to run a host without a gateway, use --no-http")
     nodes[GATEWAY] |= {field: value for field, value in http.items() if value is not None}
+    if given(session, _WORKERS, GATEWAY) is None:
+        # One core is left for the balancer and the web servers.
+        nodes[GATEWAY]["workers"] = workers_for(cgroups.usable_cores() - 1, cgroups.usable_memory_bytes())
     if nodes[GATEWAY]["mode"] != PROXY:
         nodes[WEBSERVER].setdefault("http_port", 0)
     if given(session, "serve.no_http"):

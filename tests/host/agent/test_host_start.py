@@ -23,6 +23,7 @@ from dws.host.agent.shared_settings import with_settings
 from dws.host.directory import HostDirectory, Identity
 from dws.host.disks import Disks
 from dws.host.roster import Roster
+from dws.runtime import cgroups
 from tests.launcher.hosts import Host
 from tests.launcher.launch import HostCluster
 
@@ -83,6 +84,17 @@ def test_directory_of_another_command_is_refused(hosts: HostCluster) -> None:
     host = hosts.new()
     (host.directory.path / "web-1" / "segments").mkdir(parents=True)
     assert "it has web-1" in refusal(host)
+
+
+@pytest.mark.parametrize(
+    ("cores", "gib", "toml", "workers"),
+    [(1, 8, "", 1), (2, 24, "", 1), (8, 16, "", 7), (8, 2, "", 2), (8, 16, "serve.http_workers = 1", 1)],
+)
+def test_gateway_uses_the_spare_cores_by_default(monkeypatch, tmp_path, cores, gib, toml, workers) -> None:
+    monkeypatch.setattr(cgroups, "usable_cores", lambda: cores)
+    monkeypatch.setattr(cgroups, "usable_memory_bytes", lambda: gib << 30)
+    nodes = host_options(session_with(toml), HostDirectory(tmp_path), (), rebuild=False).nodes
+    assert (nodes["gateway"]["workers"], nodes["webserver"]["workers"]) == (workers, 1)
 
 
 def test_file_and_variables_reach_the_right_nodes(tmp_path: Path) -> None:
