@@ -3,6 +3,7 @@
 import logging
 from contextlib import ExitStack
 
+from dws.combined.bulk_rules import bulk_rules
 from dws.combined.router import Router
 from dws.combined.settings import CombinedSettings
 from dws.console.process import ConsoleFrontEnd, warn_if_unencrypted
@@ -12,8 +13,8 @@ from dws.gateway.link import ClusterLink
 from dws.gateway.process import FrontEndApp
 from dws.http.gateway import GatewayProcess
 from dws.httpd.certificates import url_of
+from dws.httpd.handover.bulk_worker import BulkRule
 from dws.httpd.server import listen
-from dws.https.settings import NO_PORT
 from dws.runtime.optional_dependencies import has_s3, how_to_install
 from dws.s3.process import S3FrontEnd
 
@@ -29,12 +30,14 @@ class CombinedProcess(GatewayProcess):
         if settings.has_s3 and not has_s3():
             raise ConfigError(how_to_install())
         super().prepare(stack)
-        for role, port in (("s3", settings.s3_port), ("console", settings.console_port)):
-            if port != NO_PORT:
-                try:
-                    self.extra_listeners[role] = stack.enter_context(listen(settings.bind, port))
-                except Refused as error:
-                    raise Refused(f"{error} with --{role}-port") from None
+        for role, port in settings.api_ports.items():
+            try:
+                self.extra_listeners[role] = stack.enter_context(listen(settings.bind, port))
+            except Refused as error:
+                raise Refused(f"{error} with --{role}-port") from None
+
+    def bulk_rules(self) -> dict[str, BulkRule]:
+        return bulk_rules(self.settings)
 
     def urls(self, port: int) -> dict[str, str]:
         settings, is_https = self.settings, self.settings.https.is_https
@@ -61,6 +64,8 @@ class CombinedProcess(GatewayProcess):
             apis.append(S3FrontEnd(link, settings.for_s3(), counts))
         if settings.has_console:
             console = settings.for_console(self.public_url(port))
-            apis.append(ConsoleFrontEnd(link, console, counts, self.worker_number))
+            # Deploys normally arrive at the bulk workers, so those get the first spool directories.
+            spool_number = (self.worker_number - settings.workers) % settings.processes
+            apis.append(ConsoleFrontEnd(link, console, counts, spool_number))
         sites = self.sites(link, port, apis)
         return Router(settings, sites, {api.role: api for api in apis}) if apis else sites

@@ -26,6 +26,7 @@ class CombinedSettings(GatewaySettings, frozen=True, kw_only=True):
     console_hosts: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         if self.has_console and self.keys is None:
             raise ConfigError(
                 "--hostname and --console-port require a cluster with keys, because the console has no login"
@@ -51,6 +52,16 @@ class CombinedSettings(GatewaySettings, frozen=True, kw_only=True):
     @property
     def has_console(self) -> bool:
         return bool(self.hostname) or self.console_port != NO_PORT
+
+    @property
+    def api_ports(self) -> dict[str, int]:
+        """The ports that S3 and the console have to themselves, by role."""
+        ports = {"s3": self.s3_port, "console": self.console_port}
+        return {role: port for role, port in ports.items() if port != NO_PORT}
+
+    @property
+    def processes(self) -> int:
+        return 2 * self.workers if self.has_s3 or self.has_console else self.workers
 
     @property
     def names(self) -> PublicNames:

@@ -2,9 +2,12 @@
 
 A `Process` opens the ports, and serves them itself or passes them to workers. Each serving process connects
 to the cluster once, and builds a `FrontEndApp` from that link. A front end only answers requests.
+A process with `bulk_rules` hands some connections to a child, its bulk worker (dws/httpd/handover/).
 """
 
+import asyncio
 import mmap
+import os
 import socket
 from abc import ABC, abstractmethod
 from collections.abc import Callable
@@ -23,13 +26,17 @@ from dws.gateway.settings import ProcessSettings
 from dws.httpd.access_log import AccessLog, access_log_of
 from dws.httpd.certificates import certificate_of, url_of
 from dws.httpd.exchange import Exchange
+from dws.httpd.handover.bulk_worker import BulkRule, BulkWorker
+from dws.httpd.handover.channel import ChannelListener
 from dws.httpd.server import ExtraPort, listeners_for, run_loop, serve_http
 from dws.httpd.workers import Worker, run_workers
 from dws.https.front import REDIRECT_PORT, HttpsFront, redirect_listeners
 from dws.https.plain_http import RedirectApplication
 from dws.protocol.limits import RESERVED_HOSTS_MAX
 from dws.protocol.messages import FrontEndBeat
+from dws.runtime.child_command import child_command
 from dws.runtime.endpoints import announce, withdraw
+from dws.runtime.processes import ChildProcess
 from dws.stores.memory_file import memory_file
 
 _Settings = TypeVar("_Settings", bound=ProcessSettings)
@@ -76,6 +83,8 @@ class Process(ABC, Generic[_Settings]):
         # A parent validates the keys too, because it reports that it is up before its workers read them.
         self.keyring = keyring_of(settings.keys)
         self.worker_number = 0
+        """Bulk workers are numbered after all other workers."""
+        self.main_pid = os.getpid()
         self.extra_listeners: dict[str, socket.socket] = {}
         """The further ports, by label. REDIRECT_PORT redirects, and any other serves the front end."""
         self._table_files: tuple[int, ...] = ()
@@ -86,6 +95,10 @@ class Process(ABC, Generic[_Settings]):
 
     def prepare(self, stack: ExitStack) -> None:
         """Check and open what the workers need, such as `extra_listeners`. `stack` closes at the end."""
+
+    def bulk_rules(self) -> dict[str, BulkRule]:
+        """Return the rules that select the connections for a bulk worker, by the label of their port."""
+        return {}
 
     def on_listening(self, port: int) -> None:
         """Announce that the process is up. Workers do not call this."""
@@ -122,13 +135,11 @@ class Process(ABC, Generic[_Settings]):
             self.prepare(stack)
             if settings.data is not None:
                 stack.callback(withdraw, settings.data)
+            if settings.processes > 1:
+                self._create_tables(stack)
             if settings.workers == 1:
                 run_loop(self._serve(listeners[0], self.on_listening))
                 return 0
-            for name, size_bytes in self.tables.items():
-                table = stack.enter_context(memory_file(name))
-                table.truncate(settings.workers * size_bytes)
-                self._table_files += (table.fileno(),)
             return run_workers(
                 self.role, self.worker_settings, listeners, self.on_listening, self._table_files,
                 self.extra_listeners,
@@ -136,9 +147,31 @@ class Process(ABC, Generic[_Settings]):
 
     def serve_as_worker(self, worker: Worker) -> None:
         """Serve the ports that the parent process has opened, until SIGINT or SIGTERM."""
-        self.worker_number, self._table_files = worker.number, worker.shared
+        self.worker_number, self._table_files, self.main_pid = worker.number, worker.shared, worker.main_pid
         self.extra_listeners = worker.extra_sockets()
         run_loop(self._serve(worker.listening_socket(), lambda port: None))
+
+    def _create_tables(self, stack: ExitStack) -> None:
+        for name, size_bytes in self.tables.items():
+            table = stack.enter_context(memory_file(name))
+            table.truncate(self.settings.processes * size_bytes)
+            self._table_files += (table.fileno(),)
+
+    def _bulk_worker(self, listener: socket.socket) -> BulkWorker | None:
+        rules, number = self.bulk_rules(), self.settings.workers + self.worker_number
+        # The tables of an older parent, which sends no pid, have no rows for bulk workers.
+        if not rules or isinstance(listener, ChannelListener) or not self.main_pid:
+            return None
+        listeners = {"": listener, **self.extra_listeners}
+        addresses = {label: listeners[label].getsockname()[:2] for label in ("", *rules)}
+
+        def spawn(channels: dict[str, int]) -> ChildProcess:
+            extra = {label: descriptor for label, descriptor in channels.items() if label}
+            worker = Worker(number, channels[""], self._table_files, extra, self.main_pid, addresses)
+            command = child_command("http-worker", self.role, worker, self.worker_settings)
+            return ChildProcess(command, worker.descriptors)
+
+        return BulkWorker(addresses, rules, spawn)
 
     def _beat(self, port: int) -> FrontEndBeat:
         return FrontEndBeat(
@@ -158,6 +191,7 @@ class Process(ABC, Generic[_Settings]):
             closing(ClusterLink(settings, self.keyring)) as link,
             closing(self.front_end(link, port)) as front_end,
             closing(Heartbeat(link, self._beat(port))) as heartbeat,
+            ExitStack() as tasks,
         ):
             front_end.access_log = access_log
             redirects = RedirectApplication(
@@ -178,9 +212,13 @@ class Process(ABC, Generic[_Settings]):
             if self.sends_heartbeats and self.worker_number == 0:
                 heartbeat.start()
             https.start(link.client, link.watch)
+            if isinstance(listener, ChannelListener):
+                tasks.callback(asyncio.create_task(listener.report_alive()).cancel)
+                # A handshake is waiting already, and the saved certificates may be out of date.
+                await https.wait_for_certificates()
             await serve_http(
                 front_end, listener, on_listening, certificate=certificate,
                 on_certificate=front_end.on_certificate, extra_ports=extra_ports, on_ending=on_ending,
                 context_for=https.context_for if https.has_store else None,
-                offers_http2=not settings.no_http2,
+                offers_http2=not settings.no_http2, bulk=self._bulk_worker(listener),
             )  # fmt: skip

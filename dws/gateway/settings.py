@@ -3,11 +3,11 @@
 from pathlib import Path
 
 from msgspec import Struct
+from msgspec.structs import force_setattr
 
 from dws.https.settings import HttpsSettings
-from dws.protocol.limits import CACHE_BYTES
 from dws.runtime.memory_budget import MemoryBudget, own_budget
-from dws.runtime.processes import AccessLogSettings
+from dws.runtime.processes import AUTO_CACHE_BYTES, AccessLogSettings
 from patterns.address import plain_host
 
 
@@ -21,7 +21,7 @@ class ProcessSettings(Struct, frozen=True, kw_only=True):
         bind: The host to listen on. It is also advertised, unless `advertise` is set.
         data: The directory for node.json and the saved certificates.
         place: The process's topology label. Nearby replicas are preferred.
-        cache_bytes: The memory budget of everything that one worker caches.
+        cache_bytes: The memory budget of everything that one worker caches. The default is from `memory`.
         max_stale_s: The maximum staleness of the pages served.
     """
 
@@ -39,13 +39,22 @@ class ProcessSettings(Struct, frozen=True, kw_only=True):
     place: str = ""
     access_log: AccessLogSettings = AccessLogSettings()
     workers: int = 1
-    cache_bytes: int = CACHE_BYTES
+    cache_bytes: int = AUTO_CACHE_BYTES
     max_stale_s: float = 0.0
+
+    def __post_init__(self) -> None:
+        if self.cache_bytes == AUTO_CACHE_BYTES:
+            force_setattr(self, "cache_bytes", self.memory.cache_bytes)
+
+    @property
+    def processes(self) -> int:
+        """The number of processes that can serve requests: the workers and their bulk workers."""
+        return self.workers
 
     @property
     def memory(self) -> MemoryBudget:
         """One worker's part of the host's memory."""
-        return own_budget(self.workers)
+        return own_budget(self.processes)
 
     @property
     def host(self) -> str:

@@ -78,8 +78,13 @@ class GatewaySettings(ProcessSettings, frozen=True, kw_only=True):
     @property
     def site_hosts(self) -> frozenset[str]:
         """The names that these settings give to the sites."""
+        return (self.visitor_hosts | {self.hostname}) - {""}
+
+    @property
+    def visitor_hosts(self) -> frozenset[str]:
+        """The names at which these settings expect visitors, and not only uploads and deploys."""
         public = (host_name(urlsplit(url).netloc) for url in self.public_urls)
-        return frozenset({self.hostname, *public, *self.sites} - {""})
+        return frozenset({*public, *self.sites})
 
     @property
     def https_urls(self) -> list[SplitResult]:
@@ -320,5 +325,5 @@ class GatewayProcess(Process[GatewaySettings]):
         return self.url(port)
 
     def sites(self, link: ClusterLink, port: int, apis: Sequence[ApiFrontEnd]) -> Gateway:
-        stats = GatewayStats(*self.table("redirects"))
+        stats = GatewayStats(*self.table("redirects"), self.main_pid)
         return Gateway(link, self.settings, self.public_url(port), stats, apis)

@@ -13,6 +13,7 @@ import resource
 import signal
 import socket
 import ssl
+import time
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -23,6 +24,8 @@ from dws.auth.tls_pair import server_context
 from dws.errors import ConfigError, Refused
 from dws.httpd.certificates import Certificate, ExpiryReminder
 from dws.httpd.connection import Connection
+from dws.httpd.handover.bulk_worker import BulkWorker
+from dws.httpd.handover.channel import Peer
 from dws.httpd.nghttp2 import api as nghttp2
 from dws.httpd.service import HttpService
 from dws.runtime.optional_dependencies import how_to_install, is_installed
@@ -45,6 +48,8 @@ _OLD_CERTIFICATE_S: Final = 600.0
 #: The grace period for responses after a signal, and its polling interval. Later responses are aborted.
 _GRACE_S: Final = 30.0
 _GRACE_TICK_S: Final = 0.02
+#: A bulk worker has the same grace period, and then flushes its access log.
+_BULK_GRACE_S: Final = _GRACE_S + 3.0
 #: The garbage collection threshold, in net allocations. Requests form no cycles, so few runs are needed.
 _COLLECT_EVERY: Final = 20_000
 
@@ -158,13 +163,14 @@ async def serve_http(
     extra_ports: Sequence[ExtraPort] = (),
     on_ending: Callable[[], None] = lambda: None,
     offers_http2: bool = True,
+    bulk: BulkWorker | None = None,
 ) -> None:
     """Serve an application (see service.py) until SIGINT or SIGTERM, then close the listeners.
 
     `on_listening` receives the port. With a `certificate`, the server uses HTTPS, reloads the files when they
     change, and passes each certificate's expiry time to `on_certificate`. With `context_for`, it also uses
     HTTPS, and `certificate` serves only the names for which that function has no context. `on_ending` is
-    called before the server waits for the last responses.
+    called before the server waits for the last responses. Each new connection is first offered to `bulk`.
 
     Raises ConfigError if the certificate is unusable, and any error from `app.__rsgi_init__`.
     """
@@ -190,8 +196,10 @@ async def serve_http(
     getattr(app, "__rsgi_init__", lambda _: None)(loop)
     tune_gc()
     try:
-        acceptors = [_Acceptor(loop, *each, services.values()) for each in services.items()]
+        intake = _Intake(loop, services.values(), bulk)
+        acceptors = [_Acceptor(loop, *each, intake) for each in services.items()]
         while not ended.is_set():
+            intake.tick()
             for each in services.values():
                 each.tick(loop.time())
             if reloader is not None:
@@ -199,12 +207,18 @@ async def serve_http(
             with suppress(TimeoutError):
                 await asyncio.wait_for(ended.wait(), _TICK_S)
         for acceptor in acceptors:
-            await acceptor.close()
+            acceptor.close()
+        ended_at = time.monotonic()
+        await intake.end()
         on_ending()
         # This lets the application end responses that would otherwise never finish.
         getattr(app, "ending", lambda: None)()
         await _finish(loop, list(services.values()))
+        if bulk is not None:
+            await bulk.wait(ended_at + _BULK_GRACE_S)
     finally:
+        if bulk is not None:
+            bulk.close()
         getattr(app, "__rsgi_del__", lambda _: None)(loop)
 
 
@@ -264,29 +278,65 @@ def _end(connections: Iterable[Connection]) -> None:
         connection.end()
 
 
-class _Acceptor:
-    """An accept loop that pauses at the connection limit, which asyncio's own server cannot do.
-
-    The limit applies to the connections of `all_services` together.
-    """
+class _Intake:
+    """Passes the accepted sockets of all ports to the bulk worker or to their services, and counts them."""
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, listener: socket.socket, service: HttpService,
-        all_services: Iterable[HttpService],
-    ) -> None:  # fmt: skip
-        self._all_connections = [each.connections for each in all_services]
+        self, loop: asyncio.AbstractEventLoop, services: Iterable[HttpService], bulk: BulkWorker | None
+    ) -> None:
+        self._loop = loop
+        self._services = list(services)
+        self._bulk = bulk
+        self._limit = _connections_max()
+        self._opening: set[asyncio.Task[None]] = set()
+
+    def is_full(self) -> bool:
+        return sum(len(each.connections) for each in self._services) + len(self._opening) >= self._limit
+
+    def add(self, service: HttpService, client: socket.socket, peer: Peer, *, is_new: bool = True) -> None:
+        task = self._loop.create_task(self._open(service, client, peer, is_new))
+        self._opening.add(task)
+        task.add_done_callback(self._opening.discard)
+
+    def tick(self) -> None:
+        if self._bulk is not None:
+            by_label = {each.label: each for each in self._services}
+            for label, client, peer in self._bulk.tick():
+                self.add(by_label[label], client, peer, is_new=False)
+
+    async def end(self) -> None:
+        if self._bulk is not None:
+            self._bulk.end()
+        await asyncio.gather(*self._opening)
+
+    async def _open(self, service: HttpService, client: socket.socket, peer: Peer, is_new: bool) -> None:
+        try:
+            if is_new and self._bulk is not None and await self._bulk.offer(service.label, client, peer):
+                return
+            client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            connection = Connection(service, client.fileno(), *peer)
+            await self._loop.connect_accepted_socket(lambda: connection, client)
+        except OSError as error:
+            _log.debug("the connection from %s closed during setup: %s", peer[0], error)
+            client.close()
+
+
+class _Acceptor:
+    """An accept loop that pauses at the connection limit, which asyncio's own server cannot do."""
+
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, listener: socket.socket, service: HttpService, intake: _Intake
+    ) -> None:
         self._loop = loop
         self._listener = listener
         self._service = service
-        self._limit = _connections_max()
-        self._opening: set[asyncio.Task[None]] = set()
+        self._intake = intake
         self._resuming = loop.call_soon(self._resume)
 
-    async def close(self) -> None:
+    def close(self) -> None:
         self._resuming.cancel()
         self._loop.remove_reader(self._listener.fileno())
         self._listener.close()
-        await asyncio.gather(*self._opening)
 
     def _resume(self) -> None:
         self._loop.add_reader(self._listener.fileno(), self._accept)
@@ -297,7 +347,7 @@ class _Acceptor:
 
     def _accept(self) -> None:
         for _ in range(_ACCEPTS_AT_ONCE):
-            if sum(map(len, self._all_connections)) + len(self._opening) >= self._limit:
+            if self._intake.is_full():
                 self._pause()
                 return
             try:
@@ -309,18 +359,7 @@ class _Acceptor:
                 self._pause()
                 return
             # A socket for both families reports an IPv4 client as ::ffff:192.0.2.1, and this undoes that.
-            task = self._loop.create_task(self._open(client, plain_host(address[0]), address[1]))
-            self._opening.add(task)
-            task.add_done_callback(self._opening.discard)
-
-    async def _open(self, client: socket.socket, host: str, port: int) -> None:
-        try:
-            client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            connection = Connection(self._service, client.fileno(), host, port)
-            await self._loop.connect_accepted_socket(lambda: connection, client)
-        except OSError as error:
-            _log.debug("the connection from %s closed during setup: %s", host, error)
-            client.close()
+            self._intake.add(self._service, client, (plain_host(address[0]), address[1]))
 
 
 class _CertificateReloader:

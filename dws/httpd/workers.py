@@ -6,11 +6,13 @@ settings, so a restarted worker is not affected by later changes to the configur
 """
 
 import logging
+import os
 import socket
 from collections.abc import Callable, Mapping, Sequence
 
 from msgspec import Struct
 
+from dws.httpd.handover.channel import ChannelListener, Peer
 from dws.runtime.child_command import child_command
 from dws.runtime.prefork import WorkerSlot, supervise_slots
 from patterns.zeromq import interrupts
@@ -26,18 +28,27 @@ class Worker(Struct, frozen=True):
     shared: tuple[int, ...]
     plain_listeners: dict[str, int] = {}
     """All further ports by label, with or without TLS. A parent of an older version sends this name."""
+    main_pid: int = 0
+    """The ancestor of all workers. A parent that is too old to allow for bulk workers does not send it."""
+    channels: dict[str, Peer] = {}
+    """For a bulk worker, whose listeners are channels from its parent: the address of each port, by label."""
+
+    @property
+    def descriptors(self) -> list[int]:
+        return [self.listener, *self.shared, *self.plain_listeners.values()]
 
     def listening_socket(self) -> socket.socket:
-        return _inherited(self.listener)
+        return self._inherited("", self.listener)
 
     def extra_sockets(self) -> dict[str, socket.socket]:
-        return {label: _inherited(descriptor) for label, descriptor in self.plain_listeners.items()}
+        return {label: self._inherited(label, each) for label, each in self.plain_listeners.items()}
 
-
-def _inherited(descriptor: int) -> socket.socket:
-    listener = socket.socket(fileno=descriptor)
-    listener.setblocking(False)
-    return listener
+    def _inherited(self, label: str, descriptor: int) -> socket.socket:
+        if self.channels:
+            return ChannelListener(descriptor, self.channels[label])
+        listener = socket.socket(fileno=descriptor)
+        listener.setblocking(False)
+        return listener
 
 
 def run_workers(
@@ -56,10 +67,9 @@ def run_workers(
     slots = []
     by_label = {label: each.fileno() for label, each in extra.items()}
     for number, listener in enumerate(listeners):
-        worker = Worker(number, listener.fileno(), shared, by_label)
+        worker = Worker(number, listener.fileno(), shared, by_label, os.getpid())
         command = child_command("http-worker", role, worker, settings)
-        inherited = [worker.listener, *shared, *by_label.values()]
-        slots.append(WorkerSlot(command, f"worker {number}", _log, inherited))
+        slots.append(WorkerSlot(command, f"worker {number}", _log, worker.descriptors))
     with supervise_slots(slots) as poll:
         try:
             on_listening(listeners[0].getsockname()[1])

@@ -8,7 +8,7 @@ import socket
 import ssl
 import time
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -36,6 +36,7 @@ REDIRECT_PORT: Final = "redirect"
 _INTERVAL_S: Final = 0.5
 #: An error that persists, as while the balancer is down, is logged this often.
 _WARN_EVERY_S: Final = 60.0
+_FIRST_UPDATE_S: Final = 3.0
 
 
 def redirect_listeners(settings: HttpsSettings, bind: str, stack: ExitStack) -> dict[str, socket.socket]:
@@ -74,6 +75,7 @@ class HttpsFront:
         self._authority = AuthorityProcess(settings)
         self._visits: RetryTrigger | None = None
         self._tasks: list[asyncio.Task[None]] = []
+        self._updated = asyncio.Event()
         # A cluster without keys stores no certificates. An installation that lacks the packages to decrypt
         # them still serves its certificate files.
         if keyring is not None and settings.is_https and has_tokens():
@@ -104,6 +106,7 @@ class HttpsFront:
 
         async def update() -> None:
             await store.update(await watch.current(), client)
+            self._updated.set()
 
         previews = PreviewCertificates(client, watch)
         self._visits = RetryTrigger(self._own_hosts, client, watch, previews if self._settings.acme else None)
@@ -121,6 +124,12 @@ class HttpsFront:
             reviews = reviewer.Reviewer(self._name, self._settings, store, client, self._authority)
             jobs["check when to renew a certificate"] = reviews.review_next
         self._tasks = [asyncio.create_task(_repeat(work, purpose)) for purpose, work in jobs.items()]
+
+    async def wait_for_certificates(self) -> None:
+        """Wait briefly for the cluster's certificates. If they do not arrive, the saved ones are served."""
+        if self._store is not None:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._updated.wait(), _FIRST_UPDATE_S)
 
     def stop(self) -> None:
         """Cancel the background work. Another gateway continues an unfinished order."""

@@ -13,10 +13,9 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.protocol.limits import CACHE_BYTES
 from dws.runtime.child_command import child_command
 from dws.runtime.endpoints import announced_endpoint
-from dws.runtime.processes import AccessLogSettings, Backoff, ChildProcess, restart_text
+from dws.runtime.processes import AUTO_CACHE_BYTES, AccessLogSettings, Backoff, ChildProcess, restart_text
 
 _log = logging.getLogger("dws.http.endpoint")
 
@@ -39,7 +38,7 @@ class HttpSettings(Struct, frozen=True):
     tls_key: Path | None = None
     access_log: AccessLogSettings = AccessLogSettings()
     workers: int = 1
-    cache_bytes: int = CACHE_BYTES
+    cache_bytes: int = AUTO_CACHE_BYTES
     no_http2: bool = False
 
 

@@ -53,6 +53,8 @@ class Backoff:
         return delay
 
 
+#: The cache size that stands for a process's part of the host's memory budget.
+AUTO_CACHE_BYTES: Final = -1
 #: The access log path that means standard output.
 STANDARD_OUTPUT: Final = "-"
 

@@ -112,8 +112,8 @@ DECLARATIONS: Final = (
     Setting("serve.listings", "DWS_LISTINGS", "--listings", parsers.parse_bool, False,
         "List the contents of folders that have no index.html.", ("webserver", "gateway", CLUSTER)),
     Setting("serve.cache_size", "DWS_CACHE_SIZE", "--cache-size SIZE", parsers.parse_cache_size, None,
-        "The memory that each HTTP or S3 process may use for its cache. The default is 256MiB.",
-        (*_HTTP, CLUSTER), alias="cache_bytes"),
+        "The memory that each HTTP or S3 process may use for its cache. By default, the processes share an"
+        " eighth of the host's memory, with 32MiB to 256MiB each.", (*_HTTP, CLUSTER), alias="cache_bytes"),
     Setting("serve.tls_cert", "DWS_TLS_CERT", "--tls-cert FILE", parse_path, None,
         "Serve HTTPS with this PEM file, which holds the certificate and its chain.", _HTTP_PORTS),
     Setting("serve.tls_key", "DWS_TLS_KEY", "--tls-key FILE", parse_path, None,

@@ -6,8 +6,12 @@ import pytest
 from click.testing import CliRunner
 
 from dws.cli.program import program
+from dws.combined.bulk_rules import bulk_rules
 from dws.combined.settings import CombinedSettings
+from dws.httpd.handover.opening import Opening
+from dws.protocol.limits import GIB, MIB
 from dws.protocol.public_names import public_names
+from dws.runtime.memory_budget import budget_for
 
 
 def settings(**given):
@@ -28,6 +32,35 @@ def test_name_of_an_extra_port_stays_free_for_a_site():
     given = settings(hostname="localhost", s3_port=9000, s3_hosts=("www.test",), sites={"www.test": "/www"})
     assert "www.test" not in given.reserved_hosts
     assert set(given.certificate_hosts) == {"www.test"}
+
+
+@pytest.mark.parametrize(
+    ("given", "opening", "ports"),
+    [
+        ({}, Opening("s3.a.test"), []),
+        ({"s3_port": 1, "console_port": 2}, Opening(), ["s3", "console"]),
+        ({"s3_port": 1, "hostname": "a.test"}, Opening("s3.a.test", "/health"), []),
+        ({"hostname": "a.test"}, Opening(), []),
+        ({"hostname": "a.test"}, Opening("www.a.test"), []),
+        ({"hostname": "a.test"}, Opening("photos.s3.a.test"), [""]),
+        ({"hostname": "a.test"}, Opening("console.a.test"), [""]),
+        ({"hostname": "a.test"}, Opening("a.test"), [""]),
+        ({"hostname": "a.test", "public_urls": ("https://a.test",)}, Opening("a.test"), []),
+        ({"hostname": "localhost"}, Opening("localhost"), []),
+        ({"hostname": "localhost"}, Opening("s3.localhost"), [""]),
+    ],
+)
+def test_bulk_work_is_recognized_by_port_and_name(given, opening, ports):
+    assert [label for label, is_bulk in bulk_rules(settings(**given)).items() if is_bulk(opening)] == ports
+
+
+@pytest.mark.parametrize(
+    ("given", "cache_mib"),
+    [({}, 256), ({"s3_port": 1}, 128), ({"s3_port": 1, "workers": 2}, 64), ({"cache_bytes": GIB}, 1024)],
+)
+def test_default_cache_is_divided_among_all_processes(monkeypatch, given, cache_mib):
+    monkeypatch.setattr("dws.gateway.settings.own_budget", lambda processes: budget_for(2 * GIB, processes))
+    assert settings(**given).cache_bytes == cache_mib * MIB
 
 
 def test_plain_gateway_orders_no_certificates_for_other_front_ends():

@@ -39,6 +39,7 @@ CONSOLE, S3 = re.findall(r"https://\S+/", GUIDE.section("Use S3 and the console"
 APT = f"#!/bin/sh\n{ETCDS_PACKAGE}echo 127.0.0.1 localhost > /etc/hosts; systemctl enable --now etcd\n"
 MOUNT = "mkdir -p /srv/second /mnt/second; mount --bind /srv/second /mnt/second"
 MEMORY_MAX_MIB = 200
+WORKER_MAX_MIB = 50
 #: An entry of /proc/PID/smaps: its offset, device and inode, its resident size, and the anonymous part.
 MAPPING = re.compile(r"^\w+-\w+ \S+ (\S+ \S+ \d+).*?^Rss: +(\d+).*?^Anonymous: +(\d+)", re.M | re.S)
 
@@ -210,7 +211,8 @@ def grow_under_load(first: Host, second: Host, third: Host, visitor: Host, token
 
 
 def check_idle_memory(host: Host) -> None:
-    until(lambda: host.run("pgrep -c -u dws").strip() == "5", "only the agent and its four nodes run")
+    workers = host.run("pgrep -a -u dws").count(" serve http-worker ")
+    until(lambda: int(host.run("pgrep -c -u dws")) == 5 + workers, "only the agent and its four nodes run")
     maps = host.run("for pid in $(pgrep -u dws); do cat /proc/$pid/smaps; done")
     # PSS would be too low, because the containers share their libraries with each other.
     rss_kib, private_kib, files_kib = 0, 0, Counter()
@@ -220,7 +222,7 @@ def check_idle_memory(host: Host) -> None:
         files_kib[file_range] = max(files_kib[file_range], int(rss) - int(anonymous))
     used_mib = (private_kib + files_kib.total()) // 1024
     print(f"idle memory of {host.name}: {used_mib} MiB, or {rss_kib // 1024} MiB as a sum of RSS")
-    assert 0 < used_mib <= MEMORY_MAX_MIB
+    assert 0 < used_mib <= MEMORY_MAX_MIB + workers * WORKER_MAX_MIB
 
 
 def add_disk(host: Host) -> None:

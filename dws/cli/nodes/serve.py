@@ -364,7 +364,7 @@ def backup_worker(settings: str, log_level: str, lifeline: int | None) -> None:
 @click.argument("worker")
 @_child_options
 def http_worker(role: str, worker: str, settings: str, log_level: str, lifeline: int | None) -> None:
-    """Run one HTTP worker process. A node with --workers starts these."""
+    """Run one HTTP worker process. A node starts these for --workers, and a gateway also for bulk work."""
     _prepare_process(log_level, lifeline)
     from dws.httpd.workers import Worker
 

@@ -43,8 +43,7 @@ class VisitCounter:
         return not (self.served or self.failed or self.sites or self.damaged or self._waiting)
 
     def visit(self, name: str, visits: int, size_bytes: int, demand: int = 0) -> None:
-        """Count requests for a page and bytes sent. `demand` is how many count towards hot-page replication.
-        """
+        """Count requests for a page and bytes sent. `demand` of them count towards hot-page replication."""
         self.served += visits
         self.bytes_sent += size_bytes
         counted = self.pages.get(name)
@@ -118,9 +117,11 @@ class GatewayStats:
     needed. A restarted worker continues in the same row, so totals never decrease.
     """
 
-    __slots__ = ("_own", "_table")
+    __slots__ = ("_own", "_table", "main_pid")
 
-    def __init__(self, table: memoryview | None = None, worker: int = 0) -> None:
+    def __init__(self, table: memoryview | None = None, worker: int = 0, main_pid: int = 0) -> None:
+        self.main_pid = main_pid
+        """The ancestor of all workers, or 0 if that is this process's parent."""
         self._table = (table or memoryview(bytearray(ROW_BYTES))).cast("d")
         self._own = self._table[worker * _COLUMNS : (worker + 1) * _COLUMNS]
 

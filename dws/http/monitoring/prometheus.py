@@ -142,7 +142,11 @@ def exposition(
         _certificate_metric(stats, gateway, certificate_end_s),
         *_host_certificate_metrics(certificates),
         *(_backup_metrics(backups) if backups else ()),
-        *(ProcessCollector(registry=None).collect() if redirects.workers == 1 else _worker_metrics()),
+        *(
+            ProcessCollector(registry=None).collect()
+            if redirects.workers == 1
+            else _worker_metrics(redirects)
+        ),
     ]
     return render(families)
 
@@ -176,14 +180,14 @@ def _backup_metrics(health: BackupHealth) -> Iterator[Metric]:
         yield GaugeMetricFamily(name, text, run.finished_at if run else 0)
 
 
-def _worker_metrics() -> Iterator[Metric]:
+def _worker_metrics(stats: GatewayStats) -> Iterator[Metric]:
     """Yield the standard process metrics, summed over the gateway's parent process and all its workers.
 
     Open files are the maximum instead of the sum, because the limit applies to each process.
     """
-    parent = psutil.Process(os.getppid())
+    parent = psutil.Process(stats.main_pid or os.getppid())
     cpu_s = resident = virtual = files = 0.0
-    for process in (parent, *parent.children()):
+    for process in (parent, *parent.children(recursive=True)):
         with suppress(psutil.Error):  # the process has just exited
             # Include children that have exited, so that the counter never decreases.
             cpu_s += sum(process.cpu_times()[:4])
