@@ -20,6 +20,8 @@ from loadgen.bench.growth import measure_growth
 from loadgen.bench.history import HISTORY_STAGES
 from loadgen.bench.long_tail import LONG_TAIL_STAGES
 from loadgen.bench.one_host.backups import BACKUP_STAGES
+from loadgen.bench.one_host.busy_host import BUSY_HOST_STAGES
+from loadgen.bench.one_host.crowds import CROWD_STAGES
 from loadgen.bench.one_host.http2 import HTTP2_STAGES
 from loadgen.bench.one_host.large_files import LARGE_FILE_STAGES
 from loadgen.bench.one_host.page_loads import PAGE_LOAD_STAGES
@@ -34,6 +36,7 @@ from patterns.zeromq import interrupts
 ALL_STAGES: Final = (
     *STAGES, *BROWSER_STAGES, *LONG_TAIL_STAGES, *TENANT_STAGES, *CERTIFICATE_STAGES, *PAGE_LOAD_STAGES,
     *HTTP2_STAGES, *LARGE_FILE_STAGES, *S3_STAGES, *S3_TRANSFER_STAGES, *HISTORY_STAGES, *BACKUP_STAGES,
+    *CROWD_STAGES, *BUSY_HOST_STAGES,
 )  # fmt: skip
 
 

@@ -44,6 +44,7 @@ class Goal(Struct, frozen=True):
     peer: empty: `wanted` is not a ratio, but what the figure itself is to be.
     wanted: None: nothing is, the ratio is told.
     aim: to miss it is told, and no failure.
+    harmless: with `at_most`, a figure up to this meets the goal at any ratio.
     """
 
     subject: str
@@ -52,6 +53,7 @@ class Goal(Struct, frozen=True):
     title: str
     at_most: bool = False
     aim: bool = False
+    harmless: float = 0.0
 
 
 class Outcome(Struct, frozen=True):
@@ -135,15 +137,15 @@ def judge(goal: Goal, series: Sequence[Series]) -> Outcome:
         pairs = zip(single, peer.rates, strict=True) if len(peer.rates) == len(single) else ()
         single = [one / other for one, other in pairs if other]
     return Outcome(
-        goal.title, goal.wanted, ratio, _mark(goal, ratio, subject.bad), goal.at_most,
+        goal.title, goal.wanted, ratio, _mark(goal, ours, ratio, subject.bad), goal.at_most,
         min(single, default=ratio), max(single, default=ratio), goal.aim,
     )  # fmt: skip
 
 
-def _mark(goal: Goal, ratio: float, bad: int) -> str:
+def _mark(goal: Goal, figure: float, ratio: float, bad: int) -> str:
     if goal.wanted is None:
         return TOLD
-    reached = ratio <= goal.wanted if goal.at_most else ratio >= goal.wanted
+    reached = (ratio <= goal.wanted or figure <= goal.harmless) if goal.at_most else ratio >= goal.wanted
     return MET if reached and not bad else MISSED
 
 

@@ -1,8 +1,10 @@
 """The private memory and the disk writes of a cluster's processes, as Linux reports them."""
 
 import threading
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
 from typing import Final
 
 import psutil
@@ -11,6 +13,8 @@ import psutil
 Nodes = Sequence[tuple[str, int]]
 
 _SAMPLE_S: Final = 0.05
+#: Finding the children of a process takes a pass over all processes.
+_FAMILY_SAMPLE_S: Final = 0.25
 
 
 def written_bytes(pid: int) -> int:
@@ -28,22 +32,66 @@ def peak_private_bytes(nodes: Nodes) -> Iterator[dict[str, int]]:
     """
     processes = [(role, psutil.Process(pid)) for role, pid in nodes]
     peaks = {role: 0 for role, _ in nodes}
-    ended = threading.Event()
 
     def sample() -> None:
-        is_last = False
-        while not is_last:
-            is_last = ended.wait(_SAMPLE_S)
-            for role, process in processes:
-                # If a node dies, the transfer fails and reports it.
-                with suppress(psutil.NoSuchProcess):
-                    memory = process.memory_info()
-                    peaks[role] = max(peaks[role], memory.rss - memory.shared)
+        for role, process in processes:
+            peaks[role] = max(peaks[role], _private_bytes(process))
 
-    sampler = threading.Thread(target=sample, name="memory sampler")
+    with _sampling(sample, _SAMPLE_S):
+        yield peaks
+
+
+@dataclass
+class FamilyPeak:
+    """The peak private memory of several processes together, and of each one by its id."""
+
+    total_bytes: int = 0
+    bytes_by_pid: Counter[int] = field(default_factory=Counter)
+
+
+def family_memory(nodes: Nodes) -> Counter[int]:
+    """Return the private bytes of these processes and of their descendants, by process id."""
+    parents = [psutil.Process(pid) for _, pid in nodes]
+    family = [each for parent in parents for each in (parent, *parent.children(recursive=True))]
+    return Counter({process.pid: _private_bytes(process) for process in family})
+
+
+@contextmanager
+def peak_family_memory(nodes: Nodes) -> Iterator[FamilyPeak]:
+    """Sample the memory of these processes and of their descendants during the block."""
+    peak = FamilyPeak()
+
+    def sample() -> None:
+        memory = family_memory(nodes)
+        peak.total_bytes = max(peak.total_bytes, memory.total())
+        peak.bytes_by_pid |= memory
+
+    with _sampling(sample, _FAMILY_SAMPLE_S):
+        yield peak
+
+
+def _private_bytes(process: psutil.Process) -> int:
+    # If a node dies, the transfer fails and reports it.
+    with suppress(psutil.NoSuchProcess):
+        memory = process.memory_info()
+        return int(memory.rss - memory.shared)
+    return 0
+
+
+@contextmanager
+def _sampling(sample: Callable[[], None], every_s: float) -> Iterator[None]:
+    """Call `sample` in a thread during the block, and once more at its end."""
+    ended = threading.Event()
+
+    def repeat() -> None:
+        while not ended.wait(every_s):
+            sample()
+        sample()
+
+    sampler = threading.Thread(target=repeat, name="memory sampler")
     sampler.start()
     try:
-        yield peaks
+        yield
     finally:
         ended.set()
         sampler.join()

@@ -1,12 +1,14 @@
-"""The files of the real site that the browser rows request."""
+"""The files that the benchmark serves: those of a real site, and random ones."""
 
 import gzip
+import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
 
 from loadgen.bench.peers import Missing
 from loadgen.bench.traffic import destination_of
+from patterns.zeromq import interrupts
 
 DEFAULT_SITE: Final = Path("/usr/share/doc/python3.11/html")
 FILE_MIN_BYTES: Final = 256
@@ -52,3 +54,13 @@ def write_files(root: Path, files: Mapping[str, bytes], suffix: str = "") -> Non
         file = root / f"{path.lstrip('/')}{suffix}"
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_bytes(body)
+
+
+def write_random_files(directory: Path, count: int, size_bytes: int, suffix: str = ".jpg") -> list[Path]:
+    """Fill a new directory with numbered, incompressible files, and return their paths."""
+    directory.mkdir(parents=True)
+    files = [directory / f"{number}{suffix}" for number in range(count)]
+    for file in files:
+        interrupts.check()
+        file.write_bytes(os.urandom(size_bytes))
+    return files

@@ -120,6 +120,44 @@ LARGE_FILES: Final = {
     for direction in ("up", "down")
     for server, title in (("host", "dws host"), ("minio", "MinIO"))
 }
+PHOTOS: Final = {
+    f"{server}-photos-{direction}": (f"{title}: CPU time to {direction}load 250 photos by s5cmd", "s")
+    for direction in ("up", "down")
+    for server, title in (("host", "dws host"), ("minio", "MinIO"))
+}
+_HOST_SIDES: Final = {"host": "dws host", "peers": "Caddy + MinIO"}
+IDLE_MEMORY: Final = {f"{side}-idle": (f"{title}: idle memory", "MiB") for side, title in _HOST_SIDES.items()}
+_SLOW_CROWDS: Final = {
+    "phones": "100 phones upload",
+    "thin": "10 uploads on one line",
+    "gallery": "300 view photos",
+    "film": "300 watch a film",
+    "many": "2,000 view photos",
+}
+_CROWD_FIGURES: Final = {
+    "failed": ("failures", "people"),
+    "wait": ("longest wait", "s"),
+    "memory": ("peak memory", "MiB"),
+}
+SLOW_CROWD_ROWS: Final = {
+    crowd: {
+        f"{side}-{crowd}-{figure}": (f"{servers}: {who}: {title}", unit)
+        for figure, (title, unit) in _CROWD_FIGURES.items()
+        for side, servers in _HOST_SIDES.items()
+    }
+    for crowd, who in _SLOW_CROWDS.items()
+}
+SLOW_CROWDS: Final = {key: row for rows in SLOW_CROWD_ROWS.values() for key, row in rows.items()}
+_S3_JOBS: Final = {
+    f"{kind}-{direction}": f"{direction}loads of {files}"
+    for kind, files in (("small", "small files"), ("photos", "photos"), ("large", "large files"))
+    for direction in ("up", "down")
+} | {"list": "listings", "copy": "copies", "remove": "removals"}
+BUSY_HOST: Final = {
+    f"{side}-p99-{job}": (f"{servers}: p99 during {title}", "ms")
+    for job, title in _S3_JOBS.items()
+    for side, servers in _HOST_SIDES.items()
+}
 LONG_TAIL: Final = {
     "host-tail": ("dws host: 20,000 images of 32 KiB", "requests/s"),
     "tail": ("dws proxy gateway: 20,000 images of 32 KiB", "requests/s"),
@@ -242,7 +280,7 @@ ROUNDS: Final = {
 }  # fmt: skip
 ALL: Final = {
     **ROUNDS, **KEYED, **S3_DWS, **S3_WEED, **_S3_TRANSFERS, **S3_HUGE, **HISTORY, **VERSIONS, **_BACKUPS,
-    **GROWTH,
+    **PHOTOS, **IDLE_MEMORY, **SLOW_CROWDS, **BUSY_HOST, **GROWTH,
 }  # fmt: skip
 #: Keys of earlier releases, which --only still accepts, and the rows that replaced them.
 ALIASES: Final = {
@@ -273,6 +311,24 @@ _ONE_HOST_GOALS: Final = (
     Goal("host-up", "minio-up", 1.6, "512 MiB upload: server CPU time vs MinIO", at_most=True),
     Goal("host-tail", "nginx-tail", 0.3, "the long tail: one host vs nginx proxying to nginx"),
 )
+_CROWD_GOALS: Final = tuple(
+    Goal(
+        f"host-{crowd}-{figure}", peer, wanted, f"{who}: {title}", at_most=True, aim=crowd == "many",
+        harmless=harmless,
+    )
+    for crowd, who in _SLOW_CROWDS.items()
+    for figure, peer, wanted, harmless, title in (
+        ("memory", "", 512, 0, "peak MiB, without a failure"),
+        ("wait", f"peers-{crowd}-wait", 2, 2, "longest wait vs Caddy + MinIO, if over 2 s"),
+    )
+)  # fmt: skip
+_BUSY_HOST_GOALS: Final = tuple(
+    Goal(
+        f"host-p99-{job}", f"peers-p99-{job}", 2, f"visitors' p99 during {title} vs Caddy, if over 25 ms",
+        at_most=True, harmless=25,
+    )
+    for job, title in _S3_JOBS.items()
+)  # fmt: skip
 _SITE_GOALS: Final = tuple(
     Goal(f"{server}-{kind}", f"nginx-{kind}", 0.7, f"browsers, {title}: {site} vs nginx")
     for server, site in (("browser", "ordinary pages"), ("released", "a released site"))
@@ -325,6 +381,11 @@ _CALLS: Final = (
 )
 GOALS: Final = (
     *_ONE_HOST_GOALS,
+    Goal("host-photos-down", "minio-photos-down", 2, "250 photos down: server CPU vs MinIO", at_most=True),
+    Goal("host-photos-up", "minio-photos-up", 1.3, "250 photos up: server CPU vs MinIO", at_most=True),
+    Goal("host-idle", "peers-idle", None, "idle memory vs Caddy + MinIO"),
+    *_CROWD_GOALS,
+    *_BUSY_HOST_GOALS,
     Goal("lookup-1", "weed-lookup", 1.5, "lookups, one name per request, vs SeaweedFS"),
     Goal("lookup-10", "weed-lookup", 10, "names looked up, ten per request, vs SeaweedFS"),
     Goal("read-1", "weed-read", 1.5, "4 KiB reads, one page per request, vs weed benchmark"),
@@ -400,6 +461,11 @@ GROUPS: Final = {
     "page-loads": tuple(PAGE_LOADS),
     "http2": tuple(HTTP2),
     "large-files": tuple(LARGE_FILES),
+    "photos": tuple(PHOTOS),
+    "idle": tuple(IDLE_MEMORY),
+    "crowds": tuple(SLOW_CROWDS),
+    **{f"crowd-{crowd}": tuple(rows) for crowd, rows in SLOW_CROWD_ROWS.items()},
+    "busy-host": tuple(BUSY_HOST),
     "bare": tuple(BARE),
     "cluster": tuple(CLUSTER),
     "weed": tuple(WEED),

@@ -1,5 +1,6 @@
 """The comparisons of one dws host with Caddy and MinIO, and their refusal of wrong responses."""
 
+import asyncio
 import shutil
 from pathlib import Path
 
@@ -9,10 +10,11 @@ from msgspec.structs import replace
 from loadgen.bench import table
 from loadgen.bench.bench import ALL_STAGES
 from loadgen.bench.driving import DriverFailed
-from loadgen.bench.figures import Machine, Result
+from loadgen.bench.figures import MET, MISSED, Machine, Result, Series, judge
 from loadgen.bench.one_host import http2
 from loadgen.bench.one_host.chromium import PageLoad
 from loadgen.bench.one_host.page_loads import check_page_load
+from loadgen.bench.one_host.people import Crowd, CrowdResult, Gallery, Viewers
 from loadgen.bench.run import SMALL, Run
 from loadgen.bench.site_files import write_files
 from loadgen.bench.stages import measure_round
@@ -71,6 +73,38 @@ def test_page_load_that_differs_from_its_row_is_refused(fault: dict[str, object]
         check_page_load("the page", replace(load, **fault), "revalidated")
 
 
+@pytest.mark.parametrize(("dws_ms", "caddy_ms", "mark"), [(25, 5, MET), (26, 5, MISSED), (40, 20, MET)])
+def test_visitors_may_wait_25_ms_or_twice_as_long_as_with_caddy(
+    dws_ms: int, caddy_ms: int, mark: str
+) -> None:
+    series = [Series("host-p99-list", "", "ms", [dws_ms]), Series("peers-p99-list", "", "ms", [caddy_ms])]
+    [goal] = table.goals_of([each.key for each in series])
+    assert judge(goal, series).mark == mark
+
+
+@pytest.mark.parametrize(
+    ("response", "cause"),
+    [
+        (b"HTTP/1.1 503 Busy\r\n\r\n", "HTTP/1.1 503 Busy"),
+        (b"HTTP/1.1 200 OK\r\n\r\nshort", "IncompleteReadError"),
+        (b"HTTP/1.1 200 OK\r\n\r\nanother photo", "wrong content"),
+    ],
+)
+def test_crowd_counts_wrong_responses_as_failures(response: bytes, cause: str, tmp_path: Path) -> None:
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(response)
+        writer.close()
+
+    async def view() -> CrowdResult:
+        async with await asyncio.start_server(respond, "127.0.0.1") as server:
+            url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+            crowd = Crowd(people=3, bytes_s=10, duration_s=1, arrival_s=0)
+            return await Viewers(Gallery(tmp_path, is_small=True), url).view_photos(crowd)
+
+    assert asyncio.run(view()).failures == {cause: 3}
+
+
 def test_missing_programs_are_named_with_packages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     assert measure(tmp_path, "page-loads", "caddy-h2", "large-files").missing == [
@@ -82,7 +116,16 @@ def test_missing_programs_are_named_with_packages(tmp_path: Path, monkeypatch: p
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("group", "programs"), [("http2", ["h2load", "caddy"]), ("large-files", ["s5cmd", "minio"])]
+    ("group", "programs"),
+    [
+        ("http2", ["h2load", "caddy"]),
+        ("large-files", ["s5cmd", "minio"]),
+        ("crowd-film", ["caddy", "minio"]),
+        *(
+            pytest.param(group, ["s5cmd", "caddy", "minio"], marks=pytest.mark.release)
+            for group in ("crowds", "photos", "idle", "busy-host")
+        ),
+    ],
 )
 def test_real_servers_give_a_figure_for_each_row(
     group: str, programs: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -92,4 +135,4 @@ def test_real_servers_give_a_figure_for_each_row(
     monkeypatch.setattr(http2, "_TURN_REQUESTS", 80)
     result = measure(tmp_path, group)
     assert result.missing == []
-    assert all(len(series.rates) == 1 for series in result.series)
+    assert all(len(series.rates) == 1 and not series.bad for series in result.series)

@@ -1,7 +1,9 @@
-"""The CPU time that a dws host and MinIO need while s5cmd uploads and downloads a large file."""
+"""The CPU time that a dws host and MinIO need while s5cmd uploads and downloads a large file, or photos."""
 
 import filecmp
 import os
+import shutil
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -9,10 +11,12 @@ from dws.protocol.limits import MIB
 from loadgen.bench import table
 from loadgen.bench.comparison import in_turn
 from loadgen.bench.driving import DriverFailed
-from loadgen.bench.one_host.servers import DwsHost, MinIO, s3_environment
+from loadgen.bench.one_host.people import PHOTO_BYTES
+from loadgen.bench.one_host.servers import DwsHost, MinIO, s3_environment, s5cmd_command
 from loadgen.bench.peers import find, output_of
 from loadgen.bench.quiet import cpu_of
 from loadgen.bench.run import Run
+from loadgen.bench.site_files import write_random_files
 from loadgen.bench.stages import Stages
 from patterns.zeromq import interrupts
 
@@ -28,8 +32,7 @@ class _Transfers:
         self._run = run
         self._url = server.s3_url
         self._processes = server.processes
-        # Without retries, a failed request fails the measurement.
-        self._command = [s5cmd, "--endpoint-url", server.s3_url, "--retry-count", "0"]
+        self._command = s5cmd_command(s5cmd, server)
         self._download = directory / "download.bin"
         self._environment = s3_environment(server, directory)
 
@@ -44,6 +47,19 @@ class _Transfers:
         if not filecmp.cmp(file, self._download, shallow=False):
             raise DriverFailed(f"the file downloaded from {self._url} differs from the uploaded one")
         self._download.unlink()
+        return upload_s, download_s
+
+    def measure_folder(self, folder: Path, warm_up_file: Path) -> tuple[float, float]:
+        """Return the server's CPU seconds for the upload of a folder, and for its first download."""
+        downloads = folder.with_name("downloads")
+        self._s5cmd("mb", _BUCKET)
+        self._measure_copy(warm_up_file, f"{_BUCKET}/warm-up")
+        upload_s = self._measure_copy(f"{folder}/", f"{_BUCKET}/folder/")
+        download_s = self._measure_copy(f"{_BUCKET}/folder/*", f"{downloads}/")
+        _, different, missing = filecmp.cmpfiles(folder, downloads, os.listdir(folder), shallow=False)
+        if different or missing:
+            raise DriverFailed(f"the files downloaded from {self._url} differ from the uploaded ones")
+        shutil.rmtree(downloads)
         return upload_s, download_s
 
     def _measure_copy(self, source: str | Path, target: str | Path) -> float:
@@ -79,16 +95,36 @@ def measure_large_files(run: Run, directory: Path) -> None:
     file = write_random(directory / "large.bin", run.sizes.large_bytes // 2)
     # At full size, this file is as large as the gateway's cache.
     warm_up_file = write_random(directory / "warm-up.bin", run.sizes.large_bytes // 4)
+    _compare(run, directory, s5cmd, "", lambda transfers: transfers.measure(file, warm_up_file))
+
+
+def measure_photos(run: Run, directory: Path) -> None:
+    run.say("s5cmd copies photos: a dws host, and MinIO")
+    s5cmd, folder = find("s5cmd", "conda-forge package s5cmd"), directory / "photos"
+    write_random_files(folder, run.sizes.photos, PHOTO_BYTES)
+    warm_up_file = write_random(directory / "warm-up.bin", PHOTO_BYTES)
+    _compare(
+        run, directory, s5cmd, "-photos", lambda transfers: transfers.measure_folder(folder, warm_up_file)
+    )
+
+
+def _compare(
+    run: Run, directory: Path, s5cmd: str, infix: str, measure: Callable[[_Transfers], tuple[float, float]]
+) -> None:
+    """Measure each server in turn. `infix` is the middle of the rows' keys."""
     kinds: list[tuple[str, type[DwsHost | MinIO]]] = [("host", DwsHost), ("minio", MinIO)]
     for prefix, kind in in_turn(run, kinds):
-        keys = f"{prefix}-up", f"{prefix}-down"
+        keys = f"{prefix}{infix}-up", f"{prefix}{infix}-down"
         if not run.wants(*keys):
             continue
         with kind(run, directory / prefix) as server:
-            used_s = _Transfers(run, server, s5cmd, directory).measure(file, warm_up_file)
+            used_s = measure(_Transfers(run, server, s5cmd, directory))
         for key, cpu_s in zip(keys, used_s, strict=True):
             if run.wants(key):
                 run.note(key, cpu_s)
 
 
-LARGE_FILE_STAGES: Final[Stages] = ((tuple(table.LARGE_FILES), measure_large_files),)
+LARGE_FILE_STAGES: Final[Stages] = (
+    (tuple(table.LARGE_FILES), measure_large_files),
+    (tuple(table.PHOTOS), measure_photos),
+)

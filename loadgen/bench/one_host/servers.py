@@ -38,9 +38,9 @@ _CADDYFILE: Final = """\
         protocols h1 h2
     }}
 }}
-https://:{port} {{
+{scheme}://:{port} {{
     bind 127.0.0.1
-    tls "{certificate[0]}" "{certificate[1]}"
+    {tls}
     root * "{root}"
     {directives}
     file_server {{
@@ -52,7 +52,7 @@ https://:{port} {{
 
 
 class DwsHost(Child):
-    """`dws host run` with its defaults: keys, one web server and therefore one copy, and one gateway process.
+    """`dws host run` with its defaults: keys, and one web server and therefore one copy.
 
     With a certificate, the host serves HTTPS.
     """
@@ -98,9 +98,10 @@ class DwsHost(Child):
 
 
 class Caddy(Child):
-    """Caddy's file server over HTTPS, without an access log. It prefers the `.br` sibling of a file.
+    """Caddy's file server, without an access log. It prefers the `.br` sibling of a file.
 
     Args:
+        certificate: The certificate for HTTPS, or None for plain HTTP.
         directives: Further lines for the site's block in the Caddyfile.
         one_thread: Whether to limit Caddy to one core, like a dws gateway with one process.
     """
@@ -110,7 +111,7 @@ class Caddy(Child):
         run: Run,
         directory: Path,
         root: Path,
-        certificate: Certificate,
+        certificate: Certificate | None,
         *,
         directives: str = "",
         one_thread: bool = False,
@@ -121,9 +122,11 @@ class Caddy(Child):
         self._environment = private_environment(directory) | ({"GOMAXPROCS": "1"} if one_thread else {})
         run.result.versions["Caddy"] = output_of([self._program, "version"], self._environment).split()[0]
         self.port = free_port()
-        self.url = f"https://{LOOPBACK}:{self.port}"
+        scheme = "https" if certificate else "http"
+        tls = f'tls "{certificate[0]}" "{certificate[1]}"' if certificate else ""
+        self.url = f"{scheme}://{LOOPBACK}:{self.port}"
         self._config = _CADDYFILE.format(
-            port=self.port, certificate=certificate, root=root, directives=directives
+            scheme=scheme, port=self.port, tls=tls, root=root, directives=directives
         )
 
     def _start(self) -> None:
@@ -183,6 +186,11 @@ def s3_environment(server: DwsHost | MinIO, home: Path) -> dict[str, str]:
         "AWS_REGION": "us-east-1",
         "AWS_EC2_METADATA_DISABLED": "true",
     }
+
+
+def s5cmd_command(program: str, server: DwsHost | MinIO) -> list[str]:
+    """Return the start of an s5cmd command. It has no retries, so a failed request fails the measurement."""
+    return [program, "--endpoint-url", server.s3_url, "--retry-count", "0", "--log", "error"]
 
 
 def _free_port_range(count: int) -> int:

@@ -1,0 +1,100 @@
+"""The response times of a site while s5cmd keeps the same host busy: dws, and Caddy plus MinIO."""
+
+import asyncio
+import os
+import shutil
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from dws.protocol.limits import KIB
+from loadgen.bench import bucket, table
+from loadgen.bench.driving import DriverFailed
+from loadgen.bench.one_host.people import PATIENCE_S, PHOTO_BYTES, connection, get_request, read_head
+from loadgen.bench.one_host.servers import s3_environment, s5cmd_command
+from loadgen.bench.one_host.side_by_side import side_by_side
+from loadgen.bench.peers import find, output_of
+from loadgen.bench.run import Run
+from loadgen.bench.site_files import write_random_files
+from loadgen.bench.stages import Stages
+
+_BUCKET: Final = f"s3://{bucket.NAME}"
+_VISITORS: Final = 50
+_IMAGE_BYTES: Final = 20_000
+_REQUEST_EVERY_S: Final = 0.5
+_WARM_UP_S: Final = 1.0
+_LISTINGS: Final = 8
+_LARGE_FILES: Final = 4
+
+
+def measure_busy_host(run: Run, directory: Path) -> None:
+    run.say("visitors during S3 jobs: a dws host, and Caddy plus MinIO")
+    s5cmd = find("s5cmd", "conda-forge package s5cmd")
+    site, downloads = directory / "root" / "site", directory / "downloads"
+    images = write_random_files(site, _VISITORS, _IMAGE_BYTES)
+    jobs = _prepare_jobs(run, directory, downloads)
+    with side_by_side(run, directory, site) as sides:
+        for side in sides:
+            asyncio.run(_visit_during(partial(time.sleep, _WARM_UP_S), side.site_url, images))
+        for name, arguments in jobs.items():
+            for side in sides:
+                # A real client would run on another machine, and take no CPU time from the servers.
+                command = ["nice", *s5cmd_command(s5cmd, side.store), *arguments]
+                job = partial(output_of, command, s3_environment(side.store, directory))
+                downloads.mkdir()
+                os.sync()
+                with run.watched():
+                    waits_s = asyncio.run(_visit_during(job, side.site_url, images))
+                shutil.rmtree(downloads)
+                if run.wants(key := f"{side.name}-p99-{name}"):
+                    run.note(key, 1000 * sorted(waits_s)[len(waits_s) * 99 // 100])
+
+
+def _prepare_jobs(run: Run, directory: Path, downloads: Path) -> dict[str, tuple[str, ...]]:
+    """Write the jobs' files, and return s5cmd's arguments for each job. A job needs the earlier ones."""
+    write_random_files(directory / "small", run.sizes.listed_objects // 10, 4 * KIB)
+    write_random_files(directory / "photos", run.sizes.photos, PHOTO_BYTES)
+    write_random_files(directory / "large", _LARGE_FILES, run.sizes.large_bytes // 1024 * 200)
+    listings = directory / "listings"
+    listings.write_text(f"ls {_BUCKET}/small/*\n" * _LISTINGS, "ascii")
+    jobs: dict[str, tuple[str, ...]] = {}
+    for folder in ("small", "photos", "large"):
+        jobs[f"{folder}-up"] = "cp", f"{directory / folder}/", f"{_BUCKET}/{folder}/"
+        jobs[f"{folder}-down"] = "cp", f"{_BUCKET}/{folder}/*", f"{downloads}/"
+    jobs["list"] = "run", str(listings)
+    jobs["copy"] = "cp", f"{_BUCKET}/photos/*", f"{_BUCKET}/copies/"
+    jobs["remove"] = "rm", f"{_BUCKET}/small/*"
+    return jobs
+
+
+async def _visit_during(job: Callable[[], object], url: str, images: Sequence[Path]) -> list[float]:
+    """Run a job while each image has a visitor. Return the response times, from when each request was due."""
+    waits_s: list[float] = []
+    running = asyncio.create_task(asyncio.to_thread(job))
+
+    async def visit(number: int, image: Path) -> None:
+        request, content = get_request(f"{url}/{image.name}"), image.read_bytes()
+        async with connection(url) as (reader, writer):
+            due_at = time.monotonic() + _REQUEST_EVERY_S * number / len(images)
+            while True:
+                await asyncio.sleep(due_at - time.monotonic())
+                if running.done() and waits_s:
+                    return
+                async with asyncio.timeout(PATIENCE_S):
+                    writer.write(request)
+                    await read_head(reader)
+                    if await reader.readexactly(len(content)) != content:
+                        raise DriverFailed("wrong content")
+                waits_s.append(time.monotonic() - due_at)
+                due_at += _REQUEST_EVERY_S
+
+    try:
+        await asyncio.gather(running, *(visit(number, image) for number, image in enumerate(images)))
+    except (DriverFailed, OSError, EOFError) as error:
+        raise DriverFailed(f"a visitor of {url} failed during an S3 job: {error!r}") from error
+    return waits_s
+
+
+BUSY_HOST_STAGES: Final[Stages] = ((tuple(table.BUSY_HOST), measure_busy_host),)

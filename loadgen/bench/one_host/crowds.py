@@ -1,0 +1,75 @@
+"""Crowds on slow lines, served by a dws host and by Caddy plus MinIO: failures, waits and memory."""
+
+import asyncio
+from collections.abc import Awaitable, Sequence
+from pathlib import Path
+from typing import Final
+
+from dws.protocol.limits import MIB
+from loadgen.bench import table
+from loadgen.bench.driving import Measured
+from loadgen.bench.one_host import people
+from loadgen.bench.one_host.people import CrowdResult, Gallery, Viewers
+from loadgen.bench.one_host.side_by_side import Side, side_by_side
+from loadgen.bench.process_usage import family_memory, peak_family_memory
+from loadgen.bench.run import SMALL, Run
+from loadgen.bench.site_files import write_files
+from loadgen.bench.stages import Stages
+from patterns.zeromq import interrupts
+
+_VIEWING: Final = (
+    ("gallery", people.VIEWERS, Viewers.view_photos),
+    ("film", people.VIEWERS, Viewers.watch_film),
+    ("many", people.MANY_VIEWERS, Viewers.view_photos),
+)
+_UPLOADING: Final = (("phones", people.PHONES), ("thin", people.THIN_LINE))
+
+
+def measure_crowds(run: Run, directory: Path) -> None:
+    run.say("crowds on slow lines: a dws host, and Caddy plus MinIO")
+    gallery = Gallery(directory / "root" / "site", is_small=run.sizes == SMALL)
+    with side_by_side(run, directory, gallery.directory) as sides, run.watched():
+        asyncio.run(_send_crowds(run, sides, gallery))
+
+
+async def _send_crowds(run: Run, sides: Sequence[Side], gallery: Gallery) -> None:
+    # Uploads take minutes and little CPU time, so both sides take them at once.
+    for name, crowd in _UPLOADING:
+        if run.wants(*table.SLOW_CROWD_ROWS[name]):
+            crowd = crowd.small() if run.sizes == SMALL else crowd
+            await asyncio.gather(
+                *(_measure(run, side, name, people.upload_photos(side.bucket, crowd)) for side in sides)
+            )
+    for name, crowd, view in _VIEWING:
+        if run.wants(*table.SLOW_CROWD_ROWS[name]):
+            crowd = crowd.small() if run.sizes == SMALL else crowd
+            for side in sides:
+                await _measure(run, side, name, view(Viewers(gallery, side.site_url), crowd))
+
+
+async def _measure(run: Run, side: Side, name: str, crowd: Awaitable[CrowdResult]) -> None:
+    with peak_family_memory(side.processes) as peak:
+        failures, longest_wait_s = await crowd
+    causes = ", ".join(f"{count} × {cause}" for cause, count in failures.most_common())
+    measured = Measured(0.0, 0, bad=failures.total(), problem=causes)
+    figures = {"failed": failures.total(), "wait": longest_wait_s, "memory": peak.total_bytes / MIB}
+    for figure, value in figures.items():
+        if run.wants(key := f"{side.name}-{name}-{figure}"):
+            run.note(key, value, measured)
+
+
+def measure_idle_memory(run: Run, directory: Path) -> None:
+    run.say("idle memory: a dws host, and Caddy plus MinIO")
+    site = directory / "root" / "site"
+    write_files(site, {"index.html": b"<p>Hello</p>"})
+    with side_by_side(run, directory, site) as sides:
+        interrupts.sleep(run.seconds)
+        for side in sides:
+            if run.wants(key := f"{side.name}-idle"):
+                run.note(key, family_memory(side.processes).total() / MIB)
+
+
+CROWD_STAGES: Final[Stages] = (
+    (tuple(table.IDLE_MEMORY), measure_idle_memory),
+    (tuple(table.SLOW_CROWDS), measure_crowds),
+)
