@@ -20,6 +20,7 @@ from math import inf
 from blake3 import blake3
 from msgspec import Struct, structs
 
+from dws.backup.base.buffers import own_buffers
 from dws.backup.base.interface import BackupReader, BackupWriter
 from dws.backup.base.manifest import CONTENT_KINDS, BackupEntry, BackupFooter, BackupLock, is_tied_to_cluster
 from dws.backup.base.reporter import Reporter
@@ -338,7 +339,7 @@ class _Saver:
         """
         lacking = {record.digest: record for record in records if not self._archive.has(record.digest.hex())}
         added: set[bytes] = set()
-        for group in grouped_by_size(lacking.values()):
+        for group in _download_groups(lacking.values()):
             if len(group) > 1:
                 with suppress(Unavailable, IntegrityError):  # `_download` finds and reports the page
                     for data in get_batch(self._client, group).values():
@@ -372,6 +373,14 @@ class _Saver:
         [found] = self._client.stat([listed.name])
         described = found.record if found is not None else listed
         return structs.replace(described, version=page.version, size=page.size, digest=page.digest)
+
+
+def _download_groups(records: Iterable[Record]) -> Iterator[list[Record]]:
+    """Yield the groups of `grouped_by_size`, and split those that exceed the memory budget."""
+    limit_bytes = own_buffers().group_bytes
+    for group in grouped_by_size(records):
+        sizes = [record.size for record in group]
+        yield from grouped(group, max(1, limit_bytes // max(sizes))) if sum(sizes) > limit_bytes else [group]
 
 
 def _backup_lock(lock: ObjectLock | None) -> BackupLock | None:

@@ -7,6 +7,7 @@ from random import Random
 import pytest
 import zstandard
 
+from dws.backup.base.buffers import own_buffers
 from dws.backup.encrypted import lists, packer, reader
 from dws.backup.encrypted.keys import RecoveryKey
 from dws.backup.encrypted.opening import reading, writing
@@ -34,7 +35,7 @@ def small_objects(monkeypatch):
     for module in (packer, reader):
         monkeypatch.setattr(module, "CHUNK_MAX_BYTES", 400)
         monkeypatch.setattr(module, "SHARED_BLOCK_BYTES", 100)
-    monkeypatch.setattr(packer, "_PACK_BYTES", 2500)
+    monkeypatch.setattr(packer, "own_buffers", lambda: own_buffers()._replace(pack_bytes=2500))
     monkeypatch.setattr(lists, "_LIST_BYTES", 2000)
     monkeypatch.setattr(lists, "_REUSED_MIN_LINES", 2)
 

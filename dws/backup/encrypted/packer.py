@@ -2,11 +2,13 @@
 
 from concurrent.futures import Executor
 from functools import partial
+from io import BytesIO
 from typing import Final
 
 import zstandard
 from blake3 import blake3
 
+from dws.backup.base.buffers import own_buffers
 from dws.backup.encrypted.layout import (
     CHUNK_MAX_BYTES,
     JOURNAL,
@@ -21,12 +23,10 @@ from dws.backup.encrypted.layout import (
 from dws.backup.encrypted.metadata import MetadataStore
 from dws.backup.encrypted.parallel import Uploads
 from dws.backup.encrypted.scratch import Table
-from dws.protocol.limits import MIB
+from patterns.zeromq.process import release_freed_memory
 
-_PACK_BYTES: Final = 16 * MIB
 #: Tiny or very compressible pages would otherwise make a pack's journal entry take too much memory.
 _PACK_MAX_CONTENTS: Final = 16_384
-_UPLOADS_MAX: Final = 3
 
 
 class Packer:
@@ -42,7 +42,8 @@ class Packer:
         self.new_bytes = 0
         self._metadata = metadata
         self._contents = contents
-        self._uploads = Uploads(pool, _UPLOADS_MAX)
+        self._buffers = own_buffers()
+        self._uploads = Uploads(pool, self._buffers.transfers)
         self._compress = zstandard.ZstdCompressor(level=1).compress
         self._small: dict[str, bytes] = {}
         """The content of the next shared block, by digest."""
@@ -51,7 +52,7 @@ class Packer:
         contents[blake3().hexdigest()] = []
 
     def _begin_pack(self) -> None:
-        self._blocks: list[bytes] = []
+        self._pack = BytesIO()
         self._journal = JournalEntry(new_name(PACKS), PackInfo(0, "", 0), {})
 
     def has(self, digest: str) -> bool:
@@ -79,7 +80,7 @@ class Packer:
     def flush(self) -> None:
         if self._small:
             self._add_shared_block()
-        if self._blocks:
+        if self._pack.tell():
             self._end_pack()
         self._uploads.wait()
 
@@ -91,20 +92,22 @@ class Packer:
         self._small, self._small_bytes = {}, 0
 
     def _add_block(self, data: bytes) -> Block:
-        if self._journal.info.size_bytes >= _PACK_BYTES or len(self._journal.contents) >= _PACK_MAX_CONTENTS:
+        if self._pack.tell() >= self._buffers.pack_bytes or len(self._journal.contents) >= _PACK_MAX_CONTENTS:
             self._end_pack()
         encrypted, info = self._metadata.key.encrypt(self._compress(data)), self._journal.info
         block = Block(self._journal.pack, info.size_bytes, len(encrypted))
-        self._blocks.append(encrypted)
+        self._pack.write(encrypted)
         info.size_bytes += len(encrypted)
         info.content_bytes += len(data)
         self.new_bytes += len(data)
         return block
 
     def _end_pack(self) -> None:
-        upload = partial(self._upload, b"".join(self._blocks), self._journal)
+        upload = partial(self._upload, self._pack.getvalue(), self._journal)
         self._begin_pack()
         self._uploads.start(upload)
+        if self._buffers.releases_memory:
+            release_freed_memory()
 
     def _upload(self, data: bytes, journal: JournalEntry) -> None:
         journal.info.digest = blake3(data).hexdigest()
@@ -130,13 +133,18 @@ class ContentStream:
             self._parts.append(part)
             self._buffered_bytes += len(part)
             if self._buffered_bytes == CHUNK_MAX_BYTES:
-                self._chunks += self._packer.add_chunk(b"".join(self._parts))
-                self._parts, self._buffered_bytes = [], 0
+                self._chunks += self._packer.add_chunk(self._take_buffered())
 
     def finish(self, digest: str) -> None:
         """End the content, which has this digest."""
-        last = b"".join(self._parts)
+        last = self._take_buffered()
         if not self._chunks and len(last) < SHARED_BLOCK_BYTES:
             self._packer.add_small(digest, last)
         else:
             self._packer.record(digest, self._chunks + self._packer.add_chunk(last))
+
+    def _take_buffered(self) -> bytes:
+        """Join the buffered parts, and free them before compression and encryption make further copies."""
+        data = b"".join(self._parts)
+        self._parts, self._buffered_bytes = [], 0
+        return data

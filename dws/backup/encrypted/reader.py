@@ -5,12 +5,12 @@ from collections.abc import Iterable, Iterator, Set
 from concurrent.futures import Executor
 from functools import lru_cache
 from itertools import islice
-from typing import Final
 
 import msgspec
 import zstandard
 from blake3 import blake3
 
+from dws.backup.base.buffers import own_buffers
 from dws.backup.base.interface import BackupReader
 from dws.backup.encrypted.keys import RecoveryKey
 from dws.backup.encrypted.layout import CHUNK_MAX_BYTES, SHARED_BLOCK_BYTES, SNAPSHOTS, Block, Chunk
@@ -20,10 +20,6 @@ from dws.backup.encrypted.parallel import run_ahead
 from dws.backup.stores.interface import Store
 from dws.errors import ConfigError, IntegrityError
 from dws.sdk.inputs.sources import SizedStream
-
-#: Neighbouring pages may have been saved on many different days, each in a block of that day.
-_CACHED_BLOCKS: Final = 256
-_CHUNKS_AHEAD: Final = 3
 
 
 class EncryptedReader(EncryptedBackups, BackupReader):
@@ -35,7 +31,11 @@ class EncryptedReader(EncryptedBackups, BackupReader):
     ) -> None:  # fmt: skip
         super().__init__(MetadataStore(store, key.write_key()), database, pool, folders)
         self._key = key
-        self._shared_block = lru_cache(_CACHED_BLOCKS)(lambda block: pool.submit(self._read_block, block))
+        buffers = own_buffers()
+        self._chunks_ahead = buffers.transfers
+        # Neighbouring pages may have been saved on many different days, each in a block of that day.
+        self._cached_blocks = buffers.blocks_bytes // SHARED_BLOCK_BYTES
+        self._shared_block = lru_cache(self._cached_blocks)(lambda it: pool.submit(self._read_block, it))
         if not self.backups():
             raise ConfigError(
                 f"{self.location} has no backup; check the path. To read backups that were deleted from a"
@@ -66,7 +66,7 @@ class EncryptedReader(EncryptedBackups, BackupReader):
     def prefetch(self, digests: Iterable[str]) -> None:
         firsts = (chunks[0] for chunks in map(self._contents.get, digests) if chunks)
         blocks = dict.fromkeys(chunk.block for chunk in firsts if chunk.size_bytes < SHARED_BLOCK_BYTES)
-        for block in islice(blocks, _CACHED_BLOCKS // 2):
+        for block in islice(blocks, self._cached_blocks // 2):
             self._shared_block(block)
 
     def read(self, digest: str) -> bytes:
@@ -95,7 +95,7 @@ class EncryptedReader(EncryptedBackups, BackupReader):
             yield self._cut(chunks[0], self._shared_block(chunks[0].block).result())
             return
         for chunk, block in run_ahead(
-            self._pool, lambda it: self._read_block(it.block), chunks, _CHUNKS_AHEAD
+            self._pool, lambda it: self._read_block(it.block), chunks, self._chunks_ahead
         ):
             yield self._cut(chunk, block.result())
 

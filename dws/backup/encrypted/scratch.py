@@ -7,7 +7,9 @@ from typing import Generic, TypeVar
 
 import msgspec
 
+from dws.backup.base.buffers import own_buffers
 from dws.errors import DwsError
+from dws.protocol.limits import KIB
 
 _Value = TypeVar("_Value")
 
@@ -15,9 +17,10 @@ _Value = TypeVar("_Value")
 @contextmanager
 def scratch_database() -> Iterator[sqlite3.Connection]:
     """Open a database in an unlinked file, so that even a killed process leaves no page names behind."""
+    cache_kib = own_buffers().index_bytes // KIB
     try:
         with closing(sqlite3.connect("")) as database:
-            database.executescript("PRAGMA journal_mode = OFF; PRAGMA cache_size = -16384")
+            database.executescript(f"PRAGMA journal_mode = OFF; PRAGMA cache_size = -{cache_kib}")
             yield database
     except sqlite3.OperationalError as error:
         remedy = "set TMPDIR to a writable directory with 1.5 KB of free space per page"
