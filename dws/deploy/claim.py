@@ -17,8 +17,9 @@ from dws.tenancy.history import folder_of
 from dws.tenancy.records import ROOT, bucket_page
 
 #: How long the files of an interrupted deploy wait for the next attempt, without and with a quota.
+#: Both outlast an outage of 45 s, during which a running deploy cannot renew its claim.
 KEEP_S: Final = 3_600.0
-KEEP_WITH_QUOTA_S: Final = 30.0
+KEEP_WITH_QUOTA_S: Final = 55.0
 
 
 class DeployClaim:

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
+from math import inf
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -64,9 +65,13 @@ _ROUNDS_MAX: Final = 6
 
 
 class Link(Protocol):
-    """A thread-safe connection for the requests of one site's deploy, either direct or through a gateway."""
+    """A thread-safe connection for the requests of one site's deploy, either direct or through a gateway.
+
+    A request is retried for `timeout_s` from its start, and for at least `outage_s` from its first failure.
+    """
 
     timeout_s: float
+    outage_s: float
 
     def take(self, step: Step) -> StepResult: ...
     def store_large(self, digest: bytes, path: Path) -> None: ...
@@ -80,6 +85,7 @@ class ClientLink:
         is_wanted: IsWanted = None, key_name: str | None = None,
     ) -> None:  # fmt: skip
         self.timeout_s = client.timeout_s
+        self.outage_s = 0.0  # The client has already retried a request that fails.
         self._store = ReleaseStore(calls_of(client), site, known, is_wanted, key_name)
 
     def take(self, step: Step) -> StepResult:
@@ -90,8 +96,8 @@ class ClientLink:
 
 
 def take(link: Link, step: Step) -> StepResult:
-    """Send one deploy request, retrying transient errors for up to `link.timeout_s` seconds."""
-    return _retried(partial(link.take, step), link.timeout_s)
+    """Send one deploy request, and retry it after transient errors."""
+    return _retried(partial(link.take, step), link)
 
 
 class Contents:
@@ -281,7 +287,7 @@ class Deploy:
         splits = SplitBudget()
         for batch in self._with_progress(digests):
             if self._contents.size_of(first := batch[0]) > CHUNK_BYTES:
-                _retried(partial(self._link.store_large, first, files[first].path), self._link.timeout_s)
+                _retried(partial(self._link.store_large, first, files[first].path), self._link)
             else:
                 contents = [blobs.get(each) or files[each].path.read_bytes() for each in batch]
                 spread = splits.take([files[each].size for each in batch if each in files])
@@ -314,8 +320,7 @@ class Deploy:
 def batches(sizes: Mapping[bytes, int], now: Callable[[], float]) -> Iterator[list[bytes]]:
     """Split files into upload batches. `sizes` maps digest to file size. A large file gets its own batch.
 
-    The batch size adapts to the upload speed, because a gateway limits how long a request body may take, and
-    an interrupted batch is resent in full.
+    The batch size adapts to the upload speed, because an interrupted batch is resent in full.
     """
     limit_bytes = _BATCH_MIN_BYTES
     adaptive_batches = upload_batches(sizes, sizes.__getitem__, lambda: limit_bytes, large_last=True)
@@ -335,12 +340,14 @@ def digest_of(path: Path) -> bytes:
     return hasher.digest()
 
 
-def _retried(call: Callable[[], Result], timeout_s: float) -> Result:
-    deadline = time.monotonic() + timeout_s
+def _retried(call: Callable[[], Result], link: Link) -> Result:
+    deadline, first_failure_at = time.monotonic() + link.timeout_s, inf
     while True:
         try:
             return call()
         except (TryAgain, Unreachable, NeverStored, OutcomeUnknown):
-            if time.monotonic() > deadline:
+            now = time.monotonic()
+            first_failure_at = min(first_failure_at, now)
+            if now >= max(deadline, first_failure_at + link.outage_s):
                 raise
         time.sleep(_PAUSE_S)

@@ -8,6 +8,7 @@ import ssl
 from contextlib import closing
 from functools import partial
 from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection
+from io import BytesIO
 from pathlib import Path
 from typing import BinaryIO, Final
 from urllib.parse import quote, urlsplit
@@ -17,14 +18,16 @@ import msgspec
 from dws.deploy.store import Step, StepResult
 from dws.errors import ConfigError, DwsError, ErrorReason, GatewayUnreachable, NotAllowed, Refused, from_code
 from dws.protocol.addresses import ascii_url
-from dws.protocol.limits import MIB
+from dws.protocol.limits import KIB, MIB
 from dws.protocol.releases import DEPLOY
 
 #: The response headers that carry the code and the reason of a DwsError.
 ERROR_FIELD: Final = "dws-error"
 REASON_FIELD: Final = "dws-error-reason"
-#: The response timeout. It is longer than the timeout of a put in the gateway.
-_RESPONSE_TIMEOUT_S: Final = 120.0
+#: How long a request may go without progress. It is longer than the timeout of a put in the gateway.
+_SILENCE_MAX_S: Final = 120.0
+#: A socket's timeout limits a whole `sendall`, so a body is sent in blocks that any line carries in time.
+_BLOCK_BYTES: Final = 64 * KIB
 _RESPONSE_MAX_BYTES: Final = 16 * MIB
 
 
@@ -35,6 +38,7 @@ class GatewayLink:
         if not (token.isascii() and token.isprintable()):
             raise ConfigError("DWS_TOKEN is not a valid token; set it to the line that `dws token` prints")
         self.timeout_s = timeout_s
+        self.outage_s = 0.0
         try:
             self._url = ascii_url(url)
         except ValueError as error:
@@ -45,19 +49,22 @@ class GatewayLink:
         self._connection = secure if url.startswith("https:") else partial(HTTPConnection)
 
     def take(self, step: Step) -> StepResult:
-        return self._request("POST", "", msgspec.msgpack.encode(step))
+        body = msgspec.msgpack.encode(step)
+        return self._request("POST", "", BytesIO(body), self._headers | {"content-length": str(len(body))})
 
     def store_large(self, digest: bytes, path: Path) -> None:
         with path.open("rb") as file:
-            self._request("PUT", f"?{digest.hex()}", file)
+            self._request("PUT", f"?{digest.hex()}", file, self._headers)
 
-    def _request(self, method: str, query: str, body: bytes | BinaryIO) -> StepResult:
+    def _request(self, method: str, query: str, body: BinaryIO, headers: dict[str, str]) -> StepResult:
         host = urlsplit(self._url).netloc
         try:
-            with closing(self._connection(host, timeout=self.timeout_s, blocksize=MIB)) as connection:
+            with closing(
+                self._connection(host, timeout=self.timeout_s, blocksize=_BLOCK_BYTES)
+            ) as connection:
                 connection.connect()
-                connection.sock.settimeout(max(self.timeout_s, _RESPONSE_TIMEOUT_S))
-                connection.request(method, f"{DEPLOY}{quote(self._site)}/{query}", body, self._headers)
+                connection.sock.settimeout(max(self.timeout_s, _SILENCE_MAX_S))
+                connection.request(method, f"{DEPLOY}{quote(self._site)}/{query}", body, headers)
                 with connection.getresponse() as response:
                     data = response.read(_RESPONSE_MAX_BYTES)
         except ssl.SSLCertVerificationError as error:
@@ -70,6 +77,8 @@ class GatewayLink:
             raise GatewayUnreachable(f"no answer from {self._url}: {error!r}") from None
         if response.status != 200:
             raise self._error(response, data)
+        # The URL has proved right, so a later failure is probably temporary.
+        self.outage_s = 2 * self.timeout_s
         try:
             return msgspec.msgpack.decode(data, type=StepResult)
         except (msgspec.DecodeError, UnicodeDecodeError):
