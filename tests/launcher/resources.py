@@ -20,11 +20,18 @@ _MEMORY_LIMITS = {"memory": "memory.limit_in_bytes", "": "memory.max"}
 @contextmanager
 def slow_line(url: str, bytes_s: float, round_trip_s: float = 0.0) -> Iterator[str]:
     """Yield a URL that leads to `url` over a line with this rate, which all its connections share."""
+    with adjustable_line(url, bytes_s) as (slow_url, line):
+        line.delay(round_trip_s / 2)
+        yield slow_url
+
+
+@contextmanager
+def adjustable_line(url: str, bytes_s: float) -> Iterator[tuple[str, TcpProxy]]:
+    """Yield a URL as `slow_line` does, and the proxy with which a test can change or cut the line."""
     parts = urlsplit(url)
     with TcpProxy((parts.hostname, parts.port)) as proxy:
         proxy.slow(bytes_s)
-        proxy.delay(round_trip_s / 2)
-        yield parts._replace(netloc=f"{proxy.host}:{proxy.port}").geturl()
+        yield parts._replace(netloc=f"{proxy.host}:{proxy.port}").geturl(), proxy
 
 
 def small_disk(directory: Path, size_bytes: int) -> closing[SmallDisk]:
@@ -45,6 +52,12 @@ def memory_limit(name: str, limit_bytes: int) -> Iterator[Path]:
                     yield group
                     return
     pytest.skip("this process cannot create a cgroup with a memory limit")
+
+
+def out_of_memory_kills(group: Path) -> int:
+    """Return the number of processes that the kernel has killed in a cgroup for lack of memory."""
+    [file] = filter(Path.exists, (group / "memory.events", group / "memory.oom_control"))
+    return int(dict(map(str.split, file.read_text().splitlines()))["oom_kill"])
 
 
 def own_cgroup(controllers: str) -> Path | None:

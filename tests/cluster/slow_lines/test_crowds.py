@@ -1,0 +1,120 @@
+"""A host with an enforced limit of 512 MB serves the benchmark's crowds, all at the same time.
+
+With pytest's `-rP`, each test shows the peak memory of the host's processes.
+"""
+
+import asyncio
+import ssl
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+
+import psutil
+import pytest
+
+from dws.backup.schedule.control import read_state
+from dws.protocol.limits import MIB
+from loadgen.bench.bucket import Bucket
+from loadgen.bench.one_host.people import PHONES, THIN_LINE, VIEWERS, Gallery, Viewers, upload_photos
+from loadgen.bench.process_usage import peak_family_memory
+from loadgen.bench.self_signed import self_signed
+from tests.cluster.slow_lines.http2_viewer import http2_download
+from tests.launcher.launch import launch
+from tests.launcher.resources import adjustable_line, out_of_memory_kills
+from tests.minio_server import S3Server, minio_server
+from tests.waiting import until
+
+pytestmark = pytest.mark.slow
+
+LIMIT_BYTES = 512_000_000
+
+
+@pytest.fixture
+def gallery(tmp_path, is_release_run):
+    return Gallery(tmp_path / "site", is_small=not is_release_run)
+
+
+@pytest.fixture
+def serve(is_release_run):
+    """Return a function that runs pairs of an activity and a crowd at once, and checks that nobody fails."""
+
+    async def run(crowds):
+        results = await asyncio.gather(*(act(it if is_release_run else it.small()) for act, it in crowds))
+        print(*results, sep="\n")
+        assert [result.failures for result in results if result.failures] == []
+
+    return lambda *crowds: asyncio.run(run(crowds))
+
+
+@contextmanager
+def surviving(host):
+    """Check that no process of a host is killed, and that no node restarts during the block."""
+    nodes, agent = host.nodes(), psutil.Process(host.process.pid)
+    names = {it.pid: " ".join(it.cmdline()[4:6]) for it in (agent, *agent.children(recursive=True))}
+    try:
+        with peak_family_memory([("host", agent.pid)]) as peak:
+            yield
+    finally:
+        each = (f"{names.get(pid, pid)} {size_bytes // MIB}" for pid, size_bytes in peak.bytes_by_pid.items())
+        print(f"{host.directory.path.name}: peak {peak.total_bytes // MIB} MiB", *each, sep=", ")
+    assert out_of_memory_kills(*host.cgroups) == 0
+    assert host.nodes() == nodes
+
+
+def test_small_host_serves_all_crowds_during_a_backup(tmp_path, gallery, serve, is_release_run):
+    with (
+        minio_server(tmp_path / "minio") as minio,
+        # At this rate, the backup's buffers stay full for longer than the crowds stay.
+        adjustable_line(minio.access.endpoint, 4 * MIB if is_release_run else MIB) as (store_url, line),
+        launch(tmp_path / "cluster", memory_bytes=LIMIT_BYTES) as cluster,
+    ):
+        cluster.command("deploy", gallery.directory, "--to", "/site")
+        viewers = Viewers(gallery, f"{cluster.gateway}/site")
+        credentials = cluster.admin.create_access_key("phones", admin=True)
+        bucket = Bucket(cluster.s3, credentials.key.id, credentials.secret)
+        bucket.ask("PUT", "")
+        upload = partial(upload_photos, bucket)
+        store = S3Server.at(store_url, minio.access.access_key_id, minio.access.secret_access_key)
+        cluster.command("backup-key")
+        cluster.command("backup-schedule", "set", f"s3://{minio.bucket()}/dws", env=store.environment)
+        until(lambda: line.passed_bytes() > MIB, "the backup uploads its first pack")
+        with surviving(cluster.hosts[0]):
+            serve(
+                (viewers.view_photos, VIEWERS), (viewers.watch_film, VIEWERS),
+                (upload, PHONES), (upload, THIN_LINE),
+            )  # fmt: skip
+            line.slow(0)
+            until(lambda: read_state(cluster.admin).last_run.ended_at, "the backup has ended", within_s=400)
+        run = read_state(cluster.admin).last_run
+        assert run.backup and (run.attempt, run.error) == (1, "")
+
+
+@pytest.mark.parametrize(
+    ("place", "protocol"),
+    [
+        ("remote", "h2"),
+        pytest.param("remote", "http1", marks=pytest.mark.release),
+        pytest.param("local", "h2", marks=pytest.mark.release),
+    ],
+)
+def test_small_host_serves_crowds_of_viewers(tmp_path, gallery, serve, place, protocol):
+    flags, options = [], {}
+    if protocol == "h2":
+        certificate, key = self_signed(tmp_path / "server", "127.0.0.1")
+        tls = ssl.create_default_context(cafile=certificate)
+        tls.set_alpn_protocols(["h2"])
+        flags = ["--tls-cert", certificate, "--tls-key", key]
+        options = {"download": partial(http2_download, tls)}
+    with launch(tmp_path / "cluster", *flags, memory_bytes=LIMIT_BYTES, copies=1) as cluster:
+        cluster.command("put", gallery.directory, "--to", "/site")
+        storing = serving = cluster.hosts[0]
+        holders = cluster.holders("/site/films/0.mp4")
+        if place == "remote":
+            # With this socket, a gateway on the same machine would read the pages from their files.
+            [local_socket] = filter(Path.is_socket, cluster.data("webserver").rglob("*"))
+            local_socket.unlink()
+            serving = cluster.new().start_with_all_ports("--join", storing.invite())
+        viewers = Viewers(gallery, f"{serving.url}/site", **options)
+        with surviving(storing), surviving(serving):
+            serve((viewers.view_photos, VIEWERS), (viewers.watch_film, VIEWERS))
+        assert cluster.holders("/site/films/0.mp4") == holders != []
