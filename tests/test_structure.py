@@ -53,7 +53,7 @@ PURE_IN_SHELLS = (
     "dws.host.overview.survival", "dws.host.overview.findings", "dws.host.joining.host_list",
     "patterns.easy.backlog", "patterns.easy.capacity", "patterns.easy.history", "patterns.easy.kinds",
     "patterns.easy.outcomes", "patterns.easy.values", "patterns.easy.channel", "patterns.easy.drain",
-    "patterns.easy.feed", "dws.http.app_proxy.dispatcher",
+    "patterns.easy.feed", "dws.http.app_proxy.dispatcher", "dws.http.app_proxy.pace",
 )  # fmt: skip
 #: From the bottom to the top. Those of one floor know nothing of each other.
 ROOMS = (

@@ -20,6 +20,8 @@ Message = dict[str, Any]
 Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 
+#: In a proxy's scope, a function that returns the size of the response parts that suits the visitor.
+PART_SIZE: Final = "dws.part_size"
 #: How many body messages are ignored after the response has ended. More suggest an endless stream.
 _IGNORED_MAX: Final = 100
 
@@ -52,7 +54,7 @@ class HttpCall(AppResponseWriter):
 
         watching = asyncio.create_task(cancel_when_gone())
         try:
-            await self.run(app, scope)
+            await self.run(app, scope | {PART_SIZE: lambda: self.exchange.room_bytes})
         except asyncio.CancelledError:
             if not self.exchange.is_gone:
                 raise

@@ -1,7 +1,7 @@
 """Buffers for one request and its response, shared by an app worker's socket loop and the app's thread.
 
 Guarantees
-  - Each direction buffers at most ROOM_BYTES plus one part. The faster side waits.
+  - Each direction buffers at most its limit plus one part. The faster side waits.
   - After the client disconnects, the app's I/O calls raise ClientDisconnected, except `end` and `fail`.
 """
 
@@ -14,7 +14,7 @@ from typing import Final
 from dws.protocol.limits import KIB
 from dws.protocol.messages import AppRequest
 
-#: The buffer limit for a request body, and for a response. When it is reached, the faster side waits.
+#: The default buffer limit for a request body, and for a response. When it is reached, the faster side waits.
 ROOM_BYTES: Final = 512 * KIB
 
 #: Header names and values, in order. Response headers contain only latin-1 characters.
@@ -34,11 +34,18 @@ class AppExchange:
     """
 
     __slots__ = (
-        "_body", "_body_bytes", "_body_ended", "_changed", "_lock", "_parts", "_parts_bytes", "_wake",
-        "broken", "ended", "headers", "is_draining", "is_gone", "is_refused", "moved_at", "request", "status",
+        "_body", "_body_bytes", "_body_ended", "_body_room_bytes", "_changed", "_lock", "_parts",
+        "_parts_bytes", "_wake", "broken", "ended", "headers", "is_draining", "is_gone", "is_refused",
+        "moved_at", "request", "room_bytes", "status",
     )  # fmt: skip
 
-    def __init__(self, request: AppRequest, body: bytes, changed: "Callable[[AppExchange], None]") -> None:
+    def __init__(
+        self, request: AppRequest, body: bytes, changed: "Callable[[AppExchange], None]",
+        room_bytes: int = ROOM_BYTES,
+    ) -> None:  # fmt: skip
+        self.room_bytes = room_bytes
+        """The buffer limit for the response."""
+        self._body_room_bytes = room_bytes
         self.request = request
         self.status = 0
         """The response status, or 0 until the response starts."""
@@ -48,7 +55,7 @@ class AppExchange:
         self.broken = ""
         """Why the app aborted its response, or "" if it did not. Data buffered earlier is still sent."""
         self.is_draining = False
-        """True if this WebSocket should close because its app worker is being taken out of service."""
+        """True if this stream should close, usually because its app worker is being taken out of service."""
         self.moved_at = 0.0
         """The monotonic time at which request or response data was last transferred, or 0 if never."""
         self._changed = changed
@@ -74,7 +81,7 @@ class AppExchange:
             if not self._body:
                 return b"" if self._body_ended else None
             part = self._body.popleft()
-            was_full = self._body_bytes >= ROOM_BYTES
+            was_full = self._body_bytes >= self._body_room_bytes
             self._body_bytes -= len(part)
         self.note_progress()
         if was_full:
@@ -93,7 +100,7 @@ class AppExchange:
             self._check()
             self._parts.append(part)
             self._parts_bytes += len(part)
-            has_room = self._parts_bytes < ROOM_BYTES
+            has_room = self._parts_bytes < self.room_bytes
         self._changed(self)
         return has_room
 
@@ -128,7 +135,7 @@ class AppExchange:
 
     def has_room(self) -> bool:
         self._check()
-        return self._parts_bytes < ROOM_BYTES
+        return self._parts_bytes < self.room_bytes
 
     def watch(self, wake: Callable[[], None]) -> None:
         """Have the worker's network thread call `wake` when request data arrives, response buffer space frees
@@ -153,21 +160,38 @@ class AppExchange:
 
     @property
     def wants_body(self) -> bool:
-        return self._body_bytes < ROOM_BYTES
+        return self._body_bytes < self._body_room_bytes
+
+    @property
+    def lacks_body(self) -> bool:
+        """True if the app has read all that has arrived of an unfinished upload."""
+        return self.request.more and not (self._body or self._body_ended)
+
+    def set_room(self, room_bytes: int) -> None:
+        """Change the buffer limit for the response."""
+        has_grown, self.room_bytes = room_bytes > self.room_bytes, room_bytes
+        if has_grown:
+            self._notify()
 
     @property
     def has_parts(self) -> bool:
         return bool(self._parts)
 
-    def take(self, max_bytes: int) -> tuple[bytes, bool]:
-        """Return buffered response data (up to `max_bytes`, or one larger part) and whether more follows."""
+    def take(self, max_bytes: int, *, splits: bool = False) -> tuple[bytes, bool]:
+        """Return up to `max_bytes` of buffered response data, and whether more follows.
+
+        Without `splits`, a single larger part is returned whole.
+        """
         with self._lock:
+            if splits and self._parts and len(first := self._parts[0]) > max_bytes:
+                self._parts[0] = first[max_bytes:]
+                self._parts.appendleft(first[:max_bytes])
             parts: list[bytes] = []
             taken_bytes = 0
             while self._parts and (not parts or taken_bytes + len(self._parts[0]) <= max_bytes):
                 parts.append(self._parts.popleft())
                 taken_bytes += len(parts[-1])
-            was_full = self._parts_bytes >= ROOM_BYTES
+            was_full = self._parts_bytes >= self.room_bytes
             self._parts_bytes -= taken_bytes
             more = bool(self._parts) or not self.ended
         self.note_progress()

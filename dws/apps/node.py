@@ -6,9 +6,11 @@ Guarantees
   - Every request gets a response or is aborted within its timeout. If the app blocks all threads for longer,
     the process exits and master.py starts another.
   - After a stop signal, the worker rejects new requests and exits when the current ones are finished.
-  - Open WebSockets do not count against the request limit. They are closed on drain or stop.
+  - Transfers and streams (dws/protocol/app_streams.py) do not count against the request limit. Streams are
+    closed on drain or stop.
+  - Slow visitors keep at most half of a WSGI app's threads waiting, while there is space for temporary files.
   - A worker in a group refuses the accounts of other groups, which an outdated HTTP process may send, and
-    closes the WebSockets of accounts that have moved.
+    closes the streams of accounts that have moved.
 """
 
 import logging
@@ -28,8 +30,9 @@ import zmq
 from msgspec import Struct
 
 from dws import __version__
-from dws.apps.exchange import AppExchange
-from dws.apps.running import Executor
+from dws.apps.exchange import ROOM_BYTES, AppExchange
+from dws.apps.overflow import Overflow, temporary_space
+from dws.apps.running import STREAM_THREADS_MAX, Executor, Threads
 from dws.apps.upstream import Upstream
 from dws.auth.keyring import NODES
 from dws.auth.socket_security import SocketSecurity
@@ -39,6 +42,13 @@ from dws.nodes.balancer_links import BalancerLinks
 from dws.nodes.reactor_calls import reactor_calls
 from dws.protocol import messages
 from dws.protocol.addresses import split_list
+from dws.protocol.app_streams import (
+    PART_MAX_BYTES,
+    PART_MIN_BYTES,
+    asks_for_stream,
+    can_reconnect,
+    is_event_stream,
+)
 from dws.protocol.limits import FRAME_MAX_BYTES, KIB, MIB, RESPONSE_BOUNDS_S, TEXT_MAX
 from dws.protocol.messages import (
     AppBeat,
@@ -59,6 +69,7 @@ from dws.protocol.messages import (
     encode,
 )
 from dws.runtime.endpoints import advertised, bind, endpoints_of
+from dws.runtime.memory_budget import own_budget
 from dws.tenancy.accounts import group_of
 from dws.webserver.events import BalancerEvent, BalancerUp
 from patterns.address import Address
@@ -71,14 +82,19 @@ from patterns.zeromq.sockets import make_socket
 
 _log = logging.getLogger("dws.app")
 
-#: The maximum response data in one message.
-PART_BYTES: Final = 256 * KIB
+#: The response data that is sent with the head, before the visitor's speed is known.
+_FIRST_PART_BYTES: Final = 64 * KIB
+#: What a transfer counts against the worker's memory.
+_TRANSFER_BYTES: Final = 64 * KIB
 #: Requests that an HTTP process may send per execution slot, so that the next one is already queued.
 _PIPELINE_FACTOR: Final = 2
 #: Requests accepted per execution slot. It is higher because several HTTP processes may send at once.
 _ACCEPT_FACTOR: Final = 4
-#: Open WebSockets per process. Further WebSocket requests get a 503 response.
-_WEBSOCKETS_MAX: Final = 4096
+#: Open WebSockets and event streams per process. Requests for further ones get a 503 response.
+_STREAMS_MAX: Final = 4096
+#: How long a stopping worker waits for streams that cannot end at once. HTTP processes queue requests for
+#: twice as long, so a restart fails none.
+_STREAM_STOP_S: Final = 5.0
 _TICK_S: Final = 1.0
 _HELLO_S: Final = 0.9
 #: A request marked `hold` is dropped if its sender does not confirm it (AppGo) within this time.
@@ -138,7 +154,7 @@ class _Proxy:
         self.polls: deque[tuple[bytes, float]] = deque()
         self.ready: deque[Any] = deque()
         self.ready_bytes = 0
-        # The number of its open requests, not counting WebSockets.
+        # The number of its requests that use a slot.
         self.active = 0
         self.heard_at = 0.0
 
@@ -146,10 +162,14 @@ class _Proxy:
 class _AppCall(AppExchange):
     """An HTTP request in progress in an app worker, with its flow control state."""
 
-    __slots__ = ("awaited", "groups", "is_held", "proxy", "since", "unacked")
+    __slots__ = (
+        "awaited", "closes_at", "download", "groups", "is_held", "is_uploaded", "part_bytes", "proxy",
+        "since", "unacked", "upload",
+    )  # fmt: skip
 
-    def __init__(self, request: AppRequest, changed: Any, proxy: _Proxy, now: float) -> None:
-        super().__init__(request, request.data, changed)
+    def __init__(self, request: AppRequest, changed: Any, proxy: _Proxy, now: float, room_bytes: int) -> None:
+        super().__init__(request, request.data, changed, room_bytes)
+        request.data = b""
         self.proxy = proxy
         self.is_held = request.hold
         # The part of the response that the sender of the request waits for: its head, or more data.
@@ -157,8 +177,49 @@ class _AppCall(AppExchange):
         # Request body parts that are not acknowledged yet, because the buffer was full.
         self.unacked = 0
         self.since = now
-        # The groups against which the account of this WebSocket was last checked.
+        # The groups against which the account of this stream was last checked.
         self.groups: tuple[str, ...] = ()
+        self.part_bytes = _FIRST_PART_BYTES
+        # When this stream is aborted, if it was told to close and is still open.
+        self.closes_at = inf
+        # The bytes of the request and of the response that wait on disk.
+        self.upload: Overflow | None = None
+        self.download: Overflow | None = None
+        self.is_uploaded = False
+
+    @property
+    def has_output(self) -> bool:
+        return self.has_parts or bool(self.download)
+
+    @property
+    def ends_early(self) -> bool:
+        """True for an event stream that should end now. A WebSocket sends its own close frame."""
+        return self.is_draining and self.status != 101 and can_reconnect(self.request)
+
+    def next_part(self) -> tuple[bytes, bool]:
+        """Return the next response data, and whether more follows."""
+        if self.download:
+            # A thread that waits behind the file must see that its visitor is still reading.
+            self._notify()
+            return self.download.take(self.part_bytes), True
+        return self.take(self.part_bytes, splits=True)
+
+    def add_body(self, part: bytes, more: bool) -> None:
+        self.unacked += 1
+        self.is_uploaded = not more
+        if self.upload is None:
+            self.feed(part, more)
+        else:
+            self.upload.add(part)
+            self.note_progress()
+
+    def feed_from_disk(self) -> None:
+        """Pass the stored upload on as the app reads it. After that, further parts bypass the disk."""
+        while self.upload is not None and self.wants_body:
+            part = self.upload.take(_FIRST_PART_BYTES)
+            self.feed(part, bool(self.upload) or not self.is_uploaded)
+            if not self.upload:
+                self.upload = None
 
 
 class AppNode:
@@ -218,8 +279,12 @@ class AppNode:
         self._poll_due_at = inf
         """The earliest deadline for an empty reply to a gateway's long poll, to show this worker is alive."""
         self._open: dict[tuple[_Proxy, int], _AppCall] = {}
-        self._websockets: set[_AppCall] = set()
-        """The requests that became WebSockets. They do not count against the limit on open requests."""
+        self._streams: set[_AppCall] = set()
+        self._transfers: set[_AppCall] = set()
+        self._transfers_max = own_budget().requests_bytes // _TRANSFER_BYTES
+        self._deferred: dict[_AppCall, None] = {}
+        """The uploads that are collected on disk before they get a thread, oldest first."""
+        self._space = temporary_space()
         self._abandoned = 0
         """The number of app threads still busy with requests that timed out or whose client left."""
         self._stats = AppBeat(0, 0, 0, 0, 0.0, [0] * (len(RESPONSE_BOUNDS_S) + 1), 0.0)
@@ -247,6 +312,8 @@ class AppNode:
         Raises ConfigError if the balancer refuses the worker.
         """
         self._executor = executor
+        self._has_threads = isinstance(executor, Threads)
+        self._streams_max = STREAM_THREADS_MAX if self._has_threads else _STREAMS_MAX
         interrupts.take(lambda *_: self.stop())
         settings = self._settings
         _log.info(
@@ -283,7 +350,16 @@ class AppNode:
 
     @property
     def _requests(self) -> int:
-        return len(self._open) - len(self._websockets)
+        return len(self._open) - len(self._streams)
+
+    def _is_full(self) -> bool:
+        # Without temporary space, each transfer of a WSGI app needs a thread or a large buffer.
+        exempt = 0 if self._has_threads and self._space.free_bytes <= 0 else len(self._transfers)
+        return self._requests - min(exempt, self._transfers_max) >= self._settings.room * _ACCEPT_FACTOR
+
+    def _spare_threads(self) -> int:
+        """Return how many more transfers may keep a thread waiting. It is negative if there are too many."""
+        return max(1, self._settings.room // 2) - len(self._transfers) + len(self._deferred)
 
     def _on_poll(self, peer: bytes, frame: bytes, body: memoryview, data: "zmq.Frame | None") -> None:
         try:
@@ -308,19 +384,21 @@ class AppNode:
         refuse(self._service, peer, frame, reason)
 
     def _begin(self, proxy: _Proxy, request: AppRequest) -> None:
-        is_full = self._requests >= self._settings.room * _ACCEPT_FACTOR
-        if self._ends_at is not None or is_full or self.trouble() or self._is_foreign(request):
+        if self._ends_at is not None or self._is_full() or self.trouble() or self._is_foreign(request):
             proxy.ready.append(AppRefused(request.call))
             return
         if self._settings.upstream is not None and not request.is_screened:
             text = "the gateway or web server at this address needs dws 0.5.0 or later to serve a proxy\n"
             proxy.ready.append(AppHead(request.call, 503, _TEXT_HEADERS, text.encode()))
             return
-        if request.websocket and len(self._websockets) >= _WEBSOCKETS_MAX:
-            text = f"too many open WebSockets (limit: {_WEBSOCKETS_MAX:,} per app worker); retry later\n"
+        if len(self._streams) >= self._streams_max and asks_for_stream(request):
+            limit = f"limit: {self._streams_max:,} per app worker"
+            text = f"too many open WebSockets and event streams ({limit}); retry later\n"
             proxy.ready.append(AppHead(request.call, 503, _TEXT_HEADERS, text.encode()))
             return
-        exchange = _AppCall(request, self._changed, proxy, time.monotonic())
+        # A task can wait for its visitor at no cost, but a thread should get rid of its data.
+        room_bytes = ROOM_BYTES if self._has_threads else 2 * PART_MIN_BYTES
+        exchange = _AppCall(request, self._changed, proxy, time.monotonic(), room_bytes)
         self._open[proxy, request.call] = exchange
         proxy.active += 1
         if request.hold:
@@ -345,7 +423,32 @@ class AppNode:
             exchange.is_held = False
             exchange.awaited = _HEAD
             exchange.since = time.monotonic()
-            self._executor.begin(exchange)
+            if exchange.request.more:
+                self._leave_slot(exchange, self._transfers)
+            if exchange.request.more and self._has_threads and self._spare_threads() < 0:
+                exchange.upload = Overflow(self._space)
+                self._deferred[exchange] = None
+            else:
+                self._executor.begin(exchange)
+
+    def _begin_deferred(self, exchange: _AppCall) -> None:
+        del self._deferred[exchange]
+        exchange.since = time.monotonic()
+        self._executor.begin(exchange)
+        self._forward(exchange)
+
+    def _leave_slot(self, exchange: _AppCall, kind: set[_AppCall]) -> None:
+        """Count a request as one of the transfers or streams from now on."""
+        self._uncount(exchange)
+        kind.add(exchange)
+
+    def _uncount(self, exchange: _AppCall) -> None:
+        if exchange in self._streams:
+            self._streams.remove(exchange)
+        elif exchange in self._transfers:
+            self._transfers.remove(exchange)
+        else:
+            exchange.proxy.active -= 1
 
     def _next(self, proxy: _Proxy, item: AppNext) -> None:
         exchange = self._open.get((proxy, item.call))
@@ -353,6 +456,9 @@ class AppNode:
             proxy.ready.append(AppPart(item.call, b"", False, True))
         elif exchange.awaited == _NOTHING:
             exchange.awaited = _MORE
+            exchange.part_bytes = min(item.max_bytes or PART_MAX_BYTES, PART_MAX_BYTES)
+            if not self._has_threads or exchange in self._streams:
+                exchange.set_room(exchange.part_bytes)
             self._forward(exchange)
 
     def _body(self, proxy: _Proxy, item: AppBody) -> None:
@@ -361,9 +467,13 @@ class AppNode:
             # The app responded without reading the rest of the body.
             proxy.ready.append(AppTaken(item.call))
             return
-        exchange.feed(item.data, item.more)
-        exchange.unacked += 1
-        self._forward(exchange)
+        exchange.add_body(item.data, item.more)
+        if exchange not in self._deferred:
+            self._forward(exchange)
+        elif item.more and exchange.upload is not None and exchange.upload.has_room:
+            self._ack_body(exchange)
+        else:
+            self._begin_deferred(exchange)
 
     def _leave(self, proxy: _Proxy, item: AppLeave) -> None:
         exchange = self._open.get((proxy, item.call))
@@ -395,23 +505,41 @@ class AppNode:
 
     def _forward(self, exchange: _AppCall) -> None:
         """Queue response data and upload acknowledgements for a request's gateway or web server."""
-        proxy, call = exchange.proxy, exchange.request.call
-        if exchange.unacked and (exchange.wants_body or exchange.ended):
+        if exchange.upload is not None:
+            exchange.feed_from_disk()
+        if exchange.unacked and ((exchange.wants_body and not exchange.upload) or exchange.ended):
             self._ack_body(exchange)
-        item: Any
+        self._forward_response(exchange)
+        if self._has_threads and exchange in self._transfers and self._spare_threads() < 0:
+            self._store_response(exchange)
+
+    def _store_response(self, exchange: _AppCall) -> None:
+        """Move buffered response data to disk, so that the app's thread can continue."""
+        if exchange.download is None:
+            exchange.download = Overflow(self._space)
+        # Each round takes a limited amount, because the app may refill the buffer as quickly.
+        if exchange.awaited == _NOTHING and exchange.has_parts and exchange.download.has_room:
+            exchange.download.add(exchange.take(2 * ROOM_BYTES)[0])
+
+    def _forward_response(self, exchange: _AppCall) -> None:
+        proxy, call = exchange.proxy, exchange.request.call
+        item: AppRefused | AppHead | AppPart
         if exchange.is_refused:
             item, part, more = AppRefused(call), b"", False
         elif exchange.awaited == _HEAD and exchange.status:
             self._observe(exchange)
-            if exchange.status == 101:
-                self._websockets.add(exchange)
-                proxy.active -= 1
-            part, more = exchange.take(PART_BYTES)
+            part, more = exchange.next_part()
+            if more:
+                self._classify(exchange)
             item = AppHead(call, exchange.status, list(exchange.headers), part, more)
-        elif exchange.awaited == _MORE and (exchange.has_parts or exchange.ended or exchange.broken):
-            part, more = exchange.take(PART_BYTES)
-            is_broken = bool(exchange.broken) and not exchange.has_parts
-            more = more and not is_broken
+        elif exchange.awaited == _MORE and (
+            exchange.has_output or exchange.ended or exchange.broken or exchange.ends_early
+        ):
+            part, more = exchange.next_part()
+            is_broken = bool(exchange.broken) and not exchange.has_output
+            if more and exchange.ends_early:
+                exchange.leave()
+            more = more and not (is_broken or exchange.is_gone)
             item = AppPart(call, part, more, is_broken)
         else:
             return
@@ -422,6 +550,17 @@ class AppNode:
         proxy.ready_bytes += len(part)
         self._stats.bytes_sent += len(part)
         self._dirty.add(proxy)
+
+    def _classify(self, exchange: _AppCall) -> None:
+        """Count a response of several parts as a stream or as a transfer."""
+        if exchange.status != 101 and not is_event_stream(exchange.headers):
+            self._leave_slot(exchange, self._transfers)
+            return
+        self._leave_slot(exchange, self._streams)
+        # With one thread, the operator has chosen to serve one request at a time.
+        has_room = self._executor.set_aside(exchange) or self._settings.room == 1
+        if not has_room or len(self._streams) > self._streams_max:
+            exchange.drain()
 
     def _reply(self, proxy: _Proxy) -> None:
         """Reply to the oldest long poll of a gateway or web server with the messages queued for it."""
@@ -466,10 +605,12 @@ class AppNode:
 
     def _forget(self, exchange: _AppCall) -> None:
         del self._open[exchange.proxy, exchange.request.call]
-        if exchange in self._websockets:
-            self._websockets.remove(exchange)
-        else:
-            exchange.proxy.active -= 1
+        self._uncount(exchange)
+        if exchange.upload is not None:
+            self._deferred.pop(exchange, None)
+            exchange.upload.close()
+        if exchange.download is not None:
+            exchange.download.close()
         self._ack_body(exchange)
 
     def _drop(self, exchange: _AppCall) -> None:
@@ -497,6 +638,7 @@ class AppNode:
         self._guard.refresh()
         self._expire_proxies(now)
         self._check_calls(now)
+        self._reply_to_polls(now)
         self._report(now)
         has_unsent = any(proxy.ready for proxy in self._proxies.values())
         is_idle = not self._open and not has_unsent and now >= self._idle_at
@@ -520,10 +662,19 @@ class AppNode:
                 if now - exchange.since >= _HELD_S:
                     self._drop(exchange)
             elif exchange.awaited == _HEAD and now - max(exchange.since, exchange.moved_at) >= timeout_s:
-                self._time_out(exchange)
-        for exchange in self._websockets:
-            if self._hello.draining or self._hello.ending or self._has_moved(exchange):
+                # A pause of the visitor is not the app's fault. The HTTP process limits it.
+                if not (exchange.lacks_body or exchange in self._deferred):
+                    self._time_out(exchange)
+        while self._deferred and self._spare_threads() > 0:
+            self._begin_deferred(next(iter(self._deferred)))
+        for exchange in list(self._streams):
+            if now >= exchange.closes_at:
+                self._abort(exchange)
+            elif self._hello.draining or self._hello.ending or self._has_moved(exchange):
+                grace_s = _STREAM_STOP_S if self._hello.ending else self._settings.stop_s
+                exchange.closes_at = min(exchange.closes_at, now + grace_s)
                 exchange.drain()
+                self._forward(exchange)
         self._abandoned = self._executor.abandoned()
         if self._executor.is_stuck(now, timeout_s) and self._ends_at is None:
             _log.error("%s: exiting: the app has blocked all threads or its event loop", self._settings.name)
@@ -531,6 +682,12 @@ class AppNode:
             self.stop()
             # Skip the grace period, because the open requests will never finish.
             self._ends_at = self._idle_at
+
+    def _abort(self, exchange: _AppCall) -> None:
+        """End a response in a way that its visitor cannot take for a complete one."""
+        if exchange.awaited == _MORE:
+            exchange.proxy.ready.append(AppPart(exchange.request.call, b"", more=False, broken=True))
+        self._drop(exchange)
 
     def _has_moved(self, exchange: _AppCall) -> bool:
         """Return True, once, if a change of the groups has given the request's account to another group."""

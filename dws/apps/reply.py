@@ -13,12 +13,12 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from dws.apps.exchange import AppExchange, ClientDisconnected, Headers
-from dws.protocol.limits import KIB
+from dws.protocol.app_streams import PART_MAX_BYTES
 
 _log = logging.getLogger("dws.app")
 
 #: Larger body parts are split, so that little is buffered for a slow client.
-PART_BYTES: Final = 256 * KIB
+PART_BYTES: Final = PART_MAX_BYTES
 
 #: Hop-by-hop headers describe one connection, which an app knows nothing about.
 _HOP_BY_HOP: Final = frozenset(

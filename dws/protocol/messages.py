@@ -1718,9 +1718,13 @@ class AppBody(_Message, tag="app-body"):
 
 
 class AppNext(_Message, tag="app-next"):
-    """A request for the next part of an app's HTTP response, as soon as it is available."""
+    """A request for the next part of an app's HTTP response, as soon as it is available.
+
+    `max_bytes` is the size that suits the visitor's speed, or 0 to leave the size to the app.
+    """
 
     call: U64
+    max_bytes: Count = 0
 
 
 class AppLeave(_Message, tag="app-leave"):

@@ -62,7 +62,8 @@ def test_response_is_consumed_in_parts_and_app_is_notified_of_free_space() -> No
     assert not exchange.send(b"b" * ROOM_BYTES)
     assert not exchange.has_room()
     assert exchange.take(10) == (b"a", True)
-    assert exchange.take(10) == (b"b" * ROOM_BYTES, True)
+    for _ in range(2):
+        assert exchange.take(ROOM_BYTES // 2, splits=True) == (b"b" * (ROOM_BYTES // 2), True)
     assert exchange.has_room()
     assert told.app >= 1
     exchange.end()

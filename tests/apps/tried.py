@@ -1,12 +1,14 @@
 """An app for the tests that start real processes. It is served as `tried:app`."""
 
 import os
+import threading
 import time
 from collections.abc import Callable, Iterable
 from hashlib import sha256
 from typing import Any
 
 PART = b"0123456789abcdef" * 4096
+EVENT = b"data: hello\n\n"
 
 
 def app(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
@@ -18,6 +20,9 @@ def app(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable
     if what == "large":
         start_response("200 OK", [("Content-Type", "application/octet-stream")])
         return (PART for _ in range(int(value)))
+    if what == "events":
+        start_response("200 OK", [("Content-Type", "text/event-stream; charset=utf-8")])
+        return events()
     if what == "breaks":
         start_response("200 OK", [])
         return breaking()
@@ -35,6 +40,11 @@ def app(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable
         body = f"{os.getpid()} {environ['REQUEST_METHOD']} {environ['SCRIPT_NAME']} {environ['PATH_INFO']}"
     start_response("200 OK", [("Content-Type", "text/plain"), ("Set-Cookie", "a=1"), ("Set-Cookie", "b=2")])
     return [body.encode()]
+
+
+def events() -> Iterable[bytes]:
+    yield EVENT
+    threading.Event().wait()
 
 
 def breaking() -> Iterable[bytes]:

@@ -5,7 +5,7 @@ from typing import Final
 import aiohttp
 from yarl import URL
 
-from dws.apps.asgi_http import Message, Receive, Send
+from dws.apps.asgi_http import PART_SIZE, Message, Receive, Send
 from dws.apps.proxy.client import describe, is_connect_failure, new_connector, new_session
 from dws.apps.proxy.health import UpstreamHealth
 from dws.apps.proxy.http_relay import relay_request
@@ -65,4 +65,6 @@ class ProxyApp:
         if scope["type"] == "websocket":
             await relay_websocket(self._connector, url, headers, scope["subprotocols"], receive, send)
         else:
-            await relay_request(self._session, scope["method"], url, headers, receive, send)
+            await relay_request(
+                self._session, scope["method"], url, headers, receive, send, scope.get(PART_SIZE)
+            )

@@ -46,7 +46,8 @@ def new_session(
         skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),
         # The app worker limits the wait for a response. After that, an event stream may be silent for long.
         timeout=aiohttp.ClientTimeout(total=None, connect=CONNECT_TIMEOUT_S),
-        read_bufsize=64 * KIB,
+        # aiohttp stops reading when it holds more than twice this size.
+        read_bufsize=4 * KIB,
         max_field_size=_HEADER_MAX_BYTES,
     )
 

@@ -1,7 +1,7 @@
 """Relays one HTTP request to the upstream, and its response back. Both bodies can stream at the same time."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from typing import Final
 
 import aiohttp
@@ -11,6 +11,7 @@ from yarl import URL
 from dws.apps.asgi_http import Message, Receive, Send, decoded
 from dws.apps.exchange import ClientDisconnected, Headers
 from dws.apps.proxy.client import describe
+from dws.apps.proxy.read_limit import limit_reads
 from dws.apps.reply import UpstreamFailed
 from dws.httpd.forwarding import SAFE_METHODS, filter_response_headers
 
@@ -19,18 +20,21 @@ _CHECK_S: Final = 1.0
 
 
 async def relay_request(
-    session: aiohttp.ClientSession, method: str, url: URL, headers: Headers, receive: Receive, send: Send
-) -> None:
+    session: aiohttp.ClientSession, method: str, url: URL, headers: Headers, receive: Receive, send: Send,
+    part_size: Callable[[], int] | None = None,
+) -> None:  # fmt: skip
     first = await _next_request_part(receive)
     body = _streamed_body(first, receive) if first["more_body"] else first["body"] or None
     middlewares = () if body is None and method in SAFE_METHODS else (_without_retry,)
     async with session.request(
         method, url, headers=headers, data=body, allow_redirects=False, middlewares=middlewares
     ) as response:
-        await relay_response(response, send, "http.response")
+        await relay_response(response, send, "http.response", part_size)
 
 
-async def relay_response(response: aiohttp.ClientResponse, send: Send, kind: str) -> None:
+async def relay_response(
+    response: aiohttp.ClientResponse, send: Send, kind: str, part_size: Callable[[], int] | None = None
+) -> None:
     """Send the upstream's response to the visitor, as the ASGI messages `kind`.start and `kind`.body."""
     await send({"type": f"{kind}.start", "status": response.status, "headers": response_headers(response)})
     content = response.content
@@ -38,7 +42,10 @@ async def relay_response(response: aiohttp.ClientResponse, send: Send, kind: str
     # The first part may be empty. It then sends the headers at once, which an event stream needs.
     part = content.read_nowait()
     while not content.at_eof():
+        if part_size is not None:
+            limit_reads(response, part_size())
         await send({"type": f"{kind}.body", "body": part, "more_body": True})
+        del part  # The wait for the next part can be long.
         part = await _next_response_part(response)
     # A body without framing ends with its connection. aiohttp accepts even a reset as that end.
     is_framed = "content-length" in response.headers or "transfer-encoding" in response.headers
@@ -74,11 +81,11 @@ async def _next_request_part(receive: Receive) -> Message:
 
 
 async def _streamed_body(part: Message, receive: Receive) -> AsyncIterator[bytes]:
-    yield part["body"]
+    yield part.pop("body")
     while part["more_body"]:
         part = await _next_request_part(receive)
         if part["body"]:
-            yield part["body"]
+            yield part.pop("body")
 
 
 async def _without_retry(

@@ -8,7 +8,9 @@ Guarantees:
   - Any other request starts only when the router confirms it (AppGo). After that, it is sent elsewhere only
     if the process reports that it has not started the request.
   - Request and response bodies are streamed at the speed of the slower side.
-  - An open WebSocket does not count towards its process's request limit, and closes when the process is gone.
+  - Transfers and streams (dws/protocol/app_streams.py) do not count towards their process's request limit,
+    and end when the process is gone.
+  - A limit refuses a request only before an app has started it.
 """
 
 import asyncio
@@ -20,20 +22,28 @@ from math import inf
 from time import monotonic
 from typing import Any, Final, NamedTuple
 
-from dws.errors import BadRequest, DwsError, Unreachable
+from dws.errors import BadRequest, DwsError, TryAgain, Unreachable
 from dws.gateway.content import builtin_pages
 from dws.gateway.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
 from dws.http.app_proxy.dispatcher import ANY_GROUP, Dispatcher
+from dws.http.app_proxy.memory import STREAM_BYTES, AppMemory, PartSize
 from dws.http.app_proxy.translate import app_request, is_retryable
-from dws.http.app_proxy.upstream import WINDOW_BYTES, AppConnection
+from dws.http.app_proxy.upstream import AppConnection
 from dws.http.app_proxy.websocket_tunnel import Tunnel
 from dws.httpd.bodies import BodyLimits, BodyReader
+from dws.httpd.budget import Claim
 from dws.httpd.exchange import Exchange
 from dws.httpd.forwarding import filter_response_headers
 from dws.httpd.headers import TEXT_HEADERS, HttpError
 from dws.httpd.trusted_proxies import TrustedProxies
 from dws.httpd.writer import ClientGone
-from dws.protocol.limits import KIB
+from dws.protocol.app_streams import (
+    PART_MAX_BYTES,
+    PART_MIN_BYTES,
+    asks_for_stream,
+    can_reconnect,
+    is_event_stream,
+)
 from dws.protocol.messages import (
     AppBody,
     AppGo,
@@ -50,16 +60,16 @@ from dws.protocol.messages import (
     AppTaken,
     AppTold,
 )
+from dws.runtime.memory_budget import own_budget
 from dws.sdk.transport.leader_rpc import LeaderCalls
 from dws.tenancy.accounts import group_of
 from dws.tenancy.config import ClusterConfig
+from dws.tenancy.history import folder_of
 from dws.tenancy.records import AppGroups
 from patterns.pool import FULL, LOST, Effect, Fail, Pool, Probe, Send
 
 _log = logging.getLogger("dws.http.apps")
 
-#: The part size of request bodies. A smaller body is sent together with its request.
-_PART_BYTES: Final = 256 * KIB
 #: How long a request waits for a free app process, for example during a restart, before it gets 503.
 _QUEUE_TIMEOUT_S: Final = 10.0
 #: A busy process replies several times a second. A silent one is probed, and treated as lost if it stays
@@ -73,10 +83,6 @@ _POLL_MAX_S: Final = 0.5
 _APP_EXPIRY_S: Final = 600.0
 #: Requests older than this are monitored for a client disconnect.
 _WATCHED_AFTER_S: Final = 1.0
-#: Concurrent streamed responses; more get 503. Each buffers a few parts if the client is slower than the app.
-_STREAMS_MAX: Final = 512
-#: Concurrent WebSockets; more get 503. Most are idle and buffer nothing.
-_TUNNELS_MAX: Final = 4096
 #: The grace period for responses in progress at shutdown.
 _SHUTDOWN_GRACE_S: Final = 5.0
 #: Only a stalled request body times out here. The app decides how large a body may be.
@@ -86,10 +92,11 @@ _BODY_LIMITS: Final = BodyLimits(page_max_bytes=1 << 62)
 class _App:
     """A hosted web app: its URL prefix, such as `/shop/`, and the connections to its processes."""
 
-    def __init__(self, prefix: str) -> None:
+    def __init__(self, prefix: str, queued_max: int) -> None:
         self.prefix = prefix
+        self.bucket = folder_of(prefix)
         self.dispatcher: Dispatcher[_AppCall, AppConnection] = Dispatcher(
-            lambda: Pool(waiting_max=1024, probe_after_s=_PROBE_AFTER_S, lost_after_s=_LOST_AFTER_S)
+            lambda: Pool(queued_max, probe_after_s=_PROBE_AFTER_S, lost_after_s=_LOST_AFTER_S)
         )
         self.groups: AppGroups | None = None
         self.processes: dict[str, AppConnection] = {}
@@ -117,12 +124,14 @@ class _AppCall:
     """The state of one HTTP request that is being forwarded to an app.
 
     Two futures track the response: `waiting` yields its next part, and `answered` resolves at its end.
-    `unacked` holds the sizes of the request body parts that the app has not consumed yet.
+    `unacked` holds the sizes of the request body parts that the app has not consumed yet. `outcome` replaces
+    the next part once the app sends no more. The claims are the request's shares of the memory budgets.
     """
 
     __slots__ = (
-        "answered", "app", "began", "body", "deadline", "exchange", "group", "is_answered", "process",
-        "request", "unacked", "waiting", "watch", "window_open",
+        "answered", "app", "began", "body", "body_claim", "claim", "deadline", "exchange", "group",
+        "has_slot", "is_answered", "is_stream", "outcome", "process", "request", "stream_claim", "unacked",
+        "waiting", "watch", "window_open",
     )  # fmt: skip
 
     def __init__(
@@ -137,8 +146,13 @@ class _AppCall:
         self.began = monotonic()
         self.deadline = inf
         self.group = ANY_GROUP
-        self.is_answered = False
-        self.waiting: asyncio.Future[AppPart] | None = None
+        self.is_answered = self.is_stream = False
+        self.has_slot = True
+        self.claim: Claim | None = None
+        self.body_claim: Claim | None = None
+        self.stream_claim: Claim | None = None
+        self.outcome: AppPart | Exception | None = None
+        self.waiting: asyncio.Future[AppPart | Exception] | None = None
         self.unacked: deque[int] = deque()
         self.window_open: asyncio.Event | None = None
         self.watch: asyncio.Task[None] | None = None
@@ -150,7 +164,16 @@ class _AppCall:
     def is_with_app(self) -> bool:
         return self.process is not None
 
+    def drop_first_part(self) -> None:
+        """Free the start of the request body, once the request cannot be sent again."""
+        self.request.data = b""
+        if self.body_claim is not None:
+            self.body_claim.release()
+
     def settle(self) -> None:
+        for claim in (self.claim, self.body_claim, self.stream_claim):
+            if claim is not None:
+                claim.release()
         if not self.answered.done():
             self.answered.set_result(None)
 
@@ -159,10 +182,11 @@ class _AppCall:
         self.exchange.response_str(503, [*PAGE_HEADERS, RETRY_AFTER], builtin_pages.unavailable(reason))
         self.settle()
 
-    def abort(self, why: Exception) -> None:
+    def abort(self, outcome: AppPart | Exception) -> None:
         """Wake the tasks that wait for this request, because no more of its response will arrive."""
+        self.outcome = outcome
         if self.waiting is not None and not self.waiting.done():
-            self.waiting.set_exception(why)
+            self.waiting.set_result(outcome)
         if self.window_open is not None:
             self.window_open.set()
 
@@ -177,7 +201,7 @@ class AppRouter:
     def __init__(
         self, loop: asyncio.AbstractEventLoop, calls: LeaderCalls, balancer: str, own_origins: frozenset[str],
         reserve: Callable[[Collection[str]], None] = lambda prefixes: None,
-        proxies: TrustedProxies | None = None,
+        proxies: TrustedProxies | None = None, memory: AppMemory | None = None,
     ) -> None:  # fmt: skip
         self.are_known = False
         """True once the balancer has listed the apps. Until then no page is served: an app may own it."""
@@ -200,7 +224,8 @@ class AppRouter:
         """The requests in progress at app processes, keyed by the request ID used in app messages."""
         self._tunnels: dict[int, tuple[Tunnel, asyncio.Task[None]]] = {}
         self._number = 0
-        self._streams = 0
+        self._memory = memory or AppMemory(own_budget().apps_bytes)
+        self._is_ending = False
         self._timer: asyncio.TimerHandle | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._on_item: dict[type, Callable[[_AppCall, Any], None]] = {
@@ -283,7 +308,7 @@ class AppRouter:
             gone = [at for at, each in app.processes.items() if groups.get((app.prefix, at)) != each.group]
             for endpoint in gone if settled else ():
                 process = app.processes.pop(endpoint)
-                self._abort_tunnels(process)
+                self._abort_long_requests(process)
                 app.gone_at = now
                 self._apply(app, app.dispatcher.remove(process, now))
                 process.close()
@@ -301,7 +326,7 @@ class AppRouter:
 
     def _app_at(self, prefix: str) -> _App:
         if prefix not in self._apps:
-            self._apps[prefix] = _App(prefix)
+            self._apps[prefix] = _App(prefix, self._memory.queued_max)
             self._on_prefixes_changed()
         return self._apps[prefix]
 
@@ -342,6 +367,13 @@ class AppRouter:
         if hides_token:
             message.headers = [it for it in message.headers if it[0] != "authorization"]
         visit = _AppCall(route.app, request, message, answered)
+        try:
+            visit.claim = self._memory.admit(request, route.app.bucket)
+            if asks_for_stream(message):
+                visit.stream_claim = Claim(self._memory.streams, STREAM_BYTES, route.app.bucket)
+        except TryAgain as error:
+            visit.refuse(str(error))
+            return answered
         if is_retryable(visit.request):
             self._submit(visit)
         else:
@@ -351,8 +383,9 @@ class AppRouter:
     async def _with_body(self, visit: _AppCall) -> None:
         request = visit.request
         visit.body = body = BodyReader(visit.exchange, request.size, _BODY_LIMITS)
+        visit.body_claim = Claim(self._memory.buffers, 0, visit.app.bucket)
         try:
-            request.data = await self._read_first_part(body)
+            request.data = await self._read_first_part(body, visit.body_claim)
         except HttpError as error:
             visit.exchange.response_str(error.status, TEXT_HEADERS, f"{error.text}\n")
             visit.settle()
@@ -361,14 +394,15 @@ class AppRouter:
         request.hold = True
         self._submit(visit)
 
-    async def _read_first_part(self, body: BodyReader) -> bytes:
+    async def _read_first_part(self, body: BodyReader, claim: Claim) -> bytes:
         """Read the body bytes to forward with the request head: all of a small body, or the first part."""
         if body.is_complete:
             return b""
         # Buffer a small body completely, so that no app thread waits for a slow client.
-        if 0 < body.length <= _PART_BYTES:
+        is_small = 0 < body.length <= PART_MAX_BYTES
+        if is_small and (body.length <= PART_MIN_BYTES or claim.try_add(body.length)):
             return b"".join(await body.up_to(body.length - 1))
-        return await body.next()
+        return await body.next(PART_MIN_BYTES)
 
     def _submit(self, visit: _AppCall) -> None:
         app, now = visit.app, monotonic()
@@ -434,7 +468,7 @@ class AppRouter:
         for item in reply.items:
             visit = visits.get(item.call)
             # A process that was considered lost may resume after its requests were taken from it.
-            if visit is not None and visit.pool.worker_of(visit) is process:
+            if visit is not None and (not visit.has_slot or visit.pool.worker_of(visit) is process):
                 on_item[type(item)](visit, item)
             elif item.call in self._tunnels:
                 tunnel, _ = self._tunnels[item.call]
@@ -447,7 +481,7 @@ class AppRouter:
         process = app.processes.get(endpoint)
         if process is None:
             return
-        self._abort_tunnels(process)
+        self._abort_long_requests(process)
         if app.dispatcher.states(process) == {LOST}:
             return
         _log.warning("%s: %s", endpoint, why)
@@ -465,7 +499,13 @@ class AppRouter:
             self._open_tunnel(visit, head)
             return
         if head.more:
-            visit.pool.began(visit)
+            self._leave_slot(visit)
+            visit.is_stream = is_event_stream(head.headers)
+            if not visit.is_stream:
+                if visit.stream_claim is not None:
+                    visit.stream_claim.release()
+            elif not self._count_as_stream(visit) or self._is_ending:
+                self._end_stream(visit)
             self._begin_task(self._stream(visit, head))
             return
         self._end(visit)
@@ -480,17 +520,42 @@ class AppRouter:
             )
         visit.settle()
 
+    def _leave_slot(self, visit: _AppCall) -> None:
+        """Give the slot of a transfer or stream to the next request. The pool then no longer knows it."""
+        visit.has_slot = False
+        visit.drop_first_part()
+        self._apply(visit.app, visit.pool.ended(visit, monotonic()))
+
+    def _count_as_stream(self, visit: _AppCall) -> bool:
+        """Move a request to its site's budget for streams. Return False if that budget is used up."""
+        if visit.stream_claim is None:
+            visit.stream_claim = Claim(self._memory.streams, 0, visit.app.bucket)
+            if not visit.stream_claim.try_add(STREAM_BYTES):
+                return False
+        assert visit.claim is not None
+        visit.claim.release()
+        return True
+
+    def _end_stream(self, visit: _AppCall) -> None:
+        """End an event stream without an error, if its client can reconnect."""
+        if can_reconnect(visit.request):
+            self._leave(visit, AppPart(visit.request.call, b"", more=False))
+
     def _on_held(self, visit: _AppCall, _: AppHeld) -> None:
         visit.pool.began(visit)
         assert visit.process is not None
         visit.process.enqueue(AppGo(visit.request.call))
         if visit.request.more:
+            self._leave_slot(visit)
             self._begin_task(self._upload(visit))
 
     def _on_refused(self, visit: _AppCall, _: AppRefused) -> None:
+        if not visit.has_slot:
+            self._lose(visit)
+            return
         effects, failure = visit.pool.refused(visit, monotonic()), Fail(visit, LOST)
-        # The pool has given up, but the request never ran. Unless its body was streamed, it can still wait.
-        may_wait = failure in effects and visit.app.groups is not None and visit.window_open is None
+        # The pool has given up, but the request never ran, so it can still wait.
+        may_wait = failure in effects and visit.app.groups is not None
         self._apply(visit.app, [it for it in effects if not (may_wait and it == failure)])
         if may_wait:
             self._detach(visit)
@@ -504,6 +569,8 @@ class AppRouter:
     def _on_part(self, visit: _AppCall, part: AppPart) -> None:
         if visit.waiting is not None and not visit.waiting.done():
             visit.waiting.set_result(part)
+            if not part.more:
+                self._end(visit)
 
     def _end(self, visit: _AppCall) -> None:
         if visit.watch is not None:
@@ -535,15 +602,18 @@ class AppRouter:
         body, visit.window_open = visit.body, asyncio.Event()
         assert body is not None
         try:
-            while visit.is_with_app() and not body.is_complete:
-                part = await body.next()
-                while visit.is_with_app() and sum(visit.unacked) >= WINDOW_BYTES:
-                    visit.window_open.clear()
-                    await visit.window_open.wait()
-                process = visit.process
-                if process is not None:
-                    visit.unacked.append(len(part))
-                    process.enqueue_data(AppBody(visit.request.call, part, not body.is_complete))
+            with Claim(self._memory.buffers, 0, visit.app.bucket) as claim:
+                size = PartSize(claim)
+                while visit.is_with_app() and not body.is_complete:
+                    part = await body.next(size.size_bytes)
+                    if visit.process is not None:
+                        visit.unacked.append(len(part))
+                        visit.process.enqueue_data(AppBody(visit.request.call, part, not body.is_complete))
+                    while visit.is_with_app() and sum(visit.unacked) >= 2 * size.size_bytes:
+                        visit.window_open.clear()
+                        await visit.window_open.wait()
+                    size.moved(len(part))
+                    del part  # The wait for the next part can be long.
             await body.drain()
         except HttpError as error:
             if visit.process is not None:
@@ -553,57 +623,61 @@ class AppRouter:
                     visit.exchange.response_str(error.status, TEXT_HEADERS, f"{error.text}\n")
                     visit.settle()
 
-    def _request_part(self, visit: _AppCall) -> None:
-        visit.waiting = self._loop.create_future()
+    def _request_part(self, visit: _AppCall, max_bytes: int) -> asyncio.Future[AppPart | Exception]:
+        waiting = visit.waiting = self._loop.create_future()
         if visit.process is None:
-            visit.abort(Unreachable(f"lost the process of the app at {visit.app.prefix} during a response"))
+            waiting.set_result(visit.outcome)
         else:
-            visit.process.enqueue(AppNext(visit.request.call))
+            visit.process.enqueue(AppNext(visit.request.call, max_bytes))
+        return waiting
 
     async def _stream(self, visit: _AppCall, head: AppHead) -> None:
-        more = True
-        self._request_part(visit)
-
-        async def next_part() -> bytes:
-            nonlocal more
-            while more:
-                assert visit.waiting is not None
-                part = await visit.waiting
-                if part.broken:
-                    raise Unreachable(f"the app at {visit.app.prefix} aborted its response")
-                more = part.more
-                if more:
-                    # Request the next part while this one is being sent.
-                    self._request_part(visit)
-                if part.data:
-                    return part.data
-            return b""
-
-        headers = filter_response_headers(head.headers, keeps_length=True)
-        self._streams += 1
         try:
-            if self._streams > _STREAMS_MAX:
-                visit.refuse("This server is streaming too many app responses at once.")
-            else:
-                await visit.exchange.send_stream(head.status, headers, head.data, next_part)
+            with Claim(self._memory.buffers, 0, visit.app.bucket) as claim:
+                await self._relay_response(visit, head, PartSize(claim))
         except ClientGone:
             _log.debug("the client disconnected from the app at %s", visit.app.prefix)
         except DwsError as error:
             _log.warning("%s", error)
         finally:
-            self._streams -= 1
             visit.settle()
             if visit.process is not None:
-                if more:
-                    self._leave(visit)
-                else:
-                    self._end(visit)
+                self._leave(visit)
+
+    async def _relay_response(self, visit: _AppCall, head: AppHead, size: PartSize) -> None:
+        exchange = visit.exchange
+        stream = exchange.response_stream(
+            head.status, filter_response_headers(head.headers, keeps_length=True)
+        )
+        part: AppHead | AppPart = head
+        if any(name.lower() == "content-length" for name, _ in head.headers):
+            # Most files fit into the socket's buffer, so they start with large parts.
+            size.moved(PART_MAX_BYTES)
+        try:
+            while part.more:
+                # Only a fast visitor's next part is requested while this one is being sent.
+                is_fast = size.size_bytes > PART_MIN_BYTES
+                early = self._request_part(visit, size.size_bytes) if is_fast else None
+                await stream.send_bytes(part.data)
+                sent_bytes, part.data = len(part.data), b""
+                await exchange.connection.writer.drained()
+                # An event stream would keep the memory for large parts while it is idle.
+                if not visit.is_stream:
+                    size.moved(sent_bytes)
+                outcome = await (early or self._request_part(visit, size.size_bytes))
+                if isinstance(outcome, Exception):
+                    raise outcome
+                if outcome.broken:
+                    raise Unreachable(f"the app at {visit.app.prefix} aborted its response")
+                part = outcome
+            await stream.send_bytes(part.data)
+        except BaseException:
+            stream.abort()
+            raise
+        stream.end()
 
     def _open_tunnel(self, visit: _AppCall, head: AppHead) -> None:
-        if len(self._tunnels) >= _TUNNELS_MAX:
-            self._leave(visit)
-            visit.refuse(f"This server has reached its limit of {_TUNNELS_MAX:,} open WebSockets.")
-            return
+        self._count_as_stream(visit)
         assert visit.process is not None
         tunnel = Tunnel(visit.exchange, visit.process, head)
         self._end(visit)
@@ -619,10 +693,19 @@ class AppRouter:
         tunnel.close()
         visit.settle()
 
-    def _abort_tunnels(self, process: AppConnection) -> None:
+    def _abort_long_requests(self, process: AppConnection) -> None:
         for tunnel, task in self._tunnels.values():
             if tunnel.process is process:
                 task.cancel()
+        for visit in [it for it in self._visits.values() if it.process is process and not it.has_slot]:
+            self._lose(visit)
+
+    def _lose(self, visit: _AppCall) -> None:
+        """Fail a transfer or stream that its process will not finish."""
+        assert visit.process is not None
+        visit.process.enqueue(AppLeave(visit.request.call))
+        self._detach(visit)
+        self._failed(visit, LOST)
 
     async def _watch(self, visit: _AppCall) -> None:
         """Wait for the client to disconnect, then notify the app."""
@@ -633,10 +716,10 @@ class AppRouter:
             self._leave(visit)
         visit.settle()
 
-    def _leave(self, visit: _AppCall) -> None:
+    def _leave(self, visit: _AppCall, last_part: AppPart | None = None) -> None:
         process, call = visit.process, visit.request.call
         self._end(visit)
-        visit.abort(ClientGone())
+        visit.abort(last_part or ClientGone())
         if process is not None:
             process.enqueue(AppLeave(call))
 
@@ -652,7 +735,10 @@ class AppRouter:
             _log.error("internal error while forwarding a request to an app", exc_info=error)
 
     def ending(self) -> None:
-        """Begin shutdown: cancel app responses after a grace period, because some never end on their own."""
+        """Begin shutdown: end event streams now, and cancel other responses after a grace period."""
+        self._is_ending = True
+        for visit in [it for it in self._visits.values() if it.is_stream]:
+            self._end_stream(visit)
         self._loop.call_later(_SHUTDOWN_GRACE_S, self._cancel)
 
     def _cancel(self) -> None:
@@ -663,6 +749,7 @@ class AppRouter:
         if self._timer is not None:
             self._timer.cancel()
         # Cancelled tasks finish later, after the sockets are closed, and must not send anything then.
-        for process in {tunnel.process for tunnel, _ in self._tunnels.values()}:
-            process.close()
+        for app in self._apps.values():
+            for process in app.processes.values():
+                process.close()
         self._cancel()

@@ -17,8 +17,6 @@ from dws.sdk.transport.asyncio_rpc import LoopCalls
 
 AppItem = AppRequest | AppGo | AppBody | AppNext | AppLeave
 
-#: Flow control window: the request body bytes that may be sent before the app has consumed them.
-WINDOW_BYTES: Final = MIB
 #: A reply normally takes a fraction of this time, unless the process hangs or a message was lost.
 _REPLY_TIMEOUT_S: Final = 3.0
 #: A batch of this size is sent immediately, which keeps it below the frame size limit, headers included.

@@ -10,13 +10,17 @@ from collections import deque
 from contextlib import suppress
 from typing import Final
 
-from dws.http.app_proxy.upstream import WINDOW_BYTES, AppConnection
+from dws.http.app_proxy.upstream import AppConnection
 from dws.httpd.exchange import Exchange, Stream
 from dws.httpd.forwarding import filter_response_headers
 from dws.httpd.writer import ClientGone
+from dws.protocol.limits import KIB
 from dws.protocol.messages import AppBody, AppHead, AppLeave, AppNext, AppPart, AppTaken
 
 _log = logging.getLogger("dws.http.apps")
+
+#: The bytes that may be under way in each direction.
+_WINDOW_BYTES: Final = 64 * KIB
 
 
 class Tunnel:
@@ -63,7 +67,7 @@ class Tunnel:
                 self._unacked.append(len(data))
                 self._unacked_bytes += len(data)
                 self.process.enqueue_data(AppBody(self._head.call, data, more=True))
-                while self._unacked_bytes >= WINDOW_BYTES:
+                while self._unacked_bytes >= _WINDOW_BYTES:
                     self._window_open.clear()
                     await self._window_open.wait()
         self.process.enqueue(AppBody(self._head.call, b"", more=False))
@@ -73,7 +77,7 @@ class Tunnel:
         while part.more:
             # Request the next part while this one is being sent.
             self._next_part = asyncio.get_running_loop().create_future()
-            self.process.enqueue(AppNext(part.call))
+            self.process.enqueue(AppNext(part.call, _WINDOW_BYTES))
             await stream.send_bytes(part.data)
             part = await self._next_part
         await stream.send_bytes(part.data)

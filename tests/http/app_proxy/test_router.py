@@ -4,12 +4,14 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from time import monotonic
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from dws.errors import BadRequest, Unreachable
+from dws.http.app_proxy.memory import STREAM_BYTES, AppMemory
 from dws.http.app_proxy.router import AppRouter
+from dws.httpd.budget import Claim
 from dws.httpd.exchange import Stream
 from dws.protocol.limits import MIB
 from dws.protocol.messages import (
@@ -18,6 +20,7 @@ from dws.protocol.messages import (
     AppHead,
     AppHeld,
     AppLeave,
+    AppNext,
     AppRef,
     AppRefused,
     AppRequest,
@@ -87,7 +90,9 @@ class Visitor:
         self.method = method
         self.headers = {"host": "example.org", "content-length": str(len(body))}
         self.answers: list[tuple[int, bytes | str]] = []
-        self.is_received = True
+        self.stream = Mock(Stream)
+        self.connection = Mock(writer=AsyncMock())
+        self.is_received = self.is_readable = True
         self._parts = [body] if body else []
 
     def response_bytes(self, status: int, headers: Any, body: bytes) -> None:
@@ -97,7 +102,7 @@ class Visitor:
 
     def response_stream(self, status: int, headers: Any) -> Any:
         self.answers.append((status, "a stream"))
-        return Mock(Stream)
+        return self.stream
 
     def response_empty(self, status: int, headers: Any) -> None:
         self.answers.append((status, b""))
@@ -114,7 +119,9 @@ class Visitor:
 def play(test: Callable[[AppRouter, Calls], Awaitable[None]], *endpoints: str, room: int = 8) -> None:
     async def main() -> None:
         calls: Any = Calls()
-        front = AppRouter(asyncio.get_running_loop(), calls, "tcp://192.0.2.9:5600", frozenset())
+        front = AppRouter(
+            asyncio.get_running_loop(), calls, "tcp://192.0.2.9:5600", frozenset(), memory=AppMemory(16 * MIB)
+        )
         refs = [AppRef("/shop/", "shop:app", "shop", endpoint, room, False) for endpoint in endpoints]
         calls.table = AppsAre(1, refs)
         front.tick(0.0)
@@ -125,8 +132,9 @@ def play(test: Callable[[AppRouter, Calls], Awaitable[None]], *endpoints: str, r
     asyncio.run(main())
 
 
-def ask(front: AppRouter, method: str = "GET", body: bytes = b"") -> Visitor:
+def ask(front: AppRouter, method: str = "GET", body: bytes = b"", **headers: str) -> Visitor:
     visitor = Visitor(method, body)
+    visitor.headers |= headers
     route = front.route("", "/shop/cart")
     assert route is not None
     front.serve(visitor, route)
@@ -358,3 +366,46 @@ def test_generation_changes_when_a_prefix_is_added_or_removed() -> None:
     assert router.route("", "/shop/admin/a")[1:] == ("/shop/admin", "/a")
     assert reserve("/shop/admin/") > second
     assert router.route("", "/shop/a") is None
+
+
+async def open_event_stream(front: AppRouter, calls: Calls, method: str = "GET") -> tuple[Visitor, type]:
+    """Return the visitor of a new event stream, and the kind of the router's next item about it."""
+    visitor = ask(front, method)
+    [(_, request)] = await calls.until()
+    if request.hold:
+        await calls.say(ONE, AppHeld(request.call))
+        await calls.until()
+    await calls.say(ONE, AppHead(request.call, 200, [("Content-Type", "text/event-stream")], b"", True))
+    [(_, item)] = await calls.until()
+    return visitor, type(item)
+
+
+def test_full_stream_budget_refuses_only_requests_that_have_not_run() -> None:
+    async def test(front: AppRouter, calls: Calls) -> None:
+        others = Claim(front._memory.streams, 0, "shop")
+        while others.try_add(STREAM_BYTES):
+            pass
+        assert ask(front, accept="text/event-stream").answers[0][0] == 503
+        for method, expected in (("GET", AppLeave), ("POST", AppNext)):
+            visitor, item = await open_event_stream(front, calls, method)
+            assert (visitor.answers, item) == ([(200, "a stream")], expected)
+        assert Claim(front._memory.streams, 0, "blog").try_add(STREAM_BYTES)
+
+    play(test, ONE)
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_event_streams_end_with_the_gateway_or_process_and_free_their_memory(is_lost: bool) -> None:
+    async def test(front: AppRouter, calls: Calls) -> None:
+        visitors = [(await open_event_stream(front, calls))[0] for _ in range(3)]
+        if is_lost:
+            calls._talks[ONE].pop()(None, None)
+        else:
+            front.ending()
+        await asyncio.wait(front._tasks)
+        assert {(it.stream.abort.called, it.stream.end.called) for it in visitors} == {(is_lost, not is_lost)}
+        assert Claim(front._memory.streams).try_add(12 * MIB) and Claim(front._memory.buffers).try_add(
+            4 * MIB
+        )
+
+    play(test, ONE, room=1)
