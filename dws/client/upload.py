@@ -62,6 +62,8 @@ _TRIES_MAX: Final = 2
 #: A batch up to this size is sent directly to all its servers, even on a slow link.
 _DIRECT_BYTES: Final = 16 * KIB
 _RETRY_S: Final = 0.05
+#: While a stream has no bytes, the primary is told this often to keep those that it has.
+_KEEP_EVERY_S: Final = 1.0
 #: The maximum length of the `avoid` list in a Reserve request.
 _AVOID_MAX: Final = 64
 #: A server is penalized if it has not acknowledged a small batch for this long and others stored the batch
@@ -136,6 +138,7 @@ class PutBatch(BatchOperation):
         self._met_full = False
         self._met_unreachable = False
         self._has_read = False
+        self._keep_at = inf
 
     @property
     def names(self) -> Iterable[str]:
@@ -182,7 +185,23 @@ class PutBatch(BatchOperation):
             # Time spent waiting for a slow source does not count toward the idle timeout.
             self._has_read = False
             self._progress_at = now
-        return sends + super().tick(now)
+        return sends + self._keep_staged(now) + super().tick(now)
+
+    def wake_at(self) -> float:
+        return min(super().wake_at(), self._keep_at)
+
+    def _keep_staged(self, now: float) -> list[Send]:
+        """Return a Stage without data if one is due. It restarts the server's timeout for idle uploads."""
+        outbox, primary, is_due = self._outbox, self._primary, now >= self._keep_at
+        if outbox is None or primary is None or not (outbox.made and self.waits_for_caller):
+            self._keep_at = inf
+            return []
+        # Rounded, so that one timer serves all of a gateway's uploads.
+        self._keep_at = (now // _KEEP_EVERY_S + 1) * _KEEP_EVERY_S
+        if not is_due:
+            return []
+        request = Stage(self._batch, outbox.version, primary.incarnation, [])
+        return [Send(primary.number, request, ("kept", self._attempt, self._placement), _KEEP_EVERY_S, b"")]
 
     def is_balancer_request(self, kind: str) -> bool:
         return kind not in ("staged", "assembled", "kept", "unstaged", "committed", "backed")

@@ -25,7 +25,7 @@ from dws.client.spans import SpanSource
 from dws.client.upload import BatchResult, PutBatch
 from dws.errors import DwsError, OverBound
 from dws.protocol.extras import pack_extra
-from dws.protocol.limits import BATCH_MAX_BYTES, CHUNK_BYTES, SLOW_BYTES_S
+from dws.protocol.limits import BATCH_MAX_BYTES, CHUNK_BYTES, DEADLINE_MAX_S, SLOW_BYTES_S
 from dws.protocol.messages import Span
 from dws.sdk.inputs.sources import (
     BufferedSource,
@@ -46,8 +46,6 @@ Extra = Mapping[str, str] | Callable[[], Mapping[str, str]]
 OnStored = Callable[[list[PutItem], BatchResult], None]
 Source = bytes | Path | BinaryIO | SizedStream | AsyncIterable[bytes] | Span | Sequence[Span]
 
-#: Extra time for uploading a stream, whose speed depends on its sender.
-_STREAM_S: Final = 3600.0
 #: A download pauses when this many chunks are waiting for the reader.
 _READY_MAX: Final = 8
 
@@ -317,7 +315,8 @@ async def put_in_parts(
 
 def put_deadline(items: list[PutItem], timeout_s: float) -> float:
     limit_s = timeout_s + sum([item.size for item in items if item.size > 0]) / SLOW_BYTES_S
-    return time.monotonic() + limit_s + (0.0 if items[0].source.rereadable else _STREAM_S)
+    # The speed of a stream depends on its sender.
+    return time.monotonic() + (limit_s if items[0].source.rereadable else max(limit_s, DEADLINE_MAX_S))
 
 
 async def items_of(
