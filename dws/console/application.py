@@ -31,7 +31,8 @@ from dws.sdk.client import Client
 _log = logging.getLogger("dws.console")
 
 _API: Final = "/api/"
-_REQUESTS_MAX: Final = 256
+#: The requests whose credentials are being checked. They pile up only while the balancer does not answer.
+_UNVERIFIED_MAX: Final = 1000
 
 
 class Console:
@@ -42,7 +43,7 @@ class Console:
             client=client,
             watch=watch,
             authenticator=Authenticator(permission, watch),
-            uploads=UploadHandler(client, settings.name, permission=permission, send_error=send_error),
+            uploads=UploadHandler(client, settings.name, link.transfers, permission, send_error),
             links=links,
             sources=sources,
             downloads=Downloads(link, links, sources),
@@ -54,8 +55,8 @@ class Console:
         )
         self._assets = Assets()
         busy = "the console has too many requests in progress; retry later"
-        self._requests = SharedBudget(_REQUESTS_MAX, busy)
-        self._unverified = SharedBudget(_REQUESTS_MAX, busy)
+        self._transfers = link.transfers
+        self._unverified = SharedBudget(_UNVERIFIED_MAX, busy)
         self._services.monitoring.start()
 
     def ending(self) -> None:
@@ -95,7 +96,7 @@ class Console:
             request.operation = operation_name(request.method, path)
             with Claim(self._unverified, 1):
                 caller = await services.authenticator.caller_of(request)
-            with Claim(self._requests, 1, owner_of(caller.principal)):
+            with self._transfers.admit(request, owner_of(caller.principal)):
                 handler = handler_for(request.method, path)
                 if (document := await handler(Call(request, reader, caller, services))) is not None:
                     send_json(request, document)
@@ -103,7 +104,7 @@ class Console:
             raise HttpError(405, f"only the paths below {_API} accept this method", (("allow", "GET, HEAD"),))
         elif path.startswith(f"{LINKS}/"):
             request.operation = "link"
-            await request.connection.wait_for_slot()
+            await request.connection.wait_for_buffers()
             with Claim(self._unverified, 1):
                 download = await services.links.verified(request)
             await services.downloads.send(request, download)

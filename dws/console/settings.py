@@ -3,7 +3,6 @@
 from dws.errors import ConfigError
 from dws.gateway.settings import ProcessSettings
 from dws.protocol.addresses import is_loopback
-from dws.protocol.limits import MIB
 
 
 class ConsoleSettings(ProcessSettings, frozen=True, kw_only=True):
@@ -15,11 +14,11 @@ class ConsoleSettings(ProcessSettings, frozen=True, kw_only=True):
     """
 
     port: int = 9001
-    cache_bytes: int = 128 * MIB  # only for the read-ahead of downloads
     console_hosts: tuple[str, ...] = ()
     gateway_url: str = ""
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         if self.keys is None and not is_loopback(self.bind):
             raise ConfigError(
                 f"the console cannot listen on {self.bind}: on a cluster without keys it has no login, so it"

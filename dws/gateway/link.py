@@ -11,7 +11,9 @@ from dws.gateway.content.local_files import LocalFiles
 from dws.gateway.local_calls import LocalCalls
 from dws.gateway.settings import ProcessSettings
 from dws.gateway.sites.site_files import SiteFiles
+from dws.gateway.transfers.resources import Transfers
 from dws.primitives.cache import Cache
+from dws.runtime.heap import HeapTrimmer
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.transport.asyncio_runner import LoopRunner
 from dws.sdk.transport.balancer_watch import POLL_EVERY_S, BalancerWatch
@@ -34,7 +36,8 @@ class ClusterLink:
         leader = self.calls.balancers
         leader.watch = BalancerWatch(self.calls.context, leader.addresses, self.key, settings.data)
         self.balancers = leader.watch
-        self._poll_timer = self.loop.call_soon(self._poll_balancers)
+        self._heap = HeapTrimmer()
+        self._poll_timer = self.loop.call_soon(self._poll)
         self.runner = LoopRunner(self.calls, key=self.key)
         self.client = AsyncClient(self.runner)
         self.lookups = LookupBatcher(self.calls, self.balancer)
@@ -42,8 +45,9 @@ class ClusterLink:
         self.watch = ConfigWatch(self.calls, self.balancer, self.lookups)
         self.cache = Cache(settings.cache_bytes)
         self._local_files = LocalFiles(self.calls.data_directory)
-        self.fetcher = PageFetcher(self.runner, self.cache, self._local_files.read)
-        self.bodies = Bodies(self.cache, self.lookups, self.fetcher)
+        self.fetcher = PageFetcher(self.runner, self.cache)
+        self.transfers = Transfers(self.memory, settings.data, settings.processes)
+        self.bodies = Bodies(self.cache, self.lookups, self.fetcher, self._local_files, self.transfers)
         self.site_files = SiteFiles(self.cache, self.lookups, self.fetcher)
         self.key_use = KeyUseLog(self.client)
 
@@ -63,8 +67,10 @@ class ClusterLink:
         self._poll_timer.cancel()
         self.balancers.close()
         self._local_files.close()
+        self.transfers.close()
         self.runner.close()
 
-    def _poll_balancers(self) -> None:
-        self._poll_timer = self.loop.call_later(POLL_EVERY_S, self._poll_balancers)
-        self.balancers.poll(self.calls.cluster, time.monotonic())
+    def _poll(self) -> None:
+        self._poll_timer = self.loop.call_later(POLL_EVERY_S, self._poll)
+        self.balancers.poll(self.calls.cluster, now := time.monotonic())
+        self._heap.tick(now)

@@ -22,6 +22,7 @@ from dws.gateway.health import answer_health_check
 from dws.gateway.link import ClusterLink
 from dws.gateway.process import FrontEndApp
 from dws.gateway.settings import ProcessSettings
+from dws.http.app_proxy.memory import AppMemory
 from dws.http.app_proxy.reservations import AppReservations
 from dws.http.app_proxy.router import AppRouter
 from dws.http.deploys import DeployHandler
@@ -63,12 +64,13 @@ class Application(FrontEndApp):
         self.name = settings.name
         self.permission = link.permission(own_hosts)
         self.proxies = TrustedProxies(settings.access_log.proxies)
-        self._uploads = UploadHandler(link.client, self.name, permission=self.permission)
-        self._deploys = DeployHandler(link.client)
+        self._uploads = UploadHandler(link.client, self.name, link.transfers, self.permission)
+        self._deploys = DeployHandler(link.client, link.transfers)
         self._reservations = AppReservations(link.loop, link.client)
         self.apps = AppRouter(
-            link.loop, link.calls, link.balancer, own_hosts, self._reservations.reserve, self.proxies
-        )
+            link.loop, link.calls, link.balancer, own_hosts, self._reservations.reserve, self.proxies,
+            AppMemory(link.memory.apps_bytes, link.transfers.admit),
+        )  # fmt: skip
         self.apps.configure(link.watch.config)
         link.watch.listeners.append(self.apps.configure)
         self._key_mismatches = KeyMismatchLog(link.key)

@@ -7,7 +7,7 @@ allows. No state is kept, so any process can continue a deploy.
 """
 
 import re
-from collections.abc import AsyncIterator
+from contextlib import closing
 from typing import Final
 
 import msgspec
@@ -15,7 +15,9 @@ import msgspec
 from dws.deploy.http_client import ERROR_FIELD, REASON_FIELD
 from dws.deploy.store import STORE_MAX_BYTES, ReleaseStore, Step, StepResult
 from dws.errors import BadRequest, DwsError, OverBound
-from dws.httpd.bodies import BodyLimits, BodyReader
+from dws.gateway.transfers.resources import Transfers
+from dws.gateway.transfers.upload_buffer import UploadBuffer
+from dws.httpd.bodies import BodyReader
 from dws.httpd.budget import Claim, SharedBudget
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import NO_STORE, TEXT_HEADERS, HttpError
@@ -27,7 +29,9 @@ from dws.sdk.async_client import AsyncClient
 from dws.sdk.inputs.sources import SizedStream
 from dws.tenancy.history import folder_of
 
-_REQUESTS_MAX: Final = 16
+#: The steps that run at once, because each may load a site's list of files. Others wait for their turn.
+_STEPS_MAX: Final = 16
+_STEP_WAIT_S: Final = 20.0
 _STEP_MAX_BYTES: Final = STORE_MAX_BYTES + MIB
 _decoder: Final = msgspec.msgpack.Decoder(Step)
 
@@ -35,21 +39,24 @@ _decoder: Final = msgspec.msgpack.Decoder(Step)
 class DeployHandler:
     """The handler of deploy requests. Use it only on the event loop's thread."""
 
-    def __init__(self, client: AsyncClient) -> None:
+    def __init__(self, client: AsyncClient, transfers: Transfers | None = None) -> None:
         self._client = client
+        self._transfers = transfers or Transfers()
         busy = "the gateway has too many deploy requests in progress; retry later"
-        self._requests = SharedBudget(_REQUESTS_MAX, busy)
-        self._collected_bytes = SharedBudget(64 * MIB, busy)
+        self._steps = SharedBudget(_STEPS_MAX, busy)
 
     async def handle(self, request: Exchange, path: str, key_name: str = "") -> None:
         """Run one step of a deploy. `key_name` names the access key that authorized the request, if any."""
-        reader = BodyReader(request, -1, BodyLimits())
+        reader = BodyReader(request, -1, self._transfers.body_limits)
         try:
             site = checked_site(path.removeprefix(DEPLOY))
             # A step whose client has disconnected must not undo a release that was made since.
             store = ReleaseStore(self._client, site, is_wanted=request.is_awaited, key_name=key_name)
-            with Claim(self._requests, 1, folder_of(f"{site}/")) as claim:
-                result = await self._run_step(store, request, reader, claim.owner)
+            with self._transfers.admit(request, bucket := folder_of(f"{site}/")):
+                if request.method == "PUT":
+                    result = await self._store_file(store, request.query_string, reader, bucket)
+                else:
+                    result = await self._run_step(store, reader, bucket)
         except HttpError as error:
             status, failure = error.status, DwsError(error.text)
         except DwsError as error:
@@ -62,28 +69,27 @@ class DeployHandler:
         headers = [*TEXT_HEADERS, (ERROR_FIELD, failure.code), (REASON_FIELD, str(failure.reason))]
         request.response_str(status, headers, f"{failure}\n")
 
-    async def _run_step(
-        self, store: ReleaseStore, request: Exchange, reader: BodyReader, bucket: str
+    async def _store_file(
+        self, store: ReleaseStore, digest: str, reader: BodyReader, bucket: str
     ) -> StepResult:
-        if request.method == "PUT":
-            if not re.fullmatch("[0-9a-f]{64}", request.query_string):
-                raise BadRequest("the query string must be the file's BLAKE3 digest in hex")
-            await store.store_large(bytes.fromhex(request.query_string), SizedStream(_chunks(reader), -1))
-            while await reader.next():
-                # the file is already stored, but the client reads no response until it has sent the body
-                pass
-            return StepResult()
-        with Claim(self._collected_bytes, 0, bucket) as collected:
-            body = b"".join(await reader.up_to(_STEP_MAX_BYTES, collected.add))
-            if len(body) > _STEP_MAX_BYTES:
+        if not re.fullmatch("[0-9a-f]{64}", digest):
+            raise BadRequest("the query string must be the file's BLAKE3 digest in hex")
+        with closing(UploadBuffer(self._transfers, reader, bucket)) as buffer:
+            await store.store_large(bytes.fromhex(digest), SizedStream(await buffer.chunks(), -1))
+        while await reader.next():
+            # the file is already stored, but the client reads no response until it has sent the body
+            pass
+        return StepResult()
+
+    async def _run_step(self, store: ReleaseStore, reader: BodyReader, bucket: str) -> StepResult:
+        with closing(UploadBuffer(self._transfers, reader, bucket)) as buffer:
+            if (body := await buffer.whole(_STEP_MAX_BYTES)) is None:
                 raise OverBound(f"deploy step too large (limit: {_STEP_MAX_BYTES:,} bytes)")
-            try:
-                step = _decoder.decode(body)
-            except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-                raise BadRequest(f"the request body is not a valid `dws deploy` step: {error}") from None
-            return await store.take(step)
-
-
-async def _chunks(reader: BodyReader) -> AsyncIterator[bytes]:
-    while chunk := await reader.next():
-        yield chunk
+            with Claim(self._steps, 0, bucket) as turn:
+                await turn.wait_for(1, _STEP_WAIT_S)
+                try:
+                    step = _decoder.decode(body)
+                except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+                    raise BadRequest(f"the request body is not a valid `dws deploy` step: {error}") from None
+                del body  # the step has a copy
+                return await store.take(step)

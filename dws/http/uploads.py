@@ -12,7 +12,8 @@ If a client disconnects before the response, its write never undoes later writes
 
 import logging
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
+from contextlib import closing
 from typing import Final
 from urllib.parse import quote
 
@@ -22,14 +23,15 @@ from msgspec import Struct
 from dws.errors import Conflict, DwsError, TryAgain
 from dws.gateway.auth.permission import Permission
 from dws.gateway.content.conditional import etag_matches_page, etags_of, parse_http_date
+from dws.gateway.transfers.resources import Transfers
+from dws.gateway.transfers.upload_buffer import UploadBuffer
 from dws.httpd.bodies import BodyLimits, BodyReader, too_large
-from dws.httpd.budget import Claim, SharedBudget
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import NO_STORE, NOSNIFF, TEXT, HttpError
 from dws.httpd.request_fields import HeaderFields
 from dws.primitives.plurals import counted
 from dws.protocol.error_table import report_of
-from dws.protocol.limits import CHUNK_BYTES, CONTENT_TYPE_MAX, MIB, NAME_MAX_BYTES
+from dws.protocol.limits import CONTENT_TYPE_MAX, NAME_MAX_BYTES
 from dws.protocol.messages import ABSENT, ANY, Record
 from dws.protocol.names import is_content_type, site_name_error
 from dws.sdk.async_client import AsyncClient
@@ -44,24 +46,6 @@ _PUT_TIMEOUT_S: Final = 45.0
 _SKIP_STAT_S: Final = 1.0
 _RETRY_AFTER_S: Final = "2"
 _CONDITIONS: Final = ("if-match", "if-none-match", "if-unmodified-since")
-
-
-class UploadBounds(Struct, frozen=True, kw_only=True):
-    """Limits on concurrent uploads. A request that exceeds one gets 503 with Retry-After."""
-
-    calls: int = 1000
-    """The maximum number of requests waiting for the cluster, including those of disconnected clients."""
-
-    streams: int = 16
-    """The maximum number of concurrent uploads that are too large to buffer, and are streamed instead."""
-
-    wait_s: float = 5.0
-    """How long a large upload waits for one of the limited streaming slots before it gets 503."""
-
-    collected_bytes: int = 64 * MIB
-    """The maximum body bytes buffered in memory, across all requests."""
-
-    body: BodyLimits = BodyLimits()
 
 
 class _UploadRequest(Struct):
@@ -81,19 +65,15 @@ class UploadHandler:
         self,
         client: AsyncClient,
         name: str,
-        bounds: UploadBounds | None = None,
+        bounds: Transfers | None = None,
         permission: Permission | None = None,
         send_error: Callable[[Exchange, int, str, tuple[tuple[str, str], ...]], None] | None = None,
     ) -> None:
         self._send_error = send_error or _send_error
         self._client = client
         self._permission = permission or Permission()
-        self._bounds = bounds or UploadBounds()
-        self._busy_text = f"{name} has too many uploads in progress; try again later"
+        self._transfers = bounds or Transfers()
         self._ending_text = f"{name} is shutting down"
-        self._calls = SharedBudget(self._bounds.calls, self._busy_text)
-        self._collected_bytes = SharedBudget(self._bounds.collected_bytes, self._busy_text)
-        self._streams = SharedBudget(self._bounds.streams, self._busy_text)
         self._bodies: set[BodyReader] = set()
         self._is_ending = False
         self._skip_stat_until = 0.0
@@ -106,20 +86,21 @@ class UploadHandler:
 
     async def handle(self, request: Exchange, name: str = "") -> None:
         """Handle one PUT or DELETE. `name` is the page name, if it differs from the request path."""
-        reader = BodyReader(request, -1, self._bounds.body)
+        reader = BodyReader(request, -1, self._transfers.body_limits)
         headers: tuple[tuple[str, str], ...] = ()
         self._bodies.add(reader)
         try:
             if self._is_ending:
                 raise TryAgain(self._ending_text)
             self._permission.check_write(request, name or request.path)
-            head = _read_head(request, name or request.path, self._bounds.body)
+            head = _read_head(request, name or request.path, self._transfers.body_limits)
             reader.length = head.length
             try:
-                if request.method == "DELETE":
-                    await self._remove(head, request)
-                else:
-                    await self._put(head, reader, request)
+                with self._transfers.admit(request, folder_of(head.name)):
+                    if request.method == "DELETE":
+                        await self._remove(head, request)
+                    else:
+                        await self._put(head, reader, request)
             except Conflict:
                 raise _precondition_failed(head.name) from None
             return
@@ -137,8 +118,7 @@ class UploadHandler:
         self._send_error(request, status, text, headers)
 
     async def _visible(self, name: str) -> Record | None:
-        with Claim(self._calls, 1, folder_of(name)):
-            [stat] = await self._client.stat([name])
+        [stat] = await self._client.stat([name])
         return stat.record if stat is not None else None
 
     async def _condition(self, head: _UploadRequest) -> int:
@@ -169,13 +149,12 @@ class UploadHandler:
         if condition == ABSENT:
             # A page that is stored from now on has not been checked against the conditions.
             raise missing
-        with Claim(self._calls, 1, folder_of(head.name)):
-            result = await self._client.remove(
-                [head.name],
-                conditions={head.name: condition},
-                timeout_s=_PUT_TIMEOUT_S,
-                is_wanted=request.is_awaited,
-            )
+        result = await self._client.remove(
+            [head.name],
+            conditions={head.name: condition},
+            timeout_s=_PUT_TIMEOUT_S,
+            is_wanted=request.is_awaited,
+        )
         if not result.removed:
             raise missing
         request.response_empty(204, [NO_STORE])
@@ -183,18 +162,13 @@ class UploadHandler:
     async def _put(self, head: _UploadRequest, reader: BodyReader, request: Exchange) -> None:
         condition = await self._condition(head)
         digests: list[bytes] = []
-        await reader.wait_for_slot()
-        # Claim memory as bytes arrive, so that a large Content-Length alone cannot starve other requests.
-        with Claim(self._collected_bytes, 0, folder_of(head.name)) as collected:
-            first = b"".join(await reader.up_to(CHUNK_BYTES, collected.add))
-            if len(first) <= CHUNK_BYTES:
-                digests.append(blake3(first).digest())
-                copies, is_new = await self._store(head, first, condition, request)
+        with closing(UploadBuffer(self._transfers, reader, folder_of(head.name))) as buffer:
+            if isinstance(source := await buffer.source(), bytes):
+                digests.append(blake3(source).digest())
+                copies, is_new = await self._store(head, source, condition, request)
             else:
-                with Claim(self._streams, 0, collected.owner) as slot:
-                    await slot.wait_for_one(self._bounds.wait_s)
-                    stream = HashedStream(_chunks(first, reader), head.length, digests.append)
-                    copies, is_new = await self._store(head, stream, condition, request)
+                stream = HashedStream(source, head.length, digests.append)
+                copies, is_new = await self._store(head, stream, condition, request)
         headers = [NO_STORE, ("etag", f'"{digests[0].hex()}"'), ("content-location", head.url)]
         if not is_new:
             request.response_empty(204, headers)
@@ -212,24 +186,16 @@ class UploadHandler:
             # An older balancer does not report whether the page is new. Also, if the balancer is down, this
             # lookup fails sooner than a put would.
             is_new = await self._visible(head.name) is None
-        with Claim(self._calls, 1, folder_of(head.name)):
-            result = await self._client.put(
-                {head.name: body},
-                conditions=None if condition == ANY else {head.name: condition},
-                content_types={head.name: head.content_type},
-                timeout_s=_PUT_TIMEOUT_S,
-                is_wanted=request.is_awaited,
-            )
+        result = await self._client.put(
+            {head.name: body},
+            conditions=None if condition == ANY else {head.name: condition},
+            content_types={head.name: head.content_type},
+            timeout_s=_PUT_TIMEOUT_S,
+            is_wanted=request.is_awaited,
+        )
         if condition == ANY and result.new is not None:
             is_new, self._skip_stat_until = bool(result.new), time.monotonic() + _SKIP_STAT_S
         return result.copies, is_new
-
-
-async def _chunks(first: bytes, reader: BodyReader) -> AsyncIterator[bytes]:
-    """Yield `first`, then the rest of the request body."""
-    yield first
-    while chunk := await reader.next():
-        yield chunk
 
 
 def _send_error(request: Exchange, status: int, text: str, more: tuple[tuple[str, str], ...] = ()) -> None:

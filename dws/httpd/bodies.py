@@ -1,30 +1,27 @@
-"""Reading request bodies on demand, within time and size limits. A truncated body never looks complete."""
+"""Reading request bodies on demand, while they make progress. A truncated body never looks complete."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
+from math import inf
+from time import monotonic
 from typing import Final
 
 from msgspec import Struct
 
-from dws.httpd.exchange import Exchange
+from dws.httpd.exchange import BODY_READ_BYTES, Exchange
 from dws.httpd.headers import HttpError
 from dws.httpd.writer import ClientGone
-from dws.protocol.limits import KIB, MIB, PAGE_MAX_BYTES
+from dws.primitives.minimum_rate import PAUSE_MAX_S, MinimumRate
+from dws.protocol.limits import MIB, PAGE_MAX_BYTES
 
 _DRAIN_BYTES: Final = 16 * MIB
-_SMALL_BYTES: Final = 256 * KIB
+#: uvloop rounds a shorter delay down to zero.
+_WAIT_MIN_S: Final = 0.001
 
 
 class BodyLimits(Struct, frozen=True, kw_only=True):
-    idle_s: float = 20.0
+    idle_s: float = PAUSE_MAX_S
     """The longest wait for a client to send the next bytes of a request body."""
-
-    small_s: float = 60.0
-    """The time limit for receiving the first MiB of a request body."""
-
-    mib_s: float = 25.0
-    """The time limit for receiving each further MiB of a request body. It must be below the web servers' idle
-    timeout for uploads (`stage_idle_s`), because a streamed upload that they discard cannot be sent again."""
 
     drain_s: float = 2.0
     """How long the body of a rejected request is read and discarded before the error response is sent."""
@@ -43,17 +40,23 @@ class BodyReader:
         self.length = length
         self.received = 0
         self.ended = False
+        self.waited_s = 0.0
+        """The total time spent waiting for the client."""
         self._request = request
         self._chunks: AsyncIterator[bytes] | None = None
         self._bounds = bounds
-        self._waited_s = 0.0  # time spent waiting for the current MiB
-        self._mib = 0
-        self._limit: asyncio.Timeout | None = None  # set while waiting for the client
+        self._rate = MinimumRate(bounds.idle_s)
+        self._counted_bytes = 0
         self._interrupted: HttpError | None = None
 
     @property
     def is_begun(self) -> bool:
         return self._chunks is not None
+
+    @property
+    def has_arrived(self) -> bool:
+        """True if the rest of the body is in memory."""
+        return self._request.is_received
 
     @property
     def is_complete(self) -> bool:
@@ -62,27 +65,22 @@ class BodyReader:
     def interrupt(self, error: HttpError) -> None:
         """Cancel reading the request body: the pending read and later ones that must wait raise `error`."""
         self._interrupted = error
-        if self._limit is not None:
-            self._limit.reschedule(0.0)
+        self._request.wake_reader()
 
-    async def wait_for_slot(self) -> None:
-        """Let a large body wait for the earlier uploads of its connection. Raises HttpError."""
-        if self.is_begun or self._request.is_received or 0 <= self.length <= _SMALL_BYTES:
-            return
-        try:
-            await self._request.connection.wait_for_slot()
-        except ClientGone:
-            raise HttpError(400, "the request was cancelled before its body was read") from None
+    async def next(self, max_bytes: int = BODY_READ_BYTES) -> bytes:
+        """Return the next bytes, or b"" at the end. Raises HttpError if the body is cut off or too slow.
 
-    async def next(self) -> bytes:
-        """Return the next bytes, or b"" at the end. Raises HttpError if the body is cut off or too slow."""
+        `max_bytes` limits a read from the socket. Bytes that have arrived already are all returned.
+        """
         if self.ended:
             return b""
-        if self._chunks is None:
-            # This sends 100 Continue to a client that waits for it.
-            self._chunks = aiter(self._request)
-        # Most small bodies arrive together with their headers and need no timer.
-        chunk = await (anext(self._chunks, b"") if self._request.is_received else self._timed(self._chunks))
+        while not await self.wait(max_bytes):
+            pass
+        try:
+            chunk = await anext(self._begin(), b"")
+        except ClientGone:
+            expected = f" of the expected {self.length:,}" if self.length >= 0 else ""
+            raise HttpError(400, f"request body ended after {self.received:,} bytes{expected}") from None
         if not chunk:
             self.ended = True
             return b""
@@ -91,31 +89,41 @@ class BodyReader:
             raise too_large(self._bounds.page_max_bytes)
         return chunk
 
-    async def _timed(self, chunks: AsyncIterator[bytes]) -> bytes:
-        """Read the next chunk with a timeout. Only time spent waiting for the client counts."""
-        if self.received // MIB != self._mib:
-            self._mib = self.received // MIB
-            self._waited_s = 0.0
-        bounds = self._bounds
-        left_s = (bounds.mib_s if self._mib else bounds.small_s) - self._waited_s
-        loop = asyncio.get_running_loop()
-        began = loop.time()
+    async def wait(self, max_bytes: int, timeout_s: float = inf) -> bool:
+        """Wait at most `timeout_s`, and return True if `next` can return at once. Raises HttpError.
+
+        Only the time in this method counts against the client, so a busy server never makes it too slow.
+        """
+        request = self._request
+        self._begin()
+        if self._interrupted is not None and not request.is_received:
+            raise self._interrupted
+        if request.is_readable:
+            return True
+        self._count(0.0)
+        began, timeout_s = monotonic(), max(_WAIT_MIN_S, min(timeout_s, self._rate.left_s))
+        timer = asyncio.get_running_loop().call_later(timeout_s, request.wake_reader)
         try:
-            if self._interrupted is not None:
-                raise self._interrupted
-            async with asyncio.timeout(max(0.0, min(left_s, bounds.idle_s))) as self._limit:
-                chunk = await anext(chunks, b"")
-        except TimeoutError:
-            if self._interrupted is not None:
-                raise self._interrupted from None
-            raise HttpError(408, f"request body timed out after {self.received:,} bytes") from None
-        except ClientGone:
-            expected = f" of the expected {self.length:,}" if self.length >= 0 else ""
-            raise HttpError(400, f"request body ended after {self.received:,} bytes{expected}") from None
+            await request.wait_for_body(max_bytes)
         finally:
-            self._limit = None
-        self._waited_s += loop.time() - began
-        return chunk
+            timer.cancel()
+            is_moving = self._count(monotonic() - began)
+        if not (is_moving or request.is_received):
+            raise HttpError(408, f"request body timed out after {self.received:,} bytes")
+        return request.is_readable
+
+    def _begin(self) -> AsyncIterator[bytes]:
+        if self._chunks is None:
+            # This sends 100 Continue to a client that waits for it.
+            self._chunks = aiter(self._request)
+        return self._chunks
+
+    def _count(self, waited_s: float) -> bool:
+        """Count a wait and the new bytes. Return False if the client has fallen below the minimum rate."""
+        new_bytes = self._request.connection.uploaded_bytes(self._request) - self._counted_bytes
+        self._counted_bytes += new_bytes
+        self.waited_s += waited_s
+        return self._rate.update(waited_s, new_bytes)
 
     async def drain(self) -> None:
         """Read and discard the rest of a rejected request's body, within limits.
@@ -124,25 +132,18 @@ class BodyReader:
         """
         if self.ended or self._interrupted is not None:
             return
-        if self._chunks is None:
-            self._chunks = aiter(self._request)
         left_bytes = _DRAIN_BYTES
         try:
             async with asyncio.timeout(self._bounds.drain_s):
-                while left_bytes > 0 and (chunk := await anext(self._chunks, b"")):
+                while left_bytes > 0 and (chunk := await anext(self._begin(), b"")):
                     left_bytes -= len(chunk)
         except (TimeoutError, ClientGone):
             pass
         self.ended = True
 
-    async def up_to(self, size_bytes: int, keep: Callable[[int], None] = lambda size: None) -> list[bytes]:
-        """Return body chunks until the body ends or exceeds `size_bytes`. `keep` accounts for their memory.
-        """
+    async def up_to(self, size_bytes: int) -> list[bytes]:
+        """Return body chunks until the body ends or exceeds `size_bytes`."""
         parts = []
-        while self.received <= size_bytes and not self.is_complete:
-            chunk = await self.next()
-            if not chunk:
-                break
-            keep(len(chunk))
+        while self.received <= size_bytes and not self.is_complete and (chunk := await self.next(size_bytes)):
             parts.append(chunk)
         return parts

@@ -6,8 +6,9 @@ customer can have any number of those.
 """
 
 import asyncio
+from collections import deque
 from math import ceil
-from typing import Final, Self
+from typing import Final, NamedTuple, Self
 
 from dws.errors import TryAgain
 
@@ -15,16 +16,27 @@ from dws.errors import TryAgain
 _RESERVE_SHARE: Final = 1 / 4
 
 
+class _Wait(NamedTuple):
+    claim: "Claim"
+    amount: int
+    ended: asyncio.Event
+
+
 class SharedBudget:
     """An amount of a shared resource. `when_full` is the error message used when it runs out."""
 
     def __init__(self, amount: int, when_full: str) -> None:
         self.when_full = when_full
-        self.waiting: dict[Claim, asyncio.Event] = {}
-        """The claims that wait for one unit each, oldest first."""
+        self.amount = amount
+        self.waiting: dict[str, deque[_Wait]] = {}
+        """Each owner's waiting claims, oldest first."""
         self._free = amount  # negative while the reserve is in use
         self._reserve = amount // 2
         self._held: dict[str, int] = {}
+
+    @property
+    def used(self) -> int:
+        return self.amount - self._free
 
     def take(self, amount: int, owner: str) -> bool:
         """Take an amount for an owner, or return False if the owner may not have it now."""
@@ -40,9 +52,34 @@ class SharedBudget:
         if held := self._held.pop(owner) - amount:
             self._held[owner] = held
         if self.waiting:
-            for claim in sorted(self.waiting, key=lambda it: self._held.get(it.owner, 0)):
-                if claim.try_add(1):
-                    self.waiting.pop(claim).set()
+            self._serve()
+
+    def queue(self, wait: _Wait) -> None:
+        self.waiting.setdefault(wait.claim.owner, deque()).append(wait)
+        self._serve()
+
+    def withdraw(self, wait: _Wait) -> None:
+        """End a wait without serving it, unless it has ended already."""
+        if not wait.ended.is_set():
+            self._end(wait)
+            self._serve()
+
+    def _serve(self) -> None:
+        """Serve the waiting claims, beginning with the owner that would then hold the least."""
+        while self.waiting:
+            oldest = (waits[0] for waits in self.waiting.values())
+            wait = min(oldest, key=lambda it: self._held.get(it.claim.owner, 0) + it.amount)
+            if not wait.claim.try_add(wait.amount):
+                return
+            self._end(wait)
+
+    def _end(self, wait: _Wait) -> None:
+        # The owner moves to the back, so that owners with equal amounts take turns.
+        waits = self.waiting.pop(wait.claim.owner)
+        waits.remove(wait)
+        if waits:
+            self.waiting[wait.claim.owner] = waits
+        wait.ended.set()
 
 
 class Claim:
@@ -51,7 +88,7 @@ class Claim:
     def __init__(self, budget: SharedBudget, amount: int = 0, owner: str = "") -> None:
         self.owner = owner
         self._budget = budget
-        self._amount = 0
+        self.amount = 0
         self.add(amount)
 
     def add(self, amount: int) -> None:
@@ -59,27 +96,35 @@ class Claim:
             raise TryAgain(self._budget.when_full)
 
     def try_add(self, amount: int) -> bool:
-        if is_taken := self._budget.take(amount, self.owner):
-            self._amount += amount
+        if is_taken := not amount or self._budget.take(amount, self.owner):
+            self.amount += amount
         return is_taken
 
-    async def wait_for_one(self, timeout_s: float) -> None:
-        """Add one unit when it is free, or raise TryAgain. The owner that holds the least is served first."""
-        if self.try_add(1):
+    async def wait_for(self, amount: int, timeout_s: float) -> None:
+        """Add an amount when it is this claim's turn, or raise TryAgain. This needs no asyncio task."""
+        budget, wanted = self._budget, self.amount + amount
+        if not budget.waiting and self.try_add(amount):
             return
-        added = self._budget.waiting[self] = asyncio.Event()
+        budget.queue(wait := _Wait(self, amount, asyncio.Event()))
+        timer = asyncio.get_running_loop().call_later(timeout_s, budget.withdraw, wait)
         try:
-            async with asyncio.timeout(timeout_s):
-                await added.wait()
-        except TimeoutError:
-            raise TryAgain(self._budget.when_full) from None
+            await wait.ended.wait()
         finally:
-            self._budget.waiting.pop(self, None)
+            timer.cancel()
+            budget.withdraw(wait)
+        if self.amount < wanted:
+            raise TryAgain(budget.when_full)
+
+    def moved(self) -> "Claim":
+        """Return a new claim that has taken over this one's amount."""
+        other = Claim(self._budget, 0, self.owner)
+        other.amount, self.amount = self.amount, 0
+        return other
 
     def release(self) -> None:
-        if self._amount:
-            self._budget.give_back(self._amount, self.owner)
-            self._amount = 0
+        if self.amount:
+            amount, self.amount = self.amount, 0
+            self._budget.give_back(amount, self.owner)
 
     def __enter__(self) -> Self:
         return self

@@ -11,7 +11,7 @@ from typing import Final, Protocol, cast
 from dws.httpd.headers import HttpError
 from dws.httpd.http1 import Http1
 from dws.httpd.http2 import Http2
-from dws.httpd.interfaces import SLICE_BYTES, Dispatcher, HttpProtocol
+from dws.httpd.interfaces import READ_BYTES, SLICE_BYTES, Dispatcher, HttpProtocol
 from dws.httpd.tls import Tls
 from dws.httpd.writer import ResponseWriter
 from dws.protocol.limits import KIB
@@ -36,11 +36,12 @@ class Scheduler(Dispatcher, Protocol):
 
     tls: ssl.SSLContext | None
     connections: "set[Connection]"
+    read_buffer: memoryview
 
     def schedule(self, connection: "Connection") -> None: ...
 
 
-class Connection(asyncio.Protocol):
+class Connection(asyncio.BufferedProtocol):
     """The asyncio protocol for one client, given its socket descriptor and the client's host and port.
 
     Transport callbacks only buffer input. The scheduler in service.py does the remaining work, by calling
@@ -80,6 +81,15 @@ class Connection(asyncio.Protocol):
         self.stop_input()
         self.writer.discard()
         self._left.set()
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        """Limit the size of the next read. Otherwise each waiting upload would hold hundreds of KiB."""
+        if self.protocol is None:
+            return self.service.read_buffer
+        return self.service.read_buffer[: self.protocol.room_bytes() or READ_BYTES]
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self.data_received(self.service.read_buffer[:nbytes].tobytes())
 
     def data_received(self, data: bytes) -> None:
         # A TLS client can keep sending after its close_notify. OpenSSL would buffer those bytes forever.
@@ -174,7 +184,7 @@ class Connection(asyncio.Protocol):
         if writer.waiting_bytes:
             self.active_at = self.service.now
             writer.flush()
-        if protocol is not None and protocol.unparsed:
+        if protocol is not None and not protocol.room_bytes():
             self._pause(True)
         elif self._is_paused:
             self._pause(False)
@@ -189,9 +199,10 @@ class Connection(asyncio.Protocol):
         """Close the connection if the client has exceeded a timeout."""
         if self._transport.is_closing():
             return
-        if self.writer.is_blocked:
-            if self.writer.is_stalled(now):
-                self.abort()
+        if self.writer.is_stalled(now):
+            self.abort()
+        elif self.writer.is_blocked:
+            return
         elif self._is_lingering:
             if now - self.active_at > (_SHUTDOWN_LINGER_S if self._is_ending else LINGER_S):
                 self.abort()

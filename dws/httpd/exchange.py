@@ -23,11 +23,14 @@ from dws.httpd.headers import (
 )
 from dws.httpd.request_fields import HeaderFields, KnownFields, RawFields, header_fields, text_of
 from dws.httpd.tls import Tls
-from dws.httpd.writer import ClientGone, FileRange, FileSlices
+from dws.httpd.writer import ClientGone, ContentRange, FileRange, FileSlices, LazyRange
+from dws.protocol.limits import KIB
 
 _log = logging.getLogger("dws.http.exchange")
 
 CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
+#: The size of one read for a handler that waits for a body, unless it asks for another.
+BODY_READ_BYTES: Final = 256 * KIB
 
 
 class ServerContext(Protocol):
@@ -42,7 +45,7 @@ class ServerContext(Protocol):
 class Output(Protocol):
     """The queue of a response's bytes. `ResponseWriter` describes the methods."""
 
-    def add(self, part: bytes | memoryview | FileRange) -> None: ...
+    def add(self, part: bytes | memoryview | LazyRange) -> None: ...
     async def wait_writable(self) -> None: ...
     async def drained(self) -> None: ...
 
@@ -75,11 +78,11 @@ class Channel(Protocol):
     def truncate(self, exchange: "Exchange", *, has_length: bool) -> None:
         """End an unfinished response in a way that the client cannot take for a complete one."""
 
-    async def wait_for_slot(self) -> None:
-        """Wait until few enough transfers of this connection use a scarce resource. Raises ClientGone."""
+    def uploaded_bytes(self, exchange: "Exchange") -> int:
+        """Return the body bytes received for this request, and for others that share its connection now."""
 
     async def wait_for_buffers(self) -> None:
-        """Wait until the response may buffer megabytes, which few per connection may. Raises ClientGone."""
+        """Wait until a large download may start, which few per connection may. Raises ClientGone."""
 
 
 class Exchange(Struct, eq=False):
@@ -95,6 +98,7 @@ class Exchange(Struct, eq=False):
         extra_lines: Serialized headers that the application wants in the response, whatever that will be.
         operation: The kind of request, for metrics. The application sets it.
         status: The response's status, or 0 until the response begins.
+        wanted_bytes: How much of the body the handler is waiting for.
         sent_bytes: The bytes of the response body that were queued so far, except those sent from files.
     """
 
@@ -117,6 +121,7 @@ class Exchange(Struct, eq=False):
     operation: str = ""
     status: int = 0
     received_bytes: int = 0
+    wanted_bytes: int = 0
     sent_bytes: int = 0
     _headers: HeaderFields | None = None
     _is_broken: bool = False
@@ -166,16 +171,30 @@ class Exchange(Struct, eq=False):
 
     async def __anext__(self) -> bytes:
         """Return the body bytes received since the last call. Raises ClientGone if the body is truncated."""
-        while not self.unread:
-            if self.is_received:
-                raise StopAsyncIteration
-            if self._is_broken:
-                raise ClientGone
-            self._arrived = asyncio.Event()
-            await self._arrived.wait()
+        while not self.is_readable:
+            await self.wait_for_body(BODY_READ_BYTES)
+        if not self.unread:
+            raise StopAsyncIteration if self.is_received else ClientGone
         part, self.unread = bytes(self.unread), b""
         self.connection.wake()
         return part
+
+    @property
+    def is_readable(self) -> bool:
+        """True if reading the body would not wait."""
+        return bool(self.unread) or self.is_received or self._is_broken
+
+    async def wait_for_body(self, max_bytes: int) -> None:
+        """Let the connection read about `max_bytes` at once, and wait for any of them or `wake_reader`."""
+        self.wanted_bytes, self._arrived = max_bytes, asyncio.Event()
+        try:
+            await self._arrived.wait()
+        finally:
+            self.wanted_bytes = 0
+
+    def wake_reader(self) -> None:
+        if self._arrived is not None:
+            self._arrived.set()
 
     def add_body(self, part: bytes) -> None:
         self.received_bytes += len(part)
@@ -186,18 +205,15 @@ class Exchange(Struct, eq=False):
             if isinstance(self.unread, bytes):
                 self.unread = bytearray(self.unread)
             self.unread += part
-        if self._arrived is not None:
-            self._arrived.set()
+        self.wake_reader()
 
     def end_body(self) -> None:
         self.is_received = True
-        if self._arrived is not None:
-            self._arrived.set()
+        self.wake_reader()
 
     def break_body(self) -> None:
         self._is_broken = True
-        if self._arrived is not None:
-            self._arrived.set()
+        self.wake_reader()
 
     def response_empty(self, status: int, headers: Headers) -> None:
         self.response_bytes(status, headers, b"")
@@ -336,6 +352,21 @@ class Stream:
         if part:
             self._exchange.sent_bytes += len(part)
             connection.write(b"%x\r\n%b\r\n" % (len(part), bytes(part)) if self._is_chunked else part)
+
+    async def send_range(self, part: ContentRange) -> None:
+        """Send a part of a body of declared length, and wait until it is sent. Raises ClientGone."""
+        assert self._left_bytes is not None and len(part) <= self._left_bytes
+        if not self._exchange.is_answered:
+            self._left_bytes -= len(part)
+            self._exchange.sent_bytes += len(part)
+            self._connection.writer.add(part)
+            self._connection.wake()
+            if not self._left_bytes:
+                # HTTP/2 can then mark the last frame, and needs no further window for an empty one.
+                self.end()
+            await self._connection.writer.drained()
+        if len(part):
+            raise ClientGone
 
     def end(self) -> None:
         self._finish(is_complete=not self._left_bytes)

@@ -9,13 +9,10 @@ from itertools import pairwise
 from typing import Final
 
 from dws.httpd.exchange import CONTINUE, Exchange
-from dws.httpd.interfaces import IDLE_S, SLICE_BYTES, ClientConnection
+from dws.httpd.interfaces import IDLE_S, READ_BYTES, SLICE_BYTES, ClientConnection
 from dws.httpd.parser import RequestParser
 from dws.httpd.writer import PIECE_BYTES
-from dws.protocol.limits import KIB
 
-#: Parsing pauses while this much of a request body is buffered. It is the size of one read in uvloop.
-_UNREAD_MAX_BYTES: Final = 250 * KIB
 #: The slices and requests that one connection may process before it yields to the others.
 _TURN_STEPS: Final = range(64)
 
@@ -64,8 +61,8 @@ class Http1:
         self.writer.add(data)
         self._connection.wake()
 
-    async def wait_for_slot(self) -> None:
-        """Return at once, because the connection has only one request at a time."""
+    def uploaded_bytes(self, exchange: Exchange) -> int:
+        return exchange.received_bytes
 
     async def wait_for_buffers(self) -> None:
         """Return at once, because the connection has only one response at a time."""
@@ -90,11 +87,18 @@ class Http1:
 
     # -- called by the connection --------------------------------------------------------------------
 
+    def room_bytes(self) -> int:
+        if self.unparsed:
+            return 0
+        if (current := self._current) is None or current.is_received:
+            return READ_BYTES
+        return 0 if _is_full(current) else max(READ_BYTES, current.wanted_bytes)
+
     def receive(self, data: bytes) -> None:
         if len(data) > SLICE_BYTES:
             # Bytes that are known to belong to a body contain no requests, so they need no slicing.
             body_bytes = self.parser.body_left_bytes - sum(map(len, self.unparsed))
-            first_bytes = max(SLICE_BYTES, min(body_bytes, _UNREAD_MAX_BYTES))
+            first_bytes = max(SLICE_BYTES, body_bytes)
             starts = [0, *range(first_bytes, len(data), SLICE_BYTES), len(data)]
             self.unparsed.extend(data[start:end] for start, end in pairwise(starts))
         else:
@@ -125,7 +129,7 @@ class Http1:
                     current.keep_alive = False
                 self.service.begin(current)
             elif self.unparsed:
-                if current is not None and len(current.unread) >= _UNREAD_MAX_BYTES:
+                if current is not None and _is_full(current):
                     return
                 self.parser.feed(self.unparsed.popleft())
             else:
@@ -161,3 +165,8 @@ class Http1:
         self.parser.end()
         self.parser.requests.clear()
         self.unparsed.clear()
+
+
+def _is_full(exchange: Exchange) -> bool:
+    """Return True if the handler must take the buffered part of the body before more is read."""
+    return len(exchange.unread) >= max(READ_BYTES, exchange.wanted_bytes)

@@ -9,11 +9,11 @@ from collections import deque
 from typing import Final
 
 from dws.httpd.budget import Claim
-from dws.httpd.exchange import CONTINUE, Exchange
+from dws.httpd.exchange import BODY_READ_BYTES, CONTINUE, Exchange
 from dws.httpd.frame_budget import FrameBudget
 from dws.httpd.http2_messages import exchange_of, response_fields
 from dws.httpd.http2_stream import Http2Stream
-from dws.httpd.interfaces import IDLE_S, SLICE_BYTES, ClientConnection
+from dws.httpd.interfaces import IDLE_S, READ_BYTES, SLICE_BYTES, ClientConnection
 from dws.httpd.nghttp2.session import (
     INITIAL_WINDOW_BYTES,
     BodyEnded,
@@ -25,6 +25,7 @@ from dws.httpd.nghttp2.session import (
     StreamClosed,
 )
 from dws.httpd.writer import PIECE_BYTES, STALLED_S
+from dws.primitives.minimum_rate import MinimumRate
 from dws.protocol.limits import KIB, MIB
 
 _log = logging.getLogger("dws.http.http2")
@@ -44,12 +45,10 @@ _WRITES_AT_ONCE: Final = 8
 _TURNS_PER_WRITE: Final = 128
 #: The events of one client that are handled before the connection yields to the others.
 _EVENTS_AT_ONCE: Final = 64
-#: The receive window that a connection's uploads share. Each gets a quarter of what is left.
-UPLOAD_WINDOWS_BYTES: Final = 16 * MIB
-#: The responses of one connection that can always hold large buffers at once.
+#: The most that an upload's receive window grows by. It fills 300 Mbit/s at a round trip of 100 ms.
+UPLOAD_WINDOW_BYTES: Final = 4 * MIB
+#: The large downloads of one connection that can always run at once.
 BUFFERING_STREAMS: Final = 8
-#: The large uploads and share links of one connection that run at once. A hundred would exceed their limits.
-_SLOTS: Final = 8
 
 
 class Http2:
@@ -57,6 +56,7 @@ class Http2:
 
     def __init__(self, connection: ClientConnection) -> None:
         self.connection = connection
+        self.uploaded_bytes = 0
         self.unparsed: deque[bytes] = deque()
         self._service = service = connection.service
         self._session = Session()
@@ -69,12 +69,13 @@ class Http2:
         self._blocked: dict[int, None] = {}
         #: The streams that hold or wait for large buffers, in order.
         self._buffering: dict[Http2Stream, Claim] = {}
-        #: The streams that hold or wait for a slot, in order.
-        self._slot_queue: list[Http2Stream] = []
         #: The streams whose response ended before their request, and when to reset them.
         self._answered_early: dict[int, float] = {}
-        self._spare_window_bytes = UPLOAD_WINDOWS_BYTES
-        self._sent_at = service.now
+        #: How much the receive window of each upload was enlarged.
+        self._upload_windows: dict[int, Claim] = {}
+        #: The rate at which the client opens its windows, and the body bytes sent since the last tick.
+        self._rate = MinimumRate()
+        self._ticked_at, self._sent_bytes = service.now, 0
         self._idle_deadline = service.now + IDLE_S
         self._announcement_deadline: float | None = None
         self._is_ending = False
@@ -85,12 +86,6 @@ class Http2:
         if not stream.is_closed:
             self._ready[stream.id] = None
             self.connection.wake()
-
-    def request_slot(self, stream: Http2Stream) -> bool:
-        """Queue a stream for a slot, which it keeps until it closes. Return True if it has the slot."""
-        if stream not in self._slot_queue:
-            self._slot_queue.append(stream)
-        return stream in self._slot_queue[:_SLOTS]
 
     def request_buffers(self, stream: Http2Stream) -> None:
         self._buffering[stream] = Claim(self._service.spare_buffers)
@@ -106,6 +101,11 @@ class Http2:
                 stream.allow_buffers()
 
     # -- input ---------------------------------------------------------------------------------------
+
+    def room_bytes(self) -> int:
+        if self.unparsed:
+            return 0
+        return BODY_READ_BYTES if self._upload_windows else READ_BYTES
 
     def receive(self, data: bytes) -> None:
         self.unparsed.extend(data[start : start + SLICE_BYTES] for start in range(0, len(data), SLICE_BYTES))
@@ -148,6 +148,7 @@ class Http2:
             elif event.stream_id in self._open:
                 stream, exchange = self._open[event.stream_id]
                 if isinstance(event, DataReceived):
+                    self.uploaded_bytes += len(event.data)
                     exchange.add_body(event.data)
                 elif isinstance(event, BodyEnded):
                     exchange.end_body()
@@ -160,11 +161,14 @@ class Http2:
         read_bytes = exchange.received_bytes - len(exchange.unread)
         if read_bytes == stream.consumed_bytes:
             return
-        if not stream.consumed_bytes:
-            # Only an upload that a handler has accepted gets a window that can fill a long, fast link.
-            stream.extra_window_bytes = self._spare_window_bytes // 4
-            self._spare_window_bytes -= stream.extra_window_bytes
-            self._session.set_receive_window(stream.id, INITIAL_WINDOW_BYTES + stream.extra_window_bytes)
+        if (window := self._upload_windows.get(stream.id)) is None:
+            window = Claim(self._service.upload_windows, 0, self.connection.host)
+            self._upload_windows[stream.id] = window
+        # A window cannot be taken back, so it grows only to what the handler reads within a second.
+        stream.recent_bytes += read_bytes - stream.consumed_bytes
+        growth_bytes = min(UPLOAD_WINDOW_BYTES, stream.recent_bytes) - window.amount
+        if growth_bytes > 0 and window.try_add(growth_bytes):
+            self._session.set_receive_window(stream.id, INITIAL_WINDOW_BYTES + window.amount)
         self._session.consume(stream.id, read_bytes - stream.consumed_bytes)
         stream.consumed_bytes = read_bytes
 
@@ -237,7 +241,8 @@ class Http2:
         is_last = is_complete and not stream.waiting_bytes
         self._session.send_data(stream.id, piece, is_last=is_last)
         self._budget.credit_data(len(piece), is_whole_part=len(piece) < max_bytes)
-        self._sent_at = stream.active_at = self._service.now
+        self._sent_bytes += len(piece)
+        stream.active_at = self._service.now
         if is_last:
             self._complete(stream, exchange)
         elif stream.waiting_bytes or stream.is_truncated:
@@ -277,12 +282,9 @@ class Http2:
         del self._open[stream.id]
         self._ready.pop(stream.id, None)
         self._blocked.pop(stream.id, None)
-        self._spare_window_bytes += stream.extra_window_bytes
+        if stream.id in self._upload_windows:
+            self._upload_windows.pop(stream.id).release()
         self._idle_deadline = self._service.now + KEEP_ALIVE_S
-        if stream in self._slot_queue:
-            self._slot_queue.remove(stream)
-            if len(self._slot_queue) >= _SLOTS:
-                self._slot_queue[_SLOTS - 1].offer_slot()
         if stream in self._buffering:
             self._buffering.pop(stream).release()
             self._grant_buffers()
@@ -299,18 +301,21 @@ class Http2:
             self.connection.wake()
         if not self._open and now > self._idle_deadline:
             self._terminate(ErrorCode.NO_ERROR)
+        is_too_slow = not self._rate.update(now - self._ticked_at, self._sent_bytes)
+        self._ticked_at, self._sent_bytes = now, 0
         for stream, exchange in list(self._open.values()):
+            stream.recent_bytes = 0
             if stream.id not in self._blocked:
                 stream.active_at = now
-            elif self._is_stalled(stream, now):
+            elif is_too_slow or self._is_stalled(stream, now):
                 self._reset(stream, exchange, ErrorCode.CANCEL)
                 self.connection.wake()
+        if not self._blocked:
+            self._rate = MinimumRate()
 
     def _is_stalled(self, stream: Http2Stream, now: float) -> bool:
-        if now - stream.active_at < STALLED_S:
-            return False
         # On a slow link, a stream can wait long for its share of the connection's window.
-        return not self._session.stream_window_bytes(stream.id) or now - self._sent_at >= STALLED_S
+        return now - stream.active_at >= STALLED_S and not self._session.stream_window_bytes(stream.id)
 
     def end(self) -> None:
         if not self._is_ending:

@@ -8,16 +8,16 @@ from dws.httpd.exchange import Exchange
 from dws.httpd.http2_messages import response_fields
 from dws.httpd.interfaces import ClientConnection
 from dws.httpd.nghttp2.session import PackedFields
-from dws.httpd.writer import PIECE_BYTES, ClientGone, FileRange
+from dws.httpd.writer import PIECE_BYTES, ClientGone, LazyRange
 
 
 class StreamOwner(Protocol):
     """The interface that a stream needs from the `Http2` of its connection."""
 
     connection: ClientConnection
+    uploaded_bytes: int
 
     def wake(self, stream: "Http2Stream") -> None: ...
-    def request_slot(self, stream: "Http2Stream") -> bool: ...
     def request_buffers(self, stream: "Http2Stream") -> None: ...
 
 
@@ -31,14 +31,14 @@ class Http2Stream:
         is_closed: True once nothing more can be sent.
         may_buffer: True once `wait_for_buffers` may return.
         consumed_bytes: The bytes of the request body for which the client's window was reopened.
-        extra_window_bytes: How much the receive window was enlarged.
+        recent_bytes: How many of those were consumed since the last tick.
         active_at: When the stream last sent bytes, or had none to send.
     """
 
     # Most streams never change most of these, so class attributes save time per request.
     is_continue_due = is_truncated = is_closed = may_buffer = False
     head: list[PackedFields] | None = None
-    waiting_bytes = consumed_bytes = extra_window_bytes = 0
+    waiting_bytes = consumed_bytes = recent_bytes = 0
     _is_cancelled = False
     _left: asyncio.Event | None = None
     _changed: asyncio.Event | None = None
@@ -50,7 +50,7 @@ class Http2Stream:
         self.host, self.port = connection.host, connection.port
         self.active_at = connection.service.now
         self._owner = owner
-        self._waiting: deque[bytes | memoryview | FileRange] = deque()
+        self._waiting: deque[bytes | memoryview | LazyRange] = deque()
 
     # -- called by its exchange and the handler ------------------------------------------------------
 
@@ -81,8 +81,8 @@ class Http2Stream:
             self.head.append(response_fields(exchange.extra_lines))
         self.write(body)
 
-    def add(self, part: bytes | memoryview | FileRange) -> None:
-        if isinstance(part, FileRange):
+    def add(self, part: bytes | memoryview | LazyRange) -> None:
+        if isinstance(part, LazyRange):
             # The limit on connections allows for one open file each, and not for one per stream.
             part.close()
         if size_bytes := len(part):
@@ -107,11 +107,9 @@ class Http2Stream:
         self._discard()
         self.wake()
 
-    async def wait_for_slot(self) -> None:
-        while not (self.is_closed or self._owner.request_slot(self)):
-            await self._change()
-        if self.is_closed:
-            raise ClientGone
+    def uploaded_bytes(self, exchange: Exchange) -> int:
+        # Browsers send their uploads one after the other, so a stream can be silent for minutes.
+        return self._owner.uploaded_bytes
 
     async def wait_for_buffers(self) -> None:
         if not (self.may_buffer or self.is_closed):
@@ -137,7 +135,7 @@ class Http2Stream:
         """Dequeue the next bytes of the body, of which there must be some. Raises OSError."""
         part = self._waiting.popleft()
         piece: bytes | memoryview
-        if isinstance(part, FileRange):
+        if isinstance(part, LazyRange):
             try:
                 piece = part.read(max_bytes)
             finally:
@@ -153,9 +151,6 @@ class Http2Stream:
         if self.waiting_bytes < PIECE_BYTES:
             self._notify()
         return piece
-
-    def offer_slot(self) -> None:
-        self._notify()
 
     def allow_buffers(self) -> None:
         self.may_buffer = True

@@ -1,6 +1,5 @@
 """The interfaces between the scheduler, a connection, and the version of HTTP that the connection speaks."""
 
-from collections import deque
 from typing import Final, Protocol
 
 from dws.httpd.budget import SharedBudget
@@ -14,6 +13,8 @@ from dws.protocol.limits import KIB
 IDLE_S: Final = 10.0
 #: Input is parsed in slices of this size, which limits the number of requests that one step can queue.
 SLICE_BYTES: Final = 16 * KIB
+#: The size of one read from a socket, unless a handler waits for more.
+READ_BYTES: Final = 2 * SLICE_BYTES
 
 
 class Dispatcher(ServerContext, Protocol):
@@ -21,6 +22,7 @@ class Dispatcher(ServerContext, Protocol):
 
     now: float
     spare_buffers: SharedBudget
+    upload_windows: SharedBudget
 
     def begin(self, exchange: Exchange) -> None: ...
 
@@ -47,8 +49,8 @@ class ClientConnection(Protocol):
 class HttpProtocol(Protocol):
     """One version of HTTP. The scheduler calls `parse`, `advance` and `flush` in this order."""
 
-    unparsed: deque[bytes]
-    """The buffered input. The connection pauses reading while there is some."""
+    def room_bytes(self) -> int:
+        """Return how much input to read next. The connection pauses reading while this is 0."""
 
     def receive(self, data: bytes) -> None:
         """Buffer decrypted input."""

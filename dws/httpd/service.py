@@ -9,6 +9,7 @@ An error in one request or connection does not affect the others. An application
 
 import asyncio
 import logging
+import mmap
 import ssl
 from collections.abc import Callable
 from email.utils import formatdate
@@ -21,11 +22,14 @@ from dws.httpd.connection import Connection
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import ALLOW, TEXT_HEADERS
 from dws.httpd.writer import ClientGone
+from dws.protocol.limits import KIB
+from dws.runtime.memory_budget import own_budget
 
 _log = logging.getLogger("dws.http.service")
 
 #: The HTTP/2 responses that may hold large buffers beyond each connection's own share.
 SPARE_BUFFERS: Final = 32
+_READ_MAX_BYTES: Final = 512 * KIB
 _PARSE, _ADVANCE, _FLUSH = range(3)
 
 
@@ -38,6 +42,10 @@ class HttpService:
         """The TLS context for new connections."""
         self.access_log: AccessLog | None = getattr(app, "access_log", None)
         self.spare_buffers = SharedBudget(SPARE_BUFFERS, "too many concurrent large downloads")
+        self.upload_windows = SharedBudget(own_budget().buffers_bytes // 2, "too many concurrent uploads")
+        """The bytes that HTTP/2 clients may send ahead, beyond the initial window of each stream."""
+        # A mapping takes memory only as far as it is used.
+        self.read_buffer = memoryview(mmap.mmap(-1, _READ_MAX_BYTES, mmap.MAP_PRIVATE))
         self._app = app
         self._begin: Callable[[Exchange, Exchange], bool] = getattr(app, "begin", lambda scope, proto: False)
         self._loop = loop

@@ -11,6 +11,8 @@ from typing import Final
 from dws.protocol.limits import KIB
 
 _RECORD_BYTES: Final = 16 * KIB
+#: OpenSSL's buffers never shrink, so they get no more than this at a time.
+_STEP_BYTES: Final = 2 * _RECORD_BYTES
 
 
 class Tls:
@@ -32,17 +34,21 @@ class Tls:
         This may produce TLS output, which the caller must take from `pending()` and send to the client.
         """
         self.is_begun = True
-        self._incoming.write(data)
         parts = []
-        try:
-            while self._incoming.pending and not self.has_ended:
-                parts.append(self._session.read(_RECORD_BYTES))
-                self.has_ended = not parts[-1]
-        except ssl.SSLWantReadError:
-            pass  # the rest of the record comes later
+        for start in range(0, len(data), _STEP_BYTES):
+            self._incoming.write(data[start : start + _STEP_BYTES])
+            try:
+                while self._incoming.pending and not self.has_ended:
+                    parts.append(self._session.read(_RECORD_BYTES))
+                    self.has_ended = not parts[-1]
+            except ssl.SSLWantReadError:
+                pass  # the rest of the record comes later
         return b"".join(parts)
 
     def encrypt(self, data: bytes | memoryview) -> bytes:
+        if len(data) > _STEP_BYTES:
+            view, starts = memoryview(data), range(0, len(data), _STEP_BYTES)
+            return b"".join([self.encrypt(view[start : start + _STEP_BYTES]) for start in starts])
         self._session.write(data)
         return self.pending()
 

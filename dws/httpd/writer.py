@@ -7,21 +7,25 @@ reference, and files are sent with sendfile unless the connection uses TLS.
 import asyncio
 import fcntl
 import os
+import sys
 import termios
 from collections import deque
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Final
+from typing import Final, Protocol
 
 from dws.httpd.tls import Tls
+from dws.primitives.minimum_rate import PAUSE_MAX_S, MinimumRate
 from dws.protocol.limits import KIB, MIB
 
 #: The maximum number of bytes copied at once, for encryption or to combine small writes.
 PIECE_BYTES: Final = 64 * KIB
 #: The bytes sent to one client before yielding to other connections.
 _TURN_BYTES: Final = 2 * MIB
+#: The bytes that are copied for a full socket, only so that the transport reports when it is writable again.
+_PROBE_BYTES: Final = 4 * KIB
 #: A client that accepts no bytes for this long is disconnected.
-STALLED_S: Final = 60.0
+STALLED_S: Final = PAUSE_MAX_S
 
 #: Byte ranges of files, as (path, start, end).
 FileSlices = Iterable[tuple[Path, int, int]]
@@ -82,6 +86,45 @@ class FileRange:
             self._descriptor = None
 
 
+class Content(Protocol):
+    """Bytes that their owner keeps, for example in an open file. The methods raise OSError."""
+
+    def send(self, socket: int, start: int, end: int) -> int: ...
+    def read(self, start: int, end: int) -> bytes: ...
+
+
+class ContentRange:
+    """The bytes of a `Content` that are still to be sent. The methods are those of FileRange."""
+
+    def __init__(self, content: Content, start: int, end: int) -> None:
+        self._content = content
+        self._start, self._end = start, end
+
+    def __len__(self) -> int:
+        return self._end - self._start
+
+    def send(self, socket: int) -> int:
+        try:
+            sent = self._content.send(socket, self._start, min(self._end, self._start + _TURN_BYTES))
+        except BlockingIOError:
+            return 0
+        self._start += sent
+        return sent
+
+    def read(self, max_bytes: int = PIECE_BYTES) -> bytes:
+        if not (piece := self._content.read(self._start, min(self._end, self._start + max_bytes))):
+            raise OSError("a file was truncated while it was being sent")
+        self._start += len(piece)
+        return piece
+
+    def close(self) -> None:
+        """Do nothing, because the content belongs to its owner."""
+
+
+#: Bytes that are read only when the client can take them.
+LazyRange = FileRange | ContentRange
+
+
 class ResponseWriter:
     """The output queue of one connection. `socket` is the transport's file descriptor."""
 
@@ -93,14 +136,15 @@ class ResponseWriter:
         transport.set_write_buffer_limits(0)
         self._transport = transport
         self._socket = socket
-        self._waiting: deque[bytes | memoryview | FileRange] = deque()
+        self._waiting: deque[bytes | memoryview | LazyRange] = deque()
         self._sent_bytes = 0
-        self._progress: tuple[int, int, bytes] | None = None
-        self._progress_at = 0.0
+        self._rate = MinimumRate()
+        #: When the socket was last found full, and the bytes that the client had received until then.
+        self._checked: tuple[float, int] | None = None
         self._writable: asyncio.Event | None = None
         self._drained: asyncio.Event | None = None
 
-    def add(self, part: bytes | memoryview | FileRange) -> None:
+    def add(self, part: bytes | memoryview | LazyRange) -> None:
         self._waiting.append(part)
         self.waiting_bytes += len(part)
 
@@ -119,7 +163,7 @@ class ResponseWriter:
             if self.is_blocked or self._sent_bytes >= until_bytes:
                 break
             first = waiting[0]
-            if isinstance(first, FileRange):
+            if isinstance(first, LazyRange):
                 sent = self._send_file(first)
             elif len(first) == self.waiting_bytes <= PIECE_BYTES:
                 waiting.popleft()
@@ -147,7 +191,7 @@ class ResponseWriter:
         """Dequeue the next piece to write: several small parts joined, or one large part without copying."""
         parts: list[bytes | memoryview] = []
         waiting, size_bytes = self._waiting, 0
-        while waiting and not isinstance(part := waiting[0], FileRange):
+        while waiting and not isinstance(part := waiting[0], LazyRange):
             size_bytes += len(part)
             if size_bytes > PIECE_BYTES:
                 if parts:
@@ -159,11 +203,10 @@ class ResponseWriter:
             waiting.popleft()
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
-    def _send_file(self, file: FileRange) -> int:
+    def _send_file(self, file: LazyRange) -> int:
         sent = file.send(self._socket) if self.tls is None else 0
         if not sent:
-            # Also used if the socket is full, so that the transport reports when it is writable again.
-            sent = self._write(file.read())
+            sent = self._write(file.read(_PROBE_BYTES if self.tls is None else PIECE_BYTES))
         if not len(file):
             self._waiting.popleft()
             file.close()
@@ -188,13 +231,17 @@ class ResponseWriter:
             await self._drained.wait()
 
     def is_stalled(self, now: float) -> bool:
-        """Return True if the client has accepted no bytes for too long. Call regularly while blocked."""
+        """Return True if the client has fallen below the minimum rate. Call this regularly."""
+        if not self.is_blocked:
+            if self._checked is not None:
+                self._checked, self._rate = None, MinimumRate()
+            return False
         # Include the kernel's buffer: a slow client can read from it for minutes before writes resume.
-        with_kernel = fcntl.ioctl(self._socket, termios.TIOCOUTQ, bytes(4))
-        progress = (self._sent_bytes, self._transport.get_write_buffer_size(), with_kernel)
-        if progress != self._progress:
-            self._progress, self._progress_at = progress, now
-        return now - self._progress_at >= STALLED_S
+        in_kernel = int.from_bytes(fcntl.ioctl(self._socket, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
+        received_bytes = self._sent_bytes - self._transport.get_write_buffer_size() - in_kernel
+        checked_at, earlier_bytes = self._checked or (now, received_bytes)
+        self._checked = now, received_bytes
+        return not self._rate.update(now - checked_at, max(0, received_bytes - earlier_bytes))
 
     def discard(self) -> None:
         while self._waiting:

@@ -45,6 +45,7 @@ from dws.runtime.endpoints import (
     with_offset,
     withdraw,
 )
+from dws.runtime.heap import HeapTrimmer
 from dws.runtime.local_socket import bind_local, remove_sockets
 from dws.runtime.optional_dependencies import how_to_install, is_installed
 from dws.stores.interface import GOOD, UNREADABLE, OpResult
@@ -395,6 +396,7 @@ class WebServerNode:
         self._settings = settings
         self._store = store
         self._lifecycle = lifecycle
+        self._heap = HeapTrimmer()
         for balancer in endpoints_of(settings.balancer):
             with_offset(balancer, BEATS_OFFSET)  # raises if this is not a valid balancer endpoint
         self._context = make_context()
@@ -600,6 +602,7 @@ class WebServerNode:
                 self._http.watch(now)
             self._lifecycle.tick(now)
             self._traffic.poll(time.time())
+            self._heap.tick(now)
         if now >= self._balancers.look_up_at:
             self._balancers.look_up(now)
         self._disk.begin()

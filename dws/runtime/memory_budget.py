@@ -38,7 +38,7 @@ _LEAST: Final = MemoryBudget(
 )  # fmt: skip
 #: Above these sizes, one core cannot put the memory to use.
 _MOST: Final = MemoryBudget(
-    cache_bytes=CACHE_BYTES, requests_bytes=256 * MIB, buffers_bytes=64 * MIB, apps_bytes=256 * MIB,
+    cache_bytes=CACHE_BYTES, requests_bytes=256 * MIB, buffers_bytes=32 * MIB, apps_bytes=256 * MIB,
     backup_bytes=256 * MIB,
 )  # fmt: skip
 

@@ -8,7 +8,6 @@ from dws.s3.gateway import S3Gateway
 from dws.s3.hosts import HostCheck
 from dws.s3.routing import Operations
 from dws.s3.virtual_hosts import VirtualHosts
-from dws.s3.wire.bodies import UploadLimits
 
 
 def build_gateway(link: ClusterLink, hosts: VirtualHosts, region: str, origins: frozenset[str]) -> S3Gateway:
@@ -17,4 +16,4 @@ def build_gateway(link: ClusterLink, hosts: VirtualHosts, region: str, origins: 
     operations = Operations(storage, HostCheck(storage, hosts.own_hosts, hosts.is_strict))
     authenticator = Authenticator(link.keyring, storage.current_config, link.key_use.note)
     addressing = Addressing(hosts, storage.has_bucket_now)
-    return S3Gateway(operations.handle, authenticator, UploadLimits(), addressing, origins)
+    return S3Gateway(operations.handle, authenticator, link.transfers, addressing, origins)

@@ -9,15 +9,16 @@ import math
 import random
 import time
 from collections.abc import Awaitable, Callable
-from contextlib import closing, nullcontext
+from contextlib import nullcontext
 from typing import Final
 
 from dws.errors import DwsError
 from dws.gateway.auth import csrf
 from dws.gateway.content.builtin_pages import RETRY_AFTER
+from dws.gateway.transfers.resources import Transfers
 from dws.httpd.budget import Claim, SharedBudget
 from dws.httpd.exchange import Exchange
-from dws.httpd.headers import READS
+from dws.httpd.headers import READS, HttpError
 from dws.httpd.writer import ClientGone
 from dws.s3.addressing import Addressing
 from dws.s3.auth.authentication import Authenticator
@@ -25,7 +26,7 @@ from dws.s3.auth.form_policy import check_policy
 from dws.s3.context.request import S3Request
 from dws.s3.routing import operation_name
 from dws.s3.wire import cors
-from dws.s3.wire.bodies import RawBody, UploadLimits
+from dws.s3.wire.bodies import RawBody
 from dws.s3.wire.errors import S3Error, s3_error
 from dws.s3.wire.form_parser import Form, form_of
 from dws.s3.wire.targets import Target
@@ -35,7 +36,6 @@ from dws.tenancy.records import CorsRule
 
 _log = logging.getLogger("dws.s3.door")
 
-_REQUESTS_MAX: Final = 1000
 #: A form's signature is in its body. Until that has arrived, anyone may have sent the form, so such forms
 #: have a limit of their own and cannot crowd out signed requests.
 _UNVERIFIED_FORMS_MAX: Final = 200
@@ -49,19 +49,21 @@ class S3Gateway:
 
     def __init__(
         self, operate: Callable[[S3Request], Awaitable[None]], authenticator: Authenticator,
-        limits: UploadLimits, addressing: Addressing, own_hosts: frozenset[str] = frozenset(),
+        limits: Transfers, addressing: Addressing, own_hosts: frozenset[str] = frozenset(),
     ) -> None:  # fmt: skip
         self._operate = operate
         self._authenticator = authenticator
-        self._limits = limits
+        self._transfers = limits
         self._addressing = addressing
         self._own_hosts = own_hosts
-        self._requests = SharedBudget(_REQUESTS_MAX, _BUSY)
+        self._bodies: set[RawBody] = set()
         self._unverified_forms = SharedBudget(_UNVERIFIED_FORMS_MAX, _BUSY)
         self._warned_at = -math.inf
 
     def ending(self) -> None:
-        self._limits.ending()
+        """Interrupt all body reads at shutdown. The clients get a 503 response and can retry."""
+        for body in self._bodies:
+            body.reader.interrupt(HttpError(503, "the S3 gateway is shutting down"))
 
     def close(self) -> None:
         """Do nothing: the link to the cluster holds all resources."""
@@ -74,14 +76,18 @@ class S3Gateway:
         bucket = self._addressing.host_bucket(exchange)
         try:
             # Only a bucket in the host name can need a lookup in the cluster.
-            with Claim(self._requests, 1, bucket) if bucket else nullcontext():
+            with self._transfers.admit(exchange, bucket) if bucket else nullcontext():
                 target = await self._addressing.target_of(exchange)
             bucket = target.bucket
             if exchange.method == "OPTIONS":
                 await self._preflight(exchange, request_id, bucket)
                 return
-            with closing(RawBody(exchange, self._limits, bucket)) as body:
+            self._bodies.add(body := RawBody(exchange, self._transfers, bucket))
+            try:
                 await self._dispatch(exchange, request_id, target, body)
+            finally:
+                self._bodies.remove(body)
+                body.close()
             return
         except S3Error as raised:
             error = raised
@@ -102,7 +108,7 @@ class S3Gateway:
         if form is not None:
             with Claim(self._unverified_forms, 1, target.bucket):
                 await form.read_fields(body.next)
-        with Claim(self._requests, 1, target.bucket):
+        with self._transfers.admit(exchange, target.bucket):
             sender = await self._authenticator.authenticate(exchange, target, form)
             await self._addressing.check(exchange, target, sender.permissions)
             rules = _rules_of(sender.permissions.config, target.bucket)
@@ -114,7 +120,7 @@ class S3Gateway:
             await self._operate(S3Request(exchange, request_id, target, sender, body, form))
 
     async def _preflight(self, exchange: Exchange, request_id: str, bucket: str) -> None:
-        with Claim(self._requests, 1, bucket):
+        with self._transfers.admit(exchange, bucket):
             rules = _rules_of(await self._authenticator.current_config(), bucket)
         if not rules:
             self._check_origin(exchange, rules)

@@ -211,13 +211,12 @@ def test_stalled_downloads_block_no_other_file_or_customer(cluster, client, api,
     other = cluster.admin_api.ok("POST", "links", name="/bbb/secret.txt", valid_s=600)["url"]
     with ExitStack() as stack:
         statuses = []
-        for url in [first] * 65 + [second] * 9:
+        for url in [first] * 100 + [second] * 9:
             visitor = connect(cluster.console)
             stack.enter_context(closing(visitor)).request("GET", url)
             statuses.append(stack.enter_context(visitor.getresponse()).status)
-        assert statuses == [200] * 64 + [503] + [200] * 8 + [503]
+        assert statuses == [200] * 109
         assert fetch(cluster.console + other).body == SECRET
-    until(lambda: fetch(cluster.console + first).status == 200, "the downloads have ended")
 
 
 def test_link_opens_one_file_until_it_expires_or_its_key_is_revoked(cluster, client, api, bucket):

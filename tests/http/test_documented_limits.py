@@ -4,36 +4,28 @@ import re
 from pathlib import Path
 
 from dws.auth import tokens
-from dws.gateway.content import bodies
-from dws.http import uploads
 from dws.http.monitoring import routes
-from dws.httpd import parser, server, writer
-from dws.protocol.limits import CACHE_BYTES, KIB, MIB, NAME_MAX_BYTES
+from dws.httpd import parser, server
+from dws.primitives.minimum_rate import PAUSE_MAX_S, RATE_MIN_BYTES_S
+from dws.protocol.limits import KIB, MIB, NAME_MAX_BYTES
+from dws.runtime.memory_budget import budget_for
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "reference/http.md"
 UNITS = {"KiB": KIB, "MiB": MIB}
-UPLOADS = uploads.UploadBounds()
 #: The first words of each table row, and the value that the row must state.
 LIMITS = {
     "Size of the request line": parser.HEAD_MAX_BYTES,
     "Length of a page name": NAME_MAX_BYTES,
     "Length of a token": tokens.TOKEN_MAX_CHARS,
-    "Pause in a request body": UPLOADS.body.idle_s,
-    "Time for the first MiB": UPLOADS.body.small_s,
-    "Time for each further MiB": UPLOADS.body.mib_s,
-    "Writes waiting": UPLOADS.calls,
-    "Concurrent large": UPLOADS.streams,
-    "Upload data buffered": UPLOADS.collected_bytes,
-    "Time in which a client accepts no": writer.STALLED_S,
+    "Pause in an upload": PAUSE_MAX_S,
+    "Lowest lasting rate": RATE_MIN_BYTES_S,
     "Time to finish responses": server._GRACE_S,
     "Open dashboards": routes.SUBSCRIBERS_MAX,
-    "Memory for the cache": CACHE_BYTES,
-    "Large pages streamed": bodies.STREAMS_MAX,
 }
 
 
 def test_the_tables_of_limits_match_the_code() -> None:
-    section = PAGE.read_text("utf-8").partition("\n## Limits\n")[2]
+    section = PAGE.read_text("utf-8").partition("\n## Limits\n")[2].partition("### Memory limits")[0]
     rows = re.findall(r"^\| (.+?) \| (\d[\d,]*)(?: (\w+))? \|", section, re.M)
     documented = {
         next((start for start in LIMITS if text.startswith(start)), text): (
@@ -42,3 +34,10 @@ def test_the_tables_of_limits_match_the_code() -> None:
         for text, number, unit in rows
     }
     assert documented == LIMITS
+
+
+def test_the_table_of_memory_matches_the_budget() -> None:
+    rows = re.findall(r"^\| .+? \| (\d+) MiB \| (\d+) MiB \| (\d+) MiB \|", PAGE.read_text("utf-8"), re.M)
+    budgets = [budget_for(size_mib * MIB, processes=2) for size_mib in (512, 1024, 2**20)]
+    fields = ("cache_bytes", "buffers_bytes", "requests_bytes")
+    assert rows == [tuple(str(getattr(it, field) // MIB) for it in budgets) for field in fields]

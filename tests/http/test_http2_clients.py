@@ -11,7 +11,7 @@ import pytest
 from botocore.credentials import Credentials
 
 import dws
-from dws.gateway.content.bodies import PAGE_MAX, STREAMS_MAX
+from dws.gateway.content.bodies import PAGE_MAX
 from dws.protocol.limits import MIB
 from tests import chromium
 from tests.console.api_client import Api
@@ -144,11 +144,9 @@ def test_each_request_of_a_connection_is_authorized_by_its_own_host(cluster):
                 assert (response.read() if response.status == 200 else response.status) == expected, request
 
 
-def test_galleries_with_more_images_than_the_gateway_can_stream_load_whole(cluster):
+def test_galleries_of_a_hundred_large_images_load_whole(cluster):
     with ExitStack() as stack:
-        visitors = [
-            stack.enter_context(closing(connect(cluster.gateway))) for _ in range(STREAMS_MAX // 100 + 1)
-        ]
+        visitors = [stack.enter_context(closing(connect(cluster.gateway))) for _ in range(6)]
         for visitor in visitors * 100:
             visitor.request("GET", "/photos/a.jpg")
         for visitor in visitors * 100:

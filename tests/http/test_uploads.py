@@ -190,8 +190,8 @@ def any_front(request: pytest.FixtureRequest, front: Front, http2_front: Front) 
 
 @pytest.fixture(scope="module")
 def narrow(running: NodeCluster) -> Iterator[Front]:
-    """Streams one page at a time."""
-    front = Front(running.endpoint, streams=1, wait_s=0.2)
+    """Keeps one upload open at the web servers."""
+    front = Front(running.endpoint, streams=1)
     yield front
     front.stop()
 
@@ -199,7 +199,7 @@ def narrow(running: NodeCluster) -> Iterator[Front]:
 @pytest.fixture(scope="module")
 def impatient(running: NodeCluster) -> Iterator[Front]:
     """Waits for nobody's body."""
-    front = Front(running.endpoint, body={"idle_s": 1.0, "small_s": 1.0, "drain_s": 0.2})
+    front = Front(running.endpoint, body={"idle_s": 1.0, "drain_s": 0.2})
     yield front
     front.stop()
 
@@ -643,18 +643,37 @@ def test_put_returns_507_without_space_and_503_if_nodes_are_down(
     assert "balancer" in answer.text
 
 
-def test_large_upload_beyond_the_stream_limit_returns_503(running: NodeCluster, narrow: Front) -> None:
-    other = BODIES["a chunk and a byte"]
+def test_large_upload_beyond_the_open_uploads_is_stored(running: NodeCluster, narrow: Front) -> None:
+    other = BODIES["large"]
     with narrow.wire() as wire:
         wire.head("PUT /long", f"Content-Length: {4 * MIB}")
         wire.send(bytes(3 * MIB))
-        # Not before: a slow put of the other page would have it refused.
         until(lambda: running.status().open_batches, "it has begun")
-        until(lambda: narrow.put("/other", other).status == 503, "the turn is taken")
-        assert narrow.put("/beside", b"x").status == 201, "small pages need none"
+        assert narrow.put("/other", other).status == 201
         wire.send(bytes(MIB))
         assert wire.answer().status == 201
-    assert narrow.put("/other", other).status in (201, 204)
+    running.check_stored("/other", other)
+
+
+def test_upload_outlasts_a_pause_in_which_the_web_server_drops_an_idle_one(
+    running: NodeCluster, front: Front, fronts: Callable[..., Front]
+) -> None:
+    body, frozen = BODIES["large"], fronts(running)
+    until(lambda: not staged_bytes(running), "nothing is staged")
+    with front.wire() as paused, frozen.wire() as idle:
+        paused.head("PUT /paused", f"Content-Length: {len(body)}")
+        paused.send(body[: MIB + 1])
+        until(lambda: staged_bytes(running) == MIB, "the paused upload is staged")
+        idle.head("PUT /idle", f"Content-Length: {len(body)}")
+        idle.send(body[: 2 * MIB + 1])
+        until(lambda: staged_bytes(running) > MIB, "the idle upload is staged")
+        with ExitStack() as stack:
+            (process := psutil.Process(frozen.process.pid)).suspend()
+            stack.callback(process.resume)
+            until(lambda: staged_bytes(running) <= MIB, "the idle upload is dropped")
+        paused.send(body[MIB + 1 :])
+        assert paused.answer().status == 201
+    running.check_stored("/paused", body)
 
 
 def test_call_limit_returns_503_and_upload_budgets_are_released(
@@ -676,7 +695,7 @@ def test_server_exits_without_waiting_for_a_stalled_upload(
     running: NodeCluster, fronts: Callable[..., Front]
 ) -> None:
     # It would wait for the body much longer than the test waits for its end.
-    front = fronts(running, body={"idle_s": 300.0, "mib_s": 300.0})
+    front = fronts(running, body={"idle_s": 300.0})
     with front.wire() as wire:
         wire.head("PUT /long", f"Content-Length: {16 * MIB}")
         wire.send(bytes(12 * MIB))

@@ -19,10 +19,36 @@ def test_freed_unit_goes_to_a_claim_that_still_waits() -> None:
         budget = SharedBudget(1, "busy")
         with Claim(budget, 1):
             with pytest.raises(TryAgain, match="busy"):
-                await Claim(budget).wait_for_one(0)
-            waiting = asyncio.create_task(Claim(budget).wait_for_one(60))
+                await Claim(budget).wait_for(1, 0)
+            waiting = asyncio.create_task(Claim(budget).wait_for(1, 60))
             await asyncio.sleep(0)
         await waiting
         assert not budget.waiting and not budget.take(1, "")
 
     asyncio.run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("waits", "order"),
+    [
+        pytest.param([("a", 8), ("a", 1)], [0, 1], id="a small claim does not overtake"),
+        pytest.param([("a", 8), ("a", 8), ("b", 8)], [0, 2, 1], id="owners take turns"),
+        pytest.param([("a", 8), ("b", 1)], [1, 0], id="another owner uses the reserve"),
+    ],
+)
+def test_waiting_claims_are_served_fairly(waits: list[tuple[str, int]], order: list[int]) -> None:
+    budget, served = SharedBudget(8, "busy"), []
+
+    async def use(number: int, owner: str, amount: int) -> None:
+        with Claim(budget, 0, owner) as claim:
+            await claim.wait_for(amount, 60)
+            served.append(number)
+
+    async def scenario() -> None:
+        with Claim(budget, 8, "a"):
+            users = asyncio.gather(*[use(number, *wait) for number, wait in enumerate(waits)])
+            await asyncio.sleep(0)
+        await users
+
+    asyncio.run(scenario())
+    assert (served, budget.used, budget.waiting) == (order, 0, {})

@@ -282,9 +282,21 @@ def test_large_body_reaches_the_handler_without_being_sliced(wire: Wire, length:
 
 
 def test_requests_behind_a_large_body_are_parsed_in_slices(wire: Wire) -> None:
-    wire.send(ask("PUT /held", f"Content-Length: {100 * KIB}"), "a" * 50 * KIB, "a" * 50 * KIB + NOW * 5000)
+    wire.send(ask("PUT /held", f"Content-Length: {100 * KIB}"))
+    wire.app.held[0].wanted_bytes = 200 * KIB
+    wire.send("a" * 50 * KIB, "a" * 50 * KIB + NOW * 5000)
     assert len(wire.app.held[0].unread) == 100 * KIB
     assert 0 < len(wire.connection.protocol.parser.requests) <= 16 * KIB // len(NOW)
+
+
+def test_large_reads_are_made_only_for_a_handler_that_waits(wire: Wire) -> None:
+    wire.send(ask("PUT /held", f"Content-Length: {1000 * KIB}"))
+    assert len(wire.connection.get_buffer(-1)) == 32 * KIB
+    reading = wire.loop.create_task(wire.app.held[0].wait_for_body(200 * KIB))
+    wire.send()
+    assert len(wire.connection.get_buffer(-1)) == 200 * KIB
+    wire.send("a" * 32 * KIB, "a")
+    assert reading.done() and wire.is_paused
 
 
 def test_pipelined_requests_wait_while_writing_is_paused(wire: Wire) -> None:

@@ -14,9 +14,10 @@ import pytest
 
 from dws import errors
 from dws.auth.sealing import seal
+from dws.gateway.transfers.resources import Transfers
+from dws.httpd.budget import SharedBudget
 from dws.protocol.limits import MIB
 from dws.s3.auth.access_keys import issue
-from dws.s3.wire.bodies import UploadLimits
 from dws.s3.wire.errors import S3Error, s3_error
 from dws.tenancy.records import AccessKey, Grant
 from tests.s3.visits import (
@@ -176,17 +177,20 @@ def test_every_checksum_is_checked(name: str) -> None:
 
 # With the first two the bytes end within a block, and the trailer in the next.
 @pytest.mark.parametrize("size", [2 * MIB - 18, 2 * MIB - 21, 2 * MIB])
-def test_stream_with_a_bad_digest_withholds_its_end_and_releases_its_slot(size: int) -> None:
-    body, limits = bytes(size), UploadLimits(streams=1, wait_s=0)
+def test_stream_with_a_bad_digest_withholds_its_end_and_releases_its_memory(size: int) -> None:
+    body, limits = bytes(size), Transfers()
     wrong = Visit(with_trailer(body=body), limits=limits)
     assert wrong.code == "BadDigest" and len(wrong.got) < size
+    assert limits.buffers.used == limits.requests.used == limits.open_uploads.used == 0
     assert Visit(signed(body=body, payload=TRAILER), limits=limits).got == body
 
 
 def test_upload_without_capacity_gets_slow_down_instead_of_100_continue() -> None:
-    assert Visit(signed(), limits=UploadLimits(collected_bytes=8)).code == "SlowDown"
+    full = Transfers()
+    full.requests = SharedBudget(0, "busy")
+    assert Visit(signed(), limits=full).code == "SlowDown"
     wire = signed(fields={"expect": "100-continue"}, body=bytes(MIB + 1))
-    assert Visit(wire, limits=UploadLimits(streams=0, wait_s=0)).answer.startswith(b"HTTP/1.1 503")
+    assert Visit(wire, limits=full).answer.startswith(b"HTTP/1.1 503")
 
 
 def test_an_empty_body_gets_its_100_continue() -> None:

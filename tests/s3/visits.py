@@ -14,6 +14,7 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
 from dws.auth.keys import ClusterKeys
+from dws.gateway.transfers.resources import Transfers
 from dws.httpd.http1 import Http1
 from dws.protocol.limits import MIB
 from dws.s3.addressing import Addressing
@@ -22,7 +23,6 @@ from dws.s3.auth.authentication import Authenticator
 from dws.s3.context.request import S3Request
 from dws.s3.gateway import S3Gateway
 from dws.s3.virtual_hosts import VirtualHosts
-from dws.s3.wire.bodies import UploadLimits
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import AccessKey, Bucket, Grant
 
@@ -89,7 +89,7 @@ class Visit:
     """One request. code: the error's, or "". got: what its operation was given."""
 
     def __init__(
-        self, wire: bytes, secrets: Any = KEYS.secrets, limits: UploadLimits | None = None,
+        self, wire: bytes, secrets: Any = KEYS.secrets, limits: Transfers | None = None,
         named: AccessKey | None = None, bucket: Bucket | None = None, read_bytes: int = READ_BYTES,
     ) -> None:  # fmt: skip
         self.got, self.answer = bytearray(), bytearray()
@@ -101,7 +101,7 @@ class Visit:
         config.keys = {named.id: named} if named else {}
         authenticator = Authenticator(keyring, AsyncMock(return_value=config), self.used_keys.append)
         addressing = Addressing(VirtualHosts(), AsyncMock(side_effect=lambda name: name == "own"))
-        gateway = S3Gateway(self._operate, authenticator, limits or UploadLimits(), addressing)
+        gateway = S3Gateway(self._operate, authenticator, limits or Transfers(), addressing)
         asyncio.run(self._play(gateway, wire, read_bytes))
         document = self.answer.rpartition(b"\r\n\r\n")[2]
         self.code = ElementTree.fromstring(document).findtext("Code") if document else ""

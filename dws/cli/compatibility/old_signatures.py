@@ -1,4 +1,4 @@
-"""Functions of earlier releases whose successors are called differently.
+"""Functions and classes of earlier releases whose successors are called differently.
 
 Each one only adapts its old signature. `dws.moved` offers it at its old path, and nothing else imports this
 module. It is in the top layer, because the successors are in all layers.
@@ -22,9 +22,12 @@ from dws.combined.settings import CombinedSettings
 from dws.console.process import ConsoleProcess
 from dws.console.settings import ConsoleSettings
 from dws.errors import DwsError
+from dws.gateway.transfers.resources import REQUEST_BYTES, Transfers
 from dws.host.names import host_name
 from dws.http.endpoint import HttpEndpointProcess
 from dws.http.gateway import GatewaySettings
+from dws.httpd.bodies import BodyLimits
+from dws.httpd.budget import SharedBudget
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import TEXT_HEADERS, Headers
 from dws.httpd.workers import Worker
@@ -32,6 +35,7 @@ from dws.https.settings import HttpsSettings
 from dws.nodes.endpoint_process import EndpointProcessSettings
 from dws.primitives.units import parse_duration
 from dws.protocol.error_table import report_of
+from dws.protocol.limits import MIB
 from dws.protocol.messages import Error, Record, Remove
 from dws.protocol.namespace import ALL_KINDS, DATA, RELEASES, SYSTEM, check_changeable, kind_of
 from dws.runtime.log_format import log_to
@@ -178,3 +182,21 @@ def validate_removal(request: Remove) -> Error | None:
 
 def webserver_name(flag: str) -> str:
     return host_name(flag)
+
+
+class UploadLimits(Transfers):
+    def __init__(self, streams: int = 32, wait_s: float = 20.0, collected_bytes: int = 128 * MIB) -> None:
+        super().__init__()
+        self.open_uploads = SharedBudget(streams, self.open_uploads.when_full)
+        self.buffers = SharedBudget(collected_bytes, self.buffers.when_full)
+        self.buffer_wait_s = wait_s
+
+
+class UploadBounds(UploadLimits):
+    def __init__(
+        self, *, calls: int = 1000, streams: int = 16, wait_s: float = 5.0, collected_bytes: int = 64 * MIB,
+        body: BodyLimits | None = None,
+    ) -> None:  # fmt: skip
+        super().__init__(streams, wait_s, collected_bytes)
+        self.requests = SharedBudget(calls * 3 * REQUEST_BYTES, self.requests.when_full)
+        self.body_limits = body or BodyLimits()

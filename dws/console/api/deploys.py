@@ -3,10 +3,11 @@
 import asyncio
 import shutil
 import tempfile
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 from msgspec import Meta
 
@@ -15,7 +16,7 @@ from dws.console.api.call import Call, Document
 from dws.console.api.deploy_review import review
 from dws.console.api.sites import SiteName, SiteRelease, release_document
 from dws.console.requests.owners import owner_of
-from dws.console.services.spool import receive_file, receive_files, receive_zip
+from dws.console.services.spool import DEPLOY_MAX_BYTES, receive_file, receive_files, receive_zip
 from dws.deploy.site import DeployResult, Site
 from dws.deploy.store import MESSAGE_MAX_CHARS
 from dws.deploy.uploads import select_files
@@ -23,6 +24,8 @@ from dws.gateway.sites import checks
 from dws.httpd.budget import Claim
 from dws.protocol.names import check_path
 from dws.sdk.inputs.file_scan import PlannedFile, names_text
+
+_TURN_WAIT_S: Final = 300.0
 
 _Message = Annotated[str, Meta(max_length=MESSAGE_MAX_CHARS)]
 
@@ -44,11 +47,12 @@ class _Edit(SiteName):
 async def deploy(call: Call) -> Document:
     query, warnings = call.query(_Deploy), list[str]()
     prefix = call.caller.checked_site(query.site, Action.DEPLOY)
-    async with _spool(call) as directory:
+    async with _spool(call) as (directory, wait_for_turn):
         if query.format == "zip":
-            files = await receive_zip(call.reader, prefix[:-1], directory, warnings.append)
+            files = await receive_zip(call.reader, prefix[:-1], directory, warnings.append, wait_for_turn)
         else:
             files = await receive_files(call.reader, prefix[:-1], directory)
+            await wait_for_turn()
         plan, hidden = selection = await asyncio.to_thread(
             select_files, prefix[:-1], files, warnings.append, include_hidden=query.include_hidden
         )
@@ -72,8 +76,9 @@ async def edit_file(call: Call) -> Document:
     def edit(site: Site) -> DeployResult:
         return site.edit({query.path: local}, message=query.message, based_on=query.based_on)
 
-    async with _spool(call) as directory:
+    async with _spool(call) as (directory, wait_for_turn):
         local = await receive_file(call.reader, directory)
+        await wait_for_turn()
         plan = [PlannedFile(prefix[:-1] + query.path, local, local.stat().st_size)]
         warnings = await asyncio.to_thread(_rule_warnings, plan, prefix[:-1])
         await _check_again(call, prefix)
@@ -83,18 +88,25 @@ async def edit_file(call: Call) -> Document:
 async def remove_preview(call: Call) -> Document:
     query = call.query(SiteRelease)
     prefix = call.caller.checked_site(query.site, Action.DEPLOY)
-    with Claim(call.services.sites.deploys, 1, owner_of(call.caller.principal)):
+    with Claim(call.services.sites.deploys, 0, owner_of(call.caller.principal)) as turn:
+        await turn.wait_for(1, _TURN_WAIT_S)
         number, notices = await call.on_site(prefix, lambda site: site.remove_preview(query.release))
     return {"release": number, "warnings": notices}
 
 
 @asynccontextmanager
-async def _spool(call: Call) -> AsyncIterator[Path]:
-    """Claim one of the console's concurrent deploys, and yield a temporary directory for it."""
-    with Claim(call.services.sites.deploys, 1, owner_of(call.caller.principal)):
+async def _spool(call: Call) -> AsyncIterator[tuple[Path, Callable[[], Awaitable[None]]]]:
+    """Yield a temporary directory for the request's body, and a function that waits for the deploy's turn.
+
+    A deploy takes its turn only after its upload, so that a slow line delays no other deploy.
+    """
+    sites, owner = call.services.sites, owner_of(call.caller.principal)
+    length = call.request.headers.get("content-length")
+    size_bytes = min(DEPLOY_MAX_BYTES, int(length.lstrip("0") or 0)) if length else DEPLOY_MAX_BYTES
+    with Claim(sites.spool_space, size_bytes, owner), Claim(sites.deploys, 0, owner) as turn:
         directory = Path(tempfile.mkdtemp(prefix="dws-deploy-", dir=call.services.spool))
         try:
-            yield directory
+            yield directory, partial(turn.wait_for, 1, _TURN_WAIT_S)
         finally:
             await asyncio.to_thread(shutil.rmtree, directory)
 

@@ -7,7 +7,7 @@ import asyncio
 import logging
 import sys
 import time
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from contextlib import aclosing
 from itertools import chain
 from typing import Final
@@ -21,26 +21,24 @@ from dws.console.services.file_sources import Entry, FileSource, FileSources
 from dws.console.services.links import Download, Links
 from dws.console.services.zip_stream import Member, safe_paths, zip_pieces
 from dws.deploy.rule_files import WITHHELD_HEADERS
-from dws.errors import DwsError, NotFound, OverBound, TryAgain
+from dws.errors import DwsError, NotFound, OverBound
 from dws.gateway.content.conditional import Representation, evaluate_conditions, page_headers
 from dws.gateway.link import ClusterLink
-from dws.httpd.budget import Claim, SharedBudget
+from dws.httpd.budget import Claim
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import Headers, HttpError
 from dws.primitives.grouping import grouped
-from dws.protocol.limits import CHUNK_BYTES, MIB
+from dws.protocol.limits import KIB, MIB
 from dws.sdk.calls import upload_batches
 from dws.sdk.inputs.content_types import UNKNOWN_TYPE, content_type
 
 _log = logging.getLogger("dws.console")
 
-#: Downloads have a limit of their own, so that strangers cannot lock users out. Each holds a few chunks.
-_DOWNLOADS_MAX: Final = 72
-#: The limit for one file is lower, so that a popular file cannot block all other downloads.
-_FILE_DOWNLOADS_MAX: Final = 64
 _LOOKUP_S: Final = 10.0
-#: The memory for the file lists of all zip files in progress. A zip file ends with that list.
-_ZIP_LISTS_BYTES: Final = 128 * MIB
+#: The most memory for the file list of one zip file, which ends with that list.
+_ZIP_LIST_BYTES: Final = 128 * MIB
+#: Small files are fetched together, up to this size.
+_ZIP_BATCH_BYTES: Final = 256 * KIB
 _ZIP_MAX_FILES: Final = 100_000
 #: A listed file takes this much memory, and three copies of its name.
 _ZIP_FILE_BYTES: Final = 700
@@ -55,29 +53,23 @@ class Downloads:
         self._cluster = cluster
         self._links = links
         self._sources = sources
-        busy = f"the console has too many downloads in progress (limit: {_DOWNLOADS_MAX}); retry later"
-        self._downloads = SharedBudget(_DOWNLOADS_MAX, busy)
-        self._zip_lists = SharedBudget(_ZIP_LISTS_BYTES, "too many files are being zipped; retry later")
-        self._sending: list[str] = []
-        """The file or folder name of each download in progress."""
+        self._transfers = cluster.transfers
+        self._zip_list_bytes = min(_ZIP_LIST_BYTES, cluster.transfers.requests.amount // 2)
 
     async def check(self, download: Download) -> None:
         """Raise the error that a download would get now, because a browser would not show its text."""
         if download.name.endswith("/"):
-            with Claim(self._zip_lists, owner=_owner(download)) as memory:
+            with Claim(self._transfers.requests, owner=_owner(download)) as memory:
                 await self._zipped_files(download, memory)
         else:
             await self._page(download)
 
     async def send(self, request: Exchange, download: Download) -> None:
-        if self._sending.count(download.name) >= _FILE_DOWNLOADS_MAX:
-            raise TryAgain(f"too many downloads of this file (limit: {_FILE_DOWNLOADS_MAX}); retry later")
-        with Claim(self._downloads, 1, _owner(download)):
-            self._sending.append(download.name)
-            try:
-                await (self._send_zip if download.name.endswith("/") else self._send_file)(request, download)
-            finally:
-                self._sending.remove(download.name)
+        with self._transfers.admit(request, _owner(download)) as memory:
+            if download.name.endswith("/"):
+                await self._send_zip(request, download, memory)
+            else:
+                await self._send_file(request, download)
 
     async def _send_file(self, request: Exchange, download: Download) -> None:
         try:
@@ -88,23 +80,23 @@ class Downloads:
         result = evaluate_conditions(shown, request.known, request.method)
         standard = (it for it in page_headers(shown, result) if not it[0].startswith("access-control-"))
         headers = list((dict(standard) | dict(_isolating_headers(download))).items())
-        if result.status in (200, 206):
-            end = result.end if request.method == "GET" else 0
-            await _stream(request, result.status, headers, self._content(page, result.start, end))
+        if result.status in (200, 206) and request.method == "GET":
+            with self._cluster.bodies.download(page, result.start, result.end) as content:
+                await content.send(request, result.status, headers)
         else:
             request.response_empty(result.status, headers)
 
-    async def _send_zip(self, request: Exchange, download: Download) -> None:
+    async def _send_zip(self, request: Exchange, download: Download, memory: Claim) -> None:
         headers = [*_isolating_headers(download), ("content-type", "application/zip")]
-        with Claim(self._zip_lists, owner=_owner(download)) as memory:
-            files = await self._zipped_files(download, memory)
-            members = self._members(download, files if request.method == "GET" else [])
-            try:
-                async with aclosing(zip_pieces(members)) as pieces:
-                    await _stream(request, 200, headers, pieces)
-            except DwsError as error:
-                _log.warning("the zip file of %a is incomplete: %s", download.name, error)
-                raise
+        memory.add(2 * _ZIP_BATCH_BYTES)
+        files = await self._zipped_files(download, memory)
+        members = self._members(download, files if request.method == "GET" else [])
+        try:
+            async with aclosing(members), aclosing(zip_pieces(members)) as pieces:
+                await _stream(request, 200, headers, pieces)
+        except DwsError as error:
+            _log.warning("the zip file of %a is incomplete: %s", download.name, error)
+            raise
 
     async def _source(self, download: Download) -> FileSource:
         link = download.link
@@ -122,7 +114,7 @@ class Downloads:
         files: list[Entry] = []
         async for file in _selected_files(source, (download.name + it for it in download.link.selection)):
             needed_bytes += (size_bytes := _ZIP_FILE_BYTES + 3 * sys.getsizeof(file.name))
-            if len(files) == _ZIP_MAX_FILES or needed_bytes > _ZIP_LISTS_BYTES:
+            if len(files) == _ZIP_MAX_FILES or needed_bytes > self._zip_list_bytes:
                 raise OverBound(
                     f"too many files for one zip file (limit: {len(files):,}); download subfolders separately"
                 )
@@ -132,16 +124,18 @@ class Downloads:
             raise NotFound(f"{download.name} has no files to download; for a deployed site, open its folder")
         return files
 
-    async def _members(self, download: Download, files: list[Entry]) -> AsyncIterator[Member]:
+    async def _members(self, download: Download, files: list[Entry]) -> AsyncGenerator[Member, None]:
         top = _zip_name(download.name)
         paths = safe_paths([f"{top}/{file.name.removeprefix(download.name)}" for file in files])
         groups = grouped(zip(files, paths, strict=True), _FILES_AT_ONCE)
-        batches = (upload_batches(it, lambda pair: pair[0].size_bytes, lambda: CHUNK_BYTES) for it in groups)
+        batches = (
+            upload_batches(it, lambda pair: pair[0].size_bytes, lambda: _ZIP_BATCH_BYTES) for it in groups
+        )
         for batch in chain.from_iterable(batches):
             pages = await self._locate(list({file.page for file, _ in batch if file.page}), [])
             # A zip file can take hours, in which its key may be revoked or its bucket given to someone else.
             await self._links.signer(download.name, download.link)
-            small = pages if sum(page.size for page in pages) <= CHUNK_BYTES else []
+            small = pages if sum(page.size for page in pages) <= _ZIP_BATCH_BYTES else []
             bodies = await asyncio.gather(*map(self._cluster.fetcher.whole, small))
             fetched = {page.name: body for page, body in zip(small, bodies, strict=True)}
             located = {page.name: page for page in pages}
@@ -150,22 +144,21 @@ class Downloads:
                     yield Member(path, len(WITHHELD_HEADERS), file.modified_at, _once(WITHHELD_HEADERS))
                     continue
                 page = located[file.page]
-                content = _once(fetched[page.name]) if small else self._content(page, 0, page.size)
-                yield Member(path, page.size, file.modified_at, content)
+                if small:
+                    yield Member(path, page.size, file.modified_at, _once(fetched[page.name]))
+                    continue
+                with self._cluster.bodies.download(page, 0, page.size) as content:
+                    yield Member(path, page.size, file.modified_at, content.pieces())
 
     async def _locate(self, names: list[str], versions: list[int]) -> list[Page]:
         runner, deadline = self._cluster.runner, time.monotonic() + _LOOKUP_S
         pages: list[Page] = await runner.result(LocatePages(runner.directory, deadline, names, versions))
         return pages
 
-    async def _content(self, page: Page, start: int, end: int) -> AsyncIterator[bytes | memoryview]:
-        reader = self._cluster.fetcher.open(page, start, end)
-        while part := await reader.next():
-            yield part
-
 
 def _owner(download: Download) -> str:
-    return owner_of(download.caller.principal, download.name)
+    # Links have a share of their own, so that strangers cannot lock a bucket's users out.
+    return f"links to {owner_of(download.caller.principal, download.name)}"
 
 
 def _type_of(download: Download) -> str:

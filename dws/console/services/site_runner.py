@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final, TypeVar
 
 from dws.console.requests.caller import Caller
+from dws.console.services.spool import DEPLOY_MAX_BYTES
 from dws.deploy.deploy import ClientLink, Link
 from dws.deploy.site import Site
 from dws.httpd.budget import SharedBudget
@@ -43,6 +44,8 @@ class SiteRunner:
         busy = f"too many deploys are in progress at this console (limit: {_DEPLOYS_MAX}); retry later"
         self.deploys = SharedBudget(_DEPLOYS_MAX, busy)
         """Claim a share of this for work that may wait for a site's deploy lock."""
+        full = "the console has no room for the files of another deploy; retry later"
+        self.spool_space = SharedBudget(_DEPLOYS_MAX * DEPLOY_MAX_BYTES, full)
         self._client = client
         self._threads = ThreadPoolExecutor(_THREADS, "dws-site")
 

@@ -6,7 +6,7 @@ temporary files are numbered: a path from the request never becomes a path on th
 """
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, Final
@@ -66,10 +66,12 @@ async def receive_file(reader: BodyReader, directory: Path) -> Path:
 
 
 async def receive_zip(
-    reader: BodyReader, site: str, directory: Path, tell: Callable[[str], None]
-) -> list[PlannedFile]:
+    reader: BodyReader, site: str, directory: Path, tell: Callable[[str], None],
+    before_unpacking: Callable[[], Awaitable[None]],
+) -> list[PlannedFile]:  # fmt: skip
     """Unpack the zip in a request body to `directory`. `tell` receives messages for the user."""
     packed, limits = await receive_file(reader, directory), ZipLimits(DEPLOY_MAX_FILES, DEPLOY_MAX_BYTES)
+    await before_unpacking()
     with _writing():
         return await asyncio.to_thread(unpack, packed, site, directory, limits, tell)
 

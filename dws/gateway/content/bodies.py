@@ -8,33 +8,29 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from typing import Final
 
+from dws.client.download import Page
 from dws.client.lookup import LocatedPage
-from dws.errors import TryAgain
 from dws.gateway.content.conditional import is_utf8, with_charset
 from dws.gateway.content.encodings import compress
+from dws.gateway.content.local_files import LocalFiles
 from dws.gateway.content.local_store import LocalStore
-from dws.httpd.budget import Claim, SharedBudget
+from dws.gateway.transfers.download import Download
+from dws.gateway.transfers.held_chunks import HeldChunks
+from dws.gateway.transfers.resources import REQUEST_BYTES, Transfers
 from dws.primitives.cache import Cache, Section
 from dws.protocol.limits import CHUNK_BYTES, KIB, MIB
 from dws.sdk.inputs.content_types import SIGNATURE_BYTES, UNKNOWN_TYPE, has_suffix, image_type, is_text
 from dws.sdk.transport.cache_loader import LoadingSection
 from dws.sdk.transport.lookup_batcher import LookupBatcher
-from dws.sdk.transport.page_fetcher import PageFetcher, RangeReader
+from dws.sdk.transport.page_fetcher import PageFetcher
 from dws.stores.pages.page_layout import FileSlice
-from dws.tenancy.history import folder_of
 
-#: Pages up to this size are always sent from memory. A connection's socket buffers can hold more than that.
+#: Pages up to this size are cached whole. A web server stores them without a file of their own.
 PAGE_MAX: Final = 256 * KIB
 #: The size limit for compressing a page, which must be in memory for that.
 TEXT_MAX: Final = 8 * MIB
-#: Concurrent streams of large pages from other servers. Each buffers a few MiB.
-STREAMS_MAX: Final = 512
 #: A fetch into the cache may use an old list of replicas: it looks the page up itself if the copy has moved.
 _REPLICAS_AGE_S: Final = 60.0
-
-
-class TooManyStreams(TryAgain):
-    """This process is already streaming as many large pages as it may."""
 
 
 class Bodies:
@@ -43,15 +39,18 @@ class Bodies:
     Where a method takes `compression`, that is a content encoding to apply, or "". Methods raise DwsError.
     """
 
-    def __init__(self, cache: Cache, lookups: LookupBatcher, fetcher: PageFetcher) -> None:
+    def __init__(
+        self, cache: Cache, lookups: LookupBatcher, fetcher: PageFetcher, files: LocalFiles,
+        transfers: Transfers,
+    ) -> None:  # fmt: skip
+        self._files = files
+        self._chunks = HeldChunks(transfers, fetcher)
         self._lookups = lookups
         self._fetcher = fetcher
         self.local: LocalStore | None = None
         self._bodies: LoadingSection[tuple[bytes, str], bytes] = LoadingSection(cache, is_content=True)
         self._is_utf8: Section[tuple[bytes, str], bool] = Section(cache)
         self._image_types: Section[bytes, str] = Section(cache)
-        busy = f"too many concurrent large downloads (limit: {STREAMS_MAX}); retry later"
-        self._streams = SharedBudget(STREAMS_MAX, busy)
 
     def cached(self, page: LocatedPage, compression: str) -> bytes | None:
         return self._bodies.get((page.digest, compression))
@@ -87,6 +86,12 @@ class Bodies:
 
         return await self._bodies.load((page.digest, compression), produce), is_fetched
 
+    def is_cheap(self, page: LocatedPage, compression: str) -> bool:
+        """Return True if sending a page from memory adds so little to the process that it needs no pin."""
+        if page.size <= REQUEST_BYTES:
+            return True
+        return page.size <= PAGE_MAX and (page.digest, compression) in self._bodies
+
     def can_pin(self, page: LocatedPage, compression: str) -> bool:
         return self._bodies.can_pin((page.digest, compression), page.size)
 
@@ -96,21 +101,18 @@ class Bodies:
 
     async def file(self, page: LocatedPage, start: int, end: int) -> Iterator[FileSlice] | None:
         """Return the local file slices with a byte range of a large page, if they exist and are intact."""
-        if self.local is None:
+        if self.local is None or page.size <= PAGE_MAX:
             return None
         return await self.local.file(await self._lookups.record(page), start, end)
 
-    async def open(self, page: LocatedPage, start: int, end: int) -> RangeReader:
-        """Return a reader that fetches a byte range of a page from the web servers."""
+    async def open(self, page: LocatedPage, start: int, end: int) -> Download:
+        """Return a download of a byte range of a page, from its best replicas."""
         page.check_available()
-        return self._fetcher.open(await self._lookups.replicas(page), start, end)
+        return self.download(await self._lookups.replicas(page), start, end)
 
-    def streaming(self, name: str) -> Claim:
-        """Count one response that streams a page from a web server. Raises TooManyStreams at the limit."""
-        claim = Claim(self._streams, 0, folder_of(name))
-        if not claim.try_add(1):
-            raise TooManyStreams(self._streams.when_full)
-        return claim
+    def download(self, page: Page, start: int, end: int) -> Download:
+        """Return a download of a byte range of a page whose replicas were just looked up."""
+        return Download(self._fetcher.open(page, start, end), self._files, self._chunks, start, end)
 
     async def served_type(self, page: LocatedPage, name: str, content_type: str) -> str:
         """Complete a page's content type from its first bytes: add the charset of text, or recognize an image
@@ -139,4 +141,5 @@ class Bodies:
             return (await self.load(page, ""))[0][:size_bytes]
         if self.local is not None and (start := await self.local.head(await self._lookups.record(page))):
             return start[:size_bytes]
-        return bytes(await (await self.open(page, 0, min(page.size, size_bytes))).next())
+        with await self.open(page, 0, min(page.size, size_bytes)) as download:
+            return b"".join([piece async for piece in download.pieces(size_bytes)])

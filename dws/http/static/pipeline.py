@@ -26,7 +26,6 @@ from dws.client.lookup import NotInSync
 from dws.errors import DwsError, Unavailable, Unreachable, WrongCluster
 from dws.gateway.auth.permission import Permission, authorization, has_access_key, send_error
 from dws.gateway.content import builtin_pages
-from dws.gateway.content.bodies import PAGE_MAX
 from dws.gateway.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
 from dws.gateway.content.conditional import ConditionResult, content_range, evaluate_conditions, may_be_old
 from dws.gateway.content.encodings import accepted_encodings
@@ -49,6 +48,7 @@ from dws.httpd.writer import ClientGone
 from dws.primitives.cache import Section
 from dws.protocol.error_table import FAILED_READ_STATUS
 from dws.protocol.urls import STATE, VERSIONS, is_content, is_reserved, is_rules_file
+from dws.tenancy.history import folder_of
 from dws.tenancy.preview_hosts import parse_preview_host
 from dws.tenancy.records import Domain
 
@@ -301,7 +301,7 @@ class Pipeline:
             head = variant.heads.get(result.status) or await self._build_head(key, target, variant, result)
             request.response_prepared(target.status_for(result), head)
             self.visits.add(target, began)
-        elif source.size <= PAGE_MAX:
+        elif self._bodies.is_cheap(source, compression):
             await self._send_from_memory(request, key, target, variant, result, began)
         elif variant.fits_in_memory and self._bodies.can_pin(source, compression):
             with self._bodies.pinned(source, compression):
@@ -353,20 +353,22 @@ class Pipeline:
             self.visits.add(target, began, end - start, not start)
             return
         await request.connection.wait_for_buffers()
-        with self._bodies.streaming(variant.source.name):
-            reader = await self._bodies.open(variant.source, start, end)
-            # Read the first chunk before sending the head, while a failure can still get an error status.
-            first = await reader.next()
-            self._metrics.relayed(target, end - start)
+        with (
+            self._link.transfers.admit(request, folder_of(variant.source.name)),
+            await self._bodies.open(variant.source, start, end) as download,
+        ):
+            await download.prepare()
+            if download.is_fetched:
+                self._metrics.relayed(target, end - start)
+                self._metrics.fetched(began)
+            else:
+                self.visits.add(target, began, end - start, not start)
             try:
-                await request.send_stream(status, headers, first, reader.next)
+                await download.send(request, status, headers)
             except DwsError as error:
                 # The head is already sent, so aborting the response is the only way to signal the error.
                 _log.warning("aborted the response for %s: %s", ascii(target.name[:200]), error)
                 self._metrics.failed()
-            # It counts as a stream until the client has taken the last chunks, which stay in memory.
-            await request.connection.writer.drained()
-        self._metrics.fetched(began)
 
     async def _build_head(
         self, key: RouteKey, target: PageTarget, variant: Variant, result: ConditionResult,

@@ -8,19 +8,19 @@ from typing import Final
 from dws.client.download import LocatePages, replaced
 from dws.errors import NotFound
 from dws.gateway.link import ClusterLink
+from dws.gateway.transfers.download import Download
 from dws.protocol.messages import Span
-from dws.sdk.transport.page_fetcher import RangeReader
 
 _LOOKUP_S: Final = 10.0
 
 
 @asynccontextmanager
-async def open_span(link: ClusterLink, span: Span) -> AsyncIterator[RangeReader]:
-    """Provide a reader that counts as one stream. Raises Replaced if the version is gone, or DwsError."""
+async def open_span(link: ClusterLink, span: Span) -> AsyncIterator[Download]:
+    """Provide a download of the span. Raises Replaced if the version is gone, or DwsError."""
     runner, deadline = link.runner, time.monotonic() + _LOOKUP_S
     try:
         [page] = await runner.result(LocatePages(runner.directory, deadline, [span.name], [span.version]))
-        with link.bodies.streaming(span.name):
-            yield link.fetcher.open(page, span.start, span.end)
+        with link.bodies.download(page, span.start, span.end) as download:
+            yield download
     except NotFound:
         raise replaced(span.name) from None

@@ -85,9 +85,10 @@ async def checksums_for(storage: Storage, source: Record, span: Span, checksum_n
         return {checksum_name: stored}
     computed = new_hash(checksum_name)
     try:
-        async with open_span(storage.link, span) as reader:
-            while chunk := await reader.next():
-                await asyncio.to_thread(computed.update, bytes(chunk))
+        async with open_span(storage.link, span) as download:
+            async for piece in download.pieces():
+                computed.update(piece)
+                await asyncio.sleep(0)
     except Replaced:
         raise _source_changed() from None
     return {checksum_name: b64encode(computed.digest()).decode()}

@@ -11,7 +11,7 @@ from typing import Final
 from dws.client.download import Replaced, replaced
 from dws.client.lookup import LocatedPage, NotInSync
 from dws.errors import TryAgain, Unreachable
-from dws.gateway.content.bodies import PAGE_MAX, TooManyStreams
+from dws.gateway.content.bodies import PAGE_MAX
 from dws.gateway.content.conditional import ConditionResult, content_range, http_date
 from dws.httpd.headers import Headers
 from dws.protocol.messages import NULL_VERSION, Record, Span
@@ -30,7 +30,6 @@ from dws.s3.wire.names import name_of
 from dws.s3.wire.part_layout import PartLayout
 from dws.s3.wire.tags import TAG_COUNT
 from dws.s3.wire.version_ids import LATEST, VERSION_ID
-from dws.sdk.transport.page_fetcher import RangeReader
 
 #: A read starts again if the object is replaced between the metadata lookup and the data request.
 _ATTEMPTS: Final = 16
@@ -51,8 +50,6 @@ class ObjectReader:
         while overwrites < _ATTEMPTS:
             try:
                 return await self._read(request, name)
-            except TooManyStreams as error:
-                raise S3Error("SlowDown", str(error)) from None
             except (Replaced, NotInSync, Unreachable, TryAgain) as error:
                 self._objects.forget(name)
                 if request.exchange.is_answered or time.monotonic() >= deadline:
@@ -107,27 +104,29 @@ class ObjectReader:
         else:
             span = Span(record.name, record.version, result.start, result.end)
             await request.exchange.connection.wait_for_buffers()
-            async with open_span(self._storage.link, span) as reader:
-                await _stream(request, result.status, headers, reader)
+            async with open_span(self._storage.link, span) as download:
+                await download.send(request.exchange, result.status, headers)
 
     async def _send(
         self, request: S3Request, page: LocatedPage, result: ConditionResult, headers: Headers
     ) -> None:
-        status, start, end = result.status, result.start, result.end
-        if page.size <= PAGE_MAX:
-            body = self._bodies.cached(page, "") or (await self._bodies.load(page, ""))[0]
-            request.respond(status, headers, body[start:end])
-            return
-        await request.exchange.connection.wait_for_buffers()
-        with self._bodies.streaming(page.name):
-            await _stream(request, status, headers, await self._bodies.open(page, start, end))
+        bodies, connection = self._bodies, request.exchange.connection
+        if bodies.is_cheap(page, ""):
+            await self._send_from_memory(request, page, result, headers)
+        elif page.size <= PAGE_MAX and bodies.can_pin(page, ""):
+            with bodies.pinned(page, ""):
+                await self._send_from_memory(request, page, result, headers)
+                await connection.writer.drained()
+        else:
+            await connection.wait_for_buffers()
+            with await bodies.open(page, result.start, result.end) as download:
+                await download.send(request.exchange, result.status, headers)
 
-
-async def _stream(request: S3Request, status: int, headers: Headers, reader: RangeReader) -> None:
-    # Read the first chunk before sending headers, while a failure can still get an error status.
-    await request.exchange.send_stream(status, headers, await reader.next(), reader.next)
-    # It counts as a stream until the client has taken the last chunks, which stay in memory.
-    await request.exchange.connection.writer.drained()
+    async def _send_from_memory(
+        self, request: S3Request, page: LocatedPage, result: ConditionResult, headers: Headers
+    ) -> None:
+        body = self._bodies.cached(page, "") or (await self._bodies.load(page, ""))[0]
+        request.exchange.response_bytes(result.status, headers, memoryview(body)[result.start : result.end])
 
 
 def _select(

@@ -1,14 +1,12 @@
 """Reads pages from web servers on an event loop, with read-ahead and cached chunks.
 
-Each chunk is fetched and verified once for all concurrent readers of a page. A reader holds one chunk and has
-one more in flight, so a slow reader uses little memory and slows down its source. Only a fast reader of a
-distant server gets enough read-ahead to fill the link.
+Each chunk is fetched and verified once for all concurrent readers of a page. Chunks that are read ahead wait
+in the cache. Only a fast reader of a distant server gets enough read-ahead to fill the link.
 """
 
 import asyncio
 import time
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable
 from typing import Final
 
 import msgspec
@@ -19,7 +17,6 @@ from dws.client.page_stream import StreamPage
 from dws.errors import NotFound
 from dws.primitives.cache import Cache, Section
 from dws.protocol.limits import CHUNK_BYTES, KIB
-from dws.protocol.page_reading import chunk_digest
 from dws.sdk.transport.asyncio_runner import LoopRunner
 from patterns.pieces import Chunk
 
@@ -32,8 +29,6 @@ _FAR_BYTES: Final = 256 * KIB
 _DIGEST_BYTES: Final = 32
 
 _Key = tuple[str, int, int]
-#: Returns the chunk of a page with this offset and digest from the host's own disks, or None.
-ReadLocal = Callable[[Page, int, bytes], Awaitable[bytes | None]]
 
 
 class _PageInfo(Struct):
@@ -50,23 +45,21 @@ class _PendingChunk(Struct):
     task: "asyncio.Task[Chunk]"
     is_asked: bool = False
     wanted_until: int = 0
-    should_cache: bool = True
 
 
 class PageFetcher:
     """A reader of exact page versions. Its methods raise DwsError. Use it only on the event loop's thread."""
 
-    def __init__(self, runner: LoopRunner, cache: Cache, read_local: ReadLocal | None = None) -> None:
+    def __init__(self, runner: LoopRunner, cache: Cache) -> None:
         self._loop = runner.loop
         self._runner = runner
         self._directory = runner.directory
         self._known: Section[tuple[str, int], _PageInfo] = Section(cache)
         self._chunks: Section[_Key, Chunk] = Section(cache, is_content=True)
         self._pending: dict[_Key, _PendingChunk] = {}
-        self._read_local = read_local
-        self._read_once: OrderedDict[_Key, bool] = OrderedDict()
-        """The latest chunks that were read from a local disk and not cached."""
-        self._read_once_max = cache.limit_bytes // CHUNK_BYTES
+        self._dropped: OrderedDict[_Key, None] = OrderedDict()
+        """The latest chunks that `drop_unless_popular` has dropped."""
+        self._dropped_max = cache.limit_bytes // CHUNK_BYTES
 
     def open(self, page: Page, start: int, end: int) -> "RangeReader":
         """Return a reader for the bytes from `start` to `end` (exclusive) of a page."""
@@ -143,29 +136,26 @@ class PageFetcher:
         return min(_AHEAD_MAX, 2 + line.window_bytes // CHUNK_BYTES)
 
     def _on_fetched(self, key: _Key, done: "asyncio.Task[Chunk]") -> None:
-        pending = self._pending.pop(key)
+        del self._pending[key]
         # The waiting requests get the error. Reading it here keeps asyncio from logging it as lost.
-        if not done.cancelled() and done.exception() is None and pending.should_cache:
+        if not done.cancelled() and done.exception() is None:
             self._chunks.put(key, done.result(), len(key[0]) + len(done.result()))
 
-    def _is_read_again(self, key: _Key) -> bool:
-        """Record a read from a local disk. Return True if the chunk was read there shortly before."""
-        if self._read_once.pop(key, False):
-            return True
-        self._read_once[key] = True
-        if len(self._read_once) > self._read_once_max:
-            self._read_once.popitem(last=False)
-        return False
+    def drop_unless_popular(self, page: Page, offset: int) -> None:
+        """Drop a chunk from the cache, unless it had to be fetched again soon after an earlier drop."""
+        if (key := (page.name, page.version, offset)) not in self._dropped:
+            self._chunks.drop(key)
+            self._dropped[key] = None
+            if len(self._dropped) > self._dropped_max:
+                self._dropped.popitem(last=False)
+
+    def digests(self, page: Page) -> bytes:
+        """Return the digests of a page's chunks, or b"" if none of its chunks was fetched recently."""
+        known = self._known.get((page.name, page.version))
+        return known.digests if known is not None else b""
 
     async def _fetch(self, page: Page, offset: int) -> Chunk:
         known = self._known.get((page.name, page.version)) or _PageInfo(page)
-        # The first chunk always comes from the web server, which counts it as a visit.
-        if offset and known.digests and self._read_local is not None:
-            if chunk := await self._read_local(known.page, offset, chunk_digest(known.digests, offset)):
-                # The operating system caches the disk, so only popular chunks are worth a second copy.
-                key = (page.name, page.version, offset)
-                self._pending[key].should_cache = self._is_read_again(key)
-                return chunk
         operation = StreamPage(
             self._directory, time.monotonic(), _TIMEOUT_S, page.name, msgspec.structs.replace(known.page),
             span=(offset, offset + 1), digests=known.digests,
@@ -187,23 +177,32 @@ class RangeReader:
 
     def __init__(self, fetcher: PageFetcher, page: Page, start: int, end: int) -> None:
         self._fetcher = fetcher
-        self._page = page
+        self.page = page
         self._position = start
         self._end = end
         self._ahead = 1
+        self._digests = b""
+
+    @property
+    def digests(self) -> bytes:
+        """The digests of the page's chunks, or b"" if they are not known yet."""
+        self._digests = self._digests or self._fetcher.digests(self.page)
+        return self._digests
 
     async def next(self) -> Chunk:
         position, end = self._position, self._end
         if position >= end:
             return b""
         offset = position - position % CHUNK_BYTES
-        following = offset + CHUNK_BYTES
-        if not self._fetcher.is_kept(self._page, offset):
-            # The reader has to wait for this chunk, so increase its read-ahead.
-            self._ahead = min(2 * self._ahead, self._fetcher.ahead(self._page))
-        self._fetcher.want(self._page, offset, min(end, following + self._ahead * CHUNK_BYTES))
-        chunk = await self._fetcher.chunk(self._page, offset)
-        self._position = min(end, following)
-        if position == offset and following <= end:
-            return chunk
+        chunk = await self.chunk_at(offset, reads_ahead=True)
+        self._position = min(end, offset + CHUNK_BYTES)
         return chunk[position - offset : end - offset]
+
+    async def chunk_at(self, offset: int, *, reads_ahead: bool) -> Chunk:
+        """Return one whole chunk of the range, without moving the position of `next`."""
+        if reads_ahead:
+            if not self._fetcher.is_kept(self.page, offset):
+                # The reader has to wait for this chunk, so increase its read-ahead.
+                self._ahead = min(2 * self._ahead, self._fetcher.ahead(self.page))
+            self._fetcher.want(self.page, offset, min(self._end, offset + (1 + self._ahead) * CHUNK_BYTES))
+        return await self._fetcher.chunk(self.page, offset)

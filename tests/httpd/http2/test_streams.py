@@ -1,6 +1,7 @@
 """How the streams of one connection share it, what a client can cost, and how the connection ends."""
 
 import gc
+import itertools
 import random
 import weakref
 
@@ -17,8 +18,11 @@ from hyperframe.frame import (
     WindowUpdateFrame,
 )
 
+from dws.httpd.bodies import BodyLimits, BodyReader
+from dws.httpd.budget import SharedBudget
 from dws.httpd.frame_budget import BURST_FRAMES, FRAMES_PER_S
-from dws.httpd.http2 import BUFFERING_STREAMS, KEEP_ALIVE_S, UPLOAD_WINDOWS_BYTES
+from dws.httpd.headers import HttpError
+from dws.httpd.http2 import BUFFERING_STREAMS, KEEP_ALIVE_S
 from dws.httpd.interfaces import IDLE_S
 from dws.httpd.nghttp2.session import STREAMS_MAX, ErrorCode
 from dws.httpd.service import SPARE_BUFFERS
@@ -93,15 +97,37 @@ def test_unread_uploads_are_bounded_and_do_not_hold_up_another(peer):
     assert response.body == 5 * VIDEO
 
 
-def test_accepted_uploads_share_a_bounded_window(peer):
-    for _ in range(2):
-        streams = []
-        for _ in range(STREAMS_MAX):
-            peer.send(peer.head("PUT /", has_body=True), DataFrame(peer.last_id, b"a"))
-            streams.append(peer.last_id)
-        extra = [peer.windows[it] - DEFAULT_WINDOW_BYTES for it in streams]
-        assert extra[0] == UPLOAD_WINDOWS_BYTES // 4 and sum(extra) <= UPLOAD_WINDOWS_BYTES
-        peer.send(*[RstStreamFrame(it) for it in streams])
+@pytest.mark.parametrize(("pause_s", "growth_bytes"), [(1, FRAME_BYTES), (0, 10 * FRAME_BYTES)])
+def test_upload_window_grows_with_its_rate_within_the_budget(peer, pause_s, growth_bytes):
+    budget = peer.service.upload_windows = SharedBudget(10 * FRAME_BYTES, "busy")
+    peer.ask("PUT /", has_body=True)
+    for _ in range(20):
+        peer.send(DataFrame(1, bytes(FRAME_BYTES)))
+        if pause_s:
+            peer.after(pause_s)
+    assert budget.used == growth_bytes
+    peer.send(RstStreamFrame(1))
+    assert budget.used == 0
+
+
+def test_silent_upload_lives_while_another_of_its_connection_moves(peer, loop, monkeypatch):
+    peer.send(peer.head("PUT /held", has_body=True), peer.head("PUT /", has_body=True))
+    monkeypatch.setattr("dws.httpd.bodies.monotonic", itertools.count(0, 30).__next__)
+    silent = BodyReader(peer.app.held[0], -1, BodyLimits())
+    for _ in range(5):
+        peer.send(DataFrame(3, bytes(FRAME_BYTES)))
+        assert not loop.run_until_complete(silent.wait(1, 0))
+    with pytest.raises(HttpError, match="timed out"):
+        loop.run_until_complete(silent.wait(1, 0))
+
+
+def test_client_that_opens_its_window_by_single_bytes_times_out(loop):
+    peer = Peer(loop, 0)
+    response = peer.ask("GET /video")
+    for _ in range(3):
+        peer.send(WindowUpdateFrame(1, 1))
+        peer.after(STALLED_S / 2)
+    assert response.reset_code == ErrorCode.CANCEL
 
 
 def test_stream_beyond_the_limit_is_refused(peer):

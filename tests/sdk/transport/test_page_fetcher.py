@@ -14,7 +14,7 @@ from dws.protocol.limits import CHUNK_BYTES, MIB
 from dws.protocol.messages import Digests, Locate, Read, encode
 from dws.sdk.transport.asyncio_runner import LoopRunner
 from dws.sdk.transport.leader_discovery import LeaderDiscovery
-from dws.sdk.transport.page_fetcher import PageFetcher, RangeReader, ReadLocal
+from dws.sdk.transport.page_fetcher import PageFetcher, RangeReader
 from tests.client.download_by_hand import LARGE, SERVERS, Library, near
 
 
@@ -56,10 +56,10 @@ class Runner(LoopRunner):
         """There is no balancer to connect to."""
 
 
-def fetching(library: Library, read_local: ReadLocal | None = None) -> tuple[PageFetcher, Calls, Page]:
+def fetching(library: Library) -> tuple[PageFetcher, Calls, Page]:
     """Of a library with the page /a, which a lookup has found."""
     calls = Calls(library)
-    made = PageFetcher(Runner(calls), Cache(256 * MIB), read_local)  # type: ignore[arg-type]
+    made = PageFetcher(Runner(calls), Cache(256 * MIB))  # type: ignore[arg-type]
     answer = library.answer(Send(0, Locate(["/a"], 0), None, 1.0))
     assert answer is not None
     calls.directory.learn(answer[0])

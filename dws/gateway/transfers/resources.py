@@ -1,0 +1,56 @@
+"""The memory and disk space that all transfers of a process share, whichever front end they came through."""
+
+import resource
+from pathlib import Path
+from typing import Final
+
+from dws.gateway.transfers.scratch import Scratch
+from dws.httpd.bodies import BodyLimits
+from dws.httpd.budget import Claim, SharedBudget
+from dws.httpd.exchange import Exchange
+from dws.httpd.writer import PIECE_BYTES
+from dws.protocol.limits import KIB, UPLOADS_MAX
+from dws.runtime.memory_budget import MemoryBudget, own_budget
+
+#: The memory of a request that waits for its client: its objects, and one small piece of its body.
+REQUEST_BYTES: Final = 32 * KIB
+#: A client that takes longer for a chunk is slow, and its bytes wait on the disk instead of in memory.
+FAST_S: Final = 0.25
+#: The longest wait for a buffer. Buffers change hands quickly unless the cluster or the disk has failed.
+_BUFFER_WAIT_S: Final = 120.0
+_BUSY: Final = "the server has no memory left for another transfer of this bucket; retry later"
+
+
+class Transfers:
+    """The budgets of one of a host's `processes`. Its temporary files go to `directory`.
+
+    Attributes:
+        requests: The bytes that requests hold for as long as they last. Without room, a request is refused.
+        buffers: The bytes of whole chunks. Without room, a transfer waits, and its socket is not read.
+        open_uploads: The uploads that a web server keeps open for their clients. Others stay in `scratch`.
+    """
+
+    def __init__(
+        self, memory: MemoryBudget | None = None, directory: Path | None = None, processes: int = 1
+    ) -> None:
+        memory = memory or own_budget(processes)
+        # Each request may keep a file open, and connections may take half of the limit on open files.
+        files = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 3
+        self.requests = SharedBudget(min(memory.requests_bytes, files * REQUEST_BYTES), _BUSY)
+        self.buffers = SharedBudget(memory.buffers_bytes, _BUSY)
+        self.buffer_wait_s = _BUFFER_WAIT_S
+        # The gateways of other hosts, and other clients, use the same web servers.
+        self.open_uploads = SharedBudget(UPLOADS_MAX // 4 // processes, _BUSY)
+        self.scratch = Scratch(directory)
+        self.body_limits = BodyLimits()
+
+    def admit(self, request: Exchange, bucket: str) -> Claim:
+        """Count a request until the result is released. Raises TryAgain if there is no room for it."""
+        if request.http_version == "2.0":
+            # The streams of a connection share its buffers.
+            return Claim(self.requests, REQUEST_BYTES // 2, bucket)
+        # With TLS, a whole encrypted piece waits for the socket.
+        return Claim(self.requests, REQUEST_BYTES + (PIECE_BYTES if request.connection.tls else 0), bucket)
+
+    def close(self) -> None:
+        self.scratch.close()

@@ -1,0 +1,165 @@
+"""Downloads send verified bytes from local files or from shared chunks, within the budget for buffers."""
+
+import asyncio
+import os
+from contextlib import ExitStack, closing, contextmanager
+
+import psutil
+import pytest
+
+from dws.errors import DwsError
+from dws.gateway.content import local_files
+from dws.gateway.transfers import download, held_chunks
+from dws.gateway.transfers.resources import Transfers
+from dws.httpd.budget import SharedBudget
+from dws.protocol.limits import MIB
+from dws.stores.pages.page_files import PageFiles
+from dws.stores.pages.page_layout import fragment_name
+from dws.stores.pages.page_tables import record_key
+from tests.client.download_by_hand import LARGE, Library, spoilt
+from tests.sdk.transport.test_page_fetcher import fetching
+
+PHOTO = LARGE[: 3 * MIB + 5]
+
+
+class Gateway:
+    """The downloads of one page. `path` is where a web server of this host would store it."""
+
+    def __init__(self, directory, content, files, transfers):
+        self.library = Library(a=(content, [1, 2]))
+        self.fetcher, self.calls, self.page = fetching(self.library)
+        self.path = PageFiles(directory / "pages").path(record_key(self.page.name, self.page.version))
+        self.files, self.transfers = files, transfers
+        self.chunks = held_chunks.HeldChunks(transfers, self.fetcher)
+
+    def open(self, start=0, end=None):
+        end = self.page.size if end is None else end
+        reader = self.fetcher.open(self.page, start, end)
+        return download.Download(reader, self.files, self.chunks, start, end)
+
+    async def read(self, *span):
+        with self.open(*span) as opened:
+            return await rest_of(opened)
+
+    def fetched_chunks(self):
+        return sorted({offset // MIB for offset in self.calls.reads()})
+
+
+async def rest_of(opened):
+    return b"".join([piece async for piece in opened.pieces()])
+
+
+@pytest.fixture
+def serving(tmp_path, monkeypatch):
+    monkeypatch.setattr(local_files, "_TIMEOUT_S", 120.0)
+    monkeypatch.setattr(held_chunks, "FAST_S", 0.0)
+
+    @contextmanager
+    def serve(content):
+        files, transfers = local_files.LocalFiles({2: tmp_path}.get), Transfers(directory=tmp_path)
+        with closing(files), closing(transfers):
+            yield Gateway(tmp_path, content, files, transfers)
+        assert transfers.buffers.used == 0
+
+    return serve
+
+
+@pytest.mark.parametrize("is_fragmented", [False, True])
+@pytest.mark.parametrize(("content", "fetched"), [(PHOTO, []), (LARGE, [0])], ids=["photo", "film"])
+def test_intact_local_page_is_sent_from_its_files(serving, tmp_path, content, fetched, is_fragmented):
+    async def check():
+        with serving(content) as gateway:
+            if is_fragmented:
+                gateway.path.mkdir()
+                for start in range(0, len(content), 700_000):
+                    part = content[start : start + 700_000]
+                    (gateway.path / fragment_name(start, start + len(part))).write_bytes(part + b"ignored")
+            else:
+                gateway.path.write_bytes(content)
+            for start, end in (0, len(content)), (5, 6), (MIB - 1, 2 * MIB + 1), (3 * MIB, len(content)):
+                assert await gateway.read(start, end) == content[start:end]
+            assert gateway.fetched_chunks() == fetched
+
+    asyncio.run(check())
+    assert not [it for it in psutil.Process().open_files() if it.path.startswith(str(tmp_path / "pages"))]
+
+
+@pytest.mark.parametrize("content", [PHOTO, LARGE], ids=["photo", "film"])
+@pytest.mark.parametrize("damage", [spoilt, lambda it: it[:-1]], ids=["corrupt", "truncated"])
+def test_file_that_is_damaged_after_a_read_is_not_sent(serving, tmp_path, content, damage):
+    async def check():
+        with serving(content) as gateway:
+            gateway.path.write_bytes(content)
+            await gateway.read()
+            (damaged := tmp_path / "damaged").write_bytes(damage(content))
+            damaged.rename(gateway.path)
+            assert await gateway.read() == content
+
+    asyncio.run(check())
+
+
+def test_download_of_a_local_file_outlasts_its_removal(serving):
+    async def check():
+        with serving(LARGE) as gateway, gateway.open() as opened:
+            gateway.path.write_bytes(LARGE)
+            await gateway.read(0, 1)
+            await opened.prepare()
+            gateway.path.unlink()
+            gateway.library.empty |= {1, 2}
+            assert await rest_of(opened) == LARGE
+
+    asyncio.run(check())
+
+
+def test_stalled_disk_does_not_stall_the_download(serving, monkeypatch):
+    async def check():
+        with serving(PHOTO) as gateway:
+            os.mkfifo(gateway.path)  # opening it blocks until it has a writer
+            try:
+                assert await gateway.read() == PHOTO
+            finally:
+                with gateway.path.open("r+b", buffering=0):
+                    gateway.path.unlink()
+
+    monkeypatch.setattr(local_files, "_TIMEOUT_S", 0.05)
+    asyncio.run(check())
+
+
+def test_slow_clients_share_remote_chunks_on_the_disk(serving):
+    async def check():
+        with serving(LARGE) as gateway, ExitStack() as stack:
+            gateway.transfers.buffers = SharedBudget(2 * MIB, "busy")
+            spans = [(number % 10 * MIB + number, number % 10 * MIB + 1000) for number in range(100)]
+            crowd = [stack.enter_context(gateway.open(*span)) for span in spans]
+            assert all(await asyncio.gather(*[each.prepare() for each in crowd]))
+            assert 8 * MIB <= gateway.transfers.scratch.budget.used <= 10 * MIB
+            assert [await rest_of(each) for each in crowd] == [LARGE[start:end] for start, end in spans]
+
+    asyncio.run(check())
+
+
+def test_chunks_stay_in_memory_and_clients_take_turns_without_a_disk(serving, tmp_path, caplog):
+    async def check():
+        with serving(PHOTO) as gateway, gateway.open(0, MIB) as first:
+            gateway.transfers.buffers = SharedBudget(MIB, "busy")
+            gateway.transfers.scratch.directory = tmp_path / "missing"
+            await first.prepare()
+            second = asyncio.create_task(gateway.read(MIB))
+            async with asyncio.timeout(120):
+                while "cannot write temporary files" not in caplog.text:
+                    await asyncio.sleep(0.01)
+            assert not second.done()
+            assert await rest_of(first) + await second == PHOTO
+
+    asyncio.run(check())
+
+
+def test_failed_fetch_releases_its_buffer(serving, monkeypatch):
+    async def check():
+        with serving(PHOTO) as gateway:
+            gateway.library.empty |= {1, 2}
+            with pytest.raises(DwsError):
+                await gateway.read()
+
+    monkeypatch.setattr("dws.sdk.transport.page_fetcher._TIMEOUT_S", 0.1)
+    asyncio.run(check())
