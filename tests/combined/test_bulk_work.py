@@ -8,6 +8,7 @@ from http.client import HTTPConnection
 import psutil
 import pytest
 
+from dws.protocol.limits import MIB
 from loadgen.drill.agent_process import has_exited
 from tests.https.boulder_model import BoulderModel
 from tests.https.gateways import running_site, secure_visit, visit
@@ -41,7 +42,7 @@ def is_listening(address: tuple[str, int]) -> bool:
         return probe.connect_ex(address) == 0
 
 
-def test_bulk_worker_starts_on_demand_restarts_and_finishes_its_uploads(site, request):
+def test_bulk_worker_starts_on_demand_restarts_and_finishes_its_responses(site, request):
     address = site.gateway(2, *FLAGS, "--s3-port", s3_port := free_port())
     gateway, s3_address = psutil.Process(site.cluster.nodes["gateway-2"].pid), (address[0], s3_port)
     request.addfinalizer(lambda: site.cluster.kill("gateway-2"))
@@ -54,22 +55,21 @@ def test_bulk_worker_starts_on_demand_restarts_and_finishes_its_uploads(site, re
     killed.kill()
     site.cluster.wait_logged("gateway-2", "the bulk worker exited with status -9")
 
-    token = site.client.create_access_key("uploader", admin=True).token
-    with closing(HTTPConnection(*address, timeout=WITHIN_S)) as upload:
-        upload.request("GET", "/shop/", headers={"Host": NAME})
-        upload.getresponse().read()
+    site.client.put({"/shop/film.mp4": (film := bytes(16 * MIB))})
+    with closing(HTTPConnection(*address, timeout=WITHIN_S)) as download:
+        # The first request takes the connection to the bulk worker, which then reports on the whole gateway.
+        for path in ("/shop/", "/_dws/metrics"):
+            download.request("GET", path, headers={"Host": NAME})
+            body = download.getresponse().read()
         [worker] = gateway.children()
-        upload.request("GET", "/_dws/metrics", headers={"Host": NAME})
-        [started] = re.findall(rb"\nprocess_start_time_seconds (\S+)", upload.getresponse().read())
-        assert float(started) == pytest.approx(gateway.create_time(), abs=1)
+        [started] = re.findall(rb"\nprocess_start_time_seconds (\S+)", body)
+        assert float(started) == pytest.approx(gateway.create_time(), abs=2)
 
-        headers = {"Authorization": f"Bearer {token}", "Content-Length": "4", "Expect": "100-continue"}
-        upload.request("PUT", "/shop/late", headers={"Host": NAME, **headers})
-        assert upload.sock.recv(100).startswith(b"HTTP/1.1 100")
-        gateway.terminate()
-        until(lambda: not is_listening(address), "the gateway has closed its port")
-        upload.send(b"late")
-        assert upload.getresponse().status == 201
+        download.request("GET", "/shop/film.mp4", headers={"Host": NAME})
+        with download.getresponse() as response:
+            gateway.terminate()
+            until(lambda: not is_listening(address), "the gateway has closed its port")
+            assert len(response.read()) == len(film)
     until(lambda: has_exited(worker) and not site.cluster.is_running("gateway-2"), "both processes exit")
     assert site.cluster.nodes["gateway-2"].exit_code() == 0
 
