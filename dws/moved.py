@@ -44,6 +44,7 @@ _REGROUPED = {
     ("dws.client", "dws.diagnostics"): "findings trace",
     ("dws.deploy", "dws.backup"): "missing_blobs",
     ("dws.gateway.auth", "dws.access"): "basic_auth path_patterns",
+    ("dws.gateway.content", "dws.gateway.transfers"): "local_files",
     ("dws.gateway.content", "dws.protocol"): "urls",
     ("dws.http", "dws.access"): "path_patterns",
     ("dws.http", "dws.protocol"): "urls",

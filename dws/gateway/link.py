@@ -7,10 +7,10 @@ from dws.auth.keyring import Keyring
 from dws.gateway.auth.key_use import KeyUseLog
 from dws.gateway.auth.permission import Permission
 from dws.gateway.content.bodies import Bodies
-from dws.gateway.content.local_files import LocalFiles
 from dws.gateway.local_calls import LocalCalls
 from dws.gateway.settings import ProcessSettings
 from dws.gateway.sites.site_files import SiteFiles
+from dws.gateway.transfers.local_files import LocalFiles
 from dws.gateway.transfers.resources import Transfers
 from dws.primitives.cache import Cache
 from dws.runtime.heap import HeapTrimmer

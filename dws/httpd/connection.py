@@ -5,7 +5,7 @@ import logging
 import select
 import ssl
 import struct
-from socket import IPPROTO_TCP, SO_LINGER, SOL_SOCKET
+from socket import SO_LINGER, SOL_SOCKET
 from typing import Final, Protocol, cast
 
 from dws.httpd.headers import HttpError
@@ -14,7 +14,6 @@ from dws.httpd.http2 import Http2
 from dws.httpd.interfaces import READ_BYTES, SLICE_BYTES, Dispatcher, HttpProtocol
 from dws.httpd.tls import Tls
 from dws.httpd.writer import ResponseWriter
-from dws.protocol.limits import KIB
 from patterns.address import bracketed
 
 _log = logging.getLogger("dws.http.connection")
@@ -22,11 +21,6 @@ _log = logging.getLogger("dws.http.connection")
 #: How long input is discarded after the last response, which a TCP reset could destroy (RFC 9112, 9.6).
 LINGER_S: Final = 5.0
 _SHUTDOWN_LINGER_S: Final = 0.5
-#: The unsent bytes that the kernel may hold for an HTTP/2 client. By default it takes megabytes of one
-#: response, and every later response would have to wait behind them.
-_UNSENT_MAX_BYTES: Final = 64 * KIB
-#: From linux/tcp.h. Pythons that were built for an old C library, such as conda-forge's, lack this name.
-_TCP_NOTSENT_LOWAT: Final = 25
 _NO_LINGER: Final = struct.pack("ii", 1, 0)
 _PLAIN_HTTP: Final = "plain HTTP request sent to an HTTPS port; use a URL that starts with https://"
 
@@ -135,8 +129,6 @@ class Connection(asyncio.BufferedProtocol):
         if data and not self._is_negotiated and not self._transport.is_closing():
             self._is_negotiated = True
             if tls.is_http2:
-                socket = self._transport.get_extra_info("socket")
-                socket.setsockopt(IPPROTO_TCP, _TCP_NOTSENT_LOWAT, _UNSENT_MAX_BYTES)
                 self._change_protocol(Http2(self))
         if tls.has_ended:
             self.eof_received()

@@ -6,11 +6,12 @@ from dws.httpd.budget import SharedBudget
 from dws.httpd.exchange import Exchange, ServerContext
 from dws.httpd.tls import Tls
 from dws.httpd.writer import ResponseWriter
+from dws.primitives.minimum_rate import PAUSE_MAX_S
 from dws.protocol.limits import KIB
 
 #: The timeout for a TLS handshake plus request head. In HTTP/1.1, it also applies to the next head on a
 #: keep-alive connection, and to a response to a client that has closed its side.
-IDLE_S: Final = 10.0
+IDLE_S: Final = PAUSE_MAX_S
 #: Input is parsed in slices of this size, which limits the number of requests that one step can queue.
 SLICE_BYTES: Final = 16 * KIB
 #: The size of one read from a socket, unless a handler waits for more.

@@ -28,6 +28,7 @@ from dws.httpd.handover.bulk_worker import BulkWorker
 from dws.httpd.handover.channel import Peer
 from dws.httpd.nghttp2 import api as nghttp2
 from dws.httpd.service import HttpService
+from dws.protocol.limits import KIB
 from dws.runtime.optional_dependencies import how_to_install, is_installed
 from patterns.address import Address, plain_host
 from patterns.zeromq.resolver import bind_address
@@ -35,6 +36,11 @@ from patterns.zeromq.resolver import bind_address
 _log = logging.getLogger("dws.http.server")
 
 _BACKLOG: Final = 1024
+#: The unsent bytes that the kernel may hold for a client. By default it takes megabytes, which count towards
+#: a container's memory, and behind which the other responses of an HTTP/2 connection would wait.
+_UNSENT_MAX_BYTES: Final = 64 * KIB
+#: From linux/tcp.h. Pythons that were built for an old C library, such as conda-forge's, lack this name.
+_TCP_NOTSENT_LOWAT: Final = 25
 #: File descriptors reserved for uses other than connections and the page files sent on them.
 _RESERVED_FILES: Final = 256
 _TRIES: Final = 50
@@ -314,6 +320,7 @@ class _Intake:
             if is_new and self._bulk is not None and await self._bulk.offer(service.label, client, peer):
                 return
             client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            client.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, _UNSENT_MAX_BYTES)
             connection = Connection(service, client.fileno(), *peer)
             await self._loop.connect_accepted_socket(lambda: connection, client)
         except OSError as error:

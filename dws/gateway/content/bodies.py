@@ -12,10 +12,10 @@ from dws.client.download import Page
 from dws.client.lookup import LocatedPage
 from dws.gateway.content.conditional import is_utf8, with_charset
 from dws.gateway.content.encodings import compress
-from dws.gateway.content.local_files import LocalFiles
 from dws.gateway.content.local_store import LocalStore
 from dws.gateway.transfers.download import Download
 from dws.gateway.transfers.held_chunks import HeldChunks
+from dws.gateway.transfers.local_files import LocalFiles
 from dws.gateway.transfers.resources import REQUEST_BYTES, Transfers
 from dws.primitives.cache import Cache, Section
 from dws.protocol.limits import CHUNK_BYTES, KIB, MIB

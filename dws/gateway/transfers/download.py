@@ -4,18 +4,19 @@ from collections.abc import AsyncIterator
 from time import monotonic
 from typing import Final, Self
 
-from dws.gateway.content.local_files import LocalFiles, LocalPage
 from dws.gateway.transfers.held_chunks import HeldChunk, HeldChunks
+from dws.gateway.transfers.local_files import LocalFiles, LocalPage
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import Headers
 from dws.httpd.writer import PIECE_BYTES, ContentRange
-from dws.protocol.limits import CHUNK_BYTES
+from dws.protocol.limits import CHUNK_BYTES, KIB
 from dws.sdk.transport.page_fetcher import RangeReader
 
-#: Chunks are read ahead only for a client that took the previous ones within this time.
-_READ_AHEAD_S: Final = 1.0
-#: The local bytes that are verified in one step for such a client.
-_LOCAL_STEP_BYTES: Final = 4 * CHUNK_BYTES
+#: A step has about the bytes that the client takes in a second, within these bounds.
+_STEP_MIN_BYTES: Final = 256 * KIB
+_STEP_MAX_BYTES: Final = 4 * CHUNK_BYTES
+#: Socket buffers make every client look fast at first, so the steps grow gradually.
+_STEP_GROWTH_MAX: Final = 4
 
 
 class Download:
@@ -33,9 +34,9 @@ class Download:
         self._local = LocalPage(files)
         self._chunks = chunks
         self._position, self._end = start, end
-        self._ranges: list[ContentRange] = []
+        self._unsent: ContentRange | None = None
         self._held: HeldChunk | None = None
-        self._fast_until = 0.0
+        self._step_bytes, self._step_at = 0, 0.0
 
     def __enter__(self) -> Self:
         return self
@@ -44,24 +45,25 @@ class Download:
         self._release_chunk()
         self._local.close()
 
-    async def prepare(self) -> bool:
-        """Get the next verified bytes, unless some are left. Return False at the end."""
-        if self._ranges:
-            return True
+    async def prepare(self) -> ContentRange | None:
+        """Return the next verified bytes, or None at the end. The result changes once it was consumed."""
+        if self._unsent:
+            return self._unsent
         self._release_chunk()
-        reader, start, is_fast = self._reader, self._position, monotonic() < self._fast_until
+        reader, start = self._reader, self._position
         if start >= self._end:
-            return False
-        offset = start - start % CHUNK_BYTES
-        step_bytes = _LOCAL_STEP_BYTES if is_fast else CHUNK_BYTES
-        self._ranges = await self._local.ranges(reader.page, reader.digests, start, self._end, step_bytes)
-        if not self._ranges:
-            self._held = await self._chunks.hold(reader, offset, reads_ahead=is_fast)
-            self._ranges = [ContentRange(self._held, start - offset, min(CHUNK_BYTES, self._end - offset))]
+            return None
+        rate_bytes_s = int(self._step_bytes / max(monotonic() - self._step_at, 1 / _STEP_GROWTH_MAX))
+        step_bytes = max(_STEP_MIN_BYTES, min(rate_bytes_s, _STEP_MAX_BYTES))
+        unsent = await self._local.next(reader.page, reader.digests, start, self._end, step_bytes)
+        if unsent is None:
+            offset = start - start % CHUNK_BYTES
+            self._held = await self._chunks.hold(reader, offset, reads_ahead=step_bytes >= CHUNK_BYTES)
+            unsent = ContentRange(self._held, start - offset, min(CHUNK_BYTES, self._end - offset))
             self.is_fetched = True
-        self._position += sum(map(len, self._ranges))
-        self._fast_until = monotonic() + _READ_AHEAD_S
-        return True
+        self._unsent, self._step_bytes, self._step_at = unsent, len(unsent), monotonic()
+        self._position += len(unsent)
+        return unsent
 
     async def send(self, request: Exchange, status: int, headers: Headers) -> None:
         """Respond with the bytes, whose number `headers` must state. Raises ClientGone too.
@@ -72,8 +74,8 @@ class Download:
         await self.prepare()
         stream = request.response_stream(status, headers)
         try:
-            while await self.prepare():
-                await stream.send_range(self._ranges.pop(0))
+            while unsent := await self.prepare():
+                await stream.send_range(unsent)
         except BaseException:
             stream.abort()
             raise
@@ -81,10 +83,8 @@ class Download:
 
     async def pieces(self, max_bytes: int = PIECE_BYTES) -> AsyncIterator[bytes]:
         """Yield the bytes, for a caller that has to process them."""
-        while await self.prepare():
-            unread = self._ranges.pop(0)
-            while len(unread):
-                yield unread.read(max_bytes)
+        while unsent := await self.prepare():
+            yield unsent.read(max_bytes)
 
     def _release_chunk(self) -> None:
         if self._held is not None:

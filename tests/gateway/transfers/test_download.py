@@ -8,8 +8,7 @@ import psutil
 import pytest
 
 from dws.errors import DwsError
-from dws.gateway.content import local_files
-from dws.gateway.transfers import download, held_chunks
+from dws.gateway.transfers import download, held_chunks, local_files
 from dws.gateway.transfers.resources import Transfers
 from dws.httpd.budget import SharedBudget
 from dws.protocol.limits import MIB
@@ -52,6 +51,7 @@ async def rest_of(opened):
 @pytest.fixture
 def serving(tmp_path, monkeypatch):
     monkeypatch.setattr(local_files, "_TIMEOUT_S", 120.0)
+    monkeypatch.setattr(local_files, "_CACHED_S", 0.0)
     monkeypatch.setattr(held_chunks, "FAST_S", 0.0)
 
     @contextmanager

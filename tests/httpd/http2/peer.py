@@ -164,9 +164,6 @@ class Peer(asyncio.Transport):
                 case WindowUpdateFrame():
                     self.windows[frame.stream_id] += frame.window_increment
 
-    def get_extra_info(self, name):
-        return SimpleNamespace(setsockopt=lambda *option: None)
-
     def write_eof(self):
         self.is_shut = True
 
