@@ -3,9 +3,7 @@
 import sys
 from typing import NamedTuple
 
-import psutil
-
-from dws.protocol.limits import MIB
+from dws.protocol.limits import GIB, MIB
 from dws.runtime.memory_budget import budget_for, own_budget
 
 
@@ -43,6 +41,6 @@ def buffers_for(budget_bytes: int) -> Buffers:
 
 def own_buffers() -> Buffers:
     """Return the sizes for this machine, container or systemd unit."""
-    # Backups also run on macOS and Windows, which have no cgroups.
-    budget = own_budget() if sys.platform == "linux" else budget_for(psutil.virtual_memory().total)
+    # A computer with macOS or Windows is never a small host, so it gets the full sizes.
+    budget = own_budget() if sys.platform == "linux" else budget_for(4 * GIB)
     return buffers_for(budget.backup_bytes)
