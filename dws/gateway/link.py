@@ -14,6 +14,7 @@ from dws.gateway.transfers.local_files import LocalFiles
 from dws.gateway.transfers.resources import Transfers
 from dws.primitives.cache import Cache
 from dws.runtime.heap import HeapTrimmer
+from dws.runtime.scheduling import Preemption
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.transport.asyncio_runner import LoopRunner
 from dws.sdk.transport.balancer_watch import POLL_EVERY_S, BalancerWatch
@@ -37,6 +38,7 @@ class ClusterLink:
         leader.watch = BalancerWatch(self.calls.context, leader.addresses, self.key, settings.data)
         self.balancers = leader.watch
         self._heap = HeapTrimmer()
+        self._preemption = Preemption(time.monotonic())
         self._poll_timer = self.loop.call_soon(self._poll)
         self.runner = LoopRunner(self.calls, key=self.key)
         self.client = AsyncClient(self.runner)
@@ -74,3 +76,4 @@ class ClusterLink:
         self._poll_timer = self.loop.call_later(POLL_EVERY_S, self._poll)
         self.balancers.poll(self.calls.cluster, now := time.monotonic())
         self._heap.tick(now)
+        self._preemption.tick(now)

@@ -37,6 +37,7 @@ from dws.protocol.messages import FrontEndBeat
 from dws.runtime.child_command import child_command
 from dws.runtime.endpoints import announce, withdraw
 from dws.runtime.processes import ChildProcess
+from dws.runtime.scheduling import give_way
 from dws.stores.memory_file import memory_file
 
 _Settings = TypeVar("_Settings", bound=ProcessSettings)
@@ -149,7 +150,9 @@ class Process(ABC, Generic[_Settings]):
         """Serve the ports that the parent process has opened, until SIGINT or SIGTERM."""
         self.worker_number, self._table_files, self.main_pid = worker.number, worker.shared, worker.main_pid
         self.extra_listeners = worker.extra_sockets()
-        run_loop(self._serve(worker.listening_socket(), lambda port: None))
+        if isinstance(listener := worker.listening_socket(), ChannelListener):
+            give_way()
+        run_loop(self._serve(listener, lambda port: None))
 
     def _create_tables(self, stack: ExitStack) -> None:
         for name, size_bytes in self.tables.items():
