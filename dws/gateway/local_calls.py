@@ -19,6 +19,7 @@ import zmq
 
 from dws.auth.keyring import Keyring
 from dws.errors import DwsError, Unreachable
+from dws.protocol.limits import CHUNK_BYTES
 from dws.protocol.messages import Assemble, Commit, Digests, Fetch, LocalSocketIs, Ping, Read, Stage, Unstage
 from dws.runtime.local_socket import PrivateDirectory, network_id
 from dws.sdk.transport.leader_rpc import LeaderCalls
@@ -106,6 +107,8 @@ class LocalCalls(LeaderCalls):
 
         def prepare(socket: "zmq.Socket[bytes]") -> None:
             socket.setsockopt(zmq.RECONNECT_IVL, -1)  # a restarted server has another socket
+            # With the default size, both sides would be woken several times for each chunk.
+            socket.setsockopt(zmq.SNDBUF, CHUNK_BYTES)
             if self._keyring is not None:
                 dial_unencrypted(socket, self._keyring.key().pair)
             self._connections[socket] = server, Monitor(socket, zmq.EVENT_CLOSED), directory

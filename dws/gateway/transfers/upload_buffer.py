@@ -16,6 +16,8 @@ from dws.protocol.limits import CHUNK_BYTES, KIB
 
 #: The size of one read by an upload that has no buffer.
 _SMALL_READ_BYTES: Final = 64 * KIB
+#: A client keeps a buffer for as long as its bytes would take at this rate.
+_FAST_BYTES_S: Final = int(CHUNK_BYTES / FAST_S)
 #: One chunk is collected while the previous one is on its way to a web server.
 _BUFFER_BYTES: Final = 2 * CHUNK_BYTES
 #: After this many chunks, a long upload gives its buffer to one that waits.
@@ -49,7 +51,7 @@ class UploadBuffer:
         self._file_start = 0
         self._pieces: list[bytes] = []
         self._memory_bytes = self._size_bytes = 0
-        self._speed = MinimumRate(FAST_S, int(CHUNK_BYTES / FAST_S))
+        self._speed = MinimumRate(FAST_S, _FAST_BYTES_S)
         self._is_slow = self._has_ended = False
 
     async def whole(self, max_bytes: int) -> bytes | None:
@@ -130,17 +132,19 @@ class UploadBuffer:
         reader, pieces = self._reader, []
         while wanted_bytes > 0 and not (reader.is_complete or self._is_slow):
             waited_s = reader.waited_s
+            # A busy event loop runs its timers before it reads, so a timeout needs a second look.
             is_ready = await reader.wait(wanted_bytes, self._speed.left_s)
+            is_ready = is_ready or await reader.wait(wanted_bytes, 0.0)
             pieces.append(await reader.next() if is_ready else b"")
             wanted_bytes -= len(pieces[-1])
             self._note_speed(reader.waited_s - waited_s, len(pieces[-1]))
         return pieces
 
     def _note_speed(self, waited_s: float, size_bytes: int) -> None:
-        if not self._speed.update(waited_s, size_bytes):
-            self._is_slow = True
-        elif self._speed.left_s == FAST_S:
-            self._is_slow = False
+        # The bytes count in full even after a long pause, so that a burst is not written to the disk.
+        self._speed.update(waited_s, 0)
+        self._speed.update(0.0, size_bytes)
+        self._is_slow = self._speed.left_s < _SMALL_READ_BYTES / _FAST_BYTES_S
 
     async def _spill(self) -> bool:
         """Move the bytes in memory to the file. Return False if the disk has no room for them."""
