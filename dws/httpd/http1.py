@@ -145,8 +145,8 @@ class Http1:
         return self._has_more or (self._current is not None and self._current.is_answered)
 
     def tick(self, now: float) -> None:
-        connection = self._connection
-        if now - connection.active_at > IDLE_S and (self._current is None or connection.is_at_eof):
+        connection, idle_s = self._connection, IDLE_S * self.service.idle_share
+        if now - connection.active_at > idle_s and (self._current is None or connection.is_at_eof):
             connection.stop_input()
             connection.wake()
 

@@ -76,7 +76,7 @@ class Http2:
         #: The rate at which the client opens its windows, and the body bytes sent since the last tick.
         self._rate = MinimumRate()
         self._ticked_at, self._sent_bytes = service.now, 0
-        self._idle_deadline = service.now + IDLE_S
+        self._idle_since, self._idle_s = service.now, IDLE_S
         self._announcement_deadline: float | None = None
         self._is_ending = False
 
@@ -284,7 +284,7 @@ class Http2:
         self._blocked.pop(stream.id, None)
         if stream.id in self._upload_windows:
             self._upload_windows.pop(stream.id).release()
-        self._idle_deadline = self._service.now + KEEP_ALIVE_S
+        self._idle_since, self._idle_s = self._service.now, KEEP_ALIVE_S
         if stream in self._buffering:
             self._buffering.pop(stream).release()
             self._grant_buffers()
@@ -299,7 +299,7 @@ class Http2:
             del self._answered_early[stream_id]
             self._session.reset(stream_id, ErrorCode.NO_ERROR)
             self.connection.wake()
-        if not self._open and now > self._idle_deadline:
+        if not self._open and now - self._idle_since > self._idle_s * self._service.idle_share:
             self._terminate(ErrorCode.NO_ERROR)
         is_too_slow = not self._rate.update(now - self._ticked_at, self._sent_bytes)
         self._ticked_at, self._sent_bytes = now, 0

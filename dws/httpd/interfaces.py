@@ -22,6 +22,8 @@ class Dispatcher(ServerContext, Protocol):
     """The interface that a protocol needs from the scheduler."""
 
     now: float
+    idle_share: float
+    """The part of their usual timeout that idle connections get now."""
     spare_buffers: SharedBudget
     upload_windows: SharedBudget
 

@@ -22,14 +22,17 @@ from dws.httpd.connection import Connection
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import ALLOW, TEXT_HEADERS
 from dws.httpd.writer import ClientGone
-from dws.protocol.limits import KIB
+from dws.protocol.limits import MIB
 from dws.runtime.memory_budget import own_budget
 
 _log = logging.getLogger("dws.http.service")
 
 #: The HTTP/2 responses that may hold large buffers beyond each connection's own share.
 SPARE_BUFFERS: Final = 32
-_READ_MAX_BYTES: Final = 512 * KIB
+#: With more connections than this, idle ones are closed sooner. Each takes a file and up to about 100 KiB.
+CROWDED_CONNECTIONS: Final = 1000
+_CROWDED_IDLE_SHARE: Final = 1 / 6
+_READ_MAX_BYTES: Final = MIB
 _PARSE, _ADVANCE, _FLUSH = range(3)
 
 
@@ -66,6 +69,7 @@ class HttpService:
     def tick(self, now: float) -> None:
         """Update the clock and check connection timeouts. Must be called at least once a second."""
         self.now = now
+        self.idle_share = _CROWDED_IDLE_SHARE if len(self.connections) > CROWDED_CONNECTIONS else 1.0
         for connection in list(self.connections):
             try:
                 connection.tick(now)

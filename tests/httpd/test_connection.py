@@ -250,6 +250,12 @@ def test_a_client_that_has_closed_its_side_gets_its_answers(wire: Wire) -> None:
     assert wire.is_closed
 
 
+def test_idle_connection_is_closed_sooner_in_a_crowd(wire: Wire, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert wire.after(IDLE_S / 2) == ""
+    monkeypatch.setattr("dws.httpd.service.CROWDED_CONNECTIONS", 0)
+    assert wire.after(0) == "$"
+
+
 def test_incomplete_request_head_times_out(wire: Wire) -> None:
     assert wire.after(IDLE_S - 1) + wire.send("GET /") == ""
     assert (wire.after(2), wire.is_closed) == ("$", False)

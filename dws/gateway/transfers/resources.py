@@ -3,11 +3,13 @@
 import resource
 from pathlib import Path
 from typing import Final
+from weakref import WeakKeyDictionary
 
 from dws.gateway.transfers.scratch import Scratch
 from dws.httpd.bodies import BodyLimits
 from dws.httpd.budget import Claim, SharedBudget
 from dws.httpd.exchange import Exchange
+from dws.httpd.tls import Tls
 from dws.httpd.writer import PIECE_BYTES
 from dws.protocol.limits import KIB, UPLOADS_MAX
 from dws.runtime.memory_budget import MemoryBudget, own_budget
@@ -43,14 +45,18 @@ class Transfers:
         self.open_uploads = SharedBudget(UPLOADS_MAX // 4 // processes, _BUSY)
         self.scratch = Scratch(directory)
         self.body_limits = BodyLimits()
+        #: The one claim of each connection that also counts the encrypted piece that waits for its socket.
+        self._tls_claims: WeakKeyDictionary[Tls, Claim] = WeakKeyDictionary()
 
     def admit(self, request: Exchange, bucket: str) -> Claim:
         """Count a request until the result is released. Raises TryAgain if there is no room for it."""
-        if request.http_version == "2.0":
-            # The streams of a connection share its buffers.
-            return Claim(self.requests, REQUEST_BYTES // 2, bucket)
-        # With TLS, a whole encrypted piece waits for the socket.
-        return Claim(self.requests, REQUEST_BYTES + (PIECE_BYTES if request.connection.tls else 0), bucket)
+        # The streams of an HTTP/2 connection share its buffers.
+        size_bytes = REQUEST_BYTES // 2 if request.http_version == "2.0" else REQUEST_BYTES
+        tls = request.connection.tls
+        if tls is None or (tls in self._tls_claims and self._tls_claims[tls].amount):
+            return Claim(self.requests, size_bytes, bucket)
+        claim = self._tls_claims[tls] = Claim(self.requests, size_bytes + PIECE_BYTES, bucket)
+        return claim
 
     def close(self) -> None:
         self.scratch.close()
