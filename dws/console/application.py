@@ -82,7 +82,7 @@ class Console:
         except Exception:
             _log.exception("%s %s", request.method, ascii(request.path[:200]))
             status, text = 500, "internal error; see the console's log"
-        if status != 408 and (reader.is_begun or "expect" not in request.headers):
+        if status != 408 and not reader.awaits_continue:
             await reader.drain()
         if request.path.startswith(_API):
             send_error(request, status, text, headers)

@@ -113,7 +113,7 @@ class UploadHandler:
             status, text = 500, "internal server error; see the server log"
         finally:
             self._bodies.discard(reader)
-        if status != 408 and (reader.is_begun or "expect" not in request.headers):
+        if status != 408 and not reader.awaits_continue:
             await reader.drain()
         self._send_error(request, status, text, headers)
 
@@ -163,7 +163,7 @@ class UploadHandler:
         condition = await self._condition(head)
         digests: list[bytes] = []
         with closing(UploadBuffer(self._transfers, reader, folder_of(head.name))) as buffer:
-            if isinstance(source := await buffer.source(), bytes):
+            if isinstance(source := await buffer.source(head.length), bytes):
                 digests.append(blake3(source).digest())
                 copies, is_new = await self._store(head, source, condition, request)
             else:

@@ -54,6 +54,11 @@ class BodyReader:
         return self._chunks is not None
 
     @property
+    def awaits_continue(self) -> bool:
+        """True if the client sends nothing until the body is read."""
+        return not self.is_begun and "expect" in self._request.headers
+
+    @property
     def has_arrived(self) -> bool:
         """True if the rest of the body is in memory."""
         return self._request.is_received

@@ -8,7 +8,9 @@ customer can have any number of those.
 import asyncio
 from collections import deque
 from math import ceil
-from typing import Final, NamedTuple, Self
+from typing import Final, Self
+
+from msgspec import Struct
 
 from dws.errors import TryAgain
 
@@ -16,10 +18,11 @@ from dws.errors import TryAgain
 _RESERVE_SHARE: Final = 1 / 4
 
 
-class _Wait(NamedTuple):
+class _Wait(Struct, eq=False):
     claim: "Claim"
     amount: int
     ended: asyncio.Event
+    is_served: bool = False
 
 
 class SharedBudget:
@@ -71,6 +74,7 @@ class SharedBudget:
             wait = min(oldest, key=lambda it: self._held.get(it.claim.owner, 0) + it.amount)
             if not wait.claim.try_add(wait.amount):
                 return
+            wait.is_served = True
             self._end(wait)
 
     def _end(self, wait: _Wait) -> None:
@@ -101,18 +105,32 @@ class Claim:
         return is_taken
 
     async def wait_for(self, amount: int, timeout_s: float) -> None:
-        """Add an amount when it is this claim's turn, or raise TryAgain. This needs no asyncio task."""
-        budget, wanted = self._budget, self.amount + amount
+        """Add an amount when it is this claim's turn. This needs no asyncio task.
+
+        Raises TryAgain once the owner's queue has not moved for `timeout_s`.
+        """
+        budget, loop = self._budget, asyncio.get_running_loop()
         if not budget.waiting and self.try_add(amount):
             return
         budget.queue(wait := _Wait(self, amount, asyncio.Event()))
-        timer = asyncio.get_running_loop().call_later(timeout_s, budget.withdraw, wait)
+        if wait.is_served:
+            return
+        timer: asyncio.TimerHandle
+
+        def check(oldest: _Wait) -> None:
+            nonlocal timer
+            if oldest.is_served and not wait.is_served:
+                timer = loop.call_later(timeout_s, check, budget.waiting[self.owner][0])
+            else:
+                budget.withdraw(wait)
+
+        timer = loop.call_later(timeout_s, check, budget.waiting[self.owner][0])
         try:
             await wait.ended.wait()
         finally:
             timer.cancel()
             budget.withdraw(wait)
-        if self.amount < wanted:
+        if not wait.is_served:
             raise TryAgain(budget.when_full)
 
     def moved(self) -> "Claim":

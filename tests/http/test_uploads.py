@@ -632,6 +632,7 @@ def test_put_returns_507_without_space_and_503_if_nodes_are_down(
     assert front.put("/small", b"x").status == 201
     answer = front.put("/large", bytes(8 * MIB))
     assert answer.status == 507, answer.text
+    assert front.ask("PUT /large", f"Content-Length: {8 * MIB}", "Expect: 100-continue").status == 507
     small_cluster.kill("web-2")
     small_cluster.wait_state("web-2", "dead")
     answer = front.put("/small", b"y")

@@ -1,6 +1,7 @@
 """Budgets are bounded, and no owner can lock out the others."""
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 
@@ -52,3 +53,25 @@ def test_waiting_claims_are_served_fairly(waits: list[tuple[str, int]], order: l
 
     asyncio.run(scenario())
     assert (served, budget.used, budget.waiting) == (order, 0, {})
+
+
+def test_claim_times_out_only_once_its_queue_stands_still(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario() -> None:
+        monkeypatch.setattr(asyncio.get_running_loop(), "call_later", call_later := Mock())
+
+        def expire_last_timer() -> None:
+            _, callback, argument = call_later.call_args.args
+            callback(argument)
+
+        budget = SharedBudget(1, "busy")
+        with Claim(budget, 1):
+            first, second = (asyncio.create_task(Claim(budget).wait_for(1, 60)) for _ in range(2))
+            await asyncio.sleep(0)
+        await first
+        expire_last_timer()
+        assert budget.waiting
+        expire_last_timer()
+        with pytest.raises(TryAgain):
+            await second
+
+    asyncio.run(scenario())

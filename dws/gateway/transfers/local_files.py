@@ -166,9 +166,10 @@ class LocalPage:
         if last - first > max_bytes:
             self._verified.insert(0, (file, first + max_bytes, last))
             last = first + max_bytes
-        if time.monotonic() >= self._cached_until:
-            await self._run(page, partial(self._files.load, [(file, first, last)]))
-        return None if self._has_failed else ContentRange(file, first, last)
+        is_cached = time.monotonic() < self._cached_until
+        if is_cached or await self._run(page, partial(self._files.load, [(file, first, last)])):
+            return ContentRange(file, first, last)
+        return None
 
     def close(self) -> None:
         if self._job is not None:

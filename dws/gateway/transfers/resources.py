@@ -18,7 +18,7 @@ from dws.runtime.memory_budget import MemoryBudget, own_budget
 REQUEST_BYTES: Final = 32 * KIB
 #: A client that takes longer for a chunk is slow, and its bytes wait on the disk instead of in memory.
 FAST_S: Final = 0.25
-#: The longest wait for a buffer. Buffers change hands quickly unless the cluster or the disk has failed.
+#: How long a queue for buffers may stand still, which it does only if the cluster or the disk has failed.
 _BUFFER_WAIT_S: Final = 120.0
 _BUSY: Final = "the server has no memory left for another transfer of this bucket; retry later"
 

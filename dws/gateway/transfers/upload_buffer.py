@@ -5,8 +5,10 @@ slow the other clients are. No upload waits for a buffer while it holds another.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
 from typing import Final
 
+from dws.errors import TryAgain
 from dws.gateway.transfers.resources import FAST_S, REQUEST_BYTES, Transfers
 from dws.gateway.transfers.scratch import ScratchFile
 from dws.httpd.bodies import BodyReader
@@ -21,7 +23,9 @@ _FAST_BYTES_S: Final = int(CHUNK_BYTES / FAST_S)
 #: One chunk is collected while the previous one is on its way to a web server.
 _BUFFER_BYTES: Final = 2 * CHUNK_BYTES
 #: After this many chunks, a long upload gives its buffer to one that waits.
-_TURN_CHUNKS: Final = 16
+_TURN_CHUNKS: Final = 8
+#: If a gateway's open uploads do not end within this time, they are slow ones and not worth waiting for.
+_OPEN_WAIT_S: Final = 5.0
 #: More pieces than this are joined, because each takes memory of its own, however short it is.
 _PIECES_MAX: Final = 64
 
@@ -59,18 +63,27 @@ class UploadBuffer:
         await self._fill(max_bytes)
         return await self._take(self._size_bytes) if self._size_bytes <= max_bytes else None
 
-    async def source(self) -> bytes | AsyncIterator[bytes]:
+    async def source(self, size_bytes: int = -1) -> bytes | AsyncIterator[bytes]:
         """Return the body for a put: as bytes up to CHUNK_BYTES, and otherwise as its chunks.
 
-        Bytes can be batched with other writes, and sent again if a web server fails.
+        Bytes can be batched with other writes, and sent again if a web server fails. `size_bytes` is the
+        declared size of the content, if there is one.
         """
+        if self._reader.awaits_continue and size_bytes > CHUNK_BYTES and self._open_upload.try_add(1):
+            # The put starts first, so that a full bucket is reported before the client sends anything.
+            return self._chunks()
         body = await self.whole(CHUNK_BYTES)
         return await self.chunks() if body is None else body
 
     async def chunks(self) -> AsyncIterator[bytes]:
         """Return the body's chunks once a put may start. Until then, the cluster holds nothing for it."""
         await self._fill(CHUNK_BYTES)
-        while not (self._has_ended or self._open_upload.try_add(1)):
+        if not self._may_start() and self._reader.waited_s < FAST_S and await self._spill():
+            # A fast client would soon fill the temporary space.
+            self._buffer.release()
+            with suppress(TryAgain):
+                await self._open_upload.wait_for(1, _OPEN_WAIT_S)
+        while not self._may_start():
             await self._fill(self._size_bytes + CHUNK_BYTES)
         await self._wait_for_buffer(self._buffer_bytes)
         return self._chunks()
@@ -81,9 +94,13 @@ class UploadBuffer:
         self._close_file()
         self._pieces = []
 
+    def _may_start(self) -> bool:
+        """Return True if the put will not wait for the client, or has one of the open uploads."""
+        return self._has_ended or self._open_upload.amount > 0 or self._open_upload.try_add(1)
+
     async def _chunks(self) -> AsyncIterator[bytes]:
         taken_chunks = 0
-        while self._size_bytes:
+        while self._size_bytes or not self._has_ended:
             # A chunk is passed on only once a further byte has arrived or the body was verified, so the put
             # of an invalid body can never be complete.
             await self._fill(CHUNK_BYTES)

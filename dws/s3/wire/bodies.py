@@ -79,7 +79,7 @@ class Body:
         if not self._raw.has_length:
             raise S3Error("MissingContentLength", "the upload requires a Content-Length header")
         with _as_s3_error():
-            source = await self._raw.buffered(self._decode).source()
+            source = await self._raw.buffered(self._decode).source(self.check.size)
         return source if isinstance(source, bytes) else SizedStream(_Chunks(source), self.check.size)
 
     async def _decode(self, pieces: list[bytes]) -> list[bytes]:

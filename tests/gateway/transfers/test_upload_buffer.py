@@ -18,7 +18,7 @@ DATA = Random(1).randbytes(4 * MIB)
 class Client:
     """A BodyReader with a simulated clock. `pause_s` gives the pause before each piece."""
 
-    has_arrived = False
+    has_arrived = awaits_continue = False
 
     def __init__(self, body, pause_s, *, stalls_at=None):
         self.length, self.received, self.waited_s = len(body), 0, 0.0
@@ -47,7 +47,8 @@ class Client:
 
 
 @pytest.fixture
-def transfers(tmp_path):
+def transfers(tmp_path, monkeypatch):
+    monkeypatch.setattr("dws.gateway.transfers.upload_buffer._OPEN_WAIT_S", 0.05)
     with closing(Transfers(directory=tmp_path)) as made:
         made.buffers = SharedBudget(4 * MIB, "busy")
         yield made
