@@ -19,6 +19,7 @@ from dws.gateway.settings import ProcessSettings
 from dws.http.application import Application
 from dws.http.static.pipeline import Pipeline
 from dws.primitives.cache import Cache
+from dws.runtime.memory_budget import own_budget
 from dws.tenancy.config import ClusterConfig
 
 HOST = "127.0.0.1:8080"
@@ -43,6 +44,7 @@ class Fields(dict[str, str]):
 def status_of(method: str, keyring: Keyring | None = None, path: str = "/_dws/new", **fields: str) -> int:
     watch = AsyncMock(config=ClusterConfig(), listeners=[])
     link = Mock(keyring=keyring, key=None, cache=Cache(0), watch=watch, calls=Mock(directory=Directory()))
+    link.memory = own_budget()
     link.permission.return_value = Permission(keyring)
     settings = ProcessSettings(name="gateway", balancer="", bind="127.0.0.1", advertise="", port=0)
     application = Careless(link, settings, frozenset())
