@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 import psutil
 import pytest
 
+from dws.httpd.interfaces import IDLE_S
 from dws.protocol.limits import CHUNK_BYTES, MIB
 from tests.http.client import ask
 from tests.http.clusters import staged_bytes
@@ -432,7 +433,7 @@ def test_thousand_slow_connections_do_not_block_other_clients(site: Site) -> Non
             # Heads that do not end are let go after a while, by themselves.
             if _closed(slow[0][0]):
                 break
-            assert time.monotonic() - connected < 60.0, "a head that trickles is not given up"
+            assert time.monotonic() - connected < IDLE_S + 50.0, "a head that trickles is not given up"
             time.sleep(0.5)
         print(f"slowest page and upload beside {SLOW_CONNECTIONS} slow connections: {worst_s * 1000:.0f} ms")
     finally:
