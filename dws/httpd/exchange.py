@@ -82,7 +82,7 @@ class Channel(Protocol):
         """Return the body bytes received for this request, and for others that share its connection now."""
 
     async def wait_for_buffers(self) -> None:
-        """Wait until a large download may start, which few per connection may. Raises ClientGone."""
+        """Wait until the connection has room for another large download. Raises ClientGone."""
 
 
 class Exchange(Struct, eq=False):

@@ -47,7 +47,7 @@ _TURNS_PER_WRITE: Final = 128
 _EVENTS_AT_ONCE: Final = 64
 #: The most that an upload's receive window grows by. It fills 300 Mbit/s at a round trip of 100 ms.
 UPLOAD_WINDOW_BYTES: Final = 4 * MIB
-#: The large downloads of one connection that can always run at once.
+#: The number of concurrent large downloads that each connection is guaranteed.
 BUFFERING_STREAMS: Final = 8
 
 

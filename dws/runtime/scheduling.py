@@ -13,7 +13,8 @@ from typing import Final
 _EVERY_S: Final = 0.5
 #: From this share of a core on, a process handles its messages in batches.
 _BUSY_SHARE: Final = 0.4
-#: A third of the usual weight. A process that starves would delay writers, because it holds leases.
+#: This niceness gives a third of the normal CPU share. With less, the bulk worker would be slow to confirm
+#: cache invalidations, for which every write waits.
 _BULK_NICENESS: Final = 5
 
 

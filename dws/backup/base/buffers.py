@@ -40,7 +40,7 @@ def buffers_for(budget_bytes: int) -> Buffers:
 
 
 def own_buffers() -> Buffers:
-    """Return the sizes for this machine, container or systemd unit."""
+    """Return the buffer sizes that fit the memory of this machine, container or systemd unit."""
     # A computer with macOS or Windows is never a small host, so it gets the full sizes.
     budget = own_budget() if sys.platform == "linux" else budget_for(4 * GIB)
     return buffers_for(budget.backup_bytes)

@@ -46,7 +46,7 @@ class Download:
         self._local.close()
 
     async def prepare(self) -> ContentRange | None:
-        """Return the next verified bytes, or None at the end. The result changes once it was consumed."""
+        """Return the next verified bytes, or None at the end. A partly sent range is returned again."""
         if self._unsent:
             return self._unsent
         self._release_chunk()

@@ -24,7 +24,9 @@ _BUSY: Final = "the server has no memory left for another transfer of this bucke
 
 
 class Transfers:
-    """The budgets of one of a host's `processes`. Its temporary files go to `directory`.
+    """The memory and disk budgets for the transfers of one process.
+
+    `processes` is the number of HTTP processes on the host. Temporary files are created in `directory`.
 
     Attributes:
         requests: The bytes that requests hold for as long as they last. Without room, a request is refused.
@@ -49,7 +51,7 @@ class Transfers:
         self._tls_claims: WeakKeyDictionary[Tls, Claim] = WeakKeyDictionary()
 
     def admit(self, request: Exchange, bucket: str) -> Claim:
-        """Count a request until the result is released. Raises TryAgain if there is no room for it."""
+        """Reserve memory for a request until the returned claim is released. Raises TryAgain."""
         # The streams of an HTTP/2 connection share its buffers.
         size_bytes = REQUEST_BYTES // 2 if request.http_version == "2.0" else REQUEST_BYTES
         tls = request.connection.tls

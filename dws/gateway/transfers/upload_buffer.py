@@ -29,7 +29,7 @@ _OPEN_WAIT_S: Final = 5.0
 #: More pieces than this are joined, because each takes memory of its own, however short it is.
 _PIECES_MAX: Final = 64
 
-#: Takes the pieces that have arrived, and returns their content. At the end of the body, it verifies it.
+#: A function that removes the framing from received pieces, and verifies the body after its last piece.
 Decode = Callable[[list[bytes]], Awaitable[list[bytes]]]
 
 
@@ -56,7 +56,11 @@ class UploadBuffer:
         self._pieces: list[bytes] = []
         self._memory_bytes = self._size_bytes = 0
         self._speed = MinimumRate(FAST_S, _FAST_BYTES_S)
-        self._is_slow = self._has_ended = False
+        self._has_ended = False
+
+    @property
+    def _is_slow(self) -> bool:
+        return self._speed.left_s < _SMALL_READ_BYTES / _FAST_BYTES_S
 
     async def whole(self, max_bytes: int) -> bytes | None:
         """Return the body, or None if it is larger than `max_bytes`."""
@@ -161,7 +165,6 @@ class UploadBuffer:
         # The bytes count in full even after a long pause, so that a burst is not written to the disk.
         self._speed.update(waited_s, 0)
         self._speed.update(0.0, size_bytes)
-        self._is_slow = self._speed.left_s < _SMALL_READ_BYTES / _FAST_BYTES_S
 
     async def _spill(self) -> bool:
         """Move the bytes in memory to the file. Return False if the disk has no room for them."""
