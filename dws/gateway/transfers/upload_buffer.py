@@ -73,9 +73,12 @@ class UploadBuffer:
         Bytes can be batched with other writes, and sent again if a web server fails. `size_bytes` is the
         declared size of the content, if there is one.
         """
-        if self._reader.awaits_continue and size_bytes > CHUNK_BYTES and self._open_upload.try_add(1):
-            # The put starts first, so that a full bucket is reported before the client sends anything.
-            return self._chunks()
+        if self._reader.awaits_continue and size_bytes > CHUNK_BYTES:
+            # Waiting costs the least now, while neither this process nor the cluster holds any bytes.
+            await self._wait_for_buffer(self._buffer_bytes)
+            if self._may_start():
+                # The put starts first, so that a full bucket is reported before the client sends anything.
+                return self._chunks()
         body = await self.whole(CHUNK_BYTES)
         return await self.chunks() if body is None else body
 
