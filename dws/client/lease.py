@@ -18,6 +18,7 @@ from typing import Final
 
 from dws.client.lookup import Lookup
 from dws.errors import BadRequest, DwsError, NotAllowed
+from dws.protocol.changed_folders import ChangedFolders
 from dws.protocol.limits import LEASE_MAX_S
 from dws.protocol.messages import Error, Held, Hold, Mark
 
@@ -48,8 +49,8 @@ class Lease:
         self._heard: Mark | None = None
         self._changed: OrderedDict[str, int] = OrderedDict()
         """Maps a page to the balancer's number for its last change. Older lookup replies are not cached."""
-        self._others_changed = 0
-        """A lookup reply older than this change number is not cached, for pages with no recorded change."""
+        self._folders = ChangedFolders(0)
+        """The changes whose names were not reported, or were evicted."""
         self.until = -inf
         self._read_at = -inf
         self._retry_at = -inf
@@ -72,7 +73,7 @@ class Lease:
                 return False
             if shown.decision < heard.decision:
                 for name in lookup.names:
-                    if shown.decision < self._changed.get(name, self._others_changed):
+                    if shown.decision < max(self._changed.get(name, 0), self._folders.last_change(name)):
                         return False
             # No change up to `heard` concerns this lookup, so the next check can start from there.
             lookup.shown = heard
@@ -114,11 +115,15 @@ class Lease:
         if held.told != self._heard:
             self._heard = held.told
         if held.names is None:
-            self._changed.clear()
-            self._others_changed = held.told.decision
+            if held.folders is None:
+                self._changed.clear()
+                self._folders = ChangedFolders(held.told.decision)
+            else:
+                self._folders.note(held.folders, held.told.decision)
             return
         for name in held.names:
             self._changed[name] = held.told.decision
             self._changed.move_to_end(name)
         while len(self._changed) > NAMES_MAX:
-            _, self._others_changed = self._changed.popitem(last=False)
+            name, decision = self._changed.popitem(last=False)
+            self._folders.note((name,), decision)

@@ -99,6 +99,7 @@ DELAY_MAX_S: Final = 60.0
 HOLDERS_MAX: Final = 512
 #: The most changed pages in one cache invalidation. If more pages change, the holder drops its whole cache.
 HELD_MAX_NAMES: Final = 4_000
+HELD_MAX_FOLDERS: Final = 256
 #: The maximum number of app processes that a balancer reports.
 APPS_MAX: Final = 4096
 #: The maximum number of gateways, S3 gateways and consoles that a balancer tracks.

@@ -26,6 +26,7 @@ from dws.protocol.limits import (
     EXTRA_MAX_BYTES,
     FETCH_MAX_PAGES,
     FRONT_ENDS_MAX,
+    HELD_MAX_FOLDERS,
     HELD_MAX_NAMES,
     HOT_MAX,
     KEEP_MAX_S,
@@ -328,6 +329,8 @@ class Held(_Message, tag="held"):
     names: Annotated[list[Name], Meta(max_length=HELD_MAX_NAMES)] | None
     lease_s: Seconds
     loads: ReadLoads | None = None  # only for a lease with `only_config`, and a policy that uses loads
+    folders: Annotated[list[Name], Meta(max_length=HELD_MAX_FOLDERS)] | None = None
+    """If `names` is None: the top-level folders that contain all changed pages, or None if unknown."""
 
 
 class Locate(_Message, tag="locate"):

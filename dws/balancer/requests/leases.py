@@ -12,11 +12,12 @@ renewals carry the load estimates, because they come at a steady rate, however m
 
 from collections import Counter, deque
 from math import inf
-from typing import Final
+from typing import Final, TypeGuard
 
 from msgspec import Struct
 
 from dws.errors import BadRequest, Refused
+from dws.protocol.changed_folders import ChangedFolders
 from dws.protocol.effects import Answer, Effects
 from dws.protocol.limits import HELD_MAX_NAMES, HOLDERS_MAX
 from dws.protocol.messages import Error, Held, Hold, Mark, ReadLoads
@@ -68,6 +69,7 @@ class Leases:
         self._states = 0
         self._config_changed = head.decision
         """The number of the last catalog change that may have changed the configuration."""
+        self._folders = ChangedFolders(head.decision)
         self.loads: ReadLoads | None = None
         """The latest load estimates, or None if clients are not to choose replicas by load."""
 
@@ -103,6 +105,7 @@ class Leases:
 
     def persisted(self, number: int, names: list[str], now: float) -> Effects:
         """Notify caching clients that the next catalog change is on disk and may affect these pages."""
+        self._folders.note(names, number)
         concerned = list(self._holders.values())
         if any(kind_of(name) is Kind.CONFIG for name in names):
             self._config_changed = number
@@ -147,25 +150,28 @@ class Leases:
         return Mark(self._start, self._shown + len(self._pending), self._states)
 
     def _has_news(self, holder: _Holder, heard: Mark | None) -> bool:
-        return self._changed_since(holder, heard) is None if holder.only_config else heard != self._position()
+        return not self._is_comparable(heard) if holder.only_config else heard != self._position()
 
     def _reply(self, holder: _Holder) -> Effects:
         poll, holder.poll = holder.poll, None
         if poll is None:
             return []
-        names = self._changed_since(holder, poll.heard)
+        names = folders = None
+        if self._is_comparable(poll.heard):
+            names = [] if holder.only_config else self._changed_since(poll.heard)
+            folders = self._folders.since(poll.heard.decision) if names is None else None
         loads = self.loads if holder.only_config else None
-        return [Answer(poll.token, Held(self._position(), names, poll.lease_s, loads))]
+        return [Answer(poll.token, Held(self._position(), names, poll.lease_s, loads, folders))]
 
-    def _changed_since(self, holder: _Holder, heard: Mark | None) -> list[str] | None:
-        """Return the pages changed since a client's last notification, or None if any may have changed."""
+    def _is_comparable(self, heard: Mark | None) -> TypeGuard[Mark]:
+        """Return True if nothing but pages has changed since a client's last notification."""
         if heard is None or (heard.start, heard.states) != (self._start, self._states):
-            return None
-        if heard.decision < self._config_changed:
-            # A bucket's settings affect all its pages, and a gateway of 0.1.0 would not know that.
-            return None
-        if holder.only_config:
-            return []
+            return False
+        # A bucket's settings affect all its pages, and a gateway of 0.1.0 would not know that.
+        return heard.decision >= self._config_changed
+
+    def _changed_since(self, heard: Mark) -> list[str] | None:
+        """Return the pages changed since a client's last notification, or None if they are not known."""
         news = [each.names for each in self._pending if each.number > heard.decision]
         if heard.decision < self._shown or sum(map(len, news)) > HELD_MAX_NAMES:
             return None

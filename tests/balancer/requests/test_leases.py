@@ -1,5 +1,6 @@
 """Both ends of a lease: the balancer, and the holder's machine, whose messages the test carries."""
 
+from random import Random
 from typing import Any
 
 import pytest
@@ -9,7 +10,8 @@ from dws.balancer.requests.leases import BARRED_S
 from dws.client.lease import IDLE_S, NAMES_MAX, Lease
 from dws.client.lookup import Lookup, pages_of
 from dws.errors import BadRequest, Unreachable
-from dws.protocol.limits import HOLDERS_MAX
+from dws.protocol.changed_folders import ChangedFolders
+from dws.protocol.limits import HELD_MAX_FOLDERS, HOLDERS_MAX
 from dws.protocol.messages import Abort, Error, Held, Hold, Locate, Located, Mark
 from tests.balancer.desk import HASTY, Desk, batch_id, page
 
@@ -177,3 +179,28 @@ def test_evicted_change_still_invalidates_older_lookups() -> None:
         lease.answered(Held(Mark(1, decision, 0), names, 1.0), 0.0)
     for decision, is_current in (0, False), (1, True):
         assert lease.covers([Lookup(("/a",), {}, Mark(1, decision, 0))], 0.0) == is_current
+    assert lease.covers([Lookup(("/site/a",), {}, Mark(1, 0, 0))], 0.0)
+
+
+@pytest.mark.parametrize(("written", "is_kept"), [("/data/a", True), ("/absent", False)])
+def test_idle_holder_keeps_the_lookups_of_unchanged_folders(gateway, written, is_kept):
+    gateway.desk.ask(gateway.lease.release())
+    gateway.hear()
+    gateway.desk.put(2, written, on=("web-1", "web-2"))
+    assert gateway.sees() is None
+    gateway.ask()
+    gateway.hear()
+    assert gateway.sees() == ([gateway.version, 0] if is_kept else None)
+
+
+def test_summary_of_changed_folders_never_misses_a_change():
+    random, summary, model = Random(1), ChangedFolders(0), {}
+    for step in range(1, 1000):
+        folder, decision = f"/{random.randrange(2 * HELD_MAX_FOLDERS)}/", step + random.randrange(50)
+        summary.note([f"{folder}a/b"], decision)
+        model[folder] = max(model.get(folder, 0), decision)
+        assert all(summary.last_change(f"{each}c") >= last for each, last in model.items())
+        assert summary.since(step) is not None
+        if (folders := summary.since(since := random.randrange(step))) is not None:
+            assert set(folders) == {each for each, last in model.items() if last > since}
+    assert summary.since(0) is None
