@@ -46,7 +46,7 @@ class UploadBuffer:
         self._transfers = transfers
         self._reader = reader
         self._decode = decode
-        self._small_reads = Claim(transfers.requests, 0 if reader.has_arrived else _SMALL_READ_BYTES, bucket)
+        self._small_reads = Claim(transfers.requests, 0, bucket)
         self._open_upload = Claim(transfers.open_uploads, 0, bucket)
         # As a separate owner, a bucket's uploads cannot take all buffers from its downloads.
         self._buffer = Claim(transfers.buffers, 0, f"uploads to {bucket}")
@@ -74,6 +74,7 @@ class UploadBuffer:
         declared size of the content, if there is one.
         """
         if self._reader.awaits_continue and size_bytes > CHUNK_BYTES:
+            self._small_reads.add(_SMALL_READ_BYTES)
             # Waiting costs the least now, while neither this process nor the cluster holds any bytes.
             await self._wait_for_buffer(self._buffer_bytes)
             if self._may_start():
@@ -142,6 +143,9 @@ class UploadBuffer:
             waited_s = self._reader.waited_s
             pieces = [await self._reader.next(_SMALL_READ_BYTES)]
             self._note_speed(self._reader.waited_s - waited_s, len(pieces[0]))
+        if any(pieces) and not (self._small_reads.amount or self._reader.has_arrived):
+            # A browser opens many uploads at once, of which most are silent until it is their turn.
+            self._small_reads.add(_SMALL_READ_BYTES)
         if self._decode is not None:
             pieces = await self._decode(pieces)
         self._has_ended = self._reader.is_complete

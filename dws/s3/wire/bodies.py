@@ -49,7 +49,7 @@ class RawBody:
             return await self.reader.next(REQUEST_BYTES)
 
     def buffered(self, decode: Decode) -> UploadBuffer:
-        """Return the buffer for the rest of the body. Raises TryAgain if the gateway is overloaded."""
+        """Return the buffer for the rest of the body."""
         self._buffer = self._buffer or UploadBuffer(self._transfers, self.reader, self._bucket, decode)
         return self._buffer
 

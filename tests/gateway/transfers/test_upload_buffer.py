@@ -111,3 +111,30 @@ def test_upload_is_refused_if_neither_disk_nor_cluster_nor_memory_can_take_it(tr
     transfers.scratch.budget, transfers.open_uploads = SharedBudget(0, "full"), SharedBudget(0, "busy")
     with pytest.raises(TryAgain):
         asyncio.run(upload(transfers, Client(2 * DATA, lambda: 0.0)))
+
+
+@pytest.mark.parametrize("sent_bytes", [0, 1])
+def test_upload_counts_its_reads_only_from_the_first_byte(transfers, sent_bytes):
+    async def check():
+        task = asyncio.create_task(upload(transfers, client := Client(DATA, float, stalls_at=sent_bytes)))
+        await client.has_stalled.wait()
+        assert bool(transfers.requests.used) == bool(sent_bytes) and not task.done()
+
+    asyncio.run(check())
+
+
+def test_clients_that_await_continue_queue_without_puts_or_temporary_files(transfers, monkeypatch):
+    monkeypatch.delattr(UploadBuffer, "_spill")
+
+    async def send():
+        client = Client(DATA, float)
+        client.awaits_continue = True
+        with closing(UploadBuffer(transfers, client, "bucket")) as buffer:
+            source = await buffer.source(len(DATA))
+            assert not client.received and transfers.open_uploads.used <= 2
+            return [chunk async for chunk in source]
+
+    async def crowd():
+        return await asyncio.gather(*[send() for _ in range(6)])
+
+    assert asyncio.run(crowd()) == [chunks_of(DATA)] * 6
