@@ -83,9 +83,9 @@ class Connection(asyncio.BufferedProtocol):
         return self.service.read_buffer[: self.protocol.room_bytes() or READ_BYTES]
 
     def buffer_updated(self, nbytes: int) -> None:
-        self.data_received(self.service.read_buffer[:nbytes].tobytes())
+        self.data_received(self.service.read_buffer[:nbytes])
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         # A TLS client can keep sending after its close_notify. OpenSSL would buffer those bytes forever.
         if self.protocol is None or self.is_at_eof:
             return
@@ -112,8 +112,8 @@ class Connection(asyncio.BufferedProtocol):
         self.active_at = self.service.now
         self.wake()
 
-    def _decrypted(self, tls: Tls, data: bytes) -> bytes:
-        if not tls.is_begun and data[:1].isalpha():
+    def _decrypted(self, tls: Tls, data: bytes | memoryview) -> bytes:
+        if not tls.is_begun and bytes(data[:1]).isalpha():
             self.tls = self.writer.tls = None
             self._change_protocol(plain := Http1(self, self._left))
             plain.parser.refuse(HttpError(400, _PLAIN_HTTP))

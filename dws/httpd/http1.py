@@ -5,7 +5,6 @@ Parsing pauses while a request body is not consumed, or while the client does no
 
 import asyncio
 from collections import deque
-from itertools import pairwise
 from typing import Final
 
 from dws.httpd.exchange import CONTINUE, Exchange
@@ -90,19 +89,18 @@ class Http1:
     def room_bytes(self) -> int:
         if self.unparsed:
             return 0
-        if (current := self._current) is None or current.is_received:
+        if (current := self.parser.incoming) is None:
             return READ_BYTES
         return 0 if _is_full(current) else max(READ_BYTES, current.wanted_bytes)
 
-    def receive(self, data: bytes) -> None:
-        if len(data) > SLICE_BYTES:
-            # Bytes that are known to belong to a body contain no requests, so they need no slicing.
-            body_bytes = self.parser.body_left_bytes - sum(map(len, self.unparsed))
-            first_bytes = max(SLICE_BYTES, body_bytes)
-            starts = [0, *range(first_bytes, len(data), SLICE_BYTES), len(data)]
-            self.unparsed.extend(data[start:end] for start, end in pairwise(starts))
-        else:
-            self.unparsed.append(data)
+    def receive(self, data: bytes | memoryview) -> None:
+        if len(data) <= SLICE_BYTES:
+            self.unparsed.append(bytes(data))
+            return
+        # Bytes that are known to belong to a body contain no requests, so they need no slicing.
+        body_bytes = 0 if self.unparsed else self.parser.feed_body(data)
+        starts = range(body_bytes, len(data), SLICE_BYTES)
+        self.unparsed.extend(bytes(data[start : start + SLICE_BYTES]) for start in starts)
 
     def parse(self) -> None:
         """Parse the first slice of input if the connection is between requests. `advance` does the rest."""

@@ -107,7 +107,8 @@ class Http2:
             return 0
         return BODY_READ_BYTES if self._upload_windows else READ_BYTES
 
-    def receive(self, data: bytes) -> None:
+    def receive(self, data: bytes | memoryview) -> None:
+        data = bytes(data)
         self.unparsed.extend(data[start : start + SLICE_BYTES] for start in range(0, len(data), SLICE_BYTES))
 
     def parse(self) -> None:

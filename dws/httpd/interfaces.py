@@ -55,8 +55,8 @@ class HttpProtocol(Protocol):
     def room_bytes(self) -> int:
         """Return how much input to read next. The connection pauses reading while this is 0."""
 
-    def receive(self, data: bytes) -> None:
-        """Buffer decrypted input."""
+    def receive(self, data: bytes | memoryview) -> None:
+        """Buffer decrypted input. A view is valid only during the call."""
 
     def parse(self) -> None:
         """Parse some of the buffered input."""

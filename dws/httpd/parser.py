@@ -62,11 +62,19 @@ class RequestParser:
         self._has_ended = False
 
     @property
-    def body_left_bytes(self) -> int:
-        """The bytes that the current request's Content-Length still announces, or 0 if there is none."""
-        length = self._incoming.headers.get("content-length", "") if self._incoming is not None else ""
+    def incoming(self) -> Exchange | None:
+        """The request whose body is still arriving, if any."""
+        return self._incoming
+
+    def feed_body(self, data: bytes | memoryview) -> int:
+        """Parse as much of `data` as the current request's Content-Length announces, and return that size."""
+        if self._incoming is None or self.is_switched:
+            return 0
         # httptools has checked that the value is a 64-bit number, but allows any number of leading zeros.
-        return max(0, int(length.lstrip("0") or 0) - self._body_bytes)
+        length = int(self._incoming.headers.get("content-length", "").lstrip("0") or 0)
+        body = data[: max(0, length - self._body_bytes)]
+        self._parser.feed_data(body)
+        return len(body)
 
     def feed(self, data: bytes) -> None:
         """Parse more bytes from the client. Invalid input stops parsing and queues an error response."""

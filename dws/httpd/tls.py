@@ -28,7 +28,7 @@ class Tls:
         """True if the client has chosen HTTP/2 in the handshake (ALPN)."""
         return self._session.selected_alpn_protocol() == "h2"
 
-    def decrypt(self, data: bytes) -> bytes:
+    def decrypt(self, data: bytes | memoryview) -> bytes:
         """Decrypt received bytes and advance the TLS handshake. Raises ssl.SSLError.
 
         This may produce TLS output, which the caller must take from `pending()` and send to the client.
