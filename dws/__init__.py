@@ -61,6 +61,7 @@ if TYPE_CHECKING:
     from dws.tenancy.certificates import CertificateInfo as CertificateInfo
     from dws.tenancy.certificates import CertificateState as CertificateState
     from dws.tenancy.history import HistoryPolicy as HistoryPolicy
+    from dws.tenancy.passwords import PasswordInfo as PasswordInfo
     from dws.tenancy.records import AccessKey as AccessKey
     from dws.tenancy.records import Bucket as Bucket
     from dws.tenancy.records import Domain as Domain
@@ -91,6 +92,7 @@ _EXPORTS = {
     "dws.tenancy.audit": "AuditEntry",
     "dws.tenancy.certificates": "CertificateInfo CertificateState",
     "dws.tenancy.history": "HistoryPolicy",
+    "dws.tenancy.passwords": "PasswordInfo",
     "dws.tenancy.records": "AccessKey Bucket Domain HostCertificate LifecycleRule LockLimits LockSettings",
 }
 

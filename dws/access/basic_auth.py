@@ -33,6 +33,9 @@ class Refusal(NamedTuple):
     headers: tuple[tuple[str, str], ...] = ()
 
 
+NEEDS_PASSWORD: Final = Refusal(401, "this page requires a user name and password", (_CHALLENGE,))
+
+
 class AuthRule(NamedTuple):
     """A Basic-Auth rule: hashes of the accepted credentials, or a configuration error that denies access."""
 
@@ -44,10 +47,10 @@ class AuthRule(NamedTuple):
         if self.error:
             text = f"this page is blocked until the site's _headers file is fixed: {self.error}"
             return Refusal(403, text)
-        given = _digest(_credentials(authorization))
+        given = _digest(credentials_of(authorization))
         if any(hmac.compare_digest(given, digest) for digest in self.digests):
             return None
-        return Refusal(401, "this page requires a user name and password", (_CHALLENGE,))
+        return NEEDS_PASSWORD
 
 
 class Passwords:
@@ -135,7 +138,7 @@ def _spellings(path: str) -> set[str]:
     return {path, page, page.removesuffix(".html"), f"{folder}/" if last in INDEXES else page}
 
 
-def _credentials(authorization: Sequence[str]) -> str:
+def credentials_of(authorization: Sequence[str]) -> str:
     """Return the request's Basic credentials as `name:password`, or "" if it has none."""
     scheme, _, rest = authorization[0].strip().partition(" ") if len(authorization) == 1 else ("", "", "")
     try:
@@ -143,7 +146,7 @@ def _credentials(authorization: Sequence[str]) -> str:
     except ValueError:
         return ""
     try:
-        return given.decode()
+        return unicodedata.normalize("NFC", given.decode())
     except UnicodeDecodeError:
         return given.decode("latin-1")  # sent by clients that do not follow RFC 7617
 

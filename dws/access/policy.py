@@ -178,6 +178,8 @@ def _check_bucket(
             return _only_admin(action, name, f"{remedy} --object-lock`")
         case Action.LOCK_FOR_COMPLIANCE if not bucket.allows_compliance:
             return _only_admin(action, name, f"{remedy} --allow-compliance`")
+        case Action.CHANGE_PASSWORD if is_stateless:
+            return _only_named_key(action, name, "password")
         case Action.MAKE_PRIVATE if is_stateless:
             return _only_named_key(action, name)
         case Action.CHANGE_VISIBILITY | Action.DELETE_BUCKET if is_stateless and bucket.is_managed:
@@ -197,5 +199,6 @@ def _only_admin(action: Action, name: str, detail: str) -> Denial:
     return Denial(Reason.NOT_ADMIN, f"only an admin access key may {action.value} {name}; {detail}")
 
 
-def _only_named_key(action: Action, name: str) -> Denial:
-    return Denial(Reason.NOT_NAMED_KEY, f"only a named access key or `dws bucket` can {action.value} {name}")
+def _only_named_key(action: Action, name: str, command: str = "bucket") -> Denial:
+    text = f"only a named access key or `dws {command}` can {action.value} {name}"
+    return Denial(Reason.NOT_NAMED_KEY, text)

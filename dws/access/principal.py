@@ -22,6 +22,7 @@ class Action(Enum):
     LOCK_FOR_COMPLIANCE = "use compliance mode for"
     CONFIGURE = "create, configure or delete"
     CHANGE_VISIBILITY = "change who can read"
+    CHANGE_PASSWORD = "change the passwords of"
     MAKE_PRIVATE = "end public access to"
     ENABLE_LOCK = "turn on Object Lock in"
     DELETE_BUCKET = "delete the bucket"

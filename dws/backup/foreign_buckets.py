@@ -10,14 +10,14 @@ from itertools import chain
 from dws.backup.restore_plan import RestoreJob
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
-from dws.tenancy.records import ROOT, AccessKey, AppGroups, Domain, Setting
+from dws.tenancy.records import ROOT, AccessKey, AppGroups, Domain, Setting, SitePassword
 
 
 def folders_opened_by(setting: Setting | None) -> set[str]:
-    """Return the top-level folders that an access key, a domain or the groups of an app refer to by name."""
+    """Return the top-level folders that an access key, a domain, a password or app groups refer to."""
     if isinstance(setting, AccessKey) and not setting.revoked_at:
         return set(map(top_folder, chain(*setting.grants.values())))
-    if isinstance(setting, Domain | AppGroups) and not setting.removed_at:
+    if isinstance(setting, Domain | AppGroups | SitePassword) and not setting.removed_at:
         return {top_folder(setting.prefix)}
     return set()
 

@@ -1,8 +1,8 @@
 """The part of a restore that restores the configuration, the audit log, ACME state and key use.
 
-Only missing records are stored, so a restore never revives a revoked key or a removed domain. Buckets come
-before all pages, so that no private page is ever public. Their quotas come after the pages, because a bucket
-may hold more than its quota. So do access keys and domains, which give access to the pages.
+Only missing records are stored, so a restore never revives a revoked key or a removed domain. Buckets and
+site passwords come before all pages, so that no private page is ever public. Quotas come after the pages,
+because a bucket may hold more than its quota. So do access keys and domains, which give access to the pages.
 
 A restore changes only the records of unused buckets, and of removed buckets whose pages it brings back.
 A restored bucket deletes nothing that its folder already has, and its history begins with the restore.
@@ -17,10 +17,12 @@ from msgspec.structs import replace
 
 from dws.access.basic_auth import headers_files_for
 from dws.access.exposure import guarded_prefix, is_headers_file
+from dws.access.password_settings import setting_for
 from dws.access.visibility import stored_visibility
 from dws.backup.base.manifest import BackupEntry, is_tied_to_cluster
 from dws.backup.foreign_buckets import folders_opened_by, foreign_buckets
 from dws.backup.restore_guards import GuardCheck
+from dws.backup.restore_passwords import LostPasswords, is_wanted
 from dws.backup.restore_plan import Outcome, PlannedRestore, RestoreJob
 from dws.backup.unused_buckets import unused_buckets
 from dws.diagnostics.doctor_tenancy import LIFTED_QUOTA_BYTES, foreign_key_findings
@@ -53,6 +55,7 @@ from dws.tenancy.bucket_history import HistoryChange, changed
 from dws.tenancy.config import ClusterConfig, is_in_site, top_folder
 from dws.tenancy.history import can_have_history, folder_of, history_of
 from dws.tenancy.lifecycle import applies_selective_rules, selective_rules_refusal
+from dws.tenancy.passwords import knows_passwords, passwords_refusal
 from dws.tenancy.records import (
     ROOT,
     AccessKey,
@@ -61,9 +64,12 @@ from dws.tenancy.records import (
     HostCertificate,
     LockSettings,
     Setting,
+    SitePassword,
     bucket_named_by,
     bucket_page,
     page_of,
+    password_in,
+    protects_pages,
     setting_of,
 )
 from dws.tenancy.removals import may_predate_forgotten
@@ -94,6 +100,7 @@ class ConfigRestore:
         saved_closed = job.archive.end(job.backup).private
         self._unclosed = [it for it in saved_closed if not any(is_below(it, each) for each in closed)]
         """The prefixes that the balancer's `private` setting covered in the backup, but not here."""
+        self._lost_passwords = LostPasswords(self._saved_config, ClusterConfig())
         self._foreign: set[str] = set()
         self._wanted_buckets: list[str] = []
         self._buckets: dict[str, Bucket] = {}
@@ -116,10 +123,12 @@ class ConfigRestore:
             self._logs[next(filter(name.startswith, UNLISTED_PREFIXES))].append(entry)
 
     def before_pages(self) -> Iterator[PlannedRestore]:
-        """Store the missing settings of the wanted buckets, and of those that have wanted pages."""
-        live = ClusterConfig(self._client.list(CONFIG_PREFIX))
+        """Store the missing passwords and bucket settings that are wanted, or apply to wanted pages."""
+        current = {record.name: record for record in self._client.list(CONFIG_PREFIX)}
+        live = ClusterConfig(current.values())
         self._buckets = dict(live.buckets)
         self._foreign = foreign_buckets(self._job, self._saved_config, live)
+        yield from self._passwords(current, live)
         if not self._saved:
             return
         names = filter(self._job.is_wanted, (it.name for it in self._job.archive.versions(self._job.backup)))
@@ -149,6 +158,30 @@ class ConfigRestore:
         self._warn_of_expiry()
         for name, action in actions.items():
             yield self._outcome(bucket_page(name), action, refused)
+
+    def _passwords(self, current: Mapping[str, Record], live: ClusterConfig) -> Iterator[PlannedRestore]:
+        has_pages = cache(lambda prefix: bool(self._client.listing(prefix, limit=1).records))
+        actions = {}
+        for name, entry in self._entries.items():
+            password = password_in(name, entry.extra)
+            if password is None or not is_wanted(self._job, password, has_pages):
+                continue
+            if name in current:
+                actions[name] = Outcome.SAME if current[name].extra == entry.extra else Outcome.KEPT
+            elif not knows_passwords(self._job.status.dws_version):
+                self._warn_once(f"passwords are not restored: {passwords_refusal(['the balancer'])}")
+                actions[name] = Outcome.REFUSED
+            elif setting_for(live, password.prefix, password.previews) and has_pages(password.prefix):
+                # The backup's user would gain access to the cluster's own pages.
+                actions[name] = Outcome.KEPT
+            else:
+                actions[name] = self._missing_action(password, is_too_old=False)
+        new = [self._entries[name] for name in actions if actions[name] == Outcome.STORE]
+        refused = self._store_config([RecordWrite(it.name, None, it.extra, ABSENT) for it in new])
+        stored = [_record_of(it) for it in new if it.name not in refused]
+        self._lost_passwords = LostPasswords(self._saved_config, ClusterConfig([*current.values(), *stored]))
+        for name, action in actions.items():
+            yield self._outcome(name, action, refused)
 
     def _bucket_write(self, bucket: Bucket, version: int) -> RecordWrite:
         """Return the write of a restored bucket, which takes its unknown fields from the backup."""
@@ -205,6 +238,12 @@ class ConfigRestore:
             self._warn_once(
                 f"the pages that {guard} protected are not restored, because it is missing or weaker here;"
                 " restore it first, if need be with --overwrite or --at, or use --allow-public"
+            )
+            return True
+        if lost := self._lost_passwords.prefix_for(name):
+            self._warn_once(
+                f"the pages that the password of {lost} protected are not restored, because it is not set"
+                " here; run `dws password set` first, or use --allow-public"
             )
             return True
         for prefix in self._unclosed:
@@ -314,9 +353,8 @@ class ConfigRestore:
         self._store_config([RecordWrite.of(it, current[page_of(it)].version) for it in limited], "quota of ")
 
     def _keys_and_domains(self, current: Mapping[str, Record]) -> Iterator[PlannedRestore]:
-        buckets = set(map(bucket_page, self._saved))
         names = filter(self._job.is_wanted, self._entries)
-        wanted = {name: self._entries[name] for name in names if name not in buckets}
+        wanted = {name: self._entries[name] for name in names if not protects_pages(name)}
         same = {
             name for name, it in self._entries.items() if name in current and current[name].extra == it.extra
         }
@@ -350,7 +388,7 @@ class ConfigRestore:
             self._job.reporter.warn(f"{finding.where}: {finding.text}; {finding.next}")
 
     def _missing_action(self, setting: Setting | None, is_too_old: bool) -> Outcome:
-        """Return what to do with an access key, a domain or a certificate that the cluster lacks."""
+        """Return what to do with a record, other than a bucket, that the cluster lacks."""
         if foreign := folders_opened_by(setting) & self._foreign:
             self._warn_of_foreign(min(foreign))
             return Outcome.FOREIGN
@@ -486,6 +524,8 @@ def _description(entry: BackupEntry) -> str:
             return f"record of the access key {name!r}"
         case Domain(host):
             return f"record of the domain {host!r}"
+        case SitePassword(prefix, user):
+            return f"password setting for the user {user!r} of {prefix!r}"
         case HostCertificate(host):
             return f"record of the certificate for {host!r}"
     return entry.name

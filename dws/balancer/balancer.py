@@ -267,7 +267,9 @@ class Balancer:
         match message:
             case Reserve():
                 servers = self.members.by_id.values()
-                admitted = admit_config(message, self.catalog, servers, lambda: self.standing()[0])
+                admitted = admit_config(
+                    message, self.catalog, servers, lambda: self.standing()[0], lambda: self.front_ends(now)
+                )
                 if isinstance(admitted, Error):
                     return [Answer(token, admitted)]
                 return self.batches.reserve(token, admitted, now)

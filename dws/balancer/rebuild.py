@@ -32,7 +32,7 @@ from dws.protocol.names import make_version
 from dws.protocol.namespace import SYSTEM, kind_of
 from dws.protocol.places import full_place
 from dws.stores.interface import KnownServer, RebuildState, StoredRevision
-from dws.tenancy.records import bucket_named_by
+from dws.tenancy.records import protects_pages
 
 _TICK_S: Final = 0.1
 _TIMEOUT_S: Final = 5.0
@@ -274,7 +274,7 @@ class Rebuild:
         hellos = [source.hello for source in self._sources.values()]
         _, remembered = max((hello.start_epoch, hello.buckets_stamp) for hello in hellos)
         warnings = [Log("warning", _RULES_DISABLED)] if any(map(disables_rules, highest)) else []
-        if stamp_of(record.version for record in highest if bucket_named_by(record.name)) < remembered:
+        if stamp_of(record.version for record in highest if protects_pages(record.name)) < remembered:
             # The history depends on the missing settings, so the balancer adds it once it has them.
             result = self._result([rebuilt_record(it, wall) for it in highest], [], remembered, wall)
             return [*warnings, Log("warning", _HISTORY_LOST), Log("error", CLOSED), result]

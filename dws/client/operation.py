@@ -105,9 +105,8 @@ class Directory:
                 self.nearness = {each.number: nearness(each.place, self.place) for each in located.servers}
             if self.locations is not None:
                 self.locations.nearness = self.nearness
-            self.private = tuple(
-                located.private if located.private_setting is None else located.private_setting
-            )
+            lists = (located.private_only, located.private_setting, located.private)
+            self.private = tuple(next(it for it in lists if it is not None))
 
     def penalize(self, server: int, now: float) -> None:
         last = self._penalties.get(server)

@@ -15,6 +15,7 @@ from fsspec.utils import stringify_path
 
 from dws.access.exposure import stage_of
 from dws.apps.cluster import shared_client
+from dws.client.results import PutResult
 from dws.errors import BadName
 from dws.filesystem import urls
 from dws.filesystem.local_targets import check_targets
@@ -38,7 +39,6 @@ from dws.runtime.endpoints import endpoints_of
 from dws.sdk.client import Client, calls_of
 from dws.sdk.inputs.arguments import LocalPath
 from dws.sdk.paging import pages_of
-from dws.sdk.results import PutResult
 from dws.sdk.transfers import Source
 
 #: Arguments with which fsspec and dask tune buffered files. Open pages adapt their read-ahead by themselves.

@@ -13,10 +13,10 @@ from fsspec.compression import compr
 from fsspec.transaction import Transaction
 
 from dws.access.exposure import stage_of
+from dws.client.results import PutResult
 from dws.protocol.limits import CHUNK_BYTES
 from dws.protocol.messages import Record
 from dws.sdk.page_writer import PageWriter
-from dws.sdk.results import PutResult
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer

@@ -5,6 +5,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from dws.access.exposure import Transition
+from dws.access.password_settings import setting_for
 from dws.access.replaced_pages import is_public
 from dws.errors import BadRequest, Conflict, ErrorReason, Full, Refused
 from dws.protocol.messages import ABSENT, Record
@@ -95,6 +96,12 @@ def exposure(
     config: ClusterConfig, guards: Transition, apps: Collection[str], name: str, new_name: str
 ) -> str:
     """Return why more people could read a file after a move, or "". `apps` has the prefixes of all apps."""
+    before, after = setting_for(config, name), setting_for(config, new_name)
+    if before is not after and is_public(config, new_name):
+        if before is not None:
+            return f"{name} would lose the password of {before.prefix}; see `dws password set`"
+        if guards.before.rule_for(name) is not None:
+            return f"{name} would lose its password from {guards.before.password_file(name)}"
     if guards.widens(name, new_name):
         if guards.before.rule_for(name) is not None:
             return f"{name} would lose its password from {guards.before.password_file(name)}"

@@ -124,7 +124,7 @@ KEEP_MAX_S: Final = 100 * 365 * 86_400
 TIME_MAX: Final = 253_402_300_799
 
 #: This release's protocol feature level. The first releases had 0. Level 1 added partial chunks in a Stage.
-LEVEL: Final = 6
+LEVEL: Final = 7
 #: The lowest feature level that stores a page's user metadata.
 EXTRA_LEVEL: Final = 2
 #: The lowest feature level that supports Assemble.
@@ -144,6 +144,10 @@ CONTROL_LEVEL: Final = 5
 SELECTIVE_RULES_LEVEL: Final = 6
 #: The level from which nodes serve previews on their own host names.
 PREVIEW_HOSTS_LEVEL: Final = 6
+#: The level from which nodes apply site passwords that are settings.
+PASSWORDS_LEVEL: Final = 7
+#: The most such passwords in one top-level folder, including the removed ones.
+FOLDER_PASSWORDS_MAX: Final = 1_000
 #: The most earlier periods that are remembered for a version that was restored again and again.
 PERIODS_MAX: Final = 16
 #: How long before its expiry an operator's own certificate causes warnings. certbot renews 30 days before

@@ -368,10 +368,12 @@ class Located(_Message, tag="located"):
     # The metadata of each page that exists, in order. Empty unless the request set `with_records`.
     records: Annotated[list[Record], Meta(max_length=LOCATE_MAX_NAMES)] = []
     config: U64 = 0  # the checksum of the buckets, access keys and domains; 0 if there are none
-    # The balancer's `private` setting. Sent together with `servers`, if it differs from `private`.
+    # For gateways before 0.6.0: `private_only` and the prefixes with passwords, if that is not `private`.
     private_setting: Annotated[list[Text], Meta(max_length=PRIVATE_MAX)] | None = None
     # Sent together with `records`: when a page's version became current again, if it did.
     restored: Annotated[dict[Name, Time], Meta(max_length=LOCATE_MAX_NAMES)] = {}
+    # The balancer's `private` setting. Sent together with `servers`, if there are prefixes with passwords.
+    private_only: Annotated[list[Text], Meta(max_length=PRIVATE_MAX)] | None = None
 
 
 class Later(_Message):

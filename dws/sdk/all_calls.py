@@ -4,9 +4,12 @@ from dws.sdk.certificate_calls import CertificateCalls
 from dws.sdk.config_calls import ConfigCalls
 from dws.sdk.erase_calls import EraseCalls
 from dws.sdk.history_calls import HistoryCalls
+from dws.sdk.password_calls import PasswordCalls
 from dws.sdk.site_calls import SiteCalls
 from dws.sdk.version_calls import VersionCalls
 
 
-class AllCalls(CertificateCalls, ConfigCalls, EraseCalls, HistoryCalls, SiteCalls, VersionCalls):
+class AllCalls(
+    CertificateCalls, ConfigCalls, EraseCalls, HistoryCalls, PasswordCalls, SiteCalls, VersionCalls
+):
     """The coroutines behind both the blocking client and the asyncio client."""

@@ -24,6 +24,7 @@ from dws.client.download import Page, ReadPages
 from dws.client.operation import SimpleRequest
 from dws.client.outbox import PutItem
 from dws.client.page_stream import SelectRange
+from dws.client.results import OnProgress, Progress, PutResult, RemoveResult, UploadResult
 from dws.client.upload import BatchResult, RemovePages
 from dws.errors import BadRequest, ConfigError, ErrorReason, NotFound, OverBound, Refused
 from dws.primitives.grouping import grouped
@@ -79,7 +80,6 @@ from dws.sdk.inputs.arguments import (
 from dws.sdk.inputs.content_types import content_type
 from dws.sdk.inputs.file_scan import scan_tree
 from dws.sdk.paging import Pager, pages_of
-from dws.sdk.results import OnProgress, Progress, PutResult, RemoveResult, UploadResult
 from dws.sdk.stored_guards import guards_above, local_guards, upload_transition
 from dws.sdk.transfers import (
     BatchWriter,

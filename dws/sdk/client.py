@@ -9,6 +9,7 @@ from typing import Any, Concatenate, Literal, ParamSpec, TypedDict, Unpack, over
 import zmq
 
 from dws.auth.keys import ClientKey
+from dws.client.results import Progress, PutResult, RemoveResult, UploadResult
 from dws.protocol import messages
 from dws.protocol.namespace import Kinds
 from dws.sdk.all_calls import AllCalls
@@ -24,7 +25,7 @@ from dws.sdk.inputs.arguments import (
 from dws.sdk.page_reader import OpenPage
 from dws.sdk.page_writer import PageWriter
 from dws.sdk.paging import OnSkip
-from dws.sdk.results import Progress, PutResult, RemoveResult, UploadResult
+from dws.sdk.password_calls import PasswordCalls
 from dws.sdk.site_calls import SiteCalls
 from dws.sdk.transport.dispatcher import Key, OnSilence, Result
 from dws.sdk.transport.thread_runner import Runner, complete
@@ -189,6 +190,9 @@ class Client(ClientState, ReconnectsAfterFork):
     set_domain = _blocking(ConfigCalls.set_domain)
     remove_domain = _blocking(ConfigCalls.remove_domain)
     domains = _blocking(ConfigCalls.domains)
+    set_password = _blocking(PasswordCalls.set_password)
+    passwords = _blocking(PasswordCalls.passwords)
+    remove_password = _blocking(PasswordCalls.remove_password)
     certificates = _blocking(CertificateCalls.certificates)
     attach_certificate = _blocking(CertificateCalls.attach_certificate)
     remove_certificate = _blocking(CertificateCalls.remove_certificate)

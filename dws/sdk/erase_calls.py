@@ -5,11 +5,11 @@ import time
 
 from msgspec import Struct
 
+from dws.client.results import OnProgress, Progress
 from dws.errors import BadRequest, ErrorReason, NotFound, Refused
 from dws.protocol.messages import Erase, Erasing, PageVersion
 from dws.sdk.calls import ClientCalls
 from dws.sdk.history_calls import HistoryCalls, PurgeResult
-from dws.sdk.results import OnProgress, Progress
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.records import ROOT
 

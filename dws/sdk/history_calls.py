@@ -16,6 +16,7 @@ from typing import Final
 from msgspec import Struct
 
 from dws.access.exposure import Transition
+from dws.client.results import OnProgress, Progress
 from dws.errors import BadRequest, Conflict, Full, NotFound, Refused, TooFewServers
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import (
@@ -37,7 +38,6 @@ from dws.sdk.calls import ClientCalls
 from dws.sdk.config_calls import ConfigCalls
 from dws.sdk.inputs.arguments import check_is_name, check_listing, check_version, checked_kinds, checked_time
 from dws.sdk.paging import Ask, OnSkip, Pager, VersionPager, versions_of
-from dws.sdk.results import OnProgress, Progress
 from dws.sdk.undo_audit import PURGE_ACTION, time_text
 from dws.sdk.undo_plan import UndoChange, change_for, fences_for, stages_of
 from dws.sdk.undo_survey import SKEW_S, UndoResult, UndoSurvey, check_version_restore

@@ -14,11 +14,11 @@ from functools import partial
 from types import TracebackType
 from typing import cast
 
+from dws.client.results import PutResult
 from dws.protocol.extras import pack_extra
 from dws.protocol.limits import CHUNK_BYTES
 from dws.sdk.inputs.arguments import check_copies, check_expiry, check_page_name, check_version
 from dws.sdk.inputs.sources import OpenFile
-from dws.sdk.results import PutResult
 
 
 class PageWriter(io.BufferedRandom):

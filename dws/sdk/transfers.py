@@ -21,6 +21,7 @@ from dws.client.batching.spreading import split
 from dws.client.download import Page
 from dws.client.outbox import PutItem
 from dws.client.page_stream import SelectRange, StreamPage
+from dws.client.results import OnProgress, Progress
 from dws.client.spans import SpanSource
 from dws.client.upload import BatchResult, PutBatch
 from dws.errors import DwsError, OverBound
@@ -37,7 +38,6 @@ from dws.sdk.inputs.sources import (
     checked_chunk,
     fetch_from,
 )
-from dws.sdk.results import OnProgress, Progress
 from dws.sdk.transport.dispatcher import Dispatcher
 from patterns.pieces import Chunk
 from patterns.zeromq.portable import read_at

@@ -4,6 +4,8 @@ from collections.abc import Iterable, Mapping
 from functools import cached_property
 from typing import Final
 
+from msgspec import Struct
+
 from dws.protocol.messages import Record
 from dws.tenancy.records import (
     ROOT,
@@ -12,6 +14,7 @@ from dws.tenancy.records import (
     Bucket,
     Domain,
     HostCertificate,
+    SitePassword,
     checksum_of,
     setting_of,
 )
@@ -39,8 +42,15 @@ def wildcard_for(host: str) -> str:
     return f"*.{host.partition('.')[2]}"
 
 
+class PasswordSetting(Struct, eq=False):
+    """The users who may read the pages below a prefix, by name."""
+
+    prefix: str
+    users: dict[str, SitePassword] = {}
+
+
 class ClusterConfig:
-    """The buckets, access keys, domains and certificates of a cluster. Treat it as immutable.
+    """The buckets, access keys, domains, certificates and passwords of a cluster. Treat it as immutable.
 
     Args:
         records: The pages below CONFIG_PREFIX.
@@ -58,6 +68,8 @@ class ClusterConfig:
         self.domains: dict[str, Domain] = {}
         self.app_groups: dict[str, AppGroups] = {}
         """The apps that have groups, by URL prefix."""
+        self.passwords: dict[tuple[str, bool], PasswordSetting] = {}
+        """The site passwords, by their prefix and by whether they are only for previews."""
         certificates: list[HostCertificate] = []
         for record in records:
             self.checksum ^= checksum_of(record.name, record.version)
@@ -72,6 +84,10 @@ class ClusterConfig:
                 certificates.append(setting)
             elif isinstance(setting, AppGroups) and setting.groups:
                 self.app_groups[setting.prefix] = setting
+            elif isinstance(setting, SitePassword) and not setting.removed_at:
+                scope = (setting.prefix, setting.previews)
+                users = self.passwords.setdefault(scope, PasswordSetting(setting.prefix)).users
+                users[setting.user] = setting
         self.certificates = {
             it.host: it for it in certificates if it.host in self.domains or not it.for_domain
         }

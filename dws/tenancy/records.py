@@ -1,4 +1,4 @@
-"""The stored form of buckets, access keys, domains, certificates and app groups.
+"""The stored form of buckets, access keys, domains, certificates, app groups and site passwords.
 
 Each is a page below CONFIG_PREFIX whose user metadata holds a JSON document. It is therefore replicated,
 backed up and rebuilt like any page, and the balancer can read it without fetching any content. Only the page
@@ -8,6 +8,7 @@ Revoking or removing one only marks its record, so that an older copy can never 
 
 from collections.abc import Mapping
 from typing import Annotated, Final, TypeVar
+from urllib.parse import quote, unquote
 
 import msgspec
 from msgspec import Meta, Struct
@@ -26,6 +27,7 @@ KEYS: Final = KEYS_PREFIX
 DOMAINS: Final = f"{CONFIG_PREFIX}domains/"
 CERTIFICATES: Final = f"{CONFIG_PREFIX}certificates/"
 APPS: Final = f"{CONFIG_PREFIX}apps/"
+PASSWORDS: Final = f"{CONFIG_PREFIX}passwords/"
 _ROOT_PAGE: Final = f"{CONFIG_PREFIX}root"
 #: The start of an access key's bearer token. It also lets secret scanners recognize one.
 TOKEN_PREFIX: Final = "dwskey:"
@@ -488,7 +490,23 @@ class AppGroups(Struct, frozen=True, omit_defaults=True):
     is_declared: bool = False
 
 
-Setting = Bucket | AccessKey | Domain | HostCertificate | AppGroups
+class SitePassword(Struct, frozen=True, omit_defaults=True):
+    """One user's password for the pages below `prefix`, or with `previews` only for their previews.
+
+    Attributes:
+        scrypt: The hash of the password. If it is empty, the prefix is protected and no password matches.
+    """
+
+    prefix: str
+    user: str
+    previews: bool = False
+    salt: bytes = b""
+    scrypt: bytes = b""
+    set_at: float = 0.0
+    removed_at: float = 0.0
+
+
+Setting = Bucket | AccessKey | Domain | HostCertificate | AppGroups | SitePassword
 _Setting = TypeVar("_Setting", bound=Setting)
 _decode_rules = msgspec.json.Decoder(dict[int, LifecycleRule]).decode
 
@@ -514,6 +532,9 @@ def page_of(setting: Setting) -> str:
         return CERTIFICATES + setting.host
     if isinstance(setting, AppGroups):
         return app_groups_page(setting.prefix)
+    if isinstance(setting, SitePassword):
+        scope = "previews" if setting.previews else "all"
+        return f"{PASSWORDS}{setting.prefix[1:]}{scope}:{quote(setting.user, safe='')}"
     return KEYS + setting.name if isinstance(setting, AccessKey) else DOMAINS + setting.host
 
 
@@ -548,6 +569,11 @@ def bucket_named_by(page: str) -> str | None:
     if page == _ROOT_PAGE:
         return ROOT
     return page.removeprefix(BUCKETS) if page.startswith(BUCKETS) else None
+
+
+def protects_pages(page: str) -> bool:
+    """Return True if the loss of this record could publish pages. Such a record is never forgotten."""
+    return page == _ROOT_PAGE or page.startswith((BUCKETS, PASSWORDS))
 
 
 def bucket_in(name: str, extra: Mapping[str, str]) -> Bucket:
@@ -586,7 +612,17 @@ def setting_of(record: Record) -> Setting | None:
         return _decoded(page, record.extra, HostCertificate)
     if page.startswith(APPS):
         return _decoded(page, record.extra, AppGroups)
-    return domain_in(page, record.extra)
+    return password_in(page, record.extra) or domain_in(page, record.extra)
+
+
+def password_in(page: str, extra: Mapping[str, str]) -> SitePassword | None:
+    """Decode a page that stores a site password, or return None. An unreadable one lets nobody in."""
+    if not page.startswith(PASSWORDS):
+        return None
+    folder, _, last = page.removeprefix(PASSWORDS[:-1]).rpartition("/")
+    scope, _, user = last.partition(":")
+    closed = SitePassword(f"{folder}/", unquote(user), scope == "previews")
+    return _decoded(page, extra, SitePassword) or closed
 
 
 def domain_in(page: str, extra: Mapping[str, str]) -> Domain | None:

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from dws.protocol.messages import Record
-from dws.tenancy.records import AccessKey, Bucket, Setting, setting_of
+from dws.tenancy.records import AccessKey, Setting, protects_pages, setting_of
 
 REMOVALS_KEPT: Final = 10_000
 
@@ -29,4 +29,4 @@ def may_predate_forgotten(saved: Iterable[Record], current: Iterable[Record]) ->
 
 def _removals(records: Iterable[Record]) -> set[tuple[float, str]]:
     settings = ((setting_of(record), record.name) for record in records)
-    return {(at, name) for it, name in settings if (at := removal_time(it)) and not isinstance(it, Bucket)}
+    return {(at, name) for it, name in settings if (at := removal_time(it)) and not protects_pages(name)}

@@ -7,9 +7,9 @@ import pytest
 from click.testing import Result
 
 import dws
+from dws.client.results import Progress
 from dws.errors import BadRequest
 from dws.protocol.names import format_version
-from dws.sdk.results import Progress
 from dws.tenancy.records import LifecycleRule
 from tests.cli.fake_client import FakeClient, Run, on_a_terminal, tree
 from tests.cluster.actions import Shell

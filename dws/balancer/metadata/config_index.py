@@ -2,7 +2,7 @@
 
 from msgspec import Struct
 
-from dws.tenancy.records import DOMAINS, AppGroups, Bucket, HostCertificate, Setting
+from dws.tenancy.records import DOMAINS, AppGroups, HostCertificate, Setting, SitePassword, protects_pages
 from dws.tenancy.removals import REMOVALS_KEPT, removal_time
 
 
@@ -10,24 +10,28 @@ class ConfigIndex(Struct):
     """All names are page names.
 
     Attributes:
-        removals: The time of removal of each key, domain and certificate. Buckets are never forgotten.
+        removals: The time of removal of each key, domain and certificate.
         domain_of: The domain of each certificate that is used only while that domain exists.
         app_groups: The records of the apps that have groups.
+        passwords: The records of site passwords, including the removed ones.
     """
 
     in_use: set[str] = set()
     removals: dict[str, float] = {}
     domain_of: dict[str, str] = {}
     app_groups: dict[str, AppGroups] = {}
+    passwords: dict[str, SitePassword] = {}
 
     def add(self, name: str, setting: Setting | None) -> None:
+        if isinstance(setting, SitePassword):
+            self.passwords[name] = setting
         if not (removed_at := removal_time(setting)):
             self.in_use.add(name)
             if isinstance(setting, HostCertificate) and setting.for_domain:
                 self.domain_of[name] = DOMAINS + setting.host
             elif isinstance(setting, AppGroups):
                 self.app_groups[name] = setting
-        elif not isinstance(setting, Bucket):
+        elif not protects_pages(name):
             self.removals[name] = removed_at
 
     def remove(self, name: str) -> None:
@@ -35,6 +39,7 @@ class ConfigIndex(Struct):
         self.removals.pop(name, None)
         self.domain_of.pop(name, None)
         self.app_groups.pop(name, None)
+        self.passwords.pop(name, None)
 
     @property
     def excess_removals(self) -> int:

@@ -12,7 +12,7 @@ from dws.protocol.names import LOCKS, MULTIPART_PARTS, RELEASES_FOLDER, RESERVED
 from dws.protocol.namespace import Kind, folder_marker, kind_of
 from dws.protocol.releases import state_name
 from dws.tenancy.history import NO_HISTORY, HistoryPolicy, folder_of, history_of
-from dws.tenancy.records import ROOT, Bucket, bucket_named_by, checksum_of, setting_of
+from dws.tenancy.records import ROOT, Bucket, bucket_named_by, bucket_page, checksum_of, setting_of
 
 #: A site's state counts towards no quota, so that a full bucket can still be rolled back.
 _SITE_STATE: Final = state_name("")
@@ -86,6 +86,10 @@ class Tenants:
                 self._changed.add(bucket)
                 self._policies.clear()
                 self.tracked.pop(bucket, None)
+
+    def protecting_pages(self) -> list[str]:
+        """Return the names of the records for which `protects_pages` is true."""
+        return [*map(bucket_page, self.buckets), *self.config.passwords]
 
     def policy_of(self, folder: str) -> HistoryPolicy:
         """Return the history policy that applies to a top-level folder."""

@@ -16,7 +16,7 @@ from dws.protocol.temporary_pages import expiry_after_rebuild
 from dws.stores.catalog.rebuild_state import tombstone
 from dws.stores.interface import Decision, PageChange, RebuildState
 from dws.tenancy.history import HistoryPolicy
-from dws.tenancy.records import bucket_named_by
+from dws.tenancy.records import protects_pages
 
 
 class Adoption:
@@ -104,10 +104,9 @@ class Adoption:
             return record.version > current
         if tombstones is not None:
             return tombstone(name) not in tombstones
-        # Any other page may have been removed. A bucket's record is only ever marked as removed.
-        is_bucket = bucket_named_by(name) is not None
-        self.is_complete &= is_bucket
-        return is_bucket
+        # Any other page may have been removed. Buckets and passwords are only ever marked as removed.
+        self.is_complete &= protects_pages(name)
+        return protects_pages(name)
 
     def _retire(self, name: str, change: PageChange, policy: HistoryPolicy) -> None:
         """End the page's current version, if it has one. A lock that it has got since the rebuild stays."""

@@ -1,6 +1,6 @@
-"""Keeps a cluster closed while its rebuilt catalog lacks the current record of some bucket.
+"""Keeps a cluster closed while its rebuilt catalog lacks the current record of a bucket or a site password.
 
-The *stamp* of the bucket records is the sum of their versions, so every change raises it. A web server stores
+The *stamp* of these records is the sum of their versions, so every change raises it. A web server stores
 the stamp when it registers, even if it cannot get the records. A rebuild that finds a lower sum than a server
 remembers has missed a record. It cannot tell whose, so every folder may be private or locked.
 """
@@ -20,7 +20,7 @@ from dws.tenancy.records import ROOT, bucket_in, bucket_named_by, bucket_page
 
 CLOSED: Final = (
     "all pages are private and read-only, because the catalog was rebuilt without the current settings of"
-    " some buckets. Start the missing web servers. If they are gone for good, bring back each bucket's"
+    " some buckets or passwords. Start the missing web servers. If they are gone for good, bring back these"
     " settings with `dws restore DIR /_dws/config` or `dws bucket set NAME --private`, and then decide for"
     " all other folders with `dws bucket set / --private` or `--public`"
 )
@@ -29,7 +29,7 @@ _WRITES: Final = (Reserve, Remove, Revise, Erase)
 
 
 def stamp_of(versions: Iterable[int]) -> bytes:
-    """Return the stamp of the bucket records with these versions. Stamps compare like their sums."""
+    """Return the stamp of the records with these versions. Stamps compare like their sums."""
     return total.to_bytes(_STAMP_BYTES) if (total := sum(versions)) else b""
 
 
@@ -61,7 +61,7 @@ class Closure:
     def stamp(self) -> bytes:
         """Return the stamp for the web servers to store."""
         tenants = self._catalog.tenants
-        versions = (self._catalog.pages[bucket_page(name)].version for name in tenants.buckets)
+        versions = (self._catalog.pages[page].version for page in tenants.protecting_pages())
         if self.state is not None and self.is_closed:
             # Another rebuild must miss the same records.
             newer = [version for version in versions if version >= self.state.first_version]

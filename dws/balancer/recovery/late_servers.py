@@ -27,7 +27,7 @@ from dws.protocol.names import bucket_of
 from dws.protocol.namespace import Kind, kind_of
 from dws.protocol.temporary_pages import is_temporary
 from dws.stores.interface import Decision, RebuildState
-from dws.tenancy.records import bucket_named_by, bucket_page
+from dws.tenancy.records import protects_pages
 
 _TIMEOUT_S: Final = 5.0
 _RETRY_S: Final = 1.0
@@ -77,8 +77,8 @@ class LateServers:
         self._steps: _Steps | None = None
         self._resume_at = -inf
         self._reply: object = None
-        self._bucket_records: dict[str, Record] = {}
-        """The newest record of each bucket from before the rebuild, by page name."""
+        self._stamped_records: dict[str, Record] = {}
+        """The newest record of each bucket and site password from before the rebuild, by page name."""
         self._earlier = Tenants()
         self._is_complete = True
         self._was_busy = False
@@ -133,13 +133,13 @@ class LateServers:
         incarnations = {server.number: server.incarnation for server in servers}
         self._is_complete, self._was_busy, self._added = True, False, 0
         sections = yield from self._find_sections(servers)
-        for name in self._catalog.tenants.buckets:
-            self._note_bucket(self._catalog.pages[bucket_page(name)].record(bucket_page(name)))
+        for page in self._catalog.tenants.protecting_pages():
+            self._note_stamped(self._catalog.pages[page].record(page))
         yield from self._merge_stage(_CONFIG, sections.pop(_CONFIG, set()))
-        stamp = stamp_of(record.version for record in self._bucket_records.values())
+        stamp = stamp_of(record.version for record in self._stamped_records.values())
         if stamp >= self._state.awaited_stamp or self._closure.is_waived:
             self._earlier = Tenants()
-            self._earlier.add_all(list(self._bucket_records.values()))
+            self._earlier.add_all(list(self._stamped_records.values()))
             for stage in sorted(sections):
                 yield from self._merge_stage(stage, sections[stage])
             yield from self._review()
@@ -160,10 +160,10 @@ class LateServers:
                     yield []
         return sections
 
-    def _note_bucket(self, record: Record) -> None:
-        known = self._bucket_records.get(record.name, record)
-        if bucket_named_by(record.name) and known.version <= record.version < self._state.first_version:
-            self._bucket_records[record.name] = record
+    def _note_stamped(self, record: Record) -> None:
+        known = self._stamped_records.get(record.name, record)
+        if protects_pages(record.name) and known.version <= record.version < self._state.first_version:
+            self._stamped_records[record.name] = record
 
     def _merge_stage(self, stage: int, sections: set[tuple[int, int]]) -> _Steps:
         found: dict[tuple[int, str], Record] = {}
@@ -171,7 +171,7 @@ class LateServers:
             for record in (yield from self._read(self._members.by_number[number], bucket)):
                 if _stage(record.name) == stage:
                     found[record.version, record.name] = record
-                    self._note_bucket(record)
+                    self._note_stamped(record)
         # Newest first, so that a replaced page or a revoked key is never current, not even for a moment.
         for keys in grouped(sorted(found, reverse=True), SAFE_PAGES):
             by_name = defaultdict(list)

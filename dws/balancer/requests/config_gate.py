@@ -7,6 +7,7 @@ updates by itself, can be changed by conditional writes instead.
 No write erases fields that its client does not know; see `dws.tenancy.rewriting`.
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
@@ -20,22 +21,38 @@ from dws.protocol.limits import (
     BUCKET_NAMES_MAX,
     CONFIG_LEVEL,
     CONFIG_MAX_PAGES,
+    FOLDER_PASSWORDS_MAX,
     HISTORY_LEVEL,
+    PASSWORDS_LEVEL,
     PREVIEW_HOSTS_LEVEL,
     SELECTIVE_RULES_LEVEL,
 )
-from dws.protocol.messages import ABSENT, ANY, DEAD, FOLLOWING, BalancerStatus, Error, PutPage, Reserve
+from dws.protocol.messages import (
+    ABSENT,
+    ANY,
+    DEAD,
+    FOLLOWING,
+    BalancerStatus,
+    Error,
+    FrontEndStatus,
+    PutPage,
+    Reserve,
+)
 from dws.protocol.names import AUDIT_PREFIX, BACKUP_PREFIX, ROSTER_PAGE
 from dws.protocol.namespace import SYSTEM, Kind, kind_of
+from dws.tenancy.config import top_folder
 from dws.tenancy.history import history_of
 from dws.tenancy.lifecycle import applies_selective_rules, selective_rules_refusal
+from dws.tenancy.passwords import knows_passwords, passwords_refusal
 from dws.tenancy.preview_hosts import knows_preview_hosts, preview_domain_refusal
 from dws.tenancy.records import (
+    PASSWORDS,
     Bucket,
     LifecycleRule,
     bucket_in,
     bucket_named_by,
     domain_in,
+    password_in,
 )
 from dws.tenancy.rewriting import admitted
 
@@ -47,6 +64,7 @@ def admit_config(
     catalog: Catalog,
     servers: Iterable[Server],
     balancers: Callable[[], Iterable[BalancerStatus]],
+    front_ends: Callable[[], Iterable[FrontEndStatus]] = tuple,
 ) -> Reserve | Error:
     """Return the request to carry out, or an error if it would damage a record or a node is too old for it.
 
@@ -76,6 +94,12 @@ def admit_config(
         old += [it.name for it in balancers() if not knows_preview_hosts(it.dws_version)]
         if old:
             return Error.of(preview_domain_refusal(old))
+    if any(it.name.startswith(PASSWORDS) and it.name not in catalog.tenants.config.in_use for it in records):
+        old = [it.name for it in running if it.level < PASSWORDS_LEVEL]
+        old += [it.name for it in balancers() if not knows_passwords(it.dws_version)]
+        old += [it.name for it in front_ends() if not (it.is_down or knows_passwords(it.dws_version))]
+        if old:
+            return Error.of(passwords_refusal(old))
     untracked = {it.name: it for it in _buckets_in(records) if it.name not in catalog.tenants.tracked}
     if any(history_of(untracked, name).is_tracked for name in untracked):
         old = [it.name for it in running if it.level < HISTORY_LEVEL]
@@ -107,6 +131,13 @@ def _limit_error(records: list[PutPage], catalog: Catalog) -> Error | None:
     if new and len(buckets) + new > BUCKET_NAMES_MAX:
         text = f"too many bucket names, counting removed buckets (limit: {BUCKET_NAMES_MAX:,})"
         return Error(OverBound.code, f"{text}; use the name of a removed bucket")
+    # Customers can set passwords, and one of them must not use up the cluster's records.
+    unknown = (page.name for page in records if page.name not in config.passwords)
+    added = [password for name in unknown if (password := password_in(name, {}))]
+    counts = Counter(top_folder(it.prefix) for it in (*added, *config.passwords.values())) if added else {}
+    if any(counts[top_folder(it.prefix)] > FOLDER_PASSWORDS_MAX for it in added):
+        text = f"too many passwords in one bucket, counting removed ones (limit: {FOLDER_PASSWORDS_MAX:,})"
+        return Error(OverBound.code, f"{text}; use the prefix and user name of a removed one")
     return None
 
 

@@ -16,7 +16,7 @@ from dws.protocol.limits import KIB, MIB
 from dws.protocol.messages import PutPage
 from dws.protocol.names import CONFIG_PREFIX, RESERVED_PREFIX
 from dws.tenancy.history import folder_of, history_of
-from dws.tenancy.records import KEYS, Bucket, bucket_in, bucket_named_by
+from dws.tenancy.records import KEYS, PASSWORDS, Bucket, bucket_in, bucket_named_by, password_in
 
 _FOLDER_BYTES: Final = 512 * KIB
 _TOTAL_BYTES: Final = 2 * MIB
@@ -46,7 +46,7 @@ class ControlAllowance:
 
     def _is_exempt(self, page: PutPage) -> bool:
         if (name := bucket_named_by(page.name)) is None:
-            return page.name.startswith(CONFIG_PREFIX)
+            return page.name.startswith(CONFIG_PREFIX) and not page.name.startswith(PASSWORDS)
         tenants = self._tenants
         if name not in tenants.buckets and name not in tenants.usage:
             return False
@@ -56,6 +56,8 @@ class ControlAllowance:
 
     def _folder_of(self, name: str) -> str:
         """Return the folder that pays for a page. Logs and folders without pages share the name ""."""
+        if password := password_in(name, {}):
+            name = password.prefix
         folder = bucket_named_by(name) if name.startswith(RESERVED_PREFIX) else folder_of(name)
         return folder if folder and folder in self._tenants.usage else ""
 

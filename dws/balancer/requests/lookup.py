@@ -76,6 +76,8 @@ class Lookup:
         self._private = [normalize_prefix(prefix) for prefix in config.private]
         self._closed = self._private
         """The prefixes that a gateway of 0.1.0, which knows no buckets, must keep private."""
+        self._protected = self._private
+        """The same for a gateway before 0.6.0, which knows buckets but no password settings."""
         self._config_checksum = 0
         self._counters = counters
         self._rng = rng
@@ -152,7 +154,8 @@ class Lookup:
         )
         if request.table != reply.table:
             reply.servers, reply.private = self._members.refs(), self._closed
-            reply.private_setting = self._private if self._closed != self._private else None
+            reply.private_setting = self._protected if self._closed != self._protected else None
+            reply.private_only = self._private if self._protected != self._private else None
         if request.with_records:
             entries, named = self._catalog.pages, zip(request.names, keys, found, strict=True)
             reply.records = [entries[key].record(name) for name, key, page in named if page]
@@ -176,7 +179,7 @@ class Lookup:
         self._close_private_buckets()
 
     def _close_private_buckets(self) -> None:
-        """Update the private prefixes for gateways of 0.1.0. If there are too many, close everything."""
+        """Update the private prefixes for older gateways. If there are too many, close everything."""
         tenants = self._catalog.tenants
         self._config_checksum = tenants.checksum
         buckets = [
@@ -184,9 +187,11 @@ class Lookup:
             for name, it in tenants.buckets.items()
             if it.public is False
         ]
-        closed = self._private + buckets if len(self._private) + len(buckets) <= PRIVATE_MAX else [ROOT]
-        if closed != self._closed:
-            self._closed = closed
+        passwords = (it for it in tenants.config.passwords.values() if not (it.removed_at or it.previews))
+        protected = self._private + sorted({it.prefix for it in passwords})
+        lists = [it if len(it) <= PRIVATE_MAX else [ROOT] for it in (protected, protected + buckets)]
+        if lists != [self._protected, self._closed]:
+            self._protected, self._closed = lists
             # Clients receive the prefixes together with the list of servers.
             self._members.table += 1
 

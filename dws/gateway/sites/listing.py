@@ -1,7 +1,7 @@
 """Directory listings: collecting the entries of a folder and rendering them as HTML."""
 
 import html
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from typing import Final
 
@@ -68,16 +68,16 @@ def list_release_folder(files: Mapping[str, File], prefix: str, modified: float)
     return found
 
 
-def hide_protected(folder: Folder, name: str, auth: AuthFiles) -> None:
+def hide_protected(
+    folder: Folder, name: str, auth: AuthFiles, rule_for: Callable[[str, AuthFiles], object] = auth_rule_for
+) -> None:
     """Remove from a directory listing the rule files, and entries that need a password of their own."""
     above = name.rstrip("/")
-    allowed = (None, auth_rule_for(f"{above}/{INDEX}", auth))
+    allowed = (None, rule_for(f"{above}/{INDEX}", auth))
     folder.files = [
-        each
-        for each in folder.files
-        if not is_rules_file(each.name) and auth_rule_for(each.name, auth) in allowed
+        each for each in folder.files if not is_rules_file(each.name) and rule_for(each.name, auth) in allowed
     ]
-    folder.folders = [each for each in folder.folders if auth_rule_for(f"{above}/{each}/", auth) in allowed]
+    folder.folders = [each for each in folder.folders if rule_for(f"{above}/{each}/", auth) in allowed]
 
 
 def render_listing(path: str, folder: Folder) -> str:

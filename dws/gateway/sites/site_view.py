@@ -15,6 +15,7 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from dws.access.basic_auth import AuthFiles, auth_rule_for, names_above, states_above
+from dws.access.password_settings import Protection, protection_of
 from dws.access.replaced_pages import was_served
 from dws.access.site_rules import NO_RULES, FolderRules, Rules
 from dws.client.lookup import LocatedPage, Lookup
@@ -122,6 +123,11 @@ class SiteView:
     def is_deployed(self) -> bool:
         """True if the requested page belongs to a site version published with `dws deploy`."""
         return self._choice(self._name) is not None
+
+    def protection(self, name: str, auth: AuthFiles) -> Protection | None:
+        """Return the passwords that a located page or folder requires in the release that this view shows."""
+        choice = self._choice(name) if self._config.passwords else None
+        return protection_of(self._config, name, auth, choice is not None and not choice.release.shown_at)
 
     async def locate(self, names: Sequence[str]) -> Found:
         """Look up a request's candidate pages, with their passwords, `_redirects` and `_headers`."""

@@ -24,6 +24,7 @@ from typing import Final, Protocol
 from dws.client.download import replaced
 from dws.client.lookup import NotInSync
 from dws.errors import DwsError, Unavailable, Unreachable, WrongCluster
+from dws.gateway.auth.password_checks import PasswordChecks
 from dws.gateway.auth.permission import Permission, authorization, has_access_key, send_error
 from dws.gateway.content import builtin_pages
 from dws.gateway.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
@@ -118,6 +119,7 @@ class Pipeline:
         self._proxies = proxies
         self._apps = apps
         self._permission = permission
+        self._passwords = PasswordChecks(link.cache)
         self._metrics = metrics
         self._redirector = redirector
         self._sites = sites or {}
@@ -196,7 +198,7 @@ class Pipeline:
                         continue
                     request.site = route.site
                     # 2. Authorize.
-                    self.authorize(request, route, host)
+                    await self.authorize(request, route, host)
                     target = route.target or root_app
                     if type(target) is PageTarget:
                         redirector = self._redirector if target.may_redirect else None
@@ -225,7 +227,9 @@ class Pipeline:
             if app.app.may_be_proxy:
                 self._lease.request()
                 access = await self.resolver.app_access(key.root + app.root + (app.path or "/"), key.host)
-                route.passwords, route.is_private = access.passwords, access.is_private
+            else:
+                access = self.resolver.settings_access(key.root + key.path, key.host)
+            route.passwords, route.is_private = access.passwords, access.is_private
             return route
         if cached is not None and await self._may_serve_stale(request, cached):
             return cached
@@ -247,13 +251,12 @@ class Pipeline:
             route.lookups, site_files, _SITE_FILES_STALE_S
         )
 
-    def authorize(self, request: Exchange, route: Route, host: str = "") -> None:
+    async def authorize(self, request: Exchange, route: Route, host: str = "") -> None:
         """Raise HttpError unless the request has the token or passwords that its route requires."""
         if self._watch.config.has_private:
             self._permission.check_read(request, route.names, host)
         for rule in route.passwords:
-            if refusal := rule.refusal(authorization(request)):
-                raise HttpError(*refusal)
+            await self._passwords.check(rule, authorization(request))
         if request.known.upgrade and is_websocket_upgrade(request):
             # Browsers let any site open a WebSocket and read from it, and they send the cached password.
             if route.is_private or any(map(self.resolver.is_private, route.names)):

@@ -7,7 +7,8 @@ credentials, so its result holds for every client. The query string has no speci
 from functools import partial
 from typing import Final
 
-from dws.access.basic_auth import AuthFiles, auth_rule_for
+from dws.access.basic_auth import AuthFiles
+from dws.access.password_settings import protection_of
 from dws.access.site_rules import NO_RULES, Redirect, Rules
 from dws.access.visibility import visibility
 from dws.client.lookup import LocatedPage
@@ -93,12 +94,18 @@ class Resolver:
             raise HttpError(name_error_status(name), f"the path {reason}")
         return (await self.as_shown(name, host))[1]
 
+    def settings_access(self, path: str, host: str) -> Route:
+        """Return a route with the access rules that the configuration alone gives a path."""
+        route = Route(None)
+        self._require_access(self._view(NEW_VISITOR, "", path), route, path, {}, host)
+        return route
+
     async def as_shown(self, name: str, host: str = "") -> tuple[LocatedPage | None, Route]:
         """Return the page that a new visitor gets under a name, if any, and a route with its access rules."""
         view = self._view(NEW_VISITOR, "", name)
         found = await view.locate([name])
         route = Route(None, lookups=view.lookups, expires_at=view.expires_at)
-        self._require_access(route, name, found.auth, host)
+        self._require_access(view, route, name, found.auth, host)
         return found.pages.get(name), route
 
     async def reserved(self, path: str) -> Route:
@@ -114,7 +121,8 @@ class Resolver:
         """Return True if a page is known to need a token or password, or is internal to dws."""
         if not (kind_of(name).is_listed and visibility(self._link.watch.config, name).is_open):
             return True
-        return auth_rule_for(name, self._link.site_files.last_seen_passwords(name)) is not None
+        auth = self._link.site_files.last_seen_passwords(name)
+        return protection_of(self._link.watch.config, name, auth) is not None
 
     async def _site_url(
         self, key: RouteKey, name: str, view: SiteView, route: Route
@@ -132,7 +140,7 @@ class Resolver:
             first = found.first(names)
         # Access is required even to learn that a page does not exist.
         route.names, route.is_private = (name,), view.is_private or preview is not None
-        self._require_access(route, first or name, found.auth, key.host)
+        self._require_access(view, route, first or name, found.auth, key.host)
         if first is None and preview and root and path.startswith(f"{root}/"):
             # Without a domain of its own, a site links to its pages by their full names.
             has_domain = preview.domain is not None and preview.domain.prefix != ROOT
@@ -163,7 +171,7 @@ class Resolver:
         """Return True if a full path leads to a page, and add that page's access rules to `route`."""
         names = candidates(path) + ([] if path.endswith("/") else candidates(f"{path}/"))
         found = await view.locate(names)
-        self._require_access(route, found.first(names) or path, found.auth, host)
+        self._require_access(view, route, found.first(names) or path, found.auth, host)
         return found.first(names) is not None
 
     async def _missing(
@@ -178,7 +186,7 @@ class Resolver:
             if not page_name_error(name := f"{key.root}{key.path[:-1]}.html"):
                 found = await view.locate([name])
                 if name in found.pages:
-                    self._require_access(route, name, found.auth, key.host)
+                    self._require_access(view, route, name, found.auth, key.host)
                     return _redirect(key, route, key.path[:-1])
         names = not_found_pages(key.root, key.path)
         found = await view.locate(names)
@@ -207,7 +215,7 @@ class Resolver:
         if seen(name).is_open:
             folder.files = [each for each in folder.files if seen(each.name).is_open]
             folder.folders = [each for each in folder.folders if seen(f"{prefix}{each}/").is_open]
-        hide_protected(folder, name, auth)
+        hide_protected(folder, name, auth, view.protection)
         if not folder.files and not folder.folders:
             return None
         if name != prefix:
@@ -223,7 +231,7 @@ class Resolver:
         # A rewrite may lead from a public path to a protected page. It also takes a second lookup, which may
         # find a newer page with a newer password.
         route.is_private |= view.is_private
-        self._require_access(route, name, found.auth, key.host)
+        self._require_access(view, route, name, found.auth, key.host)
         if route.is_private and name not in route.names[1:]:
             # The right to look up the URL /a, which a grant for /a/ gives, does not cover a page named /a.
             route.names = (*route.names, name)
@@ -260,7 +268,7 @@ class Resolver:
                 raise
             found, view.expires_at = Found({}, self._link.site_files.last_seen_passwords(name)), _UNCACHEABLE
         route = Route(not_found, (path,), lookups=view.lookups, expires_at=view.expires_at)
-        self._require_access(route, name, found.auth)
+        self._require_access(view, route, name, found.auth)
         if page is None or not self._link.bodies.is_held(page):
             page = found.pages.get(name)
         is_wanted = page and (self._cluster, page.version) == (wanted.cluster, wanted.version)
@@ -277,14 +285,16 @@ class Resolver:
         link = self._link
         return SiteView(link.lookups, link.site_files, link.watch.config, visitor, root, name)
 
-    def _require_access(self, route: Route, name: str, auth: AuthFiles, host: str = "") -> None:
+    def _require_access(
+        self, view: SiteView, route: Route, name: str, auth: AuthFiles, host: str = ""
+    ) -> None:
         """Add the token or password that a page requires to a route. `host` is the request's domain."""
         if name not in route.names:
             route.names = (*route.names, name)
         # A request has only one Authorization header, so the operator's token overrides the site's password.
         if not visibility(self._link.watch.config, name, host).is_open:
             route.is_private = True
-        elif auth and (rule := auth_rule_for(name, auth)) is not None:
+        elif (rule := view.protection(name, auth)) is not None:
             route.is_private = True
             if rule not in route.passwords:
                 route.passwords = (*route.passwords, rule)

@@ -7,7 +7,8 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.access.basic_auth import AuthFiles, AuthRule
+from dws.access.basic_auth import AuthFiles
+from dws.access.password_settings import Protection
 from dws.access.site_rules import Rules
 from dws.client.lookup import LocatedPage, Lookup
 from dws.gateway.content.conditional import ConditionResult, Representation
@@ -135,7 +136,7 @@ class Route(Struct, gc=False):
 
     target: Reply | PageTarget | AppRoute | None
     names: Sequence[str] = ()
-    passwords: Sequence[AuthRule] = ()
+    passwords: Sequence[Protection] = ()
     lookups: list[Lookup] = []
     expires_at: float = inf
     is_private: bool = False

@@ -8,7 +8,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dws.access.basic_auth import auth_rule_for, names_above
+from dws.access.basic_auth import names_above
+from dws.access.password_settings import protection_of
 from dws.access.site_rules import NO_RULES
 from dws.access.visibility import visibility
 from dws.client.download import replaced
@@ -110,7 +111,7 @@ class VariantSelector:
             its = await self._link.lookups.record(page)
             is_current = blobs is not None or its.version >= record.version or its.modified >= record.modified
             readers = {
-                (visibility(config, it, key.host).is_open, auth_rule_for(it, target.auth))
+                (visibility(config, it, key.host).is_open, protection_of(config, it, target.auth))
                 for it in (own, name)
             }
             if is_current and len(readers) == 1:

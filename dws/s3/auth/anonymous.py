@@ -11,6 +11,7 @@ from sys import getsizeof
 from typing import Final, NamedTuple
 
 from dws.access.basic_auth import auth_rule_for
+from dws.access.password_settings import setting_for
 from dws.access.policy import decide
 from dws.access.principal import Action
 from dws.client.lookup import Lookup
@@ -107,6 +108,8 @@ async def _find_withheld(
     for name in names:
         if is_rules_file(name):
             reasons[name] = "it is a site's netlify.toml, _headers or _redirects file"
+        elif setting_for(config, name):
+            reasons[name] = "it has a password"
         elif auth_rule_for(name, found.auth) or auth_rule_for(name, found.stored_auth):
             reasons[name] = "a _headers file gives it a password"
         elif is_in_app or reserved.version(reservation_name(name)):

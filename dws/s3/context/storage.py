@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
+from dws.client.results import PutResult
 from dws.errors import TryAgain, Unreachable
 from dws.gateway.content.conditional import http_date
 from dws.gateway.link import ClusterLink
@@ -23,7 +24,6 @@ from dws.s3.wire.metadata import ETAG, Metadata
 from dws.s3.wire.names import BUCKETS, check_bucket, name_of
 from dws.s3.wire.version_ids import DELETE_MARKER, LATEST, VERSION_ID, format_id, id_of, no_such_version
 from dws.sdk.paging import pages_of
-from dws.sdk.results import PutResult
 from dws.sdk.transfers import Source
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.lifecycle import Candidate

@@ -1,0 +1,129 @@
+"""The `dws password` commands, which protect a prefix with user names and passwords."""
+
+import sys
+
+import click
+from msgspec.structs import asdict
+
+from dws.access.password_settings import setting_for
+from dws.access.replaced_pages import public_prefixes
+from dws.cli import output, prompts, windows
+from dws.cli.session import Session, client_command
+from dws.cli.tenancy.credential_files import credential_text
+from dws.protocol.names import CONFIG_PREFIX
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.passwords import PasswordInfo, checked_prefix, checked_user
+from dws.tenancy.records import PASSWORDS
+
+_prefix_argument = click.argument("prefix", type=windows.page_prefix)
+
+
+@click.group(
+    epilog="""\b
+Examples:
+  dws password set /shop ann
+  dws password ls
+"""
+)
+def password() -> None:
+    """Protect sites and folders with passwords.
+
+    A change is in force at every gateway at once. It needs the admin key, if the cluster has keys.
+    """
+
+
+@password.command(
+    "set",
+    epilog="""\b
+Examples:
+  dws password set /shop/members ann
+  dws password set /shop reviewer --previews
+""",
+)
+@_prefix_argument
+@click.argument("user")
+@click.option("--previews", is_flag=True, help="Protect only the previews, and not the live site.")
+@client_command
+def set_(session: Session, /, prefix: str, user: str, previews: bool) -> None:
+    """Add a user to a prefix, or change the user's password.
+
+    The password is read from a prompt, or from standard input. It covers the files, releases, previews and
+    apps below PREFIX under every host name. No deploy or rollback changes it.
+    """
+    prefix, user = checked_prefix(prefix), checked_user(user)
+    secret = _read_password(user)
+    with session.client() as client:
+        info = client.set_password(prefix, user, secret, previews=previews)
+        config = ClusterConfig(client.list(CONFIG_PREFIX), client.private_prefixes())
+        is_used = bool(client.listing(f"/{prefix[1:].partition('/')[0]}", limit=1).records)
+    if session.json:
+        output.emit_json(asdict(info))
+    output.say(output.printable(f"visitors need a password for {_scope(info)}; set that of the user {user}"))
+    for url in [] if previews else _urls(config, prefix):
+        output.say(output.printable(f"  {url}"))
+    if not is_used:
+        output.warn(output.printable(f"there are no pages under {prefix} yet; see `dws sites`"))
+    elif not public_prefixes(config, prefix[:-1]):
+        advice = "a password does not open it, so publish it with `dws domain add`"
+        output.say(output.printable(f"{prefix} is private; {advice}"))
+
+
+def _read_password(user: str) -> str:
+    if prompts.has_terminal():
+        return str(click.prompt(f"Password for {user}", hide_input=True, confirmation_prompt=True, err=True))
+    return credential_text(sys.stdin.buffer, "the standard input").strip("\n")
+
+
+def _urls(config: ClusterConfig, prefix: str) -> list[str]:
+    """Return the addresses of a prefix on the domains that serve all of it."""
+    domains = (it for it in config.domains.values() if it.prefix and prefix.startswith(it.prefix))
+    return [f"{it.host}/{prefix.removeprefix(it.prefix)}" for it in domains]
+
+
+@password.command(epilog="\b\nExamples:\n  dws password ls\n")
+@client_command
+def ls(session: Session, /) -> None:
+    """List the protected prefixes and their users."""
+    with session.client() as client:
+        infos = client.passwords()
+    if session.json:
+        output.emit_json_list(map(asdict, infos))
+    elif infos:
+        rows = ((it.prefix, it.user, "previews" if it.previews else "everything") for it in infos)
+        output.data(output.table(("PREFIX", "USER", "PROTECTS"), rows))
+    else:
+        output.say("there are no passwords; add one with `dws password set PREFIX USER`")
+
+
+@password.command(epilog="\b\nExamples:\n  dws password rm /shop ann\n  dws password rm /shop --yes\n")
+@_prefix_argument
+@click.argument("user", required=False)
+@click.option("--previews", is_flag=True, help="Remove a password that was set with --previews.")
+@prompts.yes_option
+@client_command
+def rm(session: Session, /, prefix: str, user: str | None, previews: bool, yes: bool) -> None:
+    """Remove one user of a prefix, or all of them.
+
+    Removing the last user ends the protection, so that needs confirmation.
+    """
+    prefix, user = checked_prefix(prefix), None if user is None else checked_user(user)
+    with session.client() as client:
+        config = ClusterConfig(client.list(PASSWORDS))
+        setting = config.passwords.pop((prefix, previews), None)
+        if setting and (user is None or set(setting.users) == {user}):
+            outer = setting_for(config, prefix, previews)
+            need = f"only a password of {outer.prefix}" if outer else "no password, unless a file sets one"
+            output.warn(output.printable(f"without its last user, visitors of {prefix} need {need}"))
+            if not yes:
+                prompts.require_terminal("removing the last user")
+                if not prompts.confirm("End this protection?"):
+                    return
+        removed = client.remove_password(prefix, user, previews=previews)
+    if session.json:
+        output.emit_json_list(map(asdict, removed))
+    for info in removed:
+        output.say(output.printable(f"removed the user {info.user} from {_scope(info)}"))
+
+
+def _scope(info: PasswordInfo) -> str:
+    return f"the previews of {info.prefix}" if info.previews else info.prefix

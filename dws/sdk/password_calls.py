@@ -1,0 +1,75 @@
+"""The client methods for site passwords. Each change is one conditional write with its audit entry."""
+
+import os
+import time
+from typing import Final
+
+from dws.errors import NotConfigured
+from dws.primitives.grouping import grouped
+from dws.sdk.audited import RecordWrite, write_records
+from dws.sdk.calls import ClientCalls
+from dws.tenancy import passwords
+from dws.tenancy.audit import AuditEntry
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.passwords import PasswordInfo
+from dws.tenancy.records import PASSWORDS, SitePassword, page_of, setting_of
+
+_BATCH_RECORDS: Final = 500
+
+
+class PasswordCalls(ClientCalls):
+    """Changes need the admin role, and are in force at every gateway when the method returns."""
+
+    async def set_password(
+        self, prefix: str, user: str, password: str, *, previews: bool = False, by: str = ""
+    ) -> PasswordInfo:
+        """Add a user to a prefix, or change that user's password.
+
+        Visitors then need a password for the files, releases, previews and apps below the prefix, or with
+        `previews` only for its previews. The longest prefix with passwords decides, and passwords in files
+        are ignored there. Raises BadName, BadRequest, or Refused if a node is too old.
+        """
+        prefix, user = passwords.checked_prefix(prefix), passwords.checked_user(user)
+        password, salt = passwords.checked_password(password), os.urandom(passwords.SALT_BYTES)
+        # An older balancer would store the record without checking the other nodes.
+        if not passwords.knows_passwords((await self.status()).dws_version):
+            raise passwords.passwords_refusal(["the balancer"])
+        hashed = await self._runner.offload(passwords.hash_password, password, salt)
+        record = SitePassword(prefix, user, bool(previews), salt, hashed, time.time())
+        _, version = await self._setting(page_of(record), SitePassword)
+        entry = AuditEntry(record.set_at, by, "password set", prefix, _detail(user, previews))
+        await write_records(self, [RecordWrite.of(record, version)], entry)
+        return PasswordInfo.of(record)
+
+    async def passwords(self) -> list[PasswordInfo]:
+        """Return the users of all protected prefixes. Their passwords cannot be retrieved."""
+        return passwords.password_infos(ClusterConfig(await self._records(PASSWORDS)))
+
+    async def remove_password(
+        self, prefix: str, user: str | None = None, *, previews: bool = False, by: str = ""
+    ) -> list[PasswordInfo]:
+        """Remove one user of a prefix, or all, and return them. Its protection ends with the last user.
+
+        Raises NotFound.
+        """
+        prefix = passwords.checked_prefix(prefix)
+        user = None if user is None else passwords.checked_user(user)
+        entry = AuditEntry(time.time(), by, "password rm", prefix, _detail(user, previews))
+        removed, writes = [], []
+        for page in await self._records(PASSWORDS):
+            record = setting_of(page)
+            if not isinstance(record, SitePassword) or record.removed_at:
+                continue
+            if (record.prefix, record.previews) == (prefix, previews) and user in (None, record.user):
+                removed.append(PasswordInfo.of(record))
+                mark = SitePassword(prefix, record.user, record.previews, removed_at=entry.at)
+                writes.append(RecordWrite.of(mark, page.version))
+        if not writes:
+            raise NotConfigured(f"no such password: {prefix} ({entry.detail}); see `dws password ls`")
+        for batch in grouped(writes, _BATCH_RECORDS):
+            await write_records(self, batch, entry)
+        return removed
+
+
+def _detail(user: str | None, previews: bool) -> str:
+    return ("all users" if user is None else f"user {user}") + (", previews only" if previews else "")

@@ -1,0 +1,92 @@
+"""Site passwords as settings: the rules for their values, and how they are hashed."""
+
+import hashlib
+import hmac
+import unicodedata
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec import Struct
+
+from dws.errors import BadRequest, ErrorReason, Refused
+from dws.primitives.versions import is_at_least
+from dws.protocol.names import check_path
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.records import ROOT, SitePassword
+from dws.tenancy.validation import checked_prefixes
+
+SALT_BYTES: Final = 16
+_USER_MAX_BYTES: Final = 128
+_PASSWORD_MAX_BYTES: Final = 1024
+_NODES_SHOWN: Final = 20
+
+
+class PasswordInfo(Struct, frozen=True, order=True):
+    """A user who has a password for a prefix, or with `previews` only for its previews."""
+
+    prefix: str
+    user: str
+    previews: bool
+    set_at: float
+
+    @classmethod
+    def of(cls, record: SitePassword) -> "PasswordInfo":
+        return cls(record.prefix, record.user, record.previews, record.set_at)
+
+
+def password_infos(config: ClusterConfig) -> list[PasswordInfo]:
+    """Return all site passwords, sorted by prefix and user."""
+    return sorted(PasswordInfo.of(it) for each in config.passwords.values() for it in each.users.values())
+
+
+def checked_prefix(text: str) -> str:
+    """Return the prefix of a site password in the form `/shop/`. Raises BadName."""
+    [prefix] = checked_prefixes([text])
+    if prefix != ROOT:
+        check_path("", prefix[:-1])
+    return prefix
+
+
+def checked_user(text: str) -> str:
+    """Return a user name as browsers send it. Raises BadRequest."""
+    # The message quotes nothing, because the text may be USER:PASSWORD.
+    if ":" in text:
+        raise BadRequest("a user name cannot contain a colon; give the password separately")
+    return _checked("user name", text.strip(), _USER_MAX_BYTES)
+
+
+def checked_password(text: str) -> str:
+    """Return a password as browsers send it. Raises BadRequest."""
+    if text.strip() not in ("", text):
+        raise BadRequest("a password cannot begin or end with a space or a line break")
+    return _checked("password", text.strip(), _PASSWORD_MAX_BYTES)
+
+
+def _checked(what: str, text: str, max_bytes: int) -> str:
+    if not text:
+        raise BadRequest(f"the {what} is empty")
+    if not text.isprintable() or "\N{REPLACEMENT CHARACTER}" in text:
+        raise BadRequest(f"the {what} must be one line of UTF-8 text without invisible characters")
+    if len(text.encode()) > max_bytes:
+        raise BadRequest(f"the {what} is too long (limit: {max_bytes:,} bytes)")
+    return unicodedata.normalize("NFC", text)
+
+
+def hash_password(password: str, salt: bytes) -> bytes:
+    """Return a password's scrypt hash. This takes 16 MiB and about 50 ms, so keep it off an event loop."""
+    return hashlib.scrypt(password.encode(), salt=salt, n=1 << 14, r=8, p=1, dklen=32)
+
+
+def matches(record: SitePassword, password: str) -> bool:
+    """Return True if a password is that of a record. This takes as long as `hash_password`."""
+    return hmac.compare_digest(hash_password(password, record.salt), record.scrypt)
+
+
+def knows_passwords(dws_version: str) -> bool:
+    return is_at_least(dws_version, (0, 6))
+
+
+def passwords_refusal(old_nodes: Sequence[str]) -> Refused:
+    names = ", ".join(old_nodes[:_NODES_SHOWN])
+    text = f"`dws password` needs dws 0.6.0 or later on every node; first upgrade {names}"
+    return Refused(text, reason=ErrorReason.OLD_NODE)
