@@ -103,7 +103,7 @@ def check_passwords_kept(old: bytes, new: bytes) -> None:
 def _lost_passwords(old: bytes, new: bytes) -> str:
     """Return a list of the paths that have a password only in the old `_headers` file, or ""."""
     before, after = (Rules.parse(headers=it).passwords for it in (old, new))
-    lost = (it for it in before.folders if it not in after.folders and not after.rule_for(it))
+    lost = (it or "/" for it in before.folders if it not in after.folders and not after.rule_for(it))
     return ", ".join(_limited(sorted(lost)))
 
 

@@ -240,6 +240,13 @@ def test_password_from_netlify_toml_can_be_moved_or_removed_but_not_forgotten():
             check_passwords_kept(old, new)
 
 
+@pytest.mark.parametrize("path", ["/*", "/", "/*.pdf", "/:page"])
+def test_password_at_the_root_cannot_be_forgotten(path: str):
+    old = changes(PASSWORD.replace("/admin/*", path)).written["/_headers"]
+    with pytest.raises(Refused, match="password for / comes"):
+        check_passwords_kept(old, b"")
+
+
 def test_deploy_without_netlify_toml_warns_of_its_lost_redirects():
     old = changes(MOVED).written
     [warning] = lost_rule_warnings(3, old, {"/_headers": b""})
