@@ -98,6 +98,19 @@ class ReleaseBlobs:
         """Return the files of a release by path."""
         return {path: file async for path, file in self._files(await self._parts(manifest))}
 
+    async def paths(self, manifest: bytes) -> AsyncIterator[str]:
+        async for path, _ in self._files(await self._parts(manifest)):
+            yield path
+
+    async def difference(self, old: bytes, new: bytes) -> tuple[set[str], set[str]]:
+        """Return the paths that differ between two releases, and those of them that only `old` has."""
+        old_parts, new_parts = await self._parts(old), await self._parts(new)
+        rest = {path: file async for path, file in self._files(old_parts - new_parts)}
+        changed = {
+            path async for path, file in self._files(new_parts - old_parts) if rest.pop(path, None) != file
+        }
+        return changed.union(rest), set(rest)
+
     async def has_any(self, manifest: bytes, paths: list[str]) -> bool:
         """Return True if a release has a file at one of `paths`. Raises NotFound if its file list is lost."""
         return bool(await self._files_at(manifest, paths))
@@ -122,10 +135,16 @@ class ReleaseBlobs:
 
     async def rule_file(self, manifest: bytes, path: str) -> bytes:
         """Return the content of a release's rule file. It is empty if the file is absent or too large."""
+        data = await self.head(manifest, path)
+        return data if len(data) <= FILE_MAX_BYTES else b""
+
+    async def head(self, manifest: bytes, path: str) -> bytes:
+        """Return a release's rule file, or b"". Of one that is too large, return just enough to show that."""
         files = await self._files_at(manifest, [path])
-        if not files or files[0].size > FILE_MAX_BYTES:
+        if not files or not files[0].size:
             return b""
-        return await self._client.get(self._name(files[0].digest))
+        digest = files[0].digest
+        return self._known.get(digest) or await self._client.get(self._name(digest), end=FILE_MAX_BYTES + 1)
 
     async def _files_at(self, manifest: bytes, paths: list[str]) -> list[File]:
         [index] = [releases.read_manifest(data) async for data in self._read([manifest])]

@@ -14,9 +14,11 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from blake3 import blake3
+from msgspec.structs import replace
 
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.client.batching.spreading import SplitBudget
+from dws.client.results import Progress
 from dws.deploy.project import read_rules
 from dws.deploy.rule_files import RULE_PATHS, RuleChanges, rule_changes, with_old_section
 from dws.deploy.store import (
@@ -27,6 +29,7 @@ from dws.deploy.store import (
     Look,
     PublishRelease,
     ReleaseStore,
+    Show,
     Step,
     StepResult,
     Store,
@@ -51,7 +54,6 @@ from dws.protocol.releases import File, SiteState, check_count, pack_manifest
 from dws.sdk.calls import IsWanted, upload_batches
 from dws.sdk.client import Client, calls_of
 from dws.sdk.inputs.file_scan import PlannedFile
-from dws.sdk.results import Progress
 from dws.sdk.transport.dispatcher import Result
 from dws.sdk.transport.thread_runner import complete
 
@@ -62,6 +64,12 @@ _BATCH_MIN_BYTES: Final = 256 * KIB
 _BATCH_S: Final = 3.0
 #: The manifest, its parts and the files take one round each, and again if a stalled deploy deleted them.
 _ROUNDS_MAX: Final = 6
+
+#: Receives sentences about what an activation would take from a site, and returns True to go ahead.
+Confirm = Callable[[list[str]], bool]
+_OLD_GATEWAY: Final = (
+    "the gateway runs an older dws, which may drop the site's passwords unnoticed; upgrade it"
+)
 
 
 class Link(Protocol):
@@ -100,6 +108,22 @@ def take(link: Link, step: Step) -> StepResult:
     return _retried(partial(link.take, step), link)
 
 
+def activate(link: Link, step: PublishRelease | Show, confirm: Confirm | None) -> StepResult:
+    """Send a request that may activate a release. Raises Refused if `confirm` declines its losses."""
+    first = take(link, replace(step, asks=confirm is not None))
+    if not (confirm and first.questions):
+        return first
+    if not confirm(first.questions):
+        raise Refused("nothing was changed, because the release was not confirmed")
+    result = take(link, step)
+    return replace(result, warnings=[it for it in result.warnings if it not in first.questions])
+
+
+def warn_of_old_gateway(link: Link, tell: Callable[[str], None]) -> None:
+    if not isinstance(link, ClientLink) and not take(link, Look()).reviews:
+        tell(_OLD_GATEWAY)
+
+
 class Contents:
     """The files and manifest of a release to deploy. The constructor reads every file once to hash it.
 
@@ -129,6 +153,7 @@ class Contents:
             files.pop(path, None)
         files |= {path: File(blake3(data).digest(), len(data)) for path, data in written.items()}
         check_count(len(files))
+        self.files = files
         self.manifest, blobs = pack_manifest(files)
         self.manifest_blobs = blobs | {files[path].digest: data for path, data in written.items()}
         """The blobs that are not on disk: the manifest, its parts and the generated rule files."""
@@ -231,12 +256,14 @@ class Deploy:
 
     def __init__(
         self, link: Link, contents: Contents, tell: Callable[[str], None],
-        on_progress: Callable[[Progress], None],
+        on_progress: Callable[[Progress], None], confirm: Confirm | None = None,
     ) -> None:  # fmt: skip
         self.sent_files = 0
         self.sent_bytes = 0
         """The number of bytes that the deploy has uploaded, including the release's file list."""
         self.lost_front_page = False
+        self.lingering: list[str] = []
+        self._confirm = confirm
         self._link = link
         self._contents = contents
         self._report = tell
@@ -264,9 +291,9 @@ class Deploy:
         answer = StepResult(lacking=[publish.manifest])
         for _ in range(_ROUNDS_MAX):
             self._send(self._adopt(answer.lacking) if answer.may_adopt else answer.lacking)
-            answer = take(self._link, publish)
+            answer = activate(self._link, publish, self._confirm)
             if not answer.lacking:
-                self.lost_front_page = answer.lost_front_page
+                self.lost_front_page, self.lingering = answer.lost_front_page, answer.lingering
                 for warning in answer.warnings:
                     self._report(warning)
                 return answer.state

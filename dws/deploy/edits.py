@@ -1,24 +1,68 @@
 """Prepares a release that differs from an earlier one in a few files."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 
-from dws.access.exposure import Guards, Transition, is_headers_file
-from dws.access.site_rules import FILE_MAX_BYTES
 from dws.deploy.deploy import Contents, digest_of
-from dws.deploy.project import read_rules
+from dws.deploy.file_filter import filter_files
 from dws.deploy.release_files import ReleaseFile
-from dws.deploy.rule_files import RULE_PATHS
+from dws.errors import BadRequest, NotFound, Refused
 from dws.protocol.names import check_path
 from dws.protocol.releases import File, blob_name
-from dws.protocol.urls import SUFFIXES
+from dws.protocol.urls import SUFFIXES, is_rules_file
 from dws.sdk.client import Client
-from dws.sdk.inputs.file_scan import PlannedFile, names_text
+from dws.sdk.inputs.file_scan import PlannedFile, hidden_among, names_text
+
+
+def rearranged(
+    site: str,
+    paths: Collection[str],
+    remove: Iterable[str],
+    rename: Mapping[str, str],
+    *,
+    include_hidden: bool,
+) -> dict[str, str]:
+    """Return the old path of each file that remains, by its new path. `Site.edit` describes the arguments."""
+    remaining = set(paths).difference(*(_selected(paths, it) for it in remove))
+    moves = {}
+    for source, target in rename.items():
+        if source.endswith("/") != target.endswith("/"):
+            raise BadRequest(
+                f"cannot rename {source} to {target}: end both with a slash for a folder, or neither"
+            )
+        if hidden_among([target]) and not (include_hidden or hidden_among([source])):
+            raise BadRequest(f"cannot rename {source} to {target}: hidden files are not published")
+        if is_rules_file(source) and not is_rules_file(target):
+            raise BadRequest(f"cannot rename {source} to {target}: visitors could then read the site's rules")
+        moves |= {it: target + it.removeprefix(source) for it in _selected(remaining, source)}
+    result = {it: it for it in remaining - moves.keys()}
+    for old, new in moves.items():
+        check_path(site, new)
+        if result.setdefault(new, old) != old:
+            raise Refused(
+                f"cannot rename {old}: {new} exists already; delete it first, or choose another name"
+            )
+    return result
+
+
+def _selected(paths: Collection[str], path: str) -> list[str]:
+    """Return the files in a folder, or a file with its precompressed copies."""
+    if path.endswith("/") and (inside := [it for it in paths if it.startswith(path)]):
+        return inside
+    if path not in paths:
+        raise NotFound(
+            f"the release has nothing at {path[:200]!r}; write /a.html for a file, or /a/ for a folder"
+        )
+    return [path, *_copies(paths, path)]
+
+
+def _copies(paths: Collection[str], path: str) -> list[str]:
+    return sorted(path + suffix for suffix in SUFFIXES.values() if path + suffix in paths)
 
 
 def edited_contents(
     client: Client, site: str, base: Iterable[ReleaseFile], changes: Mapping[str, bytes | Path],
-    directory: Path,
+    directory: Path, *, include_hidden: bool = False,
 ) -> Contents:  # fmt: skip
     """Return the files of `base` with the changes. `directory` holds the new content during the deploy."""
 
@@ -33,14 +77,20 @@ def edited_contents(
         if not isinstance(content, Path):
             local.write_bytes(content)
         plan.append(PlannedFile(site + path, local, local.stat().st_size))
+    # The files that the release has were filtered when they were added.
+    replacing = [file for file in plan if file.name.removeprefix(site) in kept]
+    added = [file for file in plan if file.name.removeprefix(site) not in kept]
+    added, hidden = filter_files(site, added, warnings.append, include_hidden=include_hidden)
+    if hidden:
+        warnings.append(f"left out hidden files: {names_text(hidden)}")
+    if not (kept or added):
+        raise Refused("nothing was changed, because the site would have no files left")
+    for file in (plan := replacing + added):
+        path = file.name.removeprefix(site)
         # Gateways prefer a precompressed copy, so visitors would still get the old content.
-        copies = kept.keys() & {path + suffix for suffix in SUFFIXES.values()} - changes.keys()
-        if copies and (path not in kept or kept[path].digest != digest_of(local)):
-            outdated += sorted(copies)
-        # Every deploy compares the `_headers` file at the root.
-        is_nested = is_headers_file(path) and path not in RULE_PATHS
-        if is_nested and path in kept and kept[path].size <= FILE_MAX_BYTES:
-            warnings += _password_warnings(path, read(kept[path]), read_rules(local))
+        copies = [it for it in _copies(kept, path) if it not in changes]
+        if copies and (path not in kept or kept[path].digest != digest_of(file.path)):
+            outdated += copies
     for path in outdated:
         del kept[path]
     if outdated:
@@ -48,8 +98,3 @@ def edited_contents(
     contents = Contents(site, plan, kept, read)
     contents.warnings += warnings
     return contents
-
-
-def _password_warnings(path: str, old: bytes, new: bytes) -> list[str]:
-    changed = Transition(Guards({path: old}), Guards({path: new})).changed_passwords()
-    return [f"this edit removes or changes a password in {it}" for it in changed]

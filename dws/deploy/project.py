@@ -11,10 +11,11 @@ from typing import Final
 
 from dws.access.netlify_toml import NetlifyToml
 from dws.access.site_rules import FILE_MAX_BYTES
+from dws.deploy.file_filter import unwanted_patterns, warn_of_server_code
 from dws.deploy.rule_files import RULE_PATHS, section_of, unapplied
 from dws.errors import BadRequest, DwsError
 from dws.protocol.urls import NETLIFY_TOML
-from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, names_text, scan_tree
+from dws.sdk.inputs.file_scan import PlannedFile, names_text, scan_tree
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns
 
 _Tell = Callable[[str], None]
@@ -39,12 +40,13 @@ def local_site(
     folder = _local_publish_folder(config, follow_links, tell) if config == directory / NETLIFY_TOML else ""
     plan = scan_tree(
         directory / folder, f"{site}/", follow_links=follow_links, on_excluded=left_out.append,
-        exclude=exclude if include_hidden else (*HIDDEN_PATTERNS, *exclude),
+        exclude=unwanted_patterns(exclude, include_hidden=include_hidden),
     )  # fmt: skip
     if folder:
         plan = [file for file in plan if not unwanted.covers(folder + file.name.removeprefix(site))]
     if hidden := [path for path in left_out if not unwanted.names(path)]:
         tell(hidden_files_notice(hidden))
+    warn_of_server_code([file.name.removeprefix(site) for file in plan], tell)
     project = config.parent if config else directory.resolve().parent
     beside = [str(project / it) for it in ("vercel.json", _EDGE_FUNCTIONS) if (project / it).exists()]
     _warn_of_foreign_files([*(str(file.path) for file in plan), *left_out, *beside], tell)

@@ -81,7 +81,7 @@ def is_withheld(data: bytes) -> bool:
 
 def section_of(data: bytes) -> str:
     """Return the rules in a `_redirects` or `_headers` file that came from `netlify.toml`."""
-    return _split(data)[1]
+    return split_sections(data)[1]
 
 
 def with_old_section(path: str, old: bytes, new: bytes) -> bytes | None:
@@ -107,24 +107,14 @@ def _lost_passwords(old: bytes, new: bytes) -> str:
     return ", ".join(_limited(sorted(lost)))
 
 
-def lost_rule_warnings(release: int, old: Mapping[str, bytes], new: Mapping[str, bytes]) -> list[str]:
+def lost_section_warnings(release: int, old: Mapping[str, bytes], new: Mapping[str, bytes]) -> list[str]:
     """Compare the rule files of a release, by path, with those of its successor."""
-    if old == new:
+    if not any(map(section_of, old.values())) or any(_BEGIN in decode_text(it) for it in new.values()):
         return []
-    warnings = []
-    if any(map(section_of, old.values())) and not any(_BEGIN in decode_text(it) for it in new.values()):
-        warnings.append(
-            f"release {release} had rules from {NETLIFY_TOML}, but the new one lacks that file."
-            " To keep its redirects and headers, deploy again with the file"
-        )
-    return warnings + lost_password_warnings(release, old["/_headers"], new["/_headers"])
-
-
-def lost_password_warnings(release: int, old: bytes, new: bytes) -> list[str]:
-    """Compare the `_headers` file of a release with that of a preview, or of the release that replaces it."""
-    if old == new or not (lost := _lost_passwords(old, new)):
-        return []
-    return [f"this release lacks the password that release {release} has for {lost}"]
+    return [
+        f"release {release} had rules from {NETLIFY_TOML}, but the new one lacks that file."
+        " To keep its redirects and headers, deploy again with the file"
+    ]
 
 
 def unapplied(name: str, config: NetlifyToml, reason: str, remedy: str) -> str:
@@ -155,19 +145,23 @@ def _check_no_roles(redirects: bytes) -> None:
             raise _refusal("_redirects", [f"line {number}: Role conditions are not supported"])
 
 
-def _split(data: bytes) -> tuple[str, str, str]:
+def split_sections(data: bytes) -> tuple[str, str, str]:
     """Return the text before, in and after the marked section."""
     before, _, rest = (decode_text(data).removesuffix("\n") + "\n" if data else "").partition(_BEGIN)
     section, _, after = rest.partition(_END)
     return before, section, after
 
 
+def joined_sections(before: str, section: str, after: str) -> bytes:
+    return f"{before}{_BEGIN}{section}{_END}{after}".encode()
+
+
 def _with_section(path: str, data: bytes, section: str) -> bytes:
     """Replace or append the marked section. As on Netlify, the file's own rules come first."""
-    before, old, after = _split(data)
+    before, old, after = split_sections(data)
     if old and _END.strip() not in decode_text(data):
         raise _refusal(NETLIFY_TOML, [f"{path[1:]} lacks the line {_END.strip()!r}"], "Put that line back")
-    merged = f"{before}{_BEGIN}{section}{_END}{after}".encode()
+    merged = joined_sections(before, section, after)
     rules = Rules.parse(headers=merged) if path == "/_headers" else Rules.parse(redirects=merged)
     if max(len(data), len(merged)) > FILE_MAX_BYTES or rules.is_truncated:
         limits = f"{RULES_MAX:,} rules, {LINES_MAX:,} lines or {FILE_MAX_BYTES:,} bytes"

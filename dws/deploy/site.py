@@ -13,18 +13,36 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.deploy.deploy import CLEANUP_FAILED, ClientLink, Contents, Deploy, DeployLock, Link, not_fatal, take
+from dws.access.exposure import is_headers_file
+from dws.client.results import Progress
+from dws.deploy.deploy import (
+    CLEANUP_FAILED,
+    ClientLink,
+    Confirm,
+    Contents,
+    Deploy,
+    DeployLock,
+    Link,
+    activate,
+    not_fatal,
+    take,
+    warn_of_old_gateway,
+)
 from dws.deploy.domains import check_no_private_pages, is_site_public, prepare_domains
-from dws.deploy.edits import edited_contents
+from dws.deploy.edits import edited_contents, rearranged
+from dws.deploy.file_filter import warn_of_server_code
 from dws.deploy.preview_links import at_gateway
-from dws.deploy.project import local_site
+from dws.deploy.project import local_site, read_rules
 from dws.deploy.release_files import ReleaseFile, download_files, list_files
+from dws.deploy.review import Review
+from dws.deploy.rule_files import RULE_PATHS
 from dws.deploy.store import (
     BY_MAX_CHARS,
     Look,
     PublishEdit,
     PublishLabeled,
     PublishRelease,
+    ReleaseStore,
     RemovePreview,
     Show,
     Sweep,
@@ -39,7 +57,6 @@ from dws.protocol.releases import Release, SiteState, preview_path
 from dws.sdk.audited import local_user
 from dws.sdk.client import Client, calls_of
 from dws.sdk.inputs.file_scan import PlannedFile
-from dws.sdk.results import Progress
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.records import Domain
 
@@ -79,6 +96,7 @@ class DeployResult(Struct, frozen=True):
         release: The new release or, if `is_new` is False, the active one, which had the same files.
         lost_front_page: True if the release has no index page, although visitors got one until then.
         before: The site's stored release list before the deploy. Likewise `after`.
+        lingering: Up to 1,000 removed files that visitors can still download during the grace period.
     """
 
     release: ReleaseInfo
@@ -88,6 +106,7 @@ class DeployResult(Struct, frozen=True):
     lost_front_page: bool
     before: SiteState
     after: SiteState
+    lingering: tuple[str, ...] = ()
 
 
 class Activation(Struct, frozen=True):
@@ -137,6 +156,7 @@ class Site:
         self, source: str | Path | list[PlannedFile], *, message: str = "", domains: Sequence[str] = (),
         preview: bool | str = False, keep: int | None = None, grace_s: float | None = None,
         on_progress: Callable[[Progress], None] = lambda progress: None, include_hidden: bool = False,
+        confirm: Confirm | None = None,
     ) -> DeployResult:  # fmt: skip
         """Publish a directory as a new release. Raises Full if it does not fit in the bucket's quota.
 
@@ -149,6 +169,8 @@ class Site:
             keep: The number of releases to keep from now on.
             grace_s: How long the files of a replaced release are served from now on.
             include_hidden: As in `scan`. It does not apply to a list of files.
+            confirm: Is called with the warnings before a release publishes protected pages or replaces edits.
+                If it returns False, Refused is raised and nothing changes.
         """
         if isinstance(domains, str):
             raise TypeError(f"domains: expected a list, such as [{domains[:80]!r}], not a str")
@@ -157,7 +179,7 @@ class Site:
             with self.scanning(source, include_hidden=include_hidden) as plan:
                 return self.deploy(
                     plan, message=message, domains=domains, preview=preview, keep=keep, grace_s=grace_s,
-                    on_progress=on_progress,
+                    on_progress=on_progress, confirm=confirm,
                 )  # fmt: skip
         if include_hidden:
             raise ConfigError("include_hidden does not apply to a list of files; pass it to `scan` instead")
@@ -173,32 +195,61 @@ class Site:
         _validate(step)
         if client is not None and prepare_domains(client, self.prefix, domains):
             self._notify(f"created a private bucket for {self.prefix}/; `dws bucket set` gives it a quota")
-        result = self._publish(contents, step, on_progress)
+        result = self._publish(contents, step, on_progress, confirm)
         if client is not None:
             self._add_domains(client, domains, result.release)
         return replace(result, release=self._with_urls([result.release])[0])
 
-    def edit(
-        self, changes: Mapping[str, bytes | Path], *, message: str = "", based_on: int | None = None
-    ) -> DeployResult:
-        """Publish a copy of the active release in which some files are replaced or added.
+    def review(self, plan: list[PlannedFile]) -> Review:
+        """Return what a deploy of the result of `scan` would take from the site. This stores nothing."""
+        contents = Contents(self.prefix, plan)
+        rules = {
+            it.digest for path, it in contents.files.items() if is_headers_file(path) or path in RULE_PATHS
+        }
+        known = {it: read_rules(contents.sources[it].path) for it in rules & contents.sources.keys()}
+        calls = calls_of(self._client("reviewing a deploy"))
+        store = ReleaseStore(calls, self.prefix, known | contents.manifest_blobs)
+        return replace(complete(store.review(contents.manifest)), paths=contents.files.keys())
 
-        Only those files are sent. Their precompressed copies, such as `/app.js.gz`, are left out.
+    def edit(
+        self, changes: Mapping[str, bytes | Path] | None = None, *, remove: Sequence[str] = (),
+        rename: Mapping[str, str] | None = None, message: str = "", based_on: int | None = None,
+        include_hidden: bool = False, confirm: Confirm | None = None,
+    ) -> DeployResult:  # fmt: skip
+        """Publish a copy of the active release in which some files are removed, renamed, replaced or added.
+
+        Only new content is sent. Its precompressed copies, such as `/app.js.gz`, are left out. Removing or
+        renaming ends the grace period of all replaced releases, so the old paths are gone at once.
 
         Args:
             changes: The new content, or a local file, for each path such as `/index.html`.
+            remove: The paths to remove first. A folder's path ends with a slash.
+            rename: The new path of each file or folder. A file is never replaced by a rename.
+            include_hidden: Also add files whose names start with a dot.
+            confirm: As in `deploy`.
             based_on: The release in which the changes were made; by default, the one that is active now.
                 If another one is active when the edit commits, Refused is raised and nothing changes.
         """
+        if isinstance(remove, str):
+            raise TypeError(f"remove: expected a list, such as [{remove[:80]!r}], not a str")
         client, state = self._client("editing a release"), self.state()
         check_active(state, state.shown if based_on is None else based_on)
         if not state.hides_pages:
             raise Refused(f"{self.prefix}/ has no deployed release that is active; deploy a directory first")
+        files = {file.path: file for file in self.files(state.shown)}
+        paths = rearranged(self.prefix, files, remove, rename or {}, include_hidden=include_hidden)
+        base = [replace(files[old], path=new) for new, old in paths.items()]
+        old_paths = {new: old for new, old in paths.items() if new != old}
+        warn_of_server_code(list(old_paths), self._notify)
         with TemporaryDirectory(prefix="dws-edit-") as directory:
-            contents = edited_contents(client, self.prefix, self.files(state.shown), changes, Path(directory))
-            secret = secrets.token_hex(16)
-            step = PublishEdit(secret, self._by, contents.manifest, message=message, based_on=state.shown)
-            return self._publish(contents, step, lambda progress: None)
+            contents = edited_contents(
+                client, self.prefix, base, changes or {}, Path(directory), include_hidden=include_hidden
+            )
+            step = PublishEdit(
+                secrets.token_hex(16), self._by, contents.manifest, ends_grace=bool(remove or old_paths),
+                message=message, based_on=state.shown, old_paths=old_paths,
+            )  # fmt: skip
+            return self._publish(contents, step, lambda progress: None, confirm)
 
     @contextmanager
     def scanning(
@@ -244,19 +295,24 @@ class Site:
         """Return the domains that redirect to the site, directly or through others."""
         return take(self._link(), Look(with_redirects=True)).redirects
 
-    def release(self, number: int) -> Activation:
-        """Activate a preview or any other kept release."""
-        return self._activate(self.state(), Show(number, by=self._by))
+    def release(self, number: int, *, confirm: Confirm | None = None) -> Activation:
+        """Activate a preview or any kept release, with its own passwords. See `deploy` for `confirm`."""
+        return self._activate(self.state(), Show(number, by=self._by), confirm)
 
-    def rollback(self, number: int | None = None, *, grace_s: float | None = None) -> Activation:
+    def rollback(
+        self, number: int | None = None, *, grace_s: float | None = None, keep_passwords: bool = True
+    ) -> Activation:
         """Activate an earlier release, by default the one that the active release replaced.
 
-        `grace_s` limits how much longer the files of replaced releases are served.
+        Args:
+            grace_s: Limits how much longer the files of replaced releases are served.
+            keep_passwords: If the release lacks the passwords of the live `_headers` files, activate a copy
+                of it that has them. Refused is raised if that is not possible.
         """
         before = self.state()
         # Resolve the number once, so that a retried request does not roll back further.
         number = before.rolled_back(None, time.time()).shown if number is None else number
-        return self._activate(before, Show(number, True, grace_s, self._by))
+        return self._activate(before, Show(number, True, grace_s, self._by, keep_passwords))
 
     def files(self, release: int | str | None = None) -> list[ReleaseFile]:
         """Return the files of a release, given its number or preview name. The default is the active one."""
@@ -306,14 +362,19 @@ class Site:
         return [replace(it, preview_url=urls.get(it.number, "")) for it in infos]
 
     def _publish(
-        self, contents: Contents, step: PublishRelease, on_progress: Callable[[Progress], None]
-    ) -> DeployResult:
-        run = Deploy(self._link(contents.manifest_blobs), contents, self._notify, on_progress)
+        self, contents: Contents, step: PublishRelease, on_progress: Callable[[Progress], None],
+        confirm: Confirm | None,
+    ) -> DeployResult:  # fmt: skip
+        if confirm:
+            warn_of_old_gateway(self._link(), self._notify)
+        run = Deploy(self._link(contents.manifest_blobs), contents, self._notify, on_progress, confirm)
         before, after = run.run(step)
         new = after.with_secret(step.secret)
         release = self._describe(after, new or after.kept_release(after.shown))
         sent = (run.sent_files, run.sent_bytes)
-        return DeployResult(release, new is not None, *sent, run.lost_front_page, before, after)
+        return DeployResult(
+            release, new is not None, *sent, run.lost_front_page, before, after, tuple(run.lingering)
+        )
 
     def _describe(self, state: SiteState, it: Release) -> ReleaseInfo:
         return ReleaseInfo(
@@ -334,17 +395,20 @@ class Site:
                 raise Refused(f"{self.prefix}/ has no preview named {release[:80]!r}")
         return state.kept_release(state.shown if release is None else int(release))
 
-    def _activate(self, before: SiteState, step: Show) -> Activation:
+    def _activate(self, before: SiteState, step: Show, confirm: Confirm | None = None) -> Activation:
         _validate(step)
         release = before.kept_release(step.number)
-        for warning in take(self._link(), step).warnings:
+        if confirm or (step.is_rollback and step.keeps_passwords):
+            warn_of_old_gateway(self._link(), self._notify)
+        result = activate(self._link(), step, confirm)
+        for warning in result.warnings:
             self._notify(warning)
         if not release.manifest and before.hides_pages:
             self._notify(
                 f"release {step.number} serves all pages stored below {self.prefix}/ by `dws put` or S3,"
                 " including any that were added after the first deploy"
             )
-        return Activation(step.number, before.shown)
+        return Activation(result.state.shown, before.shown)
 
     def _add_domains(self, client: Client, hosts: Sequence[str], release: ReleaseInfo) -> None:
         for host in hosts:

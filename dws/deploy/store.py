@@ -24,16 +24,20 @@ from dws.deploy.blobs import ReleaseBlobs
 from dws.deploy.claim import DeployClaim
 from dws.deploy.ordinary_pages import OrdinaryPages
 from dws.deploy.preview_links import preview_links
-from dws.deploy.rule_files import RULE_PATHS, check_passwords_kept, lost_password_warnings, lost_rule_warnings
+from dws.deploy.review import Review, edit_record, review_activation
+from dws.deploy.rollback import Switch, passwords_not_kept, plan_rollback
+from dws.deploy.rule_files import RULE_PATHS, check_passwords_kept, lost_section_warnings
+from dws.deploy.versions import SiteVersions
 from dws.errors import (
     BadName,
     BadRequest,
     Conflict,
-    DwsError,
+    Full,
     IntegrityError,
     NotAllowed,
     NotFound,
     Refused,
+    TooFewServers,
     TryAgain,
     Unavailable,
 )
@@ -61,6 +65,7 @@ BY_MAX_CHARS: Final = 100
 MESSAGE_MAX_CHARS: Final = 1_000
 #: A gateway's visitors wait while it parses a `netlify.toml`, so a larger one counts as protecting files.
 _PARSED_MAX_BYTES: Final = 64 * KIB
+_LINGERING_MAX: Final = 1_000
 #: Accepts every branch name that git does. Surrogates stand for bytes that are not valid UTF-8.
 _PREVIEW_NAME: Final = re.compile(r"[^\x00-\x20\x7f\ud800-\udfff]{1,255}")
 _SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
@@ -72,6 +77,15 @@ _By = Annotated[str, Meta(min_length=1, max_length=BY_MAX_CHARS)]
 
 class _Step(Struct, frozen=True, tag=True):
     """The base class of deploy requests. Class and field names are part of the wire format; do not rename."""
+
+
+class _Activating(_Step, frozen=True, kw_only=True):
+    """A step that can activate a release. With `asks`, it changes nothing if that needs the user's consent.
+
+    Older gateways ignore `asks`, which `StepResult.reviews` lets a client find out.
+    """
+
+    asks: bool = False
 
 
 class Look(_Step, frozen=True):
@@ -101,7 +115,7 @@ class Adopt(_Step, frozen=True):
     spread: bool = False  # as in Store
 
 
-class PublishRelease(_Step, frozen=True, tag="Publish"):
+class PublishRelease(_Activating, frozen=True, tag="Publish"):
     """A deploy request to add a release to a site. If files are still missing, the reply lists them instead.
     Options left at None keep the site's current setting. `ends_grace` withdraws the files of earlier
     deploys, this once."""
@@ -138,6 +152,7 @@ class PublishEdit(PublishLabeled, frozen=True, tag="PublishEdit"):
     """A `PublishRelease` that is refused unless the release `based_on` is active. Gateways do not take it."""
 
     based_on: int = 0
+    old_paths: dict[str, str] = {}  # the previous path of each renamed file
 
 
 def check_active(state: SiteState, based_on: int) -> None:
@@ -164,7 +179,7 @@ class RemovePreview(_Step, frozen=True):
     by: _By
 
 
-class Show(_Step, frozen=True):
+class Show(_Activating, frozen=True):
     """A deploy step that makes a stored release the active one, which visitors see."""
 
     number: int
@@ -172,6 +187,7 @@ class Show(_Step, frozen=True):
     # Shortens, this once, how long the files of replaced releases are still served.
     grace_s: _Grace | None = None
     by: _By = "unknown"
+    keeps_passwords: bool = True  # applies only to a rollback
 
 
 class Sweep(_Step, frozen=True):
@@ -195,6 +211,9 @@ class StepResult(Struct, frozen=True):
     that were stored without a deploy, so an `Adopt` request can try to copy the missing files from them.
     `lost_front_page` is True if a new release has no index page, although visitors got one until then.
     `warnings` are other messages for the user about a new or activated release.
+    `questions` has the reasons why a step that `asks` has changed nothing. `lingering` has the first removed
+    files that stay available for the grace period. `reviews` is True in the reply to `Look`, unless the
+    gateway is too old to ask and to keep passwords.
     """
 
     state: SiteState = SiteState()
@@ -206,6 +225,9 @@ class StepResult(Struct, frozen=True):
     warnings: list[str] = []
     preview_urls: dict[int, str] = {}
     redirects: list[Domain] = []
+    questions: list[str] = []
+    lingering: list[str] = []
+    reviews: bool = False
 
 
 class ReleaseStore:
@@ -232,7 +254,7 @@ class ReleaseStore:
         try:
             match step:
                 case Look():
-                    return await self._look(step)
+                    return replace(await self._look(step), reviews=True)
                 case TakeTurn():
                     return StepResult(other=await self._acquire_lock(step))
                 case PublishRelease():
@@ -260,6 +282,15 @@ class ReleaseStore:
             await self._blobs.store_large(digest, source)
         except Conflict:
             raise self._busy() from None
+
+    async def review(self, manifest: bytes) -> Review:
+        """Return what a deploy would change, and store nothing. Its file list and rules must be `known`."""
+        live = (await self._state())[0].current
+        await self._check_lost_rules(manifest, live)
+        return await review_activation(self._versions(), live, manifest)
+
+    def _versions(self) -> SiteVersions:
+        return SiteVersions(self._client, self._site, self._blobs)
 
     async def _look(self, step: Look) -> StepResult:
         domains = await self._domains() if step.with_domains else []
@@ -311,9 +342,21 @@ class ReleaseStore:
         warnings = await self._asset_warnings(step.manifest, before)
         warnings += await self._check_translated(step.manifest)
         warnings += await self._check_lost_rules(step.manifest, before.current)
+        old_paths = step.old_paths if isinstance(step, PublishEdit) else None
+        review = await review_activation(
+            self._versions(), before.current, step.manifest, is_preview=step.is_preview, old_paths=old_paths
+        )
+        # With `ends_grace`, a deploy is about to give a private site its first domain.
+        needs_consent = review.needs_consent or (review.lost and step.ends_grace)
+        if step.asks and needs_consent and not (step.is_preview or before.with_secret(step.secret)):
+            return StepResult(questions=review.warnings)
+        new = replace(new, is_open=review.is_open)
+        if isinstance(step, PublishEdit) and before.current:
+            new = replace(new, edited=edit_record([*before.current.edited, *review.changed]))
 
         def published(state: SiteState) -> SiteState:
             _check_base(step, state)  # A rollback does not wait for the deploy lock.
+            self._check_reviewed(before, state)
             state = replace(state, keep=step.keep or state.keep)
             if step.grace_s is not None:
                 state = replace(state.graces_cut(step.grace_s, now), grace_s=step.grace_s)
@@ -332,7 +375,16 @@ class ReleaseStore:
 
         state = await self._change(published, step.by, "deploy", detail, fence)
         await self._claim.end()
-        return StepResult(state, lost_front_page=lost_front_page, warnings=warnings)
+        has_grace = any(it.number == before.shown for it in state.in_grace(now))
+        return StepResult(
+            state, lost_front_page=lost_front_page, warnings=warnings + review.warnings,
+            lingering=review.lingering[:_LINGERING_MAX] if has_grace else [],
+        )  # fmt: skip
+
+    def _check_reviewed(self, reviewed: SiteState, state: SiteState) -> None:
+        """Raise TryAgain if another release became active after the comparison."""
+        if state.shown != reviewed.shown:
+            raise self._busy()
 
     async def _asset_warnings(self, manifest: bytes, state: SiteState) -> list[str]:
         try:
@@ -369,7 +421,7 @@ class ReleaseStore:
             return []
         new = {path: await read(manifest, path) for path in RULE_PATHS} if any(old.values()) else old
         check_passwords_kept(old["/_headers"], new["/_headers"])
-        return lost_rule_warnings(active.number, old, new)
+        return lost_section_warnings(active.number, old, new)
 
     async def _discard_inherited(self, manifest: bytes) -> None:
         """Delete the files of an interrupted deploy that the new release does not need.
@@ -424,26 +476,39 @@ class ReleaseStore:
         if not (release := before.kept_release(step.number)).manifest:
             await self._pages.check_activation(before, release, is_rollback=step.is_rollback)
         show = SiteState.rolled_back if step.is_rollback else SiteState.showing
+        show(before, step.number, time.time())  # refuses a rollback to a preview before any file is read
+        if step.is_rollback and step.keeps_passwords:
+            switch = await plan_rollback(self._versions(), before, release)
+        else:
+            review = await review_activation(self._versions(), before.current, release.manifest)
+            if step.asks and review.needs_consent:
+                return StepResult(questions=review.warnings)
+            switch = Switch(release, review.warnings, {}, {})
         now = time.time()
 
         def shown(state: SiteState) -> SiteState:
-            state = show(state, step.number, now)
+            self._check_reviewed(before, state)
+            state.kept_release(step.number)  # A copy needs the files of its original.
+            number = switch.release.number
+            state = show(state, number, now) if number else state.rolled_back_to_copy(switch.release, now)
             return state if step.grace_s is None else state.graces_cut(step.grace_s, now)
 
-        action = "rollback" if step.is_rollback else "release"
-        state = await self._change(shown, step.by, action, lambda _: f"release {step.number}")
-        # The files are read only now, so that a damaged release cannot delay a rollback.
-        return StepResult(state, warnings=await self._activation_warnings(before.current, release))
+        def detail(state: SiteState) -> str:
+            is_changed = switch.pages or state.shown != step.number
+            kept = f", with the live passwords as release {state.shown}" if is_changed else ""
+            return f"release {step.number}{kept}"
 
-    async def _activation_warnings(self, replaced: Release | None, active: Release) -> list[str]:
-        if replaced is None or not (replaced.manifest and active.manifest):
-            return []
+        action = "rollback" if step.is_rollback else "release"
+        fence = await self._new_fence() if switch.pages else {}
         try:
-            old = await self._blobs.rule_file(replaced.manifest, "/_headers")
-            new = old and await self._blobs.rule_file(active.manifest, "/_headers")
-        except DwsError as error:
-            return [f"cannot compare the passwords with those of release {replaced.number}: {error}"]
-        return lost_password_warnings(replaced.number, old, new)
+            state = await self._change(
+                shown, step.by, action, detail, fence | switch.conditions, switch.pages
+            )
+        except (Full, TooFewServers) as error:
+            if not switch.pages:
+                raise
+            raise passwords_not_kept(self._site, release, str(error)) from error
+        return StepResult(state, warnings=switch.notices)
 
     async def _sweep(self, *new_manifests: bytes) -> list[bytes]:
         state, _ = await self._state()
@@ -474,15 +539,19 @@ class ReleaseStore:
     async def _change(
         self, change: Callable[[SiteState], SiteState], by: str, action: str,
         detail: Callable[[SiteState], str], fence: dict[str, int] | None = None,
+        files: dict[str, bytes] | None = None,
     ) -> SiteState:  # fmt: skip
-        """Store a change to the site's releases with its audit entry. `detail` describes the new state."""
+        """Store a change to the site's releases with its audit entry. `detail` describes the new state.
+
+        `files` are stored in the same batch. `fence` may also have conditions for them.
+        """
         before, version = await self._state()
         state, name, fence = change(before), state_name(self._site), fence or {}
         if state.hides_pages and not before.hides_pages and not all(it.manifest for it in state.releases):
             newest = (fence or await self._new_fence())[self._fence]
             public = await self._pages.public_prefixes()
             state = replace(state, replaced_version=newest, public_prefixes=public)
-        pages = dict.fromkeys(fence, b"") | {name: releases.pack_state(state)}
+        pages = dict.fromkeys(fence, b"") | (files or {}) | {name: releases.pack_state(state)}
         conditions = fence | {name: version}
         entry = AuditEntry(time.time(), self._author(by), action, f"{self._site}/", detail(state))
         if state == before or not await self._put_audited(pages, conditions, entry):

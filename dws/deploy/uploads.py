@@ -2,23 +2,16 @@
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import NamedTuple
 
 from dws.access.netlify_toml import NetlifyToml
+from dws.deploy.file_filter import Selection, filter_files, without
 from dws.deploy.project import config_above, hidden_files_notice, read_rules, uploaded_site
 from dws.deploy.rule_files import RULE_PATHS, section_of, unapplied
 from dws.deploy.zip_files import ZipLimits, unpack
 from dws.errors import BadRequest
 from dws.protocol.urls import NETLIFY_TOML
-from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, hidden_among, names_text
+from dws.sdk.inputs.file_scan import PlannedFile, names_text
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns
-
-
-class Selection(NamedTuple):
-    """The files to deploy, and the names of the hidden files and folders that were left out."""
-
-    plan: list[PlannedFile]
-    hidden: list[str]
 
 
 def select_files(
@@ -26,15 +19,9 @@ def select_files(
     exclude: Sequence[str] = (),
 ) -> Selection:  # fmt: skip
     """Apply the options of `Site.scan` to a list of files. Raises BadRequest if no file remains."""
-
-    def without(patterns: Sequence[str], plan: list[PlannedFile]) -> list[PlannedFile]:
-        unwanted = IgnorePatterns(patterns)
-        return [file for file in plan if not unwanted.covers(file.name.removeprefix(f"{site}/"))]
-
     # The patterns apply both to a whole project and to the folder that it publishes.
-    wanted = without(exclude, uploaded_site(site, without(exclude, files), tell))
-    plan = wanted if include_hidden else without((*HIDDEN_PATTERNS, *exclude), wanted)
-    hidden = hidden_among((file.name for file in set(wanted).difference(plan)), site)
+    wanted = without(exclude, site, uploaded_site(site, without(exclude, site, files), tell))
+    plan, hidden = filter_files(site, wanted, tell, include_hidden=include_hidden, exclude=exclude)
     if not plan:
         reason = f"left out hidden files: {names_text(hidden)}" if hidden else "all of them are excluded"
         raise BadRequest(f"there are no files to deploy: {reason}")

@@ -149,6 +149,12 @@ class Release(Struct, frozen=True, omit_defaults=True):
     """The name of the preview, such as a branch. Only the latest release deployed under a name has it."""
     preview_secret: str = ""
     """The token in the URL of a named preview. It passes to the next release with that name."""
+    edited: tuple[str, ...] = ()
+    """The paths that edits have changed since the last deploy. A folder, with its slash, stands for many."""
+    is_open: bool = False
+    """True if the release's `_headers` files are known to have no passwords."""
+    copy_of: int = 0
+    """The number of the release that a rollback has copied, in order to keep the live passwords."""
 
     @property
     def link_secret(self) -> str:
@@ -235,9 +241,12 @@ class SiteState(Struct, frozen=True):
 
         Nothing is added if the list already has `release` (a retry), or it would replace identical content.
         """
-        is_same = not is_preview and self.current is not None and self.current.manifest == release.manifest
-        if is_same or self.with_secret(release.secret):
+        if self.with_secret(release.secret):
             return self.pruned(now)
+        if not is_preview and (live := self.current) and live.manifest == release.manifest:
+            # A deploy of the same files shows that their source has all edits.
+            same = (replace(it, edited=release.edited) if it is live else it for it in self.releases)
+            return replace(self, releases=tuple(same)).pruned(now)
         state = self._adding_named(release) if release.preview_name else self.adding(release)
         return (state if is_preview else state.showing(state.last_number, now)).pruned(now)
 
@@ -280,12 +289,22 @@ class SiteState(Struct, frozen=True):
             raise Refused(f"cannot roll back to release {number}: it is a preview; use `dws release`")
         return self._switched(release, now)
 
+    def rolled_back_to_copy(self, copy: Release, now: float) -> Self:
+        """Return this release list with a copy of an earlier release added and active.
+
+        Nothing is pruned, because further rollbacks need the releases before the original.
+        """
+        if sum(bool(each.copy_of) for each in self.kept) >= KEEP_MAX:
+            raise Refused(f"too many copies of releases (limit: {KEEP_MAX}); a deploy removes the old ones")
+        return self.adding(copy).rolled_back(self.last_number + 1, now)
+
     def restored(self, saved: "SiteState", now: float) -> Self:
         """Return this release list switched to the release that is active in `saved`, the list from a backup.
         Existing releases are kept, and no release number is reused."""
         if (was := saved.current) is None:
             return self
-        unnamed = replace(was, preview_name="", preview_secret="")  # a later release may have the name
+        # A later release may have the name, or the number of the original.
+        unnamed = replace(was, preview_name="", preview_secret="", copy_of=0)
         state = self if self.with_secret(was.secret) else self.adding(unnamed)
         [release] = (each for each in state.releases if each.secret == was.secret)
         state = state._switched(replace(release, previous=self.shown, is_retired=False), now)

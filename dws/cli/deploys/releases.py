@@ -1,6 +1,7 @@
 """The `dws deploy`, `releases`, `release` and `rollback` commands, which switch whole sites atomically."""
 
-from collections.abc import Iterator
+import shlex
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
@@ -11,17 +12,20 @@ import click
 from dws.cli import exits, exposure, output, prompts, released, times, windows
 from dws.cli.deploys.certificate_wait import wait_for_certificates
 from dws.cli.deploys.site_urls import SiteUrls
+from dws.cli.files import open_folders
 from dws.cli.files.uploads import tree_options
 from dws.cli.local_path import LocalPath
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command, gateway_option
+from dws.cli.tenancy.domains import review_domain
+from dws.deploy.deploy import Confirm
 from dws.deploy.release_files import ReleaseFile
 from dws.deploy.site import GATEWAY_TIMEOUT_S, Activation, DeployResult, ReleaseInfo, Site
 from dws.errors import DwsError
 from dws.gateway.sites import checks as site_checks
 from dws.protocol.names import checked_site
 from dws.protocol.releases import GRACE_MAX_S, KEEP_MAX, SiteState
-from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS
+from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, names_text
 from dws.tenancy.records import Domain
 
 _MESSAGE_SHOWN_CHARS: Final = 60
@@ -84,7 +88,8 @@ def deploy(
 
     Only new content is uploaded. Visitors see the old release until the new one is completely stored, even if
     the deploy is interrupted. Deploys to the same site run one at a time. Files are selected and checked as
-    in `dws put`, but names that start with a dot are left out, except .well-known.
+    in `dws put`, but names that start with a dot are left out, except .well-known. At a terminal, you are
+    asked before a deploy removes a password or replaces edits from the console.
 
     Pages previously stored under SITE with `dws put` stay in place, and the public ones become its first
     release. Visitors do not see later puts into the site while a deployed release is active.
@@ -101,10 +106,15 @@ def deploy(
         sites = site_checks.local_sites(session.settings.get("sites") | {"": prefix})
         if not exposure.review(plan, prefix, sites, may_ask=not (yes or session.json), command="deploy"):
             return exits.FAILED
-        with ProgressBar("deploy") as bar:
+        is_preview = preview or preview_name is not None
+        if not _review_domains(session, prefix, domains, yes=yes, is_preview=is_preview):
+            return exits.FAILED
+        folders = [] if session.gateway or domains else [f"{prefix}/"]
+        with open_folders.noted(session, folders), ProgressBar("deploy") as bar:
             result = site.deploy(
                 plan, message=message, domains=domains, keep=keep, grace_s=grace_s, on_progress=bar,
                 preview=preview if preview_name is None else preview_name,
+                confirm=_confirmation(session, yes, bar.close),
             )  # fmt: skip
         serving, redirects = _domains_after_deploy(site)
     wait_for_certificates(session, filter(None, [*domains, urlsplit(result.release.preview_url).hostname]))
@@ -112,7 +122,7 @@ def deploy(
     _report(session, prefix, result, urls, redirects)
     if not result.release.preview_url and (advice := urls.port_advice()):
         output.say(output.printable(advice))
-    _report_side_effects(result, message)
+    _report_side_effects(prefix, result, message)
     for host in site_checks.unserved_hosts(plan, prefix, serving):
         output.warn(f"_redirects has rules for {host}, which have no effect: it is not a domain of this site")
     if not session.gateway:
@@ -120,6 +130,36 @@ def deploy(
             names = (file.name for file in plan)
             released.warn_if_nested(client, prefix, names, is_new=not result.before.releases)
     return exits.OK
+
+
+def _review_domains(
+    session: Session, site: str, hosts: tuple[str, ...], *, yes: bool, is_preview: bool
+) -> bool:
+    """Say which existing files the new domains publish, and return False if the user declines."""
+    if not hosts or session.gateway:
+        return True
+    with session.client() as client:
+        return all(
+            review_domain(session, client, it, f"{site}/", yes=yes, is_deploying=not is_preview)
+            for it in hosts
+        )
+
+
+def _confirmation(
+    session: Session, yes: bool, before_asking: Callable[[], None] = lambda: None
+) -> Confirm | None:
+    """Return a function that asks the user about a release's losses, or None in a script."""
+
+    def confirm(warnings: list[str]) -> bool:
+        before_asking()
+        for warning in warnings:
+            output.warn(output.printable(warning))
+        try:
+            return click.confirm("activate it anyway?", err=True)
+        except click.Abort:
+            return False  # so that the deploy deletes its files and releases its lock
+
+    return confirm if not (yes or session.json) and exposure.is_interactive() else None
 
 
 def _domains_after_deploy(site: Site) -> tuple[list[Domain], list[Domain]]:
@@ -165,12 +205,18 @@ def _report(
         output.say(f"the {pages} stored there by `dws put` became release {old.number}: {fate}")
 
 
-def _report_side_effects(result: DeployResult, message: str) -> None:
+def _report_side_effects(site: str, result: DeployResult, message: str) -> None:
     before, state, made = result.before, result.after, result.release
     if result.lost_front_page:
         output.warn(
             f"release {made.number} has no index.html, although the site had one, so it has no front page."
             f" Is this the right directory?{'' if made.preview_path else ' To undo, run `dws rollback`'}"
+        )
+    if result.lingering:
+        command = shlex.join(["dws", "rollback", f"{site}/", str(made.number), "--grace", "0"])
+        _notify(
+            f"removed files stay downloadable for {output.duration_text(state.grace_s)}:"
+            f" {names_text(result.lingering)}; to end that now and keep this release, run `{command}`"
         )
     if message and not result.is_new:
         output.say("the message was not stored, because no release was made")
@@ -269,9 +315,10 @@ def _report_removal(session: Session, site: str, number: int) -> None:
 
 @click.command(epilog="\b\nExamples:\n  dws release /blog 7\n  dws release 7\n")
 @click.argument("words", metavar="[SITE] N", nargs=-1, required=True)
+@prompts.yes_option
 @gateway_option
 @client_command
-def release(session: Session, /, words: tuple[str, ...]) -> None:
+def release(session: Session, /, words: tuple[str, ...], yes: bool) -> None:
     """Activate a preview or another release of a site.
 
     SITE is optional if only one site in the cluster has releases. It is always required with --gateway.
@@ -288,7 +335,7 @@ def release(session: Session, /, words: tuple[str, ...]) -> None:
     if len(prefixes) != 1:
         raise click.UsageError(f"specify exactly one site, as in `dws release /blog {number}`")
     with _site(session, prefixes[0]) as site:
-        _report_activation(session, site.prefix, site.release(number))
+        _report_activation(session, site.prefix, site.release(number, confirm=_confirmation(session, yes)))
 
 
 @click.command(epilog="\b\nExamples:\n  dws rollback /blog\n  dws rollback /blog 4\n")
@@ -298,16 +345,23 @@ def release(session: Session, /, words: tuple[str, ...]) -> None:
     "--grace", "grace_s", metavar="TIME", type=_grace_seconds,
     help="Serve files of replaced releases for at most this long, for this rollback only; 0 stops at once.",
 )  # fmt: skip
+@click.option(
+    "--old-passwords", is_flag=True,
+    help="Use only the passwords in the old release's files, even if that publishes protected pages.",
+)  # fmt: skip
 @gateway_option
 @client_command
-def rollback(session: Session, /, prefix: str, number: int | None, grace_s: float | None) -> None:
+def rollback(
+    session: Session, /, prefix: str, number: int | None, grace_s: float | None, old_passwords: bool
+) -> None:
     """Roll a site back to an earlier release.
 
     N defaults to the release that was active before the current one. A rollback does not wait for a running
-    deploy.
+    deploy. It keeps the live passwords: if release N lacks them, a copy of it that has them is activated.
     """
     with _site(session, prefix) as site:
-        _report_activation(session, site.prefix, site.rollback(number, grace_s=grace_s))
+        change = site.rollback(number, grace_s=grace_s, keep_passwords=not old_passwords)
+        _report_activation(session, site.prefix, change)
 
 
 def _report_activation(session: Session, site: str, change: Activation) -> None:

@@ -312,7 +312,7 @@ def test_interrupted_deploy_releases_its_lock(
 def test_deploy_reports_removed_releases_and_files_hidden_by_a_nested_site(dws: Shell) -> None:
     write(Path("site"), a=b"1")
     write(Path("site/css"), b=b"")
-    assert not dws("deploy site --to /outer").stderr
+    assert "anyone can read /outer/" in dws("deploy site --to /outer").stderr
     assert "/outer/css/ hides any files that /outer/ has" in dws("deploy site --to /outer/css").stderr
     assert not dws("deploy site --to /outer/css").stderr
     write(Path("site"), a=b"2")

@@ -1,13 +1,16 @@
-"""Finds the files and passwords that a site would lose through a deploy."""
+"""The deploy checks of earlier releases, for `dws.moved`. Their successor is `dws.deploy.review`."""
 
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from dws.access.exposure import Guards, Transition, is_headers_file
+from dws.deploy.comparison import Comparison
 from dws.deploy.project import read_rules
-from dws.deploy.rule_files import rule_changes
+from dws.deploy.review import Review
+from dws.deploy.rule_files import lost_section_warnings, rule_changes
 from dws.errors import OverBound
 from dws.sdk.inputs.file_scan import PlannedFile
+from dws.tenancy.config import ClusterConfig
 
 _HEADERS_FILES_MAX: Final = 32
 
@@ -56,3 +59,15 @@ def losses_between(old: Version, new: Version) -> Losses:
         sorted(filter(transition.exposes, new.paths)),
         bool(transition.changed_passwords()),
     )
+
+
+def lost_rule_warnings(release: int, old: Mapping[str, bytes], new: Mapping[str, bytes]) -> list[str]:
+    if old == new:
+        return []
+    passwords = lost_password_warnings(release, old["/_headers"], new["/_headers"])
+    return lost_section_warnings(release, old, new) + passwords
+
+
+def lost_password_warnings(release: int, old: bytes, new: bytes) -> list[str]:
+    comparison = Comparison(ClusterConfig([]), "", {}, {"/_headers": old}, {"/_headers": new})
+    return Review(release, lost=sorted(comparison.lost)).warnings

@@ -1,0 +1,91 @@
+"""Compares who can read a site's paths before and after the activation of a release, without I/O."""
+
+from collections.abc import Mapping
+from functools import partial
+
+from dws.access.exposure import Guards, guarded_prefix
+from dws.access.password_settings import setting_for
+from dws.access.replaced_pages import is_public
+from dws.deploy.password_lines import sample_paths, with_passwords_of
+from dws.protocol.names import folders_above
+from dws.tenancy.config import ClusterConfig
+
+#: The content of `_headers` files, by the page names under which they apply.
+HeadersFiles = Mapping[str, bytes]
+
+
+class Comparison:
+    """The protection that a site loses. It starts with the paths of the rules, which may belong to an app or
+    a nested site. `add` compares a file. A password setting overrides the rules, so its paths lose nothing.
+
+    Args:
+        outer: The `_headers` files above the site. `before` and `after` are the site's own.
+
+    Attributes:
+        lost: The folders, patterns and files that lose their password. A folder stands for all its files.
+        exposed: Those of them that anyone can then read, given the buckets and domains.
+        unprotected: The added files that lose their password.
+        replaces_password: True if a path has another password afterwards.
+    """
+
+    def __init__(
+        self, config: ClusterConfig, site: str, outer: HeadersFiles, before: HeadersFiles,
+        after: HeadersFiles, *, is_preview: bool = False,
+    ) -> None:  # fmt: skip
+        self.lost, self.exposed, self.unprotected = set[str](), set[str](), list[str]()
+        self.replaces_password = False
+        self._config, self._site, self._is_preview = config, site, is_preview
+        self._files = before, after
+        self._outer, self._before, self._after = Guards(outer), Guards(before), Guards(after)
+        samples = {
+            guarded_prefix(name).removeprefix(site) + path[1:]
+            for name, data in (*before.items(), *after.items())
+            for path in ("/*", *sample_paths(data))
+        }
+        for path in sorted(samples, key=len):
+            self._compare(path, path)
+
+    @property
+    def changes_password(self) -> bool:
+        return bool(self.lost) or self.replaces_password
+
+    def add(self, path: str, old_path: str = "") -> None:
+        """Compare a file of the new release. `old_path` is its previous path, if it was renamed."""
+        if self._compare(path, old_path or path):
+            self.unprotected.append(path)
+
+    def with_live_passwords(self) -> dict[str, bytes]:
+        """Return the `_headers` files to write into the new version, so that the passwords stay as they are.
+
+        A path that has no password now gets that of the new version. Invalid rules are not copied.
+        """
+
+        def is_valid(folder: str, path: str) -> bool:
+            return not ((rule := self._before.rule_for(folder + path)) and rule.error)
+
+        def is_replaced(folder: str, path: str) -> bool:
+            return self._before.rule_for(folder + path) is not None and is_valid(folder, path)
+
+        (before, after), changed = self._files, {}
+        for name in {*before, *after}:
+            folder, old, live = guarded_prefix(name)[:-1], after.get(name, b""), before.get(name, b"")
+            new = with_passwords_of(old, live, partial(is_replaced, folder), partial(is_valid, folder))
+            if new != old:
+                changed[name] = new
+        return changed
+
+    def _compare(self, path: str, old_path: str) -> bool:
+        """Record what changes for a path, and return True if it loses its password."""
+        config, name, old_name = self._config, self._site + path, self._site + old_path
+        own = self._before.rule_for(old_name)
+        if not (own or self._outer.rule_for(old_name) or setting_for(config, old_name)):
+            return False
+        if setting_for(config, name, self._is_preview):
+            return False
+        if new := self._after.rule_for(name) or self._outer.rule_for(name):
+            self.replaces_password |= own is not None and new != own and not (own.error or new.error)
+            return False
+        for found in (self.lost, self.exposed) if is_public(config, name) else (self.lost,):
+            if found.isdisjoint(folder[:-1] or "/" for folder in folders_above(path)):
+                found.add(path.removesuffix("/*") or "/")
+        return True

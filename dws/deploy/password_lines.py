@@ -1,0 +1,71 @@
+"""Finds the password lines of a `_headers` file, and moves them to another one.
+
+Only `dws.access.site_rules` decides what a file means, so callers verify a result with a `Comparison`.
+"""
+
+import re
+from collections.abc import Callable, Iterator
+from itertools import groupby
+from typing import Final, NamedTuple
+from urllib.parse import unquote
+
+from dws.access.site_rules import decode_text
+from dws.deploy.rule_files import joined_sections, split_sections
+
+_PASSWORD: Final = re.compile(r"[\s!]*basic-auth\s*(:|$)", re.IGNORECASE)
+_NOT_A_PATH: Final = re.compile(r"\s*([#!]|[^\s/:]+\s*:|$)")
+
+
+class _Line(NamedTuple):
+    """A line, with the path pattern above it and that pattern's line number."""
+
+    text: str
+    pattern: str
+    start: int
+
+    @property
+    def sample(self) -> str:
+        """For a password line, a path that it applies to, and otherwise "". A wildcard matches itself."""
+        return "/" + unquote(self.pattern.removeprefix("/")) if _PASSWORD.match(self.text) else ""
+
+
+def sample_paths(data: bytes) -> set[str]:
+    """Return a path for each rule that sets or lifts a password, such as `/members/*`."""
+    return {line.sample for line in _lines(decode_text(data))} - {""}
+
+
+def with_passwords_of(
+    old: bytes, live: bytes, is_replaced: Callable[[str], bool], is_valid: Callable[[str], bool]
+) -> bytes:
+    """Return the file `old` with the passwords of `live`. Those from `netlify.toml` stay in their section.
+
+    Args:
+        is_replaced: Given the sample path of a rule in `old`, returns True to turn it into a comment.
+        is_valid: Given the sample path of a rule in `live`, returns True to copy it.
+    """
+
+    def merged(own: str, other: str) -> str:
+        lines = [
+            f"# Replaced by a rollback: {it.text.strip()}"
+            if it.sample and is_replaced(it.sample)
+            else it.text
+            for it in _lines(own)
+        ]
+        copied = (it for it in _lines(other) if it.sample and is_valid(it.sample))
+        for (_, pattern), block in groupby(copied, lambda it: (it.start, it.pattern)):
+            lines += [pattern, *(it.text for it in block)]
+        return "".join(f"{line}\n" for line in lines)
+
+    sections = split_sections(old)
+    before, section, after = result = tuple(map(merged, sections, split_sections(live)))
+    if result == sections:
+        return old
+    return joined_sections(before, section, after) if section else (before + after).encode()
+
+
+def _lines(text: str) -> Iterator[_Line]:
+    pattern, start = "", 0
+    for number, line in enumerate(text.removesuffix("\n").split("\n") if text else ()):
+        if not _NOT_A_PATH.match(line):
+            pattern, start = line.strip(), number
+        yield _Line(line, pattern, start)

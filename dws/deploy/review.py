@@ -1,0 +1,119 @@
+"""Finds what the activation of a release would take from a site: passwords, edits and files."""
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import Final
+
+from msgspec import Struct
+
+from dws.access.exposure import Guards, is_headers_file
+from dws.deploy.hashed_assets import is_hashed_asset
+from dws.deploy.versions import UNREADABLE, SiteVersions
+from dws.protocol.names import folders_above
+from dws.protocol.releases import Release
+from dws.protocol.urls import is_rules_file, uncompressed
+from dws.sdk.inputs.file_scan import hidden_among, names_text
+
+#: Every gateway reads the site's release list, so the edited paths in it must stay short.
+_EDITED_MAX_CHARS: Final = 500
+
+
+class Review(Struct):
+    """The difference between the live site and a release. `Comparison` describes the fields for passwords.
+
+    Attributes:
+        live: The number of the active release, or 0.
+        changed: The paths that are added, replaced or removed. It is empty for a site without a release.
+        replaced_edits: Those of them that were edited since the last deploy.
+        exposes: True if anyone can read something that needed a password.
+        is_open: True if the new release is known to have no passwords.
+        incomplete: The reason why the comparison failed, or "".
+        paths: All paths of the new release. Only `Site.review` fills this in.
+    """
+
+    live: int
+    changed: Collection[str] = ()
+    removed: Collection[str] = ()
+    replaced_edits: list[str] = []
+    lost: list[str] = []
+    unprotected: list[str] = []
+    exposes: bool = False
+    changes_password: bool = False
+    is_open: bool = False
+    incomplete: str = ""
+    paths: Collection[str] = ()
+
+    @property
+    def needs_consent(self) -> bool:
+        return bool(self.exposes or self.replaced_edits or self.incomplete)
+
+    @property
+    def warnings(self) -> list[str]:
+        live, warnings = f"release {self.live}" if self.live else "the site", []
+        if self.incomplete:
+            warnings.append(f"cannot compare the passwords with those of {live}: {self.incomplete}")
+        if self.lost:
+            result = ", so anyone can read what is served there" if self.exposes else ""
+            warnings.append(
+                f"this release lacks the password that {live} has for {names_text(self.lost)}{result}"
+            )
+        if self.replaced_edits:
+            warnings.append(
+                "this release replaces edits that were made since the last deploy:"
+                f" {names_text(self.replaced_edits)}; to keep them, copy them from {live} to your files"
+            )
+        return warnings
+
+    @property
+    def lingering(self) -> list[str]:
+        """The removed files that a grace period keeps available, except the assets that it is meant for."""
+        return sorted(filter(_lingers, self.removed))
+
+
+async def review_activation(
+    versions: SiteVersions, live: Release | None, manifest: bytes, *, is_preview: bool = False,
+    old_paths: Mapping[str, str] | None = None,
+) -> Review:  # fmt: skip
+    """Compare a site with a release. `old_paths` is given for an edit, and has its renames by new path."""
+    review, old = Review(live.number if live else 0), live.manifest if live else b""
+    try:
+        if live and old and manifest:
+            review.changed, review.removed = await versions.blobs.difference(old, manifest)
+            if live.edited and old_paths is None and not is_preview:
+                review.replaced_edits = edits_among(review.changed, live.edited)
+        has_same_rules = bool(old and manifest) and not any(map(is_headers_file, review.changed))
+        was_open = live is not None and live.is_open
+        review.is_open = (has_same_rules and was_open) or await _is_open(versions, manifest)
+        if old_paths or not (has_same_rules or was_open or await _is_open(versions, old)):
+            found = await versions.compare(old, manifest, old_paths=old_paths, is_preview=is_preview)
+            # A key that may only deploy must not learn the names of private ordinary pages.
+            review.lost = sorted(found.lost if old and manifest else found.exposed)
+            review.unprotected, review.exposes = sorted(found.unprotected), bool(found.exposed)
+            review.changes_password = found.changes_password
+    except UNREADABLE as error:
+        # A damaged release must not prevent the deploy that replaces it.
+        review.incomplete = str(error)
+    return review
+
+
+def edit_record(paths: Iterable[str]) -> tuple[str, ...]:
+    """Return the value of `Release.edited`. If there are too many paths, their folders stand for them."""
+    record = set(paths)
+    while sum(map(len, record)) > _EDITED_MAX_CHARS:
+        depth = max(it[:-1].count("/") for it in record)
+        record = {it[: it.rindex("/", 0, -1) + 1] if it[:-1].count("/") == depth else it for it in record}
+    return tuple(sorted(record))
+
+
+def edits_among(paths: Iterable[str], record: Iterable[str]) -> list[str]:
+    edited = set(record)
+    return sorted(it for it in paths if not edited.isdisjoint([it, *folders_above(it)]))
+
+
+async def _is_open(versions: SiteVersions, manifest: bytes) -> bool:
+    return not Guards(await versions.headers(manifest)).password_rules
+
+
+def _lingers(path: str) -> bool:
+    page = uncompressed(path)
+    is_gone = page.endswith((".html", ".htm")) or is_rules_file(path) or hidden_among([path])
+    return not (is_gone or is_hashed_asset(page))

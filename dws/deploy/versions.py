@@ -1,0 +1,110 @@
+"""Reads what a site serves with a given release: its paths, and the `_headers` files that apply to them.
+
+A version is named by its release's manifest. An empty manifest stands for the site without a release, which
+serves a folder of an outer site's release, or else its ordinary pages.
+"""
+
+from collections.abc import AsyncIterator, Mapping
+from typing import Final
+
+from dws.access.basic_auth import headers_files_for, states_above
+from dws.access.exposure import is_headers_file
+from dws.access.site_rules import FILE_MAX_BYTES
+from dws.deploy.blobs import ReleaseBlobs
+from dws.deploy.comparison import Comparison, HeadersFiles
+from dws.errors import IntegrityError, NotFound, OverBound, Unavailable
+from dws.protocol.limits import MIB
+from dws.protocol.names import site_of
+from dws.protocol.namespace import FILES
+from dws.protocol.releases import read_state, state_name
+from dws.sdk.all_calls import AllCalls
+from dws.sdk.paging import pages_of
+from dws.tenancy.config import ClusterConfig, is_in_site
+
+#: The errors of a version that is damaged, or too large to compare.
+UNREADABLE: Final = (IntegrityError, NotFound, OverBound, Unavailable)
+_HEADERS_FILES_MAX: Final = 1_000
+_HEADERS_MAX_BYTES: Final = 4 * MIB
+
+
+class SiteVersions:
+    """A reader for one deploy step. It keeps what it has read."""
+
+    def __init__(self, client: AllCalls, site: str, blobs: ReleaseBlobs) -> None:
+        self.site = site
+        self.blobs = blobs
+        self.page_versions: dict[str, int] = {}
+        """The versions of the ordinary `_headers` pages that were read."""
+        self._client = client
+        self._config: ClusterConfig | None = None
+        self._headers: dict[bytes, HeadersFiles] = {}
+
+    async def config(self) -> ClusterConfig:
+        self._config = self._config or await self._client._config()
+        return self._config
+
+    async def compare(
+        self, old: bytes, new: bytes, *, written: HeadersFiles | None = None,
+        old_paths: Mapping[str, str] | None = None, is_preview: bool = False,
+    ) -> Comparison:  # fmt: skip
+        """Compare two versions. `written` replaces files of the new one, and `old_paths` has its renames."""
+        before, after = await self.headers(old), {**await self.headers(new), **(written or {})}
+        config, outer = await self.config(), await self._outer_headers()
+        comparison = Comparison(config, self.site, outer, before, after, is_preview=is_preview)
+        async for path in self._paths(new):
+            comparison.add(path, old_paths.get(path, "") if old_paths else "")
+        return comparison
+
+    async def headers(self, manifest: bytes) -> HeadersFiles:
+        """Return the `_headers` files in a version."""
+        if manifest not in self._headers:
+            files, size_bytes = {}, 0
+            async for path in self._paths(manifest):
+                if is_headers_file(name := self.site + path):
+                    files[name] = await (self.blobs.head(manifest, path) if manifest else self._served(name))
+                    size_bytes += len(files[name])
+                    if len(files) > _HEADERS_FILES_MAX or size_bytes > _HEADERS_MAX_BYTES:
+                        limit = f"{_HEADERS_FILES_MAX:,} files and {_HEADERS_MAX_BYTES:,} bytes"
+                        raise OverBound(f"too many _headers files to compare (limit: {limit})")
+            self._headers[manifest] = files
+        return self._headers[manifest]
+
+    async def applies_stored(self, name: str) -> bool:
+        """Return True if an ordinary `_headers` page takes effect while this site has no active release."""
+        return is_in_site((await self.config()).buckets, name) and not await self._outer_release(name)
+
+    async def _paths(self, manifest: bytes) -> AsyncIterator[str]:
+        folder = f"{self.site}/"
+        if manifest:
+            names = (self.site + path async for path in self.blobs.paths(manifest))
+        elif outer := await self._outer_release(folder):
+            site, manifest = outer
+            names = (site + path async for path in ReleaseBlobs(self._client, site).paths(manifest))
+        else:
+            names = (it.name async for it in pages_of(self._client, folder, FILES).records())
+        async for name in names:
+            if name.startswith(folder):
+                yield name.removeprefix(self.site)
+
+    async def _outer_headers(self) -> HeadersFiles:
+        return {name: await self._served(name) for name in headers_files_for(self.site) if self.site}
+
+    async def _served(self, name: str) -> bytes:
+        """Return the `_headers` file that applies under a name outside this site's releases, or b""."""
+        if outer := await self._outer_release(name):
+            site, manifest = outer
+            return await ReleaseBlobs(self._client, site).head(manifest, name.removeprefix(site))
+        [page] = await self._client.stat([name])
+        if page is None or not is_in_site((await self.config()).buckets, name):
+            return b""
+        self.page_versions[name] = page.record.version
+        return await self._client.get(name, end=FILE_MAX_BYTES + 1)
+
+    async def _outer_release(self, name: str) -> tuple[str, bytes] | None:
+        """Return the prefix and the manifest of the nearest outer site whose release covers a name."""
+        states = [it for it in states_above(name) if len(it) < len(state_name(self.site))]
+        for page in filter(None, await self._client.stat(states)):
+            active = read_state(await self._client.get(page.record.name)).current
+            if active and active.manifest:
+                return site_of(page.record.name), active.manifest
+        return None

@@ -1,0 +1,165 @@
+"""Deploys, edits and rollbacks on a real cluster that would take passwords, edits or files from a site."""
+
+from base64 import b64encode
+from pathlib import Path
+from tempfile import mkdtemp
+
+import pytest
+
+import dws
+from dws.cli import exposure
+from dws.deploy.store import ReleaseStore
+from dws.errors import OutcomeUnknown, Refused
+from tests.cluster.actions import Shell, write_tree
+from tests.cluster.sites.test_sites import job
+from tests.http.client import ask
+from tests.launcher.launch import Cluster
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+
+def locked(password: str, pattern: str = "/*") -> dict[str, bytes]:
+    return {"_headers": f"{pattern}\n  Basic-Auth: ann:{password}\n".encode()}
+
+
+class Shop:
+    """A site in a public bucket, with the messages that its owner has got."""
+
+    def __init__(self, cluster: Cluster, directory: Path) -> None:
+        self.cluster, self.directory, self.told = cluster, directory, list[str]()
+        self.name = cluster.bucket(public=True)
+        self.prefix = f"/{self.name}"
+        self.site = dws.Site(cluster.admin, self.prefix, on_notice=self.told.append)
+
+    def tree(self, text: str, files: dict[str, bytes] | None = None) -> Path:
+        return write_tree(mkdtemp(dir=self.directory), {"index.html": text.encode(), **(files or {})})
+
+    def deploy(self, text: str, files: dict[str, bytes] | None = None, **options):
+        return self.site.deploy(self.tree(text, files), **options)
+
+    def visit(self, path: str = "/", password: str = "", **fields: str) -> str | int:
+        if password:
+            fields["authorization"] = "Basic " + b64encode(f"ann:{password}".encode()).decode()
+        answer = ask(self.cluster.gateway + self.prefix + path, **fields)
+        return answer.body.decode() if answer.status == 200 else answer.status
+
+    def decline(self, warnings: list[str]) -> bool:
+        self.told += warnings
+        return False
+
+
+@pytest.fixture
+def shop(shared_cluster: Cluster, tmp_path: Path) -> Shop:
+    return Shop(shared_cluster, tmp_path)
+
+
+def test_rollbacks_walk_back_to_ordinary_pages_with_the_live_password(shop: Shop):
+    shop.cluster.admin.put({f"{shop.prefix}/index.html": b"one"})
+    for text, files in (("two", {}), ("three", locked("old")), ("four", locked("new"))):
+        shop.deploy(text, files)
+    run, ci = Shell(shop.cluster), job(shop.cluster, shop.name)
+    for text in ("three", "two", "one"):
+        assert "kept the live passwords" in run(f"rollback {shop.prefix}", **ci).stderr
+        assert [shop.visit(password=it) for it in ("", "old", "new")] == [401, 401, text]
+    assert "lacks the password" in run(f"rollback {shop.prefix} 2 --old-passwords", **ci).stderr
+    assert shop.visit() == "two"
+
+
+def test_rollback_makes_one_copy_if_its_reply_is_lost(shop: Shop, monkeypatch: pytest.MonkeyPatch):
+    shop.deploy("one", {"team/a": b"a"})
+    shop.deploy("two", {"team/_headers": locked("new")["_headers"]})
+    change = ReleaseStore._change
+
+    async def lose_reply(*arguments):
+        monkeypatch.undo()
+        await change(*arguments)
+        raise OutcomeUnknown("the reply was lost")
+
+    monkeypatch.setattr(ReleaseStore, "_change", lose_reply)
+    assert shop.site.rollback().shown == 3
+    assert (shop.visit(), shop.visit("/team/a")) == ("one", 401)
+
+
+@pytest.mark.parametrize("obstacle", ["quota", "damage", "invalid"])
+def test_rollback_that_cannot_keep_the_password_works_with_a_setting(shop: Shop, obstacle: str):
+    admin = shop.cluster.admin
+    shop.deploy("one")
+    shop.deploy("two", locked("" if obstacle == "invalid" else "new"))
+    if obstacle == "quota":
+        admin.set_bucket(shop.name, quota_bytes=1)
+    elif obstacle == "damage":
+        admin.remove([it.page for it in shop.site.files()])
+    with pytest.raises(Refused, match="dws password set"):
+        shop.site.rollback()
+    admin.set_password(shop.prefix, "ann", "a setting")
+    assert shop.site.rollback().shown == 1
+
+
+def test_every_activation_asks_before_it_publishes_protected_pages(shop: Shop):
+    site, files = shop.site, {"team/a": b"a"}
+    shop.deploy("one", files | locked("new", "/team/*"))
+    shop.deploy("draft", files, preview=True, confirm=shop.decline)
+    assert site.review(site.scan(shop.tree("two", files))).unprotected == ["/team/a"]
+    for activate in (
+        lambda: shop.deploy("two", files, confirm=shop.decline),
+        lambda: site.release(2, confirm=shop.decline),
+        lambda: site.edit(remove=["/_headers"], confirm=shop.decline),
+        lambda: site.edit(rename={"/team/": "/staff/"}, confirm=shop.decline),
+    ):
+        with pytest.raises(Refused, match="not confirmed"):
+            activate()
+        assert "anyone can read" in shop.told.pop() and site.state().shown == 1
+
+
+def test_terminal_is_asked_through_a_gateway(shop: Shop, monkeypatch: pytest.MonkeyPatch):
+    shop.deploy("one", locked("new"))
+    run, ci, answers = Shell(shop.cluster), job(shop.cluster, shop.name), [True, False]
+    monkeypatch.setattr(exposure, "is_interactive", lambda: True)
+    monkeypatch.setattr("click.confirm", lambda *_, **__: answers.pop())
+    for code, page in ((1, 401), (0, "two")):
+        told = run(f"deploy {shop.tree('two')} --to {shop.prefix}", code, **ci).stderr
+        assert (told.count("lacks the password"), shop.visit()) == (1, page)
+
+
+def test_lost_password_needs_consent_only_without_other_protection(shop: Shop):
+    admin = shop.cluster.admin
+    inner = dws.Site(admin, f"{shop.prefix}/in")
+    plan = inner.scan(shop.tree("open"))
+    shop.deploy("outer", {"in/_headers": locked("new")["_headers"]})
+    assert inner.review(plan).needs_consent
+    inner.deploy(shop.tree("inner", locked("new")))
+    shop.deploy("outer", locked("outer"))
+    assert not inner.review(plan).needs_consent
+    shop.deploy("outer")
+    assert inner.review(plan).needs_consent
+    admin.set_bucket(shop.name, public=False)
+    assert not inner.review(plan).needs_consent
+    admin.add_domain(f"{shop.name}.test", to=shop.prefix)
+    assert inner.review(plan).needs_consent
+    admin.set_password(shop.prefix, "ann", "a setting")
+    assert not inner.review(plan).needs_consent
+
+
+def test_edit_withdraws_removed_and_renamed_files_at_once(shop: Shop):
+    shop.deploy("one", dict.fromkeys(("a.pdf", "a.pdf.gz", "old/b.pdf"), b"pdf"))
+    cookie = ask(f"{shop.cluster.gateway}{shop.prefix}/").headers["set-cookie"].partition(";")[0]
+    shop.site.edit({"/index.html": b"two"})
+    made = shop.site.edit({"/.env": b"key", "/a.php": b""}, remove=["/a.pdf"], rename={"/old/": "/new/"})
+    assert made.release.number == 3 and ".env" in str(shop.told) and "a.php" in str(shop.told)
+    assert [it.path for it in shop.site.files()] == ["/a.php", "/index.html", "/new/b.pdf"]
+    for text in ("four", "five"):
+        assert [shop.visit(it, cookie=cookie) for it in ("/a.pdf", "/old/b.pdf")] == [404, 404]
+        shop.deploy(text)
+
+
+def test_deploy_names_the_edits_that_it_replaces_and_the_files_that_linger(shop: Shop):
+    shop.deploy("one", {"pay.pdf": b"pay"}, keep=1)
+    for path in ("/index.html", "/copied.html"):
+        shop.site.edit({path: b"edited"})
+    run = Shell(shop.cluster)
+    told = run(f"deploy {shop.tree('two', {'copied.html': b'edited'})} --to {shop.prefix}").stderr
+    assert "last deploy: /index.html;" in told and ": /pay.pdf;" in told
+    assert shop.visit("/pay.pdf") == "pay"
+    run(told.partition("run `dws ")[2].partition("`")[0])
+    assert (shop.visit(), shop.visit("/pay.pdf")) == ("two", 404)
+    assert shop.deploy("three", confirm=shop.decline).is_new

@@ -1,0 +1,112 @@
+"""What an activation takes from a site, and how a rollback keeps its passwords."""
+
+from pathlib import Path
+
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from dws.access.exposure import Guards
+from dws.deploy.comparison import Comparison
+from dws.deploy.edits import rearranged
+from dws.deploy.file_filter import filter_files
+from dws.deploy.review import edit_record, edits_among
+from dws.deploy.rule_files import check_passwords_kept, joined_sections
+from dws.errors import BadName, BadRequest, NotFound, Refused
+from dws.sdk.inputs.file_scan import PlannedFile
+from dws.tenancy.config import ClusterConfig
+
+PATHS = ("/index.html", "/a.pdf", "/team/index.html", "/team/a.pdf", "/team/hr/pay.html")
+#: The folder of a `_headers` file, and a pattern in it.
+PLACES = [("", "/*"), ("", "/"), ("", "/team/*"), ("", "team/hr/pay"), ("/team", "/*"), ("/team", "/hr/*")]
+
+
+def rule(pattern: str, password: str = "one") -> bytes:
+    return f"{pattern}\n  X-Kept: {len(password)}\n  Basic-Auth: ann:{password}\n".encode()
+
+
+def headers(site: str, places: list[tuple[str, str]], password: str) -> dict[str, bytes]:
+    return {
+        f"{site}{folder}/_headers": b"".join(rule(it, password) for at, it in places if at == folder)
+        for folder, _ in places
+    }
+
+
+def compared(site: str, before: dict[str, bytes], after: dict[str, bytes]) -> Comparison:
+    comparison = Comparison(ClusterConfig([]), site, {}, before, after)
+    for path in PATHS:
+        comparison.add(path)
+    return comparison
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "lost"),
+    [
+        (rule("/*"), b"", {"/"}),
+        (rule("/*"), rule("/*.pdf"), {"/"}),
+        (rule("/*"), rule("/*", "two"), set()),
+        (rule("/*"), rule("/*") + b"/team/*\n  ! Basic-Auth\n", {"/team"}),
+        (rule("/team/*"), rule("/team"), {"/team"}),
+        (rule("/team/*"), rule("/*"), set()),
+        (rule("/api/*"), b"", {"/api"}),
+        (b"Basic-Auth: ann:one", b"", {"/"}),
+    ],
+)
+def test_comparison_names_the_paths_that_lose_their_password(before: bytes, after: bytes, lost: set[str]):
+    found = compared("/s", {"/s/_headers": before}, {"/s/_headers": after})
+    assert found.lost == found.exposed == lost
+
+
+@given(st.sampled_from(["", "/s"]), *[st.lists(st.sampled_from(PLACES), max_size=3)] * 2)
+@example("", [("", "/*")], [])
+@example("/s", [("", "/*")], [("/team", "/hr/*")])
+def test_rollback_keeps_live_passwords_and_other_paths_keep_their_old_ones(site, live_places, old_places):
+    live, old = headers(site, live_places, "current"), headers(site, old_places, "old")
+    found = compared(site, live, old)
+    merged = old | found.with_live_passwords()
+    for path in PATHS:
+        now, then, kept = (Guards(it).rule_for(site + path) for it in (live, old, merged))
+        assert (path in found.unprotected) == bool(now and not then)
+        # A rollback is refused if the second comparison finds a change.
+        assert kept == (now or then) or compared(site, live, merged).changes_password
+        assert kept or not (now or then)
+    assert b"".join(merged.values()).count(b"X-Kept") == len(old_places)
+
+
+def test_kept_password_from_netlify_toml_still_cannot_be_forgotten():
+    live = {"/_headers": joined_sections("", rule("/*").decode(), "")}
+    with pytest.raises(Refused, match="comes from"):
+        check_passwords_kept(compared("", live, {}).with_live_passwords()["/_headers"], b"")
+
+
+def test_long_record_of_edits_is_shortened_and_still_covers_them():
+    photos = [f"/photos/2024/{number}.jpg" for number in range(500)]
+    record = edit_record([*photos, "/index.html"])
+    assert record == ("/index.html", "/photos/2024/")
+    assert edits_among(["/news.html", photos[7]], record) == [photos[7]]
+    assert edit_record(f"/{number}" for number in range(500)) == ("/",)
+
+
+def test_filter_leaves_out_hidden_files_and_names_server_code():
+    paths = ["_worker.js", "netlify/functions/a.js", "a/Config.PHP", "php.html", "my_worker.js", ".git/a.php"]
+    files, told = [PlannedFile(f"/s/{it}", Path(), 0) for it in paths], []
+    assert filter_files("/s", files, told.append, include_hidden=False) == (files[:-1], ["/s/.git/"])
+    assert ": _worker.js, a/Config.PHP, netlify/functions/;" in told[0]
+
+
+@pytest.mark.parametrize(
+    ("rename", "error"),
+    [
+        ({"/a.pdf": "/index.html"}, Refused),
+        ({"/team/": "/"}, Refused),
+        ({"/team": "/staff"}, NotFound),
+        ({"/team/": "/staff"}, BadRequest),
+        ({"/a.pdf": "/.a"}, BadRequest),
+        ({"/_headers": "/headers.txt"}, BadRequest),
+        ({"/a.pdf": "/../a.pdf"}, (BadName, BadRequest)),
+        ({"/a.pdf": "/_dws-releases/state"}, BadName),
+    ],
+)
+def test_invalid_rename_is_refused(rename, error):
+    with pytest.raises(error):
+        rearranged("/s", {*PATHS, "/_headers"}, [], rename, include_hidden=False)
