@@ -148,6 +148,18 @@ def test_deleting_the_policy_closes_a_folder_without_settings(cluster: Cluster, 
     assert statuses(cluster, f"{s3.bucket}/a") == (403, 401)
 
 
+def test_readable_bucket_is_never_reported_as_private(cluster: Cluster, client: Any) -> None:
+    s3 = Api(client, new_name())
+    cluster.admin.put({f"/{s3.bucket}/a": b""})
+    reported = s3.get_bucket_policy()["Policy"]
+    assert views(s3) == (True, True) and "dws:PublicByDefault" in reported
+    s3.put_bucket_policy(Policy=reported)
+    assert (statuses(cluster, f"{s3.bucket}/a"), views(s3)) == ((403, 401), (False, False))
+    assert code(s3.get_bucket_policy) == "NoSuchBucketPolicy"
+    cluster.admin.add_domain(f"{s3.bucket}.example.org", to=f"/{s3.bucket}/www")
+    assert views(s3) == (False, True)
+
+
 def test_a_policy_for_a_prefix_closes_the_rest_of_a_folder(cluster: Cluster, client: Any) -> None:
     s3 = Api(client, new_name())
     cluster.admin.put({f"/{s3.bucket}/a": b""})
@@ -170,7 +182,7 @@ def test_making_a_bucket_public_depends_on_the_key_and_existing_settings(
         assert code(stateless.delete_bucket_policy, Bucket=made.bucket) == "AccessDenied"
         (folder := Api(stateless, new_name())).create_bucket()
         folder.put("a", ACL="public-read-write")
-        assert (statuses(cluster, f"{folder.bucket}/a"), views(folder)) == ((403, 200), (False, True))
+        assert (statuses(cluster, f"{folder.bucket}/a"), views(folder)) == ((403, 200), (True, True))
         folder.put_bucket_acl(ACL="public-read")
         assert statuses(cluster, f"{folder.bucket}/a") == (200, 200)
         folder.delete_object(Key="a")

@@ -13,7 +13,7 @@ from dws.access.visibility import Visibility
 from dws.s3.context.request import S3Request
 from dws.s3.context.responses import ACCOUNT, OWNER, OWNER_ID, respond_xml
 from dws.s3.context.storage import Storage
-from dws.s3.operations.visibility import PUBLIC_READ, make_private, publish
+from dws.s3.operations.visibility import PUBLIC_READ, PublicAccess, make_private, publish
 from dws.s3.wire.errors import S3Error
 from dws.s3.wire.xml import SETTINGS_MAX_BYTES, children, element, fields, parse_document
 
@@ -32,14 +32,17 @@ _SUPPORTED: Final = (
 
 async def get_bucket_acl(storage: Storage, request: S3Request) -> None:
     await storage.require_bucket(request.bucket)
-    _respond(request)
+    _respond(request, request.permissions.visibility(request.bucket).is_open)
 
 
 async def put_bucket_acl(storage: Storage, request: S3Request) -> None:
     if not await _is_public_acl(request):
         await make_private(storage, request)
     elif not _restates_public(request):
-        await publish(storage, request, PUBLIC_READ)
+        # The document of an undecided folder may be written back, which must not open its listing.
+        is_open = request.permissions.visibility(request.bucket).is_open
+        is_written_back = is_open and not _parse_headers(request.headers)
+        await publish(storage, request, PublicAccess(("",)) if is_written_back else PUBLIC_READ)
     request.respond(200)
 
 
@@ -56,7 +59,7 @@ def _restates_public(request: S3Request) -> bool:
 
 async def get_object_acl(storage: Storage, request: S3Request) -> None:
     await storage.require_object(request.settings, request.key, request.version)
-    _respond(request)
+    _respond(request, request.permissions.visibility(request.bucket, request.key) is Visibility.PUBLIC)
 
 
 async def put_object_acl(storage: Storage, request: S3Request) -> None:
@@ -136,9 +139,9 @@ def _is_public_grant(grantee: str, permission: str) -> bool:
     return grantee == _ALL_USERS
 
 
-def _respond(request: S3Request) -> None:
+def _respond(request: S3Request, is_public: bool) -> None:
     grants = _grant_xml("CanonicalUser", ACCOUNT, "FULL_CONTROL")
-    if request.permissions.visibility(request.bucket, request.key) is Visibility.PUBLIC:
+    if is_public:
         grants += _grant_xml("Group", fields(URI=_ALL_USERS), "READ")
     respond_xml(request, "AccessControlPolicy", OWNER, element("AccessControlList", grants))
 

@@ -4,7 +4,7 @@ import json
 import re
 from typing import Final
 
-from dws.access.visibility import Visibility, is_listable
+from dws.access.visibility import Visibility, is_listable, published_at
 from dws.protocol.limits import KIB
 from dws.s3.context.request import S3Request
 from dws.s3.context.responses import respond_xml
@@ -24,7 +24,10 @@ _GET: Final = "s3:GetObject"
 _LIST: Final = "s3:ListBucket"
 #: This action needs no setting: anyone may ask for the location of a bucket that is open in any part.
 _LOCATE: Final = "s3:GetBucketLocation"
-_ACTIONS: Final = {action.lower(): action for action in (_GET, _LIST, _LOCATE)}
+#: Shows that the HTTP gateway serves an undecided folder. Tools such as `mc` call a bucket without a policy
+#: private. They also edit a policy and write it back, so this action grants nothing.
+_BY_DEFAULT: Final = "dws:PublicByDefault"
+_ACTIONS: Final = {action.lower(): action for action in (_GET, _LIST, _LOCATE, _BY_DEFAULT)}
 #: A key prefix and the final wildcard. Other wildcards and policy variables are not supported.
 _PREFIX: Final = re.compile(r"((?:[^*?$]|\$(?!\{))*)\*")
 
@@ -32,9 +35,13 @@ _PREFIX: Final = re.compile(r"((?:[^*?$]|\$(?!\{))*)\*")
 async def get_policy(storage: Storage, request: S3Request) -> None:
     settings = await read_settings(storage, request)
     if not (policy := settings.policy):
-        if request.permissions.visibility(request.bucket) is not Visibility.PUBLIC:
+        found = request.permissions.visibility(request.bucket)
+        # Only a named key can close the folder, so other senders could not act on the report.
+        is_by_default = found is Visibility.UNDECIDED and request.sender.key is not None
+        if not (found is Visibility.PUBLIC or is_by_default):
             raise S3Error("NoSuchBucketPolicy", f"the bucket {request.bucket!r} has no policy")
-        grants: list[tuple[object, str]] = [(_GET, f"{_ARN}{request.bucket}/*")]
+        action = _BY_DEFAULT if is_by_default else _GET
+        grants: list[tuple[object, str]] = [(action, f"{_ARN}{request.bucket}/*")]
         if "" in settings.listable_prefixes:
             grants.append(([_LOCATE, _LIST], _ARN + request.bucket))
         statements = [dict(zip(_REQUIRED, ("Allow", "*", *grant), strict=True)) for grant in grants]
@@ -44,7 +51,11 @@ async def get_policy(storage: Storage, request: S3Request) -> None:
 
 async def put_policy(storage: Storage, request: S3Request) -> None:
     document = parse_object(await request.body.whole(_POLICY_MAX_BYTES), _MALFORMED)
-    await publish(storage, request, public_access(document, request.bucket), _compact(document))
+    access = public_access(document, request.bucket)
+    statements = [it for it in _as_list(document["Statement"]) if not _is_only_report(it)]
+    if statements != _as_list(document["Statement"]):
+        document["Statement"] = statements
+    await publish(storage, request, access, _compact(document) if any(access) else "")
     request.respond(204)
 
 
@@ -54,9 +65,9 @@ async def delete_policy(storage: Storage, request: S3Request) -> None:
 
 
 async def get_policy_status(storage: Storage, request: S3Request) -> None:
-    """Report whether anyone can list or read a part of the bucket, even if only at the HTTP gateway."""
+    """Report whether anyone can list or read a part of the bucket, even if only over HTTP or on a domain."""
     permissions, bucket = request.permissions, request.bucket
-    is_public = any(
+    is_public = bool(published_at(permissions.config, f"/{bucket}/")) or any(
         permissions.visibility(bucket, it).is_open or is_listable(permissions.config, f"/{bucket}/{it}")
         for it in ("", *(await read_settings(storage, request)).opened_prefixes)
     )
@@ -75,9 +86,13 @@ def public_access(policy: dict[str, object], bucket: str) -> PublicAccess:
     grants = [_access_of(statement, bucket) for statement in _as_list(policy["Statement"])]
     readable = tuple(dict.fromkeys(prefix for grant in grants for prefix in grant.readable))
     listable = tuple(dict.fromkeys(prefix for grant in grants for prefix in grant.listable))
-    if not (readable or listable):
+    if not (readable or listable or any(map(_is_only_report, _as_list(policy["Statement"])))):
         raise _unsupported(f"{_LOCATE} on its own")
     return PublicAccess(readable, listable)
+
+
+def _is_only_report(statement: object) -> bool:
+    return isinstance(statement, dict) and _as_list(statement["Action"]) == [_BY_DEFAULT]
 
 
 def _access_of(statement: object, bucket: str) -> PublicAccess:
