@@ -37,6 +37,7 @@ from dws.httpd.certificates import url_of
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import ANY_ORIGIN, NO_STORE, READS, TEXT_HEADERS, Headers, HttpError
 from dws.httpd.server import listen
+from dws.httpd.trusted_proxies import says_https
 from dws.https.previews import PreviewCertificates
 from dws.https.settings import HTTPS_PORT
 from dws.protocol.addresses import host_name
@@ -189,9 +190,12 @@ class Gateway(Application):
         return headers
 
     async def handle_reserved(self, path: str, request: Exchange) -> bool:
-        is_public_port = self._settings.dashboard and request.connection.service.label != _DASHBOARD_PORT
-        if is_public_port and (path in MONITORING_PATHS or path.startswith(WHY)):
+        is_public_port = request.connection.service.label != _DASHBOARD_PORT
+        if is_public_port and self._settings.dashboard and (path in MONITORING_PATHS or path.startswith(WHY)):
             return False
+        if is_public_port and path in MONITORING_PATHS and self._serves_https(request):
+            # HTTPS is how the internet reaches a gateway, and these routes name its customers.
+            self.permission.check_granted(request, path if path.count("/") > 1 else f"{path}/")
         api_metrics = self._api_metrics(request) if path == METRICS else b""
         if await self._monitoring.handle(path, request, api_metrics):
             return True
@@ -204,6 +208,11 @@ class Gateway(Application):
             await self._answer_tls_ask(request)
             return True
         return False
+
+    def _serves_https(self, request: Exchange) -> bool:
+        """Return True if the gateway or a proxy before it uses TLS. A forged header only denies access."""
+        forwarded = request.headers.get("x-forwarded-proto") or ""
+        return self._settings.https.is_https or says_https(forwarded.encode())
 
     def _api_metrics(self, request: Exchange) -> bytes:
         """Return the metrics of S3 and the console. The public port omits them unless a token grants them."""
