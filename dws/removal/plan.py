@@ -11,9 +11,10 @@ from dws.access.principal import Action, FrontEnd, Principal
 from dws.errors import BadName, Locked, NotConfigured, Refused
 from dws.protocol.names import checked_site
 from dws.protocol.namespace import check_changeable
-from dws.tenancy.app_groups import command_for
+from dws.tenancy.app_groups import check_no_apps
 from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.history import history_of
+from dws.tenancy.passwords import password_infos
 from dws.tenancy.records import ROOT, Bucket
 from dws.tenancy.redirects import redirects_of
 from dws.tenancy.validation import checked_bucket
@@ -96,6 +97,8 @@ class RemovalPlan(Struct, frozen=True, kw_only=True):
         certificates: The attached certificates to delete. An ordered one falls out of use with its domain.
         kept_certificates: The wildcard certificates of the domains. They may also cover other host names.
         history_s: How long the bucket's history keeps the removed files.
+        passwords: The prefixes whose password settings end.
+        kept_passwords: The prefixes whose password settings stay, because their files could come back.
     """
 
     target: Target
@@ -108,13 +111,15 @@ class RemovalPlan(Struct, frozen=True, kw_only=True):
     certificates: list[str]
     kept_certificates: list[str]
     history_s: float
+    passwords: list[str] = []
+    kept_passwords: list[str] = []
 
     @property
     def fingerprint(self) -> str:
         """A digest of what a user confirms. It leaves out the numbers, which change in a busy bucket."""
         names = (self.keys, self.domains, self.redirects, self.certificates, self.contents.sites)
         bucket = self.settings and self.settings.created_at
-        kinds = (bool(self.contents.files), self.contents.apps, self.history_s)
+        kinds = (bool(self.contents.files), self.contents.apps, self.history_s, self.passwords)
         return blake3(msgspec.json.encode((self.target, bucket, names, kinds))).hexdigest(16)
 
     @property
@@ -132,6 +137,7 @@ class RemovalPlan(Struct, frozen=True, kw_only=True):
             "shared_keys": self.shared_keys, "domains": self.domains, "redirects": self.redirects,
             "certificates": self.certificates, "kept_certificates": self.kept_certificates,
             "history_s": None if self.history_s == inf else int(self.history_s),
+            "passwords": self.passwords, "kept_passwords": self.kept_passwords,
         }  # fmt: skip
 
 
@@ -147,14 +153,15 @@ def plan_removal(
     prefix = target.prefix
     _check_obstacles(prefix, obstacles)
     # A site keeps its apps' prefixes. The groups in a bucket would outlast it, and bind the next customer.
-    for app in config.app_groups.values() if target.is_bucket else ():
-        if app.prefix.startswith(prefix):
-            remedy = f"first run `{command_for('rm', app.prefix, *app.groups)}`"
-            raise Refused(f"cannot remove {prefix}: the app at {app.prefix} has groups; {remedy}")
+    check_no_apps(prefix, obstacles.running_app, config.app_groups.values() if target.is_bucket else ())
     domains, redirects = hosts_in(prefix, config)
     keys, shared_keys = _keys_of(prefix, config) if target.revokes_keys else ([], [])
+    history_s = history_of(config.buckets, target.bucket).keep_s
+    protected = sorted({it.prefix for it in password_infos(config) if it.prefix.startswith(prefix)})
+    # An undo brings back previews, which a preview domain publishes even in a private bucket.
+    passwords = protected if target.revokes_keys and not history_s else []
     has_record = target.is_bucket and config.bucket(target.bucket)
-    if not (has_record or contents.pages or domains or redirects or keys or shared_keys):
+    if not (has_record or contents.pages or domains or redirects or keys or shared_keys or passwords):
         what = f"bucket: {target.bucket}" if target.is_bucket else f"site: {prefix}"
         raise NotConfigured(f"no such {what}")
     certificates = filter(None, map(config.certificates.get, domains + redirects))
@@ -164,7 +171,7 @@ def plan_removal(
         shared_keys=shared_keys, domains=domains, redirects=redirects,
         certificates=[host for host in attached if not host.startswith("*.")],
         kept_certificates=[host for host in attached if host.startswith("*.")],
-        history_s=history_of(config.buckets, target.bucket).keep_s,
+        history_s=history_s, passwords=passwords, kept_passwords=[] if passwords else protected,
     )  # fmt: skip
 
 
@@ -193,9 +200,6 @@ def _check_obstacles(prefix: str, found: Obstacles) -> None:
     if found.locked_page:
         remedy = "wait until all retention periods have ended, and release any legal holds"
         raise Locked(f"{failure}: Object Lock protects a version of {found.locked_page}; {remedy}")
-    if found.running_app:
-        remedy = "stop it, and try again a few seconds later"
-        raise Refused(f"{failure}: an app is running at {found.running_app}; {remedy}")
     if found.deploying_site:
         remedy = "try again when it has finished, or after revoking its key"
         raise Refused(f"{failure}: a deploy to {found.deploying_site} is running; {remedy}")

@@ -3,6 +3,9 @@
 Removing a bucket releases the prefixes of its apps, so that a later bucket of that name can use them. Markers
 have no history, so each leaves a record. The versions below its prefix that are older than the record were
 the app's data, and restoring one of them first reserves the prefix again.
+
+A stopped app may start again, for example after a reboot. The removal therefore also closes its prefix to all
+apps, until the same bucket continues or an operator opens it.
 """
 
 import time
@@ -12,15 +15,18 @@ from typing import Final
 from msgspec.structs import replace
 
 from dws.client.operation import Operation, Send
-from dws.errors import Refused
+from dws.errors import NotConfigured, Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES
-from dws.protocol.messages import Versions, View
+from dws.protocol.messages import ABSENT, DEAD, Versions, View
 from dws.protocol.names import FORMER_APPS, RESERVATIONS_PREFIX, is_below, reservation_name
+from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of, versions_of
 from dws.sdk.undo_plan import UndoChange
+from dws.tenancy.app_groups import check_no_apps, closed_prefix, is_closed
+from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import top_folder
-from dws.tenancy.records import Bucket, Identity, Lineage
+from dws.tenancy.records import APPS, AppGroups, Bucket, Identity, Lineage, setting_of
 
 #: Gateways fetch the reserved prefixes once a second.
 _PROPAGATION_S: Final = 3.0
@@ -50,12 +56,14 @@ async def back_in_use(client: ClientCalls, bucket: Bucket, version: int, *, by_o
     if not bucket.removed_at:
         return bucket
     if by_owner:
+        await reopen_apps(client, bucket.name, version)
         return bucket.reopened()
     newest, has_pages, folder = version, False, f"/{bucket.name}/"
     async for reply in versions_of(client, Versions(folder, View.ALL, LIST_MAX_ENTRIES)):
         for page in reply.versions:
             if page.revision.is_current and page.version < version:
                 if page.revision.earlier:
+                    await reopen_apps(client, bucket.name, version)
                     return bucket.reopened()
                 raise Refused(
                     f"{folder} holds pages of the removed bucket of this name; remove them with `dws rm -r"
@@ -65,6 +73,45 @@ async def back_in_use(client: ClientCalls, bucket: Bucket, version: int, *, by_o
     # Pages that were stored since the removal belong to the new bucket, and so does their history.
     identity = Identity(bucket.removed_at, version if has_pages else newest)
     return replace(bucket, removed_at=0.0, lineage=Lineage(identity, bucket.identity))
+
+
+async def closing_apps(client: ClientCalls, bucket: str) -> list[tuple[AppGroups, int]]:
+    """Return the records that close a bucket's app prefixes, each with the version that it replaces.
+
+    Raises Refused if one of its apps is running or has groups.
+    """
+    folder, stored = f"/{bucket}/", await _app_records(client, bucket)
+    closed = {app.prefix for app in stored if is_closed(app)}
+    known = [it for it in (await client.status()).apps if it.prefix.startswith(folder)]
+    check_no_apps(folder, min({it.prefix for it in known if it.state != DEAD} - closed, default=""), stored)
+    prefixes = {it.prefix for it in known}
+    for start in (RESERVATIONS_PREFIX, FORMER_APPS):
+        prefixes.update(f"/{it.name.removeprefix(start)}/" for it in await client._records(start + bucket))
+    versions = {app.prefix: version for app, version in stored.items()}
+    own = sorted(it for it in prefixes - closed if it.startswith(folder))
+    return [(closed_prefix(it), versions.get(it, ABSENT)) for it in own]
+
+
+async def reopen_apps(client: ClientCalls, bucket: str, removal_version: int, by: str = "") -> None:
+    """Open the app prefixes that one removal has closed. Those of earlier buckets of the name stay closed."""
+    for app, version in (await _app_records(client, bucket)).items():
+        if is_closed(app) and version == removal_version:
+            await allow_app(client, app.prefix, by)
+
+
+async def allow_app(client: ClientCalls, prefix: str, by: str = "") -> None:
+    """Let apps serve a prefix that the removal of a bucket has closed. Raises NotFound for any other."""
+    version = (await _app_records(client, top_folder(prefix))).get(closed_prefix(prefix))
+    if version is None:
+        raise NotConfigured(f"{prefix} is not closed to apps; the log of a refused app names its prefix")
+    entry = AuditEntry(time.time(), by, "bucket allow-app", prefix, "")
+    await write_records(client, [RecordWrite.of(AppGroups(prefix, removed_at=entry.at), version)], entry)
+
+
+async def _app_records(client: ClientCalls, bucket: str) -> dict[AppGroups, int]:
+    """Return the records of the apps in a bucket, with the versions of their pages."""
+    records = await client._records(f"{APPS}{bucket}/")
+    return {app: it.version for it in records if isinstance(app := setting_of(it), AppGroups)}
 
 
 async def record_former_apps(client: ClientCalls, names: Iterable[str]) -> None:

@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.access.visibility import published_at, visibility
+from dws.access.visibility import Visibility, published_at, visibility
 from dws.errors import BadName, BadRequest, ConfigError, Conflict, ErrorReason, NotConfigured, Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import ABSENT, ANY, Versions, View
@@ -26,10 +26,11 @@ from dws.protocol.names import (
     S3_BUCKETS,
     checked_site,
 )
+from dws.protocol.namespace import FILES, RELEASES
 from dws.protocol.public_names import is_reserved_host
 from dws.runtime.optional_dependencies import how_to_install
 from dws.sdk.audited import OLD_BALANCER, RecordWrite, write_records
-from dws.sdk.bucket_reuse import back_in_use
+from dws.sdk.bucket_reuse import back_in_use, closing_apps, reopen_apps
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of, versions_of
 from dws.sdk.version_calls import VersionCalls
@@ -205,7 +206,7 @@ class ConfigCalls(ClientCalls):
         return bucket
 
     async def remove_bucket(self, name: str, *, by: str = "", by_owner: bool = False) -> BucketInfo:
-        """Remove a bucket that has no pages, S3 versions, unfinished uploads or domains.
+        """Remove a bucket that has no pages, S3 versions, unfinished uploads, domains or running apps.
 
         The folder of a private bucket stays private, with its quota, so that a late upload is never public.
         It also keeps its history. The grants that access keys and tokens have for it end. `/` loses only its
@@ -227,7 +228,9 @@ class ConfigCalls(ClientCalls):
         bucket = before.get(name) or Bucket(name)
         removed = replace(bucket.with_visibility(False if bucket.public is False else None), removed_at=now)
         removed = bucket_history.after_removal(removed, before, now)
-        await self._change(removed if by_owner else removed.retired(), version, by, "bucket rm", name)
+        changes: list[tuple[Setting, int]] = [(removed if by_owner else removed.retired(), version)]
+        changes += await closing_apps(self, name)
+        await self._change_all(changes, AuditEntry(time.time(), by, "bucket rm", name, ""))
         await self.remove([S3_BUCKETS + name])
         return info
 
@@ -242,6 +245,7 @@ class ConfigCalls(ClientCalls):
         if stored is None or (bucket := stored.reopened()) == stored:
             raise Refused(f"there is no removed bucket {name!r} to reopen")
         await self._change(bucket, version, by, "bucket reopen", name)
+        await reopen_apps(self, name, version, by)
         return bucket
 
     async def _check_removable(self, info: BucketInfo) -> None:
@@ -277,6 +281,19 @@ class ConfigCalls(ClientCalls):
             request = Versions("/", View.ALL, LIST_MAX_ENTRIES, delimiter="/")
             return [folder async for reply in versions_of(self, request) for folder in reply.folders]
         return [folder async for reply in pages_of(self, "/", delimiter="/") for folder in reply.folders]
+
+    async def _undecided_folders(self, config: ClusterConfig) -> list[str]:
+        """Return the first thousand or so top-level folders and files that are public only by default."""
+        if visibility(config, ROOT) is not Visibility.UNDECIDED:
+            return []
+        found: list[str] = []
+        async for reply in pages_of(self, "/", FILES | RELEASES, delimiter="/"):
+            names = [ROOT if folder_of(it) == ROOT else it for it in reply.folders]
+            names += (it.name for it in reply.records)
+            found += (it for it in names if visibility(config, it) is Visibility.UNDECIDED)
+            if len(found) >= LIST_MAX_ENTRIES:
+                break
+        return found
 
     async def _all_bucket_settings(self) -> dict[str, Bucket]:
         settings = {it.name: it for it in await self._settings(records.BUCKETS, Bucket)}

@@ -6,6 +6,7 @@ therefore a configuration record, which does not depend on the processes that ha
 
 import re
 import shlex
+from collections.abc import Iterable
 from typing import Final
 
 from msgspec.structs import replace
@@ -34,8 +35,31 @@ def command_for(action: str, prefix: str, *groups: str) -> str:
     return shlex.join(["dws", "app-group", action, prefix, *groups])
 
 
+def closed_prefix(prefix: str) -> AppGroups:
+    """Return the record that keeps all apps from a prefix: its list of groups is declared, but empty."""
+    return AppGroups(prefix, is_declared=True)
+
+
+def is_closed(app: AppGroups) -> bool:
+    return app.is_declared and not app.groups
+
+
+def check_no_apps(folder: str, running_app: str, apps: Iterable[AppGroups]) -> None:
+    """Raise Refused if the prefix of a running app, or an app's groups, prevent the removal of a folder."""
+    if running_app:
+        remedy = "stop it, and try again a few seconds later"
+        raise Refused(f"cannot remove {folder}: an app is running at {running_app}; {remedy}")
+    for app in apps:
+        if app.groups and app.prefix.startswith(folder):
+            remedy = f"first run `{command_for('rm', app.prefix, *app.groups)}`"
+            raise Refused(f"cannot remove {folder}: the app at {app.prefix} has groups; {remedy}")
+
+
 def disagreement(app: AppGroups, hash_by: str) -> str:
     """Return why a process with this `hash_by`, or with none, cannot serve the app. Return "" if it can."""
+    if is_closed(app):
+        command = shlex.join(["dws", "bucket", "allow-app", app.prefix])
+        return f"{app.prefix} belonged to an app of a removed bucket; uninstall that app, and run `{command}`"
     if not app.groups or hash_by == app.hash_by:
         return ""
     given = f"not by {hash_by}" if hash_by else "so each instance needs --group and --hash-by"

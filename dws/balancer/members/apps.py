@@ -34,7 +34,7 @@ from dws.protocol.messages import (
     is_upstream,
 )
 from dws.protocol.names import reserved_app_prefix, site_name_error
-from dws.tenancy.app_groups import disagreement, exclusion
+from dws.tenancy.app_groups import disagreement, exclusion, is_closed
 from dws.tenancy.records import AppGroups, app_groups_page
 from patterns.heartbeat import Watcher
 
@@ -185,6 +185,8 @@ class AppRegistry:
         refs = []
         for process in self._live():
             each = process.hello
+            if is_closed(self._groups_at(each.prefix)):
+                continue  # a listed process would hide the pages of the prefix's new owner
             gets_none = bool(process.text) or self._is_leaving(each)
             refs.append(
                 AppRef(each.prefix, each.app, each.name, each.endpoint, each.room, gets_none, each.group)

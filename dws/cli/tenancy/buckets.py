@@ -7,13 +7,14 @@ from msgspec.structs import asdict, replace
 
 from dws.access.policy import is_owner
 from dws.access.principal import Action, FrontEnd, Principal
-from dws.cli import exits, output, prompts
+from dws.cli import exits, output, prompts, windows
 from dws.cli.session import Session, client_command
 from dws.cli.tenancy import bucket_retention
 from dws.cli.tenancy.bucket_retention import RetentionFlags, settings_of
 from dws.diagnostics.doctor_space import purge_command
 from dws.errors import NotConfigured
 from dws.primitives.units import parse_size
+from dws.protocol.names import checked_site
 from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.records import ROOT, Bucket
 from dws.tenancy.validation import checked_bucket
@@ -21,6 +22,7 @@ from dws.tenancy.validation import checked_bucket
 if TYPE_CHECKING:
     from dws.sdk.client import Client
     from dws.sdk.config_calls import BucketInfo
+    from dws.tenancy.passwords import PasswordInfo
     from dws.tenancy.records import AccessKey
 
 _SITE_TEXTS: Final = {
@@ -172,7 +174,7 @@ def ls(session: Session, /) -> None:
     as it keeps any.
     """
     with session.client() as client:
-        buckets, keys = client.buckets(), _valid_keys(client)
+        buckets, keys, passwords = client.buckets(), _valid_keys(client), client.passwords()
     if session.json:
         output.emit_json_list(_document(each, keys) for each in buckets)
     elif buckets:
@@ -184,7 +186,7 @@ def ls(session: Session, /) -> None:
                 _quota_text(it),
                 bucket_retention.history_text(it),
                 output.bytes_text(it.kept_bytes + it.inherited_bytes),
-                _readers_text(it, keys),
+                _readers_text(it, keys, passwords),
             )
             for it in buckets
         )
@@ -200,7 +202,7 @@ def ls(session: Session, /) -> None:
 def show(session: Session, /, name: str) -> None:
     """Show a bucket's settings, size, domains and access keys."""
     with session.client() as client:
-        info, keys = client.bucket(name), _valid_keys(client)
+        info, keys, passwords = client.bucket(name), _valid_keys(client), client.passwords()
     if session.json:
         output.emit_json(_document(info, keys))
         return
@@ -218,7 +220,7 @@ def show(session: Session, /, name: str) -> None:
         ("site", _SITE_TEXTS[settings_of(info).is_site]),
         *(("CORS", f"{' '.join(it.methods)} from {' '.join(it.origins)}") for it in settings_of(info).cors),
         *(("tag", f"{key}={value}") for key, value in settings_of(info).tags),
-        ("readable by", _readers_text(info, keys)),
+        ("readable by", _readers_text(info, keys, passwords)),
         *(("domain", f"{domain.host} serves {domain.prefix}") for domain in info.domains),
         *(("domain", f"{domain.host} redirects to {domain.redirect_to}") for domain in info.redirects),
         *(("access key", f"{key.name}: {key.grants_text}") for key in holders),
@@ -297,6 +299,26 @@ def reopen(session: Session, /, name: str, yes: bool) -> int:
     return exits.OK
 
 
+@bucket.command("allow-app", epilog="\b\nExamples:\n  dws bucket allow-app /shop/api\n")
+@click.argument("prefix", type=windows.page_prefix)
+@client_command
+def allow_app(session: Session, /, prefix: str) -> None:
+    """Let apps use the prefix of a removed bucket's app.
+
+    Removing a bucket closes the prefixes of its apps and proxies, so that none of them can answer for the
+    next customer. Uninstall the old app first, because dws cannot tell it from a new one.
+    """
+    # Imported late, so that `--help` does not load the client.
+    from dws.sdk import bucket_reuse
+    from dws.sdk.client import calls_of
+    from dws.sdk.transport.thread_runner import complete
+
+    prefix = f"{checked_site(prefix)}/"
+    with session.client() as client:
+        complete(bucket_reuse.allow_app(calls_of(client), prefix))
+    session.print_result({"prefix": prefix}, output.printable(f"apps may serve {prefix} again"))
+
+
 def _settings_in_use(client: "Client", name: str) -> Bucket:
     """Return the settings of a bucket or of a folder with pages, and otherwise empty ones."""
     try:
@@ -325,10 +347,12 @@ def _print_settings(session: Session, client: "Client", name: str, shows_site: b
     output.say(
         f"the bucket {output.printable(name)} is {'public' if info.public else 'private'}, with {quota}"
     )
+    passwords = client.passwords()
     if info.published_at and not info.public:
-        output.say(f"it is published at {_published_text(info)}, where anyone can read it")
-    for listing in _listing_texts(info):
-        output.say(output.printable(listing))
+        readers = _anyone(_folder(info), passwords)
+        output.say(f"it is published at {_published_text(info)}, where {readers} can read it")
+    for note in _listing_texts(info) + _password_texts(info, passwords):
+        output.say(output.printable(note))
     period = {"off": "no history", "forever": "its history forever"}.get(
         text := bucket_retention.history_text(info)
     )
@@ -375,13 +399,30 @@ def _published_text(info: "BucketInfo") -> str:
     return ", ".join([*info.published_at, *redirects]) if info.published_at else ""
 
 
-def _readers_text(info: "BucketInfo", keys: "list[AccessKey]") -> str:
+def _folder(info: "BucketInfo") -> str:
+    return ROOT if info.name == ROOT else f"/{info.name}/"
+
+
+def _anyone(folder: str, passwords: "list[PasswordInfo]") -> str:
+    is_protected = any(folder.startswith(it.prefix) and not it.previews for it in passwords)
+    return "anyone with the password" if is_protected else "anyone"
+
+
+def _password_texts(info: "BucketInfo", passwords: "list[PasswordInfo]") -> list[str]:
+    own = (it for it in passwords if it.prefix.startswith(f"/{info.name}/"))
+    return sorted({f"a password protects {'the previews of ' * it.previews}{it.prefix}" for it in own})
+
+
+def _readers_text(info: "BucketInfo", keys: "list[AccessKey]", passwords: "list[PasswordInfo]") -> str:
+    anyone = _anyone(_folder(info), passwords)
+    partial = [it for it in passwords if it.prefix != _folder(info) and not it.previews]
+    notes = _listing_texts(info) + _password_texts(info, partial)
     if info.public:
-        return "; ".join(["anyone", *_listing_texts(info)])
+        return "; ".join([anyone, *notes])
     hosts, names = _published_text(info), ", ".join(_reading_keys(info, keys))
-    parts = [f"anyone in /{info.name}/{prefix}*" for prefix in settings_of(info).public_prefixes]
-    parts += [f"anyone, published at {hosts}"] * bool(hosts) + [f"keys {names}"] * bool(names)
-    return "; ".join(parts + _listing_texts(info)) or "nobody yet"
+    parts = [f"{anyone} in /{info.name}/{prefix}*" for prefix in settings_of(info).public_prefixes]
+    parts += [f"{anyone}, published at {hosts}"] * bool(hosts) + [f"keys {names}"] * bool(names)
+    return "; ".join(parts + notes) or "nobody yet"
 
 
 def _listing_texts(info: "BucketInfo") -> list[str]:
