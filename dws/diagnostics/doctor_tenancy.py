@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import ceil
 from typing import Final
 
+from dws.access.password_settings import setting_for
 from dws.access.visibility import Visibility, stored_visibility, visibility
 from dws.diagnostics.doctor_space import purge_command
 from dws.diagnostics.findings import Finding, notice, problem
@@ -35,6 +36,24 @@ _CERTIFICATE_TEXTS: Final = {
 }
 
 
+def is_open_by_default(config: ClusterConfig, name: str) -> bool:
+    """Return True if anyone can read a page or folder, although nobody has made it public."""
+    is_undecided = visibility(config, name) is Visibility.UNDECIDED
+    return is_undecided and not (config.buckets.get(ROOT, DEFAULTS).public or setting_for(config, name))
+
+
+def public_folder_findings(config: ClusterConfig, folders: Iterable[str]) -> Iterator[Finding]:
+    """Yield a finding for the top-level folders and files that are public by default, and have no domain."""
+    served = {domain.prefix for domain in config.domains.values()}
+    if names := [it for it in folders if it not in served and is_open_by_default(config, it)]:
+        text = f"anyone can read these folders and files, although nobody made them public: {_listed(names)}"
+        remedy = (
+            "run `dws bucket set NAME --public` for each folder that must stay open; then close the rest, and"
+            " all future ones, with `dws bucket set / --private`"
+        )
+        yield notice("folder-public", "cluster", text, remedy)
+
+
 def public_bucket_findings(
     config: ClusterConfig, s3_buckets: Iterable[str], is_old: bool
 ) -> Iterator[Finding]:
@@ -43,8 +62,7 @@ def public_bucket_findings(
     Args:
         is_old: True if the balancer runs dws 0.1.0.
     """
-    names = [name for name in s3_buckets if visibility(config, f"/{name}/") is Visibility.UNDECIDED]
-    if names and not config.buckets.get(ROOT, DEFAULTS).public:
+    if names := [name for name in s3_buckets if is_open_by_default(config, f"/{name}/")]:
         text = (
             f"anyone can read these S3 buckets over HTTP, although nobody made them public: {_listed(names)}"
         )

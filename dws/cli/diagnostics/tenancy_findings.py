@@ -33,6 +33,8 @@ def check_tenancy(client: "Client", status: ClusterStatus, key: "ClientKey | Non
         yield from rules.public_bucket_findings(config, s3_buckets, is_old=not status.dws_version)
         if key is None:
             yield from rules.keyless_findings(config)
+        elif status.dws_version:
+            yield from _public_folders(client, config)
         yield from rules.expiring_key_findings(config.keys.values(), time.time())
         yield from rules.foreign_key_findings(
             config.keys.values(), key.server.decode() if key else "", time.time()
@@ -50,6 +52,14 @@ def check_tenancy(client: "Client", status: ClusterStatus, key: "ClientKey | Non
         yield from _empty_domains(client, status, config)
     except DwsError as error:
         yield _unchecked(str(error))
+
+
+def _public_folders(client: "Client", config: ClusterConfig) -> Iterator[Finding]:
+    # Imported late, so that `--help` does not load zmq.
+    from dws.sdk.client import calls_of
+    from dws.sdk.transport.thread_runner import complete
+
+    return rules.public_folder_findings(config, complete(calls_of(client)._undecided_folders(config)))
 
 
 def _hidden_domains(status: ClusterStatus, config: ClusterConfig) -> Iterator[Finding]:

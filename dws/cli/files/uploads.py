@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from dws.cli import exits, exposure, output, prompts, released, times, windows
-from dws.cli.files import mirror, netlify_check
+from dws.cli.files import mirror, netlify_check, open_folders
 from dws.cli.files.undo_notes import UndoNote
 from dws.cli.local_path import PATH_TEXT
 from dws.cli.progress import ProgressBar
@@ -151,7 +151,7 @@ def put(
     if change is not None and not yes and not change.confirm():
         return exits.FAILED
     note = UndoNote() if change is None else change.undo_note(session)
-    with note.shown_on_failure():
+    with open_folders.noted(session, (page.name for page in plan)), note.shown_on_failure():
         info = _apply(session, plan, change, condition, options)
     _report(session, info | note.json, keep_s)
     note.show()
@@ -234,7 +234,9 @@ def _put_stdin(
     check_changeable(name)
     if dry_run:
         return output.data(f"- → {name}")
-    _report(session, _put_one(session, name, sys.stdin.buffer, condition, options), options.get("keep_s"))
+    with open_folders.noted(session, [name]):
+        info = _put_one(session, name, sys.stdin.buffer, condition, options)
+    _report(session, info, options.get("keep_s"))
     if site_checks.is_rules_file(name):  # stdin cannot be reread, so check the stored page
         with session.client() as client:
             for finding in site_checks.check_pages(client, [name], _sites(session, [name])):

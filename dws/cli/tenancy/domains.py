@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 import click
 
 from dws.access.visibility import stored_visibility
-from dws.cli import output, windows
+from dws.cli import exits, exposure, output, prompts, windows
 from dws.cli.session import Session, client_command, client_options, pass_session
 from dws.cli.tenancy.certificates import certificate_document, explain_certificates
 from dws.cli.times import keep_seconds
@@ -47,16 +47,23 @@ Examples:
 @click.option("--to", metavar="PREFIX", type=windows.page_prefix, help="Serve the pages under PREFIX.")
 @click.option("--redirect-to", metavar="URL", help="Redirect every request to the same path under URL.")
 @click.option("--previews", is_flag=True, help="Give each preview its own name under the wildcard HOST.")
+@prompts.yes_option
 @client_command
-def add(session: Session, /, host: str, to: str | None, redirect_to: str | None, previews: bool) -> None:
+def add(
+    session: Session, /, host: str, to: str | None, redirect_to: str | None, previews: bool, yes: bool = False
+) -> int:
     """Publish a prefix on a host name, or redirect the host name.
 
     Anyone can read the prefix on this host, even in a private bucket, unless a password or the `private`
     setting protects it. The host shows nothing else of the cluster. Point its DNS record at a gateway.
+
+    The command says how many files it publishes. At a terminal, it asks first if any of them are private.
     """
     if bool(to) + bool(redirect_to) + previews != 1:
         raise click.UsageError("pass either --to PREFIX or --redirect-to URL or --previews")
     with session.client() as client:
+        if to and not review_domain(session, client, host, to, yes=yes):
+            return exits.FAILED
         added = client.add_domain(host, to=to or "", redirect_to=redirect_to or "", previews=previews)
         if session.json:
             output.emit_json(_document(added))
@@ -68,6 +75,27 @@ def add(session: Session, /, host: str, to: str | None, redirect_to: str | None,
                 f"this domain publishes all of {output.printable(added.prefix)}, although the bucket's policy"
                 f" opens only some prefixes; to undo that, run `dws domain rm {added.host}`"
             )
+    return exits.OK
+
+
+def review_domain(
+    session: Session, client: "Client", host: str, prefix: str, *, yes: bool, is_deploying: bool = False
+) -> bool:
+    """Say which existing files a new domain publishes, and return False if the user declines."""
+    # Imported late, so that `--help` does not load the client.
+    from dws.deploy.domain_files import files_published_by
+    from dws.sdk.client import calls_of
+    from dws.sdk.transport.thread_runner import complete
+
+    planned = client.check_domain(host, to=prefix)
+    found = complete(files_published_by(calls_of(client), planned, is_deploying=is_deploying))
+    text = output.printable(f"{_host_text(planned)} will publish {found.text} to everyone")
+    if found.needs_consent:
+        output.warn(text)
+        return yes or session.json or not exposure.is_interactive() or prompts.confirm("add the domain?")
+    if found.files:
+        output.say(text)
+    return True
 
 
 def _overrides_policy(client: "Client", prefix: str) -> bool:

@@ -1,0 +1,120 @@
+"""Counts the existing files that a new domain would publish."""
+
+import logging
+import time
+from collections.abc import Iterable
+from copy import copy
+from typing import Final
+
+from msgspec import Struct
+
+from dws.access.password_settings import setting_for
+from dws.access.replaced_pages import is_public
+from dws.access.visibility import visibility
+from dws.errors import IntegrityError, NotFound, Refused, Unavailable
+from dws.protocol import releases
+from dws.protocol.limits import LIST_MAX_ENTRIES
+from dws.protocol.messages import List
+from dws.protocol.names import folders_above, site_of
+from dws.protocol.namespace import FILES
+from dws.sdk.all_calls import AllCalls
+from dws.sdk.paging import Pager
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.records import Domain
+
+_log = logging.getLogger("dws.deploy")
+
+#: The count ends at whichever of these limits it reaches first.
+_COUNT_MAX_S: Final = 5.0
+_NAMES_MAX: Final = 20_000
+#: How many parts of a release's file list are read. Each has about a hundred names.
+_PARTS_MAX: Final = 128
+
+
+class DomainFiles(Struct, frozen=True):
+    """The files that a domain serves without a key or a password setting. Rule files are not considered.
+
+    Attributes:
+        private: How many of the `files` nobody could read without a key before.
+        is_complete: False if the count reached a limit, so that there may be more.
+    """
+
+    prefix: str
+    files: int = 0
+    private: int = 0
+    is_complete: bool = True
+
+    @property
+    def needs_consent(self) -> bool:
+        return bool(self.private) or not self.is_complete
+
+    @property
+    def text(self) -> str:
+        """The count for a sentence, such as `214 private files in /invoices/`."""
+        if not (self.files or self.is_complete):
+            return f"an unknown number of files in {self.prefix}"
+        count, kind = (self.private, "private") if self.private else (self.files, "existing")
+        start = "" if self.is_complete else "at least "
+        return f"{start}{count:,} {kind} file{'' if count == 1 else 's'} in {self.prefix}"
+
+
+async def files_published_by(client: AllCalls, domain: Domain, *, is_deploying: bool = False) -> DomainFiles:
+    """Count the files that a domain from `check_domain` would serve. This takes a few seconds at most.
+
+    Args:
+        is_deploying: Leave out what a new release at the domain's prefix replaces. Sites below it remain.
+    """
+    config, deadline = await client._config(), time.monotonic() + _COUNT_MAX_S
+    if not (prefix := domain.prefix) or domain.host in config.domains:
+        return DomainFiles(prefix)
+    names: set[str] = set()
+    sites = {folder[:-1] for folder in folders_above(prefix)}
+    request = List(prefix, "", LIST_MAX_ENTRIES)
+    pager = Pager(client._ask_listing, request, FILES, lambda folder: sites.add(site_of(folder)))
+    while pager.more and len(names) < _NAMES_MAX and time.monotonic() < deadline:
+        names.update(record.name for record in await pager.next_records())
+    is_complete = not pager.more
+    # An outer site comes first, because the release of an inner site hides its files.
+    for site in sorted(sites):
+        if time.monotonic() >= deadline or len(names) >= 2 * _NAMES_MAX:
+            is_complete = False
+            break
+        if is_deploying and site == prefix[:-1]:
+            names.clear()
+        else:
+            is_complete &= await _apply_release(client, site, names)
+    return DomainFiles(prefix, *_count(config, domain, names), is_complete)
+
+
+async def _apply_release(client: AllCalls, site: str, names: set[str]) -> bool:
+    """Replace a site's names with those of its active release. Return False if some are unknown."""
+    try:
+        if parts := await _active_parts(client, site):
+            wanted = {releases.blob_name(site, it) for it in parts[:_PARTS_MAX]}
+            blobs = await client.get_many(list(wanted))
+            names -= {name for name in names if name.startswith(f"{site}/")}
+            names.update(site + path for blob in blobs.values() for path in releases.read_part(blob))
+    except (IntegrityError, NotFound, Refused, Unavailable) as error:
+        # A damaged site must still be able to get a domain.
+        _log.warning("cannot count the files of %a: %s", f"{site}/", error)
+        return False
+    return len(parts) <= _PARTS_MAX
+
+
+async def _active_parts(client: AllCalls, site: str) -> tuple[bytes, ...]:
+    """Return the digests of the file list of a site's active release, or () if it has none."""
+    if not any(await client.stat([releases.state_name(site)])):
+        return ()
+    release = releases.read_state(await client.get(releases.state_name(site))).current
+    if not (release and release.manifest):
+        return ()
+    return releases.read_manifest(await client.get(releases.blob_name(site, release.manifest))).parts
+
+
+def _count(config: ClusterConfig, domain: Domain, names: Iterable[str]) -> tuple[int, int]:
+    """Return how many of the names the domain serves, and how many of those are private without it."""
+    after = copy(config)
+    after.domains = {domain.host: domain}
+    below = (name for name in names if name.startswith(domain.prefix) and not setting_for(config, name))
+    served = [name for name in below if visibility(after, name, domain.host).is_open]
+    return len(served), sum(not is_public(config, name) for name in served)
