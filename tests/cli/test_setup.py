@@ -5,11 +5,13 @@ import socket
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
-from dws.cli.setup import options, report, services, system
+from dws.cli.setup import host_service, options, report, services, system
 from dws.cli.setup.settings_file import DIRECTORY, Options, created, settings_of, with_options
 from dws.cli.setup.toml_edit import values_of, with_value
 from dws.errors import ConfigError, DwsError
+from dws.host.agent.options import HostOptions
 from patterns.address import Address
 from tests.cli.fake_client import Run
 
@@ -145,3 +147,13 @@ def test_a_port_in_use_is_reported_with_its_process() -> None:
     message = rf"in use by .+ \(process {os.getpid()}\)"
     with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(DwsError, match=message):
         services.check_ports(services.GATEWAY, [Address(*taken.getsockname())])
+
+
+@pytest.mark.parametrize(
+    ("flag", "answer", "expected"),
+    [(None, None, False), (None, "\n", True), (None, "n\n", False), (True, None, True), (False, "\n", False)],
+)
+def test_only_a_terminal_gets_a_private_cluster_without_the_flag(flag, answer, expected, monkeypatch) -> None:
+    monkeypatch.setattr(host_service, "is_interactive", lambda: answer is not None)
+    with CliRunner().isolation(answer):
+        assert host_service._wants_private(Options(is_private_by_default=flag), HostOptions()) is expected

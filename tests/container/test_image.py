@@ -167,9 +167,9 @@ def check_console(project: Project) -> None:
 def check_proxy(project: Project) -> None:
     """Run a proxy that finds its cluster through DWS_DATA. Its upstream is the host's own S3 port."""
     beside = (f"--network=container:{project.containers[0]}", "--volume=dws_data:/data:ro")
-    command = ("serve", "proxy", "http://dws:9000", "--at", "/api", "--strip-prefix")
+    command = ("serve", "proxy", "http://dws:9000", "--at", "/www/api", "--strip-prefix")
     project.engine.run(*RUN, "--detach", "--read-only", "--name=proxy", *beside, "dws", *command)
-    fetch = ("curl", "-s", f"{SITES}/api/media/hello.txt")
+    fetch = ("curl", "-s", f"{SITES}/www/api/media/hello.txt")
     project.wait(lambda: project.engine.attempt(*fetch).stdout == "hello\n", "the proxy to answer")
     assert "no effect" not in project.log("proxy")
     project.engine.run("podman", "rm", "--force", "--time=0", "proxy")
@@ -184,10 +184,12 @@ def check_one_host(project: Project, content: str) -> None:
     project.check_data(content)
     check_console(project)
     assert project.curl(f"{SITES}/media/hello.txt") == "hello\n"
-    assert "404" in project.engine.attempt("curl", "-fsS", f"{SITES}/_dws/status").stderr
+    assert "401" in project.engine.attempt("curl", "-fsS", f"{SITES}/_dws/status").stderr
     site = ROOT / "examples/site"
     deploy = (sys.executable, "-P", "-m", "dws", "deploy", site, "--to", "/www/", "--gateway", SITES)
     project.engine.run(*deploy, DWS_TOKEN=project.token)
+    assert "401" in project.engine.attempt("curl", "-fsS", f"{SITES}/www/").stderr
+    assert project.dws("bucket", "set", "www", "--public").returncode == 0
     assert project.curl("--location", f"{SITES}/www") == (site / "index.html").read_text()
     assert "alive" in project.dws("status").stdout
     # The live displays must work without the packages that the Containerfile removes.

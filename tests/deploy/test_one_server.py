@@ -113,16 +113,17 @@ def go_online(first: Host, visitor: Host) -> dict[str, str]:
     return credentials(printed)
 
 
-def check_safe_defaults(first: Host, visitor: Host) -> None:
+def check_safe_defaults(first: Host, visitor: Host, token: str) -> None:
     assert public_ports(first) == {80, 443}
     status = "-o /dev/null -w '%{http_code}'"
-    for host in (DOMAIN, first.address):
+    for host, refusal in ((DOMAIN, "404"), (first.address, "401")):
         for path in ("/_dws/", "/_dws/status", "/_dws/metrics"):
             url = f"https://{DOMAIN}{path}"
-            assert visit(visitor, first.address, url, f"{status} -H 'Host: {host}'") == "404"
+            assert visit(visitor, first.address, url, f"{status} -H 'Host: {host}'") == refusal
     upload = f"{status} -X PUT -d text -H 'Host: {first.address}'"
     assert visit(visitor, first.address, f"https://{DOMAIN}/new.html", upload) == "401"
-    assert "<title>" in first.fetched(re.findall(r"http://\S+/", GUIDE.section("Check the server"))[0])
+    [dashboard] = re.findall(r"http://\S+/", GUIDE.section("Check the server"))
+    assert "<title>" in first.run(f"curl -sf -u any:{token} {dashboard}")
     assert re.search(rf"{DOMAIN} .* valid", follow(first, GUIDE.commands("Check the server")[0]))
     assert findings(first) == ["single-copy"]
 
@@ -320,7 +321,7 @@ def test_guide_sets_up_https_on_an_empty_host_and_grows_to_three_hosts(
         admin = go_online(first, fourth)
         use_s3_and_console(first, fourth, admin["DWS_TOKEN"])
         deploy_from_elsewhere(first, fourth)
-        check_safe_defaults(first, fourth)
+        check_safe_defaults(first, fourth, admin["DWS_TOKEN"])
         deploy_with_wrong_dns(first, fourth)
         run_setup_again(first)
         recovery_key = back_up(first)

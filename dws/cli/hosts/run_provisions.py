@@ -17,9 +17,9 @@ _USER: Final = "serve.root_user"
 _PASSWORD: Final = "serve.root_password"
 
 
-def read_provisions(settings: Settings) -> Provisions:
+def read_provisions(settings: Settings, is_private_by_default: bool = False) -> Provisions:
     """Return the root login and the buckets. Raises ConfigError."""
-    return Provisions(_root_login(settings), settings.get("serve.buckets"))
+    return Provisions(_root_login(settings), settings.get("serve.buckets"), is_private_by_default)
 
 
 def hide_secrets() -> None:

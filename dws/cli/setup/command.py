@@ -23,7 +23,7 @@ from dws.runtime.variables import BACKUP_KEY_VARIABLE, own_variables
 @click.command(
     epilog="""\b
 Examples:
-  dws setup --acme you@example.org --hostname dws.example.org
+  dws setup --private-by-default --acme you@example.org --hostname dws.example.org
   dws setup                           a new cluster, for a reverse proxy on this host
   dws setup --join INVITATION         on a new host, after `dws host invite` on another
   dws setup --disk /mnt/second/dws    also store pages on another disk
@@ -39,6 +39,11 @@ Examples:
     "--hostname", metavar="NAME",
     help="Accept deploys at this name, and serve S3 at s3.NAME and the console at console.NAME. If the"
     " cluster has no access key yet, and its key file was not restored, create an admin key and print it.",
+)  # fmt: skip
+@click.option(
+    "--private-by-default/--no-private-by-default", default=None,
+    help="Make every folder private until it is published, and keep 7 days of history.  [default: for a new"
+    " cluster, ask at a terminal, and otherwise no]",
 )  # fmt: skip
 @click.option("--acme-directory", metavar="URL", help="The ACME directory.  [default: Let's Encrypt]")
 @click.option(
@@ -78,6 +83,7 @@ def setup(
     acme_ca: Path | None, private_address: str | None, join: str | None, disks: tuple[Path, ...], name: str,
     place: str | None, copies: int | None, peers: str | None, convert: bool, from_backup: Target | None,
     at: str | None, as_of: float | None, backup_key: Path | None, allow_incomplete: bool,
+    private_by_default: bool | None = None,
 ) -> None:  # fmt: skip
     """Set up this host as a server, with keys, settings and systemd services.
 
@@ -93,6 +99,11 @@ def setup(
     request = recovery_request(from_backup, at, as_of, backup_key, allow_incomplete)
     if request and (join or convert):
         raise click.UsageError("--from-backup starts a cluster, so it excludes --join and --convert")
+    if private_by_default is not None and (join or request):
+        raise click.UsageError(
+            "with --join or --from-backup, the cluster keeps its default visibility; leave out"
+            " --private-by-default or its opposite, and use `dws bucket set / --private` afterwards"
+        )
     invitation = Invitation.parse(join).line() if join and looks_like_invitation(join) else ""
     options = Options(
         acme=flags.checked_setting("serve.acme", acme),
@@ -107,6 +118,7 @@ def setup(
         disks=tuple(map(flags.checked_disk, disks)),
         name=name and host_name(name),
         copies=copies or 0,
+        is_private_by_default=private_by_default,
     )
     if convert and options != Options(name=options.name):
         raise click.UsageError("--convert keeps the settings; give the other flags in a second `dws setup`")

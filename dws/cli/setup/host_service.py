@@ -6,19 +6,21 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
+import click
 from msgspec.structs import replace
 
 from dws.auth.keys import ClusterKeys, admin_key
 from dws.backup.recovery.completion import complete
 from dws.backup.recovery.plan import RecoveryPlan, RecoveryRequest
 from dws.cli import output
+from dws.cli.exposure import is_interactive
 from dws.cli.hosts.from_backup import pending_recovery, report_recovered
 from dws.cli.progress import ProgressBar
 from dws.cli.setup import host_files, packaged_etcd, report, system
 from dws.cli.setup.host_plan import HostPlan, make_host_plan, this_host
 from dws.cli.setup.services import HOST, START_TIMEOUT_S, Front, start_error
 from dws.cli.setup.settings_file import DIRECTORY, Options
-from dws.errors import DwsError
+from dws.errors import DwsError, Refused
 from dws.host.agent.founding import found
 from dws.host.agent.options import HostOptions
 from dws.host.agent.shared_settings import PEERS
@@ -29,11 +31,13 @@ from dws.host.overview.health import is_settled, problems_of
 from dws.host.overview.observe import observe
 from dws.host.overview.snapshot import Snapshot
 from dws.host.overview.survival import survival
+from dws.host.private_default import apply_to_existing, founding_settings
 from dws.host.recovery_record import refuse_unfinished_recovery
 from dws.host.roster import DEFAULT_PORT, VOTERS, HostState, Roster
 from dws.host.roster_store import RosterStore
 from dws.sdk.client import connect
 from dws.supervisor.node_group import GATEWAY
+from dws.tenancy.records import ROOT
 
 #: Exists from a change of the settings until the restart, so that an interruption does not lose the restart.
 _NEEDS_RESTART: Final = Path("/run/dws-setup.restart")
@@ -57,6 +61,8 @@ def set_up(options: Options, request: RecoveryRequest | None) -> None:
             "etcd is not installed, and high availability needs it on three hosts. To add it now or later,"
             " run: apt install etcd-server && dws setup"
         )
+    if not (saved or recovery or options.invitation):
+        options = options._replace(is_private_by_default=_wants_private(options, plan.host))
     system.install()
     roster = saved or _found_or_join(options, plan.host, recovery)
     if options.invitation:
@@ -74,8 +80,30 @@ def set_up(options: Options, request: RecoveryRequest | None) -> None:
     if not seen.roster.external_peers:
         packaged_etcd.disable_if_unused()
     with _open_roster() as store:
+        if saved:
+            _apply_default(store, options.is_private_by_default)
         seen = _settled(store, seen) if options.invitation else seen
         _report(store, seen, plan.host, options, may_restore)
+
+
+def _wants_private(options: Options, host: HostOptions) -> bool:
+    """Return True if a new cluster should be private by default. Without a flag, a terminal is asked."""
+    if host.provisions.is_private_by_default:
+        if options.is_private_by_default is False:
+            raise Refused("--no-private-by-default contradicts private_by_default in /etc/dws; remove one")
+        return True
+    if options.is_private_by_default is None and is_interactive():
+        question = "Keep every folder private until you publish it, with 7 days of history?"
+        return click.confirm(question, default=True, err=True)
+    return bool(options.is_private_by_default)
+
+
+def _apply_default(store: RosterStore, is_private: bool | None) -> None:
+    """Apply --private-by-default or its opposite to an existing cluster, or raise Refused."""
+    if is_private and (refusal := apply_to_existing(store.client)):
+        raise Refused(refusal)
+    if is_private is False and not store.client.bucket(ROOT).public:
+        raise Refused("--no-private-by-default does not open a private cluster; see `dws bucket set --help`")
 
 
 def _found_or_join(options: Options, host: HostOptions, recovery: RecoveryPlan | None) -> Roster:
@@ -87,7 +115,7 @@ def _found_or_join(options: Options, host: HostOptions, recovery: RecoveryPlan |
         return recovery.found(name, address, port)
     if keys := host_files.provided_keys():
         host_files.adopt_keys(keys)
-    return found(DIRECTORY, name, address, port)
+    return found(DIRECTORY, name, address, port, founding_settings(bool(options.is_private_by_default)))
 
 
 def _start(plan: HostPlan, options: Options, roster: Roster) -> None:

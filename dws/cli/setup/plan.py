@@ -41,6 +41,8 @@ def make_plan(options: Options) -> Plan:
             "--hostname, --disk, --peers and invitations need dws.service, and do not work with a service for"
             " each node. Run `dws setup --convert` on an existing host, or join a new one with an invitation"
         )
+    if options.is_private_by_default is not None:
+        raise ConfigError("--private-by-default needs dws.service; run `dws bucket set / --private` instead")
     old_text = settings_text(options.join, bool(options.acme))
     old = settings_file.settings_of(old_text)
     _check_keys(old, options)

@@ -58,6 +58,7 @@ class Options(NamedTuple):
     disks: tuple[Path, ...] = ()
     name: str = ""
     copies: int = 0
+    is_private_by_default: bool | None = None
 
 
 def settings_of(text: str, variables: Mapping[str, str] | None = None) -> Settings:

@@ -31,6 +31,7 @@ from dws.host.disks import Disks
 from dws.host.etcd import seats
 from dws.host.etcd.upkeep import Upkeep
 from dws.host.joining.discovery import discovery_server
+from dws.host.private_default import finish_founding, is_pending
 from dws.host.recovery_record import unfinished_recovery
 from dws.host.report import HostReport
 from dws.host.roster import VOTERS, Host, HostState, Roster
@@ -48,6 +49,8 @@ _TICK_S: Final = 0.1
 _ROUND_S: Final = 1.0
 _REQUEST_TIMEOUT_S: Final = 5.0
 _AFTER_BUG_S: Final = 10.0
+#: Shorter failures are normal while a new cluster starts.
+_FOUNDING_S: Final = 10.0
 
 
 class HostRemoved(Exception):
@@ -78,6 +81,7 @@ class Agent:
         self._stopping = threading.Event()
         self._applying = FailureLog("apply the list of hosts")
         self._checking = FailureLog("check this host's directories")
+        self._founding = FailureLog("make the new cluster private", _FOUNDING_S)
         self.roster = saved
         """The roster that is saved and in effect."""
         self.nodes = HostNodes(options.rebuild)
@@ -122,7 +126,13 @@ class Agent:
 
     def _provision(self) -> float | None:
         # A restore never replaces a record, so new buckets would shadow those of the backup.
-        return _TICK_S if self._unfinished_recovery else self._provisioner.step(self._client)
+        if self._unfinished_recovery:
+            return _TICK_S
+        if is_pending(self.roster):
+            with self._founding.attempt():
+                finish_founding(self._new_store())
+            return _TICK_S
+        return self._provisioner.step(self._client)
 
     def _supervise(self, coordinator: Coordinator, on_up: Callable[[], None]) -> None:
         round_at, was_up = 0.0, False
@@ -144,7 +154,7 @@ class Agent:
     @property
     def _is_up(self) -> bool:
         is_active = self._feed.has_read and self._host.state is HostState.ACTIVE
-        has_content = self._is_provisioned and not self._unfinished_recovery
+        has_content = self._is_provisioned and not (self._unfinished_recovery or is_pending(self.roster))
         return is_active and has_content and self._formation.is_done and self.nodes.are_up
 
     def _adopt(self, roster: Roster) -> None:

@@ -1,4 +1,4 @@
-"""Creates the root key and the buckets of a host's settings, once per start.
+"""Applies the root key, the buckets and the default visibility of a host's settings, once per start.
 
 Every write is conditional. If several hosts start together, one succeeds and the others find nothing to do.
 """
@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from dws.errors import IntegrityError
 from dws.host.agent.output import FailureLog
 from dws.host.directory import HostDirectory, load_document, save_document
+from dws.host.private_default import apply_to_existing
 from dws.protocol.messages import ABSENT
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.client import Client, calls_of
@@ -49,8 +50,8 @@ class Provisioner:
         self._before = load_document(self._file, _Applied) or _Applied()
         self._after = _Applied(self._digest(wanted.root) if wanted.root else "", wanted.buckets)
         self._started_at = time.monotonic()
-        self._failures = FailureLog("apply DWS_ROOT_USER and DWS_BUCKETS", _START_S)
-        self.is_done = self._before == self._after == _Applied()
+        self._failures = FailureLog("apply DWS_ROOT_USER, DWS_BUCKETS or --private-by-default", _START_S)
+        self.is_done = self._before == self._after == _Applied() and not wanted.is_private_by_default
 
     @property
     def delays_front_ends(self) -> bool:
@@ -82,6 +83,9 @@ class Provisioner:
             if config.bucket(name) is None:
                 client.create_bucket(name, public=False, by=AUTHOR)
                 _log.info("created the private bucket %s", name)
+        if self._wanted.is_private_by_default and (refusal := apply_to_existing(client)):
+            # Exiting would take the sites offline, and the remedy needs a running cluster.
+            _log.error(refusal)
         if self._after != self._before:
             save_document(self._file, self._after)
 

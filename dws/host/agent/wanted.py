@@ -15,6 +15,7 @@ from dws.host.agent.shared_settings import ACME_CA, config_pairs, gateway_values
 from dws.host.directory import HostDirectory
 from dws.host.disks import DiskState
 from dws.host.etcd import seats
+from dws.host.private_default import is_pending
 from dws.host.roster import Host, HostState, Roster
 from dws.protocol.addresses import is_wildcard
 from dws.settings.declarations import flags_for, uses_cluster_certificates
@@ -55,13 +56,18 @@ class Situation(Struct, frozen=True, kw_only=True):
     delays_front_ends: bool = False
     unfinished_recovery: str = ""
 
+    @property
+    def why_not_serving(self) -> str:
+        """Why the front ends must wait, or ""."""
+        return "the new cluster is not private yet" if is_pending(self.roster) else self.unfinished_recovery
+
 
 def wanted_nodes(situation: Situation) -> list[WantedNode]:
     """Return the host's nodes, in the order in which they should start."""
     if situation.host.state is HostState.STOPPING:
         return []
-    # During a recovery, the front ends are listed with a problem, so that reports say why they do not run.
-    is_delayed = situation.delays_front_ends and not situation.unfinished_recovery
+    # Waiting front ends are listed with a problem, so that reports say why they do not run.
+    is_delayed = situation.delays_front_ends and not situation.why_not_serving
     front_ends = () if is_delayed else _front_ends(situation)
     return [*_etcd(situation), *_balancer(situation), *_webservers(situation), *front_ends]
 
@@ -115,6 +121,8 @@ def _balancer(situation: Situation) -> Iterator[WantedNode]:
 
 def _webservers(situation: Situation) -> Iterator[WantedNode]:
     given = situation.options.nodes[WEBSERVER]
+    if is_pending(situation.roster) and "http_port" in given:
+        given = given | {"http_port": -1}
     for number, state in enumerate(situation.disks):
         disk = state.disk
         ports: dict[str, object] = {"port": disk.port, "jobs_port": disk.jobs_port}
@@ -145,7 +153,7 @@ def _front_end(
         values.setdefault("advertise", situation.options.address or situation.host.name)
     data = situation.directory.path / role
     arguments = _arguments(situation, role, name, data, values)
-    problem = situation.unfinished_recovery
+    problem = situation.why_not_serving
     return WantedNode(role, name, data, arguments, problem, file_text, is_waiting=bool(problem))
 
 

@@ -12,6 +12,7 @@ from dws.host.agent.shared_settings import with_settings
 from dws.host.agent.wanted import Situation, WantedNode, wanted_nodes
 from dws.host.directory import HostDirectory
 from dws.host.disks import Disk, DiskState
+from dws.host.private_default import founding_settings
 from dws.host.roster import Host, HostState, Roster, Seat
 
 A = Host(id="1", name="a", address="192.0.2.1", state=HostState.ACTIVE, runs_balancer=True)
@@ -21,10 +22,10 @@ PAIR = ALONE.with_host(B)
 OPTIONS = HostOptions(nodes={"balancer": {}, "webserver": {}, "gateway": {}})
 
 
-def nodes(roster: Roster, **facts: bool) -> dict[str, WantedNode]:
+def nodes(roster: Roster, options: HostOptions = OPTIONS, **facts: bool) -> dict[str, WantedNode]:
     host = roster.host(A.id)
     situation = Situation(
-        directory=HostDirectory(Path("/data")), options=OPTIONS, roster=roster, host=host, bind=host.address,
+        directory=HostDirectory(Path("/data")), options=options, roster=roster, host=host, bind=host.address,
         disks=[DiskState(Disk("a", Path("/data/webserver"), 5610, 5611))], **facts,
     )  # fmt: skip
     return {node.role: node for node in wanted_nodes(situation)}
@@ -40,6 +41,14 @@ def test_growth_only_adds_etcd() -> None:
 def test_move_restarts_every_node_but_the_gateway() -> None:
     moved = nodes(ALONE.with_host(replace(A, address="192.0.2.9")))
     assert [role for role, node in nodes(ALONE).items() if moved[role] == node] == ["gateway"]
+
+
+@pytest.mark.parametrize("is_pending", [False, True])
+def test_no_node_serves_http_before_a_new_cluster_is_private(is_pending: bool) -> None:
+    options = replace(OPTIONS, nodes=OPTIONS.nodes | {"webserver": {"http_port": 8001}, "s3": {}})
+    wanted = nodes(with_settings(PAIR, founding_settings(is_pending)), options)
+    assert bool(wanted["gateway"].problem) == bool(wanted["s3"].problem) == is_pending
+    assert ("8001" not in " ".join(wanted["webserver"].arguments)) == is_pending
 
 
 def test_stopping_host_runs_nothing() -> None:
