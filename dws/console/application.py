@@ -8,6 +8,7 @@ from dws.console.api.call import Call, Services
 from dws.console.api.routes import handler_for, operation_name
 from dws.console.assets import Assets
 from dws.console.requests.authentication import Authenticator
+from dws.console.requests.consent import OPTION, NeedsConsent
 from dws.console.requests.owners import owner_of
 from dws.console.requests.responses import INERT, send_error, send_json
 from dws.console.services.doctor import Doctor
@@ -72,6 +73,9 @@ class Console:
         headers: tuple[tuple[str, str], ...] = ()
         try:
             await self._route(request, reader)
+            return
+        except NeedsConsent as error:
+            send_json(request, {"error": str(error), "option": OPTION}, report_of(error).http_status)
             return
         except HttpError as error:
             status, text, headers = error.status, error.text, error.headers

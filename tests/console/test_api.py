@@ -74,6 +74,9 @@ FOR_CUSTOMER_B = {
     "GET bucket-removal": {"name": "bbb"}, "DELETE buckets": {"name": "bbb", "plan": ""},
     "GET site-removal": SITE, "DELETE site": SITE | {"plan": ""},
     "PUT site-file": SITE | {"path": "/index.html", "based_on": 1},
+    "POST site-edits": SITE | {"based_on": 1}, "GET domain-files": SITE | {"host": "new.test"},
+    "GET passwords": FOLDER, "POST passwords": FOLDER | {"user": "ann", "password": "one"},
+    "DELETE passwords": FOLDER | {"user": "ann"}, "POST open-folders": {"paths": ["/bbb/"]},
     "POST certificate-retries": {"host": "bbb.test"},
     "GET keys": {}, "POST keys": {"name": "evil", "admin": True}, "DELETE keys": {"name": "boss"},
     "GET audit": {}, "GET backup": {}, "GET doctor": {}, "GET events": {},
@@ -83,7 +86,8 @@ ALL_ROUTES = [f"{method} {path[len('/api/') :]}" for path, handlers in ROUTES.it
 
 def send_for_customer_b(api, route):
     method, path = route.split()
-    content = deploy_body({"/index.html": b"x"}) if route in ("PUT files/", "POST deploys") else None
+    has_files = route in ("PUT files/", "POST deploys", "POST site-edits")
+    content = deploy_body({"/index.html": b"x"}) if has_files else None
     path += "bbb/secret.txt" * path.endswith("/")
     return api.send(method, path, content, **FOR_CUSTOMER_B[route] or {})
 
@@ -180,6 +184,10 @@ def test_only_a_bearer_token_of_an_access_key_is_accepted(cluster, api):
         ("GET", "versions", None, FILE | {"cursor": "x"}, "EPOCH.COUNTER"),
         ("POST", "links", b"\xff", {}, "invalid JSON"),
         ("POST", "links", None, FILE | {"valid_s": 10**7}, "valid_s"),
+        ("POST", "passwords", None, FOLDER | {"user": "a:b", "password": "c"}, "colon"),
+        ("POST", "passwords", None, {"path": "/bbb", "user": "a", "password": "c"}, "end with a slash"),
+        ("POST", "site-edits", b'{"delete": ["/a"]}\n', SITE | {"based_on": 1}, "delete"),
+        ("POST", "site-edits", b'{"remove": ["/a"]}\n', SITE | {"based_on": 1, "dry_run": 1}, "dry_run"),
         ("POST", "deploys", b"{}", SITE, "line of JSON"),
         ("POST", "deploys", deploy_body({}), SITE, "no files"),
         ("POST", "deploys", deploy_body({"/../x": b"x"}), SITE, "'..' segment"),

@@ -6,6 +6,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta
 
+from dws.access.password_settings import setting_for
 from dws.access.principal import Action
 from dws.access.visibility import is_listable, published_at, visibility
 from dws.console.api.call import Call, Document
@@ -80,9 +81,19 @@ def folder_document(call: Call, folder: str) -> Document:
         "redirects": [it.host for it in redirecting_to(_redirects_of(config), folder, hosts)],
         "public_prefixes": [it for it in settings.public_prefixes if f"/{bucket}/{it}".startswith(folder)],
         "listable": any(is_listable(config, name) for name in (folder, *inner)),
+        "password_for": password_for(call, folder),
+        "has_inner_passwords": any(
+            it != folder and it.startswith(folder) and not previews for it, previews in config.passwords
+        ),
         "history_s": _period(policy),
         "is_versioned": policy.versioning == ENABLED,
     }
+
+
+def password_for(call: Call, name: str) -> str | None:
+    """Return the folder whose password setting covers a file or folder."""
+    setting = setting_for(call.caller.config, name)
+    return setting.prefix if setting else None
 
 
 async def _granted_document(call: Call, folder: str) -> Document:

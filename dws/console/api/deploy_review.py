@@ -1,15 +1,14 @@
-"""Compares the files of a deploy with those that a site has now, for a dry run."""
+"""Compares the files of a deploy or an edit with those that a site has now, for a dry run."""
 
-import asyncio
 from typing import Final
 
 from dws.access.principal import Action
-from dws.access.site_rules import FILE_MAX_BYTES
 from dws.console.api.call import Call, Document
-from dws.console.services.file_sources import Entry
-from dws.deploy.losses import Version, headers_among, losses_between, planned_version
-from dws.deploy.rule_files import check_passwords_kept
-from dws.deploy.uploads import Selection
+from dws.console.api.serving import new_open_folders
+from dws.deploy.file_filter import Selection
+from dws.deploy.release_files import ReleaseFile
+from dws.deploy.site import Site
+from dws.deploy.store import check_active
 from dws.errors import IntegrityError, NotAllowed, NotFound, OverBound, Unavailable
 from dws.protocol.namespace import FILES
 from dws.protocol.releases import FRONT_PAGES, read_state, state_name
@@ -20,25 +19,38 @@ _COMPARED_FILES_MAX: Final = 100_000
 
 async def review(call: Call, prefix: str, selection: Selection) -> Document:
     """Describe what a deploy would take from a site. The caller must be allowed to deploy it."""
-    new = await asyncio.to_thread(planned_version, prefix[:-1], selection.plan)
+    found, _ = await call.on_site(prefix, lambda site: site.review(selection.plan))
     try:
-        old, incomplete = await _current_version(call, prefix), ""
+        old, incomplete = await _current_paths(call, prefix), found.incomplete
     except (IntegrityError, NotAllowed, NotFound, OverBound, Unavailable) as error:
         # A damaged release must not prevent the deploy that replaces it.
-        old, incomplete = Version((), {}), str(error)
-    await asyncio.to_thread(check_passwords_kept, *(it.headers.get("/_headers") or b"" for it in (old, new)))
-    losses = await asyncio.to_thread(losses_between, old, new)
+        old, incomplete = set(), str(error)
     return {
-        "site": prefix, "files": len(new.paths), "files_before": len(old.paths),
-        "has_front_page": any(f"/{name}" in new.paths for name in FRONT_PAGES),
-        "removed": _sample(losses.removed), "unprotected": _sample(losses.unprotected),
-        "changes_password": losses.changes_password, "incomplete": incomplete or None,
+        "site": prefix, "files": len(found.paths), "files_before": len(old),
+        "has_front_page": any(f"/{name}" in found.paths for name in FRONT_PAGES),
+        "removed": _sample(sorted(old.difference(found.paths))), "unprotected": _sample(found.unprotected),
+        "changes_password": found.changes_password, "incomplete": incomplete or None,
         "hidden": [name.removeprefix(prefix) for name in selection.hidden[:_LISTED_PATHS]],
+        "replaced_edits": _sample(found.replaced_edits), "needs_consent": found.needs_consent,
+        "open_folders": await new_open_folders(call, [prefix]),
     }  # fmt: skip
 
 
-async def _current_version(call: Call, prefix: str) -> Version:
-    """Return the active release or else the plain files, which a first release hides."""
+async def review_upload(call: Call, prefix: str, based_on: int, names: list[str]) -> Document:
+    """Describe the files of a release that new files with these names would replace."""
+    files, _ = await call.on_site(prefix, lambda site: _active_files(site, based_on))
+    uploaded = {name.removeprefix(prefix[:-1]) for name in names}
+    return {"replaced": _sample([file.path for file in files if file.path in uploaded])}
+
+
+def _active_files(site: Site, number: int) -> list[ReleaseFile]:
+    check_active(state := site.state(), number)
+    # A deploy grant must not reveal the names of plain files.
+    return site.files(number) if state.hides_pages else []
+
+
+async def _current_paths(call: Call, prefix: str) -> set[str]:
+    """Return the paths of the active release or else of the plain files, which a first release hides."""
     [stored] = await call.client.stat([state_name(prefix[:-1])])
     if stored and (state := read_state(await call.client.get(stored.record.name))).hides_pages:
         source = await call.services.sources.open(call.caller, prefix, prefix, state.shown)
@@ -47,19 +59,13 @@ async def _current_version(call: Call, prefix: str) -> Version:
     elif (await call.client.listing(prefix, limit=1, kinds=FILES)).records:
         raise NotAllowed(f"the access key may not list the files that are stored in {prefix}")
     else:
-        return Version((), {})
-    entries: dict[str, Entry] = {}
+        return set()
+    paths: set[str] = set()
     async for entry in source.walk(prefix, is_recursive=True):
-        if len(entries) == _COMPARED_FILES_MAX:
+        if len(paths) == _COMPARED_FILES_MAX:
             raise OverBound(f"the site has more than {_COMPARED_FILES_MAX:,} files")
-        entries[entry.name.removeprefix(prefix[:-1])] = entry
-    headers = {
-        path: await call.client.get(entries[path].page)
-        if entries[path].size_bytes <= FILE_MAX_BYTES
-        else None
-        for path in headers_among(entries)
-    }
-    return Version(entries.keys(), headers)
+        paths.add(entry.name.removeprefix(prefix[:-1]))
+    return paths
 
 
 def _sample(paths: list[str]) -> Document:

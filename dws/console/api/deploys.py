@@ -1,4 +1,4 @@
-"""The API for deploying a site, editing a file of it and removing a preview. All wait for its deploy lock."""
+"""The API for deploying a site, editing its files and removing a preview. All wait for its deploy lock."""
 
 import asyncio
 import shutil
@@ -13,13 +13,22 @@ from msgspec import Meta
 
 from dws.access.principal import Action
 from dws.console.api.call import Call, Document
-from dws.console.api.deploy_review import review
+from dws.console.api.deploy_review import review, review_upload
 from dws.console.api.sites import SiteName, SiteRelease, release_document
+from dws.console.requests.consent import confirmation
 from dws.console.requests.owners import owner_of
-from dws.console.services.spool import DEPLOY_MAX_BYTES, receive_file, receive_files, receive_zip
+from dws.console.services.spool import (
+    DEPLOY_MAX_BYTES,
+    receive_edit,
+    receive_file,
+    receive_files,
+    receive_zip,
+)
+from dws.deploy.file_filter import filter_files
 from dws.deploy.site import DeployResult, Site
 from dws.deploy.store import MESSAGE_MAX_CHARS
 from dws.deploy.uploads import select_files
+from dws.errors import BadRequest
 from dws.gateway.sites import checks
 from dws.httpd.budget import Claim
 from dws.protocol.names import check_path
@@ -36,12 +45,22 @@ class _Deploy(SiteName):
     include_hidden: bool = False
     format: Literal["files", "zip"] = "files"
     dry_run: bool = False
+    allow_losses: bool = True
 
 
 class _Edit(SiteName):
     path: str
     based_on: Annotated[int, Meta(ge=1)]
     message: _Message = ""
+    allow_losses: bool = True
+
+
+class _Edits(SiteName):
+    based_on: Annotated[int, Meta(ge=1)]
+    message: _Message = ""
+    include_hidden: bool = False
+    dry_run: bool = False
+    allow_losses: bool = False
 
 
 async def deploy(call: Call) -> Document:
@@ -63,9 +82,11 @@ async def deploy(call: Call) -> Document:
         if hidden:
             advice = "to publish them, add include_hidden=true"
             warnings.append(f"left out hidden files: {names_text(hidden)}; {advice}")
+        confirm = confirmation(query.allow_losses)
         return await _publish(
-            call, prefix, warnings, lambda it: it.deploy(plan, message=query.message, preview=query.preview)
-        )
+            call, prefix, warnings,
+            lambda it: it.deploy(plan, message=query.message, preview=query.preview, confirm=confirm),
+        )  # fmt: skip
 
 
 async def edit_file(call: Call) -> Document:
@@ -74,7 +95,11 @@ async def edit_file(call: Call) -> Document:
     check_path(prefix[:-1], query.path)
 
     def edit(site: Site) -> DeployResult:
-        return site.edit({query.path: local}, message=query.message, based_on=query.based_on)
+        # The caller has named this one file, so it is meant even if it is hidden.
+        return site.edit(
+            {query.path: local}, message=query.message, based_on=query.based_on, include_hidden=True,
+            confirm=confirmation(query.allow_losses),
+        )  # fmt: skip
 
     async with _spool(call) as (directory, wait_for_turn):
         local = await receive_file(call.reader, directory)
@@ -83,6 +108,34 @@ async def edit_file(call: Call) -> Document:
         warnings = await asyncio.to_thread(_rule_warnings, plan, prefix[:-1])
         await _check_again(call, prefix)
         return await _publish(call, prefix, warnings, edit)
+
+
+async def edit_files(call: Call) -> Document:
+    """Add, replace, rename and remove files of the active release, in one new release."""
+    query = call.query(_Edits)
+    prefix = call.caller.checked_site(query.site, Action.DEPLOY)
+
+    def edit(site: Site) -> DeployResult:
+        return site.edit(
+            {file.name.removeprefix(site.prefix): file.path for file in plan}, remove=remove, rename=rename,
+            message=query.message, based_on=query.based_on, include_hidden=query.include_hidden,
+            confirm=confirmation(query.allow_losses),
+        )  # fmt: skip
+
+    async with _spool(call) as (directory, wait_for_turn):
+        plan, remove, rename = await receive_edit(call.reader, prefix[:-1], directory)
+        await wait_for_turn()
+        warnings = await asyncio.to_thread(_rule_warnings, plan, prefix[:-1])
+        await _check_again(call, prefix)
+        if not query.dry_run:
+            return await _publish(call, prefix, warnings, edit)
+        if remove or rename:
+            raise BadRequest("`dry_run` applies only to `files`, not to `remove` or `rename`")
+        await asyncio.to_thread(
+            filter_files, prefix[:-1], plan, warnings.append, include_hidden=query.include_hidden
+        )
+        found = await review_upload(call, prefix, query.based_on, [file.name for file in plan])
+        return found | {"warnings": warnings}
 
 
 async def remove_preview(call: Call) -> Document:
@@ -122,6 +175,9 @@ async def _publish(
     (domains, result), notices = await call.on_site(prefix, lambda it: (it.domains(), make_release(it)))
     if result.lost_front_page:
         notices.append("the release has no index.html, although the site had one; is this the right folder?")
+    if result.lingering:
+        removed = names_text(list(result.lingering))
+        notices.append(f"these removed files stay downloadable during the site's grace period: {removed}")
     document = release_document(call, result.release, domains, may_deploy=True)
     return document | {"site": prefix, "is_new": result.is_new, "warnings": warnings + notices}
 

@@ -8,14 +8,21 @@ from msgspec import Meta
 
 from dws.access.exposure import guarded_prefix
 from dws.access.principal import Action
-from dws.console.api.buckets import folder_document
+from dws.console.api.buckets import folder_document, password_for
 from dws.console.api.call import Call, Document
-from dws.console.api.serving import active_release, has_releases, public_url
+from dws.console.api.serving import (
+    active_release,
+    has_releases,
+    is_deployed,
+    new_open_folders,
+    public_url,
+    why_unseen,
+)
 from dws.console.requests.parameters import Parameters, version_in
 from dws.console.services.file_sources import Entry, ReleaseFiles
 from dws.console.services.folder_pages import Order, Search, first_page, sorted_page
 from dws.console.services.links import Download, Link, pack_selection
-from dws.errors import BadName, BadRequest
+from dws.errors import BadName, BadRequest, Refused
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import Record
 from dws.protocol.names import format_version
@@ -29,6 +36,14 @@ _COUNTED_FILES_MAX: Final = 100_000
 
 class Folder(Parameters):
     path: str
+
+
+class _Folders(Parameters):
+    paths: Annotated[list[str], Meta(max_length=1000)]
+
+
+class _Upload(Parameters):
+    allow_unseen: bool = True
 
 
 class _Source(Parameters, kw_only=True):
@@ -69,7 +84,11 @@ async def list_folder(call: Call) -> Document:
     else:
         page = await first_page(entries, search)
     active = await active_release(call.client, path)
+    live = active if active and is_deployed(call.caller.config, path, active) else None
+    shown = (source.site, query.release) if isinstance(source, ReleaseFiles) else live
     return folder_document(call, path) | {
+        "is_deployed": live is not None,
+        "may_edit": live is not None and live == shown and call.caller.may(Action.DEPLOY, live.site),
         "may_write": not query.release and call.caller.may(Action.WRITE, path),
         "deployed_site": active and active.site,
         "deployed_release": active and active.number,
@@ -110,15 +129,26 @@ async def describe_file(call: Call) -> Document:
     return _entry_document(file) | {
         "metadata": file.record.extra if file.record else {},
         "is_live": is_live,
+        "password_for": password_for(call, name),
         "public_url": await public_url(call, name) if is_live else None,
     }
 
 
+async def find_open_folders(call: Call) -> Document:
+    """Return those targets of an upload that are new, and that anyone could read."""
+    paths = (await call.body(_Folders)).paths
+    for path in paths:
+        call.caller.check_folder(path, Action.WRITE)
+    return {"folders": await new_open_folders(call, paths)}
+
+
 async def write_file(call: Call) -> None:
     """Store or remove a file, exactly as a PUT or DELETE at a gateway does."""
-    call.query(Parameters)
+    query = call.query(_Upload if call.request.method == "PUT" else Parameters)
     name = call.request.path.removeprefix(FILES)
     call.caller.check_file(name, Action.WRITE)
+    if isinstance(query, _Upload) and not query.allow_unseen and (reason := await why_unseen(call, name)):
+        raise Refused(reason)
     await call.services.uploads.handle(call.request, name)
 
 

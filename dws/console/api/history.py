@@ -12,6 +12,7 @@ from dws.access.principal import Action
 from dws.console.api.buckets import folder_document
 from dws.console.api.call import Call, Document
 from dws.console.api.files import Folder, file_document
+from dws.console.api.serving import why_unseen
 from dws.console.requests.parameters import Parameters, version_in
 from dws.errors import BadRequest, Conflict, Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES, TIME_MAX
@@ -75,7 +76,8 @@ async def restore_version(call: Call) -> Document:
         raise BadRequest("the version must not be empty")
     call.caller.check_version(wanted.name, version)
     await call.client.restore_version(wanted.name, version)
-    return {"name": wanted.name, "version": wanted.version}
+    reason = await why_unseen(call, wanted.name)
+    return {"name": wanted.name, "version": wanted.version, "warnings": [reason] if reason else []}
 
 
 async def list_deleted(call: Call) -> Document:

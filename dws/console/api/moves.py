@@ -4,8 +4,10 @@ from typing import Final
 
 from dws.access.principal import Action
 from dws.console.api.call import Call, Document
+from dws.console.api.serving import why_unseen
 from dws.console.requests.parameters import Parameters
 from dws.console.requests.responses import send_json
+from dws.errors import Refused
 from dws.moves.execution import run_move
 from dws.moves.rules import Move, NeedsOption, Option
 from dws.moves.survey import plan_move
@@ -20,6 +22,7 @@ class _Move(Parameters):
     merge: bool = False
     across_buckets: bool = False
     allow_public: bool = False
+    allow_unseen: bool = True
 
 
 async def move(call: Call) -> Document | None:
@@ -30,6 +33,9 @@ async def move(call: Call) -> Document | None:
             (caller.check_folder if name.endswith("/") else caller.check_file)(name, action)
 
     check(body.source, body.target)
+    reason = "" if body.allow_unseen else await why_unseen(call, body.target)
+    if reason and not await why_unseen(call, body.source):
+        raise Refused(reason)
     wanted = Move(body.source, body.target, [option for option in Option if getattr(body, option)])
     try:
         plan = await plan_move(call.client, wanted, on_file=check, max_files=_FILES_MAX)

@@ -2,7 +2,18 @@
 
 from typing import Final
 
-from dws.console.api import access, buckets, cluster, deploys, files, history, moves, removals, sites
+from dws.console.api import (
+    access,
+    buckets,
+    cluster,
+    deploys,
+    files,
+    history,
+    moves,
+    passwords,
+    removals,
+    sites,
+)
 from dws.console.api.call import Handler
 from dws.httpd.headers import HttpError
 
@@ -19,6 +30,7 @@ ROUTES: Final[dict[str, dict[str, Handler]]] = {
     "/api/folder": {"GET": files.list_folder, "DELETE": files.remove_folder},
     "/api/folder-size": {"GET": files.folder_size},
     f"{files.FILES}/": {"GET": files.describe_file, "PUT": files.write_file, "DELETE": files.write_file},
+    "/api/open-folders": {"POST": files.find_open_folders},
     "/api/moves": {"POST": moves.move},
     "/api/links": {"POST": files.create_link},
     "/api/versions": {"GET": history.list_versions, "POST": history.restore_version},
@@ -35,7 +47,14 @@ ROUTES: Final[dict[str, dict[str, Handler]]] = {
     "/api/site-traffic": {"GET": sites.traffic},
     "/api/deploys": {"POST": deploys.deploy},
     "/api/site-file": {"PUT": deploys.edit_file},
+    "/api/site-edits": {"POST": deploys.edit_files},
     "/api/previews": {"DELETE": deploys.remove_preview},
+    "/api/passwords": {
+        "GET": passwords.list_passwords,
+        "POST": passwords.set_password,
+        "DELETE": passwords.remove_password,
+    },
+    "/api/domain-files": {"GET": sites.count_domain_files},
     "/api/domains": {"POST": sites.add_domain, "DELETE": sites.remove_domain},
     "/api/certificate-retries": {"POST": sites.retry_certificate},
     "/api/keys": {"GET": access.list_keys, "POST": access.create_key, "DELETE": access.revoke_key},

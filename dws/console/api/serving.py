@@ -1,6 +1,7 @@
 """How visitors get a file: from which release, and at which URL."""
 
 import logging
+from collections.abc import Iterable
 from typing import NamedTuple
 from urllib.parse import quote
 
@@ -8,11 +9,15 @@ from dws.access.basic_auth import states_above
 from dws.access.visibility import published_at, visibility
 from dws.console.api.call import Call
 from dws.console.api.sites import site_url
+from dws.diagnostics.doctor_tenancy import is_open_by_default
 from dws.errors import IntegrityError, NotFound, Refused
 from dws.protocol.names import folders_above, name_error, reservation_name, site_of
 from dws.protocol.releases import read_state, state_name
 from dws.protocol.urls import is_rules_file
 from dws.sdk.async_client import AsyncClient
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.history import folder_of
+from dws.tenancy.records import ROOT
 
 _log = logging.getLogger("dws.console")
 
@@ -33,6 +38,35 @@ async def active_release(client: AsyncClient, name: str) -> ActiveRelease | None
             # A damaged site must not keep anyone from their files.
             _log.warning("cannot read %a: %s", page, error)
     return None
+
+
+def is_deployed(config: ClusterConfig, name: str, active: ActiveRelease) -> bool:
+    """Return True if a name below an active release is a part of that site.
+
+    A site at `/` covers every bucket, but a bucket that has no visitors is still only storage.
+    """
+    is_storage = not (visibility(config, name).is_open or published_at(config, name))
+    return not (active.site == ROOT and name.count("/") > 1 and is_storage)
+
+
+async def why_unseen(call: Call, name: str) -> str:
+    """Return why visitors of a deployed site do not see a stored file or folder, or ""."""
+    active = await active_release(call.client, name)
+    if not (active and is_deployed(call.caller.config, name, active)):
+        return ""
+    return (
+        f"visitors do not see what is stored as {name}, because {active.site} is a deployed site;"
+        f" to publish files there, open {active.site} in the console and upload them"
+    )
+
+
+async def new_open_folders(call: Call, paths: Iterable[str]) -> list[str]:
+    """Return the folders that a first upload would open to anyone, although the cluster has keys."""
+    opened = [it for it in paths if is_open_by_default(call.caller.config, it)]
+    if not (opened and call.caller.principal.key):
+        return []
+    usage = await call.client._usage_of(list(map(folder_of, opened)))
+    return [path for path, used in zip(opened, usage, strict=True) if not used.pages]
 
 
 async def has_releases(client: AsyncClient, folder: str) -> bool:

@@ -5,13 +5,17 @@ from urllib.parse import quote, urlsplit
 
 from dws.access.principal import Action
 from dws.access.visibility import visibility
+from dws.console.api.buckets import password_for
 from dws.console.api.call import Call, Document
 from dws.console.api.removals import may_delete
 from dws.console.requests.caller import Caller
+from dws.console.requests.consent import confirmation
 from dws.console.requests.parameters import Parameters
+from dws.deploy.domain_files import files_published_by
 from dws.deploy.domains import url_on_domain
 from dws.deploy.preview_links import at_gateway
 from dws.deploy.site import Activation, ReleaseInfo, Site
+from dws.errors import BadRequest
 from dws.protocol.names import SITE_DEPTH_MAX
 from dws.protocol.releases import PREVIEW
 from dws.protocol.traffic import INTERVAL_S
@@ -31,6 +35,11 @@ class SiteName(Parameters):
 
 class SiteRelease(SiteName):
     release: int
+
+
+class _Activation(SiteRelease):
+    old_passwords: bool = False
+    allow_losses: bool = True
 
 
 class _NewDomain(SiteName):
@@ -62,7 +71,7 @@ async def list_sites(call: Call) -> Document:
         {
             "site": it.prefix, "domains": list(map(unicode_host, it.domains)), "release": it.release,
             "size_bytes": it.size_bytes, "requests": it.requests, "sent_bytes": it.sent_bytes,
-            "redirects": list(map(unicode_host, it.redirects)),
+            "redirects": list(map(unicode_host, it.redirects)), "password_for": password_for(call, it.prefix),
             "certificate_problems": [problems[at] for at in it.domains + it.redirects if at in problems],
         }
         for it in found
@@ -94,12 +103,17 @@ async def describe_site(call: Call) -> Document:
 
 async def activate_release(call: Call) -> Document:
     """Roll back to an earlier release, or publish a preview."""
-    wanted = await call.body(SiteRelease)
+    wanted = await call.body(_Activation)
     prefix = call.caller.checked_site(wanted.site, Action.DEPLOY)
 
     def activate(site: Site) -> Activation:
-        was_shown = site.state().kept_release(wanted.release).shown_at
-        return site.rollback(wanted.release) if was_shown else site.release(wanted.release)
+        if site.state().kept_release(wanted.release).shown_at:
+            if wanted.old_passwords and not wanted.allow_losses:
+                raise BadRequest("`old_passwords` may lose passwords, so `allow_losses` cannot be false")
+            return site.rollback(wanted.release, keep_passwords=not wanted.old_passwords)
+        if wanted.old_passwords:
+            raise BadRequest("`old_passwords` applies only to a rollback, not to a preview")
+        return site.release(wanted.release, confirm=confirmation(wanted.allow_losses))
 
     change, notices = await call.on_site(prefix, activate)
     return {"release": change.shown, "previous": change.previous or None, "warnings": notices}
@@ -119,6 +133,17 @@ async def traffic(call: Call) -> Document:
     if warnings and not call.caller.may(Action.ADMINISTER):
         warnings = ["Some requests may be missing, because a server cannot report its counts at the moment."]
     return {"interval_s": INTERVAL_S, "intervals": found.intervals, "days": found.days, "warnings": warnings}
+
+
+async def count_domain_files(call: Call) -> Document:
+    """Count the existing files that a new domain would publish."""
+    call.caller.check(Action.ADMINISTER)
+    new = call.query(_NewDomain)
+    found = await files_published_by(call.client, await call.client.check_domain(new.host, to=new.site))
+    return {
+        "files": found.files, "private": found.private, "is_complete": found.is_complete,
+        "needs_consent": found.needs_consent, "summary": found.text,
+    }  # fmt: skip
 
 
 async def add_domain(call: Call) -> Document:

@@ -9,9 +9,9 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Final, NamedTuple
 
-from msgspec import Meta
+from msgspec import Meta, field
 
 from dws.console.requests.parameters import Parameters, decoded
 from dws.deploy.zip_files import ZipLimits, unpack
@@ -35,10 +35,37 @@ class _FileList(Parameters):
     files: list[_File]
 
 
+class _EditList(Parameters):
+    files: list[_File] = field(default_factory=list)
+    remove: Annotated[list[str], Meta(max_length=DEPLOY_MAX_FILES)] = field(default_factory=list)
+    rename: Annotated[dict[str, str], Meta(max_length=DEPLOY_MAX_FILES)] = field(default_factory=dict)
+
+
+class Edit(NamedTuple):
+    """The new files for a release, and the paths to remove and to rename in it."""
+
+    plan: list[PlannedFile]
+    remove: list[str]
+    rename: dict[str, str]
+
+
+async def receive_edit(reader: BodyReader, site: str, directory: Path) -> Edit:
+    """Write the files in a request body to `directory`, and return them with the body's other changes."""
+    line, rest = await _first_line(reader)
+    listed = decoded(line, _EditList)
+    plan = await _write_files(reader, rest, _plan(listed.files, site, directory))
+    return Edit(plan, listed.remove, listed.rename)
+
+
 async def receive_files(reader: BodyReader, site: str, directory: Path) -> list[PlannedFile]:
     """Write the files in a request body to `directory`. `site` has no trailing slash."""
     line, rest = await _first_line(reader)
-    plan = _plan(decoded(line, _FileList).files, site, directory)
+    if not (files := decoded(line, _FileList).files):
+        raise BadRequest("there are no files to deploy")
+    return await _write_files(reader, rest, _plan(files, site, directory))
+
+
+async def _write_files(reader: BodyReader, rest: bytes, plan: list[PlannedFile]) -> list[PlannedFile]:
     unwritten = memoryview(rest)
     with _writing():
         for name, path, size_bytes in plan:
@@ -97,8 +124,6 @@ async def _first_line(reader: BodyReader) -> tuple[bytes, bytes]:
 
 
 def _plan(files: list[_File], site: str, directory: Path) -> list[PlannedFile]:
-    if not files:
-        raise BadRequest("there are no files to deploy")
     if len(files) > DEPLOY_MAX_FILES or sum(file.size for file in files) > DEPLOY_MAX_BYTES:
         limit = f"{DEPLOY_MAX_FILES:,} files and {DEPLOY_MAX_BYTES // GIB} GiB"
         raise OverBound(f"the site is too large for the console (limit: {limit}); use `dws deploy`")

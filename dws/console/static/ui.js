@@ -90,7 +90,7 @@ export function crumbsTo(name, session, [label, page]) {
 }
 
 // Report the outcome of an action at the top of the page, until the user goes to another page.
-export function notify(outcome, {tone = "good", line, more = [], reverse} = {}) {
-  const region = fill(document.getElementById("notice"), message(tone, actions(outcome, reverse && button("Undo this", reverse)), line && command(line)), warnings(more));
+export function notify(outcome, {tone = "good", line, more = [], reverse, offer} = {}) {
+  const region = fill(document.getElementById("notice"), message(tone, actions(outcome, reverse && button("Undo this", reverse), offer), line && command(line)), warnings(more));
   region.scrollIntoView({block: "nearest"});
 }

@@ -28,20 +28,24 @@ export function hiddenFilesChoice(picked) {
     control: hidden.length > 0 && checkbox(`Leave out hidden files (${hidden.length})`, box, `They often contain secrets: ${examples}`),
     flag: () => hidden.length > 0 && box.checked && "--no-hidden",
     areIncluded: () => !box.checked,
-    chosen: () => box.checked ? picked.filter(each => !isHidden(each)) : picked,
+    chosen: () => {
+      if (box.checked && hidden.length === picked.length) throw new Error("All of these files are hidden, so there is nothing to upload.");
+      return box.checked ? picked.filter(each => !isHidden(each)) : picked;
+    },
   };
 }
 
-export function startUpload(folder, picked) {
+// With a `warning`, the user is asked first.
+export function startUpload(folder, picked, warning) {
   const hidden = hiddenFilesChoice(picked);
   const line = () => putCommand(folder.path, topNames(picked), hidden.flag());
   const run = () => {
-    if (!hidden.chosen().length) throw new Error("All of these files are hidden, so there is nothing to upload.");
+    const chosen = hidden.chosen();
     if (queue.items.every(item => ["done", "skipped"].includes(item.state))) queue.clear();
     fill(commandBox, command(line())).className = "loader";
-    queue.add(folder, hidden.chosen());
+    queue.add(folder, chosen);
   };
-  if (hidden.control) openDialog(`Upload to ${folder.path}`, {body: hidden.control, line, submit: "Upload", run});
+  if (warning || hidden.control) openDialog(`Upload to ${folder.path}`, {body: [warning && message("warn", text(warning)), hidden.control], line, submit: "Upload", run});
   else run();
 }
 

@@ -99,7 +99,7 @@ export class UploadQueue {
   async #put(item) {
     if (!item.replaces && item.file.size > CHECK_FIRST_BYTES && await describeFile(item.name)) throw new ApiError(412, "it exists");
     // A slice has no content type, so the cluster chooses it as `dws put` does, and not this computer.
-    await upload("PUT", fileUrl(item.name), item.file.slice(), {
+    await upload("PUT", `${fileUrl(item.name)}?allow_unseen=false`, item.file.slice(), {
       headers: item.replaces ? {} : {"if-none-match": "*"},
       signal: item.abort.signal,
       onProgress: sentBytes => {

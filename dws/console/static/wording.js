@@ -1,4 +1,4 @@
-// Dates, periods, and the sentences about history that several pages use.
+// Dates, periods, and the facts about folders that several pages use.
 
 import {many} from "./dashboard/format.js";
 
@@ -17,8 +17,12 @@ export function period(seconds) {
   return many(seconds / unitS, unit, `${unit}s`);
 }
 
+export const hasVisitors = folder => folder.public || folder.published_at.length > 0 || folder.public_prefixes.length > 0;
 export const historyText = folder => folder.is_versioned ? "versioned" : folder.history_s ? period(folder.history_s) : "off";
 export const hasHistory = folder => Boolean(folder.history_s || folder.is_versioned);
+
+export const openFoldersText = folders =>
+  `Anyone will be able to read what you upload to ${folders.join(", ")}, because it is not in a private bucket. An administrator can create one first.`;
 
 // Say whether a file that is deleted or replaced in this folder can be brought back.
 export function recoveryText(folder) {

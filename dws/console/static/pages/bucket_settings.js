@@ -64,7 +64,8 @@ export function bucketSettingsDialog(bucket) {
     const isShorter = length(changed.history_s) < length(bucket.history_s);
     const deleted = changed.history_s ? `the versions that were replaced or deleted more than ${period(changed.history_s)} ago` : "all earlier versions";
     fill(consequences,
-      changed.public && message("warn", `Anyone will be able to read every file in ${bucket.name}.`),
+      changed.public && message("warn", bucket.password_for ? `Anyone with a password will be able to read the files in ${bucket.name}.`
+        : `Anyone will be able to read every file in ${bucket.name}${bucket.has_inner_passwords ? " that has no password" : ""}.`),
       "public" in changed && (bucket.public_prefixes.length > 0 || bucket.listable) && message("warn", "This replaces the bucket's S3 policy."),
       isShorter && message("warn", checkbox(`Delete ${deleted}. This cannot be undone.`, input("purge", {type: "checkbox", required: true}))));
     consequences.hidden = !consequences.children.length;

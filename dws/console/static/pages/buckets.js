@@ -38,15 +38,17 @@ function row(bucket, session) {
   ];
 }
 
-export function visibility({public: isPublic, published_at: domains, redirects, public_prefixes: prefixes, listable}) {
-  const listing = listable ? ", listable" : "";
-  if (isPublic) return pill(`public${listing}`, "warn");
+export function visibility(folder) {
+  const {published_at: domains, redirects, public_prefixes: prefixes, listable} = folder;
+  const password = folder.password_for ? ", with a password" : folder.has_inner_passwords ? ", partly with a password" : "";
+  const remarks = password + (listable ? ", listable" : ""), tone = folder.password_for && !listable ? "good wrapping" : "warn wrapping";
+  if (folder.public) return pill(`public${remarks}`, password ? tone : "warn");
   if (domains.length) {
     const hosts = withRedirects(domains, redirects);
     const shown = hosts.length > 2 ? `${hosts[0]} and ${hosts.length - 1} more` : hosts.join(", ");
-    return Object.assign(pill(`published at ${shown}${listing}`, "warn wrapping"), {title: hosts.join(", ")});
+    return Object.assign(pill(`published at ${shown}${remarks}`, tone), {title: hosts.join(", ")});
   }
-  if (prefixes.length) return pill(`partly public${listing}`, "warn");
+  if (prefixes.length) return pill(`partly public${remarks}`, password ? tone : "warn");
   return listable ? pill("names are public", "warn") : pill("private", "good");
 }
 

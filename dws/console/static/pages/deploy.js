@@ -1,15 +1,17 @@
 // Deploys a dropped or chosen folder or zip file as a new release, after showing what the site would lose.
 
-import {upload, urlOf} from "../api.js";
+import {urlOf} from "../api.js";
 import {localPath, siteCommand} from "../commands.js";
+import {consent} from "../consent.js";
 import {bytes} from "../dashboard/format.js";
 import {openDialog} from "../dialog.js";
 import {changeList} from "../lists.js";
 import {acceptDrops, chooseFiles, isHidden, topNames} from "../picking.js";
 import {hrefOf, navigate} from "../routing.js";
+import {filesBody, progressBar, sendFiles} from "../site_upload.js";
 import {actions, button, checkbox, el, field, fill, input, message, notify, text, warnings} from "../ui.js";
 import {hiddenFilesChoice} from "../upload_panel.js";
-import {files} from "../wording.js";
+import {files, openFoldersText} from "../wording.js";
 
 const RULE_FILE = /(^|\/)(_headers|_redirects|netlify\.toml)$/i;
 const TYPING_PAUSE_MS = 800;
@@ -31,14 +33,12 @@ function folderSource(dropped) {
   // A single folder is the site's root, as in `dws deploy DIR`.
   const tops = topNames(dropped), root = tops.length === 1 && tops[0].endsWith("/") ? tops[0] : "";
   const picked = dropped.map(({path, file}) => ({path: path.slice(root.length), file}));
-  const body = query => {
+  const body = (query, edited = []) => {
     const isWanted = each => query.include_hidden || !isHidden(each);
-    // The console warns of an .htaccess by its name. A dry run needs the content of the rule files only.
+    // The console warns of an .htaccess by its name. A dry run needs the content of only the rule files and the edited ones.
     const sent = picked.filter(each => isWanted(each) || /(^|\/)\.htaccess$/.test(each.path)).map(each =>
-      isWanted(each) && (!query.dry_run || RULE_FILE.test(each.path)) ? each : {...each, file: new Blob()});
-    const list = JSON.stringify({files: sent.map(({path, file}) => ({path: `/${path}`, size: file.size}))});
-    // The browser reads the Blob's parts from the disk as it sends them.
-    return new Blob([list, "\n", ...sent.map(({file}) => file)]);
+      isWanted(each) && (!query.dry_run || RULE_FILE.test(each.path) || edited.includes(`/${each.path}`)) ? each : {...each, file: new Blob()});
+    return filesBody(sent);
   };
   return {name: root || ".", format: "files", sizeBytes: picked.reduce((sum, {file}) => sum + file.size, 0), picked, body};
 }
@@ -51,7 +51,16 @@ function deployDialog(session, site, source) {
   let hidden = hiddenFilesChoice(source.picked);
   const hiddenBox = el("div", {hidden: !hidden.control}, hidden.control), progress = progressBar();
   const choices = () => ({site: target.value.trim(), include_hidden: hidden.areIncluded()});
+  const asking = consent();
+  let hasLosses = false;
+  const askIfNeeded = () => {
+    asking.clear();
+    if (hasLosses && !isPreview.checked) asking.ask();
+  };
+  isPreview.addEventListener("change", askIfNeeded);
   const review = reviewer(source, choices, found => {
+    hasLosses = found.needs_consent;
+    askIfNeeded();
     // Only the console knows the names in a zip.
     if (hidden.control || !found.hidden.length) return;
     hidden = hiddenFilesChoice(found.hidden.map(path => ({path})));
@@ -63,17 +72,17 @@ function deployDialog(session, site, source) {
     body: [
       el("p", {class: "text"}, `${source.format === "zip" ? source.name : files(source.picked.length)}, ${bytes(source.sizeBytes)}. `,
         "This replaces everything that visitors see there. You can roll back afterwards."),
-      !site && field("Site", target, "A path such as /blog. In a private bucket, a site needs a domain. Anywhere else, everyone can read it."),
+      !site && field("Site", target, "A path such as /blog. In a private bucket, a site needs a domain. Anywhere else, everyone can read it unless it has a password."),
       review.box,
       field("Message", description, "What has changed? It is shown in the list of releases."),
       checkbox("Only make a preview", isPreview, "It gets a secret address, and visitors see no change."),
-      hiddenBox, progress,
+      hiddenBox, asking.box, progress,
     ],
     line, submit: "Deploy",
     run: async signal => {
       const query = {...choices(), message: description.value, preview: isPreview.checked};
       if (!await review.isSettled()) throw new Error("Nothing was deployed yet. Read the warning above, and press Deploy again to continue.");
-      const made = await send(source, query, progress, signal);
+      const made = await asking.run(answer => send(source, {...query, ...answer}, progress, signal));
       navigate(hrefOf("sites", {site: made.site}));
       const outcome = !made.is_new ? "already has these files" : made.state === "preview" ? "is ready as a preview" : "is live";
       notify(`Release ${made.release} of ${made.site} ${outcome}.`, {line: line(), more: made.warnings});
@@ -83,6 +92,7 @@ function deployDialog(session, site, source) {
   let typing;
   target.addEventListener("input", () => {
     review.clear();
+    asking.clear();
     clearTimeout(typing);
     typing = setTimeout(() => dialog.open && review.update(), TYPING_PAUSE_MS);
   });
@@ -104,10 +114,13 @@ function reviewer(source, choices, onFound) {
     const progress = progressBar(), {signal} = review.controller;
     fill(box, el("p", {class: "note loading"}, "Comparing with the site…"), progress).hidden = false;
     try {
-      const found = await send(source, {...choices(), dry_run: true}, progress, signal);
+      const compare = edited => send(source, {...choices(), dry_run: true}, progress, signal, edited);
+      let found = await compare();
+      // An edit is not lost if the folder has the same content.
+      if (found.replaced_edits.count && source.format === "files") found = await compare(found.replaced_edits.paths);
       onFound(found);
       fill(box, findings(found));
-      return !(found.removed.count || found.unprotected.count || found.changes_password || found.incomplete);
+      return !(found.removed.count || found.unprotected.count || found.changes_password || found.incomplete || found.needs_consent || found.open_folders.length);
     } catch (error) {
       if (!signal.aborted) fill(box, message("bad", text(error.message)));
       return false;
@@ -136,22 +149,14 @@ const findings = found => [
   !found.has_front_page && message("warn", "There is no index.html at the top of this folder, so the site would have no front page. Is this the right folder?"),
   found.unprotected.count > 0 ? [message("bad", `The password would be removed from ${files(found.unprotected.count)}.`), listOf(found.unprotected, "no password")]
     : found.changes_password && message("warn", "A password of the site would be removed or changed."),
+  found.replaced_edits.count > 0 && [
+    message("warn", `This replaces the edits that were made to ${files(found.replaced_edits.count)} since the last deploy.`), listOf(found.replaced_edits, "edit lost")],
+  found.open_folders.length > 0 && message("warn", text(openFoldersText(found.open_folders))),
   found.removed.count > 0 ? [message("warn", `${files(found.removed.count)} of ${found.files_before.toLocaleString("en")} would disappear from the site.`), listOf(found.removed, "removed")]
     : !found.incomplete && el("p", {}, `The site would have ${files(found.files)}. No file would disappear.`),
   found.incomplete && message("warn", text(`Files or passwords may disappear. They could not be counted: ${found.incomplete}.`)),
   warnings(found.warnings),
 ];
 
-const progressBar = () => el("progress", {value: "0", hidden: true, "aria-label": "Upload"});
-
-async function send(source, query, progress, signal) {
-  const body = source.body(query);
-  // Without a value, the bar shows that the console is still working.
-  const onProgress = sentBytes => sentBytes < body.size ? progress.value = sentBytes / body.size : progress.removeAttribute("value");
-  progress.hidden = false;
-  try {
-    return JSON.parse(await upload("POST", urlOf("deploys", {...query, format: source.format}), body, {onProgress, signal}));
-  } finally {
-    progress.hidden = true;
-  }
-}
+const send = (source, query, progress, signal, edited) =>
+  sendFiles(urlOf("deploys", {...query, format: source.format}), source.body(query, edited), progress, signal);

@@ -5,12 +5,13 @@ import {dws} from "../commands.js";
 import {bytes} from "../dashboard/format.js";
 import {BUTTONS, DATE, NUMBER, emptyState, loader, pagedTable} from "../lists.js";
 import {baseName, parentOf} from "../routing.js";
-import {actions, button, card, command, copyable, details, fill, heading, note, pill, sub} from "../ui.js";
+import {actions, button, card, command, details, fill, heading, note, pill, sub} from "../ui.js";
 import {date, exactDate, hasHistory} from "../wording.js";
-import {deleteDialog, download, restoreDialog, shareDialog} from "./file_actions.js";
+import {deleteDialog, download, publicUrl, restoreDialog, shareDialog} from "./file_actions.js";
 import {moveDialog, renameDialog} from "./moving.js";
 import {previewOf} from "./preview.js";
 import {editButtons} from "./site_edits.js";
+import {deleteFromSite} from "./site_files.js";
 import {crumbsOf, mayDeploy, sourceOf} from "./sources.js";
 
 const COLUMNS = ["Became current", "State", ["Size", NUMBER], ["Current until", DATE], BUTTONS];
@@ -26,7 +27,11 @@ export function filePage({session, parameters}) {
 const deployedFile = (session, name, source, buttons) => loader(() => describeFile(name, source), file => {
   if (!file) return emptyState(`Release ${source.release} has no such file.`);
   fill(buttons,
-    file.is_live && mayDeploy(session, source.site) && editButtons(session, file, source),
+    file.is_live && mayDeploy(session, source.site) && [
+      button("Delete", () => deleteFromSite([name], source)),
+      button("Rename", () => renameDialog(name, source)),
+      editButtons(session, file, source),
+    ],
     button("Download", () => download(name, source), "primary"));
   return [card("Preview", null, preview(file, source)), card("Details", null, detailsOf(file), publicUrl(file))];
 });
@@ -55,7 +60,6 @@ function storedFile(session, name, buttons) {
 }
 
 const preview = (file, options) => loader(() => previewOf(file, options), content => content);
-const publicUrl = file => file.public_url && copyable("URL", file.public_url);
 
 const detailsOf = file => details([
   ["Size", `${bytes(file.size_bytes)} (${file.size_bytes.toLocaleString("en")} bytes)`],

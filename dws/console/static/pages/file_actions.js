@@ -10,7 +10,7 @@ import {copyText, copyable, el, field, fill, note, notify, select} from "../ui.j
 import {DAY_S, date, exactDate, files, period, recoveryText} from "../wording.js";
 
 const SHARE_PERIODS = [600, 3600, DAY_S, 7 * DAY_S];
-const LISTED_NAMES = 20;
+export const LISTED_NAMES = 20;
 
 export const subjectOf = names => names.length === 1 ? baseName(names[0]) : `${names.length.toLocaleString("en")} items`;
 
@@ -38,11 +38,13 @@ async function omittedSites(folders) {
   return omitted.length ? [`The zip file does not include deployed releases. Download them from their own folders: ${omitted.join(", ")}`] : [];
 }
 
+export const publicUrl = file => file.public_url && copyable("URL", file.public_url, file.password_for && `Visitors need the password for ${file.password_for}.`);
+
 export async function copyPublicUrl(name, source) {
-  const url = (await describeFile(name, source))?.public_url;
+  const file = await describeFile(name, source), url = file?.public_url;
   if (!url) throw new Error(`${baseName(name)} has no public URL: visitors cannot open it, or the console does not know the gateway's address.`);
   const isCopied = await copyText(url);
-  openDialog(isCopied ? "Copied the public URL" : "Public URL", {body: copyable("URL", url)});
+  openDialog(isCopied ? "Copied the public URL" : "Public URL", {body: publicUrl(file)});
 }
 
 // Run an action for each name that is not `done` yet, so that a dialog can continue after an error.
@@ -68,7 +70,7 @@ export function shareDialog(name) {
   // S3 cannot name a top-level file.
   const line = name.lastIndexOf("/") > 0 && (() => shell("aws", "s3", "presign", `s3:/${name}`, "--expires-in", validS.value, "--endpoint-url", "S3_GATEWAY_URL"));
   openDialog(`Share ${baseName(name)}`, {
-    body: [field("The link works for", validS), note("Anyone with the link can download this file without a key. If you replace the file, the link leads to the new content.")],
+    body: [field("The link works for", validS), note("Anyone with the link can download this file without a key or a password. If you replace the file, the link leads to the new content.")],
     line, submit: "Create link",
     run: async () => {
       const link = await post("links", {name, valid_s: Number(validS.value)});
@@ -118,9 +120,9 @@ export function restoreDialog(version, folder) {
       : `This brings ${version.name} back, in ${restored}.`),
     line, submit: "Restore",
     run: async () => {
-      await post("versions", {name: version.name, version: version.version});
+      const {warnings} = await post("versions", {name: version.name, version: version.version});
       refresh();
-      notify(`Restored ${version.name}.`, {line: line()});
+      notify(`Restored ${version.name}.`, {line: line(), more: warnings});
     },
   });
 }

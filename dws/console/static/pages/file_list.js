@@ -8,9 +8,10 @@ import {BUTTONS, DATE, NUMBER, pagedTable} from "../lists.js";
 import {hrefOf, isFolder} from "../routing.js";
 import {Selection} from "../selection.js";
 import {actions, button, el, fill, link, message, select} from "../ui.js";
-import {date} from "../wording.js";
+import {date, hasVisitors} from "../wording.js";
 import {copyPublicUrl, deleteDialog, download, downloadSelection, shareDialog} from "./file_actions.js";
 import {moveDialog, renameDialog} from "./moving.js";
+import {deleteFromSite} from "./site_files.js";
 
 const ICONS = {folder: "M2 4h5l2 2.5h8V16H2z", file: "M4 2h7l4 4v11H4zM11 2v4h4"};
 const ORDERS = [["name", "A to Z"], ["-name", "Z to A"], ["-size", "Largest first"], ["size", "Smallest first"], ["-date", "Newest first"], ["date", "Oldest first"]];
@@ -51,13 +52,16 @@ function outermost(items) {
   return items.filter(({name}) => !folders.some(folder => name !== folder && name.startsWith(folder)));
 }
 
+const mayChange = (folder, source) => source.site ? folder.may_edit : folder.may_write;
+const askToDelete = (items, folder, source) => source.site ? deleteFromSite(items.map(item => item.name), source) : deleteDialog(items, folder);
+
 function selectionButtons(session, items, folder, source) {
   const names = items.map(item => item.name);
   return [
     button("Download", () => downloadSelection(folder.path, names, source), "", "the selection"),
-    folder.may_write && [
-      button("Move", () => moveDialog(session, names, folder.path), "", "the selection"),
-      button("Delete", () => deleteDialog(items, folder), "red", "the selection"),
+    mayChange(folder, source) && [
+      button("Move", () => moveDialog(session, names, folder.path, source), "", "the selection"),
+      button("Delete", () => askToDelete(items, folder, source), "red", "the selection"),
     ],
   ];
 }
@@ -82,7 +86,7 @@ function row(item, view, {first: folder, source}, selection) {
   icon.append(draw("path", {d: ICONS[kind]}));
   const target = isFile ? {name, ...source} : {...view, path: name, search: null};
   const isLive = Number(folder.deployed_release) === Number(source.release ?? 0);
-  const mayBePublic = isLive && (folder.public || folder.published_at.length || folder.public_prefixes.length);
+  const mayBePublic = isLive && hasVisitors(folder);
   return [
     el("span", {class: "entry"}, selection.add(item, label), icon, link(label, "files", target)),
     isFile && bytes(item.size_bytes), isFile && date(item.modified_at),
@@ -90,9 +94,9 @@ function row(item, view, {first: folder, source}, selection) {
       isFile && mayBePublic && button("Copy URL", () => copyPublicUrl(name, source), "quiet", `of ${label}`),
       isFile && !source.site && button("Share", () => shareDialog(name), "quiet", label),
       button("Download", () => download(name, source), "quiet", label),
-      folder.may_write && [
-        button("Rename", () => renameDialog(name), "quiet", label),
-        button("Delete", () => deleteDialog([item], folder), "quiet red", label),
+      mayChange(folder, source) && [
+        button("Rename", () => renameDialog(name, source), "quiet", label),
+        button("Delete", () => askToDelete([item], folder, source), "quiet red", label),
       ]),
   ];
 }

@@ -1,78 +1,93 @@
-// A folder's page: its stored files, the files of the release that visitors see there, search and uploads.
+// A folder's page: its files, search, uploads and passwords. In a deployed site, the files are those of a release.
 
+import {get, post} from "../api.js";
 import {dws} from "../commands.js";
 import {openDialog} from "../dialog.js";
 import {loader} from "../lists.js";
-import {acceptDrops, chooseFiles} from "../picking.js";
-import {hrefOf, isValidPath} from "../routing.js";
+import {acceptDrops, chooseFiles, topNames} from "../picking.js";
+import {hrefOf, isFolder, isValidPath} from "../routing.js";
 import {actions, button, card, command, el, field, fill, heading, input, link, linkButton, message, note, notify} from "../ui.js";
 import {startUpload} from "../upload_panel.js";
+import {hasVisitors, openFoldersText} from "../wording.js";
 import {visibility} from "./buckets.js";
 import {fileList} from "./file_list.js";
+import {passwordsCard} from "./passwords.js";
+import {uploadToSite} from "./site_files.js";
 import {crumbsOf, loadListing, mayDeploy, maySeeSite, sourceOf, titleOf} from "./sources.js";
 
 export function folderPage({session, parameters: view, signal}) {
   const source = sourceOf(view), buttons = actions();
-  return [
-    heading(titleOf(view.path, source), {crumbs: crumbsOf(view.path, session, source), buttons}),
-    source.site ? releaseCard(session, view, source) : storedFolder(session, view, buttons, signal),
-  ];
-}
-
-function storedFolder(session, view, buttons, signal) {
   let folder = null;
-  const upload = picked => {
-    if (!folder?.may_write) return notify("Your key may not upload to this folder.", {tone: "bad"});
-    const warning = uploadWarning(folder, picked);
-    if (warning) notify(warning, {tone: "warn"});
-    return startUpload(folder, picked);
-  };
-  const content = loader(() => loadListing(view, {}), listing => {
-    if (!folder) fill(buttons, buttonsFor(listing.first, upload));
+  const upload = picked => uploadTo(folder, source, picked, signal).catch(error => signal.aborted || notify(error.message, {tone: "bad"}));
+  const content = loader(() => loadListing(view, source), async listing => {
+    const cards = source.site ? releaseCard(session, view, listing) : await currentFiles(session, view, listing);
+    if (!folder) fill(buttons, buttonsFor(listing.first, source, upload));
     folder = listing.first;
-    const {deployed_site: site, deployed_release: release} = folder, showsRelease = site && maySeeSite(session, site);
-    return [
-      showsRelease && releaseCard(session, view, {site, release}),
-      !(showsRelease && listing.isEmpty) && card("Contents", !showsRelease && searchForm(view),
-        hiddenBySite(folder), fileList(session, view, listing, noMatch(view) || emptyText(folder)), command(dws("ls", "-l", view.path))),
-    ];
+    const hasUseForPasswords = hasVisitors(folder) || folder.is_deployed || folder.password_for || folder.has_inner_passwords;
+    return [cards, hasUseForPasswords && passwordsCard(folder.path, {isSite: folder.has_releases})];
   });
   acceptDrops(signal, upload);
   addEventListener("dws-uploaded", content.reload, {signal});
-  return content;
+  return [heading(titleOf(view.path, source), {crumbs: crumbsOf(view.path, session, source), buttons}), content];
 }
 
-function uploadWarning(folder, picked) {
-  if (folder.deployed_site) return "Uploads here do not change the site. To change it, open a deployed file, or deploy a new release.";
-  return picked.some(({file}) => file.name === "netlify.toml") && "Only a deploy applies netlify.toml. Uploaded here, it protects and redirects nothing.";
+const liveSource = folder => ({site: folder.deployed_site, release: folder.deployed_release});
+const mayUpload = folder => folder.is_deployed ? folder.may_edit : folder.may_write;
+
+async function uploadTo(folder, source, picked, signal) {
+  if (!folder || !mayUpload(folder)) throw new Error(source.site ? "Only the live release can be changed, with a key that may deploy." : "Your key may not upload to this folder.");
+  if (folder.is_deployed) return uploadToSite(folder.path, liveSource(folder), picked, signal);
+  if (picked.some(({file}) => file.name === "netlify.toml")) notify("Only a deploy applies netlify.toml. Uploaded here, it protects and redirects nothing.", {tone: "warn"});
+  const paths = folder.path === "/" ? [...new Set(topNames(picked).map(name => isFolder(name) ? `/${name}` : "/"))] : [folder.path];
+  const opened = folder.public ? (await post("open-folders", {paths})).folders : [];
+  return startUpload(folder, picked, opened.length > 0 && openFoldersText(opened));
 }
 
-const releaseCard = (session, view, source) => card("Deployed files", searchForm(view), loader(() => loadListing(view, source), listing => {
-  const {site, release} = source, isLive = listing.first.deployed_site === site && listing.first.deployed_release === release;
+// Return the cards of the files that visitors see, and of any stored files that a release hides.
+async function currentFiles(session, view, stored) {
+  const folder = stored.first, site = folder.deployed_site;
+  const listOf = listing => [fileList(session, view, listing, noMatch(view) || emptyText(folder)), command(dws("ls", "-l", view.path))];
+  if (!folder.is_deployed) return card("Contents", searchForm(view), listOf(stored));
+  if (!maySeeSite(session, site)) {
+    return card("Contents", searchForm(view),
+      message("warn", `Visitors do not see the files in this folder, because ${site} serves a deployed release. Your key may not change that site.`), listOf(stored));
+  }
+  // The folder of an inner site is listed among the stored files, although visitors see it.
+  const {sites} = folder.folders.length ? await get("sites") : {sites: []};
+  const inner = sites.filter(each => each.release && each.site !== folder.path && each.site.startsWith(folder.path)).map(each => each.site);
+  const first = {...folder, folders: folder.folders.filter(each => !inner.includes(each))};
   return [
-    note(`These files belong to release ${release} of `, link(site, "sites", {site}), isLive ? ", which is live." : ", which is not live.",
-      !mayDeploy(session, site) && " Your downloads leave out _headers files, which may contain passwords."),
-    fileList(session, view, listing, noMatch(view) || "The release has no files in this folder."),
+    loader(() => loadListing(view, liveSource(folder)), listing => releaseCard(session, view, listing)),
+    inner.length > 0 && card("Other sites in this folder", null, actions(inner.map(path => link(path, "files", {path})))),
+    (first.folders.length || first.files.length || first.cursor) && card("Stored files that visitors do not see", null,
+      note("They were stored without a deploy, and the live release hides them. To publish one, download it and upload it here."), listOf({...stored, first})),
   ];
-}));
+}
+
+function releaseCard(session, view, listing) {
+  const {site, release} = listing.source, folder = listing.first, isLive = folder.deployed_site === site && folder.deployed_release === release;
+  return card("Deployed files", searchForm(view),
+    note(`These files belong to release ${release} of `, link(site, "sites", {site}), isLive ? ", which is live. " : ", which is not live. ",
+      folder.may_edit && "Each change makes a new release.",
+      !isLive && folder.is_deployed && link("Show the live files.", "files", {path: folder.path, ...liveSource(folder)}),
+      !mayDeploy(session, site) && " Your key may not deploy, so you cannot change them. Your downloads leave out _headers files, which may contain passwords."),
+    fileList(session, view, listing, noMatch(view) || "The release has no files in this folder."));
+}
 
 const emptyText = folder => folder.has_releases ? ["No release is live here yet. The previews are on ", link("the site's page", "sites", {site: folder.path}), "."]
-  : `This folder is empty.${folder.may_write ? " Drop files or folders here to upload them." : ""}`;
+  : `This folder is empty.${mayUpload(folder) ? " Drop files or folders here to upload them." : ""}`;
 
 const noMatch = ({search}) => search && `No name in this folder or its subfolders contains “${search}”.`;
 
-const buttonsFor = (folder, upload) => [
-  visibility(folder),
-  linkButton("History", "history", {path: folder.path}),
-  folder.may_write && [
-    button("New folder", () => newFolderDialog(folder.path)),
+const buttonsFor = (folder, source, upload) => [
+  (!source.site || folder.may_edit) && visibility(folder),
+  !source.site && linkButton("History", "history", {path: folder.path}),
+  mayUpload(folder) && [
+    button("New folder", () => newFolderDialog(folder.path, source)),
     button("Upload folder", () => chooseFiles({isFolder: true}, upload)),
     button("Upload files", () => chooseFiles({isFolder: false}, upload), "primary"),
   ],
 ];
-
-const hiddenBySite = ({deployed_site: site}) => site && message("warn",
-  "Visitors do not see the files in this folder, because ", link(site, "sites", {site}), " serves a deployed release.");
 
 function searchForm(view) {
   const box = input("search", {type: "search", value: view.search, placeholder: "Part of a name", "aria-label": "Search this folder and its subfolders"});
@@ -83,14 +98,14 @@ function searchForm(view) {
   return el("form", {class: "inline search", role: "search", onsubmit}, box, el("button", {type: "submit"}, "Search"));
 }
 
-function newFolderDialog(path) {
+function newFolderDialog(path, source) {
   const name = input("name", {required: true});
   openDialog("New folder", {
     body: [field("Name", name), note("A folder exists for as long as it has files, so upload some next.")], submit: "Open",
     run: () => {
       const inner = name.value.trim().replace(/^\/|\/$/g, "");
       if (!isValidPath(inner)) throw new Error("A folder's name cannot be empty, “.” or “..”.");
-      location.hash = hrefOf("files", {path: `${path}${inner}/`});
+      location.hash = hrefOf("files", {path: `${path}${inner}/`, ...source});
     },
   });
 }

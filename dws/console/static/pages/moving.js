@@ -1,4 +1,4 @@
-// The dialogs that rename and move files and folders.
+// The dialogs that rename and move files and folders. A `source` is the live release that has them, or {} for stored files.
 
 import {post} from "../api.js";
 import {dws} from "../commands.js";
@@ -7,6 +7,7 @@ import {loader, pagedTable} from "../lists.js";
 import {baseName, currentRoute, hrefOf, isFolder, isValidPath, parentOf, refresh} from "../routing.js";
 import {button, checkbox, el, field, fill, input, note, notify} from "../ui.js";
 import {subjectOf, workThrough} from "./file_actions.js";
+import {moveInSite} from "./site_files.js";
 import {loadListing} from "./sources.js";
 
 // The API refuses a risky move, and names the option that would allow it.
@@ -18,15 +19,15 @@ const OPTIONS = {
 
 const slashOf = name => isFolder(name) ? "/" : "";
 
-export function renameDialog(name) {
+export function renameDialog(name, source = {}) {
   const box = input("name", {required: true, value: baseName(name)});
   const typed = () => box.value.trim().replace(/\/$/, "");
-  openMoveDialog("Rename", [name], box, field("New name", box), () => parentOf(name) + typed() + slashOf(name));
+  openMoveDialog("Rename", [name], source, box, field("New name", box), () => parentOf(name) + typed() + slashOf(name));
   const dot = box.value.lastIndexOf(".");
   box.setSelectionRange(0, dot > 0 && !isFolder(name) ? dot : box.value.length);
 }
 
-export function moveDialog(session, names, path) {
+export function moveDialog(session, names, path, source = {}) {
   const box = input("folder", {required: true, value: path}), picker = el("div", {class: "picker"});
   // Without a leading slash, the text names a folder within the current one.
   const folder = () => `${box.value.trim().startsWith("/") ? "" : path}${box.value.trim()}/`.replace(/\/+/g, "/");
@@ -38,8 +39,8 @@ export function moveDialog(session, names, path) {
   }, "quiet text");
   const browse = shown => {
     const rowsOf = page => page.folders.filter(each => !names.includes(each)).map(each => [choice(`${baseName(each)}/`, each)]);
-    const hasParent = shown !== "/" && session.folders.some(granted => parentOf(shown).startsWith(granted));
-    const list = loader(() => loadListing({path: shown}, {}), ({first, load, sort}) => {
+    const hasParent = shown !== "/" && (source.site ? [source.site] : session.folders).some(granted => parentOf(shown).startsWith(granted));
+    const list = loader(() => loadListing({path: shown}, source), ({first, load, sort}) => {
       // In a sorted listing, no folder follows a file.
       const trimmed = page => sort && page.files.length ? {...page, cursor: null} : page;
       return pagedTable([`Folders in ${shown}`], trimmed(first), cursor => load(cursor).then(trimmed), rowsOf, `${shown} has no other folders.`, `picker ${shown}`);
@@ -48,10 +49,17 @@ export function moveDialog(session, names, path) {
   };
   browse(path);
   const body = [field("To the folder", box, "Choose a folder below, or type the name of a new one."), picker];
-  openMoveDialog("Move", names, box, body, name => folder() + baseName(name) + slashOf(name));
+  openMoveDialog("Move", names, source, box, body, name => folder() + baseName(name) + slashOf(name));
 }
 
-function openMoveDialog(verb, names, box, body, targetOf) {
+function openMoveDialog(verb, names, source, box, body, targetOf) {
+  const checkedTargets = () => {
+    const targets = new Map(names.map(name => [name, targetOf(name)]).filter(([name, target]) => name !== target)), first = targetOf(names[0]);
+    if (!targets.size) throw new Error(`That would change nothing. Choose another ${box.name}.`);
+    if (!isValidPath(isFolder(names[0]) ? first.slice(1, -1) : first.slice(1))) throw new Error("A name cannot be empty, “.” or “..”.");
+    return targets;
+  };
+  if (source.site) return moveInSite(verb, names, source, body, checkedTargets);
   const consents = el("div", {class: "stack", hidden: true}), progress = note(), done = new Set();
   const options = () => [...consents.querySelectorAll(":checked")].map(each => each.name);
   // A consent holds only for the target for which it was asked.
@@ -60,12 +68,10 @@ function openMoveDialog(verb, names, box, body, targetOf) {
   openDialog(`${verb} ${subjectOf(names)}`, {
     body: [body, progress, consents], line, submit: verb,
     run: async signal => {
-      const targets = new Map(names.map(name => [name, targetOf(name)]).filter(([name, target]) => name !== target));
-      const allowed = Object.fromEntries(options().map(each => [each, true])), target = targetOf(names[0]);
-      if (!targets.size) throw new Error(`That would change nothing. Choose another ${box.name}.`);
-      if (!isValidPath(isFolder(names[0]) ? target.slice(1, -1) : target.slice(1))) throw new Error("A name cannot be empty, “.” or “..”.");
+      const targets = checkedTargets(), target = targetOf(names[0]);
+      const allowed = {allow_unseen: false, ...Object.fromEntries(options().map(each => [each, true]))};
       try {
-        await workThrough([...targets.keys()], {done, progress, signal}, source => post("moves", {source, target: targets.get(source), ...allowed}));
+        await workThrough([...targets.keys()], {done, progress, signal}, name => post("moves", {source: name, target: targets.get(name), ...allowed}));
       } catch (error) {
         if (error.option && !consents.querySelector(`[name=${error.option}]`)) {
           consents.append(checkbox(OPTIONS[error.option], input(error.option, {type: "checkbox"})));

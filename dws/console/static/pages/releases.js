@@ -2,15 +2,17 @@
 
 import {get, patch, remove} from "../api.js";
 import {dws, siteCommand} from "../commands.js";
+import {consent, needsConsent} from "../consent.js";
 import {bytes} from "../dashboard/format.js";
 import {openDialog} from "../dialog.js";
 import {BUTTONS, DATE, NUMBER, changeList, loader, table} from "../lists.js";
 import {hrefOf, refresh} from "../routing.js";
-import {actions, button, card, command, el, note, notify, pill, siteLink, sub, text} from "../ui.js";
+import {actions, button, card, checkbox, command, el, input, message, note, notify, pill, siteLink, sub, text} from "../ui.js";
 import {date, files} from "../wording.js";
 
 const COLUMNS = ["Release", "State", "Author", ["Deployed", DATE], ["Size", NUMBER], BUTTONS];
 const STATES = {shown: ["live", "good"], earlier: ["earlier"], preview: ["preview", "warn"]};
+const OLD_PASSWORDS = "--old-passwords";
 const TONES = {added: "good", changed: "warn", removed: "bad"};
 
 export const releasesCard = site => card("Releases", null,
@@ -34,30 +36,65 @@ function row(site, release) {
       ],
       site.may_deploy && [
         state === "earlier" && button("Roll back", () => rollBack(site.site, release), "quiet", `to ${subject}`),
-        state === "preview" && button("Publish", () => activate(site.site, release), "quiet", subject),
+        state === "preview" && button("Publish", () => publish(site.site, release), "quiet", subject),
         state === "preview" && button("Remove", () => removeDialog(site.site, release), "quiet red", subject),
       ]),
   ];
 }
 
 const previewLink = ({preview_url: url, preview_path: path}) => url ? siteLink("Open preview", url, "sub") : sub(path);
-const activateCommand = (site, release) =>
-  siteCommand(site, release.state === "preview" ? "release" : "rollback", site, release.release);
+const activateCommand = (site, release, options = {}) =>
+  siteCommand(site, release.state === "preview" ? "release" : "rollback", site, release.release, options.old_passwords && OLD_PASSWORDS);
 
-// This needs no confirmation, because it deletes nothing.
-async function activate(site, release) {
-  const {previous, warnings} = await patch("site", {site, release: release.release});
+async function activate(site, release, options) {
+  const {release: live, previous, warnings} = await patch("site", {site, release: release.release, ...options});
   refresh();
-  const reverse = previous ? ` To undo this, roll back to release ${previous}.` : "";
-  notify(`Release ${release.release} is live.${reverse}`, {line: activateCommand(site, release), more: warnings});
+  // A rollback keeps the live passwords by making a copy of the earlier release.
+  const isCopy = live !== release.release, copied = isCopy ? `, with the files of release ${release.release} and the current passwords` : "";
+  const reverse = previous && previous !== live ? ` To undo this, roll back to release ${previous}.` : "";
+  notify(`Release ${live} is live${copied}.${reverse}`, {
+    // The button takes the place of the notice that names the command.
+    line: activateCommand(site, release, options), more: warnings.filter(each => !each.includes(OLD_PASSWORDS)),
+    offer: isCopy && button("Use the old passwords", () => oldPasswordsDialog(site, release)),
+  });
 }
 
+const publish = (site, release) => activate(site, release, {allow_losses: false}).catch(error => {
+  if (!needsConsent(error)) throw error;
+  const asking = consent();
+  asking.ask(error.message);
+  openDialog(`Publish release ${release.release}?`, {
+    body: asking.box, line: () => activateCommand(site, release), submit: "Publish", isDestructive: true,
+    run: () => asking.run(answer => activate(site, release, answer)),
+  });
+});
+
 function rollBack(site, release) {
-  if (release.by) return activate(site, release);
+  // This needs no confirmation, because it deletes nothing and keeps the passwords.
+  if (release.by) {
+    return activate(site, release).catch(error => notify(error.message, {
+      tone: "bad", offer: error.message.includes(OLD_PASSWORDS) && button("Use the old passwords", () => oldPasswordsDialog(site, release)),
+    }));
+  }
   // The first release of a site that was uploaded as files has no fixed content.
+  const keeps = input("keep_passwords", {type: "checkbox", checked: true}), options = () => ({old_passwords: !keeps.checked});
   return openDialog(`Roll back to release ${release.release}?`, {
-    body: el("p", {class: "text"}, `This publishes all files in ${site}, including any that were uploaded after the first deploy.`),
-    line: () => activateCommand(site, release), submit: "Roll back", isDestructive: true, run: () => activate(site, release),
+    body: [
+      el("p", {class: "text"}, `This publishes all files in ${site}, including any that were uploaded after the first deploy.`),
+      checkbox("Keep the passwords of the live release", keeps, "Otherwise, pages that only its _headers files protect lose their password."),
+    ],
+    line: () => activateCommand(site, release, options()), submit: "Roll back", isDestructive: true, run: () => activate(site, release, options()),
+  });
+}
+
+function oldPasswordsDialog(site, release) {
+  const options = {old_passwords: true};
+  openDialog(`Use the passwords of release ${release.release}?`, {
+    body: [
+      message("warn", `Pages that had no password in release ${release.release} lose the one that they have now, and earlier passwords work again.`),
+      note("This concerns only passwords in the site's files. Those in the list of passwords stay."),
+    ],
+    line: () => activateCommand(site, release, options), submit: "Roll back", isDestructive: true, run: () => activate(site, release, options),
   });
 }
 

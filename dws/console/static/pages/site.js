@@ -8,6 +8,7 @@ import {files} from "../wording.js";
 import {deployZone} from "./deploy.js";
 import {domainsCard} from "./domains.js";
 import {download} from "./file_actions.js";
+import {passwordsCard} from "./passwords.js";
 import {releasesCard} from "./releases.js";
 import {deleteSiteButton} from "./removal.js";
 import {trafficCard} from "./traffic.js";
@@ -22,6 +23,7 @@ export function sitePage({session, parameters, signal}) {
       filesCard(site),
       releasesCard(site),
       site.may_deploy && card("Deploy", null, deployZone(session, site.site, signal)),
+      passwordsCard(site.site, {isSite: true}),
       domainsCard(session, site),
       trafficCard(site.site),
     ];
@@ -35,6 +37,6 @@ function filesCard({site, releases, may_deploy: mayDeploy}) {
   if (!live) return null;
   const source = {site, release: live.release};
   return card("Files", actions(linkButton("Browse files", "files", {path: site, ...source}), button("Download site", () => download(site, source))),
-    note(`Release ${live.release} is live, with ${files(live.files)} (${bytes(live.size_bytes)}). `, mayDeploy && "Open a file to edit or replace it."),
+    note(`Release ${live.release} is live, with ${files(live.files)} (${bytes(live.size_bytes)}). `, mayDeploy && "Browse them to upload, edit, rename or delete files."),
     !mayDeploy && note("Your key may not deploy, so its downloads leave out the _headers files, which hold the site's passwords."));
 }

@@ -1,13 +1,15 @@
 // Edits or replaces one file of the active release, which makes a new release.
 
 import {get, open, upload, urlOf} from "../api.js";
+import {consent} from "../consent.js";
 import {bytes} from "../dashboard/format.js";
 import {openDialog} from "../dialog.js";
 import {editableText} from "../editable_text.js";
 import {chooseFiles} from "../picking.js";
 import {baseName, hrefOf, navigate} from "../routing.js";
-import {actions, button, el, field, fill, input, message, notify} from "../ui.js";
+import {actions, button, el, field, fill, input, message} from "../ui.js";
 import {temporaryUrl} from "./file_actions.js";
+import {NEW_RELEASE, pathIn, showEdit} from "./site_files.js";
 
 const EDIT_MAX_BYTES = 1024 * 1024;
 const BINARY_TYPE = /^(image\/(?!svg)|audio\/|video\/|font\/|application\/(pdf|zip|gzip|wasm))/;
@@ -19,31 +21,29 @@ export const editButtons = (session, file, source) => [
   button("Replace", () => chooseFiles({isSingle: true}, ([picked]) => replaceDialog(file, source, picked.file))),
 ];
 
-const pathIn = (site, name) => name.slice(site.length - 1);
 const extensionOf = name => name.toLowerCase().match(/\.[^./]*$/)?.[0];
 const messageInput = value => input("message", {maxlength: "1000", spellcheck: "true", value: value.slice(0, 1000)});
-const messageField = control => field("Message", control, "This makes a new release, which visitors see at once. You can roll back afterwards.");
+const messageField = control => field("Message", control, NEW_RELEASE);
 const readText = async (name, source) => editableText(await (await open(await temporaryUrl(name, source))).arrayBuffer());
 
-async function publish(name, {site, release}, content, text, options) {
-  const url = urlOf("site-file", {site, path: pathIn(site, name), based_on: release, message: text});
-  const made = JSON.parse(await upload("PUT", url, content, {onProgress: () => {}, ...options}));
-  navigate(hrefOf("files", {name, site, release: made.release}));
-  notify(made.is_new ? `Release ${made.release} of ${site} is live. To undo this, roll back to release ${release}.`
-    : "The file is unchanged, so no release was made.", {more: made.warnings});
+async function publish(name, {site, release}, content, text, {asking, ...options}) {
+  const query = {site, path: pathIn(site, name), based_on: release, message: text};
+  const made = await asking.run(answer => upload("PUT", urlOf("site-file", {...query, ...answer}), content, {onProgress: () => {}, ...options}));
+  showEdit(JSON.parse(made), {site, release});
 }
 
 function replaceDialog({name, size_bytes: sizeBytes}, source, local) {
   const text = messageInput(`Replace ${pathIn(source.site, name)}`), progress = el("progress", {hidden: true, "aria-label": "Upload"});
   const onProgress = sentBytes => Object.assign(progress, {hidden: false, value: sentBytes / (local.size || 1)});
+  const asking = consent();
   openDialog(`Replace ${baseName(name)}`, {
     body: [
       el("p", {class: "text"}, `${baseName(name)} (${bytes(sizeBytes)}) gets the content of your file ${local.name} (${bytes(local.size)}), and keeps its name.`),
       extensionOf(local.name) !== extensionOf(name) && message("warn", "The two names have different extensions. Is this the right file?"),
-      messageField(text), progress,
+      messageField(text), asking.box, progress,
     ],
     submit: "Replace and publish",
-    run: signal => publish(name, source, local, text.value, {onProgress, signal}).finally(() => progress.hidden = true),
+    run: signal => publish(name, source, local, text.value, {asking, onProgress, signal}).finally(() => progress.hidden = true),
   });
 }
 
@@ -52,7 +52,8 @@ async function editDialog({name, size_bytes: sizeBytes}, source) {
   let base = source, original = await readText(name, source);
   if (!original) throw new Error(`This file is not text in UTF-8, so editing it here could damage it. ${EDIT_LOCALLY}`);
   const editor = el("textarea", {name: "content", class: "editor", spellcheck: "false", autocapitalize: "off", "aria-label": "Content"}, original.text);
-  const text = messageInput(`Edit ${pathIn(source.site, name)}`), draft = keepDraft(name, source.release, editor);
+  const text = messageInput(`Edit ${pathIn(source.site, name)}`), draft = keepDraft(name, source.release, editor), asking = consent();
+  editor.addEventListener("input", asking.clear);
 
   // After someone else's deploy, the user may save again only if that deploy has left this file as it was.
   const explainConflict = async error => {
@@ -68,9 +69,9 @@ async function editDialog({name, size_bytes: sizeBytes}, source) {
     throw new Error(`${refusal}. It has not changed this file, so you can save again to add your change to it.`);
   };
   openDialog(`Edit ${baseName(name)}`, {
-    body: [draft.offer, editor, messageField(text)],
+    body: [draft.offer, editor, messageField(text), asking.box],
     submit: "Save and publish",
-    run: signal => publish(name, base, new Blob([original.encode(editor.value)]), text.value, {signal})
+    run: signal => publish(name, base, new Blob([original.encode(editor.value)]), text.value, {asking, signal})
       .then(draft.discard, error => error.status === 409 ? explainConflict(error) : Promise.reject(error)),
   });
 }

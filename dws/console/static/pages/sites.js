@@ -17,7 +17,7 @@ const domains = site => [
 ];
 
 const row = each => [
-  link(each.site, "sites", {site: each.site}), domains(each), String(each.release ?? "–"),
+  [link(each.site, "sites", {site: each.site}), sub(each.password_for && "needs a password")], domains(each), String(each.release ?? "–"),
   bytes(each.size_bytes), count(each.requests), bytes(each.sent_bytes),
 ];
 

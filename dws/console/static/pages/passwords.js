@@ -1,0 +1,66 @@
+// The passwords that visitors need for a site or a folder.
+
+import {get, post, remove} from "../api.js";
+import {dws} from "../commands.js";
+import {openDialog} from "../dialog.js";
+import {BUTTONS, DATE, loader, table} from "../lists.js";
+import {refresh} from "../routing.js";
+import {actions, button, card, checkbox, command, el, field, fill, input, message, note, notify, text} from "../ui.js";
+import {date, hasVisitors} from "../wording.js";
+
+const COLUMNS = ["Protects", "User", ["Set", DATE], BUTTONS];
+
+const scopeOf = ({path, previews}) => previews ? `the previews of ${path}` : path;
+
+export function passwordsCard(path, {isSite}) {
+  const controls = actions();
+  const list = loader(() => get("passwords", {path}), ({passwords, folder, may_change: mayChange}) => {
+    fill(controls, mayChange && button("Set password", () => setDialog(folder, passwords, isSite)));
+    const row = each => [
+      text(each.previews ? `${each.path} (only previews)` : each.path), text(each.user ?? "not shown to your key"), each.set_at && date(each.set_at),
+      each.user && actions(button("Remove", () => removeDialog(each, passwords), "quiet red", `the password of ${each.user} for ${scopeOf(each)}`)),
+    ];
+    return passwords.length ? table(COLUMNS, passwords.map(row)) : note("No password is set here. Passwords in _headers files are not listed.");
+  });
+  return card("Passwords", controls, list, command(dws("password", "ls")));
+}
+
+function setDialog(folder, passwords, isSite) {
+  const {path} = folder, user = input("user", {required: true}), previews = input("previews", {type: "checkbox"});
+  const password = input("password", {type: "password", required: true, autocomplete: "new-password"});
+  const isShown = input("show", {type: "checkbox", onchange: () => password.type = isShown.checked ? "text" : "password"});
+  const wanted = () => ({path, user: user.value.trim(), previews: previews.checked});
+  const line = () => dws("password", "set", path, wanted().user || "USER", previews.checked && "--previews");
+  openDialog(`Set a password for ${path}`, {
+    body: [
+      el("p", {}, "Visitors will need it for everything in this folder. Deploys and rollbacks keep it. It takes the place of passwords in _headers files and of those for outer folders."),
+      !hasVisitors(folder) && message("warn", "This folder is private, and a password does not open it. Visitors can use the password once the folder has a domain or is public."),
+      field("User", user, passwords.some(each => each.path === path) && "Enter an existing user to change that user's password."),
+      field("Password", password, "It cannot be shown again later."), checkbox("Show the password", isShown),
+      isSite && checkbox("Only for previews", previews, "The live site stays as it is."),
+    ],
+    line, submit: "Set password",
+    run: async () => {
+      const added = await post("passwords", {...wanted(), password: password.value});
+      refresh();
+      notify(`Set the password of ${added.user} for ${scopeOf(added)}.`, {line: line()});
+    },
+  });
+}
+
+function removeDialog(removed, passwords) {
+  const {path, user, previews} = removed, line = () => dws("password", "rm", path, user, previews && "--previews");
+  const isLast = !passwords.some(each => each !== removed && path.startsWith(each.path) && (previews || !each.previews));
+  openDialog(`Remove the password of ${user}?`, {
+    body: [
+      el("p", {class: "text"}, `This password will no longer open ${scopeOf(removed)}.`),
+      isLast && message("warn", "It is the last one. Whatever is public or has a domain there will be open to anyone, unless a _headers file protects it."),
+    ],
+    line, submit: "Remove", isDestructive: true,
+    run: async () => {
+      await remove("passwords", {path, user, previews});
+      refresh();
+      notify(`Removed the password of ${user} for ${scopeOf(removed)}.`, {line: line()});
+    },
+  });
+}

@@ -1,0 +1,24 @@
+// Sends the files of a deploy or an edit in one request.
+
+import {upload} from "./api.js";
+import {el} from "./ui.js";
+
+export const progressBar = () => el("progress", {value: "0", hidden: true, "aria-label": "Upload"});
+
+// Return a request body with the picked files. `fields` are added to its line of JSON.
+export function filesBody(picked, fields = {}) {
+  const list = JSON.stringify({files: picked.map(({path, file}) => ({path: `/${path}`, size: file.size})), ...fields});
+  // The browser reads the Blob's parts from the disk as it sends them.
+  return new Blob([list, "\n", ...picked.map(({file}) => file)]);
+}
+
+export async function sendFiles(url, body, progress, signal) {
+  // Without a value, the bar shows that the console is still working.
+  const onProgress = sentBytes => sentBytes < body.size ? progress.value = sentBytes / body.size : progress.removeAttribute("value");
+  progress.hidden = false;
+  try {
+    return JSON.parse(await upload("POST", url, body, {onProgress, signal}));
+  } finally {
+    progress.hidden = true;
+  }
+}
