@@ -20,6 +20,7 @@ from dws.tenancy.records import (
     Lineage,
     LockSettings,
     Setting,
+    SitePassword,
     extra_of,
     page_of,
 )
@@ -119,3 +120,12 @@ def test_pages_of_a_removed_bucket_do_not_reappear_in_its_successor(is_late: boo
     catalog = desk.balancer.catalog
     assert not catalog.visible(NEW.name)
     assert [(it.is_listed, it.lock) for it in catalog.history.past[NEW.name].values()] == [(False, None)] * 2
+
+
+def test_cluster_is_closed_until_a_missing_password_arrives():
+    password = stored(SitePassword("/vault/", "ann"), 1)
+    assert not rebuilt(password, remembers=password).get(Status()).closed
+    desk = rebuilt(NEW, remembers=password)
+    assert desk.get(Status()).closed
+    arrive(desk, "late", password)
+    assert not desk.get(Status()).closed and desk.balancer.closure.stamp() == stamp_of([password.version])

@@ -7,9 +7,9 @@ import pytest
 from msgspec.structs import replace
 
 from dws.errors import Full, OverBound, TooFewServers, TryAgain
-from dws.protocol.limits import KIB, LEVEL, MIB
-from dws.protocol.messages import Drain, Error, PutPage, Record, Status
-from dws.tenancy.records import AccessKey, Bucket, Domain, HostCertificate, Setting, page_of
+from dws.protocol.limits import KIB, LEVEL, MIB, PASSWORDS_LEVEL
+from dws.protocol.messages import Drain, Error, FrontEndStatus, Locate, PutPage, Record, Status
+from dws.tenancy.records import AccessKey, Bucket, Domain, HostCertificate, Setting, SitePassword, page_of
 from dws.tenancy.removals import may_predate_forgotten
 from tests.balancer.desk import HASTY, Desk, page, record
 from tests.tenancy.test_config import stored
@@ -186,3 +186,27 @@ def test_backup_without_the_oldest_removal_may_hold_forgotten_keys(monkeypatch: 
     monkeypatch.setattr("dws.tenancy.removals.REMOVALS_KEPT", 2)
     assert may_predate_forgotten([stored(KEY)], current)
     assert not may_predate_forgotten([stored(KEY), current[0]], current)
+
+
+@pytest.mark.parametrize("old_node", ["web server", "gateway"])
+def test_old_node_prevents_new_passwords_but_no_removal(cluster, old_node):
+    assert not cluster.change(SitePassword("/shop/", "ann"))
+    if old_node == "gateway":
+        gateway = FrontEndStatus("old", "gateway", "", "", [], "0.5.0", "alive", 0.0, "", [])
+        cluster.balancer.front_ends = lambda now: [gateway]
+    else:
+        cluster.hello(cluster.join("old"), level=PASSWORDS_LEVEL - 1)
+    assert cluster.change(SitePassword("/shop/", "bob")) == "refused"
+    assert not cluster.change(SitePassword("/shop/", "ann", removed_at=1.0))
+
+
+def test_prefix_with_a_password_is_private_only_for_old_gateways(cluster):
+    assert not cluster.change(SitePassword("/shop/", "ann")) and not cluster.change(Bucket("b", public=False))
+    reply = cluster.get(Locate(["/a"]))
+    assert (reply.private, reply.private_setting, reply.private_only) == (["/shop/", "/b/"], ["/shop/"], [])
+
+
+def test_each_bucket_has_its_own_limit_of_passwords(cluster, monkeypatch):
+    monkeypatch.setattr("dws.balancer.requests.config_gate.FOLDER_PASSWORDS_MAX", 1)
+    codes = [cluster.change(SitePassword(prefix, "ann")) for prefix in ("/a/", "/a/b/", "/b/", "/a/")]
+    assert codes == ["", OverBound.code, "", ""]

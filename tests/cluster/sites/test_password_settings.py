@@ -1,0 +1,113 @@
+"""`dws password` protects a prefix on every way in, and through every change of its files."""
+
+import json
+from base64 import b64encode
+from urllib.parse import urlsplit
+
+import pytest
+
+import dws
+from tests.console.api_client import fetch
+from tests.launcher.launch import launch
+from tests.waiting import until
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def host(tmp_path_factory):
+    with launch(tmp_path_factory.mktemp("passwords")) as cluster:
+        yield cluster
+
+
+def status(url, credentials="", **headers):
+    login = {"Authorization": f"Basic {b64encode(credentials.encode()).decode()}"} if credentials else {}
+    return fetch(url, headers=headers | login).status
+
+
+def test_password_covers_every_address_until_it_is_removed(host, tmp_path):
+    bucket = host.bucket(public=True, is_site=True)
+    site, domain = dws.Site(host.admin, f"/{bucket}"), f"{bucket}.test"
+    host.admin.add_domain(domain, to=f"/{bucket}")
+    host.admin.put({f"/{bucket}/a.txt": b"stored"})
+    (tmp_path / "a.txt").write_text("deployed")
+
+    def statuses(credentials=""):
+        at_domain = status(f"{host.gateway}/a.txt", credentials, Host=domain)
+        return {at_domain, status(f"{host.gateway}/{bucket}/a.txt", credentials)}
+
+    def deploy_other_password():
+        (tmp_path / "_headers").write_text("/*\n  Basic-Auth: eve:file\n")
+        site.deploy(tmp_path)
+
+    assert statuses() == {status(f"{host.s3}/{bucket}/a.txt")} == {200}
+    result = host.command("password", "set", bucket, "ann", input="gru\u0308n: 1\r\n".encode("utf-16"))
+    assert f"{domain}/" in result.stderr
+    for change in (list, lambda: site.deploy(tmp_path), deploy_other_password, site.rollback):
+        change()
+        assert statuses() == statuses("eve:file") == statuses("bob:grün: 1") == {401}
+        assert statuses("ann:grün: 1") == {200} and status(f"{host.s3}/{bucket}/a.txt") == 403
+
+    host.admin.set_password(bucket, "ann", "changed")
+    assert (statuses("ann:grün: 1"), statuses("ann:changed")) == ({401}, {200})
+    listed = json.loads(host.command("password", "ls", "--json").stdout)
+    assert [it["user"] for it in listed if it["prefix"] == f"/{bucket}/"] == ["ann"]
+    assert "--yes" in host.command("password", "rm", bucket, "ann", check=False).stderr
+    assert statuses() == {401}
+    (tmp_path / "_headers").unlink()
+    site.deploy(tmp_path)
+    host.command("password", "rm", bucket, "--yes")
+    assert statuses() == {200}
+    actions = [it.action for it in host.admin.audit_log() if "password" in it.action and bucket in it.target]
+    assert actions == ["password set", "password set", "password rm"]
+
+
+def test_password_for_previews_neither_closes_nor_opens_the_live_site(host, tmp_path):
+    bucket = host.bucket(public=True)
+    host.admin.add_domain("*.preview.test", previews=True)
+    site = dws.Site(host.admin, f"/{bucket}")
+    (tmp_path / "index.html").write_text("live")
+    site.deploy(tmp_path)
+    (tmp_path / "index.html").write_text("draft")
+    preview = site.deploy(tmp_path, preview="draft").release
+    link = urlsplit(preview.preview_url)
+
+    def statuses():
+        return [
+            status(f"{host.gateway}/?{link.query}", it, Host=link.netloc) for it in ("", "rev:1", "ann:2")
+        ]
+
+    host.admin.set_password(bucket, "rev", "1", previews=True)
+    assert statuses() == [401, 200, 401] and status(f"{host.gateway}/{bucket}/") == 200
+    host.admin.set_password(bucket, "ann", "2")
+    site.release(preview.number)
+    assert statuses() == [401, 401, 200]
+
+
+def test_password_covers_a_python_app(host):
+    bucket = host.bucket(public=True)
+    host.add("app", "wsgiref.simple_server:demo_app", "--at", f"/{bucket}/api", role="app").start()
+    api = f"{host.gateway}/{bucket}/api"
+    until(lambda: status(f"{api}/admin") == 200, "the app to answer")
+    host.admin.set_password(f"/{bucket}/api/admin", "ann", "1")
+    assert [status(api + path) for path in ("/", "/admin", "//admin/", "/%61dmin/a")] == [200, 401, 401, 401]
+    assert status(f"{api}/admin", "ann:1") == 200
+    host.stop("app")
+
+
+def test_move_and_restore_do_not_separate_a_file_from_its_password(host, tmp_path):
+    bucket = host.bucket(public=True)
+    name = f"/{bucket}/team/pay/a.txt"
+    host.admin.set_password(f"/{bucket}/team", "ann", "1")
+    host.admin.put({name: b"pay"})
+    assert "lose the password" in host.command("mv", f"/{bucket}/team", f"/{bucket}/all", check=False).stderr
+    host.command("backup", tmp_path / "backup")
+    with launch(tmp_path / "new") as new:
+        new.command("restore", tmp_path / "backup", f"/{bucket}/team/pay")
+        assert [status(new.gateway + name, it) for it in ("", "ann:1")] == [401, 200]
+    host.admin.remove([name])
+    host.admin.remove_password(f"/{bucket}/team")
+    assert (
+        "dws password set" in host.command("restore", tmp_path / "backup", f"/{bucket}", check=False).stderr
+    )
+    assert status(host.gateway + name) == 404

@@ -1,0 +1,119 @@
+"""Which password setting applies, which values it accepts, and how a gateway verifies it."""
+
+import asyncio
+from base64 import b64encode
+
+import pytest
+from msgspec.structs import replace
+
+from dws.access.password_settings import setting_for
+from dws.backup.restore_passwords import LostPasswords
+from dws.errors import BadName, BadRequest
+from dws.gateway.auth.password_checks import WAITING_MAX, PasswordChecks
+from dws.httpd.headers import HttpError
+from dws.primitives.cache import Cache
+from dws.protocol.limits import MIB
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.passwords import checked_password, checked_prefix, checked_user, hash_password, matches
+from dws.tenancy.records import SitePassword
+from tests.tenancy.test_config import stored
+
+
+def config_of(*passwords):
+    return ClusterConfig(map(stored, passwords))
+
+
+CONFIG = config_of(
+    SitePassword("/", "agency", previews=True),
+    SitePassword("/shop/", "ann"),
+    SitePassword("/shop/", "reviewer", previews=True),
+    SitePassword("/shop/team/", "bob"),
+    SitePassword("/blog/plan/", "cy"),
+    SitePassword("/blog/", "gone", removed_at=1.0),
+)
+
+
+@pytest.mark.parametrize(
+    ("name", "live", "in_preview"),
+    [
+        ("/", "", "agency"),
+        ("/shop", "ann", "reviewer"),
+        ("/shop/", "ann", "reviewer"),
+        ("/shop/teams/a", "ann", "reviewer"),
+        ("/shop/team/a", "bob", "bob"),
+        ("/shop//team//a", "bob", "bob"),
+        pytest.param("/shop/team" + "/a" * 20_000, "bob", "bob", id="long"),
+        ("/shop.html", "", "agency"),
+        ("/shop-2/a", "", "agency"),
+        ("/blog/a", "", "agency"),
+        ("/blog/plan.html.br", "cy", "cy"),
+    ],
+)
+def test_longest_prefix_decides(name, live, in_preview):
+    settings = [setting_for(CONFIG, name, is_preview) for is_preview in (False, True)]
+    assert ["".join(it.users) if it else "" for it in settings] == [live, in_preview]
+
+
+@pytest.mark.parametrize("prefix", ["/", "/shop/ü b/"])
+def test_unreadable_record_lets_nobody_in(prefix):
+    record = stored(SitePassword(prefix, "a/b", scrypt=hash_password("", b"")))
+    for page, is_open in (record, True), (replace(record, packed_extra=b""), False):
+        assert matches(setting_for(ClusterConfig([page]), f"{prefix}a").users["a/b"], "") == is_open
+
+
+@pytest.mark.parametrize(
+    ("check", "text", "cause"),
+    [
+        (checked_user, "ann:secret", "colon"),
+        (checked_user, " ", "empty"),
+        (checked_password, "secret ", "space"),
+        (checked_password, "secret\nsecret", "one line"),
+        (checked_password, "secret\udcff", "UTF-8"),
+        (checked_password, "secret" * 200, "too long"),
+        (checked_prefix, "/shop/*", "leave out"),
+        (checked_prefix, "https://shop.test/a", "URL"),
+        (checked_prefix, "/_dws/", "_dws"),
+    ],
+)
+def test_invalid_value_is_refused_without_quoting_a_password(check, text, cause):
+    with pytest.raises((BadName, BadRequest), match=cause) as raised:
+        check(text)
+    assert "secret" not in str(raised.value)
+
+
+def test_guessing_is_bounded_and_delays_neither_known_visitors_nor_other_buckets(monkeypatch):
+    checks, hashed = PasswordChecks(Cache(16 * MIB)), []
+    monkeypatch.setattr(
+        "dws.gateway.auth.password_checks.matches", lambda _, text: hashed.append(text) or "right" in text
+    )
+
+    async def status(name, credentials):
+        try:
+            await checks.check(setting_for(CONFIG, name), [f"Basic {b64encode(credentials).decode()}"])
+        except HttpError as error:
+            return error.status
+        return 200
+
+    async def visit():
+        assert await asyncio.gather(*[status("/shop/", b"ann:right") for _ in range(300)]) == [200] * 300
+        guesses = [status("/shop/", b"ann:%d" % number) for number in range(WAITING_MAX + 1)]
+        visits = status("/shop/", b"ann:right"), status("/blog/plan/", b"cy:also right")
+        assert await asyncio.gather(*guesses, *visits) == [401] * WAITING_MAX + [429, 200, 200]
+
+    asyncio.run(visit())
+    assert hashed.count("right") == 1 and hashed.index("also right") <= 3
+
+
+@pytest.mark.parametrize(
+    ("name", "lost"),
+    [
+        ("/shop/a", "/shop/"),
+        ("/shop/team/a", ""),
+        ("/blog/a", ""),
+        ("/blog/_dws-releases/state", "/blog/plan/"),
+        ("/other/_dws-releases/state", "/"),
+    ],
+)
+def test_restore_knows_which_pages_have_lost_their_password(name, lost):
+    assert LostPasswords(CONFIG, config_of(SitePassword("/shop/team/", "new"))).prefix_for(name) == lost
+    assert not LostPasswords(CONFIG, CONFIG).prefix_for(name)
