@@ -17,7 +17,7 @@ from dws.tenancy.history import folder_of
 from dws.tenancy.records import Bucket
 
 _READS: Final = (Action.READ, Action.LIST)
-_RULES_FILES: Final = ("/_headers", "/_redirects")
+_RULES_FILES: Final = ("/_headers", "/_redirects", "/netlify.toml")
 
 
 class Reason(Enum):

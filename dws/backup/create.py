@@ -38,6 +38,7 @@ from dws.protocol.releases import blob_name, read_state
 from dws.sdk.batching import get_batch, grouped_by_size
 from dws.sdk.client import Client
 from dws.tenancy.history import folder_of
+from dws.tenancy.passwords import protected_prefixes
 
 _ROUNDS_MAX = 5
 #: No further round starts once the rounds after the first have taken this long.
@@ -191,7 +192,8 @@ class _Saver:
             self._reporter.begin(label, before.pages, before.bytes_visible)
             entries = self._entries(locked_buckets(self._client) if before.dws_version else set())
             head, end = self._archive.write_manifest(before.cluster.hex(), self._counted(entries))
-            end.unreadable, end.private = self._lacking, self._client.private_prefixes()
+            protected = protected_prefixes(self._client.passwords()) if before.dws_version else []
+            end.unreadable, end.private = self._lacking, (*self._client.private_prefixes(), *protected)
             after = self._client.status()
             end.omitted_versions = max(0, after.kept_versions - end.locked_versions)
             end.omitted_bytes = max(0, after.kept_bytes - end.locked_bytes)

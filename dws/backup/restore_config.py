@@ -9,14 +9,15 @@ A restored bucket deletes nothing that its folder already has, and its history b
 """
 
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from typing import Final
 
 from msgspec.structs import replace
 
-from dws.access.basic_auth import headers_files_for
-from dws.access.exposure import guarded_prefix, is_headers_file
+from dws.access.basic_auth import password_files_for
+from dws.access.exposure import guarded_prefix, is_password_file
 from dws.access.password_settings import setting_for
 from dws.access.visibility import stored_visibility
 from dws.backup.base.manifest import BackupEntry, is_tied_to_cluster
@@ -55,7 +56,7 @@ from dws.tenancy.bucket_history import HistoryChange, changed
 from dws.tenancy.config import ClusterConfig, is_in_site, top_folder
 from dws.tenancy.history import can_have_history, folder_of, history_of
 from dws.tenancy.lifecycle import applies_selective_rules, selective_rules_refusal
-from dws.tenancy.passwords import knows_passwords, passwords_refusal
+from dws.tenancy.passwords import knows_passwords, password_infos, passwords_refusal, protected_prefixes
 from dws.tenancy.records import (
     ROOT,
     AccessKey,
@@ -97,7 +98,8 @@ class ConfigRestore:
         self._saved_config = ClusterConfig(map(_record_of, self._entries.values()))
         self._saved = self._saved_config.buckets
         closed = self._client.private_prefixes()
-        saved_closed = job.archive.end(job.backup).private
+        protected = Counter(protected_prefixes(password_infos(self._saved_config)))
+        saved_closed = Counter(job.archive.end(job.backup).private) - protected
         self._unclosed = [it for it in saved_closed if not any(is_below(it, each) for each in closed)]
         """The prefixes that the balancer's `private` setting covered in the backup, but not here."""
         self._lost_passwords = LostPasswords(self._saved_config, ClusterConfig())
@@ -231,8 +233,8 @@ class ConfigRestore:
 
     def withholds(self, name: str) -> bool:
         """Return True, with one warning per bucket, if a page that was private would be public here."""
-        # A _headers file is never served, and its passwords may protect pages of other buckets.
-        if self._job.allow_public or is_headers_file(name):
+        # A file of passwords is never served, and it may protect pages of other buckets.
+        if self._job.allow_public or is_password_file(name):
             return False
         if guard := self.guards.lost_guard(name):
             self._warn_once(
@@ -273,10 +275,10 @@ class ConfigRestore:
         return False
 
     def _loses_passwords(self, name: str) -> bool:
-        """Return True if the backup has a `_headers` file above a page, and it would have no effect here."""
+        """Return True if the backup has a password file above a page, and it would have no effect here."""
         if is_in_site(self._buckets, name) or not is_in_site(self._saved, name) or is_in_releases(name):
             return False
-        return any(it in self._guards and it.count("/") > 1 for it in headers_files_for(name))
+        return any(it in self._guards and it.count("/") > 1 for it in password_files_for(name))
 
     def after_pages(self) -> Iterator[PlannedRestore]:
         """Put the quotas in force, and store all other records that are missing."""

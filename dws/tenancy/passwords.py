@@ -3,7 +3,7 @@
 import hashlib
 import hmac
 import unicodedata
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from msgspec import Struct
@@ -37,6 +37,11 @@ class PasswordInfo(Struct, frozen=True, order=True):
 def password_infos(config: ClusterConfig) -> list[PasswordInfo]:
     """Return all site passwords, sorted by prefix and user."""
     return sorted(PasswordInfo.of(it) for each in config.passwords.values() for it in each.users.values())
+
+
+def protected_prefixes(passwords: Iterable[PasswordInfo | SitePassword]) -> list[str]:
+    """Return the prefixes that programs before 0.6.0, which know no passwords, must treat as private."""
+    return sorted({it.prefix for it in passwords if not it.previews})
 
 
 def checked_prefix(text: str) -> str:

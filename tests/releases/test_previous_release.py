@@ -99,6 +99,22 @@ def test_previous_commands_deploy_a_site_and_change_its_settings(shared_cluster,
     assert get(page, authorization=f"Bearer {token}").status_code == 401
 
 
+def test_backups_of_either_version_keep_a_password_in_force(shared_cluster, old_dws, tmp_path):
+    admin, folder = shared_cluster.admin, f"/{shared_cluster.bucket(public=True)}/"
+    name = f"{folder}pay.txt"
+    admin.set_password(folder, "ann", "secret")
+    admin.put({name: b"pay"})
+    old_dws(shared_cluster, "backup", tmp_path / "old")
+    shared_cluster.command("backup", tmp_path / "new")
+    admin.remove([name])
+    shared_cluster.command("restore", tmp_path / "old", folder)
+    assert admin.get(name) == b"pay" and get(shared_cluster.gateway + name).status_code == 401
+    admin.remove([name])
+    admin.remove_password(folder)
+    assert "not restored" in old_dws(shared_cluster, "restore", tmp_path / "new", folder, check=False).stderr
+    assert admin.stat([name]) == [None]
+
+
 @pytest.mark.timeout(900)
 def test_three_hosts_are_upgraded_one_by_one_under_load(hosts, previous, old_dws, tmp_path):
     first, *others = members = [hosts.new() for _ in range(3)]

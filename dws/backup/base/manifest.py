@@ -68,7 +68,8 @@ class BackupFooter(Struct):
         locked_versions: The number of older versions that it has all the same, because they were locked.
         omitted_versions: The number of the cluster's other older versions, or None if it was not recorded.
         unreadable: The number of listed versions whose content the cluster could not provide.
-        private: The prefixes of the balancer's `private` setting.
+        private: The prefixes of the balancer's `private` setting, and then those with site passwords, which
+            an older version of the restore must not publish.
     """
 
     pages: int

@@ -25,6 +25,7 @@ from dws.protocol.limits import CHOICES_MAX, PRIVATE_MAX
 from dws.protocol.messages import DEAD, Error, Later, Locate, Located, Mark, RecentChoice
 from dws.protocol.names import normalize_prefix
 from dws.protocol.places import nearness
+from dws.tenancy.passwords import protected_prefixes
 from dws.tenancy.records import ROOT
 
 _RETRY_S: Final = 0.1
@@ -187,8 +188,8 @@ class Lookup:
             for name, it in tenants.buckets.items()
             if it.public is False
         ]
-        passwords = (it for it in tenants.config.passwords.values() if not (it.removed_at or it.previews))
-        protected = self._private + sorted({it.prefix for it in passwords})
+        passwords = (it for it in tenants.config.passwords.values() if not it.removed_at)
+        protected = self._private + protected_prefixes(passwords)
         lists = [it if len(it) <= PRIVATE_MAX else [ROOT] for it in (protected, protected + buckets)]
         if lists != [self._protected, self._closed]:
             self._protected, self._closed = lists
