@@ -1,4 +1,4 @@
-"""Password protection of pages through `Basic-Auth` rules in `_headers` files.
+"""Password protection of pages through `Basic-Auth` rules in `_headers` and `netlify.toml` files.
 
 A password protects a page under all its paths: `/about`, `/about.html` and `/about.html.br`. A `_headers`
 file in any folder protects the pages below it. Otherwise a site that one gateway serves from `/shop/` could
@@ -17,10 +17,12 @@ from typing import Final, NamedTuple
 from dws.access.path_patterns import Pattern, RuleIndex
 from dws.protocol.limits import NAME_MAX_BYTES
 from dws.protocol.names import SITE_DEPTH_MAX, name_error
-from dws.protocol.urls import HEADERS, INDEXES, STATE, page_name_error, uncompressed
+from dws.protocol.urls import HEADERS, INDEXES, NETLIFY_TOML, STATE, page_name_error, uncompressed
 
 #: The maximum folder depth at which `_headers` files are looked up.
 DEPTH_MAX: Final = 16
+#: The endings of the names of the files that can set passwords.
+PASSWORD_FILES: Final = (f"/{HEADERS}", f"/{NETLIFY_TOML}")
 
 _CHALLENGE: Final = ("www-authenticate", 'Basic realm="site", charset="UTF-8"')
 
@@ -45,8 +47,8 @@ class AuthRule(NamedTuple):
     def refusal(self, authorization: Sequence[str]) -> Refusal | None:
         """Check the values of a request's Authorization headers. Return None if access is allowed."""
         if self.error:
-            text = f"this page is blocked until the site's _headers file is fixed: {self.error}"
-            return Refusal(403, text)
+            file = NETLIFY_TOML if self.error.startswith(NETLIFY_TOML) else HEADERS
+            return Refusal(403, f"this page is blocked until the site's {file} file is fixed: {self.error}")
         given = _digest(credentials_of(authorization))
         if any(hmac.compare_digest(given, digest) for digest in self.digests):
             return None
@@ -59,6 +61,8 @@ class Passwords:
     def __init__(self, rules: Sequence[tuple[Pattern, AuthRule | None]] = ()) -> None:
         #: The literal start of each path that has a password.
         self.folders = {pattern.folder: rule for pattern, rule in rules if rule}
+        #: If True, a rule also applies if it matches the path in lower case.
+        self.ignores_case = False
         self._rules = RuleIndex(
             (pattern, (len(pattern.folder), index, rule)) for index, (pattern, rule) in enumerate(rules)
         )
@@ -70,24 +74,40 @@ class Passwords:
 
     def rule_for(self, path: str) -> AuthRule | None:
         """Return the Basic-Auth rule that applies to `path`, or None if the path needs no password."""
-        found = [rule for each in _spellings(path) for rule, _ in self._rules.matching(each)]
+        return self.match(path)[1]
+
+    def match(self, path: str) -> tuple[int, AuthRule | None]:
+        """Return the length of the folder in the rule that applies to `path`, and that rule."""
+        paths = _spellings(path) | _spellings(path.lower()) if self.ignores_case else _spellings(path)
+        found = [rule for each in paths for rule, _ in self._rules.matching(each)]
         # The deepest folder wins, and then the last rule, so that a later `/*` cannot expose `/admin/*`.
-        return max(found)[2] if found else None
+        length, _, rule = max(found, default=(0, 0, None))
+        return length, rule
 
 
 NO_PASSWORDS: Final = Passwords()
 
-#: Basic-Auth rules by the page name of their `_headers` file.
+#: Basic-Auth rules by the page name of their file.
 AuthFiles = Mapping[str, Passwords]
 
 
 def auth_rule_for(name: str, auth: AuthFiles) -> AuthRule | None:
-    """Return the Basic-Auth rule for a page or folder, from the nearest `_headers` file that has one."""
-    for file in headers_files_for(name):
-        passwords = auth.get(file, NO_PASSWORDS)
-        if passwords is not NO_PASSWORDS and (rule := passwords.rule_for(name[file.rfind("/") :])):
-            return rule
-    return None
+    """Return the Basic-Auth rule for a page or folder, from the nearest folder whose files have one.
+
+    Between the two files of a folder, the rule with the deeper path wins, and then that of `_headers`.
+    """
+    best, best_rank = None, (-1, 0)
+    for file in filter(auth.__contains__, password_files_for(name)):
+        if (passwords := auth[file]) is not NO_PASSWORDS and (start := file.rfind("/")) >= best_rank[0]:
+            length, rule = passwords.match(name[start:])
+            if rule and (start, length) > best_rank:
+                best, best_rank = rule, (start, length)
+    return best
+
+
+def password_files_for(name: str) -> tuple[str, ...]:
+    """Return the names of all possible files that could give a page a password, nearest first."""
+    return _password_files_from(_folder_of(name))
 
 
 def headers_files_for(name: str) -> tuple[str, ...]:
@@ -101,9 +121,9 @@ def states_above(name: str) -> tuple[str, ...]:
 
 
 def names_above(name: str) -> tuple[str, ...]:
-    """Return the names of all `_headers` files and deploy state files that may exist above a page."""
+    """Return the names of all password files and deploy state files that may exist above a page."""
     folder = _folder_of(name)
-    return _files_from(folder) + _states_from(folder)
+    return _password_files_from(folder) + _states_from(folder)
 
 
 def digests_of(value: str) -> frozenset[bytes]:
@@ -124,6 +144,12 @@ def _files_from(folder: str) -> tuple[str, ...]:
     segments = folder.split("/")[: DEPTH_MAX + 1]
     files = ("/".join([*segments[:depth], HEADERS]) for depth in range(len(segments), 0, -1))
     return tuple(file for file in files if not page_name_error(file))
+
+
+@lru_cache(512)
+def _password_files_from(folder: str) -> tuple[str, ...]:
+    files = (file.rpartition("/")[0] + end for file in _files_from(folder) for end in PASSWORD_FILES)
+    return tuple(file for file in files if len(file.encode()) <= NAME_MAX_BYTES)
 
 
 @lru_cache(512)

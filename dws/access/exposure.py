@@ -1,16 +1,24 @@
 """Whether changes would make protected content readable, and the order in which they are safe.
 
-A *guard* is a page that keeps visitors from other pages: a `_headers` file can set passwords, an app's marker
-hides the app's data, and a site's release state hides the site's plain files. A bulk change takes many
-batches and may be interrupted, so it follows the order of `Stage`. That needs only names. With the content of
-the guards, a `Transition` also tells which pages lose their protection.
+A *guard* is a page that keeps visitors from other pages: a `_headers` or `netlify.toml` file can set
+passwords, an app's marker hides the app's data, and a site's release state hides the site's plain files. A
+bulk change takes many batches and may be interrupted, so it follows the order of `Stage`. That needs only
+names. With the content of the guards, a `Transition` also tells which pages lose their protection.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import IntEnum
 from typing import Final, NamedTuple, TypeVar
 
-from dws.access.basic_auth import AuthRule, Passwords, auth_rule_for, headers_files_for, states_above
+from dws.access.basic_auth import (
+    PASSWORD_FILES,
+    AuthRule,
+    Passwords,
+    auth_rule_for,
+    password_files_for,
+    states_above,
+)
+from dws.access.netlify_toml import stored_passwords
 from dws.access.site_rules import Rules
 from dws.errors import IntegrityError, Refused
 from dws.protocol.names import RESERVATIONS_PREFIX, is_below, is_in_releases, reserved_app_prefix, site_of
@@ -44,15 +52,25 @@ def is_headers_file(name: str) -> bool:
     return name.endswith("/_headers")
 
 
+def is_password_file(name: str) -> bool:
+    """Return True if `name` is a `_headers` or `netlify.toml` file."""
+    return name.endswith(PASSWORD_FILES)
+
+
+def passwords_in(name: str, data: bytes) -> Passwords:
+    """Return the passwords in the content of a `_headers` or `netlify.toml` file."""
+    return Rules.parse(headers=data).passwords if is_headers_file(name) else stored_passwords(data)
+
+
 def guarded_prefix(name: str) -> str:
     """Return the folder that a guard can protect, with its trailing slash, or "" for any other page."""
-    if "/_" not in name:
+    if "/_" not in name and "/netlify.toml" not in name:
         return ""
     if name.startswith(RESERVATIONS_PREFIX):
         return reserved_app_prefix(name)
     if is_state(name):
         return f"{site_of(name)}/"
-    return name[: name.rfind("/") + 1] if is_headers_file(name) else ""
+    return name[: name.rfind("/") + 1] if is_password_file(name) else ""
 
 
 def may_protect(guard: str, name: str) -> bool:
@@ -61,8 +79,8 @@ def may_protect(guard: str, name: str) -> bool:
     if not prefix or not is_below(name, prefix):
         return False
     if is_state(name):
-        # A release has its own `_headers` file, which takes the place of the plain one beside it.
-        return not is_state(guard) and guard != f"{site_of(name)}/_headers"
+        # A release has its own password files, which take the place of the plain ones beside it.
+        return not is_state(guard) and guard not in (site_of(name) + it for it in PASSWORD_FILES)
     return _is_served(name)
 
 
@@ -101,7 +119,7 @@ def removal_order(names: Iterable[str]) -> list[str]:
 
 
 class Guards:
-    """The protection that some `_headers` files and release states give.
+    """The protection that some password files and release states give.
 
     Args:
         contents: The content of each guard by name. None stands for one that cannot be read, and so blocks
@@ -110,9 +128,9 @@ class Guards:
 
     def __init__(self, contents: Mapping[str, bytes | None]) -> None:
         self._passwords = {
-            name: Passwords.closed("unreadable") if data is None else Rules.parse(headers=data).passwords
+            name: Passwords.closed("unreadable") if data is None else passwords_in(name, data)
             for name, data in contents.items()
-            if is_headers_file(name)
+            if is_password_file(name)
         }
         self._hiding = {name for name, data in contents.items() if is_state(name) and _hides_pages(data)}
 
@@ -121,7 +139,7 @@ class Guards:
         if not is_state(name):
             return auth_rule_for(name, self._passwords) if self._passwords and _is_served(name) else None
         site = f"{site_of(name)}/"
-        files = (it for it in headers_files_for(site) if it in self._passwords and may_protect(it, name))
+        files = (it for it in password_files_for(site) if it in self._passwords and may_protect(it, name))
         outer = {file: self._passwords[file] for file in files}
         within = (
             rule
@@ -132,13 +150,13 @@ class Guards:
         return auth_rule_for(site, outer) or next(within, None)
 
     def password_file(self, name: str) -> str:
-        """Return the nearest `_headers` file that has passwords and can apply to a page, or ""."""
-        files = (it for it in headers_files_for(name) if it in self._passwords and may_protect(it, name))
+        """Return the nearest file that has passwords and can apply to a page, or ""."""
+        files = (it for it in password_files_for(name) if it in self._passwords and may_protect(it, name))
         return next((it for it in files if self._passwords[it].folders), "")
 
     @property
     def password_rules(self) -> dict[str, dict[str, AuthRule]]:
-        """The passwords of each `_headers` file that has any, by the start of their paths."""
+        """The passwords of each file that has any, by the start of their paths."""
         return {name: it.folders for name, it in self._passwords.items() if it.folders}
 
     def hiding_state(self, name: str) -> str:
@@ -170,7 +188,7 @@ class Transition(NamedTuple):
         return "" if self.after.hiding_state(name) else self.before.hiding_state(name)
 
     def changed_passwords(self) -> list[str]:
-        """Return the `_headers` files in which a password is removed or replaced."""
+        """Return the files in which a password is removed or replaced."""
         before, after = self.before.password_rules, self.after.password_rules
         return sorted(it for it in before if not before[it].items() <= after.get(it, {}).items())
 

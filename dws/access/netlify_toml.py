@@ -14,7 +14,10 @@ from collections.abc import Collection, Iterator
 from typing import Final
 from urllib.parse import quote, unquote
 
+from dws.access.basic_auth import NO_PASSWORDS, Passwords
 from dws.access.site_rules import FILE_MAX_BYTES, RULES_MAX, Rules, decode_text
+from dws.protocol.limits import NAME_MAX_BYTES
+from dws.protocol.urls import NETLIFY_TOML
 
 _Table = dict[str, object]
 
@@ -28,6 +31,10 @@ _USED_SETTINGS: Final = frozenset({"redirects", "headers", "$schema", "build", "
 _BASIC_AUTH: Final = re.compile(r"\W*basic[\W_]?auth", re.IGNORECASE)
 #: Matches a password or role in the syntax of `_headers` or `_redirects`, where a table was expected.
 _PROTECTING_TEXT: Final = re.compile(r"^[ \t]*(basic-auth:|role=)", re.IGNORECASE | re.MULTILINE)
+#: Finds a password even in a file that cannot be parsed.
+_PASSWORD_KEY: Final = re.compile(r"""basic[\W_]?auth\w{0,20}[ \t]*+["'=:]""", re.IGNORECASE)
+#: An invalid password blocks its pages.
+_BLOCKING_HEADERS: Final = b"/*\n  Basic-Auth: blocked\n"
 #: The parts of a parser's message that are true only of a stored file.
 _LOCATION_OR_EFFECT: Final = re.compile(r"^_\w+(, line \d+)?: |(;|, so) [^;,]* blocked$")
 _HEADER_NAME: Final = re.compile(r"\w[\w.-]*", re.ASCII)
@@ -48,6 +55,8 @@ class NetlifyToml:
         publish: The places where the built site may be, relative to the file. "." is the file's own folder.
         warnings: What is not applied.
         refusals: What is not applied, although it may protect files.
+        passwords: The path and the line of each Basic-Auth header.
+        denies_access: True if a redirect rule turns visitors away.
     """
 
     def __init__(self, data: bytes, paths: Collection[str] = ()) -> None:
@@ -56,6 +65,8 @@ class NetlifyToml:
         self.publish: list[str] = []
         self.warnings: list[str] = []
         self.refusals: list[str] = []
+        self.passwords: list[tuple[str, str]] = []
+        self.denies_access = False
         self._paths = sorted(paths)
         self._has_protection = False
         try:
@@ -73,6 +84,7 @@ class NetlifyToml:
     def _translate(self, config: _Table) -> None:
         self.publish = _publish_folders(config)
         self._has_protection = _protects(config)
+        self.denies_access = _protects(config.get("redirects"))
         for where, rule in _entries(config, "redirects", "from"):
             self._add_redirect(where, rule)
         for where, rule in _entries(config, "headers", "for"):
@@ -116,6 +128,8 @@ class NetlifyToml:
                 line = _header_line(name.strip(), value)
                 _check(headers=f"/\n{line}")
                 self.headers.append(line)
+                if _BASIC_AUTH.match(name):
+                    self.passwords.append((path, line))
             except ValueError as error:
                 self._skip(f"a header in {where}", error, {name: value})
 
@@ -160,6 +174,35 @@ class NetlifyToml:
                 if path == text or (wildcard and path.startswith(text)):
                     return path
         return ""
+
+
+def stored_passwords(data: bytes) -> Passwords:
+    """Return the passwords that a stored `netlify.toml` gives the pages of its folder."""
+    if (headers := password_headers(data)) == _BLOCKING_HEADERS:
+        # Visitors see this text, so it must not quote the file.
+        return Passwords.closed(f"{NETLIFY_TOML} has a password but cannot be applied; run `dws doctor`")
+    passwords = Rules.parse(headers=headers).passwords
+    if passwords is not NO_PASSWORDS:
+        passwords.ignores_case = True
+    return passwords
+
+
+def password_headers(data: bytes) -> bytes:
+    """Return a file's passwords as a `_headers` file, which blocks all pages if they cannot be applied."""
+    lines = (it for it in decode_text(data).replace("\0", "").split("\n") if not it.lstrip().startswith("#"))
+    if len(data) <= FILE_MAX_BYTES and not any(map(_PASSWORD_KEY.search, lines)):
+        return b""
+    config = NetlifyToml(data)
+    # In a whole project, the rules are for the folder with the built site.
+    built = (it for it in config.publish if it.partition("/")[0] not in (".", ".."))
+    folders = ["", *(f"/{quote(it)}" for it in built if len(it) <= NAME_MAX_BYTES)]
+    blocks = (
+        f"{spelling}\n{line}\n"
+        for folder in folders
+        for path, line in config.passwords
+        for spelling in dict.fromkeys([folder + path, (folder + path).lower()])
+    )
+    return _BLOCKING_HEADERS if config.refusals else "".join(blocks).encode()
 
 
 def _load(data: bytes) -> _Table:

@@ -7,19 +7,24 @@ Patterns are not regular expressions, because anyone who can upload a page could
 non-empty text without a slash, and may have a suffix (`/:slug.html`). In the middle of a segment
 (`/post-:id`), `:id` is literal text unless the rule refers to it elsewhere, because many page names contain
 colons (`/wiki/Help:Contents`). A trailing slash is ignored, except after `*`.
+
+As on Netlify, the name of a placeholder that starts a segment may contain hyphens (`/:post-id`). If the rule
+refers to `:post` instead, `-id` is a suffix.
 """
 
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from copy import copy
 from operator import itemgetter
 from typing import Final, Generic, NamedTuple, TypeVar
-from urllib.parse import unquote
+from urllib.parse import quote, unquote
 
 Rule = TypeVar("Rule")
 
+PLACEHOLDER: Final = re.compile(r":(\w+(?:-+\w+)*)")
 #: The same syntax as Cloudflare's. False matches such as "Help:Contents" are recognized by their unused name.
-PLACEHOLDER: Final = re.compile(r":([A-Za-z]\w*)", re.ASCII)
+_SHORT_PLACEHOLDER: Final = re.compile(r":([A-Za-z]\w*)", re.ASCII)
 
 _ENCODED_SLASH: Final = re.compile("%2f", re.IGNORECASE)
 
@@ -49,6 +54,9 @@ class Pattern:
 
     def __init__(self, text: str, used: Collection[str] = ()) -> None:
         segments = _ENCODED_SLASH.sub("/", text).removeprefix("/").split("/")
+        leading = {found[1] for it in segments if (found := PLACEHOLDER.match(it))}
+        others = (f":{name}" for name in used if name == "splat" or name not in leading)
+        used = set(_SHORT_PLACEHOLDER.findall("".join(others)))
         starred = [index for index, segment in enumerate(segments) if "*" in segment]
         first, last = (starred[0], starred[-1] + 1) if starred else (len(segments), len(segments))
         self._before = _parse(segments[:first], used)
@@ -66,6 +74,20 @@ class Pattern:
             if segment.name:
                 break
             self.folder += "/" + segment.start
+
+    def lowered(self) -> "Pattern":
+        """Return this pattern with its literal text in lower case."""
+        new = copy(self)
+        new._before, new._after = (
+            tuple(_Segment(it.start.lower(), it.name, it.end.lower()) for it in segments)
+            for segments in (self._before, self._after)
+        )
+        new._chunks, new.folder = tuple(map(str.lower, self._chunks)), self.folder.lower()
+        return new
+
+    def is_within(self, folder: str) -> bool:
+        """Return True if the pattern starts with a literal folder, which is `folder` or lies below it."""
+        return bool(self.folder) and f"{self.folder}/".startswith(f"{folder}/")
 
     def match(self, path: str) -> dict[str, str] | None:
         """Return the values of `*` (as "splat") and the placeholders, or None if the path does not match."""
@@ -139,12 +161,15 @@ def _parse(segments: Sequence[str], used: Collection[str]) -> tuple[_Segment, ..
         segments = segments[:-1]
     parsed = []
     for segment in segments:
-        names = [each for each in PLACEHOLDER.finditer(segment) if each.start() == 0 or each[1] in used]
+        names = [each for each in _SHORT_PLACEHOLDER.finditer(segment) if each[1] in used]
+        if (leading := PLACEHOLDER.match(segment)) and not (names and names[0].start() == 0):
+            names.insert(0, leading)
         if len(names) > 1:
             raise ValueError(f"{segment[:80]!r} has more than one placeholder")
         if names:
             start, end = names[0].span()
-            parsed.append(_Segment(_decode(segment[:start]), names[0][1], _decode(segment[end:])))
+            # The name is encoded like the target URL that refers to it.
+            parsed.append(_Segment(_decode(segment[:start]), quote(names[0][1]), _decode(segment[end:])))
         else:
             parsed.append(_Segment(_decode(segment)))
     return tuple(parsed)

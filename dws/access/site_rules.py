@@ -20,6 +20,7 @@ quotes it.
 
 import re
 from collections.abc import Iterator, Sequence
+from functools import cached_property
 from itertools import takewhile
 from typing import Final, NamedTuple
 from urllib.parse import parse_qsl, quote, unquote, urlsplit
@@ -29,6 +30,7 @@ from dws.access.path_patterns import PLACEHOLDER, Pattern, RuleIndex, matches_ch
 from dws.protocol.limits import KIB, MIB
 from dws.protocol.names import RESERVED_PREFIX
 from dws.protocol.namespace import is_reserved_name
+from dws.protocol.urls import normalize_path
 
 FILE_MAX_BYTES: Final = MIB
 #: The maximum number of redirect rules, and of paths in `_headers`. Cloudflare has the same limit.
@@ -69,6 +71,9 @@ _FURTHER_USER: Final = re.compile(r"[^\s:/-]+:\S")
 _AMBIGUOUS_PATH: Final = re.compile(r"""\s[#/]|//|[?"\\\ufeff]|[:,;{']$""")
 _WIDE_TEXT: Final = re.compile(r"\x00.\x00")
 _STRAY_PERCENT: Final = re.compile("%(?![0-9A-Fa-f]{2})")
+_PATH_PARAMETERS: Final = re.compile(";[^/]*")
+_ENCODED_PLACEHOLDER: Final = re.compile(r":([\w%-]+)")
+_ALPHANUMERIC: Final = re.compile("[A-Za-z0-9]")
 _SLASHES: Final = re.compile("/{2,}")
 
 # Characters that `quote` keeps, besides letters, digits and "_.-~": in a path, and in a user-written URL.
@@ -84,10 +89,14 @@ class Redirect(NamedTuple):
 
 
 class Rewrite(NamedTuple):
-    """An instruction to serve another page of the same site. `path` is decoded, like a page name."""
+    """An instruction to serve another page of the same site. `path` is decoded, like a page name.
+
+    `query` is the target's own query string, which only an app can use.
+    """
 
     status: int
     path: str
+    query: str = ""
 
 
 class _Target(NamedTuple):
@@ -114,7 +123,7 @@ class _RedirectRule(NamedTuple):
         found = {}
         for name, expected in self.parameters.items():
             if placeholder := PLACEHOLDER.fullmatch(expected):
-                found[placeholder[1]] = query[name]
+                found[quote(placeholder[1])] = query[name]
             elif query[name] != expected:
                 return None
         return found
@@ -129,18 +138,32 @@ class _RedirectRule(NamedTuple):
         page = unquote(location_path)
         if _forbidden(page):
             return None
+        own_query = _fill(self.target.query, captures, kept="/")
         if self.status not in REDIRECTS:
-            return Rewrite(self.status, page)
+            return Rewrite(self.status, page, own_query)
         stays_here = self.target.origin.lower() in ("", origin)
         if stays_here and self._would_loop(path, page, captures, page_exists):
             return None
         location = self.target.origin + location_path
         # The request's query is passed on only if the rule did not match on query parameters.
-        if own := _fill(self.target.query, captures, kept="/") or ("" if self.parameters else _encode(query)):
+        if own := own_query or ("" if self.parameters else _encode(query)):
             location += "?" + own
         if self.target.fragment:
             location += "#" + _fill(self.target.fragment, captures)
         return Redirect(self.status, location)
+
+    def applies_to_app(self, prefix: str) -> bool:
+        """Return False for a rule that is meant for pages, such as the catch-all of a single-page site."""
+        if self.target.path.startswith("/.netlify/") and self.status == 200:
+            return False  # The app has taken the place of that function.
+        return self.source.is_within(prefix) or (self.forced and self.status != 200)
+
+    def turns_away(self) -> bool:
+        """Return True for an error status, or a forced redirect to one fixed place such as a login page."""
+        if self.status not in REDIRECTS:
+            return self.status != 200
+        is_fixed = ":" not in self.target.path + self.target.query
+        return self.forced and is_fixed and self.source.match(_loosely(unquote(self.target.path))) is None
 
     def _would_loop(self, path: str, page: str, captures: dict[str, str], page_exists: bool) -> bool:
         """Return True if this rule would redirect forever, as `/* /en/:splat` would for a path in /en/."""
@@ -173,7 +196,8 @@ class Rules:
     ) -> None:
         self.passwords = passwords
         self._redirects = RuleIndex((rule.source, rule) for rule in redirects)
-        self._headers = RuleIndex(headers)
+        self._redirect_list = redirects
+        self._headers = RuleIndex((pattern, (pattern, block)) for pattern, block in headers)
         #: True if any rule applies even when the requested page exists.
         self.has_forced = any(rule.forced for rule in redirects)
         #: True if any rule depends on the request's query parameters.
@@ -202,23 +226,43 @@ class Rules:
 
         `origin` is the request's scheme and domain, such as `https://example.org`, or "" if it has no domain.
         """
-        if (page_exists and not self.has_forced) or _forbidden(path):
+        if page_exists and not self.has_forced:
             return None
-        given = dict(reversed(parse_qsl(query, keep_blank_values=True))) if query else {}
-        for rule, captures in self._redirects.matching(path):
-            if rule.origin not in ("", origin):
-                continue
-            if rule.parameters:
-                more = rule.captures(given)
-                if more is None:
-                    continue
-                captures |= more
+        for rule, captures in _matching(self._redirects, path, query, origin):
             if page_exists and not rule.forced:
                 return None
             outcome = rule.outcome(path, query, captures, page_exists, origin)
             if outcome is not None:
                 return outcome
         return None
+
+    def forced_target(self, path: str, query: str, origin: str = "") -> Redirect | Rewrite | None:
+        """Return where the first matching forced rule leads, unless that is the path itself."""
+        for rule, captures in _matching(self._redirects, path, query, origin):
+            if rule.forced and (outcome := rule.outcome(path, query, captures, True, origin)):
+                return None if outcome == Rewrite(200, path) else outcome
+        return None
+
+    def app_target(self, path: str, query: str, prefix: str, origin: str = "") -> Redirect | Rewrite | None:
+        """Return the redirect or rewrite for a path of the app at `prefix`, which has no trailing slash.
+
+        A rule that turns visitors away also covers the other spellings that the app may accept.
+        """
+        exact = _first_for_app(self._redirects, path, query, prefix, origin)
+        if self._redirect_list and (exact is None or exact[0].status == 200):
+            loose = _first_for_app(self._lowered_redirects, _loosely(path), query, prefix.lower(), origin)
+            if loose and loose[0].turns_away():
+                return loose[1]
+        return exact[1] if exact else None
+
+    @cached_property
+    def _lowered_redirects(self) -> RuleIndex[_RedirectRule]:
+        rules = (rule._replace(source=rule.source.lowered()) for rule in self._redirect_list)
+        return RuleIndex((rule.source, rule) for rule in rules)
+
+    def headers_within(self, path: str, folder: str) -> dict[str, str]:
+        """Return the headers for `path` from only those rules that name `folder` or a path below it."""
+        return self._block_for(path, folder).values
 
     def headers(self, path: str) -> list[tuple[str, str]]:
         """Return the custom headers for `path` in file order, with unique lower-case names."""
@@ -228,11 +272,13 @@ class Rules:
         """Return the lower-case names of the headers that the site removes for `path`, defaults included."""
         return frozenset(self._block_for(path).removed)
 
-    def _block_for(self, path: str) -> _Block:
+    def _block_for(self, path: str, within: str | None = None) -> _Block:
         merged = _Block({}, set())
         if _forbidden(path):
             return merged
-        for block, captures in self._headers.matching(path):
+        for (pattern, block), captures in self._headers.matching(path):
+            if within is not None and not pattern.is_within(within):
+                continue
             for name in block.removed:
                 merged.values.pop(name, None)
             merged.removed.update(block.removed)
@@ -262,17 +308,32 @@ class FolderRules(Rules):
         """Return the redirect or rewrite for a `path` in the nested site, whose rules are tried first."""
         inner_path = path.removeprefix(self._folder)
         target = self._inner.target(inner_path, query, page_exists=page_exists, origin=origin)
+        return self._outward(target) or self._outer.target(
+            path, query, page_exists=page_exists, origin=origin
+        )
+
+    def forced_target(self, path: str, query: str, origin: str = "") -> Redirect | Rewrite | None:
+        target = self._inner.forced_target(path.removeprefix(self._folder), query, origin)
+        return self._outward(target) or self._outer.forced_target(path, query, origin)
+
+    def app_target(self, path: str, query: str, prefix: str, origin: str = "") -> Redirect | Rewrite | None:
+        start = len(self._folder)
+        target = self._inner.app_target(path[start:] or "/", query, prefix[start:], origin)
+        return self._outward(target) or self._outer.app_target(path, query, prefix, origin)
+
+    def _outward(self, target: Redirect | Rewrite | None) -> Redirect | Rewrite | None:
+        """Return a target of the nested site with the path that it has in the outer site."""
         if isinstance(target, Rewrite):
-            return Rewrite(target.status, self._folder + target.path)
+            return target._replace(path=self._folder + target.path)
         if target is not None and target.location.startswith("/"):
             return Redirect(target.status, quote(self._folder, _IN_PATH) + target.location)
-        return target or self._outer.target(path, query, page_exists=page_exists, origin=origin)
+        return target
 
-    def _block_for(self, path: str) -> _Block:
-        merged = self._outer._block_for(path)
+    def _block_for(self, path: str, within: str | None = None) -> _Block:
+        merged = self._outer._block_for(path, within)
         if not path.startswith(f"{self._folder}/"):
             return merged
-        own = self._inner._block_for(path.removeprefix(self._folder))
+        own = self._inner._block_for(path.removeprefix(self._folder), within and within[len(self._folder) :])
         kept = {name: value for name, value in merged.values.items() if name not in own.removed}
         return _Block(kept | own.values, (merged.removed - own.values.keys()) | own.removed)
 
@@ -283,6 +344,31 @@ NO_RULES: Final = Rules()
 
 def too_large(name: str, size_bytes: int) -> str:
     return f"{name}: file too large ({size_bytes:,} bytes, limit: {FILE_MAX_BYTES:,}), so it is ignored"
+
+
+def _matching(
+    rules: RuleIndex[_RedirectRule], path: str, query: str, origin: str
+) -> Iterator[tuple[_RedirectRule, dict[str, str]]]:
+    """Yield the rules that match a request, in file order, with the values of their placeholders."""
+    given = dict(reversed(parse_qsl(query, keep_blank_values=True))) if query else {}
+    for rule, captures in () if _forbidden(path) else rules.matching(path):
+        more = rule.captures(given) if rule.parameters else {}
+        if more is not None and rule.origin in ("", origin):
+            yield rule, captures | more
+
+
+def _first_for_app(
+    rules: RuleIndex[_RedirectRule], path: str, query: str, prefix: str, origin: str
+) -> tuple[_RedirectRule, Redirect | Rewrite] | None:
+    for rule, captures in _matching(rules, path, query, origin):
+        if rule.applies_to_app(prefix) and (outcome := rule.outcome(path, query, captures, False, origin)):
+            return rule, outcome
+    return None
+
+
+def _loosely(path: str) -> str:
+    """Return a path as a lenient server reads it: without letter case, backslashes and `;parameters`."""
+    return normalize_path(_PATH_PARAMETERS.sub("", path.lower().replace("\\", "/")))
 
 
 def _parse_redirects(data: bytes, errors: list[str]) -> list[_RedirectRule]:
@@ -515,10 +601,15 @@ def _fill(text: str, captures: dict[str, str], kept: str = _IN_PATH) -> str:
     """Substitute placeholders in `text`. Values are URL-encoded, so they cannot inject URL syntax."""
     if not captures or ":" not in text:
         return text
-    return PLACEHOLDER.sub(
-        lambda found: quote(captures[found[1]], kept, errors="replace") if found[1] in captures else found[0],
-        text,
-    )
+
+    def value_of(found: re.Match[str]) -> str:
+        # In `:year-archive`, the name may be `year`.
+        word = found[1]
+        names = (it for it in captures if word.startswith(it) and not _ALPHANUMERIC.match(word, len(it)))
+        name = word if word in captures else max(names, key=len, default="")
+        return quote(captures[name], kept, errors="replace") + word[len(name) :] if name else found[0]
+
+    return _ENCODED_PLACEHOLDER.sub(value_of, text)
 
 
 def _encode(text: str) -> str:

@@ -17,7 +17,7 @@ from typing import ClassVar, Final
 
 from dws.auth.key_mismatch import KeyMismatchLog
 from dws.gateway.content import builtin_pages
-from dws.gateway.content.builtin_pages import PAGE_HEADERS, PREFLIGHT
+from dws.gateway.content.builtin_pages import PAGE_HEADERS
 from dws.gateway.health import answer_health_check
 from dws.gateway.link import ClusterLink
 from dws.gateway.process import FrontEndApp
@@ -26,11 +26,11 @@ from dws.http.app_proxy.memory import AppMemory
 from dws.http.app_proxy.reservations import AppReservations
 from dws.http.app_proxy.router import AppRouter
 from dws.http.deploys import DeployHandler
-from dws.http.static.pipeline import Pipeline
+from dws.http.static.pipeline import ONLY_READS, Pipeline, refuse_method
 from dws.http.uploads import UploadHandler
 from dws.httpd.eager import run_eagerly
 from dws.httpd.exchange import Exchange
-from dws.httpd.headers import ALLOW, READS, TEXT_HEADERS
+from dws.httpd.headers import READS, TEXT_HEADERS
 from dws.httpd.request_fields import host_of
 from dws.httpd.trusted_proxies import TrustedProxies
 from dws.httpd.writer import ClientGone
@@ -42,7 +42,6 @@ from dws.tenancy.validation import could_be_domain
 
 _TICK_S: Final = 1.0
 _WRITES: Final = ("PUT", "DELETE")
-_ONLY_READS: Final = ("allow", "GET, HEAD, OPTIONS")
 
 
 class Application(FrontEndApp):
@@ -146,14 +145,11 @@ class Application(FrontEndApp):
         if (
             (method in READS and is_for_site)
             or (domain and domain.redirect_to)
-            or self._is_for_app(request, path)
+            or self._may_be_for_app(request, path)
         ):
             await pipeline.serve(request, path)
-        elif method == "OPTIONS":
-            request.response_empty(204, PREFLIGHT)
-        elif domain is not None:
-            text = "a domain is read-only; send uploads and deploys to the gateway's own address\n"
-            request.response_str(405, [*TEXT_HEADERS, _ONLY_READS], text)
+        elif method == "OPTIONS" or domain is not None:
+            refuse_method(request, is_domain=domain is not None)
         elif is_reserved(path):
             key = await self._authorize(request, path)
             if not any(_matches(route, path) for route in self.routes):
@@ -163,18 +159,18 @@ class Application(FrontEndApp):
         elif method in _WRITES:
             await self._uploads.handle(request, root + path)
         else:
-            request.response_str(405, [*TEXT_HEADERS, ALLOW], f"method {method[:20]} is not allowed\n")
+            refuse_method(request, is_domain=False)
 
-    def _is_for_app(self, request: Exchange, path: str) -> bool:
-        """Return True if the path is below an app's prefix, or only the app at `/` can handle the method."""
+    def _may_be_for_app(self, request: Exchange, path: str) -> bool:
+        """Return True if the path is below an app's prefix, or only an app could handle the method."""
         if not self.apps:
             return False
         root, _, domain = self.pipeline.site_of(request)
         if domain is None and is_reserved(path):
             return False
-        # A domain accepts no uploads, so its root app gets those methods too.
+        # A domain accepts no uploads, so its root app or the target of a rewrite gets those methods too.
         is_for_pages = domain is None and request.method in (*_WRITES, "OPTIONS")
-        return bool(self.apps.route(root, path) or (not is_for_pages and self.apps.root_route(root, path)))
+        return bool(self.apps.route(root, path) or (not is_for_pages and self.apps.has_app_in(root)))
 
     async def _authorize(self, request: Exchange, path: str) -> AccessKey | None:
         """Check a request for a route below /_dws/, or raise HttpError. Return a write's access key."""
@@ -201,4 +197,4 @@ def _refuse_reserved(request: Exchange, path: str) -> None:
     if request.method in READS:
         request.response_str(404, PAGE_HEADERS, builtin_pages.not_found(path))
     else:
-        request.response_str(405, [*TEXT_HEADERS, _ONLY_READS], f"{path[:200]} is read-only\n")
+        request.response_str(405, [*TEXT_HEADERS, ONLY_READS], f"{path[:200]} is read-only\n")

@@ -70,7 +70,7 @@ _Holders = Callable[[list[str], list[Record]], list[tuple[int, ...]]]
 
 def _copies_of(record: Record) -> int:
     """Return the replica count of a page's placement group."""
-    if record.copies or "/_" not in record.name:
+    if record.copies or ("/_" not in record.name and "/netlify.toml" not in record.name):
         return record.copies
     if record.name.startswith(CONFIG_PREFIX):
         return CONFIG_COPIES

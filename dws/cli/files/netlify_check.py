@@ -1,9 +1,13 @@
-"""Keeps `dws put` from publishing files that a `netlify.toml` protects. Only a deploy applies that file."""
+"""Keeps `dws put` from publishing files that a `netlify.toml` protects.
+
+Only a deploy applies all of that file. Its passwords also apply if it is stored, but the file may lie outside
+the uploaded folder, and gateways before 0.6.0 ignore it.
+"""
 
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from dws.access.exposure import Guards
+from dws.access.exposure import Guards, is_headers_file
 from dws.access.netlify_toml import NetlifyToml
 from dws.access.visibility import published_at, visibility
 from dws.cli import exposure, output
@@ -31,7 +35,7 @@ def check_upload(session: Session, paths: Iterable[str], plan: Sequence[PlannedF
                 f" Use `dws deploy`, or publish the files unprotected with --exclude {NETLIFY_TOML}"
             )
         # `exposure.review` warns of an uploaded file.
-        for finding in () if uploaded else check_unapplied(str(path), data):
+        for finding in () if uploaded else check_unapplied(str(path), data, is_guard=False):
             output.warn(exposure.finding_line(finding))
 
 
@@ -56,7 +60,8 @@ def _open_among(session: Session, names: Sequence[str], plan: Sequence[PlannedFi
 
     with session.client() as client:
         config = client._config()
-        uploaded = local_guards(file for file in plan if is_in_site(config.buckets, file.name))
+        headers = (file for file in plan if is_headers_file(file.name))
+        uploaded = local_guards(file for file in headers if is_in_site(config.buckets, file.name))
         reader = GuardReader(calls_of(client), config.buckets)
         versions = complete(reader.current_above(names))
         kept = complete(reader.read({name: it for name, it in versions.items() if name not in uploaded}))

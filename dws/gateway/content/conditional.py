@@ -40,7 +40,7 @@ _AT_START: Final = re.compile(rb"""(?:<\?xml\s[^>]*?encoding\s*=\s*|@charset\s)[
 _UTF8_LABELS: Final = (b"utf-8", b"utf8")
 
 #: Name suffixes of cache control headers, which also match CDN-Cache-Control and similar headers.
-_CACHE_HEADERS: Final = ("cache-control", "surrogate-control", "expires")
+CACHE_HEADERS: Final = ("cache-control", "surrogate-control", "expires")
 #: Cross-origin scripts need these headers to read a page in ranges.
 _EXPOSED: Final = ("access-control-expose-headers", "Accept-Ranges, Content-Length, Content-Range, ETag")
 #: A 304 omits these headers, which describe the body that the client already has.
@@ -321,7 +321,7 @@ def fallback_headers(path_headers: Headers, target_headers: Headers, is_html: bo
     body_headers = ("content-encoding", *(("content-type", "content-disposition") if is_html else ()))
     values = {name: value for name, value in target_headers if name in ("content-encoding", "content-type")}
     for name, value in path_headers:
-        if not name.endswith(_CACHE_HEADERS):
+        if not name.endswith(CACHE_HEADERS):
             if name not in body_headers:
                 values[name] = value
         elif "no-store" in value.lower():
@@ -334,7 +334,7 @@ def private_headers(headers: Headers) -> Headers:
 
     The site's cache headers are dropped, including those for CDNs. Only `no-store` is honoured.
     """
-    kept = [(name, value) for name, value in headers if not name.endswith(_CACHE_HEADERS)]
+    kept = [(name, value) for name, value in headers if not name.endswith(CACHE_HEADERS)]
     may_store = not any(name == "cache-control" and "no-store" in value.lower() for name, value in headers)
     return [*kept, ("cache-control", "private, no-cache" if may_store else "no-store")]
 

@@ -11,7 +11,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dws.access.basic_auth import DEPTH_MAX
-from dws.access.netlify_toml import NetlifyToml
+from dws.access.netlify_toml import NetlifyToml, password_headers
 from dws.access.site_rules import FILE_MAX_BYTES, Rules
 from dws.deploy.project import read_rules
 from dws.deploy.rule_files import is_withheld
@@ -114,12 +114,23 @@ def check_pages(client: "Client", names: Iterable[str], sites: Sites) -> list[Fi
 
 
 def check_unapplied(
-    where: str, data: bytes | None, reason: str = "only a deploy applies it"
+    where: str, data: bytes | None, reason: str = "only a deploy applies it", *, is_guard: bool = True
 ) -> Iterator[Finding]:
-    """Yield a finding if a `netlify.toml` that has no effect has rules. `data` is None if it is too large."""
+    """Yield a finding if a `netlify.toml` that no deploy has translated has rules.
+
+    `data` is None if it is too large. `is_guard` is False if gateways do not even apply its passwords.
+    """
     advice = "publish the site with `dws deploy`, or move the rules to _headers and _redirects"
     config = None if data is None else NetlifyToml(data)
-    if config is None or config.may_protect:
+    has_password = is_guard and (data is None or password_headers(data))
+    if has_password and (config is None or config.refusals):
+        cause = config.refusals[0] if config else f"the file exceeds the limit of {FILE_MAX_BYTES:,} bytes"
+        text = f"it cannot be applied, so the pages in its folder are blocked: {cause}"
+        yield Finding("problem", "password-misplaced", where, text, "fix the file and upload it again")
+    elif has_password and config and not config.denies_access:
+        text = f"{reason}, except that its passwords protect the files that are stored with it"
+        yield Finding("notice", "rules-misplaced", where, text, advice)
+    elif config is None or config.may_protect:
         text = f"{reason}, so any files that it should protect are open"
         yield Finding("problem", "password-misplaced", where, text, advice)
     elif config.redirects or config.headers:
@@ -132,7 +143,9 @@ def _check(name: str, where: str, data: bytes | None, sites: Sites) -> Iterator[
     proper = file.lower().removesuffix(".txt")
     if proper == NETLIFY_TOML:
         if is_in_site(sites.buckets, name):
-            yield from check_unapplied(where, data)
+            yield from check_unapplied(
+                where, data, is_guard=file == proper and folder.count("/") <= DEPTH_MAX
+            )
         return
     # Removing NUL bytes makes UTF-16 text match as ASCII.
     has_password = proper == "_headers" and _PASSWORD.search((data or b"").replace(b"\0", b""))

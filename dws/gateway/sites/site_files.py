@@ -5,10 +5,13 @@ Parsed files are cached by the digest of their content, so an entry is never sta
 
 import asyncio
 import logging
+from bisect import bisect_left
 from collections.abc import Callable, Container, Iterable, Sequence
+from sys import getsizeof
 from typing import Final, TypeVar
 
-from dws.access.basic_auth import NO_PASSWORDS, AuthFiles, Passwords, headers_files_for
+from dws.access.basic_auth import NO_PASSWORDS, AuthFiles, Passwords, password_files_for
+from dws.access.netlify_toml import stored_passwords
 from dws.access.site_rules import FILE_MAX_BYTES, NO_RULES, Rules, too_large
 from dws.client.lookup import LocatedPage
 from dws.errors import OverBound, Unavailable
@@ -33,6 +36,8 @@ _log = logging.getLogger("dws.http.site")
 
 _METADATA_MAX_BYTES: Final = 4 * MIB
 _PARTS_AT_ONCE: Final = 32
+#: Finding a file in another letter case takes the whole file list. This many parts hold 32,767 files.
+_SEARCHED_PARTS_MAX: Final = 256
 _LOGGED_ERRORS_MAX: Final = 20
 #: A parsed file takes about this many times its stored size in memory.
 _PARSED_FACTOR: Final = 8
@@ -54,10 +59,11 @@ class SiteFiles:
         self._lookups = lookups
         self._fetcher = fetcher
         self._rules: LoadingSection[tuple[bytes, ...], Rules] = LoadingSection(cache)
-        self._passwords: LoadingSection[bytes, Passwords] = LoadingSection(cache)
+        self._passwords: LoadingSection[tuple[str, bytes], Passwords] = LoadingSection(cache)
         self._states: LoadingSection[bytes, SiteState] = LoadingSection(cache)
         self._manifests: LoadingSection[bytes, ReleaseManifest] = LoadingSection(cache)
         self._parts: LoadingSection[bytes, dict[str, File]] = LoadingSection(cache)
+        self._mixed_case: LoadingSection[bytes, list[str]] = LoadingSection(cache)
         self._last_seen: Section[str, Passwords] = Section(cache.split_off(_LAST_SEEN_SHARE))
 
     async def rules(self, root: str, pages: Sequence[LocatedPage | None]) -> Rules:
@@ -78,16 +84,21 @@ class SiteFiles:
             return NO_RULES
         return await self._rules.load(tuple(page.digest if page else b"" for page in pages), parse)
 
-    async def passwords(self, page: LocatedPage) -> Passwords:
-        """Return the password rules of a `_headers` page."""
+    async def passwords(self, page: LocatedPage, name: str = HEADERS) -> Passwords:
+        """Return the password rules of a page. Its `name` in the site tells which kind of file it is."""
+        file = name.rpartition("/")[2]
 
         async def parse() -> tuple[Passwords, int]:
-            return Rules.parse(headers=await self._fetch(page)).passwords, _parsed_bytes(page.size)
+            data, size_bytes = await self._fetch(page), _parsed_bytes(page.size)
+            if file == HEADERS:
+                return Rules.parse(headers=data).passwords, size_bytes
+            # A large TOML file would stall the other visitors.
+            return await asyncio.to_thread(stored_passwords, data), size_bytes
 
         if page.size > FILE_MAX_BYTES:
-            passwords = Passwords.closed(too_large(HEADERS, page.size))
+            passwords = Passwords.closed(too_large(file, page.size))
         else:
-            passwords = await self._passwords.load(page.digest, parse)
+            passwords = await self._passwords.load((file, page.digest), parse)
         if passwords is NO_PASSWORDS:
             self._last_seen.drop(page.name)
         elif self._last_seen.get(page.name) is not passwords:
@@ -105,7 +116,7 @@ class SiteFiles:
 
         They may be outdated or incomplete, so they can only be a reason to withhold something.
         """
-        return {file: found for file in headers_files_for(name) if (found := self._last_seen.get(file))}
+        return {file: found for file in password_files_for(name) if (found := self._last_seen.get(file))}
 
     async def state(self, page: LocatedPage) -> SiteState:
         """Return the list of a site's releases, given the page that stores it."""
@@ -114,9 +125,26 @@ class SiteFiles:
     async def blob_of(self, site: str, release: Release, name: str) -> str | None:
         """Return the content-addressed storage name of a file in a site release, or None if absent."""
         path = name[len(site) :]
-        manifest = await self._blob(self._manifests, site, release.manifest, read_manifest)
-        file = (await self._blob(self._parts, site, manifest.part_of(path), read_part)).get(path)
+        # A request asks for many names, and `get` is several times faster than a load that hits the cache.
+        if (manifest := self._manifests.get(release.manifest)) is None:
+            manifest = await self._blob(self._manifests, site, release.manifest, read_manifest)
+        if (part := self._parts.get(digest := manifest.part_of(path))) is None:
+            part = await self._blob(self._parts, site, digest, read_part)
+        file = part.get(path)
         return None if file is None else blob_name(site, file.digest)
+
+    async def with_capitals(self, site: str, release: Release, name: str) -> str | None:
+        """Return a file of a release whose path has capitals, and equals `name` apart from letter case."""
+
+        async def collect() -> tuple[list[str], int]:
+            parts = (await self._blob(self._manifests, site, release.manifest, read_manifest)).parts
+            names = await self.files_below(site, release, site) if len(parts) <= _SEARCHED_PARTS_MAX else {}
+            found = sorted(path for it in names if (path := it[len(site) :]) != path.lower())
+            return sorted(found, key=str.lower), KIB + getsizeof(found) + sum(map(getsizeof, found))
+
+        paths, wanted = await self._mixed_case.load(release.manifest, collect), name[len(site) :].lower()
+        at = bisect_left(paths, wanted, key=str.lower)
+        return site + paths[at] if at < len(paths) and paths[at].lower() == wanted else None
 
     async def files_below(self, site: str, release: Release, prefix: str) -> dict[str, File]:
         """Return all files below `prefix` in one release of a site, keyed by their full page names."""

@@ -7,6 +7,7 @@ file of an earlier release requires the current password, or its original passwo
 
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from copy import copy
 from functools import lru_cache
 from itertools import starmap
 from math import inf
@@ -14,7 +15,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from dws.access.basic_auth import AuthFiles, auth_rule_for, names_above, states_above
+from dws.access.basic_auth import PASSWORD_FILES, AuthFiles, auth_rule_for, names_above, states_above
 from dws.access.password_settings import Protection, protection_of
 from dws.access.replaced_pages import was_served
 from dws.access.site_rules import NO_RULES, FolderRules, Rules
@@ -35,7 +36,7 @@ from dws.gateway.sites.site_files import SiteFiles, rules_files_of
 from dws.httpd.headers import NO_STORE, Headers, url_path
 from dws.protocol.names import name_error
 from dws.protocol.releases import PREVIEW, Release, SiteState, state_name
-from dws.protocol.urls import HEADERS, STATE, SUFFIXES, is_rules_file
+from dws.protocol.urls import STATE, SUFFIXES, is_rules_file
 from dws.sdk.transport.lookup_batcher import LookupBatcher
 from dws.tenancy.config import ClusterConfig, is_in_site
 
@@ -46,7 +47,7 @@ class Found(Struct, gc=False):
     """The pages that exist among some names, by their names in URLs, and the passwords that apply to them.
 
     Attributes:
-        stored_auth: The passwords of the stored `_headers` files. Those of a release replace them in `auth`.
+        stored_auth: The passwords of the stored files. Those of a release replace them in `auth`.
     """
 
     pages: Pages
@@ -124,6 +125,32 @@ class SiteView:
         """True if the requested page belongs to a site version published with `dws deploy`."""
         return self._choice(self._name) is not None
 
+    @property
+    def is_replaced(self) -> bool:
+        """True if the request gets a release that another one has replaced."""
+        return any(it and it.release is not it.current for it in self._choices.values())
+
+    @property
+    def site(self) -> str:
+        """The prefix of the innermost site whose rules apply to the requested page."""
+        return self._released_folder() or self._root
+
+    def leave_replaced_releases(self) -> None:
+        """Show the active releases from now on."""
+        self._choices = {name: it and it._replace(release=it.current) for name, it in self._choices.items()}
+
+    async def live_rules(self) -> Rules:
+        """Return the rules of the active releases, even if this view shows a replaced one."""
+        live = copy(self)
+        live.leave_replaced_releases()
+        return await live.rules(await live.locate([self._name]))
+
+    async def with_capitals(self, name: str) -> str | None:
+        """Return a file of the chosen release whose name differs from `name` only in letter case."""
+        choice = self._choice(name)
+        found = await self._files.with_capitals(choice.site, choice.release, name) if choice else None
+        return found if found and found.startswith(f"{self._root}/") else None
+
     def protection(self, name: str, auth: AuthFiles) -> Protection | None:
         """Return the passwords that a located page or folder requires in the release that this view shows."""
         choice = self._choice(name) if self._config.passwords else None
@@ -139,8 +166,8 @@ class SiteView:
         self._files.forget_missing(site_files, stored)
         auth = {}
         for name in filter(stored.__contains__, site_files):
-            if name.endswith(HEADERS):
-                auth[name] = await self._files.passwords(stored[name])
+            if name.endswith(PASSWORD_FILES):
+                auth[name] = await self._files.passwords(stored[name], name)
             elif name.endswith(STATE) and name not in self._choices:
                 self._choices[name] = await self._choose(stored, name)
         if not self._choices:
@@ -148,11 +175,11 @@ class SiteView:
         wanted = [*names, *rules_files_of(self._root)]
         if folder := self._released_folder():
             wanted += rules_files_of(folder)
-        headers_files = [name for name in site_files if name.endswith(HEADERS)]
+        password_files = [name for name in site_files if name.endswith(PASSWORD_FILES)]
         pages = await self._mapped(stored, wanted)
-        found = Found(pages, await self._auth_files(stored, headers_files, use_current=True), auth)
+        found = Found(pages, await self._auth_files(stored, password_files, use_current=True), auth)
         if self.is_private and auth_rule_for(found.first(names) or self._name, found.auth) is None:
-            found.auth = await self._auth_files(stored, headers_files, use_current=False)
+            found.auth = await self._auth_files(stored, password_files, use_current=False)
         return found
 
     async def rules(self, found: Found) -> Rules:
@@ -268,19 +295,24 @@ class SiteView:
     async def _mapped(self, stored: Pages, names: list[str], *, use_current: bool = False) -> Pages:
         """Return the pages among `names`, taking each from its site's chosen (or current) release, if any."""
         pages, blobs = {}, {}
+        chosen = (it for it in self._choices.values() if it)
+        releases = {it.site: it.current if use_current else it.release for it in chosen}
+        innermost_first = sorted((it for it in releases if releases[it].manifest), key=len, reverse=True)
         for name in names:
-            above = ((each.site, each.current if use_current else each.release) for each in self._above(name))
-            if deployed := next(((site, release) for site, release in above if release.manifest), None):
-                if blob := await self._files.blob_of(*deployed, name):
-                    blobs[name] = blob
-            elif name in stored:
-                pages[name] = stored[name]
+            for site in innermost_first:
+                if name.startswith(f"{site}/"):
+                    if blob := await self._files.blob_of(site, releases[site], name):
+                        blobs[name] = blob
+                    break
+            else:
+                if name in stored:
+                    pages[name] = stored[name]
         located = await self._files.locate_blobs(list(blobs.values()))
         return pages | {name: located[blob] for name, blob in blobs.items()}
 
     async def _auth_files(self, stored: Pages, files: list[str], *, use_current: bool) -> AuthFiles:
         pages = await self._mapped(stored, files, use_current=use_current)
-        return {file: await self._files.passwords(page) for file, page in pages.items()}
+        return {file: await self._files.passwords(page, file) for file, page in pages.items()}
 
 
 @lru_cache(512)

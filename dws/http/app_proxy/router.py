@@ -26,6 +26,7 @@ from dws.errors import BadRequest, DwsError, TryAgain, Unreachable
 from dws.gateway.content import builtin_pages
 from dws.gateway.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
 from dws.http.app_proxy.dispatcher import ANY_GROUP, Dispatcher
+from dws.http.app_proxy.header_rules import HeaderRules
 from dws.http.app_proxy.memory import STREAM_BYTES, AppMemory, PartSize
 from dws.http.app_proxy.translate import app_request, is_retryable
 from dws.http.app_proxy.upstream import AppConnection
@@ -34,7 +35,7 @@ from dws.httpd.bodies import BodyLimits, BodyReader
 from dws.httpd.budget import Claim
 from dws.httpd.exchange import Exchange
 from dws.httpd.forwarding import filter_response_headers
-from dws.httpd.headers import TEXT_HEADERS, HttpError
+from dws.httpd.headers import TEXT_HEADERS, HttpError, url_path
 from dws.httpd.trusted_proxies import TrustedProxies
 from dws.httpd.writer import ClientGone
 from dws.protocol.app_streams import (
@@ -118,6 +119,11 @@ class AppRoute(NamedTuple):
     """The app's prefix in the client's URL, without the trailing slash."""
     path: str
     """The rest of the URL path."""
+    is_rewritten: bool = False
+    """True if a rule has replaced the path that the client requested."""
+    query: str = ""
+    """The query string that replaces the client's, if a rule has one."""
+    header_rules: HeaderRules | None = None
 
 
 class _AppCall:
@@ -130,8 +136,8 @@ class _AppCall:
 
     __slots__ = (
         "answered", "app", "began", "body", "body_claim", "claim", "deadline", "exchange", "group",
-        "has_slot", "is_answered", "is_stream", "outcome", "process", "request", "stream_claim", "unacked",
-        "waiting", "watch", "window_open",
+        "has_slot", "header_rules", "is_answered", "is_stream", "outcome", "process", "request",
+        "stream_claim", "unacked", "waiting", "watch", "window_open",
     )  # fmt: skip
 
     def __init__(
@@ -141,6 +147,7 @@ class _AppCall:
         self.exchange = exchange
         self.request = request
         self.answered = answered
+        self.header_rules: HeaderRules | None = None
         self.body: BodyReader | None = None
         self.process: AppConnection | None = None
         self.began = monotonic()
@@ -206,7 +213,7 @@ class AppRouter:
         self.are_known = False
         """True once the balancer has listed the apps. Until then no page is served: an app may own it."""
         self.generation = 0
-        """Increases whenever a prefix is added or removed. Routes from an earlier generation are stale."""
+        """Increases when a prefix is added or removed, or changes its kind. Earlier routes are then stale."""
         self._reserve = reserve
         self._reserved: frozenset[str] = frozenset()
         self._serving: set[str] = set()
@@ -316,7 +323,9 @@ class AppRouter:
         proxied = {ref.prefix for ref in refs if ref.is_proxy}
         for ref in refs:
             app = self._app_at(ref.prefix)
-            app.may_be_proxy = ref.prefix in proxied
+            if app.may_be_proxy != (ref.prefix in proxied):
+                app.may_be_proxy = ref.prefix in proxied
+                self.generation += 1
             group = groups[ref.prefix, ref.endpoint]
             process = app.processes.get(ref.endpoint) or self._connect(app, ref.endpoint, group)
             if ref.draining:
@@ -354,6 +363,10 @@ class AppRouter:
                 return AppRoute(self._apps[prefix], root, path[len(root) :])
         return None
 
+    def has_app_in(self, site: str) -> bool:
+        """Return True if an app is at a site's root or below it."""
+        return any(prefix.startswith(f"{site}/") for prefix in self._prefixes)
+
     def root_route(self, site: str, path: str) -> AppRoute | None:
         """Return the route to the app at the site's root, or None if there is no such app."""
         app = self._apps.get(f"{site}/")
@@ -366,7 +379,12 @@ class AppRouter:
         message.is_screened = route.app.may_be_proxy
         if hides_token:
             message.headers = [it for it in message.headers if it[0] != "authorization"]
+        if route.is_rewritten:
+            message.raw_path = url_path(route.root + route.path)
+        if route.query:
+            message.query = route.query
         visit = _AppCall(route.app, request, message, answered)
+        visit.header_rules = route.header_rules
         try:
             visit.claim = self._memory.admit(request, route.app.bucket)
             if asks_for_stream(message):
@@ -498,6 +516,8 @@ class AppRouter:
         if head.status == 101 and visit.request.websocket:
             self._open_tunnel(visit, head)
             return
+        if visit.header_rules is not None:
+            head.headers = visit.header_rules.apply(head.status, head.headers)
         if head.more:
             self._leave_slot(visit)
             visit.is_stream = is_event_stream(head.headers)

@@ -22,7 +22,7 @@ def assign_site(key: RouteKey, route: Route, config: ClusterConfig) -> None:
     """Set the site of a newly resolved route and of its page, so that no request has to work it out."""
     page = route.target if type(route.target) is PageTarget else None
     name = page.name if page else key.path
-    route.site = site_of_host(key.root, key.host) or _released_site(name, route) or _domain_site(name, config)
+    route.site = site_of_host(key.root, key.host) or _released_site(name, route) or domain_site(name, config)
     if page:
         page.site = route.site
 
@@ -48,7 +48,7 @@ def _released_site(name: str, route: Route) -> str:
     return ""
 
 
-def _domain_site(name: str, config: ClusterConfig) -> str:
+def domain_site(name: str, config: ClusterConfig) -> str:
     """Return the longest prefix above a page that has a domain. It is no deeper than a released site."""
     if prefixes := hosts_by_prefix(config):
         for state in states_above(name):

@@ -27,7 +27,7 @@ from dws.errors import DwsError, Unavailable, Unreachable, WrongCluster
 from dws.gateway.auth.password_checks import PasswordChecks
 from dws.gateway.auth.permission import Permission, authorization, has_access_key, send_error
 from dws.gateway.content import builtin_pages
-from dws.gateway.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
+from dws.gateway.content.builtin_pages import PAGE_HEADERS, PREFLIGHT, RETRY_AFTER
 from dws.gateway.content.conditional import ConditionResult, content_range, evaluate_conditions, may_be_old
 from dws.gateway.content.encodings import accepted_encodings
 from dws.gateway.content.release_affinity import visitor_of
@@ -42,7 +42,16 @@ from dws.http.static.routes import PageTarget, Reply, Route, RouteKey, Variant, 
 from dws.http.static.variants import VariantSelector, is_in_future, response_headers
 from dws.http.static.visits import VisitLog
 from dws.httpd.exchange import Exchange
-from dws.httpd.headers import READS, Headers, HttpError, ResponseHead, response_head, url_path
+from dws.httpd.headers import (
+    ALLOW,
+    READS,
+    TEXT_HEADERS,
+    Headers,
+    HttpError,
+    ResponseHead,
+    response_head,
+    url_path,
+)
 from dws.httpd.request_fields import NO_FIELDS, host_of
 from dws.httpd.trusted_proxies import TrustedProxies, says_https
 from dws.httpd.writer import ClientGone
@@ -62,6 +71,7 @@ _AGAIN_WITHIN_S: Final = 2.0
 _SITE_FILES_STALE_S: Final = 0.5
 #: Warnings are rate-limited, because every request fails for the same reason while the balancer is down.
 _WARN_EVERY_S: Final = 1.0
+ONLY_READS: Final = ("allow", "GET, HEAD, OPTIONS")
 _REFUSALS: Final = {412: "precondition failed: the page has changed\n", 416: "range not satisfiable\n"}
 
 #: Maps (encoded URL path, query, numbers of the page's servers) to redirect headers. None: serve it here.
@@ -182,9 +192,9 @@ class Pipeline:
                         if previewer is None:
                             previewer = await admit_to_preview(self._link, request, host, visitor)
                         visitor = previewer
-                root_app = apps.root_route(root, path) if apps.generation else None
+                has_root_app = apps.generation > 0 and apps.root_route(root, path) is not None
                 key = RouteKey(
-                    root, host, path, query, visitor, request.method in READS, root_app is not None,
+                    root, host, path, query, visitor, request.method in READS, has_root_app,
                     apps.generation, watch.generation,
                 )  # fmt: skip
                 try:
@@ -199,13 +209,15 @@ class Pipeline:
                     request.site = route.site
                     # 2. Authorize.
                     await self.authorize(request, route, host)
-                    target = route.target or root_app
+                    target = route.target
                     if type(target) is PageTarget:
                         redirector = self._redirector if target.may_redirect else None
                         if not (redirector and await self._redirect(request, key, target, redirector, began)):
                             await self._send_page(request, key, route, target, began)
                     elif type(target) is Reply:
                         request.response_bytes(target.status, target.headers, target.body)
+                    elif target is None:
+                        refuse_method(request, is_domain=domain is not None)
                     else:
                         assert isinstance(target, AppRoute)
                         # An upstream may be a customer's, and must not learn the operator's token.
@@ -222,20 +234,21 @@ class Pipeline:
 
     async def _resolve(self, request: Exchange, key: RouteKey, cached: Route | None) -> Route:
         """Return the route for a request whose cached route, if there is one, the lease does not cover."""
-        if (key.host or not key.path.startswith(VERSIONS)) and (app := self._apps.route(key.root, key.path)):
+        app = self._apps.route(key.root, key.path) if key.host or not key.path.startswith(VERSIONS) else None
+        if app and not app.app.may_be_proxy:
             route = Route(app, (key.root + key.path,), site=site_of_host(key.root, key.host))
-            if app.app.may_be_proxy:
-                self._lease.request()
-                access = await self.resolver.app_access(key.root + app.root + (app.path or "/"), key.host)
-            else:
-                access = self.resolver.settings_access(key.root + key.path, key.host)
+            access = self.resolver.settings_access(key.root + key.path, key.host)
             route.passwords, route.is_private = access.passwords, access.is_private
             return route
         if cached is not None and await self._may_serve_stale(request, cached):
             return cached
         self._lease.request()
-        route = await self.resolver.resolve(key)
-        assign_site(key, route, self._watch.config)
+        if app:
+            route = await self.resolver.resolve_proxy(key, app)
+            route.site = site_of_host(key.root, key.host)
+        else:
+            route = await self.resolver.resolve(key)
+            assign_site(key, route, self._watch.config)
         if time() < route.expires_at:
             self._routes.put(key, route, route_bytes(key, route))
         return route
@@ -424,3 +437,14 @@ class Pipeline:
             reason = "The cluster's balancer is not responding. It may be starting."
         body = builtin_pages.unavailable(reason, dashboard="" if host else "/_dws/")
         request.response_str(FAILED_READ_STATUS, [*PAGE_HEADERS, RETRY_AFTER], body)
+
+
+def refuse_method(request: Exchange, *, is_domain: bool) -> None:
+    """Tell the client of a request that is no read, no upload and not for an app which methods it may use."""
+    if request.method == "OPTIONS":
+        request.response_empty(204, PREFLIGHT)
+    elif is_domain:
+        text = "a domain is read-only; send uploads and deploys to the gateway's own address\n"
+        request.response_str(405, [*TEXT_HEADERS, ONLY_READS], text)
+    else:
+        request.response_str(405, [*TEXT_HEADERS, ALLOW], f"method {request.method[:20]} is not allowed\n")

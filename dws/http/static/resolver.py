@@ -5,11 +5,13 @@ credentials, so its result holds for every client. The query string has no speci
 """
 
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
 
 from dws.access.basic_auth import AuthFiles
 from dws.access.password_settings import protection_of
-from dws.access.site_rules import NO_RULES, Redirect, Rules
+from dws.access.site_rules import NO_RULES, FolderRules, Redirect, Rewrite, Rules
 from dws.access.visibility import visibility
 from dws.client.lookup import LocatedPage
 from dws.errors import Unreachable
@@ -20,7 +22,9 @@ from dws.gateway.content.release_affinity import NEW_VISITOR, Visitor
 from dws.gateway.link import ClusterLink
 from dws.gateway.sites.listing import hide_protected, list_folder, render_listing
 from dws.gateway.sites.site_view import Found, SiteView
-from dws.http.app_proxy.router import AppRouter
+from dws.http.app_proxy.header_rules import header_rules
+from dws.http.app_proxy.router import AppRoute, AppRouter
+from dws.http.static.attribution import domain_site
 from dws.http.static.routes import PageTarget, Reply, Route, RouteKey
 from dws.httpd.headers import ANY_ORIGIN, NO_STORE, Headers, HttpError, url_path
 from dws.primitives.cache import Section
@@ -37,7 +41,9 @@ from dws.protocol.urls import (
     not_found_pages,
     page_name_error,
     parse_version_path,
+    uncompressed,
 )
+from dws.tenancy.config import DEFAULTS, top_folder
 from dws.tenancy.history import folder_of, history_of
 from dws.tenancy.preview_hosts import parse_preview_host
 from dws.tenancy.records import ROOT
@@ -47,6 +53,16 @@ _UNCACHEABLE: Final = 0.0
 _PAGE_BYTES: Final = 600
 #: The share of the cache that remembers served versions. They are rarely read, so any scan would evict them.
 _SERVED_SHARE: Final = 1 / 16
+
+_Target = Reply | PageTarget | AppRoute
+
+
+class _Site(NamedTuple):
+    """The view of the site that a path belongs to, with the site's prefix and rules."""
+
+    view: SiteView
+    prefix: str
+    rules: Rules
 
 
 class Resolver:
@@ -67,16 +83,17 @@ class Resolver:
         self._served_publicly: Section[tuple[str, int], LocatedPage] = Section(own_cache)
         """The page versions that this web server has served without a password or token."""
 
-    async def resolve(self, key: RouteKey) -> Route:
+    async def resolve(self, key: RouteKey, *, ignores_case: bool = True) -> Route:
+        """Return the route of a URL that is not below the prefix of an app."""
         if key.path.startswith(VERSIONS) and not key.host:
             return await self._version_url(key.path)
         if not key.is_read:
-            return await self.app_access(key.root + key.path, key.host)
-        name = key.root + key.path + (INDEX if key.path.endswith("/") else "")
+            return await self._other_method(key)
+        name = _name_of(key.root + key.path)
         view = self._view(key.visitor, key.root, name)
         route = Route(None, lookups=view.lookups)
         if not (reason := page_name_error(name)):
-            route.target = await self._site_url(key, name, view, route)
+            route.target = await self._site_url(key, name, view, route, ignores_case)
         elif kind_of(name) not in (Kind.RELEASE, Kind.LOCK):
             route.target = _html(name_error_status(name), builtin_pages.bad_name(reason))
         elif headers := await view.preview(key.path, key.query):
@@ -84,15 +101,17 @@ class Resolver:
         else:
             render = builtin_pages.not_on_domain if key.host else builtin_pages.not_found
             route.target = _html(404, render(key.path))
-        route.expires_at = view.expires_at
+        route.expires_at = min(route.expires_at, view.expires_at)
         return route
 
-    async def app_access(self, path: str, host: str) -> Route:
-        """Return a route with the live site's access rules for the full path of a request to an app."""
-        name = path + (INDEX if path.endswith("/") else "")
-        if reason := page_name_error(name):
-            raise HttpError(name_error_status(name), f"the path {reason}")
-        return (await self.as_shown(name, host))[1]
+    async def resolve_proxy(self, key: RouteKey, app: AppRoute) -> Route:
+        """Return the route of a URL below the prefix of a proxy."""
+        route = Route(None)
+        site = await self._site_of_app(key, route, app)
+        # A grant for the URL is enough, because the app has no index page to read.
+        route.names = (key.root + key.path,)
+        route.target = await self._proxy_target(key, route, site, app)
+        return route
 
     def settings_access(self, path: str, host: str) -> Route:
         """Return a route with the access rules that the configuration alone gives a path."""
@@ -125,8 +144,8 @@ class Resolver:
         return protection_of(self._link.watch.config, name, auth) is not None
 
     async def _site_url(
-        self, key: RouteKey, name: str, view: SiteView, route: Route
-    ) -> Reply | PageTarget | None:
+        self, key: RouteKey, name: str, view: SiteView, route: Route, ignores_case: bool
+    ) -> _Target:
         """Return the target of a valid URL of a site, and add its access rules to `route`."""
         root, path = key.root, key.path
         preview = parse_preview_host(self._link.watch.config, key.host)
@@ -138,6 +157,9 @@ class Resolver:
             names = own if path.endswith("/") else own + candidates(f"{name}/")
             found = await view.locate(names or [name])
             first = found.first(names)
+        if view.is_replaced and await _is_overruled(key, route, view, found, first):
+            view.leave_replaced_releases()
+            return await self._site_url(key, name, view, route, ignores_case)
         # Access is required even to learn that a page does not exist.
         route.names, route.is_private = (name,), view.is_private or preview is not None
         self._require_access(view, route, first or name, found.auth, key.host)
@@ -147,25 +169,166 @@ class Resolver:
             if not has_domain and await self._exists(view, route, path, key.host):
                 return _redirect(key, route, path.removeprefix(root))
         rules = await view.rules(found)
-        origin = f"{'https' if key.visitor.is_https else 'http'}://{key.host}" if key.host else ""
-        rule = rules.target(path, key.query, page_exists=first is not None, origin=origin)
-        may_apply = first is None or rules.has_forced
-        route.uses_query = isinstance(rule, Redirect) or (rules.matches_queries and may_apply)
+        rule = rules.target(path, key.query, page_exists=first is not None, origin=key.origin)
+        route.uses_query |= rules.matches_queries and (first is None or rules.has_forced)
         if isinstance(rule, Redirect):
-            headers = [("location", rule.location), ANY_ORIGIN, ("cache-control", "no-cache")]
-            return Reply(rule.status, private_headers(headers) if route.is_private else headers)
+            return _rule_redirect(route, rule)
+        if first is None and ignores_case and view.is_deployed and not key.has_root_app:
+            if not (rules.has_forced and rules.forced_target(path, key.query, key.origin)):
+                if other := await self._in_other_case(key, view, route, names):
+                    return other
         if rule is not None:
-            # Rules are not applied to the target of a rewrite, so none can loop.
-            rewritten = normalize_path(rule.path)
-            names = [] if self._apps.route(root, rewritten) else candidates(root + rewritten)
-            found_there = await view.locate(names)
-            if there := found_there.first(names):
-                return await self._page(key, view, route, rules, found_there, there, rule.status, own)
+            if target := await self._rewrite(key, route, _Site(view, view.site, rules), rule, own):
+                return target
         elif first in own:
             return await self._page(key, view, route, rules, found, first, 200, own)
         elif first is not None:
             return _redirect(key, route, f"{path}/")
+        if key.has_root_app and (app := self._apps.root_route(root, path)):
+            if not app.app.may_be_proxy:
+                return app
+            return await self._proxy_target(key, route, await self._site_of_app(key, route, app), app)
         return await self._missing(key, view, route, rules, found.auth)
+
+    async def _in_other_case(
+        self, key: RouteKey, view: SiteView, route: Route, names: list[str]
+    ) -> Reply | PageTarget | None:
+        """Return a deployed file whose name is among `names` apart from letter case, as Netlify does.
+
+        A file with more protection than the requested path stays hidden. A redirect to the file would loop
+        in browsers that have cached Netlify's permanent redirect to the lower-case URL.
+        """
+        for name in names:
+            if (stored := await view.with_capitals(name)) is None:
+                continue
+            added = name.removeprefix(key.root + key.path)
+            path = stored.removeprefix(key.root).removesuffix(added.lstrip("/"))
+            other = await self.resolve(replace(key, path=path), ignores_case=False)
+            route.lookups += other.lookups
+            route.expires_at = min(route.expires_at, other.expires_at)
+            route.uses_query |= other.uses_query
+            page, config = other.target, self._link.watch.config
+            if type(page) is not PageTarget or page.is_substitute or self._apps.route(key.root, path):
+                continue
+            is_open = all(visibility(config, it, key.host).is_open for it in other.names)
+            if is_open and all(it in route.passwords for it in other.passwords):
+                if added.startswith("/"):
+                    return _redirect(key, route, f"{key.path}/")
+                route.is_private |= other.is_private
+                return replace(page, rules_path=path, is_private=route.is_private, may_redirect=False)
+        return None
+
+    async def _other_method(self, key: RouteKey) -> Route:
+        """Return the route of a request that only the target of a rewrite or the root app can accept."""
+        name = _name_of(key.root + key.path)
+        view = self._view(key.visitor, key.root, name)
+        route = Route(None, lookups=view.lookups)
+        if not page_name_error(name):
+            found = await view.locate([name])
+            if view.is_replaced:
+                view.leave_replaced_releases()
+                found = await view.locate([name])
+            site = _Site(view, view.site, await view.rules(found))
+            route.expires_at, route.uses_query = view.expires_at, site.rules.matches_queries
+            rule = site.rules.target(key.path, key.query, page_exists=False, origin=key.origin)
+            if isinstance(rule, Rewrite) and rule.status == 200:
+                if app := self._apps.route(key.root, rule.path):
+                    self._require_access(view, route, name, found.auth, key.host)
+                    route.target = await self._rewrite_to_app(key, route, site, app, rule)
+        if route.target is None and (app := self._apps.root_route(key.root, key.path)):
+            site = await self._site_of_app(key, route, app)
+            route.target = await self._proxy_target(key, route, site, app) if app.app.may_be_proxy else app
+        return route
+
+    async def _site_of_app(self, key: RouteKey, route: Route, app: AppRoute) -> _Site:
+        """Return the site of an app's path, and add the path's access rules to `route`.
+
+        All releases share the app, so the live rules apply even in a preview.
+        """
+        name = _name_of(key.root + app.root + (app.path or "/"))
+        if reason := page_name_error(name):
+            raise HttpError(name_error_status(name), f"the path {reason}")
+        view = self._view(NEW_VISITOR, key.root, name)
+        view.lookups = route.lookups
+        found = await view.locate([name])
+        self._require_access(view, route, name, found.auth, key.host)
+        site = _Site(view, view.site, await view.rules(found))
+        if len(prefix := domain_site(name, self._link.watch.config)[:-1]) > len(site.prefix):
+            # Otherwise the gateway's own address would bypass the rules of a site that has no releases.
+            inner = self._view(NEW_VISITOR, prefix, name)
+            inner.lookups = route.lookups
+            if (own := await inner.live_rules()) is not NO_RULES:
+                site = _Site(view, prefix, FolderRules(site.rules, prefix[len(key.root) :], own))
+        route.uses_query |= site.rules.matches_queries
+        return site
+
+    async def _proxy_target(self, key: RouteKey, route: Route, site: _Site, app: AppRoute) -> _Target:
+        """Apply the site's rules to a URL that leads to a proxy."""
+        rule = site.rules.app_target(key.path, key.query, app.root, key.origin)
+        if rule and (target := await self._instead_of_app(key, route, site, rule)):
+            if key.is_read or rule.status != 200 or type(target) is not PageTarget or target.status != 200:
+                return target
+            # The app at the root gets all requests that a page cannot accept.
+            if app.root:
+                return Reply(405, [("allow", "GET, HEAD"), NO_STORE])
+        elif isinstance(rule, Rewrite) and not (app.root or self._apps.route(key.root, rule.path)):
+            if target := await self._rewrite_to_app(key, route, site, app._replace(path=rule.path), rule):
+                return target
+        return app._replace(header_rules=header_rules(site.rules, key.path, app.root, route.is_private))
+
+    async def _instead_of_app(
+        self, key: RouteKey, route: Route, site: _Site, rule: Redirect | Rewrite
+    ) -> _Target | None:
+        """Return where a rule for an app's path leads. An error status holds even if its page is missing."""
+        if isinstance(rule, Redirect):
+            return _rule_redirect(route, rule)
+        target = await self._rewrite(key, route, site, rule, [])
+        if type(target) is PageTarget:
+            target.may_redirect = False
+            if target.released:
+                # The page is from the live release, and must not move the visitor out of another one.
+                target.released = replace(target.released, cookies=(), cookie_removals=())
+        elif rule.status != 200:
+            return _html(
+                rule.status, builtin_pages.page("Not available", "<p>This URL is not available.</p>")
+            )
+        return target
+
+    async def _rewrite(
+        self, key: RouteKey, route: Route, site: _Site, rule: Rewrite, own_names: list[str]
+    ) -> _Target | None:
+        """Return the page or app that a rewrite leads to, if any. Rewrites are never chained."""
+        path = normalize_path(rule.path)
+        if app := self._apps.route(key.root, path):
+            return await self._rewrite_to_app(key, route, site, app, rule) if rule.status == 200 else None
+        found = await site.view.locate(names := candidates(key.root + path))
+        if (name := found.first(names)) is None:
+            return None
+        return await self._page(key, site.view, route, site.rules, found, name, rule.status, own_names)
+
+    async def _rewrite_to_app(
+        self, key: RouteKey, route: Route, site: _Site, app: AppRoute, rule: Rewrite
+    ) -> _Target | None:
+        """Return the app that a rule of `site` leads to, or None if the app belongs to another site."""
+        folder, path = top_folder(app.app.prefix), app.root + app.path
+        is_customers = self._link.watch.config.buckets.get(folder, DEFAULTS).is_managed
+        if not app.app.prefix.startswith(f"{site.prefix}/") or (folder and is_customers and not site.prefix):
+            return None
+        live = await self._site_of_app(key, route, app)
+        if len(live.prefix) > len(site.prefix):
+            return None
+        # A rule such as `/v1/* /api/:splat 200` must not open a path that another rule closes.
+        closing = live.rules.app_target(path, rule.query or key.query, app.root, key.origin)
+        if closing and closing.status != 200:
+            return await self._instead_of_app(key, route, live, closing)
+        if not self._apps.route(key.root, key.path):
+            # The app may also read the requested path as another spelling of a closed one.
+            closing = site.rules.app_target(key.path, key.query, "", key.origin)
+            if closing and closing.status != 200:
+                return await self._instead_of_app(key, route, site, closing)
+        headers = header_rules(site.rules, key.path, app.root, route.is_private)
+        is_rewritten = path.rstrip("/") != key.path.rstrip("/")
+        return app._replace(is_rewritten=is_rewritten, query=rule.query, header_rules=headers)
 
     async def _exists(self, view: SiteView, route: Route, path: str, host: str) -> bool:
         """Return True if a full path leads to a page, and add that page's access rules to `route`."""
@@ -176,10 +339,8 @@ class Resolver:
 
     async def _missing(
         self, key: RouteKey, view: SiteView, route: Route, rules: Rules, auth: AuthFiles
-    ) -> Reply | PageTarget | None:
-        """Handle a path without a page: try the app at `/`, a listing, `a.html` for `a/`, then 404.html."""
-        if key.has_root_app:
-            return None
+    ) -> Reply | PageTarget:
+        """Handle a path without a page: try a listing, `a.html` for `a/`, then 404.html."""
         if self._listings and (listing := await self._listing(key, view, route, auth)):
             return listing
         if key.path.endswith("/") and key.path != "/":
@@ -298,6 +459,30 @@ class Resolver:
             route.is_private = True
             if rule not in route.passwords:
                 route.passwords = (*route.passwords, rule)
+
+
+async def _is_overruled(key: RouteKey, route: Route, view: SiteView, found: Found, name: str | None) -> bool:
+    """Return True if the live site has a forced rule for a URL or its page that a replaced release lacks."""
+    live = await view.live_rules()
+    if not live.has_forced:
+        return False
+    route.uses_query |= live.matches_queries
+    old = await view.rules(found)
+    for path in {key.path, uncompressed(name.removeprefix(key.root)) if name else key.path}:
+        forced = live.forced_target(path, key.query, key.origin)
+        if forced and forced != old.target(path, key.query, page_exists=True, origin=key.origin):
+            return True
+    return False
+
+
+def _name_of(path: str) -> str:
+    return path + INDEX if path.endswith("/") else path
+
+
+def _rule_redirect(route: Route, rule: Redirect) -> Reply:
+    route.uses_query = True
+    headers = [("location", rule.location), ANY_ORIGIN, ("cache-control", "no-cache")]
+    return Reply(rule.status, private_headers(headers) if route.is_private else headers)
 
 
 def _html(status: int, text: str) -> Reply:

@@ -47,6 +47,11 @@ class RouteKey(Struct, frozen=True, gc=False):
     apps_generation: int
     config_generation: int
 
+    @property
+    def origin(self) -> str:
+        """The request's scheme and domain, or "" if it has no domain."""
+        return f"{'https' if self.visitor.is_https else 'http'}://{self.host}" if self.host else ""
+
 
 class Reply(Struct, frozen=True, gc=False):
     """A response that needs no stored page, such as a redirect, a folder listing or a built-in error page."""
@@ -92,6 +97,7 @@ class PageTarget(Struct, gc=False):
         site: The site that its requests count towards. See `Route.site`.
         visits: The requests served since the last report, with their `sent_bytes`. `demand` counts those that
             began at the first byte, so that a download in many ranges counts once for hot-page detection.
+        rules_path: The path whose header rules apply, if the URL has it in another letter case.
     """
 
     page: LocatedPage
@@ -109,6 +115,7 @@ class PageTarget(Struct, gc=False):
     visits: int = 0
     sent_bytes: int = 0
     demand: int = 0
+    rules_path: str = ""
 
     def status_for(self, result: ConditionResult) -> int:
         """Return the response's status, given the outcome of the request's conditions."""
@@ -124,7 +131,7 @@ class Route(Struct, gc=False):
     """What a URL leads to, who may see it, and how long that remains true.
 
     Attributes:
-        target: The response, the page or the app. None stands for the app at the site's root.
+        target: The response, the page or the app. None if nothing accepts the request's method.
         names: The names that the response reveals. Each private one requires a token.
         passwords: The site passwords that the request must satisfy.
         lookups: The lookups that the route was made from. They list every name that it depends on.
@@ -154,6 +161,11 @@ def route_bytes(key: RouteKey, route: Route) -> int:
         size_bytes += len(route.target.body) + _headers_bytes(route.target.headers)
     elif type(route.target) is PageTarget and route.target.page.record is not None:
         size_bytes += len(route.target.page.record.packed_extra)
+    elif type(route.target) is AppRoute:
+        size_bytes += getsizeof(route.target.path) + len(route.target.query)
+        if rules := route.target.header_rules:
+            size_bytes += _ROUTE_BYTES + _FIELD_BYTES * len(rules.removed)
+            size_bytes += _headers_bytes([*rules.defaults.items(), *rules.overrides.items()])
     return size_bytes
 
 

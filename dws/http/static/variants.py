@@ -133,7 +133,8 @@ def _site_headers(key: RouteKey, target: PageTarget, kind: str) -> tuple[dict[st
     """Return the headers that the site's `_headers` file sets and removes for a page of type `kind`."""
     if target.rules is NO_RULES:
         return {}, frozenset()
-    own, removed = target.rules.headers(key.path), target.rules.removed(key.path)
+    path = target.rules_path or key.path
+    own, removed = target.rules.headers(path), target.rules.removed(path)
     if target.is_substitute:
         of_page = target.rules.headers(target.name.removeprefix(key.root))
         own = fallback_headers(own, of_page, bare_type(kind) == "text/html")

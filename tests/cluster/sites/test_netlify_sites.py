@@ -82,11 +82,11 @@ def test_put_is_refused_only_if_it_would_expose_protected_files(run: Shell, clie
         assert "netlify.toml: only a deploy applies it" in run(f"put {source} --to /published").stderr
 
 
-def test_unapplied_netlify_toml_is_reported_and_never_served(
+def test_stored_netlify_toml_protects_pages_and_is_never_served(
     run: Shell, get: Get, shared_cluster: Cluster, client: dws.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     site, folder = dws.Site(client, "/earlier"), write_tree("site", SITE | CONFIG)
-    client.put({"/plain/netlify.toml": PASSWORD.encode()})
+    client.put({"/plain/netlify.toml": PASSWORD.encode(), "/broken/netlify.toml": PASSWORD.encode()[:-2]})
     with monkeypatch.context() as older:
         older.setattr(deploy, "rule_changes", lambda *_: rule_files.RuleChanges({}, [], []))
         with pytest.raises(Refused, match="upgrade dws"):
@@ -94,8 +94,10 @@ def test_unapplied_netlify_toml_is_reported_and_never_served(
         older.setattr(store, "NETLIFY_TOML", "unknown")
         site.deploy(folder)
     report = run("doctor", code=1).stdout
-    for prefix in ("/plain", "/earlier"):
+    for prefix, status in (("/plain", 401), ("/earlier", 401), ("/broken", 403)):
+        assert get(f"{shared_cluster.gateway}{prefix}/admin/").status == status
         assert f"{prefix}/netlify.toml" in report
-        assert get(f"{shared_cluster.gateway}{prefix}/netlify.toml").status == 404
+        assert get(f"{shared_cluster.gateway}{prefix}/netlify.toml").status in (403, 404)
+    client.remove(["/broken/netlify.toml"])
     site.edit({"/index.html": b"new"})
     assert get(f"{shared_cluster.gateway}/earlier/admin/").status == 401

@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dws.access.basic_auth import digests_of
+from dws.access.exposure import Guards, removal_order
 from dws.access.netlify_toml import NetlifyToml
 from dws.access.site_rules import FILE_MAX_BYTES, RULES_MAX, Redirect, Rewrite, Rules
 from dws.cli.files.netlify_check import protected_names
@@ -266,3 +267,30 @@ def test_deploy_without_netlify_toml_warns_of_its_lost_redirects():
 def test_put_finds_the_files_that_netlify_toml_may_protect(config, protected):
     names = ["/a/netlify.toml", "/a/x", "/a/admin/x", "/a/dist/admin/x"]
     assert protected_names(NetlifyToml(config.encode()), "/a", names) == protected
+
+
+@pytest.mark.parametrize(
+    ("config", "statuses"),
+    [
+        (MOVED, [200, 200, 200]),
+        ("not TOML\n# Basic-Auth = 'a:b'", [200, 200, 200]),
+        (PASSWORD, [200, 401, 200]),
+        (DIST + PASSWORD.replace("admin", "Admin"), [200, 401, 401]),
+        (PASSWORD[:-2], [403, 403, 403]),
+        (PASSWORD.replace("ann:", ""), [403, 403, 403]),
+    ],
+)
+def test_stored_netlify_toml_applies_its_password_or_blocks_its_folder(config, statuses):
+    guards = Guards({"/a/netlify.toml": config.encode()})
+    rules = map(guards.rule_for, ("/a/x", "/a/ADMIN/x", "/a/dist/admin/x"))
+    assert [it.refusal([]).status if it else 200 for it in rules] == statuses
+
+
+@pytest.mark.parametrize(("path", "user"), [("/*", "ann"), ("/admin/*", "bob"), ("/admin/x", "bob")])
+def test_headers_file_wins_over_netlify_toml_unless_its_path_is_wider(path, user):
+    files = {"/netlify.toml": PASSWORD.encode(), "/_headers": f"{path}\n Basic-Auth: bob:secret".encode()}
+    assert Guards(files).rule_for("/admin/x").digests == digests_of(f"{user}:secret")
+
+
+def test_netlify_toml_is_removed_after_its_pages():
+    assert removal_order(["/a/netlify.toml", "/a/z"]) == ["/a/z", "/a/netlify.toml"]

@@ -96,7 +96,15 @@ def test_site_without_rule_files_has_no_redirects_headers_or_errors():
          "301 /products?code=7&name=A%26B"),
         ("/a /b 200\n/b /c 200", "/a", "200 = /b"),
         ("/a /b 307", "/a", "307 /b"),
+        # with the results of Netlify's own matcher, netlify-redirector 0.5.0
+        *((f"/x/:{it} /y/:{it}", "/x/V", "301 /y/V") for it in ("_a", "1", "a-b", "é")),
+        *((f"/x q=:{it} /y/:{it}", "/x?q=V", "301 /y/V") for it in ("_a", "1", "a-b", "é")),
+        ("/x/:a-b/:a-c /y/:a-c/:a-b", "/x/V/W", "301 /y/W/V"),
+        ("/x/:a-b /y", "/x/V", "301 /y"),
         # as people write them
+        ("/x/:a /y/:a-z/:a_z", "/x/V", "301 /y/V-z/V_z"),
+        ("/:year-archive /y/:year", "/2020-archive", "301 /y/2020"),
+        ("/at/12:30 /y/12:30", "/at/1245", None),
         ("/posts/:slug.html /posts/:slug", "/posts/hello.html", "301 /posts/hello"),
         ("/post-:id /posts/:id", "/post-5", "301 /posts/5"),
         ("/wiki/Help:Contents /help", "/wiki/Help:Contents", "301 /help"),
@@ -448,3 +456,31 @@ def test_a_host_rule_matches_its_scheme_and_domain(origin: str, path: str, expec
     site = Rules.parse(HOST_RULES)
     assert (site.errors, site.hosts) == ([], {"www.apex.test", "apex.test", "docs.test"})
     assert site.target(path, "", page_exists=False, origin=origin) == expected
+
+
+GONE = Rewrite(404, "/404.html")
+
+
+@pytest.mark.parametrize(
+    ("file", "path", "expected"),
+    [
+        *((f"/* /index.html {it}", "/api/a", None) for it in ("200", "200!", "404", "302")),
+        ("/:lang/* /index.html 200!", "/api/a", None),
+        ("/* /index.html 200!\n/api/a /404.html 404", "/api/a", GONE),
+        ("/api/* /.netlify/functions/:splat 200!\n/api/a /404.html 404", "/api/a", GONE),
+        ("/*.env /404.html 404!", "/api/a.ENV", GONE),
+        ("/* https://b.test/:splat 308!", "/api/A", Redirect(308, "https://b.test/api/A")),
+        *(
+            ("/api/Ab /404.html 404", it, GONE)
+            for it in ("/api/aB/", "/api/ab;x=1", "/api/x/..;/ab", "/api/ab\\")
+        ),
+        ("/api/ab /404.html 404", "/api/abc", None),
+        ("/api/open/* 200\n/api/* /404.html 404", "/api/open/A", Rewrite(200, "/api/open/A")),
+        ("/api/open/* 200\n/api/* /404.html 404", "/api/open/..;/a", GONE),
+        ("/api/admin /login 302!", "/api/Admin", Redirect(302, "/login")),
+        ("/api/users /api/Users 301!", "/api/Users", None),
+        ("/api/a/:id /api/b?id=:id 200", "/api/a/1&2", Rewrite(200, "/api/b", "id=1%262")),
+    ],
+)
+def test_app_gets_the_rules_that_are_meant_for_it(file, path, expected):
+    assert Rules.parse(file.encode()).app_target(path, "", "/api") == expected

@@ -151,7 +151,7 @@ def test_router_selects_the_app_with_the_longest_prefix() -> None:
 
         def found(site: str, path: str) -> tuple[str, str, str] | None:
             route = front.route(site, path)
-            return route and (route[0].prefix, *route[1:])
+            return route and (route[0].prefix, *route[1:3])
 
         assert found("", "/shop") == ("/shop/", "/shop", "")
         assert found("", "/shop/a/b") == ("/shop/", "/shop", "/a/b")
@@ -160,7 +160,7 @@ def test_router_selects_the_app_with_the_longest_prefix() -> None:
         assert found("/www", "/x/1") == ("/www/x/", "/x", "/1")
         assert found("/docs", "/shop/") is None
         rest = front.root_route("", "/anything")
-        assert rest is not None and (rest[0].prefix, *rest[1:]) == ("/", "", "/anything")
+        assert rest is not None and (rest[0].prefix, *rest[1:3]) == ("/", "", "/anything")
         assert front.root_route("/www", "/anything") is None
 
     play(test)
@@ -360,10 +360,10 @@ def test_generation_changes_when_a_prefix_is_added_or_removed() -> None:
 
     first = reserve("/shop/")
     assert first > 0 and reserve("/shop/") == first
-    assert router.route("", "/shop/admin/a")[1:] == ("/shop", "/admin/a")
+    assert router.route("", "/shop/admin/a")[1:3] == ("/shop", "/admin/a")
     second = reserve("/shop/", "/shop/admin/")
     assert second > first
-    assert router.route("", "/shop/admin/a")[1:] == ("/shop/admin", "/a")
+    assert router.route("", "/shop/admin/a")[1:3] == ("/shop/admin", "/a")
     assert reserve("/shop/admin/") > second
     assert router.route("", "/shop/a") is None
 
