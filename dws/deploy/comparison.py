@@ -3,15 +3,18 @@
 from collections.abc import Mapping
 from functools import partial
 
-from dws.access.exposure import Guards, guarded_prefix
+from dws.access.exposure import Guards, guarded_prefix, is_headers_file
+from dws.access.netlify_toml import password_headers
 from dws.access.password_settings import setting_for
 from dws.access.replaced_pages import is_public
+from dws.access.site_rules import FILE_MAX_BYTES, decode_text
 from dws.deploy.password_lines import sample_paths, with_passwords_of
 from dws.protocol.names import folders_above
+from dws.protocol.urls import HEADERS
 from dws.tenancy.config import ClusterConfig
 
-#: The content of `_headers` files, by the page names under which they apply.
-HeadersFiles = Mapping[str, bytes]
+#: The content of `_headers` and `netlify.toml` files, by the page names under which they apply.
+PasswordFiles = Mapping[str, bytes]
 
 
 class Comparison:
@@ -19,7 +22,7 @@ class Comparison:
     a nested site. `add` compares a file. A password setting overrides the rules, so its paths lose nothing.
 
     Args:
-        outer: The `_headers` files above the site. `before` and `after` are the site's own.
+        outer: The files above the site. `before` and `after` are the site's own.
 
     Attributes:
         lost: The folders, patterns and files that lose their password. A folder stands for all its files.
@@ -29,17 +32,17 @@ class Comparison:
     """
 
     def __init__(
-        self, config: ClusterConfig, site: str, outer: HeadersFiles, before: HeadersFiles,
-        after: HeadersFiles, *, is_preview: bool = False,
+        self, config: ClusterConfig, site: str, outer: PasswordFiles, before: PasswordFiles,
+        after: PasswordFiles, *, is_preview: bool = False,
     ) -> None:  # fmt: skip
         self.lost, self.exposed, self.unprotected = set[str](), set[str](), list[str]()
         self.replaces_password = False
         self._config, self._site, self._is_preview = config, site, is_preview
-        self._files = before, after
+        self._live, self._new = _as_headers(before), after
         self._outer, self._before, self._after = Guards(outer), Guards(before), Guards(after)
         samples = {
             guarded_prefix(name).removeprefix(site) + path[1:]
-            for name, data in (*before.items(), *after.items())
+            for name, data in (*self._live.items(), *_as_headers(after).items())
             for path in ("/*", *sample_paths(data))
         }
         for path in sorted(samples, key=len):
@@ -66,11 +69,12 @@ class Comparison:
         def is_replaced(folder: str, path: str) -> bool:
             return self._before.rule_for(folder + path) is not None and is_valid(folder, path)
 
-        (before, after), changed = self._files, {}
-        for name in {*before, *after}:
-            folder, old, live = guarded_prefix(name)[:-1], after.get(name, b""), before.get(name, b"")
+        changed = {}
+        for name in filter(is_headers_file, {*self._live, *self._new}):
+            folder, old, live = guarded_prefix(name)[:-1], self._new.get(name, b""), self._live.get(name, b"")
             new = with_passwords_of(old, live, partial(is_replaced, folder), partial(is_valid, folder))
-            if new != old:
+            # Only the start of a file that is too large was read. Such a file blocks its pages.
+            if new != old and len(old) <= FILE_MAX_BYTES:
                 changed[name] = new
         return changed
 
@@ -89,3 +93,13 @@ class Comparison:
             if found.isdisjoint(folder[:-1] or "/" for folder in folders_above(path)):
                 found.add(path.removesuffix("/*") or "/")
         return True
+
+
+def _as_headers(files: PasswordFiles) -> dict[str, bytes]:
+    """Return one `_headers` file for each folder. It starts with the passwords of a stored `netlify.toml`."""
+    joined: dict[str, bytes] = {}
+    for name in sorted(files, key=is_headers_file):
+        data = decode_text(files[name]).encode() if is_headers_file(name) else password_headers(files[name])
+        target = guarded_prefix(name) + HEADERS
+        joined[target] = joined.get(target, b"") + data
+    return joined

@@ -24,7 +24,7 @@ def rearranged(
 ) -> dict[str, str]:
     """Return the old path of each file that remains, by its new path. `Site.edit` describes the arguments."""
     remaining = set(paths).difference(*(_selected(paths, it) for it in remove))
-    moves = {}
+    moves: dict[str, str] = {}
     for source, target in rename.items():
         if source.endswith("/") != target.endswith("/"):
             raise BadRequest(

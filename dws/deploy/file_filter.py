@@ -46,6 +46,6 @@ def filter_files(
 def warn_of_server_code(paths: Sequence[str], tell: Callable[[str], None]) -> None:
     if code := {it[1 : found.end()] for it in paths if (found := _SERVER_CODE.search(uncompressed(it)))}:
         tell(
-            f"dws does not run server code, so visitors can download it with any secrets in it:"
+            "server code is not run, so visitors can download it with any secrets in it:"
             f" {names_text(sorted(code))}; leave it out unless it is meant to be read"
         )

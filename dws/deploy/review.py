@@ -1,11 +1,13 @@
 """Finds what the activation of a release would take from a site: passwords, edits and files."""
 
 from collections.abc import Collection, Iterable, Mapping
+from itertools import islice
 from typing import Final
 
 from msgspec import Struct
 
-from dws.access.exposure import Guards, is_headers_file
+from dws.access.exposure import Guards, is_password_file
+from dws.access.site_rules import Rules
 from dws.deploy.hashed_assets import is_hashed_asset
 from dws.deploy.versions import UNREADABLE, SiteVersions
 from dws.protocol.names import folders_above
@@ -15,6 +17,7 @@ from dws.sdk.inputs.file_scan import hidden_among, names_text
 
 #: Every gateway reads the site's release list, so the edited paths in it must stay short.
 _EDITED_MAX_CHARS: Final = 500
+_LINGERING_MAX: Final = 1_000
 
 
 class Review(Struct):
@@ -24,6 +27,7 @@ class Review(Struct):
         live: The number of the active release, or 0.
         changed: The paths that are added, replaced or removed. It is empty for a site without a release.
         replaced_edits: Those of them that were edited since the last deploy.
+        lingering: Removed files that a grace period keeps available, except the assets that it is meant for.
         exposes: True if anyone can read something that needed a password.
         is_open: True if the new release is known to have no passwords.
         incomplete: The reason why the comparison failed, or "".
@@ -32,8 +36,8 @@ class Review(Struct):
 
     live: int
     changed: Collection[str] = ()
-    removed: Collection[str] = ()
     replaced_edits: list[str] = []
+    lingering: list[str] = []
     lost: list[str] = []
     unprotected: list[str] = []
     exposes: bool = False
@@ -63,11 +67,6 @@ class Review(Struct):
             )
         return warnings
 
-    @property
-    def lingering(self) -> list[str]:
-        """The removed files that a grace period keeps available, except the assets that it is meant for."""
-        return sorted(filter(_lingers, self.removed))
-
 
 async def review_activation(
     versions: SiteVersions, live: Release | None, manifest: bytes, *, is_preview: bool = False,
@@ -77,10 +76,13 @@ async def review_activation(
     review, old = Review(live.number if live else 0), live.manifest if live else b""
     try:
         if live and old and manifest:
-            review.changed, review.removed = await versions.blobs.difference(old, manifest)
+            review.changed, removed = await versions.blobs.difference(old, manifest)
+            if candidates := list(islice(filter(_lingers, sorted(removed)), _LINGERING_MAX)):
+                rules = Rules.parse(redirects=await versions.blobs.rule_file(manifest, "/_redirects"))
+                review.lingering = [it for it in candidates if rules.forced_target(it, "") is None]
             if live.edited and old_paths is None and not is_preview:
                 review.replaced_edits = edits_among(review.changed, live.edited)
-        has_same_rules = bool(old and manifest) and not any(map(is_headers_file, review.changed))
+        has_same_rules = bool(old and manifest) and not any(map(is_password_file, review.changed))
         was_open = live is not None and live.is_open
         review.is_open = (has_same_rules and was_open) or await _is_open(versions, manifest)
         if old_paths or not (has_same_rules or was_open or await _is_open(versions, old)):
@@ -110,7 +112,7 @@ def edits_among(paths: Iterable[str], record: Iterable[str]) -> list[str]:
 
 
 async def _is_open(versions: SiteVersions, manifest: bytes) -> bool:
-    return not Guards(await versions.headers(manifest)).password_rules
+    return not Guards(await versions.password_files(manifest)).password_rules
 
 
 def _lingers(path: str) -> bool:

@@ -12,7 +12,7 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from dws.access.password_settings import setting_for
-from dws.deploy.comparison import HeadersFiles
+from dws.deploy.comparison import PasswordFiles
 from dws.deploy.review import review_activation
 from dws.deploy.versions import SiteVersions
 from dws.errors import Refused
@@ -69,7 +69,7 @@ def passwords_not_kept(site: str, target: Release, reason: str) -> Refused:
 
 
 async def _to_copy(
-    versions: SiteVersions, state: SiteState, target: Release, written: HeadersFiles
+    versions: SiteVersions, state: SiteState, target: Release, written: PasswordFiles
 ) -> Switch:
     site, files, contents = versions.site, await versions.blobs.files(target.manifest), {}
     _, stored = pack_manifest(files)

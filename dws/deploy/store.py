@@ -65,7 +65,6 @@ BY_MAX_CHARS: Final = 100
 MESSAGE_MAX_CHARS: Final = 1_000
 #: A gateway's visitors wait while it parses a `netlify.toml`, so a larger one counts as protecting files.
 _PARSED_MAX_BYTES: Final = 64 * KIB
-_LINGERING_MAX: Final = 1_000
 #: Accepts every branch name that git does. Surrogates stand for bytes that are not valid UTF-8.
 _PREVIEW_NAME: Final = re.compile(r"[^\x00-\x20\x7f\ud800-\udfff]{1,255}")
 _SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
@@ -378,7 +377,7 @@ class ReleaseStore:
         has_grace = any(it.number == before.shown for it in state.in_grace(now))
         return StepResult(
             state, lost_front_page=lost_front_page, warnings=warnings + review.warnings,
-            lingering=review.lingering[:_LINGERING_MAX] if has_grace else [],
+            lingering=review.lingering if has_grace else [],
         )  # fmt: skip
 
     def _check_reviewed(self, reviewed: SiteState, state: SiteState) -> None:

@@ -1,4 +1,4 @@
-"""Reads what a site serves with a given release: its paths, and the `_headers` files that apply to them.
+"""Reads what a site serves with a given release: its paths, and the password files that apply to them.
 
 A version is named by its release's manifest. An empty manifest stands for the site without a release, which
 serves a folder of an outer site's release, or else its ordinary pages.
@@ -7,11 +7,11 @@ serves a folder of an outer site's release, or else its ordinary pages.
 from collections.abc import AsyncIterator, Mapping
 from typing import Final
 
-from dws.access.basic_auth import headers_files_for, states_above
-from dws.access.exposure import is_headers_file
+from dws.access.basic_auth import password_files_for, states_above
+from dws.access.exposure import is_password_file
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.deploy.blobs import ReleaseBlobs
-from dws.deploy.comparison import Comparison, HeadersFiles
+from dws.deploy.comparison import Comparison, PasswordFiles
 from dws.errors import IntegrityError, NotFound, OverBound, Unavailable
 from dws.protocol.limits import MIB
 from dws.protocol.names import site_of
@@ -34,38 +34,40 @@ class SiteVersions:
         self.site = site
         self.blobs = blobs
         self.page_versions: dict[str, int] = {}
-        """The versions of the ordinary `_headers` pages that were read."""
+        """The versions of the ordinary password files that were read."""
         self._client = client
         self._config: ClusterConfig | None = None
-        self._headers: dict[bytes, HeadersFiles] = {}
+        self._headers: dict[bytes, PasswordFiles] = {}
 
     async def config(self) -> ClusterConfig:
         self._config = self._config or await self._client._config()
         return self._config
 
     async def compare(
-        self, old: bytes, new: bytes, *, written: HeadersFiles | None = None,
+        self, old: bytes, new: bytes, *, written: PasswordFiles | None = None,
         old_paths: Mapping[str, str] | None = None, is_preview: bool = False,
     ) -> Comparison:  # fmt: skip
         """Compare two versions. `written` replaces files of the new one, and `old_paths` has its renames."""
-        before, after = await self.headers(old), {**await self.headers(new), **(written or {})}
-        config, outer = await self.config(), await self._outer_headers()
+        before, after = await self.password_files(old), {**await self.password_files(new), **(written or {})}
+        config, outer = await self.config(), await self._outer_files()
         comparison = Comparison(config, self.site, outer, before, after, is_preview=is_preview)
         async for path in self._paths(new):
             comparison.add(path, old_paths.get(path, "") if old_paths else "")
         return comparison
 
-    async def headers(self, manifest: bytes) -> HeadersFiles:
-        """Return the `_headers` files in a version."""
+    async def password_files(self, manifest: bytes) -> PasswordFiles:
+        """Return the password files in a version."""
         if manifest not in self._headers:
             files, size_bytes = {}, 0
             async for path in self._paths(manifest):
-                if is_headers_file(name := self.site + path):
+                if is_password_file(name := self.site + path):
                     files[name] = await (self.blobs.head(manifest, path) if manifest else self._served(name))
                     size_bytes += len(files[name])
                     if len(files) > _HEADERS_FILES_MAX or size_bytes > _HEADERS_MAX_BYTES:
                         limit = f"{_HEADERS_FILES_MAX:,} files and {_HEADERS_MAX_BYTES:,} bytes"
-                        raise OverBound(f"too many _headers files to compare (limit: {limit})")
+                        raise OverBound(
+                            f"too many _headers and netlify.toml files to compare (limit: {limit})"
+                        )
             self._headers[manifest] = files
         return self._headers[manifest]
 
@@ -86,11 +88,11 @@ class SiteVersions:
             if name.startswith(folder):
                 yield name.removeprefix(self.site)
 
-    async def _outer_headers(self) -> HeadersFiles:
-        return {name: await self._served(name) for name in headers_files_for(self.site) if self.site}
+    async def _outer_files(self) -> PasswordFiles:
+        return {name: await self._served(name) for name in password_files_for(self.site) if self.site}
 
     async def _served(self, name: str) -> bytes:
-        """Return the `_headers` file that applies under a name outside this site's releases, or b""."""
+        """Return the password file that applies under a name outside this site's releases, or b""."""
         if outer := await self._outer_release(name):
             site, manifest = outer
             return await ReleaseBlobs(self._client, site).head(manifest, name.removeprefix(site))

@@ -355,7 +355,8 @@ class _Versioned(Struct):
 
 
 def pack_state(state: SiteState) -> bytes:
-    return msgspec.msgpack.encode(state)
+    # msgspec gives a structure with more than 15 fields a longer header, even if most of them are omitted.
+    return msgspec.msgpack.encode(msgspec.to_builtins(state, builtin_types=(bytes,)))
 
 
 def read_state(data: bytes) -> SiteState:

@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 
 from dws.access.basic_auth import names_above
-from dws.access.exposure import Transition, guarded_prefix, is_headers_file
+from dws.access.exposure import Transition, guarded_prefix, is_password_file
 from dws.errors import Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import VersionList, Versions, View
@@ -64,7 +64,7 @@ class UndoGuards:
             guard = change.lost_guard(name)
             if guard in closed:
                 cause = f"{guard} may have protected it, and is lost; protect the page first"
-            elif is_headers_file(guard):
+            elif is_password_file(guard):
                 cause = f"it had a password from {guard}; bring that file back first"
             else:
                 cause = f"a release hid it; undo the whole site {guarded_prefix(guard)}"

@@ -27,7 +27,7 @@ class Shop:
 
     def __init__(self, cluster: Cluster, directory: Path) -> None:
         self.cluster, self.directory, self.told = cluster, directory, list[str]()
-        self.name = cluster.bucket(public=True)
+        self.name = cluster.bucket(public=True, is_site=True)
         self.prefix = f"/{self.name}"
         self.site = dws.Site(cluster.admin, self.prefix, on_notice=self.told.append)
 

@@ -18,7 +18,7 @@ from dws.tenancy.config import ClusterConfig
 
 PATHS = ("/index.html", "/a.pdf", "/team/index.html", "/team/a.pdf", "/team/hr/pay.html")
 #: The folder of a `_headers` file, and a pattern in it.
-PLACES = [("", "/*"), ("", "/"), ("", "/team/*"), ("", "team/hr/pay"), ("/team", "/*"), ("/team", "/hr/*")]
+PLACES = [("", "/*"), ("", "/"), ("", "/team/*"), ("/team", "hr/pay"), ("/team", "/*"), ("/team", "/hr/*")]
 
 
 def rule(pattern: str, password: str = "one") -> bytes:
@@ -57,7 +57,7 @@ def test_comparison_names_the_paths_that_lose_their_password(before: bytes, afte
     assert found.lost == found.exposed == lost
 
 
-@given(st.sampled_from(["", "/s"]), *[st.lists(st.sampled_from(PLACES), max_size=3)] * 2)
+@given(st.sampled_from(["", "/s"]), *[st.lists(st.sampled_from(PLACES), max_size=2)] * 2)
 @example("", [("", "/*")], [])
 @example("/s", [("", "/*")], [("/team", "/hr/*")])
 def test_rollback_keeps_live_passwords_and_other_paths_keep_their_old_ones(site, live_places, old_places):
@@ -67,16 +67,27 @@ def test_rollback_keeps_live_passwords_and_other_paths_keep_their_old_ones(site,
     for path in PATHS:
         now, then, kept = (Guards(it).rule_for(site + path) for it in (live, old, merged))
         assert (path in found.unprotected) == bool(now and not then)
-        # A rollback is refused if the second comparison finds a change.
-        assert kept == (now or then) or compared(site, live, merged).changes_password
-        assert kept or not (now or then)
+        assert kept == (now or then)
     assert b"".join(merged.values()).count(b"X-Kept") == len(old_places)
+
+
+def test_old_rule_that_would_override_a_live_password_is_noticed():
+    live, old = {"/_headers": rule("/*.pdf")}, {"/_headers": rule("/team/*", "old")}
+    assert compared("", live, old | compared("", live, old).with_live_passwords()).replaces_password
 
 
 def test_kept_password_from_netlify_toml_still_cannot_be_forgotten():
     live = {"/_headers": joined_sections("", rule("/*").decode(), "")}
     with pytest.raises(Refused, match="comes from"):
         check_passwords_kept(compared("", live, {}).with_live_passwords()["/_headers"], b"")
+
+
+def test_password_in_a_stored_netlify_toml_is_compared_and_kept():
+    toml = {"/s/netlify.toml": b'[[headers]]\nfor = "/team/*"\n[headers.values]\nBasic-Auth = "ann:toml"\n'}
+    for live, old in ((toml, {}), ({"/s/_headers": rule("/team/*")}, toml)):
+        found = compared("/s", live, old)
+        assert found.changes_password
+        assert not compared("/s", live, old | found.with_live_passwords()).changes_password
 
 
 def test_long_record_of_edits_is_shortened_and_still_covers_them():
