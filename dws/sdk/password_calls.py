@@ -6,13 +6,14 @@ from typing import Final
 
 from dws.errors import NotConfigured
 from dws.primitives.grouping import grouped
+from dws.protocol.names import CONFIG_PREFIX
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.calls import ClientCalls
 from dws.tenancy import passwords
 from dws.tenancy.audit import AuditEntry
-from dws.tenancy.config import ClusterConfig
+from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.passwords import PasswordInfo
-from dws.tenancy.records import PASSWORDS, SitePassword, page_of, setting_of
+from dws.tenancy.records import BUCKETS, SitePassword, page_of
 
 _BATCH_RECORDS: Final = 500
 
@@ -35,7 +36,10 @@ class PasswordCalls(ClientCalls):
         if not passwords.knows_passwords((await self.status()).dws_version):
             raise passwords.passwords_refusal(["the balancer"])
         hashed = await self._runner.offload(passwords.hash_password, password, salt)
-        record = SitePassword(prefix, user, bool(previews), salt, hashed, time.time())
+        bucket = ClusterConfig(await self._records(BUCKETS)).buckets.get(top_folder(prefix), DEFAULTS)
+        # A slow clock must not make this look like a password of an earlier bucket of the same name.
+        set_at = max(time.time(), bucket.grants_since)
+        record = SitePassword(prefix, user, bool(previews), salt, hashed, set_at)
         _, version = await self._setting(page_of(record), SitePassword)
         entry = AuditEntry(record.set_at, by, "password set", prefix, _detail(user, previews))
         await write_records(self, [RecordWrite.of(record, version)], entry)
@@ -43,7 +47,7 @@ class PasswordCalls(ClientCalls):
 
     async def passwords(self) -> list[PasswordInfo]:
         """Return the users of all protected prefixes. Their passwords cannot be retrieved."""
-        return passwords.password_infos(ClusterConfig(await self._records(PASSWORDS)))
+        return passwords.password_infos(ClusterConfig(await self._records(CONFIG_PREFIX)))
 
     async def remove_password(
         self, prefix: str, user: str | None = None, *, previews: bool = False, by: str = ""
@@ -55,17 +59,13 @@ class PasswordCalls(ClientCalls):
         prefix = passwords.checked_prefix(prefix)
         user = None if user is None else passwords.checked_user(user)
         entry = AuditEntry(time.time(), by, "password rm", prefix, _detail(user, previews))
-        removed, writes = [], []
-        for page in await self._records(PASSWORDS):
-            record = setting_of(page)
-            if not isinstance(record, SitePassword) or record.removed_at:
-                continue
-            if (record.prefix, record.previews) == (prefix, previews) and user in (None, record.user):
-                removed.append(PasswordInfo.of(record))
-                mark = SitePassword(prefix, record.user, record.previews, removed_at=entry.at)
-                writes.append(RecordWrite.of(mark, page.version))
-        if not writes:
+        pages = {it.name: it for it in await self._records(CONFIG_PREFIX)}
+        infos = passwords.password_infos(ClusterConfig(pages.values()))
+        in_scope = (it for it in infos if (it.prefix, it.previews) == (prefix, previews))
+        if not (removed := [it for it in in_scope if user in (None, it.user)]):
             raise NotConfigured(f"no such password: {prefix} ({entry.detail}); see `dws password ls`")
+        marks = (SitePassword(prefix, it.user, it.previews, removed_at=entry.at) for it in removed)
+        writes = [RecordWrite.of(it, pages[page_of(it)].version) for it in marks]
         for batch in grouped(writes, _BATCH_RECORDS):
             await write_records(self, batch, entry)
         return removed

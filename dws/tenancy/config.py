@@ -1,10 +1,11 @@
 """A snapshot of the cluster's configuration: its buckets and keys, and where each host name leads."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import cached_property
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from dws.protocol.messages import Record
 from dws.tenancy.records import (
@@ -42,6 +43,16 @@ def wildcard_for(host: str) -> str:
     return f"*.{host.partition('.')[2]}"
 
 
+def passwords_in_force(
+    passwords: Iterable[SitePassword], buckets: Mapping[str, Bucket]
+) -> Iterator[SitePassword]:
+    """Yield the passwords that apply. Those of a removed bucket let nobody in, and end with its successor."""
+    for password in passwords:
+        bucket = buckets.get(top_folder(password.prefix), DEFAULTS)
+        if not (password.removed_at or 0 < password.set_at < bucket.name_reused_at):
+            yield replace(password, scrypt=b"") if password.set_at < bucket.grants_since else password
+
+
 class PasswordSetting(Struct, eq=False):
     """The users who may read the pages below a prefix, by name."""
 
@@ -70,6 +81,7 @@ class ClusterConfig:
         """The apps that have groups, by URL prefix."""
         self.passwords: dict[tuple[str, bool], PasswordSetting] = {}
         """The site passwords, by their prefix and by whether they are only for previews."""
+        passwords: list[SitePassword] = []
         certificates: list[HostCertificate] = []
         for record in records:
             self.checksum ^= checksum_of(record.name, record.version)
@@ -84,10 +96,11 @@ class ClusterConfig:
                 certificates.append(setting)
             elif isinstance(setting, AppGroups) and setting.groups:
                 self.app_groups[setting.prefix] = setting
-            elif isinstance(setting, SitePassword) and not setting.removed_at:
-                scope = (setting.prefix, setting.previews)
-                users = self.passwords.setdefault(scope, PasswordSetting(setting.prefix)).users
-                users[setting.user] = setting
+            elif isinstance(setting, SitePassword):
+                passwords.append(setting)
+        for it in passwords_in_force(passwords, self.buckets):
+            scope = (it.prefix, it.previews)
+            self.passwords.setdefault(scope, PasswordSetting(it.prefix)).users[it.user] = it
         self.certificates = {
             it.host: it for it in certificates if it.host in self.domains or not it.for_domain
         }

@@ -15,7 +15,7 @@ from dws.primitives.cache import Cache
 from dws.protocol.limits import MIB
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.passwords import checked_password, checked_prefix, checked_user, hash_password, matches
-from dws.tenancy.records import SitePassword
+from dws.tenancy.records import Bucket, Identity, Lineage, SitePassword
 from tests.tenancy.test_config import stored
 
 
@@ -52,6 +52,20 @@ CONFIG = config_of(
 def test_longest_prefix_decides(name, live, in_preview):
     settings = [setting_for(CONFIG, name, is_preview) for is_preview in (False, True)]
     assert ["".join(it.users) if it else "" for it in settings] == [live, in_preview]
+
+
+@pytest.mark.parametrize(
+    ("bucket", "hashes"),
+    [
+        (Bucket("shop", removed_at=2.0).retired(), {"old": b"", "new": b"x"}),
+        (Bucket("shop", lineage=Lineage(Identity(2.0))), {"new": b"x"}),
+    ],
+)
+def test_password_of_a_removed_bucket_opens_nothing_until_it_is_reopened(bucket, hashes):
+    users = [SitePassword("/shop/", user, scrypt=b"x", set_at=at) for user, at in (("old", 1), ("new", 2))]
+    for state, expected in (bucket, hashes), (bucket.reopened(), {"old": b"x", "new": b"x"}):
+        setting = setting_for(config_of(state, *users), "/shop/a")
+        assert {user: it.scrypt for user, it in setting.users.items()} == expected
 
 
 @pytest.mark.parametrize("prefix", ["/", "/shop/ü b/"])

@@ -25,6 +25,7 @@ from dws.protocol.limits import CHOICES_MAX, PRIVATE_MAX
 from dws.protocol.messages import DEAD, Error, Later, Locate, Located, Mark, RecentChoice
 from dws.protocol.names import normalize_prefix
 from dws.protocol.places import nearness
+from dws.tenancy.config import passwords_in_force
 from dws.tenancy.passwords import protected_prefixes
 from dws.tenancy.records import ROOT
 
@@ -188,7 +189,7 @@ class Lookup:
             for name, it in tenants.buckets.items()
             if it.public is False
         ]
-        passwords = (it for it in tenants.config.passwords.values() if not it.removed_at)
+        passwords = passwords_in_force(tenants.config.passwords.values(), tenants.buckets)
         protected = self._private + protected_prefixes(passwords)
         lists = [it if len(it) <= PRIVATE_MAX else [ROOT] for it in (protected, protected + buckets)]
         if lists != [self._protected, self._closed]:

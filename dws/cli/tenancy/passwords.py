@@ -10,10 +10,8 @@ from dws.access.replaced_pages import public_prefixes
 from dws.cli import output, prompts, windows
 from dws.cli.session import Session, client_command
 from dws.cli.tenancy.credential_files import credential_text
-from dws.protocol.names import CONFIG_PREFIX
-from dws.tenancy.config import ClusterConfig
+from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.passwords import PasswordInfo, checked_prefix, checked_user
-from dws.tenancy.records import PASSWORDS
 
 _prefix_argument = click.argument("prefix", type=windows.page_prefix)
 
@@ -54,8 +52,8 @@ def set_(session: Session, /, prefix: str, user: str, previews: bool) -> None:
     secret = _read_password(user)
     with session.client() as client:
         info = client.set_password(prefix, user, secret, previews=previews)
-        config = ClusterConfig(client.list(CONFIG_PREFIX), client.private_prefixes())
-        is_used = bool(client.listing(f"/{prefix[1:].partition('/')[0]}", limit=1).records)
+        config = client._config()
+        is_used = bool(client.listing(f"/{top_folder(prefix)}", limit=1).records)
     if session.json:
         output.emit_json(asdict(info))
     output.say(output.printable(f"visitors need a password for {_scope(info)}; set that of the user {user}"))
@@ -108,7 +106,7 @@ def rm(session: Session, /, prefix: str, user: str | None, previews: bool, yes: 
     """
     prefix, user = checked_prefix(prefix), None if user is None else checked_user(user)
     with session.client() as client:
-        config = ClusterConfig(client.list(PASSWORDS))
+        config = client._config()
         setting = config.passwords.pop((prefix, previews), None)
         if setting and (user is None or set(setting.users) == {user}):
             outer = setting_for(config, prefix, previews)
