@@ -17,7 +17,7 @@ from dws.protocol.messages import Apps, AppsAre
 from dws.sdk.client import Client, calls_of
 from dws.sdk.inputs.file_scan import names_text
 from dws.sdk.transport.thread_runner import complete
-from dws.tenancy.bucket_history import DEFAULT_HISTORY_S
+from dws.tenancy.history import DEFAULT_HISTORY_S
 from dws.tenancy.provisioning import AUTHOR
 from dws.tenancy.records import ROOT, Bucket
 
