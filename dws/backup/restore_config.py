@@ -9,7 +9,6 @@ A restored bucket deletes nothing that its folder already has, and its history b
 """
 
 import time
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from typing import Final
@@ -25,12 +24,12 @@ from dws.backup.foreign_buckets import folders_opened_by, foreign_buckets
 from dws.backup.restore_guards import GuardCheck
 from dws.backup.restore_passwords import LostPasswords, is_wanted
 from dws.backup.restore_plan import Outcome, PlannedRestore, RestoreJob
+from dws.backup.saved_config import private_setting, record_of
 from dws.backup.unused_buckets import unused_buckets
 from dws.diagnostics.doctor_tenancy import LIFTED_QUOTA_BYTES, foreign_key_findings
 from dws.errors import IntegrityError, Refused
 from dws.primitives.grouping import grouped
 from dws.primitives.packed_list import PackedList
-from dws.protocol.extras import pack_extra
 from dws.protocol.messages import ABSENT, Record
 from dws.protocol.names import (
     AUDIT_PREFIX,
@@ -56,7 +55,7 @@ from dws.tenancy.bucket_history import HistoryChange, changed
 from dws.tenancy.config import ClusterConfig, is_in_site, top_folder
 from dws.tenancy.history import can_have_history, folder_of, history_of
 from dws.tenancy.lifecycle import applies_selective_rules, selective_rules_refusal
-from dws.tenancy.passwords import knows_passwords, password_infos, passwords_refusal, protected_prefixes
+from dws.tenancy.passwords import knows_passwords, passwords_refusal
 from dws.tenancy.records import (
     ROOT,
     AccessKey,
@@ -95,11 +94,10 @@ class ConfigRestore:
         for entry in job.archive.entries(job.backup):
             self._note(entry)
         self.guards = GuardCheck(job, self._guards.values())
-        self._saved_config = ClusterConfig(map(_record_of, self._entries.values()))
+        self._saved_config = ClusterConfig(map(record_of, self._entries.values()))
         self._saved = self._saved_config.buckets
         closed = self._client.private_prefixes()
-        protected = Counter(protected_prefixes(password_infos(self._saved_config)))
-        saved_closed = Counter(job.archive.end(job.backup).private) - protected
+        saved_closed = private_setting(job.archive.end(job.backup).private, self._entries.values())
         self._unclosed = [it for it in saved_closed if not any(is_below(it, each) for each in closed)]
         """The prefixes that the balancer's `private` setting covered in the backup, but not here."""
         self._lost_passwords = LostPasswords(self._saved_config, ClusterConfig())
@@ -180,7 +178,7 @@ class ConfigRestore:
                 actions[name] = self._missing_action(password, is_too_old=False)
         new = [self._entries[name] for name in actions if actions[name] == Outcome.STORE]
         refused = self._store_config([RecordWrite(it.name, None, it.extra, ABSENT) for it in new])
-        stored = [_record_of(it) for it in new if it.name not in refused]
+        stored = [record_of(it) for it in new if it.name not in refused]
         self._lost_passwords = LostPasswords(self._saved_config, ClusterConfig([*current.values(), *stored]))
         for name, action in actions.items():
             yield self._outcome(name, action, refused)
@@ -362,10 +360,10 @@ class ConfigRestore:
         }
         # The same credential may have been imported, and even revoked, under another name.
         taken_ids = ClusterConfig(record for name, record in current.items() if name not in same).keys
-        is_too_old = may_predate_forgotten(map(_record_of, self._entries.values()), current.values())
+        is_too_old = may_predate_forgotten(map(record_of, self._entries.values()), current.values())
         actions, keys = {}, {}
         for name, entry in wanted.items():
-            setting = setting_of(_record_of(entry))
+            setting = setting_of(record_of(entry))
             if isinstance(setting, AccessKey):
                 keys[name] = setting
             is_taken = name in current or (name in keys and keys[name].id in taken_ids)
@@ -510,16 +508,8 @@ def _lifted(bucket: Bucket) -> Bucket:
     return replace(bucket, quota_bytes=LIFTED_QUOTA_BYTES) if bucket.quota_bytes else bucket
 
 
-def _record_of(entry: BackupEntry) -> Record:
-    """Return the part of a page's metadata from which its bucket, access key or domain is decoded."""
-    return Record(
-        entry.name, parse_version(entry.version), b"", entry.size, b"", b"", "", entry.modified, 0,
-        packed_extra=pack_extra(entry.extra),
-    )  # fmt: skip
-
-
 def _description(entry: BackupEntry) -> str:
-    match setting_of(_record_of(entry)):
+    match setting_of(record_of(entry)):
         case Bucket(name):
             return f"settings for the bucket {name!r}"
         case AccessKey(name):

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from dws.auth.keys import ClusterKeys
 from dws.backup.base.interface import BackupReader
 from dws.backup.baseline import doubt_about_newest
+from dws.backup.saved_config import private_setting
 from dws.backup.stores.s3_access import S3Access
 from dws.backup.targets import Target, open_reader
 from dws.errors import Refused, WrongCluster
@@ -104,7 +105,7 @@ def plan_recovery(
                 f" copy the lost cluster's key file to {key_file}, or give them up with --allow-incomplete"
             )
         settings = _shared_settings(reader.roster(record.backup), keys)
-        if private := reader.end(record.backup).private:
+        if private := private_setting(reader.end(record.backup).private, reader.entries(record.backup)):
             settings[PRIVATE] = as_text(private)
     record = replace(record, as_of=as_of)
     return RecoveryPlan(directory, request, record, access, recovery_key, keys, settings)
