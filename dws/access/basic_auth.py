@@ -148,7 +148,8 @@ def _files_from(folder: str) -> tuple[str, ...]:
 
 @lru_cache(512)
 def _password_files_from(folder: str) -> tuple[str, ...]:
-    files = (file.rpartition("/")[0] + end for file in _files_from(folder) for end in PASSWORD_FILES)
+    folders = (file.rpartition("/")[0] for file in headers_files_for(f"{folder}/"))
+    files = (each + end for each in folders for end in PASSWORD_FILES)
     return tuple(file for file in files if len(file.encode()) <= NAME_MAX_BYTES)
 
 

@@ -124,6 +124,9 @@ class RuleIndex(Generic[Rule]):
             self._by_folder[pattern.folder].append((index, pattern, rule))
         self._longest = max(map(len, self._by_folder), default=-1)
 
+    def __bool__(self) -> bool:
+        return self._longest >= 0
+
     def matching(self, path: str) -> Iterator[tuple[Rule, dict[str, str]]]:
         """Yield each rule that matches `path`, in file order, with the values of its wildcards."""
         candidates: list[tuple[int, Pattern, Rule]] = []

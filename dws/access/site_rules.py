@@ -248,8 +248,10 @@ class Rules:
 
         A rule that turns visitors away also covers the other spellings that the app may accept.
         """
+        if not self._redirects:
+            return None
         exact = _first_for_app(self._redirects, path, query, prefix, origin)
-        if self._redirect_list and (exact is None or exact[0].status == 200):
+        if exact is None or exact[0].status == 200:
             loose = _first_for_app(self._lowered_redirects, _loosely(path), query, prefix.lower(), origin)
             if loose and loose[0].turns_away():
                 return loose[1]
@@ -260,21 +262,18 @@ class Rules:
         rules = (rule._replace(source=rule.source.lowered()) for rule in self._redirect_list)
         return RuleIndex((rule.source, rule) for rule in rules)
 
-    def headers_within(self, path: str, folder: str) -> dict[str, str]:
-        """Return the headers for `path` from only those rules that name `folder` or a path below it."""
-        return self._block_for(path, folder).values
-
     def headers(self, path: str) -> list[tuple[str, str]]:
         """Return the custom headers for `path` in file order, with unique lower-case names."""
-        return list(self._block_for(path).values.items())
+        return list(self.block_for(path).values.items())
 
     def removed(self, path: str) -> frozenset[str]:
         """Return the lower-case names of the headers that the site removes for `path`, defaults included."""
-        return frozenset(self._block_for(path).removed)
+        return frozenset(self.block_for(path).removed)
 
-    def _block_for(self, path: str, within: str | None = None) -> _Block:
+    def block_for(self, path: str, within: str | None = None) -> _Block:
+        """Return the headers that are set and removed for `path`, optionally by rules `within` one folder."""
         merged = _Block({}, set())
-        if _forbidden(path):
+        if not self._headers or _forbidden(path):
             return merged
         for (pattern, block), captures in self._headers.matching(path):
             if within is not None and not pattern.is_within(within):
@@ -329,11 +328,11 @@ class FolderRules(Rules):
             return Redirect(target.status, quote(self._folder, _IN_PATH) + target.location)
         return target
 
-    def _block_for(self, path: str, within: str | None = None) -> _Block:
-        merged = self._outer._block_for(path, within)
+    def block_for(self, path: str, within: str | None = None) -> _Block:
+        merged = self._outer.block_for(path, within)
         if not path.startswith(f"{self._folder}/"):
             return merged
-        own = self._inner._block_for(path.removeprefix(self._folder), within and within[len(self._folder) :])
+        own = self._inner.block_for(path.removeprefix(self._folder), within and within[len(self._folder) :])
         kept = {name: value for name, value in merged.values.items() if name not in own.removed}
         return _Block(kept | own.values, (merged.removed - own.values.keys()) | own.removed)
 

@@ -9,7 +9,7 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from copy import copy
 from functools import lru_cache
-from itertools import starmap
+from itertools import chain, starmap
 from math import inf
 from typing import NamedTuple
 
@@ -128,12 +128,15 @@ class SiteView:
     @property
     def is_replaced(self) -> bool:
         """True if the request gets a release that another one has replaced."""
-        return any(it and it.release is not it.current for it in self._choices.values())
+        for choice in self._choices.values():
+            if choice is not None and choice.release is not choice.current:
+                return True
+        return False
 
     @property
     def site(self) -> str:
         """The prefix of the innermost site whose rules apply to the requested page."""
-        return self._released_folder() or self._root
+        return (self._released_folder() if self._choices else "") or self._root
 
     def leave_replaced_releases(self) -> None:
         """Show the active releases from now on."""
@@ -160,7 +163,8 @@ class SiteView:
         """Look up a request's candidate pages, with their passwords, `_redirects` and `_headers`."""
         site_files = _site_files(self._root, names[0].rpartition("/")[0] if names else self._root)
         if len(names) > 1:
-            above = (file for name in names for file in names_above(name))
+            folders = dict.fromkeys(name.rpartition("/")[0] for name in names)
+            above = chain.from_iterable(names_above(f"{folder}/") for folder in folders)
             site_files = tuple(dict.fromkeys([*above, *site_files]))
         stored = await self._look_up((*names, *site_files))
         self._files.forget_missing(site_files, stored)
@@ -176,10 +180,13 @@ class SiteView:
         if folder := self._released_folder():
             wanted += rules_files_of(folder)
         password_files = [name for name in site_files if name.endswith(PASSWORD_FILES)]
-        pages = await self._mapped(stored, wanted)
-        found = Found(pages, await self._auth_files(stored, password_files, use_current=True), auth)
-        if self.is_private and auth_rule_for(found.first(names) or self._name, found.auth) is None:
-            found.auth = await self._auth_files(stored, password_files, use_current=False)
+        pages = await self._mapped(stored, list(dict.fromkeys(wanted + password_files)))
+        found = Found(pages, await self._auth_files(pages, password_files), auth)
+        if self.is_replaced:
+            live_pages = await self._mapped(stored, password_files, use_current=True)
+            live = await self._auth_files(live_pages, password_files)
+            if auth_rule_for(found.first(names) or self._name, live) is not None:
+                found.auth = live
         return found
 
     async def rules(self, found: Found) -> Rules:
@@ -310,9 +317,8 @@ class SiteView:
         located = await self._files.locate_blobs(list(blobs.values()))
         return pages | {name: located[blob] for name, blob in blobs.items()}
 
-    async def _auth_files(self, stored: Pages, files: list[str], *, use_current: bool) -> AuthFiles:
-        pages = await self._mapped(stored, files, use_current=use_current)
-        return {file: await self._files.passwords(page, file) for file, page in pages.items()}
+    async def _auth_files(self, pages: Pages, files: list[str]) -> AuthFiles:
+        return {file: await self._files.passwords(pages[file], file) for file in files if file in pages}
 
 
 @lru_cache(512)

@@ -42,11 +42,12 @@ def header_rules(rules: Rules, path: str, prefix: str, is_private: bool) -> Head
     """Return the changes for a URL path that the app at `prefix` answers, or None if there are none."""
     if rules is NO_RULES:
         return None
-    values = rules.headers(path)
-    removed = frozenset(name for name in rules.removed(path) if not name.endswith(_UNREMOVABLE))
+    block = rules.block_for(path)
+    values = list(block.values.items())
+    removed = frozenset(name for name in block.removed if not name.endswith(_UNREMOVABLE))
     if not (values or removed):
         return None
-    own = rules.headers_within(path, prefix)
+    own = rules.block_for(path, prefix).values
     overrides = {name: own[name] for name, _ in values if name in own and name != "content-encoding"}
     return HeaderRules(dict(fallback_headers(values, [], is_html=True)), overrides, removed, is_private)
 

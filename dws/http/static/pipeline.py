@@ -190,7 +190,10 @@ class Pipeline:
                     if not domain.prefix:
                         # The check takes the secret out of the query, so a retry must not repeat it.
                         if previewer is None:
-                            previewer = await admit_to_preview(self._link, request, host, visitor)
+                            previewer = await self._admit_to_preview(request, path, visitor)
+                        if previewer is None:
+                            refuse_method(request, is_domain=True)
+                            return
                         visitor = previewer
                 has_root_app = apps.generation > 0 and apps.root_route(root, path) is not None
                 key = RouteKey(
@@ -231,6 +234,16 @@ class Pipeline:
                     await self._wait_to_retry(error, retries, monotonic() - began)
         except Exception as error:
             self.send_failure(request, error)
+
+    async def _admit_to_preview(self, request: Exchange, path: str, visitor: Visitor) -> Visitor | None:
+        """Return a preview's visitor. None: the secret is missing, and nothing accepts the method."""
+        root, host, _ = self.site_of(request)
+        try:
+            return await admit_to_preview(self._link, request, host, visitor)
+        except HttpError:
+            if request.method in READS or self._apps.route(root, path) or self._apps.root_route(root, path):
+                raise
+            return None
 
     async def _resolve(self, request: Exchange, key: RouteKey, cached: Route | None) -> Route:
         """Return the route for a request whose cached route, if there is one, the lease does not cover."""
