@@ -35,7 +35,7 @@ def visit(cluster, bucket):
 
 def publish(console, label, release):
     console.confirm(label)
-    console.sees(f"Release {release} of")
+    console.sees(f"Release {release} of /")
     until(lambda: not console.all("dialog"), "the dialog is closed")
     console.settled()
 
@@ -53,6 +53,7 @@ def test_user_can_set_list_and_remove_passwords(signed_in, client, site, bucket,
         console.confirm("Set password")
         console.sees(f"Set the password of {user}")
         console.sees_admin_command(["dws", "password", "set"])
+        until(lambda: not console.all("dialog"), "the dialog is closed")
 
     console.go("sites", site=bucket)
     set_password("<b>client", previews=True)
@@ -64,8 +65,13 @@ def test_user_can_set_list_and_remove_passwords(signed_in, client, site, bucket,
         401,
         200,
     ]
-    console.go("files")
+    console.go("files", path=bucket)
     console.sees("partly with a password")
+    console.click("Rename members/")
+    console.type("name", "guests\n")
+    console.sees("Publish anyway")
+    console.photograph("edit-consent")
+    console.dismiss()
     console.go("sites", site=bucket)
     assert console.rows("Passwords") == [f"{bucket} (only previews)", f"{bucket}members/"]
     console.photograph("passwords")
@@ -130,6 +136,8 @@ def test_upload_rename_move_and_delete_each_make_one_release(
     console.go("files", path=bucket)
     assert console.rows(UNSEEN) == ["forgotten.txt"]
     console.photograph("site-files")
+    console.drop(tree(tmp_path / "blog", {"post.html": b"post"}))
+    console.sees(f"{bucket}blog/ is a separate site")
 
 
 def test_console_stores_no_files_that_a_release_would_hide(console, cluster, client, bucket, tmp_path):
@@ -155,12 +163,6 @@ def test_edit_preview_and_deploy_ask_before_they_lose_a_password(signed_in, site
     site.deploy(tree(tmp_path / "protected", PROTECTED))
     site.deploy(tmp_path / "first", preview=True)
     site.edit({"/index.html": b"new prices", "/menu.pdf": b"new menu"})
-    console.go("files", path=bucket)
-    console.click("Rename members/")
-    console.type("name", "guests\n")
-    console.sees("lacks the password", "Publish anyway")
-    console.photograph("edit-consent")
-    console.dismiss()
     console.go("files", name=f"{bucket}_headers", site=bucket, release=4)
     console.click("Edit")
     console.type("content", "#")

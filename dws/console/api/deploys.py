@@ -14,6 +14,7 @@ from msgspec import Meta
 from dws.access.principal import Action
 from dws.console.api.call import Call, Document
 from dws.console.api.deploy_review import review, review_upload
+from dws.console.api.serving import check_no_inner_site
 from dws.console.api.sites import SiteName, SiteRelease, release_document
 from dws.console.requests.consent import confirmation
 from dws.console.requests.owners import owner_of
@@ -127,6 +128,8 @@ async def edit_files(call: Call) -> Document:
         await wait_for_turn()
         warnings = await asyncio.to_thread(_rule_warnings, plan, prefix[:-1])
         await _check_again(call, prefix)
+        names = [file.name for file in plan]
+        await check_no_inner_site(call.client, prefix, names + [prefix[:-1] + it for it in rename.values()])
         if not query.dry_run:
             return await _publish(call, prefix, warnings, edit)
         if remove or rename:
@@ -134,7 +137,7 @@ async def edit_files(call: Call) -> Document:
         await asyncio.to_thread(
             filter_files, prefix[:-1], plan, warnings.append, include_hidden=query.include_hidden
         )
-        found = await review_upload(call, prefix, query.based_on, [file.name for file in plan])
+        found = await review_upload(call, prefix, query.based_on, names)
         return found | {"warnings": warnings}
 
 

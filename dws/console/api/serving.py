@@ -60,6 +60,15 @@ async def why_unseen(call: Call, name: str) -> str:
     )
 
 
+async def check_no_inner_site(client: AsyncClient, site: str, names: Iterable[str]) -> None:
+    """Raise Refused if the release of a site within `site` would hide any of these names."""
+    states = {state for name in names for state in states_above(name) if site_of(state).startswith(site)}
+    for stored in filter(None, await client.stat(states)):
+        inner = f"{site_of(stored.record.name)}/"
+        if (active := await active_release(client, inner)) and active.site == inner:
+            raise Refused(f"{inner} is a separate site, which would hide these files; upload them there")
+
+
 async def new_open_folders(call: Call, paths: Iterable[str]) -> list[str]:
     """Return the folders that a first upload would open to anyone, although the cluster has keys."""
     opened = [it for it in paths if is_open_by_default(call.caller.config, it)]

@@ -53,6 +53,8 @@ async def receive_edit(reader: BodyReader, site: str, directory: Path) -> Edit:
     """Write the files in a request body to `directory`, and return them with the body's other changes."""
     line, rest = await _first_line(reader)
     listed = decoded(line, _EditList)
+    for target in listed.rename.values():
+        check_path(site, target.removesuffix("/"))
     plan = await _write_files(reader, rest, _plan(listed.files, site, directory))
     return Edit(plan, listed.remove, listed.rename)
 

@@ -1,6 +1,6 @@
 // Asks in a dialog before a release loses a password or replaces someone's edits.
 
-import {checkbox, el, fill, input, message, text} from "./ui.js";
+import {checkbox, el, fill, input} from "./ui.js";
 
 const OPTION = "allow_losses";
 
@@ -8,16 +8,16 @@ export const needsConsent = error => error.option === OPTION;
 
 // `box` belongs in the dialog. `run` passes the user's answer to a request, and asks if the API refuses it.
 export function consent() {
-  const box = el("div", {class: "stack", hidden: true}), agreed = input(OPTION, {type: "checkbox", required: true});
+  const box = el("div", {class: "stack message warn", hidden: true}), agreed = input(OPTION, {type: "checkbox", required: true});
   const clear = () => {
     agreed.checked = false;
     fill(box).hidden = true;
   };
-  const ask = reason => fill(box, reason && message("warn", text(reason)), checkbox("I have read the warning. Publish anyway.", agreed)).hidden = false;
+  const ask = reason => fill(box, reason && el("p", {class: "text"}, `${reason}.`), checkbox("I have read the warning. Publish anyway.", agreed)).hidden = false;
   const run = request => request({[OPTION]: agreed.checked}).catch(error => {
     if (!needsConsent(error)) throw error;
     ask(error.message);
-    throw new Error("Nothing was changed yet. Tick the box to continue.");
+    throw new Error("Nothing was published yet.");
   });
   return {box, ask, clear, run};
 }

@@ -20,6 +20,7 @@ export function navigate(href) {
 }
 
 export const isFolder = name => name.endsWith("/");
+export const isPasswordFile = name => /\/(_headers|netlify\.toml)$/.test(name);
 export const parentOf = name => name.slice(0, name.lastIndexOf("/", name.length - 2) + 1);
 export const baseName = name => name.slice(parentOf(name).length).replace(/\/$/, "");
 

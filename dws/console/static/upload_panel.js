@@ -93,7 +93,7 @@ function showControls(having) {
       `${files(existing.length)} with the same name already ${existing.length === 1 ? "exists" : "exist"}. `,
       `Replacing deletes the stored content. ${[...new Set(existing.map(item => recoveryText(item.folder)))].join(" ")}`,
       button("Replace all", () => queue.send(existing, {replaces: true})), button("Skip all", () => queue.skip(existing)))),
-    heldBack.length > 0 && message("warn", `A _headers file may set a password, so ${files(heldBack.length)} will wait until it is stored or skipped.`),
+    heldBack.length > 0 && message("warn", `A _headers or netlify.toml file may set a password, so ${files(heldBack.length)} will wait until it is stored or skipped.`),
     el("ul", {}, [...failed, ...existing].slice(0, ROWS_MAX).map(problemRow)));
 }
 

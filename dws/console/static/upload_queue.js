@@ -1,7 +1,7 @@
 // Uploads files a few at a time, each in its own request, so that each can fail and be retried by itself.
 
 import {ApiError, describeFile, fileUrl, upload} from "./api.js";
-import {baseName, parentOf} from "./routing.js";
+import {isPasswordFile, parentOf} from "./routing.js";
 
 const AT_ONCE = 4;
 // Before a larger file is sent, the console is asked whether it already exists.
@@ -15,7 +15,7 @@ export class UploadQueue {
   items = [];
   #waiting = [];
   #sending = new Set();
-  #headersFiles = [];
+  #passwordFiles = [];
   #onChange;
 
   constructor(onChange) {
@@ -30,14 +30,14 @@ export class UploadQueue {
   add(folder, picked) {
     const items = picked.map(({path, file}) => ({name: folder.path + path, file, folder, replaces: false, sentBytes: 0}));
     this.items = this.items.concat(items);
-    this.#headersFiles = this.items.filter(isHeadersFile);
+    this.#passwordFiles = this.items.filter(setsPasswords);
     this.send(items);
   }
 
   send(items, {replaces = false} = {}) {
     for (const item of items) Object.assign(item, {state: "waiting", error: "", sentBytes: 0, replaces: replaces || item.replaces});
     const waiting = this.#waiting.concat(items);
-    this.#waiting = [...waiting.filter(isHeadersFile), ...waiting.filter(item => !isHeadersFile(item))];
+    this.#waiting = [...waiting.filter(setsPasswords), ...waiting.filter(item => !setsPasswords(item))];
     this.#startNext();
   }
 
@@ -51,13 +51,13 @@ export class UploadQueue {
   }
 
   clear() {
-    this.items = this.#headersFiles = [];
+    this.items = this.#passwordFiles = [];
     this.#onChange();
   }
 
-  // A `_headers` file can set a password for its folder, so the other files there wait until it is stored or skipped.
+  // A `_headers` or `netlify.toml` can set a password for its folder, so the other files there wait until it is stored or skipped.
   #isHeldBack(item) {
-    return !isHeadersFile(item) && this.#headersFiles.some(headers =>
+    return !setsPasswords(item) && this.#passwordFiles.some(headers =>
       !["done", "skipped"].includes(headers.state) && item.name.startsWith(parentOf(headers.name)));
   }
 
@@ -110,6 +110,6 @@ export class UploadQueue {
   }
 }
 
-const isHeadersFile = item => baseName(item.name) === "_headers";
+const setsPasswords = item => isPasswordFile(item.name);
 // A browser reports a file that was changed or removed in the same way as a lost connection.
 const isReadable = file => file.slice(0, 1).arrayBuffer().then(() => true, () => false);

@@ -72,7 +72,7 @@ function deployDialog(session, site, source) {
     body: [
       el("p", {class: "text"}, `${source.format === "zip" ? source.name : files(source.picked.length)}, ${bytes(source.sizeBytes)}. `,
         "This replaces everything that visitors see there. You can roll back afterwards."),
-      !site && field("Site", target, "A path such as /blog. In a private bucket, a site needs a domain. Anywhere else, everyone can read it unless it has a password."),
+      !site && field("Site", target, "A path such as /blog. In a private folder, a site needs a domain. In a public one, everyone can read it unless it has a password."),
       review.box,
       field("Message", description, "What has changed? It is shown in the list of releases."),
       checkbox("Only make a preview", isPreview, "It gets a secret address, and visitors see no change."),
@@ -120,7 +120,7 @@ function reviewer(source, choices, onFound) {
       if (found.replaced_edits.count && source.format === "files") found = await compare(found.replaced_edits.paths);
       onFound(found);
       fill(box, findings(found));
-      return !(found.removed.count || found.unprotected.count || found.changes_password || found.incomplete || found.needs_consent || found.open_folders.length);
+      return !(found.removed.count || found.unprotected.count || found.changes_password || found.incomplete || found.needs_consent || found.open_folders.length || found.warnings.length);
     } catch (error) {
       if (!signal.aborted) fill(box, message("bad", text(error.message)));
       return false;

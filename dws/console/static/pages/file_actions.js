@@ -5,7 +5,7 @@ import {dws, shell} from "../commands.js";
 import {bytes} from "../dashboard/format.js";
 import {openDialog} from "../dialog.js";
 import {changeList} from "../lists.js";
-import {baseName, isFolder, refresh} from "../routing.js";
+import {baseName, isFolder, isPasswordFile, parentOf, refresh} from "../routing.js";
 import {copyText, copyable, el, field, fill, note, notify, select} from "../ui.js";
 import {DAY_S, date, exactDate, files, period, recoveryText} from "../wording.js";
 
@@ -49,9 +49,9 @@ export async function copyPublicUrl(name, source) {
 
 // Run an action for each name that is not `done` yet, so that a dialog can continue after an error.
 export async function workThrough(names, {done, progress, signal}, action) {
-  // `_headers` files go last, the innermost first, so that a file never outlives its password.
-  const isGuard = name => name.endsWith("/_headers");
-  const ordered = [...names.filter(name => !isGuard(name)), ...names.filter(isGuard).sort((a, b) => b.length - a.length)];
+  // Files with passwords go last, the innermost first, so that a file never outlives its password.
+  const guards = names.filter(isPasswordFile).sort((a, b) => parentOf(b).length - parentOf(a).length);
+  const ordered = [...names.filter(name => !isPasswordFile(name)), ...guards];
   try {
     for (const name of ordered.filter(each => !done.has(each))) {
       signal.throwIfAborted();

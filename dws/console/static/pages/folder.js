@@ -8,7 +8,7 @@ import {acceptDrops, chooseFiles, topNames} from "../picking.js";
 import {hrefOf, isFolder, isValidPath} from "../routing.js";
 import {actions, button, card, command, el, field, fill, heading, input, link, linkButton, message, note, notify} from "../ui.js";
 import {startUpload} from "../upload_panel.js";
-import {hasVisitors, openFoldersText} from "../wording.js";
+import {openFoldersText} from "../wording.js";
 import {visibility} from "./buckets.js";
 import {fileList} from "./file_list.js";
 import {passwordsCard} from "./passwords.js";
@@ -23,8 +23,7 @@ export function folderPage({session, parameters: view, signal}) {
     const cards = source.site ? releaseCard(session, view, listing) : await currentFiles(session, view, listing);
     if (!folder) fill(buttons, buttonsFor(listing.first, source, upload));
     folder = listing.first;
-    const hasUseForPasswords = hasVisitors(folder) || folder.is_deployed || folder.password_for || folder.has_inner_passwords;
-    return [cards, hasUseForPasswords && passwordsCard(folder.path, {isSite: folder.has_releases})];
+    return [cards, passwordsCard(folder.path, {isSite: folder.has_releases})];
   });
   acceptDrops(signal, upload);
   addEventListener("dws-uploaded", content.reload, {signal});
@@ -37,7 +36,7 @@ const mayUpload = folder => folder.is_deployed ? folder.may_edit : folder.may_wr
 async function uploadTo(folder, source, picked, signal) {
   if (!folder || !mayUpload(folder)) throw new Error(source.site ? "Only the live release can be changed, with a key that may deploy." : "Your key may not upload to this folder.");
   if (folder.is_deployed) return uploadToSite(folder.path, liveSource(folder), picked, signal);
-  if (picked.some(({file}) => file.name === "netlify.toml")) notify("Only a deploy applies netlify.toml. Uploaded here, it protects and redirects nothing.", {tone: "warn"});
+  if (picked.some(({file}) => file.name === "netlify.toml")) notify("Uploaded here, only the passwords of netlify.toml apply. A deploy applies its other rules too.", {tone: "warn"});
   const paths = folder.path === "/" ? [...new Set(topNames(picked).map(name => isFolder(name) ? `/${name}` : "/"))] : [folder.path];
   const opened = folder.public ? (await post("open-folders", {paths})).folders : [];
   return startUpload(folder, picked, opened.length > 0 && openFoldersText(opened));

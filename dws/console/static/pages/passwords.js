@@ -20,9 +20,9 @@ export function passwordsCard(path, {isSite}) {
       text(each.previews ? `${each.path} (only previews)` : each.path), text(each.user ?? "not shown to your key"), each.set_at && date(each.set_at),
       each.user && actions(button("Remove", () => removeDialog(each, passwords), "quiet red", `the password of ${each.user} for ${scopeOf(each)}`)),
     ];
-    return passwords.length ? table(COLUMNS, passwords.map(row)) : note("No password is set here. Passwords in _headers files are not listed.");
+    return passwords.length ? table(COLUMNS, passwords.map(row)) : note("None is set here. Any passwords in _headers or netlify.toml files still apply.");
   });
-  return card("Passwords", controls, list, command(dws("password", "ls")));
+  return card("Passwords", controls, list, isSite && command(dws("password", "ls")));
 }
 
 function setDialog(folder, passwords, isSite) {

@@ -41,7 +41,7 @@ function summary(plan) {
   const number = (label, value) => value > 0 && [label, count(value)];
   return details([
     names("Access keys", plan.keys), names("Domains", plan.domains), names("Redirects", plan.redirects),
-    names("Passwords", plan.passwords), names("Certificates", plan.certificates), names("Sites", plan.sites), names("Data of apps", plan.apps),
+    names("Certificates", plan.certificates), names("Sites", plan.sites), names("Data of apps", plan.apps),
     number("Releases", plan.releases), number("Previews", plan.previews), number("Uploaded files", plan.files),
     number("Earlier S3 versions", plan.versions), number("Unfinished uploads", plan.uploads), ["Size", bytes(plan.size_bytes)],
   ]);
@@ -53,7 +53,6 @@ function removalDialog(plan, {kind, name, page, line, history, remarks, send}) {
     el("p", {}, "All of this will be deleted:"), summary(plan), remarks,
     plan.shared_keys.length > 0 && note(`These keys lose only their grants for this bucket: ${plan.shared_keys.join(", ")}.`),
     plan.kept_certificates.length > 0 && note(`These certificates stay, because they may cover other names: ${plan.kept_certificates.join(", ")}.`),
-    plan.kept_passwords.length > 0 && note(`The passwords of these folders stay: ${plan.kept_passwords.join(", ")}.`),
     plan.history_s === 0 ? message("warn", "This cannot be undone, because the bucket keeps no history.")
       : note(`${history}${plan.history_s ? ` for ${period(plan.history_s)}` : ""}.`),
     field(`Type “${name}” to confirm`, typed),
