@@ -41,6 +41,7 @@ ROWS = [
     ("… in a private bucket, over S3", S3, Action.WRITE, "f", PRIVATE),
     ("… a site's `_headers` and `_redirects`", HTTP, Action.WRITE, "_headers", PUBLIC),
     ("Deploy, release and roll back a site", HTTP, Action.DEPLOY, "", PUBLIC),
+    ("Set and remove site passwords in the console", CONSOLE, Action.CHANGE_PASSWORD, "", PUBLIC),
     ("Create a bucket; set versioning, lifecycle, CORS and tags", S3, Action.CONFIGURE, "", {}),
     ("Make an undecided folder public", S3, Action.CHANGE_VISIBILITY, "", {}),
     ("Make a private bucket public", S3, Action.CHANGE_VISIBILITY, "", PRIVATE),

@@ -107,6 +107,13 @@ REQUESTS = {
     "console DELETE /api/folder?path=/BUCKET/d/": "",
     "console POST /api/deploys?site=/BUCKET/www/": deploy_body({"/index.html": b"x"}).decode(),
     "console PUT /api/site-file?site=/BUCKET/www/&path=/a&based_on=9": "x",
+    "console POST /api/site-edits?site=/BUCKET/www/&based_on=9": '{"remove": ["/a"]}\n',
+    "console POST /api/open-folders": '{"paths": ["/BUCKET/"]}',
+    "console GET /api/domain-files?site=/BUCKET/&host=new.test": "",
+    "console GET /api/passwords?path=/BUCKET/": "",
+    # An empty password is refused after the access check, and before the slow hash.
+    "console POST /api/passwords that is empty": '{"path": "/BUCKET/", "user": "u", "password": ""}',
+    "console DELETE /api/passwords?path=/BUCKET/a/&user=u": "",
     "console GET /api/folder?path=/BUCKET/www/&site=/BUCKET/www/&release=1": "",
     "console GET /api/site?site=/BUCKET/": "",
     "console GET /api/site-removal?site=/BUCKET/www/": "",
