@@ -2,7 +2,6 @@
 
 The order makes an interruption harmless. No step lets anyone read more than before, and a new plan finds
 whatever is left: a redirect goes before its target, a file before its guard, and the bucket's record last.
-Only its password settings end after that.
 """
 
 import time
@@ -53,10 +52,6 @@ async def carry_out(
     await _remove_pages(client, target, on_removed)
     if target.is_bucket:
         await _remove_emptied_bucket(client, plan, by, by_owner)
-    if plan.passwords:
-        for prefix, previews in sorted({(it.prefix, it.previews) for it in await client.passwords()}):
-            if prefix in plan.passwords:
-                await client.remove_password(prefix, previews=previews, by=by)
 
 
 async def _remove_emptied_bucket(client: AllCalls, plan: RemovalPlan, by: str, by_owner: bool) -> None:

@@ -14,7 +14,6 @@ from dws.protocol.namespace import check_changeable
 from dws.tenancy.app_groups import check_no_apps
 from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.history import history_of
-from dws.tenancy.passwords import password_infos
 from dws.tenancy.records import ROOT, Bucket
 from dws.tenancy.redirects import redirects_of
 from dws.tenancy.validation import checked_bucket
@@ -97,8 +96,6 @@ class RemovalPlan(Struct, frozen=True, kw_only=True):
         certificates: The attached certificates to delete. An ordered one falls out of use with its domain.
         kept_certificates: The wildcard certificates of the domains. They may also cover other host names.
         history_s: How long the bucket's history keeps the removed files.
-        passwords: The prefixes whose password settings end.
-        kept_passwords: The prefixes whose password settings stay, because their files could come back.
     """
 
     target: Target
@@ -111,15 +108,13 @@ class RemovalPlan(Struct, frozen=True, kw_only=True):
     certificates: list[str]
     kept_certificates: list[str]
     history_s: float
-    passwords: list[str] = []
-    kept_passwords: list[str] = []
 
     @property
     def fingerprint(self) -> str:
         """A digest of what a user confirms. It leaves out the numbers, which change in a busy bucket."""
         names = (self.keys, self.domains, self.redirects, self.certificates, self.contents.sites)
         bucket = self.settings and self.settings.created_at
-        kinds = (bool(self.contents.files), self.contents.apps, self.history_s, self.passwords)
+        kinds = (bool(self.contents.files), self.contents.apps, self.history_s)
         return blake3(msgspec.json.encode((self.target, bucket, names, kinds))).hexdigest(16)
 
     @property
@@ -137,7 +132,6 @@ class RemovalPlan(Struct, frozen=True, kw_only=True):
             "shared_keys": self.shared_keys, "domains": self.domains, "redirects": self.redirects,
             "certificates": self.certificates, "kept_certificates": self.kept_certificates,
             "history_s": None if self.history_s == inf else int(self.history_s),
-            "passwords": self.passwords, "kept_passwords": self.kept_passwords,
         }  # fmt: skip
 
 
@@ -156,12 +150,8 @@ def plan_removal(
     check_no_apps(prefix, obstacles.running_app, config.app_groups.values() if target.is_bucket else ())
     domains, redirects = hosts_in(prefix, config)
     keys, shared_keys = _keys_of(prefix, config) if target.revokes_keys else ([], [])
-    history_s = history_of(config.buckets, target.bucket).keep_s
-    protected = sorted({it.prefix for it in password_infos(config) if it.prefix.startswith(prefix)})
-    # An undo brings back previews, which a preview domain publishes even in a private bucket.
-    passwords = protected if target.revokes_keys and not history_s else []
     has_record = target.is_bucket and config.bucket(target.bucket)
-    if not (has_record or contents.pages or domains or redirects or keys or shared_keys or passwords):
+    if not (has_record or contents.pages or domains or redirects or keys or shared_keys):
         what = f"bucket: {target.bucket}" if target.is_bucket else f"site: {prefix}"
         raise NotConfigured(f"no such {what}")
     certificates = filter(None, map(config.certificates.get, domains + redirects))
@@ -171,7 +161,7 @@ def plan_removal(
         shared_keys=shared_keys, domains=domains, redirects=redirects,
         certificates=[host for host in attached if not host.startswith("*.")],
         kept_certificates=[host for host in attached if host.startswith("*.")],
-        history_s=history_s, passwords=passwords, kept_passwords=[] if passwords else protected,
+        history_s=history_of(config.buckets, target.bucket).keep_s,
     )  # fmt: skip
 
 

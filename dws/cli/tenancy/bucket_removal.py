@@ -59,8 +59,6 @@ def _plan_lines(plan: RemovalPlan) -> Iterator[str]:
         "remove site": contents.sites,
         "release app prefix": contents.apps,
         "remove bucket": [f"{name} ({output.bytes_text(contents.size_bytes)}): {stored}"],
-        "remove password": plan.passwords,
-        "keep password": [f"{it}, for an undo; `dws password rm` ends it" for it in plan.kept_passwords],
         "keep key": [f"{key}, which loses only its grants for this bucket" for key in plan.shared_keys],
         "keep certificate": [f"{host}, which may cover other names" for host in plan.kept_certificates],
     }

@@ -140,16 +140,3 @@ def test_reopened_bucket_may_run_its_apps_again(shared_cluster: Cluster) -> None
     assert (
         shared_cluster.command("bucket", "allow-app", "/back2/api", check=False).exit_code == exits.NOT_FOUND
     )
-
-
-@pytest.mark.parametrize(("history_s", "verb"), [(0, "remove"), (3600, "keep")])
-def test_removed_bucket_keeps_its_passwords_only_if_an_undo_is_possible(
-    shared_cluster: Cluster, history_s: int, verb: str
-) -> None:
-    admin, name = shared_cluster.admin, f"passwords-{verb}"
-    admin.create_bucket(name, history_s=history_s)
-    admin.set_password(name, "ann", "a long secret", previews=True)
-    assert f"{verb} password" in shared_cluster.command("bucket", "rm", "-ry", name).stdout
-    assert ("a password protects" in shared_cluster.command("bucket", "create", name).stderr) == bool(
-        history_s
-    )
