@@ -30,7 +30,7 @@ from dws.gateway.content import builtin_pages
 from dws.gateway.content.builtin_pages import PAGE_HEADERS, PREFLIGHT, RETRY_AFTER
 from dws.gateway.content.conditional import ConditionResult, content_range, evaluate_conditions, may_be_old
 from dws.gateway.content.encodings import accepted_encodings
-from dws.gateway.content.release_affinity import visitor_of
+from dws.gateway.content.release_affinity import Visitor, visitor_of
 from dws.gateway.link import ClusterLink
 from dws.gateway.sites.domains import redirect_domain
 from dws.http.app_proxy.router import AppRoute, AppRouter
