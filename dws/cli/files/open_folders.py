@@ -9,6 +9,7 @@ from dws.cli.history_text import command_text
 from dws.cli.session import Session
 from dws.diagnostics.doctor_tenancy import is_open_by_default
 from dws.errors import DwsError
+from dws.protocol.namespace import is_reserved_name
 from dws.sdk.inputs.file_scan import names_text
 from dws.tenancy.history import folder_of
 from dws.tenancy.records import ROOT
@@ -23,7 +24,7 @@ def noted(session: Session, names: Iterable[str]) -> Iterator[None]:
     Args:
         names: The pages that the block stores, or the prefix of the site that it deploys.
     """
-    names = list(names) if session.key else []
+    names = [name for name in names if not is_reserved_name(name)] if session.key else []
     try:
         _warn(session, names)
     except DwsError:
