@@ -65,6 +65,7 @@ _REGROUPED = {
     ("dws.http.static", "dws.gateway.content"): "bodies local_store",
     ("dws.nodes", "dws.auth"): "key_mismatch keyring keys",
     ("dws.nodes", "dws.backup"): "archive",
+    ("dws.nodes", "dws.client"): "results",
     ("dws.nodes", "dws.runtime"): "endpoints processes",
     ("dws.nodes", "dws.sdk"): "arguments async_client client content_types sources transfers",
     ("dws.nodes", "dws.sdk.transport"): "dispatcher",
@@ -96,6 +97,7 @@ _REGROUPED = {
         page_reader page_store page_tables page_transaction quarantine recovery segments staged_files
         writeback""",
     ("loadgen", "loadgen.reports"): "html_charts html_compare html_page html_report scaling thresholds",
+    ("dws.sdk", "dws.client"): "results",
     ("dws.sdk", "dws.sdk.inputs"): "arguments content_types file_scan ignore_patterns sources",
 }  # fmt: skip
 
@@ -213,7 +215,6 @@ _RENAMED = {
     "dws.nodes.refused": "dws.auth.key_mismatch",
     "dws.nodes.release_blobs": "dws.deploy.blobs",
     "dws.nodes.release_store": "dws.deploy.store",
-    "dws.nodes.results": "dws.client.results",
     "dws.nodes.runner": "dws.sdk.transport.thread_runner",
     "dws.nodes.store_lives": "dws.stores.pages.lifecycle",
     "dws.nodes.store_walk": "dws.stores.pages.consistency_check",
@@ -228,7 +229,6 @@ _RENAMED = {
     "dws.s3.door": "dws.s3.gateway",
     "dws.s3.known": "dws.s3.context.object_cache",
     "dws.scrubbing": "dws.webserver.readback",
-    "dws.sdk.results": "dws.client.results",
     "dws.sdk.write_order": "dws.access.exposure",
     "dws.shortage": "dws.balancer.replication.under_replicated",
     "dws.sim.belief": "dws.sim.metadata_checks",
