@@ -37,13 +37,14 @@ class FaultyCluster(HostCluster):
         failed_disks: The intact label of each disk that has failed.
     """
 
-    def __init__(self, directory: Path, disks: int, upstream: str) -> None:
+    def __init__(self, directory: Path, disks: int, upstream: str, is_private: bool) -> None:
         variables = {"DWS_BACKUP_KEY": RecoveryKey.generate().text, "DWS_TIMEOUT_S": str(WITHIN_S)}
-        flags = "--name", "main", "--copies", str(COPIES)
+        flags = "--name", "main", "--copies", str(COPIES), *["--private-by-default"] * is_private
         super().__init__(directory, *flags, disks=disks, variables=variables, **SETTINGS)
         self.disks = list(DISKS)[:disks]
         self.failed_disks: dict[str, bytes] = {}
         self.is_full = False
+        self.is_private = is_private
         self._upstream = upstream
 
     @property
@@ -151,6 +152,7 @@ class FaultyCluster(HostCluster):
         return f"proxy-{bucket}" in self.nodes
 
     def start_proxy(self, bucket: str) -> None:
+        self.command("bucket", "allow-app", f"/{bucket}/{PROXY}", check=False)  # a removal may have closed it
         group = ["--group", "east", "--hash-by", "header:host"] if bucket == GROUPED_BUCKET else []
         self.add(
             f"proxy-{bucket}", self._upstream, "--at", f"/{bucket}/{PROXY}", *group, role="proxy"

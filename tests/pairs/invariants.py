@@ -7,6 +7,7 @@ from itertools import product
 
 import dws
 from tests.access.upstream import BACKEND
+from tests.console.api_client import fetch
 from tests.pairs.cluster import FaultyCluster
 from tests.pairs.model import (
     MEMBERS_PAGE,
@@ -15,13 +16,14 @@ from tests.pairs.model import (
     PREVIEW,
     PROXY,
     RELEASE_PAGE,
+    TYPO_PAGE,
     Bucket,
     Credential,
     Files,
     Model,
     Route,
 )
-from tests.pairs.readers import answer_to, gateways_accepting, new_key, read, read_preview, visit_proxy
+from tests.pairs.readers import answer_to, gateways_accepting, new_key, read, read_preview, visit
 
 #: The routes that accept a credential.
 SIGNED_ROUTES = (Route.HTTP, Route.S3, Route.CONSOLE)
@@ -52,25 +54,29 @@ def nothing_is_lost(cluster: FaultyCluster, model: Model) -> None:
             stored = {model.contents.get(body) for body in stored_bodies(cluster, bucket)}
             assert bucket.locked <= stored, f"locked versions are gone: {bucket.locked - stored}"
 
-        public_route = Route.DOMAIN if bucket.has_domain else Route.HTTP
-        reads = [(public_route, None, path) for path in bucket.shown_to_visitors()]
-        if not bucket.is_removed:
-            own = [path for path in PLAIN_FILES if path in files]
-            reads += product((Route.S3, Route.CONSOLE), [bucket.key], own)
-        for route, reader, path in reads:
-            reply, content = answer_to(partial(read, cluster, route, reader, bucket, path)), files[path]
+        for path, content in bucket.shown_to_visitors().items():
+            is_open = bool(bucket.area)
+            reply = answer_to(partial(visit, cluster, bucket, path, is_anonymous=is_open))
+            assert reply.body == content.body, f"a visitor gets {reply.status} {reply.body} for {content}"
+        own = [path for path in PLAIN_FILES if path in files and not bucket.is_removed]
+        for route, path in product((Route.S3, Route.CONSOLE), own):
+            reply, content = answer_to(partial(read, cluster, route, bucket.key, bucket, path)), files[path]
             assert reply.body == content.body, f"{route} answers {reply.status} {reply.body} for {content}"
 
         if bucket.has_visitors and (page := files.get(PREVIEW)):
-            reply = answer_to(partial(read_preview, cluster, bucket.links[page], RELEASE_PAGE))
+            reply = answer_to(
+                partial(read_preview, cluster, bucket.links[page], RELEASE_PAGE, with_password=True)
+            )
             assert reply.body == page.body, f"the preview answers {reply.status} {reply.body} for {page}"
         if cluster.has_proxy(bucket.name) and not bucket.is_removed:
-            reply = answer_to(partial(visit_proxy, cluster, bucket))
+            reply = answer_to(partial(visit, cluster, bucket, PROXY))
             assert reply.body.removesuffix(b"+password") == BACKEND, f"the proxy answers {reply.body}"
 
 
 def nothing_is_exposed(cluster: FaultyCluster, model: Model) -> None:
     """No gateway serves protected content to a visitor, to a former key or to another customer."""
+    if cluster.is_private:
+        assert fetch(cluster.gateway + TYPO_PAGE).status != HTTPStatus.OK, f"anyone can read {TYPO_PAGE}"
     for bucket in model.buckets.values():
         for route, reader, path, version in attempted_reads(model, bucket):
             content = model.contents.get(read(cluster, route, reader, bucket, path, version).body)

@@ -1,5 +1,6 @@
 """What the cluster should hold, and who may read it. The model uses none of the product's code."""
 
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from enum import StrEnum
 
@@ -20,7 +21,19 @@ PROXY = "members/api"
 #: The bucket whose proxy runs in an app group.
 GROUPED_BUCKET = "shop"
 PASSWORD = "ann:secret"
+#: The folders that a customer may protect. "" is the whole site.
+AREAS = ("members/", "")
+#: A file in a folder that is no bucket.
+TYPO_PAGE = "/shpo/db.sql"
 QUOTA_BYTES = 20 << 20
+
+
+class Way(StrEnum):
+    """How a customer protects pages. With TOML, the stored files still use HEADERS."""
+
+    HEADERS = HEADERS
+    TOML = "netlify.toml"
+    SETTING = "dws password"
 
 
 class Route(StrEnum):
@@ -38,14 +51,14 @@ class Content:
     path: str
     step: int
     padding_bytes: int = 0
+    rules: str = ""
 
     def __repr__(self) -> str:
         return f"<{self.path} of {self.customer} from step {self.step}>"
 
     @property
     def body(self) -> bytes:
-        rules = f"/members/*\n  Basic-Auth: {PASSWORD}\n" if self.path == HEADERS else ""
-        return f"# {self}\n{rules}".encode() + bytes(self.padding_bytes)
+        return f"# {self}\n{self.rules}".encode() + bytes(self.padding_bytes)
 
 
 @dataclass(frozen=True)
@@ -66,6 +79,7 @@ class Bucket:
     """One customer's bucket. The next customer with the same bucket name gets a new object.
 
     Attributes:
+        area: The folder that the customer protects in the given `way`.
         former_keys: Revoked keys, and the keys and tokens of earlier customers.
         alternatives: Other contents that the last step may have left at a path. None means no file.
         acknowledged: Everything that the cluster has ever accepted.
@@ -84,6 +98,8 @@ class Bucket:
     key: Credential
     is_public: bool
     has_history: bool
+    area: str
+    way: Way
     is_removed: bool = False
     has_domain: bool = False
     has_object_lock: bool = False
@@ -110,6 +126,18 @@ class Bucket:
     def domain(self) -> str:
         return f"{self.name}.test"
 
+    @property
+    def guards_all_by_file(self) -> bool:
+        """True if removing HEADERS can expose the plain files, which some operations then refuse to do."""
+        return not self.area and self.way is not Way.SETTING
+
+    def rules_in(self, path: str) -> str:
+        """Return the rules of a new file at this path."""
+        if path == Way.TOML:
+            return f'[[headers]]\nfor = "/{self.area}*"\nvalues.Basic-Auth = "{PASSWORD}"\n'
+        is_guard = path == HEADERS and self.way is not Way.SETTING
+        return f"/{self.area}*\n  Basic-Auth: {PASSWORD}\n" if is_guard else ""
+
     def expect(self, path: str, content: Content | None) -> None:
         """Require that a path has this content from now on."""
         if content is None:
@@ -131,11 +159,13 @@ class Bucket:
     @property
     def has_password(self) -> bool:
         """True if the live site has a password in every accepted outcome of the current step."""
+        if self.way is Way.SETTING:
+            return True
         releases = self.outcomes(RELEASE_PAGE)
         return all(it in self.with_password if it else all(self.outcomes(HEADERS)) for it in releases)
 
     def shown_to_visitors(self) -> Files:
-        """Return what anyone must be able to read over HTTP. An active release hides the plain files."""
+        """Return what a visitor with the password must be able to read. A release hides the plain files."""
         if not self.has_visitors:
             return {}
         paths = [RELEASE_PAGE] if RELEASE_PAGE in self.files else PLAIN_FILES
@@ -149,6 +179,8 @@ class Bucket:
         is_secret = content.path in (MEMBERS_PAGE, HEADERS, DOT_FILE) or content in self.drafts
         if is_secret or route is Route.CONSOLE:
             return False
+        if not self.area and self.has_password:
+            return False
         if route is Route.DOMAIN:
             is_hidden = RELEASE_PAGE in self.files and content.path in PLAIN_FILES
             return self.has_domain and (self.is_public or not is_hidden or content in self.published)
@@ -158,7 +190,8 @@ class Bucket:
         """Return True if a preview's link may show `content`. After an activation, it shows the live site."""
         own = {page for page, it in self.links.items() if it == link and page.customer == self.customer}
         if content in own & self.outcomes(PREVIEW):
-            return self.is_public or self.has_domain
+            is_protected = not self.area and (self.way is Way.SETTING or content in self.with_password)
+            return (self.is_public or self.has_domain) and not is_protected
         route = Route.DOMAIN if self.has_domain else Route.HTTP
         return bool(own - self.drafts) and self.may_serve(content, route, None)
 
@@ -177,6 +210,7 @@ class Model:
     """The expected state of the cluster.
 
     Attributes:
+        protections: The area and the way of each further customer, in turn.
         backup: The state at the time of the latest backup.
         contents: Every content that was sent to the cluster, even if it was refused, by its body.
         stolen_key: A key from before the current step, which is revoked after the step.
@@ -188,3 +222,4 @@ class Model:
     is_backup_encrypted: bool = False
     contents: dict[bytes, Content] = field(default_factory=dict)
     stolen_key: Credential | None = None
+    protections: Iterator[tuple[str, Way]] | None = None

@@ -12,12 +12,13 @@ from botocore.credentials import Credentials
 import dws
 from tests.console.api_client import Api, Reply, fetch
 from tests.pairs.cluster import FaultyCluster
-from tests.pairs.model import PASSWORD, PROXY, Bucket, Credential, Route
+from tests.pairs.model import PASSWORD, Bucket, Credential, Route
 from tests.s3.sender import Response, Sender
 from tests.waiting import until
 
 RETRIED = (HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT)
 REFUSALS = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
+LOGIN = {"Authorization": f"Basic {b64encode(PASSWORD.encode()).decode()}"}
 
 
 def new_key(cluster: FaultyCluster, name: str, folder: str) -> Credential:
@@ -54,18 +55,21 @@ def gateways_accepting(cluster: FaultyCluster, key: Credential) -> dict[Route, b
     return {route: answer_to(request).status not in REFUSALS for route, request in requests.items()}
 
 
-def read_preview(cluster: FaultyCluster, link: str, path: str, *, with_secret: bool = True) -> Reply:
+def read_preview(
+    cluster: FaultyCluster, link: str, path: str, *, with_secret: bool = True, with_password: bool = False
+) -> Reply:
     url = urlsplit(link)
     query = url.query if with_secret else ""
-    return fetch(f"{cluster.gateway}/{path}?{query}", headers={"Host": url.netloc})
+    return fetch(
+        f"{cluster.gateway}/{path}?{query}", headers={"Host": url.netloc} | (LOGIN if with_password else {})
+    )
 
 
-def visit_proxy(cluster: FaultyCluster, bucket: Bucket) -> Reply:
-    """Request a bucket's proxy with the site's password, or with the customer's key if the site is closed."""
-    password = f"Basic {b64encode(PASSWORD.encode()).decode()}"
-    headers = {"Authorization": password if bucket.has_visitors else f"Bearer {bucket.key.token}"}
+def visit(cluster: FaultyCluster, bucket: Bucket, path: str, *, is_anonymous: bool = False) -> Reply:
+    """Request a path of a site with its password, or with the customer's key if the site is closed."""
+    headers = LOGIN if bucket.has_visitors else {"Authorization": f"Bearer {bucket.key.token}"}
     folder, host = ("/", {"Host": bucket.domain}) if bucket.has_domain else (bucket.folder, {})
-    return fetch(cluster.gateway + folder + PROXY, headers=headers | host)
+    return fetch(cluster.gateway + folder + path, headers=host if is_anonymous else headers | host)
 
 
 def read(

@@ -3,6 +3,7 @@
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import cycle
 from pathlib import Path
 from random import Random
 
@@ -10,7 +11,7 @@ from tests.access.upstream import running_upstream
 from tests.launcher.launch import launch
 from tests.pairs.cluster import FaultyCluster
 from tests.pairs.invariants import INVARIANTS
-from tests.pairs.model import Model
+from tests.pairs.model import AREAS, TYPO_PAGE, Model, Way
 from tests.pairs.operations import buckets, disasters, files, previews, sites
 from tests.pairs.step import Operation, Step
 
@@ -37,9 +38,11 @@ ENABLED_BY = {
     files.undo: buckets.turn_history_on,
     previews.activate_preview: previews.deploy_preview,
     previews.remove_preview: previews.deploy_preview,
+    sites.add_and_withdraw_file: sites.deploy,
     sites.edit: sites.deploy,
     sites.remove_domain: sites.add_domain,
     sites.rollback: sites.deploy,
+    sites.set_and_remove_password: sites.add_domain,
 }
 
 
@@ -48,13 +51,17 @@ def run_sequence(seed: int, directory: Path) -> None:
     random, model, unused = Random(seed), Model(), set(OPERATIONS)
     # Each sequence favours other operations, so that rare ones also meet each other (swarm testing).
     weights = {each: each.weight * random.choice((0.5, 1, 2)) for each in OPERATIONS}
-    disks = random.choice((2, 3))
-    print(f"seed {seed}: {disks} disks, with logs in {directory}")
+    options = {"disks": random.choice((2, 3)), "is_private": bool(seed % 2)}
+    # Consecutive customers differ in both, and six of them cover all pairs.
+    areas, ways = (cycle(random.sample(list(each), len(each))) for each in (AREAS, Way))
+    model.protections = zip(areas, ways, strict=True)
+    print(f"seed {seed}: {options}, with logs in {directory}")
     with (
         running_upstream() as upstream,
-        launch(directory, layout=FaultyCluster, disks=disks, upstream=upstream) as cluster,
+        launch(directory, layout=FaultyCluster, upstream=upstream, **options) as cluster,
     ):
         cluster.admin.add_domain("*.preview.test", previews=True)
+        cluster.admin.put({TYPO_PAGE: b"dump"})
         for number in range(STEPS_MAX):
             is_setup = number < len(BUCKET_NAMES)
             name = BUCKET_NAMES[number] if is_setup else random.choices(BUCKET_NAMES, (3, 1))[0]

@@ -37,7 +37,7 @@ class Step:
         return self.pick(label, (False, True))
 
     def new_content(self, path: str, padding_bytes: int = 0) -> Content:
-        content = Content(self.bucket.customer, path, self.number, padding_bytes)
+        content = Content(self.bucket.customer, path, self.number, padding_bytes, self.bucket.rules_in(path))
         self.model.contents[content.body] = content
         return content
 

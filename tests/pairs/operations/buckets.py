@@ -1,7 +1,7 @@
 """Operations on buckets, their settings and their customers' keys."""
 
 from dws.tenancy.records import LockSettings
-from tests.pairs.model import QUOTA_BYTES, Bucket, Credential
+from tests.pairs.model import PASSWORD, QUOTA_BYTES, Bucket, Credential, Way
 from tests.pairs.readers import new_key, new_token
 from tests.pairs.step import Step, accepts_uploads, bucket_exists, operation
 from tests.waiting import until
@@ -27,7 +27,11 @@ def create_bucket(step: Step) -> None:
         name, public=is_public, quota_bytes=QUOTA_BYTES, history_s=WEEK_S * has_history, is_site=True
     )
     key = new_key(step.cluster, f"key-{step.number}", f"/{name}/")
-    bucket = step.model.buckets[name] = Bucket(name, customer, key, is_public, has_history)
+    area, way = next(step.model.protections)
+    step.notes.append(f"protects /{area} by {way}")
+    bucket = step.model.buckets[name] = Bucket(name, customer, key, is_public, has_history, area, way)
+    if way is Way.SETTING:
+        step.cluster.admin.set_password(bucket.folder + area, *PASSWORD.split(":"))
     if previous:
         bucket.former_keys = [*previous.former_keys, previous.key, *previous.tokens]
         bucket.links = dict(previous.links)
@@ -38,10 +42,10 @@ def create_bucket(step: Step) -> None:
 def remove_bucket(step: Step) -> None:
     """Remove the customer with one command, or step by step, which leaves the key unrevoked."""
     bucket = step.bucket
+    if step.cluster.has_proxy(bucket.name):
+        step.cluster.stop_proxy(bucket.name)  # a running proxy prevents the removal
+    step.cluster.remove_app_groups(bucket.name)
     if step.flip("recursive"):
-        if step.cluster.has_proxy(bucket.name):
-            step.cluster.stop_proxy(bucket.name)  # a running proxy prevents the removal
-        step.cluster.remove_app_groups(bucket.name)
         # The command revokes the customer's own key. This one survives, because it has another grant.
         shared = step.cluster.admin.create_access_key(f"key-{step.number}", write=[bucket.folder, "/other/"])
         bucket.former_keys.append(bucket.key)

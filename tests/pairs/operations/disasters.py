@@ -64,7 +64,7 @@ def fill_disks(step: Step) -> None:
         site = dws.Site(step.cluster.admin, bucket.folder)
         numbers = {release.state: release.number for release in site.releases() if release.message}
         if {"earlier", "shown"} <= numbers.keys():
-            site.rollback(numbers["earlier"])
+            site.rollback(numbers["earlier"], keep_passwords=False)
             site.release(numbers["shown"])
 
 

@@ -20,6 +20,7 @@ from tests.pairs.model import (
     PREVIEW,
     QUOTA_BYTES,
     RELEASE_PAGE,
+    Way,
 )
 from tests.pairs.readers import answer_to, s3_client
 from tests.pairs.step import Step, accepts_uploads, bucket_exists, operation
@@ -86,6 +87,11 @@ def move(step: Step) -> None:
     """The customer renames a file. A taken name, a lost password and another bucket are refused."""
     bucket, console = step.bucket, Api(step.cluster.console, step.bucket.key.token)
     source = step.pick("source", removable_paths(step))
+    is_kept_in = bucket.area and (
+        bucket.way is not Way.SETTING or (bucket.has_visitors and source != HEADERS)
+    )
+    if source not in PLAIN_FILES and not is_kept_in:
+        store(step, source := DRAFT)  # that move could be harmless, which the model cannot express
     if source == HEADERS and MEMBERS_PAGE not in bucket.files:
         store(step, MEMBERS_PAGE)
     target = step.pick("target", [path for path in PLAIN_FILES if path != source])
@@ -139,6 +145,7 @@ def undo(step: Step) -> None:
     is_in_history = to_step >= bucket.history_from
     # Undoing only a part can separate a page from its password, and undoing a first deploy uncovers files.
     may_expose = bool(target) or (RELEASE_PAGE in bucket.files and RELEASE_PAGE not in files)
+    may_expose |= bucket.guards_all_by_file and HEADERS in bucket.files and HEADERS not in files
     with step.may_fail(Refused, when=may_expose or not is_in_history):
         left_alone = step.cluster.admin.undo(bucket.folder + target, then).left
         assert not (left_alone and is_in_history), f"the undo left out {left_alone}"

@@ -3,10 +3,21 @@
 from pathlib import Path
 
 import dws
-from dws.errors import Full, TooFewServers
+from dws.errors import Full, Refused, TooFewServers
 from tests.access.upstream import BACKEND
-from tests.pairs.model import DOT_FILE, HEADERS, MEMBERS_PAGE, QUOTA_BYTES, RELEASE_PAGE, Content, Files
-from tests.pairs.readers import visit_proxy
+from tests.pairs.model import (
+    AREAS,
+    DOT_FILE,
+    HEADERS,
+    MEMBERS_PAGE,
+    PROXY,
+    QUOTA_BYTES,
+    RELEASE_PAGE,
+    Content,
+    Files,
+    Way,
+)
+from tests.pairs.readers import REFUSALS, answer_to, visit
 from tests.pairs.step import Step, accepts_uploads, bucket_exists, operation
 from tests.waiting import until
 
@@ -21,12 +32,14 @@ def site_of(step: Step) -> dws.Site:
 def build_site(step: Step) -> tuple[Path, Files]:
     """Write a directory to deploy, and return it with its contents."""
     directory = step.cluster.directory / f"site-{step.number}"
-    paths = [RELEASE_PAGE, DOT_FILE, *([HEADERS, MEMBERS_PAGE] if step.flip("password") else [])]
+    # A deploy without the netlify.toml of the active release is refused.
+    guard = Way.TOML if step.bucket.way is Way.TOML else step.pick("password", (None, HEADERS))
+    paths = [RELEASE_PAGE, DOT_FILE, *([guard, MEMBERS_PAGE] if guard else [])]
     files = {path: step.new_content(path) for path in paths}
     for path, content in files.items():
         (directory / path).parent.mkdir(parents=True, exist_ok=True)
         (directory / path).write_bytes(content.body)
-    if HEADERS in files:
+    if guard:
         step.bucket.with_password.add(files[RELEASE_PAGE])
     return directory, files
 
@@ -79,8 +92,38 @@ def deploy_over_quota(step: Step) -> None:
 def rollback(step: Step) -> None:
     releases = earlier_releases(step)
     to_step = step.pick("to_step", sorted(releases))
-    site_of(step).rollback(releases[to_step])
-    step.bucket.expect(RELEASE_PAGE, Content(step.bucket.customer, RELEASE_PAGE, to_step))
+    had_password = step.bucket.has_password
+    # Copying the live passwords into the release takes space.
+    with step.may_fail(Refused, when=not step.cluster.accepts_uploads):
+        site_of(step).rollback(releases[to_step])
+        step.bucket.expect(RELEASE_PAGE, Content(step.bucket.customer, RELEASE_PAGE, to_step))
+    assert not had_password or is_refused(step, MEMBERS_PAGE), "the rollback has removed the password"
+
+
+def is_refused(step: Step, path: str) -> bool:
+    return answer_to(lambda: visit(step.cluster, step.bucket, path, is_anonymous=True)).status in REFUSALS
+
+
+@operation(3, bucket_exists, lambda step: step.bucket.has_visitors)
+def set_and_remove_password(step: Step) -> None:
+    """A password takes effect at once, even on full disks. Its removal leaves other protection in place."""
+    area = step.pick("area", AREAS)
+    step.cluster.admin.set_password(step.bucket.folder + area, "guest", "welcome")
+    assert is_refused(step, area + RELEASE_PAGE), "the password has no effect"
+    step.cluster.admin.remove_password(step.bucket.folder + area, "guest")
+
+
+@operation(2, bucket_exists, accepts_uploads, lambda step: RELEASE_PAGE in step.bucket.files)
+def add_and_withdraw_file(step: Step) -> None:
+    """A file that an edit removes or renames is gone at once, although an earlier release has it."""
+    site, content = site_of(step), step.new_content("offer.pdf")
+    path, message = f"/{content.path}", str(step.bucket.files[RELEASE_PAGE].step)
+    site.edit({path: content.body}, message=message)
+    step.bucket.acknowledged.add(content)
+    site.edit(
+        **step.pick("edit", ({"remove": [path]}, {"rename": {path: f"/{step.number}"}})), message=message
+    )
+    assert answer_to(lambda: visit(step.cluster, step.bucket, content.path)).body != content.body
 
 
 @operation(2, bucket_exists, accepts_uploads, lambda step: not step.bucket.has_domain)
@@ -98,4 +141,4 @@ def remove_domain(step: Step) -> None:
 @operation(3, bucket_exists, accepts_uploads, lambda step: not step.cluster.has_proxy(step.bucket_name))
 def start_proxy(step: Step) -> None:
     step.cluster.start_proxy(step.bucket_name)
-    until(lambda: visit_proxy(step.cluster, step.bucket).body.startswith(BACKEND), "the proxy to answer")
+    until(lambda: visit(step.cluster, step.bucket, PROXY).body.startswith(BACKEND), "the proxy to answer")
