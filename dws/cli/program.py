@@ -30,7 +30,6 @@ _SECTIONS: Final = {
         "rollback": ("deploys.releases", "Roll a site back to an earlier release."),
         "sites": ("deploys.sites", "List the sites with their domains, releases, sizes and traffic."),
         "domain": ("tenancy.domains", "Add, list, change and remove the domains of sites."),
-        "password": ("tenancy.passwords", "Protect sites and folders with passwords."),
         "cert": ("tenancy.certificates", "List, attach, renew and remove TLS certificates."),
         "app-group": ("tenancy.app_groups", "List, add and remove the groups that share an app's accounts."),
     },
@@ -41,6 +40,7 @@ _SECTIONS: Final = {
             "Create, list and revoke access keys for S3, HTTP and deploys.",
         ),
         "token": ("tenancy.token", "Create an HTTP access token or an S3 access key."),
+        "password": ("tenancy.passwords", "Protect sites and folders with passwords."),
         "audit": ("tenancy.audit", "Show who changed buckets, access keys, domains and releases."),
     },
     "History and backups": {
