@@ -10,9 +10,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-_EVERY_S: Final = 0.5
+_EVERY_S: Final = 0.2
 #: From this share of a core on, a process handles its messages in batches.
-_BUSY_SHARE: Final = 0.4
+_BUSY_SHARE: Final = 0.6
 #: This niceness gives a third of the normal CPU share. With less, the bulk worker would be slow to confirm
 #: cache invalidations, for which every write waits.
 _BULK_NICENESS: Final = 5
