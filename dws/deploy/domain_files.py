@@ -64,10 +64,17 @@ async def files_published_by(client: AllCalls, domain: Domain, *, is_deploying: 
     Args:
         is_deploying: Leave out what a new release at the domain's prefix replaces. Sites below it remain.
     """
-    config, deadline = await client._config(), time.monotonic() + _COUNT_MAX_S
+    config = await client._config()
     if not (prefix := domain.prefix) or domain.host in config.domains:
         return DomainFiles(prefix)
+    names, is_complete = await served_names(client, prefix, is_deploying=is_deploying)
+    return DomainFiles(prefix, *_count(config, domain, names), is_complete)
+
+
+async def served_names(client: AllCalls, prefix: str, *, is_deploying: bool = False) -> tuple[set[str], bool]:
+    """Return the stored or deployed files that are served below a prefix, and False if there may be more."""
     names: set[str] = set()
+    deadline = time.monotonic() + _COUNT_MAX_S
     sites = {folder[:-1] for folder in folders_above(prefix)}
     request = List(prefix, "", LIST_MAX_ENTRIES)
     pager = Pager(client._ask_listing, request, FILES, lambda folder: sites.add(site_of(folder)))
@@ -83,7 +90,7 @@ async def files_published_by(client: AllCalls, domain: Domain, *, is_deploying: 
             names.clear()
         else:
             is_complete &= await _apply_release(client, site, names)
-    return DomainFiles(prefix, *_count(config, domain, names), is_complete)
+    return {name for name in names if name.startswith(prefix)}, is_complete
 
 
 async def _apply_release(client: AllCalls, site: str, names: set[str]) -> bool:
@@ -115,6 +122,6 @@ def _count(config: ClusterConfig, domain: Domain, names: Iterable[str]) -> tuple
     """Return how many of the names the domain serves, and how many of those are private without it."""
     after = copy(config)
     after.domains = {domain.host: domain}
-    below = (name for name in names if name.startswith(domain.prefix) and not setting_for(config, name))
+    below = (name for name in names if not setting_for(config, name))
     served = [name for name in below if visibility(after, name, domain.host).is_open]
     return len(served), sum(not is_public(config, name) for name in served)

@@ -1,6 +1,7 @@
 """The `dws password` commands, which protect a prefix with user names and passwords."""
 
 import sys
+from typing import TYPE_CHECKING
 
 import click
 from msgspec.structs import asdict
@@ -10,8 +11,11 @@ from dws.access.replaced_pages import public_prefixes
 from dws.cli import output, prompts, windows
 from dws.cli.session import Session, client_command
 from dws.cli.tenancy.credential_files import credential_text
-from dws.tenancy.config import ClusterConfig, top_folder
+from dws.tenancy.config import ClusterConfig
 from dws.tenancy.passwords import PasswordInfo, checked_prefix, checked_user
+
+if TYPE_CHECKING:
+    from dws.sdk.client import Client
 
 _prefix_argument = click.argument("prefix", type=windows.page_prefix)
 
@@ -53,14 +57,14 @@ def set_(session: Session, /, prefix: str, user: str, previews: bool) -> None:
     with session.client() as client:
         info = client.set_password(prefix, user, secret, previews=previews)
         config = client._config()
-        is_used = bool(client.listing(f"/{top_folder(prefix)}", limit=1).records)
+        is_used = _has_content(client, config, info)
     if session.json:
         output.emit_json(asdict(info))
-    output.say(output.printable(f"visitors need a password for {_scope(info)}; set that of the user {user}"))
+    output.say(output.printable(f"set the password of {user}; visitors need a password for {_scope(info)}"))
     for url in [] if previews else _urls(config, prefix):
         output.say(output.printable(f"  {url}"))
     if not is_used:
-        output.warn(output.printable(f"there are no pages under {prefix} yet; see `dws sites`"))
+        output.warn(output.printable(f"nothing is served under {prefix} yet; check its spelling"))
     elif not public_prefixes(config, prefix[:-1]):
         advice = "a password does not open it, so publish it with `dws domain add`"
         output.say(output.printable(f"{prefix} is private; {advice}"))
@@ -70,6 +74,22 @@ def _read_password(user: str) -> str:
     if prompts.has_terminal():
         return str(click.prompt(f"Password for {user}", hide_input=True, confirmation_prompt=True, err=True))
     return credential_text(sys.stdin.buffer, "the standard input").strip("\n")
+
+
+def _has_content(client: "Client", config: ClusterConfig, info: PasswordInfo) -> bool:
+    """Return False if a password covers no file and no app, as after a typo in its prefix."""
+    # Imported late, so that `--help` does not load the client.
+    from dws.deploy.domain_files import served_names
+    from dws.sdk.client import calls_of
+    from dws.sdk.transport.thread_runner import complete
+
+    prefix, apps = info.prefix, [it.prefix for it in client.status().apps]
+    if client.listing(prefix, limit=1).records or any(prefix.startswith(it) for it in apps):
+        return True
+    # The prefix may name a file, so its parent folder is searched.
+    names, is_complete = complete(served_names(calls_of(client), prefix[:-1].rpartition("/")[0] + "/"))
+    settings = (setting_for(config, name, info.previews) for name in (*names, *apps))
+    return not is_complete or any(it and it.prefix.startswith(prefix) for it in settings)
 
 
 def _urls(config: ClusterConfig, prefix: str) -> list[str]:

@@ -84,6 +84,16 @@ def test_password_for_previews_neither_closes_nor_opens_the_live_site(host, tmp_
     assert statuses() == [401, 401, 200]
 
 
+def test_typo_in_a_deployed_path_is_reported(host, tmp_path):
+    bucket = host.bucket(public=True)
+    (tmp_path / "pay.pdf").write_text("pay")
+    dws.Site(host.admin, f"/{bucket}").deploy(tmp_path)
+    for path, expected in ("Pay.pdf", 200), ("pay.pdf", 401):
+        result = host.command("password", "set", f"/{bucket}/{path}", "ann", input="1")
+        assert status(f"{host.gateway}/{bucket}/pay.pdf") == expected
+        assert ("check its spelling" in result.stderr) == (expected == 200)
+
+
 def test_password_covers_a_python_app(host):
     bucket = host.bucket(public=True)
     host.add("app", "wsgiref.simple_server:demo_app", "--at", f"/{bucket}/api", role="app").start()
