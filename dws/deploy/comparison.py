@@ -90,8 +90,8 @@ class Comparison:
             self.replaces_password |= own is not None and new != own and not (own.error or new.error)
             return False
         for found in (self.lost, self.exposed) if is_public(config, name) else (self.lost,):
-            if found.isdisjoint(folder[:-1] or "/" for folder in folders_above(path)):
-                found.add(path.removesuffix("/*") or "/")
+            if found.isdisjoint(folder[:-1] or "/" for folder in folders_above(old_path)):
+                found.add(old_path.removesuffix("/*") or "/")
         return True
 
 

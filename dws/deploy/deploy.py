@@ -48,7 +48,7 @@ from dws.errors import (
     TryAgain,
     Unreachable,
 )
-from dws.protocol.limits import CHUNK_BYTES, KIB
+from dws.protocol.limits import ANY_CASE_MAX_FILES, CHUNK_BYTES, KIB
 from dws.protocol.names import check_path
 from dws.protocol.releases import File, SiteState, check_count, pack_manifest
 from dws.sdk.calls import IsWanted, upload_batches
@@ -153,6 +153,11 @@ class Contents:
             files.pop(path, None)
         files |= {path: File(blake3(data).digest(), len(data)) for path, data in written.items()}
         check_count(len(files))
+        if len(files) > ANY_CASE_MAX_FILES and any(it != it.lower() for it in files if it.endswith(".html")):
+            self.warnings.append(
+                "pages with capitals in their paths do not answer at Netlify's lower-case URLs in a site of"
+                f" more than {ANY_CASE_MAX_FILES:,} files; add redirects for them if you have such links"
+            )
         self.files = files
         self.manifest, blobs = pack_manifest(files)
         self.manifest_blobs = blobs | {files[path].digest: data for path, data in written.items()}

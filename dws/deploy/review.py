@@ -56,7 +56,7 @@ class Review(Struct):
         if self.incomplete:
             warnings.append(f"cannot compare the passwords with those of {live}: {self.incomplete}")
         if self.lost:
-            result = ", so anyone can read what is served there" if self.exposes else ""
+            result = ", so anyone can read that content" if self.exposes else ""
             warnings.append(
                 f"this release lacks the password that {live} has for {names_text(self.lost)}{result}"
             )

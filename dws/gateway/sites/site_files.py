@@ -16,7 +16,7 @@ from dws.access.site_rules import FILE_MAX_BYTES, NO_RULES, Rules, too_large
 from dws.client.lookup import LocatedPage
 from dws.errors import OverBound, Unavailable
 from dws.primitives.cache import Cache, Section
-from dws.protocol.limits import KIB, MIB
+from dws.protocol.limits import ANY_CASE_MAX_FILES, KIB, MIB
 from dws.protocol.releases import (
     File,
     Release,
@@ -36,8 +36,6 @@ _log = logging.getLogger("dws.http.site")
 
 _METADATA_MAX_BYTES: Final = 4 * MIB
 _PARTS_AT_ONCE: Final = 32
-#: Finding a file in another letter case takes the whole file list. This many parts hold 32,767 files.
-_SEARCHED_PARTS_MAX: Final = 256
 _LOGGED_ERRORS_MAX: Final = 20
 #: A parsed file takes about this many times its stored size in memory.
 _PARSED_FACTOR: Final = 8
@@ -137,8 +135,7 @@ class SiteFiles:
         """Return a file of a release whose path has capitals, and equals `name` apart from letter case."""
 
         async def collect() -> tuple[list[str], int]:
-            parts = (await self._blob(self._manifests, site, release.manifest, read_manifest)).parts
-            names = await self.files_below(site, release, site) if len(parts) <= _SEARCHED_PARTS_MAX else {}
+            names = await self.files_below(site, release, site) if release.files <= ANY_CASE_MAX_FILES else {}
             found = sorted(path for it in names if (path := it[len(site) :]) != path.lower())
             return sorted(found, key=str.lower), KIB + getsizeof(found) + sum(map(getsizeof, found))
 

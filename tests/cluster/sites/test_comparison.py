@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from dws.access.exposure import Guards
 from dws.deploy.comparison import Comparison
+from dws.deploy.deploy import Contents
 from dws.deploy.edits import rearranged
 from dws.deploy.file_filter import filter_files
 from dws.deploy.review import edit_record, edits_among
@@ -121,3 +122,13 @@ def test_filter_leaves_out_hidden_files_and_names_server_code():
 def test_invalid_rename_is_refused(rename, error):
     with pytest.raises(error):
         rearranged("/s", {*PATHS, "/_headers"}, [], rename, include_hidden=False)
+
+
+@pytest.mark.parametrize(
+    ("name", "limit", "warns"), [("A.html", 0, True), ("a.html", 0, False), ("A.html", 1, False)]
+)
+def test_deploy_warns_if_lower_case_urls_will_not_work(tmp_path, monkeypatch, name, limit, warns):
+    monkeypatch.setattr("dws.deploy.deploy.ANY_CASE_MAX_FILES", limit)
+    (tmp_path / name).touch()
+    contents = Contents("", [PlannedFile(f"/{name}", tmp_path / name, 0)])
+    assert any("lower-case" in it for it in contents.warnings) == warns
