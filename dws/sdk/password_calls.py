@@ -63,7 +63,8 @@ class PasswordCalls(ClientCalls):
         infos = passwords.password_infos(ClusterConfig(pages.values()))
         in_scope = (it for it in infos if (it.prefix, it.previews) == (prefix, previews))
         if not (removed := [it for it in in_scope if user in (None, it.user)]):
-            raise NotConfigured(f"no such password: {prefix} ({entry.detail}); see `dws password ls`")
+            advice = "see `dws password ls`, and pass --previews for one that protects only previews"
+            raise NotConfigured(f"no such password: {prefix} ({entry.detail}); {advice}")
         marks = (SitePassword(prefix, it.user, it.previews, removed_at=entry.at) for it in removed)
         writes = [RecordWrite.of(it, pages[page_of(it)].version) for it in marks]
         for batch in grouped(writes, _BATCH_RECORDS):

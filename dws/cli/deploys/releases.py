@@ -208,9 +208,10 @@ def _report(
 def _report_side_effects(site: str, result: DeployResult, message: str) -> None:
     before, state, made = result.before, result.after, result.release
     if result.lost_front_page:
+        undo = f" To undo, run `{shlex.join(['dws', 'rollback', f'{site}/'])} --grace 0`"
         output.warn(
             f"release {made.number} has no index.html, although the site had one, so it has no front page."
-            f" Is this the right directory?{'' if made.preview_path else ' To undo, run `dws rollback`'}"
+            f" Is this the right directory?{'' if made.preview_path else undo}"
         )
     if result.lingering:
         command = shlex.join(["dws", "rollback", f"{site}/", str(made.number), "--grace", "0"])
@@ -362,6 +363,8 @@ def rollback(
     with _site(session, prefix) as site:
         change = site.rollback(number, grace_s=grace_s, keep_passwords=not old_passwords)
         _report_activation(session, site.prefix, change)
+    if grace_s == 0:
+        output.say("the files of replaced releases are no longer served")
 
 
 def _report_activation(session: Session, site: str, change: Activation) -> None:

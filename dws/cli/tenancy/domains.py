@@ -68,8 +68,12 @@ def add(
         if session.json:
             output.emit_json(_document(added))
         output.say(f"{_host_text(added)} {output.printable(_target_text(added))}")
-        if added.prefix and not client.listing(added.prefix, limit=1).records:
+        if added.prefix and not _has_pages(client, added.prefix):
             output.warn(f"there are no pages under {output.printable(added.prefix)} yet")
+        for app in sorted({it.prefix for it in client.status().apps}) if added.prefix else ():
+            if app.startswith(added.prefix):
+                rules = f"_redirects files above {added.prefix} do not apply here"
+                output.say(output.printable(f"it also publishes the app at {app}; {rules}"))
         if added.prefix and _overrides_policy(client, added.prefix):
             output.warn(
                 f"this domain publishes all of {output.printable(added.prefix)}, although the bucket's policy"
@@ -89,13 +93,27 @@ def review_domain(
 
     planned = client.check_domain(host, to=prefix)
     found = complete(files_published_by(calls_of(client), planned, is_deploying=is_deploying))
-    text = output.printable(f"{_host_text(planned)} will publish {found.text} to everyone")
+    text = output.printable(
+        f"{_host_text(planned)} will publish {found.text} to everyone, unless a _headers file protects them"
+    )
     if found.needs_consent:
         output.warn(text)
         return yes or session.json or not exposure.is_interactive() or prompts.confirm("add the domain?")
     if found.files:
         output.say(text)
     return True
+
+
+def _has_pages(client: "Client", prefix: str) -> bool:
+    """Return True if a prefix has stored pages, or files in the release of a site above it."""
+    # Imported late, so that `--help` does not load the client.
+    from dws.deploy.domain_files import served_names
+    from dws.sdk.client import calls_of
+    from dws.sdk.transport.thread_runner import complete
+
+    return bool(
+        client.listing(prefix, limit=1).records or complete(served_names(calls_of(client), prefix))[0]
+    )
 
 
 def _overrides_policy(client: "Client", prefix: str) -> bool:

@@ -11,8 +11,8 @@ from dws.access.replaced_pages import public_prefixes
 from dws.cli import output, prompts, windows
 from dws.cli.session import Session, client_command
 from dws.cli.tenancy.credential_files import credential_text
-from dws.tenancy.config import ClusterConfig
-from dws.tenancy.passwords import PasswordInfo, checked_prefix, checked_user
+from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
+from dws.tenancy.passwords import PasswordInfo, checked_prefix, checked_user, password_infos
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -63,6 +63,7 @@ def set_(session: Session, /, prefix: str, user: str, previews: bool) -> None:
     output.say(output.printable(f"set the password of {user}; visitors need a password for {_scope(info)}"))
     for url in [] if previews else _urls(config, prefix):
         output.say(output.printable(f"  {url}"))
+    output.say("it takes the place of any passwords of outer folders, and of those in _headers files")
     if not is_used:
         output.warn(output.printable(f"nothing is served under {prefix} yet; check its spelling"))
     elif not public_prefixes(config, prefix[:-1]):
@@ -103,11 +104,11 @@ def _urls(config: ClusterConfig, prefix: str) -> list[str]:
 def ls(session: Session, /) -> None:
     """List the protected prefixes and their users."""
     with session.client() as client:
-        infos = client.passwords()
+        infos = password_infos(config := client._config())
     if session.json:
         output.emit_json_list(map(asdict, infos))
     elif infos:
-        rows = ((it.prefix, it.user, "previews" if it.previews else "everything") for it in infos)
+        rows = ((it.prefix, it.user, _effect(config, it)) for it in infos)
         output.data(output.table(("PREFIX", "USER", "PROTECTS"), rows))
     else:
         output.say("there are no passwords; add one with `dws password set PREFIX USER`")
@@ -141,6 +142,12 @@ def rm(session: Session, /, prefix: str, user: str | None, previews: bool, yes: 
         output.emit_json_list(map(asdict, removed))
     for info in removed:
         output.say(output.printable(f"removed the user {info.user} from {_scope(info)}"))
+
+
+def _effect(config: ClusterConfig, info: PasswordInfo) -> str:
+    if config.buckets.get(top_folder(info.prefix), DEFAULTS).removed_at > info.set_at:
+        return "only the removed bucket, and no new one"
+    return "previews" if info.previews else "everything"
 
 
 def _scope(info: PasswordInfo) -> str:
