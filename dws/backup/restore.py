@@ -216,6 +216,14 @@ class Restore:
         if action != Outcome.SAME:
             shown = f"{saved.shown} in the backup, and {state.shown} now"
             self._job.reporter.say(f"the active release of {site_of(entry.name)}/ is {shown}")
+        if action == Outcome.STORE and (
+            opened := self.config.guards.opened_by(site_of(entry.name), restored)
+        ):
+            self._job.reporter.warn(
+                f"the backup's release is not activated, because {opened} would lose the password that the"
+                " live release gives it; run `dws password set` first, or use --allow-public"
+            )
+            action = Outcome.WITHHELD
         return PlannedRestore(entry, action, version, restored)
 
     def _upload(self, plan: Sequence[PlannedRestore], *, atomic: bool = True) -> dict[str, int]:

@@ -10,6 +10,10 @@ from dws.backup.base.manifest import BackupEntry
 from dws.backup.restore_plan import Outcome, PlannedRestore, RestoreJob
 from dws.errors import IntegrityError, NotFound, Unavailable
 from dws.protocol.names import RESERVATIONS_PREFIX, is_below
+from dws.protocol.releases import SiteState, blob_name
+from dws.sdk.client import calls_of
+from dws.sdk.transport.thread_runner import complete
+from dws.sdk.undo_publication import opened_paths
 
 
 class GuardCheck:
@@ -63,6 +67,26 @@ class GuardCheck:
             return ""
         markers = (marker for marker in self._missing_markers if may_protect(marker, name))
         return self._transition.lost_guard(name) or next(markers, "")
+
+    def opened_by(self, site: str, state: SiteState) -> str:
+        """Return a page that would lose its password if a site got this list of releases, or ""."""
+        job = self._job
+
+        async def read(digest: bytes) -> bytes:
+            try:
+                return job.archive.read(digest.hex())
+            except IntegrityError:
+                return job.client.get(blob_name(site, digest))
+
+        try:
+            paths = (
+                []
+                if job.allow_public
+                else complete(opened_paths(calls_of(job.client), site, state, {}, read))
+            )
+        except NotFound:
+            return ""  # The restore never activates an incomplete release, and reports that itself.
+        return site + paths[0] if paths else ""
 
     def exposed_by(self, guard: str) -> str:
         """Return a page that overwriting a guard would expose, and that is not as in the backup, or ""."""

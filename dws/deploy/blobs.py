@@ -102,14 +102,12 @@ class ReleaseBlobs:
         async for path, _ in self._files(await self._parts(manifest)):
             yield path
 
-    async def difference(self, old: bytes, new: bytes) -> tuple[set[str], set[str]]:
-        """Return the paths that differ between two releases, and those of them that only `old` has."""
+    async def difference(self, old: bytes, new: bytes) -> tuple[dict[str, File], dict[str, File]]:
+        """Return the files that `new` adds or replaces, and those that only `old` has."""
         old_parts, new_parts = await self._parts(old), await self._parts(new)
         rest = {path: file async for path, file in self._files(old_parts - new_parts)}
-        changed = {
-            path async for path, file in self._files(new_parts - old_parts) if rest.pop(path, None) != file
-        }
-        return changed.union(rest), set(rest)
+        files = self._files(new_parts - old_parts)
+        return {path: file async for path, file in files if rest.pop(path, None) != file}, rest
 
     async def has_any(self, manifest: bytes, paths: list[str]) -> bool:
         """Return True if a release has a file at one of `paths`. Raises NotFound if its file list is lost."""

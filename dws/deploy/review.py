@@ -72,16 +72,23 @@ async def review_activation(
     versions: SiteVersions, live: Release | None, manifest: bytes, *, is_preview: bool = False,
     old_paths: Mapping[str, str] | None = None,
 ) -> Review:  # fmt: skip
-    """Compare a site with a release. `old_paths` is given for an edit, and has its renames by new path."""
+    """Compare a site with a release. `old_paths` has its renames by new path, if they are known."""
     review, old = Review(live.number if live else 0), live.manifest if live else b""
     try:
         if live and old and manifest:
-            review.changed, removed = await versions.blobs.difference(old, manifest)
+            written, removed = await versions.blobs.difference(old, manifest)
+            review.changed = written.keys() | removed.keys()
             if candidates := list(islice(filter(_lingers, sorted(removed)), _LINGERING_MAX)):
                 rules = Rules.parse(redirects=await versions.blobs.rule_file(manifest, "/_redirects"))
                 review.lingering = [it for it in candidates if rules.forced_target(it, "") is None]
             if live.edited and old_paths is None and not is_preview:
                 review.replaced_edits = edits_among(review.changed, live.edited)
+            if old_paths is None:
+                # A folder that was renamed before the deploy leaves its password behind.
+                origins = {
+                    file: path for path, file in removed.items() if file.size and not is_rules_file(path)
+                }
+                old_paths = {path: origins[file] for path, file in written.items() if file in origins}
         has_same_rules = bool(old and manifest) and not any(map(is_password_file, review.changed))
         was_open = live is not None and live.is_open
         review.is_open = (has_same_rules and was_open) or await _is_open(versions, manifest)

@@ -11,8 +11,8 @@ from typing import NamedTuple
 from blake3 import blake3
 from msgspec.structs import replace
 
+from dws.access.comparison import PasswordFiles
 from dws.access.password_settings import setting_for
-from dws.deploy.comparison import PasswordFiles
 from dws.deploy.review import review_activation
 from dws.deploy.versions import SiteVersions
 from dws.errors import Refused
@@ -40,7 +40,7 @@ async def plan_rollback(versions: SiteVersions, state: SiteState, target: Releas
         return Switch(live, [_copy_notice(site, target)], {}, {})
     if setting_for(await versions.config(), f"{site}/"):
         return plain
-    review = await review_activation(versions, live, target.manifest)
+    review = await review_activation(versions, live, target.manifest, old_paths={})
     if review.incomplete:
         raise passwords_not_kept(site, target, review.incomplete)
     if not review.changes_password:

@@ -11,13 +11,12 @@ from typing import Final, NamedTuple
 
 from dws.access.exposure import is_headers_file
 from dws.access.netlify_toml import NetlifyToml
+from dws.access.rule_sections import SECTION_BEGIN, SECTION_END, joined_sections, split_sections
 from dws.access.site_rules import ERRORS_MAX, FILE_MAX_BYTES, LINES_MAX, RULES_MAX, Rules, decode_text
 from dws.errors import BadRequest, Refused
 from dws.protocol.urls import NETLIFY_TOML, is_netlify_toml, uncompressed
 
 RULE_PATHS: Final = ("/_redirects", "/_headers")
-_BEGIN: Final = "# Start of the rules from netlify.toml. A deploy with that file replaces them.\n"
-_END: Final = "# End of the rules from netlify.toml.\n"
 _WITHHELD: Final = (
     "# This is a placeholder. It takes a deploy grant to download the site's own _headers file."
 )
@@ -87,12 +86,12 @@ def section_of(data: bytes) -> str:
 def with_old_section(path: str, old: bytes, new: bytes) -> bytes | None:
     """Add the marked section of a rule file to its replacement. Return None if that is not needed."""
     section = section_of(old)
-    return _with_section(path, new, section) if section and _BEGIN not in decode_text(new) else None
+    return _with_section(path, new, section) if section and SECTION_BEGIN not in decode_text(new) else None
 
 
 def check_passwords_kept(old: bytes, new: bytes) -> None:
     """Raise Refused if a new `_headers` file lacks passwords because `netlify.toml` was left behind."""
-    if _BEGIN not in decode_text(new) and (lost := _lost_passwords(section_of(old).encode(), new)):
+    if SECTION_BEGIN not in decode_text(new) and (lost := _lost_passwords(section_of(old).encode(), new)):
         raise Refused(
             f"nothing was deployed: the site's password for {lost} comes from {NETLIFY_TOML}, which is not"
             " among these files. Add that file; clients before dws 0.5.0 must also be upgraded. To remove the"
@@ -109,7 +108,7 @@ def _lost_passwords(old: bytes, new: bytes) -> str:
 
 def lost_section_warnings(release: int, old: Mapping[str, bytes], new: Mapping[str, bytes]) -> list[str]:
     """Compare the rule files of a release, by path, with those of its successor."""
-    if not any(map(section_of, old.values())) or any(_BEGIN in decode_text(it) for it in new.values()):
+    if not any(map(section_of, old.values())) or any(SECTION_BEGIN in decode_text(it) for it in new.values()):
         return []
     return [
         f"release {release} had rules from {NETLIFY_TOML}, but the new one lacks that file."
@@ -145,22 +144,13 @@ def _check_no_roles(redirects: bytes) -> None:
             raise _refusal("_redirects", [f"line {number}: Role conditions are not supported"])
 
 
-def split_sections(data: bytes) -> tuple[str, str, str]:
-    """Return the text before, in and after the marked section."""
-    before, _, rest = (decode_text(data).removesuffix("\n") + "\n" if data else "").partition(_BEGIN)
-    section, _, after = rest.partition(_END)
-    return before, section, after
-
-
-def joined_sections(before: str, section: str, after: str) -> bytes:
-    return f"{before}{_BEGIN}{section}{_END}{after}".encode()
-
-
 def _with_section(path: str, data: bytes, section: str) -> bytes:
     """Replace or append the marked section. As on Netlify, the file's own rules come first."""
     before, old, after = split_sections(data)
-    if old and _END.strip() not in decode_text(data):
-        raise _refusal(NETLIFY_TOML, [f"{path[1:]} lacks the line {_END.strip()!r}"], "Put that line back")
+    if old and SECTION_END.strip() not in decode_text(data):
+        raise _refusal(
+            NETLIFY_TOML, [f"{path[1:]} lacks the line {SECTION_END.strip()!r}"], "Put that line back"
+        )
     merged = joined_sections(before, section, after)
     rules = Rules.parse(headers=merged) if path == "/_headers" else Rules.parse(redirects=merged)
     if max(len(data), len(merged)) > FILE_MAX_BYTES or rules.is_truncated:

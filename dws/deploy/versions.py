@@ -8,10 +8,10 @@ from collections.abc import AsyncIterator, Mapping
 from typing import Final
 
 from dws.access.basic_auth import password_files_for, states_above
+from dws.access.comparison import Comparison, PasswordFiles
 from dws.access.exposure import is_password_file
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.deploy.blobs import ReleaseBlobs
-from dws.deploy.comparison import Comparison, PasswordFiles
 from dws.errors import IntegrityError, NotFound, OverBound, Unavailable
 from dws.protocol.limits import MIB
 from dws.protocol.names import site_of

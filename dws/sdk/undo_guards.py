@@ -8,13 +8,13 @@ from dws.access.exposure import Transition, guarded_prefix, is_password_file
 from dws.errors import Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import VersionList, Versions, View
-from dws.protocol.names import is_below
-from dws.protocol.releases import is_state
+from dws.protocol.names import is_below, site_of
+from dws.protocol.releases import is_state, read_state
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of, versions_of
 from dws.sdk.stored_guards import GuardReader
 from dws.sdk.undo_plan import UndoChange, change_for
-from dws.sdk.undo_publication import check_unpublished
+from dws.sdk.undo_publication import check_unpublished, opened_paths
 from dws.tenancy.records import ROOT, Bucket
 
 _OVERRIDE: Final = "use `dws undo --allow-public` to publish it"
@@ -93,6 +93,18 @@ class UndoGuards:
         planned = {it.name: it.version for it in self._changes}
         for state in (it for it in states if not after.hiding_state(guarded_prefix(it))):
             await check_unpublished(self._client, guarded_prefix(state), planned, domains_since=self._at)
+
+    async def check_live_passwords(self) -> None:
+        """Raise Refused if a site would go back to a release that lacks a password of the live one."""
+        planned = {it.name: it.version for it in self._changes}
+        for name in filter(is_state, self._changed):
+            site, version = site_of(name), planned[name]
+            earlier = read_state(await self._client.get(name, version=version)) if version else None
+            if paths := await opened_paths(self._client, site, earlier, planned):
+                raise Refused(
+                    f"{site}{paths[0]} would lose the password that the live release gives it; use `dws"
+                    f" rollback {site}/`, which keeps it, or run `dws password set` first, or {_OVERRIDE}"
+                )
 
     async def _check_pages(self, names: Collection[str]) -> None:
         if (change := await self.transition(names)) is None:

@@ -1,16 +1,23 @@
-"""The check that the end of a site's releases does not publish the files of a private bucket."""
+"""The checks that ending a site's releases, or going back to an earlier list of them, publishes nothing."""
 
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 
-from dws.access.exposure import may_protect
+from dws.access.basic_auth import password_files_for
+from dws.access.comparison import Comparison
+from dws.access.exposure import is_password_file, may_protect
+from dws.access.replaced_pages import is_public
+from dws.access.site_rules import FILE_MAX_BYTES
 from dws.access.visibility import Visibility, published_at, visibility
-from dws.errors import Refused
+from dws.errors import IntegrityError, NotFound, Refused, Unavailable
 from dws.protocol.names import CONFIG_PREFIX
 from dws.protocol.namespace import FILES
-from dws.protocol.releases import SiteState, state_name
+from dws.protocol.releases import SiteState, blob_name, read_manifest, read_part, read_state, state_name
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of
-from dws.tenancy.config import ClusterConfig
+from dws.tenancy.config import ClusterConfig, is_in_site
+
+#: Returns the content of a file of a release, given its digest.
+ReadBlob = Callable[[bytes], Awaitable[bytes]]
 
 
 async def check_unpublished(
@@ -45,3 +52,57 @@ async def check_unpublished(
         check(name, version)
     async for record in pages_of(client, site, FILES).records():
         check(record.name, planned.get(record.name, record.version))
+
+
+async def opened_paths(
+    client: ClientCalls, site: str, earlier: SiteState | None, planned: Mapping[str, int],
+    read_earlier: ReadBlob | None = None,
+) -> list[str]:  # fmt: skip
+    """Return the paths that lose the live release's password to everyone if a site goes back to `earlier`.
+
+    Args:
+        planned: As in `check_unpublished`.
+        read_earlier: Reads the files of the earlier release, if they are not in the cluster.
+    """
+
+    async def read(digest: bytes) -> bytes:
+        return await client.get(name := blob_name(site, digest), version=planned.get(name, 0))
+
+    async def stored_password_files(names: list[str]) -> dict[str, bytes]:
+        files = (it for it in names if is_password_file(it) and is_in_site(config.buckets, it))
+        return {it: await client.get(it, version=planned.get(it, 0), end=FILE_MAX_BYTES + 1) for it in files}
+
+    manifest = earlier.current.manifest if earlier and earlier.current else b""
+    try:
+        live = read_state(await client.get(state_name(site))).current
+        if live is None or live.is_open or live.manifest in (b"", manifest):
+            return []
+        _, before = await _release_files(site, live.manifest, read)
+    except (IntegrityError, NotFound, Unavailable):
+        return []  # Going back is how a removed or damaged site is repaired.
+    if not before:
+        return []
+    config = ClusterConfig(await client._records(CONFIG_PREFIX))
+    if manifest:
+        names, after = await _release_files(site, manifest, read_earlier or read)
+    else:
+        stored = {it.name: it.version async for it in pages_of(client, f"{site}/", FILES).records()}
+        names = [
+            name for name, version in {**stored, **planned}.items() if version and name.startswith(f"{site}/")
+        ]
+        after = await stored_password_files(names)
+    above = (it.record.name for it in await client.stat(password_files_for(site)) if it and site)
+    outer = await stored_password_files([name for name in above if planned.get(name) != 0])
+    comparison = Comparison(config, site, outer, before, after)
+    for name in names:
+        if may_protect(state_name(site), name):
+            comparison.add(name.removeprefix(site))
+    return sorted(path for path in comparison.unprotected if is_public(config, site + path))
+
+
+async def _release_files(site: str, manifest: bytes, read: ReadBlob) -> tuple[list[str], dict[str, bytes]]:
+    """Return the names of a release's files, and the content of its password files."""
+    digests: dict[str, bytes] = {}
+    for part in read_manifest(await read(manifest)).parts:
+        digests |= {site + path: file.digest for path, file in read_part(await read(part)).items()}
+    return list(digests), {name: await read(digests[name]) for name in digests if is_password_file(name)}

@@ -3,8 +3,8 @@
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
+from dws.access.comparison import Comparison
 from dws.access.exposure import Guards, Transition, is_headers_file
-from dws.deploy.comparison import Comparison
 from dws.deploy.project import read_rules
 from dws.deploy.review import Review
 from dws.deploy.rule_files import lost_section_warnings, rule_changes

@@ -1,5 +1,6 @@
 """Deploys, edits and rollbacks on a real cluster that would take passwords, edits or files from a site."""
 
+import time
 from base64 import b64encode
 from pathlib import Path
 from tempfile import mkdtemp
@@ -102,6 +103,7 @@ def test_every_activation_asks_before_it_publishes_protected_pages(shop: Shop):
     assert site.review(site.scan(shop.tree("two", files))).unprotected == ["/team/a"]
     for activate in (
         lambda: shop.deploy("two", files, confirm=shop.decline),
+        lambda: shop.deploy("two", {"staff/a": b"a"} | locked("new", "/team/*"), confirm=shop.decline),
         lambda: site.release(2, confirm=shop.decline),
         lambda: site.edit(remove=["/_headers"], confirm=shop.decline),
         lambda: site.edit(rename={"/team/": "/staff/"}, confirm=shop.decline),
@@ -109,6 +111,24 @@ def test_every_activation_asks_before_it_publishes_protected_pages(shop: Shop):
         with pytest.raises(Refused, match="not confirmed"):
             activate()
         assert "anyone can read" in shop.told.pop() and site.state().shown == 1
+
+
+@pytest.mark.parametrize("way_back", ["undo", "undo to pages", "restore"])
+def test_undo_and_restore_do_not_end_the_password_of_the_live_release(shop: Shop, way_back: str):
+    if way_back == "undo to pages":
+        shop.cluster.admin.put({f"{shop.prefix}/index.html": b"one"})
+    else:
+        shop.deploy("one")
+    command = ["undo", f"{shop.prefix}/", "--to", f"@{time.time()}", "--yes"]
+    if way_back == "restore":
+        # Other tests leave damaged sites on the cluster.
+        shop.cluster.command("backup", shop.directory / "backup", check=False)
+        command = ["restore", shop.directory / "backup", shop.prefix, "--overwrite"]
+    shop.deploy("two", locked("new"))
+    assert "would lose the password" in shop.cluster.command(*command, check=False).stderr
+    assert shop.visit() == 401
+    shop.cluster.command(*command, "--allow-public")
+    assert shop.visit() == "one"
 
 
 def test_terminal_is_asked_through_a_gateway(shop: Shop, monkeypatch: pytest.MonkeyPatch):

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from dws.access.comparison import Comparison
 from dws.access.exposure import Guards
-from dws.deploy.comparison import Comparison
 from dws.deploy.deploy import Contents
 from dws.deploy.edits import rearranged
 from dws.deploy.file_filter import filter_files

@@ -136,6 +136,7 @@ def restore(step: Step) -> None:
         if bucket.is_removed:  # a restore reopens the bucket if it brings back any of its pages
             bucket.is_removed = name not in open_buckets(step)
         is_more_open = bucket.is_public > saved.is_public or bucket.has_domain > saved.has_domain
+        is_more_open |= bucket.guards_all_by_file and RELEASE_PAGE in bucket.files
         update = bucket.allow if is_more_open else bucket.expect
         # Only a site without a list of releases is sure to get the saved list. A preview creates one.
         uncertain = {PREVIEW, RELEASE_PAGE} if bucket.links and not overwrites else {PREVIEW}

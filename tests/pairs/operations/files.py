@@ -146,6 +146,7 @@ def undo(step: Step) -> None:
     # Undoing only a part can separate a page from its password, and undoing a first deploy uncovers files.
     may_expose = bool(target) or (RELEASE_PAGE in bucket.files and RELEASE_PAGE not in files)
     may_expose |= bucket.guards_all_by_file and HEADERS in bucket.files and HEADERS not in files
+    may_expose |= bucket.guards_all_by_file and RELEASE_PAGE in bucket.files
     with step.may_fail(Refused, when=may_expose or not is_in_history):
         left_alone = step.cluster.admin.undo(bucket.folder + target, then).left
         assert not (left_alone and is_in_history), f"the undo left out {left_alone}"

@@ -9,8 +9,8 @@ from itertools import groupby
 from typing import Final, NamedTuple
 from urllib.parse import unquote
 
+from dws.access.rule_sections import joined_sections, split_sections
 from dws.access.site_rules import decode_text
-from dws.deploy.rule_files import joined_sections, split_sections
 
 _PASSWORD: Final = re.compile(r"[\s!]*basic-auth\s*(:|$)", re.IGNORECASE)
 _NOT_A_PATH: Final = re.compile(r"\s*([#!]|[^\s/:]+\s*:|$)")

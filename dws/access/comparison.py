@@ -5,10 +5,10 @@ from functools import partial
 
 from dws.access.exposure import Guards, guarded_prefix, is_headers_file
 from dws.access.netlify_toml import password_headers
+from dws.access.password_lines import sample_paths, with_passwords_of
 from dws.access.password_settings import setting_for
 from dws.access.replaced_pages import is_public
 from dws.access.site_rules import FILE_MAX_BYTES, decode_text
-from dws.deploy.password_lines import sample_paths, with_passwords_of
 from dws.protocol.names import folders_above
 from dws.protocol.urls import HEADERS
 from dws.tenancy.config import ClusterConfig
