@@ -163,7 +163,7 @@ class _RedirectRule(NamedTuple):
         if self.status not in REDIRECTS:
             return self.status != 200
         is_fixed = ":" not in self.target.path + self.target.query
-        return self.forced and is_fixed and self.source.match(_loosely(unquote(self.target.path))) is None
+        return self.forced and is_fixed and self.source.match(lenient_path(unquote(self.target.path))) is None
 
     def _would_loop(self, path: str, page: str, captures: dict[str, str], page_exists: bool) -> bool:
         """Return True if this rule would redirect forever, as `/* /en/:splat` would for a path in /en/."""
@@ -252,7 +252,7 @@ class Rules:
             return None
         exact = _first_for_app(self._redirects, path, query, prefix, origin)
         if exact is None or exact[0].status == 200:
-            loose = _first_for_app(self._lowered_redirects, _loosely(path), query, prefix.lower(), origin)
+            loose = _first_for_app(self._lowered_redirects, lenient_path(path), query, prefix.lower(), origin)
             if loose and loose[0].turns_away():
                 return loose[1]
         return exact[1] if exact else None
@@ -365,7 +365,7 @@ def _first_for_app(
     return None
 
 
-def _loosely(path: str) -> str:
+def lenient_path(path: str) -> str:
     """Return a path as a lenient server reads it: without letter case, backslashes and `;parameters`."""
     return normalize_path(_PATH_PARAMETERS.sub("", path.lower().replace("\\", "/")))
 

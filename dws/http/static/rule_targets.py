@@ -4,7 +4,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from dws.access.site_rules import NO_RULES, FolderRules, Redirect, Rewrite, Rules
+from dws.access.password_settings import setting_for
+from dws.access.site_rules import NO_RULES, FolderRules, Redirect, Rewrite, Rules, lenient_path
 from dws.gateway.content import builtin_pages
 from dws.gateway.content.conditional import private_headers
 from dws.gateway.content.release_affinity import NEW_VISITOR
@@ -77,8 +78,14 @@ class RuleTargets:
         view.lookups = route.lookups
         found = await view.locate([name])
         self._builder.require_access(view, route, name, found.auth, key.host)
+        if (config := self._link.watch.config).passwords:
+            # The app may read this path as another spelling of a folder that has a password of its own.
+            spelling = key.root + app.root + lenient_path(app.path or "/")
+            own_setting, other = setting_for(config, name), setting_for(config, spelling)
+            if other and (own_setting is None or len(other.prefix) > len(own_setting.prefix)):
+                self._builder.require_access(view, route, spelling, {}, key.host)
         site = SiteRules(view, view.site, await view.rules(found))
-        if len(prefix := domain_site(name, self._link.watch.config)[:-1]) > len(site.prefix):
+        if len(prefix := domain_site(name, config)[:-1]) > len(site.prefix):
             # Otherwise the gateway's own address would bypass the rules of a site that has no releases.
             inner = self._builder.view(NEW_VISITOR, prefix, name)
             inner.lookups = route.lookups

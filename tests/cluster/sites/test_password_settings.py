@@ -7,6 +7,7 @@ from urllib.parse import urlsplit
 import pytest
 
 import dws
+from tests.access.upstream import running_upstream
 from tests.console.api_client import fetch
 from tests.launcher.launch import launch
 from tests.waiting import until
@@ -103,6 +104,23 @@ def test_password_covers_a_python_app(host):
     assert [status(api + path) for path in ("/", "/admin", "//admin/", "/%61dmin/a")] == [200, 401, 401, 401]
     assert status(f"{api}/admin", "ann:1") == 200
     host.stop("app")
+
+
+def test_password_covers_the_spellings_that_a_backend_may_accept(host):
+    bucket = host.bucket(public=True)
+    api = f"{host.gateway}/{bucket}/api"
+    with running_upstream() as upstream:
+        host.add("proxy", upstream, "--at", f"/{bucket}/api", role="proxy").start()
+        until(lambda: status(f"{api}/Admin") == 200, "the proxy to answer")
+        host.admin.set_password(f"/{bucket}/api/admin", "ann", "1")
+        assert [status(api + path) for path in ("/a", "/admin", "/Admin", "/admin;a/b")] == [
+            200,
+            401,
+            401,
+            401,
+        ]
+        assert status(f"{api}/Admin", "ann:1") == 200
+        host.stop("proxy")
 
 
 def test_move_and_restore_do_not_separate_a_file_from_its_password(host, tmp_path):
