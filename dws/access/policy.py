@@ -7,6 +7,7 @@ from enum import Enum, auto
 from math import inf
 from typing import Final, NamedTuple
 
+from dws.access.basic_auth import PASSWORD_FILES
 from dws.access.principal import Action, FrontEnd, Principal
 from dws.access.visibility import Visibility, is_listable, stored_visibility, visibility
 from dws.protocol.names import RESERVED_PREFIX
@@ -17,7 +18,7 @@ from dws.tenancy.history import folder_of
 from dws.tenancy.records import Bucket
 
 _READS: Final = (Action.READ, Action.LIST)
-_RULES_FILES: Final = ("/_headers", "/_redirects", "/netlify.toml")
+_RULES_FILES: Final = (*PASSWORD_FILES, "/_redirects")
 
 
 class Reason(Enum):

@@ -5,16 +5,15 @@ The balancer removes versions by these functions. The S3 gateway and an undo use
 
 from collections.abc import Iterable
 from math import inf
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
-from dws.errors import ErrorReason, Refused
+from dws.errors import Refused
 from dws.primitives.versions import is_at_least
 from dws.protocol.extras import tags_in
 from dws.protocol.messages import Record, Revision
 from dws.protocol.namespace import RELEASES, kind_of
+from dws.tenancy.old_nodes import upgrade_refusal
 from dws.tenancy.records import LifecycleRule
-
-_NODES_SHOWN: Final = 20
 
 
 class Candidate(NamedTuple):
@@ -88,8 +87,5 @@ def applies_selective_rules(dws_version: str) -> bool:
 
 
 def selective_rules_refusal(old_nodes: list[str]) -> Refused:
-    return Refused(
-        "lifecycle rules with tags, sizes or a number of versions to keep need dws 0.5.0 or later on every"
-        f" node; first upgrade {', '.join(old_nodes[:_NODES_SHOWN])}",
-        reason=ErrorReason.OLD_NODE,
-    )
+    rules = "lifecycle rules with tags, sizes or a number of versions to keep"
+    return upgrade_refusal(f"{rules} need dws 0.5.0", old_nodes)

@@ -8,17 +8,17 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.errors import BadRequest, ErrorReason, Refused
+from dws.errors import BadRequest, Refused
 from dws.primitives.versions import is_at_least
 from dws.protocol.names import check_path
 from dws.tenancy.config import ClusterConfig
+from dws.tenancy.old_nodes import upgrade_refusal
 from dws.tenancy.records import ROOT, SitePassword
 from dws.tenancy.validation import checked_prefixes
 
 SALT_BYTES: Final = 16
 _USER_MAX_BYTES: Final = 128
 _PASSWORD_MAX_BYTES: Final = 1024
-_NODES_SHOWN: Final = 20
 
 
 class PasswordInfo(Struct, frozen=True, order=True):
@@ -92,6 +92,4 @@ def knows_passwords(dws_version: str) -> bool:
 
 
 def passwords_refusal(old_nodes: Sequence[str]) -> Refused:
-    names = ", ".join(old_nodes[:_NODES_SHOWN])
-    text = f"`dws password` needs dws 0.6.0 or later on every node; first upgrade {names}"
-    return Refused(text, reason=ErrorReason.OLD_NODE)
+    return upgrade_refusal("`dws password` needs dws 0.6.0", old_nodes)

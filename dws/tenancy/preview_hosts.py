@@ -14,10 +14,11 @@ from urllib.parse import quote
 
 from blake3 import blake3
 
-from dws.errors import BadName, ErrorReason, Refused
+from dws.errors import BadName, Refused
 from dws.primitives.versions import is_at_least
 from dws.protocol.releases import Release, SiteState
 from dws.tenancy.config import ClusterConfig, top_folder
+from dws.tenancy.old_nodes import upgrade_refusal
 from dws.tenancy.records import ROOT, Domain
 
 #: The name of the query parameter, and of the cookie, that has a preview's secret.
@@ -25,7 +26,6 @@ SECRET_FIELD: Final = "dws-preview"
 _HASH_CHARS: Final = 16
 _LABEL_MAX_CHARS: Final = 63
 _DOMAIN_MAX_CHARS: Final = 253 - _LABEL_MAX_CHARS
-_NODES_SHOWN: Final = 20
 _HASH: Final = re.compile(rf"[0-9a-f]{{{_HASH_CHARS}}}")
 #: The sites that a label can spell, with `--` for a slash and `---` for a dot.
 _SPELLABLE: Final = re.compile(r"(/[a-z0-9]+([.-][a-z0-9]+)*)*")
@@ -91,9 +91,7 @@ def knows_preview_hosts(dws_version: str) -> bool:
 
 
 def preview_domain_refusal(old_nodes: list[str]) -> Refused:
-    names = ", ".join(old_nodes[:_NODES_SHOWN])
-    text = f"a preview domain needs dws 0.5.0 or later on every node; first upgrade {names}"
-    return Refused(text, reason=ErrorReason.OLD_NODE)
+    return upgrade_refusal("a preview domain needs dws 0.5.0", old_nodes)
 
 
 def _label(site: str, release: Release) -> str:

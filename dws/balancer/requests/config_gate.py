@@ -9,13 +9,12 @@ No write erases fields that its client does not know; see `dws.tenancy.rewriting
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final
 
 from msgspec.structs import replace
 
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
-from dws.errors import ErrorReason, OverBound, Refused
+from dws.errors import OverBound, Refused
 from dws.protocol.extras import is_extra, pack_extra, unpack_extra
 from dws.protocol.limits import (
     BUCKET_NAMES_MAX,
@@ -43,6 +42,7 @@ from dws.protocol.namespace import SYSTEM, Kind, kind_of
 from dws.tenancy.config import top_folder
 from dws.tenancy.history import history_of
 from dws.tenancy.lifecycle import applies_selective_rules, selective_rules_refusal
+from dws.tenancy.old_nodes import upgrade_refusal
 from dws.tenancy.passwords import knows_passwords, passwords_refusal
 from dws.tenancy.preview_hosts import knows_preview_hosts, preview_domain_refusal
 from dws.tenancy.records import (
@@ -55,8 +55,6 @@ from dws.tenancy.records import (
     password_in,
 )
 from dws.tenancy.rewriting import admitted
-
-_NAMES_SHOWN: Final = 20
 
 
 def admit_config(
@@ -192,6 +190,4 @@ def _selective_rules(name: str, catalog: Catalog) -> set[LifecycleRule]:
 
 
 def _upgrade_first(features: str, nodes: list[str]) -> Error:
-    names = ", ".join(nodes[:_NAMES_SHOWN])
-    text = f"{features} need dws 0.2.0 or later on every node; first upgrade {names}"
-    return Error(Refused.code, text, reason=ErrorReason.OLD_NODE)
+    return Error.of(upgrade_refusal(f"{features} need dws 0.2.0", nodes))
