@@ -1,4 +1,4 @@
-"""Which password a page requires. A setting from `dws password` takes precedence over passwords in files."""
+"""Finds the password that a page requires. A setting from `dws password` overrides passwords in files."""
 
 from collections.abc import Iterator
 

@@ -231,7 +231,7 @@ class ConfigRestore:
 
     def withholds(self, name: str) -> bool:
         """Return True, with one warning per bucket, if a page that was private would be public here."""
-        # A file of passwords is never served, and it may protect pages of other buckets.
+        # Always restore _headers and netlify.toml: they are never served, and may protect other pages.
         if self._job.allow_public or is_password_file(name):
             return False
         if guard := self.guards.lost_guard(name):

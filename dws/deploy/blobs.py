@@ -137,7 +137,7 @@ class ReleaseBlobs:
         return data if len(data) <= FILE_MAX_BYTES else b""
 
     async def head(self, manifest: bytes, path: str) -> bytes:
-        """Return a release's rule file, or b"". Of one that is too large, return just enough to show that."""
+        """Return a release's rule file, or b"". An oversized file is cut off one byte past the limit."""
         files = await self._files_at(manifest, [path])
         if not files or not files[0].size:
             return b""

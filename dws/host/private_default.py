@@ -27,7 +27,7 @@ _POLL_S: Final = 0.2
 
 
 def founding_settings(is_private: bool) -> dict[str, str]:
-    """Return the shared settings for the first roster of a cluster."""
+    """Return a new cluster's initial settings, which record whether it must still be made private."""
     return {_MARK: "true"} if is_private else {}
 
 
@@ -46,7 +46,10 @@ def finish_founding(store: RosterStore) -> None:
 
 
 def apply_to_existing(client: Client) -> str:
-    """Make `/` private and return "", or return why that would undo a choice or take something offline."""
+    """Make an existing cluster private by default. Return "" on success, or else the reason for refusing.
+
+    The change is refused if an operator has configured `/`, or if public files or apps would go offline.
+    """
     config, calls = client._config(), calls_of(client)
     refusal, command = "--private-by-default is refused", "`dws bucket set / --private"
     if root := config.buckets.get(ROOT):

@@ -67,7 +67,7 @@ class RequestParser:
         return self._incoming
 
     def feed_body(self, data: bytes | memoryview) -> int:
-        """Parse as much of `data` as the current request's Content-Length announces, and return that size."""
+        """Consume body bytes up to the request's Content-Length, and return the number consumed."""
         if self._incoming is None or self.is_switched:
             return 0
         # httptools has checked that the value is a 64-bit number, but allows any number of leading zeros.

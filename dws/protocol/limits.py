@@ -123,7 +123,7 @@ KEEP_MAX_S: Final = 100 * 365 * 86_400
 #: The Unix timestamp of the last second of the year 9999, the latest time that date libraries can display.
 TIME_MAX: Final = 253_402_300_799
 
-#: The largest release whose files also answer in another letter case, which takes its whole file list.
+#: The size limit for case-insensitive lookups in a release, which must load its whole file list.
 ANY_CASE_MAX_FILES: Final = 32_767
 
 #: This release's protocol feature level. The first releases had 0. Level 1 added partial chunks in a Stage.

@@ -150,7 +150,7 @@ class Release(Struct, frozen=True, omit_defaults=True):
     preview_secret: str = ""
     """The token in the URL of a named preview. It passes to the next release with that name."""
     edited: tuple[str, ...] = ()
-    """The paths that edits have changed since the last deploy. A folder, with its slash, stands for many."""
+    """The paths edited since the last deploy. If there are many, their folders are listed instead."""
     is_open: bool = False
     """True if the release's `_headers` files are known to have no passwords."""
     copy_of: int = 0

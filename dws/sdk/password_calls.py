@@ -52,9 +52,9 @@ class PasswordCalls(ClientCalls):
     async def remove_password(
         self, prefix: str, user: str | None = None, *, previews: bool = False, by: str = ""
     ) -> list[PasswordInfo]:
-        """Remove one user of a prefix, or all, and return them. Its protection ends with the last user.
+        """Remove the password of `user`, or by default of all users, and return the removed entries.
 
-        Raises NotFound.
+        A prefix is no longer protected once its last user is removed. Raises NotFound.
         """
         prefix = passwords.checked_prefix(prefix)
         user = None if user is None else passwords.checked_user(user)

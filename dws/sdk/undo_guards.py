@@ -95,7 +95,7 @@ class UndoGuards:
             await check_unpublished(self._client, guarded_prefix(state), planned, domains_since=self._at)
 
     async def check_live_passwords(self) -> None:
-        """Raise Refused if a site would go back to a release that lacks a password of the live one."""
+        """Raise Refused if the undo would publish a file that the active release protects."""
         planned = {it.name: it.version for it in self._changes}
         for name in filter(is_state, self._changed):
             site, version = site_of(name), planned[name]

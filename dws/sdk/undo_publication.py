@@ -1,4 +1,4 @@
-"""The checks that ending a site's releases, or going back to an earlier list of them, publishes nothing."""
+"""Checks that removing a site's releases, or restoring earlier ones, publishes no protected file."""
 
 from collections.abc import Awaitable, Callable, Mapping
 
@@ -58,7 +58,7 @@ async def opened_paths(
     client: ClientCalls, site: str, earlier: SiteState | None, planned: Mapping[str, int],
     read_earlier: ReadBlob | None = None,
 ) -> list[str]:  # fmt: skip
-    """Return the paths that lose the live release's password to everyone if a site goes back to `earlier`.
+    """Return the paths that would lose their password and become public if `earlier` were restored.
 
     Args:
         planned: As in `check_unpublished`.

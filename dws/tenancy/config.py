@@ -46,7 +46,10 @@ def wildcard_for(host: str) -> str:
 def passwords_in_force(
     passwords: Iterable[SitePassword], buckets: Mapping[str, Bucket]
 ) -> Iterator[SitePassword]:
-    """Yield the passwords that apply. Those of a removed bucket let nobody in, and end with its successor."""
+    """Yield the passwords that currently apply.
+
+    The passwords of a removed bucket deny all access, and stop applying once a new bucket takes its name.
+    """
     for password in passwords:
         bucket = buckets.get(top_folder(password.prefix), DEFAULTS)
         if not (password.removed_at or 0 < password.set_at < bucket.name_reused_at):

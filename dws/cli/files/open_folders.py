@@ -1,4 +1,4 @@
-"""The warning that an upload has created a folder that anyone can read, as a typo in a bucket's name does."""
+"""Warns if an upload creates a public folder, for example because of a typo in a bucket's name."""
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

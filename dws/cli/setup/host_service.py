@@ -87,7 +87,7 @@ def set_up(options: Options, request: RecoveryRequest | None) -> None:
 
 
 def _wants_private(options: Options, host: HostOptions) -> bool:
-    """Return True if a new cluster should be private by default. Without a flag, a terminal is asked."""
+    """Return True if a new cluster should be private by default. Without a flag, ask at a terminal."""
     if host.provisions.is_private_by_default:
         if options.is_private_by_default is False:
             raise Refused("--no-private-by-default contradicts private_by_default in /etc/dws; remove one")

@@ -132,7 +132,7 @@ class SiteFiles:
         return None if file is None else blob_name(site, file.digest)
 
     async def with_capitals(self, site: str, release: Release, name: str) -> str | None:
-        """Return a file of a release whose path has capitals, and equals `name` apart from letter case."""
+        """Look up `name` case-insensitively among the release's paths that contain capital letters."""
 
         async def collect() -> tuple[list[str], int]:
             names = await self.files_below(site, release, site) if release.files <= ANY_CASE_MAX_FILES else {}

@@ -139,7 +139,7 @@ class SiteView:
         return (self._released_folder() if self._choices else "") or self._root
 
     def leave_replaced_releases(self) -> None:
-        """Show the active releases from now on."""
+        """Make this view use each site's active release for all further lookups."""
         self._choices = {name: it and it._replace(release=it.current) for name, it in self._choices.items()}
 
     async def live_rules(self) -> Rules:

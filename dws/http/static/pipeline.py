@@ -236,7 +236,7 @@ class Pipeline:
             self.send_failure(request, error)
 
     async def _admit_to_preview(self, request: Exchange, path: str, visitor: Visitor) -> Visitor | None:
-        """Return a preview's visitor. None: the secret is missing, and nothing accepts the method."""
+        """Check a preview's secret. If that fails and no app accepts the method either, return None."""
         root, host, _ = self.site_of(request)
         try:
             return await admit_to_preview(self._link, request, host, visitor)
@@ -453,7 +453,7 @@ class Pipeline:
 
 
 def refuse_method(request: Exchange, *, is_domain: bool) -> None:
-    """Tell the client of a request that is no read, no upload and not for an app which methods it may use."""
+    """Respond with the allowed methods: with status 204 to OPTIONS, and otherwise with 405."""
     if request.method == "OPTIONS":
         request.response_empty(204, PREFLIGHT)
     elif is_domain:
