@@ -5,6 +5,8 @@
 
 const TOKEN = "dws-token";
 const SIGN_OUT_REASON = "dws-sign-out-reason";
+const RETRY_FOR_MS = 60_000;
+const RETRY_DELAY_MS = 2000;
 
 export class ApiError extends Error {
   // `option` names the parameter that would allow a refused request, if there is one.
@@ -93,3 +95,18 @@ export const upload = (method, url, blob, {headers = {}, onProgress, signal}) =>
   signal.addEventListener("abort", () => request.abort());
   request.send(blob);
 });
+
+// Call `send` again after a lost connection, for long enough to get through a tunnel, while `mayRetry` agrees.
+export async function withRetries(send, signal, mayRetry) {
+  let giveUpAt;
+  for (;;) {
+    try {
+      return await send();
+    } catch (error) {
+      giveUpAt ??= performance.now() + RETRY_FOR_MS;
+      if (error.status !== 0 || performance.now() > giveUpAt || !await mayRetry()) throw error;
+    }
+    await new Promise(resolve => setTimeout(resolve, RETRY_DELAY_MS));
+    signal.throwIfAborted();
+  }
+}

@@ -1,6 +1,6 @@
 // Sends the files of a deploy or an edit in one request.
 
-import {upload} from "./api.js";
+import {upload, withRetries} from "./api.js";
 import {el} from "./ui.js";
 
 export const progressBar = () => el("progress", {value: "0", hidden: true, "aria-label": "Upload"});
@@ -12,12 +12,22 @@ export function filesBody(picked, fields = {}) {
   return new Blob([list, "\n", ...picked.map(({file}) => file)]);
 }
 
+// Send a request that makes a release. It is repeated only if its body was cut off, because it then had no effect.
+export function sendRelease(method, url, body, {onProgress, signal}) {
+  let isSent = false;
+  const track = sentBytes => {
+    isSent = sentBytes === body.size;
+    onProgress?.(sentBytes);
+  };
+  return withRetries(() => upload(method, url, body, {onProgress: track, signal}), signal, () => body.size > 0 && !isSent);
+}
+
 export async function sendFiles(url, body, progress, signal) {
   // Without a value, the bar shows that the console is still working.
   const onProgress = sentBytes => sentBytes < body.size ? progress.value = sentBytes / body.size : progress.removeAttribute("value");
   progress.hidden = false;
   try {
-    return JSON.parse(await upload("POST", url, body, {onProgress, signal}));
+    return JSON.parse(await sendRelease("POST", url, body, {onProgress, signal}));
   } finally {
     progress.hidden = true;
   }

@@ -1,14 +1,11 @@
 // Uploads files a few at a time, each in its own request, so that each can fail and be retried by itself.
 
-import {ApiError, describeFile, fileUrl, upload} from "./api.js";
+import {ApiError, describeFile, fileUrl, upload, withRetries} from "./api.js";
 import {isPasswordFile, parentOf} from "./routing.js";
 
 const AT_ONCE = 4;
 // Before a larger file is sent, the console is asked whether it already exists.
 const CHECK_FIRST_BYTES = 1 << 20;
-// After a lost connection, a file is sent again for long enough to get through a tunnel.
-const RETRY_FOR_MS = 60_000;
-const RETRY_DELAY_MS = 2000;
 
 // An item's state is "waiting", "sending", "done", "failed", "exists" or "skipped".
 export class UploadQueue {
@@ -73,27 +70,13 @@ export class UploadQueue {
   async #run(item) {
     this.#sending.add(Object.assign(item, {state: "sending", abort: new AbortController()}));
     try {
-      await this.#putWithRetries(item);
+      await withRetries(() => this.#put(item), item.abort.signal, () => isReadable(item.file));
       item.state = "done";
     } catch (error) {
       if (item.state === "sending") Object.assign(item, {state: error.status === 412 ? "exists" : "failed", error: error.message});
     }
     this.#sending.delete(item);
     this.#startNext();
-  }
-
-  async #putWithRetries(item) {
-    let giveUpAt;
-    for (;;) {
-      try {
-        return await this.#put(item);
-      } catch (error) {
-        giveUpAt ??= performance.now() + RETRY_FOR_MS;
-        if (error.status !== 0 || performance.now() > giveUpAt || !await isReadable(item.file)) throw error;
-      }
-      await new Promise(resolve => setTimeout(resolve, RETRY_DELAY_MS));
-      item.abort.signal.throwIfAborted();
-    }
   }
 
   async #put(item) {

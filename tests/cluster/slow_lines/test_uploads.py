@@ -13,6 +13,7 @@ import dws
 from dws.protocol.limits import GIB
 from loadgen.bench.site_files import write_random_files
 from tests import chromium
+from tests.cluster.actions import write_tree
 from tests.console.browser import Console
 from tests.launcher.launch import launch
 from tests.launcher.resources import adjustable_line
@@ -28,6 +29,14 @@ PUT_CHOSEN_FILES = """
 const [urls, chooser] = arguments;
 const put = (body, number) => fetch(urls[number], {method: "PUT", body}).then(it => it.status, String);
 Promise.all([...chooser.files].map(put)).then(statuses => window.statuses = statuses);
+"""
+#: The next upload cannot connect, as on a phone without reception.
+FAIL_NEXT_REQUEST = """
+const {open} = XMLHttpRequest.prototype;
+XMLHttpRequest.prototype.open = function (method) {
+  XMLHttpRequest.prototype.open = open;
+  open.call(this, method, "blob:unreachable");
+};
 """
 
 
@@ -105,19 +114,29 @@ def test_chromium_uploads_photos_in_the_console(host, driver, bucket, credential
         console = Console(driver, url, tmp_path)
         console.sign_in(credentials)
         console.go("files", path=f"/{bucket}/")
-        # The first request cannot connect, as on a phone without reception.
-        console.script(
-            """const {open} = XMLHttpRequest.prototype;
-            XMLHttpRequest.prototype.open = function (method) {
-              XMLHttpRequest.prototype.open = open;
-              open.call(this, method, "blob:unreachable");
-            };"""
-        )
+        console.script(FAIL_NEXT_REQUEST)
         earlier_bytes = line.passed_bytes()
         console.drop(*photos)
         tunnel(line, earlier_bytes)
         until(lambda: "Uploaded " in console.text, "the uploads have ended", UPLOAD_WITHIN_S, every_s=0.2)
         assert "Uploaded 10 of 10 files" in console.text
+    check_served(host, bucket, photos)
+
+
+def test_chromium_adds_photos_to_a_deployed_site(host, driver, bucket, credentials, photos, tunnel, tmp_path):
+    site = dws.Site(host.admin, f"/{bucket}")
+    site.deploy(write_tree(tmp_path / "site", {"index.html": b"home", photos[0].name: b"old"}))
+    with adjustable_line(host.console, LINE_BYTES_S) as (url, line):
+        console = Console(driver, url, tmp_path)
+        console.sign_in(credentials)
+        console.go("files", path=f"/{bucket}/")
+        console.drop(*photos)
+        console.sees("This replaces 1 file")
+        console.script(FAIL_NEXT_REQUEST)
+        earlier_bytes = line.passed_bytes()
+        console.confirm("Upload and publish")
+        tunnel(line, earlier_bytes)
+        until(lambda: "Release 2 of /" in console.text, "the release is live", UPLOAD_WITHIN_S, every_s=0.2)
     check_served(host, bucket, photos)
 
 

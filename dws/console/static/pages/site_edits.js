@@ -1,12 +1,13 @@
 // Edits or replaces one file of the active release, which makes a new release.
 
-import {get, open, upload, urlOf} from "../api.js";
+import {get, open, urlOf} from "../api.js";
 import {consent} from "../consent.js";
 import {bytes} from "../dashboard/format.js";
 import {openDialog} from "../dialog.js";
 import {editableText} from "../editable_text.js";
 import {chooseFiles} from "../picking.js";
 import {baseName, hrefOf, navigate} from "../routing.js";
+import {sendRelease} from "../site_upload.js";
 import {actions, button, el, field, fill, input, message} from "../ui.js";
 import {temporaryUrl} from "./file_actions.js";
 import {NEW_RELEASE, pathIn, showEdit} from "./site_files.js";
@@ -28,7 +29,7 @@ const readText = async (name, source) => editableText(await (await open(await te
 
 async function publish(name, {site, release}, content, text, {asking, ...options}) {
   const query = {site, path: pathIn(site, name), based_on: release, message: text};
-  const made = await asking.run(answer => upload("PUT", urlOf("site-file", {...query, ...answer}), content, {onProgress: () => {}, ...options}));
+  const made = await asking.run(answer => sendRelease("PUT", urlOf("site-file", {...query, ...answer}), content, options));
   showEdit(JSON.parse(made), {site, release});
 }
 
