@@ -2,12 +2,18 @@
 
 import asyncio
 import io
+import tracemalloc
 import zipfile
 
 import pytest
 
 from dws.console.services.zip_stream import Member, safe_paths, zip_pieces
 from dws.protocol.limits import MIB
+
+
+async def each(*items):
+    for item in items:
+        yield item
 
 
 @pytest.mark.parametrize(
@@ -25,10 +31,6 @@ def test_paths_are_unique_and_stay_inside_the_folder(paths, expected):
 
 @pytest.mark.parametrize(("modified_at", "year"), [(0, 1980), (1.8e9, 2027), (1e11, 2107)])
 def test_large_file_with_any_date_is_sent_in_pieces_as_zip64(monkeypatch, modified_at, year):
-    async def each(*items):
-        for item in items:
-            yield item
-
     async def write():
         member = Member("a", 2 * MIB, modified_at, each(bytes(MIB), bytes(MIB)))
         return [piece async for piece in zip_pieces(each(member))]
@@ -40,3 +42,26 @@ def test_large_file_with_any_date_is_sent_in_pieces_as_zip64(monkeypatch, modifi
         assert archive.read("a") == bytes(2 * MIB)
         assert archive.getinfo("a").date_time[0] == year
         assert archive.getinfo("a").extract_version == zipfile.ZIP64_VERSION
+
+
+def test_zip_of_many_files_holds_little_memory_and_lists_them_all(tmp_path):
+    paths, held_bytes = [f"día/IMG_{number}.jpg" for number in range(5050)], []
+
+    async def members():
+        for path in paths:
+            yield Member(path, len(path.encode()), 1.8e9, each(path.encode()))
+
+    async def write(file):
+        await asyncio.to_thread(tracemalloc.start)
+        try:
+            async for piece in zip_pieces(members()):
+                held_bytes.append(tracemalloc.get_traced_memory()[0])
+                file.write(piece)
+        finally:
+            tracemalloc.stop()
+
+    with (tmp_path / "a.zip").open("wb") as file:
+        asyncio.run(write(file))
+    assert max(held_bytes) < MIB
+    with zipfile.ZipFile(tmp_path / "a.zip") as archive:
+        assert [archive.read(it).decode() for it in archive.namelist()] == archive.namelist() == paths

@@ -10,7 +10,7 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from contextlib import aclosing
 from itertools import chain
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from dws.access.exposure import is_headers_file
@@ -24,10 +24,11 @@ from dws.deploy.rule_files import WITHHELD_HEADERS
 from dws.errors import DwsError, NotFound, OverBound
 from dws.gateway.content.conditional import Representation, evaluate_conditions, page_headers
 from dws.gateway.link import ClusterLink
-from dws.httpd.budget import Claim
+from dws.httpd.budget import Claim, SharedBudget
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import Headers, HttpError
 from dws.primitives.grouping import grouped
+from dws.primitives.packed_list import PackedList
 from dws.protocol.limits import KIB, MIB
 from dws.sdk.calls import upload_batches
 from dws.sdk.inputs.content_types import UNKNOWN_TYPE, content_type
@@ -35,15 +36,29 @@ from dws.sdk.inputs.content_types import UNKNOWN_TYPE, content_type
 _log = logging.getLogger("dws.console")
 
 _LOOKUP_S: Final = 10.0
-#: The most memory for the file list of one zip file, which ends with that list.
+#: The most memory for listing the files of one zip file. The list is compressed before the download begins.
 _ZIP_LIST_BYTES: Final = 128 * MIB
 #: Small files are fetched together, up to this size.
 _ZIP_BATCH_BYTES: Final = 256 * KIB
 _ZIP_MAX_FILES: Final = 100_000
 #: A listed file takes this much memory, and three copies of its name.
 _ZIP_FILE_BYTES: Final = 700
+#: The checksum and the offset of a file that was sent take this much, beside a second copy of the list.
+_ZIP_SENT_BYTES: Final = 16
 _FILES_AT_ONCE: Final = 100
+#: Listing does not wait for the client, so zip files can take turns at it.
+_LISTINGS_AT_ONCE: Final = 2
+_LISTING_WAIT_S: Final = 60.0
 _PREVIEWED_TYPES: Final = ("image/", "video/", "audio/")
+
+
+class _ZippedFile(NamedTuple):
+    """A file's path in a zip file, and the page with its content. A placeholder has no page."""
+
+    path: str
+    page: str
+    size_bytes: int
+    modified_at: float
 
 
 class Downloads:
@@ -55,6 +70,7 @@ class Downloads:
         self._sources = sources
         self._transfers = cluster.transfers
         self._zip_list_bytes = min(_ZIP_LIST_BYTES, cluster.transfers.requests.amount // 2)
+        self._listings = SharedBudget(_LISTINGS_AT_ONCE, "too many zip files are being prepared; retry later")
 
     async def check(self, download: Download) -> None:
         """Raise the error that a download would get now, because a browser would not show its text."""
@@ -88,7 +104,6 @@ class Downloads:
 
     async def _send_zip(self, request: Exchange, download: Download, memory: Claim) -> None:
         headers = [*_isolating_headers(download), ("content-type", "application/zip")]
-        memory.add(2 * _ZIP_BATCH_BYTES)
         files = await self._zipped_files(download, memory)
         members = self._members(download, files if request.method == "GET" else [])
         try:
@@ -109,7 +124,16 @@ class Downloads:
             name = (await source.files([name]))[0].page
         return (await self._locate([name], [version] if version else []))[0]
 
-    async def _zipped_files(self, download: Download, memory: Claim) -> list[Entry]:
+    async def _zipped_files(self, download: Download, memory: Claim) -> PackedList[_ZippedFile]:
+        """Return the files of a zip file, and add the memory that its download needs to `memory`."""
+        owner = memory.owner
+        with Claim(self._listings, 0, owner) as turn, Claim(self._transfers.requests, 0, owner) as unpacked:
+            await turn.wait_for(1, _LISTING_WAIT_S)
+            files = await asyncio.to_thread(_packed, download.name, await self._entries(download, unpacked))
+        memory.add(2 * _ZIP_BATCH_BYTES + 2 * files.packed_bytes + _ZIP_SENT_BYTES * len(files))
+        return files
+
+    async def _entries(self, download: Download, memory: Claim) -> list[Entry]:
         source, needed_bytes = await self._source(download), 0
         files: list[Entry] = []
         async for file in _selected_files(source, (download.name + it for it in download.link.selection)):
@@ -124,31 +148,31 @@ class Downloads:
             raise NotFound(f"{download.name} has no files to download; for a deployed site, open its folder")
         return files
 
-    async def _members(self, download: Download, files: list[Entry]) -> AsyncGenerator[Member, None]:
-        top = _zip_name(download.name)
-        paths = safe_paths([f"{top}/{file.name.removeprefix(download.name)}" for file in files])
-        groups = grouped(zip(files, paths, strict=True), _FILES_AT_ONCE)
+    async def _members(
+        self, download: Download, files: Iterable[_ZippedFile]
+    ) -> AsyncGenerator[Member, None]:
+        groups = grouped(files, _FILES_AT_ONCE)
         batches = (
-            upload_batches(it, lambda pair: pair[0].size_bytes, lambda: _ZIP_BATCH_BYTES) for it in groups
+            upload_batches(it, lambda file: file.size_bytes, lambda: _ZIP_BATCH_BYTES) for it in groups
         )
         for batch in chain.from_iterable(batches):
-            pages = await self._locate(list({file.page for file, _ in batch if file.page}), [])
+            pages = await self._locate(list({file.page for file in batch if file.page}), [])
             # A zip file can take hours, in which its key may be revoked or its bucket given to someone else.
             await self._links.signer(download.name, download.link)
             small = pages if sum(page.size for page in pages) <= _ZIP_BATCH_BYTES else []
             bodies = await asyncio.gather(*map(self._cluster.fetcher.whole, small))
             fetched = {page.name: body for page, body in zip(small, bodies, strict=True)}
             located = {page.name: page for page in pages}
-            for file, path in batch:
-                if not file.page:
-                    yield Member(path, len(WITHHELD_HEADERS), file.modified_at, _once(WITHHELD_HEADERS))
+            for path, name, _, modified_at in batch:
+                if not name:
+                    yield Member(path, len(WITHHELD_HEADERS), modified_at, _once(WITHHELD_HEADERS))
                     continue
-                page = located[file.page]
+                page = located[name]
                 if small:
-                    yield Member(path, page.size, file.modified_at, _once(fetched[page.name]))
+                    yield Member(path, page.size, modified_at, _once(fetched[page.name]))
                     continue
                 with self._cluster.bodies.download(page, 0, page.size) as content:
-                    yield Member(path, page.size, file.modified_at, content.pieces())
+                    yield Member(path, page.size, modified_at, content.pieces())
 
     async def _locate(self, names: list[str], versions: list[int]) -> list[Page]:
         runner, deadline = self._cluster.runner, time.monotonic() + _LOOKUP_S
@@ -172,6 +196,14 @@ def _type_of(download: Download) -> str:
 def _zip_name(folder: str) -> str:
     """Return the name of a folder's zip file, without the suffix, and of the top folder in that file."""
     return folder[:-1].rpartition("/")[2].lstrip(".") or "files"
+
+
+def _packed(folder: str, entries: list[Entry]) -> PackedList[_ZippedFile]:
+    top, files = _zip_name(folder), PackedList(list[_ZippedFile], _FILES_AT_ONCE)
+    paths = safe_paths([f"{top}/{entry.name.removeprefix(folder)}" for entry in entries])
+    for path, entry in zip(paths, entries, strict=True):
+        files.append(_ZippedFile(path, entry.page, entry.size_bytes, entry.modified_at))
+    return files
 
 
 def _isolating_headers(download: Download) -> Headers:

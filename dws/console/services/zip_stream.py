@@ -4,7 +4,6 @@ Files are not compressed, because that would take the CPU time of a process that
 """
 
 import asyncio
-import io
 import re
 import stat
 import time
@@ -12,12 +11,17 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
 from posixpath import splitext
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, cast
 from zipfile import ZipFile, ZipInfo
 
+from dws.primitives.packed_list import PackedList
 from dws.protocol.limits import KIB
+from patterns.pieces import Chunk
 
 _PIECE_MIN_BYTES: Final = 64 * KIB
+_BLOCK_HEADERS: Final = 100
+#: The attributes of a header that `zipfile` sets while it writes the file.
+_WRITTEN: Final = ("CRC", "compress_size", "header_offset", "flag_bits", "create_version", "extract_version")
 #: The format has dates from 1980 to 2107.
 _EARLIEST, _LATEST = 315_532_800, 4_354_819_198
 #: Windows would take these for a separator, a drive, and the parent folder.
@@ -31,21 +35,53 @@ class Member(NamedTuple):
     content: AsyncIterator[bytes | memoryview]
 
 
-class _Pipe(io.BytesIO):
+class _Pipe:
     """A buffer without a position, which makes `zipfile` write each checksum after its file."""
 
-    def tell(self) -> int:
-        raise io.UnsupportedOperation
+    def __init__(self) -> None:
+        self.data = bytearray()
+        self.overflow: PackedList[bytes] | None = None
+        """If this is set, it receives each complete piece."""
 
-    @property
-    def size_bytes(self) -> int:
-        return super().tell()
+    def write(self, data: Chunk, /) -> int:
+        self.data += data
+        if self.overflow is not None and len(self.data) >= _PIECE_MIN_BYTES:
+            self.overflow.append(self.take())
+        return len(data)
+
+    def flush(self) -> None:
+        """Do nothing, because the owner takes the bytes."""
+
+    def close(self) -> None:
+        """Do nothing, because there is no file."""
 
     def take(self) -> bytes:
-        data = self.getvalue()
-        self.seek(0)
-        self.truncate()
+        data, self.data = bytes(self.data), bytearray()
         return data
+
+
+class _Directory:
+    """The list of files that ends a zip file, in compressed form.
+
+    `zipfile` keeps about 600 bytes for each file, and a slow download would hold them for hours.
+    """
+
+    def __init__(self) -> None:
+        self._headers = PackedList(list[tuple[str, int, float, list[int]]], _BLOCK_HEADERS)
+
+    def add(self, header: ZipInfo, modified_at: float) -> None:
+        written = [getattr(header, name) for name in _WRITTEN]
+        self._headers.append((header.filename, header.file_size, modified_at, written))
+
+    def __len__(self) -> int:
+        return len(self._headers)
+
+    def __iter__(self) -> Iterator[ZipInfo]:
+        for path, size_bytes, modified_at, written in self._headers:
+            header = _header(path, size_bytes, modified_at)
+            for name, value in zip(_WRITTEN, written, strict=True):
+                setattr(header, name, value)
+            yield header
 
 
 def safe_paths(paths: Sequence[str]) -> Iterator[str]:
@@ -72,24 +108,29 @@ def safe_paths(paths: Sequence[str]) -> Iterator[str]:
 
 async def zip_pieces(members: AsyncIterator[Member]) -> AsyncGenerator[bytes, None]:
     """Yield a zip file. After an error, it ends without the directory that makes it valid."""
-    pipe = _Pipe()
+    pipe, directory = _Pipe(), _Directory()
     with ZipFile(pipe, "w") as archive:
-        try:
-            async for member in members:
-                with archive.open(_header(member), "w") as file:
-                    async for part in member.content:
-                        file.write(part)
-                        if pipe.size_bytes >= _PIECE_MIN_BYTES:
-                            yield pipe.take()
-        except BaseException:
-            archive.filelist.clear()  # Writing a directory that is never sent would block the event loop.
-            raise
+        async for member in members:
+            with archive.open(_header(member.path, member.size_bytes, member.modified_at), "w") as file:
+                async for part in member.content:
+                    file.write(part)
+                    if len(pipe.data) >= _PIECE_MIN_BYTES:
+                        yield pipe.take()
+            directory.add(archive.filelist.pop(), member.modified_at)
+            archive.NameToInfo.clear()
+        # Closing only counts the headers and iterates over them, and writes all of them at once.
+        archive.filelist = cast(list[ZipInfo], directory)
+        pipe.overflow = last_pieces = PackedList(list[bytes], 1)
         await asyncio.to_thread(archive.close)
+    archive.filelist = []
+    del directory
+    for piece in last_pieces:
+        yield piece
     yield pipe.take()
 
 
-def _header(member: Member) -> ZipInfo:
-    header = ZipInfo(member.path, time.gmtime(min(max(member.modified_at, _EARLIEST), _LATEST))[:6])
-    header.file_size = member.size_bytes  # `zipfile` decides by this whether the file needs zip64
+def _header(path: str, size_bytes: int, modified_at: float) -> ZipInfo:
+    header = ZipInfo(path, time.gmtime(min(max(modified_at, _EARLIEST), _LATEST))[:6])
+    header.file_size = size_bytes  # `zipfile` decides by this whether the file needs zip64
     header.external_attr = (stat.S_IFREG | 0o644) << 16
     return header

@@ -1,11 +1,13 @@
-"""A host with an enforced limit of 512 MB serves the benchmark's crowds, all at the same time.
+"""A host with an enforced memory limit serves crowds, such as all of the benchmark's at the same time.
 
 With pytest's `-rP`, each test shows the peak memory of the host's processes.
 """
 
 import asyncio
+import os
+import socket
 import ssl
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -19,6 +21,8 @@ from loadgen.bench.one_host.people import PHONES, THIN_LINE, VIEWERS, Gallery, V
 from loadgen.bench.process_usage import peak_family_memory
 from loadgen.bench.self_signed import self_signed
 from tests.cluster.slow_lines.http2_viewer import http2_download
+from tests.console.api_client import Api, unzipped
+from tests.http.protocols import connect
 from tests.launcher.launch import launch
 from tests.launcher.resources import adjustable_line, out_of_memory_kills
 from tests.minio_server import S3Server, minio_server
@@ -118,3 +122,24 @@ def test_small_host_serves_crowds_of_viewers(tmp_path, gallery, serve, place, pr
         with surviving(storing), surviving(serving):
             serve((viewers.view_photos, VIEWERS), (viewers.watch_film, VIEWERS))
         assert cluster.holders("/site/films/0.mp4") == holders != []
+
+
+@pytest.mark.timeout(600)
+def test_hundred_people_download_a_folder_as_a_zip_from_a_host_with_1_gb(tmp_path, is_release_run):
+    thousands = 10 if is_release_run else 1
+    with launch(tmp_path, memory_bytes=2 * LIMIT_BYTES) as cluster, ExitStack() as stack:
+        folder = f"/{cluster.bucket()}/"
+        # No socket's buffer can take this file, so all downloads stay open.
+        cluster.admin.put({f"{folder}a.mp4": os.urandom(16 * MIB)})
+        for day in range(thousands):
+            cluster.admin.put({f"{folder}day {day}/IMG_{it:04}.jpg": os.urandom(it) for it in range(1000)})
+        api = Api(cluster.console, cluster.admin.create_access_key("guests", read=[folder]).token)
+        url = api.ok("POST", "links", name=folder, valid_s=3600)["url"]
+        people = [stack.enter_context(closing(connect(api.url))) for _ in range(100)]
+        with surviving(cluster.hosts[0]):
+            for person in people:
+                person.request("GET", url)
+                person.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 * 1024)
+            responses = [stack.enter_context(person.getresponse()) for person in people]
+            assert [it.status for it in responses] == [200] * 100
+            assert len(unzipped(responses[-1].read())) == 1000 * thousands + 1
