@@ -115,6 +115,7 @@ class _RedirectRule(NamedTuple):
     status: int
     forced: bool
     origin: str  # the scheme and domain that the rule is limited to, or ""
+    sample: str  # a path that the rule matches, because a wildcard matches itself
 
     def captures(self, query: dict[str, str]) -> dict[str, str] | None:
         """Match a query against this redirect rule's `name=:value` parameters. Return the values, or None."""
@@ -157,6 +158,11 @@ class _RedirectRule(NamedTuple):
         if self.target.path.startswith("/.netlify/") and self.status == 200:
             return False  # The app has taken the place of that function.
         return self.source.is_within(prefix) or (self.forced and self.status != 200)
+
+    @property
+    def denies(self) -> bool:
+        """True if the rule keeps visitors from existing content, unlike a rule for a "not found" page."""
+        return 400 <= self.status < 500 and (self.forced or self.status in (401, 403))
 
     def turns_away(self) -> bool:
         """Return True for an error status, or a forced redirect to one fixed place such as a login page."""
@@ -256,6 +262,26 @@ class Rules:
             if loose and loose[0].turns_away():
                 return loose[1]
         return exact[1] if exact else None
+
+    def closing_status(self, path: str, query: str, prefix: str) -> int:
+        """Return the status with which a rule within an app's `prefix` denies a path on all hosts, or 0."""
+        for rule, _ in _matching(self._lowered_redirects, lenient_path(path), query, ""):
+            if rule.source.is_within(prefix.lower()) and not rule.target.origin:
+                if rule.turns_away():
+                    return 403 if rule.status in REDIRECTS else rule.status
+                if rule.status == 200:
+                    break
+        return 0
+
+    def unblocked_by(self, new: "Rules") -> list[str]:
+        """Return the first few paths to which these rules deny access, and the `new` ones do not."""
+        kept = {(rule.origin, rule.sample) for rule in new._redirect_list if rule.denies}
+        dropped = [it for it in self._redirect_list if it.denies and (it.origin, it.sample) not in kept]
+        return [
+            rule.sample
+            for rule in dropped[:ERRORS_MAX]
+            if not any(it.denies for it, _ in _matching(new._redirects, rule.sample, "", rule.origin))
+        ]
 
     @cached_property
     def _lowered_redirects(self) -> RuleIndex[_RedirectRule]:
@@ -413,7 +439,8 @@ def _parse_redirect(line: str) -> _RedirectRule:
     parsed_target = _target(target)
     if parsed_target.origin and code not in REDIRECTS:
         raise ValueError(f"status {code} requires a target on this site; use 301 or 302 for an external URL")
-    return _RedirectRule(pattern, parameters, parsed_target, code, bool(status[2]), origin)
+    sample = "/" + unquote(source.removeprefix("/"))
+    return _RedirectRule(pattern, parameters, parsed_target, code, bool(status[2]), origin, sample)
 
 
 def _split_source(text: str) -> tuple[str, str]:
@@ -480,7 +507,7 @@ class _HeadersFile:
     def _parse_line(self, where: str, line: str) -> None:
         text = line.strip()
         is_further = self._is_below_password and _FURTHER_USER.match(text) and not _is_path(line)
-        self._is_below_password = bool(is_further or _PASSWORD.search(text))
+        self._is_below_password = bool(is_further or _PASSWORD.search(text) or _is_mistyped_password(text))
         if self._is_below_password:
             self._parse_password(where, text)
         elif _is_path(line):
@@ -512,6 +539,13 @@ class _HeadersFile:
                 rule = AuthRule(error=f"{where}: {error}; the pages of this path are blocked")
                 self._errors.append(rule.error)
             self._auth_rules[self._path] = rule
+
+
+def _is_mistyped_password(text: str) -> bool:
+    """Return True for a line such as `Basic-Auht: ann:secret`, which would send the password to everyone."""
+    name, _, value = text.lower().partition(":")
+    is_similar = abs(len(name) - len("basic-auth")) <= 2 and len(set(name) ^ set("basic-auth")) <= 2
+    return is_similar and ":" in value and "/" not in name
 
 
 def _is_path(line: str) -> bool:

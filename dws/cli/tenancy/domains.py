@@ -72,8 +72,7 @@ def add(
             output.warn(f"there are no pages under {output.printable(added.prefix)} yet")
         for app in sorted({it.prefix for it in client.status().apps}) if added.prefix else ():
             if app.startswith(added.prefix):
-                rules = f"_redirects files above {added.prefix} do not apply here"
-                output.say(output.printable(f"it also publishes the app at {app}; {rules}"))
+                output.say(output.printable(f"it also publishes the app at {app}"))
         if added.prefix and _overrides_policy(client, added.prefix):
             output.warn(
                 f"this domain publishes all of {output.printable(added.prefix)}, although the bucket's policy"

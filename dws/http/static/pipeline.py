@@ -196,9 +196,10 @@ class Pipeline:
                             return
                         visitor = previewer
                 has_root_app = apps.generation > 0 and apps.root_route(root, path) is not None
+                is_api_call = has_root_app and b"text/html" not in (fields.accept or b"")
                 key = RouteKey(
                     root, host, path, query, visitor, request.method in READS, has_root_app,
-                    apps.generation, watch.generation,
+                    apps.generation, watch.generation, is_api_call,
                 )  # fmt: skip
                 try:
                     # 1. Resolve.

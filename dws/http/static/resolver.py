@@ -158,7 +158,7 @@ class Resolver:
             if not (rules.has_forced and rules.forced_target(path, key.query, key.origin)):
                 if other := await self._in_other_case(key, view, route, names):
                     return other
-        if rule is not None:
+        if rule is not None and not (first is None and self._rules.yields_to_proxy(key, rules, rule)):
             if target := await self._rules.rewrite(key, route, SiteRules(view, view.site, rules), rule, own):
                 return target
         elif first in own:

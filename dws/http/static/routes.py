@@ -35,6 +35,7 @@ class RouteKey(Struct, frozen=True, gc=False):
         has_root_app: True if an app receives the requests that match no page.
         apps_generation: A number that changes when an app takes over a prefix, which hides the pages there.
         config_generation: A number that changes with the buckets, the domains and the `private` setting.
+        is_api_call: True if there is a root app, and the client does not ask for HTML.
     """
 
     root: str
@@ -46,6 +47,7 @@ class RouteKey(Struct, frozen=True, gc=False):
     has_root_app: bool
     apps_generation: int
     config_generation: int
+    is_api_call: bool = False
 
     @property
     def origin(self) -> str:

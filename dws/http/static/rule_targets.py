@@ -17,12 +17,8 @@ from dws.http.static.attribution import domain_site
 from dws.http.static.route_builder import RouteBuilder, html_reply, name_of
 from dws.http.static.routes import PageTarget, Reply, Route, RouteKey
 from dws.httpd.headers import ANY_ORIGIN, NO_STORE, HttpError
-from dws.protocol.urls import (
-    candidates,
-    name_error_status,
-    normalize_path,
-    page_name_error,
-)
+from dws.protocol.names import folders_above
+from dws.protocol.urls import candidates, name_error_status, normalize_path, page_name_error
 from dws.tenancy.config import DEFAULTS, top_folder
 
 Target = Reply | PageTarget | AppRoute
@@ -92,7 +88,38 @@ class RuleTargets:
             if (own := await inner.live_rules()) is not NO_RULES:
                 site = SiteRules(view, prefix, FolderRules(site.rules, prefix[len(key.root) :], own))
         route.uses_query |= site.rules.matches_queries
+        if key.root and app.app.may_be_proxy:
+            await self._check_outer_rules(key, route, app)
         return site
+
+    async def _check_outer_rules(self, key: RouteKey, route: Route, app: AppRoute) -> None:
+        """Raise HttpError if a site around the domain's folder has closed a path of the proxy."""
+        for folder in folders_above(key.root):
+            if (outer := folder[:-1]) or not self._is_customers(app):
+                view = self._builder.view(NEW_VISITOR, outer, name_of(folder))
+                view.lookups = route.lookups
+                rules, prefix = await view.live_rules(), key.root.removeprefix(outer) + app.root
+                route.uses_query |= rules.matches_queries
+                if status := rules.closing_status(prefix + app.path, key.query, prefix):
+                    raise HttpError(status, "this URL is not available")
+
+    def _is_customers(self, app: AppRoute) -> bool:
+        """Return True if an app is in a bucket of its own, and so is no part of the site at `/`."""
+        folder = top_folder(app.app.prefix)
+        return bool(folder) and self._link.watch.config.buckets.get(folder, DEFAULTS).is_managed
+
+    def yields_to_proxy(self, key: RouteKey, rules: Rules, rule: Rewrite) -> bool:
+        """Return True if `rule` is a single-page site's catch-all, and the request is for the site's API.
+
+        A proxy at the site's root has no prefix of its own, so only the Accept header tells the two apart.
+        """
+        app = self._apps.root_route(key.root, key.path) if key.is_api_call else None
+        if not (app and app.app.may_be_proxy) or self._apps.route(key.root, rule.path):
+            return False
+        # A catch-all also leads any other path of the same depth to this page.
+        other_path = "/*" * key.path.count("/")
+        is_catch_all = rule == rules.target(other_path, key.query, page_exists=False, origin=key.origin)
+        return is_catch_all and rule != rules.app_target(key.path, key.query, "", key.origin)
 
     async def proxy_target(self, key: RouteKey, route: Route, site: SiteRules, app: AppRoute) -> Target:
         """Apply the site's rules to a URL that leads to a proxy."""
@@ -144,9 +171,8 @@ class RuleTargets:
         self, key: RouteKey, route: Route, site: SiteRules, app: AppRoute, rule: Rewrite
     ) -> Target | None:
         """Return the app that a rule of `site` leads to, or None if the app belongs to another site."""
-        folder, path = top_folder(app.app.prefix), app.root + app.path
-        is_customers = self._link.watch.config.buckets.get(folder, DEFAULTS).is_managed
-        if not app.app.prefix.startswith(f"{site.prefix}/") or (folder and is_customers and not site.prefix):
+        path = app.root + app.path
+        if not app.app.prefix.startswith(f"{site.prefix}/") or (self._is_customers(app) and not site.prefix):
             return None
         live = await self.site_of_app(key, route, app)
         if len(live.prefix) > len(site.prefix):

@@ -146,6 +146,30 @@ def test_uploaded_rules_apply_to_a_proxy_at_the_root(cluster: Cluster, blog: Sit
         assert blog.ask("/a", method).body == f"{method} /b".encode()
 
 
+def test_catch_all_rule_leaves_a_proxy_at_the_root_its_api_calls(cluster: Cluster, blog: Site) -> None:
+    rules = b"/cart /app.html 200\n/:file /dist/:file 200\n/* /app.html 200\n/api/metrics /app.html 404!"
+    files = {"_redirects": rules, "app.html": b"app", "dist/a.js": b"script"}
+    cluster.admin.put({f"{blog.prefix}/{name}": it for name, it in files.items()})
+    for _ in ("resolved", "cached"):
+        assert blog.ask("/api/orders", Accept="*/*").body == b"GET /api/orders"
+        assert blog.ask("/api/orders", Accept="text/html,*/*").body == b"app"
+    assert [blog.ask(it).body for it in ("/cart", "/a.js")] == [b"app", b"script"]
+    assert blog.ask("/api/metrics").status == 404
+
+
+def test_domain_of_a_proxy_keeps_the_paths_closed_that_its_site_blocks(cluster: Cluster, shop: Site) -> None:
+    cluster.admin.add_domain(host := f"api.{shop.host}", to=f"{shop.prefix}/api")
+    paths = ("/metrics", "/Metrics;a", "/debug", "/old", "/orders")
+    for method in METHODS:
+        assert [ask(cluster.gateway + it, method, Host=host).status for it in paths] == [
+            404,
+            404,
+            403,
+            200,
+            200,
+        ]
+
+
 def test_forced_rule_withdraws_the_files_of_a_replaced_release(cluster: Cluster) -> None:
     site, kept = Site(cluster), b"/alias.js /a.js 200!\n"
     site.deploy({"Pay.pdf": b"pay", "Pay.pdf.gz": b"pay", "a.js": b"old", "b.js": b"old", "_redirects": kept})
