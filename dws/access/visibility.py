@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from enum import Enum
 
+from dws.access.password_settings import setting_for
 from dws.protocol.names import is_below
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.preview_hosts import parse_preview_host
@@ -41,6 +42,12 @@ def stored_visibility(buckets: Mapping[str, Bucket], name: str) -> Visibility:
         return Visibility.PUBLIC
     is_private = own.public is False or buckets.get(ROOT, DEFAULTS).public is False
     return Visibility.PRIVATE if is_private else Visibility.UNDECIDED
+
+
+def is_open_by_default(config: ClusterConfig, name: str) -> bool:
+    """Return True if anyone can read a page or folder, although nobody has made it public."""
+    is_undecided = visibility(config, name) is Visibility.UNDECIDED
+    return is_undecided and not (config.buckets.get(ROOT, DEFAULTS).public or setting_for(config, name))
 
 
 def is_listable(config: ClusterConfig, name: str) -> bool:

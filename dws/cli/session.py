@@ -135,14 +135,16 @@ class Session:
         if self._connect is not None:
             return self._connect(self.balancer, **options)
         from dws.runtime.dns import look_up
-        from dws.sdk.client import connect
+        from dws.sdk.client import calls_of, connect
         from patterns.zeromq.process import keep_freed_memory
 
         keep_freed_memory()
         if warning := look_up(self.balancer, min(_LOOK_UP_S, self.timeout_s or _LOOK_UP_S)):
             output.warn(f"{warning}; trying to connect anyway")
         options.setdefault("on_silence", self._report_silence)
-        return connect(self.balancer, **options)
+        client = connect(self.balancer, **options)
+        calls_of(client)._first_uploads = None  # A command warns before its upload begins.
+        return client
 
     def print_result(self, document: object, text: str) -> None:
         """Print a command's result: `document` with --json, and `text` otherwise."""

@@ -10,14 +10,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import ceil
 from typing import Final
 
-from dws.access.password_settings import setting_for
-from dws.access.visibility import Visibility, stored_visibility, visibility
+from dws.access.visibility import is_open_by_default, stored_visibility
 from dws.diagnostics.doctor_space import purge_command
 from dws.diagnostics.findings import Finding, notice, problem
 from dws.tenancy.certificates import CertificateInfo, CertificateState
-from dws.tenancy.config import DEFAULTS, ClusterConfig, quota_of
+from dws.tenancy.config import ClusterConfig, quota_of
 from dws.tenancy.history import history_of
-from dws.tenancy.records import ROOT, AccessKey
+from dws.tenancy.records import AccessKey
 
 #: The quota that `dws restore` gives a bucket until its pages are stored. No user would choose this number.
 LIFTED_QUOTA_BYTES: Final = (1 << 63) - 2
@@ -34,12 +33,6 @@ _CERTIFICATE_TEXTS: Final = {
     CertificateState.EXPIRING: ("its certificate is overdue for renewal", ""),
     CertificateState.EXPIRED: ("its certificate has expired", ""),
 }
-
-
-def is_open_by_default(config: ClusterConfig, name: str) -> bool:
-    """Return True if anyone can read a page or folder, although nobody has made it public."""
-    is_undecided = visibility(config, name) is Visibility.UNDECIDED
-    return is_undecided and not (config.buckets.get(ROOT, DEFAULTS).public or setting_for(config, name))
 
 
 def public_folder_findings(config: ClusterConfig, folders: Iterable[str]) -> Iterator[Finding]:

@@ -36,6 +36,7 @@ from dws.protocol.messages import ABSENT, ANY, Record
 from dws.protocol.names import is_content_type, site_name_error
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.inputs.content_types import content_type
+from dws.sdk.inputs.open_folders import FirstUploads
 from dws.sdk.inputs.sources import HashedStream
 from dws.tenancy.history import folder_of
 
@@ -77,6 +78,7 @@ class UploadHandler:
         self._bodies: set[BodyReader] = set()
         self._is_ending = False
         self._skip_stat_until = 0.0
+        self._first_uploads = FirstUploads()
 
     def ending(self) -> None:
         """Begin shutdown: respond with 503 to new requests and to those that are still sending their body."""
@@ -162,6 +164,7 @@ class UploadHandler:
     async def _put(self, head: _UploadRequest, reader: BodyReader, request: Exchange) -> None:
         condition = await self._condition(head)
         digests: list[bytes] = []
+        unchecked = self._first_uploads.begin([head.name]) if self._permission.has_keys else []
         with closing(UploadBuffer(self._transfers, reader, folder_of(head.name))) as buffer:
             if isinstance(source := await buffer.source(head.length), bytes):
                 digests.append(blake3(source).digest())
@@ -170,12 +173,13 @@ class UploadHandler:
                 stream = HashedStream(source, head.length, digests.append)
                 copies, is_new = await self._store(head, stream, condition, request)
         headers = [NO_STORE, ("etag", f'"{digests[0].hex()}"'), ("content-location", head.url)]
+        warning = await self._first_uploads.warning(self._client, unchecked, is_new) if unchecked else ""
         if not is_new:
             request.response_empty(204, headers)
             return
         headers += [("location", head.url), TEXT, NOSNIFF]
         text = f"stored {head.name}: {counted(reader.received, 'byte')} on {counted(copies, 'server')}\n"
-        request.response_str(201, headers, text)
+        request.response_str(201, headers, f"{text}warning: {warning}\n" if warning else text)
 
     async def _store(
         self, head: _UploadRequest, body: bytes | HashedStream, condition: int, request: Exchange

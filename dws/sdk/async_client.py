@@ -16,6 +16,7 @@ from dws.protocol.messages import Record
 from dws.protocol.namespace import Kinds
 from dws.sdk.all_calls import AllCalls
 from dws.sdk.inputs.arguments import checked_key, checked_place
+from dws.sdk.inputs.open_folders import FirstUploads
 from dws.sdk.paging import OnSkip
 from dws.sdk.transfers import ChunkReader
 from dws.sdk.transport.asyncio_runner import LoopRunner
@@ -51,6 +52,7 @@ def connect_async(
     )  # fmt: skip
     runner = LoopRunner(calls, key=own, rng=rng, on_silence=on_silence)
     client = AsyncClient(runner, timeout_s=timeout_s)
+    client._first_uploads = FirstUploads() if key else None
     _close_if_dropped(client, f"client of {balancer}", lambda: not runner.closed, runner.close)
     return client
 

@@ -56,7 +56,7 @@ from dws.protocol.messages import (
     Usage,
     Why,
 )
-from dws.protocol.names import check_name, check_sendable
+from dws.protocol.names import CONFIG_PREFIX, check_name, check_sendable
 from dws.protocol.namespace import ALL_KINDS, Kinds
 from dws.protocol.urls import is_rules_file
 from dws.sdk.inputs.arguments import (
@@ -79,6 +79,7 @@ from dws.sdk.inputs.arguments import (
 )
 from dws.sdk.inputs.content_types import content_type
 from dws.sdk.inputs.file_scan import scan_tree
+from dws.sdk.inputs.open_folders import FirstUploads
 from dws.sdk.paging import Pager, pages_of
 from dws.sdk.stored_guards import guards_above, local_guards, upload_transition
 from dws.sdk.transfers import (
@@ -96,6 +97,7 @@ from dws.sdk.transfers import (
 )
 from dws.sdk.transport.dispatcher import Dispatcher
 from dws.tenancy import records
+from dws.tenancy.config import ClusterConfig
 
 #: 0 selects the cluster's configured number of copies.
 _DEFAULT_COPIES: Final = 0
@@ -126,6 +128,7 @@ class ClientState:
         """The number of pages (or chunks of large pages) that each web server delivered to this client."""
         self._runner = runner
         self._directory = runner.directory
+        self._first_uploads: FirstUploads | None = None
 
     @property
     def leader(self) -> str:
@@ -319,6 +322,7 @@ class ClientCalls(ClientState):
         if not atomic and (on_progress or is_wanted):
             raise ConfigError("on_progress and is_wanted apply to one batch, so they need atomic=True")
         copies, keep_s = copies or _DEFAULT_COPIES, keep_s or 0.0
+        unchecked = self._first_uploads.begin(pages) if self._first_uploads else []
         with ExitStack() as held, IsWantedGuard(is_wanted) as guard:
             items = await items_of(runner, pages, held, has_expiry=bool(keep_s))
             for item in items:
@@ -346,7 +350,13 @@ class ClientCalls(ClientState):
                 operation.is_wanted = guard or operation.is_wanted
                 await writer.run()
                 stored, size_bytes = operation.result, writer.progress.bytes_done
+        await self._warn_of_open_folders(unchecked, len(stored.new or ()) == len(items))
         return PutResult(stored.version, len(items), size_bytes, stored.skipped, stored.copies, stored.new)
+
+    async def _warn_of_open_folders(self, unchecked: list[str], are_all_new: bool) -> None:
+        if unchecked and self._first_uploads:
+            if warning := await self._first_uploads.warning(self, unchecked, are_all_new):
+                _log.warning("%s", warning)
 
     async def _parts_for(self, names: Iterable[str], copies: int, timeout_s: float) -> int:
         """Return the number of batches that spread these pages over the web servers."""
@@ -409,8 +419,12 @@ class ClientCalls(ClientState):
         result = UploadResult(0, 0, 0, 0, total.copies)
         conditions = {name: messages.ABSENT for name, _, _ in files} if if_absent else {}
         store = partial(self._store_files, conditions=conditions, copies=total.copies, timeout_s=timeout_s)
+        unchecked = self._first_uploads.begin(it[0] for it in files) if self._first_uploads else []
+        new_pages = 0
 
         def on_stored(items: list[PutItem], stored: BatchResult) -> None:
+            nonlocal new_pages
+            new_pages += len(stored.new or ())
             result.pages += len(items)
             result.bytes += sum(item.size for item in items)
             result.skipped += len(stored.skipped)
@@ -436,6 +450,7 @@ class ClientCalls(ClientState):
             await store(stage, parts=parts, keep_s=stage_keep_s, on_stored=on_stored, on_sent=on_sent)
         if keep_s:
             await store(headers, keep_s=min(keep_s + _HEADERS_EXTRA_KEEP_S, KEEP_MAX_S))
+        await self._warn_of_open_folders(unchecked, new_pages == len(files))
         return result
 
     async def _upload_stages(
@@ -668,6 +683,15 @@ class ClientCalls(ClientState):
     async def _learn_servers(self) -> None:
         """Fetch the addresses of the web servers, which `_call` needs to reach one by its number."""
         await self._runner.result(ReadPages(self._directory, self._deadline(), []))
+
+    async def _config(self) -> ClusterConfig:
+        return ClusterConfig(await self._records(CONFIG_PREFIX), await self.private_prefixes())
+
+    async def private_prefixes(self) -> tuple[str, ...]:
+        """Return the balancer's `private` setting, whose prefixes stay closed whatever their buckets say."""
+        # The balancer reports the setting together with the addresses of the web servers.
+        await self._learn_servers()
+        return self._directory.private
 
     async def _usage_of(self, folders: list[str]) -> list[FolderUsage]:
         """Return the balancer's size counters for each of these top-level folders."""

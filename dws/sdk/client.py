@@ -22,6 +22,7 @@ from dws.sdk.inputs.arguments import (
     checked_key,
     checked_place,
 )
+from dws.sdk.inputs.open_folders import FirstUploads
 from dws.sdk.page_reader import OpenPage
 from dws.sdk.page_writer import PageWriter
 from dws.sdk.paging import OnSkip
@@ -78,7 +79,7 @@ def connect(
     Raises:
         ConfigError: `balancer` is not of the form tcp://HOST:PORT, or another argument is invalid.
     """
-    return Client(
+    client = Client(
         balancer,
         timeout_s=timeout_s,
         context=context,
@@ -89,6 +90,8 @@ def connect(
         max_stale_s=max_stale_s,
         place=place,
     )
+    calls_of(client)._first_uploads = FirstUploads() if key else None
+    return client
 
 
 def _blocking(
@@ -180,8 +183,8 @@ class Client(ClientState, ReconnectsAfterFork):
     reopen_bucket = _blocking(ConfigCalls.reopen_bucket)
     buckets = _blocking(ConfigCalls.buckets)
     bucket = _blocking(ConfigCalls.bucket)
-    _config = _blocking(ConfigCalls._config)
-    private_prefixes = _blocking(ConfigCalls.private_prefixes)
+    _config = _blocking(ClientCalls._config)
+    private_prefixes = _blocking(ClientCalls.private_prefixes)
     create_access_key = _blocking(ConfigCalls.create_access_key)
     revoke_access_key = _blocking(ConfigCalls.revoke_access_key)
     access_keys = _blocking(ConfigCalls.access_keys)

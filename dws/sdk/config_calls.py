@@ -19,7 +19,6 @@ from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import ABSENT, ANY, Versions, View
 from dws.protocol.names import (
     AUDIT_PREFIX,
-    CONFIG_PREFIX,
     KEY_USE_PREFIX,
     MULTIPART_PARTS,
     MULTIPART_UPLOADS,
@@ -320,15 +319,6 @@ class ConfigCalls(ClientCalls):
         folder = folder_of(name)
         settings, _ = await self._bucket_settings(folder if validation.is_bucket(folder) else ROOT)
         return history_of(settings, folder) if can_have_history(name) else NO_HISTORY
-
-    async def _config(self) -> ClusterConfig:
-        return ClusterConfig(await self._records(CONFIG_PREFIX), await self.private_prefixes())
-
-    async def private_prefixes(self) -> tuple[str, ...]:
-        """Return the balancer's `private` setting, whose prefixes stay closed whatever their buckets say."""
-        # The balancer reports the setting together with the addresses of the web servers.
-        await self._learn_servers()
-        return self._directory.private
 
     async def _bucket_infos(self, names: list[str], settings: dict[str, Bucket]) -> list[BucketInfo]:
         try:

@@ -78,10 +78,16 @@ class GuardReader:
         pages = await self._client.stat(guards_above(names))
         return {it.record.name: it.record.version for it in pages if it}
 
-    async def read(self, versions: Mapping[str, int], closed: Iterable[str] = ()) -> Guards:
-        """Return the protection that these versions give. The `closed` guards count as unreadable."""
+    async def read(
+        self, versions: Mapping[str, int], closed: Iterable[str] = (), new: Mapping[str, bytes] | None = None
+    ) -> Guards:
+        """Return the protection that these versions give.
+
+        The `closed` guards count as unreadable, and those in `new` have that content instead.
+        """
         names = (it for it in versions if versions[it] and self._applies(it))
         contents = {name: await self._content(name, versions[name]) for name in names}
+        contents |= {name: data for name, data in (new or {}).items() if self._applies(name)}
         return Guards(contents | dict.fromkeys(filter(self._applies, closed)))
 
     async def _content(self, name: str, version: int) -> bytes | None:

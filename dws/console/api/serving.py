@@ -6,15 +6,15 @@ from typing import NamedTuple
 from urllib.parse import quote
 
 from dws.access.basic_auth import states_above
-from dws.access.visibility import published_at, visibility
+from dws.access.visibility import is_open_by_default, published_at, visibility
 from dws.console.api.call import Call
 from dws.console.api.sites import site_url
-from dws.diagnostics.doctor_tenancy import is_open_by_default
 from dws.errors import IntegrityError, NotFound, Refused
 from dws.protocol.names import folders_above, name_error, reservation_name, site_of
 from dws.protocol.releases import read_state, state_name
 from dws.protocol.urls import is_rules_file
 from dws.sdk.async_client import AsyncClient
+from dws.sdk.inputs import open_folders
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.history import folder_of
 from dws.tenancy.records import ROOT
@@ -74,8 +74,8 @@ async def new_open_folders(call: Call, paths: Iterable[str]) -> list[str]:
     opened = [it for it in paths if is_open_by_default(call.caller.config, it)]
     if not (opened and call.caller.principal.key):
         return []
-    usage = await call.client._usage_of(list(map(folder_of, opened)))
-    return [path for path, used in zip(opened, usage, strict=True) if not used.pages]
+    new = await open_folders.new_open_folders(call.client, opened)
+    return [path for path in opened if folder_of(path) in new]
 
 
 async def has_releases(client: AsyncClient, folder: str) -> bool:
