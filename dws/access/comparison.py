@@ -95,6 +95,12 @@ class Comparison:
         return True
 
 
+def is_unprotected(config: ClusterConfig, guards: Guards, name: str) -> bool:
+    """Return True if anyone can read a page, without a key or a password."""
+    is_guarded = guards.rule_for(name) or guards.hiding_state(name) or setting_for(config, name)
+    return not is_guarded and is_public(config, name)
+
+
 def _as_headers(files: PasswordFiles) -> dict[str, bytes]:
     """Return one `_headers` file for each folder. It starts with the passwords of a stored `netlify.toml`."""
     joined: dict[str, bytes] = {}

@@ -1,16 +1,19 @@
-"""Finds the password lines of a `_headers` file, and moves them to another one.
+"""Finds the password lines of a `_headers` file, checks their paths, and moves them to another one.
 
 Only `dws.access.site_rules` decides what a file means, so callers verify a result with a `Comparison`.
 """
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import groupby
 from typing import Final, NamedTuple
 from urllib.parse import unquote
 
+from dws.access.exposure import Guards, guarded_prefix
 from dws.access.rule_sections import joined_sections, split_sections
 from dws.access.site_rules import decode_text
+from dws.protocol.names import folders_above
+from dws.protocol.urls import is_rules_file
 
 _PASSWORD: Final = re.compile(r"[\s!]*basic-auth\s*(:|$)", re.IGNORECASE)
 _NOT_A_PATH: Final = re.compile(r"\s*([#!]|[^\s/:]+\s*:|$)")
@@ -32,6 +35,34 @@ class _Line(NamedTuple):
 def sample_paths(data: bytes) -> set[str]:
     """Return a path for each rule that sets or lifts a password, such as `/members/*`."""
     return {line.sample for line in _lines(decode_text(data))} - {""}
+
+
+def missed_folders(files: Mapping[str, bytes], names: Iterable[str]) -> list[str]:
+    """Return warnings about passwords that seem meant for a folder, but leave its files open.
+
+    Such a rule lacks its `*`, or has the folder's name in the cluster instead of its path in the site.
+
+    Args:
+        files: The content of the `_headers` files among the pages `names`.
+    """
+    guards, meant, warnings = Guards(files), {}, []
+    for file, data in files.items():
+        site = guarded_prefix(file)[:-1]
+        for sample in sorted(it for it in sample_paths(data) if guards.rule_for(site + it)):
+            folder = sample.removesuffix("*").rstrip("/") + "/"
+            if "*" not in sample:
+                meant[site + folder] = site, sample
+            if site and folder.startswith(f"{site}/"):
+                meant[folder] = site, sample
+    for name in names if meant else ():
+        folder = next(filter(meant.__contains__, folders_above(name)), "")
+        if folder and not (is_rules_file(name) or guards.rule_for(name)):
+            site, sample = meant.pop(folder)
+            warnings.append(
+                f"the password for {sample} does not cover {name.removeprefix(site)}; to protect that file"
+                f" too, write the rule's path as {folder.removeprefix(site)}*"
+            )
+    return warnings
 
 
 def with_passwords_of(

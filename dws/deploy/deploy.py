@@ -16,6 +16,8 @@ from typing import Final, Protocol
 from blake3 import blake3
 from msgspec.structs import replace
 
+from dws.access.exposure import is_headers_file
+from dws.access.password_lines import missed_folders
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.client.batching.spreading import SplitBudget
 from dws.client.results import Progress
@@ -158,6 +160,11 @@ class Contents:
                 "pages with capitals in their paths do not answer at Netlify's lower-case URLs in a site of"
                 f" more than {ANY_CASE_MAX_FILES:,} files; add redirects for them if you have such links"
             )
+        headers = {
+            site + path: written[path] if path in written else read_rules(new[path].path)
+            for path in filter(is_headers_file, new.keys() | written.keys())
+        }
+        self.warnings += missed_folders(headers, (site + path for path in files))
         self.files = files
         self.manifest, blobs = pack_manifest(files)
         self.manifest_blobs = blobs | {files[path].digest: data for path, data in written.items()}
@@ -268,6 +275,7 @@ class Deploy:
         """The number of bytes that the deploy has uploaded, including the release's file list."""
         self.lost_front_page = False
         self.lingering: list[str] = []
+        self.open_folder = ""
         self._confirm = confirm
         self._link = link
         self._contents = contents
@@ -299,6 +307,7 @@ class Deploy:
             answer = activate(self._link, publish, self._confirm)
             if not answer.lacking:
                 self.lost_front_page, self.lingering = answer.lost_front_page, answer.lingering
+                self.open_folder = answer.open_folder
                 for warning in answer.warnings:
                     self._report(warning)
                 return answer.state

@@ -28,6 +28,7 @@ class Review(Struct):
         changed: The paths that are added, replaced or removed. It is empty for a site without a release.
         replaced_edits: Those of them that were edited since the last deploy.
         lingering: Removed files that a grace period keeps available, except the assets that it is meant for.
+        unblocked: The public paths that lose a rule such as `/drafts/* /404.html 404!`.
         exposes: True if anyone can read something that needed a password.
         is_open: True if the new release is known to have no passwords.
         incomplete: The reason why the comparison failed, or "".
@@ -40,6 +41,7 @@ class Review(Struct):
     lingering: list[str] = []
     lost: list[str] = []
     unprotected: list[str] = []
+    unblocked: list[str] = []
     exposes: bool = False
     changes_password: bool = False
     is_open: bool = False
@@ -48,7 +50,7 @@ class Review(Struct):
 
     @property
     def needs_consent(self) -> bool:
-        return bool(self.exposes or self.replaced_edits or self.incomplete)
+        return bool(self.exposes or self.unblocked or self.replaced_edits or self.incomplete)
 
     @property
     def warnings(self) -> list[str]:
@@ -60,6 +62,8 @@ class Review(Struct):
             warnings.append(
                 f"this release lacks the password that {live} has for {names_text(self.lost)}{result}"
             )
+        if self.unblocked:
+            warnings.append(unblocked_warning(self.live, self.unblocked))
         if self.replaced_edits:
             warnings.append(
                 "this release replaces edits that were made since the last deploy:"
@@ -81,6 +85,8 @@ async def review_activation(
             if candidates := list(islice(filter(_lingers, sorted(removed)), _LINGERING_MAX)):
                 rules = Rules.parse(redirects=await versions.blobs.rule_file(manifest, "/_redirects"))
                 review.lingering = [it for it in candidates if rules.forced_target(it, "") is None]
+            if "/_redirects" in review.changed:
+                review.unblocked = await versions.unblocked(old, manifest)
             if live.edited and old_paths is None and not is_preview:
                 review.replaced_edits = edits_among(review.changed, live.edited)
             if old_paths is None:
@@ -102,6 +108,10 @@ async def review_activation(
         # A damaged release must not prevent the deploy that replaces it.
         review.incomplete = str(error)
     return review
+
+
+def unblocked_warning(live: int, paths: list[str]) -> str:
+    return f"this release lacks the rule with which release {live} blocks {names_text(paths)}"
 
 
 def edit_record(paths: Iterable[str]) -> tuple[str, ...]:

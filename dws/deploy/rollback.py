@@ -13,9 +13,9 @@ from msgspec.structs import replace
 
 from dws.access.comparison import PasswordFiles
 from dws.access.password_settings import setting_for
-from dws.deploy.review import review_activation
+from dws.deploy.review import Review, review_activation, unblocked_warning
 from dws.deploy.versions import SiteVersions
-from dws.errors import Refused
+from dws.errors import DwsError, Refused
 from dws.protocol.messages import ABSENT
 from dws.protocol.releases import File, Release, SiteState, blob_name, pack_manifest
 from dws.sdk.inputs.file_scan import names_text
@@ -58,6 +58,26 @@ async def plan_rollback(versions: SiteVersions, state: SiteState, target: Releas
     conditions = {name: versions.page_versions.get(name, ABSENT) for name in written}
     notice = f"kept the live passwords by writing them to {names_text(sorted(written))}"
     return Switch(target, [notice], written, conditions)
+
+
+async def republication_warnings(versions: SiteVersions, replaced: Release, manifest: bytes) -> list[str]:
+    """Return what a rollback has published again: paths that were blocked, or moved behind a password.
+
+    They were public in the old release. This runs after the rollback, which it must neither delay nor fail.
+    """
+    try:
+        review = await review_activation(versions, replaced, manifest)
+    except DwsError as error:
+        review = Review(replaced.number, incomplete=str(error))
+    warnings = [unblocked_warning(replaced.number, review.unblocked)] if review.unblocked else []
+    if review.exposes:
+        warnings.append(
+            f"anyone can read {names_text(review.unprotected)} again, which release {replaced.number} had"
+            " behind a password under another name; use `dws password set` to protect them"
+        )
+    if review.incomplete:
+        warnings.append(f"cannot check what the rollback has published again: {review.incomplete}")
+    return warnings
 
 
 def passwords_not_kept(site: str, target: Release, reason: str) -> Refused:

@@ -195,7 +195,7 @@ class Site:
         _validate(step)
         if client is not None and prepare_domains(client, self.prefix, domains):
             self._notify(f"created a private bucket for {self.prefix}/; `dws bucket set` gives it a quota")
-        result = self._publish(contents, step, on_progress, confirm)
+        result = self._publish(contents, step, on_progress, confirm, gets_domain=bool(domains))
         if client is not None:
             self._add_domains(client, domains, result.release)
         return replace(result, release=self._with_urls([result.release])[0])
@@ -363,12 +363,14 @@ class Site:
 
     def _publish(
         self, contents: Contents, step: PublishRelease, on_progress: Callable[[Progress], None],
-        confirm: Confirm | None,
+        confirm: Confirm | None, *, gets_domain: bool = False,
     ) -> DeployResult:  # fmt: skip
         if confirm:
             warn_of_old_gateway(self._link(), self._notify)
         run = Deploy(self._link(contents.manifest_blobs), contents, self._notify, on_progress, confirm)
         before, after = run.run(step)
+        if run.open_folder and not gets_domain:
+            self._notify(run.open_folder)
         new = after.with_secret(step.secret)
         release = self._describe(after, new or after.kept_release(after.shown))
         sent = (run.sent_files, run.sent_bytes)

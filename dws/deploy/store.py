@@ -25,7 +25,7 @@ from dws.deploy.claim import DeployClaim
 from dws.deploy.ordinary_pages import OrdinaryPages
 from dws.deploy.preview_links import preview_links
 from dws.deploy.review import Review, edit_record, review_activation
-from dws.deploy.rollback import Switch, passwords_not_kept, plan_rollback
+from dws.deploy.rollback import Switch, passwords_not_kept, plan_rollback, republication_warnings
 from dws.deploy.rule_files import RULE_PATHS, check_passwords_kept, lost_section_warnings
 from dws.deploy.versions import SiteVersions
 from dws.errors import (
@@ -51,6 +51,7 @@ from dws.sdk.all_calls import AllCalls
 from dws.sdk.audited import put_audited
 from dws.sdk.calls import IsWanted
 from dws.sdk.inputs.file_scan import names_text
+from dws.sdk.inputs.open_folders import open_folders, warning_for
 from dws.sdk.inputs.sources import SizedStream
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.records import ROOT, Domain
@@ -212,7 +213,8 @@ class StepResult(Struct, frozen=True):
     `warnings` are other messages for the user about a new or activated release.
     `questions` has the reasons why a step that `asks` has changed nothing. `lingering` has the first removed
     files that stay available for the grace period. `reviews` is True in the reply to `Look`, unless the
-    gateway is too old to ask and to keep passwords.
+    gateway is too old to ask and to keep passwords. `open_folder` is the warning for a new site that is
+    public only by default.
     """
 
     state: SiteState = SiteState()
@@ -227,6 +229,7 @@ class StepResult(Struct, frozen=True):
     questions: list[str] = []
     lingering: list[str] = []
     reviews: bool = False
+    open_folder: str = ""
 
 
 class ReleaseStore:
@@ -350,6 +353,7 @@ class ReleaseStore:
         if step.asks and needs_consent and not (step.is_preview or before.with_secret(step.secret)):
             return StepResult(questions=review.warnings)
         new = replace(new, is_open=review.is_open)
+        open_folder = "" if before.releases or earlier else await self._open_folder_warning()
         if isinstance(step, PublishEdit) and before.current:
             new = replace(new, edited=edit_record([*before.current.edited, *review.changed]))
 
@@ -377,8 +381,14 @@ class ReleaseStore:
         has_grace = any(it.number == before.shown for it in state.in_grace(now))
         return StepResult(
             state, lost_front_page=lost_front_page, warnings=warnings + review.warnings,
-            lingering=review.lingering if has_grace else [],
+            lingering=review.lingering if has_grace else [], open_folder=open_folder,
         )  # fmt: skip
+
+    async def _open_folder_warning(self) -> str:
+        """Return a warning if anyone can read a new site, although nobody has decided that."""
+        if not self._client._runner.cluster_public_key() or await self._domains():
+            return ""
+        return warning_for(open_folders(await self._client._config(), [f"{self._site}/"]))
 
     def _check_reviewed(self, reviewed: SiteState, state: SiteState) -> None:
         """Raise TryAgain if another release became active after the comparison."""
@@ -507,7 +517,10 @@ class ReleaseStore:
             if not switch.pages:
                 raise
             raise passwords_not_kept(self._site, release, str(error)) from error
-        return StepResult(state, warnings=switch.notices)
+        warnings, live, manifest = switch.notices, before.current, switch.release.manifest
+        if step.is_rollback and step.keeps_passwords and live and live.manifest and manifest:
+            warnings += await republication_warnings(self._versions(), live, manifest)
+        return StepResult(state, warnings=warnings)
 
     async def _sweep(self, *new_manifests: bytes) -> list[bytes]:
         state, _ = await self._state()

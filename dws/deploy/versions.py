@@ -8,9 +8,9 @@ from collections.abc import AsyncIterator, Mapping
 from typing import Final
 
 from dws.access.basic_auth import password_files_for, states_above
-from dws.access.comparison import Comparison, PasswordFiles
-from dws.access.exposure import is_password_file
-from dws.access.site_rules import FILE_MAX_BYTES
+from dws.access.comparison import Comparison, PasswordFiles, is_unprotected
+from dws.access.exposure import Guards, is_password_file
+from dws.access.site_rules import FILE_MAX_BYTES, Rules
 from dws.deploy.blobs import ReleaseBlobs
 from dws.errors import IntegrityError, NotFound, OverBound, Unavailable
 from dws.protocol.limits import MIB
@@ -54,6 +54,15 @@ class SiteVersions:
         async for path in self._paths(new):
             comparison.add(path, old_paths.get(path, "") if old_paths else "")
         return comparison
+
+    async def unblocked(self, old: bytes, new: bytes) -> list[str]:
+        """Return the paths that a rule blocks in one release, and that anyone may request in another."""
+        before = Rules.parse(await self.blobs.rule_file(old, "/_redirects"))
+        if not (paths := before.unblocked_by(Rules.parse(await self.blobs.rule_file(new, "/_redirects")))):
+            return []
+        config = await self.config()
+        guards = Guards({**await self._outer_files(), **await self.password_files(new)})
+        return [it for it in paths if is_unprotected(config, guards, self.site + it)]
 
     async def password_files(self, manifest: bytes) -> PasswordFiles:
         """Return the password files in a version."""

@@ -121,6 +121,7 @@ def test_join_accepts_an_address_or_an_endpoint(typed: str, endpoint: str) -> No
         (["setup", "--private-address", "0.0.0.0"], "other hosts cannot connect"),
         (["setup", "--join", "http://10.0.0.1"], "--join: "),
         (["setup", "--name", "a/b"], "invalid host name"),
+        (["setup", "--from-backup", "/mnt/backup", "--private-by-default"], "keeps its default visibility"),
         (["setup", "--join", ""], "--join is empty"),
         (["setup", "--hostname", "10.0.0.1"], "--hostname: "),
         (["setup", "--disk", "/tmp/disk"], "sandbox hides /tmp"),

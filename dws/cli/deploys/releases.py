@@ -12,7 +12,6 @@ import click
 from dws.cli import exits, exposure, output, prompts, released, times, windows
 from dws.cli.deploys.certificate_wait import wait_for_certificates
 from dws.cli.deploys.site_urls import SiteUrls
-from dws.cli.files import open_folders
 from dws.cli.files.uploads import tree_options
 from dws.cli.local_path import LocalPath
 from dws.cli.progress import ProgressBar
@@ -109,8 +108,7 @@ def deploy(
         is_preview = preview or preview_name is not None
         if not _review_domains(session, prefix, domains, yes=yes, is_preview=is_preview):
             return exits.FAILED
-        folders = [] if session.gateway or domains else [f"{prefix}/"]
-        with open_folders.noted(session, folders), ProgressBar("deploy") as bar:
+        with ProgressBar("deploy") as bar:
             result = site.deploy(
                 plan, message=message, domains=domains, keep=keep, grace_s=grace_s, on_progress=bar,
                 preview=preview if preview_name is None else preview_name,

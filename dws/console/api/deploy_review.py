@@ -32,7 +32,7 @@ async def review(call: Call, prefix: str, selection: Selection) -> Document:
         "changes_password": found.changes_password, "incomplete": incomplete or None,
         "hidden": [name.removeprefix(prefix) for name in selection.hidden[:_LISTED_PATHS]],
         "replaced_edits": _sample(found.replaced_edits), "needs_consent": found.needs_consent,
-        "open_folders": await new_open_folders(call, [prefix]),
+        "unblocked": _sample(found.unblocked), "open_folders": await new_open_folders(call, [prefix]),
     }  # fmt: skip
 
 

@@ -72,7 +72,7 @@ def check_files(plan: Iterable[PlannedFile], sites: Sites, *, is_deploy: bool = 
     for file in plan:
         if is_rules_file(file.name) and not (is_deploy and is_netlify_toml(file.name)):
             data = file.path.read_bytes() if file.size <= FILE_MAX_BYTES else None
-            yield from _check(file.name, file.origin, data, sites)
+            yield from _check(file.name, file.origin, data, sites, is_deploy)
 
 
 def unserved_hosts(plan: Iterable[PlannedFile], site: str, domains: Iterable[Domain]) -> list[str]:
@@ -137,7 +137,9 @@ def check_unapplied(
         yield Finding("notice", "rules-misplaced", where, f"{reason}, so its rules have no effect", advice)
 
 
-def _check(name: str, where: str, data: bytes | None, sites: Sites) -> Iterator[Finding]:
+def _check(
+    name: str, where: str, data: bytes | None, sites: Sites, is_deploy: bool = False
+) -> Iterator[Finding]:
     """Yield the problems of one rule file. `data` is None if it is too large."""
     folder, _, file = name.rpartition("/")
     proper = file.lower().removesuffix(".txt")
@@ -155,7 +157,8 @@ def _check(name: str, where: str, data: bytes | None, sites: Sites) -> Iterator[
         return
     if has_password and file != proper:
         text = "the file is misnamed, so its Basic-Auth protects nothing and visitors can read the password"
-        yield Finding("problem", "password-misplaced", where, text, f"rename it {proper}, and remove {name}")
+        removal = "deploy again with another password" if is_deploy else f"remove {name}"
+        yield Finding("problem", "password-misplaced", where, text, f"rename it {proper}, and {removal}")
     elif has_password and folder.count("/") > DEPTH_MAX:
         text = f"the file is more than {DEPTH_MAX} folders deep, so its Basic-Auth protects nothing"
         yield Finding("problem", "password-misplaced", where, text, "move its rules to a parent folder")

@@ -8,6 +8,8 @@ from hypothesis import strategies as st
 
 from dws.access.comparison import Comparison
 from dws.access.exposure import Guards
+from dws.access.password_lines import missed_folders
+from dws.access.site_rules import Rules
 from dws.deploy.deploy import Contents
 from dws.deploy.edits import rearranged
 from dws.deploy.file_filter import filter_files
@@ -132,3 +134,41 @@ def test_deploy_warns_if_lower_case_urls_will_not_work(tmp_path, monkeypatch, na
     (tmp_path / name).touch()
     contents = Contents("", [PlannedFile(f"/{name}", tmp_path / name, 0)])
     assert any("lower-case" in it for it in contents.warnings) == warns
+
+
+@pytest.mark.parametrize(
+    ("data", "advice"),
+    [
+        (rule("/team"), ["/team/*"]),
+        (rule("/team/"), ["/team/*"]),
+        (rule("/"), ["/*"]),
+        (rule("/s/team/*"), ["/team/*"]),
+        (rule("/team") + rule("/team/*"), []),
+        (rule("/a.pdf") + rule("/api/*"), []),
+        (b"/team\n  ! Basic-Auth", []),
+    ],
+)
+def test_password_that_misses_its_folder_gets_the_right_path_as_advice(data: bytes, advice: list[str]):
+    warnings = missed_folders({"/s/_headers": data}, [f"/s{path}" for path in ("/_headers", *PATHS)])
+    assert [it.split()[-1] for it in warnings] == advice
+
+
+@pytest.mark.parametrize(
+    ("name", "blocks"), [("Basic-Auht", True), ("Baisc-Auth", True), ("Basc-Auth", True), ("X-Auth", False)]
+)
+def test_mistyped_password_blocks_its_pages_and_is_not_sent(name: str, blocks: bool):
+    rules = Rules.parse(headers=f"/*\n  {name}: ann:secret".encode())
+    assert (bool(rules.passwords.rule_for("/a")), bool(rules.headers("/a"))) == (blocks, not blocks)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "unblocked"),
+    [
+        (b"/team/* /no 404!\n/api/debug /no 403", b"", ["/team/*", "/api/debug"]),
+        (b"/team/* /no 404!", b"/team/* /no 404", ["/team/*"]),
+        (b"/team/hr/* /no 404!", b"/team/* /no 410!", []),
+        (b"/* /404.html 404\n/a /b 301!\n/* /down 503!", b"", []),
+    ],
+)
+def test_only_a_rule_that_denies_access_is_missed(before: bytes, after: bytes, unblocked: list[str]):
+    assert Rules.parse(before).unblocked_by(Rules.parse(after)) == unblocked

@@ -1,7 +1,9 @@
 """What a host publishes with and without `--private-by-default`, and what its commands say about that."""
 
+import asyncio
 import json
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import requests
@@ -9,6 +11,7 @@ import requests
 import dws
 from dws.cli import exits, exposure
 from dws.cli.files import open_folders
+from dws.cli.setup import host_service
 from dws.deploy import domain_files
 from dws.host.private_default import apply_to_existing, is_pending
 from tests.console.api_client import tree
@@ -45,12 +48,17 @@ def test_killed_founding_ends_private_and_a_restart_keeps_the_operators_choice(t
 
 def test_existing_cluster_becomes_private_only_if_nothing_goes_offline(tmp_path: Path) -> None:
     with launch(tmp_path) as cluster:
+        store = SimpleNamespace(client=cluster.admin)
         for page, closed in {"/www/a": "/www/", "/a.html": "/a.html", "/_dws/apps/api": "/api/"}.items():
             cluster.admin.put({page: b"a"})
             assert f"would close {closed}." in apply_to_existing(cluster.admin)
+            with pytest.raises(dws.Refused, match="would close"):
+                host_service._apply_default(store, True)
             cluster.admin.remove([page])
         cluster.admin.put({f"/{cluster.bucket(public=True).strip('/')}/a": b"a"})
         assert not apply_to_existing(cluster.admin) and not cluster.admin.bucket("/").public
+        with pytest.raises(dws.Refused, match="does not open a private cluster"):
+            host_service._apply_default(store, False)
 
 
 def test_first_upload_and_doctor_name_a_folder_that_is_public_by_default(
@@ -68,6 +76,32 @@ def test_first_upload_and_doctor_name_a_folder_that_is_public_by_default(
     [found] = (it for it in notices if it["code"] == "folder-public")
     assert [it in found["text"] for it in ("/invoice/", "/invoices/", "/staff/")] == [True, False, False]
     assert "anyone with the password" in shared_cluster.command("bucket", "show", "staff").stdout
+
+
+def test_first_upload_over_http_and_first_deploy_name_an_open_folder(
+    shared_cluster: Cluster, tmp_path: Path
+) -> None:
+    token, told = shared_cluster.admin.create_access_key("uploader", admin=True).token, []
+    names = ("/by-curl/a", "/by-curl/b", f"/{shared_cluster.bucket()}/a")
+    replies = [fetch(shared_cluster.gateway + it, "PUT", data=b"a", auth=("", token)) for it in names]
+    assert ["anyone can read" in it.text for it in replies] == [True, False, False]
+    site = dws.Site.via_gateway(shared_cluster.gateway, "/by-ci", token, on_notice=told.append)
+    for text in ("one", "two"):
+        site.deploy(tree(tmp_path / text, {"index.html": text.encode()}))
+    assert ["bucket set by-ci --private" in it for it in told] == [True]
+
+
+def test_python_clients_log_their_first_upload_into_an_open_folder(
+    shared_cluster: Cluster, tmp_path: Path, caplog
+) -> None:
+    async def put_at_once(names: list[str]) -> None:
+        async with dws.connect_async(admin.balancer, key=admin._runner._key(), timeout_s=WITHIN_S) as client:
+            await asyncio.gather(*(client.put({name: b"a"}) for name in names))
+
+    admin = shared_cluster.admin
+    admin.upload(tree(tmp_path, {"a": b"a", "b": b"b"}), "/by-threads")
+    asyncio.run(put_at_once(["/by-threads/c", *(f"/by-tasks/{number}" for number in range(20))]))
+    assert [it.split()[3] for it in caplog.messages if "anyone" in it] == ["/by-threads/", "/by-tasks/"]
 
 
 def test_domain_counts_the_files_that_it_publishes_and_asks_at_a_terminal(

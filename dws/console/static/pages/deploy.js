@@ -149,6 +149,7 @@ const findings = found => [
   !found.has_front_page && message("warn", "There is no index.html at the top of this folder, so the site would have no front page. Is this the right folder?"),
   found.unprotected.count > 0 ? [message("bad", `The password would be removed from ${files(found.unprotected.count)}.`), listOf(found.unprotected, "no password")]
     : found.changes_password && message("warn", "A password of the site would be removed or changed."),
+  found.unblocked.count > 0 && [message("bad", "The site's rules would no longer block these paths."), listOf(found.unblocked, "not blocked")],
   found.replaced_edits.count > 0 && [
     message("warn", `This replaces the edits that were made to ${files(found.replaced_edits.count)} since the last deploy.`), listOf(found.replaced_edits, "edit lost")],
   found.open_folders.length > 0 && message("warn", text(openFoldersText(found.open_folders))),
