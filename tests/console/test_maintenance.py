@@ -162,7 +162,7 @@ def test_edit_preview_and_deploy_ask_before_they_lose_a_password(signed_in, site
     console = signed_in
     site.deploy(tree(tmp_path / "protected", PROTECTED))
     site.deploy(tmp_path / "first", preview=True)
-    site.edit({"/index.html": b"new prices", "/menu.pdf": b"new menu"})
+    site.edit({"/index.html": b"new prices", "/menu.pdf": b"new menu", "/_redirects": b"/old/* / 410!"})
     console.go("files", name=f"{bucket}_headers", site=bucket, release=4)
     console.click("Edit")
     console.type("content", "#")
@@ -176,7 +176,11 @@ def test_edit_preview_and_deploy_ask_before_they_lose_a_password(signed_in, site
 
     console.drop(tree(tmp_path / "next", OPEN | {"menu.pdf": b"new menu", "_worker.js": b"x", ".env": b"x"}))
     console.sees(
-        "password would be removed from 1 file", "edits that were made to 1 file", "_worker.js", ".env"
+        "password would be removed from 1 file",
+        "edits that were made to 2 files",
+        "no longer block",
+        "_worker.js",
+        ".env",
     )
     console.photograph("deploy-review")
     assert console.all("[name=allow_losses]:invalid")
@@ -249,3 +253,16 @@ def test_private_bucket_stays_storage_below_a_site_at_the_root(
     assert api.send("PUT", f"files{bucket}a", b"a", allow_unseen="false").status == 201
     client.set_bucket(bucket, public=True)
     assert api.send("PUT", f"files{bucket}b", b"b", allow_unseen="false").status == 409
+
+
+def test_deleting_or_replacing_a_stored_password_file_warns(signed_in, client, bucket, tmp_path):
+    console, local = signed_in, tree(tmp_path / "site", PROTECTED)
+    client.upload(local, bucket)
+    console.go("files", name=f"{bucket}_headers")
+    console.click("Delete")
+    console.sees("can make files public")
+    console.photograph("delete-password-file")
+    console.dismiss()
+    console.go("files", path=bucket)
+    console.drop(local / "_headers")
+    console.sees("Already exists", "can make files public")

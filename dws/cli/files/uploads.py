@@ -4,10 +4,16 @@ import os
 import sys
 import time
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from contextlib import ExitStack
+from shutil import copyfileobj
+from tempfile import SpooledTemporaryFile
+from typing import IO, TYPE_CHECKING, Any, Final
 
 import click
 
+from dws.access.exposure import is_headers_file, is_password_file
+from dws.access.password_lines import missed_folders
+from dws.access.site_rules import FILE_MAX_BYTES
 from dws.cli import exits, exposure, output, prompts, released, times, windows
 from dws.cli.files import mirror, netlify_check, open_folders
 from dws.cli.files.undo_notes import UndoNote
@@ -22,6 +28,7 @@ from dws.protocol.namespace import check_changeable
 from dws.protocol.urls import NETLIFY_TOML
 from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, scan
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns
+from dws.sdk.stored_guards import local_guards
 
 if TYPE_CHECKING:
     from dws.sdk.client import Progress
@@ -93,7 +100,7 @@ def put(
     only directories. '!keep.bak' includes a file that an earlier pattern excluded.
 
     Hidden files are uploaded with a warning. Invalid lines in _headers and _redirects also cause a warning.
-    On a terminal, you must confirm before a .env file or a private key is uploaded.
+    On a terminal, you must confirm before a .env file or a private key is uploaded, or a password ends.
 
     Pages put into a deployed site are stored, but visitors do not see them while a deployed release is
     active.
@@ -142,6 +149,12 @@ def put(
     change = mirror.compare(session, plan, paths[0], to, exclude) if delete else None
     if change is not None and no_hidden:
         exposure.warn_of_kept(change.kept.keys() - {page.name for page in plan}, to)
+    names, surplus = [page.name for page in plan], [it.name for it in change.surplus] if change else []
+    guards = local_guards(plan)
+    for warning in missed_folders({it: guards[it] for it in filter(is_headers_file, guards)}, names):
+        output.warn(output.printable(warning))
+    if condition != ABSENT and not _review_passwords(session, guards, names, surplus, may_ask):
+        return exits.FAILED
     if dry_run:
         if change is None:
             _show_plan(session, plan)
@@ -151,11 +164,28 @@ def put(
     if change is not None and not yes and not change.confirm():
         return exits.FAILED
     note = UndoNote() if change is None else change.undo_note(session)
-    with open_folders.noted(session, (page.name for page in plan)), note.shown_on_failure():
+    with open_folders.noted(session, names), note.shown_on_failure():
         info = _apply(session, plan, change, condition, options)
     _report(session, info | note.json, keep_s)
     note.show()
     return exits.OK
+
+
+def _review_passwords(
+    session: Session, uploaded: dict[str, bytes], added: list[str], removed: list[str], may_ask: bool
+) -> bool:
+    if not (uploaded or removed):
+        return True
+    # Imported late, so that `--help` does not load zmq.
+    from dws.cli.files import password_files
+
+    try:
+        with session.client() as client:
+            return password_files.review(client, uploaded, added, removed, may_ask=may_ask)
+    except DwsError as error:
+        # A dry run works without a cluster, and a real upload waits longer for it.
+        output.warn(f"could not check whether this upload ends a password: {error}")
+        return True
 
 
 def _apply(
@@ -234,8 +264,16 @@ def _put_stdin(
     check_changeable(name)
     if dry_run:
         return output.data(f"- → {name}")
-    with open_folders.noted(session, [name]):
-        info = _put_one(session, name, sys.stdin.buffer, condition, options)
+    with ExitStack() as stack:
+        source: IO[bytes] = sys.stdin.buffer
+        if is_password_file(name) and condition != ABSENT:
+            source = stack.enter_context(SpooledTemporaryFile(FILE_MAX_BYTES))
+            copyfileobj(sys.stdin.buffer, source)
+            source.seek(0)
+            _review_passwords(session, {name: source.read(FILE_MAX_BYTES + 1)}, [], [], may_ask=False)
+            source.seek(0)
+        with open_folders.noted(session, [name]):
+            info = _put_one(session, name, source, condition, options)
     _report(session, info, options.get("keep_s"))
     if site_checks.is_rules_file(name):  # stdin cannot be reread, so check the stored page
         with session.client() as client:

@@ -5,9 +5,10 @@ import {dws, localPath} from "./commands.js";
 import {bytes} from "./dashboard/format.js";
 import {openDialog} from "./dialog.js";
 import {isHidden, topNames} from "./picking.js";
+import {isPasswordFile} from "./routing.js";
 import {actions, button, checkbox, command, el, fill, input, message, note, sub, text} from "./ui.js";
 import {UploadQueue} from "./upload_queue.js";
-import {files, recoveryText} from "./wording.js";
+import {PASSWORDS_END, files, recoveryText} from "./wording.js";
 
 const ROWS_MAX = 50;
 const RENDER_EVERY_MS = 200;
@@ -93,6 +94,7 @@ function showControls(having) {
       `${files(existing.length)} with the same name already ${existing.length === 1 ? "exists" : "exist"}. `,
       `Replacing deletes the stored content. ${[...new Set(existing.map(item => recoveryText(item.folder)))].join(" ")}`,
       button("Replace all", () => queue.send(existing, {replaces: true})), button("Skip all", () => queue.skip(existing)))),
+    existing.some(item => isPasswordFile(item.name)) && message("warn", PASSWORDS_END),
     heldBack.length > 0 && message("warn", `A _headers or netlify.toml file may set a password, so ${files(heldBack.length)} will wait until it is stored or skipped.`),
     el("ul", {}, [...failed, ...existing].slice(0, ROWS_MAX).map(problemRow)));
 }

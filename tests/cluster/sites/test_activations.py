@@ -183,3 +183,60 @@ def test_deploy_names_the_edits_that_it_replaces_and_the_files_that_linger(shop:
     run(told.partition("run `dws ")[2].partition("`")[0])
     assert (shop.visit(), shop.visit("/pay.pdf")) == ("two", 404)
     assert shop.deploy("three", confirm=shop.decline).is_new
+
+
+def test_dropped_blocking_rule_needs_consent_and_a_rollback_names_it(shop: Shop):
+    files = {"drafts/a": b"draft"}
+    shop.deploy("one", files)
+    shop.deploy("two", files | {"_redirects": b"/drafts/* /index.html 404!"})
+    with pytest.raises(Refused, match="not confirmed"):
+        shop.deploy("three", files, confirm=shop.decline)
+    assert "blocks /drafts/*" in shop.told.pop() and shop.visit("/drafts/a") == 404
+    assert not shop.site.review(shop.site.scan(shop.tree("three", files | locked("new")))).needs_consent
+    shop.site.rollback()
+    assert "blocks /drafts/*" in shop.told.pop()
+
+
+def test_rollback_names_a_file_that_was_moved_behind_a_password(shop: Shop):
+    shop.deploy("one", {"pay.pdf": b"pay"})
+    shop.deploy("two", {"team/pay.pdf": b"pay"} | locked("new", "/team/*"))
+    shop.site.rollback()
+    assert "anyone can read /pay.pdf again" in shop.told[-1]
+
+
+@pytest.mark.parametrize("way", ["rm", "put", "put --delete", "standard input"])
+def test_command_that_ends_a_stored_password_asks_or_warns(shop: Shop, way: str, monkeypatch):
+    file, command = f"{shop.prefix}/_headers", shop.cluster.command
+    command("put", shop.tree("one", locked("new")), "--to", shop.prefix)
+    arguments = {
+        "rm": ["rm", file],
+        "put": ["put", shop.tree("one", locked("new", "/*.pdf")), "--to", shop.prefix],
+        "put --delete": ["put", shop.tree("one"), "--to", shop.prefix, "--delete"],
+        "standard input": ["put", "-", "--to", file],
+    }[way]
+    if way != "standard input":
+        monkeypatch.setattr(exposure, "is_interactive", lambda: True)
+        monkeypatch.setattr("dws.cli.prompts.has_terminal", lambda: True)
+        assert "continue anyway?" in command(*arguments, input="n\n", check=False).stderr
+        assert shop.visit() == 401
+    assert f"ends the password of {shop.prefix}/index.html, so" in command(*arguments, "-y", input="#").stderr
+    assert shop.visit() == "one"
+
+
+def test_only_content_that_becomes_public_counts_as_losing_a_stored_password(shop: Shop):
+    def warns(*arguments) -> bool:
+        shop.cluster.admin.upload(shop.tree("one", locked("old")), shop.prefix)
+        return "ends the password" in shop.cluster.command(*arguments, "-y").stderr
+
+    assert not warns("put", shop.tree("two", locked("new")), "--to", shop.prefix)
+    assert not warns("rm", "-r", shop.prefix)
+    dws.Site(shop.cluster.admin, f"{shop.prefix}/in").deploy(shop.tree("inner"))
+    assert warns("rm", "-r", shop.prefix)
+    shop.cluster.admin.set_password(shop.prefix, "ann", "a setting")
+    assert not warns("rm", f"{shop.prefix}/_headers")
+
+
+@pytest.mark.parametrize("command", ["put", "deploy"])
+def test_upload_names_a_password_that_lacks_its_wildcard(shop: Shop, command: str):
+    tree = shop.tree("one", {"team/a": b"a"} | locked("new", "/team"))
+    assert "path as /team/*" in shop.cluster.command(command, tree, "--to", shop.prefix).stderr

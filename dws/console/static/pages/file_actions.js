@@ -6,8 +6,8 @@ import {bytes} from "../dashboard/format.js";
 import {openDialog} from "../dialog.js";
 import {changeList} from "../lists.js";
 import {baseName, isFolder, isPasswordFile, parentOf, refresh} from "../routing.js";
-import {copyText, copyable, el, field, fill, note, notify, select} from "../ui.js";
-import {DAY_S, date, exactDate, files, period, recoveryText} from "../wording.js";
+import {copyText, copyable, el, field, fill, message, note, notify, select} from "../ui.js";
+import {DAY_S, PASSWORDS_END, date, exactDate, files, period, recoveryText} from "../wording.js";
 
 const SHARE_PERIODS = [600, 3600, DAY_S, 7 * DAY_S];
 export const LISTED_NAMES = 20;
@@ -97,6 +97,7 @@ export async function deleteDialog(items, folder) {
     body: [
       el("p", {class: "text"}, `This deletes ${what}. ${recovery}`),
       !isOne && changeList(names.slice(0, LISTED_NAMES).map(name => ["bad", "delete", name.slice(folder.path.length)]), names.length),
+      names.some(isPasswordFile) && message("warn", PASSWORDS_END),
       hasFolders && note("Deployed releases are kept."), progress,
     ],
     line, submit: "Delete", isDestructive: true,
