@@ -68,11 +68,12 @@ def add(
         if session.json:
             output.emit_json(_document(added))
         output.say(f"{_host_text(added)} {output.printable(_target_text(added))}")
-        if added.prefix and not _has_pages(client, added.prefix):
+        running = client.status().apps if added.prefix else ()
+        apps = sorted({it.prefix for it in running if it.prefix.startswith(added.prefix)})
+        if added.prefix and not (apps or _has_pages(client, added.prefix)):
             output.warn(f"there are no pages under {output.printable(added.prefix)} yet")
-        for app in sorted({it.prefix for it in client.status().apps}) if added.prefix else ():
-            if app.startswith(added.prefix):
-                output.say(output.printable(f"it also publishes the app at {app}"))
+        for app in apps:
+            output.say(output.printable(f"it also publishes the app at {app}"))
         if added.prefix and _overrides_policy(client, added.prefix):
             output.warn(
                 f"this domain publishes all of {output.printable(added.prefix)}, although the bucket's policy"

@@ -10,7 +10,7 @@ from dws.gateway.content import builtin_pages
 from dws.gateway.content.conditional import private_headers
 from dws.gateway.content.release_affinity import NEW_VISITOR
 from dws.gateway.link import ClusterLink
-from dws.gateway.sites.site_view import SiteView
+from dws.gateway.sites.site_view import Found, SiteView
 from dws.http.app_proxy.header_rules import header_rules
 from dws.http.app_proxy.router import AppRoute, AppRouter
 from dws.http.static.attribution import domain_site
@@ -67,6 +67,23 @@ class RuleTargets:
 
         All releases share the app, so the live rules apply even in a preview.
         """
+        name, view, found = await self._require_access(key, route, app)
+        site = SiteRules(view, view.site, await view.rules(found))
+        if len(prefix := domain_site(name, self._link.watch.config)[:-1]) > len(site.prefix):
+            # Otherwise the gateway's own address would bypass the rules of a site that has no releases.
+            inner = self._builder.view(NEW_VISITOR, prefix, name)
+            inner.lookups = route.lookups
+            if (own := await inner.live_rules()) is not NO_RULES:
+                site = SiteRules(view, prefix, FolderRules(site.rules, prefix[len(key.root) :], own))
+        route.uses_query |= site.rules.matches_queries
+        if key.root and app.app.may_be_proxy:
+            await self._check_outer_rules(key, route, app)
+        return site
+
+    async def _require_access(
+        self, key: RouteKey, route: Route, app: AppRoute
+    ) -> tuple[str, SiteView, Found]:
+        """Add the access rules of an app's path to `route`, and return its page name with its lookup."""
         name = name_of(key.root + app.root + (app.path or "/"))
         if reason := page_name_error(name):
             raise HttpError(name_error_status(name), f"the path {reason}")
@@ -80,27 +97,23 @@ class RuleTargets:
             own_setting, other = setting_for(config, name), setting_for(config, spelling)
             if other and (own_setting is None or len(other.prefix) > len(own_setting.prefix)):
                 self._builder.require_access(view, route, spelling, {}, key.host)
-        site = SiteRules(view, view.site, await view.rules(found))
-        if len(prefix := domain_site(name, config)[:-1]) > len(site.prefix):
-            # Otherwise the gateway's own address would bypass the rules of a site that has no releases.
-            inner = self._builder.view(NEW_VISITOR, prefix, name)
-            inner.lookups = route.lookups
-            if (own := await inner.live_rules()) is not NO_RULES:
-                site = SiteRules(view, prefix, FolderRules(site.rules, prefix[len(key.root) :], own))
-        route.uses_query |= site.rules.matches_queries
-        if key.root and app.app.may_be_proxy:
-            await self._check_outer_rules(key, route, app)
-        return site
+        return name, view, found
 
     async def _check_outer_rules(self, key: RouteKey, route: Route, app: AppRoute) -> None:
-        """Raise HttpError if a site around the domain's folder has closed a path of the proxy."""
+        """Apply the protection that the sites around a domain's folder give a proxy. Raises HttpError."""
         for folder in folders_above(key.root):
-            if (outer := folder[:-1]) or not self._is_customers(app):
+            outer, paths = folder[:-1], [app.path]
+            prefix = key.root.removeprefix(outer) + app.root
+            # The upstream sees the visitor's path, so `/api/a` here can be the outer site's `/api/a` too.
+            if (alias := _path_below(prefix, app.root + app.path)) is not None:
+                await self._require_access(key, route, app._replace(path=alias))
+                paths.append(alias)
+            if outer or not self._is_customers(app):
                 view = self._builder.view(NEW_VISITOR, outer, name_of(folder))
                 view.lookups = route.lookups
-                rules, prefix = await view.live_rules(), key.root.removeprefix(outer) + app.root
+                rules = await view.live_rules()
                 route.uses_query |= rules.matches_queries
-                if status := rules.closing_status(prefix + app.path, key.query, prefix):
+                if status := max(rules.closing_status(prefix + it, key.query, prefix) for it in paths):
                     raise HttpError(status, "this URL is not available")
 
     def _is_customers(self, app: AppRoute) -> bool:
@@ -189,6 +202,12 @@ class RuleTargets:
         headers = header_rules(site.rules, key.path, app.root, route.is_private)
         is_rewritten = path.rstrip("/") != key.path.rstrip("/")
         return app._replace(is_rewritten=is_rewritten, query=rule.query, header_rules=headers)
+
+
+def _path_below(prefix: str, path: str) -> str | None:
+    """Return the rest of a path that a lenient server would find below `prefix`, or None."""
+    spellings = (it for it in (path, lenient_path(path)) if f"{it}/".lower().startswith(f"{prefix.lower()}/"))
+    return next((it[len(prefix) :] for it in spellings), None)
 
 
 def rule_redirect(route: Route, rule: Redirect) -> Reply:

@@ -168,6 +168,10 @@ def test_domain_of_a_proxy_keeps_the_paths_closed_that_its_site_blocks(cluster: 
             200,
             200,
         ]
+    # Without --strip-prefix, these are the paths that the upstream knows from the site's own domain.
+    for path, status in {"/api/metrics": 404, "/API/admin/a": 401, "/api/orders": 200}.items():
+        assert ask(cluster.gateway + path, Host=host).status == status
+    assert ask(f"{cluster.gateway}/api/admin/a", Host=host, **ANN).status == 200
 
 
 def test_forced_rule_withdraws_the_files_of_a_replaced_release(cluster: Cluster) -> None:
