@@ -79,7 +79,7 @@ def connect(
     Raises:
         ConfigError: `balancer` is not of the form tcp://HOST:PORT, or another argument is invalid.
     """
-    client = Client(
+    return Client(
         balancer,
         timeout_s=timeout_s,
         context=context,
@@ -90,8 +90,6 @@ def connect(
         max_stale_s=max_stale_s,
         place=place,
     )
-    calls_of(client)._first_uploads = FirstUploads() if key else None
-    return client
 
 
 def _blocking(
@@ -126,6 +124,7 @@ class Client(ClientState, ReconnectsAfterFork):
     ) -> None:
         self._timeout_s = timeout_s
         self._context, self._seed = context, seed
+        self._has_key = key is not None
         self._make_runner = partial(
             Runner, balancer, observer=observer, on_silence=on_silence, key=key, max_stale_s=max_stale_s,
             place=checked_place(place),
@@ -137,6 +136,7 @@ class Client(ClientState, ReconnectsAfterFork):
         # A forked process cannot use this context, and with this seed it would repeat its parent's batch ids.
         self._context, self._seed = None, None
         self._calls = AllCalls(runner)
+        self._calls._first_uploads = FirstUploads() if self._has_key else None
         ClientState.__init__(self, runner, timeout_s=self._timeout_s)
 
     def __enter__(self) -> "Client":
