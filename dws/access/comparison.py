@@ -10,7 +10,7 @@ from dws.access.password_settings import setting_for
 from dws.access.replaced_pages import is_public
 from dws.access.site_rules import FILE_MAX_BYTES, decode_text
 from dws.protocol.names import folders_above
-from dws.protocol.urls import HEADERS
+from dws.protocol.urls import HEADERS, is_rules_file
 from dws.tenancy.config import ClusterConfig
 
 #: The content of `_headers` and `netlify.toml` files, by the page names under which they apply.
@@ -38,11 +38,11 @@ class Comparison:
         self.lost, self.exposed, self.unprotected = set[str](), set[str](), list[str]()
         self.replaces_password = False
         self._config, self._site, self._is_preview = config, site, is_preview
-        self._live, self._new = _as_headers(before), after
+        self._live, self._new = as_headers(before), after
         self._outer, self._before, self._after = Guards(outer), Guards(before), Guards(after)
         samples = {
             guarded_prefix(name).removeprefix(site) + path[1:]
-            for name, data in (*self._live.items(), *_as_headers(after).items())
+            for name, data in (*self._live.items(), *as_headers(after).items())
             for path in ("/*", *sample_paths(data))
         }
         for path in sorted(samples, key=len):
@@ -98,10 +98,10 @@ class Comparison:
 def is_unprotected(config: ClusterConfig, guards: Guards, name: str) -> bool:
     """Return True if anyone can read a page, without a key or a password."""
     is_guarded = guards.rule_for(name) or guards.hiding_state(name) or setting_for(config, name)
-    return not is_guarded and is_public(config, name)
+    return not (is_guarded or is_rules_file(name)) and is_public(config, name)
 
 
-def _as_headers(files: PasswordFiles) -> dict[str, bytes]:
+def as_headers(files: PasswordFiles) -> dict[str, bytes]:
     """Return one `_headers` file for each folder. It starts with the passwords of a stored `netlify.toml`."""
     joined: dict[str, bytes] = {}
     for name in sorted(files, key=is_headers_file):

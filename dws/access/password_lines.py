@@ -40,7 +40,7 @@ def sample_paths(data: bytes) -> set[str]:
 def missed_folders(files: Mapping[str, bytes], names: Iterable[str]) -> list[str]:
     """Return warnings about passwords that seem meant for a folder, but leave its files open.
 
-    Such a rule lacks its `*`, or has the folder's name in the cluster instead of its path in the site.
+    Such a rule lacks its `*`, differs in letter case, or starts with the site's prefix in the cluster.
 
     Args:
         files: The content of the `_headers` files among the pages `names`.
@@ -50,14 +50,14 @@ def missed_folders(files: Mapping[str, bytes], names: Iterable[str]) -> list[str
         site = guarded_prefix(file)[:-1]
         for sample in sorted(it for it in sample_paths(data) if guards.rule_for(site + it)):
             folder = sample.removesuffix("*").rstrip("/") + "/"
-            if "*" not in sample:
-                meant[site + folder] = site, sample
+            meant[(site + folder).lower()] = site, sample
             if site and folder.startswith(f"{site}/"):
-                meant[folder] = site, sample
+                meant[folder.lower()] = site, sample
     for name in names if meant else ():
-        folder = next(filter(meant.__contains__, folders_above(name)), "")
-        if folder and not (is_rules_file(name) or guards.rule_for(name)):
-            site, sample = meant.pop(folder)
+        folder = next((it for it in folders_above(name) if it.lower() in meant), "")
+        # If the folder has its password, this file is exempt on purpose.
+        if folder and not (is_rules_file(name) or guards.rule_for(name) or guards.rule_for(f"{folder}*")):
+            site, sample = meant.pop(folder.lower())
             warnings.append(
                 f"the password for {sample} does not cover {name.removeprefix(site)}; to protect that file"
                 f" too, write the rule's path as {folder.removeprefix(site)}*"

@@ -159,11 +159,6 @@ class _RedirectRule(NamedTuple):
             return False  # The app has taken the place of that function.
         return self.source.is_within(prefix) or (self.forced and self.status != 200)
 
-    @property
-    def denies(self) -> bool:
-        """True if the rule keeps visitors from existing content, unlike a rule for a "not found" page."""
-        return 400 <= self.status < 500 and (self.forced or self.status in (401, 403))
-
     def turns_away(self) -> bool:
         """Return True for an error status, or a forced redirect to one fixed place such as a login page."""
         if self.status not in REDIRECTS:
@@ -273,15 +268,10 @@ class Rules:
                     break
         return 0
 
-    def unblocked_by(self, new: "Rules") -> list[str]:
-        """Return the first few paths to which these rules deny access, and the `new` ones do not."""
-        kept = {(rule.origin, rule.sample) for rule in new._redirect_list if rule.denies}
-        dropped = [it for it in self._redirect_list if it.denies and (it.origin, it.sample) not in kept]
-        return [
-            rule.sample
-            for rule in dropped[:ERRORS_MAX]
-            if not any(it.denies for it, _ in _matching(new._redirects, rule.sample, "", rule.origin))
-        ]
+    @property
+    def denials(self) -> list[tuple[str, str]]:
+        """The origin and a sample path of each rule with a status of 4xx."""
+        return [(rule.origin, rule.sample) for rule in self._redirect_list if 400 <= rule.status < 500]
 
     @cached_property
     def _lowered_redirects(self) -> RuleIndex[_RedirectRule]:

@@ -85,8 +85,6 @@ async def review_activation(
             if candidates := list(islice(filter(_lingers, sorted(removed)), _LINGERING_MAX)):
                 rules = Rules.parse(redirects=await versions.blobs.rule_file(manifest, "/_redirects"))
                 review.lingering = [it for it in candidates if rules.forced_target(it, "") is None]
-            if "/_redirects" in review.changed:
-                review.unblocked = await versions.unblocked(old, manifest)
             if live.edited and old_paths is None and not is_preview:
                 review.replaced_edits = edits_among(review.changed, live.edited)
             if old_paths is None:
@@ -95,6 +93,8 @@ async def review_activation(
                     file: path for path, file in removed.items() if file.size and not is_rules_file(path)
                 }
                 old_paths = {path: origins[file] for path, file in written.items() if file in origins}
+            if old_paths or "/_redirects" in review.changed:
+                review.unblocked = await versions.unblocked(old, manifest, old_paths)
         has_same_rules = bool(old and manifest) and not any(map(is_password_file, review.changed))
         was_open = live is not None and live.is_open
         review.is_open = (has_same_rules and was_open) or await _is_open(versions, manifest)
@@ -111,7 +111,7 @@ async def review_activation(
 
 
 def unblocked_warning(live: int, paths: list[str]) -> str:
-    return f"this release lacks the rule with which release {live} blocks {names_text(paths)}"
+    return f"this release publishes content that the rules of release {live} block: {names_text(paths)}"
 
 
 def edit_record(paths: Iterable[str]) -> tuple[str, ...]:

@@ -8,9 +8,10 @@ from collections.abc import AsyncIterator, Mapping
 from typing import Final
 
 from dws.access.basic_auth import password_files_for, states_above
+from dws.access.blocking_rules import BlockingChange
 from dws.access.comparison import Comparison, PasswordFiles, is_unprotected
 from dws.access.exposure import Guards, is_password_file
-from dws.access.site_rules import FILE_MAX_BYTES, Rules
+from dws.access.site_rules import FILE_MAX_BYTES
 from dws.deploy.blobs import ReleaseBlobs
 from dws.errors import IntegrityError, NotFound, OverBound, Unavailable
 from dws.protocol.limits import MIB
@@ -55,14 +56,18 @@ class SiteVersions:
             comparison.add(path, old_paths.get(path, "") if old_paths else "")
         return comparison
 
-    async def unblocked(self, old: bytes, new: bytes) -> list[str]:
-        """Return the paths that a rule blocks in one release, and that anyone may request in another."""
-        before = Rules.parse(await self.blobs.rule_file(old, "/_redirects"))
-        if not (paths := before.unblocked_by(Rules.parse(await self.blobs.rule_file(new, "/_redirects")))):
+    async def unblocked(self, old: bytes, new: bytes, old_paths: Mapping[str, str]) -> list[str]:
+        """Return the files and app paths that a rule blocks in one release, but not in another."""
+        change = BlockingChange(*[await self.blobs.rule_file(it, "/_redirects") for it in (old, new)])
+        if not change.had_blocking_rules:
+            return []
+        paths = {it async for it in self._paths(new) if change.opens_file(it, old_paths.get(it, it))}
+        paths.update(change.opened_app_paths(await self._client._app_paths(self.site)))
+        if not paths:
             return []
         config = await self.config()
         guards = Guards({**await self._outer_files(), **await self.password_files(new)})
-        return [it for it in paths if is_unprotected(config, guards, self.site + it)]
+        return sorted(it for it in paths if is_unprotected(config, guards, self.site + it))
 
     async def password_files(self, manifest: bytes) -> PasswordFiles:
         """Return the password files in a version."""

@@ -56,7 +56,13 @@ from dws.protocol.messages import (
     Usage,
     Why,
 )
-from dws.protocol.names import CONFIG_PREFIX, check_name, check_sendable
+from dws.protocol.names import (
+    CONFIG_PREFIX,
+    RESERVATIONS_PREFIX,
+    check_name,
+    check_sendable,
+    reserved_app_prefix,
+)
 from dws.protocol.namespace import ALL_KINDS, Kinds
 from dws.protocol.urls import is_rules_file
 from dws.sdk.inputs.arguments import (
@@ -692,6 +698,11 @@ class ClientCalls(ClientState):
         # The balancer reports the setting together with the addresses of the web servers.
         await self._learn_servers()
         return self._directory.private
+
+    async def _app_paths(self, site: str) -> list[str]:
+        """Return the prefixes of a site's apps, also of stopped ones, as paths that end with a slash."""
+        prefixes = (reserved_app_prefix(it.name) for it in await self._records(RESERVATIONS_PREFIX))
+        return [it.removeprefix(site) for it in prefixes if it.startswith(f"{site}/")]
 
     async def _usage_of(self, folders: list[str]) -> list[FolderUsage]:
         """Return the balancer's size counters for each of these top-level folders."""

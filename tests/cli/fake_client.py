@@ -31,6 +31,7 @@ from dws.protocol.namespace import Kinds
 from dws.sdk.client import Progress
 from dws.sdk.inputs.arguments import checked_kinds
 from dws.sdk.paging import OnSkip, Pager
+from dws.tenancy.config import ClusterConfig
 from dws.tenancy.history import NO_HISTORY, HistoryPolicy
 
 
@@ -57,6 +58,22 @@ class Removed:
     removed: int
 
 
+class FakeCalls:
+    """The coroutines that `calls_of` returns for a FakeClient."""
+
+    def __init__(self, client: "FakeClient") -> None:
+        self._client = client
+
+    async def stat(self, names: Sequence[str]) -> Any:
+        return self._client.stat(names)
+
+    async def get(self, name: str, *, version: int, end: int) -> bytes:
+        return self._client.get(name, end=end)
+
+    async def _app_paths(self, site: str) -> list[str]:
+        return []
+
+
 class FakeClient:
     """The puts it got are in `puts`; `fails_after` is how many pages an upload stores before it raises."""
 
@@ -70,6 +87,13 @@ class FakeClient:
         self.rebalances: list[bool] = []
         """Each time it was asked for: whether to stop."""
         self.connected: list[tuple[str, dict[str, Any]]] = []
+        self._calls = FakeCalls(self)
+
+    def _reconnect_if_forked(self) -> None:
+        pass
+
+    def _config(self) -> ClusterConfig:
+        return ClusterConfig()
 
     def connect(self, balancer: str, **options: Any) -> "FakeClient":
         self.connected.append((balancer, options))
@@ -119,6 +143,9 @@ class FakeClient:
         if name not in self.pages:
             raise errors.NotFound(f"{name}: there is no such page")
         return self.pages[name]
+
+    def get(self, name: str, *, end: int) -> bytes:
+        return self._page(name)[1][:end]
 
     def get_many(self, names: Sequence[str], on_progress: Any = None) -> dict[str, bytes]:
         return {name: self._page(name)[1] for name in names}

@@ -162,7 +162,7 @@ def test_edit_preview_and_deploy_ask_before_they_lose_a_password(signed_in, site
     console = signed_in
     site.deploy(tree(tmp_path / "protected", PROTECTED))
     site.deploy(tmp_path / "first", preview=True)
-    site.edit({"/index.html": b"new prices", "/menu.pdf": b"new menu", "/_redirects": b"/old/* / 410!"})
+    site.edit({"/index.html": b"new prices", "/menu.pdf": b"new menu", "/_redirects": b"/menu.pdf / 410!"})
     console.go("files", name=f"{bucket}_headers", site=bucket, release=4)
     console.click("Edit")
     console.type("content", "#")

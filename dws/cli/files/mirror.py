@@ -60,6 +60,13 @@ class Difference(NamedTuple):
         with session.client() as client:
             return prepare_note(session, client, [self.prefix], [record.name for record in self.surplus])
 
+    def old_names(self) -> dict[str, str]:
+        """Return, for each new file, the page with the same content that is removed, if there is one."""
+        removed = {it.digest: it.name for it in self.surplus if it.size}
+        sizes = {it.size for it in self.surplus}
+        new = {it.name: _digest(it.path) for it in self.plan if it.name not in self.kept and it.size in sizes}
+        return {name: removed[digest] for name, digest in new.items() if digest in removed}
+
     def losing_protection(self, session: Session) -> set[str]:
         """Return the pages to remove first, because the new `_headers` files would open them to others."""
         # Imported late, so that `--help` does not load zmq.
@@ -146,7 +153,8 @@ def compare(
 
 def _is_same(record: Record | None, path: Path, size: int) -> bool:
     """Return True if the page exists and has the same content as the file."""
-    if record is None or record.size != size:
-        return False
-    digest: bytes = blake3().update_mmap(path).digest()
-    return digest == record.digest
+    return record is not None and record.size == size and _digest(path) == record.digest
+
+
+def _digest(path: Path) -> bytes:
+    return blake3().update_mmap(path).digest()

@@ -230,7 +230,7 @@ def rm(
     In a bucket with history, it prints the command that undoes the removal.
     """
     from dws.cli import released
-    from dws.cli.files import password_files
+    from dws.cli.files import lost_protection
     from dws.cli.files.removal import Removal, check_hidden_files
     from dws.cli.files.undo_notes import prepare_note
 
@@ -257,7 +257,8 @@ def rm(
                 return exits.FAILED
         else:
             found = Removal(name for name, page in _stats(client, dict.fromkeys(names)) if page is not None)
-        if not password_files.review(client, {}, (), found, may_ask=not (yes or session.json)):
+        change = lost_protection.Change(removed=found)
+        if not lost_protection.review(session, change, may_ask=not (yes or session.json)):
             return exits.FAILED
         with ProgressBar("check the history"):
             note = prepare_note(session, client, names, found)

@@ -11,7 +11,7 @@ from typing import IO, TYPE_CHECKING, Any, Final
 
 import click
 
-from dws.access.exposure import is_headers_file, is_password_file
+from dws.access.exposure import is_headers_file
 from dws.access.password_lines import missed_folders
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.cli import exits, exposure, output, prompts, released, times, windows
@@ -20,6 +20,7 @@ from dws.cli.files.undo_notes import UndoNote
 from dws.cli.local_path import PATH_TEXT
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command, stacked
+from dws.deploy.project import read_rules
 from dws.errors import DwsError, Unreachable
 from dws.gateway.sites import checks as site_checks
 from dws.protocol.messages import ABSENT
@@ -28,7 +29,6 @@ from dws.protocol.namespace import check_changeable
 from dws.protocol.urls import NETLIFY_TOML
 from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, scan
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns
-from dws.sdk.stored_guards import local_guards
 
 if TYPE_CHECKING:
     from dws.sdk.client import Progress
@@ -100,7 +100,8 @@ def put(
     only directories. '!keep.bak' includes a file that an earlier pattern excluded.
 
     Hidden files are uploaded with a warning. Invalid lines in _headers and _redirects also cause a warning.
-    On a terminal, you must confirm before a .env file or a private key is uploaded, or a password ends.
+    On a terminal, you must confirm before a .env file or a private key is uploaded, and before files
+    replace the rules that protect a page.
 
     Pages put into a deployed site are stored, but visitors do not see them while a deployed release is
     active.
@@ -149,11 +150,7 @@ def put(
     change = mirror.compare(session, plan, paths[0], to, exclude) if delete else None
     if change is not None and no_hidden:
         exposure.warn_of_kept(change.kept.keys() - {page.name for page in plan}, to)
-    names, surplus = [page.name for page in plan], [it.name for it in change.surplus] if change else []
-    guards = local_guards(plan)
-    for warning in missed_folders({it: guards[it] for it in filter(is_headers_file, guards)}, names):
-        output.warn(output.printable(warning))
-    if condition != ABSENT and not _review_passwords(session, guards, names, surplus, may_ask):
+    if not _review_protection(session, plan, change, condition, may_ask):
         return exits.FAILED
     if dry_run:
         if change is None:
@@ -164,28 +161,29 @@ def put(
     if change is not None and not yes and not change.confirm():
         return exits.FAILED
     note = UndoNote() if change is None else change.undo_note(session)
-    with open_folders.noted(session, names), note.shown_on_failure():
+    with open_folders.noted(session, (page.name for page in plan)), note.shown_on_failure():
         info = _apply(session, plan, change, condition, options)
     _report(session, info | note.json, keep_s)
     note.show()
     return exits.OK
 
 
-def _review_passwords(
-    session: Session, uploaded: dict[str, bytes], added: list[str], removed: list[str], may_ask: bool
-) -> bool:
-    if not (uploaded or removed):
-        return True
+def _review_protection(
+    session: Session, plan: Sequence[PlannedFile], mirrored: mirror.Difference | None, condition: int | None,
+    may_ask: bool,
+) -> bool:  # fmt: skip
+    """Warn of content that the upload leaves or makes unprotected, and return True to proceed."""
     # Imported late, so that `--help` does not load zmq.
-    from dws.cli.files import password_files
+    from dws.cli.files.lost_protection import Change, can_protect, review
 
-    try:
-        with session.client() as client:
-            return password_files.review(client, uploaded, added, removed, may_ask=may_ask)
-    except DwsError as error:
-        # A dry run works without a cluster, and a real upload waits longer for it.
-        output.warn(f"could not check whether this upload ends a password: {error}")
-        return True
+    names = [file.name for file in plan]
+    rules = {file.name: read_rules(file.path) for file in plan if can_protect(file.name)}
+    for warning in missed_folders({it: rules[it] for it in filter(is_headers_file, rules)}, names):
+        output.warn(output.printable(warning))
+    change = Change(rules, names)
+    if mirrored is not None:
+        change = Change(rules, names, [it.name for it in mirrored.surplus], mirrored.old_names())
+    return condition == ABSENT or review(session, change, may_ask=may_ask)
 
 
 def _apply(
@@ -258,6 +256,8 @@ def _put_many(session: Session, plan: Sequence[PlannedFile], options: dict[str, 
 def _put_stdin(
     session: Session, name: str, condition: int | None, options: dict[str, Any], dry_run: bool
 ) -> None:
+    from dws.cli.files.lost_protection import Change, can_protect, review
+
     if name.endswith("/"):
         raise click.UsageError("- (standard input) requires a full page name: --to /name")
     check_name(name)
@@ -266,11 +266,11 @@ def _put_stdin(
         return output.data(f"- → {name}")
     with ExitStack() as stack:
         source: IO[bytes] = sys.stdin.buffer
-        if is_password_file(name) and condition != ABSENT:
+        if can_protect(name) and condition != ABSENT:
             source = stack.enter_context(SpooledTemporaryFile(FILE_MAX_BYTES))
             copyfileobj(sys.stdin.buffer, source)
             source.seek(0)
-            _review_passwords(session, {name: source.read(FILE_MAX_BYTES + 1)}, [], [], may_ask=False)
+            review(session, Change({name: source.read(FILE_MAX_BYTES + 1)}), may_ask=False)
             source.seek(0)
         with open_folders.noted(session, [name]):
             info = _put_one(session, name, source, condition, options)

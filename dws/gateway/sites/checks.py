@@ -35,7 +35,6 @@ FILES_MAX: Final = 100
 _FILES: Final = ("_headers", "_redirects", NETLIFY_TOML)
 #: Also matches the wrong case and the `.txt` suffix that editors and file managers tend to add.
 _NAME: Final = re.compile(r"/(_headers|_redirects|netlify\.toml)(\.txt)?\Z", re.ASCII | re.IGNORECASE)
-_PASSWORD: Final = re.compile(rb"(?:^|\r)[ \t]*basic-auth\b", re.IGNORECASE | re.MULTILINE)
 
 
 def is_rules_file(name: str) -> bool:
@@ -149,8 +148,7 @@ def _check(
                 where, data, is_guard=file == proper and folder.count("/") <= DEPTH_MAX
             )
         return
-    # Removing NUL bytes makes UTF-16 text match as ASCII.
-    has_password = proper == "_headers" and _PASSWORD.search((data or b"").replace(b"\0", b""))
+    has_password = proper == "_headers" and Rules.parse(headers=data or b"").passwords.folders
     if not is_in_site(sites.buckets, name):
         if file == proper:
             yield _ignored(name, where, bool(has_password))

@@ -1,5 +1,6 @@
 """Deploys, edits and rollbacks on a real cluster that would take passwords, edits or files from a site."""
 
+import re
 import time
 from base64 import b64encode
 from pathlib import Path
@@ -191,10 +192,10 @@ def test_dropped_blocking_rule_needs_consent_and_a_rollback_names_it(shop: Shop)
     shop.deploy("two", files | {"_redirects": b"/drafts/* /index.html 404!"})
     with pytest.raises(Refused, match="not confirmed"):
         shop.deploy("three", files, confirm=shop.decline)
-    assert "blocks /drafts/*" in shop.told.pop() and shop.visit("/drafts/a") == 404
+    assert "block: /drafts/a" in shop.told.pop() and shop.visit("/drafts/a") == 404
     assert not shop.site.review(shop.site.scan(shop.tree("three", files | locked("new")))).needs_consent
     shop.site.rollback()
-    assert "blocks /drafts/*" in shop.told.pop()
+    assert "block: /drafts/a" in shop.told.pop()
 
 
 def test_rollback_names_a_file_that_was_moved_behind_a_password(shop: Shop):
@@ -219,7 +220,7 @@ def test_command_that_ends_a_stored_password_asks_or_warns(shop: Shop, way: str,
         monkeypatch.setattr("dws.cli.prompts.has_terminal", lambda: True)
         assert "continue anyway?" in command(*arguments, input="n\n", check=False).stderr
         assert shop.visit() == 401
-    assert f"ends the password of {shop.prefix}/index.html, so" in command(*arguments, "-y", input="#").stderr
+    assert f"rule of {shop.prefix}/index.html, so" in command(*arguments, "-y", input="#").stderr
     assert shop.visit() == "one"
 
 
@@ -240,3 +241,15 @@ def test_only_content_that_becomes_public_counts_as_losing_a_stored_password(sho
 def test_upload_names_a_password_that_lacks_its_wildcard(shop: Shop, command: str):
     tree = shop.tree("one", {"team/a": b"a"} | locked("new", "/team"))
     assert "path as /team/*" in shop.cluster.command(command, tree, "--to", shop.prefix).stderr
+
+
+@pytest.mark.parametrize("rules", [locked("new", "/team/*"), {"_redirects": b"/team/* /index.html 404!"}])
+@pytest.mark.parametrize("command", [["deploy"], ["put", "--delete"]])
+def test_renamed_folder_and_app_do_not_lose_their_rule_silently(shop: Shop, rules, command):
+    def told(files: dict[str, bytes]) -> str:
+        return shop.cluster.command(*command, shop.tree("one", files), "--to", shop.prefix, "-y").stderr
+
+    told({"team/a": b"a"} | rules)
+    assert re.search("(password|block).*/(staff|team)/a", told({"staff/a": b"a"} | rules))
+    shop.cluster.admin.put({f"/_dws/apps{shop.prefix}/team": b""})
+    assert re.search("(password|block).*/team", told({"staff/a": b"a"}))

@@ -6,6 +6,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from dws.access.blocking_rules import BlockingChange
 from dws.access.comparison import Comparison
 from dws.access.exposure import Guards
 from dws.access.password_lines import missed_folders
@@ -142,6 +143,8 @@ def test_deploy_warns_if_lower_case_urls_will_not_work(tmp_path, monkeypatch, na
         (rule("/team"), ["/team/*"]),
         (rule("/team/"), ["/team/*"]),
         (rule("/"), ["/*"]),
+        (rule("/Team/*"), ["/team/*"]),
+        (rule("/*") + b"/team/*\n  ! Basic-Auth", []),
         (rule("/s/team/*"), ["/team/*"]),
         (rule("/team") + rule("/team/*"), []),
         (rule("/a.pdf") + rule("/api/*"), []),
@@ -164,11 +167,18 @@ def test_mistyped_password_blocks_its_pages_and_is_not_sent(name: str, blocks: b
 @pytest.mark.parametrize(
     ("before", "after", "unblocked"),
     [
-        (b"/team/* /no 404!\n/api/debug /no 403", b"", ["/team/*", "/api/debug"]),
-        (b"/team/* /no 404!", b"/team/* /no 404", ["/team/*"]),
+        (b"/team/hr/* /no 404!\n/api/debug /no 404", b"", ["/team/hr/pay.html", "/api/debug"]),
+        (b"https://a.test/a.pdf /no 410!", b"/a.pdf /no 410", ["/a.pdf"]),
         (b"/team/hr/* /no 404!", b"/team/* /no 410!", []),
-        (b"/* /404.html 404\n/a /b 301!\n/* /down 503!", b"", []),
+        (b"/removed/* /no 404!", b"", []),
+        (b"/a.pdf /down 503!\n/index.html /b 301!\n/* /404.html 404", b"", []),
     ],
 )
-def test_only_a_rule_that_denies_access_is_missed(before: bytes, after: bytes, unblocked: list[str]):
-    assert Rules.parse(before).unblocked_by(Rules.parse(after)) == unblocked
+def test_change_of_rules_opens_only_content_that_was_denied(
+    before: bytes, after: bytes, unblocked: list[str]
+):
+    change = BlockingChange(before, after)
+    assert [
+        *(it for it in PATHS if change.opens_file(it, it)),
+        *change.opened_app_paths(["/api/"]),
+    ] == unblocked

@@ -264,7 +264,7 @@ def test_a_full_bucket_answers_507_and_can_be_rolled_back(
 def test_a_deploy_that_loses_the_front_page_warns(run: Shell, shared_cluster: Cluster) -> None:
     write_tree("site", {"public/index.html": b""})
     ci = job(shared_cluster, "wrong")
-    assert not run("deploy site/public --to /wrong", **ci).stderr
+    assert "front page" not in run("deploy site/public --to /wrong", **ci).stderr
     assert "release 2 has no index.html" in run("deploy site --to /wrong", **ci).stderr
     assert not run("deploy site --to /wrong", **ci).stderr
 
