@@ -35,9 +35,8 @@ class BlockingChange:
         for prefix in prefixes:
             for origin, sample in self._before.denials:
                 path = sample if f"{sample}/".startswith(prefix) else prefix
-                if _opens(
-                    *(it.app_target(path, "", prefix[:-1], origin) for it in (self._before, self._after))
-                ):
+                request = path, "", prefix[:-1], origin
+                if _opens(self._before.app_target(*request), self._after.app_target(*request)):
                     yield path
 
 

@@ -258,10 +258,11 @@ class Rules:
                 return loose[1]
         return exact[1] if exact else None
 
-    def closing_status(self, path: str, query: str, prefix: str) -> int:
-        """Return the status with which a rule within an app's `prefix` denies a path on all hosts, or 0."""
+    def closing_status(self, path: str, query: str, prefix: str, host: str) -> int:
+        """Return the status with which a rule within an app's `prefix` denies a path on `host`, or 0."""
         for rule, _ in _matching(self._lowered_redirects, lenient_path(path), query, ""):
-            if rule.source.is_within(prefix.lower()) and not rule.target.origin:
+            leads_to_host = rule.target.origin.lower().endswith(f"//{host}")
+            if rule.source.is_within(prefix.lower()) and not leads_to_host:
                 if rule.turns_away():
                     return 403 if rule.status in REDIRECTS else rule.status
                 if rule.status == 200:

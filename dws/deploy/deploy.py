@@ -66,6 +66,8 @@ _BATCH_MIN_BYTES: Final = 256 * KIB
 _BATCH_S: Final = 3.0
 #: The manifest, its parts and the files take one round each, and again if a stalled deploy deleted them.
 _ROUNDS_MAX: Final = 6
+#: The `_headers` files whose paths are checked for mistakes. They are all in memory at once.
+_CHECKED_HEADERS_MAX: Final = 16
 
 #: Receives sentences about what an activation would take from a site, and returns True to go ahead.
 Confirm = Callable[[list[str]], bool]
@@ -162,7 +164,7 @@ class Contents:
             )
         headers = {
             site + path: written[path] if path in written else read_rules(new[path].path)
-            for path in filter(is_headers_file, new.keys() | written.keys())
+            for path in sorted(filter(is_headers_file, {*new, *written}), key=len)[:_CHECKED_HEADERS_MAX]
         }
         self.warnings += missed_folders(headers, (site + path for path in files))
         self.files = files

@@ -113,8 +113,9 @@ class RuleTargets:
                 view.lookups = route.lookups
                 rules = await view.live_rules()
                 route.uses_query |= rules.matches_queries
-                if status := max(rules.closing_status(prefix + it, key.query, prefix) for it in paths):
-                    raise HttpError(status, "this URL is not available")
+                for path in paths:
+                    if status := rules.closing_status(prefix + path, key.query, prefix, key.host):
+                        raise HttpError(status, "this URL is not available")
 
     def _is_customers(self, app: AppRoute) -> bool:
         """Return True if an app is in a bucket of its own, and so is no part of the site at `/`."""

@@ -24,6 +24,7 @@ REDIRECTS = b"""
 /api/metrics /gone.html 404!
 /api/debug /missing.html 403
 /api/old /api/new 308
+/api/office https://login.test/ 302!
 /api/config /gone.html 200
 /item/:item-id /api/item?id=:item-id 200
 /v1/internal /gone.html 404!
@@ -169,7 +170,12 @@ def test_domain_of_a_proxy_keeps_the_paths_closed_that_its_site_blocks(cluster: 
             200,
         ]
     # Without --strip-prefix, these are the paths that the upstream knows from the site's own domain.
-    for path, status in {"/api/metrics": 404, "/API/admin/a": 401, "/api/orders": 200}.items():
+    for path, status in {
+        "/api/metrics": 404,
+        "/api/office": 403,
+        "/API/admin/a": 401,
+        "/api/orders": 200,
+    }.items():
         assert ask(cluster.gateway + path, Host=host).status == status
     assert ask(f"{cluster.gateway}/api/admin/a", Host=host, **ANN).status == 200
 
