@@ -13,9 +13,11 @@ from dws.httpd.exchange import BODY_READ_BYTES, CONTINUE, Exchange
 from dws.httpd.frame_budget import FrameBudget
 from dws.httpd.http2_messages import exchange_of, response_fields
 from dws.httpd.http2_stream import Http2Stream
+from dws.httpd.http2_uploads import GUARANTEED_UPLOADS, UploadStreams
 from dws.httpd.interfaces import IDLE_S, READ_BYTES, SLICE_BYTES, ClientConnection
 from dws.httpd.nghttp2.session import (
     INITIAL_WINDOW_BYTES,
+    STREAMS_MAX,
     BodyEnded,
     DataReceived,
     ErrorCode,
@@ -71,6 +73,8 @@ class Http2:
         self._buffering: dict[Http2Stream, Claim] = {}
         #: The streams whose response ended before their request, and when to reset them.
         self._answered_early: dict[int, float] = {}
+        self._uploads = UploadStreams(service.spare_uploads)
+        self._stream_limit = STREAMS_MAX
         #: How much the receive window of each upload was enlarged.
         self._upload_windows: dict[int, Claim] = {}
         #: The rate at which the client opens its windows, and the body bytes sent since the last tick.
@@ -140,6 +144,10 @@ class Http2:
         events, self._session.events = self._session.events, []
         for event in events:
             if isinstance(event, RequestReceived):
+                if event.has_body and not self._uploads.admit(event.stream_id):
+                    self._update_stream_limit()
+                    self._session.reset(event.stream_id, ErrorCode.REFUSED_STREAM)
+                    continue
                 stream = Http2Stream(self, event.stream_id)
                 exchange = exchange_of(event, stream)
                 self._open[stream.id] = stream, exchange
@@ -157,6 +165,13 @@ class Http2:
                     self._cancel(stream, exchange)
             elif isinstance(event, StreamClosed):
                 self._answered_early.pop(event.stream_id, None)
+
+    def _update_stream_limit(self) -> None:
+        limit = GUARANTEED_UPLOADS if self._uploads.is_limited else STREAMS_MAX
+        if limit != self._stream_limit:
+            self._stream_limit = limit
+            self._session.announce_stream_limit(limit)
+            self.connection.wake()
 
     def _reopen_receive_window(self, stream: Http2Stream, exchange: Exchange) -> None:
         read_bytes = exchange.received_bytes - len(exchange.unread)
@@ -283,6 +298,7 @@ class Http2:
         del self._open[stream.id]
         self._ready.pop(stream.id, None)
         self._blocked.pop(stream.id, None)
+        self._uploads.close(stream.id, self._service.now)
         if stream.id in self._upload_windows:
             self._upload_windows.pop(stream.id).release()
         self._idle_since, self._idle_s = self._service.now, KEEP_ALIVE_S
@@ -294,6 +310,8 @@ class Http2:
 
     def tick(self, now: float) -> None:
         self._grant_buffers()
+        self._uploads.tick(now)
+        self._update_stream_limit()
         if self._announcement_deadline is not None and now >= self._announcement_deadline:
             self._end_announcement()
         for stream_id in [each for each, deadline in self._answered_early.items() if now >= deadline]:

@@ -108,7 +108,7 @@ class Http2Stream:
         self.wake()
 
     def uploaded_bytes(self, exchange: Exchange) -> int:
-        # Browsers send their uploads one after the other, so a stream can be silent for minutes.
+        # A browser's uploads share one line unevenly, so a stream can be silent for minutes.
         return self._owner.uploaded_bytes
 
     async def wait_for_buffers(self) -> None:

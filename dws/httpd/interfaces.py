@@ -26,6 +26,7 @@ class Dispatcher(ServerContext, Protocol):
     """The part of their usual timeout that idle connections get now."""
     spare_buffers: SharedBudget
     upload_windows: SharedBudget
+    spare_uploads: SharedBudget
 
     def begin(self, exchange: Exchange) -> None: ...
 

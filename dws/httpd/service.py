@@ -33,6 +33,8 @@ SPARE_BUFFERS: Final = 32
 CROWDED_CONNECTIONS: Final = 1000
 _CROWDED_IDLE_SHARE: Final = 1 / 6
 _READ_MAX_BYTES: Final = MIB
+#: This is several times an upload's memory, so that most of the budget stays for the guaranteed uploads.
+_SPARE_UPLOAD_BYTES: Final = MIB // 2
 _PARSE, _ADVANCE, _FLUSH = range(3)
 
 
@@ -47,6 +49,10 @@ class HttpService:
         self.spare_buffers = SharedBudget(SPARE_BUFFERS, "too many concurrent large downloads")
         self.upload_windows = SharedBudget(own_budget().buffers_bytes // 2, "too many concurrent uploads")
         """The bytes that HTTP/2 clients may send ahead, beyond the initial window of each stream."""
+        self.spare_uploads = SharedBudget(
+            own_budget().requests_bytes // _SPARE_UPLOAD_BYTES, "too many uploads"
+        )
+        """The uploads that HTTP/2 connections may run beyond their guaranteed number."""
         # A mapping takes memory only as far as it is used.
         self.read_buffer = memoryview(mmap.mmap(-1, _READ_MAX_BYTES, mmap.MAP_PRIVATE))
         self._app = app

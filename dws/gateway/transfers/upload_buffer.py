@@ -144,7 +144,7 @@ class UploadBuffer:
             pieces = [await self._reader.next(_SMALL_READ_BYTES)]
             self._note_speed(self._reader.waited_s - waited_s, len(pieces[0]))
         if any(pieces) and not (self._small_reads.amount or self._reader.has_arrived):
-            # A browser opens many uploads at once, of which most are silent until it is their turn.
+            # An upload that has sent nothing yet holds no bytes.
             self._small_reads.add(_SMALL_READ_BYTES)
         if self._decode is not None:
             pieces = await self._decode(pieces)

@@ -29,6 +29,8 @@ _HEAD_RESET_BYTES: Final = 2 * HEAD_MAX_BYTES
 _FIELDS_PER_FRAME: Final = 50
 #: The library would drop a larger response head. No message from an app can hold one.
 _RESPONSE_HEAD_MAX_BYTES: Final = 256 * MIB
+#: The size of a setting's value, with which its frame ends.
+_SETTING_BYTES: Final = 4
 
 _frame_at: Final = api.FrameHeader.from_address
 
@@ -36,6 +38,7 @@ _frame_at: Final = api.FrameHeader.from_address
 class ErrorCode(IntEnum):
     NO_ERROR = 0
     INTERNAL_ERROR = 2
+    REFUSED_STREAM = 7
     CANCEL = 8
     ENHANCE_YOUR_CALM = 11
 
@@ -162,6 +165,18 @@ class Session:
     def reset(self, stream_id: int, code: ErrorCode) -> None:
         """Reset a stream. Its frames that are not yet serialized are dropped."""
         _check(self._library.nghttp2_submit_rst_stream(self._handle, 0, stream_id, code))
+
+    def announce_stream_limit(self, count: int) -> None:
+        """Ask the client to keep at most `count` streams open. Only STREAMS_MAX is enforced."""
+        # The library would end the whole connection if the client's acknowledgement overtook a request in the
+        # client's queue. It therefore sends its usual limit, and only the bytes for the client are changed.
+        self.serialize()
+        start = len(self.output)
+        entry = api.SETTINGS_ENTRY.pack(api.SETTINGS_MAX_CONCURRENT_STREAMS, STREAMS_MAX)
+        _check(self._library.nghttp2_submit_settings(self._handle, 0, entry, 1))
+        self.serialize()
+        if frame := b"".join(self.output[start:]):
+            self.output[start:] = [frame[:-_SETTING_BYTES], count.to_bytes(_SETTING_BYTES)]
 
     def announce_shutdown(self) -> None:
         """Ask the client to open no more streams. PingAnswered follows the last one that it has opened."""

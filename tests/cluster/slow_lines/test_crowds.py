@@ -7,19 +7,24 @@ import asyncio
 import os
 import socket
 import ssl
+from collections import Counter
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path
 
+import boto3
 import psutil
 import pytest
+from botocore.config import Config
 
 from dws.backup.schedule.control import read_state
+from dws.primitives.grouping import grouped
 from dws.protocol.limits import MIB
 from loadgen.bench.bucket import Bucket
 from loadgen.bench.one_host.people import PHONES, THIN_LINE, VIEWERS, Gallery, Viewers, upload_photos
 from loadgen.bench.process_usage import peak_family_memory
 from loadgen.bench.self_signed import self_signed
+from tests import chromium
 from tests.cluster.slow_lines.http2_viewer import http2_download
 from tests.console.api_client import Api, unzipped
 from tests.http.protocols import connect
@@ -31,6 +36,11 @@ from tests.waiting import until
 pytestmark = pytest.mark.slow
 
 LIMIT_BYTES = 512_000_000
+PUT_ALL_AT_ONCE = """
+const [urls, sizeBytes] = arguments, body = new Blob([new Uint8Array(sizeBytes)]);
+const put = url => fetch(url, {method: "PUT", body}).then(it => it.status, String);
+Promise.all(urls.map(put)).then(statuses => window.statuses = statuses);
+"""
 
 
 @pytest.fixture
@@ -143,3 +153,40 @@ def test_hundred_people_download_a_folder_as_a_zip_from_a_host_with_1_gb(tmp_pat
             responses = [stack.enter_context(person.getresponse()) for person in people]
             assert [it.status for it in responses] == [200] * 100
             assert len(unzipped(responses[-1].read())) == 1000 * thousands + 1
+
+
+@pytest.mark.release
+@pytest.mark.timeout(900)
+def test_hundred_browsers_each_upload_many_photos_at_once_over_http2_to_a_host_with_1_gb(tmp_path):
+    certificate, key = self_signed(tmp_path / "server", "127.0.0.1")
+    flags, links = ["--tls-cert", certificate, "--tls-key", key], []
+    with (
+        launch(tmp_path / "cluster", *flags, memory_bytes=2 * LIMIT_BYTES) as cluster,
+        chromium.start(tmp_path / "profile", flags=["--ignore-certificate-errors"]) as driver,
+        ExitStack() as stack,
+    ):
+        bucket = cluster.bucket(public=True, quota_bytes=4096 * MIB)
+        cluster.admin.put({f"/{bucket}/form.html": b"form"})
+        owner = cluster.admin.create_access_key("owner", admin=True)
+        session = boto3.Session(owner.key.id, owner.secret, region_name="us-east-1")
+        options = {"verify": str(certificate), "config": Config(signature_version="s3v4")}
+        # Each person has a line with a port of its own, and thus a connection of their own.
+        for person in range(100):
+            url, _ = stack.enter_context(adjustable_line(cluster.s3, 100_000))
+            s3 = stack.enter_context(closing(session.client("s3", endpoint_url=url, **options)))
+            photos = ({"Bucket": bucket, "Key": f"{person}/{it}.jpg"} for it in range(25))
+            links.append([s3.generate_presigned_url("put_object", it) for it in photos])
+        rule = {"AllowedOrigins": ["*"], "AllowedMethods": ["PUT"], "AllowedHeaders": ["*"]}
+        s3.put_bucket_cors(Bucket=bucket, CORSConfiguration={"CORSRules": [rule]})
+        statuses = Counter()
+        with surviving(cluster.hosts[0]):
+            # Chromium limits the requests of one tab.
+            for people in grouped(links, 25):
+                driver.switch_to.new_window()
+                driver.get(f"{cluster.gateway}/{bucket}/form.html")
+                driver.execute_script(PUT_ALL_AT_ONCE, [link for own in people for link in own], 400_000)
+            for tab in driver.window_handles[1:]:
+                driver.switch_to.window(tab)
+                ask = partial(driver.execute_script, "return window.statuses")
+                statuses.update(until(ask, "the uploads have ended", 600, every_s=1))
+        assert statuses == {200: 2500}

@@ -19,10 +19,11 @@ from hyperframe.frame import (
 )
 
 from dws.httpd.bodies import BodyLimits, BodyReader
-from dws.httpd.budget import SharedBudget
+from dws.httpd.budget import Claim, SharedBudget
 from dws.httpd.frame_budget import BURST_FRAMES, FRAMES_PER_S
 from dws.httpd.headers import HttpError
 from dws.httpd.http2 import BUFFERING_STREAMS, KEEP_ALIVE_S
+from dws.httpd.http2_uploads import QUIET_S
 from dws.httpd.interfaces import IDLE_S
 from dws.httpd.nghttp2.session import STREAMS_MAX, ErrorCode
 from dws.httpd.service import SPARE_BUFFERS
@@ -133,6 +134,26 @@ def test_client_that_opens_its_window_by_single_bytes_times_out(loop):
 def test_stream_beyond_the_limit_is_refused(peer):
     responses = [peer.ask("GET /held") for _ in range(STREAMS_MAX + 1)]
     assert (len(peer.app.held), responses[-1].summary) == (STREAMS_MAX, "!7")
+
+
+def test_crowded_process_asks_an_uploading_client_for_fewer_streams(peer):
+    def limits():
+        frames = (it for it in peer.frames if isinstance(it, SettingsFrame) and it.settings)
+        return [it.settings[SettingsFrame.MAX_CONCURRENT_STREAMS] for it in frames]
+
+    spare = peer.service.spare_uploads
+    with Claim(spare, spare.amount - 1):
+        uploads = [peer.ask("PUT /held", has_body=True) for _ in range(9)]
+        assert [it.summary for it in uploads] == [""] * 7 + ["!7"] * 2
+        # This request was queued in the client, behind its acknowledgements.
+        peer.send(*[SettingsFrame(flags=["ACK"])] * 2, peer.head("GET /held"))
+        peer.after(QUIET_S + 1)
+        assert (len(peer.app.held), limits(), peer.goaways) == (8, [STREAMS_MAX, 6], [])
+    peer.send(*(RstStreamFrame(stream_id, ErrorCode.CANCEL) for stream_id in range(1, 15, 2)))
+    peer.after(QUIET_S - 1)
+    assert (limits()[-1], spare.used) == (6, 0)
+    peer.after(2)
+    assert limits()[-1] == STREAMS_MAX
 
 
 FLOODS = {
