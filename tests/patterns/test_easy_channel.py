@@ -92,10 +92,13 @@ def slow_link(endpoint: str, dies_after_bytes: float = inf) -> Iterator[str]:
                     threading.Thread(target=pump, args=pair, daemon=True).start()
 
     with ExitStack() as stack, socket.create_server(("127.0.0.1", 0)) as listener:
-        threading.Thread(target=accept, daemon=True).start()
+        (acceptor := threading.Thread(target=accept, daemon=True)).start()
         yield f"tcp://127.0.0.1:{listener.getsockname()[1]}"
         with suppress(OSError):  # only Linux needs this to end `accept`, and other systems refuse it
             listener.shutdown(socket.SHUT_RDWR)
+        listener.close()
+        # A socket that is accepted after `stack` has closed would stay open.
+        acceptor.join(WITHIN_S)
 
 
 def large_argument() -> None:
