@@ -55,7 +55,7 @@ from dws.protocol.names import check_path
 from dws.protocol.releases import File, SiteState, check_count, pack_manifest
 from dws.sdk.calls import IsWanted, upload_batches
 from dws.sdk.client import Client, calls_of
-from dws.sdk.inputs.file_scan import PlannedFile
+from dws.sdk.inputs.file_scan import PlannedFile, digest_of
 from dws.sdk.transport.dispatcher import Result
 from dws.sdk.transport.thread_runner import complete
 
@@ -373,14 +373,6 @@ def batches(sizes: Mapping[bytes, int], now: Callable[[], float]) -> Iterator[li
         if sizes[batch[0]] <= CHUNK_BYTES:
             limit_bytes = 2 * limit_bytes if now() - began < _BATCH_S else limit_bytes // 2
             limit_bytes = min(max(limit_bytes, _BATCH_MIN_BYTES), STORE_MAX_BYTES)
-
-
-def digest_of(path: Path) -> bytes:
-    hasher = blake3()
-    with path.open("rb", buffering=0) as file:
-        while chunk := file.read(CHUNK_BYTES // 16):
-            hasher.update(chunk)
-    return hasher.digest()
 
 
 def _retried(call: Callable[[], Result], link: Link) -> Result:

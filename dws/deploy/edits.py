@@ -3,7 +3,7 @@
 from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 
-from dws.deploy.deploy import Contents, digest_of
+from dws.deploy.deploy import Contents
 from dws.deploy.file_filter import filter_files
 from dws.deploy.release_files import ReleaseFile
 from dws.errors import BadRequest, NotFound, Refused
@@ -11,7 +11,7 @@ from dws.protocol.names import check_path
 from dws.protocol.releases import File, blob_name
 from dws.protocol.urls import SUFFIXES, is_rules_file
 from dws.sdk.client import Client
-from dws.sdk.inputs.file_scan import PlannedFile, hidden_among, names_text
+from dws.sdk.inputs.file_scan import PlannedFile, digest_of, hidden_among, names_text
 
 
 def rearranged(

@@ -10,7 +10,7 @@ from dws.moves.rules import Move, Option
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import ABSENT, Record
-from dws.protocol.names import RESERVATIONS_PREFIX, folders_above, reserved_app_prefix, site_of
+from dws.protocol.names import folders_above, site_of
 from dws.protocol.namespace import FILES, OBJECTS, Kind, kind_of
 from dws.sdk.config_calls import ConfigCalls
 from dws.sdk.paging import pages_of
@@ -74,7 +74,7 @@ async def _check_target(client: ConfigCalls, move: Move) -> None:
 
 async def _check_exposure(client: ConfigCalls, plan: Plan, config: ClusterConfig) -> None:
     move = plan.move
-    apps = [reserved_app_prefix(it.name) async for it in pages_of(client, RESERVATIONS_PREFIX).records()]
+    apps = await client._app_paths("")
     leaving = {it.name: ABSENT for it in plan.guards}
     arriving = {move.new_name(it.name): it.record for it in plan.guards}
     origins = {(name, it.version): it.name for name, it in arriving.items()}

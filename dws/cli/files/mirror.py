@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import click
-from blake3 import blake3
 
 from dws.cli import output, prompts, released
 from dws.cli.files.undo_notes import UndoNote, prepare_note
@@ -17,7 +16,7 @@ from dws.cli.session import Session
 from dws.errors import DwsError
 from dws.protocol.messages import Record
 from dws.protocol.namespace import OBJECTS
-from dws.sdk.inputs.file_scan import PlannedFile
+from dws.sdk.inputs.file_scan import PlannedFile, digest_of
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns
 from dws.sdk.stored_guards import guards_above, local_guards, upload_transition
 
@@ -64,7 +63,9 @@ class Difference(NamedTuple):
         """Return, for each new file, the page with the same content that is removed, if there is one."""
         removed = {it.digest: it.name for it in self.surplus if it.size}
         sizes = {it.size for it in self.surplus}
-        new = {it.name: _digest(it.path) for it in self.plan if it.name not in self.kept and it.size in sizes}
+        new = {
+            it.name: digest_of(it.path) for it in self.plan if it.name not in self.kept and it.size in sizes
+        }
         return {name: removed[digest] for name, digest in new.items() if digest in removed}
 
     def losing_protection(self, session: Session) -> set[str]:
@@ -153,8 +154,4 @@ def compare(
 
 def _is_same(record: Record | None, path: Path, size: int) -> bool:
     """Return True if the page exists and has the same content as the file."""
-    return record is not None and record.size == size and _digest(path) == record.digest
-
-
-def _digest(path: Path) -> bytes:
-    return blake3().update_mmap(path).digest()
+    return record is not None and record.size == size and digest_of(path) == record.digest

@@ -12,8 +12,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from blake3 import blake3
+
 from dws.errors import BadName, DwsError
-from dws.protocol.limits import GIB, PAGE_MAX_BYTES
+from dws.protocol.limits import CHUNK_BYTES, GIB, PAGE_MAX_BYTES
 from dws.protocol.names import check_name, name_error
 from dws.protocol.namespace import SYSTEM, kind_of
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns
@@ -43,6 +45,14 @@ def hidden_among(names: Iterable[str], to: str = "") -> list[str]:
     """Return the dotfiles and outermost dot-directories in `names`, looking only below the folder `to`."""
     start = len(to.rstrip("/"))
     return sorted({name[: found.end()] for name in names if (found := _HIDDEN.search(name, start))})
+
+
+def digest_of(path: Path) -> bytes:
+    hasher = blake3()
+    with path.open("rb", buffering=0) as file:
+        while chunk := file.read(CHUNK_BYTES // 16):
+            hasher.update(chunk)
+    return hasher.digest()
 
 
 def names_text(names: Sequence[str]) -> str:
