@@ -1,4 +1,4 @@
-"""Finds the password lines of a `_headers` file, checks their paths, and moves them to another one.
+"""Finds and checks the Basic-Auth rules of a `_headers` file, and copies them to another file.
 
 Only `dws.access.site_rules` decides what a file means, so callers verify a result with a `Comparison`.
 """
@@ -38,7 +38,7 @@ def sample_paths(data: bytes) -> set[str]:
 
 
 def missed_folders(files: Mapping[str, bytes], names: Iterable[str]) -> list[str]:
-    """Return warnings about passwords that seem meant for a folder, but leave its files open.
+    """Return a warning for each Basic-Auth rule that names a folder but does not match its files.
 
     Such a rule lacks its `*`, differs in letter case, or starts with the site's prefix in the cluster.
 

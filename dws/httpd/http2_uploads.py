@@ -10,7 +10,7 @@ from dws.httpd.budget import Claim, SharedBudget
 
 #: The uploads that a connection can always run. Browsers run as many over HTTP/1.1.
 GUARANTEED_UPLOADS: Final = 6
-#: A shorter pause may lie between two queued uploads, and Chromium repeats a refused request only twice.
+#: The time without uploads before the limit is lifted. Lifting it sooner could refuse a queued upload again.
 QUIET_S: Final = 5.0
 
 

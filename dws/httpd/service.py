@@ -33,7 +33,7 @@ SPARE_BUFFERS: Final = 32
 CROWDED_CONNECTIONS: Final = 1000
 _CROWDED_IDLE_SHARE: Final = 1 / 6
 _READ_MAX_BYTES: Final = MIB
-#: This is several times an upload's memory, so that most of the budget stays for the guaranteed uploads.
+#: One spare upload is allowed per this much of the memory budget, so most is left for guaranteed uploads.
 _SPARE_UPLOAD_BYTES: Final = MIB // 2
 _PARSE, _ADVANCE, _FLUSH = range(3)
 

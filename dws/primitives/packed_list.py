@@ -1,4 +1,4 @@
-"""A compressed list, for work that must remember up to millions of page names."""
+"""A compressed list, which holds millions of page names in little memory."""
 
 import zlib
 from collections.abc import Iterator

@@ -700,7 +700,7 @@ class ClientCalls(ClientState):
         return self._directory.private
 
     async def _app_paths(self, site: str) -> list[str]:
-        """Return the prefixes of a site's apps, also of stopped ones, as paths that end with a slash."""
+        """Return the site-relative prefix, such as `/api/`, of each running or stopped app in a site."""
         prefixes = (reserved_app_prefix(it.name) for it in await self._records(RESERVATIONS_PREFIX))
         return [it.removeprefix(site) for it in prefixes if it.startswith(f"{site}/")]
 

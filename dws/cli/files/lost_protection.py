@@ -32,9 +32,9 @@ class Change(NamedTuple):
     """What a command does to the stored pages.
 
     Attributes:
-        uploaded: The content of those `added` pages for which `can_protect` is true.
+        uploaded: The content of the uploaded `_headers`, `netlify.toml` and `_redirects` files.
         removed: The names of the removed pages. They are iterated twice.
-        old_names: For an added page, a removed one with the same content.
+        old_names: The old name of each renamed page, by its new name.
     """
 
     uploaded: Mapping[str, bytes] = {}
@@ -79,7 +79,7 @@ class _Search:
         applied = (name for name in stored if is_in_site(self._config.buckets, name))
         old = {name: client.get(name, end=FILE_MAX_BYTES + 1) for name in applied}
         self._blocking: dict[str, BlockingChange] = {}
-        #: The folders of the protecting files that change.
+        #: The folders in which a file with passwords or blocking rules is replaced or removed.
         self._folders: set[str] = set()
         #: The paths of apps that may lose a password, and those that lose a blocking rule.
         self._app_paths, self._unblocked = set[str](), set[str]()

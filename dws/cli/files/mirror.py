@@ -60,7 +60,7 @@ class Difference(NamedTuple):
             return prepare_note(session, client, [self.prefix], [record.name for record in self.surplus])
 
     def old_names(self) -> dict[str, str]:
-        """Return, for each new file, the page with the same content that is removed, if there is one."""
+        """Detect renames by content. Return the old name of each renamed file, by its new name."""
         removed = {it.digest: it.name for it in self.surplus if it.size}
         sizes = {it.size for it in self.surplus}
         new = {

@@ -17,7 +17,7 @@ _LOOKUP_MAX_S: Final = 3.0
 
 @contextmanager
 def noted(session: Session, names: Iterable[str]) -> Iterator[None]:
-    """Warn if the block is the first upload into an undecided folder. It stores the pages `names`."""
+    """Wrap an upload of `names`, and warn if it creates a folder that is public only by default."""
     names = [name for name in names if not is_reserved_name(name)] if session.key else []
     try:
         _warn(session, names)

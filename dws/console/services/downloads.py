@@ -43,7 +43,7 @@ _ZIP_BATCH_BYTES: Final = 256 * KIB
 _ZIP_MAX_FILES: Final = 100_000
 #: A listed file takes this much memory, and three copies of its name.
 _ZIP_FILE_BYTES: Final = 700
-#: The checksum and the offset of a file that was sent take this much, beside a second copy of the list.
+#: The memory for each file's checksum and offset in the zip file's central directory.
 _ZIP_SENT_BYTES: Final = 16
 _FILES_AT_ONCE: Final = 100
 #: Listing does not wait for the client, so zip files can take turns at it.

@@ -41,7 +41,7 @@ class _Pipe:
     def __init__(self) -> None:
         self.data = bytearray()
         self.overflow: PackedList[bytes] | None = None
-        """If this is set, it receives each complete piece."""
+        """While the central directory is written, this list takes the data whenever the buffer is full."""
 
     def write(self, data: Chunk, /) -> int:
         self.data += data
@@ -61,9 +61,9 @@ class _Pipe:
 
 
 class _Directory:
-    """The list of files that ends a zip file, in compressed form.
+    """The central directory of a zip file, which is kept compressed until it is written.
 
-    `zipfile` keeps about 600 bytes for each file, and a slow download would hold them for hours.
+    `zipfile` keeps an object for each file, and a slow download would hold those for hours.
     """
 
     def __init__(self) -> None:

@@ -206,7 +206,7 @@ class RuleTargets:
 
 
 def _path_below(prefix: str, path: str) -> str | None:
-    """Return the rest of a path that a lenient server would find below `prefix`, or None."""
+    """Strip `prefix` from a path, ignoring case and `;parameters`. Return None if it does not match."""
     spellings = (it for it in (path, lenient_path(path)) if f"{it}/".lower().startswith(f"{prefix.lower()}/"))
     return next((it[len(prefix) :] for it in spellings), None)
 

@@ -27,7 +27,10 @@ class _Client(Protocol):
 async def new_open_folders(
     client: _Client, names: Collection[str], own_pages: Mapping[str, int] | None = None
 ) -> list[str]:
-    """Return those of `open_folders` that are empty, apart from the number of the caller's `own_pages`."""
+    """Return the top-level folders of `names` that are new, and are public only by default.
+
+    A folder is new if it has only the caller's pages. `own_pages` has their number for each folder.
+    """
     folders = sorted(set(map(folder_of, names)))
     usage = zip(folders, await client._usage_of(folders), strict=True)
     new = {folder for folder, used in usage if used.pages <= (own_pages or {}).get(folder, 0)}
@@ -44,7 +47,7 @@ def _plain_command(*arguments: str) -> str:
 
 
 def warning_for(folders: list[str], command_text: Callable[..., str] = _plain_command) -> str:
-    """Return the warning about some open folders, or "" if there are none."""
+    """Return a warning that anyone can read these folders, or "" for an empty list."""
     if not folders:
         return ""
     shown = names_text(["the top-level files" if it == ROOT else f"/{it}/" for it in folders])
@@ -70,7 +73,7 @@ class FirstUploads:
         self._checked: set[str] = set()
 
     def begin(self, names: Iterable[str]) -> list[str]:
-        """Count the pages of a put. Return those to pass to `warning` when they are stored."""
+        """Record the start of a put, and return the names whose folders were not checked yet."""
         if len(self._own_pages) > _REMEMBERED_FOLDERS_MAX:
             self._own_pages, self._checked = {}, set()
         unchecked = []
@@ -82,7 +85,7 @@ class FirstUploads:
         return unchecked
 
     async def warning(self, client: _Client, names: list[str], are_all_new: bool) -> str:
-        """Return the warning for a put that has succeeded, or ""."""
+        """Check the names from `begin` after their put has succeeded. Return a warning, or ""."""
         names = [it for it in names if folder_of(it) not in self._checked]
         self._checked.update(map(folder_of, names))
         try:
