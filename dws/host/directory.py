@@ -58,7 +58,7 @@ class HostDirectory:
         return load_document(self.roster_file, Roster)
 
     def save_roster(self, roster: Roster) -> None:
-        save_document(self.roster_file, roster)
+        save_document(self.roster_file, roster, keep_spare=True)
 
 
 def directory_of_keys(key_file: Path) -> HostDirectory | None:
@@ -80,6 +80,6 @@ def load_document(file: Path, kind: type[_Document]) -> _Document | None:
         raise Refused(f"{file} is damaged: {error}") from None
 
 
-def save_document(file: Path, document: Struct) -> None:
+def save_document(file: Path, document: Struct, *, keep_spare: bool = False) -> None:
     text = msgspec.json.format(msgspec.json.encode(document)).decode()
-    write_atomic(file, f"{text}\n", mode=0o600, keep_owner=True)
+    write_atomic(file, f"{text}\n", mode=0o600, keep_owner=True, keep_spare=keep_spare)

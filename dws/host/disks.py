@@ -8,7 +8,7 @@ forgotten its web server, so neither an unmounted disk nor a dropped --disk opti
 import logging
 import os
 import shlex
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import combinations
 from pathlib import Path
 from typing import Final
@@ -87,6 +87,18 @@ def adopt_disks(directory: HostDirectory, disks: Sequence[Disk]) -> None:
     if not file.exists():
         entries = [_new_entry(directory, each, each is disks[0]) for each in disks]
         save_document(file, _DiskList([replace(it, has_store=True, is_adopted=True) for it in entries]))
+
+
+def listed_ports(directory: HostDirectory) -> dict[str, int]:
+    """Return the ports of this host's web servers, by name."""
+    listed = load_document(directory.path / _LIST_NAME, _DiskList)
+    return {entry.label.name: entry.port for entry in listed.disks} if listed else {}
+
+
+def default_ports(host_name: str, base_port: int) -> Iterator[tuple[str, int]]:
+    """Yield the names and ports that a host gives to the web servers of new disks, in order."""
+    for number, port in enumerate(range(base_port + DISKS_OFFSET, PORT_MAX, 2), 1):
+        yield host_name if number == 1 else f"{host_name}-disk{number}", port
 
 
 def _new_entry(directory: HostDirectory, disk: Disk, is_main: bool) -> _Entry:
@@ -223,8 +235,7 @@ class Disks:
     def _add(self, path: Path, host_name: str, *, is_main: bool = False) -> _Entry:
         """List a new disk under the lowest number whose name and ports are free."""
         taken = {port for entry in self._entries for port in (entry.port, entry.jobs_port)}
-        for number, port in enumerate(range(self._base_port + DISKS_OFFSET, PORT_MAX, 2), 1):
-            name = host_name if number == 1 else f"{host_name}-disk{number}"
+        for name, port in default_ports(host_name, self._base_port):
             if name not in self.names and taken.isdisjoint((port, port + 1)):
                 self._entries.append(_new_entry(self._directory, Disk(name, path, port, port + 1), is_main))
                 return self._entries[-1]
@@ -243,7 +254,7 @@ class Disks:
     def _save(self) -> None:
         listed = _DiskList(self._entries, self._base_port)
         if listed != load_document(self._file, _DiskList):
-            save_document(self._file, listed)
+            save_document(self._file, listed, keep_spare=True)
 
 
 def _has_store(path: Path) -> bool:

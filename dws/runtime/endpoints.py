@@ -4,7 +4,6 @@ import json
 import os
 import random
 import sys
-from contextlib import suppress
 from pathlib import Path
 from stat import S_ISREG
 from typing import Final
@@ -13,7 +12,7 @@ import zmq
 
 from dws.errors import ConfigError, Refused
 from dws.protocol.addresses import EXAMPLE, FILE, endpoint_error, endpoints_error, is_wildcard, split_list
-from dws.stores.atomic_files import write_atomic
+from dws.stores.atomic_files import retire, spare_of, write_atomic
 from dws.stores.store_directory import make_directory
 from patterns.address import Address, is_ipv6, plain_host
 from patterns.zeromq import endpoints
@@ -118,6 +117,8 @@ def announce(data: Path, role: str, name: str, endpoint: str) -> None:
     """Write node.json, which shows that this process is running and gives its endpoint."""
     info = {"schema": 1, "role": role, "name": name, "pid": os.getpid(), "endpoint": endpoint}
     make_directory(data)
+    if not spare_of(data / "node.json").exists():
+        withdraw(data)  # a full disk has no other block for the new file
     write_atomic(data / "node.json", json.dumps(info) + "\n")
 
 
@@ -132,5 +133,4 @@ def announced_endpoint(data: Path, pid: int | None) -> str:
 
 
 def withdraw(data: Path) -> None:
-    with suppress(FileNotFoundError, NotADirectoryError):
-        (data / "node.json").unlink()
+    retire(data / "node.json")

@@ -134,6 +134,8 @@ class RestartableProcess(ABC):
         self.data = data
         self.endpoint = ""
         self.restart_at: float | None = None
+        self.has_predecessor = False
+        """True while the process that this one replaces still runs, and node.json belongs to that process."""
         self._backoff = backoff
         self._process: ChildProcess | None = None
         self._started_at = 0.0
@@ -150,7 +152,8 @@ class RestartableProcess(ABC):
         """Start the process, without waiting for it to bind its port and publish its endpoint."""
         self.restart_at = time.monotonic() + _AFTER_FAILED_START_S
         # Remove any stale node.json. The new process could get the same pid, for example in a container.
-        withdraw(self.data)
+        if not self.has_predecessor:
+            withdraw(self.data)
         self._process = self._spawn([sys.executable, "-P", "-m", "dws", "serve", *self.arguments])
         self._started_at = time.monotonic()
         self.restart_at = None

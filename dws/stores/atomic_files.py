@@ -1,28 +1,92 @@
-"""Atomic replacement of small files, which stay complete even after a power loss."""
+"""Atomic replacement of small files, which stay complete even after a power loss.
+
+A file that must be writable on a full disk has a *spare*: a hidden file whose blocks take the new content.
+"""
 
 import os
 import sys
+from contextlib import suppress
 from pathlib import Path
+from typing import Final
 
-from dws.stores.store_directory import sync_directory, sync_file
+from dws.stores.store_directory import OUT_OF_SPACE, allocate, if_space, sync_directory, sync_file
+
+#: How much larger than its file a new spare is.
+_SPARE_GROWTH_BYTES: Final = 4096
 
 
-def write_atomic(path: Path, text: str | bytes, *, mode: int = 0o666, keep_owner: bool = False) -> None:
+def write_atomic(
+    path: Path, text: str | bytes, *, mode: int = 0o666, keep_owner: bool = False, keep_spare: bool = False
+) -> None:
     """Durably replace the file's content with `text`. Readers see either the old file or the new one.
 
     The directory must exist, and only one writer may run at a time. `mode` is reduced by the umask. With
-    `keep_owner`, root preserves the existing file's owner. Raises OSError or SyncFailed.
+    `keep_owner`, root preserves the existing file's owner. On a full disk, this succeeds if the content is
+    unchanged, or if an earlier `keep_spare` or `retire` has left a spare. Raises OSError or SyncFailed.
     """
-    partial = path.with_name(path.name + ".new")
+    content = text.encode() if isinstance(text, str) else text
+    partial, spare = path.with_name(path.name + ".new"), spare_of(path)
+    owned_like = path if keep_owner and path.exists() else None
     # A temporary file left by a crash may have a different mode.
     partial.unlink(missing_ok=True)
-    with open(partial, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
-        if sys.platform != "win32" and keep_owner and path.exists():
-            had = path.stat()
-            os.fchown(file.fileno(), had.st_uid, had.st_gid)
-        file.write(text.encode() if isinstance(text, str) else text)
-        file.flush()
-        # Sync before the rename, because a file system may persist the name long before the content.
-        sync_file(file.fileno(), partial)
-    partial.replace(path)
+    try:
+        _create(partial, content, mode, owned_like)
+    except OSError as error:
+        if error.errno not in OUT_OF_SPACE:
+            raise
+        partial.unlink(missing_ok=True)
+        if not (path.exists() and path.read_bytes() == content):
+            if not spare.exists():
+                raise
+            overwrite(spare, content)
+            _exchange(spare, path, partial)
+    else:
+        partial.replace(path)
+        if keep_spare:
+            with if_space():
+                if not spare.exists():
+                    _create(spare, b"", mode, owned_like)
+                allocate(spare, len(content) + _SPARE_GROWTH_BYTES)
     sync_directory(path.parent)
+
+
+def spare_of(path: Path) -> Path:
+    return path.with_name(f".{path.name}.spare")
+
+
+def retire(path: Path) -> None:
+    """Remove a file if it exists, and keep its blocks as the spare for the next file of that name."""
+    with suppress(FileNotFoundError, NotADirectoryError):
+        with if_space():
+            path.replace(spare_of(path))
+        path.unlink()
+
+
+def overwrite(path: Path, content: bytes) -> None:
+    """Durably replace a file's content within the blocks that it has. This is not atomic."""
+    with path.open("r+b") as file:
+        file.write(content)
+        file.truncate()
+        sync_file(file.fileno(), path)
+
+
+def _create(path: Path, content: bytes, mode: int, owned_like: Path | None) -> None:
+    with open(path, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
+        if sys.platform != "win32" and owned_like is not None:
+            had = owned_like.stat()
+            os.fchown(file.fileno(), had.st_uid, had.st_gid)
+        if content:
+            file.write(content)
+            file.flush()
+            # Sync before the rename, because a file system may persist the name long before the content.
+            sync_file(file.fileno(), path)
+
+
+def _exchange(spare: Path, path: Path, temporary: Path) -> None:
+    """Rename the spare to `path`. The file that it replaces becomes the next spare."""
+    if path.exists():
+        with if_space():
+            os.link(path, temporary)
+    spare.replace(path)
+    if temporary.exists():
+        temporary.replace(spare)

@@ -5,6 +5,8 @@ import logging
 import os
 import stat
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -20,6 +22,10 @@ CATALOG_NAME: Final = "catalog.mdb"
 STORE_NAME: Final = "store.mdb"
 SEGMENTS_NAME: Final = "segments"
 ASIDE_NAME: Final = "aside"
+RESERVE_NAME: Final = "reserve"
+OUT_OF_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
+#: The size of LMDB's lock file for 126 readers.
+_LMDB_LOCK_BYTES: Final = 8192
 
 #: The key in a store's `meta` table that names the first release able to read its format, such as `0.1.0`. A
 #: new format must update this value, and must keep `meta` and the format key in place, so that older releases
@@ -59,6 +65,32 @@ def sync_directory(path: Path) -> None:
         os.close(descriptor)
 
 
+def free_disk_bytes(path: Path) -> int:
+    disk = os.statvfs(path)
+    return disk.f_bavail * disk.f_frsize
+
+
+def allocate(path: Path, size_bytes: int) -> None:
+    """Create or extend a file to `size_bytes`, with zeros that have their disk blocks. Raises OSError."""
+    descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
+    try:
+        if (had_bytes := os.fstat(descriptor).st_size) < size_bytes:
+            os.posix_fallocate(descriptor, had_bytes, size_bytes - had_bytes)
+    finally:
+        os.close(descriptor)
+
+
+@contextmanager
+def if_space() -> Iterator[None]:
+    """Skip the rest of the block if the disk is full. Use it for writes that a node can run without."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in OUT_OF_SPACE:
+            raise
+        logging.getLogger("dws.stores").debug("skipped an optional write: %s", error)
+
+
 def make_directory(path: Path) -> None:
     """Durably create the directory `path` and any missing parents."""
     missing = []
@@ -94,8 +126,7 @@ class DirectoryLock:
     """
 
     def __init__(self, directory: Path) -> None:
-        """Acquire the lock. Raises Refused, with the directory and the holder's pid, if it is already held.
-        """
+        """Acquire the lock. Raises Refused, with the directory and the holder's pid, if it is held."""
         path = directory / LOCK_NAME
         self._file = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
         try:
@@ -107,8 +138,9 @@ class DirectoryLock:
                 raise Refused(f"{directory} is in use by process {holder or '(unknown)'}") from None
             raise
         make_private(directory)
-        os.ftruncate(self._file, 0)
-        os.write(self._file, b"%d\n" % os.getpid())
+        # Truncating first would give the file's block away.
+        with if_space():
+            os.ftruncate(self._file, os.write(self._file, b"%d\n" % os.getpid()))
 
     def close(self) -> None:
         """Release the lock. The file is kept, because deleting it would race with the next holder."""
@@ -141,6 +173,10 @@ def open_environment(path: Path, *, map_bytes: int, databases: int, readahead: b
     # Imported lazily, because clients and the supervisor use this module without opening a store.
     import lmdb
 
+    # LMDB would map a sparse lock file, and a write to that kills the process if the disk is full.
+    lock = path.with_name(f"{path.name}-lock")
+    if not lock.exists() or not lock.stat().st_size:
+        allocate(lock, _LMDB_LOCK_BYTES)
     try:
         # Threads: py-lmdb always sets MDB_NOTLS, which ties a reader slot to its transaction rather than to
         # a thread. So any thread may read while one writes, and a finished read transaction, kept as a spare,

@@ -30,7 +30,7 @@ from dws.protocol.addresses import is_loopback
 from dws.protocol.messages import ALIVE, DRAINING, ServerStatus
 from dws.runtime.processes import STANDARD_OUTPUT, Backoff, NodeProcess
 from dws.sdk.inputs.file_scan import PlannedFile, scan_tree
-from dws.stores.atomic_files import write_atomic
+from dws.stores.atomic_files import retire, write_atomic
 from dws.stores.etcd import NO_PEERS
 from dws.stores.store_directory import CATALOG_NAME
 from dws.supervisor import etcd_members
@@ -480,7 +480,7 @@ class Supervisor:
         self.stop()
 
     def _unlink_cluster_file(self) -> None:
-        (self.options.data / "cluster.json").unlink(missing_ok=True)
+        retire(self.options.data / "cluster.json")
 
     def _renew_cluster_file(self) -> None:
         """Rewrite cluster.json. A failure is only logged, as a full disk must not prevent node restarts."""

@@ -18,9 +18,10 @@ import msgspec
 from msgspec import Struct
 
 from dws.errors import Full, Refused, Stale
-from dws.protocol.limits import KIB
+from dws.protocol.limits import KIB, MIB
 from dws.protocol.messages import decode_record, encode
 from dws.protocol.names import page_key
+from dws.stores.atomic_files import retire
 from dws.stores.catalog.catalog_history import apply_history, load_history
 from dws.stores.catalog.catalog_rebuild import clear_rebuilding
 from dws.stores.catalog.catalog_tables import (
@@ -29,6 +30,7 @@ from dws.stores.catalog.catalog_tables import (
     MAP_BYTES,
     POSITION,
     TIME,
+    CatalogTables,
     RandomBytes,
     StoredHead,
     decision_number,
@@ -51,12 +53,15 @@ from dws.stores.catalog.catalog_tables import (
 )
 from dws.stores.catalog.journal import Journal, read
 from dws.stores.catalog.rebuild_state import affects_state, state_after
+from dws.stores.catalog.settings_index import ensure_index, update_index
+from dws.stores.headroom import Headroom, is_out_of_space
 from dws.stores.interface import CatalogEntry, CatalogHead, Decision, RememberedBatch
 from dws.stores.store_directory import (
     CATALOG_NAME,
     STORE_NAME,
     DirectoryLock,
     SyncFailed,
+    if_space,
     make_directory,
     refuse_foreign,
     sync_directory,
@@ -70,6 +75,9 @@ JOURNAL_NAME: Final = "catalog.journal"
 _JOURNAL_RECORD_MAX_BYTES: Final = 64 * KIB
 #: The journal is checkpointed to LMDB after this long without a commit.
 _IDLE_S: Final = 0.05
+#: The space that the catalog holds for a full disk. The largest checkpoint of the journal must fit into it.
+_HEADROOM_MIN_BYTES: Final = 8 * MIB
+_HEADROOM_MAX_BYTES: Final = 256 * MIB
 
 _decode_batch = msgspec.msgpack.Decoder(RememberedBatch).decode
 
@@ -84,8 +92,29 @@ class DecisionGroup(Struct, array_like=True):
 _decode_group = msgspec.msgpack.Decoder(DecisionGroup).decode
 
 
+def journaled_groups(
+    path: Path, txn: "lmdb.Transaction[bytes]", tables: CatalogTables
+) -> list[DecisionGroup]:
+    """Return the updates that are in the journal of the catalog in `path`, but not yet in LMDB."""
+    if (last := read_stored_head(txn, tables)) is None:
+        return []
+    key = start_key(last.epoch, last_nonce(txn, tables))
+    return [_decode_group(text) for text in read(path / JOURNAL_NAME, key, _checkpointed(txn, tables))]
+
+
+def _checkpointed(txn: "lmdb.Transaction[bytes]", tables: CatalogTables) -> int:
+    return int.from_bytes(txn.get(JOURNAL, b"", db=tables.meta))
+
+
 def _remembered(decision: Decision, decided_at: float) -> RememberedBatch:
     return RememberedBatch(decision.version, decided_at + decision.keep_s)
+
+
+class CatalogRoom(Struct, frozen=True):
+    """The space for further entries, in the catalog's file and on its disk, and the size of that file."""
+
+    left_bytes: int
+    file_bytes: int
 
 
 class _JournalOnly:
@@ -132,6 +161,9 @@ class LmdbCatalogStore:
             clear_rebuilding(path)
             self._environment, self._tables = open_catalog(path / CATALOG_NAME, map_bytes)
             undo.callback(self._environment.close)
+            self._headroom = Headroom(self._environment, _HEADROOM_MIN_BYTES, _HEADROOM_MAX_BYTES)
+            with self._environment.begin(write=True) as txn:
+                ensure_index(txn, self._tables)
             self._replay_journal()
             self.head = self._open_head(random_bytes)
             sync_directory(path)
@@ -176,6 +208,12 @@ class LmdbCatalogStore:
         with self._environment.begin() as txn:
             return txn.get(start_key(epoch, nonce), db=self._tables.starts) is not None
 
+    def room(self) -> CatalogRoom | None:
+        """Return the space that is left if the disk is too full for the catalog's headroom, or else None."""
+        if not self._headroom.is_short:
+            return None
+        return CatalogRoom(self._headroom.room_bytes(self._tables), self._headroom.file_bytes)
+
     def commit(self, decisions: Sequence[Decision], epoch: int) -> None:
         """Durably apply the catalog updates in order, either all or none.
 
@@ -209,7 +247,8 @@ class LmdbCatalogStore:
     def _append_to_journal(self, group: DecisionGroup, epoch: int) -> bool:
         """Append catalog updates to the journal. Return False if they do not fit or there is no journal."""
         text = encode(group)
-        if self._journal is None or len(text) > _JOURNAL_RECORD_MAX_BYTES:
+        # Without headroom, the journal could accept updates that the next start has no space to replay.
+        if self._journal is None or self._headroom.is_short or len(text) > _JOURNAL_RECORD_MAX_BYTES:
             return False
         # This transaction writes nothing. It lets fault drills stall a commit by holding LMDB's write lock.
         with self._environment.begin(write=True) as txn:
@@ -255,14 +294,10 @@ class LmdbCatalogStore:
         """Apply and delete the journal that a killed balancer left behind, if there is one."""
         path = self.path / JOURNAL_NAME
         with self._environment.begin() as txn:
-            last = read_stored_head(txn, self._tables)
-            nonce = last_nonce(txn, self._tables)
-            taken = int.from_bytes(txn.get(JOURNAL, b"", db=self._tables.meta))
-        if last is not None:
-            groups = [_decode_group(text) for text in read(path, start_key(last.epoch, nonce), taken)]
-            if groups:
-                self._apply_groups(groups, taken + len(groups))
-        path.unlink(missing_ok=True)
+            groups, taken = journaled_groups(self.path, txn, self._tables), _checkpointed(txn, self._tables)
+        if groups:
+            self._apply_groups(groups, taken + len(groups))
+        retire(path)
 
     def _close_journal(self, journal: Journal) -> None:
         """Copy the journal to LMDB and delete it. If the disk is full, keep it for the next startup."""
@@ -272,7 +307,7 @@ class LmdbCatalogStore:
         head = self.head
         with suppress(Full):
             self._flush_journal(journal, standalone_head(head.cluster, head.epoch, rebuilt=head.rebuilt))
-            (self.path / JOURNAL_NAME).unlink()
+            retire(self.path / JOURNAL_NAME)
 
     # -- transactions --------------------------------------------------------------------
 
@@ -285,12 +320,13 @@ class LmdbCatalogStore:
             with self._environment.begin(write=True) as txn:
                 yield txn
                 self._expire_batches(txn, FORGET_FACTOR * len(decisions))
-        except (lmdb.MapFullError, lmdb.DiskError) as error:
+        except lmdb.Error as error:
+            if not is_out_of_space(error, self.path):
+                self._failure = error
+                raise
             records = sum(len(decision.puts) for decision in decisions)
             raise Full(f"{self.path}: not enough space for {records:,} catalog entries: {error}") from error
-        except lmdb.Error as failure:
-            self._failure = failure
-            raise
+        self._headroom.refill()
 
     def _check_epoch(self, txn: "lmdb.Transaction[bytes]", epoch: int) -> None:
         last = read_stored_head(txn, self._tables)
@@ -322,6 +358,7 @@ class LmdbCatalogStore:
                 txn.delete(number_key(decision.forget), db=tables.servers)
             if decision.number > decision_number(txn, tables):
                 txn.put(b"decision", number_key(decision.number), db=tables.meta)
+        update_index(txn, tables, group.decisions)
 
     def _expire_batches(self, txn: "lmdb.Transaction[bytes]", limit: int) -> None:
         now = self._wall_clock()
@@ -353,5 +390,6 @@ class LmdbCatalogStore:
             write_start(txn, tables, now, nonce)
             txn.delete(JOURNAL, db=tables.meta)
             head = head_of(txn, tables, now, nonce)
-        self._journal = Journal(self.path / JOURNAL_NAME, start_key(now.epoch, nonce))
+        with if_space():
+            self._journal = Journal(self.path / JOURNAL_NAME, start_key(now.epoch, nonce))
         return head

@@ -11,6 +11,7 @@
 | meta | `history` | empty; present from the first entry in `history` on (HISTORY_FORMAT) |
 | meta | `time` | SavedTime: the time that the balancer last trusted |
 | meta | `rebuild` | RebuildState, if the catalog was rebuilt |
+| meta | `setting:` and a page key; `settings-decision` | see settings_index.py |
 | pages | page key (16 bytes) | Record of the visible version |
 | batches | upload batch id | RememberedBatch: the version that the upload was committed as |
 | forget | when a `batches` entry expires, in seconds, rounded up (8 bytes, big endian), batch id | empty |

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from dws.protocol.limits import MIB
+from dws.stores.atomic_files import spare_of
 from dws.stores.catalog.checked_records import checked_record, read_checked
 from dws.stores.store_directory import sync_directory, sync_file
 
@@ -22,7 +23,7 @@ JOURNAL_BYTES: Final = MIB
 
 
 class Journal:
-    """A single-threaded journal writer. It replaces any file at `path`."""
+    """A single-threaded journal writer. It reuses the blocks of any file at `path`, or of its spare."""
 
     def __init__(self, path: Path, key: bytes) -> None:
         """Create and preallocate the journal file. Raises OSError or SyncFailed."""
@@ -32,7 +33,9 @@ class Journal:
         # Mixed into each record's checksum. It must be unique to this file.
         self._key = key
         self._end = 0
-        self._descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o644)
+        if spare_of(path).exists():
+            spare_of(path).replace(path)
+        self._descriptor = os.open(path, os.O_WRONLY | os.O_CREAT, 0o644)
         try:
             self._write(bytes(JOURNAL_BYTES), 0)
             sync_file(self._descriptor, path)

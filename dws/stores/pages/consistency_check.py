@@ -33,6 +33,7 @@ from dws.errors import DwsError, Refused
 from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES, MANIFEST_BUCKETS, MIB
 from dws.protocol.messages import Record, decode_change, decode_record
 from dws.protocol.names import MASK_64, bucket_of, record_hash
+from dws.stores.headroom import is_out_of_space
 from dws.stores.interface import GOOD, UNREADABLE, WRONG, Part
 from dws.stores.pages.page_files import PageFiles
 from dws.stores.pages.page_layout import has_size
@@ -49,7 +50,7 @@ from dws.stores.pages.page_tables import (
 )
 from dws.stores.pages.recovery import resume, write_checkpoint
 from dws.stores.pages.segments import SegmentReader, Segments, sizes_in, unpack_extent
-from dws.stores.store_directory import SEGMENTS_NAME, STORE_NAME
+from dws.stores.store_directory import RESERVE_NAME, SEGMENTS_NAME, STORE_NAME
 from patterns.zeromq.lifeline import tie
 
 #: How much recent data is verified: more than a disk could have had pending when the server died.
@@ -65,7 +66,7 @@ _HANGS_S: Final = 60.0
 
 class CheckResult(Struct):
     """The result of a consistency check. `fault` is set if the store is unusable, and `refused` if its format
-    needs another release. `damaged` lists individual pages as (name, version)."""
+    needs another release or its disk is full. `damaged` lists individual pages as (name, version)."""
 
     fault: str = ""
     damaged: list[tuple[str, int]] = []
@@ -119,6 +120,8 @@ def look(path: Path, within_s: float) -> CheckResult:
         _replay(path)
         return _Checker(path, time.monotonic() + within_s).walk()
     except (lmdb.Error, msgspec.DecodeError, ValueError) as error:
+        if is_out_of_space(error, path):
+            return CheckResult(refused=f"{path}: the disk is too full to update the index; free some space")
         return CheckResult(f"{type(error).__name__}: {error}")
     except OSError as error:
         # Only EIO indicates a damaged store. Other errors, such as ENOMEM, are unrelated to it.
@@ -139,7 +142,7 @@ def _replay(path: Path) -> None:
     """Bring the LMDB index up to date with the commits in the segment files."""
     environment = _open(path, readonly=False)
     try:
-        tables, segments = open_tables(environment), Segments(path / SEGMENTS_NAME)
+        tables, segments = open_tables(environment), Segments(path / SEGMENTS_NAME, path / RESERVE_NAME)
         try:
             known = resume(environment, tables, segments)
             write_checkpoint(environment, tables, known, segments.end)

@@ -1,11 +1,9 @@
 """The space that a full page store still gives to control records (dws/protocol/control.py).
 
 Uploads leave a part of the disk free, but another program can fill that too. So the store also holds a
-preallocated file, which it shrinks when a control record or a deletion finds no free blocks.
+preallocated file, which becomes a segment when a control record or a deletion finds no free blocks.
 """
 
-import logging
-import os
 from collections.abc import Collection
 from pathlib import Path
 from typing import Final
@@ -15,8 +13,8 @@ from dws.protocol.limits import MIB
 from dws.protocol.names import CONFIG_PREFIX, KEYS_PREFIX
 from dws.stores.interface import Blob
 from dws.stores.pages.inodes import hold_spare_inodes, release_spare_inodes
-
-_log = logging.getLogger("dws.store")
+from dws.stores.pages.segments import Segments
+from dws.stores.store_directory import allocate, free_disk_bytes, if_space
 
 #: The reserved space. Batches without a configuration record, which any writer can send, get only half.
 RESERVE_BYTES: Final = 16 * MIB
@@ -28,7 +26,8 @@ _STEP_BYTES: Final = MIB
 class ControlReserve:
     """The account of the reserved space, and the file at `path`. Only the writer thread may use it."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, segments: Segments) -> None:
+        self._segments = segments
         self._path = path
         self._used_bytes = 0
         self._is_allocated = False
@@ -44,27 +43,27 @@ class ControlReserve:
         if self._used_bytes + cost > (RESERVE_BYTES if has_config else RESERVE_BYTES // 2):
             return False
         self._used_bytes += cost
-        self.free_blocks()
         return True
 
-    def free_blocks(self) -> None:
-        """Give a part of the reserve back if the file system has too little space for a small write."""
-        if release_spare_inodes(self._path.parent):
-            self._is_allocated = False
-        disk = os.statvfs(self._path.parent)
-        if disk.f_bavail * disk.f_frsize < _STEP_BYTES and self._path.exists():
-            os.truncate(self._path, max(0, self._path.stat().st_size - _STEP_BYTES))
-            self._is_allocated = False
+    def use(self) -> bool:
+        """Give the reserve file to the segments. Return False if it is in use already."""
+        self._is_allocated = False
+        return self._segments.use_reserve()
 
     def refill(self, quota_free: int, disk_free: int) -> None:
-        """Make the reserve whole again if the store has this much space for ordinary pages."""
+        """Make the reserve whole again if there is space. The arguments are the space for ordinary pages."""
         if min(quota_free, disk_free) >= _STEP_BYTES:
             self._used_bytes = 0
-        if not self._is_allocated and disk_free >= _FILE_BYTES:
-            self._is_allocated = True  # a failure is not retried at every commit
-            try:
-                with self._path.open("r+b" if self._path.exists() else "wb") as file:
-                    os.posix_fallocate(file.fileno(), 0, _FILE_BYTES)
-                hold_spare_inodes(self._path.parent)
-            except OSError as error:
-                _log.warning("cannot reserve space for control records in %s: %s", self._path, error)
+        store = self._path.parent
+        if disk_free <= 0 and release_spare_inodes(store):
+            self._is_allocated = False
+        elif not self._is_allocated and free_disk_bytes(store) >= 2 * _FILE_BYTES:
+            # A file that is too small must not pass for the reserve.
+            partial = self._path if self._path.exists() else self._path.with_suffix(".new")
+            with if_space():
+                allocate(partial, _FILE_BYTES)
+                partial.replace(self._path)
+                self._segments.is_on_reserve = False
+                if disk_free > 0:
+                    hold_spare_inodes(store)
+                    self._is_allocated = True

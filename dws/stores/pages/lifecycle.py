@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import IO, Any, Final
 
 from dws.errors import Refused
-from dws.stores.atomic_files import write_atomic
+from dws.stores.atomic_files import overwrite, retire, write_atomic
 from dws.stores.mounts import refuse_unmounted
 from dws.stores.pages.consistency_check import CheckResult
 from dws.stores.pages.inodes import release_spare_inodes
@@ -106,8 +106,9 @@ class StoreLifecycle:
             self._check_after_unclean_stop(how, again, walk)
         self._earlier_crash = None if self.set_aside else died_at
         self._began = time.monotonic()
-        write_atomic(self.path / _MARKER, self._marker())
-        (self.path / _FAULTS).unlink(missing_ok=True)
+        # The last run's files are reused, because a full disk may not allow new ones.
+        (write_atomic if last is None else overwrite)(self.path / _MARKER, self._marker().encode())
+        (self.path / _FAULTS).write_bytes(b"")
 
     def _marker(self) -> str:
         content = {"pid": os.getpid(), "began": time.time(), "fault_before": self._earlier_crash}
@@ -150,7 +151,7 @@ class StoreLifecycle:
 
     def end(self) -> None:
         """Record a clean shutdown and unlock the directory. The store must be closed already."""
-        (self.path / _MARKER).unlink()
+        retire(self.path / _MARKER)
         sync_directory(self.path)
         self.unlock()
 

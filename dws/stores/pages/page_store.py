@@ -21,8 +21,10 @@ import msgspec
 from msgspec.structs import replace
 
 from dws.errors import Refused
+from dws.protocol.control import is_control_record
 from dws.protocol.limits import CHUNK_BYTES, GIB, KIB, MANIFEST_BUCKETS, MIB, PAGE_MAX_BYTES
 from dws.protocol.messages import Span, decode_record
+from dws.stores.headroom import Headroom, is_out_of_space
 from dws.stores.interface import (
     GOOD,
     DiscardStaged,
@@ -55,6 +57,7 @@ from dws.stores.pages.segments import SEGMENT_BYTES, Segments
 from dws.stores.pages.staged_files import Gap, StagedFiles
 from dws.stores.store_directory import (
     CATALOG_NAME,
+    RESERVE_NAME,
     SEGMENTS_NAME,
     STORE_NAME,
     DirectoryLock,
@@ -93,7 +96,9 @@ _INODES_RESERVE: Final = 16
 #: Hard links to a damaged file that are reported at once. The rest follow when these are quarantined.
 _LINKS_MAX: Final = 500
 
-_OUT_OF_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
+#: The space that the index holds for a full disk.
+_HEADROOM_MIN_BYTES: Final = 4 * MIB
+_HEADROOM_MAX_BYTES: Final = 64 * MIB
 
 #: Operations that are applied in a transaction.
 Recorded = StoreBatch | DropRecords | Remember | SetAside | KeepCursor
@@ -136,6 +141,12 @@ def _staged_handles(op: Recorded) -> set[int]:
 def _bytes_of(op: Recorded) -> int:
     """Return the total size of the pages that the operation stores."""
     return sum(blob.record.size for blob in op.blobs) if isinstance(op, StoreBatch) else 0
+
+
+def _may_use_reserve(op: Recorded) -> bool:
+    if isinstance(op, StoreBatch):
+        return all(is_control_record(blob.record.name, blob.record.size) for blob in op.blobs)
+    return isinstance(op, DropRecords | Remember)
 
 
 class LmdbPageStore(PageReader):
@@ -185,15 +196,15 @@ class LmdbPageStore(PageReader):
                 path / STORE_NAME, map_bytes=map_bytes, databases=8, readahead=False
             )
             undo.callback(environment.close)
-            segments = Segments(path / SEGMENTS_NAME)
+            segments = Segments(path / SEGMENTS_NAME, path / RESERVE_NAME)
             undo.callback(segments.close)
             super().__init__(environment, open_tables(environment), PageFiles(path / "pages"), segments)
             self._segment_log = segments
             set_store_format = partial(set_format, environment, self._tables)
             self._staged = StagedFiles(path / "staging", partial(set_store_format, has_fragments=True))
             self.quarantine = Quarantine(path / "quarantine", set_aside_bytes)
-            reserve = ControlReserve(path / "reserve")
-            reserve.free_blocks()
+            reserve = ControlReserve(path / RESERVE_NAME, segments)
+            self._headroom = Headroom(environment, _HEADROOM_MIN_BYTES, _HEADROOM_MAX_BYTES)
             self._recover(random_bytes)
             with environment.begin() as txn:
                 has_inline = txn.stat(self._tables.inline)["entries"] > 0
@@ -343,10 +354,11 @@ class LmdbPageStore(PageReader):
             try:
                 results = [txn.apply(op) for op in ops]
                 enough = _MOVED_BYTES + _MOVED_FOR_DROPPED * edits.freed_bytes
-                txn.compact(moved_bytes or enough, all_waste=all_waste)
+                if moved_bytes or self._can_move(space.disk):
+                    txn.compact(moved_bytes or enough, all_waste=all_waste)
                 written = txn.commit()
             except Exception as error:
-                if not _is_out_of_space(error):
+                if not is_out_of_space(error, self.path):
                     raise
                 txn.abandon()
                 refusal = str(error)
@@ -364,7 +376,7 @@ class LmdbPageStore(PageReader):
             txn.finish()
             self._refusals.written(self._counters.state.bytes - before_bytes)
             return results
-        if len(ops) == 1:
+        if len(ops) == 1 and not (_may_use_reserve(ops[0]) and self._parts.reserve.use()):
             return [self._refuse(ops[0], refusal)]
         return [self._transact([op])[0] for op in ops]
 
@@ -381,10 +393,9 @@ class LmdbPageStore(PageReader):
         try:
             write_checkpoint(self._environment, self._tables, known, end)
         except Exception as error:
-            # LMDB reports a short write on a full disk as EIO. The data is safe in the segments.
-            is_cut_short = os.strerror(errno.EIO) in str(error) and self._disk_free() <= 0
-            if not (_is_out_of_space(error) or is_cut_short):
+            if not is_out_of_space(error, self.path):
                 raise
+            # The data is safe in the segments.
             if not self._index_error:
                 _log.error("%s: not enough space to grow the index: %s", self.path, error)
             self._index_error = str(error)
@@ -394,6 +405,7 @@ class LmdbPageStore(PageReader):
         for segment in [each for each in self._segment_log.sizes if each not in self._live.by_segment]:
             if segment != end.segment:
                 self._segment_log.remove(segment)
+        self._headroom.refill()
 
     def _refuse(self, op: Recorded, reason: str) -> OpResult:
         self._refusals.refused(_bytes_of(op), is_unforeseen=True)
@@ -419,7 +431,7 @@ class LmdbPageStore(PageReader):
         except Gap as gap:
             return OpResult(code="bad-request", text=str(gap))
         except (OSError, lmdb.Error) as error:
-            if not _is_out_of_space(error):
+            if not is_out_of_space(error, self.path):
                 raise
             self._refusals.refused(end, is_unforeseen=True)
             return full(growth, disk, f"on the disk: {error}")
@@ -482,7 +494,11 @@ class LmdbPageStore(PageReader):
     def _rewrite(self, segment: int) -> str:
         """Move some live pages out of a segment, and delete it if none are left. Return any obstacle."""
         compactor, live = self._parts.compactor, self._live.by_segment
+        no_space = f"the disk is full; free {SEGMENT_BYTES // MIB} MiB, and erase again"
         if segment == self._segment_log.end.segment:
+            self._parts.reserve.refill(*self._free_space())
+            if self._segment_log.is_on_reserve:
+                return no_space
             self._segment_log.rotate()
         if segment in live and segment not in compactor.stuck and _fits(live[segment], self._disk_free()):
             compactor.required.add(segment)
@@ -494,7 +510,7 @@ class LmdbPageStore(PageReader):
             return ""
         if segment in compactor.stuck:
             return "it is damaged; drain the server and delete its data directory"
-        return f"the disk is full; free {SEGMENT_BYTES // MIB} MiB, and erase again"
+        return no_space
 
     # -- free space ----------------------------------------------------------------------
 
@@ -576,10 +592,3 @@ def _free_bytes(disk: os.statvfs_result) -> int:
 def _fits(moved_bytes: int, free_bytes: int) -> bool:
     """Return True if compaction can copy this many bytes, with the help of the disk's reserve."""
     return moved_bytes + _INDEX_RESERVE_BYTES < free_bytes + DISK_RESERVE_BYTES
-
-
-def _is_out_of_space(error: Exception) -> bool:
-    """Return True if the error means that the disk or the LMDB map is full, rather than a disk failure."""
-    if isinstance(error, OSError):
-        return error.errno in _OUT_OF_SPACE
-    return isinstance(error, lmdb.MapFullError | lmdb.DiskError)

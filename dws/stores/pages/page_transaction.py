@@ -120,7 +120,8 @@ class PageTransaction:
         entry = self._entry
         if not (entry.changes or entry.moved or entry.identity or entry.cursor is not None):
             return None
-        self._parts.segments.append(self._draft, encode_entry(entry))
+        is_vital = not (entry.changes or entry.moved) and entry.cursor is None
+        self._parts.segments.append(self._draft, encode_entry(entry), is_vital=is_vital)
         return entry
 
     @property
@@ -182,7 +183,6 @@ class PageTransaction:
         return OpResult(change=self._log([blob.record for blob in missing.values()], []))
 
     def _drop(self, operation: DropRecords) -> OpResult:
-        self._parts.reserve.free_blocks()
         dropped = [each for each in operation.records if self._delete(record_key(each.name, each.version))]
         return OpResult(change=self._log([], dropped)) if dropped else OpResult()
 
@@ -234,8 +234,7 @@ class PageTransaction:
         return missing
 
     def _validate(self, blobs: Collection[Blob]) -> OpResult | None:
-        """Return an error result if a page's content has the wrong size or number of digests, otherwise None.
-        """
+        """Return an error result if a page's content has the wrong size or number of digests."""
         used = set(self._consumed)
         for blob in blobs:
             record = blob.record

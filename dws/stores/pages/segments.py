@@ -14,12 +14,16 @@ long as syncing a write that extends it.
 
 Frames are written and synced one at a time, so a crash leaves at most one incomplete frame, at the end. It
 was never acknowledged, and recovery truncates it. An incomplete frame anywhere else means disk corruption.
+
+On a full disk, the store's reserve file becomes the active segment. Until there is a new reserve file, the
+zeros after the last frame are the only space for deletions, so neither a stop nor a recovery truncates them.
 """
 
 import mmap
 import os
 import struct
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -27,7 +31,14 @@ from blake3 import blake3
 
 from dws.protocol.limits import KIB, MIB
 from dws.stores.pages.disk_reads import evict_from_cache
-from dws.stores.store_directory import SyncFailed, make_directory, sync_directory, sync_file
+from dws.stores.store_directory import (
+    SyncFailed,
+    allocate,
+    if_space,
+    make_directory,
+    sync_directory,
+    sync_file,
+)
 
 #: When a segment reaches this size, the next frame starts a new segment.
 SEGMENT_BYTES: Final = 64 * MIB
@@ -35,6 +46,8 @@ SEGMENT_BYTES: Final = 64 * MIB
 _OPEN_MAX: Final = 256
 #: The zeros preallocated after a frame that extends the file, unless the frame is larger than this.
 _PREALLOCATE_BYTES: Final = 256 * KIB
+#: The end of the reserve is for the frames without which a server cannot register with a balancer.
+_LAST_RESORT_BYTES: Final = 128 * KIB
 #: Linux's limit on buffers per system call (IOV_MAX).
 _PIECES_MAX: Final = 1024
 
@@ -160,9 +173,12 @@ class Segments(SegmentReader):
     `end` is the position of the next commit. `sizes` has the size of each file, and `bytes` their total.
     """
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, reserve: Path | None = None) -> None:
         """Create the directory of segment (data) files if needed. Call `resume` before the first write."""
         super().__init__(directory)
+        self._reserve = reserve
+        self.is_on_reserve = reserve is not None and not reserve.exists()
+        """True while there is no reserve file. Whoever creates that file resets this."""
         make_directory(directory)
         self.sizes = sizes_in(directory)
         self.bytes = sum(self.sizes.values())
@@ -173,12 +189,27 @@ class Segments(SegmentReader):
         self._file_bytes = 0
 
     def close(self) -> None:
-        self._end_segment()
+        if self._descriptor >= 0 and not self.is_on_reserve:
+            os.ftruncate(self._descriptor, self.end.offset)
+        self._close_segment()
         super().close()
 
+    def use_reserve(self) -> bool:
+        """Make the reserve file the active segment. Return False if that is not possible."""
+        if self._reserve is None or not self._reserve.exists():
+            return False
+        self.rotate()
+        self._close_segment()
+        with if_space():
+            self._reserve.replace(self.path(self.end.segment))
+            self._open.pop(self.end.segment, None)
+            self.is_on_reserve = True
+            sync_directory(self._reserve.parent)
+            return True
+        return False
+
     def draft(self, *, rotate: bool = False) -> Draft:
-        """Start building the next commit. With `rotate`, it goes to a new segment file even if it would fit.
-        """
+        """Start building the next commit. With `rotate`, it goes to a new segment even if it would fit."""
         if rotate or self.end.offset >= SEGMENT_BYTES:
             self.rotate()
         return Draft(self.end)
@@ -186,12 +217,14 @@ class Segments(SegmentReader):
     def rotate(self) -> None:
         """End the active segment, unless it is empty."""
         if self.end.offset:
-            self._end_segment()
+            self._close_segment()
+            with suppress(FileNotFoundError):  # reads report the pages of a lost segment
+                os.truncate(self.path(self.end.segment), self.end.offset)
             self.end = FramePosition(self.end.segment + 1, 0, self.end.number)
 
-    def append(self, draft: Draft, metadata: bytes) -> None:
+    def append(self, draft: Draft, metadata: bytes, *, is_vital: bool = False) -> None:
         """Durably append a commit to the segment file. On SyncFailed or OSError, the partial write is
-        removed."""
+        removed. Only a commit that `is_vital` may use the last of the reserve."""
         assert draft.at == self.end
         segment, offset, number = self.end
         head = _HEAD.pack(_MAGIC, number, draft.data_bytes, len(metadata))
@@ -202,8 +235,10 @@ class Segments(SegmentReader):
         if self._descriptor < 0:
             self._path = self.path(segment)
             self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o644)
-            self._file_bytes = offset
+            self._file_bytes = os.fstat(self._descriptor).st_size
             sync_directory(self.directory)
+        if self.is_on_reserve:
+            self._extend(offset + sum(map(len, pieces)) + (0 if is_vital else _LAST_RESORT_BYTES))
         try:
             end = _write(self._descriptor, pieces, offset)
             if end > self._file_bytes:
@@ -227,9 +262,14 @@ class Segments(SegmentReader):
         self.bytes -= self.sizes.pop(segment)
         self._open.pop(segment, None)
 
-    def _end_segment(self) -> None:
+    def _extend(self, size_bytes: int) -> None:
+        """Allocate a frame's space first, because undoing a failed write would release the reserve."""
+        if size_bytes > self._file_bytes:
+            allocate(self._path, size_bytes)
+            self._file_bytes = size_bytes
+
+    def _close_segment(self) -> None:
         if self._descriptor >= 0:
-            os.ftruncate(self._descriptor, self.end.offset)
             os.close(self._descriptor)
             self._descriptor = -1
 
@@ -315,15 +355,25 @@ class Segments(SegmentReader):
             self._truncate(end, size)
 
     def _truncate(self, end: FramePosition, size: int) -> None:
-        """Truncate a data file after its last valid commit, and sync it in case its writer was killed."""
-        descriptor = os.open(self.path(end.segment), os.O_WRONLY)
+        """Clear a data file after its last valid commit, and sync it in case its writer was killed."""
+        descriptor = os.open(self.path(end.segment), os.O_RDWR)
         try:
-            os.ftruncate(descriptor, end.offset)
+            if not (self.is_on_reserve and _zero(descriptor, end.offset, size)):
+                os.ftruncate(descriptor, end.offset)
             sync_file(descriptor, self.path(end.segment))
         finally:
             os.close(descriptor)
         self.bytes -= size - end.offset
         self.sizes[end.segment] = end.offset
+
+
+def _zero(descriptor: int, start: int, end: int) -> bool:
+    """Overwrite the data in a range with zeros. Return False if the file system needs space for that."""
+    with if_space():
+        torn = os.pread(descriptor, end - start, start).rstrip(b"\0")
+        _write(descriptor, [bytes(len(torn))], start)
+        return True
+    return False
 
 
 def _write(descriptor: int, pieces: list[bytes | memoryview], offset: int) -> int:

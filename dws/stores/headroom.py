@@ -1,0 +1,75 @@
+"""Space that is allocated at the end of an LMDB file before LMDB needs it.
+
+LMDB copies every block that it changes, so even a deletion can grow the file. A separate reserve file would
+not help, because the program that fills the disk also takes whatever dws releases.
+"""
+
+import errno
+import logging
+import os
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+import lmdb
+
+from dws.protocol.limits import MIB
+from dws.stores.store_directory import OUT_OF_SPACE, allocate, free_disk_bytes
+
+_log = logging.getLogger("dws.stores")
+
+#: The file grows by this much more than it must, so that few commits have to extend it.
+_STEP_BYTES: Final = MIB
+#: Headroom beyond the minimum leaves this much of the disk free, because compaction needs it.
+_LEFT_FREE_BYTES: Final = 48 * MIB
+#: The headroom per byte of the database: a copy of every block, and as much again for history.
+_FACTOR: Final = 2
+
+
+class Headroom:
+    """The headroom of one LMDB file. Only the thread that writes the file may call `refill`."""
+
+    def __init__(self, environment: lmdb.Environment, min_bytes: int, max_bytes: int) -> None:
+        self._environment = environment
+        self._path = Path(environment.path())
+        self._min_bytes = min_bytes
+        self._max_bytes = max_bytes
+        self._block_bytes = environment.stat()["psize"]
+        self.file_bytes = self._path.stat().st_size
+        self.is_short = False
+        """True if the disk could not give the last `refill` all that it wanted."""
+        self.refill()
+
+    def refill(self) -> None:
+        """Extend the file as far as the disk allows. Call this after each write transaction."""
+        used_bytes = (self._environment.info()["last_pgno"] + 1) * self._block_bytes
+        wanted_bytes = used_bytes + min(self._min_bytes + _FACTOR * used_bytes, self._max_bytes)
+        if self.file_bytes < wanted_bytes:
+            affordable_bytes = self.file_bytes + free_disk_bytes(self._path) - _LEFT_FREE_BYTES
+            size_bytes = max(used_bytes + self._min_bytes, min(wanted_bytes + _STEP_BYTES, affordable_bytes))
+            try:
+                allocate(self._path, size_bytes)
+            except OSError as error:
+                if not self.is_short:
+                    _log.warning("%s cannot grow, and uses its reserved space: %s", self._path, error)
+            self.file_bytes = self._path.stat().st_size
+        self.is_short = self.file_bytes < wanted_bytes
+
+    def room_bytes(self, tables: "Iterable[lmdb._Database]") -> int:
+        """Return the space that `tables` do not occupy, in the file and on its disk."""
+        with self._environment.begin() as txn:
+            stats = [txn.stat(table) for table in tables]
+        blocks = sum(each["branch_pages"] + each["leaf_pages"] + each["overflow_pages"] for each in stats)
+        return self.file_bytes - blocks * self._block_bytes + free_disk_bytes(self._path)
+
+
+def is_out_of_space(error: Exception, directory: Path) -> bool:
+    """Return True if an error means that the directory's disk or an LMDB map is full, and not damaged."""
+    if isinstance(error, OSError):
+        return error.errno in OUT_OF_SPACE
+    if not isinstance(error, lmdb.Error):
+        return False
+    # LMDB reports a short write as EIO, and has no class for an exceeded quota.
+    if os.strerror(errno.EIO) in str(error):
+        return free_disk_bytes(directory) < _LEFT_FREE_BYTES
+    return isinstance(error, lmdb.MapFullError | lmdb.DiskError) or os.strerror(errno.EDQUOT) in str(error)
