@@ -54,6 +54,7 @@ PURE_IN_SHELLS = (
     "patterns.easy.backlog", "patterns.easy.capacity", "patterns.easy.history", "patterns.easy.kinds",
     "patterns.easy.outcomes", "patterns.easy.values", "patterns.easy.channel", "patterns.easy.drain",
     "patterns.easy.feed", "dws.http.app_proxy.dispatcher", "dws.http.app_proxy.pace",
+    "dws.http.last_known.rules",
 )  # fmt: skip
 #: From the bottom to the top. Those of one floor know nothing of each other.
 ROOMS = (

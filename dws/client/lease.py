@@ -13,6 +13,7 @@ includes. A lookup is outdated if a later change to one of its names is known, w
 
 from collections import OrderedDict
 from collections.abc import Sequence
+from itertools import takewhile
 from math import inf
 from typing import Final
 
@@ -78,6 +79,10 @@ class Lease:
             # No change up to `heard` concerns this lookup, so the next check can start from there.
             lookup.shown = heard
         return True
+
+    def changed_after(self, decision: int) -> set[str]:
+        """Return the pages that are known by name to have changed after a decision. There may be others."""
+        return set(takewhile(lambda name: self._changed[name] > decision, reversed(self._changed)))
 
     def poll(self, now: float) -> Hold | None:
         """Return the cache lease request to send now, if any. It unblocks writes that await this cache."""

@@ -12,7 +12,7 @@ from dws.gateway.link import ClusterLink
 from dws.protocol.limits import KIB, TEXT_MAX
 from dws.protocol.messages import FRONT_END_TOPIC, FrontEndBeat, encode
 from dws.runtime.endpoints import BEATS_OFFSET, with_offset
-from patterns.zeromq.endpoints import connect
+from patterns.zeromq.endpoints import Dialer
 from patterns.zeromq.sockets import HANDSHAKE_MS, is_readable, make_socket
 
 _log = logging.getLogger("dws.http.heartbeat")
@@ -45,8 +45,9 @@ class _Publisher:
         )
         # Without this option, the subscriptions and the queue would outlast a lost connection.
         self._socket.setsockopt(zmq.IMMEDIATE, 1)
+        self._dialer = Dialer(self._socket)
         try:
-            connect(self._socket, with_offset(balancer, BEATS_OFFSET))
+            self._dialer.add(with_offset(balancer, BEATS_OFFSET))
         except (ConfigError, zmq.ZMQError) as error:
             _log.warning("cannot send heartbeats to the balancer at %s: %s", balancer, error)
 
@@ -56,6 +57,7 @@ class _Publisher:
         return link.loop.time() >= self._replace_at or (link.key is not None and link.key() != self._key)
 
     def send(self, beat: FrontEndBeat) -> None:
+        self._dialer.follow()
         self._read_subscriptions()
         if self._topics:
             self._replace_at = self._link.loop.time() + _REPLACE_AFTER_S

@@ -13,7 +13,7 @@ Raise HttpError to end a request with an error. Apps get no such write checks, e
 """
 
 from time import monotonic
-from typing import ClassVar, Final
+from typing import TYPE_CHECKING, ClassVar, Final
 
 from dws.auth.key_mismatch import KeyMismatchLog
 from dws.gateway.content import builtin_pages
@@ -40,6 +40,9 @@ from dws.protocol.urls import HEALTH_PATHS, TLS_ASK, VERSIONS, is_content, is_re
 from dws.tenancy.records import AccessKey
 from dws.tenancy.validation import could_be_domain
 
+if TYPE_CHECKING:
+    from dws.http.last_known.fallback import LastKnownFallback
+
 _TICK_S: Final = 1.0
 _WRITES: Final = ("PUT", "DELETE")
 
@@ -61,6 +64,7 @@ class Application(FrontEndApp):
     def __init__(self, link: ClusterLink, settings: ProcessSettings, own_hosts: frozenset[str]) -> None:
         self.link = link
         self.name = settings.name
+        self.fallback: LastKnownFallback | None = None
         self.permission = link.permission(own_hosts)
         self.proxies = TrustedProxies(settings.access_log.proxies)
         self._uploads = UploadHandler(link.client, self.name, link.transfers, self.permission)
@@ -114,10 +118,13 @@ class Application(FrontEndApp):
     def begin(self, request: Exchange, _: Exchange) -> bool:
         """Pass a read of site content to the pipeline, without a task. Return False for other requests."""
         path = normalize_path(request.path)
-        if request.method in READS and self.apps.are_known and is_content(path) and CHALLENGES not in path:
-            run_eagerly(self.pipeline.serve(request, path))
-            return True
-        return False
+        if request.method not in READS or not is_content(path) or CHALLENGES in path:
+            return False
+        if (fallback := self.fallback) is not None and fallback.is_outage:
+            run_eagerly(fallback.serve_or(self.pipeline, request, path))
+        elif (waiting := run_eagerly(self.pipeline.serve(request, path))) and fallback is not None:
+            fallback.watch(request, path, waiting)
+        return True
 
     async def __rsgi__(self, request: Exchange, _: Exchange) -> None:
         try:

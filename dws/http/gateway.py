@@ -21,11 +21,14 @@ import msgspec
 from dws.errors import DwsError
 from dws.gateway.api_front_end import ApiFrontEnd
 from dws.gateway.auth.csrf import own_hosts
+from dws.gateway.auth.permission import Permission
 from dws.gateway.content.builtin_pages import JSON_HEADERS
 from dws.gateway.link import ClusterLink
 from dws.gateway.process import Process
 from dws.gateway.settings import ProcessSettings
+from dws.host.directory import directory_of_keys
 from dws.http.application import Application
+from dws.http.last_known.fallback import LastKnownFallback
 from dws.http.monitoring.choices import BY_BALANCER, BY_LOAD, FROM_CACHE, ROTATED, ChoiceSampler
 from dws.http.monitoring.counters import ROW_BYTES, GatewayStats, VisitCounter
 from dws.http.monitoring.routes import PATHS as MONITORING_PATHS
@@ -118,11 +121,18 @@ class Gateway(Application):
         self._public_hosts = frozenset(settings.certificate_hosts)
         self._directory = link.calls.directory
         self._reporters: dict[int, VisitReporter] = {}
-        self.pipeline = Pipeline(
-            link, self.apps, self.permission, self.proxies, self,
-            redirector=self._redirect_headers if settings.mode == REDIRECT else None, sites=settings.sites,
-            listings=settings.listings, url=url, hostname=settings.hostname,
-        )  # fmt: skip
+
+        def make_pipeline(source: ClusterLink, permission: Permission) -> Pipeline:
+            return Pipeline(
+                source, self.apps, permission, self.proxies, self,
+                redirector=self._redirect_headers if settings.mode == REDIRECT else None,
+                sites=settings.sites, listings=settings.listings, url=url, hostname=settings.hostname,
+            )  # fmt: skip
+
+        self.pipeline = make_pipeline(link, self.permission)
+        if settings.keys and (host := directory_of_keys(settings.keys)) and host.gateway == settings.data:
+            self.fallback = LastKnownFallback(host, link, self.apps, make_pipeline)
+            self.pipeline.fallback = self.fallback.serve
         self._choices = ChoiceSampler(self._directory)
         self._monitoring = MonitoringRoutes(
             link.calls, link.balancer, self.name, self.pipeline.resolver.is_private, stats,
@@ -149,7 +159,8 @@ class Gateway(Application):
 
         def on_reply(reply: object) -> None:
             if isinstance(reply, DwsError):
-                _log.warning("%s; requests get 503 until the balancer responds", reply)
+                which = "requests other than visits to public sites" if self.fallback else "requests"
+                _log.warning("%s; %s get 503 until the balancer responds", reply, which)
 
         try:
             self.link.calls.call(self.link.balancer, Ping(), self.link.calls.patience_s, on_reply)
@@ -157,6 +168,8 @@ class Gateway(Application):
             on_reply(error)
 
     def tick(self, now: float) -> None:
+        if self.fallback is not None:
+            self.fallback.pipeline.visits.flush()
         servers = self._directory.servers
         for number, reporter in self._reporters.items():
             if number in servers:
@@ -175,6 +188,8 @@ class Gateway(Application):
 
     def close(self) -> None:
         super().close()
+        if self.fallback is not None:
+            self.fallback.close()
         self._monitoring.close()
 
     def _redirect_headers(self, path: str, query: str, holders: list[int]) -> Headers | None:

@@ -5,30 +5,51 @@ event loop. A request that does wait is resumed by a callback of the future that
 """
 
 import asyncio
-from collections.abc import Coroutine, Iterator
+from collections.abc import Coroutine, Generator
 from contextlib import suppress
-from functools import partial
+from typing import TypeAlias
+
+_Steps: TypeAlias = "Generator[asyncio.Future[object], None, object]"
 
 
-def run_eagerly(coroutine: Coroutine[object, None, None]) -> None:
-    """Run a coroutine at once, up to its first wait, and resume it whenever its future is done.
+class EagerRun:
+    """A coroutine that had to wait."""
+
+    __slots__ = ("_steps", "is_running")
+
+    def __init__(self, steps: _Steps, awaited: "asyncio.Future[object]") -> None:
+        self.is_running = True
+        self._steps = steps
+        self._resume_after(awaited)
+
+    def cancel(self) -> None:
+        """End the coroutine where it waits. Its future is not cancelled, because others may share it."""
+        self.is_running = False
+        self._steps.close()
+
+    def _resume_after(self, future: "asyncio.Future[object]") -> None:
+        # A task resets this flag in the same way, so that others can await the future too.
+        future._asyncio_future_blocking = False
+        future.add_done_callback(self._resume)
+
+    def _resume(self, future: "asyncio.Future[object]") -> None:
+        was_running, self.is_running = self.is_running, False
+        # At shutdown, the event loop cancels the tasks that such coroutines wait for.
+        with suppress(asyncio.CancelledError):
+            if not was_running:
+                # Otherwise asyncio would log the error that the cancelled coroutine no longer needs.
+                future.exception()
+            elif (awaited := next(self._steps, None)) is not None:
+                self.is_running = True
+                self._resume_after(awaited)
+
+
+def run_eagerly(coroutine: Coroutine[object, None, object]) -> EagerRun | None:
+    """Run a coroutine at once, and resume it whenever its future is done. Return None if it did not wait.
 
     The coroutine must handle its own errors. It has no current task, so it may await futures, tasks, events
     and locks, but cannot use `asyncio.timeout` or `asyncio.sleep(0)`.
     """
     steps = coroutine.__await__()
-    if (awaited := next(steps, None)) is not None:
-        _resume_after(awaited, steps)
-
-
-def _resume_after(future: "asyncio.Future[object]", steps: "Iterator[asyncio.Future[object]]") -> None:
-    # A task resets this flag in the same way, so that others can await the future too.
-    future._asyncio_future_blocking = False
-    future.add_done_callback(partial(_resume, steps))
-
-
-def _resume(steps: "Iterator[asyncio.Future[object]]", _: object) -> None:
-    # At shutdown, the event loop cancels the tasks that such coroutines wait for.
-    with suppress(asyncio.CancelledError):
-        if (awaited := next(steps, None)) is not None:
-            _resume_after(awaited, steps)
+    awaited = next(steps, None)
+    return None if awaited is None else EagerRun(steps, awaited)

@@ -6,7 +6,8 @@ Bodies are cached by digest, so an entry is never stale, and pages with the same
 import asyncio
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
-from typing import Final
+from copy import copy
+from typing import Final, Self
 
 from dws.client.download import Page
 from dws.client.lookup import LocatedPage
@@ -51,6 +52,12 @@ class Bodies:
         self._bodies: LoadingSection[tuple[bytes, str], bytes] = LoadingSection(cache, is_content=True)
         self._is_utf8: Section[tuple[bytes, str], bool] = Section(cache)
         self._image_types: Section[bytes, str] = Section(cache)
+
+    def with_lookups(self, lookups: LookupBatcher) -> Self:
+        """Return a source with the same cache, which finds replicas through `lookups`."""
+        other = copy(self)
+        other._lookups, other._bodies = lookups, self._bodies.with_own_loads()
+        return other
 
     def cached(self, page: LocatedPage, compression: str) -> bytes | None:
         return self._bodies.get((page.digest, compression))

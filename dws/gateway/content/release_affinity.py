@@ -81,8 +81,17 @@ def in_preview(visitor: Visitor, site: str, release: Release) -> Visitor:
 
 def has_preview_cookie(visitor: Visitor, site: str) -> bool:
     """Return True if the browser has entered a preview of a site, even one that was removed since."""
+    return _is_secret(_cookie_of(visitor, site))
+
+
+def is_previewing(visitor: Visitor) -> bool:
+    """Return True if the browser has entered a preview of any site."""
+    return any(_is_secret(cookie.decode().partition("=")[2]) for cookie in visitor.cookies)
+
+
+def _is_secret(cookie_value: str) -> bool:
     # The cookie of an ordinary visitor has a hash, which is shorter than a secret.
-    return len(_cookie_of(visitor, site)) > 2 * _HASH_BYTES
+    return len(cookie_value) > 2 * _HASH_BYTES
 
 
 def is_navigation(visitor: Visitor, path: str) -> bool:

@@ -6,9 +6,10 @@ Parsed files are cached by the digest of their content, so an entry is never sta
 import asyncio
 import logging
 from bisect import bisect_left
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
+from copy import copy
 from sys import getsizeof
-from typing import Final, TypeVar
+from typing import Final, Self, TypeVar
 
 from dws.access.basic_auth import NO_PASSWORDS, AuthFiles, Passwords, password_files_for
 from dws.access.netlify_toml import stored_passwords
@@ -43,6 +44,7 @@ _PARSED_FACTOR: Final = 8
 _LAST_SEEN_SHARE: Final = 1 / 16
 
 _Parsed = TypeVar("_Parsed")
+_Read = Callable[[LocatedPage], Awaitable[bytes]]
 
 
 def rules_files_of(root: str) -> tuple[str, str]:
@@ -55,7 +57,7 @@ class SiteFiles:
 
     def __init__(self, cache: Cache, lookups: LookupBatcher, fetcher: PageFetcher) -> None:
         self._lookups = lookups
-        self._fetcher = fetcher
+        self._read: _Read = fetcher.whole
         self._rules: LoadingSection[tuple[bytes, ...], Rules] = LoadingSection(cache)
         self._passwords: LoadingSection[tuple[str, bytes], Passwords] = LoadingSection(cache)
         self._states: LoadingSection[bytes, SiteState] = LoadingSection(cache)
@@ -63,6 +65,15 @@ class SiteFiles:
         self._parts: LoadingSection[bytes, dict[str, File]] = LoadingSection(cache)
         self._mixed_case: LoadingSection[bytes, list[str]] = LoadingSection(cache)
         self._last_seen: Section[str, Passwords] = Section(cache.split_off(_LAST_SEEN_SHARE))
+
+    def with_lookups(self, lookups: LookupBatcher, read: _Read) -> Self:
+        """Return a reader with the same cache, which finds files through `lookups` and gets them by `read`."""
+        other = copy(self)
+        other._lookups, other._read = lookups, read
+        for name, section in vars(self).items():
+            if isinstance(section, LoadingSection):
+                setattr(other, name, section.with_own_loads())
+        return other
 
     async def rules(self, root: str, pages: Sequence[LocatedPage | None]) -> Rules:
         """Return the rules in a site's `_redirects` and `_headers` pages (None if absent). Log any errors."""
@@ -180,7 +191,7 @@ class SiteFiles:
 
     async def _fetch(self, page: LocatedPage) -> bytes:
         page.check_available()
-        return await self._fetcher.whole(page)
+        return await self._read(page)
 
 
 def _parsed_bytes(stored_bytes: int) -> int:

@@ -281,6 +281,11 @@ class AppRouter:
                 app.groups = groups
                 app.dispatcher.retain(groups.groups if groups else ())
 
+    def hide(self, prefixes: frozenset[str]) -> None:
+        """Treat these prefixes as reserved too, until the balancer lists the reservations again."""
+        if not prefixes <= self._reserved:
+            self._set_reserved(self._reserved | prefixes)
+
     def _on_app_list(self, answer: object) -> None:
         self._is_refreshing = False
         self._update(answer)

@@ -12,18 +12,19 @@ The pipeline is one coroutine that runs without a task (dws/httpd/eager.py). On 
 a miss it waits for a lookup or a fetch, which it shares with the other misses of the event loop's iteration.
 
 A request gets the current version of a page or an error: a cached route is used only while the balancer's
-lease covers the lookups that it was made from. Only a gateway that allows stale pages may serve older ones.
+lease covers the lookups that it was made from. The exceptions are a gateway that allows stale pages, and the
+last known state (dws/http/last_known/).
 """
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from time import monotonic, time
 from typing import Final, Protocol
 
-from dws.client.download import replaced
+from dws.client.download import Replaced, replaced
 from dws.client.lookup import NotInSync
-from dws.errors import DwsError, Unavailable, Unreachable, WrongCluster
+from dws.errors import DwsError, TimedOut, TryAgain, Unavailable, Unreachable, WrongCluster
 from dws.gateway.auth.password_checks import PasswordChecks
 from dws.gateway.auth.permission import Permission, authorization, has_access_key, send_error
 from dws.gateway.content import builtin_pages
@@ -67,11 +68,14 @@ _log = logging.getLogger("dws.http.site")
 #: The maximum attempts to serve a page that keeps being replaced while it is read, and the time for them.
 _TRIES: Final = 3
 _AGAIN_WITHIN_S: Final = 2.0
+#: How long a request waits for web servers to register with a new balancer, before it tries the fallback.
+_SYNC_WAIT_S: Final = 0.3
 #: Even where pages may be stale, a change of passwords, rules or release takes effect within this time.
 _SITE_FILES_STALE_S: Final = 0.5
 #: Warnings are rate-limited, because every request fails for the same reason while the balancer is down.
 _WARN_EVERY_S: Final = 1.0
 ONLY_READS: Final = ("allow", "GET, HEAD, OPTIONS")
+_DOMAIN_REDIRECT: Final = Route(Reply(301, []))
 _REFUSALS: Final = {412: "precondition failed: the page has changed\n", 416: "range not satisfiable\n"}
 
 #: Maps (encoded URL path, query, numbers of the page's servers) to redirect headers. None: serve it here.
@@ -120,6 +124,8 @@ class Pipeline:
     ) -> None:  # fmt: skip
         self.visits = VisitLog(metrics.observe, metrics.visited)
         self.resolver = Resolver(link, apps, listings=listings, url=url)
+        self.fallback: Callable[[Exchange, str], Awaitable[bool]] | None = None
+        """Gets the requests that the cluster cannot serve now, and returns True if it has responded."""
         self._selector = VariantSelector(link)
         self._routes: Section[RouteKey, Route] = Section(link.cache)
         self._link = link
@@ -168,13 +174,20 @@ class Pipeline:
         else:
             await self._watch.current()
 
-    async def serve(self, request: Exchange, path: str) -> None:
-        """Respond to a GET or HEAD request, or to any request for an app. `path` has no dot segments."""
+    async def serve(self, request: Exchange, path: str, gate: Callable[[Route], None] | None = None) -> None:
+        """Respond to a GET or HEAD request, or to any request for an app. `path` has no dot segments.
+
+        A `gate` sees the route before anything is sent, and may refuse it with an error. All errors are then
+        raised to the caller.
+        """
         began, apps, watch, query, retries = monotonic(), self._apps, self._watch, "", 0
-        previewer = None
+        previewer = target = None
         try:
             if not watch.is_current():
                 await self.update_config(request, path)
+            if not (apps.are_known or gate):
+                # Otherwise an app's data could be served.
+                await apps.refresh()
             while True:
                 root, host, domain = self.site_of(request)
                 fields, is_https = request.known, request.connection.tls is not None
@@ -185,6 +198,8 @@ class Pipeline:
                     if is_https and domain.hsts_s is not None and not request.extra_lines:
                         request.extra_lines = b"strict-transport-security: max-age=%d\r\n" % domain.hsts_s
                     if domain.redirect_to:
+                        if gate:
+                            gate(_DOMAIN_REDIRECT)
                         redirect_domain(request, domain)
                         return
                     if not domain.prefix:
@@ -212,6 +227,8 @@ class Pipeline:
                         continue
                     request.site = route.site
                     # 2. Authorize.
+                    if gate:
+                        gate(route)
                     await self.authorize(request, route, host)
                     target = route.target
                     if type(target) is PageTarget:
@@ -232,9 +249,17 @@ class Pipeline:
                 except Unavailable as error:
                     self._routes.drop(key)
                     retries += not isinstance(error, NotInSync)
+                    if gate:
+                        raise
+                    if monotonic() - began > _SYNC_WAIT_S and isinstance(error, NotInSync):
+                        if self.fallback and await self.fallback(request, path):
+                            return
                     await self._wait_to_retry(error, retries, monotonic() - began)
         except Exception as error:
-            self.send_failure(request, error)
+            if gate:
+                raise
+            if not (self.fallback and _is_outage(error, bool(target)) and await self.fallback(request, path)):
+                self.send_failure(request, error)
 
     async def _admit_to_preview(self, request: Exchange, path: str, visitor: Visitor) -> Visitor | None:
         """Check a preview's secret. If that fails and no app accepts the method either, return None."""
@@ -451,6 +476,14 @@ class Pipeline:
             reason = "The cluster's balancer is not responding. It may be starting."
         body = builtin_pages.unavailable(reason, dashboard="" if host else "/_dws/")
         request.response_str(FAILED_READ_STATUS, [*PAGE_HEADERS, RETRY_AFTER], body)
+
+
+def _is_outage(error: Exception, is_resolved: bool) -> bool:
+    """Return True if an error means that the balancer, or its view of the web servers, is missing."""
+    if isinstance(error, TryAgain):
+        # After the lookups, this error comes from the gateway's own limits.
+        return not is_resolved
+    return isinstance(error, Unreachable | Unavailable | TimedOut) and not isinstance(error, Replaced)
 
 
 def refuse_method(request: Exchange, *, is_domain: bool) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from copy import copy
+from typing import Self
 
 from dws.errors import DwsError, Unavailable
 from dws.primitives.cache import Cache, Key, Section, Value
@@ -14,6 +15,12 @@ class LoadingSection(Section[Key, Value]):
     def __init__(self, cache: Cache, *, is_content: bool = False) -> None:
         super().__init__(cache, is_content=is_content)
         self._waiting: dict[Key, list[asyncio.Future[Value]]] = {}
+
+    def with_own_loads(self) -> Self:
+        """Return a section with the same values, whose readers never wait for this section's loads."""
+        other = copy(self)
+        other._waiting = {}
+        return other
 
     async def load(self, key: Key, produce: Callable[[], Awaitable[tuple[Value, int]]]) -> Value:
         """Return the key's value. On a miss, the first caller awaits `produce` for the value and its size."""

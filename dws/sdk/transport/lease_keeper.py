@@ -32,6 +32,9 @@ class LeaseKeeper:
         self._calls = calls
         self._balancer = balancer
         self._lease = Lease(os.urandom(16), only_config)
+        self.changed_after = self._lease.changed_after
+        self.heard_at = 0.0
+        """The Unix time of the last renewal."""
         # A process that allows stale reads takes no lease on pages, so writers never wait for it.
         self._is_wanted = only_config or calls.directory.locations is None
 
@@ -64,5 +67,7 @@ class LeaseKeeper:
     def _answered(self, answer: object) -> None:
         self._lease.answered(answer, lease_clock())
         self._poll()
-        if isinstance(answer, Held) and answer.loads is not None:
-            self._calls.directory.weights.learn(answer.loads, time.monotonic())
+        if isinstance(answer, Held):
+            self.heard_at = time.time()
+            if answer.loads is not None:
+                self._calls.directory.weights.learn(answer.loads, time.monotonic())

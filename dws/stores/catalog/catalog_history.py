@@ -11,7 +11,7 @@ import lmdb
 import msgspec
 from msgspec.structs import replace
 
-from dws.protocol.messages import Revision, decode_record, encode
+from dws.protocol.messages import Record, Revision, decode_record, encode
 from dws.protocol.names import page_key
 from dws.stores.catalog.catalog_tables import CatalogTables, mark_history, number_key
 from dws.stores.interface import Decision, StoredRevision
@@ -63,6 +63,13 @@ def put_history(
         if entry.record is not None:
             txn.put(key + _RECORD, encode(entry.record), db=tables.history)
         txn.put(key + _REVISION, encode((entry.name, entry.revision)), db=tables.history)
+
+
+def restore_time(txn: "lmdb.Transaction[bytes]", tables: CatalogTables, current: Record) -> float:
+    """Return the Unix time at which a page's current version became current again, or 0."""
+    raw = txn.get(number_key(current.version) + page_key(current.name) + _REVISION, db=tables.history)
+    revision = _decode_revision(raw)[1] if raw else None
+    return revision.since if revision and revision.earlier else 0.0
 
 
 def load_history(txn: "lmdb.Transaction[bytes]", tables: CatalogTables) -> Iterator[StoredRevision]:
