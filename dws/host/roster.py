@@ -109,6 +109,13 @@ class OpenInvitation(Struct, frozen=True):
     used_by: str = ""
 
 
+class Turn(Struct, frozen=True):
+    """One host's right to restart its nodes with the shared settings that have this digest."""
+
+    host_id: str
+    digest: str
+
+
 class Roster(Struct, frozen=True, kw_only=True):
     """The hosts of one cluster.
 
@@ -117,7 +124,7 @@ class Roster(Struct, frozen=True, kw_only=True):
         generation: Increases with every change.
         copies: The number of copies that the balancers keep now.
         wanted_copies: The operator's choice, or 0. `copies` rises to it when there are enough web servers.
-        settings: The settings that all hosts share.
+        settings: The settings that all hosts share. Each host applies a change in its `turn`.
         etcd_id: The token of the etcd that dws manages, or "" if there is none.
         uses_etcd: True once the balancers share their log through that etcd.
         external_peers: The address of an etcd that the operator runs. dws then manages none.
@@ -129,6 +136,7 @@ class Roster(Struct, frozen=True, kw_only=True):
     copies: int = 1
     wanted_copies: int = 0
     settings: dict[str, str] = {}
+    turn: Turn | None = None
     etcd_id: str = ""
     uses_etcd: bool = False
     external_peers: str = ""

@@ -5,7 +5,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import IO, Final
 
@@ -30,12 +30,14 @@ class RelayedNode(RestartableProcess):
     last_line = ""
     _relay: threading.Thread | None = None
 
-    def _spawn(self, command: Sequence[str]) -> ChildProcess:
+    def _spawn(
+        self, command: Sequence[str], inherited: Sequence[int] = (), variables: Mapping[str, str] = {}
+    ) -> ChildProcess:
         read, write = os.pipe()
         with open(write, "wb") as log:
             self._relay = threading.Thread(target=self._copy, args=[os.fdopen(read, "rb")], daemon=True)
             self._relay.start()
-            return ChildProcess(command, stderr=log)
+            return ChildProcess(command, inherited, variables, stderr=log)
 
     def _copy(self, log: IO[bytes]) -> None:
         with log:

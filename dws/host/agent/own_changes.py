@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from dws.errors import ConfigError, Refused
 from dws.host.agent.options import LOOPBACK, HostOptions
-from dws.host.agent.shared_settings import PEERS, peers_error, with_settings
+from dws.host.agent.shared_settings import PEERS, peers_error, with_own_settings, with_settings
 from dws.host.roster import Host, Roster
 from patterns.address import Address
 
@@ -35,7 +35,7 @@ class OwnChanges(Struct, frozen=True, kw_only=True):
         host = replace(host, version=self.version, can_vote=self.can_vote, place=self.place, servers=servers)
         if (move := self.move) and _is_alone(roster):
             host = replace(host, address=move.address, port=move.port, is_address_fixed=move.is_fixed)
-        return with_settings(roster.with_host(host), self.settings)
+        return with_own_settings(roster.with_host(host), self.host_id, self.settings)
 
 
 def check_options(roster: Roster, host: Host, options: HostOptions, changes: dict[str, str]) -> None:
