@@ -192,6 +192,12 @@ class LmdbCatalogStore:
                 yield from map(decode_record, cursor.iternext(keys=False))
             yield from load_history(txn, self._tables)
 
+    def copy_to(self, target: Path) -> None:
+        """Write a consistent snapshot of the catalog to one file. May be slow; any thread may call it."""
+        with self._journal_lock:
+            self._checkpoint()
+        self._environment.copy(str(target), compact=True)
+
     def outcome(self, batch: bytes) -> RememberedBatch | None:
         """Return the version that an upload batch was committed as, or None if unknown or expired."""
         remembered = self._pending.outcomes.get(batch)
