@@ -5,6 +5,7 @@ of a 200 response: "live", "draft" from the preview, or "app" with the credentia
 """
 
 from base64 import b64encode
+from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import urlsplit
 
 import pytest
@@ -81,6 +82,26 @@ def bucket_states(admin):
     yield "domain"
 
 
+def outage_rows(url, link, credentials):
+    """Return the rows for a host without a balancer. Most requests wait, so all are sent at the same time."""
+    domain = {"Host": "shop.test"}
+    until(lambda: fetch(f"{url}/f", "GET", None, domain).headers.get("dws-last-known"), "the outage to begin")
+    requests = {f"domain: {it}": (it.split()[1], domain) for it in (*PAGE_REQUESTS, "GET /api/f")}
+    requests["gateway: GET /f"] = "/shop/f", {}
+    requests["preview, link: GET /f"] = f"/f?{link.query}", {"Host": link.hostname}
+
+    def cell(target, headers):
+        reply = fetch(url + target, "GET", None, headers)
+        return reply.body.decode() if reply.status == 200 else str(reply.status)
+
+    with ThreadPoolExecutor(len(requests) * len(credentials)) as pool:
+        cells = {
+            label: [pool.submit(cell, target, headers | it) for it in credentials.values()]
+            for label, (target, headers) in requests.items()
+        }
+    return [["outage", label, *(it.result() for it in row)] for label, row in cells.items()]
+
+
 @pytest.mark.parametrize("flags", [(), ("--group", "a", "--hash-by", "header:host")], ids=["plain", "group"])
 def test_preview_and_proxy_responses_match_the_site_table(tmp_path, flags):
     with running_upstream() as upstream, launch(tmp_path / "data", private=CLOSED) as cluster:
@@ -103,4 +124,6 @@ def test_preview_and_proxy_responses_match_the_site_table(tmp_path, flags):
                     replies = (fetch(url + target, method, None, headers | it) for it in credentials.values())
                     cells = (it.body.decode() if it.status == 200 else str(it.status) for it in replies)
                     rows.append([state, label, *cells])
+        cluster.hosts[0].nodes()["balancer"].suspend()
+        rows += outage_rows(url, links[0], credentials)
     assert_table("site_table.txt", rows)

@@ -45,3 +45,25 @@ def test_a_cancelled_future_ends_the_coroutine_quietly() -> None:
 
     asyncio.run(main())
     assert (ended, reported) == ([True], [])
+
+
+def test_cancelled_run_ends_at_once_and_leaves_a_shared_future_alone() -> None:
+    steps = []
+
+    async def work(name: str, shared: asyncio.Future[str]) -> None:
+        try:
+            steps.append(f"{name} got {await shared}")
+        finally:
+            steps.append(f"{name} ended")
+
+    async def main() -> None:
+        shared = asyncio.get_running_loop().create_future()
+        first, second = (run_eagerly(work(name, shared)) for name in "ab")
+        first.cancel()
+        assert (first.is_running, second.is_running) == (False, True)
+        shared.set_result("x")
+        await asyncio.sleep(0)
+        assert not second.is_running
+
+    asyncio.run(main())
+    assert steps == ["a ended", "b got x", "b ended"]

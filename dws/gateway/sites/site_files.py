@@ -67,7 +67,7 @@ class SiteFiles:
         self._last_seen: Section[str, Passwords] = Section(cache.split_off(_LAST_SEEN_SHARE))
 
     def with_lookups(self, lookups: LookupBatcher, read: _Read) -> Self:
-        """Return a reader with the same cache, which finds files through `lookups` and gets them by `read`."""
+        """Return a reader with the same cache, which finds files with `lookups` and loads with `read`."""
         other = copy(self)
         other._lookups, other._read = lookups, read
         for name, section in vars(self).items():

@@ -1,0 +1,96 @@
+"""A host serves its public sites, and nothing else, while no balancer answers."""
+
+import os
+from concurrent.futures import ThreadPoolExecutor
+from random import Random
+
+import pytest
+
+import dws
+from dws.protocol.names import reservation_name
+from dws.stores.catalog.freshness import CONFIRMED_NAME, confirmed_at
+from tests.console.api_client import tree
+from tests.http.client import ask, is_healthy
+from tests.launcher.launch import launch
+from tests.waiting import until
+
+pytestmark = pytest.mark.slow
+
+VIDEO = Random(0).randbytes(3_000_000)
+SITE = {
+    "index.html": b"home", "about.html": b"about", "404.html": b"missing", "video.bin": VIDEO,
+    "_headers": b"/members/*\n  Basic-Auth: ann:secret\n",
+    "_redirects": b"/old /about 301\n/alias /members/a 200\n/blocked /404.html 404!\n",
+    **dict.fromkeys(("members/a", "staff/a", "closed/a", "app/data", "blocked"), b"secret"),
+}  # fmt: skip
+PUBLIC = {
+    "www.test/": (200, b"home"), "www.test/about": (200, b"about"), "www.test/video.bin": (200, VIDEO),
+    "www.test/old": (301, b""), "www.test/blocked": (404, b"missing"), "www.test/_headers": (404, b"missing"),
+    "files.test/kept": (200, b"kept"), "files.test/removed": (404, b"gone"), "alias.test/": (301, b""),
+}  # fmt: skip
+STRICT = ["www.test/members/a", "www.test/alias", "www.test/staff/a", "www.test/closed/a", "other.test/www/"]
+
+
+def visit(host, url, **fields):
+    domain, _, path = url.partition("/")
+    return ask(f"{host.url}/{path}", Host=domain, **fields)
+
+
+def publish(admin, directory):
+    """Store the sites, and return the path that enters a preview."""
+    site = dws.Site(admin, "/www")
+    site.deploy(tree(directory / "live", SITE))
+    preview = site.deploy(tree(directory / "draft", SITE | {"index.html": b"secret"}), preview="draft")
+    admin.put({"/files/kept": b"kept", "/files/removed": b"secret", "/files/404.html": b"gone"})
+    admin.put({reservation_name("/www/app/"): b"reserved"})
+    admin.add_domain("www.test", to="/www/")
+    admin.add_domain("files.test", to="/files/")
+    admin.add_domain("alias.test", redirect_to="https://www.test")
+    admin.set_password("/www/staff/", "bob", "a long password")
+    return preview.release.preview_path
+
+
+def check_outage(host, preview_cookie):
+    with ThreadPoolExecutor(20) as pool:
+        public = {url: pool.submit(visit, host, url) for url in PUBLIC}
+        strict = [pool.submit(visit, host, url) for url in STRICT]
+        strict.append(pool.submit(visit, host, "www.test/", Cookie=preview_cookie))
+        assert ask(f"{host.url}/health").status == 503
+    answers = {url: it.result() for url, it in public.items()}
+    assert {url: (it.status, it.body) for url, it in answers.items()} == PUBLIC
+    assert all(it.headers["dws-last-known"].isdigit() for it in answers.values())
+    assert {(it.result().status, it.result().headers["dws-last-known"]) for it in strict} == {(503, None)}
+    assert "Traceback" not in host.log
+
+
+def is_listening(host):
+    try:
+        return visit(host, "www.test/").status == 200
+    except ConnectionError:
+        return False
+
+
+def test_second_host_serves_public_pages_without_the_first_even_after_its_own_reboot(tmp_path):
+    with launch(tmp_path / "data", hosts=2, private="/www/closed/") as cluster:
+        first, second = cluster.hosts
+        cookie = visit(first, "www.test" + publish(cluster.admin, tmp_path)).cookie
+        assert visit(first, "www.test/", Cookie=cookie).body == b"secret"
+        assert "could not" not in first.command("rm", "/files/removed", "-y").stderr
+        until(lambda: confirmed_at(second.directory.catalog_copy), "the second host to have the catalog")
+        first.kill()
+        check_outage(second, cookie)
+
+        second.kill()
+        second.start(wait=False)
+        until(lambda: is_listening(second), "the second host to serve")
+        check_outage(second, cookie)
+        assert visit(second, "www.test/app/data").status == 503
+
+        too_old = confirmed_at(second.directory.catalog_copy) - 86_400
+        os.utime(second.directory.catalog_copy / CONFIRMED_NAME, (too_old, too_old))
+        assert visit(second, "www.test/").status == 503
+
+        first.start()
+        until(lambda: is_healthy(second.url), "the second host to be ready")
+        until(lambda: visit(second, "www.test/members/a").status == 401, "passwords to be checked again")
+        until(lambda: "dws-last-known" not in visit(second, "www.test/").headers, "current responses")
