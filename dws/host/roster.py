@@ -64,9 +64,11 @@ class Host(Struct, frozen=True, kw_only=True):
         id: A random id, which tells a reinstalled host from its predecessor of the same name.
         name: Also the name of its balancer and of its gateway.
         address: Where the other hosts reach it.
+        moves: How often the address or the port has changed.
         is_address_fixed: False for a first host without --bind, whose address `dws host invite` chooses.
         servers: The names of its web servers, one for each disk.
         can_vote: True if etcd is installed.
+        etcd_version: The version of the installed etcd, or "" if it is unknown.
         is_forced_out: True if the operator accepts that its removal may lose pages.
     """
 
@@ -74,11 +76,13 @@ class Host(Struct, frozen=True, kw_only=True):
     name: str
     address: str
     port: int = DEFAULT_PORT
+    moves: int = 0
     is_address_fixed: bool = True
     place: str = ""
     version: str = ""
     servers: tuple[str, ...] = ()
     can_vote: bool = False
+    etcd_version: str = ""
     state: HostState = HostState.JOINING
     is_forced_out: bool = False
     runs_balancer: bool = False
@@ -126,6 +130,7 @@ class Roster(Struct, frozen=True, kw_only=True):
         wanted_copies: The operator's choice, or 0. `copies` rises to it when there are enough web servers.
         settings: The settings that all hosts share. Each host applies a change in its `turn`.
         etcd_id: The token of the etcd that dws manages, or "" if there is none.
+        etcd_version: The oldest version that a member of that etcd runs, or "" if it is unknown.
         uses_etcd: True once the balancers share their log through that etcd.
         external_peers: The address of an etcd that the operator runs. dws then manages none.
     """
@@ -138,6 +143,7 @@ class Roster(Struct, frozen=True, kw_only=True):
     settings: dict[str, str] = {}
     turn: Turn | None = None
     etcd_id: str = ""
+    etcd_version: str = ""
     uses_etcd: bool = False
     external_peers: str = ""
     invitations: tuple[OpenInvitation, ...] = ()

@@ -7,8 +7,10 @@ in etcd.json before the first start, and its number of members never changes aft
 import os
 import platform
 import random
+import re
 import shutil
 import subprocess
+from functools import lru_cache
 from pathlib import Path
 from typing import Final, NoReturn
 
@@ -63,6 +65,28 @@ class Tls(Struct, frozen=True):
 
 def is_installed() -> bool:
     return shutil.which(_BINARY) is not None
+
+
+def installed_version() -> str:
+    """Return the version of the etcd in PATH, such as "3.5.16", or "" if there is none that runs."""
+    try:
+        path = shutil.which(_BINARY)
+        return _version_of(path, os.stat(path).st_ctime_ns) if path else ""
+    except (OSError, subprocess.TimeoutExpired):
+        return ""  # for example, the package is being upgraded
+
+
+@lru_cache(maxsize=1)
+def _version_of(path: str, _changed_at_ns: int) -> str:
+    found = re.search(r"etcd Version: (\d+\.\d+\.\d+)", _output_of(path, "--version"))
+    return found[1] if found else ""
+
+
+def _output_of(*command: str) -> str:
+    done = subprocess.run(
+        command, env=_environment(), capture_output=True, text=True, timeout=_HELP_TIMEOUT_S, check=False
+    )
+    return done.stdout + done.stderr
 
 
 def check_installed() -> None:
@@ -189,11 +213,7 @@ def _tls_flags(tls: Tls) -> list[str]:
     # A host with several addresses may connect from one that is not in its certificate. The authority's
     # signature is still verified. The option has lost its prefix in etcd 3.6.
     any_source = "peer-skip-client-san-verification"
-    usage = subprocess.run(
-        [_BINARY, "--help"], env=_environment(), capture_output=True, text=True, timeout=_HELP_TIMEOUT_S,
-        check=False,
-    )  # fmt: skip
-    prefix = "--" if f"--{any_source}" in usage.stdout + usage.stderr else "--experimental-"
+    prefix = "--" if f"--{any_source}" in _output_of(_BINARY, "--help") else "--experimental-"
     return [*(f"--{side}{flag}" for side in ("", "peer-") for flag in flags), prefix + any_source]
 
 

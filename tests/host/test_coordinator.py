@@ -1,6 +1,7 @@
 """The coordinator's plan, run against a model of agents, etcd and the balancer."""
 
 import random
+import re
 from contextlib import nullcontext
 from itertools import count
 from types import SimpleNamespace
@@ -8,15 +9,30 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from dws.errors import Refused
+from dws.errors import Refused, Stale
 from dws.host.coordinator import steps
 from dws.host.coordinator.plan import plan
 from dws.host.coordinator.removal import begin_removal
 from dws.host.etcd.member import Member
+from dws.host.etcd.versions import version_problem
+from dws.host.moving.rules import moved
 from dws.host.report import HostReport, NodeReport
 from dws.host.roster import Host, HostState, Roster
 from dws.protocol.limits import REBUILD_EPOCH_STEP
-from dws.protocol.messages import ALIVE, AWAY, DEAD, DRAINING, FOLLOWING, JOINING, BalancerStatus
+from dws.protocol.messages import (
+    ALIVE,
+    AWAY,
+    DEAD,
+    DRAINING,
+    FOLLOWING,
+    JOINING,
+    BalancerStatus,
+    RefusedServer,
+)
+
+
+def name_in(url):
+    return re.search(r"h\d+", url)[0]
 
 
 class Cluster:
@@ -29,6 +45,8 @@ class Cluster:
         self.down, self.lost_seats = set(), set()
         self.servers, self.balancers = {}, set()
         self.etcd_id, self.learners, self.voters, self.started = "", set(), set(), {}
+        self.urls, self.names = {}, {}
+        self.former_balancers, self.rolled_back = {}, set()
         self.pages_without_copy = 0
         self.log = []
         self.join(state=HostState.ACTIVE, runs_balancer=True, **(first or {}))
@@ -36,7 +54,8 @@ class Cluster:
 
     def join(self, **fields):
         name = f"h{next(self.numbers)}"
-        host = Host(id=name, name=name, address=name, servers=(name,), **{"can_vote": True} | fields)
+        fields = {"can_vote": True, "etcd_version": "3.5.16"} | fields
+        host = Host(id=name, name=name, address=name, servers=(name,), **fields)
         self.save(self.roster.with_host(host))
 
     def grow(self, hosts, **fields):
@@ -48,6 +67,24 @@ class Cluster:
 
     def remove(self, name, force=False):
         self.save(begin_removal(self.observe(), self.roster.named(name), force=force))
+
+    def move(self, name):
+        host = self.roster.named(name)
+        if name in self.balancers:
+            self.balancers.remove(name)
+            self.former_balancers[host.balancer.endpoint] = name
+        self.restart(moved(self.roster, host, f"{name}.at{host.moves}", host.port))
+
+    def install_etcd(self, name, version):
+        self.restart(replace(self.roster.named(name), etcd_version=version))
+
+    def restart(self, host):
+        self.save(self.roster.with_host(host))
+        self.run_agent(host)
+
+    def roll_back(self, name):
+        self.lost_seats.add(self.roster.named(name).seat.id)
+        self.rolled_back.add(name)
 
     def save(self, roster):
         self.roster = replace(roster, generation=self.roster.generation + 1)
@@ -61,14 +98,19 @@ class Cluster:
         self.applied[name] = host
         if host.state is not HostState.STOPPING:
             new = SimpleNamespace(name=name, number=1, incarnation=1, draining=False, to_move=0)
+            new.bytes_free, new.bytes_stored, new.disk_full = 100, 0, False
             self.servers.setdefault(name, new).to_move = 0
         if seat and seat.initial_cluster and self.started.get(name) != seat.id:
-            self.voters |= {name} if seat.is_first else set()
+            if seat.is_first:
+                self.voters.add(name)
+                self.urls[name] = steps.peer_url(host)
             listed = {each.partition("-")[0] for each in seat.initial_cluster.split(",")}
-            if listed == self.voters | self.learners:
-                self.started[name] = seat.id
+            if listed == self.voters | self.learners and self.urls[name] == steps.peer_url(host):
+                self.started[name] = self.names[name] = seat.id
         if host.runs_balancer and (self.roster.uses_etcd or self.roster.external_peers):
-            assert self.balancers or name == "h1", "an empty catalog started the shared log"
+            assert self.balancers or self.former_balancers or name == "h1", (
+                "an empty catalog started the shared log"
+            )
             self.balancers.add(name)
 
     def runs(self, name, role):
@@ -77,6 +119,8 @@ class Cluster:
             return False
         if role == "etcd":
             seat = host.seat and host.seat.id
+            if version_problem(self.roster, host):
+                return False
             return bool(seat) and self.started.get(name) == seat and seat not in self.lost_seats
         return host.runs_balancer or role == "webserver"
 
@@ -92,14 +136,21 @@ class Cluster:
     def observe(self):
         for name, server in self.servers.items():
             state = DRAINING if server.draining else ALIVE
-            server.state = state if self.runs(name, "webserver") else DEAD
+            server.state = state if self.runs(name, "webserver") and name not in self.rolled_back else DEAD
         balancers = [
-            BalancerStatus(name, f"tcp://{name}:5600", FOLLOWING if self.runs(name, "balancer") else AWAY)
+            BalancerStatus(
+                name,
+                self.roster.named(name).balancer.endpoint,
+                FOLLOWING if self.runs(name, "balancer") else AWAY,
+            )
             for name in sorted(self.balancers)
         ]
+        balancers += [BalancerStatus(name, at, AWAY) for at, name in self.former_balancers.items()]
         status = SimpleNamespace(
+            refused=[RefusedServer(name, 1, Stale.code, "", 0.0) for name in self.rolled_back],
             servers=list(self.servers.values()), balancers=balancers, front_ends=[], epoch=1,
-            page_copies=[self.pages_without_copy], repair=SimpleNamespace(text=""),
+            page_copies=[self.pages_without_copy], repair=SimpleNamespace(text="", missing_bytes=0),
+            copies=2, bytes_visible=0, kept_bytes=0,
         )  # fmt: skip
         reports = {
             name: HostReport(
@@ -109,11 +160,13 @@ class Cluster:
             )
             for name, host in self.applied.items() if name not in self.down
         }  # fmt: skip
-        members = tuple(
-            Member(0, name, f"https://{name}:5605", name in self.learners, self.runs(name, "etcd"), False)
-            for name in sorted(self.voters | self.learners)
-        )
+        members = tuple(map(self.member, sorted(self.voters | self.learners)))
         return steps.Observation(self.roster, status, reports, members if self.has_quorum else ())
+
+    def member(self, name):
+        runs = self.runs(name, "etcd")
+        version = self.applied[name].etcd_version if runs else ""
+        return Member(0, self.names[name], self.urls[name], name in self.learners, runs, False, version)
 
     def take(self, step):
         """Carry out a step, and return False if it is refused."""
@@ -121,17 +174,26 @@ class Cluster:
             case steps.Save():
                 self.save(step.roster)
             case steps.AddLearner() if not self.learners and all(self.runs(it, "etcd") for it in self.voters):
-                self.learners.add(step.peer_url.removeprefix("https://").removesuffix(":5605"))
+                self.learners.add(name := name_in(step.peer_url))
+                self.urls[name], self.names[name] = step.peer_url, ""
+            case steps.MoveMember():
+                assert not step.member.is_learner
+                self.urls[name_in(step.member.peer_url)] = step.peer_url
             case steps.PromoteLearner() if step.member.is_healthy:
                 self.voters.add(self.learners.pop())
             case steps.RemoveMember():
-                (self.learners if step.member.is_learner else self.voters).remove(step.member.name)
+                (self.learners if step.member.is_learner else self.voters).remove(
+                    name_in(step.member.peer_url)
+                )
             case steps.DrainServer():
                 step.server.draining, step.server.to_move = True, 1
             case steps.ForgetNode(number=1) if step.force or not self.pages_without_copy:
                 assert self.servers.pop(step.name).state == DEAD
+                self.rolled_back.discard(step.name)
+            case steps.ForgetNode() if step.name in self.former_balancers:
+                del self.former_balancers[step.name]
             case steps.ForgetNode(number=0):
-                name = step.name.removeprefix("tcp://").removesuffix(":5600")
+                name = name_in(step.name)
                 if self.runs(name, "balancer"):
                     return False
                 self.balancers.remove(name)
@@ -206,6 +268,54 @@ def test_missing_etcd_program_is_named():
     assert cluster.settle() == ["etcd to be installed on h1 (apt install etcd-server)"]
 
 
+@pytest.mark.parametrize("names", [["h1"], ["h1", "h2", "h3"]])
+def test_moved_voters_keep_their_members(names):
+    cluster = Cluster().grow(2)
+    seats = [host.seat for host in cluster.roster.hosts]
+    for name in names:
+        cluster.move(name)
+    assert cluster.settle() == []
+    assert [host.seat for host in cluster.roster.hosts] == seats
+    assert cluster.urls == {host.name: steps.peer_url(host) for host in cluster.roster.hosts}
+
+
+def test_rolled_back_host_is_replaced_only_while_the_others_have_a_majority():
+    cluster = Cluster().grow(2)
+    cluster.roll_back("h3")
+    cluster.down.add("h2")
+    assert "removing h3 from etcd" not in cluster.settle()
+    cluster.down.clear()
+    assert cluster.settle() == []
+    assert cluster.runs("h3", "etcd") and cluster.servers["h3"].state == ALIVE
+
+
+def test_rolled_back_web_server_stays_out_while_its_later_run_may_have_a_last_copy():
+    cluster = Cluster().grow(2)
+    cluster.roll_back("h3")
+    cluster.pages_without_copy = 1
+    assert cluster.settle() == ["accepting the older data of the web server h3"]
+
+
+@pytest.mark.parametrize("version", ["3.3.25", "3.4.23", "3.6.5", "3.7.0"])
+def test_host_with_an_incompatible_etcd_gets_no_vote_until_that_changes(version):
+    cluster = Cluster().grow(1).grow(1, etcd_version=version)
+    assert (cluster.settle(), cluster.voters) == (["a compatible version of etcd on h3"], set())
+    cluster.install_etcd("h3", "3.5.30")
+    assert (cluster.settle(), len(cluster.voters)) == ([], 3)
+
+
+def test_etcd_is_upgraded_host_by_host_and_a_downgraded_member_is_not_replaced():
+    cluster = Cluster().grow(2)
+    for version in ("3.5.30", "3.6.5"):
+        for name in ("h1", "h2", "h3"):
+            cluster.install_etcd(name, version)
+            assert cluster.settle() == [] and cluster.runs(name, "etcd")
+    cluster.install_etcd("h3", "3.5.30")
+    cluster.settle()
+    assert not cluster.runs("h3", "etcd")
+    assert cluster.log == ["the oldest etcd member runs 3.5.30", "the oldest etcd member runs 3.6.5"]
+
+
 def test_operators_etcd_gets_three_balancers_and_no_members():
     cluster = Cluster(external_peers="etcd://x").grow(3, can_vote=False)
     assert (cluster.balancers, cluster.roster.etcd_id) == ({"h1", "h2", "h3"}, "")
@@ -262,9 +372,12 @@ def test_removal_considers_a_web_server_that_the_balancer_has_not_seen(states, e
 def disturb(cluster, rng):
     """Make one random change that the cluster is meant to survive."""
     host = rng.choice(cluster.roster.hosts)
-    match rng.choice(["join", "join", "remove", "stop", "start", "lose etcd data"]):
+    match rng.choice(["join", "join", "remove", "stop", "start", "roll back", "move", "upgrade etcd"]):
         case "join" if len(cluster.roster.hosts) < 6:
-            cluster.join(place=rng.choice(["", "", "north", "south"]))
+            cluster.join(
+                place=rng.choice(["", "", "north", "south"]),
+                etcd_version=rng.choice(["3.5.16", "3.5.16", "3.5.16", "3.4.23"]),
+            )
         case "remove" if cluster.is_serving:
             try:
                 cluster.remove(host.name)
@@ -274,22 +387,30 @@ def disturb(cluster, rng):
             cluster.down.add(host.name)
         case "start":
             cluster.down -= {each.name for each in cluster.roster.hosts}
-        case "lose etcd data" if host.seat and host.seat.is_voter:
+        case "move" if host.name not in cluster.down:
+            cluster.move(host.name)
+        case "upgrade etcd":
+            cluster.install_etcd(host.name, "3.5.30")
+        case "roll back" if host.seat and host.seat.is_voter:
             others = sum(cluster.runs(name, "etcd") for name in cluster.voters - {host.name})
             if 2 * others > len(cluster.voters) or not cluster.roster.uses_etcd:
-                cluster.lost_seats.add(host.seat.id)
+                cluster.roll_back(host.name)
 
 
 @pytest.mark.parametrize("seed", range(40))
 def test_overlapping_changes_never_stop_the_cluster_and_always_finish(seed):
     rng, cluster = random.Random(seed), Cluster()
     for _ in range(200):
-        if rng.random() < 0.15:
+        if rng.random() < 0.2:
             disturb(cluster, rng)
         cluster.run_agent(rng.choice(cluster.roster.hosts))
         cluster.coordinate()
     cluster.down -= {host.name for host in cluster.roster.hosts}
+    for host in cluster.roster.hosts:
+        cluster.install_etcd(host.name, "3.5.30")
     assert cluster.settle() == [], cluster.log
+    assert not cluster.former_balancers
+    assert all(cluster.urls[it.name] == steps.peer_url(it) for it in cluster.roster.hosts if it.seat)
     hosts = cluster.roster.hosts
     assert {host.state for host in hosts} == {HostState.ACTIVE}
     assert set(cluster.servers) == {host.name for host in hosts}

@@ -73,3 +73,11 @@ def test_host_that_is_down_is_reported_once_and_not_for_each_node():
     nodes = [("not-synced", "b0"), ("front-end-dead", "b"), ("damaged", "b0"), ("suspect", "a0")]
     found = [*host_findings(seen), *(problem(code, name, "", "") for code, name in nodes)]
     assert [each.code for each in adapted_to_hosts(found, seen)] == ["host-down", "damaged", "suspect"]
+
+
+def test_incompatible_etcd_is_explained_in_one_finding():
+    seen = three_hosts(etcd_version="3.5.16")
+    old = replace(seen.roster.named("c"), etcd_version="3.4.23")
+    roster = replace(seen.roster.with_host(old), etcd_id="e", etcd_version="3.5.16")
+    [found] = host_findings(replace(seen, roster=roster))
+    assert (found.text, found.next) == ("c has etcd 3.4.23, but the cluster needs 3.5", "Upgrade etcd on c")

@@ -13,6 +13,7 @@ _COMMANDS: Final = {
     "invite": ("hosts.invite", "Print an invitation with which another host can join."),
     "ls": ("hosts.ls", "List the hosts, and say which failures the cluster survives."),
     "remove": ("hosts.remove", "Remove a live or dead host from the cluster."),
+    "renumber": ("hosts.renumber", "Reconnect the hosts after all their addresses have changed."),
     "recover": ("hosts.recover", "Continue on this host after the other voting hosts were lost."),
 }
 

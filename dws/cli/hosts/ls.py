@@ -42,6 +42,7 @@ class _Entry(msgspec.Struct):
     disks: list[_Disk]
     health: str
     problems: list[str]
+    etcd_version: str
 
 
 @click.command(epilog="\b\nExamples:\n  dws host ls\n  dws host ls --data /srv/dws --json\n")
@@ -81,7 +82,7 @@ def _entry(host: Host, seen: Snapshot) -> _Entry:
     return _Entry(
         host.name, host.address, host.port, report.version if report else host.version, roles_of(host, seen),
         is_leader(host, seen), [_disk(name, host, seen) for name in host.servers], health_of(host, seen),
-        problems_of(host, seen),
+        problems_of(host, seen), host.etcd_version,
     )  # fmt: skip
 
 

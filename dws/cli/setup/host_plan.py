@@ -17,7 +17,7 @@ from dws.cli.setup.settings_file import ACME_CA_FILE, DIRECTORY, ENVIRONMENT_FIL
 from dws.errors import ConfigError, Refused, Unreachable, WrongCluster
 from dws.host.agent.founding import check_unused
 from dws.host.agent.options import LOOPBACK, HostOptions
-from dws.host.agent.own_changes import check_options, planned_move
+from dws.host.agent.own_changes import check_options
 from dws.host.agent.roster_feed import unpublished
 from dws.host.agent.shared_settings import gateway_values
 from dws.host.agent.wanted import gateway_settings
@@ -26,6 +26,7 @@ from dws.host.etcd.admin import EtcdAdmin
 from dws.host.etcd.seats import own_entry
 from dws.host.joining.admission import port_range
 from dws.host.joining.invitation import Invitation
+from dws.host.moving.rules import moved
 from dws.host.roster import DEFAULT_PORT, Host, Roster
 from dws.settings.declarations import uses_cluster_certificates
 from dws.stores.etcd import NO_PEERS
@@ -107,7 +108,7 @@ def _check_member(roster: Roster, options: Options, host: HostOptions) -> None:
     if options.name not in ("", entry.name):
         raise ConfigError(f"--name cannot rename a host; this one is called {entry.name}")
     check_options(roster, entry, host, unpublished(DIRECTORY, host.shared))
-    planned_move(roster, entry, host, has_address=True)
+    moved(roster, entry, host.address or entry.address, host.port or entry.port)
     _check_invitation(options.invitation)
 
 

@@ -42,8 +42,12 @@ class RelayedNode(RestartableProcess):
     def _copy(self, log: IO[bytes]) -> None:
         with log:
             while line := log.readline(_LINE_MAX_BYTES):
-                self.last_line = line.decode(errors="backslashreplace").rstrip()
-                print_line(f"{self.name} | {self.last_line}")
+                text = line.decode(errors="backslashreplace").rstrip()
+                self._note(text)
+                print_line(f"{self.name} | {text}")
+
+    def _note(self, line: str) -> None:
+        self.last_line = line
 
     def wait(self, until: float) -> bool:
         has_exited = super().wait(until)

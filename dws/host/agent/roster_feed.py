@@ -14,9 +14,11 @@ from dws.host.agent.shared_settings import differing, settings_of
 from dws.host.directory import HostDirectory, load_document, save_document
 from dws.host.disks import Disks
 from dws.host.link.client import newest_roster
-from dws.host.roster import Roster
+from dws.host.moving.address_book import AddressBook
+from dws.host.roster import Host, Roster
 from dws.host.roster_store import RosterStore
 from dws.protocol.messages import ServerStatus
+from dws.supervisor.etcd_members import installed_version
 
 _log = logging.getLogger("dws.host")
 
@@ -57,10 +59,20 @@ class RosterFeed:
         self._reading = FailureLog("read the list of hosts", _QUIET_S)
         self._writing = FailureLog("update the list of hosts", _QUIET_S)
         self._asking = FailureLog("ask the balancer about this host's disks", _QUIET_S)
-        self.roster = self._edited(saved)
-        """The newest roster, with the host's own changes even if they are not published yet."""
+        self.addresses = AddressBook(directory, saved, changes.host_id)
+        self._roster = self._edited(saved)
         self.has_read = False
         """True once a balancer has served the roster."""
+
+    @property
+    def roster(self) -> Roster:
+        """The newest roster, with new addresses and the host's own changes even if they are not published."""
+        return self.addresses.applied(self._roster)
+
+    def roster_for(self, own: Host) -> Roster:
+        """Return the roster for the host that runs as `own`. Raise Refused if another has its identity."""
+        self.addresses.check_identity(roster := self.roster, own)
+        return roster
 
     def take_servers(self) -> list[ServerStatus] | None:
         """Return the cluster's web servers, if they were fetched since the last call."""
@@ -69,7 +81,7 @@ class RosterFeed:
 
     def ask_agents(self) -> None:
         """Adopt a newer roster from an agent. This works even if all balancers have been replaced."""
-        self.roster = self._edited(newest_roster(self.roster, self._keyring.keys, _ASK_AGENTS_S))
+        self._roster = self._edited(newest_roster(self.roster, self._keyring.keys, _ASK_AGENTS_S))
 
     def step(self, store: RosterStore) -> float:
         """Make one round of requests, and return the pause before the next one."""
@@ -90,15 +102,17 @@ class RosterFeed:
         except DwsError:
             self.ask_agents()
             raise
-        self.roster, self.has_read = self._edited(stored), True
+        self._roster, self.has_read = self._edited(stored), True
         return stored
 
     def _publish(self, store: RosterStore, stored: Roster) -> None:
         if stored != self.roster:
-            self.roster = store.change(self._edited)
+            if (own := self.roster.host(self._changes.host_id)) and self.addresses.is_clone(stored, own):
+                return
+            self._roster = store.change(self._edited)
         if self._has_published:
             return
-        self._changes = replace(self._changes, move=None, settings={})
+        self._changes = replace(self._changes, settings={})
         if (before := _published(self._directory)) != self._given:
             save_document(self._directory.published_file, _Published(self._given))
         self._has_published = True
@@ -111,4 +125,4 @@ class RosterFeed:
             )  # fmt: skip
 
     def _edited(self, roster: Roster) -> Roster:
-        return self._changes.applied(roster, self._disks.names)
+        return self._changes.applied(self.addresses.applied(roster), self._disks.names, installed_version())

@@ -11,6 +11,7 @@ from dws.host.directory import HostDirectory
 from dws.host.joining.redeem import OpenStore, redeem
 from dws.host.link.messages import (
     GetRoster,
+    Locations,
     Redeem,
     ReplaceKeys,
     Reply,
@@ -20,6 +21,7 @@ from dws.host.link.messages import (
     Welcome,
 )
 from dws.host.link.server import LinkServer
+from dws.host.moving.rules import locations_in
 from dws.host.report import HostReport
 from dws.protocol.roles import NODE
 from patterns.address import Address
@@ -28,16 +30,17 @@ from patterns.address import Address
 class AgentServer(LinkServer):
     """Listens on `address` until it is closed. The constructor raises DwsError if it cannot bind.
 
-    `report` and `open_store` are called in the server's own threads. A store is open only during a join.
+    The functions are called in the server's own threads. A store is open only during a join.
     """
 
     def __init__(
         self, directory: HostDirectory, address: Address, report: Callable[[], HostReport],
-        open_store: OpenStore,
+        open_store: OpenStore, on_locations: Callable[[Locations], None] = lambda _told: None,
     ) -> None:  # fmt: skip
         self._directory = directory
         self._report = report
         self._open_store = open_store
+        self._on_locations = on_locations
         self._keyring = Keyring(directory.keys)
         super().__init__(address, self._keyring.listening(ALL), self._answer_host)
 
@@ -50,6 +53,9 @@ class AgentServer(LinkServer):
         if isinstance(request, GetRoster):
             return SavedRoster(self._directory.roster())
         report = self._report()
+        if isinstance(request, Locations) and (saved := self._directory.roster()):
+            self._on_locations(request)
+            return locations_in(saved, report.host_id)
         if isinstance(request, ReplaceKeys):
             keys = ClusterKeys.parse(request.key_file, "the new key file")
             if request.host_id != report.host_id or keys.identity != self._keyring.identity:

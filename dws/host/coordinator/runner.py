@@ -17,6 +17,7 @@ from dws.host.etcd.admin import EtcdAdmin
 from dws.host.etcd.member import Member
 from dws.host.etcd.seats import peers_of
 from dws.host.link.client import fetch_reports
+from dws.host.moving.rules import locations_in, with_locations
 from dws.host.report import HostReport
 from dws.host.roster import Host, Roster
 from dws.host.roster_store import RosterStore
@@ -128,6 +129,9 @@ class Coordinator:
             case steps.PromoteLearner():
                 with self._etcd(roster) as etcd:
                     etcd.promote(step.member.id)
+            case steps.MoveMember():
+                with self._etcd(roster) as etcd:
+                    etcd.move(step.member.id, step.peer_url)
             case steps.RemoveMember():
                 with self._etcd(roster) as etcd:
                     etcd.remove(step.member.id)
@@ -139,7 +143,9 @@ class Coordinator:
                 client.forget_front_end(step.name)
 
     def _etcd(self, roster: Roster) -> closing[EtcdAdmin]:
-        return closing(EtcdAdmin(peers_of(self._directory, roster)))
+        # The stored roster may not have this host's new address yet, for which its certificate is made.
+        saved = locations_in(self._directory.roster() or roster, self._host_id)
+        return closing(EtcdAdmin(peers_of(self._directory, with_locations(roster, saved.hosts))))
 
 
 def _leads(host: Host, status: ClusterStatus) -> bool:

@@ -36,8 +36,9 @@ class Observation(Struct, frozen=True):
         return [node.name for node in nodes if node.role == role and not node.problem]
 
     def member_of(self, host: Host) -> Member | None:
-        url = peer_url(host)
-        return next((member for member in self.members if member.peer_url == url), None)
+        """Return the member of the host's seat. A member has no name until it has started."""
+        keys = (host.seat.id, peer_url(host)) if host.seat else ()
+        return next((member for member in self.members if (member.name or member.peer_url) in keys), None)
 
     @property
     def live_balancers(self) -> set[str]:
@@ -72,6 +73,11 @@ class PromoteLearner(_Step, frozen=True):
     member: Member
 
 
+class MoveMember(_Step, frozen=True):
+    member: Member
+    peer_url: str
+
+
 class RemoveMember(_Step, frozen=True):
     member: Member
 
@@ -90,5 +96,7 @@ class ForgetGateway(_Step, frozen=True):
     name: str
 
 
-Action = Save | AddLearner | PromoteLearner | RemoveMember | DrainServer | ForgetNode | ForgetGateway
+Action = (
+    Save | AddLearner | PromoteLearner | MoveMember | RemoveMember | DrainServer | ForgetNode | ForgetGateway
+)
 Steps = Iterator[Action | Wait]

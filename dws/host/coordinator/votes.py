@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from dws.host.coordinator.steps import (
     AddLearner,
     ForgetNode,
+    MoveMember,
     Observation,
     PromoteLearner,
     RemoveMember,
@@ -22,6 +23,7 @@ from dws.host.coordinator.steps import (
     peer_url,
 )
 from dws.host.etcd.member import Member
+from dws.host.etcd.versions import parse_version, version_problem
 from dws.host.roster import VOTERS, Host, HostState, Roster, Seat
 
 ETCD_MAJORITY: Final = "a majority of the etcd members to answer"
@@ -44,13 +46,9 @@ def _wanted_voters(seen: Observation) -> list[Host]:
     A voter that is down keeps its vote, because only the operator knows that it will not return.
     """
     roster = seen.roster
-    candidates = [
-        host
-        for host in roster.hosts
-        if host.state is HostState.ACTIVE
-        and (_has_vote(host) or (host.id in seen.reports and (host.can_vote or roster.external_peers)))
-    ]
+    candidates = [host for host in roster.hosts if host.state is HostState.ACTIVE and _may_vote(seen, host)]
     unmanaged = seen.live_balancers - {host.balancer.endpoint for host in roster.hosts}
+    unmanaged -= set(_former_balancers(seen))
     # An installation that is being converted has balancers outside the roster, and may have more than three.
     count = max(VOTERS - len(unmanaged), 1) if roster.external_peers else VOTERS
     regions: Counter[str] = Counter()
@@ -63,6 +61,21 @@ def _wanted_voters(seen: Observation) -> list[Host]:
     return chosen
 
 
+def _may_vote(seen: Observation, host: Host) -> bool:
+    roster = seen.roster
+    if (host.seat and host.seat.is_voter) or (host.runs_balancer and not roster.uses_etcd):
+        return True
+    is_able = host.id in seen.reports and bool(host.can_vote or roster.external_peers)
+    return (host.runs_balancer or is_able) and not version_problem(roster, host)
+
+
+def _former_balancers(seen: Observation) -> list[str]:
+    """Return the endpoints from which the balancers of hosts have moved away."""
+    moved = {host.name for host in seen.roster.hosts if host.moves}
+    current = {host.balancer.endpoint for host in seen.roster.hosts}
+    return [it.endpoint for it in seen.status.balancers if it.name in moved and it.endpoint not in current]
+
+
 def _keeps_majority(seen: Observation, without: Member | None = None) -> bool:
     voters = [member for member in seen.members if not member.is_learner and member != without]
     return 2 * sum(voter.is_healthy for voter in voters) > len(voters)
@@ -70,13 +83,16 @@ def _keeps_majority(seen: Observation, without: Member | None = None) -> bool:
 
 def without_etcd(roster: Roster) -> Roster:
     hosts = tuple(replace(host, seat=None) for host in roster.hosts)
-    return replace(roster, hosts=hosts, etcd_id="", uses_etcd=False)
+    return replace(roster, hosts=hosts, etcd_id="", etcd_version="", uses_etcd=False)
 
 
 def _build_etcd(seen: Observation, wanted: list[Host]) -> Steps:
     roster = seen.roster
     seated = [host for host in roster.hosts if host.seat]
-    if any(_has_vote(host) and (host not in wanted or _has_lost_data(seen, host)) for host in seated) or (
+    unusable = [
+        it for it in seated if it not in wanted or _has_lost_data(seen, it) or version_problem(roster, it)
+    ]
+    if any(map(_has_vote, unusable)) or (
         seated and sum(host.state is HostState.ACTIVE for host in roster.hosts) < VOTERS
     ):
         yield Save("discarding the unfinished etcd", without_etcd(roster))
@@ -86,11 +102,11 @@ def _build_etcd(seen: Observation, wanted: list[Host]) -> Steps:
         yield Save("moving the balancer to etcd", replace(roster, uses_etcd=True))
     elif seated:
         yield from _plan_members(seen, wanted)
-    elif len(wanted) == VOTERS and wanted[0].can_vote:
+    elif len(wanted) == VOTERS and wanted[0].can_vote and not version_problem(roster, wanted[0]):
         first = wanted[0]
         name = _seat_id(roster, first)
         seat = Seat(name, f"{name}={peer_url(first)}", is_first=True)
-        founded = roster.with_host(replace(first, seat=seat))
+        founded = replace(roster.with_host(replace(first, seat=seat)), etcd_version=first.etcd_version)
         etcd_id = f"{roster.id}-{roster.generation}"
         yield Save(f"starting etcd on {first.name}", replace(founded, etcd_id=etcd_id))
     else:
@@ -103,6 +119,8 @@ def _missing_voters(seen: Observation) -> Steps:
         for host in active:
             if not host.can_vote:
                 yield Wait(f"etcd to be installed on {host.name} (apt install etcd-server)")
+            elif version_problem(seen.roster, host):
+                yield Wait(f"a compatible version of etcd on {host.name}")
             elif host.id not in seen.reports:
                 yield Wait(f"{host.name} to answer at {host.agent}")
 
@@ -112,9 +130,10 @@ def _plan_members(seen: Observation, wanted: list[Host]) -> Steps:
         yield Wait(ETCD_MAJORITY)
         return
     seats = {host: host.seat for host in seen.roster.hosts if host.seat}
-    if strays := [it for it in seen.members if it.peer_url not in map(peer_url, seats)]:
+    if strays := [it for it in seen.members if it not in map(seen.member_of, seats)]:
         yield RemoveMember(f"removing the unknown etcd member {strays[0].peer_url}", strays[0])
         return
+    yield from _record_version(seen)
     for host, seat in seats.items():
         yield from _plan_seat(seen, host, seat, wanted)
     # etcd accepts only one learner at a time.
@@ -126,6 +145,13 @@ def _plan_members(seen: Observation, wanted: list[Host]) -> Steps:
             yield from _missing_voters(seen)
 
 
+def _record_version(seen: Observation) -> Steps:
+    """Follow etcd, which raises its cluster's version when all members run a newer one."""
+    versions = [member.version for member in seen.members if member.version or not member.is_learner]
+    if (oldest := min(versions, key=parse_version)) not in ("", seen.roster.etcd_version):
+        yield Save(f"the oldest etcd member runs {oldest}", replace(seen.roster, etcd_version=oldest))
+
+
 def _plan_seat(seen: Observation, host: Host, seat: Seat, wanted: list[Host]) -> Steps:
     member = seen.member_of(host)
     if member is None:
@@ -135,11 +161,13 @@ def _plan_seat(seen: Observation, host: Host, seat: Seat, wanted: list[Host]) ->
             yield AddLearner(f"adding {host.name} to etcd as a learner", peer_url(host))
     elif not (member.is_learner or seat.is_voter):
         yield _with_seat(seen, host, replace(seat, is_voter=True), f"{host.name} votes in etcd")
-    elif _has_lost_data(seen, host) or (host not in wanted and not host.runs_balancer):
+    elif _must_be_replaced(seen, host, member) or (host not in wanted and not host.runs_balancer):
         if _keeps_majority(seen, without=member):
             yield RemoveMember(f"removing {host.name} from etcd", member)
         else:
             yield Wait(f"the other etcd members to form a majority without {host.name}")
+    elif member.peer_url != peer_url(host):
+        yield MoveMember(f"telling etcd the new address of {host.name}", member, peer_url(host))
     elif member.is_learner:
         # A learner that has not started yet must be given exactly the current members.
         members = [(it.seat.id, it) for it in seen.roster.hosts if it.seat and seen.member_of(it)]
@@ -157,6 +185,8 @@ def _plan_balancers(seen: Observation, wanted: list[Host]) -> Steps:
         # The first leader's catalog initializes the shared log, so no empty catalog may compete with it.
         yield Wait("the balancer to move to etcd")
         return
+    for endpoint in _former_balancers(seen):
+        yield ForgetNode(f"forgetting the balancer's former address {endpoint}", endpoint)
     known = {each.endpoint for each in seen.status.balancers}
     for host in roster.hosts:
         if host in wanted:
@@ -187,6 +217,12 @@ def _retire_balancer(seen: Observation, host: Host, wanted: list[Host]) -> Steps
 
 def _has_vote(host: Host) -> bool:
     return host.runs_balancer or bool(host.seat and host.seat.is_voter)
+
+
+def _must_be_replaced(seen: Observation, host: Host, member: Member) -> bool:
+    # After a change of its address, etcd would list a learner as a voter (etcd-io/etcd#21694).
+    is_moved_learner = member.is_learner and member.peer_url != peer_url(host)
+    return is_moved_learner or _has_lost_data(seen, host)
 
 
 def _has_lost_data(seen: Observation, host: Host) -> bool:

@@ -26,9 +26,12 @@ class EtcdAdmin:
     def members(self) -> tuple[Member, ...]:
         """Return the members with all completed changes. Raise Unreachable if etcd has no quorum."""
         return tuple(
-            Member(each.id, each.name, each.peer_url, each.is_learner, each.is_healthy, each.is_leader)
+            Member(
+                each.id, each.name, each.peer_url, each.is_learner, each.is_healthy, each.is_leader,
+                each.status.version if each.status else "",
+            )
             for each in self._probe()
-        )
+        )  # fmt: skip
 
     def add_learner(self, peer_url: str) -> None:
         """Add a member without a vote. etcd refuses a second learner, and any while a voter is down."""
@@ -42,6 +45,11 @@ class EtcdAdmin:
         if not any(each.id == member_id and each.is_healthy for each in members):
             raise Refused(f"cannot promote the etcd member {member_id:x} while it is not running")
         self._change(_leader(members), "cluster/member/promote", {"ID": str(member_id)})
+
+    def move(self, member_id: int, peer_url: str) -> None:
+        """Change the address at which the other members reach a voter."""
+        body = {"ID": str(member_id), "peerURLs": [peer_url]}
+        self._change(_leader(self._probe()), "cluster/member/update", body)
 
     def remove(self, member_id: int) -> None:
         """Remove a member, unless that would cost the quorum. A leader first hands its leadership over."""

@@ -12,3 +12,4 @@ class Member(Struct, frozen=True):
     is_learner: bool
     is_healthy: bool
     is_leader: bool
+    version: str = ""

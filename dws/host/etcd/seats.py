@@ -57,8 +57,11 @@ def arguments(directory: HostDirectory, host: Host, bind: str = "") -> list[str]
     """Return the `dws serve` arguments for the host's seat. A promotion does not change them."""
     assert host.seat is not None
     member = EtcdMember(host.seat.id, host.etcd_client.port, host.etcd_peer.port)
+    # The host may have moved since it got the seat. A member with data ignores the addresses of the others.
+    own = f"{member.name}={host.etcd_peer.url('https')}"
+    cluster = (own if it.startswith(f"{member.name}=") else it for it in host.seat.initial_cluster.split(","))
     return [
-        *etcd_members.serve_arguments(member, host.seat.initial_cluster),
+        *etcd_members.serve_arguments(member, ",".join(cluster)),
         *("--data", str(seat_directory(directory, host.seat)), "--host-data", str(directory.path)),
         *(("--bind", bind) if bind else ()),
     ]

@@ -53,7 +53,9 @@ def with_new_host(roster: Roster, request: Redeem) -> Roster:
     if error := address_error(host.address, host.port):
         raise Refused(error)
     for other in others.hosts:
-        _check_addresses(host, other)
+        check_network(host, other)
+        if conflict := port_conflict(host, other):
+            raise Refused(f"{conflict}. {_if_reinstalled(other)}")
     return roster.with_host(host)
 
 
@@ -97,19 +99,23 @@ def _free_name(others: Roster, request: Redeem) -> str:
     return next(name for name in numbered if name.casefold() not in owners)
 
 
-def _check_addresses(host: Host, other: Host) -> None:
+def check_network(host: Host, other: Host) -> None:
+    """Raise Refused if only one of the two hosts is on loopback."""
     if is_loopback(host.address) != is_loopback(other.address):
         kind = "a loopback address" if is_loopback(other.address) else "an address that it can reach"
         raise Refused(
             f"this host would listen on {host.address}, but {other.name} is at {other.address}; pass --bind"
             f" with {kind}"
         )
+
+
+def port_conflict(host: Host, other: Host) -> str:
+    """Return an error text if `host` would use ports of the other host, and otherwise ""."""
     taken = port_range(other.port, len(other.servers))
-    if host.agent.host == other.agent.host and set(taken) & set(port_range(host.port)):
-        raise Refused(
-            f"the ports {taken[0]} to {taken[-1]} of {host.address} belong to {other.name}; choose another"
-            f" --bind or --port. {_if_reinstalled(other)}"
-        )
+    if host.agent.host != other.agent.host or set(taken).isdisjoint(port_range(host.port)):
+        return ""
+    ports = f"the ports {taken[0]} to {taken[-1]} of {host.address}"
+    return f"{ports} belong to {other.name}; choose another --bind or --port"
 
 
 def _if_reinstalled(other: Host) -> str:

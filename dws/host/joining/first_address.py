@@ -39,7 +39,7 @@ def choose_address(interfaces: Iterable[tuple[str, str]]) -> str:
 def with_address(roster: Roster, address: str) -> Roster:
     """Return the roster with its only host moved to `address`."""
     if len(roster.hosts) > 1:
-        raise Refused(f"only a lone host can move, but the cluster has {len(roster.hosts)}; omit the address")
+        raise Refused("an invitation moves only a lone host; omit the address, or restart a host with --bind")
     [host] = roster.hosts
     if host.is_address_fixed:
         raise Refused(f"{host.name} was started with --bind {host.address}; restart it with --bind {address}")

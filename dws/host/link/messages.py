@@ -66,6 +66,23 @@ class SavedRoster(_Message, frozen=True, tag="roster"):
     roster: Roster | None
 
 
+class Location(Struct, frozen=True, array_like=True):
+    """Where a host is after it has moved `moves` times."""
+
+    host_id: str
+    address: str
+    port: int
+    moves: int
+
+
+class Locations(_Message, frozen=True, tag="locations"):
+    """The addresses that the sender knows. The reply has the addresses that the receiver knows."""
+
+    roster_id: str
+    sender_id: str = ""
+    hosts: tuple[Location, ...] = ()
+
+
 class Failure(_Message, frozen=True, tag="failure"):
     """The reply to a request that failed. `code` is that of an exception in `dws.errors`."""
 
@@ -73,5 +90,5 @@ class Failure(_Message, frozen=True, tag="failure"):
     text: str
 
 
-Request = Redeem | GetReport | ReplaceKeys | GetRoster
-Reply = Welcome | Report | SavedRoster | Failure
+Request = Redeem | GetReport | ReplaceKeys | GetRoster | Locations
+Reply = Welcome | Report | SavedRoster | Locations | Failure

@@ -5,10 +5,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from dws.diagnostics.doctor_space import more_space_remedy
 from dws.diagnostics.findings import Finding, notice, problem
+from dws.host.etcd.versions import version_problem
 from dws.host.overview.health import problems_of
 from dws.host.overview.snapshot import Snapshot
-from dws.host.overview.survival import survival
+from dws.host.overview.survival import repair_shortage, survival
 from dws.host.roster import VOTERS, Host, HostState
 
 #: The findings about a node that does not run. On a host, the agent restarts it, and not the operator.
@@ -54,10 +56,15 @@ def _of_host(host: Host, seen: Snapshot) -> Iterator[Finding]:
     elif host.state is HostState.JOINING:
         text = "is joining, but none of its web servers is in sync yet"
         yield problem("host-joining", host.name, text, f"wait; if this persists, {_read_log(host)}")
+    if mismatch := version_problem(seen.roster, host):
+        text, _, step = mismatch.partition(". ")
+        is_needed = host.seat or len(seen.roster.balancers) < VOTERS <= len(seen.roster.hosts)
+        yield (problem if is_needed else notice)("etcd-version", host.name, text, step)
     if host not in seen.silent:
         # The other rules already report what the balancer sees.
         for text in problems_of(host, replace(seen, status=None)):
-            yield problem("host-degraded", host.name, text, _read_log(host))
+            if not (mismatch and text.endswith(mismatch)):
+                yield problem("host-degraded", host.name, text, _read_log(host))
 
 
 def _leaving(host: Host, seen: Snapshot) -> Finding:
@@ -70,6 +77,9 @@ def _leaving(host: Host, seen: Snapshot) -> Finding:
 def _availability(seen: Snapshot) -> Iterator[Finding]:
     roster, verdict = seen.roster, survival(seen)
     active = [host for host in roster.hosts if host.state is HostState.ACTIVE]
+    if seen.status and len(active) >= VOTERS and (shortage := repair_shortage(seen)):
+        text = f"cannot fully repair the loss of a host. {shortage}"
+        yield notice("no-room-for-repair", "cluster", text, more_space_remedy(seen.status))
     if len(active) < VOTERS or verdict.survives_any_host:
         return
     text = f"has {len(active)} hosts, but is not highly available. {verdict.sentence}"

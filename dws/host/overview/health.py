@@ -67,10 +67,12 @@ def recovery_advice(seen: Snapshot) -> str:
     survivors = [host.name for host in (*voters, *seen.roster.hosts) if host not in seen.silent]
     if seen.status or missing <= 0 or not survivors:
         return ""
+    has_moved = any(host.moves for host in seen.roster.hosts)
+    renumber = " If they run at new addresses, use `dws host renumber` instead." if has_moved else ""
     needed = " and ".join(silent) if missing == len(silent) else f"{missing} of the hosts {', '.join(silent)}"
     return (
         f"Bring back {needed}, and the cluster resumes by itself. Only if that is impossible, use `dws host"
-        f" recover` on {survivors[0]}."
+        f" recover` on {survivors[0]}.{renumber}"
     )
 
 

@@ -28,6 +28,7 @@ class Status(Reply, frozen=True):
     """A member's own report. `leader` is 0 if it knows no leader, and `errors` has the cluster's alarms."""
 
     leader: int = 0
+    version: str = ""
     is_learner: bool = field(default=False, name="isLearner")
     size_bytes: int = field(default=0, name="dbSize")
     used_bytes: int = field(default=0, name="dbSizeInUse")

@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from dws.errors import ConfigError, Refused
+from dws.errors import ConfigError
 from dws.host.agent.options import HostOptions
-from dws.host.agent.own_changes import Move, OwnChanges, check_options, planned_move
+from dws.host.agent.own_changes import check_options
 from dws.host.agent.shared_settings import with_settings
 from dws.host.agent.wanted import Situation, WantedNode, wanted_nodes
 from dws.host.directory import HostDirectory
@@ -71,22 +71,6 @@ def test_shared_acme_opens_the_gateway_but_not_its_dashboard() -> None:
 
 def test_setting_of_a_newer_version_does_not_stop_the_nodes() -> None:
     assert nodes(with_settings(ALONE, {"config.future_s": "1"})) == nodes(ALONE)
-
-
-@pytest.mark.parametrize(
-    ("options", "has_address", "move"),
-    [
-        (HostOptions(address="192.0.2.9"), False, Move("192.0.2.9", 5600, True)),
-        (HostOptions(port=6600), True, Move(A.address, 6600, True)),
-        (HostOptions(), False, Move("127.0.0.1", 5600, False)),
-    ],
-)
-def test_only_a_lone_host_moves(options: HostOptions, has_address: bool, move: Move) -> None:
-    assert planned_move(ALONE, A, options, has_address) == move
-    with pytest.raises(Refused, match="dws host remove a"):
-        planned_move(PAIR, A, options, has_address)
-    changes = OwnChanges(host_id=A.id, version="", can_vote=False, place="", move=move)
-    assert changes.applied(PAIR, ()) == PAIR
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,91 @@
+"""The process of a host's etcd member, and what the agent concludes from its exits."""
+
+import shutil
+import time
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from dws.host.agent.output import RelayedNode
+from dws.host.directory import HostDirectory
+from dws.host.etcd import seats
+from dws.host.etcd.crashes import Crash, Replacements, crash_in
+from dws.host.etcd.versions import version_problem
+from dws.host.report import NodeReport
+from dws.host.roster import Host, Roster
+from dws.runtime.processes import STEADY_S
+from dws.supervisor.etcd_members import installed_version
+from dws.supervisor.node_group import ETCD
+
+
+class EtcdNode(RelayedNode):
+    """An etcd member. `crashes` counts the consecutive runs that have ended for the same cause."""
+
+    crashes = 0
+    _last_crash: Crash | None = None
+    _crash_of_run: Crash | None = None
+
+    @property
+    def crash(self) -> Crash | None:
+        """The cause of the last exit, until the member has run steadily again."""
+        is_steady = self.is_running() and time.monotonic() >= self._started_at + STEADY_S
+        return None if is_steady else self._last_crash
+
+    def _note(self, line: str) -> None:
+        self._crash_of_run = self._crash_of_run or crash_in(line)
+        # Only a stack trace follows the cause.
+        self.last_line = self._crash_of_run.text if self._crash_of_run else line
+
+    def ended(self) -> float:
+        delay_s = super().ended()
+        self.crashes = self.crashes + 1 if self._crash_of_run == self._last_crash else 1
+        self._last_crash, self._crash_of_run = self._crash_of_run, None
+        return delay_s
+
+
+class SeatState(Struct, frozen=True):
+    """The state of a host's etcd member.
+
+    Attributes:
+        lost_seat: The seat's id, if the coordinator should replace the member.
+        problem: Why the member must not start.
+        failure: Why the member keeps exiting. It is still restarted, because the others may need its vote.
+    """
+
+    lost_seat: str = ""
+    problem: str = ""
+    failure: str = ""
+
+    def explained(self, nodes: tuple[NodeReport, ...]) -> tuple[NodeReport, ...]:
+        return tuple(
+            replace(it, problem=self.failure) if it.role == ETCD and self.failure else it for it in nodes
+        )
+
+
+class SeatMonitor:
+    """Examines the host's etcd member before each round of restarts."""
+
+    def __init__(self, directory: HostDirectory) -> None:
+        self._directory = directory
+        self._replacements = Replacements()
+
+    def check(self, roster: Roster, host: Host, node: EtcdNode | None) -> SeatState:
+        if (seat := host.seat) is None:
+            return SeatState()
+        data = seats.seat_directory(self._directory, seat)
+        if seats.has_lost_data(self._directory, seat):
+            return SeatState(
+                seat.id, f"its data in {data} is missing; the other hosts will replace this member"
+            )
+        # A member that is running has not noticed that its program was replaced.
+        if not (node and node.is_running()):
+            if problem := version_problem(roster, replace(host, etcd_version=installed_version())):
+                return SeatState(problem=problem)
+        if node is None or node.data != data or (crash := node.crash) is None:
+            return SeatState()
+        if not crash.is_damage:
+            return SeatState(failure=crash.text)
+        free_bytes = shutil.disk_usage(self._directory.etcd).free
+        if obstacle := self._replacements.obstacle(seat.id, node.crashes, free_bytes, time.monotonic()):
+            return SeatState(failure=f"{crash.text}; {obstacle}")
+        return SeatState(seat.id, failure=f"{crash.text}; a majority of the other members will replace it")

@@ -1,0 +1,115 @@
+"""Carries Raft messages to this host's etcd member from members whose new address it does not know yet.
+
+etcd needs a majority to change a member's address, so it is stuck once all members have moved. Its own
+remedy, --force-new-cluster, drops the log beyond the saved commit index, which after a power cut includes
+acknowledged writes. The relay instead does what the member would do with the right address: it reads the
+stream of messages that the other member has for it. etcd then elects a leader as usual, and the coordinator
+updates the addresses.
+
+The requests are those of etcd's package `rafthttp`, which are the same in all versions 3.x.
+"""
+
+import logging
+import re
+import ssl
+import threading
+from contextlib import closing
+from http import HTTPStatus
+from http.client import HTTPException, HTTPResponse, HTTPSConnection
+from typing import Final
+
+import msgspec
+from msgspec import Struct, field
+
+from dws.errors import DwsError
+from dws.host.coordinator.steps import peer_url
+from dws.host.directory import HostDirectory
+from dws.host.etcd.seats import own_entry, peers_of
+from dws.host.roster import Host, Roster
+from dws.stores.etcd import parse_etcd_address
+from dws.stores.etcd.connection import tls_context
+
+_log = logging.getLogger("dws.host")
+
+_POLL_S: Final = 2.0
+#: etcd sends a keepalive on an idle stream at least three times within this time.
+_TIMEOUT_S: Final = 5.0
+_LENGTH_BYTES: Final = 8
+_MESSAGE_MAX_BYTES: Final = 16 << 20
+#: A keepalive is a heartbeat (field 1 is 8) without a recipient (field 2 is 0 or absent).
+_KEEPALIVE: Final = re.compile(rb"\x08\x08(\x10\x00|\Z)")
+_CLUSTER_ID: Final = "X-Etcd-Cluster-ID"
+
+
+class _Peer(Struct, frozen=True):
+    id: int
+    name: str = ""
+    urls: tuple[str, ...] = field(default=(), name="peerURLs")
+
+
+class Relay:
+    """Keeps one thread for each voter that this host's member expects at a former address."""
+
+    def __init__(self, directory: HostDirectory) -> None:
+        self._directory = directory
+        self._streams: dict[str, threading.Thread] = {}
+
+    def step(self) -> float:
+        """Open the streams that are missing, and return the pause until the next step."""
+        self._streams = {url: thread for url, thread in self._streams.items() if thread.is_alive()}
+        try:
+            roster = self._directory.roster()
+            own = own_entry(self._directory, roster) if roster else None
+            if roster and own and own.seat and any(it.moves and it.seat for it in roster.hosts if it != own):
+                self._open_streams(roster, own)
+        except (DwsError, OSError, HTTPException, msgspec.DecodeError) as error:
+            # The balancers and `dws doctor` already report a member that does not respond.
+            _log.debug("cannot ask etcd for the addresses of its members: %s", error)
+        return _POLL_S
+
+    def _open_streams(self, roster: Roster, own: Host) -> None:
+        tls = tls_context(parse_etcd_address(peers_of(self._directory, roster)))
+        # Unlike the client port, the peer port answers without a majority.
+        with closing(_connect(own, tls)) as connection:
+            response = _request(connection, "/members", {})
+            by_name = {it.name: it for it in msgspec.json.decode(response.read(), type=list[_Peer])}
+        peers = {it: by_name[it.seat.id] for it in roster.hosts if it.seat and it.seat.id in by_name}
+        if (own_peer := peers.pop(own, None)) is None:
+            return
+        for host, peer in peers.items():
+            if (url := peer_url(host)) not in (*peer.urls, *self._streams):
+                headers = {
+                    _CLUSTER_ID: response.getheader(_CLUSTER_ID, ""), "X-Raft-To": f"{peer.id:x}",
+                    "X-Server-Version": own.etcd_version,
+                }  # fmt: skip
+                arguments = _connect(host, tls), _connect(own, tls), own_peer.id, headers
+                self._streams[url] = threading.Thread(None, _carry, "dws-etcd-relay", arguments, daemon=True)
+                self._streams[url].start()
+
+
+def _carry(source: HTTPSConnection, target: HTTPSConnection, own_id: int, headers: dict[str, str]) -> None:
+    """Copy messages until the stream ends. The source ends it as soon as the member opens its own."""
+    try:
+        with closing(source), closing(target):
+            stream = _request(source, f"/raft/stream/message/{own_id:x}", headers)
+            _log.info("relaying etcd's messages from %s until etcd knows that address", source.host)
+            while 0 < (size_bytes := int.from_bytes(stream.read(_LENGTH_BYTES))) <= _MESSAGE_MAX_BYTES:
+                message = stream.read(size_bytes)
+                if len(message) == size_bytes and not _KEEPALIVE.match(message):
+                    _request(target, "/raft", headers, message).read()
+    except (OSError, HTTPException) as error:
+        _log.debug("the relay of etcd's messages from %s has ended: %s", source.host, error)
+
+
+def _connect(host: Host, tls: ssl.SSLContext) -> HTTPSConnection:
+    return HTTPSConnection(host.etcd_peer.host, host.etcd_peer.port, timeout=_TIMEOUT_S, context=tls)
+
+
+def _request(
+    connection: HTTPSConnection, path: str, headers: dict[str, str], body: bytes | None = None
+) -> HTTPResponse:
+    connection.request("GET" if body is None else "POST", path, body, headers)
+    response = connection.getresponse()
+    if response.status not in (HTTPStatus.OK, HTTPStatus.NO_CONTENT):
+        raise HTTPException(f"{path} returned status {response.status}")
+    return response

@@ -1,0 +1,97 @@
+"""The newest addresses that a running agent knows, including those that the stored roster still lacks."""
+
+import logging
+import time
+from collections import deque
+from typing import Final
+
+from msgspec.structs import replace
+
+from dws.auth.keyring import Keyring
+from dws.errors import Refused
+from dws.host.directory import HostDirectory
+from dws.host.link.messages import Location, Locations
+from dws.host.moving.exchange import exchange, is_running_at
+from dws.host.moving.rules import clone_error, host_at, locations_in, with_locations
+from dws.host.roster import Host, Roster
+
+_log = logging.getLogger("dws.host")
+
+_POLL_S: Final = 0.25
+_TELL_EVERY_S: Final = 5.0
+#: Further messages are dropped. Their senders repeat them.
+_RECEIVED_MAX: Final = 16
+
+
+class AddressBook:
+    """Exchanges addresses with the other agents. One thread calls `step`, and any thread the rest."""
+
+    def __init__(self, directory: HostDirectory, saved: Roster, host_id: str) -> None:
+        self._keyring = Keyring(directory.keys)
+        self._host_id = host_id
+        self._own_at_start = saved.host(host_id)
+        self._locations = tuple(it for it in locations_in(saved, host_id).hosts if it.moves)
+        self._received: deque[Locations] = deque(maxlen=_RECEIVED_MAX)
+        self._tell_at = 0.0
+        self._original: Host | None = None
+
+    def applied(self, roster: Roster) -> Roster:
+        """Return the roster with the newest addresses."""
+        own, listed = self._own_at_start, roster.host(self._host_id)
+        if own and listed and own.moves > listed.moves:
+            roster = roster.with_host(replace(listed, is_address_fixed=own.is_address_fixed))
+        return with_locations(roster, self._locations)
+
+    def receive(self, told: Locations) -> None:
+        self._received.append(told)
+
+    def is_clone(self, listed: Roster, own: Host) -> bool:
+        """Return True if `listed` has this host at another address than `own`, and it is running there."""
+        other = listed.host(own.id)
+        if other and other.agent != own.agent and len(listed.hosts) > 1:
+            if is_running_at(other, listed.id, self._keyring.keys):
+                self._original = other
+        return self._original is not None
+
+    def check_identity(self, roster: Roster, own: Host) -> None:
+        """Raise Refused if this host, which runs as `own`, must stop because another has its identity."""
+        if self._original:
+            raise clone_error(self._original)
+        # `dws host invite` moves a lone host while it runs.
+        if len(roster.hosts) > 1 and (listed := roster.host(own.id)) and listed.agent != own.agent:
+            raise Refused(
+                f"a copy of this host has taken its place at {listed.balancer}. To go back to this one, stop"
+                " that copy, and start this host again"
+            )
+
+    def step(self, roster: Roster) -> float:
+        """Tell the others what is due, and learn from their messages. Return the next pause."""
+        own = roster.host(self._host_id)
+        if own is None:
+            return _TELL_EVERY_S
+        if time.monotonic() >= self._tell_at and any(host.moves for host in roster.hosts):
+            # A host that knows the balancers gets all other addresses from the roster.
+            agents = [
+                it.agent for it in roster.hosts if it != own and (it.runs_balancer or own.runs_balancer)
+            ]
+            known, _ = exchange(locations_in(roster, own.id), agents, self._keyring.keys)
+            self._received.extend(known.values())
+            self._tell_at = time.monotonic() + _TELL_EVERY_S
+        messages = [self._received.popleft() for _ in range(len(self._received))]
+        for location in {each for told in messages if told.roster_id == roster.id for each in told.hosts}:
+            if location.host_id != own.id:
+                self._learn(self.applied(roster), location)
+            elif location.moves < own.moves:
+                self.is_clone(roster.with_host(host_at(own, location)), own)
+        return _POLL_S
+
+    def _learn(self, roster: Roster, location: Location) -> None:
+        host = roster.host(location.host_id)
+        if host is None or location.moves <= host.moves:
+            return
+        target = host_at(host, location)
+        if target.agent != host.agent and is_running_at(host, roster.id, self._keyring.keys):
+            _log.warning("ignoring a copy of the running host %s at %s", host.name, target.balancer)
+            return
+        _log.info("%s has moved to %s", host.name, target.balancer)
+        self._locations = (*(it for it in self._locations if it.host_id != host.id), location)
