@@ -28,6 +28,8 @@ DEAD_S: Final = 5.0
 JOINING_S: Final = 15.0
 #: How long a front end stays listed after a clean shutdown.
 STOPPED_LISTED_S: Final = 86_400.0
+#: How long a host's old gateway may go on sending heartbeats after its successor's first one.
+_HANDOVER_S: Final = 15.0
 
 _Key = tuple[str, str, str, str]
 
@@ -44,7 +46,9 @@ class _Entry(Struct):
 
     def replaces(self, old: "_Entry") -> bool:
         """Return True if this front end is a restart of `old` at another address."""
-        if self.new_at is None or self.new_at <= old.heard_at:
+        may_overlap = self.beat.host == old.beat.host and old.beat.name != old.beat.role
+        overlap_s = _HANDOVER_S if may_overlap and self.heard_at > old.heard_at else 0.0
+        if self.new_at is None or self.new_at + overlap_s <= old.heard_at:
             return False
         # The default name is the role, which unrelated front ends on other hosts have too.
         is_related = self.beat.host == old.beat.host or old.beat.name != old.beat.role

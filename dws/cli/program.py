@@ -57,6 +57,7 @@ _SECTIONS: Final = {
     "Setup and operation": {
         "setup": ("setup.command", "Set up this host as a server, with keys, settings and systemd services."),
         "host": ("hosts.group", "Run a host, and invite, list and remove hosts."),
+        "config": ("hosts.config", "Show and change the settings that all hosts share."),
         "cluster": ("nodes.whole_cluster", "Run a whole cluster on this host."),
         "serve": ("nodes.serve", "Run a single node."),
         "keys": ("nodes.keys", "Create, show and rotate the keys of a cluster."),
@@ -118,7 +119,7 @@ class Program(LazyGroup):
 @click.group(
     cls=Program,
     sections=_SECTIONS,
-    linux_only=("setup", "cluster", "serve", "sim"),
+    linux_only=("setup", "config", "cluster", "serve", "sim"),
     invoke_without_command=True,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
     epilog=f"""\b

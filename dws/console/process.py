@@ -1,7 +1,10 @@
 """The console's process and front end. Importing this module loads none of the console's API."""
 
+import fcntl
 import logging
+import os
 import shutil
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
@@ -27,12 +30,17 @@ class ConsoleFrontEnd(ApiFrontEnd):
     ) -> None:
         super().__init__(link, settings.name, counts)
         self._settings = settings
-        self._spool = _empty_spool(settings.data, worker) if settings.data else None
+        self._resources = ExitStack()
+        self._spool = _open_spool(settings.data, worker, self._resources) if settings.data else None
 
     def build(self) -> Api:
         from dws.console.application import Console
 
         return Console(self.link, self._settings, self._spool)
+
+    def close(self) -> None:
+        super().close()
+        self._resources.close()
 
 
 class ConsoleProcess(Process[ConsoleSettings]):
@@ -55,10 +63,22 @@ def warn_if_unencrypted(settings: ProcessSettings) -> None:
         _log.warning("the console has no HTTPS, so access keys cross the network unencrypted")
 
 
-def _empty_spool(data: Path, worker: int) -> Path:
+def _open_spool(data: Path, worker: int, resources: ExitStack) -> Path:
     """Return a worker's directory for the files of deploys, without any that a killed process left there."""
     spool = data / (f"{_SPOOL_DIRECTORY}-{worker}" if worker else _SPOOL_DIRECTORY)
-    if spool.exists():
-        shutil.rmtree(spool)
-    spool.mkdir(mode=0o700, parents=True)
+    # The directory itself stays, because a full disk has no block for a new one.
+    spool.mkdir(mode=0o700, parents=True, exist_ok=True)
+    spool.chmod(0o700)
+    resources.callback(os.close, lock := os.open(spool, os.O_RDONLY))
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:
+        _log.debug("not emptying %s, where a predecessor may be finishing a deploy: %s", spool, error)
+    else:
+        for entry in spool.iterdir():
+            if entry.is_dir():
+                shutil.rmtree(entry)
+            else:
+                entry.unlink()
+    fcntl.flock(lock, fcntl.LOCK_SH)
     return spool

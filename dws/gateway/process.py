@@ -35,7 +35,8 @@ from dws.https.plain_http import RedirectApplication
 from dws.protocol.limits import RESERVED_HOSTS_MAX
 from dws.protocol.messages import FrontEndBeat
 from dws.runtime.child_command import child_command
-from dws.runtime.endpoints import announce, withdraw
+from dws.runtime.endpoints import announce, announced_endpoint, withdraw
+from dws.runtime.listener_store import deposit, inheriting
 from dws.runtime.processes import ChildProcess
 from dws.runtime.scheduling import give_way
 from dws.stores.memory_file import memory_file
@@ -75,7 +76,7 @@ class Process(ABC, Generic[_Settings]):
     sends_heartbeats: ClassVar[bool] = True
     tls_labels: ClassVar[tuple[str, ...]] = ()
     """The extra ports that speak TLS if the main port does."""
-    tables: ClassVar[dict[str, int]] = {"requests": WORKER_BYTES}
+    tables: ClassVar[dict[str, int]] = {"requests": WORKER_BYTES, "started": 1}
     """The tables of counters that the workers share, with their bytes per worker. Add new ones at the end."""
 
     def __init__(self, settings: _Settings) -> None:
@@ -129,21 +130,24 @@ class Process(ABC, Generic[_Settings]):
         """Run until SIGINT or SIGTERM, and return the exit code. Raises DwsError if the start fails."""
         settings = self.settings
         with ExitStack() as stack:
-            listeners = listeners_for(settings.workers, settings.bind, settings.port, previous_port)
-            for listener in listeners:
-                stack.enter_context(listener)
-            self.extra_listeners = redirect_listeners(settings.https, settings.bind, stack)
-            self.prepare(stack)
-            if settings.data is not None:
-                stack.callback(withdraw, settings.data)
+            with inheriting() as store:
+                listeners = listeners_for(settings.workers, settings.bind, settings.port, previous_port)
+                for listener in listeners:
+                    stack.enter_context(listener)
+                self.extra_listeners = redirect_listeners(settings.https, settings.bind, stack)
+                self.prepare(stack)
+                if store is not None:
+                    deposit(store, [*self.extra_listeners.values(), *listeners])
+            stack.callback(self._withdraw)
             if settings.processes > 1:
                 self._create_tables(stack)
             if settings.workers == 1:
                 run_loop(self._serve(listeners[0], self.on_listening))
                 return 0
+            # The announcement makes an agent stop this process's predecessor.
             return run_workers(
                 self.role, self.worker_settings, listeners, self.on_listening, self._table_files,
-                self.extra_listeners,
+                self.extra_listeners, lambda: store is None or self._have_workers_started(),
             )  # fmt: skip
 
     def serve_as_worker(self, worker: Worker) -> None:
@@ -152,7 +156,25 @@ class Process(ABC, Generic[_Settings]):
         self.extra_listeners = worker.extra_sockets()
         if isinstance(listener := worker.listening_socket(), ChannelListener):
             give_way()
-        run_loop(self._serve(listener, lambda port: None))
+        run_loop(self._serve(listener, lambda port: self._note_started()))
+
+    def _note_started(self) -> None:
+        started, position = self.table("started")
+        if started is not None:
+            started[position] = 1
+
+    def _have_workers_started(self) -> bool:
+        started, _ = self.table("started")
+        return started is None or all(started[: self.settings.workers])
+
+    def _is_replaced(self) -> bool:
+        """Return True if node.json does not name this process or its parent, as after a successor's start."""
+        data = self.settings.data
+        return bool(data and self.main_pid and not announced_endpoint(data, self.main_pid))
+
+    def _withdraw(self) -> None:
+        if self.settings.data is not None and not self._is_replaced():
+            withdraw(self.settings.data)
 
     def _create_tables(self, stack: ExitStack) -> None:
         for name, size_bytes in self.tables.items():
@@ -208,7 +230,10 @@ class Process(ABC, Generic[_Settings]):
                 extra_ports.append(ExtraPort(label, each, app, label in self.tls_labels))
 
             def on_ending() -> None:
-                heartbeat.stop()
+                if self._is_replaced():
+                    heartbeat.close()  # the successor has the same name, and is not stopping
+                else:
+                    heartbeat.stop()
                 https.stop()
                 link.release_leases()
 
@@ -224,4 +249,5 @@ class Process(ABC, Generic[_Settings]):
                 on_certificate=front_end.on_certificate, extra_ports=extra_ports, on_ending=on_ending,
                 context_for=https.context_for if https.has_store else None,
                 offers_http2=not settings.no_http2, bulk=self._bulk_worker(listener),
+                is_replaced=self._is_replaced,
             )  # fmt: skip

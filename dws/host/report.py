@@ -12,15 +12,33 @@ class NodeReport(Struct, frozen=True):
     path: str = ""
 
 
+class RolloutReport(Struct, frozen=True):
+    """How far a host is with a change of the shared settings.
+
+    Attributes:
+        digest: The digest of the wanted settings that this report is about.
+        pending: The keys of the settings that the host has not applied yet.
+        failure: Why the host's nodes did not come back in its turn, if they did not.
+        problem: What the operator must know if the change has stopped, on this host or on another one.
+    """
+
+    digest: str = ""
+    pending: tuple[str, ...] = ()
+    failure: str = ""
+    problem: str = ""
+
+
 class HostReport(Struct, frozen=True, kw_only=True):
     """The state of one host.
 
     Attributes:
         generation: The generation of the roster that the agent has applied.
-        lost_seat: The id of the host's seat in etcd, if the member has voted and its data is gone.
+        lost_seat: The id of the host's seat in etcd, if the member's data is gone or unusable.
         waiting_for: What keeps the coordinator on this host from finishing a change, if anything.
         keys_fingerprint: Equal on hosts whose key files have the same content.
         is_up: True if the host has finished its start and its join, and its nodes are running.
+        copy_problem: Why the host's copy of the catalog is behind, if it is.
+        rollout: None from an agent before 0.6.0, which applies every change at once.
     """
 
     host_id: str
@@ -31,3 +49,5 @@ class HostReport(Struct, frozen=True, kw_only=True):
     waiting_for: str = ""
     keys_fingerprint: str = ""
     is_up: bool = False
+    copy_problem: str = ""
+    rollout: RolloutReport | None = None

@@ -201,6 +201,11 @@ class Connection(asyncio.BufferedProtocol):
         elif self.protocol is not None:
             self.protocol.tick(now)
 
+    def end_keep_alive(self) -> None:
+        """Close the connection after its next request. HTTP/2 needs no such step, because it has GOAWAY."""
+        if isinstance(self.protocol, Http1):
+            self.protocol.keeps_alive = False
+
     def end(self) -> None:
         """Close the connection after the responses in progress."""
         self._is_ending = True

@@ -25,6 +25,7 @@ class Http1:
         self.left = left
         self.unparsed: deque[bytes] = deque()
         self.parser = RequestParser(self)
+        self.keeps_alive = True
         self._connection = connection
         self._current: Exchange | None = None
         self._has_more = False
@@ -123,7 +124,7 @@ class Http1:
                 if self.writer.waiting_bytes >= PIECE_BYTES:
                     break
                 self._current = current = requests.popleft()
-                if self._is_ending:
+                if not self.keeps_alive:
                     current.keep_alive = False
                 self.service.begin(current)
             elif self.unparsed:
@@ -149,7 +150,7 @@ class Http1:
             connection.wake()
 
     def end(self) -> None:
-        self._is_ending = True
+        self._is_ending, self.keeps_alive = True, False
         if self.parser.is_switched:
             # After a protocol switch, the response lasts until the input ends.
             self.parser.end()

@@ -29,6 +29,7 @@ from dws.httpd.handover.channel import Peer
 from dws.httpd.nghttp2 import api as nghttp2
 from dws.httpd.service import HttpService
 from dws.protocol.limits import KIB
+from dws.runtime.listener_store import take_inherited
 from dws.runtime.optional_dependencies import how_to_install, is_installed
 from patterns.address import Address, plain_host
 from patterns.zeromq.resolver import bind_address
@@ -54,6 +55,8 @@ _OLD_CERTIFICATE_S: Final = 600.0
 #: The grace period for responses after a signal, and its polling interval. Later responses are aborted.
 _GRACE_S: Final = 30.0
 _GRACE_TICK_S: Final = 0.02
+#: How long a replaced server waits for one more request on a connection, before it closes idle ones.
+_LAST_REQUEST_S: Final = 2.0
 #: A bulk worker has the same grace period, and then flushes its access log.
 _BULK_GRACE_S: Final = _GRACE_S + 3.0
 #: The garbage collection threshold, in net allocations. Requests form no cycles, so few runs are needed.
@@ -92,13 +95,14 @@ def run_http(
 
 def listeners_for(workers: int, host: str, port: int, previous_port: int = 0) -> list[socket.socket]:
     """Return one listening socket per worker, all on the same port. See `listen` for ports and errors."""
-    exclusive = listen(host, port, previous_port)
-    if workers == 1:
-        return [exclusive]
-    # The exclusive socket proved that the port is free. SO_REUSEPORT could silently share another server's.
-    with exclusive:
-        port = exclusive.getsockname()[1]
-    return [_listen(host, port, is_shared=True) for _ in range(workers)]
+    first = listen(host, port, previous_port)
+    port = first.getsockname()[1]
+    # Only a listener from a predecessor is shared already.
+    if workers > 1 and not first.getsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT):
+        # The exclusive socket proved that the port is free. SO_REUSEPORT could share another server's.
+        first.close()
+        first = _listen(host, port, is_shared=True)
+    return [first, *(_listen(host, port, is_shared=True) for _ in range(1, workers))]
 
 
 def listen(host: str, port: int, previous_port: int = 0) -> socket.socket:
@@ -131,6 +135,8 @@ def _listen(host: str, port: int, *, is_shared: bool = False) -> socket.socket:
         address = bind_address(host)
         if address == "::" and not socket.has_dualstack_ipv6():
             address = "0.0.0.0"
+        if inherited := take_inherited(address, port):
+            return inherited
         listener = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_STREAM)
     except OSError as error:
         raise ConfigError(f"cannot listen on {Address(host, port)}: {error}") from None
@@ -170,6 +176,7 @@ async def serve_http(
     on_ending: Callable[[], None] = lambda: None,
     offers_http2: bool = True,
     bulk: BulkWorker | None = None,
+    is_replaced: Callable[[], bool] = lambda: False,
 ) -> None:
     """Serve an application (see service.py) until SIGINT or SIGTERM, then close the listeners.
 
@@ -177,6 +184,7 @@ async def serve_http(
     change, and passes each certificate's expiry time to `on_certificate`. With `context_for`, it also uses
     HTTPS, and `certificate` serves only the names for which that function has no context. `on_ending` is
     called before the server waits for the last responses. Each new connection is first offered to `bulk`.
+    `is_replaced` tells after the signal whether another process now serves the same ports.
 
     Raises ConfigError if the certificate is unusable, and any error from `app.__rsgi_init__`.
     """
@@ -214,6 +222,8 @@ async def serve_http(
                 await asyncio.wait_for(ended.wait(), _TICK_S)
         for acceptor in acceptors:
             acceptor.close()
+        if is_replaced():
+            await intake.answer_last_requests()
         ended_at = time.monotonic()
         await intake.end()
         on_ending()
@@ -297,7 +307,10 @@ class _Intake:
         self._opening: set[asyncio.Task[None]] = set()
 
     def is_full(self) -> bool:
-        return sum(len(each.connections) for each in self._services) + len(self._opening) >= self._limit
+        return self._count() >= self._limit
+
+    def _count(self) -> int:
+        return sum(len(each.connections) for each in self._services) + len(self._opening)
 
     def add(self, service: HttpService, client: socket.socket, peer: Peer, *, is_new: bool = True) -> None:
         task = self._loop.create_task(self._open(service, client, peer, is_new))
@@ -309,6 +322,15 @@ class _Intake:
             by_label = {each.label: each for each in self._services}
             for label, client, peer in self._bulk.tick():
                 self.add(by_label[label], client, peer, is_new=False)
+
+    async def answer_last_requests(self) -> None:
+        """Let busy clients move to a new connection. Closing theirs would fail a request on its way."""
+        deadline = self._loop.time() + _LAST_REQUEST_S
+        while self._count() and self._loop.time() < deadline:
+            for service in self._services:
+                for connection in service.connections:
+                    connection.end_keep_alive()
+            await asyncio.sleep(_GRACE_TICK_S)
 
     async def end(self) -> None:
         if self._bulk is not None:

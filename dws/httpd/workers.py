@@ -58,11 +58,12 @@ def run_workers(
     on_listening: Callable[[int], None],
     shared: tuple[int, ...],
     extra: Mapping[str, socket.socket],
+    is_ready: Callable[[], bool],
 ) -> int:
     """Run one worker per listener until SIGINT or SIGTERM, then close the listeners.
 
     All workers inherit the descriptors in `shared`, and the listeners of the further ports in `extra`. Return
-    the exit code, which is non-zero if they reject the settings.
+    the exit code, which is non-zero if they reject the settings. `on_listening` waits for `is_ready`.
     """
     slots = []
     by_label = {label: each.fileno() for label, each in extra.items()}
@@ -72,9 +73,10 @@ def run_workers(
         slots.append(WorkerSlot(command, f"worker {number}", _log, worker.descriptors))
     with supervise_slots(slots) as poll:
         try:
-            on_listening(listeners[0].getsockname()[1])
-            code = 0
+            code, is_announced = 0, False
             while not code and not interrupts.is_noted():
+                if not is_announced and (is_announced := is_ready()):
+                    on_listening(listeners[0].getsockname()[1])
                 code = poll()
             return code
         finally:

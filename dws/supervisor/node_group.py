@@ -101,6 +101,11 @@ class NodeGroup(Generic[_Node]):
         if (not was_up or code > 0) and (output := node.unseen_output()):
             self._say(output)
 
+    def forget(self, nodes: Sequence[_Node]) -> None:
+        """Stop watching and restarting these nodes."""
+        self._nodes = [node for node in self._nodes if node not in nodes]
+        self._down.difference_update(nodes)
+
     def stop(self, nodes: Sequence[_Node]) -> bool:
         """Stop these nodes in order and forget them. Return False if any had to be killed."""
         killed: list[str] = []
@@ -110,8 +115,7 @@ class NodeGroup(Generic[_Node]):
                 node.terminate()
             until = time.monotonic() + _STOP_WITHIN_S
             killed += [node.name for node in stage if not node.wait(until)]
-        self._nodes = [node for node in self._nodes if node not in nodes]
-        self._down.difference_update(nodes)
+        self.forget(nodes)
         if killed:
             self._say(f"killed nodes that did not stop within {_STOP_WITHIN_S:g} s: {', '.join(killed)}")
         return not killed

@@ -65,8 +65,8 @@ def run(
     --hosts. The host runs until Ctrl-C or SIGTERM, and logs to standard output.
 
     --hostname, --https, the --acme options, --peers and the [config] table (except limits on disk and memory)
-    apply to the whole cluster. Give them on any one host. They stay in force until a host gives a new value.
-    A change restarts the affected nodes on all hosts.
+    apply to the whole cluster. Give them on any one host, or use `dws config set`. They stay in force until
+    they are changed. A change restarts the affected nodes, one host at a time.
 
     DWS_ROOT_USER and DWS_ROOT_PASSWORD (or DWS_ROOT_PASSWORD_FILE) set an admin key for S3 and the console.
     DWS_BUCKETS lists private buckets to create.

@@ -33,7 +33,10 @@ def check_address(options: HostOptions) -> None:
     if error := address_error(options.address or LOOPBACK, options.port or DEFAULT_PORT):
         raise ConfigError(error)
     if (bind := options.bind or options.address) and (reason := fault_of_port(bind, 0)):
-        raise ConfigError(f"cannot listen on {bind}: {reason}; --bind must be an address of this machine")
+        raise ConfigError(
+            f"cannot listen on {bind}: {reason}; --bind must be an address of this machine. A host can start"
+            " at a new address; if all hosts have new ones, run `dws host renumber` afterwards"
+        )
 
 
 def check_directory(directory: HostDirectory) -> None:

@@ -27,7 +27,7 @@ def https_settings(role: str, values: Values, *, has_keys: bool) -> HttpsSetting
     if (uses_cluster and not has_tokens()) or (acme and not has_acme()):
         raise ConfigError(how_to_install())
     if roots is not None:
-        _check_roots(roots)
+        check_roots(roots)
     redirect_port = values["redirect_port"]
     if redirect_port is None:
         # An S3 gateway or a console usually shares its host with an HTTP gateway, which then has port 80.
@@ -50,7 +50,7 @@ def gateway_port(given: int | None, values: Values, https: HttpsSettings) -> int
     return port
 
 
-def _check_roots(path: Path) -> None:
+def check_roots(path: Path) -> None:
     import ssl
 
     try:

@@ -2,7 +2,7 @@
 
 The main thread saves each new roster and makes the nodes match it. It never waits for the cluster, so a host
 starts and restarts its nodes even while no balancer answers. Other threads follow the roster, answer other
-hosts, run the coordinator and maintain etcd.
+hosts, run the coordinator, decide when changed settings apply, and maintain etcd.
 """
 
 import logging
@@ -13,32 +13,40 @@ from contextlib import ExitStack, nullcontext
 from functools import partial
 from typing import Final
 
+from msgspec.structs import replace
+
 import dws
 from dws.auth.keyring import Keyring
-from dws.errors import ConfigError, Refused
+from dws.errors import Refused
+from dws.host.agent.catalog_copy import CatalogCopy
+from dws.host.agent.etcd_node import SeatMonitor
 from dws.host.agent.formation import Formation
 from dws.host.agent.nodes import HostNodes, write_node_files
 from dws.host.agent.options import HostOptions
 from dws.host.agent.output import FailureLog
-from dws.host.agent.own_changes import OwnChanges, check_options, planned_move
+from dws.host.agent.own_changes import OwnChanges, check_options
 from dws.host.agent.provisioner import Provisioner
 from dws.host.agent.roster_feed import RosterFeed, unpublished
 from dws.host.agent.server import AgentServer
 from dws.host.agent.wanted import Situation, wanted_nodes
 from dws.host.coordinator.runner import Coordinator
+from dws.host.copy_recovery import promote_copy
 from dws.host.directory import HostDirectory
 from dws.host.disks import Disks
 from dws.host.etcd import seats
+from dws.host.etcd.relay import Relay
 from dws.host.etcd.upkeep import Upkeep
 from dws.host.joining.discovery import discovery_server
+from dws.host.moving.start import settle_address
 from dws.host.private_default import finish_founding, is_pending
 from dws.host.recovery_record import unfinished_recovery
 from dws.host.report import HostReport
+from dws.host.rollout.runner import RolloutRunner
 from dws.host.roster import VOTERS, Host, HostState, Roster
 from dws.host.roster_store import RosterStore
 from dws.sdk.client import Client
 from dws.stores.store_directory import CATALOG_NAME
-from dws.supervisor.options import address, fault_of_port
+from dws.supervisor.options import address
 from patterns.address import Address
 from patterns.zeromq import interrupts
 
@@ -66,11 +74,14 @@ class Agent:
         self._directory = directory
         self._options = options
         self._keyring = Keyring(directory.keys)
+        changes = _own_changes(directory, options, saved, _own_entry(directory, saved))
+        saved = settle_address(directory, options, saved, _own_entry(directory, saved))
         self._host = _own_entry(directory, saved)
-        changes = _own_changes(directory, options, saved, self._host)
-        self._disks = Disks(directory, self._host.name, options.port or self._host.port, options.disks)
+        self._seat_monitor = SeatMonitor(directory)
+        self._disks = Disks(directory, self._host.name, self._host.port, options.disks)
         self._feed = RosterFeed(directory, saved, changes, self._disks, options.shared)
         self._provisioner = Provisioner(directory, self._keyring.keys.identity, options.provisions)
+        self._rollout = RolloutRunner(directory, self._host.id, lambda: self._feed.roster)
         self._is_provisioned = False
         self._unfinished_recovery = unfinished_recovery(directory)
         listed_count = 1 + len(options.hosts.others) if options.hosts else 0
@@ -82,9 +93,13 @@ class Agent:
         self._applying = FailureLog("apply the list of hosts")
         self._checking = FailureLog("check this host's directories")
         self._founding = FailureLog("make the new cluster private", _FOUNDING_S)
-        self.roster = saved
-        """The roster that is saved and in effect."""
-        self.nodes = HostNodes(options.rebuild)
+        self._adopted = saved
+        self.roster = self._rollout.in_effect(saved)
+        """The saved roster, with the shared settings that are in effect on this host."""
+        self._copy = CatalogCopy(directory, self._keyring.secure, lambda: (self.roster, self._host))
+        # A rebuild from the disks alone would bring deleted files back.
+        is_promoted = self._host.runs_balancer and promote_copy(directory)
+        self.nodes = HostNodes(options.rebuild and not is_promoted)
 
     @property
     def host_name(self) -> str:
@@ -108,11 +123,15 @@ class Agent:
             stack.callback(self._stopping.set)
             self._listen(_own_entry(self._directory, self._feed.roster))
             self._feed.ask_agents()
-            self._adopt(self._feed.roster)
+            self._adopt(self._feed.roster_for(self._host))
             coordinator = Coordinator(self._directory, self._host.id, self._new_store())
             self._repeat("dws-roster", partial(self._feed.step, self._new_store()))
+            self._repeat("dws-rollout", partial(self._rollout.step, self._new_store()))
             self._repeat("dws-coordinator", coordinator.step)
+            self._repeat("dws-addresses", lambda: self._feed.addresses.step(self._feed.roster))
+            self._repeat("dws-etcd-relay", Relay(self._directory).step)
             self._repeat("dws-etcd-upkeep", Upkeep(self._directory).step)
+            self._repeat("dws-catalog-copy", self._copy.step)
             self._repeat("dws-provisioner", self._provision)
             self._repeat("dws-formation", partial(self._formation.step, self._new_store()))
             self._supervise(coordinator, on_up)
@@ -137,7 +156,8 @@ class Agent:
     def _supervise(self, coordinator: Coordinator, on_up: Callable[[], None]) -> None:
         round_at, was_up = 0.0, False
         while not (interrupts.is_noted() or self._stopping.is_set()):
-            if (roster := self._feed.roster) != self.roster:
+            roster = self._feed.roster_for(self._host)
+            if roster != self._adopted or self._rollout.in_effect(roster) != self.roster:
                 with self._applying.attempt():
                     self._adopt(roster)
                     round_at = 0.0
@@ -145,7 +165,7 @@ class Agent:
             if time.monotonic() >= round_at or not self.nodes.are_up or has_news:
                 round_at = time.monotonic() + _ROUND_S
                 with self._checking.attempt():
-                    self._reconcile(coordinator.waiting_for)
+                    self._reconcile(coordinator.waiting_for or self._rollout.waiting_for)
             if not was_up and self._is_up:
                 was_up = True
                 on_up()
@@ -164,19 +184,24 @@ class Agent:
         host = _own_entry(self._directory, roster)
         if host.agent != self._host.agent:
             self._listen(host)
-        write_node_files(self._directory, self._options, roster, host)
-        self.roster, self._host = roster, host
+        in_effect = self._rollout.in_effect(roster)
+        write_node_files(self._directory, self._options, in_effect, host)
+        self._adopted, self.roster, self._host = roster, in_effect, host
 
     def _listen(self, host: Host) -> None:
         """Close the agent and discovery ports, and open them again at the host's current address."""
         self._servers.close()
         directory, bind = self._directory, address(self._options.bind or host.address)
         at = Address(bind, host.agent.port)
-        self._servers.callback(AgentServer(directory, at, lambda: self._report, self._open_store).close)
+        own = AgentServer(directory, at, self._current_report, self._open_store, self._feed.addresses.receive)
+        self._servers.callback(own.close)
         if hosts := self._options.hosts:
             server = discovery_server(directory, hosts.secret, bind, host.port, self._open_store)
             self._servers.callback(server.close)
         self._bind = bind
+
+    def _current_report(self) -> HostReport:
+        return replace(self._report, rollout=self._rollout.report)
 
     def _open_store(self) -> nullcontext[RosterStore]:
         return nullcontext(self._new_store())
@@ -188,23 +213,29 @@ class Agent:
         directory, seat = self._directory, self._host.seat
         if self.nodes.is_rebuilding and self._feed.has_read:
             self.nodes.finish_rebuild()
-        lost_seat = seat.id if seat and seats.has_lost_data(directory, seat) else ""
+        member = self._seat_monitor.check(self.roster, self._host, self.nodes.etcd)
         if self._unfinished_recovery:
             self._unfinished_recovery = unfinished_recovery(directory)
         # This is read first, so that the host is never up before its front ends have started.
         is_provisioned = self._provisioner.is_done
         situation = Situation(
             directory=directory, options=self._options, roster=self.roster, host=self._host, bind=self._bind,
-            disks=self._disks.check(self._feed.take_servers()), has_lost_seat=bool(lost_seat),
+            disks=self._disks.check(self._feed.take_servers()), seat_problem=member.problem,
             has_lost_catalog=_has_lost_catalog(directory) and not self.nodes.is_rebuilding,
             delays_front_ends=self._provisioner.delays_front_ends,
             unfinished_recovery=self._unfinished_recovery,
         )  # fmt: skip
         self.nodes.match(wanted_nodes(situation))
+        # A delayed gateway has yet to show that it works, but a balancer that exits may cause the delay.
+        nodes = self.nodes.states()
+        if not situation.delays_front_ends or any(node.exits for node in nodes):
+            self._rollout.note_nodes(self.roster.settings, nodes)
         self._is_provisioned = is_provisioned
         self._report = HostReport(
             host_id=self._host.id, version=dws.__version__, generation=self.roster.generation,
-            nodes=self.nodes.reports(), lost_seat=lost_seat, waiting_for=waiting_for, is_up=self._is_up,
+            copy_problem=self._copy.problem,
+            nodes=member.explained(self.nodes.reports()), lost_seat=member.lost_seat,
+            waiting_for=waiting_for, is_up=self._is_up,
         )  # fmt: skip
         seats.remove_former_seats(directory, seat)
 
@@ -241,19 +272,10 @@ def _own_entry(directory: HostDirectory, roster: Roster) -> Host:
 def _own_changes(directory: HostDirectory, options: HostOptions, roster: Roster, host: Host) -> OwnChanges:
     settings = unpublished(directory, options.shared)
     check_options(roster, host, options, settings)
-    if move := planned_move(roster, host, options, _has_address(host.address)):
-        _log.warning("this host moves from %s to %s", host.balancer, Address(move.address, move.port))
     return OwnChanges(
-        host_id=host.id, version=dws.__version__, can_vote=seats.can_vote(), move=move, settings=settings,
+        host_id=host.id, version=dws.__version__, can_vote=seats.can_vote(), settings=settings,
         place=host.place if options.place is None else options.place,
     )  # fmt: skip
-
-
-def _has_address(host: str) -> bool:
-    try:
-        return not fault_of_port(host, 0)
-    except ConfigError:  # the name no longer resolves
-        return False
 
 
 def _has_lost_catalog(directory: HostDirectory) -> bool:

@@ -1,12 +1,16 @@
 """The running nodes of a host, and the files through which they learn of changes."""
 
 import logging
-from collections.abc import Sequence
+import socket
+import time
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
+from dws.host.agent.catalog_copy import last_known_hosts
+from dws.host.agent.etcd_node import EtcdNode
 from dws.host.agent.options import HostOptions
 from dws.host.agent.output import FailureLog, RelayedNode
 from dws.host.agent.shared_settings import ACME_CA
@@ -14,12 +18,14 @@ from dws.host.agent.wanted import WantedNode, balancer_endpoints
 from dws.host.directory import HostDirectory
 from dws.host.etcd import seats
 from dws.host.report import NodeReport
+from dws.host.rollout.rules import NodeState
 from dws.host.roster import Host, Roster
 from dws.nodes.directives import Directives
-from dws.runtime.processes import Backoff
+from dws.runtime.listener_store import VARIABLE, new_store
+from dws.runtime.processes import Backoff, ChildProcess
 from dws.stores.atomic_files import write_atomic
 from dws.stores.etcd import NO_PEERS
-from dws.supervisor.node_group import BALANCER, WEBSERVER, NodeGroup
+from dws.supervisor.node_group import BALANCER, ETCD, WEBSERVER, NodeGroup
 
 _log = logging.getLogger("dws.host")
 
@@ -27,6 +33,8 @@ _REBUILD: Final = "--rebuild"
 _RESTART_FIRST_S: Final = 1.0
 _RESTART_MOST_S: Final = 15.0
 _PROBLEM_MAX_CHARS: Final = 500
+#: How long a replaced gateway may take to finish its responses. It is then killed.
+_RETIRE_S: Final = 45.0
 
 
 def write_node_files(directory: HostDirectory, options: HostOptions, roster: Roster, host: Host) -> None:
@@ -39,12 +47,60 @@ def write_node_files(directory: HostDirectory, options: HostOptions, roster: Ros
     # A balancer that is about to stop must not be told to lead alone.
     if host.runs_balancer:
         peers = seats.peers_of(directory, roster) if roster.uses_etcd else roster.external_peers or NO_PEERS
-        _update(directory.directives_file, msgspec.json.encode(Directives(roster.copies, peers)).decode())
+        has_copies = not all(each.runs_balancer for each in roster.hosts)
+        directives = Directives(roster.copies, peers, last_known_hosts(roster), has_copies)
+        _update(directory.directives_file, msgspec.json.encode(directives).decode())
 
 
 def _update(file: Path, text: str) -> None:
     if not file.exists() or file.read_bytes() != text.encode():
-        write_atomic(file, text)
+        write_atomic(file, text, keep_spare=True)
+
+
+class _Node(RelayedNode):
+    """A node that counts its exits. A front end also takes over the listeners of its `predecessor`."""
+
+    def __init__(self, wanted: WantedNode, arguments: Sequence[str], predecessor: "_Node | None") -> None:
+        backoff = Backoff(_RESTART_FIRST_S, _RESTART_MOST_S)
+        super().__init__(f"{wanted.name}/{wanted.role}", wanted.role, arguments, wanted.data, backoff)
+        self.wanted = wanted
+        self.exits = 0
+        self._predecessor = predecessor
+        self._listeners: socket.socket | None = None
+
+    def start(self) -> None:
+        self.has_predecessor = bool(self._predecessor and self._predecessor._listeners)
+        super().start()
+
+    def _spawn(
+        self, command: Sequence[str], inherited: Sequence[int] = (), variables: Mapping[str, str] = {}
+    ) -> ChildProcess:
+        if not self.wanted.bind:
+            return super()._spawn(command, inherited, variables)
+        self._close_listeners()
+        self._listeners, theirs = new_store(self._predecessor._listeners if self._predecessor else None)
+        with theirs:
+            descriptor = theirs.fileno()
+            return super()._spawn(command, [*inherited, descriptor], {**variables, VARIABLE: str(descriptor)})
+
+    def ended(self) -> float:
+        self.exits += 1
+        self._close_listeners()
+        return super().ended()
+
+    def terminate(self) -> None:
+        self._close_listeners()
+        self._predecessor = None
+        super().terminate()
+
+    def _close_listeners(self) -> None:
+        if self._listeners is not None:
+            self._listeners.close()
+            self._listeners = None
+
+
+class _EtcdNode(_Node, EtcdNode):
+    """A node that also finds the cause of its exits in etcd's log."""
 
 
 class HostNodes:
@@ -52,28 +108,34 @@ class HostNodes:
 
     def __init__(self, is_rebuilding: bool) -> None:
         self.is_rebuilding = is_rebuilding
-        self._group = NodeGroup[RelayedNode](_log.warning)
-        self._wanted: Sequence[WantedNode] = ()
-        self._running: dict[WantedNode, RelayedNode] = {}
+        self._group = NodeGroup[_Node](_log.warning)
+        self._wanted: dict[WantedNode, WantedNode] = {}
+        #: By identity, like `_wanted`. This includes a front end whose successor is still starting.
+        self._running: dict[WantedNode, _Node] = {}
+        #: The replaced front ends that are finishing their responses, with their deadlines.
+        self._retiring: dict[_Node, float] = {}
         self._starting = FailureLog("start a node")
 
     @property
     def are_up(self) -> bool:
-        """True if every node that may run is running and has bound its ports."""
-        return all(node.is_running() and node.endpoint for node in self._group)
+        """True if every node that may run is running and has bound its ports, and no other node runs."""
+        are_wanted = self._running.keys() <= self._wanted.keys()
+        return are_wanted and all(node.is_running() and node.endpoint for node in self._group)
+
+    @property
+    def etcd(self) -> EtcdNode | None:
+        return next((node for node in self._group if isinstance(node, EtcdNode)), None)
 
     def endpoint(self, role: str) -> str:
         return next((node.endpoint for node in self._group if node.role == role), "")
 
     def match(self, wanted: Sequence[WantedNode]) -> None:
         """Stop the nodes that are unwanted or have changed, start the new ones, and restart dead ones."""
-        unwanted = [self._running.pop(each) for each in [*self._running] if each not in wanted]
-        if unwanted:
-            _log.info("stopping %s", ", ".join(node.name for node in unwanted))
-            self._group.stop(unwanted)
-        added = [each for each in wanted if each not in self._wanted]
-        self._wanted = wanted
-        for each in added:
+        before, self._wanted = self._wanted, {each.identity: each for each in wanted}
+        self._remove_unwanted()
+        for identity, each in self._wanted.items():
+            if identity in before or identity in self._running:
+                continue
             if not each.problem:
                 self._add(each)
             elif each.is_waiting:
@@ -83,11 +145,31 @@ class HostNodes:
         with self._starting.attempt():
             self._group.watch()
 
+    def _remove_unwanted(self) -> None:
+        """Stop the unwanted nodes. A working front end serves until its successor does."""
+        stopping = []
+        for old in [each for each in self._running if each not in self._wanted]:
+            successor = next((each for each in self._wanted if each.can_take_over(old)), None)
+            if successor is None or _problem(self._running[old]):
+                stopping.append(self._running.pop(old))
+            elif successor in self._running and not _problem(self._running[successor]):
+                node = self._running.pop(old)
+                _log.info("%s has a successor; stopping pid %s", node.name, node.pid)
+                node.terminate()
+                self._group.forget([node])
+                self._retiring[node] = time.monotonic() + _RETIRE_S
+        if stopping:
+            _log.info("stopping %s", ", ".join(node.name for node in stopping))
+            self._group.stop(stopping)
+        for node, deadline in list(self._retiring.items()):
+            if not node.is_running() or time.monotonic() >= deadline:
+                node.wait(self._retiring.pop(node))
+
     def _add(self, wanted: WantedNode) -> None:
         arguments = wanted.arguments + ((_REBUILD,) if self.is_rebuilding and wanted.role == BALANCER else ())
-        backoff = Backoff(_RESTART_FIRST_S, _RESTART_MOST_S)
-        node = RelayedNode(f"{wanted.name}/{wanted.role}", wanted.role, arguments, wanted.data, backoff)
-        self._running[wanted] = node
+        predecessor = next((node for old, node in self._running.items() if wanted.can_take_over(old)), None)
+        kind = _EtcdNode if wanted.role == ETCD else _Node
+        node = self._running[wanted.identity] = kind(wanted, arguments, predecessor)
         with self._starting.attempt():
             self._group.start(node)
             _log.info("started %s, pid %s", node.name, node.pid)
@@ -104,9 +186,15 @@ class HostNodes:
             for each in self._wanted
         )
 
+    def states(self) -> tuple[NodeState, ...]:
+        """Return the state of each node that may run."""
+        nodes = (node for identity, node in self._running.items() if identity in self._wanted)
+        return tuple(NodeState(it.role, it.wanted.name, _problem(it), it.exits) for it in nodes)
+
     def stop(self) -> bool:
         """Stop all nodes in order. Return False if any had to be killed."""
-        return self._group.stop(list(self._group))
+        retiring, self._retiring = self._retiring, {}
+        return self._group.stop([*retiring, *self._group])
 
 
 def _problem(node: RelayedNode) -> str:

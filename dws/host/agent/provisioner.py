@@ -38,6 +38,7 @@ class _Applied(Struct, frozen=True):
 
     root_digest: str = ""
     buckets: tuple[str, ...] = ()
+    is_private_by_default: bool = False
 
 
 class Provisioner:
@@ -48,19 +49,23 @@ class Provisioner:
         self._identity = identity
         self._wanted = wanted
         self._before = load_document(self._file, _Applied) or _Applied()
-        self._after = _Applied(self._digest(wanted.root) if wanted.root else "", wanted.buckets)
+        root_digest = self._digest(wanted.root) if wanted.root else ""
+        self._after = _Applied(root_digest, wanted.buckets, wanted.is_private_by_default)
+        self._has_served = directory.gateway.exists()
         self._started_at = time.monotonic()
         self._failures = FailureLog("apply DWS_ROOT_USER, DWS_BUCKETS or --private-by-default", _START_S)
-        self.is_done = self._before == self._after == _Applied() and not wanted.is_private_by_default
+        self.is_done = self._before == self._after == _Applied()
 
     @property
     def delays_front_ends(self) -> bool:
         """True while clients must not reach this host, because a health check would pass too early.
 
-        With unchanged values, the delay is limited, so that a gateway can still report an outage.
+        Only new values cause a delay. It is limited on a host that has served before, whose sites must come
+        back even if no balancer answers.
         """
-        is_starting = time.monotonic() < self._started_at + _START_S
-        return not self.is_done and (is_starting or self._after not in (self._before, _Applied()))
+        if self.is_done or self._after in (self._before, _Applied()):
+            return False
+        return not self._has_served or time.monotonic() < self._started_at + _START_S
 
     def step(self, client: Client) -> float | None:
         """Make one attempt. Return the pause before the next one, or None if nothing is left to do."""

@@ -7,13 +7,18 @@ hosts with different values do not overwrite each other at every start, and a mi
 from collections.abc import Mapping
 from typing import Final
 
+import msgspec
+from blake3 import blake3
 from msgspec.structs import replace
 
-from dws.host.roster import Roster
+from dws.host.roster import Roster, Turn
 from dws.protocol.config import Config
 from dws.settings.declarations import DECLARED
 from dws.stores.etcd import NO_PEERS
+from dws.supervisor.node_group import BALANCER, GATEWAY, WEBSERVER
 
+#: As the value of a change, this removes the setting from the roster.
+DEFAULT: Final = "(default)"
 COPIES: Final = "config.copies"
 PRIVATE: Final = "config.private"
 PEERS: Final = "serve.peers"
@@ -26,11 +31,40 @@ LOCAL_CONFIG: Final = (
     "quota_bytes", "free_reserve", "set_aside_bytes", "staged_memory_bytes", "staged_memory_peer_bytes",
     "write_queue_bytes", "copy_credit_bytes", "copies_at_once",
 )  # fmt: skip
+_ONLY_FOR_WEBSERVERS: Final = ("disk_check_s", "scrub_bytes_s", "scrub_every_s", "verify_bytes_s", "walk_s")
+#: Running nodes read these from files that the agent writes.
+_LIVE_CONFIG: Final = ("copies", "last_known_s")
+_READ_AT_START: Final = [it for it in Config.__struct_fields__ if it not in (*LOCAL_CONFIG, *_LIVE_CONFIG)]
+#: The shared fields of `Config` that each role reads. A change restarts only the nodes that read the field.
+_CONFIG_READ_BY: Final = {
+    BALANCER: frozenset(_READ_AT_START).difference(_ONLY_FOR_WEBSERVERS),
+    WEBSERVER: frozenset({*_ONLY_FOR_WEBSERVERS, "beat_s", "period_s", "stage_idle_s"}),
+}
+#: The shared settings that nodes read only at their start.
+RESTARTING_KEYS: Final = (*GATEWAY_KEYS, *(f"config.{name}" for name in _READ_AT_START))
 
 
 def differing(given: Mapping[str, str], other: Mapping[str, str]) -> dict[str, str]:
     """Return the given settings that `other` lacks, or for which it has another value."""
     return {key: text for key, text in given.items() if other.get(key) != text}
+
+
+def name_of(key: str) -> str:
+    """Return a setting's key without its table."""
+    return key.rpartition(".")[2]
+
+
+def changed_keys(before: Mapping[str, str], after: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the keys of the differences that need a restart."""
+    return tuple(key for key in RESTARTING_KEYS if before.get(key, "") != after.get(key, ""))
+
+
+def is_read_by(role: str, key: str) -> bool:
+    return role == GATEWAY if key in GATEWAY_KEYS else name_of(key) in _CONFIG_READ_BY.get(role, ())
+
+
+def digest_of(settings: Mapping[str, str]) -> str:
+    return blake3(msgspec.json.encode(sorted(settings.items()))).hexdigest(8)
 
 
 def settings_of(roster: Roster) -> dict[str, str]:
@@ -40,11 +74,19 @@ def settings_of(roster: Roster) -> dict[str, str]:
 
 def with_settings(roster: Roster, changes: Mapping[str, str]) -> Roster:
     """Return the roster with these changes, except one that `peers_error` refuses."""
-    settings = settings_of(roster) | dict(changes)
-    copies, peers = int(settings.pop(COPIES)), settings.pop(PEERS)
+    settings = {key: text for key, text in (settings_of(roster) | dict(changes)).items() if text != DEFAULT}
+    copies, peers = int(settings.pop(COPIES, 0)), settings.pop(PEERS, NO_PEERS)
     if not peers_error(roster, peers):
         roster = replace(roster, external_peers="" if peers == NO_PEERS else peers)
     return replace(roster, settings=settings, wanted_copies=copies)
+
+
+def with_own_settings(roster: Roster, host_id: str, changes: Mapping[str, str]) -> Roster:
+    """Return the roster with changes that a host tries at once. The other hosts wait for the result."""
+    edited = with_settings(roster, changes)
+    if not changed_keys(roster.settings, edited.settings):
+        return edited
+    return replace(edited, turn=Turn(host_id, digest_of(edited.settings)))
 
 
 def peers_error(roster: Roster, peers: str) -> str | None:

@@ -9,9 +9,10 @@ from pathlib import Path
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from dws.host.agent.options import LOOPBACK, HostOptions
-from dws.host.agent.shared_settings import ACME_CA, config_pairs, gateway_values
+from dws.host.agent.shared_settings import ACME_CA, config_pairs, gateway_values, is_read_by
 from dws.host.directory import HostDirectory
 from dws.host.disks import DiskState
 from dws.host.etcd import seats
@@ -22,6 +23,7 @@ from dws.settings.declarations import flags_for, uses_cluster_certificates
 from dws.supervisor.node_group import BALANCER, CONSOLE, ETCD, GATEWAY, S3, WEBSERVER
 
 _DASHBOARD_PORT: Final = 8080
+_SET: Final = "--set="
 
 
 class WantedNode(Struct, frozen=True):
@@ -31,6 +33,7 @@ class WantedNode(Struct, frozen=True):
         problem: Why the node must not run now, if there is a reason.
         file_text: The content of a file that the node reads only at its start.
         is_waiting: True if the problem is expected to pass by itself.
+        bind: A front end's address. A successor at the same address inherits its listeners.
     """
 
     role: str
@@ -40,6 +43,20 @@ class WantedNode(Struct, frozen=True):
     problem: str = ""
     file_text: str = ""
     is_waiting: bool = False
+    bind: str = ""
+
+    @property
+    def identity(self) -> "WantedNode":
+        """The node without the fields of `Config` that it only validates. It restarts when this changes."""
+        return replace(self, arguments=tuple(each for each in self.arguments if not self._is_unread(each)))
+
+    def _is_unread(self, argument: str) -> bool:
+        field = argument.removeprefix(_SET).partition("=")[0]
+        return argument.startswith(_SET) and not is_read_by(self.role, f"config.{field}")
+
+    def can_take_over(self, old: "WantedNode") -> bool:
+        """Return True if this node can start while `old`, which it replaces, still serves."""
+        return bool(self.bind) and not self.problem and (self.role, self.bind) == (old.role, old.bind)
 
 
 class Situation(Struct, frozen=True, kw_only=True):
@@ -52,7 +69,7 @@ class Situation(Struct, frozen=True, kw_only=True):
     bind: str
     disks: Sequence[DiskState]
     has_lost_catalog: bool = False
-    has_lost_seat: bool = False
+    seat_problem: str = ""
     delays_front_ends: bool = False
     unfinished_recovery: str = ""
 
@@ -98,8 +115,7 @@ def _etcd(situation: Situation) -> Iterator[WantedNode]:
     if host.seat and host.seat.initial_cluster:
         data = seats.seat_directory(directory, host.seat)
         arguments = tuple(seats.arguments(directory, host, situation.bind))
-        problem = f"its data in {data} is missing; the other hosts will replace this member"
-        yield WantedNode(ETCD, host.name, data, arguments, problem if situation.has_lost_seat else "")
+        yield WantedNode(ETCD, host.name, data, arguments, situation.seat_problem)
 
 
 def _balancer(situation: Situation) -> Iterator[WantedNode]:
@@ -154,7 +170,7 @@ def _front_end(
     data = situation.directory.path / role
     arguments = _arguments(situation, role, name, data, values)
     problem = situation.why_not_serving
-    return WantedNode(role, name, data, arguments, problem, file_text, is_waiting=bool(problem))
+    return WantedNode(role, name, data, arguments, problem, file_text, bool(problem), str(values["bind"]))
 
 
 def _addresses(situation: Situation) -> dict[str, object]:
@@ -168,4 +184,4 @@ def _arguments(
     own = {"name": name, "data": data, "keys": directory.keys, "balancer": directory.balancers_url}
     flags = flags_for(role, {**values, **own, "place": situation.host.place})
     config = config_pairs(situation.roster.settings) | situation.options.config
-    return (role, *flags, *(f"--set={field}={text}" for field, text in config.items()))
+    return (role, *flags, *(f"{_SET}{field}={text}" for field, text in config.items()))

@@ -1,0 +1,235 @@
+"""`dws config`: show and change the settings that all hosts share."""
+
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Final
+
+import click
+from msgspec.structs import replace
+
+from dws.cli import exits, output
+from dws.cli.hosts.config_values import (
+    KEYS,
+    checked,
+    default_text,
+    key_of,
+    parse_changes,
+    unset_value,
+    value_text,
+)
+from dws.cli.hosts.connection import host_command, host_directory, open_roster
+from dws.cli.progress import ProgressBar
+from dws.cli.session import Session
+from dws.errors import Conflict, Refused
+from dws.host.agent.shared_settings import COPIES, PRIVATE, name_of, with_settings
+from dws.host.directory import HostDirectory
+from dws.host.etcd.seats import own_entry
+from dws.host.overview.observe import observe
+from dws.host.overview.snapshot import Snapshot
+from dws.host.rollout.progress import Progress, is_turn_stuck, progress_of
+from dws.host.rollout.rules import PATIENCE_S, REMEDY, RETURN_S
+from dws.host.rollout.runner import request_changes, requested_changes
+from dws.host.roster import Roster
+from dws.host.roster_store import RosterStore
+
+_TIMEOUT: Final = "5s"
+_POLL_S: Final = 0.5
+#: The command stops waiting after this time without progress. A host gives its turn up sooner.
+_STALLED_S: Final = RETURN_S + 3 * PATIENCE_S
+#: How long the host that has the turn may be silent before the command gives up.
+_SILENT_S: Final = 15.0
+_EXIT_CODES: Final = {
+    "applied": exits.OK, "published": exits.OK, "stopped": exits.FAILED, "unfinished": exits.UNREACHABLE,
+}  # fmt: skip
+
+_no_wait_option = click.option("--no-wait", is_flag=True, help="Return as soon as the change is published.")
+
+
+@click.group()
+def config() -> None:
+    """Show and change the settings that all hosts share.
+
+    These commands need the key file of a cluster that runs with `dws host run`.
+    """
+
+
+@config.command(epilog="\b\nExamples:\n  dws config show\n  dws config show repair_after_s --json\n")
+@click.argument("names", nargs=-1)
+@click.option("--all", "shows_all", is_flag=True, help="Also list the settings that have their default.")
+@host_command
+def show(session: Session, /, names: tuple[str, ...], shows_all: bool) -> int:
+    """List the shared settings, and the hosts that have not applied them.
+
+    If no balancer leads, the command shows what the hosts have saved, and exits with code 4.
+    """
+    named = [key_of(name) for name in names]
+    with _connected(session) as (_, seen):
+        progress = progress_of(seen)
+    if seen.error:
+        output.warn(f"{output.printable(seen.error)}; showing the settings that the hosts have saved")
+    entries, rows = [], []
+    for key in named or KEYS:
+        name, value, default = name_of(key), value_text(seen.roster, key), default_text(key)
+        behind = [host for host, keys in progress.pending.items() if key in keys]
+        if named or shows_all or behind or value != default:
+            entries.append({"name": name, "value": value, "default": default, "pending": behind})
+            rows.append([name, value or "-", default or "-", ",".join(behind) or "-"])
+    table = output.table(("NAME", "VALUE", "DEFAULT", "NOT YET ON"), rows)
+    lines = [table if rows else "All settings have their default; --all lists them."]
+    if progress.stopped:
+        lines.append(output.printable(f"The change has stopped: {progress.stopped}. {REMEDY}."))
+    if progress.silent:
+        lines.append(f"No answer from {', '.join(progress.silent)}.")
+    document = {"schema": 1, "settings": entries, "unreachable": progress.silent, "problem": progress.stopped}
+    session.print_result(document, "\n".join(lines))
+    return exits.UNREACHABLE if seen.error else exits.OK
+
+
+@config.command(
+    "set",
+    epilog="""\b
+Examples:
+  dws config set repair_after_s=10m
+  dws config set hostname=dws.example.org acme=admin@example.org
+""",
+)
+@click.argument("pairs", metavar="NAME=VALUE...", nargs=-1, required=True)
+@_no_wait_option
+@host_command
+def set_(session: Session, /, pairs: tuple[str, ...], no_wait: bool) -> int:
+    """Change shared settings, one host at a time.
+
+    Each host restarts only the nodes that use the settings. If they do not come back, that host returns to
+    the old values, the change stops, and the exit code is 1. Repeat the command to try again. A host that is
+    down applies the change after its next start.
+
+    Ctrl-C stops waiting, but the change continues.
+    """
+    return _change(session, parse_changes(pairs), no_wait)
+
+
+@config.command(epilog="\b\nExamples:\n  dws config unset repair_after_s\n")
+@click.argument("names", nargs=-1, required=True)
+@_no_wait_option
+@host_command
+def unset(session: Session, /, names: tuple[str, ...], no_wait: bool) -> int:
+    """Return shared settings to their defaults, one host at a time."""
+    return _change(session, {key: unset_value(key) for key in map(key_of, names)}, no_wait)
+
+
+@contextmanager
+def _connected(session: Session) -> Iterator[tuple[RosterStore, Snapshot]]:
+    if session.timeout_s is None:
+        session.flags["timeout_s"] = _TIMEOUT
+    with open_roster(session, on_silence=None) as store:
+        directory = host_directory(session)
+        yield store, observe(store, directory.roster() if directory else None)
+
+
+def _change(session: Session, changes: dict[str, str], no_wait: bool) -> int:
+    with _connected(session) as (store, seen):
+        before = seen.roster
+        checked(before, changes)
+        _refuse_old_hosts(seen)
+        if seen.error and (directory := _repairable(session, seen)):
+            checked(before, requested_changes(directory) | changes)
+            request_changes(directory, changes)
+            output.warn("no balancer answers; this host tries the change now, and publishes it when it can")
+            seen = _wait_until_published(store, directory, before)
+        else:
+            seen = replace(seen, roster=store.change(lambda it: _edited(it, changes, seen)), error="")
+        if seen.error:
+            state = "unfinished"
+        elif no_wait:
+            state = "published"
+        else:
+            state, seen = _wait(store, seen.roster, changes)
+    return _report(session, before, changes, state, seen)
+
+
+def _refuse_old_hosts(seen: Snapshot) -> None:
+    old = [it.name for it in seen.roster.hosts if it.id in seen.reports and not seen.reports[it.id].rollout]
+    if old:
+        raise Refused(f"first upgrade {', '.join(old)}: before dws 0.6.0, hosts restart all at once")
+
+
+def _repairable(session: Session, seen: Snapshot) -> HostDirectory | None:
+    """Return this host's directory if its agent runs, so that it can try a change without a balancer."""
+    directory = host_directory(session)
+    host = own_entry(directory, seen.roster) if directory else None
+    return directory if host and host.runs_balancer and host.id in seen.reports else None
+
+
+def _edited(roster: Roster, changes: Mapping[str, str], seen: Snapshot) -> Roster:
+    """Return the roster with the changes. A change that has stopped gets another attempt."""
+    edited = checked(roster, changes)
+    return replace(edited, turn=None) if roster.turn == seen.roster.turn and is_turn_stuck(seen) else edited
+
+
+def _wait_until_published(store: RosterStore, directory: HostDirectory, roster: Roster) -> Snapshot:
+    deadline = time.monotonic() + 3 * PATIENCE_S
+    while (is_requested := bool(requested_changes(directory))) and time.monotonic() < deadline:
+        time.sleep(_POLL_S)
+    seen = observe(store, roster)
+    return replace(seen, error=seen.error or "the change is not published yet") if is_requested else seen
+
+
+def _wait(store: RosterStore, roster: Roster, changes: Mapping[str, str]) -> tuple[str, Snapshot]:
+    """Show the progress until the change has ended or stalls. Return its state and the last observation."""
+    last, changed_at = None, time.monotonic()
+    with ProgressBar("config") as bar:
+        while True:
+            seen = observe(store, roster)
+            roster, progress = seen.roster, progress_of(seen)
+            if with_settings(roster, changes) != roster:
+                raise Conflict("another change has replaced these values; see `dws config show`")
+            if progress != last:
+                last, changed_at = progress, time.monotonic()
+            waited_s = time.monotonic() - changed_at
+            if progress.stopped and (progress.holder not in progress.silent or waited_s > _SILENT_S):
+                return "stopped", seen
+            if not (progress.pending or progress.holder or seen.error):
+                return "unfinished" if _is_unconfirmed(progress, changes) else "applied", seen
+            if waited_s > _STALLED_S:
+                return "unfinished", seen
+            step = f"applying on {progress.holder}" if progress.holder else "waiting"
+            bar.report(f"{step}; {len(progress.applied)} of {output.counted(len(roster.hosts), 'host')} done")
+            time.sleep(_POLL_S)
+
+
+def _is_unconfirmed(progress: Progress, changes: Mapping[str, str]) -> bool:
+    """Return True if no host answers, or if a silent host may still serve pages that are now private."""
+    return not progress.applied or (PRIVATE in changes and bool(progress.silent))
+
+
+def _report(session: Session, before: Roster, changes: Mapping[str, str], state: str, seen: Snapshot) -> int:
+    after = with_settings(seen.roster, changes)
+    progress = progress_of(replace(seen, roster=after))
+    values = {
+        name_of(key): {"old": value_text(before, key), "new": value_text(after, key)} for key in changes
+    }
+    lines = [f"{name}: {it['old'] or '-'} -> {it['new'] or '-'}" for name, it in values.items()]
+    if progress.applied:
+        lines.append(f"applied on {', '.join(progress.applied)}")
+    if progress.pending:
+        lines.append(f"not applied on {', '.join(progress.pending)}; see `dws config show`")
+    document = {
+        "schema": 1, "state": state, "changes": values, "applied": progress.applied,
+        "pending": list(progress.pending), "unreachable": progress.silent,
+        "problem": progress.stopped or seen.error,
+    }  # fmt: skip
+    session.print_result(document, "\n".join(map(output.printable, lines)))
+    for name in progress.silent:
+        output.warn(f"{name} does not answer; it applies the change when it is back")
+    if PRIVATE in changes and state != "applied":
+        output.warn(
+            "pages below new private prefixes may stay public until all hosts have applied the change"
+        )
+    if COPIES in changes and after.wanted_copies > sum(len(host.servers) for host in after.hosts):
+        output.warn(f"pages get {after.wanted_copies} copies only when the cluster has as many disks")
+    if state == "stopped":
+        output.say(output.printable(f"dws: the change has stopped: {progress.stopped}. {REMEDY}"))
+    elif state == "unfinished":
+        output.say("dws: the change is not finished, and continues in the background; see `dws host ls`")
+    return _EXIT_CODES[state]

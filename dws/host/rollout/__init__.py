@@ -1,0 +1,1 @@
+"""Applies a change of the shared settings to one host at a time."""
