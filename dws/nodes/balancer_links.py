@@ -2,7 +2,6 @@
 
 import logging
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -18,7 +17,7 @@ from dws.webserver.balancer_slots import BalancerSlots
 from dws.webserver.events import BalancerEvent, BalancerUp
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.curve import Secure
-from patterns.zeromq.endpoints import connect
+from patterns.zeromq.endpoints import Dialer
 from patterns.zeromq.reactor import Reactor
 from patterns.zeromq.rotation import RekeyingMonitor
 from patterns.zeromq.sockets import is_readable
@@ -84,6 +83,7 @@ class BalancerLinks:
     def look_up(self, now: float) -> None:
         """Connect to new balancers, and disconnect from those that have been dropped."""
         self.look_up_at = now + POLL_EVERY_S
+        self._beats.dialer.follow()
         self._watch.poll(self._calls.requester.realm, now)
         for number, balancer, event in self._slots.assign(self._watch.endpoints):
             if (old := self._links.pop(number, None)) is not None:
@@ -113,23 +113,13 @@ class _HeartbeatLinks:
     """The connections of the PUB socket that sends heartbeats to all balancers."""
 
     def __init__(self, socket: "zmq.Socket[bytes]", reactor: Reactor, secure: Secure | None) -> None:
-        self._socket = socket
+        self.dialer = Dialer(socket)
         self._reactor = reactor
-        self._endpoints: set[str] = set()
         self._monitor = RekeyingMonitor(socket, secure)
         reactor.add(self._monitor.socket, self._drain, 1, is_told=True)
 
-    def connect(self, endpoint: str) -> None:
-        connect(self._socket, endpoint)
-        self._endpoints.add(endpoint)
-
-    def disconnect(self, endpoint: str) -> None:
-        self._endpoints.discard(endpoint)
-        with suppress(zmq.ZMQError):
-            # The connection no longer exists if libzmq has stopped reconnecting.
-            self._socket.disconnect(endpoint)
-
     def unwatch(self) -> None:
+        self.dialer.close()
         self._reactor.remove(self._monitor.socket)
         self._monitor.close()
 
@@ -137,9 +127,7 @@ class _HeartbeatLinks:
         self._monitor.drain()
         if self._monitor.rekey():
             # The monitor does not say which connection is down. The others lose one heartbeat at most.
-            for endpoint in list(self._endpoints):
-                self.disconnect(endpoint)
-                self.connect(endpoint)
+            self.dialer.reconnect()
 
 
 @dataclass(eq=False)
@@ -162,12 +150,12 @@ class _Link:
 
     def _connect(self) -> None:
         self._socket = self.calls.link(self.endpoint, self._prepare)
-        self.beats.connect(self._beats_endpoint)
+        self.beats.dialer.add(self._beats_endpoint)
 
     def disconnect(self) -> None:
         self.unwatch()
         self.calls.drop(self.endpoint)
-        self.beats.disconnect(self._beats_endpoint)
+        self.beats.dialer.remove(self._beats_endpoint)
 
     def _prepare(self, socket: "zmq.Socket[bytes]") -> None:
         # Do not queue while disconnected, or a balancer that returns would get thousands of stale hellos.

@@ -1,8 +1,7 @@
 """DNS lookups for the hosts in endpoints. They run in threads, because the system resolver can block.
 
-libzmq resolves a name on each connect, but reports no failures, so the caller waits forever for a reply. It
-also uses only the first address. This module reports failed lookups, and finds all the addresses of balancers
-that share a host name.
+A socket waits silently for its host name to resolve, and uses only one of the addresses. This module reports
+failed lookups, and finds all the addresses of balancers that share a host name.
 """
 
 import logging
@@ -18,8 +17,8 @@ from typing import Final
 from dws.errors import ConfigError, Unreachable
 from dws.protocol.addresses import FILE
 from dws.runtime.endpoints import endpoints_of
-from patterns.address import Address, is_ip, is_ipv6
-from patterns.zeromq.resolver import addresses_of
+from patterns.address import Address, is_ip
+from patterns.zeromq.resolver import addresses_of, resolve
 
 _log = logging.getLogger("dws.hosts")
 
@@ -37,11 +36,11 @@ def look_up(endpoints: str, within_s: float) -> str:
     results: SimpleQueue[tuple[str, socket.gaierror | None]] = SimpleQueue()
     hosts = _hosts(endpoints)
 
-    def resolve(host: str) -> None:
+    def check(host: str) -> None:
         results.put((host, _lookup_error(host)))
 
     for host in hosts:
-        _in_thread(partial(resolve, host))
+        _in_thread(partial(check, host))
     until = time.monotonic() + within_s
     failures: dict[str, socket.gaierror] = {}
     while len(failures) < len(hosts):
@@ -63,21 +62,20 @@ def look_up(endpoints: str, within_s: float) -> str:
 def log_unknown(endpoints: str) -> None:
     """Log an error for each host in `endpoints` that does not resolve. This does not wait for DNS."""
 
-    def resolve(host: str) -> None:
+    def check(host: str) -> None:
         failure = _lookup_error(host)
         if failure is not None:
             _log.error("cannot resolve %s: %s; retrying", host, _error_text(failure))
 
     for host in _hosts(endpoints):
-        _in_thread(partial(resolve, host))
+        _in_thread(partial(check, host))
 
 
 class Addresses:
     """The current endpoints for the items of a `balancer` setting. Raises ConfigError if an item is invalid.
 
     A file is expanded into its lines, and a host with several addresses into one endpoint per address. A
-    name with one IPv4 address is kept, so that libzmq resolves it on each connect and the host can move. A
-    name with only IPv6 addresses is always expanded, because a socket may have tried that name over IPv4."""
+    name with one address is kept, so that its sockets follow the host when it moves."""
 
     def __init__(self, items: Sequence[str]) -> None:
         self.setting = ",".join(items)
@@ -85,7 +83,6 @@ class Addresses:
         self.has_file = any(item.startswith(FILE) for item in items)
         self.is_pending = False
         """True while a lookup is in progress, so a later call may return more addresses."""
-        self._is_resolving = False
         self._looked_up_at = -inf
         self._next_read_at = 0.0
         self._file_error = ""
@@ -105,14 +102,10 @@ class Addresses:
         if self.has_file and now >= self._next_read_at:
             self._next_read_at = now + _READ_INTERVAL_S
             self._read_files()
-        self.is_pending = self._is_resolving
-        found = self.endpoints
-        if not self.is_pending and now >= self._looked_up_at + dns_interval_s:
+        if self.is_pending or now >= self._looked_up_at + dns_interval_s:
             self._looked_up_at = now
-            if named := self.named:
-                self._is_resolving = self.is_pending = True
-                _in_thread(partial(self._resolve, named, self._found))
-        return found
+            self._resolve()
+        return self.endpoints
 
     def _read_files(self) -> None:
         try:
@@ -127,18 +120,14 @@ class Addresses:
             self._found = {each: self._found.get(each, [each]) for each in endpoints}
             self._looked_up_at = -inf
 
-    def _resolve(self, endpoints: list[str], results: dict[str, list[str]]) -> None:
-        for endpoint in endpoints:
+    def _resolve(self) -> None:
+        self.is_pending = False
+        for endpoint in self.named:
             named = Address.parse(endpoint)
-            try:
-                addresses = addresses_of(named.host)
-            except OSError:
-                # Keep the previous addresses, which may still be valid.
-                continue
-            expands = len(addresses) > 1 or any(map(is_ipv6, addresses))
-            found = [Address(each, named.port).endpoint for each in addresses]
-            results[endpoint] = found if expands else [endpoint]
-        self._is_resolving = False
+            name = resolve(named.host)
+            self.is_pending |= name.is_pending
+            found = [Address(each, named.port).endpoint for each in name.addresses]
+            self._found[endpoint] = found if len(found) > 1 else [endpoint]
 
 
 def _hosts(endpoints: str) -> list[str]:

@@ -70,8 +70,7 @@ class _Pending(NamedTuple):
 
 @dataclass
 class _Link:
-    """A client's retry timers and handshake results for one server. Reset when a working connection breaks.
-    """
+    """The retry timers and handshake results for one server. Reset when a working connection breaks."""
 
     endpoint: str
     log_at: float
@@ -119,8 +118,11 @@ class Links:
             loop.context, self._requester, self._on_socket, frame_max_bytes=FRAME_MAX_BYTES,
             secure=loop.keys.dial if loop.keys else None,
         )  # fmt: skip
+        loop.before_release.append(self._calls.stop_resolving)
         self._monitors: dict[Socket, Monitor] = {}
         self._links: dict[str, _Link] = {}
+        # `Calls.link` would follow a changed DNS answer, but a session must stay on its working connection.
+        self._sockets: dict[str, Socket] = {}
         self._was_ever_up = False
 
     def connect(self, endpoint: str) -> None:
@@ -158,7 +160,7 @@ class Links:
         if link.stands:
             _, frame = self._requester.request(body, _Pending(endpoint, reply), deadline)
             for message in [Message(frame)] if link.channel is None else link.channel.send(frame):
-                self._calls.send(self._calls.link(endpoint), *message)
+                self._calls.send(self._sockets[endpoint], *message)
         else:
             self._requester.request(b"", _Pending(endpoint, reply), 0.0)
 
@@ -203,7 +205,7 @@ class Links:
             socket.set_hwm(HWM)
             self._monitors[socket] = Monitor(socket, also=zmq.EVENT_CONNECTED | zmq.EVENT_CONNECT_RETRIED)
 
-        socket = self._calls.link(link.endpoint, prepare)
+        socket = self._sockets[link.endpoint] = self._calls.link(link.endpoint, prepare)
         self._loop.add(socket, partial(self._receive, link, socket))
         self._loop.add(self._monitors[socket].socket, lambda _limit: self._watch(link, socket))
 
@@ -259,12 +261,15 @@ class Links:
                 if not link.is_reached:
                     link.is_reached, link.log_at = True, now + _NO_REPLY_LOG_S
             elif event == zmq.EVENT_CONNECT_RETRIED:
-                # This switches to IPv6 if the host name has turned out to have no IPv4 address.
-                self._calls.link(link.endpoint)
+                if self._calls.has_alternative(socket):
+                    self._drop(link)
+                    self._dial(link)
+                    break
             elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 link.probe_at, link.hang_up_until = inf, 0.0
                 pending = _Pending(link.endpoint, partial(self._introduced, link))
-                self._calls.call(link.endpoint, QUESTION, pending, inf, OFFER)
+                _, frame = self._requester.request(QUESTION, pending, inf)
+                self._calls.send(socket, frame, OFFER)
             else:
                 if link.stands:
                     self._receive(link, socket, HWM)  # the replies that arrived before the disconnect

@@ -39,6 +39,8 @@ Socket = zmq.Socket[bytes]
 
 class Loop(Protocol):
     context: "zmq.Context[Socket]"
+    before_release: list[Callable[[], None]]
+    """Callbacks that run just before the loop destroys its context."""
     keys: Keys | None
     """The CURVE keys, if any. All connections share them: a ZeroMQ context has one authentication handler."""
     drain: Drain
@@ -93,6 +95,7 @@ class BaseLoop(ABC):
     def __init__(self, work: Work, on_end: Callable[[], object], keys: Keys | None) -> None:
         self.keys = keys
         self.context: zmq.Context[Socket] = zmq.Context()
+        self.before_release: list[Callable[[], None]] = []
         self.drain = Drain()
         self.released: Future[None] = Future()
         """Resolves when the loop has ended and has closed its sockets."""
@@ -151,6 +154,11 @@ class BaseLoop(ABC):
         if self.drain.unfinished:
             _log.warning("the grace period of the %s ended while %s", self._owner_name, self.drain.unfinished)
         return True
+
+    def _destroy_context(self) -> None:
+        while self.before_release:
+            self.before_release.pop()()
+        self.context.destroy(linger=0)
 
 
 class ThreadLoop(BaseLoop):
@@ -262,7 +270,7 @@ class ThreadLoop(BaseLoop):
     def _release(self) -> None:
         self._reactor.close()
         self._wakeup.close()
-        self.context.destroy(linger=0)
+        self._destroy_context()
 
 
 class AsyncioLoop(BaseLoop):
@@ -383,5 +391,5 @@ class AsyncioLoop(BaseLoop):
         for socket in list(self._handlers):
             self.remove(socket)
             socket.close(0)
-        self.context.destroy(linger=0)
+        self._destroy_context()
         self.released.set_result(None)

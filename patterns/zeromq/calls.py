@@ -12,8 +12,9 @@ import zmq
 from patterns.errors import RemoteError
 from patterns.request_reply import Requester
 from patterns.zeromq.curve import Secure
-from patterns.zeromq.endpoints import connect, reconsider
+from patterns.zeromq.endpoints import Dialer
 from patterns.zeromq.greenlets import threads_are_greenlets
+from patterns.zeromq.parking import Parking
 from patterns.zeromq.readiness import nobody_to_tell
 from patterns.zeromq.rotation import RekeyingMonitor, Rotating
 from patterns.zeromq.sockets import COPIED_MAX_BYTES, make_socket
@@ -62,8 +63,10 @@ class Calls(Generic[Tag]):
         self._used = used
         self._secure = secure
         self._links: dict[str, zmq.Socket[bytes]] = {}
-        self._provisional: set[str] = set()
-        """The endpoints whose host name has not resolved yet, and may turn out to need IPv6."""
+        self._dialers: dict[zmq.Socket[bytes], Dialer] = {}
+        """The sockets whose endpoint has a host name."""
+        self._parked: dict[zmq.Socket[bytes], Parking] = {}
+        """The sockets whose host name has not resolved yet."""
         self._monitors: dict[str, RekeyingMonitor] = {}
         self._monitored: dict[zmq.Socket[bytes], str] = {}
         """Maps the socket of each connection monitor to the endpoint whose connection it watches."""
@@ -116,26 +119,60 @@ class Calls(Generic[Tag]):
                     prepare(socket)
                 elif isinstance(self._secure, Rotating):
                     self._add_monitor(endpoint, socket)
-                if not connect(socket, endpoint):
-                    self._provisional.add(endpoint)
+                self._dial(socket, endpoint)
             except zmq.ZMQError:
                 self._remove_monitor(endpoint)
                 socket.close(0)
                 raise
             self._on_socket(socket, True)
-        elif endpoint in self._provisional and reconsider(socket, endpoint):
-            self._provisional.remove(endpoint)
+        elif self._dialers and socket in self._dialers:
+            self._follow(socket)
         self._links[endpoint] = socket
         return socket
+
+    def has_alternative(self, socket: "zmq.Socket[bytes]") -> bool:
+        """Return True if a new socket for the same endpoint would connect to another IP address."""
+        return socket in self._dialers and self._dialers[socket].has_alternative
+
+    def _dial(self, socket: "zmq.Socket[bytes]", endpoint: str) -> None:
+        dialer = Dialer(socket, endpoint)
+        if not dialer.has_target:
+            self._parked[socket] = Parking(socket, dialer.names[endpoint])
+        if dialer.names:
+            self._dialers[socket] = dialer
+
+    def _follow(self, socket: "zmq.Socket[bytes]") -> None:
+        """Connect to the host name's current address, and send the requests that have waited for it."""
+        dialer = self._dialers[socket]
+        if socket not in self._parked:
+            if dialer.follow():
+                self._used(socket)
+        elif all(name.addresses for name in dialer.names.values()):
+            waiting = self._parked.pop(socket).close()
+            dialer.follow()
+            self._used(socket)
+            for message in waiting:
+                self.send(socket, *message)
 
     def drop(self, endpoint: str) -> None:
         """Close the connection to an endpoint. Its pending requests expire at their deadlines."""
         socket = self._links.pop(endpoint, None)
         if socket is not None:
-            self._provisional.discard(endpoint)
+            self._stop_following(socket)
             self._remove_monitor(endpoint)
             self._on_socket(socket, False)
             socket.close(0)
+
+    def stop_resolving(self) -> None:
+        """Stop looking up host names. An owner that destroys the context without `close` calls this first."""
+        for socket in list(self._dialers):
+            self._stop_following(socket)
+
+    def _stop_following(self, socket: "zmq.Socket[bytes]") -> None:
+        if socket in self._parked:
+            self._parked.pop(socket).close()
+        if socket in self._dialers:
+            self._dialers.pop(socket).close()
 
     def drain_monitors(self) -> None:
         """Close disconnected sockets with an outdated CURVE key, so that the next request opens new ones.
@@ -198,6 +235,9 @@ class Calls(Generic[Tag]):
             first = socket.recv(zmq.NOBLOCK, copy=False)
         except zmq.Again:
             return None
+        if self._parked and socket in self._parked:
+            self._follow(socket)  # the message says that the host name has resolved
+            return self.read(socket)
         data = None
         if first.more:
             last = data = socket.recv(copy=False)

@@ -1,17 +1,24 @@
 """Binding and connecting sockets over IPv4 or IPv6, whichever the endpoint needs.
 
-The option ZMQ_IPV6 is set for each endpoint, and not once for all sockets. With that option, libzmq would
-connect only to the IPv6 address of a name that has both kinds, `tcp://*` would also listen on IPv6, and a
-socket bound to 127.0.0.1 would report its endpoint as `[::ffff:127.0.0.1]`.
+libzmq is given only IP addresses to connect to. It would resolve a name in its I/O thread, where one lookup
+without an answer stops all sockets of the context.
+
+The option ZMQ_IPV6 is set for each endpoint, and not once for all sockets. With that option, `tcp://*` would
+also listen on IPv6, and a socket bound to 127.0.0.1 would report its endpoint as `[::ffff:127.0.0.1]`.
 """
 
 import errno
+import re
 from contextlib import suppress
+from typing import Final
 
 import zmq
 
-from patterns.address import Address, is_ip
-from patterns.zeromq.resolver import is_ipv6_only
+from patterns.address import Address, bracketed, is_ip
+from patterns.zeromq.resolver import Name, known_addresses, resolve
+
+#: The host names that libzmq would look up. It rejects all others at once.
+_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.%*-]*")
 
 
 def bind(socket: "zmq.Socket[bytes]", endpoint: str) -> str:
@@ -32,36 +39,116 @@ def bind(socket: "zmq.Socket[bytes]", endpoint: str) -> str:
     return socket.getsockopt_string(zmq.LAST_ENDPOINT)
 
 
-def connect(socket: "zmq.Socket[bytes]", endpoint: str) -> bool:
-    """Connect `socket` to an endpoint. Raise ZMQError if the endpoint is invalid.
+class Dialer:
+    """Keeps a socket connected to the current IP addresses of its endpoints.
 
-    Return False if the choice between IPv4 and IPv6 is provisional, because the host is a name that has not
-    resolved yet. A caller that keeps the socket should then call `reconsider` before it sends.
+    The socket's owner calls `follow` regularly, or before it sends. An endpoint has no connection until its
+    name has resolved. The constructor and `add` raise ZMQError for an invalid endpoint.
+
+    Attributes:
+        names: The resolver's record for each endpoint that has a host name.
     """
-    needs_ipv6, is_final = _family(endpoint)
-    socket.setsockopt(zmq.IPV6, needs_ipv6)
+
+    def __init__(self, socket: "zmq.Socket[bytes]", *endpoints: str) -> None:
+        self.names: dict[str, Name] = {}
+        self._socket = socket
+        self._addresses: dict[str, str] = {}
+        # Each endpoint as libzmq knows it. Several names can share one address, and so one connection.
+        self._targets: dict[str, str] = {}
+        for endpoint in endpoints:
+            self.add(endpoint)
+
+    @property
+    def has_target(self) -> bool:
+        """True if the socket has been given an address to connect to."""
+        return bool(self._targets)
+
+    @property
+    def has_alternative(self) -> bool:
+        """True if a new connection would go to another address, as with round-robin DNS."""
+        return any(self.names[each].addresses[0] != address for each, address in self._addresses.items())
+
+    def add(self, endpoint: str) -> None:
+        if host := _name_in(endpoint):
+            self.names[endpoint] = resolve(host, self)
+            self.follow()
+        else:
+            self._connect(endpoint, endpoint)
+
+    def remove(self, endpoint: str) -> None:
+        self._disconnect(endpoint)
+        self._addresses.pop(endpoint, None)
+        if (name := self.names.pop(endpoint, None)) and name not in self.names.values():
+            name.followers.discard(self)
+
+    def follow(self) -> bool:
+        """Reconnect where a name no longer has the address in use, which drops the queued messages. Return
+        True if a connection has changed. This never waits."""
+        has_changed = False
+        for endpoint, name in self.names.items():
+            addresses = name.addresses
+            if addresses and self._addresses.get(endpoint) not in addresses:
+                self._disconnect(endpoint)
+                self._connect(endpoint, _with_address(endpoint, addresses[0]))
+                self._addresses[endpoint] = addresses[0]
+                has_changed = True
+        return has_changed
+
+    def reconnect(self) -> None:
+        """Replace all connections, so that they use the socket's current options and keys."""
+        targets = dict(self._targets)
+        for endpoint in targets:
+            self._disconnect(endpoint)
+        for endpoint, target in targets.items():
+            self._connect(endpoint, target)
+
+    def close(self) -> None:
+        """Stop looking up the names. The socket stays open."""
+        for name in self.names.values():
+            name.followers.discard(self)
+
+    def _connect(self, endpoint: str, target: str) -> None:
+        if target not in self._targets.values():
+            connect(self._socket, target)
+        self._targets[endpoint] = target
+
+    def _disconnect(self, endpoint: str) -> None:
+        target = self._targets.pop(endpoint, None)
+        if target is not None and target not in self._targets.values():
+            with suppress(zmq.ZMQError):  # the connection no longer exists if libzmq has stopped reconnecting
+                self._socket.disconnect(target)
+
+
+def connect(socket: "zmq.Socket[bytes]", endpoint: str) -> bool:
+    """Connect a short-lived socket to an endpoint's present address. Other sockets need a `Dialer`.
+
+    Return False, without connecting, if the host is a name that has not resolved yet. `reconsider` then tries
+    again. Raise ZMQError if the endpoint is invalid.
+    """
+    if host := _name_in(endpoint):
+        try:
+            endpoint = _with_address(endpoint, known_addresses(host)[0])
+        except OSError:
+            return False
+    socket.setsockopt(zmq.IPV6, _is_written_as_ipv6(endpoint))
     socket.connect(endpoint)
-    return is_final
+    return True
 
 
 def reconsider(socket: "zmq.Socket[bytes]", endpoint: str) -> bool:
-    """Reconnect a socket that has one connection, if its host name has turned out to need IPv6. That drops
-    the queued messages. The result is that of `connect`."""
-    needs_ipv6, is_final = _family(endpoint)
-    if needs_ipv6 == socket.getsockopt(zmq.IPV6):
-        return is_final
-    with suppress(zmq.ZMQError):  # the connection no longer exists if libzmq has stopped reconnecting
-        socket.disconnect(endpoint)
-    return connect(socket, endpoint)
+    """Call `connect` for a socket that has no connection yet. Return True if it has one afterwards."""
+    return bool(socket.getsockopt(zmq.LAST_ENDPOINT)) or connect(socket, endpoint)
 
 
-def _family(endpoint: str) -> tuple[bool, bool]:
-    """Return whether a connection to `endpoint` needs IPv6, and whether that answer is final."""
+def _name_in(endpoint: str) -> str:
+    """Return the host name that must be resolved to connect to `endpoint`, or "" if there is none."""
     host = _host_of(endpoint)
-    if not host or is_ip(host):
-        return _is_written_as_ipv6(endpoint), True
-    needs_ipv6 = is_ipv6_only(host)
-    return bool(needs_ipv6), needs_ipv6 is not None
+    return host if _NAME.fullmatch(host) and not is_ip(host) and not endpoint.endswith("*") else ""
+
+
+def _with_address(endpoint: str, address: str) -> str:
+    before, _, port = endpoint.rpartition(f"{_host_of(endpoint)}:")
+    return f"{before}{bracketed(address)}:{port}"
 
 
 def _is_written_as_ipv6(endpoint: str) -> bool:

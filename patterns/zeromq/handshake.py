@@ -17,6 +17,7 @@ from patterns.address import Address
 from patterns.zeromq.curve import Secure, dial
 from patterns.zeromq.endpoints import connect
 from patterns.zeromq.readiness import Readiness
+from patterns.zeromq.resolver import known_addresses
 from patterns.zeromq.sockets import DEFAULT_HWM, is_readable
 from patterns.zeromq.zap import NOBODY
 
@@ -60,7 +61,10 @@ def look(host: str, port: int, server: bytes, secure: Secure | None, timeout_s: 
     and is None if the client has no keys.
     """
     until = time.monotonic() + timeout_s
-    address = Address(host, port)
+    try:
+        address = Address(known_addresses(host, timeout_s)[0], port)
+    except OSError:
+        return Handshake.SILENT
     named = mechanism(_greeting(address, until))
     if not named:
         return Handshake.SILENT

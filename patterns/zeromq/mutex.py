@@ -62,6 +62,7 @@ class MutexNode:
         self._on_granted = on_granted
         self._on_lost = on_lost
         self._links: dict[int, zmq.Socket[bytes]] = {}
+        self._dialers: dict[int, endpoints.Dialer] = {}
         self.socket = make_socket(context, zmq.PULL, frame_max_bytes=FRAME_MAX_BYTES, hwm=HWM)
         try:
             self.endpoint = endpoints.bind(self.socket, bind)
@@ -76,7 +77,7 @@ class MutexNode:
                 self._links.pop(member).close(0)
             link = make_socket(self._context, zmq.PUSH, frame_max_bytes=FRAME_MAX_BYTES, hwm=HWM)
             try:
-                endpoints.connect(link, endpoint)
+                self._dialers[member] = endpoints.Dialer(link, endpoint)
             except zmq.ZMQError:
                 link.close(0)
                 raise
@@ -126,6 +127,7 @@ class MutexNode:
 
     def close(self) -> None:
         self.socket.close(0)
+        self._dialers.clear()
         while self._links:
             self._links.popitem()[1].close(0)
 
@@ -149,6 +151,7 @@ class MutexNode:
         if link is None:
             self.counters["not sent: no endpoint"] += 1
             return
+        self._dialers[to].follow()
         try:
             link.send(frame, zmq.NOBLOCK)
             self.counters["sent"] += 1

@@ -1,22 +1,29 @@
-"""Host name lookups that decide between IPv4 and IPv6.
+"""The process's host name resolver, which looks names up in the background and remembers the last answers.
+
+Each name has its own thread while it is in use, so a name without an answer delays no other name.
 
 A name that has an IPv4 address is always reached over IPv4. Only a name without one is reached over IPv6. A
 name with both, such as `localhost`, therefore reaches a peer that listens only on IPv4.
 """
 
+import os
 import socket
 import threading
 import time
-from contextlib import suppress
+from collections.abc import Callable
 from functools import lru_cache
 from typing import Final
+from weakref import WeakSet
 
-from patterns.address import is_ipv6, plain_host
+from patterns.address import is_ip, is_ipv6, plain_host
 
-#: How long a caller waits for the first lookup of a name. Later lookups never block.
-_FIRST_WAIT_S: Final = 0.25
-#: The minimum interval between lookups of one name.
+#: How long the caller that starts a lookup waits for it. That is enough for /etc/hosts or a nearby server.
+_BRIEF_WAIT_S: Final = 0.05
+#: The default wait for the first answer, for callers that do not follow the name afterwards.
+FIRST_WAIT_S: Final = 0.25
+#: The intervals between lookups of one name, after a success and after a failure.
 _LOOKUP_INTERVAL_S: Final = 3.0
+_RETRY_INTERVAL_S: Final = 0.5
 _NAMES_MAX: Final = 4096
 
 
@@ -42,37 +49,101 @@ def bind_address(host: str) -> str:
     return addresses_of(plain_host(host) or "0.0.0.0")[0]
 
 
-def is_ipv6_only(name: str) -> bool | None:
-    """Return True if the host name has only IPv6 addresses, or None if no lookup has succeeded yet.
+def known_addresses(host: str, timeout_s: float = FIRST_WAIT_S) -> list[str]:
+    """Return the last known addresses of a name or IP address. Raise OSError if there are none.
 
-    The result is cached, and a call refreshes an old result in the background. Only the first call for a name
-    waits for the lookup, and only briefly.
+    The timeout applies only while the process's first lookup of the name is in progress.
     """
-    return _cached(name).is_ipv6_only()
+    if is_ip(host):
+        return [host]
+    name = resolve(host)
+    name.was_tried.wait(timeout_s)
+    if not name.addresses:
+        raise socket.gaierror(socket.EAI_AGAIN, f"cannot resolve {host}: {name.failure}")
+    return name.addresses
 
 
-class _Name:
-    """The result of the last successful lookup of one host name."""
-
-    def __init__(self, name: str) -> None:
-        self._name = name
-        self._result: bool | None = None
-        self._start_lookup().join(_FIRST_WAIT_S)
-
-    def is_ipv6_only(self) -> bool | None:
-        if time.monotonic() >= self._next_lookup_at and not self._thread.is_alive():
-            self._start_lookup()
-        return self._result
-
-    def _start_lookup(self) -> threading.Thread:
-        self._next_lookup_at = time.monotonic() + _LOOKUP_INTERVAL_S
-        self._thread = thread = threading.Thread(target=self._look_up, name="look-up", daemon=True)
-        thread.start()
-        return thread
-
-    def _look_up(self) -> None:
-        with suppress(OSError):
-            self._result = any(map(is_ipv6, addresses_of(self._name)))
+def is_ipv6_only(name: str) -> bool | None:
+    """Return True if the host name has only IPv6 addresses, or None if no lookup has succeeded yet."""
+    addresses = resolve(name).addresses
+    return is_ipv6(addresses[0]) if addresses else None
 
 
-_cached: Final = lru_cache(maxsize=_NAMES_MAX)(_Name)
+def resolve(host: str, follower: object = None) -> "Name":
+    """Return the record of a host name, and refresh an old answer in the background.
+
+    With a `follower`, the record is kept up to date until that object is deleted or leaves `Name.followers`.
+    """
+    name = _cached(host, os.getpid())
+    name.refresh(follower)
+    return name
+
+
+class Name:
+    """What this process knows about one host name.
+
+    Attributes:
+        addresses: The last answer, or [] before the first one. A failed lookup leaves it as it is.
+        failure: Why `addresses` is empty.
+        is_pending: True while a lookup is in progress.
+        was_tried: Set once the first lookup has ended.
+        on_resolved: Callbacks for the first answer. They run in the resolver's thread.
+    """
+
+    def __init__(self, host: str) -> None:
+        self.addresses: list[str] = []
+        self.failure = "the name server has not answered"
+        self.is_pending = False
+        self.was_tried = threading.Event()
+        self.on_resolved: set[Callable[[], None]] = set()
+        self.followers: WeakSet[object] = WeakSet()
+        self._host = host
+        self._lock = threading.Lock()
+        self._is_running = False
+        self._is_slow = False
+
+    def refresh(self, follower: object) -> None:
+        with self._lock:
+            if follower is not None:
+                self.followers.add(follower)
+            if self._is_running:
+                return
+            ended = threading.Event()
+            self.is_pending = True
+            threading.Thread(target=self._run, args=[ended], name="look-up", daemon=True).start()
+            self._is_running = True
+        if not self._is_slow:
+            ended.wait(_BRIEF_WAIT_S)
+
+    def _run(self, first_ended: threading.Event) -> None:
+        pid = os.getpid()
+        while pid == os.getpid():  # under gevent this is a greenlet, which survives a fork
+            began_at = time.monotonic()
+            interval_s = _LOOKUP_INTERVAL_S if self._look_up() else _RETRY_INTERVAL_S
+            self._is_slow = time.monotonic() - began_at > _BRIEF_WAIT_S
+            self.is_pending = False
+            self.was_tried.set()
+            first_ended.set()
+            time.sleep(interval_s)
+            with self._lock:
+                self._is_running = self.is_pending = bool(self.followers)
+                if not self._is_running:
+                    return
+
+    def _look_up(self) -> bool:
+        try:
+            found = addresses_of(self._host)
+        except OSError as error:
+            self.failure = (error.strerror or str(error)).lower()
+            return False
+        previous, self.addresses = self.addresses, found
+        if not previous:
+            for callback in self.on_resolved.copy():
+                callback()
+        return True
+
+
+@lru_cache(maxsize=_NAMES_MAX)
+def _cached(host: str, _pid: int) -> Name:
+    """Return one record per name and process, because a forked process has none of its parent's threads."""
+    return Name(host)

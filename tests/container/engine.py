@@ -92,15 +92,6 @@ class Engine:
         flags = ("--in-pod=false", f"--podman-run-args={_RUN_FLAGS}", "-f", file)
         return self.run(sys.executable, "-m", "podman_compose", *flags, *arguments)
 
-    def pin_bridge_addresses(self) -> None:
-        """Keep Podman's name server reachable when a container is removed.
-
-        Before Netavark 1.9, a bridge has the lowest MAC address of its ports. When that port goes, the other
-        containers send their lookups to the old address until their ARP entries expire.
-        """
-        for bridge in json.loads(self.run("ip", "-json", "link", "show", "type", "bridge")):
-            self.run("ip", "link", "set", bridge["ifname"], "address", bridge["address"])
-
     def build_base(self) -> None:
         """Create the image `base`, which resembles Debian's slim image."""
         archive = self.directory / "base.tar"

@@ -48,7 +48,6 @@ class Project:
         variables = VARIABLES | {"DWS_ROOT_PASSWORD": self.password}
         (self.directory / ".env").write_text("".join(f"{key}={value}\n" for key, value in variables.items()))
         self.engine.compose(self.file, "up", "-d")
-        self.engine.pin_bridge_addresses()
         self.containers = sorted(self.engine.run("podman", "ps", "--all", "--format={{.Names}}").split())
         assert self.containers
 

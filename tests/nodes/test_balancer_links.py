@@ -15,6 +15,7 @@ from patterns.request_reply import Requester
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.reactor import Reactor
 from patterns.zeromq.sockets import make_socket
+from tests.name_server import reset_resolver
 from tests.waiting import until
 
 FIRST, SECOND, THIRD, FOURTH = (f"127.0.0.{number}" for number in range(2, 6))
@@ -83,6 +84,8 @@ class Links:
 
 @pytest.fixture
 def links(monkeypatch: pytest.MonkeyPatch) -> Iterator[Links]:
+    reset_resolver(monkeypatch)
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_: [])
     made = Links()
     monkeypatch.setattr(
         socket, "getaddrinfo", lambda *_: [(2, 1, 6, "", (address, 0)) for address in made.addresses]

@@ -1,21 +1,16 @@
-"""The patterns over IPv6, and the choice between IPv4 and IPv6 for a host name."""
+"""The patterns over IPv6."""
 
 import re
-import socket
-from collections.abc import Iterator
 
 import pytest
-import zmq
 
 from patterns.address import Address
 from patterns.easy import Client, Service
 from patterns.easy.kinds import WrongServer
-from patterns.zeromq import endpoints, resolver
 from patterns.zeromq.curve import KeyPair, dial
 from patterns.zeromq.handshake import Handshake, look
 from patterns.zeromq.zap import answered
 from tests.ipv6 import needs_ipv6
-from tests.waiting import until
 
 KEY = "a secret that is long enough to be a key"
 
@@ -82,41 +77,3 @@ def test_an_ipv4_peer_of_a_dual_stack_socket_is_reported_as_ipv4() -> None:
 
     answered([b"1.0", b"1", b"all", b"::ffff:192.0.2.1", b"", b"CURVE", bytes(32)], admit)
     assert seen == ["192.0.2.1"]
-
-
-@pytest.fixture
-def records(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
-    """The addresses that Python's resolver returns for any name. libzmq's own lookups are not affected."""
-    addresses: list[str] = []
-
-    def getaddrinfo(_host: str, _port: None, family: int, _kind: int) -> list[tuple[tuple[str, int]]]:
-        found = [((each, 0),) for each in addresses if family != socket.AF_INET or ":" not in each]
-        if not found:
-            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
-        return found
-
-    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
-    monkeypatch.setattr(resolver, "_LOOKUP_INTERVAL_S", 0.0)
-    resolver._cached.cache_clear()
-    yield addresses
-    resolver._cached.cache_clear()
-
-
-def test_a_name_with_both_families_resolves_to_ipv4(records: list[str]) -> None:
-    records += ["2001:db8::1"]
-    assert resolver.addresses_of("name") == ["2001:db8::1"]
-    records += ["192.0.2.1"]
-    assert resolver.addresses_of("name") == ["192.0.2.1"]
-
-
-@pytest.mark.parametrize(("later", "is_ipv6"), [(["::1"], True), (["::1", "127.0.0.1"], False)])
-def test_the_family_is_chosen_once_the_name_resolves(
-    context: "zmq.Context[zmq.Socket[bytes]]", records: list[str], later: list[str], is_ipv6: bool
-) -> None:
-    with context.socket(zmq.PULL) as pull, context.socket(zmq.PUSH) as push:
-        pull.linger = push.linger = 0
-        endpoint = f"tcp://localhost:{Address.parse(endpoints.bind(pull, 'tcp://127.0.0.1:*')).port}"
-        assert not endpoints.connect(push, endpoint)
-        records += later
-        until(lambda: endpoints.reconsider(push, endpoint), "the name resolves")
-        assert push.ipv6 == is_ipv6

@@ -13,11 +13,18 @@ from click.testing import CliRunner
 from dws.cli.program import program
 from dws.errors import Unreachable
 from dws.runtime.dns import Addresses, log_unknown, look_up
+from patterns.zeromq.resolver import resolve
+from tests.name_server import reset_resolver
 from tests.waiting import until
 
 UNKNOWN = socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 NO_SERVER = socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
 PLACE = "tcp://balancr:5600"
+
+
+@pytest.fixture(autouse=True)
+def empty_resolver(monkeypatch: pytest.MonkeyPatch) -> None:
+    reset_resolver(monkeypatch)
 
 
 def answer(monkeypatch: pytest.MonkeyPatch, error: Exception | None) -> None:
@@ -75,13 +82,14 @@ def test_only_names_with_several_addresses_are_expanded_and_refreshed(
     assert found(10.0) == ["tcp://192.0.2.1:5600", "tcp://192.0.2.2:5600", *rest]
     known["many"] = ["192.0.2.4", "192.0.2.5"]
     assert found(11.0)[0] == "tcp://192.0.2.1:5600", "they were looked up a moment ago"
+    until(lambda: resolve("many").addresses == known["many"], "the new answer")
     assert found(20.0) == ["tcp://192.0.2.4:5600", "tcp://192.0.2.5:5600", *rest, "tcp://192.0.2.2:5600"]
     del known["many"]
     assert found(30.0)[0] == "tcp://192.0.2.4:5600", "what was known may still hold"
 
 
 def test_ipv6_addresses_are_used_only_for_a_name_without_ipv4(monkeypatch: pytest.MonkeyPatch) -> None:
-    names(monkeypatch, {"both": ["2001:db8::1", "192.0.2.1"], "six": ["2001:db8::2"]})
+    names(monkeypatch, {"both": ["2001:db8::1", "192.0.2.1"], "six": ["2001:db8::2", "2001:db8::3"]})
     addresses = Addresses(["tcp://both:1", "tcp://six:1", "tcp://[2001:db8::3]:1"])
     assert addresses.named == ["tcp://both:1", "tcp://six:1"]
     until(lambda: addresses.look_up(10.0) and not addresses.is_pending, "the lookup is over")

@@ -1,14 +1,15 @@
 """HTTP requests to one etcd member, and the meaning of their errors.
 
-Timeouts count only idle time, so large transfers can complete on a slow link. Host names are resolved on
-every connect, which can exceed the timeout if DNS is down. IP addresses and /etc/hosts entries avoid this.
+Timeouts count only idle time, so large transfers can complete on a slow link.
 """
 
 import select
+import socket
 import ssl
 import threading
 from binascii import b2a_base64
 from collections.abc import Mapping
+from contextlib import suppress
 from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException
 from typing import Final, TypeVar
@@ -19,6 +20,7 @@ from msgspec import Struct
 from dws.errors import ConfigError, DwsError, Full, Refused, Unreachable
 from dws.stores.etcd.address import EtcdAddress
 from patterns.address import Address
+from patterns.zeromq.resolver import known_addresses
 
 _IDLE_CONNECTIONS_MAX: Final = 16
 _BLOCK_BYTES: Final = 16 << 10
@@ -131,7 +133,8 @@ class MemberLink:
         host = self.address.host
         connection = HTTPConnection(host, self.address.port, timeout=timeout_s)
         try:
-            connection.connect()
+            connection.sock = _open_socket(self.address, timeout_s)
+            connection.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             if self._cluster.is_secure:
                 # The files are read for each connection, so that renewed certificates need no restart.
                 context = tls_context(self._cluster)
@@ -165,6 +168,15 @@ class MemberLink:
         with self._lock:
             while self._idle:
                 self._idle.pop().close()
+
+
+def _open_socket(address: Address, timeout_s: float) -> socket.socket:
+    """Connect to one of the host's last known IP addresses, so that a DNS outage causes no delay."""
+    *others, last = known_addresses(address.host, timeout_s)
+    for each in others:
+        with suppress(OSError):  # the error of the last address is reported
+            return socket.create_connection((each, address.port), timeout_s)
+    return socket.create_connection((last, address.port), timeout_s)
 
 
 def _error_text(error: Exception, timeout_text: str) -> str:

@@ -19,7 +19,7 @@ from dws.errors import DwsError, Unreachable
 from dws.stores.etcd.address import EtcdAddress
 from dws.stores.etcd.connection import AnyReply, Body, MemberLink, Reply, Unavailable, probe_read
 from patterns.address import Address, is_ipv6
-from patterns.zeromq.resolver import addresses_of
+from patterns.zeromq.resolver import known_addresses
 
 #: The interval between probes of the local member after it failed, and the timeout of each probe.
 _LOCAL_RETRY_S: Final = 10.0
@@ -130,7 +130,7 @@ class Failover:
 def _is_local(host: str) -> bool:
     """Return True if `host` is a local address, which is tested by binding a socket to it."""
     try:
-        address = addresses_of(host)[0]
+        address = known_addresses(host)[0]
         family = socket.AF_INET6 if is_ipv6(address) else socket.AF_INET
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.bind((address, 0))
