@@ -31,6 +31,7 @@ from dws.protocol.messages import Error, Hello, Locate, Manifest, ManifestPage, 
 from dws.protocol.names import make_version
 from dws.protocol.namespace import SYSTEM, kind_of
 from dws.protocol.places import full_place
+from dws.stores.catalog.rebuild_state import DECISION_STEP
 from dws.stores.interface import KnownServer, RebuildState, StoredRevision
 from dws.tenancy.records import protects_pages
 
@@ -42,8 +43,6 @@ _RETRY_S: Final = 0.5
 BUCKETS_AT_ONCE: Final = 4
 #: The interval between progress messages.
 PROGRESS_S: Final = 5.0
-#: A rebuild raises the catalog change number by this much, past any that an offline server may have seen.
-_DECISION_STEP: Final = 1 << 32
 _NOT_RECOVERED: Final = (
     "a rebuild cannot recover expiry times: pages that were put with --keep are now permanent. Pages stored"
     " by earlier releases of dws may also have lost their --copies. `dws restore DIR --overwrite` sets both"
@@ -105,8 +104,7 @@ class _Source(Struct):
 
 
 class _Reading(Purpose, frozen=True):
-    """Identifies a request for part of a web server's page list. `asked` numbers it to detect late replies.
-    """
+    """Identifies a request for part of a web server's page list. `asked` detects late replies."""
 
     server: int
     bucket: int
@@ -357,7 +355,7 @@ class Rebuild:
         return Rebuilt(
             self._cluster or self._new_cluster,
             epoch,
-            max(hello.decision for hello in hellos) + _DECISION_STEP,
+            max(hello.decision for hello in hellos) + DECISION_STEP,
             [(hello.start_epoch, hello.start_nonce) for hello in hellos if hello.cluster],
             list(servers.values()),
             records,

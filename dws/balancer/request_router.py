@@ -18,9 +18,11 @@ from msgspec import Struct
 from dws.balancer.balancer import Balancer
 from dws.balancer.core.events import Answered, Beaten, ClientAsked, ServerAsked, Unanswered
 from dws.balancer.front_ends import FrontEndRegistry
+from dws.balancer.ha.catalog_feed import CatalogFeed
 from dws.balancer.ha.standby import Standby
 from dws.balancer.members.apps import AppRegistry
 from dws.balancer.rebuild import Rebuild
+from dws.balancer.requests.catalog_room import Write
 from dws.errors import BadRequest, Refused, TryAgain
 from dws.protocol import messages
 from dws.protocol.effects import Answer, Effect
@@ -34,6 +36,7 @@ from dws.protocol.messages import (
     CatalogData,
     Drain,
     Error,
+    Follow,
     Forget,
     ForgetFrontEnd,
     Hello,
@@ -67,7 +70,8 @@ _REQUEST_BYTES: Final = 500
 _STARTING: Final = Error(TryAgain.code, "the balancer is still starting and its request queue is full", 0.1)
 
 _TEXT_MAX: Final = 500
-_ONLY_ONE: Final = Error(Refused.code, "cannot copy the catalog: this balancer does not run with --peers")
+_NO_CATALOG: Final = Error(Refused.code, "cannot copy the catalog while it is being rebuilt")
+_RECOVERING: Final = Error(TryAgain.code, "the balancer is adding the newest writes from the disks", 0.1)
 
 Machine = Balancer | Rebuild | Standby
 
@@ -151,10 +155,14 @@ class RequestRouter:
         """If authentication is enabled, returns an error when a user may not send a message."""
         self.log_refusal: Callable[[], Error | None] | None = None
         """With several balancers, returns an error for clients unless this one is the leader."""
+        self.space_refusal: Callable[[Write], Error | None] = lambda write: None
+        """Returns an error if the catalog's disk has no space for a new write."""
         self.grant: Callable[[float], float] = lambda lease_s: lease_s
         """With several balancers, shortens a client's cache lease to end before the leader's own lease."""
         self.read_catalog: Callable[[ReadCatalog], tuple[CatalogData | Error, bytes]] | None = None
-        """With several balancers, reads a chunk of the catalog for another balancer that is copying it."""
+        """Reads a chunk of the catalog for another host that is copying it."""
+        self.feed: CatalogFeed | None = None
+        """Takes the requests that concern the catalogs on the other hosts."""
         self.forget_balancer: Callable[[str], Maintained | Error | None] = lambda name: None
         """Removes an offline balancer from the cluster by name. Returns None if no balancer has that name."""
         self.endpoint = ""
@@ -175,6 +183,7 @@ class RequestRouter:
         self.locate: Callable[[Locate, float], Any] = machine.locate
         """The function that answers page lookups. Event recording may replace it with a wrapper."""
         self.apps.leads = isinstance(machine, Balancer)
+        self._late = machine.late if isinstance(machine, Balancer) else None
         if isinstance(machine, Balancer):
             self.apps.app_groups = machine.catalog.tenants.config.app_groups
             machine.apps = self.apps.status
@@ -229,6 +238,8 @@ class RequestRouter:
             return None
         answer = message if type(message) is Error else self._answer_now(message, user, now)
         if answer is None:
+            if type(message) is Ping and message.wants_hosts_behind and self.feed is not None:
+                return self._ask_feed(route, peer, frame, message, now)
             return self._defer(route, peer, frame, message)
         return self._reply(route, peer, frame, answer)
 
@@ -244,8 +255,14 @@ class RequestRouter:
             return self._balancers()
         if self.log_refusal is not None and (refusal := self.log_refusal()) and not self._is_report(message):
             return refusal
+        if self._late is not None and self._late.is_recovering and not self._is_report(message):
+            return _RECOVERING
         if type(message) is Locate:
             return self.locate(message, now)
+        if isinstance(message, Write) and (refusal := self.space_refusal(message)):
+            # A repeated request must get the outcome of the first one.
+            is_repeated = isinstance(self.machine, Balancer) and self.machine.batches.knows(message.batch)
+            return None if is_repeated else refusal
         if type(message) is Hold and message.lease_s:
             # Shorten the lease in the event, so that recordings include it. Zero would mean "release".
             message.lease_s = self.grant(message.lease_s)
@@ -255,7 +272,7 @@ class RequestRouter:
         return self._about_others(message, now)
 
     def _balancers(self) -> BalancersAre:
-        leads = isinstance(self.machine, Balancer) and not self._may_be_deposed()
+        leads = isinstance(self.machine, Balancer) and not self.may_be_deposed()
         endpoints = list(dict.fromkeys([self.endpoint, *self.peers()]))[:BALANCERS_MAX]
         return BalancersAre(self._repliers[CLIENTS].realm, self.endpoint, self._incarnation, leads, endpoints)
 
@@ -298,17 +315,30 @@ class RequestRouter:
                 # Only the leader knows which apps are drained.
                 return self._reply(SERVERS, peer, frame, welcome) if self.apps.leads else None
             case ReadCatalog():
-                answer, data = self.read_catalog(message) if self.read_catalog else (_ONLY_ONE, b"")
+                answer, data = self.read_catalog(message) if self.read_catalog else (_NO_CATALOG, b"")
                 return self._reply(SERVERS, peer, frame, answer, data)
+            case Follow():
+                return self._ask_feed(SERVERS, peer, frame, message, now)
             case Relayed():
                 request = self._client_request(message.request)
                 return self._serve(_RELAYED, peer, frame, request, message.user, now)
-            case Hello() if self._may_be_deposed():
+            case Hello() if self.may_be_deposed():
                 # A Hello from a server that follows a newer leader would mark this catalog as outdated.
                 return None
         return self._defer(SERVERS, peer, frame, message)
 
-    def _may_be_deposed(self) -> bool:
+    def _ask_feed(
+        self, route: int, peer: object, frame: bytes, message: Follow | Ping, now: float
+    ) -> SendReply | None:
+        if self.feed is None:
+            return self._reply(route, peer, frame, _NO_CATALOG)
+        deferred = self._defer(route, peer, frame, message)
+        if isinstance(deferred, SendReply):
+            return deferred
+        self.feed.asked(deferred.token, message, now)
+        return None
+
+    def may_be_deposed(self) -> bool:
         """Return True if another balancer may have taken over from this leader."""
         return isinstance(self.machine, Balancer) and bool(self.log_refusal and self.log_refusal())
 

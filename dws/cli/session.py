@@ -13,6 +13,7 @@ import click
 
 from dws.cli import output
 from dws.cli.local_path import PATH_TEXT
+from dws.errors import NotAllowed, TimedOut, Unreachable
 from dws.protocol.addresses import FILE
 from dws.settings.declarations import DECLARED, Setting
 
@@ -144,6 +145,7 @@ class Session:
         options.setdefault("on_silence", self._report_silence)
         client = connect(self.balancer, **options)
         calls_of(client)._first_uploads = None  # A command warns before its upload begins.
+        _warn_of_hosts_behind(client)
         return client
 
     def print_result(self, document: object, text: str) -> None:
@@ -157,6 +159,26 @@ class Session:
         hint = "" if FILE in self.balancer else " Use -b or DWS_BALANCER to choose another balancer"
         text = f"no answer from {self.balancer} yet; trying for {limit_s:.0f} s; is the cluster running?"
         output.say(f"dws: {text}{hint}")
+
+
+def _warn_of_hosts_behind(client: "Client") -> None:
+    """Make a command that removes or closes something end by naming the hosts that have not heard of it."""
+    from dws.sdk.transport.hosts_behind import hosts_behind_warnings, may_withdraw
+    from dws.sdk.transport.thread_runner import complete
+
+    runner = client._runner
+
+    def check(error: BaseException | None) -> None:
+        # Any other failure may have come after a part of the change.
+        if not (runner.closed or isinstance(error, KeyboardInterrupt | Unreachable | TimedOut | NotAllowed)):
+            for warning in complete(hosts_behind_warnings(runner)):
+                output.warn(warning)
+
+    def note(request: object) -> None:
+        if may_withdraw(request):
+            client._on_exit, runner.on_balancer_request = check, None
+
+    runner.on_balancer_request = note
 
 
 def _remember(key: str, ctx: click.Context, _param: click.Parameter, value: object) -> None:

@@ -332,7 +332,8 @@ class Site:
         # Without the lock, the cleanup would delete the files that a running deploy has uploaded.
         with DeployLock(link, self._notify).held(TakeTurn(secrets.token_hex(16), self._by)):
             number = self._find(preview).number
-            take(link, RemovePreview(number, self._by))
+            for warning in take(link, RemovePreview(number, self._by)).warnings:
+                self._notify(warning)
             with not_fatal(self._notify, CLEANUP_FAILED):
                 take(link, Sweep())
         return number

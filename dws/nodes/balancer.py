@@ -14,6 +14,8 @@ from dws.nodes.balancer_node import (
     make_balancer,
     release_closed_node,
 )
+from dws.nodes.catalog_sharing import CatalogSharing
+from dws.nodes.catalog_space import CatalogSpace, pausing_if_full
 from dws.nodes.decision_log import LocalLog
 from dws.nodes.directives_watcher import DirectivesWatcher, etcd_address, read_directives
 from dws.nodes.map_writer import MapWriter
@@ -24,7 +26,7 @@ from dws.runtime.endpoints import (
 from dws.stores.catalog.catalog_rebuild import write_rebuilt
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from dws.stores.etcd import NO_PEERS
-from dws.stores.interface import CatalogStore, Decision
+from dws.stores.interface import Decision
 from patterns.request_reply import NO_REALM
 
 __all__ = ["BalancerSettings", "serve"]
@@ -35,7 +37,8 @@ _log = logging.getLogger("dws.balancer")
 def serve(settings: BalancerSettings) -> int:
     """Run a balancer until SIGINT, SIGTERM or SIGHUP. Raise DwsError if it cannot start."""
     if settings.directives is not None:
-        settings.config, settings.peers = read_directives(settings.directives, settings.config)
+        settings.config, settings.directed = read_directives(settings.directives, settings.config)
+        settings.peers = settings.directed.peers
     while _run_once(settings):
         release_closed_node()
     return 0
@@ -46,7 +49,7 @@ def _run_once(settings: BalancerSettings) -> bool:
     if etcd_address(settings.peers):
         from dws.nodes.balancer_ha import run_with_peers
 
-        return run_with_peers(settings)
+        return pausing_if_full(settings.data, lambda: run_with_peers(settings))
     host = advertised(settings.bind, settings.advertise) if settings.advertise else settings.bind
     try:
         if settings.rebuild:
@@ -61,7 +64,7 @@ def _run_once(settings: BalancerSettings) -> bool:
         withdraw(settings.data)
 
 
-def _serve(settings: BalancerSettings, store: CatalogStore, host: str) -> bool:
+def _serve(settings: BalancerSettings, store: LmdbCatalogStore, host: str) -> bool:
     head = store.head
     locked_at = time.monotonic()
     # A recording must not depend on the saved replica map, which `dws sim replay` does not have.
@@ -72,15 +75,18 @@ def _serve(settings: BalancerSettings, store: CatalogStore, host: str) -> bool:
         store.commit(decisions, head.epoch)
         return [decision.number for decision in decisions]
 
-    log = local_log(commit, store.rest)
+    space = CatalogSpace(store)
+    log = local_log(space.retrying(commit), space.retrying(store.rest), lambda it: sharing.committed([it]))
     node = BalancerNode(
         settings, machine, host, head.cluster, log, recorder, map_writer=map_writer, locked_at=locked_at
     )
+    sharing: CatalogSharing = node.share(store)
     machine.counted_elsewhere = node.counters
+    node.front.space_refusal = space.refusal
     node.on_tick = DirectivesWatcher(settings, node).poll
     pages = machine.catalog.page_count
     text = f"cluster {head.cluster.hex()[:8]}, epoch {head.epoch}, {pages} pages"
-    with closing(node):
+    with closing(node), closing(space):
         node.run(text)
     return not node.is_interrupted
 
@@ -109,7 +115,9 @@ def _rebuild(settings: BalancerSettings, host: str) -> bool:
 
 
 def local_log(
-    commit: Callable[[Sequence[Decision]], Sequence[int]], rest: Callable[[], float | None] = lambda: None
+    commit: Callable[[Sequence[Decision]], Sequence[int]],
+    rest: Callable[[], float | None] = lambda: None,
+    on_durable: Callable[[Decision], None] = lambda decision: None,
 ) -> MakeLog:
     """Return a factory for the log that writes catalog updates to the local disk, outside HA mode."""
-    return lambda context, handle, used, endpoint: LocalLog(context, commit, handle, used, rest)
+    return lambda context, handle, used, endpoint: LocalLog(context, commit, handle, used, rest, on_durable)

@@ -22,7 +22,7 @@ from dws.balancer.ha.log import FollowerStatus
 from dws.balancer.ha.standby import Standby
 from dws.errors import DwsError, Refused
 from dws.nodes.balancer_node import BalancerNode, BalancerSettings, make_balancer
-from dws.nodes.catalog_snapshots import CatalogSnapshots, fetch_catalog
+from dws.nodes.catalog_snapshots import fetch_catalog
 from dws.nodes.decision_log import Handle, Used
 from dws.nodes.directives_watcher import DirectivesWatcher
 from dws.nodes.map_writer import MapWriter
@@ -115,9 +115,10 @@ class _Incarnation:
             store.close()
             raise
         self._etcd_watch = MemberWatch(self._etcd, settings.data)
-        self._snapshots = CatalogSnapshots(store)
+        self._sharing = self._node.share(store)
+        self._sharing.read_log = lambda: self._election.hurry(lease_clock())
+        self._log.on_durable = lambda entry: self._sharing.feed.append(entry, time.monotonic())
         self._node.front.peers = self._election.endpoints
-        self._node.front.read_catalog = self._snapshots.answer
         self._standby.counted_elsewhere = self._node.counters
         self._node.on_tick = DirectivesWatcher(settings, self._node, self._etcd).poll
 
@@ -137,7 +138,6 @@ class _Incarnation:
             with ExitStack() as cleanup:
                 cleanup.callback(withdraw, self._settings.data)
                 cleanup.callback(self._store.close)
-                cleanup.callback(self._snapshots.close)
                 cleanup.callback(self._etcd_watch.close)
                 cleanup.callback(self._node.close)
         return None if self._node.is_interrupted else self._left
@@ -178,6 +178,7 @@ class _Incarnation:
         machine.etcd_members = lambda: self._etcd_watch.members
         self._node.front.forget_balancer = lambda name: self._election.forget(name, lease_clock())
         self._node.front.grant = lambda lease_s: self._election.grant(lease_s, lease_clock())
+        self._sharing.feed.begin(time.monotonic())
         held = self._standby.held()
         self._node.replace(machine, recorder, head.cluster)
         _log.info("now the leader of cluster %s, epoch %d", head.cluster.hex()[:8], head.epoch)

@@ -30,7 +30,9 @@ from dws.balancer.ha.standby import Standby
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.request_router import CLIENTS, SERVERS, Forward, Machine, RequestRouter, SendReply
 from dws.nodes.bad_frames import refuse
+from dws.nodes.catalog_sharing import CatalogSharing
 from dws.nodes.decision_log import DecisionLog, Handle, Used
+from dws.nodes.directives import Directives
 from dws.nodes.front_end_keeper import FrontEndKeeper
 from dws.nodes.map_writer import MapWriter
 from dws.nodes.process_stats import ProcessStats
@@ -47,6 +49,7 @@ from dws.runtime.endpoints import (
     bind_in_a_row,
     with_offset,
 )
+from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from dws.stores.interface import CatalogStore
 from patterns.address import Address
 from patterns.request_reply import Replier, Requester
@@ -80,6 +83,7 @@ class BalancerSettings(Struct):
     peers: str = ""
     name: str = ""
     directives: Path | None = None
+    directed: Directives | None = None  # the last valid content of that file
 
 
 def make_balancer(
@@ -113,7 +117,7 @@ class _Link:
 
     def __init__(self, push: "zmq.Socket[bytes]", monitor: RekeyingMonitor, connect: Connect) -> None:
         """Connect `push` to the web server. Raise ZMQError if its endpoint is invalid."""
-        self._is_family_final = endpoints.connect(push, connect.jobs_endpoint)
+        self.dialer = endpoints.Dialer(push, connect.jobs_endpoint)
         self.push = push
         self.monitor = monitor
         self.connect = connect
@@ -121,8 +125,6 @@ class _Link:
 
     def send(self, frame: bytes) -> None:
         """Send a job without blocking. Raise zmq.Again if the queue is full."""
-        if not self._is_family_final:
-            self._is_family_final = endpoints.reconsider(self.push, self.connect.jobs_endpoint)
         self.push.send(frame, zmq.NOBLOCK)
 
 
@@ -211,6 +213,7 @@ class BalancerNode:
         self._links: dict[int, _Link] = {}
         self._keeper = FrontEndKeeper(settings.data, self.front, self._calls, time.monotonic())
         self._backups: BackupLauncher | None = None
+        self._sharing: CatalogSharing | None = None
         self._log = make_log(self._context, self.handle, used, self.endpoint)
         self.front.log_refusal = self._log.refusal
         self._reactor.add(self._beats, self._drain_beats, config.round_beats, is_told=True)
@@ -258,6 +261,20 @@ class BalancerNode:
             service.replier.realm = cluster
         self._calls.requester.realm = cluster
 
+    def share(self, store: LmdbCatalogStore) -> CatalogSharing:
+        """Let the other hosts follow the catalog, until this node is closed."""
+        self._sharing = CatalogSharing(
+            store, self._settings.name, self._settings.directed, self.front,
+            lambda endpoint, body, until: self._calls.call(endpoint, body, (self._sharing, None), until),
+        )  # fmt: skip
+        return self._sharing
+
+    def direct(self, directives: Directives) -> None:
+        """Apply what the directives say about the other hosts."""
+        self._settings.directed = directives
+        if self._sharing is not None:
+            self._sharing.direct(directives)
+
     def stop(self) -> None:
         self._reactor.stop()
 
@@ -279,6 +296,8 @@ class BalancerNode:
         try:
             self._log.close()
         finally:
+            if self._sharing is not None:
+                self._sharing.close()
             if self._backups is not None:
                 self._backups.close()
             if self._map_writer is not None:
@@ -333,6 +352,8 @@ class BalancerNode:
             self._do_reply(self.front.relayed(tag, body))
         elif sender is self._keeper:
             self._keeper.on_reply(body, time.monotonic())
+        elif isinstance(sender, CatalogSharing):
+            sender.on_reply(body, time.monotonic())
         elif sender is self.machine:
             self.handle(Unanswered(tag) if body is None else self.front.answered(tag, body))
 
@@ -361,10 +382,15 @@ class BalancerNode:
                 self._perform_by[type(step)](step)
             self.handle(Tick(time.time()))
             self._keeper.poll(now)
+            for link in self._links.values():
+                link.dialer.follow()
             self._poll_backups(now)
             self.on_tick(now)
         if self._map_writer is not None:
             self._map_writer.on_round(now)
+        if self._sharing is not None:
+            for answer in self._sharing.on_round(now):
+                self._do_reply(self.front.resolve(answer))
 
     def _poll_backups(self, now: float) -> None:
         """Run the backup schedule while leading. A cluster without a backup key never loads that code."""
@@ -383,6 +409,8 @@ class BalancerNode:
         wake_at = self.machine.wake_at()
         if self._map_writer is not None:
             wake_at = min(wake_at, self._map_writer.wake_at())
+        if self._sharing is not None:
+            wake_at = min(wake_at, self._sharing.feed.wake_at)
         others = self._calls.requester.wake_at(), self._log.wake_at()
         return min([wake_at, *(each for each in others if each is not None)])
 

@@ -1,14 +1,16 @@
-"""Transfer of catalog snapshots to a balancer that is too far behind to catch up from the log in etcd.
+"""Transfer of catalog snapshots to a standby or a host's copy that is too far behind to catch up.
 
-A snapshot is a file next to the catalog. Only one exists at a time, and all requesting balancers share it. It
+A snapshot is a file next to the catalog. Only one exists at a time, and all requesting hosts share it. It
 is deleted when it has not been requested for a while.
 """
 
+import math
 import os
 import random
 import threading
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Final
 
@@ -17,8 +19,9 @@ import zmq
 from dws.errors import BadRequest, DwsError, Stale, TimedOut, TryAgain
 from dws.protocol import messages
 from dws.protocol.limits import CHUNK_BYTES, FRAME_MAX_BYTES
-from dws.protocol.messages import CatalogData, Error, ReadCatalog, encode
-from dws.stores.catalog.shared_catalog_store import COPY_NAME, SharedLmdbCatalogStore
+from dws.protocol.messages import CatalogData, Error, Follow, Followed, ReadCatalog, encode
+from dws.stores.catalog.catalog_store import LmdbCatalogStore
+from dws.stores.catalog.shared_catalog_store import COPY_NAME
 from patterns.request_reply import Requester
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.curve import Secure
@@ -28,12 +31,16 @@ _RETRY_S: Final = 0.2
 #: A download fails after this long without new data. Snapshotting a large catalog can take this long.
 _STALL_TIMEOUT_S: Final = 120.0
 _REPLY_TIMEOUT_S: Final = 5.0
+#: A new download shares the existing snapshot only if another download has used it this recently.
+_SHARED_S: Final = 6.0
+#: The interval between polls of a leader whose release does not know them.
+OLD_LEADER_RETRY_S: Final = 5.0
 
 
 class CatalogSnapshots:
-    """Serves snapshots of this balancer's catalog to other balancers. Use it only in the event loop."""
+    """Serves snapshots of this balancer's catalog to other hosts. Use it only in the event loop."""
 
-    def __init__(self, store: SharedLmdbCatalogStore) -> None:
+    def __init__(self, store: LmdbCatalogStore) -> None:
         self._store = store
         self._path = store.path / COPY_NAME
         self._path.unlink(missing_ok=True)
@@ -41,7 +48,11 @@ class CatalogSnapshots:
 
     def answer(self, request: ReadCatalog) -> tuple[CatalogData | Error, bytes]:
         copy = self._copy
-        if copy is None or copy.is_expired:
+        if copy and copy.is_ready and not request.copy and time.monotonic() - copy.used_at > _SHARED_S:
+            # Repeated downloads would otherwise keep a snapshot that is too old to catch up from.
+            self.close()
+            copy = None
+        if copy is None or (copy.is_expired and not copy.failure):
             if request.copy:
                 return _GONE, b""
             copy = self._copy = _Snapshot(self._store, self._path)
@@ -73,7 +84,7 @@ _GONE: Final = Error(Stale.code, "this catalog snapshot no longer exists; reques
 class _Snapshot:
     """One catalog snapshot, with the thread that creates it and deletes it after an idle period."""
 
-    def __init__(self, store: SharedLmdbCatalogStore, path: Path) -> None:
+    def __init__(self, store: LmdbCatalogStore, path: Path) -> None:
         self.id = os.urandom(16)
         self.is_ready = self.is_expired = False
         self.failure = ""
@@ -94,6 +105,7 @@ class _Snapshot:
             self.is_ready = True
         except Exception as error:  # reported to the next balancer that requests the snapshot
             self.failure = str(error) or type(error).__name__
+            self._ending.set()  # the partial file may have filled the disk
         while (left_s := self.used_at + _IDLE_S - time.monotonic()) > 0 and not self._ending.wait(left_s):
             pass
         self.is_expired = True
@@ -103,18 +115,11 @@ class _Snapshot:
 def fetch_catalog(endpoint: str, secure: Secure | None, is_wanted: Callable[[], bool]) -> Iterator[bytes]:
     """Download another balancer's catalog and yield it in chunks. Raise that balancer's error, or TimedOut if
     the download stalls or is cancelled because the callback `is_wanted` returns False."""
-    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    poller = zmq.Poller()
-    requester: Requester[None] = Requester(random.getrandbits(63), learn_realm=True)
-    calls: Calls[None] = Calls(
-        context, requester, lambda socket, added: poller.register(socket, zmq.POLLIN if added else 0),
-        frame_max_bytes=FRAME_MAX_BYTES, secure=secure,
-    )  # fmt: skip
-    try:
+    with closing(NodeRequests(secure)) as requests:
         copy, offset, size, data_at = b"", 0, 1, time.monotonic()
         while offset < size:
             # `endpoint` is the port on which that balancer accepts requests from web servers.
-            answer, data = _request(calls, poller, endpoint, ReadCatalog(copy, offset))
+            answer, data = requests.ask(endpoint, ReadCatalog(copy, offset), _REPLY_TIMEOUT_S)
             if not is_wanted():
                 raise TimedOut("the download was cancelled because the balancer is stopping")
             if isinstance(answer, CatalogData) and data:
@@ -126,25 +131,42 @@ def fetch_catalog(endpoint: str, secure: Secure | None, is_wanted: Callable[[], 
                 raise answer.exception()
             elif isinstance(answer, Error):
                 time.sleep(answer.retry_s)
-    finally:
-        calls.close()
-        context.term()
 
 
-def _request(
-    calls: Calls[None], poller: zmq.Poller, endpoint: str, request: ReadCatalog
-) -> tuple[CatalogData | Error | None, bytes]:
-    """Send one request and return the reply and its data. The reply is None after a timeout."""
-    deadline = time.monotonic() + _REPLY_TIMEOUT_S
-    calls.call(endpoint, encode(request), None, deadline)
-    while (left_s := deadline - time.monotonic()) > 0:
-        for socket, _ in poller.poll(int(min(left_s, 0.5) * 1000)):
-            received = calls.receive(socket)
-            if received is None:
-                continue
-            answer = messages.decode_server_reply(received[1])
-            if not isinstance(answer, CatalogData | Error):
-                raise BadRequest(f"unexpected reply from {endpoint}: {type(answer).__name__}")
-            return answer, received[2].bytes if received[2] is not None else b""
-    calls.requester.expire(time.monotonic())
-    return None, b""
+class NodeRequests:
+    """Sends blocking requests to the balancers' ports for nodes. One thread owns it."""
+
+    def __init__(self, secure: Secure | None) -> None:
+        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        self._poller = poller = zmq.Poller()
+        self._calls: Calls[None] = Calls(
+            self._context, Requester(random.getrandbits(63), learn_realm=True),
+            lambda socket, added: poller.register(socket, zmq.POLLIN if added else 0),
+            frame_max_bytes=FRAME_MAX_BYTES, secure=secure,
+        )  # fmt: skip
+
+    def ask(
+        self, endpoint: str, request: ReadCatalog | Follow, timeout_s: float
+    ) -> tuple[CatalogData | Followed | Error | None, bytes]:
+        """Send one request and return the reply and its data. The reply is None after a timeout."""
+        deadline = time.monotonic() + timeout_s
+        self._calls.call(endpoint, encode(request), None, deadline)
+        while (left_s := deadline - time.monotonic()) > 0:
+            if not self._poller.sockets:
+                break  # a key rotation has closed the connection
+            for socket, _ in self._poller.poll(math.ceil(min(left_s, 0.5) * 1000)):
+                received = self._calls.receive(socket)
+                if received is None:
+                    continue
+                answer = messages.decode_server_reply(received[1])
+                if not isinstance(answer, CatalogData | Followed | Error):
+                    raise BadRequest(f"unexpected reply from {endpoint}: {type(answer).__name__}")
+                return answer, received[2].bytes if received[2] is not None else b""
+        self._calls.requester.expire(deadline)
+        # Otherwise the requests for a balancer that is down would pile up in the socket.
+        self._calls.drop(endpoint)
+        return None, b""
+
+    def close(self) -> None:
+        self._calls.close()
+        self._context.term()

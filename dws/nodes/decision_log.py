@@ -55,7 +55,9 @@ class LocalLog:
         handle: Handle,
         used: Used,
         rest: Callable[[], float | None],
+        on_durable: Callable[[Decision], None] = lambda decision: None,
     ) -> None:
+        self._on_durable = on_durable
         self._handle = handle
         # The writer thread calls `commit`, which returns the decisions' numbers, and `rest` when idle.
         self._writer: Writer[Decision, int] = Writer(
@@ -79,5 +81,6 @@ class LocalLog:
         self._writer.close()
 
     def _drain(self, limit: int) -> None:
-        for _, number in self._writer.results():
+        for decision, number in self._writer.results():
+            self._on_durable(decision)
             self._handle(Persisted(number))

@@ -4,7 +4,14 @@ from msgspec import Struct
 
 
 class Directives(Struct, frozen=True):
-    """The values of --copies and --peers, as JSON. The writer must replace the file atomically."""
+    """The values of --copies and --peers, as JSON. The writer must replace the file atomically.
+
+    Attributes:
+        last_known_hosts: The names of the hosts that serve from their own catalog while no balancer answers.
+        has_catalog_copies: True if some host runs no balancer, and so follows the leader's catalog.
+    """
 
     copies: int
     peers: str = ""
+    last_known_hosts: tuple[str, ...] = ()
+    has_catalog_copies: bool = False

@@ -28,8 +28,8 @@ def etcd_address(peers: str) -> EtcdAddress | None:
     return None if peers in ("", NO_PEERS) else parse_etcd_address(peers)
 
 
-def read_directives(file: Path, config: Config) -> tuple[Config, str]:
-    """Return the configuration and the peers that the file asks for. Raises ConfigError."""
+def read_directives(file: Path, config: Config) -> tuple[Config, Directives]:
+    """Return the configuration that the file asks for, and the file's content. Raises ConfigError."""
     try:
         directives = msgspec.json.decode(file.read_bytes(), type=Directives)
         if directives.copies != config.copies:
@@ -38,7 +38,7 @@ def read_directives(file: Path, config: Config) -> tuple[Config, str]:
             config = Config(**fields)  # validates, which `replace` does not in every version of msgspec
     except (OSError, msgspec.DecodeError, ConfigError) as error:
         raise ConfigError(f"cannot use the directives in {file}: {error}") from None
-    return config, directives.peers
+    return config, directives
 
 
 class DirectivesWatcher:
@@ -58,15 +58,16 @@ class DirectivesWatcher:
             return
         self._poll_at = now + _POLL_S
         try:
-            config, peers = read_directives(settings.directives, settings.config)
-            if peers != settings.peers:
-                self._change_peers(peers)
+            config, directives = read_directives(settings.directives, settings.config)
+            if directives.peers != settings.peers:
+                self._change_peers(directives.peers)
         except ConfigError as error:
             if str(error) != self._error:
                 _log.error("%s; the previous directives stay in force", error)
             self._error = str(error)
             return
         self._error = ""
+        self._node.direct(directives)
         if config.copies != settings.config.copies:
             settings.config = config
             self._node.handle(CopiesChanged(config.copies))

@@ -25,7 +25,7 @@ from dws.nodes.decision_log import QUEUE_DECISIONS, Handle, Used
 from dws.protocol.effects import Effects, Log
 from dws.protocol.messages import BalancerStatus, Error
 from dws.stores.catalog.shared_catalog_store import SharedLmdbCatalogStore
-from dws.stores.interface import Decision, LogStep
+from dws.stores.interface import Decision, LogEntry, LogStep
 from dws.stores.shared_log import SharedStore, Transacted
 from patterns.zeromq.reactor import Reactor
 from patterns.zeromq.writer import Writer
@@ -125,6 +125,8 @@ class SharedLog:
         self._count_servers = count_servers
         self._lead = lead
         self._leave = leave
+        self.on_durable: Callable[[LogEntry], None] = lambda entry: None
+        """Called with each entry that is in etcd, in order."""
         self._shared = shared
         self._pools = {lane: _EtcdPool(shared, threads) for lane, threads in LANES.items()}
         self._writer: Writer[list[LogStep], None] = Writer(
@@ -225,6 +227,8 @@ class SharedLog:
     def _do_take_in(self, effect: ApplyEntries) -> None:
         if not self._writer.submit("steps", effect.steps, 1):
             raise RuntimeError(f"write queue overflow: over {QUEUE_DECISIONS} log entries wait for the disk")
+        for step in effect.steps:
+            self.on_durable(step.entry)
         if self._election.state == LEADING:
             # A decision is durable once it is in etcd, so do not wait for the local catalog.
             self._store.coming(effect.steps)

@@ -792,6 +792,7 @@ class RepairStatus(_Message):
     surplus_dropped: Count = 0  # excess replicas deleted since the balancer started
     damaged: Count = 0  # corrupt records quarantined by live servers
     text: Text = ""
+    lacks_space: bool = False  # True if repair is held back until there is more space
 
 
 class RebalanceStatus(_Message):
@@ -977,6 +978,9 @@ class ClusterStatus(_Message, tag="cluster"):
     etcd: list[EtcdMemberStatus] = []  # empty without etcd
     backup_jobs_sent: Count | None = None  # Copy jobs since the balancer started; None before 0.6.0
     app_groups: Annotated[list[AppGroupStatus], Meta(max_length=APPS_MAX)] = []
+    # The top-level folders whose uploads are being refused because their history fills the disks.
+    refused_folders: Annotated[list[Name], Meta(max_length=REFUSED_MAX)] = []
+    default_history: Text = ""  # the balancer's setting of this name
 
 
 class Drain(_Message, tag="drain"):
@@ -1068,6 +1072,14 @@ class Erasing(_Message, tag="erasing"):
 class Ping(_Message, tag="ping"):
     wants_balancers: bool = False  # if set, a balancer of level 6 or later replies with BalancersAre
     wants_local_socket: bool = False  # if set by a node, a web server may reply with LocalSocketIs
+    wants_hosts_behind: bool = False  # if set, a leading balancer of 0.6.0 or later replies with HostsBehind
+
+
+class HostsBehind(_Message, tag="hosts-behind"):
+    """The hosts whose catalog on disk, after a short wait, still lacks a change from before the request."""
+
+    hosts: Annotated[list[Text], Meta(max_length=SERVERS_MAX)]
+    may_catch_up: bool = False  # False if all of these hosts are down
 
 
 class LocalSocketIs(_Message, tag="local-socket-is"):
@@ -1186,6 +1198,38 @@ class CatalogData(_Message, tag="catalog-data"):
 
     copy: Id
     size: Count
+
+
+class Follow(_Message, tag="follow"):
+    """A host's long poll, which gives the last balancer start and decision in its catalog on disk.
+
+    The error `stale` means that the host needs a snapshot.
+    """
+
+    host: Text
+    epoch: Epoch
+    nonce: U64
+    decision: Count
+    may_wait: bool = False
+    wants_entries: bool = False  # False from a standby balancer, which reads them from etcd
+
+
+class Horizon(_Value, frozen=True):
+    """The writes that may still commit: those with a version above `newest`, or in `uncommitted`."""
+
+    newest: Version
+    uncommitted: list[Version]
+
+    def is_undecided(self, version: int) -> bool:
+        return version > self.newest or version in self.uncommitted
+
+
+class Followed(_Message, tag="followed"):
+    """The leader's last durable decision, and the encoded log entries that follow a host's catalog."""
+
+    decision: Count
+    entries: list[bytes] = []
+    horizon: Horizon | None = None  # set if the entries make the host's catalog current
 
 
 class Relayed(_Message, tag="relayed"):
@@ -1860,9 +1904,10 @@ ClientRequest = (
 BalancerReply = (
     Located | Reserved | Outcome | Listing | Stated | Because | ClusterStatus | NodeStatsAre | Maintained
     | Pong | Error | Rebalancing | AppsAre | Held | UsageIs | VersionList | Erasing | BalancersAre
+    | HostsBehind
 )  # fmt: skip
-ServerRequest = Hello | Stored | CopyFailed | ReadCatalog | AppHello | Relayed
-ServerReply = Welcome | Applied | Pong | Error | CatalogData | AppWelcome | RelayReply
+ServerRequest = Hello | Stored | CopyFailed | ReadCatalog | AppHello | Relayed | Follow
+ServerReply = Welcome | Applied | Pong | Error | CatalogData | AppWelcome | RelayReply | Followed
 PageRequest = (
     Fetch | Read | Digests | Stage | Commit | Unstage | Sums | Manifest | Verify | Doubt | NodeStats | Visits
     | Ping | Changes | Reach | Assemble | Wipe

@@ -24,6 +24,7 @@ from dws.protocol.messages import (
     Drop,
     Erase,
     Fetch,
+    Follow,
     Forget,
     ForgetFrontEnd,
     FrontEndBeat,
@@ -79,7 +80,7 @@ TAKES: Final[dict[type[Any], str]] = {
     Reserve: WRITE, Await: WRITE, Abort: WRITE, Remove: WRITE, Revise: WRITE,
     Drain: ADMIN, Pause: ADMIN, Resume: ADMIN, Forget: ADMIN, Rebalance: ADMIN, Erase: ADMIN,
     ForgetFrontEnd: ADMIN,
-    Hello: NODE, Stored: NODE, CopyFailed: NODE, ReadCatalog: NODE, Beat: NODE,
+    Hello: NODE, Stored: NODE, CopyFailed: NODE, ReadCatalog: NODE, Follow: NODE, Beat: NODE,
     AppHello: NODE, AppBeat: NODE, FrontEndBeat: NODE, Relayed: NODE,
     Hold: NODE,  # a lease holder can delay writes
     # to an app

@@ -109,6 +109,9 @@ class Client(ClientState, ReconnectsAfterFork):
     raise a subclass of `dws.DwsError`.
     """
 
+    _on_exit: Callable[[BaseException | None], None] | None = None
+    """Called at the end of a `with` block, with its exception, while the client is still open."""
+
     def __init__(
         self,
         balancer: str,
@@ -143,7 +146,11 @@ class Client(ClientState, ReconnectsAfterFork):
         return self
 
     def __exit__(self, *exc: object) -> None:
-        self.close()
+        try:
+            if self._on_exit is not None:
+                self._on_exit(next((each for each in exc if isinstance(each, BaseException)), None))
+        finally:
+            self.close()
 
     def close(self) -> None:
         """Close the client's connections. Calls in progress in other threads raise DwsError."""

@@ -12,7 +12,7 @@ from typing import NamedTuple, Protocol
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from dws.protocol.messages import Change, Dropped, Record, Revision, Span, Wiped
+from dws.protocol.messages import Change, Dropped, Horizon, Record, Revision, Span, Wiped
 
 
 class Identity(Struct, frozen=True):
@@ -364,6 +364,26 @@ class RememberedBatch(Struct):
     forget_at: float  # wall-clock time, so that it stays valid across restarts
 
 
+class CopyOrigin(Struct, frozen=True):
+    """What a host's copy of the catalog knew when a recovery started from it.
+
+    Attributes:
+        horizon: The writes that were undecided when the copy was last current.
+        decided: The versions among those whose decisions still reached the copy.
+        unread: The numbers of the servers that an earlier rebuild was still waiting for.
+        order: A decision number above all of the copy, and below all since the recovery.
+    """
+
+    horizon: Horizon
+    decided: frozenset[int]
+    unread: frozenset[int]
+    order: int
+
+    def may_lack(self, version: int) -> bool:
+        """Return False if the copy knew the outcome of the write. If it lacks the pages, they are garbage."""
+        return self.horizon.is_undecided(version) and version not in self.decided
+
+
 class RebuildState(Struct, frozen=True):
     """What a rebuilt catalog must know to add the pages of web servers that the rebuild did not read.
 
@@ -372,12 +392,14 @@ class RebuildState(Struct, frozen=True):
         first_version: All versions below this one were stored before the rebuild.
         awaited_stamp: The stamp of the bucket records if the rebuild lacked some of them, or else empty.
         tombstones: The hashes of what has been deleted since the rebuild, or None if that was too much.
+        copy: Set if the rebuild started from a host's copy of the catalog.
     """
 
     at: float
     first_version: int
     awaited_stamp: bytes = b""
     tombstones: frozenset[int] | None = frozenset()
+    copy: CopyOrigin | None = None
 
 
 class CatalogHead(Struct):
@@ -423,8 +445,7 @@ class CatalogStore(Protocol):
         random id (`nonce`). If a web server has seen a startup that is missing, the catalog is outdated."""
 
     def commit(self, decisions: Sequence[Decision], epoch: int) -> None:
-        """Durably apply consecutively numbered catalog updates. If it raises Stale or Full, nothing changed.
-        """
+        """Durably apply consecutively numbered catalog updates. After Stale or Full, nothing has changed."""
 
     def rest(self) -> float | None:
         """Do background work, such as flushing the journal, without changing the catalog's content. Return

@@ -61,7 +61,7 @@ def api(api_with, bucket):
 FOLDER, FILE, SITE = {"path": "/bbb/"}, {"name": "/bbb/secret.txt"}, {"site": "/bbb/site/"}
 #: For each route, a valid request that concerns customer B. None marks a route that lists the caller's own.
 FOR_CUSTOMER_B = {
-    "GET session": None, "GET buckets": None, "GET sites": None,
+    "GET session": None, "GET hosts-behind": None, "GET buckets": None, "GET sites": None,
     "POST buckets": {"name": "new"}, "PATCH buckets": {"name": "bbb", "public": True},
     "GET folder": FOLDER, "DELETE folder": FOLDER, "GET folder-size": FOLDER, "GET deleted": FOLDER,
     "GET files/": {}, "PUT files/": {}, "DELETE files/": {}, "POST links": FILE | {"valid_s": 60},

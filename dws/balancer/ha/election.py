@@ -260,6 +260,10 @@ class LeaderElection:
             effects += self._take_over(now) if self._may_take_over(now) else self._poll_leader(now)
         return effects
 
+    def hurry(self, now: float) -> None:
+        """Make a follower poll etcd now, because the leader has reported newer entries."""
+        self._poll_at = min(self._poll_at, now)
+
     def _should_publish(self) -> bool:
         return self.state == FOLLOWING and self._identity is not None and not self._is_publishing
 

@@ -48,10 +48,10 @@ class Adoption:
             self._retire(name, change, policy)
             self.decision.puts.append(newest := rebuilt_record(found.pop(), at))
             change.current = newest.version
-            if revision := rebuilt_revision(newest.version, policy, at, is_current=True):
+            if revision := self._new_revision(newest.version, policy, is_current=True):
                 change.revisions.append(revision)
         for record in found:
-            if (revision := rebuilt_revision(record.version, policy, at, is_current=False)) is None:
+            if (revision := self._new_revision(record.version, policy, is_current=False)) is None:
                 continue
             if self._can_keep and self._state.tombstones is not None:
                 change.revisions.append(revision)
@@ -72,6 +72,14 @@ class Adoption:
             if revision := rebuilt_revision(version, policy, self._state.at, is_current=True):
                 change.revisions.append(revision)
         self._record(change)
+
+    def _new_revision(self, version: int, policy: HistoryPolicy, *, is_current: bool) -> Revision | None:
+        """Return an added version's revision. It follows the history that a copy of the catalog brought."""
+        at, copy = self._state.at, self._state.copy
+        revision = rebuilt_revision(version, policy, at, is_current=is_current)
+        if copy is None or not (revision or (is_current and policy.is_tracked)):
+            return revision
+        return replace(revision or Revision(version), order=copy.order, since=at)
 
     def _record(self, change: PageChange) -> None:
         if change.revisions or change.purged:
@@ -94,7 +102,8 @@ class Adoption:
         """Return True unless a write, an undo or a delete marker has changed the page since the rebuild."""
         history = self._catalog.history
         revisions = [history.current.get(name, Revision(0)), *history.past.get(name, {}).values()]
-        return self._current(name) < self._state.first_version and not any(it.order for it in revisions)
+        order = self._state.copy.order if self._state.copy else 0
+        return self._current(name) < self._state.first_version and all(it.order <= order for it in revisions)
 
     def _becomes_current(self, record: Record, policy: HistoryPolicy) -> bool:
         name, tombstones = record.name, self._state.tombstones
@@ -114,6 +123,11 @@ class Adoption:
         stored = self._catalog.history.current.get(name)
         if version and (revision := rebuilt_revision(version, policy, self._state.at, is_current=False)):
             change.kept = version
+            if self._state.copy is not None:
+                known = stored or Revision(version)
+                revision = replace(
+                    known, until=max(known.since, revision.until), dropped_at=revision.dropped_at
+                )
             change.revisions.append(replace(revision, lock=stored.lock) if stored else revision)
         elif stored:
             change.purged.append(version)

@@ -27,7 +27,7 @@ from dws.protocol.names import bucket_of
 from dws.protocol.namespace import Kind, kind_of
 from dws.protocol.temporary_pages import is_temporary
 from dws.stores.interface import Decision, RebuildState
-from dws.tenancy.records import protects_pages
+from dws.tenancy.records import bucket_page, protects_pages
 
 _TIMEOUT_S: Final = 5.0
 _RETRY_S: Final = 1.0
@@ -83,6 +83,9 @@ class LateServers:
         self._is_complete = True
         self._was_busy = False
         self._added = 0
+        is_from_copy = closure.state is not None and closure.state.copy is not None
+        self.is_recovering = is_from_copy and not any(it.is_accounted_for for it in members.by_id.values())
+        """True until a catalog that began as a host's copy has the newer writes of all running servers."""
 
     @property
     def needs_strays(self) -> bool:
@@ -92,6 +95,8 @@ class LateServers:
     def tick(self, now: float) -> Effects:
         if self._steps is None and self._is_due():
             self._steps = self._merge()
+        if self.is_recovering and self._steps is None and self._live():
+            self.is_recovering = self._members.still_to_sync()
         return self._resume(now) if now >= self._resume_at else []
 
     def answered(self, reply: object, now: float) -> Effects:
@@ -146,7 +151,10 @@ class LateServers:
             yield from self._finish([server for server in servers if not server.is_accounted_for])
         self._merged |= incarnations
 
-    def _is_missed(self, name: str, version: int) -> bool:
+    def _is_missed(self, server: Server, name: str, version: int) -> bool:
+        copy = self._state.copy
+        if copy is not None and server.number not in copy.unread and not copy.may_lack(version):
+            return False
         is_old = version < self._state.first_version
         return is_old and not is_temporary(name) and self._catalog.key_of(name, version) is None
 
@@ -154,7 +162,7 @@ class LateServers:
         sections: _Sections = defaultdict(set)
         for server in servers:
             for count, (name, version) in enumerate(list(self._catalog.inventories[server.number].strays), 1):
-                if self._is_missed(name, version):
+                if self._is_missed(server, name, version):
                     sections[_stage(name)].add((bucket_of(version), server.number))
                 if count % _SCAN_MAX == 0:
                     yield []
@@ -194,7 +202,7 @@ class LateServers:
             page, self._reply = self._reply, None
             if not isinstance(page, ManifestPage) or page.bucket != bucket or b"" < page.after <= after:
                 break
-            records += [record for record in page.records if self._is_missed(record.name, record.version)]
+            records += [it for it in page.records if self._is_missed(server, it.name, it.version)]
             if not (after := page.after):
                 return records
         raise _Interrupted(f"{server.name} did not send its list of pages")
@@ -202,6 +210,9 @@ class LateServers:
     def _review(self) -> _Steps:
         """Give the current pages their locks, and hide those that belong to a bucket's predecessor."""
         for name, bucket in (self._catalog.tenants.buckets | self._earlier.buckets).items():
+            copy, record = self._state.copy, self._stamped_records.get(bucket_page(name))
+            if copy is not None and not (record and copy.may_lack(record.version)):
+                continue  # the copy's pages were written under these settings
             after, has_more = "", bool(bucket.versioning or bucket.identity.inherited_version)
             while has_more:
                 pages, has_more = self._catalog.names_from(f"/{name}/", after, _SCAN_MAX)
@@ -220,7 +231,10 @@ class LateServers:
             yield from self._commit(Decision(0, bytes(16), 0, [], [], 0.0, reopens=True))
             self._reopened()
             yield [Log("info", "the cluster is open again: each bucket's own settings apply")]
-        if self._added:
+        if self._added and self._state.copy is not None:
+            text = f"added {self._added:,} versions that this host's copy of the catalog lacked"
+            yield [Log("warning", f"{text}; repeat any removal or undo that the copy missed too")]
+        elif self._added:
             text = f"added {self._added:,} versions that the rebuild had missed"
             yield [Log("warning", f"{text}; pages that were removed before the rebuild may have reappeared")]
         if not self._is_complete:

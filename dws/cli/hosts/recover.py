@@ -2,6 +2,7 @@
 
 import shlex
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from typing import Final
 
 import click
@@ -13,12 +14,14 @@ from dws.cli.prompts import confirm, preview, require_terminal, yes_option
 from dws.cli.session import Session
 from dws.errors import Refused, TimedOut, TryAgain, Unreachable
 from dws.host.coordinator.recovery import recovered
+from dws.host.copy_recovery import prefers_copy, request_promotion
 from dws.host.directory import HostDirectory
 from dws.host.etcd.seats import own_entry
 from dws.host.link.client import fetch_reports, newest_roster
 from dws.host.roster import Roster
 from dws.protocol.names import ROSTER_PAGE
 from dws.sdk.client import connect
+from dws.stores.catalog import freshness
 from dws.stores.store_directory import CATALOG_NAME
 from dws.supervisor.node_group import lock_directory
 
@@ -59,12 +62,23 @@ def recover(session: Session, /, yes: bool) -> int:
         lost = [it.name for it in roster.hosts if it.id not in up]
         if not yes and not _is_confirmed(session, host.name, lost):
             return exits.FAILED
+        if uses_copy := prefers_copy(directory, has_catalog):
+            request_promotion(directory)
         directory.save_roster(recovered(roster, host))
     if roster.external_peers:
         output.warn("the cluster leaves your etcd and starts its own; remove `peers` from its settings")
-    text = "\n".join([f"{host.name} is now the only balancer.", *_next_steps(directory, lost, has_catalog)])
+    has_catalog |= uses_copy
+    lines = [f"{host.name} is now the only balancer.", *(_about_copy(directory) if uses_copy else ())]
+    text = "\n".join([*lines, *_next_steps(directory, lost, has_catalog)])
     session.print_result({"name": host.name, "lost": lost, "needs_rebuild": not has_catalog}, text)
     return exits.OK
+
+
+def _about_copy(directory: HostDirectory) -> Iterator[str]:
+    yield "It starts from its copy of the catalog, and adds newer uploads from the disks."
+    if confirmed_at := freshness.confirmed_at(directory.catalog_copy):
+        moment = datetime.fromtimestamp(confirmed_at, UTC)
+        yield f"The copy was current at {moment:%F %T} UTC. Repeat any removal or undo that came later."
 
 
 def _next_steps(directory: HostDirectory, lost: list[str], has_catalog: bool) -> Iterator[str]:

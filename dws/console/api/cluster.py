@@ -1,4 +1,4 @@
-"""The API for the cluster's health. It names servers and every customer's pages, so it is for admins."""
+"""The API for the cluster's health. Whatever can name every customer's pages is for admins."""
 
 import time
 
@@ -7,6 +7,7 @@ from dws.console.api.call import Call, Document
 from dws.console.requests.parameters import Parameters
 from dws.console.services.doctor import Diagnosis
 from dws.diagnostics.backup_health import HEALTH_PAGES, backup_health, can_report_backups
+from dws.sdk.transport.hosts_behind import hosts_behind_warnings
 
 
 async def backup(call: Call) -> Document:
@@ -22,6 +23,12 @@ async def doctor(call: Call) -> Diagnosis:
     call.caller.check(Action.ADMINISTER)
     call.query(Parameters)
     return await call.services.doctor.diagnose()
+
+
+async def hosts_behind(call: Call) -> Document:
+    """Any key may ask, because a customer must know that a removed page may still be served."""
+    call.query(Parameters)
+    return {"warnings": await hosts_behind_warnings(call.client._runner)}
 
 
 async def events(call: Call) -> None:

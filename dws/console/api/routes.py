@@ -61,6 +61,7 @@ ROUTES: Final[dict[str, dict[str, Handler]]] = {
     "/api/audit": {"GET": access.audit_log},
     "/api/backup": {"GET": cluster.backup},
     "/api/doctor": {"GET": cluster.doctor},
+    "/api/hosts-behind": {"GET": cluster.hosts_behind},
     "/api/events": {"GET": cluster.events},
 }
 

@@ -38,6 +38,7 @@ export function takeSignOutReason() {
 export const isSigningOut = () => sessionStorage.getItem(SIGN_OUT_REASON) !== null;
 
 const authorization = (token = sessionStorage.getItem(TOKEN)) => token ? {authorization: `Bearer ${token}`} : {};
+const announceChange = () => dispatchEvent(new Event("dws-changed"));
 const unreachable = () => new ApiError(0, "the console did not respond; check the connection");
 
 export const urlOf = (route, query = {}) => {
@@ -64,6 +65,7 @@ export async function open(url, {method = "GET", body, signal, token} = {}) {
     throw unreachable();
   });
   if (!response.ok) throw failure(response.status, await response.text());
+  if (method !== "GET") announceChange();
   return response;
 }
 
@@ -90,6 +92,7 @@ export const upload = (method, url, blob, {headers = {}, onProgress, signal}) =>
   for (const header of Object.entries({...authorization(), ...headers})) request.setRequestHeader(...header);
   request.upload.onprogress = event => onProgress(event.loaded);
   request.onload = () => request.status < 300 ? resolve(request.responseText) : reject(failure(request.status, request.responseText));
+  request.addEventListener("load", () => request.status < 300 && announceChange());
   request.onerror = () => reject(new ApiError(0, "the connection was lost, or a file could not be read"));
   request.onabort = () => reject(signal.reason);
   signal.addEventListener("abort", () => request.abort());

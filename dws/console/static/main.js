@@ -3,6 +3,7 @@
 import {get, signOut, takeSignOutReason} from "./api.js";
 import {showCommandsFor} from "./commands.js";
 import {$} from "./dashboard/dom.js";
+import {watchChanges} from "./hosts_behind.js";
 import {emptyState, loader} from "./lists.js";
 import {accessPage} from "./pages/access.js";
 import {bucketsPage} from "./pages/buckets.js";
@@ -45,6 +46,7 @@ function show(session) {
 
 function start(session) {
   showCommandsFor(session);
+  watchChanges();
   fill($("account"), el("span", {}, session.key?.name ?? "no keys: local access"), session.key && button("Sign out", () => signOut()));
   addEventListener("dws-refresh", () => { show(session); focusHeading(); });
   addEventListener("hashchange", () => {

@@ -85,6 +85,7 @@ class Dispatcher(ABC):
         self.balancers = balancers
         self.directory = directory
         self.closed = False
+        self.on_balancer_request: Callable[[object], None] | None = None
         # Reentrant, because the garbage collector may close a page in a thread that holds the lock.
         self.lock = threading.RLock()
         self.served: Counter[str] = Counter()
@@ -254,6 +255,8 @@ class Dispatcher(ABC):
         for send in sends:
             message = send.message
             if send.server == 0:
+                if self.on_balancer_request is not None:
+                    self.on_balancer_request(message)
                 if probes := balancers.due_probes(time.monotonic()):
                     self._send_probes(probes)
                 endpoint = balancers.asked
@@ -416,8 +419,7 @@ class Dispatcher(ABC):
         self._silence_limit_s = SILENT_S if self.balancers.may_move else _REFUSED_LATER_S
 
     def _refused(self, error: NotAllowed | None) -> None:
-        """Fail running operations with `error` and reconnect, because the cluster rejects the client's key.
-        """
+        """Fail running operations with `error` and reconnect, because the cluster rejects the key."""
         if error is not None:
             for endpoint in (self.balancers.endpoint, *self.balancers.others):
                 # The socket may have stopped reconnecting.

@@ -18,6 +18,7 @@ from dws.errors import Full
 from dws.primitives.grouping import grouped
 from dws.protocol.messages import Record
 from dws.protocol.temporary_pages import expiry_after_rebuild
+from dws.stores.catalog import freshness
 from dws.stores.catalog.catalog_history import put_history
 from dws.stores.catalog.catalog_tables import (
     MAP_BYTES,
@@ -32,6 +33,7 @@ from dws.stores.catalog.catalog_tables import (
     start_key,
     write_start,
 )
+from dws.stores.catalog.installation_lock import installation_lock
 from dws.stores.catalog.replica_map_file import ReplicaMapFile
 from dws.stores.interface import KnownServer, RebuildState, StoredRevision
 from dws.stores.store_directory import CATALOG_NAME, DirectoryLock, make_directory, sync_directory
@@ -110,9 +112,11 @@ def _swap(path: Path) -> Path | None:
 
 def install_catalog(path: Path, made: Path) -> None:
     """Rename a complete, synced catalog file over the directory's catalog, which must not be open."""
-    # The lock file belongs to the old catalog. LMDB creates a new one.
-    (path / f"{CATALOG_NAME}-lock").unlink(missing_ok=True)
-    made.rename(path / CATALOG_NAME)
+    freshness.revoke(path)
+    with installation_lock(path):
+        # The lock file belongs to the old catalog. LMDB creates a new one.
+        (path / f"{CATALOG_NAME}-lock").unlink(missing_ok=True)
+        made.rename(path / CATALOG_NAME)
     sync_directory(path)
 
 

@@ -4,20 +4,31 @@ It is the modification time of an empty file, which can be updated on a full dis
 """
 
 import logging
+import os
 from pathlib import Path
 from typing import Final
 
 _log = logging.getLogger("dws.balancer")
 
 CONFIRMED_NAME: Final = "catalog.confirmed"
+NEVER: Final = 0.0
 
 
-def confirm(directory: Path) -> None:
-    """Record that the catalog in `directory` is current. A failure only makes the catalog look older."""
+def confirm(directory: Path, at: float | None = None) -> None:
+    """Record that the catalog is current, or was at the Unix time `at`. A failure keeps the earlier time."""
+    file = directory / CONFIRMED_NAME
     try:
-        (directory / CONFIRMED_NAME).touch()
+        if at != NEVER and not file.exists():
+            file.touch()
+        os.utime(file, None if at is None else (at, at))
     except OSError as error:
         _log.debug("cannot record that the catalog is current: %s", error)
+
+
+def revoke(directory: Path) -> None:
+    """Record that the catalog must not be served until the next `confirm`. Raises OSError."""
+    if confirmed_at(directory) != NEVER:
+        os.utime(directory / CONFIRMED_NAME, (NEVER, NEVER))
 
 
 def confirmed_at(directory: Path) -> float:
@@ -25,4 +36,4 @@ def confirmed_at(directory: Path) -> float:
     try:
         return (directory / CONFIRMED_NAME).stat().st_mtime
     except FileNotFoundError:
-        return 0.0
+        return NEVER

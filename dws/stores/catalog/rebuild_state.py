@@ -13,6 +13,8 @@ from dws.stores.interface import Decision, RebuildState
 
 #: The state is rewritten whole with each deletion, so it must stay small.
 TOMBSTONES_MAX: Final = 5_000
+#: A rebuild raises the catalog change number by this much, past any that an offline server may have seen.
+DECISION_STEP: Final = 1 << 32
 
 
 def tombstone(name: str, version: int = 0) -> int:

@@ -6,10 +6,11 @@ catalog.mdb.replaced until the next copy arrives.
 
 import os
 from collections.abc import Iterable, Sequence
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Final
 
+import lmdb
 import msgspec
 
 from dws.errors import Refused
@@ -26,7 +27,7 @@ from dws.stores.catalog.catalog_tables import (
     read_stored_head,
     write_start,
 )
-from dws.stores.interface import CatalogHead, LogStep, Position, RememberedBatch
+from dws.stores.interface import CatalogHead, LogEntry, LogStep, Position, RememberedBatch
 from dws.stores.store_directory import CATALOG_NAME, DirectoryLock, make_directory
 
 _COPYING: Final = f"{CATALOG_NAME}.copying"
@@ -76,26 +77,26 @@ class SharedLmdbCatalogStore(LmdbCatalogStore):
                 number = step.position.number
                 raise Refused(f"{self.path}: shared log entry {number} does not follow {position.number}")
             position = step.position
-        head = self.head
         with self._writing([decision for step in steps for decision in step.entry.decisions]) as txn:
-            for step in steps:
-                entry = step.entry
-                if (entry.epoch, entry.nonce) != (head.epoch, head.nonce):
-                    last = StoredHead(SHARED_FORMAT, entry.cluster, entry.epoch, head.rebuilt)
-                    write_start(txn, self._tables, last, entry.nonce)
-                    head = head_of(txn, self._tables, last, entry.nonce)
-                self._apply(txn, DecisionGroup(self._wall_clock(), entry.decisions))
+            head = self._apply_entries(txn, [step.entry for step in steps])
             txn.put(POSITION, encode(position), db=self._tables.meta)
-            last = read_stored_head(txn, self._tables) or last
-            head = head_of(txn, self._tables, last, head.nonce)
         self.position, self.head = position, head
         for step in steps:
             for decision in step.entry.decisions:
                 self._unapplied.pop(decision.batch, None)
 
-    def copy_to(self, target: Path) -> None:
-        """Write a consistent snapshot of the catalog to one file. May be slow; any thread may call it."""
-        self._environment.copy(str(target), compact=True)
+    def _apply_entries(self, txn: "lmdb.Transaction[bytes]", entries: Sequence[LogEntry]) -> CatalogHead:
+        """Apply log entries, and return the catalog's header after them."""
+        start = self.head.epoch, self.head.nonce
+        for entry in entries:
+            if (entry.epoch, entry.nonce) != start:
+                start = entry.epoch, entry.nonce
+                started = StoredHead(SHARED_FORMAT, entry.cluster, entry.epoch, self.head.rebuilt)
+                write_start(txn, self._tables, started, entry.nonce)
+            self._apply(txn, DecisionGroup(self._wall_clock(), entry.decisions))
+        last = read_stored_head(txn, self._tables)
+        assert last is not None
+        return head_of(txn, self._tables, last, start[1])
 
 
 def install_copy(path: Path, chunks: Iterable[bytes]) -> None:
@@ -105,8 +106,9 @@ def install_copy(path: Path, chunks: Iterable[bytes]) -> None:
     stays.
     """
     make_directory(path)
-    with closing(DirectoryLock(path)):
+    with closing(DirectoryLock(path)), ExitStack() as cleanup:
         copying, current, replaced = path / _COPYING, path / CATALOG_NAME, path / REPLACED_NAME
+        cleanup.callback(copying.unlink, missing_ok=True)
         with copying.open("wb") as file:
             for chunk in chunks:
                 file.write(chunk)

@@ -1,0 +1,178 @@
+"""Keeps a copy of the leader's catalog on a host that runs no balancer.
+
+The host's gateway reads the copy while no balancer answers, and `dws host recover` starts from it.
+"""
+
+import logging
+import shutil
+import time
+from collections.abc import Callable
+from typing import Final
+
+import lmdb
+import msgspec
+
+from dws.errors import BadRequest, DwsError, Stale
+from dws.host.agent.output import FailureLog
+from dws.host.copy_recovery import cancel_promotion
+from dws.host.directory import HostDirectory
+from dws.host.roster import Host, HostState, Roster
+from dws.nodes.catalog_snapshots import OLD_LEADER_RETRY_S, NodeRequests, fetch_catalog
+from dws.primitives.versions import is_at_least
+from dws.protocol.config import Config
+from dws.protocol.messages import Error, Follow, Followed
+from dws.runtime.endpoints import SERVERS_OFFSET, with_offset
+from dws.runtime.processes import Backoff
+from dws.stores.catalog import freshness
+from dws.stores.catalog.copy_store import CopyStore
+from dws.stores.catalog.shared_catalog_store import REPLACED_NAME, install_copy
+from dws.stores.headroom import is_out_of_space
+from dws.stores.interface import LogEntry
+from patterns.zeromq.curve import Secure
+
+_log = logging.getLogger("dws.host")
+
+_COPIES_SINCE: Final = (0, 6)
+_IDLE_S: Final = 0.25
+_RETRY_S: Final = 0.1
+_AFTER_FAILURE_S: Final = 5.0
+#: A restarted balancer has lost the pending poll, so the timeout is short. It grows on a slow link.
+_TIMEOUT_MIN_S: Final = 1.5
+_TIMEOUT_MAX_S: Final = 6.0
+#: A copy is reported as behind after this long.
+_BEHIND_S: Final = 15.0
+
+_decode_entry = msgspec.msgpack.Decoder(LogEntry).decode
+
+
+def last_known_hosts(roster: Roster) -> tuple[str, ...]:
+    """Return the names of the hosts that serve from their own catalog while no balancer answers."""
+    if not float(roster.settings.get("config.last_known_s", Config().last_known_s)):
+        return ()
+    serving = (host for host in roster.hosts if host.state is not HostState.STOPPING)
+    return tuple(host.name for host in serving if is_at_least(host.version, _COPIES_SINCE))
+
+
+class CatalogCopy:
+    """Follows the leader. One thread calls `step`. `situation` returns the roster and this host's entry."""
+
+    def __init__(
+        self, directory: HostDirectory, secure: Secure | None, situation: Callable[[], tuple[Roster, Host]]
+    ) -> None:
+        self._directory = directory
+        self._path = directory.catalog_copy
+        self._secure = secure
+        self._situation = situation
+        self._requests: NodeRequests | None = None
+        self._store: CopyStore | None = None
+        self._is_damaged = False
+        self._is_current = False
+        self._turn = 0
+        self._timeout_s = _TIMEOUT_MIN_S
+        self._snapshot_backoff = Backoff(1.0, 30.0)
+        self._snapshot_at = 0.0
+        self._worked_at = time.monotonic()
+        self._reason = ""
+        self._copying = FailureLog("copy the catalog")
+
+    @property
+    def problem(self) -> str:
+        """Why the copy is behind, or "". Any thread may read this."""
+        behind_s = time.monotonic() - self._worked_at
+        if behind_s < _BEHIND_S:
+            return ""
+        return f"its copy of the catalog has been behind for {behind_s:.0f} s: {self._reason}"
+
+    def step(self) -> float:
+        """Do one exchange with a balancer, and return the pause before the next."""
+        roster, host = self._situation()
+        pause_s = _AFTER_FAILURE_S
+        with self._copying.attempt():
+            try:
+                pause_s = self._retire() if host.runs_balancer else self._follow(roster, host)
+            except (DwsError, OSError, lmdb.Error) as error:
+                self._reason = str(error)
+                self._is_damaged |= isinstance(error, lmdb.Error) and not is_out_of_space(error, self._path)
+                self.close()
+                raise DwsError(self._reason) from error
+        return pause_s
+
+    def close(self) -> None:
+        for resource in (self._requests, self._store):
+            if resource is not None:
+                resource.close()
+        self._requests, self._store, self._is_current = None, None, False
+
+    def _retire(self) -> float:
+        """Delete the copy as soon as this host's balancer has a newer catalog."""
+        self.close()
+        self._worked_at = time.monotonic()
+        confirmed_at = freshness.confirmed_at
+        if self._path.exists() and confirmed_at(self._directory.balancer) > confirmed_at(self._path):
+            freshness.revoke(self._path)
+            shutil.rmtree(self._path)
+        return _IDLE_S
+
+    def _follow(self, roster: Roster, host: Host) -> float:
+        if not (balancers := roster.balancers):
+            return _IDLE_S
+        endpoint = with_offset(balancers[self._turn % len(balancers)], SERVERS_OFFSET)
+        reply = self._poll(endpoint, host)
+        if isinstance(reply, Followed):
+            self._apply(reply)
+            return 0.0
+        self._is_current = False
+        self._reason = reply.text if isinstance(reply, Error) else f"no answer from {endpoint}"
+        if isinstance(reply, Error) and reply.code == Stale.code:
+            return self._replace(endpoint)
+        self._turn += 1
+        if isinstance(reply, Error) and reply.code == BadRequest.code:
+            # The balancer has not been upgraded yet, which is no fault of this host.
+            self._worked_at = time.monotonic()
+            return OLD_LEADER_RETRY_S if len(balancers) == 1 else _IDLE_S
+        return _RETRY_S
+
+    def _poll(self, endpoint: str, host: Host) -> object:
+        if self._store is None and not self._is_damaged and CopyStore.exists(self._path):
+            cancel_promotion(self._directory)
+            self._store = CopyStore(self._path)
+        self._requests = self._requests or NodeRequests(self._secure)
+        head = self._store.head if self._store else None
+        position = (head.epoch, head.nonce, head.decision) if head else (0, 0, 0)
+        asked_at = time.monotonic()
+        poll = Follow(host.name, *position, may_wait=self._is_current, wants_entries=True)
+        reply, _ = self._requests.ask(endpoint, poll, self._timeout_s)
+        if not isinstance(reply, Error):
+            self._timeout_s = min(_TIMEOUT_MAX_S, max(_TIMEOUT_MIN_S, 2 * (time.monotonic() - asked_at)))
+        return reply
+
+    def _apply(self, reply: Followed) -> None:
+        assert self._store is not None
+        received_at, was_current = time.time(), self._is_current
+        self._reason = "its disk or its network is too slow"
+        self._store.follow([*map(_decode_entry, reply.entries)], reply.horizon)
+        self._is_current = reply.horizon is not None
+        if self._is_current:
+            freshness.confirm(self._path, received_at)
+            self._worked_at = time.monotonic()
+            freshness.revoke(self._directory.balancer)
+            if not was_current:
+                (self._path / REPLACED_NAME).unlink(missing_ok=True)
+
+    def _replace(self, endpoint: str) -> float:
+        """Download a snapshot. Each one costs the leader disk space, so repeated downloads back off."""
+        if (wait_s := self._snapshot_at - time.monotonic()) > 0:
+            return wait_s
+        self.close()
+        self._reason = f"it is downloading the catalog from {endpoint}"
+
+        def is_wanted() -> bool:
+            return with_offset(endpoint, -SERVERS_OFFSET) in self._situation()[0].balancers
+
+        try:
+            install_copy(self._path, fetch_catalog(endpoint, self._secure, is_wanted))
+        finally:
+            self._snapshot_at = time.monotonic() + self._snapshot_backoff.after(-wait_s)
+        self._is_damaged = False
+        _log.info("copied the catalog from %s", endpoint)
+        return 0.0

@@ -1,0 +1,61 @@
+"""Makes a host's copy of the catalog the catalog of its balancer.
+
+`dws host recover` only leaves a request, because it may run as another user than the files' owner. The agent
+carries it out at its next start, and repeats that after a crash.
+"""
+
+import logging
+from contextlib import closing
+from functools import partial
+from typing import Final
+
+import lmdb
+
+from dws.errors import Refused
+from dws.host.directory import HostDirectory
+from dws.protocol.limits import MIB
+from dws.stores.atomic_files import write_atomic
+from dws.stores.catalog import freshness
+from dws.stores.catalog.copy_store import CopyStore
+from dws.stores.catalog.replica_map_file import ReplicaMapFile
+from dws.stores.catalog.shared_catalog_store import install_copy
+from dws.stores.store_directory import CATALOG_NAME, sync_directory
+
+_log = logging.getLogger("dws.host")
+
+_REQUEST_NAME: Final = "promote"
+
+
+def prefers_copy(directory: HostDirectory, has_catalog: bool) -> bool:
+    """Return True if the copy is the host's newest catalog. `has_catalog` is True if its balancer has one."""
+    is_newer = freshness.confirmed_at(directory.catalog_copy) > freshness.confirmed_at(directory.balancer)
+    return CopyStore.exists(directory.catalog_copy) and (is_newer or not has_catalog)
+
+
+def request_promotion(directory: HostDirectory) -> None:
+    write_atomic(directory.catalog_copy / _REQUEST_NAME, "")
+
+
+def cancel_promotion(directory: HostDirectory) -> None:
+    (directory.catalog_copy / _REQUEST_NAME).unlink(missing_ok=True)
+    sync_directory(directory.catalog_copy)
+
+
+def promote_copy(directory: HostDirectory) -> bool:
+    """Install the copy as the balancer's catalog if that was requested, and return True if it was."""
+    path = directory.catalog_copy
+    if not (path / _REQUEST_NAME).exists():
+        return False
+    try:
+        with closing(CopyStore(path)) as store:
+            store.promote()
+    except lmdb.Error as error:
+        remedy = "move that directory away, and start this host once with --rebuild"
+        raise Refused(f"cannot recover from the catalog in {path}: {error}; {remedy}") from error
+    # The balancer's directory may be on another disk.
+    with (path / CATALOG_NAME).open("rb") as file:
+        install_copy(directory.balancer, iter(partial(file.read, MIB), b""))
+    ReplicaMapFile(directory.balancer).remove()
+    cancel_promotion(directory)
+    _log.info("rebuilding the catalog from this host's copy, and from the newer writes on the disks")
+    return True

@@ -1,0 +1,54 @@
+"""The second of two real hosts follows the catalog, is named while it cannot, and recovers from its copy."""
+
+import json
+import time
+
+import psutil
+import pytest
+
+from dws.stores.catalog.freshness import confirmed_at
+from tests.launcher.hosts import Host
+from tests.waiting import until
+
+pytestmark = pytest.mark.slow
+
+
+def wait_until_current(host: Host) -> None:
+    since = time.time()
+    until(lambda: confirmed_at(host.directory.catalog_copy) > since, "the copy is current")
+
+
+@pytest.mark.timeout(600)
+def test_recovery_from_a_lagging_copy_keeps_removals_and_newer_writes(hosts):
+    first = hosts.new().start("--name", "a", "--set", "dead_s=4")
+    second = hosts.join(first, "--name", "b")
+    with first.client() as client:
+        until(lambda: client.status().copies == 2, "pages get two copies")
+        client.create_bucket("docs", public=True, history_s=3600)
+        client.put(dict.fromkeys(("/docs/removed", "/docs/replaced", "/removed", "/late"), b"old"))
+        wait_until_current(second)
+        first.nodes()["balancer"].kill()
+        until(lambda: client.ping() > 1, "the balancer has restarted")
+        wait_until_current(second)
+        assert "could not" not in first.command("rm", "-y", "/docs/removed", "/removed").stderr
+
+        # Only the agent stops, so the host's web server still takes uploads.
+        psutil.Process(second.process.pid).suspend()
+        assert "could not tell b about" in first.command("rm", "-y", "/late").stderr
+        client.put({"/docs/replaced": b"new", "/docs/added": b"new"})
+        client.set_bucket("docs", public=False)
+    first.kill()
+    second.kill()
+
+    recovery = second.command("host", "recover", "--yes", "--json", "--data", second.directory.path)
+    assert not json.loads(recovery.stdout)["needs_rebuild"]
+    # Scripts for earlier releases pass --rebuild.
+    second.start("--rebuild")
+    with second.client() as client:
+        assert client.stat(["/docs/removed", "/removed"]) == [None, None]
+        assert client.get("/docs/replaced") == client.get("/docs/added") == b"new"
+        kept = [client.get("/docs/replaced", version=it.version) for it in client.history("/docs/replaced")]
+        assert kept == [b"new", b"old"]
+    assert "private" in second.command("bucket", "show", "docs").stdout
+    assert "could not tell a about" in second.command("rm", "-y", "/docs/added").stderr
+    until(lambda: not second.directory.catalog_copy.exists(), "the former copy is deleted")
