@@ -13,7 +13,15 @@ from typing import Final
 import msgspec
 
 from dws.deploy.http_client import ERROR_FIELD, REASON_FIELD
-from dws.deploy.store import STORE_MAX_BYTES, ReleaseStore, Step, StepResult
+from dws.deploy.store import (
+    STORE_MAX_BYTES,
+    PublishRelease,
+    ReleaseStore,
+    RemovePreview,
+    Show,
+    Step,
+    StepResult,
+)
 from dws.errors import BadRequest, DwsError, OverBound
 from dws.gateway.transfers.resources import Transfers
 from dws.gateway.transfers.upload_buffer import UploadBuffer
@@ -27,6 +35,7 @@ from dws.protocol.names import checked_site
 from dws.protocol.releases import DEPLOY
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.inputs.sources import SizedStream
+from dws.sdk.transport.hosts_behind import hosts_behind_warnings
 from dws.tenancy.history import folder_of
 
 #: The steps that run at once, because each may load a site's list of files. Others wait for their turn.
@@ -92,4 +101,10 @@ class DeployHandler:
                 except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
                     raise BadRequest(f"the request body is not a valid `dws deploy` step: {error}") from None
                 del body  # the step has a copy
-                return await store.take(step)
+                result = await store.take(step)
+        if isinstance(step, PublishRelease | Show | RemovePreview) and not (
+            result.lacking or result.questions
+        ):
+            behind = await hosts_behind_warnings(self._client._runner)
+            return msgspec.structs.replace(result, warnings=result.warnings + behind)
+        return result
