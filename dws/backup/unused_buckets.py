@@ -6,7 +6,6 @@ Nobody has chosen their settings, so a restore replaces them with those of the b
 from collections.abc import Iterable, Iterator
 
 from dws.sdk.client import Client
-from dws.tenancy.history import DEFAULT_HISTORY_S
 from dws.tenancy.provisioning import AUTHOR
 from dws.tenancy.records import BY_ADMIN, Bucket
 
@@ -23,6 +22,6 @@ def unused_buckets(client: Client, buckets: Iterable[Bucket]) -> Iterator[Bucket
 
 def _has_defaults(bucket: Bucket) -> bool:
     return bucket == Bucket(
-        bucket.name, public=False, created_at=bucket.created_at, history_s=DEFAULT_HISTORY_S,
+        bucket.name, public=False, created_at=bucket.created_at, history_s=bucket.history_s,
         history_since=bucket.history_since, is_site=None, creator=BY_ADMIN,
     )  # fmt: skip

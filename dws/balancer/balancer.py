@@ -1,9 +1,9 @@
 """The balancer's top-level state machine, which dispatches events to its components and does no I/O.
 
-    effects = balancer.handle(event, now)    never blocks or sleeps
-    balancer.wake_at()                       the latest time for the next Tick
-    reply = balancer.locate(request, now)    a direct call, so lookups allocate no events or effects
-    balancer.check()                         asserts the invariants
+effects = balancer.handle(event, now)    never blocks or sleeps
+balancer.wake_at()                       the latest time for the next Tick
+reply = balancer.locate(request, now)    a direct call, so lookups allocate no events or effects
+balancer.check()                         asserts the invariants
 """
 
 from collections import Counter
@@ -63,6 +63,7 @@ from dws.balancer.replication.under_replicated import HotPages
 from dws.balancer.requests.batches import Batches
 from dws.balancer.requests.config_gate import admit_config
 from dws.balancer.requests.expiry import Expiry
+from dws.balancer.requests.history_limit import HistoryLimit
 from dws.balancer.requests.leases import Leases
 from dws.balancer.requests.lookup import Lookup
 from dws.balancer.requests.placement import Placement
@@ -187,9 +188,10 @@ class Balancer:
         self.ended_uploads = EndedUploads(self.catalog, writer())
         self.old_releases = OldReleases(self.catalog, writer(), self.clock)
         self.removals = RemovalPruning(self.catalog, self.members, writer())
+        self.history_limit = HistoryLimit(self.catalog, self.members, self.loads, now)
         self.batches = Batches(
-            self.catalog, self.members, placement, self.decisions, self.expiry, history, versions, head,
-            config, outcome_of,
+            self.catalog, self.members, placement, self.decisions, self.expiry, history, self.history_limit,
+            versions, head, config, outcome_of,
         )  # fmt: skip
         self.garbage = GarbageCollector(self.catalog, self.dispatcher, head, config, self.batches.is_open)
         self.repair = Repair(*parts, placement, self.decisions, config, now)

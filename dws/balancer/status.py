@@ -24,6 +24,7 @@ from dws.balancer.replication.over_replicated import SurplusReplicas
 from dws.balancer.replication.rebalance import Rebalancer
 from dws.balancer.replication.repair import Repair
 from dws.balancer.requests.batches import Batches
+from dws.balancer.requests.history_limit import HistoryLimit
 from dws.balancer.requests.lookup import Lookup
 from dws.balancer.requests.placement import Placement
 from dws.protocol.config import Config
@@ -59,6 +60,7 @@ class BalancerComponents(Protocol):
     decisions: CommitQueue
     batches: Batches
     placement: Placement
+    history_limit: HistoryLimit
     garbage: GarbageCollector
     health: Health
     rejected: RejectedHellos
@@ -161,6 +163,8 @@ class StatusReporter:
             etcd=parts.etcd_members(),
             backup_jobs_sent=parts.dispatcher.backup_jobs_sent,
             app_groups=parts.app_groups(now),
+            refused_folders=parts.history_limit.refused_folders(now),
+            default_history=self._config.default_history,
         )  # fmt: skip
 
     def _repair(self, now: float) -> RepairStatus:

@@ -11,9 +11,10 @@ from dws.diagnostics.app_summary import AppSummary, summarize_apps
 from dws.diagnostics.doctor_balancers import FOREIGN_SERVERS, balancer_findings
 from dws.diagnostics.doctor_front_ends import front_end_findings
 from dws.diagnostics.doctor_keys import COPY_KEYS, key_findings, may_be_locked_out
-from dws.diagnostics.doctor_space import cluster_space_findings, server_space_findings
+from dws.diagnostics.doctor_space import cluster_space_findings, more_space_remedy, server_space_findings
 from dws.diagnostics.findings import Finding, Observations, ServerProbe, notice, problem
 from dws.protocol.addresses import host_port, is_loopback, split_list
+from dws.protocol.capacity import lacks_space_for
 from dws.protocol.limits import BATCH_MAX_BYTES, CERTIFICATE_WARNING_S
 from dws.protocol.messages import (
     ALIVE,
@@ -176,8 +177,7 @@ def _leader_text(seen: Observations) -> str:
 
 
 def _dead(server: ServerStatus, forget: str, seen: Observations) -> Finding:
-    """Return the finding for a dead server. The balancer cannot distinguish a crash from a network failure.
-    """
+    """Return the finding for a dead server. The balancer cannot tell a crash from a network failure."""
     text = f"is considered dead: {_leader_text(seen)} last heard from it {server.last_beat_age_s:,.0f} s ago"
     probe = seen.probes.get(server.number)
     if probe is not None and not probe.error and may_be_locked_out(seen):
@@ -363,6 +363,8 @@ def _single_copy(seen: Observations) -> Iterator[Finding]:
     if sum(server.state not in _UNAVAILABLE for server in seen.later.servers) > 1:
         where = "a host, then `systemctl restart dws`" if seen.on_hosts else "each balancer, and restart it"
         step = f"set the copies to 2 (--copies, DWS_COPIES or dws.toml) on {where}"
+        if lacks_space_for(2, seen.later.servers, seen.later):
+            step = f"there is too little space for two copies: {more_space_remedy(seen.later)}"
     elif seen.on_hosts:
         step = "keep backups; add a host with `dws host invite`, which raises the copies"
     else:

@@ -1,19 +1,15 @@
 """The `dws doctor` rules for free space, and for the history that uses it. They perform no I/O."""
 
-import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from dws.diagnostics.findings import Finding, notice, problem
 from dws.primitives.plurals import counted
-from dws.protocol.limits import BATCH_MAX_BYTES
+from dws.protocol.capacity import Capacity, Space
 from dws.protocol.messages import ALIVE, DRAINING, SUSPECT, ClusterStatus, ServerStatus
+from dws.tenancy.history import history_remedy
 from dws.tenancy.records import ROOT
 
-#: A server is full (a problem) if its free space is below both this fraction of its capacity and one batch.
-FREE_SHARE: Final = 0.05
-#: A server gets a notice if its free space is below this fraction of its capacity.
-_LOW_SHARE: Final = 0.2
 #: History is named as a cause if it is more than this fraction of all stored data.
 _HISTORY_SHARE: Final = 0.05
 _BUCKETS_MAX: Final = 5
@@ -37,7 +33,7 @@ def server_space_findings(server: ServerStatus, status: ClusterStatus) -> Iterat
     purge = "purge history, " if _has_much_history(status) else ""
     quota = "" if server.disk_full else "raise its --quota if the disk has space, "
     remedy = f"{purge}free disk space, {quota}or add another server"
-    if not _has_space(server):
+    if Space.of(server).is_full:
         yield problem(
             "disk-full", server.name,
             f"{'its disk' if server.disk_full else 'it'} is full: {server.bytes_free:,} bytes are left for "
@@ -50,7 +46,7 @@ def server_space_findings(server: ServerStatus, status: ClusterStatus) -> Iterat
         if server.refused_bytes <= server.bytes_free:
             text += "; the disk shows free space, so check the file system's own quotas"
         yield problem("uploads-refused", server.name, text, remedy)
-    left = f"{server.bytes_free:,} of {_capacity(server):,} bytes are left"
+    left = f"{server.bytes_free:,} of {Space.of(server).size_bytes:,} bytes are left"
     remedy += " and run `dws rebalance`"
     if _is_low(server):
         yield notice("disk-low", server.name, f"is nearly full: {left}", remedy)
@@ -60,16 +56,23 @@ def server_space_findings(server: ServerStatus, status: ClusterStatus) -> Iterat
 
 
 def cluster_space_findings(status: ClusterStatus, live: Sequence[ServerStatus]) -> Iterator[Finding]:
-    """Yield a problem if there are enough live servers for all copies, but too few of them have space."""
-    full = [server for server in live if not _has_space(server)]
+    """Yield problems if there are enough live servers for all copies, but uploads or repair lack space."""
     if len(live) < status.copies:
         return
-    free = sorted((server.bytes_free for server in live), reverse=True)[status.copies - 1]
-    fits = f"at most {free:,} more bytes fit on {counted(status.copies, 'web server')}"
+    for folder in status.refused_folders:
+        text = "its uploads are refused, because its history fills the disks; other buckets get the rest"
+        yield problem("history-full", folder, text, history_remedy(folder))
+    if status.repair.lacks_space:
+        text = f"repair of {status.repair.missing_bytes:,} bytes is held back, to leave space for uploads"
+        yield problem("repair-held", "cluster", text, more_space_remedy(status))
+    capacity, full = Capacity.of(live, status.copies), [it for it in live if Space.of(it).is_full]
+    fits = (
+        f"at most {capacity.largest_upload_bytes:,} more bytes fit on {counted(status.copies, 'web server')}"
+    )
     remove = "purge history" if _has_much_history(status) else "remove pages and purge any history"
     quotas = "" if full and all(it.disk_full for it in full) else "raise --quota where disks have space, "
     remedy = f"{remove}, {quotas}free disk space, or add web servers"
-    if len(live) - len(full) < status.copies:
+    if capacity.is_full:
         yield problem("no-room", "cluster", f"{fits}: larger puts fail", remedy)
     elif status.refused_bytes:
         text = f"an upload of {status.refused_bytes:,} bytes was recently refused for lack of space: {fits}"
@@ -89,33 +92,25 @@ def history_finding(status: ClusterStatus, kept: Mapping[str, int]) -> Finding:
     largest = sorted(filter(kept.get, kept), key=lambda name: -kept[name])[:_BUCKETS_MAX]
     if largest:
         text += "; most of it in " + ", ".join(f"{name} ({kept[name]:,} bytes)" for name in largest)
-    return notice(
-        "history-large", "cluster", text,
-        f"removed pages stay in history; `{purge_command(*largest[:1])} --erase` frees the space of all old"
-        " versions that are not locked; to keep fewer of them, see `dws bucket set --help`",
-    )  # fmt: skip
+        capacity = Capacity.of(status.servers, status.copies)
+        left_bytes = max(0, capacity.free_bytes - capacity.left_to_others_bytes(kept[largest[0]]))
+        text += f"; uploads to {largest[0]} will be refused first, after {left_bytes:,} more bytes"
+    remedy = history_remedy(largest[0] if largest else ROOT)
+    return notice("history-large", "cluster", text, f"removed pages stay in history; {remedy}")
 
 
-def purge_command(bucket: str = ROOT) -> str:
-    """Return the command that purges a bucket's history. It never names `/`, which means all buckets."""
-    return f"dws history {'NAME' if bucket == ROOT else shlex.quote(f'/{bucket}/')} --purge"
+def more_space_remedy(status: ClusterStatus) -> str:
+    purge = "purge history" if _has_much_history(status) else "remove pages"
+    return f"add a disk or a host, raise --quota where disks have space, or {purge}"
 
 
 def _has_much_history(status: ClusterStatus) -> bool:
     return status.kept_bytes > _HISTORY_SHARE * (status.kept_bytes + status.bytes_visible)
 
 
-def _capacity(server: ServerStatus) -> int:
-    return server.bytes_free + server.bytes_stored
-
-
 def _is_low(server: ServerStatus) -> bool:
-    return server.state in _RUNNING and server.bytes_free <= _LOW_SHARE * _capacity(server)
+    return server.state in _RUNNING and Space.of(server).is_low
 
 
 def _is_filling(server: ServerStatus) -> bool:
     return 0 <= server.full_in_s < _FILLING_S
-
-
-def _has_space(server: ServerStatus) -> bool:
-    return server.bytes_free > min(FREE_SHARE * _capacity(server), BATCH_MAX_BYTES)

@@ -11,11 +11,10 @@ from math import ceil
 from typing import Final
 
 from dws.access.visibility import is_open_by_default, stored_visibility
-from dws.diagnostics.doctor_space import purge_command
 from dws.diagnostics.findings import Finding, notice, problem
 from dws.tenancy.certificates import CertificateInfo, CertificateState
 from dws.tenancy.config import ClusterConfig, quota_of
-from dws.tenancy.history import history_of
+from dws.tenancy.history import history_of, purge_command
 from dws.tenancy.records import AccessKey
 
 #: The quota that `dws restore` gives a bucket until its pages are stored. No user would choose this number.

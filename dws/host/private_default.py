@@ -17,7 +17,7 @@ from dws.protocol.messages import Apps, AppsAre
 from dws.sdk.client import Client, calls_of
 from dws.sdk.inputs.file_scan import names_text
 from dws.sdk.transport.thread_runner import complete
-from dws.tenancy.history import DEFAULT_HISTORY_S
+from dws.tenancy.history import default_history_s
 from dws.tenancy.provisioning import AUTHOR
 from dws.tenancy.records import ROOT, Bucket
 
@@ -77,5 +77,5 @@ def _app_prefixes(client: Client) -> set[str]:
 
 
 def _close(client: Client, root: Bucket) -> None:
-    history_s = DEFAULT_HISTORY_S if root.history_s is None else None
+    history_s = default_history_s(client.status().default_history) if root.history_s is None else None
     client.set_bucket(ROOT, public=False, history_s=history_s, expected=root, by=AUTHOR)

@@ -8,7 +8,7 @@ from itertools import pairwise
 from math import inf
 from typing import Final
 
-from dws.primitives.years import longest_years_s
+from dws.primitives.years import YEARS_MAX, longest_years_s
 
 _DAY_S: Final = 86_400
 _YEAR_S: Final = 365 * _DAY_S
@@ -95,6 +95,18 @@ def leap_days_s(text: str) -> float:
     """Return the seconds to add to a period, so that its years are never shorter than calendar years."""
     years = years_in(text)
     return longest_years_s(years) - years * _YEAR_S
+
+
+def parse_history(text: str) -> float:
+    """Return the seconds in a history setting: a period such as `30d`, 0 for `off`, or inf for `forever`."""
+    if (word := text.strip().lower()) in ("off", "none", "forever"):
+        return inf if word == "forever" else 0
+    period_s = parse_period(text)
+    if re.fullmatch(r"[\d.]+\s*m", word):
+        raise ValueError(f"the unit of {text!r} is ambiguous; {MONTHS_ADVICE}")
+    if not 1 <= period_s <= YEARS_MAX * _YEAR_S:
+        raise ValueError(f"{text!r} is out of range: it must be at least 1s, up to {YEARS_MAX} years")
+    return period_s + leap_days_s(text)
 
 
 def parse_size(text: str) -> int:

@@ -10,6 +10,7 @@ import msgspec
 from msgspec import Struct
 
 from dws.errors import ConfigError
+from dws.primitives.units import parse_history
 from dws.protocol.limits import (
     BATCH_MAX_BYTES,
     CHUNK_BYTES,
@@ -32,7 +33,6 @@ MODES: Final = (REDIRECT, PROXY)
 
 
 class Config(Struct, frozen=True, kw_only=True):
-
     copies: int = 2
     """The number of servers that must fsync a page before a put returns, unless the put sets its own. Each
     extra copy survives one more failure and costs one more write."""
@@ -48,6 +48,10 @@ class Config(Struct, frozen=True, kw_only=True):
     """How long a gateway or web server may trust its cached page locations without hearing from the balancer.
     Puts wait until these caches are invalidated, so a hung process can delay a put this long. With 0, every
     request asks the balancer and no put waits for a distant gateway."""
+
+    last_known_s: float = 86_400.0
+    """How long the gateway of a host serves public sites from its last known state while no balancer answers.
+    0 turns this off."""
 
     # Places and hot pages
 
@@ -241,7 +245,17 @@ class Config(Struct, frozen=True, kw_only=True):
     """The longest time for which a jump of all clocks, or a downtime, does not count towards expiry times,
     lifecycle rules, history periods and locks. With 0, a wrong clock can delete data at once."""
 
+    default_history: str = ""
+    """How long a new bucket keeps replaced and removed versions, unless it is created with its own period:
+    for example 30d, off or forever. If this is empty, it keeps 7 days, or the history of / if that is longer.
+    Existing buckets do not change."""
+
     def __post_init__(self) -> None:
+        if self.default_history:
+            try:
+                parse_history(self.default_history)
+            except ValueError as error:
+                raise ConfigError(f"default_history must be a period, off or forever: {error}") from None
         for prefix in self.private:
             try:
                 normalize_prefix(prefix)
@@ -252,6 +266,7 @@ class Config(Struct, frozen=True, kw_only=True):
             (len(self.private) <= PRIVATE_MAX, f"at most {PRIVATE_MAX} private prefixes"),
             (self.policy in POLICIES, f"policy one of {', '.join(sorted(POLICIES))}"),
             (self.lease_s == 0 or 0.5 <= self.lease_s <= LEASE_MAX_S, "lease_s 0, or from 0.5 to 1"),
+            (self.last_known_s >= 0, "last_known_s >= 0"),
             (0 <= self.near_s <= 3600, "0 <= near_s <= 3600"),
             (self.spread_bytes_s >= 16 * KIB, "spread_bytes_s >= 16 KiB"),
             (1 <= self.copies_max <= 16, "1 <= copies_max <= 16"),

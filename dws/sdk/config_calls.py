@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from dws.access.visibility import Visibility, published_at, visibility
 from dws.errors import BadName, BadRequest, ConfigError, Conflict, ErrorReason, NotConfigured, Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES
-from dws.protocol.messages import ABSENT, ANY, Versions, View
+from dws.protocol.messages import ABSENT, ANY, FolderUsage, Versions, View
 from dws.protocol.names import (
     AUDIT_PREFIX,
     KEY_USE_PREFIX,
@@ -37,7 +37,14 @@ from dws.tenancy import audit, bucket_history, records, validation
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.config import ClusterConfig, quota_of, top_folder
-from dws.tenancy.history import NO_HISTORY, HistoryPolicy, can_have_history, folder_of, history_of
+from dws.tenancy.history import (
+    NO_HISTORY,
+    HistoryPolicy,
+    can_have_history,
+    default_history_s,
+    folder_of,
+    history_of,
+)
 from dws.tenancy.lifecycle import applies_selective_rules, selective_rules_refusal
 from dws.tenancy.preview_hosts import check_preview_domain, knows_preview_hosts, preview_domain_refusal
 from dws.tenancy.records import ROOT, AccessKey, Bucket, Domain, LifecycleRule, LockSettings, Setting
@@ -119,9 +126,10 @@ class ConfigCalls(ClientCalls):
     ) -> Bucket:  # fmt: skip
         """Create a bucket. A new one is private by default, and an existing folder keeps its visibility.
 
-        By default it keeps seven days of history, or more if its folder already does. A new one is not a site
-        until it has a domain. See `set_bucket`. It gets neither the keys nor the history of a removed bucket
-        of its name; see `reopen_bucket`. Only the S3 gateway passes `creator` and `by_owner`.
+        By default it keeps the cluster's `default_history`, which never shortens the history of existing
+        files. A new one is not a site until it has a domain. See `set_bucket`. It gets neither the keys nor
+        the history of a removed bucket of its name; see `reopen_bucket`. Only the S3 gateway passes `creator`
+        and `by_owner`.
         """
         name, now = validation.checked_bucket(name), time.time()
         before, version = await self._bucket_settings(name)
@@ -146,11 +154,23 @@ class ConfigCalls(ClientCalls):
             quota_bytes=_checked_quota(quota_bytes), created_at=now, creator=owner,
         )  # fmt: skip
         asked = HistoryChange(history_s, object_lock=object_lock)
-        change = bucket_history.with_default_history(asked, before, name)
-        bucket = bucket_history.changed(bucket, change, before, now)
+        if history_s is None:
+            # A key must not shorten the history that an admin chose by deleting and recreating the bucket.
+            may_shorten = existing is None or creator == records.BY_ADMIN
+            history_s = await self._new_history_s(name, history_of(before, name).keep_s, may_shorten)
+        bucket = bucket_history.changed(bucket, replace(asked, history_s=history_s), before, now)
         detail = _bucket_text(public, quota_bytes or None, is_site, asked)
         await self._change(bucket, version, by, "bucket create", name, detail)
         return bucket
+
+    async def _new_history_s(self, name: str, folder_s: float, may_shorten: bool) -> float | None:
+        """Return the default history for a new bucket, or None if it keeps its folder's, `folder_s`."""
+        setting = (await self.status()).default_history
+        if (default_s := default_history_s(setting)) > folder_s:
+            return default_s
+        if setting and may_shorten and await self._usage_of([name]) == [FolderUsage()]:
+            return default_s
+        return None
 
     async def set_bucket(
         self, name: str, *, public: bool | None = None, quota_bytes: int | None = None,

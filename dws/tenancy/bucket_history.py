@@ -15,7 +15,7 @@ from dws.primitives.units import period_text
 from dws.primitives.years import YEARS_MAX, longest_years_s
 from dws.protocol.limits import NAME_MAX_BYTES, TIME_MAX
 from dws.protocol.messages import COMPLIANCE, LOCK_MODES
-from dws.tenancy.history import DEFAULT_HISTORY_S, history_of
+from dws.tenancy.history import history_of
 from dws.tenancy.lifecycle_prefixes import check_prefix
 from dws.tenancy.records import (
     BY_ADMIN,
@@ -64,13 +64,6 @@ class HistoryChange(Struct, frozen=True):
         if (max_s := self.retention_max_s) is not None:
             parts.append(f"longest retention {max_s:,} s" if max_s else "no longest retention")
         return ", ".join(parts)
-
-
-def with_default_history(change: HistoryChange, buckets: Mapping[str, Bucket], name: str) -> HistoryChange:
-    """Return the change for a new bucket. The default never shortens a history that its folder has."""
-    if change.history_s is None and history_of(buckets, name).keep_s < DEFAULT_HISTORY_S:
-        return replace(change, history_s=DEFAULT_HISTORY_S)
-    return change
 
 
 def changed(bucket: Bucket, change: HistoryChange, before: Mapping[str, Bucket], now: float) -> Bucket:

@@ -1,5 +1,6 @@
 """The history policy of a top-level folder: which old versions it keeps, and for how long."""
 
+import shlex
 from collections.abc import Mapping
 from math import inf
 from typing import Final
@@ -7,12 +8,13 @@ from typing import Final
 from msgspec import Struct
 
 from dws.errors import Refused
+from dws.primitives.units import parse_history
 from dws.protocol.names import RELEASES_FOLDER
 from dws.protocol.namespace import kind_of
 from dws.tenancy.lifecycle import covers_name
 from dws.tenancy.records import ENABLED, FOREVER, ROOT, Bucket, LifecycleRule, LockSettings
 
-#: The history of a new bucket.
+#: The history of a new bucket, unless the setting `default_history` has another.
 DEFAULT_HISTORY_S: Final = 7 * 86_400
 
 _NO_SETTINGS: Final = Bucket(ROOT)
@@ -91,3 +93,21 @@ def history_of(buckets: Mapping[str, Bucket], folder: str) -> HistoryPolicy:
     rules = tuple(rule for rule in own.lifecycle if rule.is_enabled)
     inherited_version = own.identity.inherited_version
     return HistoryPolicy(keep_s, since, own.versioning, own.object_lock, rules, inherited_version)
+
+
+def default_history_s(setting: str) -> float:
+    """Return the period that a value of the setting `default_history` stands for."""
+    return parse_history(setting) if setting else DEFAULT_HISTORY_S
+
+
+def purge_command(bucket: str = ROOT) -> str:
+    """Return the command that purges a bucket's history. It never names `/`, which means all buckets."""
+    return f"dws history {'NAME' if bucket == ROOT else shlex.quote(f'/{bucket}/')} --purge"
+
+
+def history_remedy(bucket: str) -> str:
+    """Return the advice for a bucket whose history fills the disks."""
+    return (
+        f"`{purge_command(bucket)} --erase` frees the space of all old versions that are not locked, and"
+        f" `dws bucket set {shlex.quote(bucket)} --history TIME` keeps fewer of them; or add a disk"
+    )

@@ -25,7 +25,8 @@ def test_lack_of_space_is_blamed_on_history_if_there_is_some(
 def test_history_finding_names_the_largest_buckets_and_never_suggests_purging_all() -> None:
     seen = status(kept_bytes=3000, bytes_visible=1000)
     finding = history_finding(seen, {"empty": 0, "shop": 500, "logs": 2500})
-    assert "3,000 bytes" in finding.text and finding.text.endswith("logs (2,500 bytes), shop (500 bytes)")
+    assert "3,000 bytes" in finding.text and "logs (2,500 bytes), shop (500 bytes);" in finding.text
+    assert "uploads to logs will be refused first" in finding.text
     assert "dws history /logs/ --purge" in finding.next
     assert "dws history NAME --purge" in history_finding(seen, {"/": 3000}).next
 

@@ -30,7 +30,16 @@ def cluster(names="abc", disks=1, copies=2):
         reports[name] = HostReport(host_id=name, version="1", generation=1, nodes=nodes)
         status.front_ends.append(FrontEndStatus(name, "gateway", name, "", {}, "1", "alive", 0.0))
         status.servers += [
-            SimpleNamespace(name=each, number=1, state="alive", place=name, bytes_free=1, disk_full=False)
+            SimpleNamespace(
+                name=each,
+                number=1,
+                state="alive",
+                place=name,
+                bytes_free=1,
+                disk_full=False,
+                bytes_stored=0,
+                draining=False,
+            )
             for each in host.servers
         ]
         if host.seat:

@@ -10,6 +10,7 @@ assumed to complete at the service rate, so only the time when a server's backlo
 from math import inf
 from statistics import median
 
+from dws.protocol.capacity import Space
 from dws.protocol.config import Config
 from dws.protocol.limits import DELAY_MAX_S, DELAY_NOISE_S, MIB
 from dws.protocol.messages import Beat, ReadLoads
@@ -263,6 +264,13 @@ class LoadTracker:
         placed = load.reserved_bytes + load.reserved_before
         reserve = int(self._config.free_reserve * (load.beat.bytes_free + load.beat.bytes_stored))
         return load.beat.bytes_free - placed - reserve
+
+    def space(self, number: int, with_pending: bool = True) -> Space:
+        """Return a server's space, by default as it will be after the uploads that are on their way to it."""
+        load = self.servers[number]
+        ignored_bytes = 0 if with_pending else load.reserved_bytes + load.reserved_before
+        free_bytes = max(0, self.bytes_free(number) + ignored_bytes)
+        return Space(free_bytes, int(self.stored_bytes(number)) - ignored_bytes)
 
     def full_in_s(self, number: int) -> float:
         """Return the seconds until a server is full at its lasting rate of growth, or -1 if it has none."""

@@ -107,6 +107,11 @@ class Tenants:
         """Return a copy of a top-level folder's counters."""
         return replace(self.usage.get(folder, _EMPTY))
 
+    def own_kept_bytes(self, folder: str) -> int:
+        """Return the size of a folder's history, without what a removed bucket of its name left."""
+        usage = self.usage.get(folder, _EMPTY)
+        return usage.kept_bytes - usage.inherited_bytes
+
     def count_kept(self, name: str, version: int, size_bytes: int, versions: int) -> None:
         """Add kept versions of a page to its folder's counters, or subtract them with negative numbers."""
         usage = self._usage(folder := folder_of(name))

@@ -57,6 +57,8 @@ class CopyQueue:
         """How many queue items the next search for a copy job skips, because none of them could start."""
         self.why = ""
         """The reason why the last examined page could not be copied, or ""."""
+        self.lacks_space = False
+        """True if that reason is a lack of space."""
 
 
 class Meter:

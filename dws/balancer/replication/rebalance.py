@@ -157,7 +157,7 @@ class Rebalancer:
         return {
             number: size_bytes
             for number, size_bytes in some.items()
-            if size_bytes >= mean or self._loads.bytes_free(number) > EVEN * mean
+            if size_bytes >= mean or self._loads.space(number).spare_bytes > EVEN * mean
         }
 
     def _leave_round(self) -> None:
@@ -181,7 +181,7 @@ class Rebalancer:
             if self._uneven_before is not None and self._uneven_before - uneven < _GAIN:
                 return self._end(f"the servers are as balanced as page sizes allow, within {uneven:.0%}")
             self._uneven_before = uneven
-        free_bytes = {number: max(0, self._loads.bytes_free(number)) for number in full}
+        free_bytes = {number: self._loads.space(number).spare_bytes for number in full}
         found, wanted = self._repair.replicas.found, self._repair.replicas.wanted
         # Pages that are hot, or about to lose a replica, are not moved.
         settled = {key: group for key, group in groups.items() if found(key.holders) <= wanted(key.copies)}

@@ -2,7 +2,7 @@
 
 Each server is the source of at most repair_jobs jobs and the target of as many, of up to repair_job_bytes
 each. The total rate is limited to repair_bytes_s, or spread_bytes_s for hot and misplaced pages. When a job
-finishes, the next one starts immediately.
+finishes, the next one starts immediately. Copies leave the servers' headroom to uploads.
 """
 
 from collections import Counter
@@ -19,7 +19,7 @@ from dws.balancer.members.membership import Members
 from dws.balancer.members.partitions import Partitions
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.entries import PageEntry, kept_key, name_in
-from dws.balancer.metadata.placement_groups import CONFIG_COPIES, GroupKey
+from dws.balancer.metadata.placement_groups import CONFIG_COPIES, EVERYWHERE, GroupKey
 from dws.balancer.replication.copy_queues import Budget, CopyQueue, QueueItem
 from dws.balancer.replication.under_replicated import ReplicaCounts
 from dws.balancer.requests.placement import Placement
@@ -110,6 +110,8 @@ class Repair:
         self._jobs: dict[int, _Job] = {}
         self._jobs_from: Counter[int] = Counter()
         self._jobs_to: Counter[int] = Counter()
+        self._bytes_to: Counter[int] = Counter()
+        self._ended: dict[int, tuple[float, int]] = {}  # server → a heartbeat's time, and bytes copied since
         self._moving: dict[str, int] = {}  # page → serial number of the job that copies it
         self._serial = 0
         self._failed: dict[str, _Failure] = {}
@@ -146,6 +148,7 @@ class Repair:
             bytes_s=bytes_s,
             left_s=left_bytes / bytes_s if bytes_s else -1.0,
             text=why if missing and not queue.jobs else "",
+            lacks_space=queue.lacks_space and bool(missing and queue.pending) and not queue.jobs,
         )
 
     def tick(self, now: float) -> Effects:
@@ -215,8 +218,10 @@ class Repair:
             names.pop()
         if not names:
             return None
-        target = self._target(queue, names[-1], item.to, sources, now)
+        target = self._target(queue, names[-1], item, sources, now)
         if target is None:
+            if queue is self._missing and queue.lacks_space and len(names) > 1:
+                names.pop()  # smaller pages may still fit, and the next scan lists this one again
             return None
         reached = [source for source in sources if not self._partitions.is_blocked(source, target)]
         by_number = self._members.by_number
@@ -230,7 +235,7 @@ class Repair:
         source = sources[failure.tries % len(sources) if failure else 0]
         free_bytes = self._config.repair_job_bytes
         if key.copies != CONFIG_COPIES:
-            free_bytes = min(free_bytes, self._loads.bytes_free(target))
+            free_bytes = min(free_bytes, self._loads.bytes_free(target), self._room_bytes(queue, key, target))
         strays = self._catalog.inventories[target].strays
         pages: dict[str, PageEntry] = {}
         while names and len(pages) < _JOB_PAGES:
@@ -253,19 +258,46 @@ class Repair:
         job.until = now + _JOB_TIMEOUT_S + job.size_bytes / _JOB_TIMEOUT_BYTES_S
         return job
 
-    def _target(self, queue: CopyQueue, key: str, to: int, sources: list[int], now: float) -> int | None:
+    def _room_bytes(self, queue: CopyQueue, group: GroupKey, number: int) -> int:
+        """Return how much of a group's pages may be copied to a server."""
+        # The cluster's own records, and pages that only failing or leaving servers have, precede uploads.
+        if group.copies in EVERYWHERE or not self.replicas.found(group.holders):
+            return self._loads.space(number).free_bytes
+        # A reservation ends after two heartbeats, but a job can take longer, so copies are counted here.
+        copied_bytes = self._bytes_to[number] + self._ended_bytes(number)
+        space = self._loads.space(number, with_pending=False).after(copied_bytes)
+        if queue is self._missing:
+            return space.repair_room_bytes(self.replicas.queued_bytes)
+        return space.spare_bytes
+
+    def _ended_bytes(self, number: int) -> int:
+        """Return the size of the jobs to a server that have ended since its last heartbeat."""
+        beat_at, size_bytes = self._ended.get(number, (0.0, 0))
+        return size_bytes if beat_at == self._loads.servers[number].beat_at else 0
+
+    def _lacking_space(self, queue: CopyQueue, group: GroupKey, size_bytes: int) -> set[int]:
+        """Return the servers that could take a copy of a page in this group if they had more space."""
+        takers = (it.number for it in self._members.by_id.values() if it.accepts_writes)
+        others = (number for number in takers if number not in group.holders)
+        return {number for number in others if self._room_bytes(queue, group, number) < size_bytes}
+
+    def _target(
+        self, queue: CopyQueue, key: str, item: QueueItem, sources: list[int], now: float
+    ) -> int | None:
         """Choose the server for a new replica of a page, or return None if none is available.
 
-        The choice is `to` if given, otherwise the least loaded of the servers farthest from the existing
+        The choice is `item.to` if given, otherwise the least loaded of the servers farthest from the existing
         replicas. If none can reach a replica, one is tried anyway, but only if the page needs repair.
         """
         entry, name = self._catalog.pages[key], name_in(key)
-        inventories = self._catalog.inventories
+        inventories, is_config = self._catalog.inventories, name.startswith(CONFIG_PREFIX)
+        short = set() if is_config else self._lacking_space(queue, item.key, entry.size)
         candidates = [
             number
-            for number in self._placement.candidates(entry.size, with_reserve=name.startswith(CONFIG_PREFIX))
+            for number in self._placement.candidates(entry.size, with_reserve=is_config)
             # A stray or disowned replica on the server must be deleted first.
-            if to in (0, number)
+            if item.to in (0, number)
+            and number not in short
             and number not in entry.holders
             and (name, entry.version) not in inventories[number].strays
             and (name, entry.version) not in inventories[number].disowned
@@ -276,8 +308,11 @@ class Repair:
         if queue is self.too_near:
             wanted = replicas.wanted(entry.copies)
             candidates = [number for number in candidates if domains.improves(staying, wanted, number)]
+        queue.lacks_space = bool(short) and not candidates
         if not candidates:
             queue.why = f"no server can accept a copy of {name} ({entry.size:,} bytes)"
+            if short:
+                queue.why += " and still have space for uploads"
             return None
         holders = replicas.live(entry.holders)
         reaching = [number for number in candidates if self._partitions.reaches(number, holders)]
@@ -301,6 +336,7 @@ class Repair:
         job.queue.jobs += change
         self._jobs_from[job.source] += change
         self._jobs_to[job.target] += change
+        self._bytes_to[job.target] += change * job.size_bytes
 
     def _start(self, job: _Job) -> None:
         self._jobs[job.serial] = job
@@ -361,6 +397,8 @@ class Repair:
     def _end(self, job: _Job) -> None:
         del self._jobs[job.serial]
         self._count(job, -1)
+        ended_bytes = self._ended_bytes(job.target) + job.size_bytes
+        self._ended[job.target] = self._loads.servers[job.target].beat_at, ended_bytes
         for name in job.missing:
             del self._moving[name]
         self._dispatcher.done(job.target, ("repair", job.serial))

@@ -50,6 +50,8 @@ class ReplicaCounts:
         self._gone: dict[int, float] = {}  # dead or restarting server → when its replicas stopped counting
         self.awaited: frozenset[int] = frozenset()
         """The offline servers whose replicas are not replaced yet, because they may come back soon."""
+        self.queued_bytes = 0
+        """The size of the pages that the last scan queued for repair."""
         self._queue = queue
         self._everywhere = everywhere
         self._review_at = now
@@ -156,6 +158,7 @@ class ReplicaCounts:
             return []
         self._review_at = now + _REVIEW_S
         missing = {key: len(self.live(key.holders)) for key in self._to_copy()}
+        self.queued_bytes = sum(self._catalog.groups[key].size_bytes for key in missing)
         self._everywhere.pending = list(self._not_everywhere())
         hot = self._hot_of(missing)
         self._queue.pending = []

@@ -43,6 +43,7 @@ from dws.balancer.requests.batch import (
     validate_targets,
 )
 from dws.balancer.requests.expiry import Expiry
+from dws.balancer.requests.history_limit import HistoryLimit
 from dws.balancer.requests.placement import Placement
 from dws.balancer.requests.quotas import Quotas
 from dws.errors import Conflict, NeverStored, Stale, TryAgain
@@ -93,6 +94,7 @@ class Batches:
         decisions: CommitQueue,
         expiry: Expiry,
         history: HistoryPlanner,
+        history_limit: HistoryLimit,
         versions: VersionCounter,
         head: CatalogHead,
         config: Config,
@@ -104,6 +106,7 @@ class Batches:
         self._decisions = decisions
         self._expiry = expiry
         self._history = history
+        self._history_limit = history_limit
         self._versions = versions
         self._head = head
         self._config = config
@@ -156,7 +159,7 @@ class Batches:
         )  # fmt: skip
         if not request.copies:
             batch.is_control = all(is_control_record(page.name, page.size) for page in request.pages)
-        if error := self._quotas.check_upload(batch):
+        if error := self._quotas.check_upload(batch) or self._history_limit.check_upload(batch, now):
             return error
         if pages:
             targets = self._placement.place(batch, set(request.avoid), now)
@@ -434,7 +437,9 @@ class Batches:
             self._heard(batch, now)
         decision = self._decision(batch, expires, now)
         plan_error = self._history.plan(decision, now, batch.pages, batch.steps, batch.bypass_governance)
-        batch.refusal = plan_error or self._quotas.commit(batch)
+        batch.refusal = (
+            plan_error or self._history_limit.check_commit(batch, now) or self._quotas.commit(batch)
+        )
         if batch.refusal is None:
             self._submit(batch, decision)
         elif batch.waiters:
@@ -579,6 +584,10 @@ class Batches:
         return Outcome(
             state, batch.version, stored, batch.copies, lost, batch.text, batch.names, asked, copying
         )
+
+    def knows(self, batch_id: bytes) -> bool:
+        """Return True if a write is in progress or has an outcome."""
+        return batch_id in self._batches or self._ended(batch_id) is not None
 
     def _ended(self, batch_id: bytes) -> Outcome | None:
         """Return the outcome of a write that committed, or failed since the balancer started, else None."""

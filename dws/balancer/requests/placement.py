@@ -20,6 +20,7 @@ from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.requests.batch import Batch
 from dws.balancer.requests.control_allowance import ControlAllowance
 from dws.errors import Full, TooFewServers, TryAgain, space_remedy
+from dws.protocol.capacity import Capacity
 from dws.protocol.limits import CONTROL_LEVEL, REFUSAL_MEMORY_S
 from dws.protocol.messages import ALIVE, DEAD, Dropped, Error, PutPage, Record, ServerRef
 from dws.protocol.names import MULTIPART_UPLOADS
@@ -244,8 +245,7 @@ class Placement:
         return True
 
     def space_error(self, batch: Batch, holders: list[int]) -> Error | None:
-        """Return a `full` error if an upload lacks replicas because disks are full and no other server fits.
-        """
+        """Return a `full` error if an upload lacks replicas because disks are full and no other one fits."""
         if not batch.full or batch.is_control:
             return None
         by_number, loads = self._members.by_number, self._loads
@@ -501,9 +501,12 @@ class Placement:
     def refused_bytes(self, now: float) -> int:
         """Return the size of an upload that was recently refused and that still does not fit, or 0."""
         last = self._refusal
-        servers = (server for server in self._members.by_id.values() if server.accepts_writes)
-        with_space = sum(self._loads.bytes_free(server.number) >= last.size_bytes for server in servers)
-        return last.size_bytes if now < last.until and with_space < last.copies else 0
+        is_refused = now < last.until and self._largest_upload_bytes(last.copies) < last.size_bytes
+        return last.size_bytes if is_refused else 0
+
+    def _largest_upload_bytes(self, copies: int) -> int:
+        takers = (server.number for server in self._members.by_id.values() if server.accepts_writes)
+        return Capacity([*map(self._loads.space, takers)], copies).largest_upload_bytes
 
     def _no_targets(self, copies: int, size_bytes: int) -> Error:
         servers = self._members.by_number.values()
@@ -512,11 +515,10 @@ class Placement:
             if any(self._loads.servers[server.number].beat is None for server in alive):
                 text = "servers that have just joined have not reported their free space yet"
                 return Error(TryAgain.code, text, _RETRY_S)
-            free = sorted((self._loads.bytes_free(server.number) for server in alive), reverse=True)
-            if free[copies - 1] < size_bytes:
+            if (free_bytes := self._largest_upload_bytes(copies)) < max(1, size_bytes):
                 where = f"each of {copies} servers" if copies > 1 else "any server"
                 text = f"not enough disk space for {size_bytes:,} bytes on {where}"
-                text += f" (available: {max(0, free[copies - 1]):,} bytes)"
+                text += f" (available: {free_bytes:,} bytes)"
                 return Error(Full.code, f"{text}: {space_remedy(self._catalog.kept_bytes)}")
             return Error(TryAgain.code, "servers with free space are busy or failed this client", _RETRY_S)
         # Any server that is not dead may become usable soon: it may not have registered since the balancer

@@ -87,17 +87,13 @@ class Quotas:
         # A completed multipart upload replaces its parts, so it must not be counted twice.
         return usage.charged_bytes - (usage.parts_bytes if batch.completes_upload else 0)
 
-    def _kept_bytes(self, folder: str) -> int:
-        usage = self._tenants.usage_of(folder)
-        return usage.kept_bytes - usage.inherited_bytes
-
     def _refusal(self, batch: Batch, growth: Counter[str], *pending: Counter[str]) -> Error | None:
         for folder, more_bytes in growth.items():
             quota_bytes = quota_of(self._tenants.buckets, folder)
             used_bytes, pending_bytes = self._used_bytes(folder, batch), sum(each[folder] for each in pending)
             if used_bytes + pending_bytes + more_bytes > quota_bytes:
                 in_progress = f", uploads in progress claim {pending_bytes:,}" if pending_bytes else ""
-                kept_bytes = self._kept_bytes(folder)
+                kept_bytes = self._tenants.own_kept_bytes(folder)
                 kept = f" ({kept_bytes:,} of them in its history)" if kept_bytes else ""
                 remedy = "Purge old versions with `dws history --purge`" if kept_bytes else "Remove files"
                 if used_bytes + more_bytes <= quota_bytes:

@@ -7,12 +7,12 @@ from dws.cli import exits, output, prompts
 from dws.cli.history_text import command_text, undo_command
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session
-from dws.diagnostics.doctor_space import purge_command
 from dws.removal.executor import carry_out
 from dws.removal.plan import RemovalPlan, Target
 from dws.removal.survey import survey
 from dws.sdk.client import calls_of
 from dws.sdk.transport.thread_runner import complete
+from dws.tenancy.history import purge_command
 
 
 def remove_with_contents(session: Session, name: str, *, yes: bool, dry_run: bool) -> int:

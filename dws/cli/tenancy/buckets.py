@@ -11,11 +11,11 @@ from dws.cli import exits, output, prompts, windows
 from dws.cli.session import Session, client_command
 from dws.cli.tenancy import bucket_retention
 from dws.cli.tenancy.bucket_retention import RetentionFlags, settings_of
-from dws.diagnostics.doctor_space import purge_command
 from dws.errors import NotConfigured
 from dws.primitives.units import parse_size
 from dws.protocol.names import checked_site
 from dws.tenancy.bucket_history import HistoryChange
+from dws.tenancy.history import purge_command
 from dws.tenancy.records import ROOT, Bucket
 from dws.tenancy.validation import checked_bucket
 
@@ -88,7 +88,7 @@ def create(
     """Create a bucket.
 
     A new bucket is private. An existing folder keeps its visibility, unless you pass --public or --private.
-    By default, it keeps replaced and removed versions for 7 days.
+    By default, it keeps replaced and removed versions for 7 days, or as the setting default_history says.
     """
     visibility = _visibility(public, private)
     with session.client() as client:

@@ -6,6 +6,7 @@ from dws.diagnostics.doctor import is_emptied
 from dws.errors import Refused
 from dws.host.coordinator.steps import DrainServer, ForgetGateway, ForgetNode, Observation, Save, Steps, Wait
 from dws.host.roster import Host, HostState, Roster
+from dws.protocol.capacity import Capacity, data_bytes_of
 from dws.protocol.limits import REBUILD_EPOCH_STEP
 from dws.protocol.messages import ALIVE, DEAD, JOINING, ServerStatus
 
@@ -56,6 +57,14 @@ def _needed_for_pages(seen: Observation, roster: Roster, host: Host, force: bool
             f"{roster.copies} copies need {roster.copies} live web servers, but only {live} would remain."
             " First add a host, or bring back or remove those that are down"
         )
+    # A dead host's copies are gone already, so keeping that host would save no space.
+    if states - {DEAD} and host.id in seen.reports and not host.state.is_leaving:
+        capacity = Capacity.of(staying_servers(seen, roster), roster.copies)
+        if short_bytes := capacity.shortfall_bytes(data_bytes_of(seen.status)):
+            return (
+                f"the other hosts lack the space for {short_bytes:,} bytes of pages, if uploads are to"
+                " continue. First add a disk or a host, or remove pages and purge their history"
+            )
     return "" if force else _may_have_last_copies(seen, host, states)
 
 

@@ -8,12 +8,13 @@ from msgspec import Struct
 from dws.diagnostics.doctor_balancers import BEHIND_ENTRIES
 from dws.host.overview.snapshot import Snapshot
 from dws.host.roster import Host
+from dws.protocol.capacity import Capacity, data_bytes_of, lacks_space_for
 from dws.protocol.etcd_states import MemberState
 from dws.protocol.messages import ALIVE, AWAY, DEAD, JOINING, ClusterStatus, ServerStatus
 
 
 class Survival(Struct, frozen=True):
-    """One sentence. `survives_any_host` means that reads and uploads continue after any one host fails."""
+    """A verdict. `survives_any_host` means that reads and uploads continue after any one host fails."""
 
     sentence: str
     survives_any_host: bool = False
@@ -40,7 +41,8 @@ def survival(seen: Snapshot) -> Survival:
             outages[outage].append(host)
     one_host = "one of the running hosts" if silent else "one host"
     if not outages:
-        return Survival(f"The cluster survives the failure of any {one_host}.", survives_any_host=True)
+        sentence = f"The cluster survives the failure of any {one_host}. {repair_shortage(seen)}"
+        return Survival(sentence.rstrip(), survives_any_host=True)
     effects = ", and ".join(f"without {_names(them, 'or')} {outage}" for outage, them in outages.items())
     return Survival(f"Every page keeps a copy if {one_host} fails, but {effects}.")
 
@@ -54,7 +56,7 @@ def _present_failure(seen: Snapshot, status: ClusterStatus) -> str:
         return f"{_pages_have(lost)} no live copy"
     if _lacks_gateway(seen, ()):
         return "no gateway works"
-    if (takers := _upload_servers(status, ())) < status.copies:
+    if (takers := sum(it.free_bytes > 0 for it in _capacity(status, ()).spaces)) < status.copies:
         return f"uploads are refused (live web servers with space: {takers}, needed: {status.copies})"
     return ""
 
@@ -62,7 +64,9 @@ def _present_failure(seen: Snapshot, status: ClusterStatus) -> str:
 def _risk_to_pages(seen: Snapshot, status: ClusterStatus) -> str:
     """Return a sentence if one host may hold all live copies of a page, otherwise ""."""
     if status.copies == 1:
-        return "The failure of one host or disk can lose data, because the cluster keeps only one copy."
+        risk = "The failure of one host or disk can lose data, because the cluster keeps only one copy."
+        is_short = len(_live_servers(status)) > 1 and lacks_space_for(2, status.servers, status)
+        return f"{risk} Its disks have too little space for two." if is_short else risk
     if single := status.page_copies[1]:
         return f"The failure of one host or disk can lose data, because {_pages_have(single)} only one copy."
     owners = {name: host.id for host in seen.roster.hosts for name in host.servers}
@@ -96,9 +100,7 @@ def _outage(seen: Snapshot, status: ClusterStatus, host: Host) -> str:
         return f"the cluster {'may stop' if seen.roster.external_peers else 'stops'} (etcd needs a majority)"
     if _lacks_gateway(seen, down):
         return "sites and S3 stop (no other gateway works)"
-    if _upload_servers(status, down) < status.copies:
-        return f"uploads stop (too few web servers for {status.copies} copies)"
-    return ""
+    return _upload_outage(status, down)
 
 
 def _etcd_keeps_majority(seen: Snapshot, status: ClusterStatus, down: Sequence[Host]) -> bool:
@@ -122,11 +124,40 @@ def _live_servers(status: ClusterStatus) -> list[ServerStatus]:
     return [server for server in status.servers if server.state not in (DEAD, JOINING)]
 
 
-def _upload_servers(status: ClusterStatus, down: Sequence[Host]) -> int:
+def _capacity(status: ClusterStatus, down: Sequence[Host]) -> Capacity:
     gone = {name for host in down for name in host.servers}
-    return sum(
-        server.state == ALIVE and server.bytes_free > 0 and not server.disk_full and server.name not in gone
-        for server in status.servers
+    servers = (it for it in status.servers if it.state == ALIVE and it.name not in gone)
+    return Capacity.of(servers, status.copies)
+
+
+def _upload_outage(status: ClusterStatus, down: Sequence[Host]) -> str:
+    capacity = _capacity(status, down)
+    if len(capacity.spaces) < status.copies:
+        return f"uploads stop (too few web servers for {status.copies} copies)"
+    if capacity.is_full:
+        return f"uploads stop (too few web servers with space for {status.copies} copies)"
+    # At worst, one bucket has all the history.
+    floor_bytes = capacity.left_to_others_bytes(status.kept_bytes)
+    if capacity.free_after_repair_bytes(data_bytes_of(status)) <= floor_bytes:
+        return "uploads to buckets with a large history may stop (too little space)"
+    return ""
+
+
+def repair_shortage(seen: Snapshot) -> str:
+    """Return a sentence that names the hosts whose copies the others have no space to replace, or ""."""
+    if (status := seen.status) is None:
+        return ""
+    running = (host for host in seen.roster.hosts if host not in seen.silent)
+    needed = [
+        host
+        for host in running
+        if len((rest := _capacity(status, [host, *seen.silent])).spaces) >= status.copies
+        and rest.shortfall_bytes(data_bytes_of(status))
+    ]
+    if not needed:
+        return ""
+    return (
+        f"Without {_names(needed, 'or')}, the other hosts have too little space to replace all lost copies."
     )
 
 

@@ -10,9 +10,10 @@ import {DAY_S, period} from "../wording.js";
 const UNITS = {TiB: 2 ** 40, GiB: 2 ** 30, MiB: 2 ** 20};
 const QUOTA_FORMAT = new Intl.NumberFormat("en", {maximumSignificantDigits: 6, useGrouping: false});
 const PERIODS = [0, ...[1, 7, 30, 90, 365].map(days => days * DAY_S), "forever"];
-const NEW_BUCKET = {public: false, quota_bytes: null, history_s: 7 * DAY_S};
+const NEW_BUCKET = {public: false, quota_bytes: null, history_s: "default"};
 
-const length = historyS => historyS === "forever" ? Infinity : historyS;
+const length = historyS => ({default: -1, forever: Infinity})[historyS] ?? historyS;
+const historyLabel = historyS => ({default: "the cluster's default", 0: "off"})[historyS] ?? period(historyS);
 
 // Return the form's controls, and functions for the settings that the user has changed and for their flags.
 function settingsForm(bucket) {
@@ -23,7 +24,7 @@ function settingsForm(bucket) {
   const quota = input("quota", {pattern: " *\\d*\\.?\\d+ *", title: "A number without commas, such as 1500 or 0.5", value: shownQuota});
   const unit = select("unit", Object.keys(UNITS).reverse().map(each => [each, each]), shownUnit);
   const periods = [...new Set([...PERIODS, bucket.history_s])].sort((a, b) => length(a) - length(b));
-  const history = select("history", periods.map(each => [each, each ? period(each) : "off"]), bucket.history_s);
+  const history = select("history", periods.map(each => [each, historyLabel(each)]), bucket.history_s);
   const changes = () => ({
     ...isPublic.value !== String(bucket.public) && {public: isPublic.value === "true"},
     ...(quota.value !== shownQuota || (quota.value && unit.value !== shownUnit)) && {quota_bytes: Math.ceil(quota.value * UNITS[unit.value])},
