@@ -107,6 +107,8 @@ class Cluster:
             listed = {each.partition("-")[0] for each in seat.initial_cluster.split(",")}
             if listed == self.voters | self.learners and self.urls[name] == steps.peer_url(host):
                 self.started[name] = self.names[name] = seat.id
+        if name in self.voters and self.runs(name, "etcd") and self.has_quorum:
+            self.urls[name] = steps.peer_url(host)
         if host.runs_balancer and (self.roster.uses_etcd or self.roster.external_peers):
             assert self.balancers or self.former_balancers or name == "h1", (
                 "an empty catalog started the shared log"
@@ -176,9 +178,6 @@ class Cluster:
             case steps.AddLearner() if not self.learners and all(self.runs(it, "etcd") for it in self.voters):
                 self.learners.add(name := name_in(step.peer_url))
                 self.urls[name], self.names[name] = step.peer_url, ""
-            case steps.MoveMember():
-                assert not step.member.is_learner
-                self.urls[name_in(step.member.peer_url)] = step.peer_url
             case steps.PromoteLearner() if step.member.is_healthy:
                 self.voters.add(self.learners.pop())
             case steps.RemoveMember():

@@ -129,9 +129,6 @@ class Coordinator:
             case steps.PromoteLearner():
                 with self._etcd(roster) as etcd:
                     etcd.promote(step.member.id)
-            case steps.MoveMember():
-                with self._etcd(roster) as etcd:
-                    etcd.move(step.member.id, step.peer_url)
             case steps.RemoveMember():
                 with self._etcd(roster) as etcd:
                     etcd.remove(step.member.id)

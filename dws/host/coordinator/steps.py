@@ -73,11 +73,6 @@ class PromoteLearner(_Step, frozen=True):
     member: Member
 
 
-class MoveMember(_Step, frozen=True):
-    member: Member
-    peer_url: str
-
-
 class RemoveMember(_Step, frozen=True):
     member: Member
 
@@ -96,7 +91,5 @@ class ForgetGateway(_Step, frozen=True):
     name: str
 
 
-Action = (
-    Save | AddLearner | PromoteLearner | MoveMember | RemoveMember | DrainServer | ForgetNode | ForgetGateway
-)
+Action = Save | AddLearner | PromoteLearner | RemoveMember | DrainServer | ForgetNode | ForgetGateway
 Steps = Iterator[Action | Wait]

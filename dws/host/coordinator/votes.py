@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from dws.host.coordinator.steps import (
     AddLearner,
     ForgetNode,
-    MoveMember,
     Observation,
     PromoteLearner,
     RemoveMember,
@@ -167,7 +166,7 @@ def _plan_seat(seen: Observation, host: Host, seat: Seat, wanted: list[Host]) ->
         else:
             yield Wait(f"the other etcd members to form a majority without {host.name}")
     elif member.peer_url != peer_url(host):
-        yield MoveMember(f"telling etcd the new address of {host.name}", member, peer_url(host))
+        yield Wait(f"{host.name} to tell etcd its new address")
     elif member.is_learner:
         # A learner that has not started yet must be given exactly the current members.
         members = [(it.seat.id, it) for it in seen.roster.hosts if it.seat and seen.member_of(it)]

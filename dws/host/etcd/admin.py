@@ -46,11 +46,6 @@ class EtcdAdmin:
             raise Refused(f"cannot promote the etcd member {member_id:x} while it is not running")
         self._change(_leader(members), "cluster/member/promote", {"ID": str(member_id)})
 
-    def move(self, member_id: int, peer_url: str) -> None:
-        """Change the address at which the other members reach a voter."""
-        body = {"ID": str(member_id), "peerURLs": [peer_url]}
-        self._change(_leader(self._probe()), "cluster/member/update", body)
-
     def remove(self, member_id: int) -> None:
         """Remove a member, unless that would cost the quorum. A leader first hands its leadership over."""
         members = self._probe()

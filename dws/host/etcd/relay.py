@@ -3,14 +3,15 @@
 etcd needs a majority to change a member's address, so it is stuck once all members have moved. Its own
 remedy, --force-new-cluster, drops the log beyond the saved commit index, which after a power cut includes
 acknowledged writes. The relay instead does what the member would do with the right address: it reads the
-stream of messages that the other member has for it. etcd then elects a leader as usual, and the coordinator
-updates the addresses.
+stream of messages that the other member has for it. etcd then elects a leader as usual, and each host updates
+its own address, which ends the relay.
 
 The requests are those of etcd's package `rafthttp`, which are the same in all versions 3.x.
 """
 
 import logging
 import re
+import select
 import ssl
 import threading
 from contextlib import closing
@@ -27,7 +28,7 @@ from dws.host.directory import HostDirectory
 from dws.host.etcd.seats import own_entry, peers_of
 from dws.host.roster import Host, Roster
 from dws.stores.etcd import parse_etcd_address
-from dws.stores.etcd.connection import tls_context
+from dws.stores.etcd.connection import Done, MemberLink, tls_context
 
 _log = logging.getLogger("dws.host")
 
@@ -35,6 +36,7 @@ _POLL_S: Final = 2.0
 #: etcd sends a keepalive on an idle stream at least three times within this time.
 _TIMEOUT_S: Final = 5.0
 _LENGTH_BYTES: Final = 8
+_TLS_RECORD_BYTES: Final = 16 << 10
 _MESSAGE_MAX_BYTES: Final = 16 << 20
 #: A keepalive is a heartbeat (field 1 is 8) without a recipient (field 2 is 0 or absent).
 _KEEPALIVE: Final = re.compile(rb"\x08\x08(\x10\x00|\Z)")
@@ -45,6 +47,7 @@ class _Peer(Struct, frozen=True):
     id: int
     name: str = ""
     urls: tuple[str, ...] = field(default=(), name="peerURLs")
+    is_learner: bool = field(default=False, name="isLearner")
 
 
 class Relay:
@@ -55,23 +58,24 @@ class Relay:
         self._streams: dict[str, threading.Thread] = {}
 
     def step(self) -> float:
-        """Open the streams that are missing, and return the pause until the next step."""
+        """Open missing streams and update this member's address. Return the pause until the next step."""
         self._streams = {url: thread for url, thread in self._streams.items() if thread.is_alive()}
         try:
             roster = self._directory.roster()
             own = own_entry(self._directory, roster) if roster else None
-            if roster and own and own.seat and any(it.moves and it.seat for it in roster.hosts if it != own):
-                self._open_streams(roster, own)
+            if roster and own and own.seat and any(it.moves and it.seat for it in roster.hosts):
+                self._reconnect(roster, own)
         except (DwsError, OSError, HTTPException, msgspec.DecodeError) as error:
             # The balancers and `dws doctor` already report a member that does not respond.
-            _log.debug("cannot ask etcd for the addresses of its members: %s", error)
+            _log.debug("cannot update the addresses of the etcd members yet: %s", error)
         return _POLL_S
 
-    def _open_streams(self, roster: Roster, own: Host) -> None:
-        tls = tls_context(parse_etcd_address(peers_of(self._directory, roster)))
+    def _reconnect(self, roster: Roster, own: Host) -> None:
+        cluster = parse_etcd_address(peers_of(self._directory, roster))
+        tls = tls_context(cluster)
         # Unlike the client port, the peer port answers without a majority.
         with closing(_connect(own, tls)) as connection:
-            response = _request(connection, "/members", {})
+            response = _get(connection, "/members", {})
             by_name = {it.name: it for it in msgspec.json.decode(response.read(), type=list[_Peer])}
         peers = {it: by_name[it.seat.id] for it in roster.hosts if it.seat and it.seat.id in by_name}
         if (own_peer := peers.pop(own, None)) is None:
@@ -85,18 +89,24 @@ class Relay:
                 arguments = _connect(host, tls), _connect(own, tls), own_peer.id, headers
                 self._streams[url] = threading.Thread(None, _carry, "dws-etcd-relay", arguments, daemon=True)
                 self._streams[url].start()
+        if peer_url(own) not in own_peer.urls and not own_peer.is_learner:
+            with closing(MemberLink(own.etcd_client, cluster)) as link:
+                body = {"ID": str(own_peer.id), "peerURLs": [peer_url(own)]}
+                link.call("cluster/member/update", body, Done, _TIMEOUT_S, _TIMEOUT_S)
+            _log.info("etcd knows this host's new address")
 
 
 def _carry(source: HTTPSConnection, target: HTTPSConnection, own_id: int, headers: dict[str, str]) -> None:
     """Copy messages until the stream ends. The source ends it as soon as the member opens its own."""
     try:
         with closing(source), closing(target):
-            stream = _request(source, f"/raft/stream/message/{own_id:x}", headers)
+            target.connect()
+            stream = _get(source, f"/raft/stream/message/{own_id:x}", headers)
             _log.info("relaying etcd's messages from %s until etcd knows that address", source.host)
             while 0 < (size_bytes := int.from_bytes(stream.read(_LENGTH_BYTES))) <= _MESSAGE_MAX_BYTES:
                 message = stream.read(size_bytes)
                 if len(message) == size_bytes and not _KEEPALIVE.match(message):
-                    _request(target, "/raft", headers, message).read()
+                    _deliver(target, headers, message)
     except (OSError, HTTPException) as error:
         _log.debug("the relay of etcd's messages from %s has ended: %s", source.host, error)
 
@@ -105,11 +115,21 @@ def _connect(host: Host, tls: ssl.SSLContext) -> HTTPSConnection:
     return HTTPSConnection(host.etcd_peer.host, host.etcd_peer.port, timeout=_TIMEOUT_S, context=tls)
 
 
-def _request(
-    connection: HTTPSConnection, path: str, headers: dict[str, str], body: bytes | None = None
-) -> HTTPResponse:
-    connection.request("GET" if body is None else "POST", path, body, headers)
+def _deliver(target: HTTPSConnection, headers: dict[str, str], message: bytes) -> None:
+    """Send a message without waiting for the response, to keep up on a busy host. Raft repeats lost ones."""
+    fields = headers | {"Host": "etcd", "Content-Length": str(len(message))}
+    head = "".join(f"{name}: {value}\r\n" for name, value in fields.items())
+    target.send(f"POST /raft HTTP/1.1\r\n{head}\r\n".encode() + message)
+    responses = select.poll()
+    responses.register(target.sock, select.POLLIN)
+    while responses.poll(0):
+        if not target.sock.recv(_TLS_RECORD_BYTES):
+            raise HTTPException("the member has closed the connection")
+
+
+def _get(connection: HTTPSConnection, path: str, headers: dict[str, str]) -> HTTPResponse:
+    connection.request("GET", path, headers=headers)
     response = connection.getresponse()
-    if response.status not in (HTTPStatus.OK, HTTPStatus.NO_CONTENT):
+    if response.status != HTTPStatus.OK:
         raise HTTPException(f"{path} returned status {response.status}")
     return response

@@ -61,6 +61,8 @@ def _of_host(host: Host, seen: Snapshot) -> Iterator[Finding]:
         is_needed = host.seat or len(seen.roster.balancers) < VOTERS <= len(seen.roster.hosts)
         yield (problem if is_needed else notice)("etcd-version", host.name, text, step)
     if host not in seen.silent:
+        if seen.status and (text := seen.reports[host.id].copy_problem):
+            yield problem("host-degraded", host.name, text, _read_log(host))
         # The other rules already report what the balancer sees.
         for text in problems_of(host, replace(seen, status=None)):
             if not (mismatch and text.endswith(mismatch)):

@@ -52,6 +52,8 @@ def problems_of(host: Host, seen: Snapshot) -> list[str]:
         problems += _seen_by_balancer(host, seen)
     if report.rollout and report.rollout.problem:
         problems.append(report.rollout.problem)
+    if seen.status and report.copy_problem:
+        problems.append(report.copy_problem)
     if report.keys_fingerprint != seen.keys_fingerprint:
         problems.append(
             "its key file differs from the one used here; `dws keys rotate` on a host gives all the same file"

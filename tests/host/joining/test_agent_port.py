@@ -22,7 +22,7 @@ from dws.host.joining.join import join
 from dws.host.joining.network import listening
 from dws.host.link.client import ask, fetch_reports, newest_roster
 from dws.host.link.key_rotation import distribute
-from dws.host.link.messages import GetReport, GetRoster, ReplaceKeys
+from dws.host.link.messages import GetReport, GetRoster, Locations, ReplaceKeys
 from dws.host.report import HostReport
 from dws.host.roster import Host, HostState, Roster
 from patterns.address import Address
@@ -182,7 +182,7 @@ def test_newest_roster_comes_from_an_agents_disk(hosts):
 
 def test_agent_refuses_requests_made_with_an_admin_key(hosts):
     admin = hosts.keys.client("admin", datetime.now(UTC))
-    for request in (GetReport(), GetRoster(), ReplaceKeys("1", hosts.keys.text())):
+    for request in (GetReport(), GetRoster(), Locations("r"), ReplaceKeys("1", hosts.keys.text())):
         [reply] = ask({hosts.first.agent: request}, admin.secure, HANG_S).values()
         assert reply.code == NotAllowed.code
 
