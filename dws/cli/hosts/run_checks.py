@@ -15,6 +15,7 @@ from dws.host.agent.shared_settings import ACME_CA, config_pairs
 from dws.host.agent.wanted import gateway_settings
 from dws.host.directory import HostDirectory
 from dws.host.joining.admission import address_error, port_range
+from dws.host.rollout.runner import proven_settings
 from dws.host.roster import DEFAULT_PORT
 from dws.protocol.addresses import is_wildcard
 from dws.runtime.optional_dependencies import how_to_install, is_installed
@@ -57,6 +58,8 @@ def check_directory(directory: HostDirectory) -> None:
 def check_settings(directory: HostDirectory, options: HostOptions, shared: dict[str, str]) -> None:
     """Raise ConfigError if the host's settings are invalid together with the cluster's `shared` ones."""
     changes = unpublished(directory, options.shared)
+    if not changes and (proven := proven_settings(directory)) is not None:
+        shared = proven  # a change that has failed must not keep the host from starting
     Settings({}, {}).config(config_pairs(shared | changes) | options.config)
     if GATEWAY not in options.nodes:
         return

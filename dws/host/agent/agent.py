@@ -45,7 +45,7 @@ from dws.host.rollout.runner import RolloutRunner
 from dws.host.roster import VOTERS, Host, HostState, Roster
 from dws.host.roster_store import RosterStore
 from dws.sdk.client import Client
-from dws.stores.store_directory import CATALOG_NAME
+from dws.stores.store_directory import CATALOG_NAME, if_space
 from dws.supervisor.options import address
 from patterns.address import Address
 from patterns.zeromq import interrupts
@@ -123,7 +123,9 @@ class Agent:
             stack.callback(self._stopping.set)
             self._listen(_own_entry(self._directory, self._feed.roster))
             self._feed.ask_agents()
-            self._adopt(self._feed.roster_for(self._host))
+            self._rollout.choose_first_settings()
+            with if_space():  # otherwise the saved roster stays in effect for now
+                self._adopt(self._feed.roster_for(self._host))
             coordinator = Coordinator(self._directory, self._host.id, self._new_store())
             self._repeat("dws-roster", partial(self._feed.step, self._new_store()))
             self._repeat("dws-rollout", partial(self._rollout.step, self._new_store()))

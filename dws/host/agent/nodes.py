@@ -23,7 +23,7 @@ from dws.host.roster import Host, Roster
 from dws.nodes.directives import Directives
 from dws.runtime.listener_store import VARIABLE, new_store
 from dws.runtime.processes import Backoff, ChildProcess
-from dws.stores.atomic_files import write_atomic
+from dws.stores.atomic_files import spare_of, write_atomic
 from dws.stores.etcd import NO_PEERS
 from dws.supervisor.node_group import BALANCER, ETCD, WEBSERVER, NodeGroup
 
@@ -53,7 +53,7 @@ def write_node_files(directory: HostDirectory, options: HostOptions, roster: Ros
 
 
 def _update(file: Path, text: str) -> None:
-    if not file.exists() or file.read_bytes() != text.encode():
+    if not (file.exists() and spare_of(file).exists()) or file.read_bytes() != text.encode():
         write_atomic(file, text, keep_spare=True)
 
 
@@ -134,9 +134,11 @@ class HostNodes:
         before, self._wanted = self._wanted, {each.identity: each for each in wanted}
         self._remove_unwanted()
         for identity, each in self._wanted.items():
-            if identity in before or identity in self._running:
+            if identity in self._running:
+                self._running[identity].arguments = self._arguments(each)  # for its next start
+            elif identity in before:
                 continue
-            if not each.problem:
+            elif not each.problem:
                 self._add(each)
             elif each.is_waiting:
                 _log.info("the %s waits, because %s", each.role, each.problem)
@@ -165,11 +167,13 @@ class HostNodes:
             if not node.is_running() or time.monotonic() >= deadline:
                 node.wait(self._retiring.pop(node))
 
+    def _arguments(self, wanted: WantedNode) -> list[str]:
+        return [*wanted.arguments, *([_REBUILD] if self.is_rebuilding and wanted.role == BALANCER else [])]
+
     def _add(self, wanted: WantedNode) -> None:
-        arguments = wanted.arguments + ((_REBUILD,) if self.is_rebuilding and wanted.role == BALANCER else ())
         predecessor = next((node for old, node in self._running.items() if wanted.can_take_over(old)), None)
         kind = _EtcdNode if wanted.role == ETCD else _Node
-        node = self._running[wanted.identity] = kind(wanted, arguments, predecessor)
+        node = self._running[wanted.identity] = kind(wanted, self._arguments(wanted), predecessor)
         with self._starting.attempt():
             self._group.start(node)
             _log.info("started %s, pid %s", node.name, node.pid)
@@ -177,8 +181,6 @@ class HostNodes:
     def finish_rebuild(self) -> None:
         """Make sure that a restart of the balancer does not rebuild the catalog again."""
         self.is_rebuilding = False
-        for node in self._group:
-            node.arguments = [each for each in node.arguments if each != _REBUILD]
 
     def reports(self) -> tuple[NodeReport, ...]:
         return tuple(

@@ -92,7 +92,7 @@ class Provisioner:
             # Exiting would take the sites offline, and the remedy needs a running cluster.
             _log.error(refusal)
         if self._after != self._before:
-            save_document(self._file, self._after)
+            save_document(self._file, self._after, keep_spare=True)
 
     def _apply_root(self, client: Client, login: RootLogin) -> None:
         from dws.auth.sealing import seal, unseal  # needs an optional dependency

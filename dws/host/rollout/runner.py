@@ -39,6 +39,11 @@ class _Saved(Struct, frozen=True):
     settings: dict[str, str]
 
 
+def proven_settings(directory: HostDirectory) -> dict[str, str] | None:
+    """Return the last shared settings with which the host's nodes ran, or None before its first start."""
+    return _load(directory.path / _PROVEN_FILE)
+
+
 def requested_changes(directory: HostDirectory) -> dict[str, str]:
     """Return the changes that were made on this host without a balancer, and that are not published yet."""
     return _load(directory.path / _REQUESTED_FILE) or {}
@@ -63,15 +68,19 @@ class RolloutRunner:
         self._directory = directory
         self._host_id = host_id
         self._newest_roster = newest_roster
-        self._saved = _load(directory.path / _PROVEN_FILE)
-        roster = newest_roster()
-        proven = roster.settings if self._saved is None else self._saved
-        roster = with_own_settings(roster, host_id, requested_changes(directory))
-        self._rollout = Rollout(host_id, proven, roster, time.monotonic())
-        self._settings = self._rollout.settings
+        self._saved = proven_settings(directory)
         self._running: tuple[dict[str, str], tuple[NodeState, ...]] | None = None
         self._saving = FailureLog("save this host's settings")
         self._writing = FailureLog("continue the change of settings", _QUIET_S)
+        self.choose_first_settings()
+
+    def choose_first_settings(self) -> None:
+        """Decide the settings with which the nodes start. Repeat this if a newer roster arrives before."""
+        roster = self._newest_roster()
+        proven = roster.settings if self._saved is None else self._saved
+        roster = with_own_settings(roster, self._host_id, requested_changes(self._directory))
+        self._rollout = Rollout(self._host_id, proven, roster, time.monotonic())
+        self._settings = self._rollout.settings
         self.report = replace(self._rollout.report(Observation(roster)), problem="")
         self._save()
 

@@ -79,7 +79,7 @@ def with_faults(host: Host, directory: Path) -> Host:
 def publish_site(host: Host) -> None:
     with host.client() as client:
         client.put({"/site/index.html": b"hello"})
-    host.command("domain", "add", "site.test", "--bucket", "site")
+    host.command("domain", "add", "site.test", "--to", "/site")
 
 
 @contextmanager
