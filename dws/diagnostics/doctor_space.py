@@ -38,7 +38,7 @@ def server_space_findings(server: ServerStatus, status: ClusterStatus) -> Iterat
             "disk-full", server.name,
             f"{'its disk' if server.disk_full else 'it'} is full: {server.bytes_free:,} bytes are left for "
             "uploads, and larger uploads skip this server",
-            f"{remedy} and drain this one",
+            _full_disk_remedy(server, purge) if server.disk_full else f"{remedy} and drain this one",
         )  # fmt: skip
         return
     if server.refused_bytes:
@@ -53,6 +53,14 @@ def server_space_findings(server: ServerStatus, status: ClusterStatus) -> Iterat
     if _is_filling(server):
         text = f"will be full in {server.full_in_s / 86_400:.1f} days at its recent rate: {left}"
         yield notice("disk-filling", server.name, text, remedy)
+
+
+def _full_disk_remedy(server: ServerStatus, purge: str) -> str:
+    return (
+        f"free disk space until `df` shows 100 MiB; uploads then resume by themselves. Pages take"
+        f" {server.bytes_stored:,} bytes there. If other files take the rest (see `du -x`), stop the program"
+        f" that writes them and delete them. Otherwise {purge}enlarge the disk, or add another one"
+    )
 
 
 def cluster_space_findings(status: ClusterStatus, live: Sequence[ServerStatus]) -> Iterator[Finding]:
