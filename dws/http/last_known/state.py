@@ -19,7 +19,7 @@ from dws.protocol.messages import ServerRef
 from dws.protocol.names import normalize_prefix, reserved_app_prefix
 from dws.protocol.namespace import Kind, kind_of
 from dws.stores.catalog.catalog_reader import CatalogReader, change_times
-from dws.stores.catalog.freshness import confirmed_at
+from dws.stores.catalog.freshness import NEVER, confirmed_at
 from dws.tenancy.config import ClusterConfig
 from patterns.address import Address
 
@@ -61,6 +61,8 @@ class HostState:
         folders = self._directory.balancer, self._directory.catalog_copy
         while True:
             confirmed, folder = max((confirmed_at(it), it) for it in folders)
+            if confirmed == NEVER:
+                raise Unavailable("this host has no complete catalog")
             now, times = time.time(), [*change_times(folder), self._directory.roster_file.stat().st_ctime]
             stamp = folder, times, [now - max(times) > it for it in _REREAD_AFTER_S], lease.heard_at
             if self._stamp and now < self._next_expiry:
