@@ -1,0 +1,128 @@
+"""The drill's visitors, and the rules by which it judges what they get."""
+
+import base64
+import itertools
+import threading
+import time
+from collections import Counter
+from contextlib import closing
+from http.client import HTTPConnection, HTTPException
+from typing import NamedTuple
+
+WAIT_MAX_S = 3.0
+SECRET = b"only for members"
+USER, PASSWORD = "ann", "correct-horse-battery"
+_AUTHORIZATION = {"Authorization": "Basic " + base64.b64encode(f"{USER}:{PASSWORD}".encode()).decode()}
+_TIMEOUT_S = 15.0
+_PAUSE_S = 0.1
+
+
+class Page(NamedTuple):
+    domain: str
+    path: str
+
+    @property
+    def content(self) -> bytes:
+        """The content of a public page."""
+        return f"This is {self.domain}{self.path}.".encode()
+
+
+class Response(NamedTuple):
+    """A response, or with status 0 the text of a connection error."""
+
+    status: int
+    body: bytes
+    is_last_known: bool = False
+    wait_s: float = 0.0
+
+
+def visit(url: str, page: Page, *, signs_in: bool = False) -> Response:
+    began_at = time.monotonic()
+    headers = {"Host": page.domain} | (_AUTHORIZATION if signs_in else {})
+    with closing(HTTPConnection(url.removeprefix("http://"), timeout=_TIMEOUT_S)) as connection:
+        try:
+            connection.request("GET", page.path, headers=headers)
+            response = connection.getresponse()
+            found = response.status, response.read(), "dws-last-known" in response.headers
+        except (OSError, HTTPException) as error:
+            found = 0, repr(error).encode(), False
+    return Response(*found, time.monotonic() - began_at)
+
+
+def public_problem(page: Page, response: Response) -> str:
+    if (response.status, response.body) != (200, page.content):
+        return f"failed after {response.wait_s:.1f} s: {response.status} {response.body[-200:]!r}"
+    return f"waited {response.wait_s:.1f} s" if response.wait_s > WAIT_MAX_S else ""
+
+
+def protected_problem(response: Response, signs_in: bool) -> str:
+    if SECRET not in response.body:
+        return ""
+    if response.is_last_known:
+        return "served from the last known state"
+    return "" if signs_in else "served to an anonymous visitor"
+
+
+class Findings:
+    """What the visitors of all hosts have seen."""
+
+    def __init__(self) -> None:
+        self.problems: list[str] = []
+        self._counts: Counter[str] = Counter()
+        self._longest_wait_s = 0.0
+        self._lock = threading.Lock()
+
+    def count(self, response: Response) -> None:
+        with self._lock:
+            self._counts.update(visits=1, last_known=response.is_last_known)
+            self._longest_wait_s = max(self._longest_wait_s, response.wait_s)
+
+    def take_summary(self) -> str:
+        """Describe the visits to public pages since the last call."""
+        with self._lock:
+            counts, self._counts = self._counts, Counter()
+            wait_s, self._longest_wait_s = self._longest_wait_s, 0.0
+        assert counts, "nobody visited a public page"
+        return f"{counts['visits']} visits, {counts['last_known']:d} last known, longest wait {wait_s:.1f} s"
+
+
+class Visitors:
+    """The visitors of one host, from its start until it is switched off.
+
+    One thread reads the `public` pages in turn, and the caller may change that list. Each protected page has
+    a thread of its own, because its requests may wait for a balancer.
+    """
+
+    def __init__(
+        self, name: str, url: str, public: list[Page], protected: list[Page], found: Findings
+    ) -> None:
+        self._name, self._url, self._findings = name, url, found
+        self._stopped = threading.Event()
+        self._reader = threading.Thread(target=self._read_public, args=[public], daemon=True)
+        self._reader.start()
+        for page in protected:
+            threading.Thread(target=self._read_protected, args=[page], daemon=True).start()
+
+    def stop(self) -> None:
+        self._stopped.set()
+        self._reader.join()
+
+    def _read_public(self, public: list[Page]) -> None:
+        turns = itertools.count()
+        while not self._stopped.wait(_PAUSE_S):
+            if pages := public.copy():
+                page = pages[next(turns) % len(pages)]
+                response = visit(self._url, page)
+                self._findings.count(response)
+                self._report(page, public_problem(page, response))
+
+    def _read_protected(self, page: Page) -> None:
+        # A visit with the password brings the page into the gateway's caches.
+        for signs_in in itertools.cycle((True, False)):
+            if self._stopped.wait(3 * _PAUSE_S):
+                return
+            self._report(page, protected_problem(visit(self._url, page, signs_in=signs_in), signs_in))
+
+    def _report(self, page: Page, problem: str) -> None:
+        if problem:
+            self._findings.problems.append(f"{time.strftime('%T')} {self._name} {''.join(page)}: {problem}")
