@@ -210,11 +210,12 @@ _OLD_TEXTS: Final = {
 
 def space_remedy(kept_bytes: int) -> str:
     """Return the end of an error message about full web servers, in a cluster with this much history."""
+    last = "or add a server. If other programs' files fill the disk, delete those"
     if not kept_bytes:
-        return "remove pages, or add a server"
+        return f"remove pages, {last}"
     return (
         f"the history of replaced and removed pages takes {kept_bytes:,} bytes. `dws bucket ls` shows where,"
-        " and `dws history /BUCKET/ --purge` frees it. Otherwise remove pages and purge them, or add a server"
+        f" and `dws history /BUCKET/ --purge` frees it. Otherwise remove pages and purge them, {last}"
     )
 
 

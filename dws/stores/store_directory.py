@@ -76,6 +76,10 @@ def allocate(path: Path, size_bytes: int) -> None:
     try:
         if (had_bytes := os.fstat(descriptor).st_size) < size_bytes:
             os.posix_fallocate(descriptor, had_bytes, size_bytes - had_bytes)
+    except OSError as error:
+        if error.errno != errno.EOPNOTSUPP:
+            raise
+        os.ftruncate(descriptor, size_bytes)  # this file system cannot reserve blocks
     finally:
         os.close(descriptor)
 

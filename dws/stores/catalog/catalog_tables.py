@@ -48,7 +48,7 @@ FORMAT_SINCE: Final = b"0.1.0"
 _HISTORY_SINCE: Final = b"0.2.0"
 _HAS_HISTORY: Final = b"history"
 #: The LMDB map size, which limits the file: enough for 100 million pages at about 400 bytes each. Beyond it,
-#: commits fail with Full and the balancer exits.
+#: commits fail with Full.
 MAP_BYTES: Final = 64 * GIB
 POSITION: Final = b"place"
 TIME: Final = b"time"

@@ -4,6 +4,7 @@ Uploads leave a part of the disk free, but another program can fill that too. So
 preallocated file, which becomes a segment when a control record or a deletion finds no free blocks.
 """
 
+import logging
 from collections.abc import Collection
 from pathlib import Path
 from typing import Final
@@ -14,7 +15,9 @@ from dws.protocol.names import CONFIG_PREFIX, KEYS_PREFIX
 from dws.stores.interface import Blob
 from dws.stores.pages.inodes import hold_spare_inodes, release_spare_inodes
 from dws.stores.pages.segments import Segments
-from dws.stores.store_directory import allocate, free_disk_bytes, if_space
+from dws.stores.store_directory import allocate, free_disk_bytes
+
+_log = logging.getLogger("dws.store")
 
 #: The reserved space. Batches without a configuration record, which any writer can send, get only half.
 RESERVE_BYTES: Final = 16 * MIB
@@ -58,12 +61,18 @@ class ControlReserve:
         if disk_free <= 0 and release_spare_inodes(store):
             self._is_allocated = False
         elif not self._is_allocated and free_disk_bytes(store) >= 2 * _FILE_BYTES:
-            # A file that is too small must not pass for the reserve.
-            partial = self._path if self._path.exists() else self._path.with_suffix(".new")
-            with if_space():
-                allocate(partial, _FILE_BYTES)
-                partial.replace(self._path)
-                self._segments.is_on_reserve = False
+            try:
+                self._allocate()
                 if disk_free > 0:
                     hold_spare_inodes(store)
                     self._is_allocated = True
+            except OSError as error:
+                self._is_allocated = True  # a failure is not retried at every commit
+                _log.warning("cannot reserve space for a full disk in %s: %s", self._path, error)
+
+    def _allocate(self) -> None:
+        # A file that is too small must not pass for the reserve.
+        partial = self._path if self._path.exists() else self._path.with_suffix(".new")
+        allocate(partial, _FILE_BYTES)
+        partial.replace(self._path)
+        self._segments.is_on_reserve = False

@@ -1,15 +1,18 @@
-"""A server whose quota is used up refuses uploads, keeps what it has, and takes more when there is room."""
+"""A server without space refuses uploads, keeps what it has, and takes more when there is room."""
 
 import io
 import random
 from collections.abc import Callable
+from pathlib import Path
+from urllib.request import urlopen
 
 import pytest
 
 from dws.errors import Full
 from dws.protocol.limits import MIB
-from tests.launcher.launch import NodeCluster
-from tests.waiting import until
+from tests.launcher.cluster import Cluster
+from tests.launcher.launch import NodeCluster, launch
+from tests.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -19,7 +22,7 @@ OLD = random.Random(1).randbytes(6 * MIB)
 NEW = random.Random(2).randbytes(6 * MIB)
 
 
-def has_put(running: NodeCluster, name: str, body: bytes) -> bool:
+def has_put(running: Cluster, name: str, body: bytes) -> bool:
     with running.client() as client:
         try:
             client.put({name: body})
@@ -54,3 +57,25 @@ def test_shortening_the_history_frees_full_disks(cluster: Make) -> None:
                 client.put({"/logs/a": source})
         client.set_bucket("logs", history_s=0)
         until(lambda: has_put(running, "/logs/a", NEW), "room once the history is purged")
+
+
+def test_host_on_a_disk_that_another_program_fills_restarts_removes_and_purges(tmp_path: Path) -> None:
+    with launch(tmp_path, disk_bytes=128 * MIB) as running:
+        [host] = running.hosts
+        running.admin.create_bucket("files")
+        running.admin.put({"/index.html": b"home"})
+        for folder in "ab":
+            running.admin.put({f"/files/{folder}/{number}": b"x" for number in range(1000)})
+        for folder, stop in (("a", host.kill), ("b", host.stop)):
+            host.disk.fill()
+            host.command("rm", "-r", f"/files/{folder}", "-y")
+            assert "restarting it" not in host.log
+            stop()
+            host.disk.fill()
+            host.start()
+            with urlopen(host.url, timeout=WITHIN_S) as response:
+                assert response.read() == b"home"
+        assert "purged 2,000 versions" in host.command("history", "/files/", "--purge", "-y").stdout
+        assert not has_put(running, "/new", b"new")
+        host.disk.empty()
+        until(lambda: has_put(running, "/new", b"new"), "uploads resume")
