@@ -2,6 +2,7 @@
 
 import shutil
 import time
+from typing import Final
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -9,13 +10,16 @@ from msgspec.structs import replace
 from dws.host.agent.output import RelayedNode
 from dws.host.directory import HostDirectory
 from dws.host.etcd import seats
-from dws.host.etcd.crashes import Crash, Replacements, crash_in
+from dws.host.etcd.crashes import ROOM_BYTES, Crash, Replacements, crash_in
 from dws.host.etcd.versions import version_problem
 from dws.host.report import NodeReport
 from dws.host.roster import Host, Roster
 from dws.runtime.processes import STEADY_S
 from dws.supervisor.etcd_members import installed_version
 from dws.supervisor.node_group import ETCD
+
+#: With less free space, a member that has crashed is not restarted, because each attempt tears its log.
+_RESTART_FREE_BYTES: Final = 16 << 20
 
 
 class EtcdNode(RelayedNode):
@@ -68,6 +72,7 @@ class SeatMonitor:
     def __init__(self, directory: HostDirectory) -> None:
         self._directory = directory
         self._replacements = Replacements()
+        self._awaits_space = False
 
     def check(self, roster: Roster, host: Host, node: EtcdNode | None) -> SeatState:
         if (seat := host.seat) is None:
@@ -77,6 +82,12 @@ class SeatMonitor:
             return SeatState(
                 seat.id, f"its data in {data} is missing; the other hosts will replace this member"
             )
+        if self._awaits_space or (node and node.crash and not node.is_running()):
+            self._awaits_space = shutil.disk_usage(self._directory.etcd).free < _RESTART_FREE_BYTES
+            if self._awaits_space:
+                return SeatState(
+                    problem=f"its disk is full; free {ROOM_BYTES >> 20} MiB, and it starts again"
+                )
         # A member that is running has not noticed that its program was replaced.
         if not (node and node.is_running()):
             if problem := version_problem(roster, replace(host, etcd_version=installed_version())):

@@ -38,9 +38,9 @@ _CAUSES: Final = (
         Crash("etcd's data is older than the other members expect, as after a rollback to a snapshot", True),
     ),
     (
-        r"\b(wal|walpb|snap|proto): |(open|read) WAL|recover v3 backend|database snapshot|invalid database"
+        r"\b(wal|walpb|snap|proto): |(open|read|repair) WAL|recover v3 backend|database snapshot"
         r"|checksum|file size too small|freelist|freepages|invalid page|page \d+|Page expected|error: fault"
-        r"|state\.commit \d+ is out of range",
+        r"|state\.commit \d+ is out of range|invalid database|cannot use none as id",
         Crash("etcd's data is damaged", True),
     ),
 )

@@ -9,6 +9,8 @@ from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
+SOCKETS = shutil.ignore_patterns("socket")
+
 
 def grown(hosts, count):
     first = hosts.new().start("--name", "a")
@@ -59,7 +61,7 @@ def test_each_host_can_move_but_its_clone_cannot_start(hosts, count):
     for host in grown(hosts, count)[:2]:
         host.kill()
         hosts.hosts.remove(clone := hosts.new())
-        shutil.copytree(host.directory.path, clone.directory.path)
+        shutil.copytree(host.directory.path, clone.directory.path, ignore=SOCKETS)
         start_elsewhere(host)
         wait_until_healthy(hosts)
         assert clone.start(wait=False).process.wait(120) and "is a copy of the host" in clone.log
@@ -72,7 +74,7 @@ def test_rolled_back_host_returns_to_redundancy(hosts, tmp_path):
     first, _, third = grown(hosts, 3)
     seat = third.entry.seat
     third.kill()
-    shutil.copytree(third.directory.path, tmp_path / "snapshot")
+    shutil.copytree(third.directory.path, tmp_path / "snapshot", ignore=SOCKETS)
     for _ in range(2):  # the balancer rejects a web server that has counted fewer starts than before
         third.start()
         wait_until_healthy(hosts)
