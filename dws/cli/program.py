@@ -54,16 +54,18 @@ _SECTIONS: Final = {
         ),
         "restore": ("backups.restore", "Restore pages from a backup."),
     },
-    "Setup and operation": {
+    "Setup": {
         "setup": ("setup.command", "Set up this host as a server, with keys, settings and systemd services."),
-        "host": ("hosts.group", "Run a host, and invite, list and remove hosts."),
         "config": ("hosts.config", "Show and change the settings that all hosts share."),
+        "keys": ("nodes.keys", "Create, show and rotate the keys of a cluster."),
+        "completion": ("completion", "Print a shell's completion script."),
+    },
+    "Operation": {
+        "host": ("hosts.group", "Run a host, and invite, list and remove hosts."),
         "cluster": ("nodes.whole_cluster", "Run a whole cluster on this host."),
         "serve": ("nodes.serve", "Run a single node."),
-        "keys": ("nodes.keys", "Create, show and rotate the keys of a cluster."),
         "node": ("nodes.maintenance", "Drain, pause, resume or remove a node."),
         "rebalance": ("nodes.rebalance", "Spread pages evenly over all web servers."),
-        "completion": ("completion", "Print a shell's completion script."),
     },
     "Diagnostics": {
         "status": ("diagnostics.cluster", "Show the cluster's pages, servers and last backup."),

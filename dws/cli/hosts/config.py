@@ -46,7 +46,7 @@ _EXIT_CODES: Final = {
 _no_wait_option = click.option("--no-wait", is_flag=True, help="Return as soon as the change is published.")
 
 
-@click.group()
+@click.group(epilog="\b\nExamples:\n  dws config show\n  dws config set repair_after_s=10m\n")
 def config() -> None:
     """Show and change the settings that all hosts share.
 

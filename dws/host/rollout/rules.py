@@ -107,8 +107,8 @@ class Rollout:
         pending, problem = tuple(sorted(keys)), ""
         names = ", ".join(map(name_of, pending))
         if self._failure:
-            outcome = f"is back on the old value of {names}" if pending else "has stopped the change"
-            problem = f"it failed with new settings, and {outcome} ({self._failure}). {REMEDY}"
+            outcome = f" It uses the old value of {names} again." if pending else ""
+            problem = f"a node failed with the new settings ({self._failure}).{outcome} {REMEDY}"
         elif pending and not self._has_turn(roster) and (cause := stop_cause(roster, seen.holder)):
             problem = f"it keeps the old value of {names}, because {cause}"
             if PRIVATE in pending:

@@ -5,13 +5,14 @@ import json
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 import pytest
 
 from dws.cli import exits
 from dws.cli.hosts.config_values import KEYS, checked, default_text, parse_changes, unset_value, value_text
+from dws.console.process import _open_spool
 from dws.errors import ConfigError
 from tests.host.agent.test_agent_rules import ALONE
 from tests.launcher.hosts import HTTP_PORT, Host, HostCluster
@@ -61,6 +62,14 @@ def test_every_shown_default_is_accepted() -> None:
 def test_invalid_change_is_refused(words: str, error: str) -> None:
     with pytest.raises(ConfigError, match=error):
         checked(ALONE, parse_changes(words.split()))
+
+
+def test_new_gateway_keeps_the_deploy_that_its_predecessor_is_receiving(tmp_path: Path) -> None:
+    with ExitStack() as overlapping:
+        (deploy := _open_spool(tmp_path, 0, overlapping) / "deploy").mkdir()
+        assert list(_open_spool(tmp_path, 0, overlapping).iterdir()) == [deploy]
+    with ExitStack() as later:
+        assert not list(_open_spool(tmp_path, 0, later).iterdir())
 
 
 def with_faults(host: Host, directory: Path) -> Host:
@@ -117,6 +126,8 @@ def config(host: Host, *words: str, code: int = exits.OK) -> dict:
 def test_gateway_is_replaced_without_a_failed_visit(hosts: HostCluster, tmp_path: Path, workers: int) -> None:
     host = with_faults(hosts.new(), tmp_path).start("--workers", workers)
     publish_site(host)
+    as_admin = {"DWS_KEYS": None, "DWS_KEY": host.command("keys", "show", "admin").stdout.strip()}
+    assert "key file" in host.command("config", "unset", "private", env=as_admin, check=False).stderr
     before = host.nodes()
     with visitors(host):
         assert "bad value" in config(host, "set", "hostname=fatal.test", code=exits.FAILED)["problem"]
