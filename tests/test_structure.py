@@ -49,6 +49,7 @@ PURE_IN_SHELLS = (
     "dws.host.coordinator.steps", "dws.host.coordinator.plan", "dws.host.coordinator.votes",
     "dws.host.coordinator.removal", "dws.host.etcd.member", "dws.host.etcd.upkeep_policy",
     "dws.host.joining.admission", "dws.host.joining.first_address", "dws.host.joining.invitation",
+    "dws.host.moving.rules", "dws.host.etcd.versions", "dws.host.etcd.crashes",
     "dws.host.link.messages", "dws.host.overview.health", "dws.host.overview.snapshot",
     "dws.host.overview.survival", "dws.host.overview.findings", "dws.host.joining.host_list",
     "patterns.easy.backlog", "patterns.easy.capacity", "patterns.easy.history", "patterns.easy.kinds",

@@ -78,13 +78,21 @@ def _named(roster: Roster, name: str) -> Host:
 
 
 def _begin(store: RosterStore, name: str, force: bool) -> None:
+    is_silent = False
+
     def edit(roster: Roster) -> Roster:
+        nonlocal is_silent
         reports = fetch_reports(roster.hosts, store.keys, REPORT_TIMEOUT_S)
+        is_silent = _named(roster, name).id not in reports
         seen = Observation(roster, store.client.status(), reports)
         return begin_removal(seen, _named(roster, name), force=force)
 
     before = store.read()
     after = store.change(edit)
+    if is_silent:
+        output.warn(
+            f"could not tell {name}. If it is only cut off, stop it, or it keeps serving public sites"
+        )
     if after.copies < before.copies:
         output.warn(f"the number of copies of each page falls to {after.copies} until another host joins")
     if _count_staying(after) < VOTERS <= _count_staying(before):
