@@ -12,7 +12,7 @@ from typing import Final
 import lmdb
 import msgspec
 
-from dws.errors import BadRequest, DwsError, Stale
+from dws.errors import BadRequest, DwsError, Refused, Stale
 from dws.host.agent.output import FailureLog
 from dws.host.copy_recovery import cancel_promotion
 from dws.host.directory import HostDirectory
@@ -65,7 +65,7 @@ class CatalogCopy:
         self._situation = situation
         self._requests: NodeRequests | None = None
         self._store: CopyStore | None = None
-        self._is_damaged = False
+        self._needs_snapshot = False
         self._is_current = False
         self._turn = 0
         self._timeout_s = _TIMEOUT_MIN_S
@@ -86,16 +86,17 @@ class CatalogCopy:
     def step(self) -> float:
         """Do one exchange with a balancer, and return the pause before the next."""
         roster, host = self._situation()
-        pause_s = _AFTER_FAILURE_S
+        pause_s = None
         with self._copying.attempt():
             try:
                 pause_s = self._retire() if host.runs_balancer else self._follow(roster, host)
             except (DwsError, OSError, lmdb.Error) as error:
                 self._reason = str(error)
-                self._is_damaged |= isinstance(error, lmdb.Error) and not is_out_of_space(error, self._path)
+                if isinstance(error, lmdb.Error | Refused) and not is_out_of_space(error, self._path):
+                    self._needs_snapshot = True
                 self.close()
                 raise DwsError(self._reason) from error
-        return pause_s
+        return max(_AFTER_FAILURE_S, self._snapshot_at - time.monotonic()) if pause_s is None else pause_s
 
     def close(self) -> None:
         for resource in (self._requests, self._store):
@@ -133,7 +134,7 @@ class CatalogCopy:
         return _RETRY_S
 
     def _poll(self, endpoint: str, host: Host) -> object:
-        if self._store is None and not self._is_damaged and CopyStore.exists(self._path):
+        if self._store is None and not self._needs_snapshot and CopyStore.exists(self._path):
             cancel_promotion(self._directory)
             self._store = CopyStore(self._path)
         self._requests = self._requests or NodeRequests(self._secure)
@@ -173,6 +174,6 @@ class CatalogCopy:
             install_copy(self._path, fetch_catalog(endpoint, self._secure, is_wanted))
         finally:
             self._snapshot_at = time.monotonic() + self._snapshot_backoff.after(-wait_s)
-        self._is_damaged = False
+        self._needs_snapshot = False
         _log.info("copied the catalog from %s", endpoint)
         return 0.0
