@@ -7,7 +7,7 @@ from typing import Final
 import zmq
 
 from patterns.easy.loops import Loop
-from patterns.zeromq.endpoints import connect
+from patterns.zeromq.endpoints import Dialer
 from patterns.zeromq.handshake import GREETING, GREETING_BYTES
 from patterns.zeromq.sockets import is_readable, make_socket
 
@@ -27,7 +27,7 @@ class Probe:
         self._request_at: float | None = None
         self._end_at = time.monotonic() + _WITHIN_S
         self._socket = make_socket(loop.context, zmq.STREAM, frame_max_bytes=1 << 16)
-        connect(self._socket, endpoint)
+        Dialer(self._socket, endpoint).close()  # a probe is too short to follow a host name
         loop.add(self._socket, self._receive)
 
     def tick(self, now: float) -> None:

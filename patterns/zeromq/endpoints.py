@@ -1,6 +1,6 @@
 """Binding and connecting sockets over IPv4 or IPv6, whichever the endpoint needs.
 
-libzmq is given only IP addresses to connect to. It would resolve a name in its I/O thread, where one lookup
+A `Dialer` gives libzmq only IP addresses. libzmq would resolve a name in its I/O thread, where one lookup
 without an answer stops all sockets of the context.
 
 The option ZMQ_IPV6 is set for each endpoint, and not once for all sockets. With that option, `tcp://*` would
@@ -15,7 +15,7 @@ from typing import Final
 import zmq
 
 from patterns.address import Address, bracketed, is_ip
-from patterns.zeromq.resolver import Name, known_addresses, resolve
+from patterns.zeromq.resolver import Name, is_ipv6_only, resolve
 
 #: The host names that libzmq would look up. It rejects all others at once.
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.%*-]*")
@@ -120,24 +120,37 @@ class Dialer:
 
 
 def connect(socket: "zmq.Socket[bytes]", endpoint: str) -> bool:
-    """Connect a short-lived socket to an endpoint's present address. Other sockets need a `Dialer`.
+    """Connect `socket` to an endpoint. Raise ZMQError if the endpoint is invalid.
 
-    Return False, without connecting, if the host is a name that has not resolved yet. `reconsider` then tries
-    again. Raise ZMQError if the endpoint is invalid.
+    This leaves a host name to libzmq, so prefer a `Dialer` wherever the endpoint can have one.
+
+    Return False if the choice between IPv4 and IPv6 is provisional, because the host is a name that has not
+    resolved yet. A caller that keeps the socket should then call `reconsider` before it sends.
     """
-    if host := _name_in(endpoint):
-        try:
-            endpoint = _with_address(endpoint, known_addresses(host)[0])
-        except OSError:
-            return False
-    socket.setsockopt(zmq.IPV6, _is_written_as_ipv6(endpoint))
+    needs_ipv6, is_final = _family(endpoint)
+    socket.setsockopt(zmq.IPV6, needs_ipv6)
     socket.connect(endpoint)
-    return True
+    return is_final
 
 
 def reconsider(socket: "zmq.Socket[bytes]", endpoint: str) -> bool:
-    """Call `connect` for a socket that has no connection yet. Return True if it has one afterwards."""
-    return bool(socket.getsockopt(zmq.LAST_ENDPOINT)) or connect(socket, endpoint)
+    """Reconnect a socket that has one connection, if its host name has turned out to need IPv6. That drops
+    the queued messages. The result is that of `connect`."""
+    needs_ipv6, is_final = _family(endpoint)
+    if needs_ipv6 == socket.getsockopt(zmq.IPV6):
+        return is_final
+    with suppress(zmq.ZMQError):  # the connection no longer exists if libzmq has stopped reconnecting
+        socket.disconnect(endpoint)
+    return connect(socket, endpoint)
+
+
+def _family(endpoint: str) -> tuple[bool, bool]:
+    """Return whether a connection to `endpoint` needs IPv6, and whether that answer is final."""
+    host = _host_of(endpoint)
+    if not host or is_ip(host):
+        return _is_written_as_ipv6(endpoint), True
+    needs_ipv6 = is_ipv6_only(host)
+    return bool(needs_ipv6), needs_ipv6 is not None
 
 
 def _name_in(endpoint: str) -> str:

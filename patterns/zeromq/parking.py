@@ -1,6 +1,6 @@
 """Holds the requests of a DEALER socket until the host name of its peer has resolved."""
 
-import secrets
+import os
 import threading
 from contextlib import suppress
 
@@ -21,7 +21,7 @@ class Parking:
         self._dealer = dealer
         self._name = name
         self._lock = threading.Lock()
-        self._endpoint = f"inproc://parking-{secrets.token_hex(8)}"
+        self._endpoint = f"inproc://parking-{os.urandom(8).hex()}"
         self._peer: zmq.Socket[bytes] = dealer.context.socket(zmq.DEALER)
         self._peer.setsockopt(zmq.LINGER, 0)
         self._peer.bind(self._endpoint)

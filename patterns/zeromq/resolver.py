@@ -20,7 +20,7 @@ from patterns.address import is_ip, is_ipv6, plain_host
 #: How long the caller that starts a lookup waits for it. That is enough for /etc/hosts or a nearby server.
 _BRIEF_WAIT_S: Final = 0.05
 #: The default wait for the first answer, for callers that do not follow the name afterwards.
-FIRST_WAIT_S: Final = 0.25
+_FIRST_WAIT_S: Final = 0.25
 #: The intervals between lookups of one name, after a success and after a failure.
 _LOOKUP_INTERVAL_S: Final = 3.0
 _RETRY_INTERVAL_S: Final = 0.5
@@ -49,7 +49,7 @@ def bind_address(host: str) -> str:
     return addresses_of(plain_host(host) or "0.0.0.0")[0]
 
 
-def known_addresses(host: str, timeout_s: float = FIRST_WAIT_S) -> list[str]:
+def known_addresses(host: str, timeout_s: float = _FIRST_WAIT_S) -> list[str]:
     """Return the last known addresses of a name or IP address. Raise OSError if there are none.
 
     The timeout applies only while the process's first lookup of the name is in progress.

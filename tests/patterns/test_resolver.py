@@ -131,12 +131,15 @@ def test_client_waits_for_a_name_and_follows_its_service(dns: NameServer, port: 
     assert not resolver.resolve("a.test").followers, "a closed client causes no more lookups"
 
 
-def test_reconsider_connects_once_the_name_resolves(dns: NameServer, context: zmq.Context, port: int) -> None:
+@pytest.mark.parametrize(("answer", "is_ipv6"), [(["::1"], True), (["::1", OLD], False)])
+def test_reconsider_chooses_the_family_once_the_name_resolves(
+    dns: NameServer, context: zmq.Context, port: int, answer: list[str], is_ipv6: bool
+) -> None:
     with make_socket(context, zmq.PUSH, frame_max_bytes=1000) as push:
-        assert not endpoints.connect(push, f"tcp://a.test:{port}")
-        dns.records["a.test"] = [OLD]
-        until(lambda: endpoints.reconsider(push, f"tcp://a.test:{port}"), "the name resolves")
-        assert push.last_endpoint.decode() == f"tcp://{OLD}:{port}"
+        assert not endpoints.connect(push, f"tcp://localhost:{port}")
+        dns.records["localhost"] = answer
+        until(lambda: endpoints.reconsider(push, f"tcp://localhost:{port}"), "the name resolves")
+        assert push.ipv6 == is_ipv6
 
 
 @pytest.mark.parametrize("endpoint", ["tcp://*:1", "tcp://a b:1", "tcp://a.test:*", "tcp://a.test"])
