@@ -120,6 +120,10 @@ def _counters(seen: Observations) -> Iterator[Finding]:
             text = f"{count:,} invalid reports from servers were ignored ({what})"
             remedy = "find the servers in the balancer's log, and upgrade or drain them"
             yield _counted("impossible", text, remedy, rising)
+    if after.get("catalog disk full"):
+        text = "its disk is full, and it refuses writes once the catalog's reserved space runs low"
+        remedy = "delete other files on the disk of its data directory (see `du -x`), or enlarge that disk"
+        yield problem("disk-full", seen.leader, text, remedy)
     asleep = after.get("heartbeat asleep", 0)
     if asleep:
         text = f"was starved of CPU {asleep:,} times; no server was declared dead because of that"

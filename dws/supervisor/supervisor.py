@@ -135,7 +135,7 @@ class Supervisor:
             for node in self._balancers:
                 node.arguments = [each for each in node.arguments if each != _REBUILD]
             # Write the file again, because a node may have been killed and restarted in the meantime.
-            self._write_cluster_file()
+            self._renew_cluster_file()
             self._watcher = threading.Thread(target=self._watch, name="supervisor")
             self._watcher.start()
             if self.options.site is not None:
@@ -296,7 +296,7 @@ class Supervisor:
             self._start_member(f"web-{number}", WEBSERVER, flags)
         for node in self._nodes:
             self._await_announced(node)
-        self._write_cluster_file()
+        self._renew_cluster_file()
 
     def _start_node(self, name: str, role: str, arguments: Sequence[str]) -> NodeProcess:
         options = self.options
@@ -499,7 +499,7 @@ class Supervisor:
             "keys": str(self.keys) if self.keys else None,
             "nodes": [msgspec.structs.asdict(node) for node in self.nodes],
         }
-        write_atomic(self.options.data / "cluster.json", json.dumps(info, indent=2) + "\n")
+        write_atomic(self.options.data / "cluster.json", json.dumps(info, indent=2) + "\n", keep_spare=True)
 
 
 def _failure(node: NodeProcess, what: str) -> str:

@@ -189,6 +189,9 @@ CASES: dict[str, tuple[ClusterStatus, list[tuple[str, ...]]]] = {
                rebalance=RebalanceStatus(True, uneven=1.0)),
         [],
     ),
+    "a balancer's full disk": (
+        status(counters={"catalog disk full": 1}), [("problem", "disk-full", "balancer")],
+    ),
     "starved": (status(counters={"heartbeat asleep": 1}), [("notice", "starved", "balancer")]),
     "one balancer of several": (status(balancers=balancers("following", "following")), []),
     "a balancer that is away": (

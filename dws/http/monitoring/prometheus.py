@@ -116,8 +116,9 @@ _PROCESS: Final = {
 _CERTIFICATE_END: Final = "certificate end s"
 #: Node counters that are not exported as events: they have a metric of their own or are not counts.
 _NOT_EVENTS: Final = frozenset(
-    {"served", "failed", "bytes sent", "response s", "orders open", _CERTIFICATE_END, *_PROCESS}
-)
+    {"served", "failed", "bytes sent", "response s", "orders open", "catalog disk full", _CERTIFICATE_END,
+     *_PROCESS}
+)  # fmt: skip
 
 
 def exposition(

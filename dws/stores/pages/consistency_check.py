@@ -83,8 +83,9 @@ def walk(path: Path, within_s: float) -> CheckResult:
     hold the directory's lock. Raises CheckFailed, or Refused if the store's format is unknown."""
     read, lifeline = os.pipe()
     try:
+        # Without -u, a warning that a full disk keeps out of the log would change the exit status.
         child = subprocess.Popen(
-            [sys.executable, "-P", "-m", __name__, str(path), str(within_s), str(read)],
+            [sys.executable, "-P", "-u", "-m", __name__, str(path), str(within_s), str(read)],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             pass_fds=[read],
