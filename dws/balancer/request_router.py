@@ -16,9 +16,9 @@ from typing import Any, Final
 from msgspec import Struct
 
 from dws.balancer.balancer import Balancer
+from dws.balancer.catalog_feed import CatalogFeed
 from dws.balancer.core.events import Answered, Beaten, ClientAsked, ServerAsked, Unanswered
 from dws.balancer.front_ends import FrontEndRegistry
-from dws.balancer.ha.catalog_feed import CatalogFeed
 from dws.balancer.ha.standby import Standby
 from dws.balancer.members.apps import AppRegistry
 from dws.balancer.rebuild import Rebuild

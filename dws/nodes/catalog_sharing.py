@@ -10,7 +10,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Final
 
 from dws.balancer.balancer import Balancer
-from dws.balancer.ha.catalog_feed import POLL_S, Backlog, CatalogFeed, Point
+from dws.balancer.catalog_feed import POLL_S, Backlog, CatalogFeed, Point
 from dws.balancer.request_router import RequestRouter
 from dws.errors import BadRequest
 from dws.nodes.catalog_snapshots import OLD_LEADER_RETRY_S, CatalogSnapshots

@@ -104,6 +104,17 @@ def test_dropping_files_and_folders_uploads_them(signed_in, client, bucket, tmp_
     assert stored(client, bucket) == files
 
 
+def test_change_is_followed_by_a_warning_of_hosts_that_lack_it(console, customer, bucket, tmp_path):
+    console.sign_in(customer)
+    console.go("files", path=bucket)
+    console.script(
+        "const real = fetch; fetch = async (url, options) => url.endsWith('hosts-behind')"
+        " ? Response.json({warnings: ['could not tell h2']}) : real(url, options)"
+    )
+    console.drop(tree(tmp_path / "site", {"_redirects": b"/a /b\n"}))
+    console.sees("Could not tell h2")
+
+
 def test_failed_upload_is_retried_alone_and_overwriting_needs_confirmation(
     console, client, customer, bucket, tmp_path
 ):

@@ -7,8 +7,8 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from dws.balancer.ha import catalog_feed
-from dws.balancer.ha.catalog_feed import POLL_S, SILENT_S, WAIT_S, Backlog, CatalogFeed, Point
+from dws.balancer import catalog_feed
+from dws.balancer.catalog_feed import POLL_S, SILENT_S, WAIT_S, Backlog, CatalogFeed, Point
 from dws.protocol.messages import Follow, Followed, HostsBehind, Ping
 from dws.stores.catalog import freshness
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
