@@ -4,6 +4,7 @@ import itertools
 import socket
 import subprocess
 from collections import defaultdict
+from collections.abc import Container
 from contextlib import closing
 from functools import partial
 from pathlib import Path
@@ -70,9 +71,9 @@ class Stage(HostCluster):
             (self.directory / name).write_text(text)
             subprocess.run(["mount", "--bind", self.directory / name, f"/etc/{name}"], check=True)
 
-    def publish_addresses(self, without: Host | None = None) -> None:
+    def publish_addresses(self, without: Container[Host] = ()) -> None:
         """Write the hosts' addresses to the hosts file, and to the writers' list of balancers."""
-        lines = [f"{host.address} {name_of(host)}.test\n" for host in self.members if host is not without]
+        lines = [f"{host.address} {name_of(host)}.test\n" for host in self.members if host not in without]
         with (self.directory / "hosts").open("r+") as file:  # a lookup must never find the file empty
             file.write(f"127.0.0.1 localhost {socket.gethostname()}\n{''.join(lines)}".ljust(1000, "\n"))
         draft = self.directory / "balancers.new"

@@ -14,6 +14,7 @@ import pytest
 
 from dws.errors import Full
 from dws.protocol.limits import MIB
+from loadgen.drill.watch import leader_of
 from tests.cluster.troubles.stage import DISK_BYTES, Stage, name_of
 from tests.launcher.commands import finish, run_dws
 
@@ -129,10 +130,22 @@ def first_host_lost(stage: Stage) -> Iterator[None]:
 def name_silent(stage: Stage) -> Iterator[None]:
     host = stage.rng.choice(stage.members if stage.size == 3 else stage.members[1:])
     stage.switch_off(host)
-    stage.publish_addresses(without=host)
+    stage.publish_addresses(without=[host])
     yield
     # The last known state would hide a stalled cluster from the visitors.
     assert stage.admin.get("/vault/list.txt")
+    stage.publish_addresses()
+    stage.switch_on(host)
+
+
+@trouble(3, needs_names=True)
+def name_server_lost_with_the_leader(stage: Stage) -> Iterator[None]:
+    leader = leader_of(stage.admin.status())
+    [host] = [each for each in stage.members if name_of(each) == leader]
+    stage.publish_addresses(without=stage.members)
+    stage.switch_off(host)
+    yield
+    stage.admin.put({"/vault/without-dns": b"stored"})
     stage.publish_addresses()
     stage.switch_on(host)
 
