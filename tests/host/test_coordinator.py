@@ -178,6 +178,7 @@ class Cluster:
             case steps.AddLearner() if not self.learners and all(self.runs(it, "etcd") for it in self.voters):
                 self.learners.add(name := name_in(step.peer_url))
                 self.urls[name], self.names[name] = step.peer_url, ""
+                self.started.pop(name, None)
             case steps.PromoteLearner() if step.member.is_healthy:
                 self.voters.add(self.learners.pop())
             case steps.RemoveMember():
@@ -276,6 +277,17 @@ def test_moved_voters_keep_their_members(names):
     assert cluster.settle() == []
     assert [host.seat for host in cluster.roster.hosts] == seats
     assert cluster.urls == {host.name: steps.peer_url(host) for host in cluster.roster.hosts}
+
+
+def test_learner_that_moves_is_added_again():
+    cluster = Cluster().grow(1)
+    cluster.join()
+    while not cluster.runs("h2", "etcd"):
+        cluster.coordinate()
+        for host in cluster.roster.hosts:
+            cluster.run_agent(host)
+    cluster.move("h2")
+    assert cluster.settle() == [] and "removing h2 from etcd" in cluster.log
 
 
 def test_rolled_back_host_is_replaced_only_while_the_others_have_a_majority():
@@ -396,7 +408,7 @@ def disturb(cluster, rng):
                 cluster.roll_back(host.name)
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", [*range(40), 392])
 def test_overlapping_changes_never_stop_the_cluster_and_always_finish(seed):
     rng, cluster = random.Random(seed), Cluster()
     for _ in range(200):

@@ -24,7 +24,8 @@ def plan(seen: Observation) -> Steps:
             yield from _plan_join(seen, host)
     yield from _plan_copies(seen)
     for host in seen.roster.hosts:
-        if host.state.is_leaving:
+        # A former address can be recognized only while its host is listed.
+        if host.state.is_leaving and host.name not in seen.former_balancers.values():
             yield from plan_removal(seen, host)
     yield from plan_votes(seen)
     yield from _plan_rollbacks(seen)

@@ -5,7 +5,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.host.etcd.member import Member
+from dws.host.etcd.member import Member, peer_url
 from dws.host.report import HostReport
 from dws.host.roster import Host, Roster
 from dws.protocol.messages import AWAY, ClusterStatus, ServerStatus
@@ -45,9 +45,13 @@ class Observation(Struct, frozen=True):
         """The endpoints of the balancers that are using etcd. Empty while one balancer runs alone."""
         return {each.endpoint for each in self.status.balancers if each.state != AWAY}
 
-
-def peer_url(host: Host) -> str:
-    return host.etcd_peer.url("https")
+    @property
+    def former_balancers(self) -> dict[str, str]:
+        """The endpoints from which balancers have moved away, with the names of their hosts."""
+        moved = {host.name for host in self.roster.hosts if host.moves}
+        current = {host.balancer.endpoint for host in self.roster.hosts}
+        unlisted = (each for each in self.status.balancers if each.endpoint not in current)
+        return {each.endpoint: each.name for each in unlisted if each.name in moved}
 
 
 class _Step(Struct, frozen=True):

@@ -19,9 +19,8 @@ from dws.host.coordinator.steps import (
     Save,
     Steps,
     Wait,
-    peer_url,
 )
-from dws.host.etcd.member import Member
+from dws.host.etcd.member import Member, peer_url
 from dws.host.etcd.versions import parse_version, version_problem
 from dws.host.roster import VOTERS, Host, HostState, Roster, Seat
 
@@ -47,7 +46,7 @@ def _wanted_voters(seen: Observation) -> list[Host]:
     roster = seen.roster
     candidates = [host for host in roster.hosts if host.state is HostState.ACTIVE and _may_vote(seen, host)]
     unmanaged = seen.live_balancers - {host.balancer.endpoint for host in roster.hosts}
-    unmanaged -= set(_former_balancers(seen))
+    unmanaged -= seen.former_balancers.keys()
     # An installation that is being converted has balancers outside the roster, and may have more than three.
     count = max(VOTERS - len(unmanaged), 1) if roster.external_peers else VOTERS
     regions: Counter[str] = Counter()
@@ -66,13 +65,6 @@ def _may_vote(seen: Observation, host: Host) -> bool:
         return True
     is_able = host.id in seen.reports and bool(host.can_vote or roster.external_peers)
     return (host.runs_balancer or is_able) and not version_problem(roster, host)
-
-
-def _former_balancers(seen: Observation) -> list[str]:
-    """Return the endpoints from which the balancers of hosts have moved away."""
-    moved = {host.name for host in seen.roster.hosts if host.moves}
-    current = {host.balancer.endpoint for host in seen.roster.hosts}
-    return [it.endpoint for it in seen.status.balancers if it.name in moved and it.endpoint not in current]
 
 
 def _keeps_majority(seen: Observation, without: Member | None = None) -> bool:
@@ -184,7 +176,7 @@ def _plan_balancers(seen: Observation, wanted: list[Host]) -> Steps:
         # The first leader's catalog initializes the shared log, so no empty catalog may compete with it.
         yield Wait("the balancer to move to etcd")
         return
-    for endpoint in _former_balancers(seen):
+    for endpoint in seen.former_balancers:
         yield ForgetNode(f"forgetting the balancer's former address {endpoint}", endpoint)
     known = {each.endpoint for each in seen.status.balancers}
     for host in roster.hosts:

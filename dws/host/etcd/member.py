@@ -2,6 +2,8 @@
 
 from msgspec import Struct
 
+from dws.host.roster import Host
+
 
 class Member(Struct, frozen=True):
     """A member of an etcd cluster. `name` is empty until the member has started for the first time."""
@@ -13,3 +15,7 @@ class Member(Struct, frozen=True):
     is_healthy: bool
     is_leader: bool
     version: str = ""
+
+
+def peer_url(host: Host) -> str:
+    return host.etcd_peer.url("https")

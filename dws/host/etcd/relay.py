@@ -23,8 +23,8 @@ import msgspec
 from msgspec import Struct, field
 
 from dws.errors import DwsError
-from dws.host.coordinator.steps import peer_url
 from dws.host.directory import HostDirectory
+from dws.host.etcd.member import peer_url
 from dws.host.etcd.seats import own_entry, peers_of
 from dws.host.roster import Host, Roster
 from dws.stores.etcd import parse_etcd_address

@@ -9,6 +9,7 @@ from urllib.parse import urlencode
 from dws.errors import Refused
 from dws.host.directory import HostDirectory
 from dws.host.etcd.certificates import ensure_certificates
+from dws.host.etcd.member import peer_url
 from dws.host.roster import Host, Roster, Seat
 from dws.stores.etcd.address import MANAGED_PREFIX
 from dws.supervisor import etcd_members
@@ -58,7 +59,7 @@ def arguments(directory: HostDirectory, host: Host, bind: str = "") -> list[str]
     assert host.seat is not None
     member = EtcdMember(host.seat.id, host.etcd_client.port, host.etcd_peer.port)
     # The host may have moved since it got the seat. A member with data ignores the addresses of the others.
-    own = f"{member.name}={host.etcd_peer.url('https')}"
+    own = f"{member.name}={peer_url(host)}"
     cluster = (own if it.startswith(f"{member.name}=") else it for it in host.seat.initial_cluster.split(","))
     return [
         *etcd_members.serve_arguments(member, ",".join(cluster)),

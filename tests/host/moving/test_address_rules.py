@@ -6,12 +6,12 @@ from msgspec.structs import replace
 from dws.auth.keys import ClusterKeys
 from dws.errors import BadRequest, ConfigError, Refused, Unreachable
 from dws.host.agent.options import HostOptions
+from dws.host.agent.own_address import settle_address
 from dws.host.directory import HostDirectory
 from dws.host.link.messages import Failure
 from dws.host.moving.address_book import AddressBook
 from dws.host.moving.renumbering import renumber
 from dws.host.moving.rules import locations_in
-from dws.host.moving.start import settle_address
 from dws.host.roster import Host, Roster, Seat
 
 NEW = "192.0.2.9"
@@ -27,7 +27,7 @@ def replies(monkeypatch):
     monkeypatch.setattr(
         "dws.host.moving.exchange.ask", lambda asked, *_: {at: table[at] for at in asked if at in table}
     )
-    monkeypatch.setattr("dws.host.moving.start.address_towards", lambda _peer: NEW)
+    monkeypatch.setattr("dws.host.agent.own_address.address_towards", lambda _peer: NEW)
     return table
 
 
