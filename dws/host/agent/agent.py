@@ -24,6 +24,7 @@ from dws.host.agent.formation import Formation
 from dws.host.agent.nodes import HostNodes, write_node_files
 from dws.host.agent.options import HostOptions
 from dws.host.agent.output import FailureLog
+from dws.host.agent.own_address import settle_address
 from dws.host.agent.own_changes import OwnChanges, check_options
 from dws.host.agent.provisioner import Provisioner
 from dws.host.agent.roster_feed import RosterFeed, unpublished
@@ -37,7 +38,6 @@ from dws.host.etcd import seats
 from dws.host.etcd.relay import Relay
 from dws.host.etcd.upkeep import Upkeep
 from dws.host.joining.discovery import discovery_server
-from dws.host.moving.start import settle_address
 from dws.host.private_default import finish_founding, is_pending
 from dws.host.recovery_record import unfinished_recovery
 from dws.host.report import HostReport
