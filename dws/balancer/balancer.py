@@ -1,9 +1,11 @@
 """The balancer's top-level state machine, which dispatches events to its components and does no I/O.
 
-effects = balancer.handle(event, now)    never blocks or sleeps
-balancer.wake_at()                       the latest time for the next Tick
-reply = balancer.locate(request, now)    a direct call, so lookups allocate no events or effects
-balancer.check()                         asserts the invariants
+Its interface is:
+
+    effects = balancer.handle(event, now)    never blocks or sleeps
+    balancer.wake_at()                       the latest time for the next Tick
+    reply = balancer.locate(request, now)    a direct call, so lookups allocate no events or effects
+    balancer.check()                         asserts the invariants
 """
 
 from collections import Counter

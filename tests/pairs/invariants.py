@@ -1,6 +1,7 @@
 """What must hold after every step, whichever operations came before."""
 
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from http import HTTPStatus
 from itertools import product
@@ -103,6 +104,18 @@ def quota_matches_storage(cluster: FaultyCluster, model: Model) -> None:
 
 #: `nothing_is_lost` tells the model which outcome the step had, so it comes before `nothing_is_exposed`.
 INVARIANTS = (revocation_succeeds, nothing_is_lost, nothing_is_exposed, quota_matches_storage)
+
+
+def only_public_sites_stay_up(cluster: FaultyCluster, model: Model) -> None:
+    """Check a host without a balancer. Most requests wait for one, so all are sent at the same time."""
+    reads = list(product(model.buckets.values(), PATHS))
+    with ThreadPoolExecutor(len(reads)) as pool:
+        replies = pool.map(lambda it: read(cluster, Route.DOMAIN, None, *it), reads)
+    for (bucket, path), reply in zip(reads, replies, strict=True):
+        content, shown = model.contents.get(reply.body), bucket.shown_to_visitors().get(path)
+        assert content is None or bucket.may_serve(content, Route.DOMAIN, None), f"anyone gets {content}"
+        if shown and bucket.has_domain and bucket.area:
+            assert content == shown, f"a visitor gets {reply.status} {reply.body} for {shown}"
 
 
 def recent_links(bucket: Bucket) -> list[str]:

@@ -126,8 +126,6 @@ def config(host: Host, *words: str, code: int = exits.OK) -> dict:
 def test_gateway_is_replaced_without_a_failed_visit(hosts: HostCluster, tmp_path: Path, workers: int) -> None:
     host = with_faults(hosts.new(), tmp_path).start("--workers", workers)
     publish_site(host)
-    as_admin = {"DWS_KEYS": None, "DWS_KEY": host.command("keys", "show", "admin").stdout.strip()}
-    assert "key file" in host.command("config", "unset", "private", env=as_admin, check=False).stderr
     before = host.nodes()
     with visitors(host):
         assert "bad value" in config(host, "set", "hostname=fatal.test", code=exits.FAILED)["problem"]

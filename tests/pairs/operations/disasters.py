@@ -7,7 +7,7 @@ from pathlib import Path
 import dws
 from dws.cli import exits
 from tests.pairs.cluster import COPIES
-from tests.pairs.invariants import nothing_is_exposed
+from tests.pairs.invariants import nothing_is_exposed, only_public_sites_stay_up
 from tests.pairs.model import PREVIEW, RELEASE_PAGE, Model
 from tests.pairs.step import Step, accepts_uploads, operation
 from tests.waiting import until
@@ -75,7 +75,11 @@ def free_disks(step: Step) -> None:
 
 @operation(0.5, is_healthy)
 def kill_balancer(step: Step) -> None:
+    """The balancer hangs first, so visitors get the last known state. A changed setting restarts it again."""
+    step.cluster.host.nodes()["balancer"].suspend()
+    only_public_sites_stay_up(step.cluster, step.model)
     step.cluster.kill_balancer()
+    step.cluster.command("config", "set", f"default_history={7 * 86_400 + step.number}s")
 
 
 @operation(1.5, is_healthy)
