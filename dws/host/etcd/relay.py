@@ -11,7 +11,6 @@ The requests are those of etcd's package `rafthttp`, which are the same in all v
 
 import logging
 import re
-import select
 import ssl
 import threading
 from contextlib import closing
@@ -40,6 +39,7 @@ _TLS_RECORD_BYTES: Final = 16 << 10
 _MESSAGE_MAX_BYTES: Final = 16 << 20
 #: A keepalive is a heartbeat (field 1 is 8) without a recipient (field 2 is 0 or absent).
 _KEEPALIVE: Final = re.compile(rb"\x08\x08(\x10\x00|\Z)")
+_PROPOSAL: Final = b"\x08\x02"
 _CLUSTER_ID: Final = "X-Etcd-Cluster-ID"
 
 
@@ -86,7 +86,7 @@ class Relay:
                     _CLUSTER_ID: response.getheader(_CLUSTER_ID, ""), "X-Raft-To": f"{peer.id:x}",
                     "X-Server-Version": own.etcd_version,
                 }  # fmt: skip
-                arguments = _connect(host, tls), _connect(own, tls), own_peer.id, headers
+                arguments = host, own, own_peer.id, headers, tls
                 self._streams[url] = threading.Thread(None, _carry, "dws-etcd-relay", arguments, daemon=True)
                 self._streams[url].start()
         if peer_url(own) not in own_peer.urls and not own_peer.is_learner:
@@ -96,19 +96,20 @@ class Relay:
             _log.info("etcd knows this host's new address")
 
 
-def _carry(source: HTTPSConnection, target: HTTPSConnection, own_id: int, headers: dict[str, str]) -> None:
+def _carry(source: Host, own: Host, own_id: int, headers: dict[str, str], tls: ssl.SSLContext) -> None:
     """Copy messages until the stream ends. The source ends it as soon as the member opens its own."""
+    # A proposal blocks its connection until the member has a leader, so heartbeats must not wait behind it.
+    reader, proposals, others = (_connect(host, tls) for host in (source, own, own))
     try:
-        with closing(source), closing(target):
-            target.connect()
-            stream = _get(source, f"/raft/stream/message/{own_id:x}", headers)
-            _log.info("relaying etcd's messages from %s until etcd knows that address", source.host)
+        with closing(reader), closing(proposals), closing(others):
+            stream = _get(reader, f"/raft/stream/message/{own_id:x}", headers)
+            _log.info("relaying etcd's messages from %s until etcd knows that address", source.address)
             while 0 < (size_bytes := int.from_bytes(stream.read(_LENGTH_BYTES))) <= _MESSAGE_MAX_BYTES:
                 message = stream.read(size_bytes)
                 if len(message) == size_bytes and not _KEEPALIVE.match(message):
-                    _deliver(target, headers, message)
+                    _deliver(proposals if message.startswith(_PROPOSAL) else others, headers, message)
     except (OSError, HTTPException) as error:
-        _log.debug("the relay of etcd's messages from %s has ended: %s", source.host, error)
+        _log.debug("the relay of etcd's messages from %s has ended: %s", source.address, error)
 
 
 def _connect(host: Host, tls: ssl.SSLContext) -> HTTPSConnection:
@@ -117,14 +118,22 @@ def _connect(host: Host, tls: ssl.SSLContext) -> HTTPSConnection:
 
 def _deliver(target: HTTPSConnection, headers: dict[str, str], message: bytes) -> None:
     """Send a message without waiting for the response, to keep up on a busy host. Raft repeats lost ones."""
+    if target.sock:
+        _discard_responses(target)
     fields = headers | {"Host": "etcd", "Content-Length": str(len(message))}
     head = "".join(f"{name}: {value}\r\n" for name, value in fields.items())
     target.send(f"POST /raft HTTP/1.1\r\n{head}\r\n".encode() + message)
-    responses = select.poll()
-    responses.register(target.sock, select.POLLIN)
-    while responses.poll(0):
-        if not target.sock.recv(_TLS_RECORD_BYTES):
-            raise HTTPException("the member has closed the connection")
+
+
+def _discard_responses(target: HTTPSConnection) -> None:
+    target.sock.setblocking(False)
+    try:
+        while target.sock.recv(_TLS_RECORD_BYTES):
+            pass
+    except ssl.SSLWantReadError:
+        target.sock.settimeout(_TIMEOUT_S)
+    else:
+        target.close()  # etcd ends idle connections, and the next message opens a new one
 
 
 def _get(connection: HTTPSConnection, path: str, headers: dict[str, str]) -> HTTPResponse:

@@ -7,21 +7,23 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
 from dws.auth.keys import ClusterKeys
 from dws.errors import DwsError, Full, Refused, Unreachable
-from dws.host.coordinator.steps import peer_url
 from dws.host.directory import HostDirectory, Identity
-from dws.host.etcd import seats
+from dws.host.etcd import relay, seats
 from dws.host.etcd.admin import EtcdAdmin
+from dws.host.etcd.member import peer_url
 from dws.host.etcd.upkeep import Upkeep
 from dws.host.roster import Host, Roster, Seat
 from dws.runtime.processes import Backoff, NodeProcess
 from dws.stores.etcd import Etcd
-from dws.stores.etcd.connection import Done
+from dws.stores.etcd.connection import Done, tls_context
+from dws.stores.etcd.survey import Status
 from dws.stores.etcd.watch import MemberWatch
 from dws.stores.shared_log import Put, Transaction
 from tests.ports import free_ports
@@ -176,3 +178,34 @@ def test_upkeep_frees_a_full_etcd_without_a_balancer(hosts: Hosts, monkeypatch: 
     upkeep = Upkeep(directory)
     until(lambda: upkeep.step() and database.stat().st_size < 4 << 20, "the database to shrink")
     assert etcd.transact(WRITE, PATIENT_S).done
+
+
+@pytest.mark.release
+def test_relay_delivers_messages_after_a_proposal_to_a_member_without_a_leader(
+    hosts: Hosts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    own, other = hosts.add("a", "127.13.0.2"), hosts.add("b", "127.13.0.3")
+    etcd = hosts.etcd("a")
+    hosts.kill("b")
+
+    def status() -> Status:
+        return etcd.members.call("maintenance/status", {}, Status, PATIENT_S, may_repeat=True)
+
+    until(lambda: not status().leader, "the member to lose its leader")
+    header = status().header
+    # In protobuf, fields 1 to 4 are a message's type, recipient, sender and term.
+    recipient = bytes(header.member_id >> 7 * it & 0x7F | 0x80 * (it < 9) for it in range(10))
+    proposal, heartbeat = b"\x08\x02\x10" + recipient, b"\x08\x08\x10" + recipient + b"\x18\x07\x20\x7f"
+
+    def parts() -> Iterator[bytes]:
+        yield from (len(proposal).to_bytes(8), proposal)
+        give_up = time.monotonic() + PATIENT_S
+        while status().leader != 7:
+            assert time.monotonic() < give_up, "no heartbeat has arrived"
+            yield from (len(heartbeat).to_bytes(8), heartbeat)
+
+    stream = parts()
+    monkeypatch.setattr(relay, "_get", lambda *_: SimpleNamespace(read=lambda _size: next(stream, b"")))
+    headers = {"X-Etcd-Cluster-ID": f"{header.cluster_id:x}", "X-Server-Version": "3.4.0"}
+    relay._carry(other, own, header.member_id, headers, tls_context(etcd.address))
+    assert next(stream, None) is None
