@@ -200,9 +200,13 @@ def check_one_host(project: Project, content: str) -> None:
 
 def check_takeover(project: Project) -> None:
     """Check that the other hosts carry on while the first is gone and its name does not resolve."""
-    # The write needs both hosts, and takes a few seconds. A longer timeout or a retry would hide a stall.
-    written = project.dws("--timeout", "30s", "put", "/etc/debian_version", "--to", "/media/")
-    assert written.returncode == 0, written.stderr
+    # Before Netavark 1.9, all DNS can now be silent for a minute. A new process could not find the hosts, so
+    # the write goes through a running gateway. It needs both hosts, and a longer timeout would hide a stall.
+    project.curl(
+        "--max-time", "30", "--retry-max-time", "30", "--aws-sigv4", "aws:amz:us-east-1:s3",
+        "--user", f"admin:{project.password}", "--header", "x-amz-content-sha256: UNSIGNED-PAYLOAD",
+        "--upload-file", "/etc/debian_version", f"{S3_OF_SECOND_HOST}/media/version",
+    )  # fmt: skip
     assert project.curl(f"{S3_OF_SECOND_HOST}/media/hello.txt") == "hello\n"
 
 
