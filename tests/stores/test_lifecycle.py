@@ -241,7 +241,9 @@ def test_interrupted_set_aside_is_completed_at_the_next_startup(
 
         monkeypatch.setattr(os, "replace", crashing)
         try:
-            lives.begin().end()
+            life = lives.begin()
+            monkeypatch.undo()
+            life.end()
             crashed = False
         except KeyboardInterrupt:
             crashed = True

@@ -22,7 +22,7 @@ _log = logging.getLogger("dws.store")
 #: The reserved space. Batches without a configuration record, which any writer can send, get only half.
 RESERVE_BYTES: Final = 16 * MIB
 _FILE_BYTES: Final = 4 * MIB
-#: The free space that is enough for one batch of control records, with the growth of the index.
+#: With this much space for ordinary pages, the account starts again.
 _STEP_BYTES: Final = MIB
 
 

@@ -205,8 +205,7 @@ class Segments(SegmentReader):
             self._open.pop(self.end.segment, None)
             self.is_on_reserve = True
             sync_directory(self._reserve.parent)
-            return True
-        return False
+        return not self._reserve.exists()
 
     def draft(self, *, rotate: bool = False) -> Draft:
         """Start building the next commit. With `rotate`, it goes to a new segment even if it would fit."""
@@ -369,11 +368,10 @@ class Segments(SegmentReader):
 
 def _zero(descriptor: int, start: int, end: int) -> bool:
     """Overwrite the data in a range with zeros. Return False if the file system needs space for that."""
+    left_bytes = len(os.pread(descriptor, end - start, start).rstrip(b"\0"))
     with if_space():
-        torn = os.pread(descriptor, end - start, start).rstrip(b"\0")
-        _write(descriptor, [bytes(len(torn))], start)
-        return True
-    return False
+        left_bytes -= os.pwrite(descriptor, bytes(left_bytes), start)
+    return not left_bytes
 
 
 def _write(descriptor: int, pieces: list[bytes | memoryview], offset: int) -> int:

@@ -460,7 +460,7 @@ def test_stale_node_file_with_a_reused_pid_is_ignored(
 def test_a_full_disk_does_not_keep_nodes_from_being_started_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def fail(path: Path, text: str) -> None:
+    def fail(path: Path, text: str, **options: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device", str(path))
 
     lines = Lines()
