@@ -46,6 +46,7 @@ _REGROUPED = {
     ("dws.gateway.auth", "dws.access"): "basic_auth path_patterns",
     ("dws.gateway.content", "dws.gateway.transfers"): "local_files",
     ("dws.gateway.content", "dws.protocol"): "urls",
+    ("dws.host.agent", "dws.host"): "shared_settings",
     ("dws.http", "dws.access"): "path_patterns",
     ("dws.http", "dws.protocol"): "urls",
     ("dws.http", "dws.auth"): "tokens",
@@ -131,7 +132,7 @@ _RENAMED = {
     "dws.cli.site_checks": "dws.gateway.sites.checks",
     "dws.client.apps": "dws.diagnostics.app_summary",
     "dws.client.balancer_findings": "dws.diagnostics.doctor_balancers",
-    "dws.client.diagnosis": "dws.diagnostics.doctor dws.diagnostics.doctor_space",
+    "dws.client.diagnosis": "dws.diagnostics.doctor dws.diagnostics.doctor_space dws.protocol.capacity",
     "dws.client.gathering": "dws.client.batching.coalescer",
     "dws.client.joining": "dws.client.batching.put_batcher",
     "dws.client.turns": "dws.client.batching.write_queue",
@@ -140,7 +141,7 @@ _RENAMED = {
     "dws.copyjobs": "dws.webserver.jobs",
     "dws.decided": "dws.client.outcome",
     "dws.decisions": "dws.balancer.core.commit_queue",
-    "dws.diagnosis": "dws.diagnostics.doctor dws.diagnostics.doctor_space",
+    "dws.diagnosis": "dws.diagnostics.doctor dws.diagnostics.doctor_space dws.protocol.capacity",
     "dws.download": "dws.client.download dws.client.page_stream",
     "dws.elision": "dws.diagnostics.trace",
     "dws.following": "dws.webserver.registration",
@@ -281,6 +282,7 @@ OLD_NAMES = {
 }
 
 _ADAPTED = "dws.cli.compatibility.old_signatures"
+_HOST_RULES = "dws.cli.compatibility.host_rules"
 
 #: Functions and classes that left a module, as old module: {old name: new place}. A place is a module, with
 #: `:name` if the name has changed too. The new object must accept every call that the old one accepted.
@@ -310,6 +312,11 @@ MOVED_NAMES = {
         "lost_rule_warnings": "dws.cli.compatibility.deploy_losses",
     },
     "dws.deploy.uploads": {"Selection": "dws.deploy.file_filter"},
+    "dws.diagnostics.doctor_space": {
+        "FREE_SHARE": "dws.protocol.capacity",
+        "purge_command": "dws.tenancy.history",
+    },
+    "dws.host.agent.own_changes": {"Move": _HOST_RULES, "planned_move": _HOST_RULES},
     "dws.gateway.content.bodies": {"TooManyStreams": "dws.errors:TryAgain"},
     "dws.http.app_proxy.translate": {"filter_response_headers": "dws.httpd.forwarding"},
     "dws.http.content.conditional": {"plain_headers": _ADAPTED},
@@ -332,5 +339,6 @@ MOVED_NAMES = {
     "dws.sim.fuzz": {"count_good_copies": _ADAPTED},
     "dws.stores.backup_archive": {"BackupLock": "dws.backup.base.manifest"},
     "dws.supervisor.options": {"check_free_port": _ADAPTED, "check_http_port": f"{_ADAPTED}:check_free_port"},
+    "dws.tenancy.bucket_history": {"with_default_history": _HOST_RULES},
     "dws.tenancy.config": {"is_public": _ADAPTED, "is_public_page": _ADAPTED},
 }

@@ -25,6 +25,7 @@ from dws.protocol.names import RESERVATIONS_PREFIX, is_below, is_in_releases, re
 from dws.protocol.namespace import Kind, kind_of
 from dws.protocol.releases import is_state, read_state
 from dws.protocol.urls import is_rules_file
+from dws.tenancy.records import DOMAINS, protects_pages
 
 _Page = TypeVar("_Page")
 
@@ -71,6 +72,16 @@ def guarded_prefix(name: str) -> str:
     if is_state(name):
         return f"{site_of(name)}/"
     return name[: name.rfind("/") + 1] if is_password_file(name) else ""
+
+
+def controls_access(name: str) -> bool:
+    """Return True for a page that can hide or protect others: a guard, a rule file or an access setting."""
+    return is_access_setting(name) or is_rules_file(name) or bool(guarded_prefix(name))
+
+
+def is_access_setting(name: str) -> bool:
+    """Return True for the record of a bucket, a site password or a domain."""
+    return protects_pages(name) or name.startswith(DOMAINS)
 
 
 def may_protect(guard: str, name: str) -> bool:

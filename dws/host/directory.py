@@ -42,7 +42,7 @@ class HostDirectory:
         self.recovery_file = path / "recovery.json"
         self.founding_file = path / "founding"
         self.balancer = path / "balancer"
-        self.catalog_copy = self.path / "catalog-copy"
+        self.catalog_copy = path / "catalog-copy"
         self.webserver = path / "webserver"
         self.gateway = path / "gateway"
         self.etcd = path / "etcd"

@@ -10,6 +10,7 @@ from typing import Final, Self
 from msgspec import Struct
 from msgspec.structs import replace
 
+from dws.protocol.config import Config
 from patterns.address import Address
 
 DEFAULT_PORT: Final = 5600
@@ -152,6 +153,11 @@ class Roster(Struct, frozen=True, kw_only=True):
     def balancers(self) -> list[str]:
         """The balancers' endpoints."""
         return [host.balancer.endpoint for host in self.hosts if host.runs_balancer]
+
+    @property
+    def last_known_s(self) -> float:
+        """How long a host serves public sites while no balancer answers."""
+        return float(self.settings.get("config.last_known_s", Config().last_known_s))
 
     def host(self, host_id: str) -> Host | None:
         return next((host for host in self.hosts if host.id == host_id), None)

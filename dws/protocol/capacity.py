@@ -19,7 +19,7 @@ _HEADROOM_SHARE: Final = 0.1
 #: On a large disk, more headroom than this is not worth leaving pages without their copies.
 _HEADROOM_MAX_BYTES: Final = 20 * GIB
 #: A server counts as full if its free space is below both this fraction of its size and one batch.
-_FULL_SHARE: Final = 0.05
+FREE_SHARE: Final = 0.05
 #: Repair may use this fraction of the remaining headroom if that completes it, as for a few damaged pages.
 _SMALL_REPAIR_SHARE: Final = 0.1
 
@@ -59,7 +59,7 @@ class Space(Struct, frozen=True):
 
     @property
     def is_full(self) -> bool:
-        return self.free_bytes <= min(_FULL_SHARE * self.size_bytes, BATCH_MAX_BYTES)
+        return self.free_bytes <= min(FREE_SHARE * self.size_bytes, BATCH_MAX_BYTES)
 
     def after(self, added_bytes: int) -> "Space":
         return Space(max(0, self.free_bytes - added_bytes), self.stored_bytes + added_bytes)

@@ -14,11 +14,11 @@ from dws.backup.stores.s3_access import S3Access
 from dws.backup.targets import Target, open_reader
 from dws.errors import Refused, WrongCluster
 from dws.host.agent.founding import check_unused, found, founder_identity
-from dws.host.agent.shared_settings import COPIES, PRIVATE
 from dws.host.directory import HostDirectory, save_document
 from dws.host.recovery_record import RecoveryRecord, recovery_of
 from dws.host.roster import Roster
 from dws.host.roster_store import signed_roster
+from dws.host.shared_settings import COPIES, PRIVATE
 from dws.settings.declarations import as_text
 from dws.stores.store_directory import make_directory
 from dws.tenancy.records import CERTIFICATES, KEYS

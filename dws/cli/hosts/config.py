@@ -22,16 +22,16 @@ from dws.cli.hosts.connection import host_command, host_directory, open_roster
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session
 from dws.errors import Conflict, Refused
-from dws.host.agent.shared_settings import COPIES, PRIVATE, name_of, with_settings
+from dws.host.agent.rollout_runner import request_changes, requested_changes
 from dws.host.directory import HostDirectory
 from dws.host.etcd.seats import own_entry
 from dws.host.overview.observe import observe
 from dws.host.overview.snapshot import Snapshot
 from dws.host.rollout.progress import Progress, is_turn_stuck, progress_of
 from dws.host.rollout.rules import PATIENCE_S, REMEDY, RETURN_S
-from dws.host.rollout.runner import request_changes, requested_changes
 from dws.host.roster import Roster
 from dws.host.roster_store import RosterStore
+from dws.host.shared_settings import COPIES, PRIVATE, name_of, with_settings
 
 _TIMEOUT: Final = "5s"
 _POLL_S: Final = 0.5

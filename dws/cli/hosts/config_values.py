@@ -8,7 +8,8 @@ from typing import Final
 from dws.cli.nodes.https_settings import check_roots
 from dws.cli.settings import CONFIG_FIELDS, SETTINGS, Settings
 from dws.errors import ConfigError
-from dws.host.agent.shared_settings import (
+from dws.host.roster import Roster
+from dws.host.shared_settings import (
     ACME_CA,
     COPIES,
     DEFAULT,
@@ -21,7 +22,6 @@ from dws.host.agent.shared_settings import (
     settings_of,
     with_settings,
 )
-from dws.host.roster import Roster
 from dws.protocol.public_names import LOCALHOST
 from dws.settings.declarations import as_text
 

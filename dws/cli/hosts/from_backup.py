@@ -11,8 +11,8 @@ from dws.backup.targets import Target
 from dws.cli import output
 from dws.cli.backups.options import TARGET, reading_options, recovery_key
 from dws.cli.session import stacked
-from dws.host.agent.shared_settings import ACME_CA, PRIVATE
 from dws.host.directory import HostDirectory
+from dws.host.shared_settings import ACME_CA, PRIVATE
 
 recovery_options = stacked(
     click.option(

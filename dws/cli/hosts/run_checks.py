@@ -10,13 +10,13 @@ from dws.cli.settings import Settings
 from dws.errors import ConfigError, Refused
 from dws.host.agent.founding import check_unused
 from dws.host.agent.options import LOOPBACK, HostOptions
+from dws.host.agent.rollout_runner import proven_settings
 from dws.host.agent.roster_feed import unpublished
-from dws.host.agent.shared_settings import ACME_CA, config_pairs
 from dws.host.agent.wanted import gateway_settings
 from dws.host.directory import HostDirectory
 from dws.host.joining.admission import address_error, port_range
-from dws.host.rollout.runner import proven_settings
 from dws.host.roster import DEFAULT_PORT
+from dws.host.shared_settings import ACME_CA, config_pairs
 from dws.protocol.addresses import is_wildcard
 from dws.runtime.optional_dependencies import how_to_install, is_installed
 from dws.stores.mounts import is_anonymous_volume

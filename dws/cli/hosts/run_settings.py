@@ -16,9 +16,9 @@ from dws.cli.session import Decorator, Session
 from dws.cli.settings import CONFIG_FIELDS
 from dws.errors import ConfigError
 from dws.host.agent.options import HostOptions
-from dws.host.agent.shared_settings import ACME_CA, GATEWAY_KEYS, LOCAL_CONFIG, PEERS
 from dws.host.directory import HostDirectory
 from dws.host.joining.host_list import host_list
+from dws.host.shared_settings import ACME_CA, GATEWAY_KEYS, LOCAL_CONFIG, PEERS
 from dws.protocol.addresses import split_list
 from dws.protocol.config import PROXY
 from dws.runtime import cgroups

@@ -29,13 +29,13 @@ from dws.cli.setup.settings_file import (
 )
 from dws.errors import NotConfigured, Refused
 from dws.host.agent.options import LOOPBACK, HostOptions
-from dws.host.agent.shared_settings import with_settings
 from dws.host.directory import Identity, load_document, save_document
 from dws.host.disks import Disk, adopt_disks
 from dws.host.link.client import fetch_reports
 from dws.host.names import host_name
 from dws.host.roster import DEFAULT_PORT, Host, HostState, Roster
 from dws.host.roster_store import RosterStore
+from dws.host.shared_settings import with_settings
 from patterns.address import Address
 
 _FILE: Final = SYSTEM_FILE.with_name("conversion.json")

@@ -10,7 +10,7 @@ from dws.cli.setup.services import GATEWAY, gateway_values
 from dws.cli.setup.settings_file import DIRECTORY
 from dws.cli.setup.toml_edit import values_of, with_value
 from dws.errors import Refused
-from dws.host.agent import shared_settings
+from dws.host import shared_settings
 from dws.host.agent.options import HostOptions
 from dws.host.disks import Disk
 from dws.host.joining.admission import port_range

@@ -19,7 +19,6 @@ from dws.host.agent.founding import check_unused
 from dws.host.agent.options import LOOPBACK, HostOptions
 from dws.host.agent.own_changes import check_options
 from dws.host.agent.roster_feed import unpublished
-from dws.host.agent.shared_settings import gateway_values
 from dws.host.agent.wanted import gateway_settings
 from dws.host.disks import refuse_other_files, refuse_overlap
 from dws.host.etcd.admin import EtcdAdmin
@@ -28,6 +27,7 @@ from dws.host.joining.admission import port_range
 from dws.host.joining.invitation import Invitation
 from dws.host.moving.rules import moved
 from dws.host.roster import DEFAULT_PORT, Host, Roster
+from dws.host.shared_settings import gateway_values
 from dws.settings.declarations import uses_cluster_certificates
 from dws.stores.etcd import NO_PEERS
 from dws.stores.mounts import refuse_unmounted

@@ -23,7 +23,6 @@ from dws.cli.setup.settings_file import DIRECTORY, Options
 from dws.errors import DwsError, Refused
 from dws.host.agent.founding import found
 from dws.host.agent.options import HostOptions
-from dws.host.agent.shared_settings import PEERS
 from dws.host.agent.wanted import gateway_settings
 from dws.host.etcd.seats import can_vote
 from dws.host.joining.join import join
@@ -35,6 +34,7 @@ from dws.host.private_default import apply_to_existing, founding_settings
 from dws.host.recovery_record import refuse_unfinished_recovery
 from dws.host.roster import DEFAULT_PORT, VOTERS, HostState, Roster
 from dws.host.roster_store import RosterStore
+from dws.host.shared_settings import PEERS
 from dws.sdk.client import connect
 from dws.supervisor.node_group import GATEWAY
 from dws.tenancy.records import ROOT

@@ -27,6 +27,7 @@ from dws.host.agent.output import FailureLog
 from dws.host.agent.own_address import settle_address
 from dws.host.agent.own_changes import OwnChanges, check_options
 from dws.host.agent.provisioner import Provisioner
+from dws.host.agent.rollout_runner import RolloutRunner
 from dws.host.agent.roster_feed import RosterFeed, unpublished
 from dws.host.agent.server import AgentServer
 from dws.host.agent.wanted import Situation, wanted_nodes
@@ -41,7 +42,6 @@ from dws.host.joining.discovery import discovery_server
 from dws.host.private_default import finish_founding, is_pending
 from dws.host.recovery_record import unfinished_recovery
 from dws.host.report import HostReport
-from dws.host.rollout.runner import RolloutRunner
 from dws.host.roster import VOTERS, Host, HostState, Roster
 from dws.host.roster_store import RosterStore
 from dws.sdk.client import Client

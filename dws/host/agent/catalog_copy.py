@@ -19,7 +19,6 @@ from dws.host.directory import HostDirectory
 from dws.host.roster import Host, HostState, Roster
 from dws.nodes.catalog_snapshots import OLD_LEADER_RETRY_S, NodeRequests, fetch_catalog
 from dws.primitives.versions import is_at_least
-from dws.protocol.config import Config
 from dws.protocol.messages import Error, Follow, Followed
 from dws.runtime.endpoints import SERVERS_OFFSET, with_offset
 from dws.runtime.processes import Backoff
@@ -47,7 +46,7 @@ _decode_entry = msgspec.msgpack.Decoder(LogEntry).decode
 
 def last_known_hosts(roster: Roster) -> tuple[str, ...]:
     """Return the names of the hosts that serve from their own catalog while no balancer answers."""
-    if not float(roster.settings.get("config.last_known_s", Config().last_known_s)):
+    if not roster.last_known_s:
         return ()
     serving = (host for host in roster.hosts if host.state is not HostState.STOPPING)
     return tuple(host.name for host in serving if is_at_least(host.version, _COPIES_SINCE))
@@ -86,7 +85,7 @@ class CatalogCopy:
     def step(self) -> float:
         """Do one exchange with a balancer, and return the pause before the next."""
         roster, host = self._situation()
-        pause_s = None
+        pause_s = -1.0
         with self._copying.attempt():
             try:
                 pause_s = self._retire() if host.runs_balancer else self._follow(roster, host)
@@ -96,7 +95,7 @@ class CatalogCopy:
                     self._needs_snapshot = True
                 self.close()
                 raise DwsError(self._reason) from error
-        return max(_AFTER_FAILURE_S, self._snapshot_at - time.monotonic()) if pause_s is None else pause_s
+        return max(_AFTER_FAILURE_S, self._snapshot_at - time.monotonic()) if pause_s < 0 else pause_s
 
     def close(self) -> None:
         for resource in (self._requests, self._store):

@@ -10,10 +10,10 @@ from typing import Final
 from dws.auth.keys import ClusterKeys
 from dws.errors import Refused
 from dws.host.agent.options import LOOPBACK
-from dws.host.agent.shared_settings import HOSTNAME, with_settings
 from dws.host.directory import HostDirectory, Identity
 from dws.host.names import host_name
 from dws.host.roster import DEFAULT_PORT, Host, HostState, Roster
+from dws.host.shared_settings import HOSTNAME, with_settings
 from dws.protocol.public_names import LOCALHOST
 from dws.stores.atomic_files import write_atomic
 from dws.stores.mounts import refuse_unmounted

@@ -13,13 +13,13 @@ from dws.host.agent.catalog_copy import last_known_hosts
 from dws.host.agent.etcd_node import EtcdNode
 from dws.host.agent.options import HostOptions
 from dws.host.agent.output import FailureLog, RelayedNode
-from dws.host.agent.shared_settings import ACME_CA
 from dws.host.agent.wanted import WantedNode, balancer_endpoints
 from dws.host.directory import HostDirectory
 from dws.host.etcd import seats
 from dws.host.report import NodeReport
 from dws.host.rollout.rules import NodeState
 from dws.host.roster import Host, Roster
+from dws.host.shared_settings import ACME_CA
 from dws.nodes.directives import Directives
 from dws.runtime.listener_store import VARIABLE, new_store
 from dws.runtime.processes import Backoff, ChildProcess

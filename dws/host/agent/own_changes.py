@@ -5,8 +5,8 @@ from msgspec.structs import replace
 
 from dws.errors import ConfigError
 from dws.host.agent.options import HostOptions
-from dws.host.agent.shared_settings import PEERS, peers_error, with_own_settings, with_settings
 from dws.host.roster import Host, Roster
+from dws.host.shared_settings import PEERS, peers_error, with_own_settings, with_settings
 
 
 class OwnChanges(Struct, frozen=True, kw_only=True):

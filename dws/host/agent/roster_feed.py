@@ -10,13 +10,13 @@ from dws.auth.keyring import Keyring
 from dws.errors import DwsError
 from dws.host.agent.output import FailureLog
 from dws.host.agent.own_changes import OwnChanges
-from dws.host.agent.shared_settings import differing, settings_of
 from dws.host.directory import HostDirectory, load_document, save_document
 from dws.host.disks import Disks
 from dws.host.link.client import newest_roster
 from dws.host.moving.address_book import AddressBook
 from dws.host.roster import Host, Roster
 from dws.host.roster_store import RosterStore
+from dws.host.shared_settings import differing, settings_of
 from dws.protocol.messages import ServerStatus
 from dws.supervisor.etcd_members import installed_version
 

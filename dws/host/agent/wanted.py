@@ -12,12 +12,12 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.host.agent.options import LOOPBACK, HostOptions
-from dws.host.agent.shared_settings import ACME_CA, config_pairs, gateway_values, is_read_by
 from dws.host.directory import HostDirectory
 from dws.host.disks import DiskState
 from dws.host.etcd import seats
 from dws.host.private_default import is_pending
 from dws.host.roster import Host, HostState, Roster
+from dws.host.shared_settings import ACME_CA, config_pairs, gateway_values, is_read_by
 from dws.protocol.addresses import is_wildcard
 from dws.settings.declarations import flags_for, uses_cluster_certificates
 from dws.supervisor.node_group import BALANCER, CONSOLE, ETCD, GATEWAY, S3, WEBSERVER

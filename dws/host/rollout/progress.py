@@ -2,10 +2,10 @@
 
 from msgspec import Struct
 
-from dws.host.agent.shared_settings import digest_of
 from dws.host.overview.snapshot import Snapshot
 from dws.host.report import RolloutReport
 from dws.host.rollout.rules import stop_cause
+from dws.host.shared_settings import digest_of
 
 
 class Progress(Struct, frozen=True):

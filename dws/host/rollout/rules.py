@@ -11,9 +11,9 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.host.agent.shared_settings import PRIVATE, changed_keys, digest_of, is_read_by, name_of
 from dws.host.report import RolloutReport
 from dws.host.roster import Roster, Turn
+from dws.host.shared_settings import PRIVATE, changed_keys, digest_of, is_read_by, name_of
 
 #: How long restarted nodes must work before the next host may restart.
 STEADY_S: Final = 3.0

@@ -3,10 +3,8 @@
 from collections.abc import Collection
 from typing import Final
 
-from dws.access.exposure import guarded_prefix
+from dws.access.exposure import controls_access, is_access_setting
 from dws.protocol.messages import Record
-from dws.protocol.urls import is_rules_file
-from dws.tenancy.records import DOMAINS, protects_pages
 
 #: The interval between probes of the balancer. They begin when a visitor has waited this long.
 PROBE_EVERY_S: Final = 0.2
@@ -47,14 +45,9 @@ def why_unusable(age_s: float, max_age_s: float, lag_s: float, missed: Collectio
         return f"this host's catalog is older than the setting last_known_s allows ({max_age_s:g} s)"
     if missed and lag_s > _LAG_MAX_S:
         return "this host's catalog had stopped following the balancer"
-    if any(protects_pages(name) or name.startswith(DOMAINS) for name in missed):
+    if any(map(is_access_setting, missed)):
         return "this host's catalog lacks the latest change of a bucket, domain or password"
     return ""
-
-
-def controls_access(name: str) -> bool:
-    """Return True for a page that can hide or protect other pages."""
-    return is_rules_file(name) or bool(guarded_prefix(name))
 
 
 def has_expired(record: Record, now: float) -> bool:

@@ -7,14 +7,14 @@ from itertools import islice
 from math import inf
 from typing import Final
 
+from dws.access.exposure import controls_access
 from dws.client.lookup import LocatedPage
 from dws.errors import Unavailable
 from dws.gateway.link import ClusterLink
 from dws.host.directory import HostDirectory
 from dws.host.disks import default_ports, listed_ports
 from dws.host.roster import Roster
-from dws.http.last_known.rules import controls_access, has_expired, why_unusable
-from dws.protocol.config import Config
+from dws.http.last_known.rules import has_expired, why_unusable
 from dws.protocol.messages import ServerRef
 from dws.protocol.names import normalize_prefix, reserved_app_prefix
 from dws.protocol.namespace import Kind, kind_of
@@ -98,7 +98,7 @@ class HostState:
         roster, rebuild = self._directory.roster(), catalog.head.rebuild_state
         if roster is None or (rebuild and rebuild.awaited_stamp):
             raise Unavailable("this host does not have the current settings of the cluster")
-        self._max_age_s = float(roster.settings.get("config.last_known_s", Config().last_known_s))
+        self._max_age_s = roster.last_known_s
         private = map(normalize_prefix, filter(None, roster.settings.get("config.private", "").split(",")))
         records = [it for it in catalog.settings if kind_of(it.name) is Kind.CONFIG]
         self.config = ClusterConfig(records, {*private, *self._link.calls.directory.private})

@@ -3,13 +3,11 @@
 import time
 from typing import Final
 
-from dws.access.exposure import guarded_prefix
+from dws.access.exposure import controls_access
 from dws.client.operation import SimpleRequest
 from dws.errors import DwsError
 from dws.protocol.messages import HostsBehind, Ping, Remove, Reserve, Revise
-from dws.protocol.urls import is_rules_file
 from dws.sdk.transport.dispatcher import Dispatcher
-from dws.tenancy.records import DOMAINS, protects_pages
 
 #: The balancer waits half a second for the hosts in each round.
 _ROUNDS_MAX: Final = 4
@@ -19,13 +17,8 @@ _TIMEOUT_S: Final = 5.0
 def may_withdraw(request: object) -> bool:
     """Return True if a request to the balancer can remove or close something that visitors could read."""
     if isinstance(request, Reserve):
-        return any(_controls_sites(page.name) for page in request.pages)
+        return any(controls_access(page.name) for page in request.pages)
     return isinstance(request, Remove | Revise)
-
-
-def _controls_sites(name: str) -> bool:
-    is_setting = protects_pages(name) or name.startswith(DOMAINS)
-    return is_setting or is_rules_file(name) or bool(guarded_prefix(name))
 
 
 async def hosts_behind_warnings(runner: Dispatcher) -> list[str]:

@@ -122,7 +122,7 @@ def test_malformed_requests_are_counted(cluster: NodeCluster, line: Line) -> Non
 def test_extra_fields_from_a_newer_version_are_ignored(to_clients: Line, to_pages: Line) -> None:
     for line in (to_clients, to_pages):
         later_fields = [{"new": [1, None]}, bytes(FRAME_MAX_BYTES // 2)]
-        assert isinstance(line.ask(["ping", False, False, *later_fields]), Pong)
+        assert isinstance(line.ask(["ping", False, False, False, *later_fields]), Pong)
 
 
 def test_node_still_replies_after_random_and_mutated_frames(line: Line, seed: int) -> None:

@@ -8,12 +8,12 @@ from msgspec.structs import replace
 from dws.errors import ConfigError
 from dws.host.agent.options import HostOptions
 from dws.host.agent.own_changes import check_options
-from dws.host.agent.shared_settings import with_settings
 from dws.host.agent.wanted import Situation, WantedNode, wanted_nodes
 from dws.host.directory import HostDirectory
 from dws.host.disks import Disk, DiskState
 from dws.host.private_default import founding_settings
 from dws.host.roster import Host, HostState, Roster, Seat
+from dws.host.shared_settings import with_settings
 
 A = Host(id="1", name="a", address="192.0.2.1", state=HostState.ACTIVE, runs_balancer=True)
 B = replace(A, id="2", name="b", address="192.0.2.2")

@@ -19,10 +19,10 @@ from dws.errors import Refused
 from dws.host.agent.founding import check_unused, found
 from dws.host.agent.own_changes import OwnChanges
 from dws.host.agent.roster_feed import RosterFeed, unpublished
-from dws.host.agent.shared_settings import with_settings
 from dws.host.directory import HostDirectory, Identity
 from dws.host.disks import Disks
 from dws.host.roster import Roster
+from dws.host.shared_settings import with_settings
 from dws.runtime import cgroups
 from tests.launcher.hosts import Host
 from tests.launcher.launch import HostCluster

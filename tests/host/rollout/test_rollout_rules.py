@@ -8,15 +8,15 @@ import pytest
 from msgspec.structs import replace
 
 import dws
-from dws.host.agent.shared_settings import (
+from dws.host.rollout.rules import RETURN_S, NodeState, Observation, Rollout
+from dws.host.roster import Host, Roster
+from dws.host.shared_settings import (
     PRIVATE,
     RESTARTING_KEYS,
     is_read_by,
     with_own_settings,
     with_settings,
 )
-from dws.host.rollout.rules import RETURN_S, NodeState, Observation, Rollout
-from dws.host.roster import Host, Roster
 from tests.host.agent.test_agent_rules import ALONE, nodes
 
 KEY = "config.repair_after_s"

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from dws.errors import DwsError
 from dws.host.agent.output import FailureLog
-from dws.host.agent.shared_settings import RESTARTING_KEYS, changed_keys, name_of, with_own_settings
 from dws.host.directory import HostDirectory, load_document, save_document
 from dws.host.link.client import fetch_reports
 from dws.host.overview.health import is_leader
@@ -20,6 +19,7 @@ from dws.host.overview.snapshot import Snapshot
 from dws.host.rollout.rules import NodeState, Observation, Rollout
 from dws.host.roster import Host, Roster, Turn
 from dws.host.roster_store import RosterStore
+from dws.host.shared_settings import RESTARTING_KEYS, changed_keys, name_of, with_own_settings
 from dws.protocol.messages import AWAY, DEAD, JOINING, SUSPECT
 from dws.stores.atomic_files import write_atomic
 from dws.supervisor.node_group import BALANCER, WEBSERVER
