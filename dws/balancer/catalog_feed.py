@@ -1,8 +1,10 @@
 """Tells the other hosts of catalog changes, and knows which hosts lack one.
 
 Every host long-polls the leader with the position of its catalog on disk. A host without a balancer gets the
-entries that follow. A standby reads them from etcd, and only learns here whether it has them all. No write
-ever waits for this feed.
+entries that follow. A standby reads them from etcd, and only learns here whether it has them all.
+
+A recovery finds newer uploads on the disks, but no trace of a removal or an undo. A single balancer therefore
+delays its reply to such a *withdrawal* until the running hosts have it. No other write waits for this feed.
 """
 
 from collections import OrderedDict
@@ -10,12 +12,14 @@ from collections.abc import Callable
 from math import inf
 from typing import Final, NamedTuple
 
+from dws.access.exposure import controls_access
 from dws.balancer.balancer import Balancer
 from dws.errors import Stale, TryAgain
 from dws.protocol.effects import Answer
 from dws.protocol.limits import MIB
-from dws.protocol.messages import Error, Follow, Followed, Horizon, HostsBehind, Ping, encode
-from dws.stores.interface import LogEntry
+from dws.protocol.messages import Error, Follow, Followed, Horizon, HostsBehind, Outcome, Ping, encode
+from dws.protocol.temporary_pages import is_temporary
+from dws.stores.interface import Decision, LogEntry
 
 #: A poll is answered after this long, even if nothing has changed.
 POLL_S: Final = 0.5
@@ -77,6 +81,21 @@ class _Progress(NamedTuple):
     at: float
 
 
+class _Withdrawal(NamedTuple):
+    decision: int
+    at: float
+    answers: list[Answer]
+
+
+def _withdraws(decision: Decision) -> bool:
+    """Return True if a decision removes, purges, restores or closes something."""
+    return (
+        not all(map(is_temporary, decision.removes))
+        or any(it.restored_at or (it.purged and not decision.puts) for it in decision.history)
+        or any(controls_access(record.name) for record in decision.puts)
+    )
+
+
 class CatalogFeed:
     """Holds the hosts' polls, and the requests of clients that wait for the hosts.
 
@@ -102,6 +121,8 @@ class CatalogFeed:
         """Token → a poll and the time of its arrival."""
         self._waiters: dict[int, _Progress] = {}
         """Token → the decision that a client waits for, and since when."""
+        self._withdrawals: dict[int, _Withdrawal] = {}
+        """Version → a write that a running host still lacks."""
         self.begin(now)
 
     def begin(self, now: float) -> None:
@@ -115,11 +136,25 @@ class CatalogFeed:
         if self.backlog.is_wanted and self._polls and self.wake_at > now + COLLECT_S:
             self.wake_at = now
 
+    def note_unshared(self, decision: Decision, now: float) -> None:
+        """Note a decision that is only on this balancer's disk. Call this before it is acknowledged."""
+        if self.backlog.is_wanted and any(decision.batch) and _withdraws(decision):
+            self._withdrawals.setdefault(decision.version, _Withdrawal(decision.number, now, []))
+            self.wake_at = now
+
+    def holds(self, answer: Answer) -> bool:
+        """Return True if a reply must wait for the hosts. A later `poll` then returns it."""
+        outcome = answer.message
+        if type(outcome) is not Outcome or outcome.version not in self._withdrawals:
+            return False
+        self._withdrawals[outcome.version].answers.append(answer)
+        return True
+
     def reached(self, host: str, decision: int, now: float) -> None:
         """Note the last decision on a host's disk."""
         if host in self.hosts:
             self._progress[host] = _Progress(decision, now)
-            if self._waiters:
+            if self._waiters or self._withdrawals:
                 self.wake_at = now
 
     def asked(self, token: int, request: Follow | Ping, now: float) -> None:
@@ -133,12 +168,22 @@ class CatalogFeed:
 
     def poll(self, now: float) -> list[Answer]:
         self.wake_at = inf
-        return self._answer_clients(now) + self._answer_hosts(now)
+        return self._release_withdrawals(now) + self._answer_clients(now) + self._answer_hosts(now)
 
     def _is_due(self, due_at: float, now: float) -> bool:
         if due_at > now:
             self.wake_at = min(self.wake_at, due_at)
         return due_at <= now
+
+    def _release_withdrawals(self, now: float) -> list[Answer]:
+        answers = []
+        running = [
+            it.decision for it in self._progress.values() if it.decision >= 0 and now < it.at + 2 * POLL_S
+        ]
+        for version, held in list(self._withdrawals.items()):
+            if min(running, default=inf) >= held.decision or self._is_due(held.at + WAIT_S, now):
+                answers += self._withdrawals.pop(version).answers
+        return answers
 
     def _answer_clients(self, now: float) -> list[Answer]:
         answers = []
@@ -154,6 +199,7 @@ class CatalogFeed:
     def _answer_hosts(self, now: float) -> list[Answer]:
         answers = []
         awaited = max((wanted.decision for wanted in self._waiters.values()), default=0)
+        awaited = max([awaited, *(held.decision for held in self._withdrawals.values())])
         for token, (request, asked_at) in list(self._polls.items()):
             has_news = request.wants_entries and (request.epoch, request.decision) != self.backlog.end
             delay_s = 0.0 if request.decision < awaited else COLLECT_S if has_news else POLL_S

@@ -228,7 +228,7 @@ class BalancerNode:
             ServerAsked: self.handle,
             SendReply: self._do_reply,
             Forward: self._do_pass_on,
-            Answer: lambda effect: self._do_reply(self.front.resolve(effect)),
+            Answer: self._do_answer,
             Push: self._do_push,
             Ask: self._do_ask,
             Persist: lambda effect: self._log.submit(effect.decision),
@@ -415,6 +415,10 @@ class BalancerNode:
         return min([wake_at, *(each for each in others if each is not None)])
 
     # -- effects out ------------------------------------------------------------------------------
+
+    def _do_answer(self, effect: Answer) -> None:
+        if self._sharing is None or not self._sharing.feed.holds(effect):
+            self._do_reply(self.front.resolve(effect))
 
     def _do_reply(self, effect: SendReply) -> None:
         self._services[effect.port].send(effect.peer, effect.frame, effect.data)

@@ -71,8 +71,10 @@ class CatalogSharing:
 
     def committed(self, decisions: list[Decision]) -> None:
         """Feed a single balancer's durable decisions to the other hosts."""
-        head = self._store.head
-        self.feed.append(LogEntry(b"", head.cluster, head.epoch, head.nonce, decisions), time.monotonic())
+        head, now = self._store.head, time.monotonic()
+        self.feed.append(LogEntry(b"", head.cluster, head.epoch, head.nonce, decisions), now)
+        for decision in decisions:
+            self.feed.note_unshared(decision, now)
 
     def on_round(self, now: float) -> list[Answer]:
         stored = self._store.head.decision if self._is_shared else self.feed.backlog.end.decision

@@ -9,7 +9,8 @@ from msgspec.structs import replace
 
 from dws.balancer import catalog_feed
 from dws.balancer.catalog_feed import POLL_S, SILENT_S, WAIT_S, Backlog, CatalogFeed, Point
-from dws.protocol.messages import Follow, Followed, HostsBehind, Ping
+from dws.protocol.effects import Answer
+from dws.protocol.messages import Follow, Followed, HostsBehind, Outcome, Ping
 from dws.stores.catalog import freshness
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from dws.stores.catalog.copy_store import CopyStore
@@ -74,6 +75,28 @@ def test_client_waits_only_for_a_host_that_is_up_and_behind():
     assert leader.answers(10.0 + WAIT_S) == [HostsBehind(["b"], may_catch_up=True)]
     assert leader.ask(Ping(), 11.0) == []
     assert leader.ask(replace(standby, decision=end), 11.0) == [HostsBehind([])]
+
+
+@pytest.mark.parametrize(
+    ("name", "is_removed", "is_held"), [("/a", False, False), ("/a", True, True), ("/_headers", False, True)]
+)
+@pytest.mark.parametrize("host", ["follows", "hangs", "is down"])
+def test_only_a_withdrawal_waits_and_only_for_a_running_host(name, is_removed, is_held, host):
+    leader = Leader()
+    leader.ask(leader.poll(leader.publish()), 0.0 if host == "is down" else 10.0)
+    leader.desk.put(1, name, on=("a",))
+    if is_removed:
+        leader.publish()
+        leader.desk.remove(2, name)
+    end, decision = leader.publish(), leader.desk.store.decisions[-1]
+    assert decision.version
+    outcome = Outcome("visible", decision.version, 1, 1)
+    leader.feed.note_unshared(decision, 10.0)
+    assert leader.feed.holds(Answer(7, outcome)) == is_held
+    if is_held:
+        assert leader.answers(10.0) == ([outcome] if host == "is down" else [])
+        later = leader.ask(leader.poll(end), 10.1) if host == "follows" else leader.answers(10.0 + WAIT_S)
+        assert (outcome in later) == (host != "is down")
 
 
 def test_replaced_catalog_does_not_look_current(tmp_path):
