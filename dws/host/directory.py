@@ -25,6 +25,12 @@ class Identity(Struct, frozen=True):
     join_secret: bytes = b""
 
 
+class SavedSettings(Struct, frozen=True):
+    """Shared settings by key, as text."""
+
+    settings: dict[str, str]
+
+
 class HostDirectory:
     """A host's data directory. The identity is written first, then the keys, and the roster last."""
 
@@ -39,6 +45,7 @@ class HostDirectory:
         self.acme_ca_file = path / "acme-ca.pem"
         self.published_file = path / "published.json"
         self.provisioned_file = path / "provisioned.json"
+        self.requested_file = path / "requested-settings.json"
         self.recovery_file = path / "recovery.json"
         self.founding_file = path / "founding"
         self.balancer = path / "balancer"
@@ -56,6 +63,11 @@ class HostDirectory:
     def roster(self) -> Roster | None:
         """Return the last roster that this host saw, or None if it has not founded or joined a cluster."""
         return load_document(self.roster_file, Roster)
+
+    def requested_changes(self) -> dict[str, str]:
+        """Return the settings that were changed on this host without a balancer, and are unpublished."""
+        saved = load_document(self.requested_file, SavedSettings)
+        return saved.settings if saved else {}
 
     def save_roster(self, roster: Roster) -> None:
         save_document(self.roster_file, roster, keep_spare=True)

@@ -22,14 +22,14 @@ from dws.cli.hosts.connection import host_command, host_directory, open_roster
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session
 from dws.errors import Conflict, Refused
-from dws.host.agent.rollout_runner import request_changes, requested_changes
+from dws.host.agent.rollout_runner import request_changes
 from dws.host.directory import HostDirectory
 from dws.host.etcd.seats import own_entry
 from dws.host.overview.observe import observe
 from dws.host.overview.snapshot import Snapshot
 from dws.host.rollout.progress import Progress, is_turn_stuck, progress_of
 from dws.host.rollout.rules import PATIENCE_S, REMEDY, RETURN_S
-from dws.host.roster import Roster
+from dws.host.roster import Host, Roster
 from dws.host.roster_store import RosterStore
 from dws.host.shared_settings import COPIES, PRIVATE, name_of, with_settings
 
@@ -133,7 +133,7 @@ def _change(session: Session, changes: dict[str, str], no_wait: bool) -> int:
         checked(before, changes)
         _refuse_old_hosts(seen)
         if seen.error and (directory := _repairable(session, seen)):
-            checked(before, requested_changes(directory) | changes)
+            checked(before, directory.requested_changes() | changes)
             request_changes(directory, changes)
             output.warn("no balancer answers; this host tries the change now, and publishes it when it can")
             seen = _wait_until_published(store, directory, before)
@@ -169,7 +169,7 @@ def _edited(roster: Roster, changes: Mapping[str, str], seen: Snapshot) -> Roste
 
 def _wait_until_published(store: RosterStore, directory: HostDirectory, roster: Roster) -> Snapshot:
     deadline = time.monotonic() + 3 * PATIENCE_S
-    while (is_requested := bool(requested_changes(directory))) and time.monotonic() < deadline:
+    while (is_requested := bool(directory.requested_changes())) and time.monotonic() < deadline:
         time.sleep(_POLL_S)
     seen = observe(store, roster)
     return replace(seen, error=seen.error or "the change is not published yet") if is_requested else seen
@@ -194,13 +194,18 @@ def _wait(store: RosterStore, roster: Roster, changes: Mapping[str, str]) -> tup
             if waited_s > _STALLED_S:
                 return "unfinished", seen
             step = f"applying on {progress.holder}" if progress.holder else "waiting"
-            bar.report(f"{step}; {len(progress.applied)} of {output.counted(len(roster.hosts), 'host')} done")
+            done = len(set(progress.applied) - {progress.holder})
+            bar.report(f"{step}; {done} of {output.counted(len(roster.hosts), 'host')} done")
             time.sleep(_POLL_S)
 
 
 def _is_unconfirmed(progress: Progress, changes: Mapping[str, str]) -> bool:
     """Return True if no host answers, or if a silent host may still serve pages that are now private."""
     return not progress.applied or (PRIVATE in changes and bool(progress.silent))
+
+
+def _servers_without(roster: Roster, host: Host) -> int:
+    return sum(len(each.servers) for each in roster.hosts if each is not host)
 
 
 def _report(session: Session, before: Roster, changes: Mapping[str, str], state: str, seen: Snapshot) -> int:
@@ -228,6 +233,12 @@ def _report(session: Session, before: Roster, changes: Mapping[str, str], state:
         )
     if COPIES in changes and after.wanted_copies > sum(len(host.servers) for host in after.hosts):
         output.warn(f"pages get {after.wanted_copies} copies only when the cluster has as many disks")
+    elif COPIES in changes and any(
+        _servers_without(after, it) < after.wanted_copies for it in after.hosts[1:]
+    ):
+        output.warn(
+            f"uploads stop while a host is down, because each needs {after.wanted_copies} web servers"
+        )
     if state == "stopped":
         output.say(output.printable(f"dws: the change has stopped: {progress.stopped}. {REMEDY}"))
     elif state == "unfinished":

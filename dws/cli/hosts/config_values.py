@@ -39,7 +39,7 @@ def key_of(typed: str) -> str:
                 return key
             raise ConfigError(f"{name} is not shared by the hosts; set it in the dws.toml of each host")
     near = difflib.get_close_matches(name, [name_of(key) for key in KEYS], n=1)
-    hint = f"did you mean {near[0]}?" if near else "`dws config show --all` lists the settings"
+    hint = f"did you mean {near[0]}?" if near else "`dws config show --all` lists the shared settings"
     raise ConfigError(f"unknown setting {typed!r}; {hint}")
 
 

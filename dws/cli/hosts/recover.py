@@ -78,7 +78,8 @@ def _about_copy(directory: HostDirectory) -> Iterator[str]:
     yield "It starts from its copy of the catalog, and adds newer uploads from the disks."
     if confirmed_at := freshness.confirmed_at(directory.catalog_copy):
         moment = datetime.fromtimestamp(confirmed_at, UTC)
-        yield f"The copy was current at {moment:%F %T} UTC. Repeat any removal or undo that came later."
+        yield f"The copy was current at {moment:%F %T} UTC."
+        yield "Repeat any later removal, undo, password or other change of access: those pages may be public."
 
 
 def _next_steps(directory: HostDirectory, lost: list[str], has_catalog: bool) -> Iterator[str]:
@@ -89,6 +90,8 @@ def _next_steps(directory: HostDirectory, lost: list[str], has_catalog: bool) ->
         yield f"as the directory's owner: dws host run --data {shlex.quote(str(directory.path))} --rebuild"
     for name in lost:
         yield f"If {name} will not return, remove it afterwards: dws host remove {name}"
+    if lost:
+        yield "Until then, uploads fail if too few web servers are left for all copies."
 
 
 def _check_no_leader(directory: HostDirectory, roster: Roster) -> None:

@@ -45,9 +45,10 @@ _decode_entry = msgspec.msgpack.Decoder(LogEntry).decode
 
 
 def last_known_hosts(roster: Roster) -> tuple[str, ...]:
-    """Return the names of the hosts that serve from their own catalog while no balancer answers."""
-    if not roster.last_known_s:
-        return ()
+    """Return the names of the hosts that may serve from their own catalog while no balancer answers.
+
+    `last_known_s` makes no difference, because a host that is cut off may still have an earlier value.
+    """
     serving = (host for host in roster.hosts if host.state is not HostState.STOPPING)
     return tuple(host.name for host in serving if is_at_least(host.version, _COPIES_SINCE))
 

@@ -3,16 +3,14 @@
 import logging
 import time
 from collections.abc import Callable, Mapping
-from pathlib import Path
 from typing import Final
 
 import msgspec
-from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.errors import DwsError
 from dws.host.agent.output import FailureLog
-from dws.host.directory import HostDirectory, load_document, save_document
+from dws.host.directory import HostDirectory, SavedSettings, load_document, save_document
 from dws.host.link.client import fetch_reports
 from dws.host.overview.health import is_leader
 from dws.host.overview.snapshot import Snapshot
@@ -32,33 +30,21 @@ _REPORT_TIMEOUT_S: Final = 3.0
 #: Shorter failures are normal while a balancer restarts.
 _QUIET_S: Final = 10.0
 _PROVEN_FILE: Final = "settings.json"
-_REQUESTED_FILE: Final = "requested-settings.json"
-
-
-class _Saved(Struct, frozen=True):
-    settings: dict[str, str]
 
 
 def proven_settings(directory: HostDirectory) -> dict[str, str] | None:
     """Return the last shared settings with which the host's nodes ran, or None before its first start."""
-    return _load(directory.path / _PROVEN_FILE)
-
-
-def requested_changes(directory: HostDirectory) -> dict[str, str]:
-    """Return the changes that were made on this host without a balancer, and that are not published yet."""
-    return _load(directory.path / _REQUESTED_FILE) or {}
+    saved = load_document(directory.path / _PROVEN_FILE, SavedSettings)
+    return saved.settings if saved else None
 
 
 def request_changes(directory: HostDirectory, changes: Mapping[str, str]) -> None:
     """Make the host's agent try these changes now, and publish them as soon as a balancer answers."""
-    file = directory.path / _REQUESTED_FILE
-    write_atomic(file, msgspec.json.encode(_Saved(requested_changes(directory) | dict(changes))), mode=0o644)
+    file = directory.requested_file
+    write_atomic(
+        file, msgspec.json.encode(SavedSettings(directory.requested_changes() | dict(changes))), mode=0o644
+    )
     file.chmod(0o644)  # root may write it, and the agent must read it
-
-
-def _load(file: Path) -> dict[str, str] | None:
-    saved = load_document(file, _Saved)
-    return saved.settings if saved else None
 
 
 class RolloutRunner:
@@ -78,7 +64,7 @@ class RolloutRunner:
         """Decide the settings with which the nodes start. Repeat this if a newer roster arrives before."""
         roster = self._newest_roster()
         proven = roster.settings if self._saved is None else self._saved
-        roster = with_own_settings(roster, self._host_id, requested_changes(self._directory))
+        roster = with_own_settings(roster, self._host_id, self._directory.requested_changes())
         self._rollout = Rollout(self._host_id, proven, roster, time.monotonic())
         self._settings = self._rollout.settings
         self.report = replace(self._rollout.report(Observation(roster)), problem="")
@@ -106,7 +92,7 @@ class RolloutRunner:
         if (running := self._running) is None or changed_keys(running[0], self._settings):
             return _POLL_S
         store.known = max(filter(None, (self._newest_roster(), store.known)), key=lambda it: it.generation)
-        requested = requested_changes(self._directory)
+        requested = self._directory.requested_changes()
         seen = self._observe(store, with_own_settings(store.known, self._host_id, requested), running[1])
         turn = self._rollout.step(seen, time.monotonic())
         self._save()
@@ -135,7 +121,7 @@ class RolloutRunner:
     def _save(self) -> None:
         if (proven := self._rollout.proven) != self._saved:
             with self._saving.attempt():
-                save_document(self._directory.path / _PROVEN_FILE, _Saved(proven), keep_spare=True)
+                save_document(self._directory.path / _PROVEN_FILE, SavedSettings(proven), keep_spare=True)
                 self._saved = proven
 
     def _announce(self, seen: Observation) -> None:
@@ -148,8 +134,8 @@ class RolloutRunner:
 
     def _publish(self, store: RosterStore, requested: dict[str, str]) -> None:
         store.change(lambda roster: with_own_settings(roster, self._host_id, requested))
-        if requested_changes(self._directory) == requested:
-            (self._directory.path / _REQUESTED_FILE).unlink()
+        if self._directory.requested_changes() == requested:
+            self._directory.requested_file.unlink()
 
 
 def _with_turn(current: Roster, observed: Roster, turn: Turn | None) -> Roster:

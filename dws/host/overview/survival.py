@@ -24,7 +24,10 @@ def survival(seen: Snapshot) -> Survival:
     hosts, status, silent = seen.roster.hosts, seen.status, seen.silent
     if status is None:
         answering = f"{len(seen.reports)} of its {len(hosts)} hosts"
-        return Survival(f"The cluster is down as seen from here: {answering} answered, but no leader did.")
+        sites = " Running hosts serve only public sites." if seen.reports and seen.roster.last_known_s else ""
+        return Survival(
+            f"The cluster is down as seen from here: {answering} answered, but no leader did.{sites}"
+        )
     if failure := _present_failure(seen, status):
         return Survival(f"The cluster is already failing: {failure}.")
     counted = {server.name for server in _live_servers(status)}

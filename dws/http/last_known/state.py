@@ -63,7 +63,8 @@ class HostState:
             confirmed, folder = max((confirmed_at(it), it) for it in folders)
             if confirmed == NEVER:
                 raise Unavailable("this host has no complete catalog")
-            now, times = time.time(), [*change_times(folder), self._directory.roster_file.stat().st_ctime]
+            # The host's own files are replaced by renames, which change the time of its directory.
+            now, times = time.time(), [*change_times(folder), self._directory.path.stat().st_ctime]
             stamp = folder, times, [now - max(times) > it for it in _REREAD_AFTER_S], lease.heard_at
             if self._stamp and now < self._next_expiry:
                 if stamp == self._stamp or self._loaded_at >= called_at:
@@ -95,11 +96,15 @@ class HostState:
         return pages
 
     def _load(self, catalog: CatalogReader) -> None:
+        # Imported lazily, because it loads the etcd client and the supervisor.
+        from dws.host.shared_settings import PRIVATE, with_settings
+
         roster, rebuild = self._directory.roster(), catalog.head.rebuild_state
         if roster is None or (rebuild and rebuild.awaited_stamp):
             raise Unavailable("this host does not have the current settings of the cluster")
+        roster = with_settings(roster, self._directory.requested_changes())
         self._max_age_s = roster.last_known_s
-        private = map(normalize_prefix, filter(None, roster.settings.get("config.private", "").split(",")))
+        private = map(normalize_prefix, filter(None, roster.settings.get(PRIVATE, "").split(",")))
         records = [it for it in catalog.settings if kind_of(it.name) is Kind.CONFIG]
         self.config = ClusterConfig(records, {*private, *self._link.calls.directory.private})
         reservations = (it.name for it in catalog.settings if kind_of(it.name) is Kind.MARKER)
