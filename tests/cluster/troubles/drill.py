@@ -27,10 +27,7 @@ from tests.cluster.troubles.troubles import TROUBLES, draw
 #: The drill's processes and mounts end with these namespaces.
 ISOLATED = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
 _IS_ISOLATED = "DRILL_IS_ISOLATED"
-#: There are no removals, because a recovery from the catalog's copy may miss those of the last moment.
-_SHAPE = Shape(
-    pages=40, large_bytes=1 << 20, threads=2, removes=False, shared=False, rest_s=0.2, timeout_s=5.0
-)
+_SHAPE = Shape(pages=40, large_bytes=1 << 20, threads=2, shared=False, rest_s=0.2, timeout_s=5.0)
 #: A trouble outlasts the gateways' leases and the longest allowed wait.
 _TROUBLE_S = 8.0
 #: The time in which a new site must reach each host's catalog.
