@@ -4,7 +4,7 @@ A blob counts as present only if its content matches the digest in its name. The
 depends on how much it differs from the active release, not on the size of the site.
 """
 
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncIterator, Container, Iterable, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -19,7 +19,7 @@ from dws.protocol.limits import LOCATE_MAX_NAMES
 from dws.protocol.messages import ABSENT, PageStat, Span
 from dws.protocol.names import check_path
 from dws.protocol.releases import File, Release, SiteState, blob_name, claim_name
-from dws.protocol.urls import HEADERS
+from dws.protocol.urls import HEADERS, is_rules_file
 from dws.sdk.calls import ClientCalls
 from dws.sdk.inputs.sources import SizedStream
 from dws.sdk.paging import pages_of
@@ -45,8 +45,13 @@ class ReleaseBlobs:
         self._site = site
         self._known = known or {}
 
-    async def store(self, blobs: Iterable[bytes], *, spread: bool = False) -> None:
-        await self._put({self._name(blake3(blob).digest()): blob for blob in blobs}, spread=spread)
+    async def store(
+        self, blobs: Iterable[bytes], *, spread: bool = False, metadata: Container[int] = ()
+    ) -> None:
+        """Store blobs. `metadata` has the indexes of those that every web server should get."""
+        named = [(self._name(blake3(blob).digest()), blob) for blob in blobs]
+        everywhere = [name for index, (name, _) in enumerate(named) if index in metadata]
+        await self._put(dict(named), spread=spread, metadata=everywhere)
 
     async def store_large(self, digest: bytes, source: Path | SizedStream) -> None:
         """Upload a large file, named by its hash, unless it is stored. Raises Conflict if uploads race."""
@@ -70,7 +75,8 @@ class ReleaseBlobs:
         }
         try:
             if spans:
-                await self._put(spans, spread=spread)
+                rules = {self._name(digest) for path, digest in digests.items() if is_rules_file(path)}
+                await self._put(spans, spread=spread, metadata=rules & spans.keys())
         except SourceChanged:
             return list(digests.values())
         return [digest for digest in digests.values() if self._name(digest) not in spans]
@@ -149,14 +155,18 @@ class ReleaseBlobs:
         return [file async for path, file in self._files(set(map(index.part_of, paths))) if path in paths]
 
     async def _put(
-        self, blobs: Mapping[str, Source], conditions: Mapping[str, int] | None = None, spread: bool = False
-    ) -> None:
+        self, blobs: Mapping[str, Source], conditions: Mapping[str, int] | None = None, spread: bool = False,
+        metadata: Iterable[str] = (),
+    ) -> None:  # fmt: skip
         """Store blobs under the deploy's claim, except those that replace one, which a release may need."""
         claim, *pages = await self._client.stat([claim_name(self._site), *blobs])
         new = (name for name, page in zip(blobs, pages, strict=True) if page is None)
         claimed = dict.fromkeys(new, claim.record.modified) if claim else {}
         conditions = {**(conditions or {}), **dict.fromkeys(claimed, ABSENT)}
-        await self._client.put(blobs, conditions=conditions, modified=claimed, atomic=not spread)
+        types = dict.fromkeys(metadata, releases.METADATA_TYPE)
+        await self._client.put(
+            blobs, conditions=conditions, content_types=types, modified=claimed, atomic=not spread
+        )
 
     async def _check(self, manifest: bytes, base: Release | None) -> ReleaseCheck:
         if lacking := await self._missing_manifest_blobs({manifest}):

@@ -53,6 +53,7 @@ from dws.errors import (
 from dws.protocol.limits import ANY_CASE_MAX_FILES, CHUNK_BYTES, KIB
 from dws.protocol.names import check_path
 from dws.protocol.releases import File, SiteState, check_count, pack_manifest
+from dws.protocol.urls import is_rules_file
 from dws.sdk.calls import IsWanted, upload_batches
 from dws.sdk.client import Client, calls_of
 from dws.sdk.inputs.file_scan import PlannedFile, digest_of
@@ -171,6 +172,8 @@ class Contents:
         self.manifest, blobs = pack_manifest(files)
         self.manifest_blobs = blobs | {files[path].digest: data for path, data in written.items()}
         """The blobs that are not on disk: the manifest, its parts and the generated rule files."""
+        self.metadata = {*blobs, *(file.digest for path, file in files.items() if is_rules_file(path))}
+        """The blobs that a gateway needs before it can serve any file."""
 
     def size_of(self, digest: bytes) -> int:
         return self.sources[digest].size if digest in self.sources else len(self.manifest_blobs[digest])
@@ -334,7 +337,8 @@ class Deploy:
             else:
                 contents = [blobs.get(each) or files[each].path.read_bytes() for each in batch]
                 spread = splits.take([files[each].size for each in batch if each in files])
-                take(self._link, Store(contents, spread))
+                metadata = frozenset(at for at, each in enumerate(batch) if each in self._contents.metadata)
+                take(self._link, Store(contents, spread, metadata))
         self.sent_files += len(files.keys() & digests)
         self.sent_bytes += sum(map(self._contents.size_of, digests))
 

@@ -45,7 +45,7 @@ from dws.protocol import releases
 from dws.protocol.limits import BATCH_MAX_PAGES, KIB, MIB
 from dws.protocol.messages import ABSENT, Record
 from dws.protocol.names import LOCKS
-from dws.protocol.releases import Digest, Release, SiteState, state_name
+from dws.protocol.releases import METADATA_TYPE, Digest, Release, SiteState, blob_name, state_name
 from dws.protocol.urls import NETLIFY_TOML
 from dws.sdk.all_calls import AllCalls
 from dws.sdk.audited import put_audited
@@ -106,6 +106,7 @@ class TakeTurn(_Step, frozen=True):
 class Store(_Step, frozen=True):
     blobs: Annotated[list[bytes], Meta(min_length=1, max_length=BATCH_MAX_PAGES)]
     spread: bool = False  # store the blobs in several batches, on different web servers
+    metadata: frozenset[int] = frozenset()  # the indexes of the manifest, its parts and the rule files
 
 
 class Adopt(_Step, frozen=True):
@@ -268,7 +269,7 @@ class ReleaseStore:
                 case EndTurn():
                     return StepResult(other=await self._release_lock(step))
                 case Store():
-                    await self._blobs.store(step.blobs, spread=step.spread)
+                    await self._blobs.store(step.blobs, spread=step.spread, metadata=step.metadata)
                 case Adopt():
                     return StepResult(lacking=await self._blobs.adopt(step.digests, spread=step.spread))
                 case Sweep():
@@ -567,7 +568,11 @@ class ReleaseStore:
         conditions = fence | {name: version}
         entry = AuditEntry(time.time(), self._author(by), action, f"{self._site}/", detail(state))
         if state == before or not await self._put_audited(pages, conditions, entry):
-            await self._client.put(pages, conditions=conditions, is_wanted=self._is_wanted)
+            # The only blobs that are stored with a state are the manifest and rules of a copied release.
+            types = {name: METADATA_TYPE for name in pages if name.startswith(blob_name(self._site, b""))}
+            await self._client.put(
+                pages, conditions=conditions, content_types=types, is_wanted=self._is_wanted
+            )
         return state
 
     async def _put_audited(

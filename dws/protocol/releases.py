@@ -74,6 +74,11 @@ def preview_path(site: str, release: "Release") -> str:
     return f"{quote(site)}{PREVIEW}{release.link_secret}"
 
 
+#: The content type of a release's manifest, its parts and its rule files. Every web server gets a copy of
+#: these, because a host that is cut off cannot serve any file of the release without them.
+METADATA_TYPE: Final = "application/vnd.dws.release"
+
+
 class File(Struct, frozen=True, array_like=True, gc=False):
     """The content digest and size of a file in a site release. Its content type is derived from its path."""
 

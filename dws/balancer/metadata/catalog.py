@@ -56,6 +56,8 @@ from dws.protocol.names import (
     page_key,
     record_hash,
 )
+from dws.protocol.releases import METADATA_TYPE
+from dws.protocol.urls import is_rules_file
 from dws.stores.interface import CatalogEntry, Decision, PageChange, StoredRevision
 from dws.tenancy.history import folder_of
 
@@ -76,7 +78,10 @@ def _copies_of(record: Record) -> int:
         return CONFIG_COPIES
     if record.name.startswith(UNLISTED_PREFIXES) and record.size <= INLINE_MAX_BYTES:
         return LOG_COPIES
-    return GUARD_COPIES if record.size <= FILE_MAX_BYTES and guarded_prefix(record.name) else 0
+    controls_site = (
+        record.content_type == METADATA_TYPE or guarded_prefix(record.name) or is_rules_file(record.name)
+    )
+    return GUARD_COPIES if controls_site and record.size <= FILE_MAX_BYTES else 0
 
 
 class SavedCopy(Struct, array_like=True, gc=False):
@@ -496,8 +501,7 @@ class Catalog:
         self._take_from(server, key)
 
     def drop_over(self, server: int, name: str, version: int) -> None:
-        """Clear a replica's "about to be deleted" mark. Call this once its delete job is done or cancelled.
-        """
+        """Clear a replica's "about to be deleted" mark. Call this once its delete job is done or cancelled."""
         self.inventories[server].disowned.discard((name, version))
 
     def add_server(self, server: int) -> None:

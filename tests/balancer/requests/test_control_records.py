@@ -122,12 +122,12 @@ def test_configuration_reaches_new_and_full_servers_and_delays_no_drain() -> Non
 
 
 def test_guards_and_logs_reach_every_server_that_has_room() -> None:
-    cluster, names = Cluster(4), ["/shop/_headers", STATE, "/_dws/audit/1", "/shop/a"]
+    cluster, names = Cluster(4), ["/shop/_headers", STATE, "/_dws/audit/1", "/shop/_redirects", "/shop/a"]
     cluster.figures["web-4"].bytes_free = 0
     cluster.wait(0.1)
     cluster.write(*(record(name, 0) for name in names))
     cluster.run(3.0)
-    assert [len(cluster.holders(name)) for name in names] == [3, 3, 3, 2]
+    assert [len(cluster.holders(name)) for name in names] == [3, 3, 3, 3, 2]
 
 
 def test_customer_cannot_use_up_the_reserve_of_others_or_of_the_admin(cluster: Cluster) -> None:

@@ -8,6 +8,7 @@ import pytest
 
 import dws
 from dws.protocol.names import reservation_name
+from dws.protocol.releases import blob_name
 from dws.stores.catalog.freshness import CONFIRMED_NAME, confirmed_at
 from tests.console.api_client import tree
 from tests.http.client import ask, is_healthy
@@ -94,3 +95,14 @@ def test_second_host_serves_public_pages_without_the_first_even_after_its_own_re
         until(lambda: is_healthy(second.url), "the second host to be ready")
         until(lambda: visit(second, "www.test/members/a").status == 401, "passwords to be checked again")
         until(lambda: "dws-last-known" not in visit(second, "www.test/").headers, "current responses")
+
+
+def test_every_web_server_gets_the_manifest_and_the_rules_of_a_release(tmp_path):
+    with launch(tmp_path / "data", disks=2) as cluster:
+        site = dws.Site(cluster.admin, "/www")
+        release = site.deploy(tree(tmp_path / "live", SITE)).release
+        content = {it.page for it in site.files(release.number) if not it.path.startswith("/_")}
+        metadata = {it.name for it in cluster.admin.list(blob_name("/www", b""))} - content
+        assert len(metadata) == 4
+        until(lambda: all(len(cluster.holders(it)) == 2 for it in metadata), "both servers to have them")
+        assert {len(cluster.holders(it)) for it in content} == {1}

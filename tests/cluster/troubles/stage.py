@@ -162,6 +162,7 @@ class Stage(HostCluster):
         (source := self.directory / name).mkdir()
         for page in pages:
             (source / page.path[1:]).write_bytes(page.content)
+        (source / "_redirects").write_text("/old /0.txt\n")
         self.command("deploy", source, "--to", f"/{name}", "--domain", f"{name}.test", "--timeout", "60s")
         for host, stored in self._by_host(self._popular).items():
             self._visited[host][:] = stored
