@@ -567,20 +567,27 @@ class ReleaseStore:
         pages = dict.fromkeys(fence, b"") | (files or {}) | {name: releases.pack_state(state)}
         conditions = fence | {name: version}
         entry = AuditEntry(time.time(), self._author(by), action, f"{self._site}/", detail(state))
-        if state == before or not await self._put_audited(pages, conditions, entry):
-            # The only blobs that are stored with a state are the manifest and rules of a copied release.
-            types = {name: METADATA_TYPE for name in pages if name.startswith(blob_name(self._site, b""))}
+        # The only blobs that are stored with a state are the manifest and rules of a copied release.
+        types = {it: METADATA_TYPE for it in pages if it.startswith(blob_name(self._site, b""))}
+        if state == before or not await self._put_audited(pages, types, conditions, entry):
             await self._client.put(
                 pages, conditions=conditions, content_types=types, is_wanted=self._is_wanted
             )
         return state
 
     async def _put_audited(
-        self, pages: dict[str, bytes], conditions: dict[str, int], entry: AuditEntry
+        self, pages: dict[str, bytes], types: dict[str, str], conditions: dict[str, int], entry: AuditEntry
     ) -> bool:
         """Store pages with an audit entry. Return False, with nothing stored, if a node is too old for it."""
         try:
-            await put_audited(self._client, pages, entry, conditions=conditions, is_wanted=self._is_wanted)
+            await put_audited(
+                self._client,
+                pages,
+                entry,
+                conditions=conditions,
+                content_types=types,
+                is_wanted=self._is_wanted,
+            )
         except NotAllowed:
             raise
         except Refused as error:

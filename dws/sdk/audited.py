@@ -38,7 +38,7 @@ def local_user() -> str:
 async def put_audited(
     client: ClientCalls, pages: Mapping[str, bytes], entry: AuditEntry, *,
     conditions: Mapping[str, int] | None = None, extras: Mapping[str, Mapping[str, str]] | None = None,
-    is_wanted: IsWanted = None,
+    content_types: Mapping[str, str] | None = None, is_wanted: IsWanted = None,
 ) -> None:  # fmt: skip
     """Store pages and an audit entry in one atomic batch. An entry without an author gets `user@host`.
 
@@ -50,7 +50,7 @@ async def put_audited(
         await client.put(
             {**pages, name: b""}, conditions={**(conditions or {}), name: ABSENT}, modified={name: entry.at},
             extras={**(extras or {}), name: entry.extra}, expires={name: entry.at + AUDIT_KEEP_S},
-            is_wanted=is_wanted,
+            content_types=content_types, is_wanted=is_wanted,
         )  # fmt: skip
     except BadName as error:
         if error.reason == ErrorReason.OLD_NODE:

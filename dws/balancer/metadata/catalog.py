@@ -501,7 +501,7 @@ class Catalog:
         self._take_from(server, key)
 
     def drop_over(self, server: int, name: str, version: int) -> None:
-        """Clear a replica's "about to be deleted" mark. Call this once its delete job is done or cancelled."""
+        """Clear a replica's "about to be deleted" mark. Call this once its job is done or cancelled."""
         self.inventories[server].disowned.discard((name, version))
 
     def add_server(self, server: int) -> None:
