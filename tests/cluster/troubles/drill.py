@@ -23,6 +23,7 @@ from loadgen.drill.report import DrillReport
 from loadgen.drill.workload import Shape, Workload
 from tests.cluster.troubles.stage import Stage
 from tests.cluster.troubles.troubles import TROUBLES, draw
+from tests.cluster.troubles.visitors import WAIT_MAX_S
 
 #: The drill's processes and mounts end with these namespaces.
 ISOLATED = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
@@ -81,6 +82,7 @@ def main() -> int:
     parser.add_argument("--hosts", type=int, choices=(1, 2, 3), required=True)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--names", action="store_true", help="the hosts know each other by name")
+    parser.add_argument("--max-wait", type=float, default=WAIT_MAX_S, help="seconds that a visit may take")
     parser.add_argument("troubles", nargs="*", help=f"by default, all that apply: {', '.join(TROUBLES)}")
     options = parser.parse_intermixed_args()
     if _IS_ISOLATED not in os.environ:
@@ -90,6 +92,7 @@ def main() -> int:
     rng = Random(options.seed)
     with closing(Stage(options.directory.resolve(), options.hosts, options.names, rng)) as stage:
         problems = stage.findings.problems
+        stage.findings.wait_max_s = options.max_wait
         stage.begin()
         workload = start_writers(stage, options.seed)
         try:

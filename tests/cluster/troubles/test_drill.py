@@ -22,7 +22,8 @@ def run_drill(directory: Path, arguments: str) -> None:
 
 @pytest.mark.slow
 def test_second_host_serves_sites_while_the_first_reboots(tmp_path: Path) -> None:
-    run_drill(tmp_path, "--hosts 2 --names first_host_reboots")
+    """Only the full draws check the waits, because this test must also pass on an overloaded machine."""
+    run_drill(tmp_path, "--hosts 2 --names --max-wait inf first_host_reboots")
 
 
 @pytest.mark.slow

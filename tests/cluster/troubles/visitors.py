@@ -49,10 +49,10 @@ def visit(url: str, page: Page, *, signs_in: bool = False) -> Response:
     return Response(*found, time.monotonic() - began_at)
 
 
-def public_problem(page: Page, response: Response) -> str:
+def public_problem(page: Page, response: Response, wait_max_s: float = WAIT_MAX_S) -> str:
     if (response.status, response.body) != (200, page.content):
         return f"failed after {response.wait_s:.1f} s: {response.status} {response.body[-200:]!r}"
-    return f"waited {response.wait_s:.1f} s" if response.wait_s > WAIT_MAX_S else ""
+    return f"waited {response.wait_s:.1f} s" if response.wait_s > wait_max_s else ""
 
 
 def protected_problem(response: Response, signs_in: bool) -> str:
@@ -68,6 +68,7 @@ class Findings:
 
     def __init__(self) -> None:
         self.problems: list[str] = []
+        self.wait_max_s = WAIT_MAX_S
         self._counts: Counter[str] = Counter()
         self._longest_wait_s = 0.0
         self._lock = threading.Lock()
@@ -114,7 +115,7 @@ class Visitors:
                 page = pages[next(turns) % len(pages)]
                 response = visit(self._url, page)
                 self._findings.count(response)
-                self._report(page, public_problem(page, response))
+                self._report(page, public_problem(page, response, self._findings.wait_max_s))
 
     def _read_protected(self, page: Page) -> None:
         # A visit with the password brings the page into the gateway's caches.
