@@ -3,6 +3,7 @@
 import errno
 import logging
 import os
+import shutil
 import stat
 import sys
 from collections.abc import Iterator
@@ -66,8 +67,7 @@ def sync_directory(path: Path) -> None:
 
 
 def free_disk_bytes(path: Path) -> int:
-    disk = os.statvfs(path)
-    return disk.f_bavail * disk.f_frsize
+    return shutil.disk_usage(path).free
 
 
 def allocate(path: Path, size_bytes: int) -> None:
@@ -75,7 +75,10 @@ def allocate(path: Path, size_bytes: int) -> None:
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
     try:
         if (had_bytes := os.fstat(descriptor).st_size) < size_bytes:
-            os.posix_fallocate(descriptor, had_bytes, size_bytes - had_bytes)
+            if sys.platform == "linux":
+                os.posix_fallocate(descriptor, had_bytes, size_bytes - had_bytes)
+            else:
+                os.ftruncate(descriptor, size_bytes)
     except OSError as error:
         if error.errno != errno.EOPNOTSUPP:
             raise

@@ -96,16 +96,16 @@ def test_torn_write_in_the_reserve_is_cleared_in_place(disk: SmallDisk, opener: 
 def test_consistency_check_does_not_mistake_a_full_disk_for_damage(disk: SmallDisk, opener: Opener) -> None:
     store = opener(clock=lambda: 0.0)
     index = store.path / "store.mdb"
-    without_headroom = index.read_bytes()[: 128 * KIB]
+    without_preallocation = index.read_bytes()[: 128 * KIB]
     store.commit([storing(store, *(blob(name, batch, 9) for name in names(batch))) for batch in (1, 2)])
     store.close()
-    index.write_bytes(without_headroom)
+    index.write_bytes(without_preallocation)
     disk.fill()
     result = look(store.path, 5.0)
     assert not result.fault and "free some space" in result.refused
 
 
-def test_catalog_restarts_without_headroom_and_its_write_waits_for_space(disk: SmallDisk) -> None:
+def test_catalog_restarts_without_preallocation_and_its_write_waits_for_space(disk: SmallDisk) -> None:
     path, purge = disk.directory / "catalog", Revise(batch_id(1), 1, [Step(Action.PURGE, "/a", 1)], 1.0, 0)
     with closing(LmdbCatalogStore(path)) as store:
         disk.fill()

@@ -354,7 +354,7 @@ def test_check_reports_damaged_pages_without_failing_the_store(path: Path) -> No
 
 
 def test_check_detects_a_truncated_store_file(path: Path) -> None:
-    size = len((path / "store.mdb").read_bytes().rstrip(b"\0"))  # without the headroom
+    size = len((path / "store.mdb").read_bytes().rstrip(b"\0"))  # without the preallocation
     for left in (0.9, 0.6, 0.3, 0.05):
         os.truncate(path / "store.mdb", int(size * left) // 4096 * 4096)
         walked = walk(path, 5.0)

@@ -25,8 +25,8 @@ from dws.runtime.processes import Backoff
 from dws.stores.catalog import freshness
 from dws.stores.catalog.copy_store import CopyStore
 from dws.stores.catalog.shared_catalog_store import REPLACED_NAME, install_copy
-from dws.stores.headroom import is_out_of_space
 from dws.stores.interface import LogEntry
+from dws.stores.preallocation import is_out_of_space
 from patterns.zeromq.curve import Secure
 
 _log = logging.getLogger("dws.host")

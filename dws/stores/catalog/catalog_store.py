@@ -54,8 +54,8 @@ from dws.stores.catalog.catalog_tables import (
 from dws.stores.catalog.journal import Journal, read
 from dws.stores.catalog.rebuild_state import affects_state, state_after
 from dws.stores.catalog.settings_index import ensure_index, update_index
-from dws.stores.headroom import Headroom, is_out_of_space
 from dws.stores.interface import CatalogEntry, CatalogHead, Decision, RememberedBatch
+from dws.stores.preallocation import Preallocation, is_out_of_space
 from dws.stores.store_directory import (
     CATALOG_NAME,
     STORE_NAME,
@@ -76,8 +76,8 @@ _JOURNAL_RECORD_MAX_BYTES: Final = 64 * KIB
 #: The journal is checkpointed to LMDB after this long without a commit.
 _IDLE_S: Final = 0.05
 #: The space that the catalog holds for a full disk. The largest checkpoint of the journal must fit into it.
-_HEADROOM_MIN_BYTES: Final = 8 * MIB
-_HEADROOM_MAX_BYTES: Final = 256 * MIB
+_PREALLOCATION_MIN_BYTES: Final = 8 * MIB
+_PREALLOCATION_MAX_BYTES: Final = 256 * MIB
 
 _decode_batch = msgspec.msgpack.Decoder(RememberedBatch).decode
 
@@ -161,7 +161,9 @@ class LmdbCatalogStore:
             clear_rebuilding(path)
             self._environment, self._tables = open_catalog(path / CATALOG_NAME, map_bytes)
             undo.callback(self._environment.close)
-            self._headroom = Headroom(self._environment, _HEADROOM_MIN_BYTES, _HEADROOM_MAX_BYTES)
+            self._preallocation = Preallocation(
+                self._environment, _PREALLOCATION_MIN_BYTES, _PREALLOCATION_MAX_BYTES
+            )
             with self._environment.begin(write=True) as txn:
                 ensure_index(txn, self._tables)
             self._replay_journal()
@@ -215,10 +217,10 @@ class LmdbCatalogStore:
             return txn.get(start_key(epoch, nonce), db=self._tables.starts) is not None
 
     def room(self) -> CatalogRoom | None:
-        """Return the space that is left if the disk is too full for the catalog's headroom, or else None."""
-        if not self._headroom.is_short:
+        """Return the space that is left if the disk is too full to preallocate more, or else None."""
+        if not self._preallocation.is_short:
             return None
-        return CatalogRoom(self._headroom.room_bytes(self._tables), self._headroom.file_bytes)
+        return CatalogRoom(self._preallocation.room_bytes(self._tables), self._preallocation.file_bytes)
 
     def commit(self, decisions: Sequence[Decision], epoch: int) -> None:
         """Durably apply the catalog updates in order, either all or none.
@@ -253,8 +255,8 @@ class LmdbCatalogStore:
     def _append_to_journal(self, group: DecisionGroup, epoch: int) -> bool:
         """Append catalog updates to the journal. Return False if they do not fit or there is no journal."""
         text = encode(group)
-        # Without headroom, the journal could accept updates that the next start has no space to replay.
-        if self._journal is None or self._headroom.is_short or len(text) > _JOURNAL_RECORD_MAX_BYTES:
+        # On a full disk, the journal could accept updates that the next start has no space to replay.
+        if self._journal is None or self._preallocation.is_short or len(text) > _JOURNAL_RECORD_MAX_BYTES:
             return False
         # This transaction writes nothing. It lets fault drills stall a commit by holding LMDB's write lock.
         with self._environment.begin(write=True) as txn:
@@ -332,7 +334,7 @@ class LmdbCatalogStore:
                 raise
             records = sum(len(decision.puts) for decision in decisions)
             raise Full(f"{self.path}: not enough space for {records:,} catalog entries: {error}") from error
-        self._headroom.refill()
+        self._preallocation.refill()
 
     def _check_epoch(self, txn: "lmdb.Transaction[bytes]", epoch: int) -> None:
         last = read_stored_head(txn, self._tables)

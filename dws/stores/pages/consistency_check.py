@@ -33,7 +33,6 @@ from dws.errors import DwsError, Refused
 from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES, MANIFEST_BUCKETS, MIB
 from dws.protocol.messages import Record, decode_change, decode_record
 from dws.protocol.names import MASK_64, bucket_of, record_hash
-from dws.stores.headroom import is_out_of_space
 from dws.stores.interface import GOOD, UNREADABLE, WRONG, Part
 from dws.stores.pages.page_files import PageFiles
 from dws.stores.pages.page_layout import has_size
@@ -50,6 +49,7 @@ from dws.stores.pages.page_tables import (
 )
 from dws.stores.pages.recovery import resume, write_checkpoint
 from dws.stores.pages.segments import SegmentReader, Segments, sizes_in, unpack_extent
+from dws.stores.preallocation import is_out_of_space
 from dws.stores.store_directory import RESERVE_NAME, SEGMENTS_NAME, STORE_NAME
 from patterns.zeromq.lifeline import tie
 

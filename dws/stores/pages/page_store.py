@@ -24,7 +24,6 @@ from dws.errors import Refused
 from dws.protocol.control import is_control_record
 from dws.protocol.limits import CHUNK_BYTES, GIB, KIB, MANIFEST_BUCKETS, MIB, PAGE_MAX_BYTES
 from dws.protocol.messages import Span, decode_record
-from dws.stores.headroom import Headroom, is_out_of_space
 from dws.stores.interface import (
     GOOD,
     DiscardStaged,
@@ -55,6 +54,7 @@ from dws.stores.pages.recovery import RecoveredState, resume, write_checkpoint
 from dws.stores.pages.refused_writes import RefusedWrites
 from dws.stores.pages.segments import SEGMENT_BYTES, Segments
 from dws.stores.pages.staged_files import Gap, StagedFiles
+from dws.stores.preallocation import Preallocation, is_out_of_space
 from dws.stores.store_directory import (
     CATALOG_NAME,
     RESERVE_NAME,
@@ -97,8 +97,8 @@ _INODES_RESERVE: Final = 16
 _LINKS_MAX: Final = 500
 
 #: The space that the index holds for a full disk.
-_HEADROOM_MIN_BYTES: Final = 4 * MIB
-_HEADROOM_MAX_BYTES: Final = 64 * MIB
+_PREALLOCATION_MIN_BYTES: Final = 4 * MIB
+_PREALLOCATION_MAX_BYTES: Final = 64 * MIB
 
 #: Operations that are applied in a transaction.
 Recorded = StoreBatch | DropRecords | Remember | SetAside | KeepCursor
@@ -204,7 +204,9 @@ class LmdbPageStore(PageReader):
             self._staged = StagedFiles(path / "staging", partial(set_store_format, has_fragments=True))
             self.quarantine = Quarantine(path / "quarantine", set_aside_bytes)
             reserve = ControlReserve(path / RESERVE_NAME, segments)
-            self._headroom = Headroom(environment, _HEADROOM_MIN_BYTES, _HEADROOM_MAX_BYTES)
+            self._preallocation = Preallocation(
+                environment, _PREALLOCATION_MIN_BYTES, _PREALLOCATION_MAX_BYTES
+            )
             self._recover(random_bytes)
             with environment.begin() as txn:
                 has_inline = txn.stat(self._tables.inline)["entries"] > 0
@@ -405,7 +407,7 @@ class LmdbPageStore(PageReader):
         for segment in [each for each in self._segment_log.sizes if each not in self._live.by_segment]:
             if segment != end.segment:
                 self._segment_log.remove(segment)
-        self._headroom.refill()
+        self._preallocation.refill()
 
     def _refuse(self, op: Recorded, reason: str) -> OpResult:
         self._refusals.refused(_bytes_of(op), is_unforeseen=True)

@@ -20,14 +20,14 @@ _log = logging.getLogger("dws.stores")
 
 #: The file grows by this much more than it must, so that few commits have to extend it.
 _STEP_BYTES: Final = MIB
-#: Headroom beyond the minimum leaves this much of the disk free, because compaction needs it.
+#: Preallocation beyond the minimum leaves this much of the disk free, because compaction needs it.
 _LEFT_FREE_BYTES: Final = 48 * MIB
-#: The headroom per byte of the database: a copy of every block, and as much again for history.
+#: The preallocation per byte of the database: a copy of every block, and as much again for history.
 _FACTOR: Final = 2
 
 
-class Headroom:
-    """The headroom of one LMDB file. Only the thread that writes the file may call `refill`."""
+class Preallocation:
+    """The preallocation of one LMDB file. Only the thread that writes the file may call `refill`."""
 
     def __init__(self, environment: lmdb.Environment, min_bytes: int, max_bytes: int) -> None:
         self._environment = environment
