@@ -9,3 +9,5 @@ class DiskSpace:
     f_files: int = 0
     f_favail: int = 0
     f_frsize: int = 1
+    f_blocks: int = 0
+    f_bfree: int = 0
