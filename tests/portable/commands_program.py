@@ -37,7 +37,7 @@ def read(folder):
 def check_help(group, line=""):
     for name in group.commands:
         words = f"{line} {name}".strip()
-        if words in ("setup", "cluster", "serve", "sim", "host run", "host ready", "host recover"):
+        if words in ("setup", "config", "cluster", "serve", "sim", "host run", "host ready", "host recover"):
             assert f"`dws {words}` needs Linux" in dws(words, code=1)
         else:
             assert "Usage:" in dws(f"{words} --help")
