@@ -1,6 +1,6 @@
 """A seeded drill that puts a cluster through ordinary troubles, under the load of visitors and writers.
 
-    python -m tests.cluster.troubles.drill DIRECTORY --hosts 2 --seed 7 [--names] [TROUBLE ...]
+    python -P tests/cluster/troubles/run.py DIRECTORY --hosts 2 --seed 7 [--names] [TROUBLE ...]
 
 It fails if a running host fails or delays a visit to a public page that it stores, if protected content
 leaks, or if an acknowledged write is lost. It needs root, and leaves the hosts' logs in DIRECTORY.
@@ -106,7 +106,3 @@ def main() -> int:
         problems += lost_writes(stage, workload, options.seed)
     print(*problems, sep="\n")
     return 1 if problems else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -16,8 +16,8 @@ PAGE = Page("www.test", "/")
 def run_drill(directory: Path, arguments: str) -> None:
     if not shutil.which("ip") or subprocess.run([*ISOLATED, "true"], check=False).returncode:
         pytest.skip("the drill needs root and iproute2")
-    command = [sys.executable, "-m", "tests.cluster.troubles.drill", directory, *arguments.split()]
-    subprocess.run(command, cwd=Path(__file__).parents[3], check=True)
+    command = [sys.executable, "-P", Path(__file__).with_name("run.py"), directory, *arguments.split()]
+    subprocess.run(command, check=True)
 
 
 @pytest.mark.slow
