@@ -13,7 +13,7 @@ class NodeReport(Struct, frozen=True):
 
 
 class RolloutReport(Struct, frozen=True):
-    """How far a host is with a change of the shared settings.
+    """A host's progress in applying changed shared settings.
 
     Attributes:
         digest: The digest of the wanted settings that this report is about.

@@ -20,7 +20,7 @@ from typing import ClassVar
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from dws.access.exposure import guarded_prefix
+from dws.access.exposure import controls_access
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.balancer.metadata.entries import (
     PageEntry,
@@ -57,7 +57,6 @@ from dws.protocol.names import (
     record_hash,
 )
 from dws.protocol.releases import METADATA_TYPE
-from dws.protocol.urls import is_rules_file
 from dws.stores.interface import CatalogEntry, Decision, PageChange, StoredRevision
 from dws.tenancy.history import folder_of
 
@@ -78,9 +77,7 @@ def _copies_of(record: Record) -> int:
         return CONFIG_COPIES
     if record.name.startswith(UNLISTED_PREFIXES) and record.size <= INLINE_MAX_BYTES:
         return LOG_COPIES
-    controls_site = (
-        record.content_type == METADATA_TYPE or guarded_prefix(record.name) or is_rules_file(record.name)
-    )
+    controls_site = record.content_type == METADATA_TYPE or controls_access(record.name)
     return GUARD_COPIES if controls_site and record.size <= FILE_MAX_BYTES else 0
 
 

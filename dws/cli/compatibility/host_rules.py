@@ -22,7 +22,7 @@ class Move(Struct, frozen=True):
 
 
 def planned_move(roster: Roster, host: Host, options: HostOptions, has_address: bool) -> Move | None:
-    """Return where the host must move, if anywhere. Raise Refused if it would have to, but cannot."""
+    """Return the host's new address, or None if it is unchanged. Raise Refused if it has no usable one."""
     address, port = options.address or host.address, options.port or host.port
     if not (options.address or has_address):
         if len(roster.hosts) > 1 or roster.copies > 1:

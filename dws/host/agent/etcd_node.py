@@ -1,6 +1,5 @@
 """The process of a host's etcd member, and what the agent concludes from its exits."""
 
-import shutil
 import time
 from typing import Final
 
@@ -15,6 +14,7 @@ from dws.host.etcd.versions import version_problem
 from dws.host.report import NodeReport
 from dws.host.roster import Host, Roster
 from dws.runtime.processes import STEADY_S
+from dws.stores.store_directory import free_disk_bytes
 from dws.supervisor.etcd_members import installed_version
 from dws.supervisor.node_group import ETCD
 
@@ -83,7 +83,7 @@ class SeatMonitor:
                 seat.id, f"its data in {data} is missing; the other hosts will replace this member"
             )
         if self._awaits_space or (node and node.crash and not node.is_running()):
-            self._awaits_space = shutil.disk_usage(self._directory.etcd).free < _RESTART_FREE_BYTES
+            self._awaits_space = free_disk_bytes(self._directory.etcd) < _RESTART_FREE_BYTES
             if self._awaits_space:
                 return SeatState(
                     problem=f"its disk is full; free {ROOM_BYTES >> 20} MiB, and it starts again"
@@ -96,7 +96,7 @@ class SeatMonitor:
             return SeatState()
         if not crash.is_damage:
             return SeatState(failure=crash.text)
-        free_bytes = shutil.disk_usage(self._directory.etcd).free
+        free_bytes = free_disk_bytes(self._directory.etcd)
         if obstacle := self._replacements.obstacle(seat.id, node.crashes, free_bytes, time.monotonic()):
             return SeatState(failure=f"{crash.text}; {obstacle}")
         return SeatState(seat.id, failure=f"{crash.text}; a majority of the other members will replace it")

@@ -46,7 +46,7 @@ class AddressBook:
         self._received.append(told)
 
     def is_clone(self, listed: Roster, own: Host) -> bool:
-        """Return True if `listed` has this host at another address than `own`, and it is running there."""
+        """Return True if another agent with this host's id is running at the address in `listed`."""
         other = listed.host(own.id)
         if other and other.agent != own.agent and len(listed.hosts) > 1:
             if is_running_at(other, listed.id, self._keyring.keys):

@@ -24,7 +24,7 @@ def host_at(host: Host, location: Location) -> Host:
 
 
 def with_locations(roster: Roster, locations: Iterable[Location]) -> Roster:
-    """Return the roster with those of the locations that are newer than its own."""
+    """Return the roster with updated host addresses. Outdated locations are ignored."""
     for location in locations:
         if (host := roster.host(location.host_id)) and location.moves > host.moves:
             roster = roster.with_host(host_at(host, location))

@@ -1,4 +1,4 @@
-"""How far the whole cluster is with a change of the shared settings."""
+"""The cluster's progress in applying changed shared settings."""
 
 from msgspec import Struct
 
@@ -9,7 +9,7 @@ from dws.host.shared_settings import digest_of
 
 
 class Progress(Struct, frozen=True):
-    """The hosts by name, sorted by how far they are.
+    """The hosts by name, grouped by their progress.
 
     Attributes:
         pending: The keys that each host has not applied. They are unknown until it has seen the change.

@@ -7,7 +7,7 @@ It takes the visit over only if the result is public. Until then the visit keeps
 import asyncio
 import logging
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from dws.access.visibility import visibility
 from dws.errors import DwsError, TryAgain, Unreachable
@@ -32,7 +32,11 @@ _log = logging.getLogger("dws.http.site")
 _HEADER: Final = b"dws-last-known:"
 _WARN_EVERY_S: Final = 60.0
 
-_Visit = tuple[Exchange, str, EagerRun]
+
+class _Visit(NamedTuple):
+    request: Exchange
+    path: str
+    run: EagerRun
 
 
 class LastKnownFallback:
@@ -60,7 +64,7 @@ class LastKnownFallback:
 
     def watch(self, request: Exchange, path: str, run: EagerRun) -> None:
         """Offer a waiting visit to the last known state, if an outage begins before its response does."""
-        self._recent.append((request, path, run))
+        self._recent.append(_Visit(request, path, run))
         if self._timer is None:
             self._timer = self._link.loop.call_later(PROBE_EVERY_S, self._tick)
 
@@ -126,8 +130,8 @@ class LastKnownFallback:
         return True
 
     def _tick(self) -> None:
-        overdue = [visit for visit in self._overdue if visit[2].is_running and not _has_response(visit[0])]
-        self._overdue, self._recent = overdue + [visit for visit in self._recent if visit[2].is_running], []
+        overdue = [it for it in self._overdue if it.run.is_running and not _has_response(it.request)]
+        self._overdue, self._recent = overdue + [visit for visit in self._recent if visit.run.is_running], []
         if is_probing := self._detector.tick(bool(overdue)):
             run_eagerly(self._probe())
         self._note_change()
@@ -140,7 +144,7 @@ class LastKnownFallback:
         try:
             await self._link.lookups.ask(Locate([CONFIG_PREFIX], self._link.calls.directory.table))
         except DwsError as error:
-            # Any other error is a decision, as when the balancer has found its catalog to be outdated.
+            # Other errors, such as an outdated catalog, are deliberate refusals and not an outage.
             if isinstance(error, Unreachable | TryAgain):
                 return
         self._detector.answered()

@@ -63,7 +63,7 @@ class CopyStore(SharedLmdbCatalogStore):
 
     def _origin(self) -> CopyOrigin:
         head, horizon = self.head, self._horizon()
-        # A copy that was catching up has decisions beyond its horizon. It still remembers their batches.
+        # The saved horizon may be older than the last applied writes. The batch table lists those writes.
         decode = msgspec.msgpack.Decoder(RememberedBatch).decode
         with self._environment.begin() as txn:
             versions = (decode(raw).version for _, raw in txn.cursor(db=self._tables.batches))

@@ -54,7 +54,7 @@ class ControlReserve:
         return self._segments.use_reserve()
 
     def refill(self, quota_free: int, disk_free: int) -> None:
-        """Make the reserve whole again if there is space. The arguments are the space for ordinary pages."""
+        """Restore the reserve if possible, given the bytes that the quota and the disk leave for uploads."""
         if min(quota_free, disk_free) >= _STEP_BYTES:
             self._used_bytes = 0
         store = self._path.parent
