@@ -33,12 +33,12 @@ def cluster(request, tmp_path_factory):
     directory = tmp_path_factory.mktemp("console")
     with launch(directory, *flags_for(request.param, directory)) as running:
         client = running.admin
-        client.create_bucket("bbb")
-        client.put({"/bbb/secret.txt": SECRET, "/bbb/gone.txt": SECRET})
-        client.remove(["/bbb/gone.txt"])
-        client.add_domain("bbb.test", to="/bbb/site")
+        client.create_bucket("ooo")
+        client.put({"/ooo/secret.txt": SECRET, "/ooo/gone.txt": SECRET})
+        client.remove(["/ooo/gone.txt"])
+        client.add_domain("ooo.test", to="/ooo/site")
         running.admin_api = Api(running.console, client.create_access_key("boss", admin=True).token)
-        running.admin_api.ok("POST", "deploys", deploy_body({"/index.html": SECRET}), site="/bbb/site")
+        running.admin_api.ok("POST", "deploys", deploy_body({"/index.html": SECRET}), site="/ooo/site")
         yield running
 
 
@@ -58,26 +58,26 @@ def api(api_with, bucket):
     return api_with(write=[bucket], deploy=[bucket])
 
 
-FOLDER, FILE, SITE = {"path": "/bbb/"}, {"name": "/bbb/secret.txt"}, {"site": "/bbb/site/"}
+FOLDER, FILE, SITE = {"path": "/ooo/"}, {"name": "/ooo/secret.txt"}, {"site": "/ooo/site/"}
 #: For each route, a valid request that concerns customer B. None marks a route that lists the caller's own.
 FOR_CUSTOMER_B = {
     "GET session": None, "GET hosts-behind": None, "GET buckets": None, "GET sites": None,
-    "POST buckets": {"name": "new"}, "PATCH buckets": {"name": "bbb", "public": True},
+    "POST buckets": {"name": "new"}, "PATCH buckets": {"name": "ooo", "public": True},
     "GET folder": FOLDER, "DELETE folder": FOLDER, "GET folder-size": FOLDER, "GET deleted": FOLDER,
     "GET files/": {}, "PUT files/": {}, "DELETE files/": {}, "POST links": FILE | {"valid_s": 60},
-    "POST moves": {"source": "/bbb/secret.txt", "target": "/bbb/moved.txt"},
+    "POST moves": {"source": "/ooo/secret.txt", "target": "/ooo/moved.txt"},
     "GET versions": FILE, "POST versions": FILE | {"version": "1.1"},
     "GET undo": FOLDER | {"to": 1}, "POST undo": FOLDER | {"to": 1, "plan": ""},
     "GET site": SITE, "PATCH site": SITE | {"release": 1}, "GET site-changes": SITE | {"release": 1},
     "GET site-traffic": SITE, "POST deploys": SITE, "DELETE previews": SITE | {"release": 1},
-    "POST domains": SITE | {"host": "evil.test"}, "DELETE domains": {"host": "bbb.test"},
-    "GET bucket-removal": {"name": "bbb"}, "DELETE buckets": {"name": "bbb", "plan": ""},
+    "POST domains": SITE | {"host": "evil.test"}, "DELETE domains": {"host": "ooo.test"},
+    "GET bucket-removal": {"name": "ooo"}, "DELETE buckets": {"name": "ooo", "plan": ""},
     "GET site-removal": SITE, "DELETE site": SITE | {"plan": ""},
     "PUT site-file": SITE | {"path": "/index.html", "based_on": 1},
     "POST site-edits": SITE | {"based_on": 1}, "GET domain-files": SITE | {"host": "new.test"},
     "GET passwords": FOLDER, "POST passwords": FOLDER | {"user": "ann", "password": "one"},
-    "DELETE passwords": FOLDER | {"user": "ann"}, "POST open-folders": {"paths": ["/bbb/"]},
-    "POST certificate-retries": {"host": "bbb.test"},
+    "DELETE passwords": FOLDER | {"user": "ann"}, "POST open-folders": {"paths": ["/ooo/"]},
+    "POST certificate-retries": {"host": "ooo.test"},
     "GET keys": {}, "POST keys": {"name": "evil", "admin": True}, "DELETE keys": {"name": "boss"},
     "GET audit": {}, "GET backup": {}, "GET doctor": {}, "GET events": {},
 }  # fmt: skip
@@ -88,7 +88,7 @@ def send_for_customer_b(api, route):
     method, path = route.split()
     has_files = route in ("PUT files/", "POST deploys", "POST site-edits")
     content = deploy_body({"/index.html": b"x"}) if has_files else None
-    path += "bbb/secret.txt" * path.endswith("/")
+    path += "ooo/secret.txt" * path.endswith("/")
     return api.send(method, path, content, **FOR_CUSTOMER_B[route] or {})
 
 
@@ -96,7 +96,7 @@ def test_every_route_isolates_customers_and_requires_authentication(cluster, api
     for route in ALL_ROUTES:
         reply = send_for_customer_b(api, route)
         if FOR_CUSTOMER_B[route] is None:
-            assert reply.status == 200 and b"bbb" not in reply.body, route
+            assert reply.status == 200 and b"ooo" not in reply.body, route
         else:
             assert reply.status == 403, (route, reply.body)
         assert send_for_customer_b(Api(cluster.console), route).status == 401, route
@@ -104,12 +104,12 @@ def test_every_route_isolates_customers_and_requires_authentication(cluster, api
 
 def test_read_grant_allows_no_changes_and_reveals_no_preview_url(cluster, api_with):
     cluster.admin_api.ok("POST", "deploys", deploy_body({"/a": b"a"}), **SITE, preview="true")
-    reader = api_with(read=["/bbb/"])
+    reader = api_with(read=["/ooo/"])
     for route in set(ALL_ROUTES) - {"POST links"}:
         assert route.startswith("GET") or send_for_customer_b(reader, route).status == 403, route
     secret = cluster.admin_api.ok("GET", "site", **SITE)["releases"][0]["preview_path"].rpartition("/")[2]
     assert len(secret) == 32 and secret.encode() not in reader.send("GET", "site", **SITE).body
-    assert [it["name"] for it in reader.ok("GET", "folder", **FOLDER)["files"]] == ["/bbb/secret.txt"]
+    assert [it["name"] for it in reader.ok("GET", "folder", **FOLDER)["files"]] == ["/ooo/secret.txt"]
 
 
 def test_the_documentation_lists_exactly_the_routes():
@@ -133,7 +133,7 @@ def test_folder_grant_does_not_cover_siblings_with_the_same_name_prefix(client, 
 
 
 def test_folder_names_the_domains_that_publish_it(cluster):
-    for path, hosts in {"/bbb/": ["bbb.test"], "/bbb/site/css/": ["bbb.test"], "/bbb/dumps/": []}.items():
+    for path, hosts in {"/ooo/": ["ooo.test"], "/ooo/site/css/": ["ooo.test"], "/ooo/dumps/": []}.items():
         folder = cluster.admin_api.ok("GET", "folder", path=path)
         assert (folder["public"], folder["published_at"]) == (False, hosts)
 
@@ -158,10 +158,10 @@ def test_grant_for_a_folder_covers_its_url_without_the_slash(cluster, client, bu
 
 def test_internal_pages_are_hidden_even_from_an_admin(cluster):
     admin = cluster.admin_api
-    for search in ("", "_dws/", "_dws/config/keys/", "bbb/site/", "bbb/site/_dws-releases/"):
+    for search in ("", "_dws/", "_dws/config/keys/", "ooo/site/", "ooo/site/_dws-releases/"):
         listing = admin.ok("GET", "folder", path="/", search=search)
         assert not [it for it in listing["folders"] + listing["files"] if "_dws" in str(it)], search
-    for name in ("/_dws/config/keys/boss", "/bbb/site/_dws-releases/state"):
+    for name in ("/_dws/config/keys/boss", "/ooo/site/_dws-releases/state"):
         assert admin.send("GET", f"files{name}").status == 400
         assert admin.send("POST", "links", name=name, valid_s=60).status == 400
 
@@ -178,14 +178,14 @@ def test_only_a_bearer_token_of_an_access_key_is_accepted(cluster, api):
 @pytest.mark.parametrize(
     ("method", "route", "content", "parameters", "cause"),
     [
-        ("GET", "folder", None, {"path": "/bbb/", "serach": "a"}, "serach"),
-        ("GET", "folder", None, {"path": "/bbb/", "search": "x" * 5000}, "at most 1,024"),
-        ("GET", "undo", None, {"path": "/bbb/", "to": "nan"}, "to"),
+        ("GET", "folder", None, {"path": "/ooo/", "serach": "a"}, "serach"),
+        ("GET", "folder", None, {"path": "/ooo/", "search": "x" * 5000}, "at most 1,024"),
+        ("GET", "undo", None, {"path": "/ooo/", "to": "nan"}, "to"),
         ("GET", "versions", None, FILE | {"cursor": "x"}, "EPOCH.COUNTER"),
         ("POST", "links", b"\xff", {}, "invalid JSON"),
         ("POST", "links", None, FILE | {"valid_s": 10**7}, "valid_s"),
         ("POST", "passwords", None, FOLDER | {"user": "a:b", "password": "c"}, "colon"),
-        ("POST", "passwords", None, {"path": "/bbb", "user": "a", "password": "c"}, "end with a slash"),
+        ("POST", "passwords", None, {"path": "/ooo", "user": "a", "password": "c"}, "end with a slash"),
         ("POST", "site-edits", b'{"delete": ["/a"]}\n', SITE | {"based_on": 1}, "delete"),
         ("POST", "site-edits", b'{"remove": ["/a"]}\n', SITE | {"based_on": 1, "dry_run": 1}, "dry_run"),
         ("POST", "deploys", b"{}", SITE, "line of JSON"),
@@ -216,7 +216,7 @@ def test_a_link_never_lets_a_browser_run_the_file(cluster, api, bucket, name):
 def test_stalled_downloads_block_no_other_file_or_customer(cluster, client, api, bucket):
     client.put(dict.fromkeys([f"{bucket}a", f"{bucket}b"], os.urandom(16 * MIB)))
     first, second = (api.ok("POST", "links", name=bucket + it, valid_s=600)["url"] for it in "ab")
-    other = cluster.admin_api.ok("POST", "links", name="/bbb/secret.txt", valid_s=600)["url"]
+    other = cluster.admin_api.ok("POST", "links", name="/ooo/secret.txt", valid_s=600)["url"]
     with ExitStack() as stack:
         statuses = []
         for url in [first] * 100 + [second] * 9:
