@@ -29,6 +29,8 @@ COLLECT_S: Final = 0.05
 SILENT_S: Final = 2.5
 #: A client that waits for the hosts is answered after this long, before its request times out.
 WAIT_S: Final = 0.5
+#: The longest delay of the reply to a withdrawal. It allows for a busy disk, and is below clients' timeouts.
+HOLD_S: Final = 2.0
 BACKLOG_BYTES: Final = 16 * MIB
 _ENTRY_OVERHEAD_BYTES: Final = 300
 _REPLY_BYTES: Final = MIB // 2
@@ -177,11 +179,12 @@ class CatalogFeed:
 
     def _release_withdrawals(self, now: float) -> list[Answer]:
         answers = []
-        running = [
-            it.decision for it in self._progress.values() if it.decision >= 0 and now < it.at + 2 * POLL_S
-        ]
+        # A host that needs a snapshot takes too long. One that has not found this balancer yet soon will.
+        known = (self._progress.get(host, self._unheard) for host in self.hosts)
+        following = [it for it in known if it.decision >= 0 or it is self._unheard]
         for version, held in list(self._withdrawals.items()):
-            if min(running, default=inf) >= held.decision or self._is_due(held.at + WAIT_S, now):
+            heard_at = max((it.at for it in following if it.decision < held.decision), default=-inf)
+            if self._is_due(min(held.at + HOLD_S, heard_at + SILENT_S), now):
                 answers += self._withdrawals.pop(version).answers
         return answers
 

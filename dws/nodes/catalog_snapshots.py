@@ -28,6 +28,8 @@ from patterns.zeromq.curve import Secure
 
 _IDLE_S: Final = 30.0
 _RETRY_S: Final = 0.2
+#: How often a pending request checks that it is still wanted.
+_CHECK_S: Final = 0.1
 #: A download fails after this long without new data. Snapshotting a large catalog can take this long.
 _STALL_TIMEOUT_S: Final = 120.0
 _REPLY_TIMEOUT_S: Final = 5.0
@@ -119,7 +121,7 @@ def fetch_catalog(endpoint: str, secure: Secure | None, is_wanted: Callable[[], 
         copy, offset, size, data_at = b"", 0, 1, time.monotonic()
         while offset < size:
             # `endpoint` is the port on which that balancer accepts requests from web servers.
-            answer, data = requests.ask(endpoint, ReadCatalog(copy, offset), _REPLY_TIMEOUT_S)
+            answer, data = requests.ask(endpoint, ReadCatalog(copy, offset), _REPLY_TIMEOUT_S, is_wanted)
             if not is_wanted():
                 raise TimedOut("the download was cancelled because the balancer is stopping")
             if isinstance(answer, CatalogData) and data:
@@ -146,15 +148,18 @@ class NodeRequests:
         )  # fmt: skip
 
     def ask(
-        self, endpoint: str, request: ReadCatalog | Follow, timeout_s: float
+        self, endpoint: str, request: ReadCatalog | Follow, timeout_s: float, is_wanted: Callable[[], bool]
     ) -> tuple[CatalogData | Followed | Error | None, bytes]:
-        """Send one request and return the reply and its data. The reply is None after a timeout."""
+        """Send one request and return the reply and its data.
+
+        The reply is None after a timeout, or once `is_wanted` returns False.
+        """
         deadline = time.monotonic() + timeout_s
         self._calls.call(endpoint, encode(request), None, deadline)
-        while (left_s := deadline - time.monotonic()) > 0:
+        while (left_s := deadline - time.monotonic()) > 0 and is_wanted():
             if not self._poller.sockets:
                 break  # a key rotation has closed the connection
-            for socket, _ in self._poller.poll(math.ceil(min(left_s, 0.5) * 1000)):
+            for socket, _ in self._poller.poll(math.ceil(min(left_s, _CHECK_S) * 1000)):
                 received = self._calls.receive(socket)
                 if received is None:
                     continue

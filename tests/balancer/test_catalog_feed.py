@@ -8,10 +8,11 @@ import pytest
 from msgspec.structs import replace
 
 from dws.balancer import catalog_feed
-from dws.balancer.catalog_feed import POLL_S, SILENT_S, WAIT_S, Backlog, CatalogFeed, Point
+from dws.balancer.catalog_feed import HOLD_S, POLL_S, SILENT_S, WAIT_S, Backlog, CatalogFeed, Point
 from dws.protocol.effects import Answer
 from dws.protocol.messages import Follow, Followed, HostsBehind, Outcome, Ping
 from dws.stores.catalog import freshness
+from dws.stores.catalog.catalog_reader import CatalogReader
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from dws.stores.catalog.copy_store import CopyStore
 from dws.stores.catalog.shared_catalog_store import install_copy
@@ -80,10 +81,12 @@ def test_client_waits_only_for_a_host_that_is_up_and_behind():
 @pytest.mark.parametrize(
     ("name", "is_removed", "is_held"), [("/a", False, False), ("/a", True, True), ("/_headers", False, True)]
 )
-@pytest.mark.parametrize("host", ["follows", "hangs", "is down"])
+@pytest.mark.parametrize("host", ["follows", "hangs", "is down", "has not polled yet"])
 def test_only_a_withdrawal_waits_and_only_for_a_running_host(name, is_removed, is_held, host):
     leader = Leader()
     leader.ask(leader.poll(leader.publish()), 0.0 if host == "is down" else 10.0)
+    if host == "has not polled yet":
+        leader.feed.begin(10.0)
     leader.desk.put(1, name, on=("a",))
     if is_removed:
         leader.publish()
@@ -95,7 +98,7 @@ def test_only_a_withdrawal_waits_and_only_for_a_running_host(name, is_removed, i
     assert leader.feed.holds(Answer(7, outcome)) == is_held
     if is_held:
         assert leader.answers(10.0) == ([outcome] if host == "is down" else [])
-        later = leader.ask(leader.poll(end), 10.1) if host == "follows" else leader.answers(10.0 + WAIT_S)
+        later = leader.ask(leader.poll(end), 10.1) if host == "follows" else leader.answers(10.0 + HOLD_S)
         assert (outcome in later) == (host != "is down")
 
 
@@ -138,6 +141,7 @@ def test_recovery_keeps_every_upload_and_every_removal_that_the_copy_saw(seed, t
     for _ in range(2):
         with closing(CopyStore(tmp_path)) as copy:
             copy.promote()
+    assert CatalogReader(tmp_path).decision, "the gateway serves from the copy until the balancer is up"
 
     with closing(RecoveredStore(tmp_path)) as store:
         after = Desk(config=CONFIG, store=store)

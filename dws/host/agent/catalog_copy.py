@@ -7,6 +7,7 @@ import logging
 import shutil
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 import lmdb
@@ -86,17 +87,16 @@ class CatalogCopy:
     def step(self) -> float:
         """Do one exchange with a balancer, and return the pause before the next."""
         roster, host = self._situation()
-        pause_s = -1.0
         with self._copying.attempt():
             try:
-                pause_s = self._retire() if host.runs_balancer else self._follow(roster, host)
+                return self._retire() if host.runs_balancer else self._follow(roster, host)
             except (DwsError, OSError, lmdb.Error) as error:
                 self._reason = str(error)
                 if isinstance(error, lmdb.Error | Refused) and not is_out_of_space(error, self._path):
                     self._needs_snapshot = True
                 self.close()
                 raise DwsError(self._reason) from error
-        return max(_AFTER_FAILURE_S, self._snapshot_at - time.monotonic()) if pause_s < 0 else pause_s
+        return max(_AFTER_FAILURE_S, self._snapshot_at - time.monotonic())
 
     def close(self) -> None:
         for resource in (self._requests, self._store):
@@ -142,10 +142,14 @@ class CatalogCopy:
         position = (head.epoch, head.nonce, head.decision) if head else (0, 0, 0)
         asked_at = time.monotonic()
         poll = Follow(host.name, *position, may_wait=self._is_current, wants_entries=True)
-        reply, _ = self._requests.ask(endpoint, poll, self._timeout_s)
+        reply, _ = self._requests.ask(endpoint, poll, self._timeout_s, partial(self._is_listed, endpoint))
         if not isinstance(reply, Error):
             self._timeout_s = min(_TIMEOUT_MAX_S, max(_TIMEOUT_MIN_S, 2 * (time.monotonic() - asked_at)))
         return reply
+
+    def _is_listed(self, endpoint: str) -> bool:
+        """Return False once the balancer at an endpoint has moved or left, so that nothing waits for it."""
+        return with_offset(endpoint, -SERVERS_OFFSET) in self._situation()[0].balancers
 
     def _apply(self, reply: Followed) -> None:
         assert self._store is not None
@@ -166,12 +170,10 @@ class CatalogCopy:
             return wait_s
         self.close()
         self._reason = f"it is downloading the catalog from {endpoint}"
-
-        def is_wanted() -> bool:
-            return with_offset(endpoint, -SERVERS_OFFSET) in self._situation()[0].balancers
-
         try:
-            install_copy(self._path, fetch_catalog(endpoint, self._secure, is_wanted))
+            install_copy(
+                self._path, fetch_catalog(endpoint, self._secure, partial(self._is_listed, endpoint))
+            )
         finally:
             self._snapshot_at = time.monotonic() + self._snapshot_backoff.after(-wait_s)
         self._needs_snapshot = False

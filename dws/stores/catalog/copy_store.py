@@ -18,6 +18,7 @@ from dws.stores.catalog.catalog_tables import (
     write_start,
 )
 from dws.stores.catalog.rebuild_state import DECISION_STEP
+from dws.stores.catalog.settings_index import update_index
 from dws.stores.catalog.shared_catalog_store import SharedLmdbCatalogStore
 from dws.stores.interface import CopyOrigin, LogEntry, RebuildState, RememberedBatch
 
@@ -56,6 +57,7 @@ class CopyStore(SharedLmdbCatalogStore):
             txn.put(_PROMOTED, number_key(epoch), db=tables.meta)
             write_start(txn, tables, standalone_head(head.cluster, epoch, rebuilt=True), head.nonce)
             txn.put(b"decision", number_key(origin.order), db=tables.meta)
+            update_index(txn, tables, [])
             txn.delete(POSITION, db=tables.meta)
             put_rebuild_state(txn, tables, state)
             for server in head.servers:
