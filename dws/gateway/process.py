@@ -37,6 +37,7 @@ from dws.protocol.messages import FrontEndBeat
 from dws.runtime.child_command import child_command
 from dws.runtime.endpoints import announce, announced_endpoint, withdraw
 from dws.runtime.listener_store import deposit, inheriting
+from dws.runtime.prefork import DRAIN_S
 from dws.runtime.processes import ChildProcess
 from dws.runtime.scheduling import give_way
 from dws.stores.memory_file import memory_file
@@ -148,6 +149,7 @@ class Process(ABC, Generic[_Settings]):
             return run_workers(
                 self.role, self.worker_settings, listeners, self.on_listening, self._table_files,
                 self.extra_listeners, lambda: store is None or self._have_workers_started(),
+                drain_s=0.0 if store is None else DRAIN_S,
             )  # fmt: skip
 
     def serve_as_worker(self, worker: Worker) -> None:

@@ -31,6 +31,7 @@ from dws.httpd.service import HttpService
 from dws.protocol.limits import KIB
 from dws.runtime.listener_store import take_inherited
 from dws.runtime.optional_dependencies import how_to_install, is_installed
+from dws.runtime.prefork import DRAIN_S
 from patterns.address import Address, plain_host
 from patterns.zeromq.resolver import bind_address
 
@@ -58,7 +59,7 @@ _GRACE_TICK_S: Final = 0.02
 #: How long a replaced server waits for one more request on a connection, before it closes idle ones.
 _LAST_REQUEST_S: Final = 2.0
 #: A bulk worker has the same grace period, and then flushes its access log.
-_BULK_GRACE_S: Final = _GRACE_S + 3.0
+_BULK_FLUSH_S: Final = 3.0
 #: The garbage collection threshold, in net allocations. Requests form no cycles, so few runs are needed.
 _COLLECT_EVERY: Final = 20_000
 
@@ -222,16 +223,18 @@ async def serve_http(
                 await asyncio.wait_for(ended.wait(), _TICK_S)
         for acceptor in acceptors:
             acceptor.close()
+        grace_s = _GRACE_S
         if is_replaced():
+            grace_s = DRAIN_S
             await intake.answer_last_requests()
         ended_at = time.monotonic()
         await intake.end()
         on_ending()
         # This lets the application end responses that would otherwise never finish.
         getattr(app, "ending", lambda: None)()
-        await _finish(loop, list(services.values()))
+        await _finish(loop, list(services.values()), grace_s)
         if bulk is not None:
-            await bulk.wait(ended_at + _BULK_GRACE_S)
+            await bulk.wait(ended_at + grace_s + _BULK_FLUSH_S)
     finally:
         if bulk is not None:
             bulk.close()
@@ -273,18 +276,18 @@ def _selecting(
     return selecting
 
 
-async def _finish(loop: asyncio.AbstractEventLoop, services: Sequence[HttpService]) -> None:
+async def _finish(loop: asyncio.AbstractEventLoop, services: Sequence[HttpService], grace_s: float) -> None:
     def connections() -> list[Connection]:
         return [connection for service in services for connection in service.connections]
 
     _end(connections())
-    deadline = loop.time() + _GRACE_S
+    deadline = loop.time() + grace_s
     while connections() and loop.time() < deadline:
         for service in services:
             service.tick(loop.time())
         await asyncio.sleep(_GRACE_TICK_S)
     if left := connections():
-        _log.warning("shutdown timed out after %g s; aborting %d responses", _GRACE_S, len(left))
+        _log.warning("shutdown timed out after %g s; aborting %d responses", grace_s, len(left))
     for connection in left:
         connection.abort()
 

@@ -59,6 +59,7 @@ def run_workers(
     shared: tuple[int, ...],
     extra: Mapping[str, socket.socket],
     is_ready: Callable[[], bool],
+    drain_s: float = 0.0,
 ) -> int:
     """Run one worker per listener until SIGINT or SIGTERM, then close the listeners.
 
@@ -71,7 +72,7 @@ def run_workers(
         worker = Worker(number, listener.fileno(), shared, by_label, os.getpid())
         command = child_command("http-worker", role, worker, settings)
         slots.append(WorkerSlot(command, f"worker {number}", _log, worker.descriptors))
-    with supervise_slots(slots) as poll:
+    with supervise_slots(slots, drain_s) as poll:
         try:
             code, is_announced = 0, False
             while not code and not interrupts.is_noted():

@@ -12,6 +12,8 @@ from patterns.zeromq import interrupts
 _POLL_INTERVAL_S: Final = 0.1
 #: How long a stopping or replaced worker may take to finish its requests, plus a margin. It is then killed.
 _STOP_TIMEOUT_S: Final = 35.0
+#: How long a gateway that has a successor may take to finish its transfers, which may be on slow lines.
+DRAIN_S: Final = 3600.0
 #: The exit code for a usage error, which a worker also returns if its app cannot be loaded.
 _USAGE_EXIT_CODE: Final = 2
 
@@ -74,11 +76,11 @@ class WorkerSlot:
 
 
 @contextmanager
-def supervise_slots(slots: Sequence[WorkerSlot]) -> Iterator[Callable[[], int]]:
+def supervise_slots(slots: Sequence[WorkerSlot], drain_s: float = 0.0) -> Iterator[Callable[[], int]]:
     """Run the workers and catch termination signals for the duration of the `with` block.
 
     Yield a function to call in a loop. It waits briefly, restarts dead workers, and returns the exit code of
-    a worker that cannot start, or 0.
+    a worker that cannot start, or 0. The workers get `drain_s` more seconds than usual to stop.
     """
 
     def look() -> int:
@@ -86,7 +88,7 @@ def supervise_slots(slots: Sequence[WorkerSlot]) -> Iterator[Callable[[], int]]:
             return 0
         return max(slot.look(time.monotonic()) or 0 for slot in slots)
 
-    with interrupts.noted(_STOP_TIMEOUT_S + 5.0):
+    with interrupts.noted(drain_s + _STOP_TIMEOUT_S + 5.0):
         try:
             for slot in slots:
                 slot.start()
@@ -95,6 +97,6 @@ def supervise_slots(slots: Sequence[WorkerSlot]) -> Iterator[Callable[[], int]]:
             processes = [process for slot in slots for process in slot.processes]
             for process in processes:
                 process.terminate()
-            until = time.monotonic() + _STOP_TIMEOUT_S
+            until = time.monotonic() + drain_s + _STOP_TIMEOUT_S
             for process in processes:
                 process.finish(until)

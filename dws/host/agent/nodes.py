@@ -22,6 +22,7 @@ from dws.host.roster import Host, Roster
 from dws.host.shared_settings import ACME_CA
 from dws.nodes.directives import Directives
 from dws.runtime.listener_store import VARIABLE, new_store
+from dws.runtime.prefork import DRAIN_S
 from dws.runtime.processes import Backoff, ChildProcess
 from dws.stores.atomic_files import spare_of, write_atomic
 from dws.stores.etcd import NO_PEERS
@@ -34,7 +35,9 @@ _RESTART_FIRST_S: Final = 1.0
 _RESTART_MOST_S: Final = 15.0
 _PROBLEM_MAX_CHARS: Final = 500
 #: How long a replaced gateway may take to finish its responses. It is then killed.
-_RETIRE_S: Final = 45.0
+_RETIRE_S: Final = DRAIN_S + 15.0
+#: Each replaced gateway keeps its memory, so the oldest is killed if there are more than this.
+_RETIRING_MAX: Final = 3
 
 
 def write_node_files(directory: HostDirectory, options: HostOptions, roster: Roster, host: Host) -> None:
@@ -164,8 +167,9 @@ class HostNodes:
             _log.info("stopping %s", ", ".join(node.name for node in stopping))
             self._group.stop(stopping)
         for node, deadline in list(self._retiring.items()):
-            if not node.is_running() or time.monotonic() >= deadline:
-                node.wait(self._retiring.pop(node))
+            if not node.is_running() or time.monotonic() >= deadline or len(self._retiring) > _RETIRING_MAX:
+                del self._retiring[node]
+                node.wait(time.monotonic())
 
     def _arguments(self, wanted: WantedNode) -> list[str]:
         return [*wanted.arguments, *([_REBUILD] if self.is_rebuilding and wanted.role == BALANCER else [])]
