@@ -27,7 +27,7 @@ from dws.protocol.urls import READY
 from dws.stores.atomic_files import write_atomic
 from dws.stores.pages.page_reader import SharedPageReader
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("dws.http.endpoint")
 
 #: The file, in this process's directory, that records the last port used.
 _PORT_FILE: Final = "port"

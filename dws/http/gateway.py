@@ -55,7 +55,7 @@ from dws.tenancy.config import ClusterConfig
 from dws.tenancy.orders import ORDERS, orders_of
 from patterns.address import Address
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("dws.http.gateway")
 
 _DASHBOARD_PORT: Final = "dashboard"
 

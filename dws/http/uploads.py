@@ -40,7 +40,7 @@ from dws.sdk.inputs.open_folders import FirstUploads
 from dws.sdk.inputs.sources import HashedStream
 from dws.tenancy.history import folder_of
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("dws.http.uploads")
 
 _PUT_TIMEOUT_S: Final = 45.0
 #: After a put result has reported whether its page was new, skip the separate existence check this long.

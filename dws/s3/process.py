@@ -16,7 +16,7 @@ from dws.protocol.urls import HEALTH, METRICS
 from dws.runtime.optional_dependencies import has_tokens, how_to_install
 from dws.s3.virtual_hosts import VirtualHosts
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("dws.s3.process")
 
 
 class S3GatewaySettings(ProcessSettings, frozen=True, kw_only=True):
