@@ -13,7 +13,7 @@ from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
 from types import CodeType, ModuleType
 
-from dws.moved import MOVED, MOVED_NAMES, OLD_NAMES
+from dws.moved import MOVED, MOVED_NAMES, MOVED_PACKAGES, OLD_NAMES
 
 # Importing typing would dominate the import time. Type checkers recognize this constant by its name.
 TYPE_CHECKING = False
@@ -114,9 +114,18 @@ def __getattr__(name: str) -> "Any":
         return globals().setdefault(name, getattr(import_module(homes[name]), name))
     if name == "__all__":
         return sorted(homes)
-    if name == "errors" or f"dws.{name}" in MOVED:
+    if name == "errors" or _new_modules(f"dws.{name}"):
         return import_module(f"dws.{name}")
     raise AttributeError(f"module 'dws' has no attribute {name!r}")
+
+
+def _new_modules(name: str) -> list[str]:
+    """Return the modules that replace an old module path, or an empty list for any other path."""
+    package = ".".join(name.split(".")[:2])
+    if name in MOVED or package not in MOVED_PACKAGES:
+        return MOVED.get(name, "").split()
+    new_name = MOVED_PACKAGES[package] + name.removeprefix(package)
+    return [new_name] if import_module("importlib.util").find_spec(new_name) else []
 
 
 def _module_with_old_names(spec: ModuleSpec) -> ModuleType:
@@ -124,6 +133,8 @@ def _module_with_old_names(spec: ModuleSpec) -> ModuleType:
 
     def old_name(name: str) -> object:
         if (place := MOVED_NAMES.get(spec.name, {}).get(name)) is None:
+            if spec.loader_state and not name.startswith("__"):
+                return getattr(import_module(spec.loader_state[0]), name)
             raise AttributeError(f"module {spec.name!r} has no attribute {name!r}")
         home, _, new_name = place.partition(":")
         return getattr(import_module(home), new_name or name)
@@ -149,10 +160,12 @@ class _MovedModules:
     def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
         # This class does not inherit from Loader, because importlib.abc is slow to import.
         loader: Any = self
-        if name not in MOVED:
+        if not (homes := _new_modules(name)):
             return None
-        is_package = any(other.startswith(f"{name}.") for other in MOVED)
-        return ModuleSpec(name, loader, loader_state=MOVED[name].split(), is_package=is_package)
+        is_package = any(other.startswith(f"{name}.") for other in MOVED) or (
+            name not in MOVED and hasattr(import_module(homes[0]), "__path__")
+        )
+        return ModuleSpec(name, loader, loader_state=homes, is_package=is_package)
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         return _module_with_old_names(spec)
@@ -167,7 +180,7 @@ class _MovedModules:
 
     def get_code(self, name: str) -> CodeType:
         """Return code that runs the renamed module, so that `python -m` still works with its old name."""
-        source = f"import runpy; runpy.run_module({MOVED[name].split()[0]!r}, run_name='__main__')"
+        source = f"import runpy; runpy.run_module({_new_modules(name)[0]!r}, run_name='__main__')"
         return compile(source, name, "exec")
 
 

@@ -26,9 +26,9 @@ from dws.cli import exits
 from dws.cli.nodes.whole_cluster import run as run_cluster
 from dws.cli.program import program
 from dws.cli.settings import FILE_VARIABLE, SETTINGS, Settings
-from dws.gateway.metrics.exposition import request_metrics
-from dws.gateway.metrics.request_counts import RequestCounts
 from dws.protocol.namespace import Kind
+from dws.web.base.metrics.exposition import request_metrics
+from dws.web.base.metrics.request_counts import RequestCounts
 from loadgen.cli import cli as loadgen
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -131,7 +131,7 @@ def test_files_mentioned_in_the_docs_exist() -> None:
 
 
 def test_metrics_table_matches_the_exported_metrics() -> None:
-    source = (ROOT / "dws/http/monitoring/prometheus.py").read_text("utf-8")
+    source = (ROOT / "dws/web/sites/monitoring/prometheus.py").read_text("utf-8")
     rows = re.findall(r"^\| (`dws_.+?) \|", (ROOT / "docs" / "reference/http.md").read_text("utf-8"), re.M)
     told = {re.sub(r"_(total|info)$", "", name) for row in rows for name in re.findall(r"dws_\w+", row)}
     of_apis = {it.name for role in ("s3", "console") for it in request_metrics(RequestCounts(), role, "")}

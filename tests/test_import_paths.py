@@ -121,6 +121,8 @@ def test_restored_functions_accept_their_old_arguments() -> None:
         "from dws import names; from dws.config import *; names.parse_version, Config",
         "import dws.sim.fuzz; dws.sim.options.Options",
         "from dws.http.sites import rules; import dws.http.content.urls",
+        "import dws.http.static.pipeline, dws.s3.process; dws.httpd.server.PlainPort, dws.s3.process.serve",
+        "from dws.http import gateway; gateway.serve",
         "from dws.s3.operations import OPERATIONS, Operations",
         "from dws.cli.backup_locks import history_text, locked_buckets; from dws.cli.restore import restore",
         # This is how a release pickled ObjectLock().

@@ -35,15 +35,14 @@ PACKAGES = ("patterns", "dws", "loadgen")
 PURE_PACKAGES = ("patterns", "dws")
 SHELLS = (
     "patterns.zeromq", "patterns.easy", "patterns.demos", "patterns.bench",
-    "dws.stores", "dws.settings", "dws.auth", "dws.runtime", "dws.sdk", "dws.httpd", "dws.nodes",
-    "dws.deploy", "dws.supervisor", "dws.https", "dws.http", "dws.apps", "dws.s3", "dws.console",
-    "dws.filesystem", "dws.backup", "dws.gateway", "dws.combined", "dws.host", "dws.cli",
+    "dws.stores", "dws.settings", "dws.auth", "dws.runtime", "dws.sdk", "dws.web", "dws.nodes", "dws.deploy",
+    "dws.supervisor", "dws.apps", "dws.filesystem", "dws.backup", "dws.host", "dws.cli",
     "dws.removal", "dws.moves",
 )  # fmt: skip
 #: What lies in a shell's room and is pure: what the machines know of disks, and the machine of the job queue.
 PURE_IN_SHELLS = (
-    "dws.stores", "dws.stores.interface", "dws.stores.shared_log", "dws.https.issuance",
-    "dws.https.problems", "dws.https.renewal", "dws.stores.catalog.rebuild_state",
+    "dws.stores", "dws.stores.interface", "dws.stores.shared_log", "dws.web.certificates.issuance",
+    "dws.web.certificates.problems", "dws.web.certificates.renewal", "dws.stores.catalog.rebuild_state",
     "dws.host.roster", "dws.host.report",
     "dws.host.coordinator.recovery", "dws.removal.plan", "dws.moves.rules",
     "dws.host.coordinator.steps", "dws.host.coordinator.plan", "dws.host.coordinator.votes",
@@ -54,15 +53,16 @@ PURE_IN_SHELLS = (
     "dws.host.overview.survival", "dws.host.overview.findings", "dws.host.joining.host_list",
     "patterns.easy.backlog", "patterns.easy.capacity", "patterns.easy.history", "patterns.easy.kinds",
     "patterns.easy.outcomes", "patterns.easy.values", "patterns.easy.channel", "patterns.easy.drain",
-    "patterns.easy.feed", "dws.http.app_proxy.dispatcher", "dws.http.app_proxy.pace",
-    "dws.http.last_known.rules",
+    "patterns.easy.feed", "dws.web.sites.app_proxy.dispatcher", "dws.web.sites.app_proxy.pace",
+    "dws.web.sites.last_known.rules",
 )  # fmt: skip
 #: From the bottom to the top. Those of one floor know nothing of each other.
 ROOMS = (
     ("stores", "tenancy"), ("access",), ("client", "balancer", "webserver", "diagnostics", "auth", "runtime"),
-    ("recording", "settings", "sdk", "httpd"), ("sim", "nodes", "deploy", "supervisor", "https", "moves"),
-    ("gateway", "apps", "host", "removal"),
-    ("http", "s3", "backup"), ("console", "filesystem"), ("combined",), ("cli",),
+    ("recording", "settings", "sdk", "web.server"),
+    ("sim", "nodes", "deploy", "supervisor", "web.certificates", "moves"),
+    ("web.base", "apps", "host", "removal"),
+    ("web.sites", "web.s3", "backup"), ("web.console", "filesystem"), ("web.gateway",), ("cli",),
 )  # fmt: skip
 FLOORS = {f"dws.{room}": floor for floor, rooms in enumerate(ROOMS, 1) for room in rooms}
 
@@ -94,7 +94,7 @@ PICKLING_METHODS = frozenset({"send_pyobj", "recv_pyobj"})
 LIBRARIES_OF_PATTERNS = frozenset({"zmq", "gevent"})
 VAGUE_NAMES = frozenset({"util", "utils", "helper", "helpers"})
 
-FRONT_ENDS = ("dws.gateway", "dws.http", "dws.s3", "dws.console", "dws.filesystem", "dws.cli")
+FRONT_ENDS = ("dws.web.base", "dws.web.sites", "dws.web.s3", "dws.web.console", "dws.filesystem", "dws.cli")
 INTERNAL_NAME = re.compile(
     r"\b((RESERVED|HIDDEN|RESERVATIONS|CONFIG|AUDIT|KEY_USE|ACME)_PREFIX|(UNLISTED|TENANCY|INTERNAL)_PREFIXES"
     r"|RELEASES_FOLDER|LOCKS|(S3_)?BUCKETS|(MULTIPART_)?(UPLOADS|PARTS))\b"
@@ -105,7 +105,7 @@ GRANT_FIELD = re.compile(
     r".*(\.grants?|\.admin|\.is_admin|(key|grant)\.(read|write|objects|deploy)|(principal|sender)\.prefixes)"
 )
 #: It encodes a grant in a stateless access key, and decides nothing.
-GRANT_CODEC = "dws.s3.auth.access_keys"
+GRANT_CODEC = "dws.web.s3.auth.access_keys"
 FOLDER_MAX_MODULES = 25
 
 #: The kinds of nodes that the rules are shown.
@@ -128,8 +128,7 @@ def room_of(name: str) -> str:
     parts = name.split(".")
     if parts[0] != "dws":
         return ""
-    room = ".".join(parts[:2])
-    return room if room in FLOORS else "dws"
+    return next((room for depth in (3, 2) if (room := ".".join(parts[:depth])) in FLOORS), "dws")
 
 
 def is_type_checking(test: ast.expr) -> bool:
@@ -492,15 +491,15 @@ BAD = [
     ("rooms", "dws/balancer/a.py", "from ..webserver import WebServer"),
     ("rooms", "dws/stores/a.py", "from dws.runtime.processes import Backoff"),
     ("rooms", "dws/sim/a.py", FOR_TYPES + "import dws.nodes.webserver"),
-    ("rooms", "dws/nodes/a.py", "def f():\n    from dws.http import server"),
-    ("rooms", "dws/s3/a.py", "from dws.http.uploads import UploadHandler"),
+    ("rooms", "dws/nodes/a.py", "def f():\n    from dws.web.sites import server"),
+    ("rooms", "dws/web/s3/a.py", "from dws.web.sites.uploads import UploadHandler"),
     ("front ends", "dws/cli/a.py", "name.startswith(RESERVED_PREFIX)"),
     ("front ends", "dws/filesystem/a.py", "name.startswith('/_dws/')"),
-    ("front ends", "dws/http/a.py", "'/_dws-releases/' in name"),
-    ("front ends", "dws/s3/a.py", "from dws.protocol.names import is_in_releases"),
-    ("front ends", "dws/s3/a.py", "name.startswith(key.write)"),
-    ("front ends", "dws/console/a.py", "caller.principal.grant"),
-    ("front ends", "dws/console/a.py", "caller.key.admin"),
+    ("front ends", "dws/web/sites/a.py", "'/_dws-releases/' in name"),
+    ("front ends", "dws/web/s3/a.py", "from dws.protocol.names import is_in_releases"),
+    ("front ends", "dws/web/s3/a.py", "name.startswith(key.write)"),
+    ("front ends", "dws/web/console/a.py", "caller.principal.grant"),
+    ("front ends", "dws/web/console/a.py", "caller.key.admin"),
     ("names", "dws/util.py", ""),
     ("names", "patterns/zeromq/helpers.py", ""),
     ("names", "loadgen/utils/__init__.py", ""),
@@ -512,7 +511,7 @@ BAD = [
 
 GOOD = [
     ("purity", "dws/nodes/a.py", "import os, time, zmq, lmdb, threading\nprint(time.time())"),
-    ("purity", "dws/http/a.py", "import asyncio"),
+    ("purity", "dws/web/sites/a.py", "import asyncio"),
     ("purity", "dws/cli/a.py", "import click"),
     ("purity", "dws/__main__.py", "from dws.cli import main\nmain()"),
     ("purity", "patterns/zeromq/__init__.py", "import zmq"),
@@ -532,7 +531,7 @@ GOOD = [
     ("layers", "loadgen/a.py", "import dws, rich"),
     ("rooms", "dws/__init__.py", FOR_TYPES + "from dws.sdk.client import connect"),
     ("rooms", "dws/balancer/a.py", "from dws.balancer import load\nfrom dws.stores import interface"),
-    ("rooms", "dws/cli/a.py", "import dws.httpd.server"),
+    ("rooms", "dws/cli/a.py", "import dws.web.server.server"),
     ("rooms", "loadgen/a.py", "from dws.client import ReadPages"),
     ("purity", "dws/balancer/a.py", "from dws.stores.interface import CatalogStore"),
     ("front ends", "dws/cli/a.py", "client.list(CONFIG_PREFIX), kind_of(name).is_listed, file.write(b'')"),

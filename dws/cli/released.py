@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Final
 from dws.access.replaced_pages import was_served
 from dws.cli import output
 from dws.errors import DwsError, NotFound
-from dws.gateway.content.release_affinity import Visitor, releases_for
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import List
 from dws.protocol.names import RELEASES_FOLDER, name_error, site_of
@@ -27,6 +26,7 @@ from dws.protocol.releases import (
     read_state,
     state_name,
 )
+from dws.web.base.content.release_affinity import Visitor, releases_for
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client

@@ -19,8 +19,8 @@ from botocore.credentials import Credentials
 
 from dws.auth import tokens
 from dws.auth.keys import ClusterKeys
-from dws.s3.auth import access_keys
 from dws.tenancy.records import Grant, LockSettings
+from dws.web.s3.auth import access_keys
 from tests.access.tables import assert_table
 from tests.console.api_client import deploy_body, fetch
 from tests.http.protocols import HTTP2, flags_for

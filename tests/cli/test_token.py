@@ -12,7 +12,7 @@ from dws.auth.keys import ClusterKeys
 from dws.auth.tokens import check
 from dws.cli import exits
 from dws.cli.program import program
-from dws.s3.auth import access_keys
+from dws.web.s3.auth import access_keys
 
 NOW = datetime.now(UTC)
 

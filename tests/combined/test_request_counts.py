@@ -1,9 +1,9 @@
 """The request metrics of several workers."""
 
-from dws.console.api.routes import ROUTES
-from dws.gateway.metrics.exposition import render, request_metrics
-from dws.gateway.metrics.request_counts import WORKER_BYTES, Labels, RequestCounts
-from dws.s3.routing import OPERATIONS
+from dws.web.base.metrics.exposition import render, request_metrics
+from dws.web.base.metrics.request_counts import WORKER_BYTES, Labels, RequestCounts
+from dws.web.console.api.routes import ROUTES
+from dws.web.s3.routing import OPERATIONS
 
 GET, MISSING = Labels("s3", "GetObject", 200), Labels("s3", "GetObject", 404)
 

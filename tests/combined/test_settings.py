@@ -6,12 +6,12 @@ import pytest
 from click.testing import CliRunner
 
 from dws.cli.program import program
-from dws.combined.bulk_rules import bulk_rules
-from dws.combined.settings import CombinedSettings
-from dws.httpd.handover.opening import Opening
 from dws.protocol.limits import GIB, MIB
 from dws.protocol.public_names import public_names
 from dws.runtime.memory_budget import budget_for
+from dws.web.gateway.bulk_rules import bulk_rules
+from dws.web.gateway.settings import CombinedSettings
+from dws.web.server.handover.opening import Opening
 
 
 def settings(**given):
@@ -59,7 +59,7 @@ def test_bulk_work_is_recognized_by_port_and_name(given, opening, ports):
     [({}, 256), ({"s3_port": 1}, 128), ({"s3_port": 1, "workers": 2}, 64), ({"cache_bytes": GIB}, 1024)],
 )
 def test_default_cache_is_divided_among_all_processes(monkeypatch, given, cache_mib):
-    monkeypatch.setattr("dws.gateway.settings.own_budget", lambda processes: budget_for(2 * GIB, processes))
+    monkeypatch.setattr("dws.web.base.settings.own_budget", lambda processes: budget_for(2 * GIB, processes))
     assert settings(**given).cache_bytes == cache_mib * MIB
 
 

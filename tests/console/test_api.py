@@ -10,11 +10,11 @@ from contextlib import ExitStack, closing
 import pytest
 
 import dws
-from dws.console.api.routes import ROUTES
 from dws.deploy.deploy import ClientLink, DeployLock
 from dws.deploy.store import TakeTurn
 from dws.protocol.limits import MIB
 from dws.protocol.names import LOCKS
+from dws.web.console.api.routes import ROUTES
 from tests.console.api_client import NASTY, Api, deploy_body, fetch
 from tests.http.protocols import PROTOCOLS, connect, flags_for
 from tests.launcher.cluster import new_name

@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-import dws.console
+import dws.web.console
 from dws import Site
 from tests.console.api_client import tree
 from tests.waiting import WITHIN_S
 
 
 def test_only_the_login_page_has_a_hard_coded_command():
-    scripts = Path(dws.console.__file__).with_name("static").rglob("*.js")
+    scripts = Path(dws.web.console.__file__).with_name("static").rglob("*.js")
     literal = re.compile(r"""(command\(|line: |line = |=> )["`](dws|aws|curl) """)
     assert [it.name for it in scripts if literal.search(it.read_text())] == ["login.js"]
 

@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
-from dws.console.services import folder_pages
-from dws.console.services.file_sources import Entry
-from dws.console.services.folder_pages import Search, first_page, sorted_page
 from dws.errors import BadRequest, OverBound
+from dws.web.console.services import folder_pages
+from dws.web.console.services.file_sources import Entry
+from dws.web.console.services.folder_pages import Search, first_page, sorted_page
 
 
 async def walk(entries, after=""):

@@ -5,9 +5,9 @@ from unittest.mock import AsyncMock, Mock
 
 import zmq
 
-from dws.gateway.heartbeat import Heartbeat
 from dws.protocol.messages import FRONT_END_TOPIC, decode_front_end_beat
 from dws.runtime.endpoints import BEATS_OFFSET
+from dws.web.base.heartbeat import Heartbeat
 from tests.balancer.test_front_ends import beat
 
 

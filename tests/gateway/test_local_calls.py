@@ -14,11 +14,11 @@ from msgspec.structs import replace
 
 from dws.auth.keyring import Keyring, keyring_of
 from dws.auth.keys import ClusterKeys
-from dws.gateway.local_calls import LocalCalls
 from dws.protocol.messages import NOT_HELD, Fetch, Fetched, Ping, Pong, Unstage
 from dws.runtime.endpoints import announced_endpoint, bind_in_a_row
 from dws.runtime.local_socket import PrivateDirectory
 from dws.sdk.transport.asyncio_rpc import LoopCalls
+from dws.web.base.local_calls import LocalCalls
 from patterns.address import Address
 from patterns.zeromq.curve import dial_unencrypted
 from patterns.zeromq.sockets import Monitor

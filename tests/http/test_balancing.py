@@ -8,7 +8,7 @@ from itertools import count
 import psutil
 import pytest
 
-from dws.gateway.content.bodies import PAGE_MAX
+from dws.web.base.content.bodies import PAGE_MAX
 from loadgen.http_scenario import Links
 from loadgen.slowdown import slowed_down
 from tests.http.clusters import PATIENT, proxy_gateway

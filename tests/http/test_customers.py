@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 import dws
-from dws.http.gateway import Gateway
 from dws.protocol.limits import MIB
 from dws.protocol.messages import ABSENT
 from dws.protocol.names import format_version
+from dws.web.sites.gateway import Gateway
 from tests.http.background import repeating
 from tests.http.client import Answer, ask
 from tests.launcher.launch import Cluster, SupervisedCluster, launch

@@ -4,11 +4,11 @@ import re
 from pathlib import Path
 
 from dws.auth import tokens
-from dws.http.monitoring import routes
-from dws.httpd import parser, server
 from dws.primitives.minimum_rate import PAUSE_MAX_S, RATE_MIN_BYTES_S
 from dws.protocol.limits import KIB, MIB, NAME_MAX_BYTES
 from dws.runtime.memory_budget import budget_for
+from dws.web.server import parser, server
+from dws.web.sites.monitoring import routes
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "reference/http.md"
 UNITS = {"KiB": KIB, "MiB": MIB}

@@ -13,7 +13,6 @@ from typing import Any
 import pytest
 import zmq
 
-from dws.gateway.content.builtin_pages import code, not_found
 from dws.protocol import messages
 from dws.protocol.messages import (
     Because,
@@ -32,6 +31,7 @@ from dws.protocol.messages import (
 )  # fmt: skip
 from dws.protocol.names import make_version
 from dws.runtime.processes import Backoff, NodeProcess
+from dws.web.base.content.builtin_pages import code, not_found
 from patterns.request_reply import Replier
 from tests.http.client import ask
 from tests.waiting import WITHIN_S, until

@@ -8,8 +8,8 @@ from urllib.parse import urlsplit
 import psutil
 import pytest
 
-from dws.gateway.content.bodies import TEXT_MAX
 from dws.protocol.limits import CACHE_BYTES, KIB, MIB
+from dws.web.base.content.bodies import TEXT_MAX
 from tests.http.client import ask
 from tests.http.clusters import proxy_gateway
 from tests.launcher.launch import Cluster, launch

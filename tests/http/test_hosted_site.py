@@ -13,8 +13,8 @@ import brotli
 import pytest
 
 from dws.access.site_rules import FILE_MAX_BYTES
-from dws.gateway.content.bodies import TEXT_MAX
 from dws.protocol.config import PROXY, REDIRECT
+from dws.web.base.content.bodies import TEXT_MAX
 from tests.gateway.auth.test_basic_auth import basic
 from tests.http.client import follow, version_path
 from tests.http.protocols import HTTP1, HTTP2, flags_for

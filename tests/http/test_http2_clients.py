@@ -11,8 +11,8 @@ import pytest
 from botocore.credentials import Credentials
 
 import dws
-from dws.gateway.content.bodies import PAGE_MAX
 from dws.protocol.limits import MIB
+from dws.web.base.content.bodies import PAGE_MAX
 from tests import chromium
 from tests.console.api_client import Api
 from tests.http.client import ask

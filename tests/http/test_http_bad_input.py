@@ -13,8 +13,8 @@ from urllib.parse import urlsplit
 import psutil
 import pytest
 
-from dws.httpd.interfaces import IDLE_S
 from dws.protocol.limits import CHUNK_BYTES, MIB
+from dws.web.server.interfaces import IDLE_S
 from tests.http.client import ask
 from tests.http.clusters import staged_bytes
 from tests.launcher.launch import Cluster, SupervisedCluster, launch

@@ -18,8 +18,8 @@ USUAL_FILES = 1024
 
 #: Where nothing is asked for, nobody is let go: what the test sees does not depend on how long it takes.
 APP = """
-from dws.httpd import http1
-from dws.httpd import server
+from dws.web.server import http1
+from dws.web.server import server
 from patterns.zeromq.process import prepare_process
 
 class App:
@@ -48,7 +48,7 @@ def soft_limit(files: int) -> Iterator[None]:
 def connected(port: int, count: int, sends: bytes = b"") -> Iterator[list[socket.socket]]:
     """So many connections of this machine to itself; each has sent this and got an answer to it."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    # The server needs two for each, see dws/httpd/server.py.
+    # The server needs two for each, see dws/web/server/server.py.
     if most < 2 * count + USUAL_FILES:
         pytest.skip(f"this user may open {most} files, and this needs more")
     with soft_limit(most), ExitStack() as opened:

@@ -14,13 +14,13 @@ from dws.auth.keyring import Keyring
 from dws.auth.keys import ClusterKeys
 from dws.auth.tokens import Grant, issue
 from dws.client.operation import Directory
-from dws.gateway.auth.permission import Permission
-from dws.gateway.settings import ProcessSettings
-from dws.http.application import Application
-from dws.http.static.pipeline import Pipeline
 from dws.primitives.cache import Cache
 from dws.runtime.memory_budget import own_budget
 from dws.tenancy.config import ClusterConfig
+from dws.web.base.auth.permission import Permission
+from dws.web.base.settings import ProcessSettings
+from dws.web.sites.application import Application
+from dws.web.sites.static.pipeline import Pipeline
 
 HOST = "127.0.0.1:8080"
 OWN, FOREIGN = f"http://{HOST}", "http://other.test"

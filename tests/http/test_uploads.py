@@ -16,8 +16,8 @@ import psutil
 import pytest
 from blake3 import blake3
 
-from dws.http.uploads import UploadHandler
 from dws.protocol.limits import CHUNK_BYTES, MIB
+from dws.web.sites.uploads import UploadHandler
 from tests.cluster.storage.half_stored import HalfStored
 from tests.http import certificates
 from tests.http.clusters import staged_bytes
@@ -33,10 +33,10 @@ PAGE_MAX_BYTES = 16 * MIB
 APP = """
 import json, sys
 from pathlib import Path
-from dws.httpd.bodies import BodyLimits
-from dws.httpd.certificates import Certificate
-from dws.httpd.server import listen, run_http
-from dws.http.uploads import UploadBounds, UploadHandler
+from dws.web.server.bodies import BodyLimits
+from dws.web.server.certificates import Certificate
+from dws.web.server.server import listen, run_http
+from dws.web.sites.uploads import UploadBounds, UploadHandler
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.transport.leader_rpc import LeaderCalls
 from dws.sdk.transport.asyncio_runner import LoopRunner

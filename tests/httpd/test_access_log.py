@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from dws.errors import ConfigError
-from dws.httpd.access_log import AccessLog, time_field
-from dws.httpd.log_file import WAITING_MAX, LogFile
-from dws.httpd.request_fields import HeaderFields
 from dws.runtime.processes import AccessLogSettings
 from dws.settings.parsers import parse_proxies
+from dws.web.server.access_log import AccessLog, time_field
+from dws.web.server.log_file import WAITING_MAX, LogFile
+from dws.web.server.request_fields import HeaderFields
 
 
 def line_of(

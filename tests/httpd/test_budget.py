@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from dws.errors import TryAgain
-from dws.httpd.budget import Claim, SharedBudget
+from dws.web.server.budget import Claim, SharedBudget
 
 
 def test_greedy_owners_leave_a_share_and_the_total_is_bounded() -> None:

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from dws.errors import ConfigError
-from dws.httpd.certificates import Certificate, ExpiryReminder, certificate_of
+from dws.web.server.certificates import Certificate, ExpiryReminder, certificate_of
 from tests.http.background import repeating
 from tests.http.certificates import made
 from tests.httpd.scripts import running_script
@@ -23,8 +23,8 @@ from tests.waiting import until
 APP = """
 import sys
 from pathlib import Path
-from dws.httpd.certificates import Certificate
-from dws.httpd.server import listen, run_http
+from dws.web.server.certificates import Certificate
+from dws.web.server.server import listen, run_http
 
 class App:
     async def __rsgi__(self, scope, proto):

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from dws.httpd.eager import run_eagerly
+from dws.web.server.eager import run_eagerly
 
 
 def test_a_coroutine_runs_up_to_its_first_wait_at_once_and_needs_no_task() -> None:

@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import asdict
 
-from dws.httpd.exchange import Exchange
-from dws.httpd.parser import RequestParser
-from dws.httpd.request_fields import text_of
+from dws.web.server.exchange import Exchange
+from dws.web.server.parser import RequestParser
+from dws.web.server.request_fields import text_of
 
 NAMES = st.sampled_from(
     ["Cookie", "cookie", "RANGE", "If-None-Match", "if-match", "Accept", "Range2", "X-Other"]

@@ -6,13 +6,13 @@ import socket
 import pytest
 
 from dws.errors import ConfigError, Refused
-from dws.httpd.server import listen
+from dws.web.server.server import listen
 from tests.httpd.scripts import running_script
 from tests.waiting import WITHIN_S
 
 APP = """
 import sys
-from dws.httpd.server import listen, run_http
+from dws.web.server.server import listen, run_http
 
 class App:
     def __rsgi_init__(self, loop): pass

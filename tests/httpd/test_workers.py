@@ -7,10 +7,10 @@ import psutil
 import pytest
 
 from dws.errors import Refused
-from dws.http.monitoring.counters import ROW_BYTES, GatewayStats
-from dws.httpd.server import listeners_for
 from dws.protocol.limits import GIB
 from dws.settings.parsers import parse_workers, workers_for
+from dws.web.server.server import listeners_for
+from dws.web.sites.monitoring.counters import ROW_BYTES, GatewayStats
 from tests.http.client import ask
 from tests.http.clusters import DEFAULT_TIMERS
 from tests.launcher.launch import Cluster, NodeCluster, launch

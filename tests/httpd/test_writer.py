@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 import uvloop
 
-from dws.httpd.certificates import Certificate
-from dws.httpd.connection import Connection
-from dws.httpd.exchange import Exchange
-from dws.httpd.service import HttpService
 from dws.protocol.limits import KIB, MIB
+from dws.web.server.certificates import Certificate
+from dws.web.server.connection import Connection
+from dws.web.server.exchange import Exchange
+from dws.web.server.service import HttpService
 from tests.http.certificates import made
 
 PAGE = random.Random(1).randbytes(3 * MIB)

@@ -6,8 +6,11 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from dws.https import issuance
-from dws.https.issuance import (
+from dws.protocol.extras import pack_extra
+from dws.tenancy.orders import ACCOUNT_DEACTIVATED, Order
+from dws.tenancy.records import HostCertificate
+from dws.web.certificates import issuance
+from dws.web.certificates.issuance import (
     ATTEMPT_MAX_S,
     CLAIM_S,
     Applicant,
@@ -24,9 +27,6 @@ from dws.https.issuance import (
     after_visit,
     needs_order,
 )
-from dws.protocol.extras import pack_extra
-from dws.tenancy.orders import ACCOUNT_DEACTIVATED, Order
-from dws.tenancy.records import HostCertificate
 
 HOST, DAY_S = "shop.example.org", 86_400
 GATEWAY = Applicant("gateway", "account", started_at=100.0)

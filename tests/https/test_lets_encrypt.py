@@ -5,9 +5,9 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from dws.https.authority import Authority, new_private_key
-from dws.https.issuance import OrderFailed, Stage, Step
-from dws.https.settings import HttpsSettings
+from dws.web.certificates.authority import Authority, new_private_key
+from dws.web.certificates.issuance import OrderFailed, Stage, Step
+from dws.web.certificates.settings import HttpsSettings
 from tests.acme_server import CHALLENGE
 from tests.https.boulder_model import UNPAUSE_LINK, BoulderModel
 from tests.https.gateways import secure_visit

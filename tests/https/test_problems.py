@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from dws.https.issuance import Step
-from dws.https.problems import failure_of
+from dws.web.certificates.issuance import Step
+from dws.web.certificates.problems import failure_of
 
 
 def problem(kind, detail="text", **more):

@@ -5,9 +5,9 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from dws.https.renewal import REVIEW_EVERY_S, REVIEW_RETRY_S, RenewalHint, ReviewSchedule, reviewed
-from dws.https.settings import LETS_ENCRYPT
 from dws.tenancy.records import HostCertificate
+from dws.web.certificates.renewal import REVIEW_EVERY_S, REVIEW_RETRY_S, RenewalHint, ReviewSchedule, reviewed
+from dws.web.certificates.settings import LETS_ENCRYPT
 
 STAGING, PRIVATE = "https://acme-staging-v02.api.letsencrypt.org/directory", "https://ca.test"
 ISSUED = HostCertificate("shop.test", 0, 900, directory=LETS_ENCRYPT)

@@ -9,7 +9,7 @@ from dws import errors
 from dws.errors import ErrorReason
 from dws.protocol.error_table import deploy_status_of, report_of
 from dws.protocol.messages import Error, decode_reply, encode
-from dws.s3.wire.errors import STATUS
+from dws.web.s3.wire.errors import STATUS
 
 
 @pytest.mark.parametrize(

@@ -86,5 +86,7 @@ def test_http_extra_adds_nothing_on_linux():
 
 
 def test_http_server_loads_on_a_python_without_tcp_notsent_lowat():
-    done = python("-c", "import socket; vars(socket).pop('TCP_NOTSENT_LOWAT', 0); import dws.httpd.server")
+    done = python(
+        "-c", "import socket; vars(socket).pop('TCP_NOTSENT_LOWAT', 0); import dws.web.server.server"
+    )
     assert (done.returncode, done.stderr) == (0, "")

@@ -4,8 +4,8 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from dws.s3.operations.unsupported import UNSUPPORTED
-from dws.s3.routing import OPERATIONS
+from dws.web.s3.operations.unsupported import UNSUPPORTED
+from dws.web.s3.routing import OPERATIONS
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "reference" / "s3.md"
 _TABLE = re.compile(r"(<!-- generated: operations -->\n)(?:\|.*\n)*")

@@ -13,8 +13,8 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
 from dws.auth.keys import ClusterKeys
-from dws.s3.auth.access_keys import issue
 from dws.tenancy.records import Grant
+from dws.web.s3.auth.access_keys import issue
 from tests.http.protocols import connect
 from tests.launcher.cluster import Cluster, new_name
 

@@ -2,8 +2,8 @@
 
 from botocore.session import get_session
 
-from dws.s3.operations.unsupported import UNSUPPORTED
-from dws.s3.routing import OPERATIONS
+from dws.web.s3.operations.unsupported import UNSUPPORTED
+from dws.web.s3.routing import OPERATIONS
 from tests.s3.compatibility_table import PAGE, filled
 
 

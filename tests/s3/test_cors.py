@@ -2,9 +2,9 @@
 
 import pytest
 
-from dws.s3.operations.bucket_cors import parse_rules
-from dws.s3.wire.errors import S3Error
 from dws.tenancy.records import Bucket, CorsRule
+from dws.web.s3.operations.bucket_cors import parse_rules
+from dws.web.s3.wire.errors import S3Error
 from tests.s3.visits import KEYS, Visit, signed
 
 APP = "https://app.example.org"

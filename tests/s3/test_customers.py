@@ -10,8 +10,8 @@ import pytest
 import dws
 from dws.protocol.limits import KIB, MIB
 from dws.protocol.namespace import ALL_KINDS
-from dws.s3.operations.unsupported import UNSUPPORTED
-from dws.s3.routing import OPERATIONS
+from dws.web.s3.operations.unsupported import UNSUPPORTED
+from dws.web.s3.routing import OPERATIONS
 from tests.launcher.cluster import new_name
 from tests.launcher.launch import Cluster, NodeCluster, launch
 from tests.s3.sender import (

@@ -14,12 +14,12 @@ import pytest
 
 from dws import errors
 from dws.auth.sealing import seal
-from dws.gateway.transfers.resources import Transfers
-from dws.httpd.budget import SharedBudget
 from dws.protocol.limits import MIB
-from dws.s3.auth.access_keys import issue
-from dws.s3.wire.errors import S3Error, s3_error
 from dws.tenancy.records import AccessKey, Grant
+from dws.web.base.transfers.resources import Transfers
+from dws.web.s3.auth.access_keys import issue
+from dws.web.s3.wire.errors import S3Error, s3_error
+from dws.web.server.budget import SharedBudget
 from tests.s3.visits import (
     CHUNKS,
     DATA,

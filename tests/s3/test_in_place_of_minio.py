@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from dws import Site
-from dws.gateway.health import MINIO_HEALTH_PATHS
 from dws.protocol.names import reservation_name
 from dws.tenancy.records import token_of
+from dws.web.base.health import MINIO_HEALTH_PATHS
 from tests.console.api_client import fetch
 from tests.s3.boto import Api, code, connect
 from tests.s3.daily_work import program

@@ -2,10 +2,10 @@
 
 import pytest
 
-from dws.s3.operations.bucket_lifecycle import parse_rules, rule_xml
-from dws.s3.wire.errors import S3Error
-from dws.s3.wire.xml import element
 from dws.tenancy.records import LifecycleRule
+from dws.web.s3.operations.bucket_lifecycle import parse_rules, rule_xml
+from dws.web.s3.wire.errors import S3Error
+from dws.web.s3.wire.xml import element
 
 DAY_S = 86_400
 DAYS = "<Expiration><Days>1</Days></Expiration>"

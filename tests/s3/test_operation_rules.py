@@ -15,21 +15,21 @@ from msgspec.structs import replace
 
 from dws.client.lookup import LocatedPage, Lookup
 from dws.errors import Unreachable
-from dws.httpd.request_fields import HeaderFields
 from dws.primitives.cache import Cache
 from dws.protocol.limits import MIB
 from dws.protocol.messages import Record
-from dws.s3.context import object_cache
-from dws.s3.context.responses import Result, respond_when_done
-from dws.s3.hosts import suspected_buckets
-from dws.s3.operations.multipart import named_parts
-from dws.s3.wire.checksums import digest_of
-from dws.s3.wire.errors import S3Error
-from dws.s3.wire.metadata import overrides_of, sent_metadata
-from dws.s3.wire.names import is_bucket, key_of, name_of, span_of
-from dws.s3.wire.upload_checks import check_object
-from dws.s3.wire.xml import fields, parse
 from dws.tenancy.records import Bucket
+from dws.web.s3.context import object_cache
+from dws.web.s3.context.responses import Result, respond_when_done
+from dws.web.s3.hosts import suspected_buckets
+from dws.web.s3.operations.multipart import named_parts
+from dws.web.s3.wire.checksums import digest_of
+from dws.web.s3.wire.errors import S3Error
+from dws.web.s3.wire.metadata import overrides_of, sent_metadata
+from dws.web.s3.wire.names import is_bucket, key_of, name_of, span_of
+from dws.web.s3.wire.upload_checks import check_object
+from dws.web.s3.wire.xml import fields, parse
+from dws.web.server.request_fields import HeaderFields
 from tests.balancer.desk import record
 
 TEXTS = sorted("".join(letters) for count in range(4) for letters in product(" !/a", repeat=count))

@@ -23,7 +23,7 @@ from urllib3 import HTTPResponse
 
 import dws
 from dws.protocol.limits import MIB
-from dws.s3.wire.names import PARTS, UPLOADS
+from dws.web.s3.wire.names import PARTS, UPLOADS
 from tests.http import protocols
 from tests.http.protocols import HTTP1, HTTP2, PROTOCOLS, flags_for
 from tests.launcher.launch import SupervisedCluster, launch

@@ -3,10 +3,10 @@
 import pytest
 
 from dws.access.visibility import Visibility, visibility
-from dws.s3.operations.policies import public_access
-from dws.s3.wire.errors import S3Error
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import Bucket
+from dws.web.s3.operations.policies import public_access
+from dws.web.s3.wire.errors import S3Error
 from tests.tenancy.test_config import stored
 
 ARN = "arn:aws:s3:::b"

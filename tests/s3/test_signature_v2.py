@@ -8,9 +8,9 @@ from botocore.auth import HmacV1Auth, HmacV1QueryAuth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
-from dws.s3.routing import SUPPORTED
-from dws.s3.virtual_hosts import VirtualHosts
-from dws.s3.wire.signatures_v2 import SIGNED_PARAMETERS
+from dws.web.s3.routing import SUPPORTED
+from dws.web.s3.virtual_hosts import VirtualHosts
+from dws.web.s3.wire.signatures_v2 import SIGNED_PARAMETERS
 from tests.s3.visits import DATA, KEY, Visit, on_wire, presigned
 
 FIELDS = {"Content-Type": "text/plain", "x-amz-meta-a": "b"}

@@ -17,8 +17,8 @@ from dws.errors import Conflict
 from dws.primitives.years import years_after
 from dws.protocol.limits import MIB
 from dws.protocol.names import format_version
-from dws.s3.wire.names import PARTS
 from dws.tenancy.records import LifecycleRule, LockSettings
+from dws.web.s3.wire.names import PARTS
 from tests.launcher.cluster import new_name
 from tests.launcher.launch import Cluster
 from tests.s3.boto import Api, code, connect, failure

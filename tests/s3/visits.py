@@ -14,17 +14,17 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
 from dws.auth.keys import ClusterKeys
-from dws.gateway.transfers.resources import Transfers
-from dws.httpd.http1 import Http1
 from dws.protocol.limits import MIB
-from dws.s3.addressing import Addressing
-from dws.s3.auth.access_keys import issue
-from dws.s3.auth.authentication import Authenticator
-from dws.s3.context.request import S3Request
-from dws.s3.gateway import S3Gateway
-from dws.s3.virtual_hosts import VirtualHosts
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import AccessKey, Bucket, Grant
+from dws.web.base.transfers.resources import Transfers
+from dws.web.s3.addressing import Addressing
+from dws.web.s3.auth.access_keys import issue
+from dws.web.s3.auth.authentication import Authenticator
+from dws.web.s3.context.request import S3Request
+from dws.web.s3.gateway import S3Gateway
+from dws.web.s3.virtual_hosts import VirtualHosts
+from dws.web.server.http1 import Http1
 
 KEYS = ClusterKeys.new(datetime.now(UTC))
 GRANT = Grant(("/own/",), ("/seen/",), time.time() + 86_400)

@@ -9,15 +9,15 @@ from dws.cli.nodes.node_settings import resolve
 from dws.cli.nodes.serve import serve
 from dws.cli.session import Session
 from dws.cli.settings import Settings
-from dws.combined.settings import CombinedSettings
-from dws.console.settings import ConsoleSettings
-from dws.https.settings import HttpsSettings
 from dws.nodes.balancer import BalancerSettings
 from dws.nodes.endpoint_process import HttpSettings
 from dws.nodes.webserver import WebServerSettings
-from dws.s3.process import S3GatewaySettings
 from dws.settings.declarations import CLUSTER, declared_for
 from dws.supervisor.options import ClusterOptions, node_flags
+from dws.web.certificates.settings import HttpsSettings
+from dws.web.console.settings import ConsoleSettings
+from dws.web.gateway.settings import CombinedSettings
+from dws.web.s3.process import S3GatewaySettings
 from tests.settings_tables import PAGE, filled
 
 ACCESS_LOG = {"trust_proxy", "access_log_site", "access_log_host"}

@@ -10,10 +10,10 @@ from dws.cli.nodes.node_settings import build, resolve
 from dws.cli.session import Session
 from dws.cli.settings import Settings
 from dws.errors import ConfigError
-from dws.http.gateway import GatewaySettings
 from dws.settings.declarations import declared_for
 from dws.settings.parsers import parse_bool, parse_mode, parse_public_urls, parse_sites
 from dws.supervisor.options import ClusterOptions, node_flags
+from dws.web.sites.gateway import GatewaySettings
 
 
 @pytest.mark.parametrize(

@@ -9,13 +9,13 @@ from msgspec.structs import replace
 from dws.access.password_settings import setting_for
 from dws.backup.restore_passwords import LostPasswords
 from dws.errors import BadName, BadRequest
-from dws.gateway.auth.password_checks import WAITING_MAX, PasswordChecks
-from dws.httpd.headers import HttpError
 from dws.primitives.cache import Cache
 from dws.protocol.limits import MIB
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.passwords import checked_password, checked_prefix, checked_user, hash_password, matches
 from dws.tenancy.records import Bucket, Identity, Lineage, SitePassword
+from dws.web.base.auth.password_checks import WAITING_MAX, PasswordChecks
+from dws.web.server.headers import HttpError
 from tests.tenancy.test_config import stored
 
 
@@ -98,7 +98,7 @@ def test_invalid_value_is_refused_without_quoting_a_password(check, text, cause)
 def test_guessing_is_bounded_and_delays_neither_known_visitors_nor_other_buckets(monkeypatch):
     checks, hashed = PasswordChecks(Cache(16 * MIB)), []
     monkeypatch.setattr(
-        "dws.gateway.auth.password_checks.matches", lambda _, text: hashed.append(text) or "right" in text
+        "dws.web.base.auth.password_checks.matches", lambda _, text: hashed.append(text) or "right" in text
     )
 
     async def status(name, credentials):

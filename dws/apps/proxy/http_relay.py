@@ -13,7 +13,7 @@ from dws.apps.exchange import ClientDisconnected, Headers
 from dws.apps.proxy.client import describe
 from dws.apps.proxy.read_limit import limit_reads
 from dws.apps.reply import UpstreamFailed
-from dws.httpd.forwarding import SAFE_METHODS, filter_response_headers
+from dws.web.server.forwarding import SAFE_METHODS, filter_response_headers
 
 #: How often the connection of a silent response is checked.
 _CHECK_S: Final = 1.0

@@ -17,21 +17,8 @@ from dws.cli.session import Decorator, Session, setting_option
 from dws.cli.settings import Settings
 from dws.cli.setup.plan import _address_towards
 from dws.cli.setup.services import Front, gateway_values
-from dws.combined.process import CombinedProcess
-from dws.combined.settings import CombinedSettings
-from dws.console.process import ConsoleProcess
-from dws.console.settings import ConsoleSettings
 from dws.errors import DwsError
-from dws.gateway.transfers.resources import REQUEST_BYTES, Transfers
 from dws.host.names import host_name
-from dws.http.endpoint import HttpEndpointProcess
-from dws.http.gateway import GatewaySettings
-from dws.httpd.bodies import BodyLimits
-from dws.httpd.budget import SharedBudget
-from dws.httpd.exchange import Exchange
-from dws.httpd.headers import TEXT_HEADERS, Headers
-from dws.httpd.workers import Worker
-from dws.https.settings import HttpsSettings
 from dws.nodes.endpoint_process import EndpointProcessSettings
 from dws.primitives.units import parse_duration
 from dws.protocol.error_table import report_of
@@ -39,10 +26,6 @@ from dws.protocol.limits import MIB
 from dws.protocol.messages import Error, Record, Remove
 from dws.protocol.namespace import ALL_KINDS, DATA, RELEASES, SYSTEM, check_changeable, kind_of
 from dws.runtime.log_format import log_to
-from dws.s3.auth.permissions import NOT_SIGNED
-from dws.s3.operations.policies import public_access
-from dws.s3.process import S3GatewaySettings, S3Process
-from dws.s3.wire.errors import S3Error
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of
 from dws.settings.declarations import Setting
@@ -50,6 +33,23 @@ from dws.sim.cluster import Cluster, apply_change
 from dws.stores.interface import Decision
 from dws.supervisor.options import fault_of_port
 from dws.tenancy.records import Bucket
+from dws.web.base.transfers.resources import REQUEST_BYTES, Transfers
+from dws.web.certificates.settings import HttpsSettings
+from dws.web.console.process import ConsoleProcess
+from dws.web.console.settings import ConsoleSettings
+from dws.web.gateway.process import CombinedProcess
+from dws.web.gateway.settings import CombinedSettings
+from dws.web.s3.auth.permissions import NOT_SIGNED
+from dws.web.s3.operations.policies import public_access
+from dws.web.s3.process import S3GatewaySettings, S3Process
+from dws.web.s3.wire.errors import S3Error
+from dws.web.server.bodies import BodyLimits
+from dws.web.server.budget import SharedBudget
+from dws.web.server.exchange import Exchange
+from dws.web.server.headers import TEXT_HEADERS, Headers
+from dws.web.server.workers import Worker
+from dws.web.sites.endpoint import HttpEndpointProcess
+from dws.web.sites.gateway import GatewaySettings
 from patterns.address import Address
 
 

@@ -23,10 +23,10 @@ from dws.cli.session import Session, client_command
 from dws.diagnostics.doctor import examine
 from dws.diagnostics.findings import Finding, Observations, ServerProbe, notice
 from dws.errors import DwsError, Unreachable
-from dws.gateway.sites import checks as site_checks
 from dws.host.overview.findings import adapted_to_hosts
 from dws.protocol.messages import DEAD, ClusterStatus, ServerStatus, to_plain
 from dws.runtime.endpoints import endpoints_of
+from dws.web.base.sites import checks as site_checks
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client

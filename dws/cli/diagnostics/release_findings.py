@@ -11,10 +11,10 @@ from dws.deploy.deploy import ClientLink, take
 from dws.deploy.store import Look
 from dws.diagnostics.findings import Finding, notice, problem
 from dws.errors import DwsError, TimedOut
-from dws.gateway.sites.checks import check_unapplied
 from dws.protocol.urls import NETLIFY_TOML
 from dws.sdk.client import Client, calls_of
 from dws.sdk.transport.thread_runner import complete
+from dws.web.base.sites.checks import check_unapplied
 
 #: Time limit for the whole check. Sites that are not reached by then are skipped, with a notice.
 _CHECK_MAX_S: Final = 30.0

@@ -22,13 +22,13 @@ from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command, stacked
 from dws.deploy.project import read_rules
 from dws.errors import DwsError, Unreachable
-from dws.gateway.sites import checks as site_checks
 from dws.protocol.messages import ABSENT
 from dws.protocol.names import check_name, format_version, parse_version
 from dws.protocol.namespace import check_changeable
 from dws.protocol.urls import NETLIFY_TOML
 from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, scan
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns
+from dws.web.base.sites import checks as site_checks
 
 if TYPE_CHECKING:
     from dws.sdk.client import Progress

@@ -5,9 +5,9 @@ from typing import Final
 
 from dws.cli.nodes.node_settings import Values
 from dws.errors import ConfigError
-from dws.https.settings import HTTP_PORT, HTTPS_PORT, NO_PORT, HttpsSettings
 from dws.runtime.optional_dependencies import has_acme, has_tokens, how_to_install
 from dws.settings.declarations import uses_cluster_certificates
+from dws.web.certificates.settings import HTTP_PORT, HTTPS_PORT, NO_PORT, HttpsSettings
 
 _GATEWAY_PORT: Final = 8080
 

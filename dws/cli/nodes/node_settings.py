@@ -76,12 +76,12 @@ def _cluster_table(setting: Setting) -> str:
 def check_http_files(values: Values) -> None:
     """Check the TLS certificate and the access log file early, so that errors reach the terminal."""
     if values["tls_cert"] or values["tls_key"]:
-        from dws.httpd.certificates import certificate_of
+        from dws.web.server.certificates import certificate_of
 
         if certificate := certificate_of(values["tls_cert"], values["tls_key"]):
             certificate.check()
     if values["access_log"]:
-        from dws.httpd.log_file import check_writable
+        from dws.web.server.log_file import check_writable
 
         check_writable(values["access_log"])
 

@@ -17,7 +17,6 @@ from dws.cli.nodes.unused_variables import warn_of_unused
 from dws.cli.session import Decorator, Session, pass_session, stacked
 from dws.cli.tenancy.app_groups import hash_by_option
 from dws.errors import ConfigError
-from dws.https.settings import HttpsSettings
 from dws.primitives.units import parse_duration
 from dws.protocol.addresses import host_error, is_loopback, is_wildcard
 from dws.protocol.names import normalize_prefix
@@ -27,6 +26,7 @@ from dws.runtime.optional_dependencies import has_proxy, has_s3, has_tokens, how
 from dws.settings.declarations import declared_for, is_unused
 from dws.supervisor.options import check_announced, check_private
 from dws.tenancy.app_groups import checked_group
+from dws.web.certificates.settings import HttpsSettings
 
 if TYPE_CHECKING:
     from dws.apps.node import AppNodeSettings
@@ -178,8 +178,8 @@ def gateway(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -
         # Visitors come by the configured names, so this name matters only for the log.
         values["advertise"] = values["hostname"] or socket.gethostname()
     check_announced(values["advertise"] or values["bind"])
-    from dws.combined.process import CombinedProcess
-    from dws.combined.settings import CombinedSettings
+    from dws.web.gateway.process import CombinedProcess
+    from dws.web.gateway.settings import CombinedSettings
 
     settings = build(CombinedSettings, values, port=port)
     _prepare_process(values["log_level"], lifeline, values["balancer"])
@@ -204,7 +204,7 @@ def s3(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -> int
     """
     if not has_s3():
         raise ConfigError(how_to_install())
-    from dws.s3.process import S3GatewaySettings, S3Process
+    from dws.web.s3.process import S3GatewaySettings, S3Process
 
     values = _front_end_values(session, "s3", pairs)
     _prepare_process(values["log_level"], lifeline, values["balancer"])
@@ -228,8 +228,8 @@ def console(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -
     """
     if not (is_installed() and has_tokens()):
         raise ConfigError(how_to_install())
-    from dws.console.process import ConsoleProcess
-    from dws.console.settings import ConsoleSettings
+    from dws.web.console.process import ConsoleProcess
+    from dws.web.console.settings import ConsoleSettings
 
     values = _front_end_values(session, "console", pairs)
     _prepare_process(values["log_level"], lifeline, values["balancer"])
@@ -332,7 +332,7 @@ def http(settings: str, log_level: str, lifeline: int | None) -> int:
 
     endpoint = decode_argument(settings, EndpointProcessSettings)
     _prepare_process(log_level, lifeline)
-    from dws.http.endpoint import HttpEndpointProcess
+    from dws.web.sites.endpoint import HttpEndpointProcess
 
     process = HttpEndpointProcess(endpoint)
     return process.serve(process.previous_port())
@@ -343,7 +343,7 @@ def http(settings: str, log_level: str, lifeline: int | None) -> int:
 def acme_client(settings: str, log_level: str, lifeline: int | None) -> None:
     """Make a gateway's requests to the certificate authority. A gateway with --acme starts it when needed."""
     _prepare_process(log_level, lifeline)
-    from dws.https.authority_worker import serve_sessions
+    from dws.web.certificates.authority_worker import serve_sessions
 
     serve_sessions(decode_argument(settings, HttpsSettings))
 
@@ -366,21 +366,21 @@ def backup_worker(settings: str, log_level: str, lifeline: int | None) -> None:
 def http_worker(role: str, worker: str, settings: str, log_level: str, lifeline: int | None) -> None:
     """Run one HTTP worker process. A node starts these for --workers, and a gateway also for bulk work."""
     _prepare_process(log_level, lifeline)
-    from dws.httpd.workers import Worker
+    from dws.web.server.workers import Worker
 
     slot = decode_argument(worker, Worker)
     if role == "gateway":
-        from dws.combined.process import CombinedProcess
-        from dws.combined.settings import CombinedSettings
+        from dws.web.gateway.process import CombinedProcess
+        from dws.web.gateway.settings import CombinedSettings
 
         CombinedProcess(decode_argument(settings, CombinedSettings)).serve_as_worker(slot)
     elif role == "s3":
-        from dws.s3.process import S3GatewaySettings, S3Process
+        from dws.web.s3.process import S3GatewaySettings, S3Process
 
         S3Process(decode_argument(settings, S3GatewaySettings)).serve_as_worker(slot)
     else:
-        from dws.http.endpoint import HttpEndpointProcess
         from dws.nodes.endpoint_process import EndpointProcessSettings
+        from dws.web.sites.endpoint import HttpEndpointProcess
 
         HttpEndpointProcess(decode_argument(settings, EndpointProcessSettings)).serve_as_worker(slot)
 

@@ -15,9 +15,9 @@ from dws.cli.settings import Settings
 from dws.cli.setup import system
 from dws.errors import ConfigError, DwsError, Refused
 from dws.host.roster import DEFAULT_PORT
-from dws.https.settings import HTTP_PORT, HTTPS_PORT, HttpsSettings
 from dws.protocol.messages import ALIVE, ClusterStatus
 from dws.supervisor.options import BALANCER_PORTS
+from dws.web.certificates.settings import HTTP_PORT, HTTPS_PORT, HttpsSettings
 from patterns.address import Address
 
 if TYPE_CHECKING:
@@ -85,7 +85,7 @@ def listeners_of(unit: str, settings: Settings) -> list[Address]:
 
 def check_ports(unit: str, listeners: Iterable[Address], held: Iterable[Address] = ()) -> None:
     """Raise DwsError if a service could not listen on these addresses. It already has the `held` ports."""
-    from dws.httpd.server import listen
+    from dws.web.server.server import listen
 
     held_ports = {each.port for each in held}
     for listener in listeners:

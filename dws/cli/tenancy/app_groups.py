@@ -7,11 +7,11 @@ import click
 from dws.cli import output, windows
 from dws.cli.session import Decorator, Session, client_command, client_options, pass_session
 from dws.errors import NotConfigured
-from dws.httpd.forwarding import HOP_BY_HOP
 from dws.protocol.messages import to_plain
 from dws.protocol.names import normalize_prefix
 from dws.tenancy.accounts import checked_hash_by, owner_of
 from dws.tenancy.app_groups import checked_group, without_groups
+from dws.web.server.forwarding import HOP_BY_HOP
 
 
 def _prefix(text: str) -> str:

@@ -134,7 +134,7 @@ def _token(grant: Grant, secret: "Secret") -> dict[str, str]:
 
 
 def _access_key(grant: Grant, secret: "Secret") -> dict[str, str]:
-    from dws.s3.auth.access_keys import issue
+    from dws.web.s3.auth.access_keys import issue
 
     access_key, secret_key = issue(grant, secret)
     return {"access_key": access_key, "secret_key": secret_key}

@@ -12,13 +12,13 @@ import pytest
 from dws.auth.keys import ClusterKeys, Secret
 from dws.auth.tokens import TOKEN_MAX_CHARS, BadToken, Grant, check, issue
 from dws.errors import ConfigError
-from dws.gateway.auth.access import is_bearer
-from dws.gateway.auth.permission import Permission
-from dws.httpd.headers import HttpError
-from dws.httpd.request_fields import HeaderFields
 from dws.protocol.names import normalize_prefix
 from dws.protocol.urls import names_read_by, normalize_path
 from dws.tenancy.config import ClusterConfig
+from dws.web.base.auth.access import is_bearer
+from dws.web.base.auth.permission import Permission
+from dws.web.server.headers import HttpError
+from dws.web.server.request_fields import HeaderFields
 
 BEGAN = datetime(2026, 1, 1, tzinfo=UTC)
 NOW = BEGAN.timestamp()
@@ -102,7 +102,7 @@ def refusal(writes: bool, name: str, *fields: str, private: tuple[str, ...] = PR
     keyring = Mock(secrets=lambda: SECRETS)
     permission, request = Permission(keyring), Mock(headers=Mock(get_all=lambda _: list(fields)))
     permission.config = lambda: ClusterConfig(private=private)
-    with patch("dws.gateway.auth.permission.time", time=lambda: NOW):
+    with patch("dws.web.base.auth.permission.time", time=lambda: NOW):
         try:
             permission.check_write(request, name) if writes else permission.check_read(request, (name,))
         except HttpError as error:

@@ -2,8 +2,8 @@
 
 import pytest
 
-from dws.gateway.auth.csrf import csrf_error, own_hosts
 from dws.protocol.addresses import host_name
+from dws.web.base.auth.csrf import csrf_error, own_hosts
 
 PUBLIC = ["https://www.example.org", "http://Pages.Example.org:8080/"]
 OWN = own_hosts("www.example.net", PUBLIC, ["blog.test"])

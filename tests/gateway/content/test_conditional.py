@@ -8,7 +8,9 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from msgspec.structs import astuple, replace
 
-from dws.gateway.content.conditional import (
+from dws.protocol.messages import Record
+from dws.protocol.names import make_version
+from dws.web.base.content.conditional import (
     ConditionResult,
     Representation,
     etag_matches_page,
@@ -22,9 +24,7 @@ from dws.gateway.content.conditional import (
     representation_of,
     with_charset,
 )
-from dws.httpd.request_fields import NO_FIELDS, KnownFields, known_fields
-from dws.protocol.messages import Record
-from dws.protocol.names import make_version
+from dws.web.server.request_fields import NO_FIELDS, KnownFields, known_fields
 
 BODY = b"0123456789"
 AT = 784_111_777.25  # RFC 9110's own example

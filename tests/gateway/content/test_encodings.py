@@ -9,7 +9,7 @@ import zstandard
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dws.gateway.content.encodings import ENCODINGS, accepted_encodings, compress, is_compressible
+from dws.web.base.content.encodings import ENCODINGS, accepted_encodings, compress, is_compressible
 
 DECODERS = {"br": brotli.decompress, "zstd": zstandard.decompress, "gzip": gzip.decompress}
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from dws.gateway.content.release_affinity import Visitor, cookie_for, releases_for, set_cookie, visitor_of
-from dws.httpd.request_fields import known_fields
 from dws.protocol.releases import Release, SiteState
+from dws.web.base.content.release_affinity import Visitor, cookie_for, releases_for, set_cookie, visitor_of
+from dws.web.server.request_fields import known_fields
 
 PAGE, PART = {"accept": "text/html,*/*"}, {"referer": "http://h/"}
 

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from dws.balancer.core.events import Tick
-from dws.gateway.sites.listing import Folder, list_folder, render_listing
 from dws.protocol.messages import List, Listing, Record
 from dws.protocol.urls import parse_version_path
+from dws.web.base.sites.listing import Folder, list_folder, render_listing
 from tests.balancer.desk import Desk
 
 

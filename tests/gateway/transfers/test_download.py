@@ -8,13 +8,13 @@ import psutil
 import pytest
 
 from dws.errors import DwsError
-from dws.gateway.transfers import download, held_chunks, local_files
-from dws.gateway.transfers.resources import Transfers
-from dws.httpd.budget import SharedBudget
 from dws.protocol.limits import MIB
 from dws.stores.pages.page_files import PageFiles
 from dws.stores.pages.page_layout import fragment_name
 from dws.stores.pages.page_tables import record_key
+from dws.web.base.transfers import download, held_chunks, local_files
+from dws.web.base.transfers.resources import Transfers
+from dws.web.server.budget import SharedBudget
 from tests.client.download_by_hand import LARGE, Library, spoilt
 from tests.sdk.transport.test_page_fetcher import fetching
 

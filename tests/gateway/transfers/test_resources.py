@@ -6,8 +6,8 @@ from unittest.mock import Mock
 import pytest
 
 from dws.errors import TryAgain
-from dws.gateway.transfers.resources import Transfers
 from dws.protocol.limits import KIB
+from dws.web.base.transfers.resources import Transfers
 
 
 def request(version="1.1", tls=None):

@@ -7,10 +7,10 @@ from random import Random
 import pytest
 
 from dws.errors import TryAgain
-from dws.gateway.transfers.resources import Transfers
-from dws.gateway.transfers.upload_buffer import UploadBuffer
-from dws.httpd.budget import SharedBudget
 from dws.protocol.limits import KIB, MIB
+from dws.web.base.transfers.resources import Transfers
+from dws.web.base.transfers.upload_buffer import UploadBuffer
+from dws.web.server.budget import SharedBudget
 
 DATA = Random(1).randbytes(4 * MIB)
 
@@ -48,7 +48,7 @@ class Client:
 
 @pytest.fixture
 def transfers(tmp_path, monkeypatch):
-    monkeypatch.setattr("dws.gateway.transfers.upload_buffer._OPEN_WAIT_S", 0.05)
+    monkeypatch.setattr("dws.web.base.transfers.upload_buffer._OPEN_WAIT_S", 0.05)
     with closing(Transfers(directory=tmp_path)) as made:
         made.buffers = SharedBudget(4 * MIB, "busy")
         yield made

@@ -12,8 +12,8 @@ import pytest
 
 from dws.cli import exits
 from dws.cli.hosts.config_values import KEYS, checked, default_text, parse_changes, unset_value, value_text
-from dws.console.process import _open_spool
 from dws.errors import ConfigError
+from dws.web.console.process import _open_spool
 from tests.host.agent.test_agent_rules import ALONE
 from tests.launcher.hosts import HTTP_PORT, Host, HostCluster
 from tests.waiting import until

@@ -9,10 +9,6 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from dws.errors import BadRequest, Unreachable
-from dws.http.app_proxy.memory import STREAM_BYTES, AppMemory
-from dws.http.app_proxy.router import AppRouter
-from dws.httpd.budget import Claim
-from dws.httpd.exchange import Stream
 from dws.protocol.limits import MIB
 from dws.protocol.messages import (
     AppBody,
@@ -30,6 +26,10 @@ from dws.protocol.messages import (
     AppTold,
     encode,
 )
+from dws.web.server.budget import Claim
+from dws.web.server.exchange import Stream
+from dws.web.sites.app_proxy.memory import STREAM_BYTES, AppMemory
+from dws.web.sites.app_proxy.router import AppRouter
 from patterns.pool import LOST
 
 ONE, TWO = "tcp://192.0.2.1:7000", "tcp://192.0.2.2:7000"

@@ -125,5 +125,7 @@ def test_each_rule_is_tested_documented_and_uses_exported_metrics() -> None:
     assert names == set(
         re.findall(r"\| (Dws\w+)", (ROOT / "docs" / "operations/monitoring.md").read_text("utf-8"))
     )
-    exported = re.findall(r'"(dws_\w+)"', (ROOT / "dws/http/monitoring/prometheus.py").read_text("utf-8"))
+    exported = re.findall(
+        r'"(dws_\w+)"', (ROOT / "dws/web/sites/monitoring/prometheus.py").read_text("utf-8")
+    )
     assert set(re.findall(r"\bdws_\w+", rules)) <= {*exported, "dws_s3_requests_total"}

@@ -1,8 +1,8 @@
 """What an HTTP process served, on its way into the books of the server whose pages they were."""
 
-from dws.http.monitoring.counters import VisitCounter
 from dws.protocol.limits import RESPONSE_BOUNDS_S, VISITS_MAX_PAGES
 from dws.protocol.messages import SITES_MAX
+from dws.web.sites.monitoring.counters import VisitCounter
 from dws.webserver.load_stats import LoadStats
 
 

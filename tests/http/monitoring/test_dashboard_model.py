@@ -5,8 +5,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from dws.http.monitoring.dashboard_model import FIELDS, HISTORY, DashboardModel, increase, increases
-from dws.http.monitoring.routes import EVENT_MAX_BYTES, _encode_feed
 from dws.protocol.limits import RESPONSE_BOUNDS_S
 from dws.protocol.messages import (
     BalancerStatus,
@@ -17,6 +15,8 @@ from dws.protocol.messages import (
     ServerStatus,
 )
 from dws.protocol.response_times import BUCKETS, quantile
+from dws.web.sites.monitoring.dashboard_model import FIELDS, HISTORY, DashboardModel, increase, increases
+from dws.web.sites.monitoring.routes import EVENT_MAX_BYTES, _encode_feed
 from tests.app_processes import app
 
 NONE = [0] * BUCKETS

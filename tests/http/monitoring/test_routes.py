@@ -12,8 +12,6 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from dws.errors import Unreachable
-from dws.http.monitoring import routes
-from dws.http.monitoring.routes import MonitoringRoutes, encode_event
 from dws.protocol.messages import (
     AppStatus,
     BalancerStatus,
@@ -26,6 +24,8 @@ from dws.protocol.messages import (
     Status,
 )
 from dws.protocol.response_times import BUCKETS
+from dws.web.sites.monitoring import routes
+from dws.web.sites.monitoring.routes import MonitoringRoutes, encode_event
 from tests.app_processes import app
 
 WITHIN_S = 30.0

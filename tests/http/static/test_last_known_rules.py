@@ -4,9 +4,9 @@ import pytest
 from msgspec.structs import replace
 
 from dws.client.lease import Lease
-from dws.http.last_known.rules import OutageDetector, has_expired, why_unusable
 from dws.protocol.messages import Held, Mark
 from dws.tenancy.records import BUCKETS, DOMAINS, PASSWORDS
+from dws.web.sites.last_known.rules import OutageDetector, has_expired, why_unusable
 from tests.stores.decisions import record
 
 

@@ -21,22 +21,22 @@ import pytest
 import dws
 from dws.auth.keyring import Keyring
 from dws.auth.tokens import Grant, issue
-from dws.console.process import ConsoleFrontEnd
-from dws.console.settings import ConsoleSettings
-from dws.gateway.content import bodies
-from dws.gateway.link import ClusterLink
-from dws.gateway.metrics.request_counts import RequestCounts
-from dws.gateway.sites.site_view import SiteView
-from dws.http.gateway import Gateway, GatewaySettings
-from dws.http.monitoring.counters import GatewayStats
-from dws.httpd.connection import Connection
-from dws.httpd.service import HttpService
 from dws.protocol import messages
 from dws.protocol.limits import CACHE_BYTES
 from dws.protocol.messages import Fetch, Locate, Read, Stat
 from dws.runtime.processes import AccessLogSettings
-from dws.s3.process import S3FrontEnd, S3GatewaySettings
 from dws.sdk.transport import asyncio_rpc
+from dws.web.base.content import bodies
+from dws.web.base.link import ClusterLink
+from dws.web.base.metrics.request_counts import RequestCounts
+from dws.web.base.sites.site_view import SiteView
+from dws.web.console.process import ConsoleFrontEnd
+from dws.web.console.settings import ConsoleSettings
+from dws.web.s3.process import S3FrontEnd, S3GatewaySettings
+from dws.web.server.connection import Connection
+from dws.web.server.service import HttpService
+from dws.web.sites.gateway import Gateway, GatewaySettings
+from dws.web.sites.monitoring.counters import GatewayStats
 from tests.gateway.auth.test_basic_auth import basic
 from tests.http.client import ask
 from tests.launcher.launch import Cluster, SupervisedCluster, launch

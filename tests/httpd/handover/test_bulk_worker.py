@@ -9,8 +9,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from dws.httpd.handover.bulk_worker import SILENT_TICKS_MAX, BulkWorker
-from dws.httpd.handover.channel import ChannelListener
+from dws.web.server.handover.bulk_worker import SILENT_TICKS_MAX, BulkWorker
+from dws.web.server.handover.channel import ChannelListener
 
 PEER = ("127.0.0.1", 1234)
 REQUEST = b"GET / HTTP/1.0\r\n\r\n"
@@ -47,14 +47,14 @@ def test_queued_connection_returns_to_the_parent_if_the_child_dies(bulk, spawn):
 
 
 def test_parent_serves_and_backs_off_if_the_child_cannot_start(bulk, spawn, monkeypatch):
-    monkeypatch.setattr("dws.httpd.handover.bulk_worker.time", Mock(monotonic=lambda: 1.0))
+    monkeypatch.setattr("dws.web.server.handover.bulk_worker.time", Mock(monotonic=lambda: 1.0))
     spawn.side_effect = OSError("out of memory")
     assert not any(offer(bulk) for _ in range(5))
     assert spawn.call_count == 2
 
 
 def test_parent_serves_if_the_channel_is_full(bulk, monkeypatch):
-    monkeypatch.setattr("dws.httpd.handover.channel._QUEUE_BYTES", 1)
+    monkeypatch.setattr("dws.web.server.handover.channel._QUEUE_BYTES", 1)
     assert offer(bulk)
     assert not all(offer(bulk) for _ in range(100))
 
@@ -79,7 +79,7 @@ def test_child_is_killed_only_after_a_long_silence(bulk, spawn):
 
     assert offer(bulk)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("dws.httpd.handover.channel._ALIVE_EVERY_S", 0)
+        patch.setattr("dws.web.server.handover.channel._ALIVE_EVERY_S", 0)
         asyncio.run(run_child())
     spawn.return_value.kill.assert_not_called()
     for _ in range(SILENT_TICKS_MAX):

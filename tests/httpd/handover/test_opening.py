@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dws.httpd.handover.opening import OPENING_MAX_BYTES, Opening, parse_opening
-from dws.httpd.handover.peek import peek_opening
-from dws.httpd.server import run_loop
+from dws.web.server.handover.opening import OPENING_MAX_BYTES, Opening, parse_opening
+from dws.web.server.handover.peek import peek_opening
+from dws.web.server.server import run_loop
 from tests.waiting import WITHIN_S
 
 

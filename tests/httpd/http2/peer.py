@@ -18,9 +18,9 @@ from hyperframe.frame import (
     WindowUpdateFrame,
 )
 
-from dws.httpd.connection import Connection
-from dws.httpd.service import HttpService
 from dws.protocol.limits import KIB, MIB
+from dws.web.server.connection import Connection
+from dws.web.server.service import HttpService
 from tests.httpd.test_connection import App
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"

@@ -3,8 +3,8 @@
 import pytest
 from hyperframe.frame import DataFrame, RstStreamFrame
 
-from dws.httpd.http2 import DISCARD_S
 from dws.protocol.limits import KIB
+from dws.web.server.http2 import DISCARD_S
 
 INTERNAL_ERROR = "500 internal server error; see the server log $"
 UNKNOWN_METHOD = "501 unsupported HTTP method $"

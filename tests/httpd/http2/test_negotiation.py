@@ -12,9 +12,9 @@ from tests.http.certificates import made
 SERVER = """
 import sys
 from pathlib import Path
-from dws.httpd.certificates import Certificate
-from dws.httpd.nghttp2 import api
-from dws.httpd.server import listen, run_loop, serve_http
+from dws.web.server.certificates import Certificate
+from dws.web.server.nghttp2 import api
+from dws.web.server.server import listen, run_loop, serve_http
 
 case, pair = sys.argv[1], Certificate(*map(Path, sys.argv[2:]))
 if case == "no library":

@@ -18,17 +18,17 @@ from hyperframe.frame import (
     WindowUpdateFrame,
 )
 
-from dws.httpd.bodies import BodyLimits, BodyReader
-from dws.httpd.budget import Claim, SharedBudget
-from dws.httpd.frame_budget import BURST_FRAMES, FRAMES_PER_S
-from dws.httpd.headers import HttpError
-from dws.httpd.http2 import BUFFERING_STREAMS, KEEP_ALIVE_S
-from dws.httpd.http2_uploads import QUIET_S
-from dws.httpd.interfaces import IDLE_S
-from dws.httpd.nghttp2.session import STREAMS_MAX, ErrorCode
-from dws.httpd.service import SPARE_BUFFERS
-from dws.httpd.writer import STALLED_S
 from dws.protocol.limits import KIB
+from dws.web.server.bodies import BodyLimits, BodyReader
+from dws.web.server.budget import Claim, SharedBudget
+from dws.web.server.frame_budget import BURST_FRAMES, FRAMES_PER_S
+from dws.web.server.headers import HttpError
+from dws.web.server.http2 import BUFFERING_STREAMS, KEEP_ALIVE_S
+from dws.web.server.http2_uploads import QUIET_S
+from dws.web.server.interfaces import IDLE_S
+from dws.web.server.nghttp2.session import STREAMS_MAX, ErrorCode
+from dws.web.server.service import SPARE_BUFFERS
+from dws.web.server.writer import STALLED_S
 from tests.httpd.http2.peer import DEFAULT_WINDOW_BYTES, FRAME_BYTES, VIDEO, Peer
 
 
@@ -113,7 +113,7 @@ def test_upload_window_grows_with_its_rate_within_the_budget(peer, pause_s, grow
 
 def test_silent_upload_lives_while_another_of_its_connection_moves(peer, loop, monkeypatch):
     peer.send(peer.head("PUT /held", has_body=True), peer.head("PUT /", has_body=True))
-    monkeypatch.setattr("dws.httpd.bodies.monotonic", itertools.count(0, 30).__next__)
+    monkeypatch.setattr("dws.web.server.bodies.monotonic", itertools.count(0, 30).__next__)
     silent = BodyReader(peer.app.held[0], -1, BodyLimits())
     for _ in range(5):
         peer.send(DataFrame(3, bytes(FRAME_BYTES)))

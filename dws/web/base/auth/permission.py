@@ -1,0 +1,120 @@
+"""Token and CSRF checks for HTTP requests. Each check raises HttpError if the request is denied."""
+
+import time
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from dws.access.policy import decide
+from dws.access.principal import Action, FrontEnd, Principal
+from dws.access.visibility import visibility
+from dws.auth.keyring import Keyring
+from dws.errors import ConfigError
+from dws.protocol.names import RESERVED_PREFIX
+from dws.runtime.optional_dependencies import has_tokens, how_to_install
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.records import TOKEN_PREFIX, AccessKey
+from dws.web.base.auth import access, csrf
+from dws.web.server.exchange import Exchange
+from dws.web.server.headers import TEXT_HEADERS, HttpError
+
+_KEYLESS: Final = Principal(FrontEnd.HTTP, is_keyless=True)
+
+
+class Permission:
+    """The token and CSRF checks of one HTTP process.
+
+    `keyring` holds the cluster's security keys, if any, and `own_hosts` the trusted host names and origins.
+    Raises ConfigError if there are keys but the packages for verifying tokens are not installed.
+    """
+
+    def __init__(self, keyring: Keyring | None = None, own_hosts: frozenset[str] = frozenset()) -> None:
+        if keyring is not None and not has_tokens():
+            raise ConfigError(how_to_install())
+        self.config: Callable[[], ClusterConfig] = ClusterConfig
+        """Returns the buckets, access keys and domains that requests are checked against."""
+        self.on_key_use: Callable[[AccessKey], None] = lambda key: None
+        self.has_keys = keyring is not None
+        self._own_hosts = own_hosts
+        if keyring is not None:
+            # Imported lazily, because clusters without keys never need these packages.
+            from dws.auth import access_keys
+
+            self._checker = access_keys.AccessKeyChecker(keyring.identity)
+            self._secrets = keyring.secrets
+
+    def verify(self, token: str, front_end: FrontEnd = FrontEnd.HTTP) -> Principal:
+        """Return the owner of a token, on a cluster with keys, and note its use. Raises BadToken."""
+        if not token.startswith(TOKEN_PREFIX):
+            import dws.auth.tokens  # loaded on first use, because its libraries take 8 MiB
+
+            return Principal(front_end, dws.auth.tokens.check(token, self._secrets(), time.time()))
+        key_id, _, secret = token.removeprefix(TOKEN_PREFIX).partition(":")
+        key = self._checker.verify(self.config(), key_id, secret, time.time())
+        self.on_key_use(key)
+        return Principal.of_key(front_end, key)
+
+    def has_token(self, request: Exchange) -> bool:
+        """Return True if the request has an access key or a token of this cluster, even an invalid one."""
+        if has_access_key(request):
+            return True
+        if not (self.has_keys and (fields := authorization(request))):
+            return False
+        import dws.auth.tokens  # loaded on first use, as in `verify`
+
+        return any(dws.auth.tokens.is_of_cluster(access.extract_token(it), self._secrets()) for it in fields)
+
+    def check_read(self, request: Exchange, names: Sequence[str], host: str = "") -> None:
+        """Require the right to look up the first name, which is a URL, and to read the pages that follow."""
+        config, actions = self.config(), {}
+        for index, name in enumerate(names):
+            if name in actions or not visibility(config, name, host).is_open:
+                actions[name] = Action.READ if index else Action.LIST
+        if actions:
+            self._check(request, actions, writes=False)
+
+    def check_granted(self, request: Exchange, route: str) -> None:
+        """With keys, require a grant to read a route below /_dws/, even if that route is not private."""
+        if self.has_keys:
+            # The console's policy is the one under which nothing is open to everyone.
+            sender = access.principal_of(authorization(request), self.verify, False)
+            sender = replace(sender, front_end=FrontEnd.CONSOLE)
+            if denial := decide(sender, Action.READ, route, self.config()):
+                raise access.refusal_for(denial, False, [route], [RESERVED_PREFIX])
+
+    def check_write(self, request: Exchange, name: str) -> AccessKey | None:
+        """Require the right to write, and refuse a cross-site write. Return the named access key, if any."""
+        principal = self._check(request, {name: Action.WRITE}, writes=True)
+        self.check_origin(request)
+        return principal.key
+
+    def check_origin(self, request: Exchange, host: str = "") -> None:
+        """Reject a cross-site request, which could abuse a browser's network access or cached password."""
+        if self.has_keys and access.is_bearer(authorization(request)):
+            # Browsers never add a Bearer token automatically, so the sender really has the token.
+            return
+        if reason := csrf.csrf_error(request.headers, self._own_hosts | {host} if host else self._own_hosts):
+            raise HttpError(403, reason)
+
+    def _check(self, request: Exchange, actions: dict[str, Action], *, writes: bool) -> Principal:
+        config, verify = self.config(), self.verify
+        sender = access.principal_of(authorization(request), verify, writes) if self.has_keys else _KEYLESS
+        for name, action in actions.items():
+            if denial := decide(sender, action, name, config):
+                raise access.refusal_for(denial, writes, list(actions), config.private)
+        return sender
+
+
+def has_access_key(request: Exchange) -> bool:
+    """Return True if the request claims to have a named access key."""
+    return any(access.extract_token(each).startswith(TOKEN_PREFIX) for each in authorization(request))
+
+
+def authorization(request: Exchange) -> list[str]:
+    """Return the values of all the request's Authorization headers, since a proxy may check any of them."""
+    return request.headers.get_all("authorization")
+
+
+def send_error(request: Exchange, error: HttpError) -> None:
+    request.response_str(error.status, [*TEXT_HEADERS, *error.headers], f"{error.text}\n")

@@ -1,0 +1,152 @@
+"""The content of pages, from the nearest source: memory, the local disk store, or the best remote replica.
+
+Bodies are cached by digest, so an entry is never stale, and pages with the same content share it.
+"""
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import AbstractContextManager
+from copy import copy
+from typing import Final, Self
+
+from dws.client.download import Page
+from dws.client.lookup import LocatedPage
+from dws.primitives.cache import Cache, Section
+from dws.protocol.limits import CHUNK_BYTES, KIB, MIB
+from dws.sdk.inputs.content_types import SIGNATURE_BYTES, UNKNOWN_TYPE, has_suffix, image_type, is_text
+from dws.sdk.transport.cache_loader import LoadingSection
+from dws.sdk.transport.lookup_batcher import LookupBatcher
+from dws.sdk.transport.page_fetcher import PageFetcher
+from dws.stores.pages.page_layout import FileSlice
+from dws.web.base.content.conditional import is_utf8, with_charset
+from dws.web.base.content.encodings import compress
+from dws.web.base.content.local_store import LocalStore
+from dws.web.base.transfers.download import Download
+from dws.web.base.transfers.held_chunks import HeldChunks
+from dws.web.base.transfers.local_files import LocalFiles
+from dws.web.base.transfers.resources import REQUEST_BYTES, Transfers
+
+#: Pages up to this size are cached whole. A web server stores them without a file of their own.
+PAGE_MAX: Final = 256 * KIB
+#: The size limit for compressing a page, which must be in memory for that.
+TEXT_MAX: Final = 8 * MIB
+#: A fetch into the cache may use an old list of replicas: it looks the page up itself if the copy has moved.
+_REPLICAS_AGE_S: Final = 60.0
+
+
+class Bodies:
+    """A caching source of page content. `local` is the disk store of this process's web server, if any.
+
+    Where a method takes `compression`, that is a content encoding to apply, or "". Methods raise DwsError.
+    """
+
+    def __init__(
+        self, cache: Cache, lookups: LookupBatcher, fetcher: PageFetcher, files: LocalFiles,
+        transfers: Transfers,
+    ) -> None:  # fmt: skip
+        self._files = files
+        self._chunks = HeldChunks(transfers, fetcher)
+        self._lookups = lookups
+        self._fetcher = fetcher
+        self.local: LocalStore | None = None
+        self._bodies: LoadingSection[tuple[bytes, str], bytes] = LoadingSection(cache, is_content=True)
+        self._is_utf8: Section[tuple[bytes, str], bool] = Section(cache)
+        self._image_types: Section[bytes, str] = Section(cache)
+
+    def with_lookups(self, lookups: LookupBatcher) -> Self:
+        """Return a source with the same cache, which finds replicas through `lookups`."""
+        other = copy(self)
+        other._lookups, other._bodies = lookups, self._bodies.with_own_loads()
+        return other
+
+    def cached(self, page: LocatedPage, compression: str) -> bytes | None:
+        return self._bodies.get((page.digest, compression))
+
+    def is_held(self, page: LocatedPage) -> bool:
+        """Return True if a page can be served without another node: it is in memory or on the local disk."""
+        # Memory comes first, because the store's index lists a new page only after up to a second.
+        if (page.digest, "") in self._bodies:
+            return True
+        return self.local is not None and self.local.record(page.name, page.version) is not None
+
+    async def load(self, page: LocatedPage, compression: str) -> tuple[bytes, bool]:
+        """Return a whole page, and True if this call fetched it from a web server, which counts the visit."""
+        local, is_fetched = self.local, False
+        if local is not None and not (compression or page.was_read) and page.size <= PAGE_MAX:
+            # The operating system caches the local disk, so a page gets a copy here only on its second read.
+            page.was_read = True
+            if (body := await local.body(await self._lookups.record(page))) is not None:
+                return body, False
+            local = None
+
+        async def produce() -> tuple[bytes, int]:
+            nonlocal is_fetched
+            if compression:
+                plain, is_fetched = await self.load(page, "")
+                body = await asyncio.get_running_loop().run_in_executor(None, compress, plain, compression)
+                return body, len(body)
+            stored = await local.body(await self._lookups.record(page)) if local else None
+            if stored is None:
+                is_fetched = True
+                stored = await self._fetcher.whole(await self._lookups.replicas(page, _REPLICAS_AGE_S))
+            return stored, len(stored)
+
+        return await self._bodies.load((page.digest, compression), produce), is_fetched
+
+    def is_cheap(self, page: LocatedPage, compression: str) -> bool:
+        """Return True if sending a page from memory adds so little to the process that it needs no pin."""
+        if page.size <= REQUEST_BYTES:
+            return True
+        return page.size <= PAGE_MAX and (page.digest, compression) in self._bodies
+
+    def can_pin(self, page: LocatedPage, compression: str) -> bool:
+        return self._bodies.can_pin((page.digest, compression), page.size)
+
+    def pinned(self, page: LocatedPage, compression: str) -> AbstractContextManager[None]:
+        """Count a large body against the memory budget for as long as a client is receiving it."""
+        return self._bodies.pinned((page.digest, compression), page.size)
+
+    async def file(self, page: LocatedPage, start: int, end: int) -> Iterator[FileSlice] | None:
+        """Return the local file slices with a byte range of a large page, if they exist and are intact."""
+        if self.local is None or page.size <= PAGE_MAX:
+            return None
+        return await self.local.file(await self._lookups.record(page), start, end)
+
+    async def open(self, page: LocatedPage, start: int, end: int) -> Download:
+        """Return a download of a byte range of a page, from its best replicas."""
+        page.check_available()
+        return self.download(await self._lookups.replicas(page), start, end)
+
+    def download(self, page: Page, start: int, end: int) -> Download:
+        """Return a download of a byte range of a page whose replicas were just looked up."""
+        return Download(self._fetcher.open(page, start, end), self._files, self._chunks, start, end)
+
+    async def served_type(self, page: LocatedPage, name: str, content_type: str) -> str:
+        """Complete a page's content type from its first bytes: add the charset of text, or recognize an image
+        whose `name` has no suffix."""
+        if content_type != UNKNOWN_TYPE or has_suffix(name) or not page.size:
+            return with_charset(content_type, await self.is_utf8(page, content_type))
+        known = self._image_types.get(page.digest)
+        if known is None:
+            known = image_type(await self._start_of(page, SIGNATURE_BYTES))
+            self._image_types.put(page.digest, known, len(known))
+        return known
+
+    async def is_utf8(self, page: LocatedPage, content_type: str) -> bool:
+        """Return True if a page of this type is UTF-8 text, judging by its first chunk."""
+        if not page.size or not is_text(content_type):
+            return is_text(content_type)
+        known = self._is_utf8.get(key := (page.digest, content_type))
+        if known is None:
+            start = await self._start_of(page, CHUNK_BYTES)
+            known = is_utf8(start, len(start) == page.size, content_type)
+            self._is_utf8.put(key, known, len(content_type))
+        return known
+
+    async def _start_of(self, page: LocatedPage, size_bytes: int) -> bytes:
+        if page.size <= PAGE_MAX or (page.digest, "") in self._bodies:
+            return (await self.load(page, ""))[0][:size_bytes]
+        if self.local is not None and (start := await self.local.head(await self._lookups.record(page))):
+            return start[:size_bytes]
+        with await self.open(page, 0, min(page.size, size_bytes)) as download:
+            return b"".join([piece async for piece in download.pieces(size_bytes)])

@@ -1,0 +1,79 @@
+"""A process's link to the cluster, from which its front ends are built."""
+
+import asyncio
+import time
+
+from dws.auth.keyring import Keyring
+from dws.primitives.cache import Cache
+from dws.runtime.heap import HeapTrimmer
+from dws.runtime.scheduling import Preemption
+from dws.sdk.async_client import AsyncClient
+from dws.sdk.transport.asyncio_runner import LoopRunner
+from dws.sdk.transport.balancer_watch import POLL_EVERY_S, BalancerWatch
+from dws.sdk.transport.config_watch import ConfigWatch
+from dws.sdk.transport.lease_keeper import LeaseKeeper
+from dws.sdk.transport.lookup_batcher import LookupBatcher
+from dws.sdk.transport.page_fetcher import PageFetcher
+from dws.web.base.auth.key_use import KeyUseLog
+from dws.web.base.auth.permission import Permission
+from dws.web.base.content.bodies import Bodies
+from dws.web.base.local_calls import LocalCalls
+from dws.web.base.settings import ProcessSettings
+from dws.web.base.sites.site_files import SiteFiles
+from dws.web.base.transfers.local_files import LocalFiles
+from dws.web.base.transfers.resources import Transfers
+
+
+class ClusterLink:
+    """The connections, leases and cache of one process. Create and use it only on the running event loop."""
+
+    def __init__(self, settings: ProcessSettings, keyring: Keyring | None) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.balancer = settings.balancer
+        self.memory = settings.memory
+        self.keyring = keyring
+        self.key = keyring.key if keyring else None
+        self.calls = LocalCalls(self.loop, self.balancer, keyring, settings.max_stale_s, settings.place)
+        leader = self.calls.balancers
+        leader.watch = BalancerWatch(self.calls.context, leader.addresses, self.key, settings.data)
+        self.balancers = leader.watch
+        self._heap = HeapTrimmer()
+        self._preemption = Preemption(time.monotonic())
+        self._poll_timer = self.loop.call_soon(self._poll)
+        self.runner = LoopRunner(self.calls, key=self.key)
+        self.client = AsyncClient(self.runner)
+        self.lookups = LookupBatcher(self.calls, self.balancer)
+        self.lease = LeaseKeeper(self.calls, self.balancer)
+        self.watch = ConfigWatch(self.calls, self.balancer, self.lookups)
+        self.cache = Cache(settings.cache_bytes)
+        self._local_files = LocalFiles(self.calls.data_directory)
+        self.fetcher = PageFetcher(self.runner, self.cache)
+        self.transfers = Transfers(self.memory, settings.data, settings.processes)
+        self.bodies = Bodies(self.cache, self.lookups, self.fetcher, self._local_files, self.transfers)
+        self.site_files = SiteFiles(self.cache, self.lookups, self.fetcher)
+        self.key_use = KeyUseLog(self.client)
+
+    def permission(self, own_hosts: frozenset[str] = frozenset()) -> Permission:
+        """Return the token and CSRF checks for a front end that accepts browser writes from `own_hosts`."""
+        permission = Permission(self.keyring, own_hosts)
+        permission.config = lambda: self.watch.config
+        permission.on_key_use = self.key_use.note
+        return permission
+
+    def release_leases(self) -> None:
+        """Give up the leases for good. Otherwise the balancer would delay writes until they have expired."""
+        self.lease.release()
+        self.watch.release()
+
+    def close(self) -> None:
+        self._poll_timer.cancel()
+        self.balancers.close()
+        self._local_files.close()
+        self.transfers.close()
+        self.runner.close()
+
+    def _poll(self) -> None:
+        self._poll_timer = self.loop.call_later(POLL_EVERY_S, self._poll)
+        self.balancers.poll(self.calls.cluster, now := time.monotonic())
+        self._heap.tick(now)
+        self._preemption.tick(now)

@@ -1,0 +1,255 @@
+"""The listeners, workers, start-up and shutdown of a gateway, a console or a web server's HTTP endpoint.
+
+A `Process` opens the ports, and serves them itself or passes them to workers. Each serving process connects
+to the cluster once, and builds a `FrontEndApp` from that link. A front end only answers requests.
+A process with `bulk_rules` hands some connections to a child, its bulk worker (dws/web/server/handover/).
+"""
+
+import asyncio
+import mmap
+import os
+import socket
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from contextlib import ExitStack, closing
+from datetime import datetime
+from typing import ClassVar, Generic, TypeVar
+
+from msgspec import Struct
+
+from dws import __version__
+from dws.auth.keyring import keyring_of
+from dws.protocol.limits import RESERVED_HOSTS_MAX
+from dws.protocol.messages import FrontEndBeat
+from dws.runtime.child_command import child_command
+from dws.runtime.endpoints import announce, announced_endpoint, withdraw
+from dws.runtime.listener_store import deposit, inheriting
+from dws.runtime.prefork import DRAIN_S
+from dws.runtime.processes import ChildProcess
+from dws.runtime.scheduling import give_way
+from dws.stores.memory_file import memory_file
+from dws.web.base.heartbeat import Heartbeat
+from dws.web.base.link import ClusterLink
+from dws.web.base.metrics.request_counts import WORKER_BYTES, RequestCounts
+from dws.web.base.settings import ProcessSettings
+from dws.web.certificates.front import REDIRECT_PORT, HttpsFront, redirect_listeners
+from dws.web.certificates.plain_http import RedirectApplication
+from dws.web.server.access_log import AccessLog, access_log_of
+from dws.web.server.certificates import certificate_of, url_of
+from dws.web.server.exchange import Exchange
+from dws.web.server.handover.bulk_worker import BulkRule, BulkWorker
+from dws.web.server.handover.channel import ChannelListener
+from dws.web.server.server import ExtraPort, listeners_for, run_loop, serve_http
+from dws.web.server.workers import Worker, run_workers
+
+_Settings = TypeVar("_Settings", bound=ProcessSettings)
+
+
+class FrontEndApp(ABC):
+    """An HTTP application (dws/web/server/service.py) that serves one of the cluster's APIs."""
+
+    access_log: AccessLog | None = None
+
+    @abstractmethod
+    async def __rsgi__(self, request: Exchange, _: Exchange, /) -> None:
+        """Respond to a request."""
+
+    @abstractmethod
+    def ending(self) -> None:
+        """Begin a graceful shutdown. Called before the server waits for responses to finish."""
+
+    def for_port(self, label: str) -> "FrontEndApp":
+        """Return the application for one of the process's extra ports."""
+        return self
+
+    def close(self) -> None:  # noqa: B027
+        """Release resources after the last response, before the link is closed."""
+
+    def on_certificate(self, expiry: datetime) -> None:  # noqa: B027
+        """Note the expiry time of the certificate files."""
+
+
+class Process(ABC, Generic[_Settings]):
+    """The base class of the processes that serve a front end."""
+
+    role: ClassVar[str]
+    """The role in node.json and on a worker's command line."""
+    sends_heartbeats: ClassVar[bool] = True
+    tls_labels: ClassVar[tuple[str, ...]] = ()
+    """The extra ports that speak TLS if the main port does."""
+    tables: ClassVar[dict[str, int]] = {"requests": WORKER_BYTES, "started": 1}
+    """The tables of counters that the workers share, with their bytes per worker. Add new ones at the end."""
+
+    def __init__(self, settings: _Settings) -> None:
+        self.settings = settings
+        self.worker_settings: Struct = settings
+        # A parent validates the keys too, because it reports that it is up before its workers read them.
+        self.keyring = keyring_of(settings.keys)
+        self.worker_number = 0
+        """Bulk workers are numbered after all other workers."""
+        self.main_pid = os.getpid()
+        self.extra_listeners: dict[str, socket.socket] = {}
+        """The further ports, by label. REDIRECT_PORT redirects, and any other serves the front end."""
+        self._table_files: tuple[int, ...] = ()
+
+    @abstractmethod
+    def front_end(self, link: ClusterLink, port: int) -> FrontEndApp:
+        """Build the front end for the main port. Called on the event loop, once in each worker."""
+
+    def prepare(self, stack: ExitStack) -> None:
+        """Check and open what the workers need, such as `extra_listeners`. `stack` closes at the end."""
+
+    def bulk_rules(self) -> dict[str, BulkRule]:
+        """Return the rules that select the connections for a bulk worker, by the label of their port."""
+        return {}
+
+    def on_listening(self, port: int) -> None:
+        """Announce that the process is up. Workers do not call this."""
+        if self.settings.data is not None:
+            announce(self.settings.data, self.role, self.settings.name, self.url(port))
+
+    def public_port(self, port: int) -> int:
+        """Return the port at which browsers reach the main port, for redirects to HTTPS."""
+        return port
+
+    def url(self, port: int) -> str:
+        return url_of(self.settings.host, port, self.settings.https.is_https or bool(self.settings.tls_cert))
+
+    def urls(self, port: int) -> dict[str, str]:
+        """Return the URL of each front end that the process serves, by role."""
+        return {self.role: self.url(port)}
+
+    def table(self, name: str) -> tuple[memoryview | None, int]:
+        """Return one of the shared `tables` and this worker's position in it, or (None, 0) if it has none."""
+        file = dict(zip(self.tables, self._table_files, strict=False)).get(name)
+        return (None, 0) if file is None else (memoryview(mmap.mmap(file, 0)), self.worker_number)
+
+    def request_counts(self) -> RequestCounts:
+        return RequestCounts(*self.table("requests"))
+
+    def serve(self, previous_port: int = 0) -> int:
+        """Run until SIGINT or SIGTERM, and return the exit code. Raises DwsError if the start fails."""
+        settings = self.settings
+        with ExitStack() as stack:
+            with inheriting() as store:
+                listeners = listeners_for(settings.workers, settings.bind, settings.port, previous_port)
+                for listener in listeners:
+                    stack.enter_context(listener)
+                self.extra_listeners = redirect_listeners(settings.https, settings.bind, stack)
+                self.prepare(stack)
+                if store is not None:
+                    deposit(store, [*self.extra_listeners.values(), *listeners])
+            stack.callback(self._withdraw)
+            if settings.processes > 1:
+                self._create_tables(stack)
+            if settings.workers == 1:
+                run_loop(self._serve(listeners[0], self.on_listening))
+                return 0
+            # The announcement makes an agent stop this process's predecessor.
+            return run_workers(
+                self.role, self.worker_settings, listeners, self.on_listening, self._table_files,
+                self.extra_listeners, lambda: store is None or self._have_workers_started(),
+                drain_s=0.0 if store is None else DRAIN_S,
+            )  # fmt: skip
+
+    def serve_as_worker(self, worker: Worker) -> None:
+        """Serve the ports that the parent process has opened, until SIGINT or SIGTERM."""
+        self.worker_number, self._table_files, self.main_pid = worker.number, worker.shared, worker.main_pid
+        self.extra_listeners = worker.extra_sockets()
+        if isinstance(listener := worker.listening_socket(), ChannelListener):
+            give_way()
+        run_loop(self._serve(listener, lambda port: self._note_started()))
+
+    def _note_started(self) -> None:
+        started, position = self.table("started")
+        if started is not None:
+            started[position] = 1
+
+    def _have_workers_started(self) -> bool:
+        started, _ = self.table("started")
+        return started is None or all(started[: self.settings.workers])
+
+    def _is_replaced(self) -> bool:
+        """Return True if node.json does not name this process or its parent, as after a successor's start."""
+        data = self.settings.data
+        return bool(data and self.main_pid and not announced_endpoint(data, self.main_pid))
+
+    def _withdraw(self) -> None:
+        if self.settings.data is not None and not self._is_replaced():
+            withdraw(self.settings.data)
+
+    def _create_tables(self, stack: ExitStack) -> None:
+        for name, size_bytes in self.tables.items():
+            table = stack.enter_context(memory_file(name))
+            table.truncate(self.settings.processes * size_bytes)
+            self._table_files += (table.fileno(),)
+
+    def _bulk_worker(self, listener: socket.socket) -> BulkWorker | None:
+        rules, number = self.bulk_rules(), self.settings.workers + self.worker_number
+        # The tables of an older parent, which sends no pid, have no rows for bulk workers.
+        if not rules or isinstance(listener, ChannelListener) or not self.main_pid:
+            return None
+        listeners = {"": listener, **self.extra_listeners}
+        addresses = {label: listeners[label].getsockname()[:2] for label in ("", *rules)}
+
+        def spawn(channels: dict[str, int]) -> ChildProcess:
+            extra = {label: descriptor for label, descriptor in channels.items() if label}
+            worker = Worker(number, channels[""], self._table_files, extra, self.main_pid, addresses)
+            command = child_command("http-worker", self.role, worker, self.worker_settings)
+            return ChildProcess(command, worker.descriptors)
+
+        return BulkWorker(addresses, rules, spawn)
+
+    def _beat(self, port: int) -> FrontEndBeat:
+        return FrontEndBeat(
+            self.settings.name, self.role, socket.gethostname(), self.url(port), self.urls(port), __version__,
+            reserved_hosts=self.settings.reserved_hosts[:RESERVED_HOSTS_MAX],
+        )  # fmt: skip
+
+    async def _serve(self, listener: socket.socket, on_listening: Callable[[int], None]) -> None:
+        settings, port = self.settings, listener.getsockname()[1]
+        certificate = certificate_of(settings.tls_cert, settings.tls_key)
+        https = HttpsFront(
+            settings.name, settings.https, self.keyring, settings.data, settings.certificate_hosts,
+            is_first=self.worker_number == 0,
+        )  # fmt: skip
+        with (
+            access_log_of(settings.access_log) as access_log,
+            closing(ClusterLink(settings, self.keyring)) as link,
+            closing(self.front_end(link, port)) as front_end,
+            closing(Heartbeat(link, self._beat(port))) as heartbeat,
+            ExitStack() as tasks,
+        ):
+            front_end.access_log = access_log
+            redirects = RedirectApplication(
+                link.client, lambda host: bool(certificate or https.context_for(host)),
+                self.public_port(port), front_end.__rsgi__, access_log,
+            )  # fmt: skip
+            extra_ports = []
+            for label, each in self.extra_listeners.items():
+                app = redirects if label == REDIRECT_PORT else front_end.for_port(label)
+                app.access_log = access_log
+                extra_ports.append(ExtraPort(label, each, app, label in self.tls_labels))
+
+            def on_ending() -> None:
+                if self._is_replaced():
+                    heartbeat.close()  # the successor has the same name, and is not stopping
+                else:
+                    heartbeat.stop()
+                https.stop()
+                link.release_leases()
+
+            if self.sends_heartbeats and self.worker_number == 0:
+                heartbeat.start()
+            https.start(link.client, link.watch)
+            if isinstance(listener, ChannelListener):
+                tasks.callback(asyncio.create_task(listener.report_alive()).cancel)
+                # A handshake is waiting already, and the saved certificates may be out of date.
+                await https.wait_for_certificates()
+            await serve_http(
+                front_end, listener, on_listening, certificate=certificate,
+                on_certificate=front_end.on_certificate, extra_ports=extra_ports, on_ending=on_ending,
+                context_for=https.context_for if https.has_store else None,
+                offers_http2=not settings.no_http2, bulk=self._bulk_worker(listener),
+                is_replaced=self._is_replaced,
+            )  # fmt: skip

@@ -1,0 +1,239 @@
+"""The requests to a certificate authority (RFC 8555), made with certbot's `acme` library.
+
+All calls block, and the libraries are large, so gateways use this module only through authority_process.py.
+"""
+
+import logging
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from email.utils import parsedate_to_datetime
+from functools import cached_property
+from typing import Final, cast
+
+import msgspec
+import requests
+from acme import challenges, crypto_util, errors, messages
+from acme.client import ClientNetwork, ClientV2
+from cryptography import x509
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from josepy.errors import Error as JoseError
+from josepy.json_util import encode_b64jose, field
+from josepy.jwa import ES256
+from josepy.jwk import JWKEC
+
+import dws
+from dws.web.certificates.issuance import OrderFailed, Progress, Stage, Step
+from dws.web.certificates.problems import Problem, failure_of
+from dws.web.certificates.renewal import RenewalHint
+from dws.web.certificates.settings import HttpsSettings
+
+_log = logging.getLogger("dws.https")
+
+_TIMEOUT_S: Final = 30
+
+
+class _NewOrder(messages.NewOrder):
+    """A new order with the field of RFC 9773, which the library lacks."""
+
+    replaces: str | None = field("replaces", omitempty=True)
+
+
+def new_private_key() -> str:
+    """Return a random P-256 key in PEM form, for an account or a certificate."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    pem, pkcs8 = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
+    return key.private_bytes(pem, pkcs8, serialization.NoEncryption()).decode()
+
+
+class Authority:
+    """A session with a certificate authority, for one thread at a time. It connects on first use.
+
+    Args:
+        account_key: The account's PEM private key, which only `ask` needs. The account is registered if the
+            authority lacks it.
+        old_chain: The chain from this authority that a new order replaces, if any.
+    """
+
+    def __init__(self, settings: HttpsSettings, account_key: str = "", old_chain: str = "") -> None:
+        self._settings = settings
+        self._account_key = account_key
+        self._old_chain = old_chain
+        # The library passes this value on to `requests`, which also accepts a path.
+        verify = cast(bool, str(settings.acme_ca) if settings.acme_ca else True)
+        self._network = ClientNetwork(
+            self._key if account_key else None, alg=ES256, verify_ssl=verify,
+            user_agent=f"dws/{dws.__version__}", timeout=_TIMEOUT_S,
+        )  # fmt: skip
+        # The library's exceptions lack the status, the Retry-After header and parts of the reason.
+        self._network.session.hooks["response"].append(self._note_response)
+        self._status = 0
+        self._body = b""
+        self._retry_after_s = 0.0
+
+    def close(self) -> None:
+        self._network.session.close()
+
+    def ask(self, step: Step, host: str, url: str, key: str) -> Progress:
+        """Take one step of the order at `url`, for a certificate with the PEM `key`. Raises OrderFailed.
+
+        A step that writes reads nothing afterwards, so a failed read cannot hide that the write succeeded.
+        """
+        if self._network.account is None:
+            with self._failures():
+                self._log_in()
+        with self._failures(step):
+            match step:
+                case Step.FETCH:
+                    return self._progress(url)
+                case Step.PLACE:
+                    url = self._place(host).headers["location"]
+                case Step.VALIDATE:
+                    self._validate(url)
+                case Step.FINALIZE:
+                    request = crypto_util.make_csr(key.encode(), [host])
+                    order = messages.OrderResource(body=self._order(url), csr_pem=request)
+                    self._client.begin_finalization(order)
+            return Progress(url, Stage.WAITING, retry_after_s=self._retry_after_s)
+
+    def renewal_hint(self, chain: str) -> RenewalHint | None:
+        """Return when to renew a certificate, or None if the authority gives no hints. Raises OrderFailed."""
+        # The library's `renewal_time` draws a new time at each call, and does not return the period.
+        with self._failures():
+            if not (identifier := self._renewal_id(chain)):
+                return None
+            reply = self._network.get(f"{self._client.directory['renewalInfo'].rstrip('/')}/{identifier}")
+            window = cast(messages.RenewalInfo, messages.RenewalInfo.from_json(reply.json())).suggested_window
+            if window.end <= window.start:
+                raise ValueError("the suggested renewal period is empty")
+            return RenewalHint(window.start.timestamp(), window.end.timestamp(), self._retry_after_s)
+
+    @cached_property
+    def _key(self) -> JWKEC:
+        return JWKEC(key=serialization.load_pem_private_key(self._account_key.encode(), None))
+
+    @cached_property
+    def _client(self) -> ClientV2:
+        return ClientV2(ClientV2.get_directory(self._settings.directory, self._network), self._network)
+
+    @contextmanager
+    def _failures(self, step: Step | None = None) -> Iterator[None]:
+        """Turn the libraries' exceptions into OrderFailed."""
+        self._status, self._retry_after_s, directory = 0, 0.0, self._settings.directory
+        try:
+            yield
+        except OSError as error:  # all errors of `requests` are among these
+            text = f"cannot reach the authority at {directory}: {_root_cause(error)}"
+            raise OrderFailed("unreachable", text, is_temporary=True) from None
+        except (errors.Error, JoseError, ValueError, KeyError, TypeError, IndexError) as error:
+            if self._status >= 400:
+                raise failure_of(step, directory, self._status, self._body, self._retry_after_s) from None
+            raise OrderFailed("badResponse", f"unexpected response from {directory}: {error!r}") from None
+
+    def _log_in(self) -> None:
+        client, email = self._client, self._settings.acme
+        try:
+            client.new_account(messages.NewRegistration.from_data(email=email, terms_of_service_agreed=True))
+        except errors.ConflictError as exists:
+            body = messages.Registration.from_data(email=email)
+            account = client.query_registration(messages.RegistrationResource(uri=exists.location, body=body))
+            # Let's Encrypt does not keep the address, so an empty list is no reason for an update.
+            if account.body.emails and account.body.emails != body.emails:
+                client.update_registration(account, body)
+
+    def _place(self, host: str) -> requests.Response:
+        url = self._client.directory["newOrder"]
+        names = [messages.Identifier(typ=messages.IDENTIFIER_FQDN, value=host)]
+        # Naming the old certificate exempts a timely renewal from rate limits. The authority refuses that if
+        # the certificate belongs to an earlier account, or if an earlier order has named it.
+        if replaces := self._renewal_id(self._old_chain):
+            try:
+                return self._post(url, _NewOrder(identifiers=names, replaces=replaces))
+            except errors.Error:
+                if self._status == 429 or self._retry_after_s:
+                    raise
+                _log.info("the authority refused the renewal for %s, so a new order is placed", host)
+        return self._post(url, _NewOrder(identifiers=names))
+
+    def _validate(self, url: str) -> None:
+        challenge = _http_challenge(self._authorization(self._order(url)))
+        if challenge.status == messages.STATUS_PENDING:
+            # Status 409 means that an earlier attempt has started the validation.
+            with suppress(errors.ConflictError):
+                self._client.answer_challenge(challenge, challenge.chall.response(self._key))
+
+    def _renewal_id(self, chain: str) -> str:
+        """Return a certificate's identifier in RFC 9773, or "" if the authority has no use for one."""
+        if not chain or not hasattr(self._client.directory, "renewalInfo"):
+            return ""
+        certificate = x509.load_pem_x509_certificate(chain.encode())
+        serial = certificate.serial_number.to_bytes(certificate.serial_number.bit_length() // 8 + 1)
+        for extension in certificate.extensions:
+            if isinstance(extension.value, x509.AuthorityKeyIdentifier) and extension.value.key_identifier:
+                return f"{encode_b64jose(extension.value.key_identifier)}.{encode_b64jose(serial)}"
+        return ""
+
+    def _progress(self, url: str) -> Progress:
+        order = self._order(url)
+        if order.status == messages.STATUS_VALID and order.certificate:
+            return Progress(url, Stage.ISSUED, chain=self._post(order.certificate).text)
+        if order.status == messages.STATUS_READY:
+            return Progress(url, Stage.READY)
+        if order.status == messages.STATUS_PROCESSING:
+            return Progress(url, Stage.WAITING, retry_after_s=self._retry_after_s)
+        authorization = self._authorization(order)
+        is_pending = authorization.status == messages.STATUS_PENDING
+        if order.status == messages.STATUS_INVALID:
+            causes = [*(each.error for each in authorization.challenges), order.error]
+            if cause := next(filter(None, causes), None):
+                problem = msgspec.convert({**cause.to_json(), "type": cause.typ}, Problem)
+                raise OrderFailed(problem.kind, problem.reason)
+            text = "the order has expired or was rejected without a reason"
+            raise OrderFailed("invalidOrder", text, may_be_stale=is_pending)
+        if is_pending and (challenge := _http_challenge(authorization)).status == messages.STATUS_PENDING:
+            response = challenge.chall.validation(self._key)
+            return Progress(url, Stage.CHALLENGE, response, retry_after_s=self._retry_after_s)
+        return Progress(url, Stage.WAITING, retry_after_s=self._retry_after_s)
+
+    def _order(self, url: str) -> messages.Order:
+        return cast(messages.Order, messages.Order.from_json(self._post(url).json()))
+
+    def _authorization(self, order: messages.Order) -> messages.Authorization:
+        """Return the authorization of an order, which has only one because it is for one name."""
+        reply = self._post(order.authorizations[0]).json()
+        return cast(messages.Authorization, messages.Authorization.from_json(reply))
+
+    def _post(self, url: str, message: _NewOrder | None = None) -> requests.Response:
+        """Send a message, or read a resource. The library cannot read an order of another process."""
+        post: Callable[..., requests.Response] = self._network.post
+        return post(url, message, new_nonce_url=self._client.directory["newNonce"])
+
+    def _note_response(self, response: requests.Response, **_: object) -> None:
+        self._status, self._body = response.status_code, response.content
+        self._retry_after_s = retry_after_s(response.headers.get("retry-after", ""), time.time())
+
+
+def retry_after_s(header: str, now: float) -> float:
+    """Return the delay in a Retry-After header, which has seconds or a date. It is 0 if there is none."""
+    try:
+        if header.strip().isdecimal():
+            return min(float(header), sys.float_info.max)  # JSON has no infinity
+        return max(0.0, parsedate_to_datetime(header).timestamp() - now)
+    except (ValueError, OverflowError):
+        return 0.0
+
+
+def _http_challenge(authorization: messages.Authorization) -> messages.ChallengeBody:
+    for challenge in authorization.challenges:
+        if isinstance(challenge.chall, challenges.HTTP01):
+            return challenge
+    raise OrderFailed("noChallenge", "the authority offers no HTTP-01 challenge for this name")
+
+
+def _root_cause(error: BaseException) -> BaseException:
+    """Return the first exception in a chain, such as "Connection refused", without those that wrap it."""
+    while (cause := error.__cause__ or error.__context__) is not None:
+        error = cause
+    return error

@@ -1,0 +1,162 @@
+"""The HTTPS side of one gateway process, which is the same for all front ends."""
+
+import asyncio
+import hashlib
+import logging
+import os
+import socket
+import ssl
+import time
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from dws.auth.keyring import Keyring
+from dws.errors import DwsError, Refused
+from dws.protocol.addresses import host_name
+from dws.runtime.optional_dependencies import has_tokens
+from dws.sdk.async_client import AsyncClient
+from dws.sdk.transport.config_watch import ConfigWatch
+from dws.tenancy.validation import could_be_domain
+from dws.web.certificates.authority_process import AuthorityProcess
+from dws.web.certificates.previews import PreviewCertificates
+from dws.web.certificates.settings import NO_PORT, HttpsSettings
+from dws.web.certificates.visits import RetryTrigger
+from dws.web.server.server import listen
+
+if TYPE_CHECKING:
+    from dws.web.certificates.issuer import Issuer
+    from dws.web.certificates.store import CertificateStore
+
+_log = logging.getLogger("dws.https")
+
+REDIRECT_PORT: Final = "redirect"
+#: How often a gateway looks for new certificates and for orders that are due.
+_INTERVAL_S: Final = 0.5
+#: An error that persists, as while the balancer is down, is logged this often.
+_WARN_EVERY_S: Final = 60.0
+_FIRST_UPDATE_S: Final = 3.0
+
+
+def redirect_listeners(settings: HttpsSettings, bind: str, stack: ExitStack) -> dict[str, socket.socket]:
+    """Open the redirect port, if there is one, until `stack` closes. Return it by its label."""
+    if settings.redirect_port == NO_PORT:
+        return {}
+    try:
+        listener = stack.enter_context(listen(bind, settings.redirect_port))
+    except Refused as error:
+        raise Refused(f"{error} with --redirect-port") from None
+    _log.info("redirecting HTTP on port %d to HTTPS", listener.getsockname()[1])
+    return {REDIRECT_PORT: listener}
+
+
+class HttpsFront:
+    """Keeps a process's certificates current, and orders missing ones.
+
+    Args:
+        name: The gateway's name.
+        data: The gateway's data directory. Without one, certificates are saved in the user's cache.
+        own_hosts: The gateway's own names, which get certificates as the cluster's domains do.
+        is_first: True for the one worker of a gateway that places orders and saves certificates.
+    """
+
+    def __init__(
+        self, name: str, settings: HttpsSettings, keyring: Keyring | None, data: Path | None,
+        own_hosts: Iterable[str], is_first: bool,
+    ) -> None:  # fmt: skip
+        self._name = name
+        self._settings = settings
+        self._keyring = keyring
+        self._own_hosts = frozenset(filter(could_be_domain, own_hosts))
+        self._is_first = is_first
+        self._store: CertificateStore | None = None
+        self._issuer: Issuer | None = None
+        self._authority = AuthorityProcess(settings)
+        self._visits: RetryTrigger | None = None
+        self._tasks: list[asyncio.Task[None]] = []
+        self._updated = asyncio.Event()
+        # A cluster without keys stores no certificates. An installation that lacks the packages to decrypt
+        # them still serves its certificate files.
+        if keyring is not None and settings.is_https and has_tokens():
+            from dws.web.certificates import store
+
+            file = data / "certificates.json" if data else _cache_file(name, keyring.identity.public)
+            self._store = store.CertificateStore(keyring.identity, file, is_first)
+
+    @property
+    def has_store(self) -> bool:
+        """True if the process serves the certificates that the cluster stores."""
+        return self._store is not None
+
+    def context_for(self, server_name: str) -> ssl.SSLContext | None:
+        """Return the TLS context for a host name, or None if the cluster has no certificate for it."""
+        if self._store is None:
+            return None
+        host = host_name(server_name)
+        if self._visits is not None and not self._store.covers(host, time.time()):
+            self._visits.note(host)
+        return self._store.context_for(host)
+
+    def start(self, client: AsyncClient, watch: ConfigWatch) -> None:
+        """Begin the background work. Call this on the event loop, before any request."""
+        store, keyring = self._store, self._keyring
+        if store is None or keyring is None:
+            return
+
+        async def update() -> None:
+            await store.update(await watch.current(), client)
+            self._updated.set()
+
+        previews = PreviewCertificates(client, watch)
+        self._visits = RetryTrigger(self._own_hosts, client, watch, previews if self._settings.acme else None)
+        jobs = {"update the certificates": update, "retry the orders of visited names": self._visits.report}
+        if self._settings.acme and self._is_first:
+            from dws.web.certificates import issuer, reviewer
+
+            _log.info("ordering certificates from %s", self._settings.directory)
+            self._issuer = issuer.Issuer(
+                self._name, self._settings, self._own_hosts, keyring.identity, client, watch, store,
+                self._authority, previews,
+            )  # fmt: skip
+            jobs["find the previews that need certificates"] = previews.update
+            jobs["order certificates"] = self._issuer.start_due_orders
+            reviews = reviewer.Reviewer(self._name, self._settings, store, client, self._authority)
+            jobs["check when to renew a certificate"] = reviews.review_next
+        self._tasks = [asyncio.create_task(_repeat(work, purpose)) for purpose, work in jobs.items()]
+
+    async def wait_for_certificates(self) -> None:
+        """Wait briefly for the cluster's certificates. If they do not arrive, the saved ones are served."""
+        if self._store is not None:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._updated.wait(), _FIRST_UPDATE_S)
+
+    def stop(self) -> None:
+        """Cancel the background work. Another gateway continues an unfinished order."""
+        for task in self._tasks:
+            task.cancel()
+        if self._issuer is not None:
+            self._issuer.stop()
+        self._authority.stop()
+
+
+async def _repeat(work: Callable[[], Awaitable[None]], purpose: str) -> None:
+    warn_at = 0.0
+    while True:
+        try:
+            await work()
+            warn_at = 0.0
+        except Exception as error:
+            if time.monotonic() >= warn_at:
+                warn_at = time.monotonic() + _WARN_EVERY_S
+                _log.warning(
+                    "cannot %s: %s; retrying", purpose, error, exc_info=not isinstance(error, DwsError)
+                )
+        await asyncio.sleep(_INTERVAL_S)
+
+
+def _cache_file(name: str, public_key: bytes) -> Path:
+    """Return a file in the user's cache directory that belongs to one gateway of one cluster."""
+    cache = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
+    digest = hashlib.sha256(public_key + name.encode()).hexdigest()
+    return Path(cache, "dws", f"certificates-{digest[:16]}.json")

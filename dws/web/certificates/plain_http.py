@@ -1,0 +1,81 @@
+"""The requests that a gateway with HTTPS still takes over plain HTTP: ACME challenges, and redirects."""
+
+import re
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from dws.errors import BadName, DwsError
+from dws.protocol.addresses import origin_of
+from dws.protocol.urls import HEALTH_PATHS
+from dws.sdk.async_client import AsyncClient
+from dws.sdk.certificate_calls import read_orders
+from dws.tenancy.validation import checked_host, could_be_domain
+from dws.web.server.access_log import AccessLog
+from dws.web.server.exchange import Exchange
+from dws.web.server.headers import READS, TEXT_HEADERS, Headers
+from dws.web.server.request_fields import host_of
+from patterns.address import Address
+
+CHALLENGES: Final = "/.well-known/acme-challenge/"
+#: The file of another ACME client's challenge. The pattern admits no path that leads elsewhere.
+_OTHER_CHALLENGE: Final = re.compile(rf"{re.escape(CHALLENGES)}[\w-]+", re.ASCII)
+_RETRY: Final[Headers] = [*TEXT_HEADERS, ("retry-after", "5")]
+
+
+async def answer_challenge(request: Exchange, client: AsyncClient) -> bool:
+    """Respond if the request is for the HTTP-01 challenge of a current order, whichever gateway placed it.
+
+    Return False for any other request, so that a site can still hold the files of another ACME client.
+    Raises DwsError.
+    """
+    if request.method not in READS or not request.path.startswith(CHALLENGES):
+        return False
+    try:
+        host = checked_host(host_of(request.known))
+    except BadName:
+        return False
+    [(order, _)] = await read_orders(client, [host])
+    if not order.challenge or request.path != CHALLENGES + order.challenge.partition(".")[0]:
+        return False
+    request.response_str(200, TEXT_HEADERS, order.challenge)
+    return True
+
+
+class RedirectApplication:
+    """The application (dws/web/server/service.py) for the port that sends browsers to HTTPS.
+
+    Args:
+        has_certificate: Returns True if the gateway can complete a TLS handshake for a host name.
+        main: The handler of the gateway's HTTPS port, which answers health checks and serves the
+            challenge files of other ACME clients.
+    """
+
+    def __init__(
+        self, client: AsyncClient, has_certificate: Callable[[str], bool], https_port: int,
+        main: Callable[[Exchange, Exchange], Awaitable[None]], access_log: AccessLog | None,
+    ) -> None:  # fmt: skip
+        self.access_log = access_log
+        self._client = client
+        self._has_certificate = has_certificate
+        self._https_port = https_port
+        self._main = main
+
+    async def __rsgi__(self, request: Exchange, _: Exchange) -> None:
+        host = host_of(request.known)
+        try:
+            if await answer_challenge(request, self._client):
+                return
+        except DwsError:
+            request.response_str(503, _RETRY, "the cluster's balancer is not responding\n")
+            return
+        # A load balancer has no host name for its health checks, so it could not complete a TLS handshake.
+        is_health_check = request.path in HEALTH_PATHS and not could_be_domain(host)
+        if request.method in READS and (is_health_check or _OTHER_CHALLENGE.fullmatch(request.path)):
+            await self._main(request, request)
+        elif not (host and self._has_certificate(host)):
+            # A redirect would end in a TLS error, which explains nothing.
+            request.response_str(503, _RETRY, "this host name has no certificate; see `dws cert ls`\n")
+        else:
+            origin = origin_of("https", str(Address(host, self._https_port)))
+            status = 301 if request.method in READS else 308
+            request.response_empty(status, [("location", origin + request.path_and_query)])

@@ -1,0 +1,83 @@
+"""The API for the caller's own key, for managing access keys, and for the audit log."""
+
+from collections import deque
+from typing import Annotated, Final
+
+from msgspec import Meta
+from msgspec.structs import asdict
+
+from dws.access.principal import Action
+from dws.protocol.limits import TIME_MAX
+from dws.protocol.messages import Record
+from dws.protocol.names import AUDIT_PREFIX
+from dws.sdk.paging import pages_of
+from dws.tenancy import audit
+from dws.web.console.api.call import Call, Document
+from dws.web.console.requests.parameters import Parameters
+
+_AUDIT_ENTRIES: Final = 200
+
+
+class _NewKey(Parameters):
+    name: str
+    read: tuple[str, ...] = ()
+    write: tuple[str, ...] = ()
+    deploy: tuple[str, ...] = ()
+    objects: tuple[str, ...] = ()
+    admin: bool = False
+    valid_s: float | None = None
+
+
+class _KeyName(Parameters):
+    name: str
+
+
+class _AuditQuery(Parameters):
+    since: Annotated[float, Meta(ge=0, le=TIME_MAX)] = 0.0
+    cursor: str = ""
+
+
+async def session(call: Call) -> Document:
+    call.query(Parameters)
+    caller = call.caller
+    return {
+        "key": caller.principal.key and caller.principal.key.document,
+        "is_admin": caller.may(Action.ADMINISTER),
+        "folders": caller.folders(Action.READ),
+        "deploy_folders": caller.folders(Action.DEPLOY),
+        "gateway_url": call.services.gateway_url,
+    }
+
+
+async def list_keys(call: Call) -> Document:
+    call.caller.check(Action.ADMINISTER)
+    call.query(Parameters)
+    infos = await call.client.access_keys()
+    return {"keys": [it.key.document | {"last_used_at": it.last_used_at or None} for it in infos]}
+
+
+async def create_key(call: Call) -> Document:
+    call.caller.check(Action.ADMINISTER)
+    new = await call.body(_NewKey)
+    made = await call.client.create_access_key(**asdict(new), by=call.caller.author)
+    return made.key.document | {"secret": made.secret, "token": made.token}
+
+
+async def revoke_key(call: Call) -> Document:
+    call.caller.check(Action.ADMINISTER)
+    name = call.query(_KeyName).name
+    return (await call.client.revoke_access_key(name, by=call.caller.author)).document
+
+
+async def audit_log(call: Call) -> Document:
+    """Return the newest entries before the cursor. Listings run forwards, so all older ones are read too."""
+    call.caller.check(Action.ADMINISTER)
+    query = call.query(_AuditQuery)
+    newest: deque[Record] = deque(maxlen=_AUDIT_ENTRIES + 1)
+    async for listing in pages_of(call.client, AUDIT_PREFIX, after=audit.first_page_at(query.since)):
+        newest.extend(it for it in listing.records if not query.cursor or it.name < query.cursor)
+        if query.cursor and listing.last >= query.cursor:
+            break
+    shown = list(reversed(newest))[:_AUDIT_ENTRIES]
+    cursor = shown[-1].name if len(newest) > len(shown) else None
+    return {"entries": list(map(audit.entry_of, shown)), "cursor": cursor}

@@ -1,0 +1,122 @@
+"""The API for buckets and their settings."""
+
+from functools import lru_cache
+from math import inf
+from typing import Annotated, Final, Literal
+
+from msgspec import Meta
+
+from dws.access.password_settings import setting_for
+from dws.access.principal import Action
+from dws.access.visibility import is_listable, published_at, visibility
+from dws.errors import NotConfigured
+from dws.sdk.config_calls import BucketInfo
+from dws.tenancy.config import DEFAULTS, top_folder
+from dws.tenancy.history import HistoryPolicy, folder_of, history_of
+from dws.tenancy.records import ENABLED, ROOT
+from dws.tenancy.redirects import redirecting_to, redirects_of
+from dws.web.console.api.call import Call, Document
+from dws.web.console.api.removals import may_delete
+from dws.web.console.requests.parameters import Parameters
+
+#: A list of buckets would otherwise follow every redirect once for each bucket.
+_redirects_of: Final = lru_cache(maxsize=1)(redirects_of)
+
+
+class _Settings(Parameters):
+    """A setting that is None keeps its current value, or gets its default in a new bucket."""
+
+    name: str
+    public: bool | None = None
+    quota_bytes: int | None = None
+    history_s: Annotated[int, Meta(ge=0)] | Literal["forever"] | None = None
+
+    @property
+    def keep_s(self) -> float | None:
+        return inf if isinstance(self.history_s, str) else self.history_s
+
+
+async def list_buckets(call: Call) -> Document:
+    """Return the buckets that the caller may read, and the folders that it may read in other buckets."""
+    call.query(Parameters)
+    folders = call.caller.folders(Action.READ)
+    if folders == [ROOT]:
+        infos = [info for info in await call.client.buckets() if info.name != ROOT]
+        found = [await _bucket_document(call, info) for info in infos]
+        return {"buckets": [*found, folder_document(call, ROOT)]}
+    return {"buckets": [await _granted_document(call, folder) for folder in folders]}
+
+
+async def create_bucket(call: Call) -> Document:
+    call.caller.check(Action.ADMINISTER)
+    new = await call.body(_Settings)
+    bucket = await call.client.create_bucket(
+        new.name, public=new.public, quota_bytes=new.quota_bytes or 0, history_s=new.keep_s,
+        by=call.caller.author,
+    )  # fmt: skip
+    return {"name": bucket.name}
+
+
+async def set_bucket(call: Call) -> Document:
+    call.caller.check(Action.ADMINISTER)
+    new = await call.body(_Settings)
+    bucket = await call.client.set_bucket(
+        new.name, public=new.public, quota_bytes=new.quota_bytes, history_s=new.keep_s, by=call.caller.author
+    )
+    return {"name": bucket.name}
+
+
+def folder_document(call: Call, folder: str) -> Document:
+    """Describe the settings that apply to the files in a folder, or to one file."""
+    config = call.services.watch.config
+    bucket = folder_of(folder)
+    policy, settings = history_of(config.buckets, bucket), config.buckets.get(bucket, DEFAULTS)
+    inner = (name for it in settings.listable_prefixes if (name := f"/{bucket}/{it}").startswith(folder))
+    hosts = published_at(config, folder)
+    return {
+        "path": folder,
+        "may_write": call.caller.may(Action.WRITE, folder),
+        "public": visibility(config, folder).is_open,
+        "published_at": hosts,
+        "redirects": [it.host for it in redirecting_to(_redirects_of(config), folder, hosts)],
+        "public_prefixes": [it for it in settings.public_prefixes if f"/{bucket}/{it}".startswith(folder)],
+        "listable": any(is_listable(config, name) for name in (folder, *inner)),
+        "password_for": password_for(call, folder),
+        "has_inner_passwords": any(
+            it != folder and it.startswith(folder) and not previews for it, previews in config.passwords
+        ),
+        "history_s": _period(policy),
+        "is_versioned": policy.versioning == ENABLED,
+    }
+
+
+def password_for(call: Call, name: str) -> str | None:
+    """Return the folder whose password setting covers a file or folder."""
+    setting = setting_for(call.caller.config, name)
+    return setting.prefix if setting else None
+
+
+async def _granted_document(call: Call, folder: str) -> Document:
+    """Describe a folder that a grant names. Only a grant for a whole bucket reveals the bucket's size."""
+    if folder != f"/{top_folder(folder)}/":
+        return folder_document(call, folder)
+    try:
+        return await _bucket_document(call, await call.client.bucket(folder))
+    except NotConfigured:
+        return folder_document(call, folder)
+
+
+async def _bucket_document(call: Call, info: BucketInfo) -> Document:
+    settings = info.settings
+    is_in_use = bool(info.pages or not settings or not settings.removed_at)
+    return folder_document(call, f"/{info.name}/") | {
+        "name": info.name, "size_bytes": info.size_bytes, "kept_bytes": info.kept_bytes, "files": info.pages,
+        "quota_bytes": info.quota_bytes or None, "domains": [domain.host for domain in info.domains],
+        "is_removed": bool(settings and settings.removed_at),
+        "redirects": [domain.host for domain in info.redirects],
+        "may_delete": is_in_use and await may_delete(call, f"/{info.name}/", is_bucket=True),
+    }  # fmt: skip
+
+
+def _period(policy: HistoryPolicy) -> int | str:
+    return "forever" if policy.keep_s == inf else int(policy.keep_s)

@@ -1,0 +1,77 @@
+"""What a handler of the API gets: one request, its caller, and the services of the console's process."""
+
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import TypeVar
+
+from msgspec import Struct
+
+from dws.deploy.site import Site
+from dws.sdk.async_client import AsyncClient
+from dws.sdk.transport.config_watch import ConfigWatch
+from dws.web.console.requests.authentication import Authenticator
+from dws.web.console.requests.caller import Caller
+from dws.web.console.requests.parameters import Parameters, body_of, query_of
+from dws.web.console.services.doctor import Doctor
+from dws.web.console.services.downloads import Downloads
+from dws.web.console.services.file_sources import FileSources
+from dws.web.console.services.links import Links
+from dws.web.console.services.site_runner import SiteRunner
+from dws.web.server.bodies import BodyReader
+from dws.web.server.exchange import Exchange
+from dws.web.sites.monitoring.routes import MonitoringRoutes
+from dws.web.sites.uploads import UploadHandler
+
+_Parameters = TypeVar("_Parameters", bound=Parameters)
+_Result = TypeVar("_Result")
+
+
+class Services(Struct, frozen=True, kw_only=True):
+    """The long-lived objects that all requests share.
+
+    Attributes:
+        client: A client with a node's rights. A handler must check the caller's rights before it uses this.
+        gateway_url: The URL at which visitors reach the HTTP gateway, or "" if it is unknown.
+        spool: The directory for the files of deploys, or None for the system's temporary directory.
+    """
+
+    client: AsyncClient
+    watch: ConfigWatch
+    authenticator: Authenticator
+    uploads: UploadHandler
+    links: Links
+    sources: FileSources
+    downloads: Downloads
+    sites: SiteRunner
+    monitoring: MonitoringRoutes
+    doctor: Doctor
+    gateway_url: str
+    spool: Path | None
+
+
+class Call(Struct, frozen=True):
+    request: Exchange
+    reader: BodyReader
+    caller: Caller
+    services: Services
+
+    @property
+    def client(self) -> AsyncClient:
+        return self.services.client
+
+    def query(self, kind: type[_Parameters]) -> _Parameters:
+        return query_of(self.request, kind)
+
+    async def body(self, kind: type[_Parameters]) -> _Parameters:
+        # The parameters of a request with a body are all in that body.
+        self.query(Parameters)
+        return await body_of(self.reader, kind)
+
+    async def on_site(self, prefix: str, work: Callable[[Site], _Result]) -> tuple[_Result, list[str]]:
+        """Run blocking work on a site. Return its result, and any messages for the user."""
+        return await self.services.sites.run(self.request, self.caller, prefix, work)
+
+
+Document = dict[str, object]
+#: Returns the JSON document to send, or None if it has sent a response itself.
+Handler = Callable[[Call], Awaitable[Document | Struct | None]]

@@ -1,0 +1,193 @@
+"""The API for deploying a site, editing its files and removing a preview. All wait for its deploy lock."""
+
+import asyncio
+import shutil
+import tempfile
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+from typing import Annotated, Final, Literal
+
+from msgspec import Meta
+
+from dws.access.principal import Action
+from dws.deploy.file_filter import filter_files
+from dws.deploy.site import DeployResult, Site
+from dws.deploy.store import MESSAGE_MAX_CHARS
+from dws.deploy.uploads import select_files
+from dws.errors import BadRequest
+from dws.protocol.names import check_path
+from dws.sdk.inputs.file_scan import PlannedFile, names_text
+from dws.web.base.sites import checks
+from dws.web.console.api.call import Call, Document
+from dws.web.console.api.deploy_review import review, review_upload
+from dws.web.console.api.serving import check_no_inner_site
+from dws.web.console.api.sites import SiteName, SiteRelease, release_document
+from dws.web.console.requests.consent import confirmation
+from dws.web.console.requests.owners import owner_of
+from dws.web.console.services.spool import (
+    DEPLOY_MAX_BYTES,
+    receive_edit,
+    receive_file,
+    receive_files,
+    receive_zip,
+)
+from dws.web.server.budget import Claim
+
+_TURN_WAIT_S: Final = 300.0
+
+_Message = Annotated[str, Meta(max_length=MESSAGE_MAX_CHARS)]
+
+
+class _Deploy(SiteName):
+    message: _Message = ""
+    preview: bool = False
+    include_hidden: bool = False
+    format: Literal["files", "zip"] = "files"
+    dry_run: bool = False
+    allow_losses: bool = True
+
+
+class _Edit(SiteName):
+    path: str
+    based_on: Annotated[int, Meta(ge=1)]
+    message: _Message = ""
+    allow_losses: bool = True
+
+
+class _Edits(SiteName):
+    based_on: Annotated[int, Meta(ge=1)]
+    message: _Message = ""
+    include_hidden: bool = False
+    dry_run: bool = False
+    allow_losses: bool = False
+
+
+async def deploy(call: Call) -> Document:
+    query, warnings = call.query(_Deploy), list[str]()
+    prefix = call.caller.checked_site(query.site, Action.DEPLOY)
+    async with _spool(call) as (directory, wait_for_turn):
+        if query.format == "zip":
+            files = await receive_zip(call.reader, prefix[:-1], directory, warnings.append, wait_for_turn)
+        else:
+            files = await receive_files(call.reader, prefix[:-1], directory)
+            await wait_for_turn()
+        plan, hidden = selection = await asyncio.to_thread(
+            select_files, prefix[:-1], files, warnings.append, include_hidden=query.include_hidden
+        )
+        warnings += await asyncio.to_thread(_rule_warnings, plan, prefix[:-1])
+        await _check_again(call, prefix)
+        if query.dry_run:
+            return await review(call, prefix, selection) | {"warnings": warnings}
+        if hidden:
+            advice = "to publish them, add include_hidden=true"
+            warnings.append(f"left out hidden files: {names_text(hidden)}; {advice}")
+        confirm = confirmation(query.allow_losses)
+        return await _publish(
+            call, prefix, warnings,
+            lambda it: it.deploy(plan, message=query.message, preview=query.preview, confirm=confirm),
+        )  # fmt: skip
+
+
+async def edit_file(call: Call) -> Document:
+    query = call.query(_Edit)
+    prefix = call.caller.checked_site(query.site, Action.DEPLOY)
+    check_path(prefix[:-1], query.path)
+
+    def edit(site: Site) -> DeployResult:
+        # The caller has named this one file, so it is meant even if it is hidden.
+        return site.edit(
+            {query.path: local}, message=query.message, based_on=query.based_on, include_hidden=True,
+            confirm=confirmation(query.allow_losses),
+        )  # fmt: skip
+
+    async with _spool(call) as (directory, wait_for_turn):
+        local = await receive_file(call.reader, directory)
+        await wait_for_turn()
+        plan = [PlannedFile(prefix[:-1] + query.path, local, local.stat().st_size)]
+        warnings = await asyncio.to_thread(_rule_warnings, plan, prefix[:-1])
+        await _check_again(call, prefix)
+        return await _publish(call, prefix, warnings, edit)
+
+
+async def edit_files(call: Call) -> Document:
+    """Add, replace, rename and remove files of the active release, in one new release."""
+    query = call.query(_Edits)
+    prefix = call.caller.checked_site(query.site, Action.DEPLOY)
+
+    def edit(site: Site) -> DeployResult:
+        return site.edit(
+            {file.name.removeprefix(site.prefix): file.path for file in plan}, remove=remove, rename=rename,
+            message=query.message, based_on=query.based_on, include_hidden=query.include_hidden,
+            confirm=confirmation(query.allow_losses),
+        )  # fmt: skip
+
+    async with _spool(call) as (directory, wait_for_turn):
+        plan, remove, rename = await receive_edit(call.reader, prefix[:-1], directory)
+        await wait_for_turn()
+        warnings = await asyncio.to_thread(_rule_warnings, plan, prefix[:-1])
+        await _check_again(call, prefix)
+        names = [file.name for file in plan]
+        await check_no_inner_site(call.client, prefix, names + [prefix[:-1] + it for it in rename.values()])
+        if not query.dry_run:
+            return await _publish(call, prefix, warnings, edit)
+        if remove or rename:
+            raise BadRequest("`dry_run` applies only to `files`, not to `remove` or `rename`")
+        await asyncio.to_thread(
+            filter_files, prefix[:-1], plan, warnings.append, include_hidden=query.include_hidden
+        )
+        found = await review_upload(call, prefix, query.based_on, names)
+        return found | {"warnings": warnings}
+
+
+async def remove_preview(call: Call) -> Document:
+    query = call.query(SiteRelease)
+    prefix = call.caller.checked_site(query.site, Action.DEPLOY)
+    with Claim(call.services.sites.deploys, 0, owner_of(call.caller.principal)) as turn:
+        await turn.wait_for(1, _TURN_WAIT_S)
+        number, notices = await call.on_site(prefix, lambda site: site.remove_preview(query.release))
+    return {"release": number, "warnings": notices}
+
+
+@asynccontextmanager
+async def _spool(call: Call) -> AsyncIterator[tuple[Path, Callable[[], Awaitable[None]]]]:
+    """Yield a temporary directory for the request's body, and a function that waits for the deploy's turn.
+
+    A deploy takes its turn only after its upload, so that a slow line delays no other deploy.
+    """
+    sites, owner = call.services.sites, owner_of(call.caller.principal)
+    length = call.request.headers.get("content-length")
+    size_bytes = min(DEPLOY_MAX_BYTES, int(length.lstrip("0") or 0)) if length else DEPLOY_MAX_BYTES
+    with Claim(sites.spool_space, size_bytes, owner), Claim(sites.deploys, 0, owner) as turn:
+        directory = Path(tempfile.mkdtemp(prefix="dws-deploy-", dir=call.services.spool))
+        try:
+            yield directory, partial(turn.wait_for, 1, _TURN_WAIT_S)
+        finally:
+            await asyncio.to_thread(shutil.rmtree, directory)
+
+
+async def _check_again(call: Call, prefix: str) -> None:
+    """Raise HttpError if the key was revoked during a long upload."""
+    (await call.services.authenticator.caller_of(call.request)).checked_site(prefix, Action.DEPLOY)
+
+
+async def _publish(
+    call: Call, prefix: str, warnings: list[str], make_release: Callable[[Site], DeployResult]
+) -> Document:
+    (domains, result), notices = await call.on_site(prefix, lambda it: (it.domains(), make_release(it)))
+    if result.lost_front_page:
+        notices.append("the release has no index.html, although the site had one; is this the right folder?")
+    if result.lingering:
+        removed = names_text(list(result.lingering))
+        notices.append(f"these removed files stay downloadable during the site's grace period: {removed}")
+    document = release_document(call, result.release, domains, may_deploy=True)
+    return document | {"site": prefix, "is_new": result.is_new, "warnings": warnings + notices}
+
+
+def _rule_warnings(plan: list[PlannedFile], site: str) -> list[str]:
+    """Return the problems in the deploy's `_headers` and `_redirects` files."""
+    sites = checks.local_sites({"": site})
+    return [
+        f"{file.name}: {it.text}" for file in plan for it in checks.check_files([file], sites, is_deploy=True)
+    ]

@@ -1,0 +1,200 @@
+"""The API for files and folders."""
+
+import time
+from math import ceil
+from typing import Annotated, Final
+
+from msgspec import Meta
+
+from dws.access.exposure import guarded_prefix
+from dws.access.principal import Action
+from dws.errors import BadName, BadRequest, Refused
+from dws.protocol.limits import BATCH_MAX_PAGES
+from dws.protocol.messages import Record
+from dws.protocol.names import format_version
+from dws.protocol.namespace import OBJECTS
+from dws.sdk.inputs.content_types import content_type
+from dws.web.console.api.buckets import folder_document, password_for
+from dws.web.console.api.call import Call, Document
+from dws.web.console.api.serving import (
+    active_release,
+    has_releases,
+    is_deployed,
+    new_open_folders,
+    public_url,
+    why_unseen,
+)
+from dws.web.console.requests.parameters import Parameters, version_in
+from dws.web.console.services.file_sources import Entry, ReleaseFiles
+from dws.web.console.services.folder_pages import Order, Search, first_page, sorted_page
+from dws.web.console.services.links import Download, Link, pack_selection
+
+FILES: Final = "/api/files"
+LINK_MAX_S: Final = 7 * 86_400
+_COUNTED_FILES_MAX: Final = 100_000
+
+
+class Folder(Parameters):
+    path: str
+
+
+class _Folders(Parameters):
+    paths: Annotated[list[str], Meta(max_length=1000)]
+
+
+class _Upload(Parameters):
+    allow_unseen: bool = True
+
+
+class _Source(Parameters, kw_only=True):
+    """The release to read from. Without it, a request is about the stored files."""
+
+    site: str = ""
+    release: int = 0
+
+
+class _Listing(_Source):
+    path: str
+    search: str = ""
+    contains: str = ""
+    sort: Order | None = None
+    cursor: str = ""
+
+
+class _NewLink(_Source):
+    name: str
+    valid_s: Annotated[int, Meta(ge=1, le=LINK_MAX_S)]
+    version: str = ""
+    only: Annotated[list[str], Meta(min_length=1)] | None = None
+    inline: bool = False
+
+
+async def list_folder(call: Call) -> Document:
+    """Return one page of a folder, or of a search below it."""
+    query = call.query(_Listing)
+    path, text = query.path, query.contains.strip()
+    if not path.endswith("/"):
+        raise BadName(f"the folder {path[:80]!r} must end with a slash")
+    source = await call.services.sources.open(call.caller, path, query.site, query.release)
+    after = "" if query.sort else query.cursor
+    entries = source.walk(path + query.search, after, is_recursive=bool(text))
+    search = Search(path, text, after) if text else None
+    if query.sort:
+        page = await sorted_page(entries, search, query.sort, query.cursor)
+    else:
+        page = await first_page(entries, search)
+    active = await active_release(call.client, path)
+    live = active if active and is_deployed(call.caller.config, path, active) else None
+    shown = (source.site, query.release) if isinstance(source, ReleaseFiles) else live
+    return folder_document(call, path) | {
+        "is_deployed": live is not None,
+        "may_edit": live is not None and live == shown and call.caller.may(Action.DEPLOY, live.site),
+        "may_write": not query.release and call.caller.may(Action.WRITE, path),
+        "deployed_site": active and active.site,
+        "deployed_release": active and active.number,
+        "has_releases": await has_releases(call.client, path),
+        "folders": [it.name for it in page.entries if it.is_folder],
+        "files": [_entry_document(it) for it in page.entries if not it.is_folder],
+        "cursor": page.cursor,
+    }
+
+
+async def folder_size(call: Call) -> Document:
+    """Count the files that `remove_folder` would remove, up to a limit."""
+    path = call.query(Folder).path
+    call.caller.check_folder(path)
+    files, size_bytes, has_more = 0, 0, False
+    async for record in call.client.list(path, kinds=OBJECTS):
+        if has_more := files == _COUNTED_FILES_MAX:
+            break
+        files, size_bytes = files + 1, size_bytes + record.size
+    return folder_document(call, path) | {"files": files, "size_bytes": size_bytes, "has_more": has_more}
+
+
+async def remove_folder(call: Call) -> Document:
+    """Remove the files below a folder, but not the releases of its sites."""
+    path = call.query(Folder).path
+    call.caller.check_folder(path, Action.WRITE)
+    # `_headers` files go in a second pass, so that a file never outlives its password.
+    removed = await _remove_all(call, path, with_headers=False)
+    return {"removed": removed + await _remove_all(call, path, with_headers=True)}
+
+
+async def describe_file(call: Call) -> Document:
+    query, name = call.query(_Source), call.request.path.removeprefix(FILES)
+    source = await call.services.sources.open(call.caller, name, query.site, query.release)
+    [file] = await source.files([name])
+    release = (source.site, query.release) if isinstance(source, ReleaseFiles) else None
+    is_live = await active_release(call.client, name) == release
+    return _entry_document(file) | {
+        "metadata": file.record.extra if file.record else {},
+        "is_live": is_live,
+        "password_for": password_for(call, name),
+        "public_url": await public_url(call, name) if is_live else None,
+    }
+
+
+async def find_open_folders(call: Call) -> Document:
+    """Return those targets of an upload that are new, and that anyone could read."""
+    paths = (await call.body(_Folders)).paths
+    for path in paths:
+        call.caller.check_folder(path, Action.WRITE)
+    return {"folders": await new_open_folders(call, paths)}
+
+
+async def write_file(call: Call) -> None:
+    """Store or remove a file, exactly as a PUT or DELETE at a gateway does."""
+    query = call.query(_Upload if call.request.method == "PUT" else Parameters)
+    name = call.request.path.removeprefix(FILES)
+    call.caller.check_file(name, Action.WRITE)
+    if isinstance(query, _Upload) and not query.allow_unseen and (reason := await why_unseen(call, name)):
+        raise Refused(reason)
+    await call.services.uploads.handle(call.request, name)
+
+
+async def create_link(call: Call) -> Document:
+    """Return a link to a file, or to a folder as a zip file."""
+    new = await call.body(_NewLink)
+    is_folder = new.name.endswith("/")
+    if new.version and (is_folder or new.release):
+        raise BadRequest("`version` applies only to a stored file, not to a folder or a release")
+    if new.inline if is_folder else new.only:
+        raise BadRequest("`inline` applies only to a file, and `only` to a folder")
+    link = Link(
+        version=version_in(new.version), site=new.site, release=new.release, inline=new.inline,
+        only=pack_selection(new.only) if new.only else "",
+        expires=ceil(min(time.time() + new.valid_s, call.caller.principal.expires_at)),
+    )  # fmt: skip
+    download = Download(new.name, link, call.caller)
+    await call.services.downloads.check(download)
+    return {"url": call.services.links.url_for(download), "expires_at": link.expires}
+
+
+def file_document(record: Record) -> Document:
+    return {
+        "name": record.name, "version": format_version(record.version), "size_bytes": record.size,
+        "content_type": record.content_type, "modified_at": record.modified,
+        "expires_at": record.expires or None,
+    }  # fmt: skip
+
+
+def _entry_document(file: Entry) -> Document:
+    if file.record:
+        return file_document(file.record)
+    return {
+        "name": file.name, "size_bytes": file.size_bytes, "content_type": content_type(file.name),
+        "modified_at": file.modified_at,
+    }  # fmt: skip
+
+
+async def _remove_all(call: Call, path: str, *, with_headers: bool) -> int:
+    removed = 0
+    batch: list[str] = []
+    async for record in call.client.list(path, kinds=OBJECTS):
+        if with_headers or not guarded_prefix(record.name):
+            call.caller.check(Action.WRITE, record.name)
+            batch.append(record.name)
+        if len(batch) == BATCH_MAX_PAGES:
+            removed += (await call.client.remove(batch, is_wanted=call.request.is_awaited)).removed
+            batch = []
+    return removed + (await call.client.remove(batch, is_wanted=call.request.is_awaited)).removed

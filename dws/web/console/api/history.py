@@ -1,0 +1,167 @@
+"""The API for versions, deleted files, and bringing a folder back to an earlier time."""
+
+from collections import Counter
+from itertools import groupby, islice
+from typing import Annotated, Final
+
+import msgspec
+from blake3 import blake3
+from msgspec import Meta
+
+from dws.access.principal import Action
+from dws.errors import BadRequest, Conflict, Refused
+from dws.protocol.limits import LIST_MAX_ENTRIES, TIME_MAX
+from dws.protocol.messages import PageVersion, Versions, View
+from dws.protocol.names import format_version, site_of
+from dws.protocol.namespace import FILES, Kind, kind_of
+from dws.sdk.paging import versions_of
+from dws.sdk.undo_plan import UndoChange
+from dws.sdk.undo_survey import UndoResult
+from dws.web.console.api.buckets import folder_document
+from dws.web.console.api.call import Call, Document
+from dws.web.console.api.files import Folder, file_document
+from dws.web.console.api.serving import why_unseen
+from dws.web.console.requests.parameters import Parameters, version_in
+
+UNDO_MAX_CHANGES: Final = 100_000
+_PAGE_ENTRIES: Final = 100
+_PREVIEWED_CHANGES: Final = 200
+#: The listings that one request for deleted files may read. It then returns what it has found.
+_LISTINGS_MAX: Final = 20
+
+
+class _Versions(Parameters):
+    name: str
+    cursor: str = ""
+
+
+class _Version(Parameters):
+    name: str
+    version: str
+
+
+class _Deleted(Folder):
+    cursor: str = ""
+
+
+class _Moment(Folder):
+    to: Annotated[float, Meta(ge=0, le=TIME_MAX)]
+
+
+class _Undo(_Moment):
+    """`plan` comes from the preview, and identifies the changes that the user has seen."""
+
+    plan: str
+
+
+async def list_versions(call: Call) -> Document:
+    query = call.query(_Versions)
+    call.caller.check_file(query.name)
+    after = query.name if query.cursor else ""
+    listing = await call.client.version_listing(
+        query.name, after=after, after_version=version_in(query.cursor), limit=_PAGE_ENTRIES
+    )
+    # The name is only a prefix here, so other files, and other customers' files, may follow.
+    versions = [it for it in listing.versions if it.name == query.name]
+    has_more = listing.more and versions and listing.after == query.name and listing.after_version
+    cursor = format_version(versions[-1].version) if has_more else None
+    documents = [_version_document(it) for it in versions if call.caller.may_see_version(it.name, it.version)]
+    return {"folder": folder_document(call, query.name), "versions": documents, "cursor": cursor}
+
+
+async def restore_version(call: Call) -> Document:
+    wanted = await call.body(_Version)
+    call.caller.check_file(wanted.name, Action.WRITE)
+    if not (version := version_in(wanted.version)):
+        raise BadRequest("the version must not be empty")
+    call.caller.check_version(wanted.name, version)
+    await call.client.restore_version(wanted.name, version)
+    reason = await why_unseen(call, wanted.name)
+    return {"name": wanted.name, "version": wanted.version, "warnings": [reason] if reason else []}
+
+
+async def list_deleted(call: Call) -> Document:
+    """Return the last version of each deleted file below a folder. A page may be empty but not the last."""
+    query = call.query(_Deleted)
+    call.caller.check_folder(query.path)
+    found: list[PageVersion] = []
+    pager = versions_of(call.client, Versions(query.path, View.ALL, LIST_MAX_ENTRIES, query.cursor), FILES)
+    for _ in range(_LISTINGS_MAX):
+        listing = await pager.next()
+        newest = (next(versions) for _, versions in groupby(listing.versions, lambda it: it.name))
+        found += (it for it in newest if not it.current and call.caller.may_see_version(it.name, it.version))
+        after = pager.request.after if pager.more else ""
+        pager.skip_to(after)  # Only the newest version of each file is needed.
+        if len(found) > _PAGE_ENTRIES:
+            del found[_PAGE_ENTRIES:]
+            after = found[-1].name
+            break
+        if not after:
+            break
+    documents = list(map(_version_document, found))
+    return {"folder": folder_document(call, query.path), "files": documents, "cursor": after or None}
+
+
+async def preview_undo(call: Call) -> Document:
+    query = call.query(_Moment)
+    call.caller.check_folder(query.path)
+    return _undo_document(await _plan(call, query))
+
+
+async def undo(call: Call) -> Document:
+    wanted = await call.body(_Undo)
+    call.caller.check_folder(wanted.path, Action.WRITE)
+    changes = (await _plan(call, wanted)).changes
+    # An undo also brings back releases, which a write grant alone must not change.
+    for site in _sites_in(changes):
+        call.caller.checked_site(site, Action.DEPLOY)
+    for change in changes:
+        call.caller.check(Action.WRITE, change.name)
+    if _digest_of(changes) != wanted.plan:
+        raise Conflict(f"files in {wanted.path} have changed since the preview; nothing was restored")
+    result = await call.client.undo(
+        wanted.path, wanted.to, by=call.caller.author, expected=changes, max_changes=UNDO_MAX_CHANGES
+    )
+    return _undo_document(result)
+
+
+async def _plan(call: Call, moment: _Moment) -> UndoResult:
+    plan = await call.client.undo(moment.path, moment.to, dry_run=True, max_changes=UNDO_MAX_CHANGES)
+    if not all(call.caller.may_see_version(it.name, it.version) for it in plan.changes):
+        raise Refused(f"at that time, {moment.path} held files of a removed bucket; choose a later time")
+    return plan
+
+
+def _version_document(page: PageVersion) -> Document:
+    assert page.record is not None  # only delete markers have none, and they are not listed
+    revision = page.revision
+    return file_document(page.record) | {
+        "is_current": revision.is_current, "current_since": revision.since or None,
+        "current_until": revision.until or None, "was_removed": revision.was_removed,
+    }  # fmt: skip
+
+
+def _undo_document(result: UndoResult) -> Document:
+    files = [change for change in result.changes if kind_of(change.name) is not Kind.RELEASE]
+    return {
+        "plan": _digest_of(result.changes),
+        "counts": Counter(change.kind.value for change in files),
+        "changes": [
+            {"name": it.name, "action": it.kind.value, "size_bytes": it.size_bytes}
+            for it in islice(files, _PREVIEWED_CHANGES)
+        ],
+        "sites": _sites_in(result.changes),
+        "started_at": result.started_at,
+        "skipped": result.skipped,
+        "warnings": result.warnings,
+        "changed_settings": result.changed_settings,
+    }
+
+
+def _sites_in(changes: list[UndoChange]) -> list[str]:
+    return sorted({f"{site_of(it.name)}/" for it in changes if kind_of(it.name) is Kind.RELEASE})
+
+
+def _digest_of(changes: list[UndoChange]) -> str:
+    digest: str = blake3(msgspec.msgpack.encode(changes)).hexdigest(16)
+    return digest

@@ -1,0 +1,49 @@
+"""The API for renaming and moving a file or a folder."""
+
+from typing import Final
+
+from dws.access.principal import Action
+from dws.errors import Refused
+from dws.moves.execution import run_move
+from dws.moves.rules import Move, NeedsOption, Option
+from dws.moves.survey import plan_move
+from dws.protocol.error_table import report_of
+from dws.web.console.api.call import Call, Document
+from dws.web.console.api.serving import why_unseen
+from dws.web.console.requests.parameters import Parameters
+from dws.web.console.requests.responses import send_json
+
+_FILES_MAX: Final = 100_000
+
+
+class _Move(Parameters):
+    source: str
+    target: str
+    merge: bool = False
+    across_buckets: bool = False
+    allow_public: bool = False
+    allow_unseen: bool = True
+
+
+async def move(call: Call) -> Document | None:
+    body, caller = await call.body(_Move), call.caller
+
+    def check(old_name: str, new_name: str) -> None:
+        for action, name in ((Action.READ, old_name), (Action.WRITE, old_name), (Action.WRITE, new_name)):
+            (caller.check_folder if name.endswith("/") else caller.check_file)(name, action)
+
+    check(body.source, body.target)
+    reason = "" if body.allow_unseen else await why_unseen(call, body.target)
+    if reason and not await why_unseen(call, body.source):
+        raise Refused(reason)
+    wanted = Move(body.source, body.target, [option for option in Option if getattr(body, option)])
+    try:
+        plan = await plan_move(call.client, wanted, on_file=check, max_files=_FILES_MAX)
+    except NeedsOption as error:
+        send_json(call.request, {"error": str(error), "option": error.option}, report_of(error).http_status)
+        return None
+    # The move continues if the browser leaves, but not if the key is revoked.
+    async for _ in run_move(call.client, plan):
+        caller = await call.services.authenticator.caller_of(call.request)
+        check(body.source, body.target)
+    return {"moved": plan.count}

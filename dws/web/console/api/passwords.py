@@ -1,0 +1,62 @@
+"""The API for the passwords that visitors need for a site or a folder."""
+
+from dws.access.principal import Action
+from dws.errors import BadName
+from dws.tenancy.passwords import PasswordInfo, checked_prefix, password_infos
+from dws.web.console.api.buckets import folder_document
+from dws.web.console.api.call import Call, Document
+from dws.web.console.api.files import Folder
+from dws.web.console.requests.caller import Caller
+
+
+class _User(Folder, kw_only=True):
+    user: str
+    previews: bool = False
+
+
+class _NewPassword(_User):
+    password: str
+
+
+async def list_passwords(call: Call) -> Document:
+    """Return the passwords of a folder, and of the folders within and around it."""
+    path, caller = call.query(Folder).path, call.caller
+    caller.check_folder(path, Action.DEPLOY if caller.may(Action.DEPLOY, path) else Action.LIST)
+    found: list[Document] = []
+    withheld: set[tuple[str, bool]] = set()
+    for it in password_infos(caller.config):
+        if not (it.prefix.startswith(path) or path.startswith(it.prefix)):
+            continue
+        # A user name is half of a credential, so only those who may change it see it.
+        if caller.may(Action.CHANGE_PASSWORD, it.prefix):
+            found.append(_document(it))
+        elif (it.prefix, it.previews) not in withheld:
+            withheld.add((it.prefix, it.previews))
+            found.append(_document(it) | {"user": None, "set_at": None})
+    may_change = caller.may(Action.CHANGE_PASSWORD, path)
+    return {"passwords": found, "may_change": may_change, "folder": folder_document(call, path)}
+
+
+async def set_password(call: Call) -> Document:
+    new, by = await call.body(_NewPassword), call.caller.author
+    _check_change(call.caller, new.path)
+    info = await call.client.set_password(new.path, new.user, new.password, previews=new.previews, by=by)
+    return _document(info)
+
+
+async def remove_password(call: Call) -> Document:
+    old, by = call.query(_User), call.caller.author
+    _check_change(call.caller, old.path)
+    [info] = await call.client.remove_password(old.path, old.user, previews=old.previews, by=by)
+    return _document(info)
+
+
+def _check_change(caller: Caller, path: str) -> None:
+    caller.check_folder(path, Action.CHANGE_PASSWORD)
+    # The client normalizes a prefix, and the grant was checked only for this spelling.
+    if (prefix := checked_prefix(path)) != path:
+        raise BadName(f"cannot set a password for {path[:80]!r}, which would be read as {prefix[:80]!r}")
+
+
+def _document(info: PasswordInfo) -> Document:
+    return {"path": info.prefix, "user": info.user, "previews": info.previews, "set_at": info.set_at}

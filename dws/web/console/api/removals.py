@@ -1,0 +1,89 @@
+"""The API that previews and carries out the removal of a bucket or a site."""
+
+from dws.access.policy import is_owner
+from dws.access.principal import Action
+from dws.removal.executor import carry_out
+from dws.removal.plan import RemovalPlan, Target, basic_actions, hosts_in
+from dws.removal.survey import apps_in, may_have_sites, survey
+from dws.tenancy.records import ROOT, Bucket
+from dws.tenancy.validation import unicode_host
+from dws.web.console.api.call import Call, Document
+from dws.web.console.requests.parameters import Parameters
+
+
+class _Bucket(Parameters):
+    name: str
+
+
+class _ConfirmedBucket(_Bucket):
+    plan: str
+
+
+class _Site(Parameters):
+    site: str
+
+
+class _ConfirmedSite(_Site):
+    plan: str
+
+
+async def preview_bucket(call: Call) -> Document:
+    return _document(await _plan(call, _bucket_target(call, call.query(_Bucket).name)))
+
+
+async def remove_bucket(call: Call) -> Document:
+    query = call.query(_ConfirmedBucket)
+    return await _remove(call, _bucket_target(call, query.name), query.plan)
+
+
+async def preview_site(call: Call) -> Document:
+    return _document(await _plan(call, Target.of_site(call.query(_Site).site)))
+
+
+async def remove_site(call: Call) -> Document:
+    query = call.query(_ConfirmedSite)
+    return await _remove(call, Target.of_site(query.site), query.plan)
+
+
+async def may_delete(call: Call, prefix: str, *, is_bucket: bool) -> bool:
+    """Return True if the caller has the rights that a plan to remove a folder would need.
+
+    Unlike a survey, this looks only for the contents that the caller may not remove.
+    """
+    caller = call.caller
+    if prefix == ROOT or not all(caller.may(action, prefix) for action in basic_actions(is_bucket)):
+        return False
+    if not caller.may(Action.ADMINISTER, prefix):
+        if any(hosts_in(prefix, caller.config)) or await apps_in(call.client, prefix):
+            return False
+    return caller.may(Action.DEPLOY, prefix) or not await may_have_sites(call.client, prefix)
+
+
+def _bucket_target(call: Call, name: str) -> Target:
+    return Target.of_bucket(name, revokes_keys=call.caller.may(Action.ADMINISTER))
+
+
+async def _plan(call: Call, target: Target) -> RemovalPlan:
+    # These checks come first, because the errors of a survey reveal names.
+    for action in basic_actions(target.is_bucket):
+        call.caller.check(action, target.prefix)
+    plan = await survey(call.client, target)
+    for action in plan.actions:
+        call.caller.check(action, target.prefix)
+    return plan
+
+
+async def _remove(call: Call, target: Target, confirmed: str) -> Document:
+    plan = await _plan(call, target)
+    by_owner = is_owner(call.caller.principal, plan.settings or Bucket(target.bucket))
+    by_owner = by_owner and not target.revokes_keys
+    await carry_out(call.client, plan, confirmed, by=call.caller.author, by_owner=by_owner)
+    return _document(plan)
+
+
+def _document(plan: RemovalPlan) -> Document:
+    return plan.document | {
+        "plan": plan.fingerprint,
+        "domains": list(map(unicode_host, plan.domains)),
+        "redirects": list(map(unicode_host, plan.redirects)),
+    }

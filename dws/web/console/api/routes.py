@@ -1,0 +1,87 @@
+"""The routes of the API. A test sends each of them with the key of a customer who must be refused."""
+
+from typing import Final
+
+from dws.web.console.api import (
+    access,
+    buckets,
+    cluster,
+    deploys,
+    files,
+    history,
+    moves,
+    passwords,
+    removals,
+    sites,
+)
+from dws.web.console.api.call import Handler
+from dws.web.server.headers import HttpError
+
+#: A path that ends with a slash is followed by a file's name.
+ROUTES: Final[dict[str, dict[str, Handler]]] = {
+    "/api/session": {"GET": access.session},
+    "/api/buckets": {
+        "GET": buckets.list_buckets,
+        "POST": buckets.create_bucket,
+        "PATCH": buckets.set_bucket,
+        "DELETE": removals.remove_bucket,
+    },
+    "/api/bucket-removal": {"GET": removals.preview_bucket},
+    "/api/folder": {"GET": files.list_folder, "DELETE": files.remove_folder},
+    "/api/folder-size": {"GET": files.folder_size},
+    f"{files.FILES}/": {"GET": files.describe_file, "PUT": files.write_file, "DELETE": files.write_file},
+    "/api/open-folders": {"POST": files.find_open_folders},
+    "/api/moves": {"POST": moves.move},
+    "/api/links": {"POST": files.create_link},
+    "/api/versions": {"GET": history.list_versions, "POST": history.restore_version},
+    "/api/deleted": {"GET": history.list_deleted},
+    "/api/undo": {"GET": history.preview_undo, "POST": history.undo},
+    "/api/sites": {"GET": sites.list_sites},
+    "/api/site": {
+        "GET": sites.describe_site,
+        "PATCH": sites.activate_release,
+        "DELETE": removals.remove_site,
+    },
+    "/api/site-removal": {"GET": removals.preview_site},
+    "/api/site-changes": {"GET": sites.list_changes},
+    "/api/site-traffic": {"GET": sites.traffic},
+    "/api/deploys": {"POST": deploys.deploy},
+    "/api/site-file": {"PUT": deploys.edit_file},
+    "/api/site-edits": {"POST": deploys.edit_files},
+    "/api/previews": {"DELETE": deploys.remove_preview},
+    "/api/passwords": {
+        "GET": passwords.list_passwords,
+        "POST": passwords.set_password,
+        "DELETE": passwords.remove_password,
+    },
+    "/api/domain-files": {"GET": sites.count_domain_files},
+    "/api/domains": {"POST": sites.add_domain, "DELETE": sites.remove_domain},
+    "/api/certificate-retries": {"POST": sites.retry_certificate},
+    "/api/keys": {"GET": access.list_keys, "POST": access.create_key, "DELETE": access.revoke_key},
+    "/api/audit": {"GET": access.audit_log},
+    "/api/backup": {"GET": cluster.backup},
+    "/api/doctor": {"GET": cluster.doctor},
+    "/api/hosts-behind": {"GET": cluster.hosts_behind},
+    "/api/events": {"GET": cluster.events},
+}
+
+
+def handler_for(method: str, path: str) -> Handler:
+    """Raises HttpError if there is none."""
+    handlers = ROUTES.get(_route_of(path))
+    if handlers is None:
+        raise HttpError(404, "there is no such route in the console's API")
+    if method not in handlers:
+        allowed = ", ".join(handlers)
+        raise HttpError(405, f"this route accepts only {allowed}", (("allow", allowed),))
+    return handlers[method]
+
+
+def operation_name(method: str, path: str) -> str:
+    """Return a request's method and route without any file name, or "" if there is no such route."""
+    route = _route_of(path)
+    return f"{method} {route}" if method in ROUTES.get(route, ()) else ""
+
+
+def _route_of(path: str) -> str:
+    return f"{files.FILES}/" if path.startswith(f"{files.FILES}/") else path

@@ -1,0 +1,228 @@
+"""The API for sites: their domains, releases and traffic."""
+
+from typing import Final
+from urllib.parse import quote, urlsplit
+
+from dws.access.principal import Action
+from dws.access.visibility import visibility
+from dws.deploy.domain_files import files_published_by
+from dws.deploy.domains import url_on_domain
+from dws.deploy.preview_links import at_gateway
+from dws.deploy.site import Activation, ReleaseInfo, Site
+from dws.errors import BadRequest
+from dws.protocol.names import SITE_DEPTH_MAX
+from dws.protocol.releases import PREVIEW
+from dws.protocol.traffic import INTERVAL_S
+from dws.sdk.site_calls import SiteInfo
+from dws.tenancy.certificates import CertificateInfo, CertificateState
+from dws.tenancy.records import Domain
+from dws.tenancy.redirects import redirecting_to, redirects_of
+from dws.tenancy.validation import checked_host, unicode_host
+from dws.web.console.api.buckets import password_for
+from dws.web.console.api.call import Call, Document
+from dws.web.console.api.removals import may_delete
+from dws.web.console.requests.caller import Caller
+from dws.web.console.requests.consent import confirmation
+from dws.web.console.requests.parameters import Parameters
+
+_LISTED_CHANGES: Final = 500
+_PROBLEMS: Final = (CertificateState.FAILED, CertificateState.EXPIRING, CertificateState.EXPIRED)
+
+
+class SiteName(Parameters):
+    site: str
+
+
+class SiteRelease(SiteName):
+    release: int
+
+
+class _Activation(SiteRelease):
+    old_passwords: bool = False
+    allow_losses: bool = True
+
+
+class _NewDomain(SiteName):
+    host: str
+
+
+class _Host(Parameters):
+    host: str
+
+
+async def list_sites(call: Call) -> Document:
+    call.query(Parameters)
+    caller = call.caller
+    found: list[SiteInfo] = []
+    warnings: list[str] = []
+    for folder in caller.folders(Action.READ, Action.DEPLOY):
+        if folder[:-1].count("/") > SITE_DEPTH_MAX:
+            continue
+        listing = await call.client.sites(folder)
+        found += listing.sites
+        # Other warnings name servers, or sites outside the folder.
+        warnings += (it for it in listing.warnings if caller.may(Action.ADMINISTER) or it.startswith(folder))
+    problems = {
+        it.host: {"host": unicode_host(it.host), "state": it.state, "reason": it.reason}
+        for it in await call.client.certificates()
+        if it.state in _PROBLEMS
+    }
+    sites = [
+        {
+            "site": it.prefix, "domains": list(map(unicode_host, it.domains)), "release": it.release,
+            "size_bytes": it.size_bytes, "requests": it.requests, "sent_bytes": it.sent_bytes,
+            "redirects": list(map(unicode_host, it.redirects)), "password_for": password_for(call, it.prefix),
+            "certificate_problems": [problems[at] for at in it.domains + it.redirects if at in problems],
+        }
+        for it in found
+    ]  # fmt: skip
+    return {"sites": sites, "warnings": warnings}
+
+
+async def describe_site(call: Call) -> Document:
+    prefix = call.caller.checked_site(call.query(SiteName).site)
+    (releases, domains), _ = await call.on_site(prefix, lambda site: (site.releases(), site.domains()))
+    certificates = {it.host: it for it in await call.client.certificates()} if domains else {}
+    redirects = redirecting_to(redirects_of(call.caller.config), prefix, [it.host for it in domains])
+    may_deploy = call.caller.may(Action.DEPLOY, prefix)
+    previews = [it for it in releases if it.preview_path]
+    leave_path = f"{quote(prefix[:-1])}{PREVIEW}off"
+    has_hosts = bool(previews) and all(it.preview_url for it in previews)
+    return {
+        "site": prefix,
+        "may_deploy": may_deploy,
+        "may_delete": await may_delete(call, prefix, is_bucket=False),
+        "is_reachable": bool(domains) or visibility(call.caller.config, prefix).is_open,
+        "leave_preview_url": None if has_hosts else site_url(call, domains, leave_path),
+        "url": site_url(call, domains, quote(prefix)),
+        "domains": [_domain_document(call, it, prefix, certificates.get(it.host)) for it in domains],
+        "redirects": [_domain_document(call, it, "/", certificates.get(it.host)) for it in redirects],
+        "releases": [release_document(call, it, domains, may_deploy) for it in reversed(releases)],
+    }
+
+
+async def activate_release(call: Call) -> Document:
+    """Roll back to an earlier release, or publish a preview."""
+    wanted = await call.body(_Activation)
+    prefix = call.caller.checked_site(wanted.site, Action.DEPLOY)
+
+    def activate(site: Site) -> Activation:
+        if site.state().kept_release(wanted.release).shown_at:
+            if wanted.old_passwords and not wanted.allow_losses:
+                raise BadRequest("`old_passwords` may lose passwords, so `allow_losses` cannot be false")
+            return site.rollback(wanted.release, keep_passwords=not wanted.old_passwords)
+        if wanted.old_passwords:
+            raise BadRequest("`old_passwords` applies only to a rollback, not to a preview")
+        return site.release(wanted.release, confirm=confirmation(wanted.allow_losses))
+
+    change, notices = await call.on_site(prefix, activate)
+    return {"release": change.shown, "previous": change.previous or None, "warnings": notices}
+
+
+async def list_changes(call: Call) -> Document:
+    """Compare a release with the one that it replaced, or a preview with the active release."""
+    query = call.query(SiteRelease)
+    prefix = call.caller.checked_site(query.site)
+    return (await call.on_site(prefix, lambda site: _changes(call.caller, site, query.release)))[0]
+
+
+async def traffic(call: Call) -> Document:
+    prefix = call.caller.checked_site(call.query(SiteName).site)
+    found = await call.client.site_traffic(prefix)
+    warnings = found.warnings
+    if warnings and not call.caller.may(Action.ADMINISTER):
+        warnings = ["Some requests may be missing, because a server cannot report its counts at the moment."]
+    return {"interval_s": INTERVAL_S, "intervals": found.intervals, "days": found.days, "warnings": warnings}
+
+
+async def count_domain_files(call: Call) -> Document:
+    """Count the existing files that a new domain would publish."""
+    call.caller.check(Action.ADMINISTER)
+    new = call.query(_NewDomain)
+    found = await files_published_by(call.client, await call.client.check_domain(new.host, to=new.site))
+    return {
+        "files": found.files, "private": found.private, "is_complete": found.is_complete,
+        "needs_consent": found.needs_consent, "summary": found.text,
+    }  # fmt: skip
+
+
+async def add_domain(call: Call) -> Document:
+    call.caller.check(Action.ADMINISTER)
+    new = await call.body(_NewDomain)
+    return {"host": (await call.client.add_domain(new.host, to=new.site, by=call.caller.author)).host}
+
+
+async def remove_domain(call: Call) -> Document:
+    call.caller.check(Action.ADMINISTER)
+    return {"host": (await call.client.remove_domain(call.query(_Host).host, by=call.caller.author)).host}
+
+
+async def retry_certificate(call: Call) -> Document:
+    call.caller.check(Action.ADMINISTER)
+    host = checked_host((await call.body(_Host)).host)
+    await call.client.retry_certificate(host)
+    return {"host": host}
+
+
+def release_document(call: Call, release: ReleaseInfo, domains: list[Domain], may_deploy: bool) -> Document:
+    """Describe a release. A preview's URL is a secret, so only those who may deploy get it."""
+    path = release.preview_path if may_deploy else ""
+    url = at_gateway(release.preview_url, call.services.gateway_url) or site_url(call, domains, path)
+    return {
+        "release": release.number, "state": release.state, "made_at": release.made_at, "by": release.by,
+        "key": release.key_name or None, "message": release.message, "files": release.files,
+        "size_bytes": release.size_bytes, "preview_name": release.preview_name or None,
+        "preview_path": path or None, "preview_url": url if path else None,
+    }  # fmt: skip
+
+
+def site_url(call: Call, domains: list[Domain], path: str) -> str | None:
+    """Return the URL of a path on the first domain that has a name, or else at the gateway if it is known."""
+    gateway_url = call.services.gateway_url
+    for domain in domains:
+        if domain.host.startswith("*."):
+            continue
+        if gateway_url:
+            gateway = urlsplit(gateway_url)
+            return url_on_domain(domain, path, gateway.scheme, gateway.port)
+        return url_on_domain(
+            domain, path, "https" if call.services.watch.config.certificates else "http", None
+        )
+    return gateway_url + path if gateway_url else None
+
+
+def _domain_document(call: Call, domain: Domain, site: str, info: CertificateInfo | None) -> Document:
+    certificate = info and {
+        "state": info.state, "expires_at": info.certificate and info.certificate.not_after,
+        "reason": info.reason, "remedy": info.remedy, "retry_at": info.retry_at or None,
+    }  # fmt: skip
+    url = None if domain.host.startswith("*.") else site_url(call, [domain], quote(site))
+    return {
+        "host": unicode_host(domain.host),
+        "prefix": domain.prefix,
+        "redirect_to": domain.redirect_to or None,
+        "url": url,
+        "certificate": certificate,
+    }
+
+
+def _changes(caller: Caller, site: Site, number: int) -> Document:
+    state = site.state()
+    release = state.kept_release(number)
+    prefix = f"{site.prefix}/"
+    caller.check_release(prefix, release)
+    base = release.previous if release.shown_at else state.shown
+    is_base_kept = any(it.number == base and caller.may_read_release(prefix, it) for it in state.kept)
+    before = {it.path: it for it in site.files(base)} if is_base_kept else {}
+    after = {it.path: it for it in site.files(number)}
+    changes: list[Document] = []
+    counts = {"added": 0, "changed": 0, "removed": 0}
+    for path in sorted(before.keys() | after.keys()):
+        old, new = before.get(path), after.get(path)
+        if old and new and old.digest == new.digest:
+            continue
+        action = "changed" if old and new else "added" if new else "removed"
+        counts[action] += 1
+        if len(changes) < _LISTED_CHANGES:
+            changes.append({"path": path, "action": action, "size_bytes": (new or before[path]).size})
+    return {"compared_with": base if is_base_kept else None, "counts": counts, "changes": changes}

@@ -1,0 +1,119 @@
+"""The console's request handler: its services, routing and error responses."""
+
+import logging
+from pathlib import Path
+from typing import Final
+
+from dws.errors import DwsError
+from dws.protocol.error_table import report_of
+from dws.sdk.client import Client
+from dws.web.base.link import ClusterLink
+from dws.web.console.api.call import Call, Services
+from dws.web.console.api.routes import handler_for, operation_name
+from dws.web.console.assets import Assets
+from dws.web.console.requests.authentication import Authenticator
+from dws.web.console.requests.consent import OPTION, NeedsConsent
+from dws.web.console.requests.owners import owner_of
+from dws.web.console.requests.responses import INERT, send_error, send_json
+from dws.web.console.services.doctor import Doctor
+from dws.web.console.services.downloads import Downloads
+from dws.web.console.services.file_sources import FileSources
+from dws.web.console.services.links import LINKS, Links
+from dws.web.console.services.site_runner import SiteRunner
+from dws.web.console.settings import ConsoleSettings
+from dws.web.server.bodies import BodyLimits, BodyReader
+from dws.web.server.budget import Claim, SharedBudget
+from dws.web.server.exchange import Exchange
+from dws.web.server.headers import READS, TEXT, HttpError
+from dws.web.server.writer import ClientGone
+from dws.web.sites.monitoring.routes import MonitoringRoutes
+from dws.web.sites.uploads import UploadHandler
+
+_log = logging.getLogger("dws.console")
+
+_API: Final = "/api/"
+#: The requests whose credentials are being checked. They pile up only while the balancer does not answer.
+_UNVERIFIED_MAX: Final = 1000
+
+
+class Console:
+    def __init__(self, link: ClusterLink, settings: ConsoleSettings, spool: Path | None) -> None:
+        client, watch, balancer, permission = link.client, link.watch, link.balancer, link.permission()
+        links, sources = Links(link), FileSources(link)
+        self._services = Services(
+            client=client,
+            watch=watch,
+            authenticator=Authenticator(permission, watch),
+            uploads=UploadHandler(client, settings.name, link.transfers, permission, send_error),
+            links=links,
+            sources=sources,
+            downloads=Downloads(link, links, sources),
+            sites=SiteRunner(Client(balancer, key=link.key, place=settings.place)),
+            monitoring=MonitoringRoutes(link.calls, balancer, settings.name),
+            doctor=Doctor(balancer, settings.keys),
+            gateway_url=settings.gateway_url,
+            spool=spool,
+        )
+        self._assets = Assets()
+        busy = "the console has too many requests in progress; retry later"
+        self._transfers = link.transfers
+        self._unverified = SharedBudget(_UNVERIFIED_MAX, busy)
+        self._services.monitoring.start()
+
+    def ending(self) -> None:
+        self._services.doctor.stop()
+        self._services.monitoring.close()
+        self._services.uploads.ending()
+
+    def close(self) -> None:
+        self._services.sites.close()
+
+    async def handle(self, request: Exchange) -> None:
+        reader = BodyReader(request, -1, BodyLimits())
+        headers: tuple[tuple[str, str], ...] = ()
+        try:
+            await self._route(request, reader)
+            return
+        except NeedsConsent as error:
+            send_json(request, {"error": str(error), "option": OPTION}, report_of(error).http_status)
+            return
+        except HttpError as error:
+            status, text, headers = error.status, error.text, error.headers
+        except DwsError as error:
+            status, text = report_of(error).http_status, str(error)
+        except ClientGone:
+            raise
+        except Exception:
+            _log.exception("%s %s", request.method, ascii(request.path[:200]))
+            status, text = 500, "internal error; see the console's log"
+        if status != 408 and not reader.awaits_continue:
+            await reader.drain()
+        if request.path.startswith(_API):
+            send_error(request, status, text, headers)
+        else:
+            request.response_str(status, [*INERT, TEXT], f"{text}\n")
+
+    async def _route(self, request: Exchange, reader: BodyReader) -> None:
+        services, path = self._services, request.path
+        services.authenticator.check_host(request)
+        if path.startswith(_API):
+            request.operation = operation_name(request.method, path)
+            with Claim(self._unverified, 1):
+                caller = await services.authenticator.caller_of(request)
+            with self._transfers.admit(request, owner_of(caller.principal)):
+                handler = handler_for(request.method, path)
+                if (document := await handler(Call(request, reader, caller, services))) is not None:
+                    send_json(request, document)
+        elif request.method not in READS:
+            raise HttpError(405, f"only the paths below {_API} accept this method", (("allow", "GET, HEAD"),))
+        elif path.startswith(f"{LINKS}/"):
+            request.operation = "link"
+            await request.connection.wait_for_buffers()
+            with Claim(self._unverified, 1):
+                download = await services.links.verified(request)
+            await services.downloads.send(request, download)
+        elif path in self._assets:
+            request.operation = "asset"
+            self._assets.send(request)
+        else:
+            raise HttpError(404, "there is no such page in the console")

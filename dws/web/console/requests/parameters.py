@@ -1,0 +1,51 @@
+"""Decodes the query or the JSON body of a request into a typed structure."""
+
+from typing import Final, TypeVar
+from urllib.parse import parse_qsl
+
+import msgspec
+from msgspec import Struct
+
+from dws.errors import BadRequest, OverBound
+from dws.protocol.limits import KIB
+from dws.protocol.names import parse_version
+from dws.web.server.bodies import BodyReader
+from dws.web.server.exchange import Exchange
+
+_BODY_MAX_BYTES: Final = 64 * KIB
+
+_Struct = TypeVar("_Struct", bound=Struct)
+
+
+class Parameters(Struct, forbid_unknown_fields=True):
+    """The base class of an API request's parameters. A misspelled one is an error."""
+
+
+def query_of(request: Exchange, kind: type[_Struct]) -> _Struct:
+    try:
+        fields = parse_qsl(request.query_string, keep_blank_values=True, errors="strict")
+        return msgspec.convert(dict(fields), kind, strict=False)
+    except (UnicodeDecodeError, msgspec.ValidationError) as error:
+        raise BadRequest(f"invalid query: {error}") from None
+
+
+async def body_of(reader: BodyReader, kind: type[_Struct]) -> _Struct:
+    body = b"".join(await reader.up_to(_BODY_MAX_BYTES))
+    if len(body) > _BODY_MAX_BYTES:
+        raise OverBound(f"request body too large (limit: {_BODY_MAX_BYTES:,} bytes)")
+    return decoded(body, kind)
+
+
+def decoded(text: bytes, kind: type[_Struct]) -> _Struct:
+    try:
+        return msgspec.json.decode(text, type=kind)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise BadRequest(f"invalid JSON in the request body: {error}") from None
+
+
+def version_in(text: str) -> int:
+    """Parse a page version such as 3.17. The empty string gives 0."""
+    try:
+        return parse_version(text) if text else 0
+    except ValueError as error:
+        raise BadRequest(str(error)) from None

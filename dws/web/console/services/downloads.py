@@ -1,0 +1,254 @@
+"""Sends what a link names: a file, with ranges, or a folder as a zip file.
+
+A stored file is untrusted. It is never sent with a type that a page can run.
+"""
+
+import asyncio
+import logging
+import sys
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable
+from contextlib import aclosing
+from itertools import chain
+from typing import Final, NamedTuple
+from urllib.parse import quote
+
+from dws.access.exposure import is_headers_file
+from dws.client.download import LocatePages, Page
+from dws.deploy.rule_files import WITHHELD_HEADERS
+from dws.errors import DwsError, NotFound, OverBound
+from dws.primitives.grouping import grouped
+from dws.primitives.packed_list import PackedList
+from dws.protocol.limits import KIB, MIB
+from dws.sdk.calls import upload_batches
+from dws.sdk.inputs.content_types import UNKNOWN_TYPE, content_type
+from dws.web.base.content.conditional import Representation, evaluate_conditions, page_headers
+from dws.web.base.link import ClusterLink
+from dws.web.console.requests.owners import owner_of
+from dws.web.console.requests.responses import INERT
+from dws.web.console.services.file_sources import Entry, FileSource, FileSources
+from dws.web.console.services.links import Download, Links
+from dws.web.console.services.zip_stream import Member, safe_paths, zip_pieces
+from dws.web.server.budget import Claim, SharedBudget
+from dws.web.server.exchange import Exchange
+from dws.web.server.headers import Headers, HttpError
+
+_log = logging.getLogger("dws.console")
+
+_LOOKUP_S: Final = 10.0
+#: The most memory for listing the files of one zip file. The list is compressed before the download begins.
+_ZIP_LIST_BYTES: Final = 128 * MIB
+#: Small files are fetched together, up to this size.
+_ZIP_BATCH_BYTES: Final = 256 * KIB
+_ZIP_MAX_FILES: Final = 100_000
+#: A listed file takes this much memory, and three copies of its name.
+_ZIP_FILE_BYTES: Final = 700
+#: The memory for each file's checksum and offset in the zip file's central directory.
+_ZIP_SENT_BYTES: Final = 16
+_FILES_AT_ONCE: Final = 100
+#: Listing does not wait for the client, so zip files can take turns at it.
+_LISTINGS_AT_ONCE: Final = 2
+_LISTING_WAIT_S: Final = 60.0
+_PREVIEWED_TYPES: Final = ("image/", "video/", "audio/")
+
+
+class _ZippedFile(NamedTuple):
+    """A file's path in a zip file, and the page with its content. A placeholder has no page."""
+
+    path: str
+    page: str
+    size_bytes: int
+    modified_at: float
+
+
+class Downloads:
+    """The methods raise HttpError or DwsError."""
+
+    def __init__(self, cluster: ClusterLink, links: Links, sources: FileSources) -> None:
+        self._cluster = cluster
+        self._links = links
+        self._sources = sources
+        self._transfers = cluster.transfers
+        self._zip_list_bytes = min(_ZIP_LIST_BYTES, cluster.transfers.requests.amount // 2)
+        self._listings = SharedBudget(_LISTINGS_AT_ONCE, "too many zip files are being prepared; retry later")
+
+    async def check(self, download: Download) -> None:
+        """Raise the error that a download would get now, because a browser would not show its text."""
+        if download.name.endswith("/"):
+            with Claim(self._transfers.requests, owner=_owner(download)) as memory:
+                await self._zipped_files(download, memory)
+        else:
+            await self._page(download)
+
+    async def send(self, request: Exchange, download: Download) -> None:
+        with self._transfers.admit(request, _owner(download)) as memory:
+            if download.name.endswith("/"):
+                await self._send_zip(request, download, memory)
+            else:
+                await self._send_file(request, download)
+
+    async def _send_file(self, request: Exchange, download: Download) -> None:
+        try:
+            page = await self._page(download)
+        except NotFound:
+            raise HttpError(404, "the file of this link has been deleted") from None
+        shown = Representation(page.size, page.digest.hex(), None, _type_of(download))
+        result = evaluate_conditions(shown, request.known, request.method)
+        standard = (it for it in page_headers(shown, result) if not it[0].startswith("access-control-"))
+        headers = list((dict(standard) | dict(_isolating_headers(download))).items())
+        if result.status in (200, 206) and request.method == "GET":
+            with self._cluster.bodies.download(page, result.start, result.end) as content:
+                await content.send(request, result.status, headers)
+        else:
+            request.response_empty(result.status, headers)
+
+    async def _send_zip(self, request: Exchange, download: Download, memory: Claim) -> None:
+        headers = [*_isolating_headers(download), ("content-type", "application/zip")]
+        files = await self._zipped_files(download, memory)
+        members = self._members(download, files if request.method == "GET" else [])
+        try:
+            async with aclosing(members), aclosing(zip_pieces(members)) as pieces:
+                await _stream(request, 200, headers, pieces)
+        except DwsError as error:
+            _log.warning("the zip file of %a is incomplete: %s", download.name, error)
+            raise
+
+    async def _source(self, download: Download) -> FileSource:
+        link = download.link
+        return await self._sources.open(download.caller, download.name, link.site, link.release)
+
+    async def _page(self, download: Download) -> Page:
+        source, name, version = await self._source(download), download.name, download.link.version
+        download.caller.check_version(name, version)
+        if download.link.release:
+            name = (await source.files([name]))[0].page
+        return (await self._locate([name], [version] if version else []))[0]
+
+    async def _zipped_files(self, download: Download, memory: Claim) -> PackedList[_ZippedFile]:
+        """Return the files of a zip file, and add the memory that its download needs to `memory`."""
+        owner = memory.owner
+        with Claim(self._listings, 0, owner) as turn, Claim(self._transfers.requests, 0, owner) as unpacked:
+            await turn.wait_for(1, _LISTING_WAIT_S)
+            files = await asyncio.to_thread(_packed, download.name, await self._entries(download, unpacked))
+        memory.add(2 * _ZIP_BATCH_BYTES + 2 * files.packed_bytes + _ZIP_SENT_BYTES * len(files))
+        return files
+
+    async def _entries(self, download: Download, memory: Claim) -> list[Entry]:
+        source, needed_bytes = await self._source(download), 0
+        files: list[Entry] = []
+        async for file in _selected_files(source, (download.name + it for it in download.link.selection)):
+            needed_bytes += (size_bytes := _ZIP_FILE_BYTES + 3 * sys.getsizeof(file.name))
+            if len(files) == _ZIP_MAX_FILES or needed_bytes > self._zip_list_bytes:
+                raise OverBound(
+                    f"too many files for one zip file (limit: {len(files):,}); download subfolders separately"
+                )
+            memory.add(size_bytes)
+            files.append(file._replace(record=None))
+        if not files:
+            raise NotFound(f"{download.name} has no files to download; for a deployed site, open its folder")
+        return files
+
+    async def _members(
+        self, download: Download, files: Iterable[_ZippedFile]
+    ) -> AsyncGenerator[Member, None]:
+        groups = grouped(files, _FILES_AT_ONCE)
+        batches = (
+            upload_batches(it, lambda file: file.size_bytes, lambda: _ZIP_BATCH_BYTES) for it in groups
+        )
+        for batch in chain.from_iterable(batches):
+            pages = await self._locate(list({file.page for file in batch if file.page}), [])
+            # A zip file can take hours, in which its key may be revoked or its bucket given to someone else.
+            await self._links.signer(download.name, download.link)
+            small = pages if sum(page.size for page in pages) <= _ZIP_BATCH_BYTES else []
+            bodies = await asyncio.gather(*map(self._cluster.fetcher.whole, small))
+            fetched = {page.name: body for page, body in zip(small, bodies, strict=True)}
+            located = {page.name: page for page in pages}
+            for path, name, _, modified_at in batch:
+                if not name:
+                    yield Member(path, len(WITHHELD_HEADERS), modified_at, _once(WITHHELD_HEADERS))
+                    continue
+                page = located[name]
+                if small:
+                    yield Member(path, page.size, modified_at, _once(fetched[page.name]))
+                    continue
+                with self._cluster.bodies.download(page, 0, page.size) as content:
+                    yield Member(path, page.size, modified_at, content.pieces())
+
+    async def _locate(self, names: list[str], versions: list[int]) -> list[Page]:
+        runner, deadline = self._cluster.runner, time.monotonic() + _LOOKUP_S
+        pages: list[Page] = await runner.result(LocatePages(runner.directory, deadline, names, versions))
+        return pages
+
+
+def _owner(download: Download) -> str:
+    # Links have a share of their own, so that strangers cannot lock a bucket's users out.
+    return f"links to {owner_of(download.caller.principal, download.name)}"
+
+
+def _type_of(download: Download) -> str:
+    """Return the type to send. With `nosniff`, a browser never treats an inline file as anything but PDF."""
+    if download.link.inline:
+        return "application/pdf"
+    kind = content_type(download.name)
+    return kind if kind.startswith(_PREVIEWED_TYPES) else UNKNOWN_TYPE
+
+
+def _zip_name(folder: str) -> str:
+    """Return the name of a folder's zip file, without the suffix, and of the top folder in that file."""
+    return folder[:-1].rpartition("/")[2].lstrip(".") or "files"
+
+
+def _packed(folder: str, entries: list[Entry]) -> PackedList[_ZippedFile]:
+    top, files = _zip_name(folder), PackedList(list[_ZippedFile], _FILES_AT_ONCE)
+    paths = safe_paths([f"{top}/{entry.name.removeprefix(folder)}" for entry in entries])
+    for path, entry in zip(paths, entries, strict=True):
+        files.append(_ZippedFile(path, entry.page, entry.size_bytes, entry.modified_at))
+    return files
+
+
+def _isolating_headers(download: Download) -> Headers:
+    name = download.name.rpartition("/")[2] or f"{_zip_name(download.name)}.zip"
+    headers, disposition = dict(INERT), "attachment"
+    if download.link.inline:
+        # Chromium ignores `sandbox` for PDF files, and Safari would not show them.
+        headers["content-security-policy"] = "script-src 'none'; frame-ancestors 'self'"
+        disposition = "inline"
+    return [*headers.items(), ("content-disposition", f"{disposition}; filename*=UTF-8''{quote(name)}")]
+
+
+async def _selected_files(source: FileSource, names: Iterable[str]) -> AsyncIterator[Entry]:
+    """Yield each readable file once that is among `names`, or in a folder among them.
+
+    An unreadable `_headers` file is yielded without its page, because the zip file gets a placeholder for it.
+    """
+    files, folder = [], ""
+    for name in sorted(set(names)):
+        source.check(name)
+        if folder and name.startswith(folder):
+            continue
+        if name.endswith("/"):
+            async for file in source.walk(folder := name, is_recursive=True):
+                if source.may_read(file.name):
+                    yield file
+                elif is_headers_file(file.name):
+                    yield file._replace(page="")
+        else:
+            files.append(name)
+    for file in await source.files(files):
+        yield file
+
+
+async def _once(body: bytes) -> AsyncIterator[bytes]:
+    yield body
+
+
+async def _stream(
+    request: Exchange, status: int, headers: Headers, parts: AsyncIterator[bytes | memoryview]
+) -> None:
+    """Send a body no faster than the client reads it. An error after the first part aborts the response."""
+
+    async def next_part() -> bytes | memoryview:
+        await request.connection.writer.drained()
+        return await anext(parts, b"")
+
+    await request.send_stream(status, headers, await anext(parts, b""), next_part)

@@ -1,0 +1,63 @@
+"""Runs the blocking `dws.Site` API on threads, so that the console and `dws deploy` follow the same steps."""
+
+import asyncio
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from typing import Final, TypeVar
+
+from dws.deploy.deploy import ClientLink, Link
+from dws.deploy.site import Site
+from dws.sdk.client import Client
+from dws.web.console.requests.caller import Caller
+from dws.web.console.services.spool import DEPLOY_MAX_BYTES
+from dws.web.server.budget import SharedBudget
+from dws.web.server.exchange import Exchange
+
+_DEPLOYS_MAX: Final = 4
+#: More than the deploys can occupy, so that a rollback never waits for one.
+_THREADS: Final = 2 * _DEPLOYS_MAX
+
+_Result = TypeVar("_Result")
+
+
+class _RequestedSite(Site):
+    """A site whose changes name the caller's access key, and are aborted if the caller disconnects."""
+
+    def __init__(
+        self, client: Client, prefix: str, request: Exchange, caller: Caller, on_notice: Callable[[str], None]
+    ) -> None:
+        super().__init__(client, prefix, on_notice=on_notice)
+        self._blocking_client = client
+        self._by = "console"
+        self._key_name = caller.principal.key.name if caller.principal.key else None
+        # Unlike `request.is_awaited`, this flag may be read from another thread.
+        self._has_left = request.connection.left.is_set
+
+    def _link(self, known: Mapping[bytes, bytes] | None = None) -> Link:
+        return ClientLink(
+            self._blocking_client, self.prefix, known, lambda: not self._has_left(), self._key_name
+        )
+
+
+class SiteRunner:
+    def __init__(self, client: Client) -> None:
+        busy = f"too many deploys are in progress at this console (limit: {_DEPLOYS_MAX}); retry later"
+        self.deploys = SharedBudget(_DEPLOYS_MAX, busy)
+        """Claim a share of this for work that may wait for a site's deploy lock."""
+        full = "the console has no room for the files of another deploy; retry later"
+        self.spool_space = SharedBudget(_DEPLOYS_MAX * DEPLOY_MAX_BYTES, full)
+        self._client = client
+        self._threads = ThreadPoolExecutor(_THREADS, "dws-site")
+
+    async def run(
+        self, request: Exchange, caller: Caller, prefix: str, work: Callable[[Site], _Result]
+    ) -> tuple[_Result, list[str]]:
+        """Return the result of `work`, and messages for the user. This does not check the caller's grants."""
+        notices: list[str] = []
+        site = _RequestedSite(self._client, prefix, request, caller, notices.append)
+        return await asyncio.get_running_loop().run_in_executor(self._threads, work, site), notices
+
+    def close(self) -> None:
+        """Close the client, which makes running work fail, and wait for the threads."""
+        self._client.close()
+        self._threads.shutdown(cancel_futures=True)

@@ -1,0 +1,96 @@
+"""Decides whether an S3 request has its bucket in the host name or in the path.
+
+The host name alone decides, except for NAME.localhost: `photos.localhost` may be a bucket, and
+`minio.localhost` the endpoint of a path-style client. There, NAME is the bucket if that bucket exists, or if
+the request makes no sense in path style. The decision never depends on the sender, so a missing permission
+cannot send a request to another bucket.
+"""
+
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from dws.access.principal import Action
+from dws.web.s3.auth.permissions import Permissions
+from dws.web.s3.operations.buckets import LIST_PARAMETERS
+from dws.web.s3.operations.copies import COPY_SOURCE
+from dws.web.s3.parameter_checks import unknown_parameter
+from dws.web.s3.virtual_hosts import VirtualHosts
+from dws.web.s3.wire.checksums import SDK_ALGORITHM
+from dws.web.s3.wire.errors import S3Error
+from dws.web.s3.wire.storage_classes import STORAGE_CLASS
+from dws.web.s3.wire.targets import Target, target_of
+from dws.web.server.exchange import Exchange
+
+#: Clients probably mean the endpoint by these names, even if a bucket has the same name.
+_ENDPOINT_NAMES: Final = ("dws", "minio")
+#: The prefixes of headers that tell an upload from CreateBucket.
+_UPLOAD_HEADERS: Final = (COPY_SOURCE, SDK_ALGORITHM, STORAGE_CLASS, "x-amz-meta-")
+
+
+class Addressing:
+    """Finds the target of S3 requests. `bucket_exists` must know every bucket as soon as it is created."""
+
+    def __init__(self, hosts: VirtualHosts, bucket_exists: Callable[[str], Awaitable[bool]]) -> None:
+        self._hosts = hosts
+        self._bucket_exists = bucket_exists
+
+    def host_bucket(self, exchange: Exchange) -> str:
+        """Return the bucket that the request's host name may stand for, or ""."""
+        return self._hosts.bucket_in(exchange.headers.get("host", ""))
+
+    async def target_of(self, exchange: Exchange) -> Target:
+        """Return the bucket, key and query of a request. Raises S3Error or DwsError."""
+        name = self.host_bucket(exchange)
+        if name and self._is_ambiguous(exchange):
+            in_path = target_of(exchange, "")
+            if _fits_path_style(exchange, in_path) and not await self._bucket_exists(name):
+                return in_path
+        return target_of(exchange, name)
+
+    async def check(self, exchange: Exchange, target: Target, permissions: Permissions) -> None:
+        """Raise S3Error if there is evidence that the sender meant the other addressing style."""
+        if not (target.bucket and self._is_ambiguous(exchange)):
+            return
+        name = self.host_bucket(exchange)
+        if target.is_virtual:
+            other = target.key.partition("/")[0]
+            if (
+                name in _ENDPOINT_NAMES
+                and permissions.allows_part_of(other)
+                and await self._bucket_exists(other)
+            ):
+                raise _refusal(
+                    "InvalidRequest", name, f"both the host name and the path /{other} name a bucket"
+                )
+        elif (exchange.method, target.bucket, target.key) == ("PUT", name, ""):
+            raise _refusal("InvalidRequest", name, f"a new bucket {name!r} would take over this host name")
+        elif name not in _ENDPOINT_NAMES and _is_known_bucket(name, permissions):
+            raise _refusal("NoSuchBucket", name, f"the bucket {name!r} does not exist")
+
+    def _is_ambiguous(self, exchange: Exchange) -> bool:
+        return self._hosts.is_ambiguous(exchange.headers.get("host", ""))
+
+
+def _fits_path_style(exchange: Exchange, target: Target) -> bool:
+    """Return False if no path-style client would send this request, which was parsed as path-style."""
+    method, query = exchange.method, target.query
+    if target.key:
+        return True
+    if not target.bucket:
+        return method in ("GET", "OPTIONS") and not unknown_parameter(query, LIST_PARAMETERS)
+    if method == "PUT" and not unknown_parameter(query, ()):
+        is_upload = any(name.startswith(_UPLOAD_HEADERS) for name in exchange.headers)
+        return not is_upload and query.get("x-id") != "PutObject"
+    return not ("uploadId" in query or (method == "POST" and "uploads" in query))
+
+
+def _is_known_bucket(name: str, permissions: Permissions) -> bool:
+    """Return True if a bucket of this name was removed, or the sender's key has a grant for that name."""
+    return name in permissions.config.buckets or permissions.principal.has_grant_in(name, Action.READ)
+
+
+def _refusal(code: str, name: str, reason: str) -> S3Error:
+    remedy = (
+        f"use the endpoint s3.localhost, or start the gateway with {name[:80]}.localhost in --s3-hostname"
+    )
+    return S3Error(code, f"{reason}. If the client uses path style, {remedy}")

@@ -1,0 +1,122 @@
+"""Finds the access key of an S3 request, and verifies the request's signature with its secret.
+
+Every request is judged by the current configuration, so a revoked or expired key also ends the URLs that were
+presigned with it. If the cluster has no authentication keys, every signature is accepted. A read without a
+signature is anonymous.
+"""
+
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Final, NamedTuple
+
+from dws.access.principal import FrontEnd, Principal
+from dws.auth.keyring import Keyring
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.records import AccessKey, BadToken
+from dws.web.s3.auth import access_keys
+from dws.web.s3.auth.permissions import NOT_SIGNED, Permissions
+from dws.web.s3.wire import signatures, signatures_v2
+from dws.web.s3.wire.errors import S3Error
+from dws.web.s3.wire.form_parser import Form
+from dws.web.s3.wire.signatures import UNSIGNED_PAYLOAD, SignatureChain, Unverified
+from dws.web.s3.wire.targets import Target
+from dws.web.server.exchange import Exchange
+from dws.web.server.headers import READS
+
+_ANONYMOUS: Final = Principal(FrontEnd.S3)
+_KEYLESS: Final = Principal(FrontEnd.S3, is_keyless=True, author="S3 client")
+
+
+class Authenticated(NamedTuple):
+    """The permissions of a request's sender, and the signature's `payload` and `chain` to verify the body."""
+
+    permissions: Permissions
+    payload: str
+    chain: SignatureChain | None
+
+
+class Authenticator:
+    """A verifier of S3 requests that are signed with a named or a stateless access key.
+
+    Args:
+        keyring: The cluster's keys, or None if it has none.
+        current_config: Returns the cluster's current configuration.
+        on_key_use: Called with the named key of each request whose signature is valid.
+    """
+
+    def __init__(
+        self, keyring: Keyring | None, current_config: Callable[[], Awaitable[ClusterConfig]],
+        on_key_use: Callable[[AccessKey], None],
+    ) -> None:  # fmt: skip
+        self.has_keys = keyring is not None
+        self.last_config = ClusterConfig()
+        """The configuration that the latest request was judged by."""
+        self._keyring = keyring
+        self._current_config = current_config
+        self._on_key_use = on_key_use
+        if keyring is not None:
+            # Imported lazily, because clusters without keys never need PyNaCl.
+            from dws.auth.access_keys import AccessKeyChecker
+
+            self._checker = AccessKeyChecker(keyring.identity)
+
+    async def current_config(self) -> ClusterConfig:
+        """Return the cluster's current configuration. Raises DwsError."""
+        self.last_config = await self._current_config()
+        return self.last_config
+
+    async def authenticate(self, exchange: Exchange, target: Target, form: Form | None) -> Authenticated:
+        """Verify the signature of a request's head, or of its form. Raises S3Error or DwsError."""
+        signature = _form_signature(form.fields) if form else _head_signature(exchange, target)
+        if signature is None:
+            if exchange.method not in READS or not target.bucket:
+                raise S3Error("AccessDenied", NOT_SIGNED)
+            return Authenticated(Permissions(await self.current_config(), _ANONYMOUS), UNSIGNED_PAYLOAD, None)
+        config = await self.current_config()
+        if self._keyring is None:
+            return Authenticated(Permissions(config, _KEYLESS), signature.payload, None)
+        # Named keys come first: an imported id can have any form, even that of a stateless key.
+        if (key := config.keys.get(signature.access_key)) is not None:
+            try:
+                sender, secret = Principal.of_key(FrontEnd.S3, key), self._checker.secret_of(key, time.time())
+            except BadToken as error:
+                raise access_keys.invalid_key(str(error)) from None
+        else:
+            secrets = tuple(self._keyring.secrets())
+            grant, secret = access_keys.check(signature.access_key, secrets, time.time())
+            sender = Principal(FrontEnd.S3, grant, author=f"stateless key {signature.access_key}")
+        chain = signature.verify(secret)
+        if key is not None:
+            self._on_key_use(key)
+        return Authenticated(Permissions(config, sender), signature.payload, chain)
+
+
+def _head_signature(exchange: Exchange, target: Target) -> Unverified | None:
+    """Parse the signature in a request's headers or query, if there is one. Raises S3Error."""
+    in_header, query, now = exchange.headers.get_all("authorization"), target.query, time.time()
+    if len(in_header) + ("X-Amz-Signature" in query or "Signature" in query) > 1:
+        raise S3Error("InvalidArgument", "the request has more than one signature")
+    if "X-Amz-Signature" in query:
+        return signatures.from_query(exchange, target, now)
+    if "Signature" in query:
+        return signatures_v2.from_query(exchange, target, now)
+    if not in_header:
+        return None
+    if in_header[0].startswith(signatures.ALGORITHM):
+        return signatures.from_header(in_header[0], exchange, target, now)
+    if in_header[0].startswith("AWS "):
+        return signatures_v2.from_header(in_header[0], exchange, target, now)
+    # This is AWS's exact wording, which clients recognize.
+    text = (
+        f"The authorization mechanism you have provided is not supported. Please use {signatures.ALGORITHM}."
+    )
+    raise S3Error("InvalidRequest", text)
+
+
+def _form_signature(fields: Mapping[str, str]) -> Unverified | None:
+    is_version_4 = "x-amz-signature" in fields
+    if not (is_version_4 or fields.keys() & {"policy", "signature", "awsaccesskeyid"}):
+        return None
+    if "policy" not in fields:
+        raise S3Error("InvalidArgument", "a signed form needs a field named 'policy' before its file")
+    return signatures.from_form(fields) if is_version_4 else signatures_v2.from_form(fields)

@@ -1,0 +1,55 @@
+"""Asks the access policy about S3 buckets and keys, and turns its denials into S3 errors."""
+
+from typing import Final
+
+from msgspec import Struct
+
+from dws.access.policy import Denial, Reason, decide, decide_for_any, is_owner
+from dws.access.principal import Action, Principal
+from dws.access.visibility import Visibility, visibility
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.records import Bucket
+from dws.web.s3.wire.errors import S3Error
+
+NOT_SIGNED: Final = (
+    "the request is not signed. Without a signature, you can only read public objects, and list what a bucket"
+    " policy or ACL lets everyone list. Create an access key with `dws access-key create`; a cluster without"
+    " authentication keys accepts any access key"
+)
+
+
+class Permissions(Struct, frozen=True):
+    """The sender of one S3 request, and the cluster's configuration when the request began."""
+
+    config: ClusterConfig
+    principal: Principal
+
+    def settings_of(self, bucket: str) -> Bucket:
+        """Return a bucket's settings, or empty ones if it has none."""
+        return self.config.bucket(bucket) or Bucket(bucket)
+
+    def visibility(self, bucket: str, key: str = "") -> Visibility:
+        return visibility(self.config, f"/{bucket}/{key}")
+
+    def owns(self, bucket: str) -> bool:
+        """Return True if the sender's credential was issued for this very bucket, which may be removed."""
+        return is_owner(self.principal, self.config.buckets.get(bucket) or Bucket(bucket))
+
+    def allows(self, action: Action, bucket: str) -> bool:
+        return not decide(self.principal, action, f"/{bucket}/", self.config)
+
+    def allows_part_of(self, bucket: str, action: Action = Action.READ) -> bool:
+        """Return True if the action is allowed for at least some objects of the bucket."""
+        return not decide_for_any(self.principal, action, bucket, self.config)
+
+    def check_part_of(self, action: Action, bucket: str) -> None:
+        _enforce(decide_for_any(self.principal, action, bucket, self.config))
+
+    def check(self, action: Action, bucket: str, key: str = "", settings: Bucket | None = None) -> None:
+        """Raise S3Error if the action is denied. `settings` replaces the bucket's settings in `config`."""
+        _enforce(decide(self.principal, action, f"/{bucket}/{key}", self.config, bucket=settings))
+
+
+def _enforce(denial: Denial | None) -> None:
+    if denial is not None:
+        raise S3Error("AccessDenied", NOT_SIGNED if denial.reason is Reason.NO_CREDENTIAL else denial.text)

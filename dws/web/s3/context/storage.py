@@ -1,0 +1,255 @@
+"""Cluster access for S3 operations: bucket and object lookups, writes and deletes.
+
+A bucket exists while it has settings, a page, or a marker: a hidden page that records its creation. A marker
+is cached for a second to save a lookup per upload, so an upload into a just-deleted bucket recreates it.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from dws.client.results import PutResult
+from dws.errors import TryAgain, Unreachable
+from dws.protocol.extras import pack_extra
+from dws.protocol.messages import ANY, NULL_VERSION, ObjectLock, PageVersion, Record, Revision, Step, View
+from dws.sdk.paging import pages_of
+from dws.sdk.transfers import Source
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.lifecycle import Candidate
+from dws.tenancy.records import ENABLED, Bucket
+from dws.web.base.content.conditional import http_date
+from dws.web.base.link import ClusterLink
+from dws.web.s3.context.request import S3Request
+from dws.web.s3.wire.checksums import CHECKSUM_TYPE, FULL_OBJECT
+from dws.web.s3.wire.conditions import UNCONDITIONAL, WriteCondition, sent_condition, version_to_replace
+from dws.web.s3.wire.errors import S3Error
+from dws.web.s3.wire.expiration import expiration_header
+from dws.web.s3.wire.metadata import ETAG, Metadata
+from dws.web.s3.wire.names import BUCKETS, check_bucket, name_of
+from dws.web.s3.wire.version_ids import DELETE_MARKER, LATEST, VERSION_ID, format_id, id_of, no_such_version
+
+#: How long a read is retried, so that it outlasts a restart of the balancer, and the pause in between.
+RETRY_S: Final = 10.0
+RETRY_PAUSE_S: Final = 0.1
+#: Timeout for a write that makes no progress. Clients wait 60 s, so they still receive the error.
+_WRITE_S: Final = 45.0
+_BUCKET_CACHE_TTL_S: Final = 1.0
+_BUCKET_CACHE_MAX: Final = 4_096
+
+
+class StoredObject(NamedTuple):
+    """One version of an object. `revision` is None in a bucket without versioning."""
+
+    record: Record
+    revision: Revision | None = None
+
+    @property
+    def lock(self) -> ObjectLock:
+        return (self.revision.lock if self.revision else None) or ObjectLock()
+
+    @property
+    def version_headers(self) -> list[tuple[str, str]]:
+        return [(VERSION_ID, id_of(self.revision))] if self.revision else []
+
+
+class Written(NamedTuple):
+    """The modification time of a new page, and the response headers with its version id and its expiry."""
+
+    modified: float
+    headers: list[tuple[str, str]]
+
+
+class Storage:
+    """The cluster as the S3 operations use it. `region` is the region that the gateway reports, or ""."""
+
+    def __init__(self, link: ClusterLink, region: str = "") -> None:
+        self.link = link
+        self.client = link.client
+        self.region = region
+        self._marked_until: dict[str, float] = {}
+        self._missing_until: dict[str, float] = {}
+
+    async def current_config(self) -> ClusterConfig:
+        """Return the cluster's current buckets, access keys and domains. Raises DwsError."""
+        deadline = time.monotonic() + RETRY_S
+        while True:
+            try:
+                return await self.link.watch.current()
+            except (Unreachable, TryAgain):
+                if time.monotonic() >= deadline:
+                    raise
+                await asyncio.sleep(RETRY_PAUSE_S)
+
+    async def is_marked(self, bucket: str) -> bool:
+        self._marked_until.pop(bucket, None)
+        if await self.record(BUCKETS + bucket) is None:
+            return False
+        _cache_bucket(self._marked_until, bucket)
+        return True
+
+    async def has_pages(self, bucket: str) -> bool:
+        return bool((await self.client.listing(f"/{bucket}/", limit=1)).records)
+
+    async def has_bucket(self, bucket: str) -> bool:
+        """Return True if the bucket exists. The result may be up to a second old."""
+        if time.monotonic() < self._missing_until.get(bucket, 0.0):
+            return False
+        if not (exists := await self.has_bucket_now(bucket)):
+            _cache_bucket(self._missing_until, bucket)
+        return exists
+
+    async def has_bucket_now(self, bucket: str) -> bool:
+        """Return True if the bucket exists, even if another process has only just created it."""
+        await self.current_config()
+        try:
+            check_bucket(bucket)
+            await self.require_bucket(bucket)
+        except S3Error:
+            return False
+        return True
+
+    async def require_bucket(self, bucket: str, *, for_writing: bool = False) -> None:
+        """Raise S3Error if the bucket does not exist."""
+        if self.link.watch.config.bucket(bucket) is not None:
+            return
+        if time.monotonic() < self._marked_until.get(bucket, 0.0) or await self.is_marked(bucket):
+            return
+        if not await self.has_pages(bucket):
+            raise no_such_bucket(bucket)
+        # The marker page keeps the bucket in existence after its last object is deleted.
+        if for_writing:
+            await self.mark(bucket)
+
+    async def mark(self, bucket: str) -> None:
+        await self.client.put({BUCKETS + bucket: b""}, timeout_s=_WRITE_S)
+        self._missing_until.pop(bucket, None)
+
+    async def unmark(self, bucket: str) -> None:
+        await self.client.remove([BUCKETS + bucket], timeout_s=_WRITE_S)
+        self._marked_until.pop(bucket, None)
+
+    async def record(self, name: str) -> Record | None:
+        [stat] = await self.client.stat([name])
+        return None if stat is None else stat.record
+
+    async def listed_version(self, name: str, version: int) -> PageVersion | None:
+        """Return a version or delete marker that S3 clients can see, or None."""
+        return await self.client.find_version(name, version, View.LISTED)
+
+    async def require_object(self, bucket: Bucket, key: str, version: int = LATEST) -> StoredObject:
+        """Return a version of an object. Raises S3Error if it is missing, or is a delete marker."""
+        name = name_of(bucket.name, key)
+        if bucket.versioning:
+            if (found := await self.listed_version(name, version)) is not None:
+                if found.record is None:
+                    raise _marker_error(key, found.revision, is_named=version != LATEST)
+                return StoredObject(found.record, found.revision)
+        elif version in (LATEST, NULL_VERSION):
+            if (record := await self.record(name)) is not None:
+                return StoredObject(record)
+            version = LATEST
+        missing = await self.not_found(bucket.name, key)
+        raise missing if version == LATEST else no_such_version(key, version)
+
+    async def not_found(self, bucket: str, key: str) -> S3Error:
+        """Return the error for a missing object. Raises S3Error if the whole bucket is missing."""
+        await self.require_bucket(bucket)
+        return S3Error("NoSuchKey", f"the object {key[:80]!r} does not exist in the bucket {bucket!r}")
+
+    async def condition(self, request: S3Request, name: str) -> int:
+        """Check an S3 write's If-* headers. Return the version to require at commit (ANY: no check)."""
+        return await self.version_for(name, sent_condition(request.headers))
+
+    async def version_for(self, name: str, condition: WriteCondition) -> int:
+        """Raise S3Error if an S3 write's preconditions fail. Return the version that the object must still
+        have when the write commits, or ANY if the write is unconditional."""
+        return ANY if condition == UNCONDITIONAL else version_to_replace(await self.record(name), condition)
+
+    # Writes abort if the client has disconnected, so an abandoned request cannot undo a later write.
+
+    async def put(
+        self, request: S3Request, name: str, source: Source, metadata: Metadata, *, condition: int = ANY,
+        expires: int = 0, lock: ObjectLock | None = None, late_pairs: Callable[[], Mapping[str, str]] = dict,
+    ) -> Written:  # fmt: skip
+        """Write a page as exactly one new version.
+
+        `late_pairs` is called after the content has been read, and returns more metadata, such as the MD5.
+        """
+        now = time.time()
+        is_object = name.startswith(f"/{request.bucket}/")
+
+        async def write(pairs: dict[str, str]) -> PutResult:
+            return await self.client.put(
+                {name: source}, conditions={name: condition}, content_types={name: metadata.content_type},
+                extras={name: lambda: {**pairs, **late_pairs()}}, modified={name: now},
+                expires={name: expires}, locks={name: lock} if lock else None, timeout_s=_WRITE_S,
+                is_wanted=request.exchange.is_awaited,
+            )  # fmt: skip
+
+        # The cluster skips an identical page. That would add no version and keep the old time, so that
+        # `aws s3 sync` would upload the file every time.
+        if (is_object and request.settings.versioning) or (result := await write(metadata.pairs)).skipped:
+            result = await write(metadata.pairs | {"again": repr(now)})
+        headers = new_version_headers(request, result.version) if is_object else []
+        if is_object and (rules := request.settings.lifecycle):
+            stored = Candidate(name, result.bytes, pack_extra(metadata.pairs))
+            headers += expiration_header(rules, stored, time.time()).items()
+        return Written(now, headers)
+
+    async def put_body(
+        self, request: S3Request, name: str, metadata: Metadata, *, condition: int = ANY, expires: int = 0,
+        lock: ObjectLock | None = None,
+    ) -> list[tuple[str, str]]:  # fmt: skip
+        """Store the request body as the page `name`, and return the response headers."""
+        check = request.body.check
+
+        def sums(quote: str = "") -> dict[str, str]:
+            return {ETAG: f"{quote}{check.md5.hex()}{quote}"} | check.checksums
+
+        source = await request.body.source()
+        written = await self.put(
+            request, name, source, metadata, condition=condition, expires=expires, lock=lock, late_pairs=sums
+        )
+        checksum_type = (
+            [(CHECKSUM_TYPE, FULL_OBJECT)] if check.checksums and "uploadId" not in request.query else []
+        )
+        return [*sums('"').items(), *checksum_type, *written.headers]
+
+    async def revise(self, request: S3Request, steps: Sequence[Step], *, bypass_governance: bool) -> int:
+        """Change versions atomically, and return the version of any delete markers that this adds."""
+        is_wanted = request.exchange.is_awaited
+        return await self.client.revise(
+            steps, bypass_governance=bypass_governance, timeout_s=_WRITE_S, is_wanted=is_wanted
+        )
+
+    async def remove(self, request: S3Request, names: Sequence[str], conditions: Mapping[str, int]) -> None:
+        is_wanted = request.exchange.is_awaited
+        await self.client.remove(names, conditions=conditions, timeout_s=_WRITE_S, is_wanted=is_wanted)
+
+    async def remove_below(self, prefix: str) -> None:
+        async for listing in pages_of(self.client, prefix):
+            await self.client.remove([record.name for record in listing.records], timeout_s=_WRITE_S)
+
+
+def new_version_headers(request: S3Request, version: int) -> list[tuple[str, str]]:
+    """Return the header with the id of a version that the request stored. A null version has none."""
+    return [(VERSION_ID, format_id(version))] if request.settings.versioning == ENABLED else []
+
+
+def _marker_error(key: str, marker: Revision, *, is_named: bool) -> S3Error:
+    headers = [DELETE_MARKER, (VERSION_ID, id_of(marker))]
+    if not is_named:
+        return S3Error("NoSuchKey", f"the latest version of {key[:80]!r} is a delete marker", headers)
+    headers += [("last-modified", http_date(marker.since // 1)), ("allow", "DELETE")]
+    return S3Error("MethodNotAllowed", f"version {id_of(marker)} of {key[:80]!r} is a delete marker", headers)
+
+
+def no_such_bucket(bucket: str) -> S3Error:
+    return S3Error("NoSuchBucket", f"the bucket {bucket!r} does not exist")
+
+
+def _cache_bucket(cache: dict[str, float], bucket: str) -> None:
+    if len(cache) >= _BUCKET_CACHE_MAX:
+        cache.clear()
+    cache[bucket] = time.monotonic() + _BUCKET_CACHE_TTL_S

@@ -1,0 +1,171 @@
+"""Authenticates S3 requests, passes them to their operation, and turns failures into S3 error responses.
+
+Every response has a request id, and the CORS headers of its bucket (cors.py). A cluster without keys verifies
+no signatures, so it refuses writes from other web sites unless a CORS rule allows them.
+"""
+
+import logging
+import math
+import random
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
+from typing import Final
+
+from dws.errors import DwsError
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.records import CorsRule
+from dws.web.base.auth import csrf
+from dws.web.base.content.builtin_pages import RETRY_AFTER
+from dws.web.base.transfers.resources import Transfers
+from dws.web.s3.addressing import Addressing
+from dws.web.s3.auth.authentication import Authenticator
+from dws.web.s3.auth.form_policy import check_policy
+from dws.web.s3.context.request import S3Request
+from dws.web.s3.routing import operation_name
+from dws.web.s3.wire import cors
+from dws.web.s3.wire.bodies import RawBody
+from dws.web.s3.wire.errors import S3Error, s3_error
+from dws.web.s3.wire.form_parser import Form, form_of
+from dws.web.s3.wire.targets import Target
+from dws.web.s3.wire.xml import DECLARATION
+from dws.web.server.budget import Claim, SharedBudget
+from dws.web.server.exchange import Exchange
+from dws.web.server.headers import READS, HttpError
+from dws.web.server.writer import ClientGone
+
+_log = logging.getLogger("dws.s3.door")
+
+#: A form's signature is in its body. Until that has arrived, anyone may have sent the form, so such forms
+#: have a limit of their own and cannot crowd out signed requests.
+_UNVERIFIED_FORMS_MAX: Final = 200
+#: Rate limit for warnings. While the balancer is down, every request fails for the same reason.
+_WARN_EVERY_S: Final = 1.0
+_BUSY: Final = "too many concurrent requests on this S3 gateway; retry later"
+
+
+class S3Gateway:
+    """The S3 request handler. `own_hosts` are its own host names, used to detect cross-origin writes."""
+
+    def __init__(
+        self, operate: Callable[[S3Request], Awaitable[None]], authenticator: Authenticator,
+        limits: Transfers, addressing: Addressing, own_hosts: frozenset[str] = frozenset(),
+    ) -> None:  # fmt: skip
+        self._operate = operate
+        self._authenticator = authenticator
+        self._transfers = limits
+        self._addressing = addressing
+        self._own_hosts = own_hosts
+        self._bodies: set[RawBody] = set()
+        self._unverified_forms = SharedBudget(_UNVERIFIED_FORMS_MAX, _BUSY)
+        self._warned_at = -math.inf
+
+    def ending(self) -> None:
+        """Interrupt all body reads at shutdown. The clients get a 503 response and can retry."""
+        for body in self._bodies:
+            body.reader.interrupt(HttpError(503, "the S3 gateway is shutting down"))
+
+    def close(self) -> None:
+        """Do nothing: the link to the cluster holds all resources."""
+
+    async def handle(self, exchange: Exchange) -> None:
+        if exchange.is_received:
+            # Without this, after an empty body botocore reuses this response's status for the next one.
+            exchange.send_continue()
+        request_id = f"{random.getrandbits(64):016X}"
+        bucket = self._addressing.host_bucket(exchange)
+        try:
+            # Only a bucket in the host name can need a lookup in the cluster.
+            with self._transfers.admit(exchange, bucket) if bucket else nullcontext():
+                target = await self._addressing.target_of(exchange)
+            bucket = target.bucket
+            if exchange.method == "OPTIONS":
+                await self._preflight(exchange, request_id, bucket)
+                return
+            self._bodies.add(body := RawBody(exchange, self._transfers, bucket))
+            try:
+                await self._dispatch(exchange, request_id, target, body)
+            finally:
+                self._bodies.remove(body)
+                body.close()
+            return
+        except S3Error as raised:
+            error = raised
+        except DwsError as raised:
+            error = s3_error(raised)
+        except ClientGone:
+            raise
+        except Exception:
+            _log.exception("request %s: %s %s", request_id, exchange.method, ascii(exchange.path[:200]))
+            error = S3Error("InternalError", "internal error; see the S3 gateway's log")
+        # Error responses need CORS headers too, or the browser hides them from the calling script.
+        self._set_common_headers(exchange, request_id, _rules_of(self._authenticator.last_config, bucket))
+        self._send_error(exchange, request_id, error)
+
+    async def _dispatch(self, exchange: Exchange, request_id: str, target: Target, body: RawBody) -> None:
+        form = form_of(exchange, target)
+        exchange.operation = operation_name(exchange, target, form is not None)
+        if form is not None:
+            with Claim(self._unverified_forms, 1, target.bucket):
+                await form.read_fields(body.next)
+        with self._transfers.admit(exchange, target.bucket):
+            sender = await self._authenticator.authenticate(exchange, target, form)
+            await self._addressing.check(exchange, target, sender.permissions)
+            rules = _rules_of(sender.permissions.config, target.bucket)
+            if exchange.method not in READS:
+                self._check_origin(exchange, rules)
+            if form is not None:
+                target = _form_target(form, target)
+            self._set_common_headers(exchange, request_id, rules)
+            await self._operate(S3Request(exchange, request_id, target, sender, body, form))
+
+    async def _preflight(self, exchange: Exchange, request_id: str, bucket: str) -> None:
+        with self._transfers.admit(exchange, bucket):
+            rules = _rules_of(await self._authenticator.current_config(), bucket)
+        if not rules:
+            self._check_origin(exchange, rules)
+        exchange.extra_lines = _id_line(request_id)
+        exchange.response_empty(200, cors.preflight_headers(rules, exchange.headers))
+
+    def _check_origin(self, exchange: Exchange, rules: tuple[CorsRule, ...]) -> None:
+        """Raise S3Error for a write from another web site that neither a signature nor a CORS rule allows."""
+        if self._authenticator.has_keys or cors.rule_for(rules, exchange.method, exchange.headers):
+            return
+        if csrf.csrf_error(exchange.headers, self._own_hosts):
+            text = "cross-origin writes require a cluster with authentication keys (--keys), or a CORS rule"
+            raise S3Error("AccessDenied", text)
+
+    def _set_common_headers(self, exchange: Exchange, request_id: str, rules: tuple[CorsRule, ...]) -> None:
+        headers = cors.response_headers(
+            rules, exchange.method, exchange.headers, self._authenticator.has_keys
+        )
+        lines = "".join([f"{name}: {value}\r\n" for name, value in headers])
+        exchange.extra_lines = _id_line(request_id) + lines.encode("latin-1")
+
+    def _send_error(self, exchange: Exchange, request_id: str, error: S3Error) -> None:
+        """Send an S3 error response, or abort the response if it has already started."""
+        headers = [("content-type", "application/xml"), *error.headers]
+        if error.status == 503:
+            headers.append(RETRY_AFTER)
+        is_server_error = error.status >= 500 and error.code != "NotImplemented"
+        if is_server_error and (now := time.monotonic()) - self._warned_at >= _WARN_EVERY_S:
+            self._warned_at = now
+            _log.warning("S3 request failed with %s: %a (request %s)", error.code, str(error), request_id)
+        document = DECLARATION.encode() + error.document(request_id, exchange.raw_path)
+        exchange.response_bytes(error.status, headers, document)
+
+
+def _form_target(form: Form, target: Target) -> Target:
+    """Check a signed form against its policy, and return the object that it uploads. Raises S3Error."""
+    form.size_range = check_policy(form.fields, target.bucket, time.time())
+    # The query string is not signed, so it must have no effect.
+    return Target(target.bucket, form.fields["key"], {}, target.is_virtual)
+
+
+def _rules_of(config: ClusterConfig, bucket: str) -> tuple[CorsRule, ...]:
+    settings = config.bucket(bucket)
+    return settings.cors if settings else ()
+
+
+def _id_line(request_id: str) -> bytes:
+    return f"x-amz-request-id: {request_id}\r\n".encode()

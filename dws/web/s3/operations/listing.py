@@ -1,0 +1,112 @@
+"""ListObjects and ListObjectsV2. A response normally takes one balancer request."""
+
+from dws.errors import OverBound
+from dws.protocol.limits import NAME_MAX_BYTES
+from dws.protocol.messages import Listing, Record
+from dws.protocol.namespace import OBJECTS
+from dws.sdk.paging import pages_of
+from dws.web.s3.auth.anonymous import listable_records
+from dws.web.s3.context.request import S3Request
+from dws.web.s3.context.responses import OWNER, respond_xml
+from dws.web.s3.context.storage import Storage
+from dws.web.s3.operations.listing_scan import ListingRange, scan
+from dws.web.s3.wire.arguments import key_encoder, limit_of, parse_token, token_after
+from dws.web.s3.wire.errors import S3Error
+from dws.web.s3.wire.metadata import etag_of
+from dws.web.s3.wire.names import key_of, span_of
+from dws.web.s3.wire.storage_classes import listed_class
+from dws.web.s3.wire.xml import element, escaped, fields, timestamp
+
+
+async def list_objects(storage: Storage, request: S3Request) -> None:
+    query, encode = request.query, key_encoder(request.query)
+    if query.get("list-type", "1") not in ("1", "2"):
+        raise S3Error("InvalidArgument", "list-type must be 1 or 2")
+    if query.get("list-type") == "2":
+        token, start = query.get("continuation-token"), query.get("start-after")
+        listing, last = await list_page(storage, request, parse_token(token) if token else start or "")
+        own = fields(
+            KeyCount=len(listing.records) + len(listing.folders),
+            StartAfter=start and encode(start),
+            ContinuationToken=token,
+            NextContinuationToken=last and token_after(last),
+        )
+        owner = OWNER if query.get("fetch-owner") == "true" else ""
+    else:
+        marker = query.get("marker", "")
+        listing, last = await list_page(storage, request, marker)
+        own, owner = fields(Marker=encode(marker), NextMarker=last and encode(last)), OWNER
+    bucket = request.bucket
+    objects = [object_xml("Contents", encode(key_of(bucket, it.name)), it, owner) for it in listing.records]
+    folders = [folder_xml(encode(key_of(bucket, folder))) for folder in listing.folders]
+    respond_xml(request, "ListBucketResult", own, head_xml(request, listing.more), *objects, *folders)
+
+
+def requested_range(request: S3Request, after: str) -> ListingRange:
+    """Return the range of a listing that continues after the object key `after`. Raises S3Error."""
+    query = request.query
+    limit, delimiter = limit_of(query, "max-keys"), query.get("delimiter", "")
+    if len(delimiter) > NAME_MAX_BYTES:
+        raise S3Error("InvalidArgument", f"the delimiter is too long (limit: {NAME_MAX_BYTES:,} characters)")
+    return ListingRange(*span_of(request.bucket, query.get("prefix", ""), after), delimiter, limit)
+
+
+async def list_page(storage: Storage, request: S3Request, after: str) -> tuple[Listing, str | None]:
+    """Return one batch of an S3 listing and, if more results follow, its last object key or folder."""
+    bucket = request.bucket
+    prefix, after, delimiter, limit = wanted = requested_range(request, after)
+    if not limit or len(prefix) > NAME_MAX_BYTES:
+        listing = Listing([], False)
+    elif request.sender.is_anonymous or wanted.needs_scan:
+        listing = await _scanned_page(storage, request, wanted)
+    else:
+        try:
+            # Releases are hidden, so that `aws s3 sync --delete` does not remove them.
+            listing = await storage.client.listing(
+                prefix, after=after, delimiter=delimiter, limit=limit, kinds=OBJECTS
+            )
+        except OverBound as error:
+            raise S3Error("InvalidArgument", str(error)) from None
+    if not (listing.records or listing.folders):
+        await storage.require_bucket(bucket)
+    return listing, key_of(bucket, listing.last) if listing.more else None
+
+
+async def _scanned_page(storage: Storage, request: S3Request, wanted: ListingRange) -> Listing:
+    pager = pages_of(storage.client, wanted.prefix, OBJECTS, after=wanted.after)
+
+    async def next_records() -> list[Record]:
+        records = await pager.next_records()
+        if request.sender.is_anonymous:
+            return await listable_records(storage.link, request.permissions, records)
+        return records
+
+    entries, more = await scan(request.bucket, wanted, pager, next_records)
+    folders = [it for it in entries if isinstance(it, str)]
+    return Listing([it for it in entries if not isinstance(it, str)], more, folders)
+
+
+def head_xml(request: S3Request, is_truncated: bool) -> str:
+    """Return the XML elements common to ListObjects, ListObjectsV2 and ListObjectVersions responses."""
+    query, encode = request.query, key_encoder(request.query)
+    return fields(
+        Name=request.bucket,
+        Prefix=encode(query.get("prefix", "")),
+        Delimiter=encode(query.get("delimiter", "")) or None,
+        MaxKeys=limit_of(query, "max-keys"),
+        EncodingType=query.get("encoding-type") or None,
+        IsTruncated=is_truncated,
+    )
+
+
+def object_xml(tag: str, key: str, record: Record, details: str) -> str:
+    # Formatted by hand for speed: there can be a thousand entries, and only the key needs escaping.
+    return (
+        f"<{tag}><Key>{escaped(key)}</Key>"
+        f'<LastModified>{timestamp(record.modified)}</LastModified><ETag>"{etag_of(record)}"</ETag>'
+        f"<Size>{record.size}</Size><StorageClass>{listed_class(record)}</StorageClass>{details}</{tag}>"
+    )
+
+
+def folder_xml(key: str) -> str:
+    return element("CommonPrefixes", fields(Prefix=key))

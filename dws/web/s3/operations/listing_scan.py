@@ -1,0 +1,71 @@
+"""Listings whose keys the gateway groups into common prefixes, because the balancer cannot do it.
+
+For an anonymous reader, a common prefix must come from an object that the reader may see. Otherwise a chosen
+prefix and delimiter would spell out hidden names. And at the balancer, a delimiter that ends in a space would
+match the space that is appended to the name of a folder marker.
+"""
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, NamedTuple, TypeVar
+
+from dws.protocol.limits import LIST_MAX_ENTRIES, NAME_MAX_BYTES
+from dws.protocol.messages import PageVersion, Record
+from dws.sdk.paging import Pager, VersionPager
+from dws.web.s3.wire.errors import S3Error
+from dws.web.s3.wire.names import key_of, unchecked_name
+
+_Page = TypeVar("_Page", Record, PageVersion)
+
+#: The most names that are requested from the balancer for one response.
+EXAMINED_MAX: Final = 20_000
+_BATCH_MIN: Final = 20
+
+
+class ListingRange(NamedTuple):
+    """What a listing request selects. `prefix` and `after` are page names."""
+
+    prefix: str
+    after: str
+    delimiter: str
+    limit: int
+
+    @property
+    def needs_scan(self) -> bool:
+        return self.delimiter.endswith(" ")
+
+
+async def scan(
+    bucket: str, wanted: ListingRange, pager: Pager | VersionPager,
+    next_pages: Callable[[], Awaitable[Sequence[_Page]]],
+) -> tuple[list[_Page | str], bool]:  # fmt: skip
+    """Return the pages and folder names of one response in order, and True if more may follow.
+
+    Args:
+        pager: A listing of the range without its delimiter.
+        next_pages: Advances the pager, and returns the pages of its reply that the reader may see.
+    """
+    entries: list[_Page | str] = []
+    last_folder, examined, batch = wanted.after, 0, max(wanted.limit + 1, _BATCH_MIN)
+    while pager.more and len(entries) <= wanted.limit and examined < EXAMINED_MAX:
+        pager.request.limit = min(batch, LIST_MAX_ENTRIES)
+        examined, batch, common = examined + pager.request.limit, 2 * batch, ""
+        for page in await next_pages():
+            if not (common := _common_prefix(bucket, wanted, page.name)):
+                entries.append(page)
+            elif (folder := unchecked_name(bucket, common)) > last_folder:
+                entries.append(last_folder := folder)
+        if common and len(start := f"/{bucket}/{common}") < NAME_MAX_BYTES:
+            pager.skip_folder(start)
+            batch = _BATCH_MIN  # The next folder may be large too, and one of its pages is enough.
+    if pager.more and not entries:
+        # A marker from which to continue would reveal a hidden name.
+        text = f"the listing would skip too many hidden objects (limit: {EXAMINED_MAX:,})"
+        raise S3Error("InvalidArgument", f"{text}; use a longer prefix")
+    return entries[: wanted.limit], pager.more or len(entries) > wanted.limit
+
+
+def _common_prefix(bucket: str, wanted: ListingRange, name: str) -> str:
+    """Return a page's key up to and including the first delimiter after the prefix, or "" if it has none."""
+    key, start = key_of(bucket, name), len(wanted.prefix) - len(f"/{bucket}/")
+    cut = key.find(wanted.delimiter, start) if wanted.delimiter else -1
+    return key[: cut + len(wanted.delimiter)] if cut >= 0 else ""

@@ -1,0 +1,329 @@
+"""S3 multipart uploads. All state is in the cluster, so any gateway can continue an upload.
+
+An upload is stored as an empty page with the object's key and metadata, and each part as another page. All
+expire together (see upload_expiry.py). On completion, the web servers concatenate the parts in one write. The
+object records its upload id, so a client that missed the response can retry without a second write.
+"""
+
+import hashlib
+import re
+import secrets
+import time
+from bisect import insort
+from itertools import pairwise
+from typing import Final, NamedTuple
+from xml.etree.ElementTree import Element
+
+import msgspec
+from blake3 import blake3
+
+from dws.errors import Conflict, SourceChanged
+from dws.protocol.messages import ObjectLock, Record
+from dws.protocol.temporary_pages import UPLOAD_ID, UPLOAD_KEY
+from dws.sdk.inputs.content_types import content_type
+from dws.web.s3.context.locks import sent_lock
+from dws.web.s3.context.request import S3Request
+from dws.web.s3.context.responses import ACCOUNT, OWNER, Result, respond_when_done, respond_xml
+from dws.web.s3.context.storage import Storage, new_version_headers
+from dws.web.s3.operations.copies import checksums_for, copy, requested_span, source_of, whole
+from dws.web.s3.operations.objects import new_metadata
+from dws.web.s3.operations.upload_expiry import abort_headers, expiry_of, expiry_of_new_upload, is_overdue
+from dws.web.s3.wire.arguments import PARTS_MAX, key_encoder, limit_of, parse_part_number, parse_uint
+from dws.web.s3.wire.checksums import CHECKSUM_PREFIX, asked_checksum, checksum_xml, typed_checksums
+from dws.web.s3.wire.errors import S3Error
+from dws.web.s3.wire.metadata import ETAG, Metadata, checksums_of, etag_of, stored_metadata
+from dws.web.s3.wire.names import PARTS, UPLOADS, name_of
+from dws.web.s3.wire.part_layout import layout_pairs
+from dws.web.s3.wire.storage_classes import class_of
+from dws.web.s3.wire.tags import sent_tags, stored_tags
+from dws.web.s3.wire.upload_checks import check_object, declared_checksum, stated_values
+from dws.web.s3.wire.xml import element, fields, malformed, parse, timestamp
+
+_ID: Final = re.compile(r"[0-9a-f]{32}")
+#: Keys in the `extra` of an upload page and of the completed object.
+_LOCK: Final = "lock"
+#: A digest of the size and checksums that were verified, so that a retry with other values does not succeed.
+_VERIFIED: Final = "verified"
+_UPLOAD_ELEMENTS: Final = element("Initiator", ACCOUNT) + OWNER
+
+
+async def create_upload(storage: Storage, request: S3Request) -> None:
+    name, declared = name_of(request.bucket, request.key), declared_checksum(request.headers)
+    sent = new_metadata(request).with_tags(sent_tags(request.headers))
+    await storage.require_bucket(request.bucket, for_writing=True)
+    # Uploads of one key are listed by id, so ids must sort by start time.
+    upload_id = f"{time.time_ns():016x}{secrets.token_hex(8)}"
+    pairs = sent.pairs | declared | {UPLOAD_KEY: request.key}
+    metadata = Metadata(sent.content_type or content_type(name), pairs)
+    if (lock := sent_lock(request)) is not None:
+        metadata = metadata.plus({_LOCK: msgspec.json.encode(lock).decode()})
+    end = expiry_of_new_upload(request.settings, request.key)
+    await storage.put(request, f"{UPLOADS}{request.bucket}/{upload_id}", b"", metadata, expires=end)
+    details = fields(Bucket=request.bucket, Key=request.key, UploadId=upload_id)
+    headers = [*abort_headers(request.settings, request.key, end), *declared.items()]
+    respond_xml(request, "InitiateMultipartUploadResult", details, headers=headers)
+
+
+async def upload_part(storage: Storage, request: S3Request) -> None:
+    name = _part_name(request, parse_part_number(request.query.get("partNumber", "")))
+    upload = await _upload(storage, request)
+    if checksum_name := asked_checksum(upload.extra):
+        request.body.check.also_compute(checksum_name)
+    headers = await storage.put_body(request, name, Metadata("", {}), expires=upload.expires)
+    await _discard_if_late(storage, upload, name)
+    request.respond(200, headers)
+
+
+async def copy_part(storage: Storage, request: S3Request) -> None:
+    name = _part_name(request, parse_part_number(request.query.get("partNumber", "")))
+    upload = await _upload(storage, request)
+    source, headers, _ = await source_of(storage, request)
+    span, etag = requested_span(request, source), etag_of(source)
+    if span != whole(source) or "-" in etag:
+        # An MD5 would require reading the bytes here. This hash also differs when the content differs.
+        etag = blake3(b"%b%d-%d" % (source.digest, span.start, span.end)).hexdigest(16)
+
+    async def work() -> Result:
+        checksums = await checksums_for(storage, source, span, asked_checksum(upload.extra))
+        metadata = Metadata("", {ETAG: etag} | checksums)
+        result = await copy(storage, request, name, span, metadata, expires=upload.expires)
+        await _discard_if_late(storage, upload, name)
+        return Result(result.elements + checksum_xml(checksums))
+
+    await respond_when_done(request, "CopyPartResult", work(), headers=headers)
+
+
+async def abort_upload(storage: Storage, request: S3Request) -> None:
+    await _upload(storage, request)
+    await _discard(storage, _path(request))
+    request.respond(204)
+
+
+class NamedPart(NamedTuple):
+    """One part listed in an S3 CompleteMultipartUpload request: its ETag, and checksums by header name."""
+
+    etag: str
+    checksums: dict[str, str]
+
+
+class _Completed(NamedTuple):
+    """The checksum of a completed object, and the response header with its version id."""
+
+    checksums: dict[str, str]
+    headers: list[tuple[str, str]]
+
+
+async def complete_upload(storage: Storage, request: S3Request) -> None:
+    name = name_of(request.bucket, request.key)
+    body = await request.body.whole()
+    try:
+        parts = named_parts(body)
+    except S3Error:
+        await _upload(storage, request)  # NoSuchUpload takes precedence
+        raise
+    work = _complete(storage, request, name, parts)
+    await respond_when_done(request, "CompleteMultipartUploadResult", work)
+
+
+def named_parts(body: bytes) -> dict[int, NamedPart]:
+    """Parse an S3 CompleteMultipartUpload body into its parts, keyed by ascending part number."""
+    parts = [
+        (parse_part_number(each.findtext("PartNumber", "")), _named_part(each))
+        for each in parse(body).findall("Part")
+    ]
+    if not parts:
+        raise malformed("lists no parts")
+    for (before, _), (number, _) in pairwise(parts):
+        if number <= before:
+            raise S3Error("InvalidPartOrder", f"parts must be in ascending order: {number} follows {before}")
+    for number, part in parts:
+        if not _ID.fullmatch(part.etag):
+            raise _invalid_part(number)
+    return dict(parts)
+
+
+def _named_part(part: Element) -> NamedPart:
+    # Some clients send an empty element for each algorithm that they do not use.
+    checksums = {
+        CHECKSUM_PREFIX + child.tag.removeprefix("Checksum").lower(): value
+        for child in part
+        if child.tag.startswith("Checksum") and (value := (child.text or "").strip())
+    }
+    return NamedPart(part.findtext("ETag", "").strip().strip('"').lower(), checksums)
+
+
+async def _complete(storage: Storage, request: S3Request, name: str, parts: dict[int, NamedPart]) -> Result:
+    md5 = hashlib.md5(bytes.fromhex("".join(part.etag for part in parts.values())), usedforsecurity=False)
+    marks = {ETAG: f"{md5.hexdigest()}-{len(parts)}", UPLOAD_ID: request.query["uploadId"]}
+    if stated := stated_values(request.headers):
+        marks[_VERIFIED] = blake3(repr(sorted(stated.items())).encode()).hexdigest(16)
+
+    async def completed() -> _Completed | None:
+        record = await storage.record(name)
+        if record is None or not marks.items() <= record.extra.items():
+            return None
+        return _Completed(checksums_of(record), new_version_headers(request, record.version))
+
+    if (done := await completed()) is None:
+        try:
+            done = await _concatenate(storage, request, name, parts, marks)
+        except (S3Error, Conflict):
+            # An earlier attempt by the same client may have completed the upload in the meantime.
+            if (done := await completed()) is None:
+                raise
+    await _discard(storage, _path(request))
+    result = fields(
+        Location=request.object_url, Bucket=request.bucket, Key=request.key, ETag=f'"{marks[ETAG]}"'
+    )
+    return Result(result + checksum_xml(typed_checksums(done.checksums)), done.headers)
+
+
+async def _concatenate(
+    storage: Storage, request: S3Request, name: str, parts: dict[int, NamedPart], marks: dict[str, str]
+) -> _Completed:
+    upload = await _upload(storage, request)
+    lock = msgspec.json.decode(upload.extra[_LOCK], type=ObjectLock) if _LOCK in upload.extra else None
+    listed = storage.client.list(_parts_prefix(request))
+    stored = {number: record async for record in listed if (number := _number_of(record)) in parts}
+    for number, (etag, checksums) in parts.items():
+        if number not in stored or etag_of(stored[number]) != etag:
+            raise _invalid_part(number)
+        if not checksums.items() <= stored[number].extra.items():
+            raise S3Error("InvalidPart", f"part {number} was not uploaded with the checksum listed for it")
+    records = [stored[number] for number in parts]
+    checksums = check_object(request.headers, records, declared_checksum(upload.extra))
+    metadata = stored_metadata(upload).with_tags(stored_tags(upload)).plus(marks | checksums)
+    metadata = metadata.plus(layout_pairs(records, next(iter(checksums), ""), metadata.pairs))
+    condition = await storage.condition(request, name)
+    spans = [whole(record) for record in records]
+    try:
+        written = await storage.put(request, name, spans, metadata, condition=condition, lock=lock)
+    except SourceChanged:
+        raise S3Error("SlowDown", "a part changed while completing the upload; retry the request") from None
+    return _Completed(checksums, written.headers)
+
+
+def _invalid_part(number: int) -> S3Error:
+    return S3Error("InvalidPart", f"part {number} was not uploaded, or its ETag does not match")
+
+
+async def list_parts(storage: Storage, request: S3Request) -> None:
+    query, limit = request.query, limit_of(request.query, "max-parts")
+    marker = parse_uint("part-number-marker", query.get("part-number-marker") or "0")
+    upload, settings = await _upload(storage, request), request.settings
+    after = _part_name(request, min(marker, PARTS_MAX))
+    listing = await storage.client.listing(_parts_prefix(request), after=after, limit=limit or 1)
+    records = listing.records[:limit]
+    head = fields(
+        Bucket=request.bucket, Key=request.key, UploadId=query["uploadId"], PartNumberMarker=marker,
+        NextPartNumberMarker=_number_of(records[-1]) if records else marker, MaxParts=limit,
+        IsTruncated=bool(limit) and listing.more, StorageClass=class_of(upload),
+    )  # fmt: skip
+    headers = abort_headers(settings, request.key, expiry_of(settings, request.key, upload))
+    entries = [checksum_xml(declared_checksum(upload.extra)), *map(_part_entry, records)]
+    respond_xml(request, "ListPartsResult", head, _UPLOAD_ELEMENTS, *entries, headers=headers)
+
+
+def _part_entry(part: Record) -> str:
+    etag, at = f'"{etag_of(part)}"', timestamp(part.modified)
+    details = fields(PartNumber=_number_of(part), LastModified=at, ETag=etag, Size=part.size)
+    return element("Part", details, checksum_xml(checksums_of(part)))
+
+
+class _ListedUpload(NamedTuple):
+    """An entry of ListMultipartUploads. A folder (common prefix) has only a key."""
+
+    key: str
+    upload_id: str = ""
+    began: float = 0.0
+    storage_class: str = ""
+
+
+async def list_uploads(storage: Storage, request: S3Request) -> None:
+    query, encode, limit = request.query, key_encoder(request.query), limit_of(request.query, "max-uploads")
+    await storage.require_bucket(request.bucket)
+    found = await _first_uploads(storage, request, limit + 1)
+    entries, key, upload_id = [], "", ""
+    for key, upload_id, began, storage_class in found[:limit]:
+        if upload_id:
+            details = fields(Key=encode(key), UploadId=upload_id, Initiated=timestamp(began))
+            entries.append(element("Upload", details, _UPLOAD_ELEMENTS, fields(StorageClass=storage_class)))
+        else:
+            entries.append(element("CommonPrefixes", fields(Prefix=encode(key))))
+    head = fields(
+        Bucket=request.bucket, Prefix=encode(query.get("prefix", "")),
+        Delimiter=encode(query.get("delimiter", "")) or None, EncodingType=query.get("encoding-type") or None,
+        KeyMarker=encode(query.get("key-marker", "")), UploadIdMarker=query.get("upload-id-marker", ""),
+        NextKeyMarker=encode(key), NextUploadIdMarker=upload_id, MaxUploads=limit,
+        IsTruncated=0 < limit < len(found),
+    )  # fmt: skip
+    respond_xml(request, "ListMultipartUploadsResult", head, *entries)
+
+
+async def _first_uploads(storage: Storage, request: S3Request, count: int) -> list[_ListedUpload]:
+    """Return the next `count` entries for ListMultipartUploads, in order."""
+    query = request.query
+    prefix, delimiter = query.get("prefix", ""), query.get("delimiter", "")
+    after = (query.get("key-marker", ""), query.get("upload-id-marker") or "~")  # "~" sorts last
+    first: list[_ListedUpload] = []
+    # Scan all uploads of the bucket: their page names hold only the id, as key and id may not both fit.
+    async for record in storage.client.list(f"{UPLOADS}{request.bucket}/"):
+        key = record.extra.get(UPLOAD_KEY, "")
+        if is_overdue(request.settings, key, record):
+            await _discard(storage, record.name.removeprefix(UPLOADS))
+            continue
+        entry = _ListedUpload(key, record.name.rpartition("/")[2], record.modified, class_of(record))
+        if delimiter and (cut := key.find(delimiter, len(prefix))) >= 0:
+            entry = _ListedUpload(key[: cut + len(delimiter)])
+        if key.startswith(prefix) and entry[:2] > after and (entry.upload_id or entry not in first):
+            insort(first, entry)
+            del first[count:]
+    return first
+
+
+async def _upload(storage: Storage, request: S3Request) -> Record:
+    # An upload without parts outlives `dws bucket rm`, and must not bring the bucket back.
+    await storage.require_bucket(request.bucket)
+    record = await storage.record(UPLOADS + _path(request))
+    if record is None or record.extra.get(UPLOAD_KEY) != request.key:
+        raise _no_upload()
+    if is_overdue(request.settings, request.key, record):
+        await _discard(storage, _path(request))
+        raise _no_upload()
+    return record
+
+
+async def _discard(storage: Storage, path: str) -> None:
+    # Remove the upload page first, so that no new parts start. The balancer removes any that remain.
+    await storage.client.remove([UPLOADS + path])
+    await storage.remove_below(f"{PARTS}{path}/")
+
+
+async def _discard_if_late(storage: Storage, upload: Record, part: str) -> None:
+    """Remove a part and raise S3Error if its upload ended while the part was being stored."""
+    if await storage.record(upload.name) is None:
+        await storage.client.remove([part])
+        raise _no_upload()
+
+
+def _path(request: S3Request) -> str:
+    if not _ID.fullmatch(upload_id := request.query["uploadId"]):
+        raise _no_upload()
+    return f"{request.bucket}/{upload_id}"
+
+
+def _no_upload() -> S3Error:
+    text = "no such multipart upload for this object: it may be completed, aborted, or expired"
+    return S3Error("NoSuchUpload", text)
+
+
+def _parts_prefix(request: S3Request) -> str:
+    return f"{PARTS}{_path(request)}/"
+
+
+def _part_name(request: S3Request, number: int) -> str:
+    return f"{_parts_prefix(request)}{number:05}"
+
+
+def _number_of(part: Record) -> int:
+    return int(part.name.rpartition("/")[2])

@@ -1,0 +1,169 @@
+"""S3 GetObject and HeadObject. Headers and body always come from one version.
+
+Bytes are sent as stored, never compressed, in constant memory. They come through the same batched lookups,
+batched fetches and cache as the pages of a web site.
+"""
+
+import asyncio
+import time
+from typing import Final
+
+from dws.client.download import Replaced, replaced
+from dws.client.lookup import LocatedPage, NotInSync
+from dws.errors import TryAgain, Unreachable
+from dws.protocol.messages import NULL_VERSION, Record, Span
+from dws.web.base.content.bodies import PAGE_MAX
+from dws.web.base.content.conditional import ConditionResult, content_range, http_date
+from dws.web.s3.auth.anonymous import AnonymousReads
+from dws.web.s3.context.object_cache import ObjectCache, fields_of
+from dws.web.s3.context.request import S3Request
+from dws.web.s3.context.spans import open_span
+from dws.web.s3.context.storage import RETRY_PAUSE_S, RETRY_S, Storage
+from dws.web.s3.wire.arguments import parse_part_number
+from dws.web.s3.wire.checksums import CHECKSUM_TYPE
+from dws.web.s3.wire.conditions import evaluate_read
+from dws.web.s3.wire.errors import S3Error
+from dws.web.s3.wire.expiration import EXPIRATION
+from dws.web.s3.wire.metadata import OVERRIDES, checksums_of, overrides_of
+from dws.web.s3.wire.names import name_of
+from dws.web.s3.wire.part_layout import PartLayout
+from dws.web.s3.wire.tags import TAG_COUNT
+from dws.web.s3.wire.version_ids import LATEST, VERSION_ID
+from dws.web.server.headers import Headers
+
+#: A read starts again if the object is replaced between the metadata lookup and the data request.
+_ATTEMPTS: Final = 16
+_IN_304: Final = ("etag", "last-modified", "cache-control", "expires", VERSION_ID)
+#: As in S3, the right to get an object does not reveal its tags or its lock. An expiry can reveal a tag.
+_NOT_FOR_ANONYMOUS: Final = (TAG_COUNT, EXPIRATION, "x-amz-object-lock-")
+
+
+class ObjectReader:
+    def __init__(self, storage: Storage) -> None:
+        self._storage = storage
+        self._objects = ObjectCache(storage.link)
+        self._bodies = storage.link.bodies
+        self._anonymous = AnonymousReads(storage.link)
+
+    async def get_object(self, request: S3Request) -> None:
+        name, deadline, overwrites = name_of(request.bucket, request.key), time.monotonic() + RETRY_S, 0
+        while overwrites < _ATTEMPTS:
+            try:
+                return await self._read(request, name)
+            except (Replaced, NotInSync, Unreachable, TryAgain) as error:
+                self._objects.forget(name)
+                if request.exchange.is_answered or time.monotonic() >= deadline:
+                    raise
+                if isinstance(error, Replaced):
+                    overwrites += 1
+                else:
+                    await asyncio.sleep(RETRY_PAUSE_S)
+        raise S3Error("SlowDown", "the object was repeatedly overwritten during the read; retry later")
+
+    async def _read(self, request: S3Request, name: str) -> None:
+        settings, version = request.settings, request.version
+        if request.sender.is_anonymous:
+            return await self._read_anonymously(request, name)
+        if version != LATEST and (settings.versioning or version != NULL_VERSION):
+            return await self._read_version(request, version)
+        if (found := await self._objects.find(name, settings)) is None:
+            if not settings.versioning:
+                raise await self._storage.not_found(request.bucket, request.key)
+            # This reports a delete marker, or else reads a version that was stored in the meantime.
+            return await self._read_version(request, LATEST)
+        await self._respond(request, found.record, found.fields, found.page)
+
+    async def _read_anonymously(self, request: S3Request, name: str) -> None:
+        if request.version != LATEST:
+            raise S3Error("AccessDenied", "a request for a version by its id must be signed")
+        if request.query.keys() & OVERRIDES:
+            # Otherwise a link could have any upload displayed as HTML.
+            raise S3Error("InvalidRequest", "a request with response-* parameters must be signed")
+        if not (version := await self._anonymous.readable_version(request.permissions.config, name)):
+            raise await self._storage.not_found(request.bucket, request.key)
+        found = await self._objects.find(name, request.settings)
+        if found is None or found.record.version != version:
+            raise replaced(name)
+        fields = {it: value for it, value in found.fields.items() if not it.startswith(_NOT_FOR_ANONYMOUS)}
+        await self._respond(request, found.record, fields | {"x-content-type-options": "nosniff"}, found.page)
+
+    async def _read_version(self, request: S3Request, version: int) -> None:
+        """Send a version that may not be current. The balancer confirms each time that S3 still lists it."""
+        record, revision = await self._storage.require_object(request.settings, request.key, version)
+        await self._respond(request, record, fields_of(record, revision, request.settings), None)
+
+    async def _respond(
+        self, request: S3Request, record: Record, whole: dict[str, str], page: LocatedPage | None
+    ) -> None:
+        """Send an object. `page` is None if the version has not been located yet."""
+        result, headers = _select(request, record, whole, page.restored_at if page else 0.0)
+        if request.method == "HEAD" or result.start == result.end:
+            request.respond(result.status, headers)
+        elif page is not None:
+            await self._send(request, page, result, headers)
+        else:
+            span = Span(record.name, record.version, result.start, result.end)
+            await request.exchange.connection.wait_for_buffers()
+            async with open_span(self._storage.link, span) as download:
+                await download.send(request.exchange, result.status, headers)
+
+    async def _send(
+        self, request: S3Request, page: LocatedPage, result: ConditionResult, headers: Headers
+    ) -> None:
+        bodies, connection = self._bodies, request.exchange.connection
+        if bodies.is_cheap(page, ""):
+            await self._send_from_memory(request, page, result, headers)
+        elif page.size <= PAGE_MAX and bodies.can_pin(page, ""):
+            with bodies.pinned(page, ""):
+                await self._send_from_memory(request, page, result, headers)
+                await connection.writer.drained()
+        else:
+            await connection.wait_for_buffers()
+            with await bodies.open(page, result.start, result.end) as download:
+                await download.send(request.exchange, result.status, headers)
+
+    async def _send_from_memory(
+        self, request: S3Request, page: LocatedPage, result: ConditionResult, headers: Headers
+    ) -> None:
+        body = self._bodies.cached(page, "") or (await self._bodies.load(page, ""))[0]
+        request.exchange.response_bytes(result.status, headers, memoryview(body)[result.start : result.end])
+
+
+def _select(
+    request: S3Request, record: Record, whole: dict[str, str], restored_at: float
+) -> tuple[ConditionResult, Headers]:
+    """Return the status, range and headers to send. `whole` are the headers for the whole object."""
+    result, fields = evaluate_read(request.headers, record, restored_at), dict(whole)
+    if record.modified > (now := time.time()):
+        # RFC 9110, 8.8.2.1: never later than Date. The writer's clock, or a file's time, can be ahead.
+        fields["last-modified"] = http_date(now // 1)
+    if result.status == 304:
+        return result, [(name, value) for name, value in fields.items() if name in _IN_304]
+    if request.query:
+        fields |= overrides_of(request.query)
+    wants_checksum = request.headers.get("x-amz-checksum-mode", "").upper() == "ENABLED"
+    described = checksums_of(record, with_type=True) if wants_checksum and result.status == 200 else {}
+    if "partNumber" in request.query:
+        result, described = _select_part(request, PartLayout(record), described)
+    fields |= described
+    fields["content-length"] = str(result.end - result.start)
+    if result.status == 206:
+        fields["content-range"] = content_range(result, record.size)
+    return result, list(fields.items())
+
+
+def _select_part(
+    request: S3Request, layout: PartLayout, checksums: dict[str, str]
+) -> tuple[ConditionResult, dict[str, str]]:
+    """Return the range of the requested part, and the headers that replace the whole object's checksums."""
+    number = parse_part_number(request.query["partNumber"])
+    if "range" in request.headers:
+        raise S3Error("InvalidRequest", "a request cannot have both a Range header and a partNumber")
+    if number > layout.count:
+        raise S3Error("InvalidPartNumber", f"partNumber is {number:,}, but the last part is {layout.count:,}")
+    start, end, checksum = layout.part(number)
+    if layout.is_multipart:
+        own = {name: value if name == CHECKSUM_TYPE else checksum for name, value in checksums.items()}
+        checksums = (own if checksum else {}) | {"x-amz-mp-parts-count": str(layout.count)}
+    # No Content-Range can describe an empty part.
+    return ConditionResult(206 if end > start else 200, start, end), checksums

@@ -1,0 +1,111 @@
+"""ListObjectVersions. It never shows the versions that only a bucket's history keeps."""
+
+from typing import Final
+
+from dws.protocol.limits import LIST_MAX_ENTRIES, NAME_MAX_BYTES
+from dws.protocol.messages import PageVersion, Revision, Versions, View
+from dws.protocol.namespace import OBJECTS
+from dws.sdk.paging import versions_of
+from dws.web.s3.context.request import S3Request
+from dws.web.s3.context.responses import OWNER, respond_xml
+from dws.web.s3.context.storage import Storage
+from dws.web.s3.operations.listing import folder_xml, head_xml, list_page, object_xml, requested_range
+from dws.web.s3.operations.listing_scan import ListingRange, scan
+from dws.web.s3.wire.arguments import key_encoder
+from dws.web.s3.wire.errors import S3Error
+from dws.web.s3.wire.names import key_of
+from dws.web.s3.wire.version_ids import LATEST, id_of, parse_id
+from dws.web.s3.wire.xml import element, fields, timestamp
+
+#: The most balancer requests for one response. Each examines a few thousand pages.
+_REQUESTS_MAX: Final = 1_000
+
+#: A version, a delete marker, or the name of a folder.
+_Entry = PageVersion | str
+
+
+async def list_versions(storage: Storage, request: S3Request) -> None:
+    query, bucket, encode = request.query, request.bucket, key_encoder(request.query)
+    marker, id_marker = query.get("key-marker", ""), query.get("version-id-marker", "")
+    after_version = parse_id(id_marker)
+    if id_marker and not marker:
+        raise S3Error("InvalidArgument", "version-id-marker requires a key-marker")
+    if request.settings.versioning:
+        wanted = requested_range(request, marker)
+        entries, is_truncated = await _versions(storage, bucket, wanted, after_version)
+    else:
+        entries, is_truncated = await _null_versions(storage, request, marker)
+    markers = fields(KeyMarker=encode(marker), VersionIdMarker=id_marker)
+    if is_truncated:
+        last = entries[-1]
+        markers += fields(
+            NextKeyMarker=encode(key_of(bucket, _name(last))),
+            NextVersionIdMarker=None if isinstance(last, str) else id_of(last.revision),
+        )
+    keyed = [(encode(key_of(bucket, _name(it))), it) for it in entries]
+    versions = [_version_xml(key, it) for key, it in keyed if not isinstance(it, str)]
+    folders = [folder_xml(key) for key, it in keyed if isinstance(it, str)]
+    respond_xml(request, "ListVersionsResult", markers, head_xml(request, is_truncated), *versions, *folders)
+
+
+async def _null_versions(storage: Storage, request: S3Request, marker: str) -> tuple[list[_Entry], bool]:
+    """List a bucket without versioning, in which each object has one version."""
+    listing, _ = await list_page(storage, request, marker)
+    versions = [PageVersion(it.name, Revision(it.version), it, it.version, True) for it in listing.records]
+    return _merged(versions, listing.folders), listing.more
+
+
+async def _versions(
+    storage: Storage, bucket: str, wanted: ListingRange, after_version: int
+) -> tuple[list[_Entry], bool]:
+    """Return the entries of one response in order, and True if more follow."""
+    prefix, after, delimiter, limit = wanted
+    if not limit or len(prefix) > NAME_MAX_BYTES:
+        return [], False
+    if wanted.needs_scan:
+        return await _scanned_versions(storage, bucket, wanted, after_version)
+    if delimiter and after.startswith(prefix) and (cut := after.find(delimiter, len(prefix))) >= 0:
+        # A marker inside a folder continues after that folder.
+        after, after_version = after[: cut + len(delimiter)], LATEST
+    entries: list[_Entry] = []
+    # One entry beyond the limit shows whether the response is the last one.
+    request = Versions(prefix, View.LISTED, min(limit + 1, LIST_MAX_ENTRIES), after, after_version, delimiter)
+    pager = versions_of(storage.client, request, OBJECTS)
+    for _ in range(_REQUESTS_MAX):
+        reply = await pager.next()
+        entries += _merged(reply.versions, reply.folders)
+        if len(entries) > limit or not reply.more:
+            return entries[:limit], len(entries) > limit
+        pager.request.limit = min(limit + 1 - len(entries), LIST_MAX_ENTRIES)
+    if entries:
+        return entries, True
+    text = "the listing would skip over too many deleted objects or website releases: use a longer prefix"
+    raise S3Error("InvalidArgument", text)
+
+
+async def _scanned_versions(
+    storage: Storage, bucket: str, wanted: ListingRange, after_version: int
+) -> tuple[list[_Entry], bool]:
+    request = Versions(wanted.prefix, View.LISTED, wanted.limit, wanted.after, after_version)
+    pager = versions_of(storage.client, request, OBJECTS)
+
+    async def next_versions() -> list[PageVersion]:
+        return (await pager.next()).versions
+
+    return await scan(bucket, wanted, pager, next_versions)
+
+
+def _merged(versions: list[PageVersion], folders: list[str]) -> list[_Entry]:
+    entries: list[_Entry] = [*versions, *folders]
+    return sorted(entries, key=_name)
+
+
+def _name(entry: _Entry) -> str:
+    return entry if isinstance(entry, str) else entry.name
+
+
+def _version_xml(key: str, entry: PageVersion) -> str:
+    details = fields(VersionId=id_of(entry.revision), IsLatest=entry.is_latest) + OWNER
+    if entry.record is None:
+        return element("DeleteMarker", fields(Key=key, LastModified=timestamp(entry.revision.since)), details)
+    return object_xml("Version", key, entry.record, details)

@@ -1,0 +1,91 @@
+"""The CORS headers of S3 responses, as pure functions.
+
+A bucket with CORS rules allows exactly what they say. Without rules, a cluster with keys allows every origin,
+because browsers never sign a request by themselves. A cluster without keys allows none.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from dws.tenancy.records import CorsRule
+from dws.web.s3.wire.errors import S3Error
+from dws.web.server.headers import ANY_ORIGIN, TOKEN, Headers
+
+METHODS: Final = ("GET", "HEAD", "PUT", "POST", "DELETE")
+
+#: The headers that allow every origin. They are sent even if the request has no Origin header, because a
+#: browser may cache the response to an <img> request and later reuse it for a cross-origin fetch.
+_OPEN: Final = (ANY_ORIGIN, ("access-control-expose-headers", "*"))
+_OPEN_PREFLIGHT: Final = (
+    ANY_ORIGIN,
+    ("access-control-allow-methods", ", ".join(METHODS)),
+    ("access-control-allow-headers", "*, authorization"),
+    ("access-control-max-age", "3600"),
+)
+_VARY: Final = ("vary", "Origin, Access-Control-Request-Headers, Access-Control-Request-Method")
+#: The most headers that a preflight request may ask for. Each is compared with every pattern of every rule.
+_ASKED_MAX: Final = 100
+
+
+def rule_for(
+    rules: Sequence[CorsRule], method: str, fields: Mapping[str, str], asked: Sequence[str] = ()
+) -> CorsRule | None:
+    """Return the first rule that allows the request's origin to use `method` and the `asked` headers."""
+    if origin := fields.get("origin", ""):
+        for rule in rules:
+            is_allowed = method in rule.methods and _matches(rule.origins, origin)
+            if is_allowed and all(_matches(rule.headers, name) for name in asked):
+                return rule
+    return None
+
+
+def response_headers(
+    rules: Sequence[CorsRule], method: str, fields: Mapping[str, str], has_keys: bool
+) -> Headers:
+    """Return the CORS headers for the response to a request, given the rules of its bucket."""
+    if not rules:
+        return [*_OPEN] if has_keys else []
+    rule = rule_for(rules, method, fields)
+    return [_VARY] if rule is None else _headers_of(rule, fields["origin"])
+
+
+def preflight_headers(rules: Sequence[CorsRule], fields: Mapping[str, str]) -> Headers:
+    """Return the headers that answer an OPTIONS request. Raises S3Error unless it is an allowed preflight."""
+    method = fields.get("access-control-request-method", "")
+    asked = fields.get("access-control-request-headers", "").lower().replace(",", " ").split()
+    if not (method and fields.get("origin")):
+        raise S3Error("BadRequest", "a preflight request needs Origin and Access-Control-Request-Method")
+    if not rules:
+        return [*_OPEN_PREFLIGHT]
+    if len(asked) > _ASKED_MAX or not all(map(TOKEN.fullmatch, asked)):
+        raise S3Error(
+            "BadRequest", f"Access-Control-Request-Headers must list up to {_ASKED_MAX} header names"
+        )
+    if (rule := rule_for(rules, method, fields, asked)) is None:
+        wanted = f"{method[:20]} from {fields['origin'][:200]}" + f" with {', '.join(asked)}" * bool(asked)
+        raise S3Error("AccessForbidden", f"no CORS rule of this bucket allows {wanted}")
+    headers = _headers_of(rule, fields["origin"])
+    return [*headers, ("access-control-allow-headers", ", ".join(asked))] if asked else headers
+
+
+def _headers_of(rule: CorsRule, origin: str) -> Headers:
+    headers = [_VARY, ("access-control-allow-methods", ", ".join(rule.methods))]
+    if "*" in rule.origins:
+        headers.append(ANY_ORIGIN)
+    else:
+        headers += [("access-control-allow-origin", origin), ("access-control-allow-credentials", "true")]
+    if rule.exposed:
+        headers.append(("access-control-expose-headers", ", ".join(rule.exposed)))
+    if rule.max_age_s is not None:
+        headers.append(("access-control-max-age", str(rule.max_age_s)))
+    return headers
+
+
+def _matches(patterns: Sequence[str], text: str) -> bool:
+    """Return True if `text` matches one of the patterns, ignoring case. A pattern has at most one `*`."""
+    text = text.lower()
+    for pattern in patterns:
+        start, wildcard, end = pattern.lower().partition("*")
+        if text.startswith(start) and text[len(start) :].endswith(end) if wildcard else text == start:
+            return True
+    return False

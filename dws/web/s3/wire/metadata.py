@@ -1,0 +1,134 @@
+"""Conversion between S3 object metadata and the key-value pairs that dws stores with a page (`extra`).
+
+The pairs hold header names and values, the tags and the ETag. A page that was not written through S3 may
+have any entries, so only those that are safe as object headers are returned.
+"""
+
+import re
+from collections.abc import Mapping
+from typing import Final
+
+from msgspec import Struct
+
+from dws.protocol.extras import TAGS
+from dws.protocol.limits import CONTENT_TYPE_MAX
+from dws.protocol.messages import Record
+from dws.protocol.names import is_content_type
+from dws.sdk.inputs.content_types import UNKNOWN_TYPE, bare_type
+from dws.web.base.content.stored_headers import DECLARED_TYPE, STORED_HEADERS
+from dws.web.s3.wire.checksums import CHECKSUM_NAMES, typed_checksums
+from dws.web.s3.wire.errors import S3Error
+from dws.web.s3.wire.storage_classes import STORAGE_CLASS, sent_class
+from dws.web.s3.wire.tags import Tags, encoded
+from dws.web.server.headers import is_header
+from dws.web.server.request_fields import HeaderFields
+
+ETAG: Final = "etag"
+METADATA_MAX_BYTES: Final = 2_560
+"""The size limit of an S3 object's metadata and tags. It is below dws's limit on metadata per page, because
+a multipart upload must also store the object key there."""
+
+_USER_PREFIX: Final = "x-amz-meta-"
+_REDIRECT: Final = "x-amz-website-redirect-location"
+#: As in S3, a copy takes these headers from its request, and never from its source.
+NOT_COPIED: Final = frozenset({STORAGE_CLASS, _REDIRECT})
+_RETURNED: Final = frozenset({*STORED_HEADERS, *NOT_COPIED, DECLARED_TYPE})
+#: These short entries do not count towards METADATA_MAX_BYTES.
+_UNCOUNTED: Final = (DECLARED_TYPE, STORAGE_CLASS)
+OVERRIDES: Final = {f"response-{name}": name for name in (*STORED_HEADERS, "content-type")}
+#: The content type that curl and urllib send for any data.
+_FORM_TYPE: Final = "application/x-www-form-urlencoded"
+#: Some S3 clients send this content type by default, so it may mean either "binary" or "unknown".
+_BINARY_TYPE: Final = "binary/octet-stream"
+_TAG: Final = re.compile(r"[0-9a-f]{32}(-[0-9]{1,5})?")
+
+
+class Metadata(Struct, frozen=True):
+    """An S3 object's content type and stored headers. If the type is "", it is guessed from the name."""
+
+    content_type: str
+    pairs: dict[str, str]
+
+    def plus(self, pairs: Mapping[str, str]) -> "Metadata":
+        return Metadata(self.content_type, {**self.pairs, **pairs})
+
+    def with_tags(self, tags: Tags) -> "Metadata":
+        """Return this metadata with tags. Raises S3Error if they exceed the size limit together."""
+        if not tags:
+            return self
+        tagged = self.plus({TAGS: encoded(tags)})
+        _check_size(tagged.pairs)
+        return tagged
+
+
+def sent_metadata(headers: HeaderFields, *, is_site: bool = True) -> Metadata:
+    """Return the object metadata in a request's headers. Raises S3Error if it cannot be stored.
+
+    In a site, a generic binary type counts as no type, unless the object is an attachment. Otherwise a site
+    that was copied by a client that declares this type for every file would not display.
+    """
+    pairs = sent_class(headers)
+    for name in headers:
+        if name.startswith(_USER_PREFIX) or name in STORED_HEADERS or name == _REDIRECT:
+            pairs[name] = ",".join(headers.get_all(name))
+            _check_field(name, pairs[name])
+    _check_size(pairs)
+    kind = headers.get("content-type", "").strip()
+    if len(kind) > CONTENT_TYPE_MAX or not is_content_type(kind):
+        raise S3Error("InvalidArgument", f"Content-Type must be at most {CONTENT_TYPE_MAX} ASCII characters")
+    is_binary = not is_site or pairs.get("content-disposition", "").lower().startswith("attachment")
+    if bare_type(kind) == _FORM_TYPE or (bare_type(kind) == _BINARY_TYPE and not is_binary):
+        return Metadata("", pairs)
+    return Metadata(kind, pairs | {DECLARED_TYPE: kind} if kind == UNKNOWN_TYPE and is_binary else pairs)
+
+
+def _check_size(pairs: Mapping[str, str]) -> None:
+    sizes = (len(name) + len(value.encode()) for name, value in pairs.items() if name not in _UNCOUNTED)
+    if sum(sizes) > METADATA_MAX_BYTES:
+        text = f"object metadata too large (limit: {METADATA_MAX_BYTES:,} bytes, including tags)"
+        raise S3Error("MetadataTooLarge", text)
+
+
+def stored_metadata(record: Record) -> Metadata:
+    """Return an object's content type and headers, without its tags."""
+    pairs = {
+        name: value
+        for name, value in record.extra.items()
+        if (name.startswith(_USER_PREFIX) or name in _RETURNED) and is_header(name, value)
+    }
+    return Metadata(record.content_type, pairs)
+
+
+def copied_metadata(source: Record, sent: Metadata) -> Metadata:
+    """Return the metadata of a copy with the directive COPY. Raises S3Error if it is too large."""
+    pairs = {name: value for name, value in stored_metadata(source).pairs.items() if name not in NOT_COPIED}
+    pairs |= {name: value for name, value in sent.pairs.items() if name in NOT_COPIED}
+    if _REDIRECT in pairs:
+        _check_size(pairs)
+    return Metadata(source.content_type, pairs)
+
+
+def checksums_of(record: Record, *, with_type: bool = False) -> dict[str, str]:
+    """Return the checksum headers of an object or a part. `with_type` adds x-amz-checksum-type."""
+    found = {name: it for name, it in record.extra.items() if name in CHECKSUM_NAMES and is_header(name, it)}
+    return typed_checksums(found) if with_type else found
+
+
+def etag_of(record: Record) -> str:
+    """Return an object's ETag without quotes. If no MD5 is stored, return a multipart-style ETag, which
+    clients do not compare with the content."""
+    etag = record.extra.get(ETAG, "")
+    return etag if _TAG.fullmatch(etag) else f"{record.digest[:16].hex()}-1"
+
+
+def overrides_of(query: Mapping[str, str]) -> dict[str, str]:
+    """Return the response headers that `response-*` query parameters set, such as a download's name."""
+    fields = {OVERRIDES[name]: query[name].encode().decode("latin-1") for name in query.keys() & OVERRIDES}
+    for name, value in fields.items():
+        _check_field(name, value)
+    return fields
+
+
+def _check_field(name: str, value: str) -> None:
+    if not is_header(name, value):
+        raise S3Error("InvalidArgument", f"the header {name[:80]!r} contains a character not allowed in HTTP")

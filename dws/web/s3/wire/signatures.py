@@ -1,0 +1,228 @@
+"""AWS Signature Version 4, in the Authorization header, in the query string or in an upload form.
+
+A valid signature covers the method, path, query, Host and every x-amz-* header, so a presigned upload cannot
+be turned into a copy. Any region is accepted. Errors never reveal the correct signature.
+"""
+
+import hmac
+import re
+from collections.abc import Callable, Mapping
+from datetime import UTC, datetime
+from functools import lru_cache, partial
+from hashlib import sha256
+from typing import Final, NamedTuple
+from urllib.parse import quote, unquote_to_bytes
+
+from msgspec import Struct
+
+from dws.web.s3.wire.errors import S3Error
+from dws.web.s3.wire.targets import Target
+from dws.web.server.exchange import Exchange
+from dws.web.server.request_fields import HeaderFields
+
+UNSIGNED_PAYLOAD: Final = "UNSIGNED-PAYLOAD"
+PAYLOAD_FIELD: Final = "x-amz-content-sha256"
+ALGORITHM: Final = "AWS4-HMAC-SHA256"
+
+_EMPTY_SHA256: Final = sha256().hexdigest()
+_SKEW_S: Final = 900
+_PRESIGNED_MAX_S: Final = 7 * 86_400
+_AUTHORIZATION: Final = re.compile(
+    ALGORITHM + r" +Credential=([^, ]+)[, ]+SignedHeaders=([^, ]+)[, ]+Signature=([^, ]+)"
+)
+_CREDENTIAL: Final = re.compile(r"([!-~]+?)/([0-9]{8}/[\w.-]{0,64}/s3/aws4_request)", re.ASCII)
+_NAMES: Final = re.compile(r"[!-~]+")
+_PLAIN_PATH: Final = re.compile(r"[\w/.~-]*", re.ASCII)
+_SPACES: Final = re.compile(r"[ \t]+")
+_CACHE_SIZE: Final = 1024
+
+
+class Unverified(NamedTuple):
+    """A parsed signature of either version.
+
+    Attributes:
+        payload: The body's SHA-256, or a placeholder such as UNSIGNED-PAYLOAD.
+        verify: Raises S3Error unless the signature was made with this secret key. It returns the verifier of
+            the body's chunk signatures, if there can be any.
+    """
+
+    access_key: str
+    payload: str
+    verify: Callable[[str], "SignatureChain | None"]
+
+
+class Signature(Struct, frozen=True):
+    """The fields of an S3 request's AWS Signature Version 4, parsed but not yet verified."""
+
+    access_key: str
+    scope: str
+    date: str
+    # The names of the signed headers, separated by semicolons.
+    names: str
+    # The body's SHA-256, or a placeholder such as UNSIGNED-PAYLOAD.
+    payload: str
+    value: str
+
+
+class SignatureChain:
+    """Verifies a request's signature, then the chained signatures of its body chunks. Raises S3Error."""
+
+    def __init__(self, signature: Signature, secret_key: str) -> None:
+        self._keyed = _keyed(secret_key, signature.scope)
+        self._first = signature
+        self._last = signature.value
+
+    def check_head(self, method: str, raw_path: str, query: Mapping[str, str], fields: HeaderFields) -> None:
+        first = self._first
+        rest = f"{_canonical_query(query)}\n{_canonical_fields(first.names, fields)}\n{first.names}"
+        # Some clients sign the path as they send it, others as AWS would have encoded it.
+        paths = (
+            [raw_path] if _PLAIN_PATH.fullmatch(raw_path) else [raw_path, quote(unquote_to_bytes(raw_path))]
+        )
+        for path in paths:
+            canonical = f"{method}\n{path}\n{rest}\n{first.payload}".encode("latin-1", "replace")
+            if self._is_valid("", sha256(canonical).hexdigest(), first.value):
+                return
+        raise mismatch("Send every signed header unchanged. A proxy must not rewrite Host or the path")
+
+    def check_chunk(self, sha256_hex: str, given: str) -> None:
+        self._check_next("-PAYLOAD", f"{_EMPTY_SHA256}\n{sha256_hex}", given)
+
+    def check_trailer(self, sha256_hex: str, given: str) -> None:
+        self._check_next("-TRAILER", sha256_hex, given)
+
+    def _check_next(self, kind: str, hashes: str, given: str) -> None:
+        if not self._is_valid(kind, f"{self._last}\n{hashes}", given):
+            raise S3Error("SignatureDoesNotMatch", "the body was changed after it was signed")
+        self._last = given
+
+    def _is_valid(self, kind: str, hashes: str, given: str) -> bool:
+        keyed = self._keyed.copy()
+        keyed.update(f"{ALGORITHM}{kind}\n{self._first.date}\n{self._first.scope}\n{hashes}".encode())
+        return given.isascii() and hmac.compare_digest(keyed.hexdigest(), given)
+
+
+def mismatch(hint: str) -> S3Error:
+    text = "the secret key is wrong, or the request was changed after it was signed"
+    return S3Error("SignatureDoesNotMatch", f"{text}. {hint}")
+
+
+def check_skew(signed_at: float, now: float) -> None:
+    """Raise S3Error unless a request with a signature in its header was signed at about the present time."""
+    if (skew_s := abs(now - signed_at)) > _SKEW_S:
+        text = f"the request time differs from the server time by {skew_s:,.0f} s (limit: {_SKEW_S} s)"
+        raise S3Error("RequestTimeTooSkewed", text)
+
+
+def from_header(authorization: str, exchange: Exchange, target: Target, now: float) -> Unverified:
+    """Parse the signature in an Authorization header. Raises S3Error."""
+    fields = exchange.headers
+    malformed = "AuthorizationHeaderMalformed"
+    if (match := _AUTHORIZATION.fullmatch(authorization)) is None:
+        raise S3Error(malformed, "Authorization must contain Credential, SignedHeaders and Signature")
+    credential, names, value = match.groups()
+    date = fields.get("x-amz-date", "")
+    check_skew(_seconds(date), now)
+    signature = _signature(
+        malformed, credential, date, names, fields.get(PAYLOAD_FIELD, _EMPTY_SHA256), value
+    )
+    return Unverified(signature.access_key, signature.payload, partial(_verify, signature, exchange, target))
+
+
+def from_query(exchange: Exchange, target: Target, now: float) -> Unverified:
+    """Parse the signature of a presigned URL. Raises S3Error."""
+    query, fields = target.query, exchange.headers
+    malformed = "AuthorizationQueryParametersError"
+    algorithm, credential, date, expires, names, value = (
+        query.get(f"X-Amz-{name}", "")
+        for name in ("Algorithm", "Credential", "Date", "Expires", "SignedHeaders", "Signature")
+    )
+    if algorithm != ALGORITHM:
+        raise S3Error(malformed, f"X-Amz-Algorithm must be {ALGORITHM}")
+    if not (expires.isdecimal() and len(expires) < 10 and int(expires) <= _PRESIGNED_MAX_S):
+        text = f"X-Amz-Expires must be from 0 to {_PRESIGNED_MAX_S} seconds (one week)"
+        raise S3Error(malformed, text, status=403)
+    age_s = now - _seconds(date)
+    if not -_SKEW_S <= age_s <= int(expires):
+        raise S3Error("AccessDenied", "Request has expired" if age_s > 0 else "Request is not valid yet")
+    payload = fields.get(PAYLOAD_FIELD) if PAYLOAD_FIELD in names else query.get("X-Amz-Content-Sha256")
+    signature = _signature(malformed, credential, date, names, payload or UNSIGNED_PAYLOAD, value)
+    return Unverified(signature.access_key, signature.payload, partial(_verify, signature, exchange, target))
+
+
+def from_form(fields: Mapping[str, str]) -> Unverified:
+    """Parse the signature of an upload form, which covers the form's policy. Raises S3Error."""
+    match = _CREDENTIAL.fullmatch(fields.get("x-amz-credential", ""))
+    if match is None or fields.get("x-amz-algorithm") != ALGORITHM:
+        credential = "x-amz-credential=ACCESS_KEY/DATE/REGION/s3/aws4_request"
+        raise S3Error(
+            "InvalidArgument", f"the form needs the fields x-amz-algorithm={ALGORITHM} and {credential}"
+        )
+
+    def verify(secret_key: str) -> None:
+        keyed = _keyed(secret_key, match[2]).copy()
+        keyed.update(fields["policy"].encode())
+        if not hmac.compare_digest(keyed.hexdigest().encode(), fields.get("x-amz-signature", "").encode()):
+            raise mismatch("The form's policy must be sent exactly as it was signed")
+
+    return Unverified(match[1], UNSIGNED_PAYLOAD, verify)
+
+
+def _verify(signature: Signature, exchange: Exchange, target: Target, secret_key: str) -> SignatureChain:
+    chain = SignatureChain(signature, secret_key)
+    chain.check_head(exchange.method, exchange.raw_path, target.query, exchange.headers)
+    return chain
+
+
+def _signature(malformed: str, credential: str, date: str, names: str, payload: str, value: str) -> Signature:
+    match = _CREDENTIAL.fullmatch(credential)
+    if match is None or match[2][:8] != date[:8]:
+        raise S3Error(malformed, f"the credential must be ACCESS_KEY/{date[:8]}/REGION/s3/aws4_request")
+    if not _NAMES.fullmatch(names):
+        raise S3Error(malformed, "SignedHeaders must be a semicolon-separated list of header names")
+    return Signature(match[1], match[2], date, names, payload, value)
+
+
+@lru_cache(_CACHE_SIZE)
+def _seconds(date: str) -> float:
+    try:
+        return datetime.strptime(date, "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC).timestamp()
+    except ValueError:
+        raise S3Error("AccessDenied", "X-Amz-Date must be a time such as 20260131T235959Z") from None
+
+
+@lru_cache(_CACHE_SIZE)
+def _keyed(secret_key: str, scope: str) -> hmac.HMAC:
+    """Return a cached HMAC initialized with the signing key. Callers must copy it before use."""
+    key = f"AWS4{secret_key}".encode()
+    for part in scope.split("/"):
+        key = hmac.digest(key, part.encode(), "sha256")
+    return hmac.new(key, digestmod="sha256")
+
+
+def _canonical_query(query: Mapping[str, str]) -> str:
+    if not query:
+        return ""
+    pairs = sorted((quote(name, safe=""), quote(value, safe="")) for name, value in query.items())
+    return "&".join(f"{name}={value}" for name, value in pairs if name != "X-Amz-Signature")
+
+
+def _canonical_fields(names: str, fields: HeaderFields) -> str:
+    # Deduplicate the names. Otherwise a request could multiply the work by listing a long header many times.
+    signed = dict.fromkeys(names.split(";"))
+    for name in fields:
+        if name not in signed and (name == "host" or name.startswith("x-amz-")) and name != PAYLOAD_FIELD:
+            raise S3Error("AccessDenied", f"the header {name} is not signed")
+    values = joined(fields)
+    lines = "".join([f"{name}:{values.get(name, '')}\n" for name in signed])
+    return _SPACES.sub(" ", lines) if "  " in lines or "\t" in lines else lines
+
+
+def joined(fields: HeaderFields) -> HeaderFields:
+    """Return the headers with repeated values joined by commas, which is the form that is signed."""
+    if not fields.repeated:
+        return fields
+    single = HeaderFields(fields)
+    for name, value in fields.repeated:
+        single[name] += f",{value}"
+    return single

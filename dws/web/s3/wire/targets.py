@@ -1,0 +1,78 @@
+"""Parsing of the bucket, object key and query parameters that an S3 request's URL names."""
+
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+from urllib.parse import parse_qsl, unquote
+
+from dws.web.base.content.stored_headers import STORED_HEADERS
+from dws.web.s3.wire.errors import S3Error
+from dws.web.server.exchange import Exchange
+from dws.web.server.headers import is_header
+
+_PARAMETERS_MAX: Final = 200
+#: The prefixes of the headers that can also be parameters of a presigned URL, or fields of a form.
+MOVABLE_HEADERS: Final = (*STORED_HEADERS, "content-type", "content-md5", "content-range", "x-amz-", "if-")
+#: AWS's JavaScript SDK presigns uploads with the checksum of an empty body, which must be ignored.
+_EMPTY_CHECKSUM: Final = ("x-amz-checksum-crc32", "AAAAAA==")
+
+
+class Target(NamedTuple):
+    """The parts of a request's URL. `bucket` and `key` are percent-decoded, unvalidated, and may be empty.
+
+    Attributes:
+        is_virtual: True if the bucket is in the host name instead of the path.
+    """
+
+    bucket: str
+    key: str
+    query: dict[str, str]
+    is_virtual: bool = False
+
+
+def target_of(exchange: Exchange, host_bucket: str) -> Target:
+    """Parse the URL of an S3 request. `host_bucket` is the bucket in its host name, or "". Raises S3Error."""
+    try:
+        path = unquote(exchange.raw_path, errors="strict")[1:]
+        query = _parse_query(exchange.query_string) if exchange.query_string else {}
+    except UnicodeDecodeError:
+        raise S3Error("InvalidURI", "the path or the query is not valid UTF-8") from None
+    except ValueError:
+        raise S3Error("InvalidURI", f"too many query parameters (limit: {_PARAMETERS_MAX})") from None
+    if path.startswith("minio/admin/") and "madmin-go" in exchange.headers.get("user-agent", ""):
+        text = "`mc admin` is not supported; use `dws access-key create`, `dws bucket set` or `dws status`"
+        raise S3Error("NotImplemented", text)
+    if host_bucket:
+        return Target(host_bucket, path, query, is_virtual=True)
+    bucket, _, key = path.partition("/")
+    return Target(bucket, key, query)
+
+
+def _parse_query(text: str) -> dict[str, str]:
+    pairs = parse_qsl(text, keep_blank_values=True, errors="strict", max_num_fields=_PARAMETERS_MAX)
+    query = dict(pairs)
+    if query.get("events", "").startswith("s3:"):
+        # This is MinIO's ListenBucketNotification. With any other error code, mc also cancels its copying.
+        text = "listening for bucket events is not supported; run `mc mirror` without --watch, on a timer"
+        raise S3Error("NotImplemented", text)
+    if len(query) < len(pairs):
+        raise S3Error("InvalidArgument", "the query string contains a duplicate parameter")
+    return query
+
+
+def headers_in(query: Mapping[str, str]) -> dict[str, str]:
+    """Return the headers that a presigned URL carries in its query string. Raises S3Error."""
+    # In a URL with Signature Version 2, Expires belongs to the signature.
+    reserved = "Expires" if "Signature" in query else ""
+    return {
+        name.lower(): header_value(name, value)
+        for name, value in query.items()
+        if name.lower().startswith(MOVABLE_HEADERS) and name != reserved and (name, value) != _EMPTY_CHECKSUM
+    }
+
+
+def header_value(name: str, text: str) -> str:
+    """Return a query parameter or a form field as it would have arrived in a header. Raises S3Error."""
+    value = text.encode().decode("latin-1")
+    if not is_header(name, value):
+        raise S3Error("InvalidArgument", f"{name[:80]} contains a character not allowed in a header")
+    return value

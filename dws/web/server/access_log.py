@@ -1,0 +1,160 @@
+"""The access log: one line per response, in the combined format of Apache and nginx.
+
+Client input is escaped and credentials are removed, so every entry is one valid line of printable ASCII.
+"""
+
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from email.utils import formatdate
+from functools import lru_cache
+from time import time
+from typing import Final, Protocol
+from urllib.parse import unquote
+
+from dws.protocol.addresses import host_name
+from dws.runtime.processes import AccessLogSettings
+from dws.tenancy.records import TOKEN_PREFIX
+from dws.web.server.headers import url_path
+from dws.web.server.log_file import LogFile
+from dws.web.server.request_fields import HeaderFields
+from dws.web.server.trusted_proxies import TrustedProxies
+
+#: Three fields of this size keep a line below 4 KiB, the limit of goaccess and of an atomic pipe write.
+_FIELD_MAX_CHARS: Final = 1200
+_METHOD_MAX_CHARS: Final = 20
+_SITE_MAX_CHARS: Final = 200
+_HOST_MAX_CHARS: Final = 150
+#: Cache size for each kind of formatted field. Clients send the same values repeatedly.
+_CACHE_SIZE: Final = 512
+
+_UNSAFE: Final = re.compile(r'[^ -~]|["\\]')
+#: The host is not quoted, and ends at the first colon. So spaces and the colons of IPv6 are escaped too.
+_UNSAFE_IN_HOST: Final = re.compile(r"[^a-z0-9._-]")
+_PORT: Final = re.compile(r":([0-9]{1,5})$")
+_PARAMETER: Final = re.compile(r"(?<=[?&;#])([^?&;#=]*)=[^?&;#]*")
+_SECRET_NAME: Final = re.compile(r"token|secret|passw|signature|credential|key$|^(auth|code|pwd|sig)$", re.I)
+_KEY_TOKEN: Final = TOKEN_PREFIX.removesuffix(":")
+#: Matches a JSON Web Token, as issued by `dws token`, the user name and password in a URL, or the token of an
+#: access key. That one ends only at a space, because an imported secret may contain any other character.
+_CREDENTIALS: Final = re.compile(
+    rf"eyJ[\w-]+\.eyJ[\w.-]*|(?<=://)(?!{_KEY_TOKEN}:)[^/?@ ]+(?=@)|{_KEY_TOKEN}(?::|%(?:25)*3[Aa])[^ ]*"
+)
+_REDACTED: Final = "REDACTED"
+
+
+class LoggedRequest(Protocol):
+    method: str
+    path: str
+    query_string: str
+    http_version: str
+    site: str
+
+    @property
+    def scheme(self) -> str: ...
+    @property
+    def headers(self) -> HeaderFields: ...
+
+
+class AccessLog:
+    """A formatter of access log entries. It trusts X-Forwarded-For only from the `proxies` networks.
+
+    With `has_site`, each entry ends with one more field: the request's site. With `has_host`, it starts with
+    HOST:PORT, as in Apache's vhost_combined format.
+    """
+
+    def __init__(
+        self, file: LogFile, proxies: Sequence[str] = (), has_site: bool = False, has_host: bool = False
+    ) -> None:
+        self._has_host = has_host
+        self._has_site = has_site
+        self._append = file.append
+        self._visitor = TrustedProxies(proxies).visitor
+        self._second = 0.0
+        self._time = ""
+
+    def record(self, request: LoggedRequest, peer: str, status: int, size_bytes: int | None) -> None:
+        """Log a response to the TCP peer `peer`. `size_bytes` is the body size, or None if unknown."""
+        if not 0.0 <= (now := time()) - self._second < 1.0:
+            self._second, self._time = now // 1, f" - - [{time_field(now)}] "
+        fields = request.headers
+        # Truncate the values before they become cache keys.
+        path, query = request.path[:_FIELD_MAX_CHARS], request.query_string[:_FIELD_MAX_CHARS]
+        referer = fields.get("referer", "")[:_FIELD_MAX_CHARS]
+        agent = fields.get("user-agent", "")[:_FIELD_MAX_CHARS]
+        site = _format_site(request.site) if self._has_site else ""
+        host = ""
+        if self._has_host:
+            host = _format_host(fields.get("host", "")[:_FIELD_MAX_CHARS], request.scheme)
+        self._append(
+            f"{host}{self._visitor(peer, fields)}{self._time}"
+            f"{_format_request(request.method, path, query, request.http_version, status, size_bytes)}"
+            f"{_format_client(referer, agent)}{site}\n"
+        )
+
+
+@contextmanager
+def access_log_of(settings: AccessLogSettings) -> Iterator[AccessLog | None]:
+    """Open the access log, or yield None if it is disabled. Raises ConfigError if it cannot be opened."""
+    if not settings.path:
+        yield None
+        return
+    with LogFile(settings.path) as file:
+        yield AccessLog(file, settings.proxies, settings.has_site, settings.has_host)
+
+
+def time_field(now: float) -> str:
+    """Format a log timestamp in UTC, with English month names in every locale."""
+    _, day, month, year, clock, _ = formatdate(now).split()
+    return f"{day}/{month}/{year}:{clock} +0000"
+
+
+@lru_cache(_CACHE_SIZE)
+def _format_request(
+    method: str, path: str, query: str, version: str, status: int, size_bytes: int | None
+) -> str:
+    target = _sanitize(f"{url_path(path)}?{query}" if query else url_path(path))
+    request = f"{method[:_METHOD_MAX_CHARS]} {target} HTTP/{version}"
+    return f'"{request}" {status} {"-" if size_bytes is None else size_bytes}'
+
+
+@lru_cache(_CACHE_SIZE)
+def _format_client(referer: str, agent: str) -> str:
+    return f' "{_format_field(referer)}" "{_format_field(agent)}"'
+
+
+@lru_cache(_CACHE_SIZE)
+def _format_host(header: str, scheme: str) -> str:
+    """Format the host name and port that the client asked for. A refused request may have any header."""
+    address = header.rpartition("@")[2]
+    name = _UNSAFE_IN_HOST.sub(_escaped, host_name(address))[:_HOST_MAX_CHARS].rstrip("\\")
+    port = _PORT.search(address)
+    return f"{name or '-'}:{port[1] if port else 443 if scheme == 'https' else 80} "
+
+
+@lru_cache(_CACHE_SIZE)
+def _format_site(site: str) -> str:
+    return f' "{url_path(site)[:_SITE_MAX_CHARS] if site else "-"}"'
+
+
+@lru_cache(_CACHE_SIZE)
+def _format_field(field: str) -> str:
+    return _sanitize(field) if field else "-"
+
+
+def _sanitize(text: str) -> str:
+    text = text[:_FIELD_MAX_CHARS]
+    if "=" in text:
+        text = _PARAMETER.sub(_without_secret, text)
+    if "eyJ" in text or "@" in text or _KEY_TOKEN in text:
+        text = _CREDENTIALS.sub(_REDACTED, text)
+    # A truncated escape sequence at the end would swallow the closing quotation mark.
+    return _UNSAFE.sub(_escaped, text)[:_FIELD_MAX_CHARS].rstrip("\\")
+
+
+def _without_secret(parameter: re.Match[str]) -> str:
+    return f"{parameter[1]}={_REDACTED}" if _SECRET_NAME.search(unquote(parameter[1])) else parameter[0]
+
+
+def _escaped(character: re.Match[str]) -> str:
+    return "".join(f"\\x{byte:02X}" for byte in character[0].encode("latin-1", "replace"))

@@ -1,0 +1,387 @@
+"""One HTTP request and its response, as an object that is both `scope` and `proto` of the RSGI interface.
+
+If an application responds twice, only the first response is sent. The client can always tell where a response
+ends, so the next one on the connection is never taken for a part of it. A truncated body never looks
+complete.
+"""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Final, Protocol, Self
+
+from msgspec import Struct
+
+from dws.protocol.limits import KIB
+from dws.web.server.access_log import AccessLog
+from dws.web.server.headers import (
+    TEXT_HEADERS,
+    WITHOUT_BODY,
+    Headers,
+    HttpError,
+    ResponseHead,
+    response_head,
+)
+from dws.web.server.request_fields import HeaderFields, KnownFields, RawFields, header_fields, text_of
+from dws.web.server.tls import Tls
+from dws.web.server.writer import ClientGone, ContentRange, FileRange, FileSlices, LazyRange
+
+_log = logging.getLogger("dws.http.exchange")
+
+CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
+#: The size of one read for a handler that waits for a body, unless it asks for another.
+BODY_READ_BYTES: Final = 256 * KIB
+
+
+class ServerContext(Protocol):
+    """The per-process state that all HTTP responses use, such as the Date header and the access log."""
+
+    access_log: AccessLog | None
+    label: str
+
+    def end_of_head(self) -> bytes: ...
+
+
+class Output(Protocol):
+    """The queue of a response's bytes. `ResponseWriter` describes the methods."""
+
+    def add(self, part: bytes | memoryview | LazyRange) -> None: ...
+    async def wait_writable(self) -> None: ...
+    async def drained(self) -> None: ...
+
+
+class Channel(Protocol):
+    """What carries an exchange: an HTTP/1.1 connection, or one stream of an HTTP/2 connection."""
+
+    host: str
+    port: int
+    tls: Tls | None
+
+    @property
+    def service(self) -> ServerContext: ...
+    @property
+    def writer(self) -> Output: ...
+    @property
+    def left(self) -> asyncio.Event: ...
+    def send_continue(self) -> None: ...
+    def write(self, data: bytes | memoryview, /) -> None: ...
+    def has_client_closed(self) -> bool: ...
+    def switch(self, exchange: "Exchange") -> bool: ...
+    def wake(self) -> None: ...
+    def abort(self) -> None: ...
+
+    def start_response(
+        self, exchange: "Exchange", lines: bytes, size_bytes: int | None, body: bytes | memoryview
+    ) -> None:
+        """Queue a serialized head and the start of a body. `size_bytes` is the whole body's, if known."""
+
+    def truncate(self, exchange: "Exchange", *, has_length: bool) -> None:
+        """End an unfinished response in a way that the client cannot take for a complete one."""
+
+    def uploaded_bytes(self, exchange: "Exchange") -> int:
+        """Return the body bytes received for this request, and for others that share its connection now."""
+
+    async def wait_for_buffers(self) -> None:
+        """Wait until the connection has room for another large download. Raises ClientGone."""
+
+
+class Exchange(Struct, eq=False):
+    """One HTTP request and its response. Use it only on the event loop's thread.
+
+    Attributes:
+        raw_path: The path as received, except that bytes outside ASCII are percent-encoded.
+        path: The path, percent-decoded once, with U+FFFD for invalid UTF-8.
+        known: The headers that serving a static file depends on. `headers` has all of them.
+        keep_alive: True if an HTTP/1.1 connection can be reused for another request.
+        refusal: The error to respond with, if the request could not be parsed.
+        site: The prefix of the site that the request belongs to, for the access log. The application sets it.
+        extra_lines: Serialized headers that the application wants in the response, whatever that will be.
+        operation: The kind of request, for metrics. The application sets it.
+        status: The response's status, or 0 until the response begins.
+        wanted_bytes: How much of the body the handler is waiting for.
+        sent_bytes: The bytes of the response body that were queued so far, except those sent from files.
+    """
+
+    connection: Channel
+    method: str
+    http_version: str
+    raw_path: str
+    path: str
+    query_string: str
+    known: KnownFields
+    _raw_fields: RawFields
+    keep_alive: bool = False
+    refusal: HttpError | None = None
+    is_received: bool = False
+    is_answered: bool = False
+    stream: "Stream | None" = None
+    unread: bytes | bytearray = b""
+    site: str = ""
+    extra_lines: bytes = b""
+    operation: str = ""
+    status: int = 0
+    received_bytes: int = 0
+    wanted_bytes: int = 0
+    sent_bytes: int = 0
+    _headers: HeaderFields | None = None
+    _is_broken: bool = False
+    _arrived: asyncio.Event | None = None
+
+    @property
+    def headers(self) -> HeaderFields:
+        """All of the request's headers, decoded on first use."""
+        if self._headers is None:
+            self._headers = header_fields(self._raw_fields)
+            if self.known.host is not None:
+                # An absolute URL in the request line replaces the Host header.
+                self._headers["host"] = text_of(self.known.host)
+        return self._headers
+
+    @property
+    def scheme(self) -> str:
+        return "http" if self.connection.tls is None else "https"
+
+    @property
+    def path_and_query(self) -> str:
+        """The request's path and query as received, for a redirect to another host."""
+        path = self.raw_path if self.raw_path.startswith("/") else "/"
+        return f"{path}?{self.query_string}" if self.query_string else path
+
+    @property
+    def client(self) -> str:
+        return f"{self.connection.host}:{self.connection.port}"
+
+    def is_awaited(self) -> bool:
+        """Return True if the client has not closed its side of the connection."""
+        return not self.connection.has_client_closed()
+
+    async def client_disconnect(self) -> None:
+        """Wait until the client closes its side of the connection."""
+        await self.connection.left.wait()
+
+    def send_continue(self) -> None:
+        """Send 100 Continue if the client expects it."""
+        if self.http_version != "1.0" and self.headers.get("expect", "").lower() == "100-continue":
+            self.connection.send_continue()
+
+    def __aiter__(self) -> Self:
+        if not (self.is_received or self.is_answered or self.stream):
+            self.send_continue()
+        return self
+
+    async def __anext__(self) -> bytes:
+        """Return the body bytes received since the last call. Raises ClientGone if the body is truncated."""
+        while not self.is_readable:
+            await self.wait_for_body(BODY_READ_BYTES)
+        if not self.unread:
+            raise StopAsyncIteration if self.is_received else ClientGone
+        part, self.unread = bytes(self.unread), b""
+        self.connection.wake()
+        return part
+
+    @property
+    def is_readable(self) -> bool:
+        """True if reading the body would not wait."""
+        return bool(self.unread) or self.is_received or self._is_broken
+
+    async def wait_for_body(self, max_bytes: int) -> None:
+        """Let the connection read about `max_bytes` at once, and wait for any of them or `wake_reader`."""
+        self.wanted_bytes, self._arrived = max_bytes, asyncio.Event()
+        try:
+            await self._arrived.wait()
+        finally:
+            self.wanted_bytes = 0
+
+    def wake_reader(self) -> None:
+        if self._arrived is not None:
+            self._arrived.set()
+
+    def add_body(self, part: bytes) -> None:
+        self.received_bytes += len(part)
+        if not self.unread:
+            # A reader that keeps up gets each part without a copy.
+            self.unread = part
+        else:
+            if isinstance(self.unread, bytes):
+                self.unread = bytearray(self.unread)
+            self.unread += part
+        self.wake_reader()
+
+    def end_body(self) -> None:
+        self.is_received = True
+        self.wake_reader()
+
+    def break_body(self) -> None:
+        self._is_broken = True
+        self.wake_reader()
+
+    def response_empty(self, status: int, headers: Headers) -> None:
+        self.response_bytes(status, headers, b"")
+
+    def response_str(self, status: int, headers: Headers, body: str) -> None:
+        self.response_bytes(status, headers, body.encode())
+
+    def response_bytes(self, status: int, headers: Headers, body: bytes | memoryview) -> None:
+        # For HEAD and 304, keep the Content-Length in `headers`, which describes the body of a GET.
+        if self._send_head(status, headers, len(body) if body or self._has_body(status) else None, body):
+            self.is_answered = True
+
+    def response_prepared(
+        self, status: int, head: ResponseHead, body: bytes | memoryview = b"", is_complete: bool = True
+    ) -> None:
+        """Send a response, or only its start, whose head was already serialized for this status and body."""
+        if self.is_answered:
+            return
+        connection, service = self.connection, self.connection.service
+        size_bytes = head.length if self._has_body(status) else 0
+        if not size_bytes:
+            body = b""
+        self.status, self.sent_bytes, self.is_answered = status, len(body), is_complete
+        connection.start_response(self, head.lines, size_bytes, body)
+        if service.access_log is not None:
+            service.access_log.record(self, connection.host, status, size_bytes)
+
+    def response_file_range(self, status: int, headers: Headers, slices: FileSlices, size_bytes: int) -> None:
+        """Send byte ranges of files, which total `size_bytes`, as one body. Raises OSError, with nothing
+        sent, if the first file cannot be opened. The connection is aborted if a later one cannot."""
+        file = FileRange(slices, size_bytes)
+        if self._send_head(status, headers, size_bytes):
+            self.is_answered = True
+            if self._has_body(status):
+                self.connection.writer.add(file)
+                return
+        file.close()
+
+    def response_stream(self, status: int, headers: Headers) -> "Stream":
+        """Start a streamed response, honouring any Content-Length. Raises ClientGone if it cannot start."""
+        head = self._send_head(status, headers, None)
+        if head is None:
+            raise ClientGone
+        length = head.length if self._has_body(status) else 0
+        self.stream = Stream(self, length, is_chunked=length is None and self.http_version == "1.1")
+        return self.stream
+
+    async def send_stream(
+        self,
+        status: int,
+        headers: Headers,
+        part: bytes | memoryview,
+        next_part: Callable[[], Awaitable[bytes | memoryview]],
+    ) -> None:
+        """Stream a response body: first `part`, then each result of `next_part()` until one is empty.
+
+        Raises ClientGone if the client leaves. If `next_part` raises or ends early, the stream is aborted.
+        """
+        stream = self.response_stream(status, headers)
+        try:
+            await stream.send_bytes(part)
+            while part := await next_part():
+                await stream.send_bytes(part)
+        except BaseException:
+            stream.abort()
+            raise
+        stream.end()
+
+    def switch_protocols(self, protocol: str, headers: Headers) -> "Stream":
+        """Send 101. From then on, the request body and the returned stream carry the connection's raw bytes.
+
+        Raises ValueError for an invalid header, and ClientGone if the client left or did not wait for the
+        101.
+        """
+        connection, service = self.connection, self.connection.service
+        head = response_head(101, (("upgrade", protocol), ("connection", "Upgrade"), *headers), None)
+        if self.is_answered or not connection.switch(self):
+            raise ClientGone
+        self.keep_alive = self.is_received = False
+        connection.write(head.lines + service.end_of_head())
+        if service.access_log is not None:
+            service.access_log.record(self, connection.host, 101, None)
+        self.stream = Stream(self, None, is_chunked=False)
+        return self.stream
+
+    def fail(self) -> None:
+        """Send 500, or abort the stream in progress. Does nothing if the response is already complete."""
+        self.response_str(500, TEXT_HEADERS, "internal server error; see the server log\n")
+
+    def finish(self) -> None:
+        """Make sure that the client is not left waiting after the handler has returned."""
+        if not self.is_answered:
+            if self.connection.left.is_set():
+                self.connection.abort()
+            self.fail()
+
+    def _has_body(self, status: int) -> bool:
+        return self.method != "HEAD" and status not in WITHOUT_BODY
+
+    def _send_head(
+        self, status: int, headers: Headers, length: int | None, body: bytes | memoryview = b""
+    ) -> ResponseHead | None:
+        """Send the status, headers and `body`. Return None if already answered or a header is invalid."""
+        if self.stream is not None:
+            self.stream.abort()
+        if self.is_answered:
+            return None
+        try:
+            head = response_head(status, headers, length)
+        except ValueError as error:
+            _log.error("%s %s: %s", self.method, ascii(self.path[:200]), error)
+            self.fail()
+            return None
+        self.response_prepared(status, head, body, is_complete=False)
+        return head
+
+
+class Stream:
+    """A streamed response body with backpressure. `length` is the declared Content-Length, if any."""
+
+    def __init__(self, exchange: Exchange, length: int | None, *, is_chunked: bool) -> None:
+        self._exchange = exchange
+        self._connection = exchange.connection
+        self._left_bytes = length
+        self._is_chunked = is_chunked
+
+    async def send_bytes(self, part: bytes | memoryview) -> None:
+        """Send a part of the body, dropping any bytes beyond the declared length. Raises ClientGone."""
+        connection = self._connection
+        await connection.writer.wait_writable()
+        if self._exchange.is_answered:
+            raise ClientGone
+        if self._left_bytes is not None:
+            part = part[: self._left_bytes]
+            self._left_bytes -= len(part)
+        if part:
+            self._exchange.sent_bytes += len(part)
+            connection.write(b"%x\r\n%b\r\n" % (len(part), bytes(part)) if self._is_chunked else part)
+
+    async def send_range(self, part: ContentRange) -> None:
+        """Send a part of a body of declared length, and wait until it is sent. Raises ClientGone."""
+        assert self._left_bytes is not None and len(part) <= self._left_bytes
+        if not self._exchange.is_answered:
+            self._left_bytes -= len(part)
+            self._exchange.sent_bytes += len(part)
+            self._connection.writer.add(part)
+            self._connection.wake()
+            if not self._left_bytes:
+                # HTTP/2 can then mark the last frame, and needs no further window for an empty one.
+                self.end()
+            await self._connection.writer.drained()
+        if len(part):
+            raise ClientGone
+
+    def end(self) -> None:
+        self._finish(is_complete=not self._left_bytes)
+
+    def abort(self) -> None:
+        """Abort an unfinished response."""
+        self._finish(is_complete=False)
+
+    def _finish(self, *, is_complete: bool) -> None:
+        exchange = self._exchange
+        if exchange.is_answered:
+            return
+        exchange.is_answered, exchange.stream = True, None
+        if not is_complete:
+            self._connection.truncate(exchange, has_length=self._left_bytes is not None)
+        elif self._is_chunked:
+            self._connection.write(b"0\r\n\r\n")
+        self._connection.wake()

@@ -1,0 +1,141 @@
+"""Supervision of a bulk worker: the child process to which an HTTP worker hands connections for bulk work.
+
+The child starts with the first such connection, and dies with its parent. Both run the same application, so
+the parent serves any connection that the child cannot take.
+"""
+
+import asyncio
+import logging
+import socket
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Final
+
+from dws.runtime.processes import Backoff, ChildProcess
+from dws.web.server.handover.channel import Channel, Peer
+from dws.web.server.handover.opening import Opening
+from dws.web.server.handover.peek import peek_opening
+
+_log = logging.getLogger("dws.http.workers")
+
+_PEEK_TIMEOUT_S: Final = 5.0
+#: A child is killed after this many ticks without a sign of life. A clock would also count the time during
+#: which the whole host was paused.
+SILENT_TICKS_MAX: Final = 60
+_EXIT_POLL_S: Final = 0.02
+
+#: Returns True if a connection that opens in this way belongs to the bulk worker.
+BulkRule = Callable[[Opening], bool]
+
+
+class BulkWorker:
+    """The parent's handle on its bulk worker. Ports are known by their labels, and the main port by "".
+
+    Args:
+        addresses: The addresses of the ports that the child serves, including the main port.
+        rules: The rule of each port. The connections of a port without a rule are not examined.
+        spawn: Starts the child, given the descriptor of each port's ChannelListener.
+    """
+
+    def __init__(
+        self, addresses: Mapping[str, Peer], rules: Mapping[str, BulkRule],
+        spawn: Callable[[dict[str, int]], ChildProcess],
+    ) -> None:  # fmt: skip
+        self._addresses = addresses
+        self._rules = rules
+        self._spawn = spawn
+        self._process: ChildProcess | None = None
+        self._channels: dict[str, Channel] = {}
+        self._backoff = Backoff()
+        self._start_at = 0.0
+        self._silent_ticks = 0
+        self._examined: set[socket.socket] = set()
+        self._returned: list[tuple[str, socket.socket, Peer]] = []
+        self._is_ending = False
+
+    async def offer(self, label: str, client: socket.socket, peer: Peer) -> bool:
+        """Hand a new connection over, or return False if the caller must serve it. Raises OSError."""
+        if self._is_ending or label not in self._rules:
+            return False
+        self._examined.add(client)
+        try:
+            opening = await peek_opening(client, _PEEK_TIMEOUT_S)
+        finally:
+            self._examined.remove(client)
+        return opening is not None and self._rules[label](opening) and self._send(label, client, peer)
+
+    def tick(self) -> list[tuple[str, socket.socket, Peer]]:
+        """Check the child, and return the connections that it left unaccepted. Call this once a second."""
+        self._reap()
+        if self._process is not None:
+            self._silent_ticks = 0 if self._channels[""].has_sign_of_life() else self._silent_ticks + 1
+            if self._silent_ticks == SILENT_TICKS_MAX:
+                _log.error("the bulk worker has not responded for %d s; killing it", SILENT_TICKS_MAX)
+                self._process.kill()
+        returned, self._returned = self._returned, []
+        return returned
+
+    def end(self) -> None:
+        """Hand over no more connections, and let the child finish its responses."""
+        self._is_ending = True
+        for client in self._examined:
+            with suppress(OSError):  # a reset has ended the wait for its input already
+                client.shutdown(socket.SHUT_RD)
+        if self._process is not None:
+            self._process.terminate()
+
+    async def wait(self, until: float) -> None:
+        """Wait for the child to exit, at most until this monotonic time."""
+        while self._process is not None and self._process.poll() is None and time.monotonic() < until:
+            await asyncio.sleep(_EXIT_POLL_S)
+
+    def close(self) -> None:
+        """Kill the child if it still runs, and close the connections that nobody has accepted."""
+        self._release()
+        for _, client, _ in self._returned:
+            client.close()
+
+    def _send(self, label: str, client: socket.socket, peer: Peer) -> bool:
+        if self._is_ending:
+            return False
+        self._reap()
+        if self._process is None and time.monotonic() >= self._start_at:
+            self._start()
+        if self._process is None:
+            return False
+        try:
+            self._channels[label].send(client, peer)
+        except OSError as error:
+            _log.debug("the bulk worker cannot take the connection from %s: %s", peer[0], error)
+            return False
+        return True
+
+    def _start(self) -> None:
+        self._silent_ticks = 0
+        try:
+            for label, address in self._addresses.items():
+                self._channels[label] = Channel(address)
+            self._process = self._spawn({label: it.listener.fileno() for label, it in self._channels.items()})
+        except OSError as error:
+            self._fail(f"cannot be started: {error}", 0.0)
+
+    def _reap(self) -> None:
+        if self._process is not None and (code := self._process.poll()) is not None:
+            self._fail(f"exited with status {code}", time.monotonic() - self._process.started_at)
+
+    def _fail(self, reason: str, up_s: float) -> None:
+        self._release()
+        pause_s = self._backoff.after(up_s)
+        self._start_at = time.monotonic() + pause_s
+        remedy = f"its parent does its work for {pause_s:g} s" if pause_s else "restarting it when needed"
+        _log.error("the bulk worker %s; %s", reason, remedy)
+
+    def _release(self) -> None:
+        if self._process is not None:
+            self._process.finish()
+            self._process = None
+        while self._channels:
+            label, channel = self._channels.popitem()
+            self._returned += [(label, client, peer) for client, peer in channel.take_back()]
+            channel.close()

@@ -1,0 +1,361 @@
+"""HTTP/2 on one connection: it starts the requests, and shares the connection among their responses.
+
+Responses take turns of a few frames, so a large one never holds up a small one. Bytes are serialized only
+when both the client's windows and the socket accept them. Until then, they are held by reference.
+"""
+
+import logging
+from collections import deque
+from typing import Final
+
+from dws.primitives.minimum_rate import MinimumRate
+from dws.protocol.limits import KIB, MIB
+from dws.web.server.budget import Claim
+from dws.web.server.exchange import BODY_READ_BYTES, CONTINUE, Exchange
+from dws.web.server.frame_budget import FrameBudget
+from dws.web.server.http2_messages import exchange_of, response_fields
+from dws.web.server.http2_stream import Http2Stream
+from dws.web.server.http2_uploads import GUARANTEED_UPLOADS, UploadStreams
+from dws.web.server.interfaces import IDLE_S, READ_BYTES, SLICE_BYTES, ClientConnection
+from dws.web.server.nghttp2.session import (
+    INITIAL_WINDOW_BYTES,
+    STREAMS_MAX,
+    BodyEnded,
+    DataReceived,
+    ErrorCode,
+    PingAnswered,
+    RequestReceived,
+    Session,
+    StreamClosed,
+)
+from dws.web.server.writer import PIECE_BYTES, STALLED_S
+
+_log = logging.getLogger("dws.http.http2")
+
+#: How long a connection stays open after its last response. Before its first request, IDLE_S applies.
+KEEP_ALIVE_S: Final = 75.0
+#: How long a shutdown waits for requests that the client sent before it saw the announcement.
+_ANNOUNCEMENT_S: Final = 1.0
+#: How long the rest of a request body is discarded after its response, until a reset tells the client to stop
+#: sending (RFC 9113, 8.1). curl 7 drops a response that arrives together with that reset.
+DISCARD_S: Final = 5.0
+_DISCARD_WINDOW_BYTES: Final = 1024 * MIB
+#: The shortest turn of a response, which is one frame of the default size.
+_TURN_MIN_BYTES: Final = 16 * KIB
+#: The writes to one client, and the turns in one write, before the connection yields to the others.
+_WRITES_AT_ONCE: Final = 8
+_TURNS_PER_WRITE: Final = 128
+#: The events of one client that are handled before the connection yields to the others.
+_EVENTS_AT_ONCE: Final = 64
+#: The most that an upload's receive window grows by. It fills 300 Mbit/s at a round trip of 100 ms.
+UPLOAD_WINDOW_BYTES: Final = 4 * MIB
+#: The number of concurrent large downloads that each connection is guaranteed.
+BUFFERING_STREAMS: Final = 8
+
+
+class Http2:
+    """The `HttpProtocol` of a connection whose client chose HTTP/2."""
+
+    def __init__(self, connection: ClientConnection) -> None:
+        self.connection = connection
+        self.uploaded_bytes = 0
+        self.unparsed: deque[bytes] = deque()
+        self._service = service = connection.service
+        self._session = Session()
+        self._budget = FrameBudget(service.now)
+        #: The streams whose responses are incomplete.
+        self._open: dict[int, tuple[Http2Stream, Exchange]] = {}
+        self._unstarted: list[Exchange] = []
+        #: The streams that wait for their turn, in order, and those that wait for the client's windows.
+        self._ready: dict[int, None] = {}
+        self._blocked: dict[int, None] = {}
+        #: The streams that hold or wait for large buffers, in order.
+        self._buffering: dict[Http2Stream, Claim] = {}
+        #: The streams whose response ended before their request, and when to reset them.
+        self._answered_early: dict[int, float] = {}
+        self._uploads = UploadStreams(service.spare_uploads)
+        self._stream_limit = STREAMS_MAX
+        #: How much the receive window of each upload was enlarged.
+        self._upload_windows: dict[int, Claim] = {}
+        #: The rate at which the client opens its windows, and the body bytes sent since the last tick.
+        self._rate = MinimumRate()
+        self._ticked_at, self._sent_bytes = service.now, 0
+        self._idle_since, self._idle_s = service.now, IDLE_S
+        self._announcement_deadline: float | None = None
+        self._is_ending = False
+
+    # -- called by its streams -----------------------------------------------------------------------
+
+    def wake(self, stream: Http2Stream) -> None:
+        if not stream.is_closed:
+            self._ready[stream.id] = None
+            self.connection.wake()
+
+    def request_buffers(self, stream: Http2Stream) -> None:
+        self._buffering[stream] = Claim(self._service.spare_buffers)
+        self._grant_buffers()
+
+    def _grant_buffers(self) -> None:
+        for position, (stream, spare) in enumerate(self._buffering.items()):
+            if position < BUFFERING_STREAMS:
+                spare.release()
+            elif not (stream.may_buffer or spare.try_add(1)):
+                return
+            if not stream.may_buffer:
+                stream.allow_buffers()
+
+    # -- input ---------------------------------------------------------------------------------------
+
+    def room_bytes(self) -> int:
+        if self.unparsed:
+            return 0
+        return BODY_READ_BYTES if self._upload_windows else READ_BYTES
+
+    def receive(self, data: bytes | memoryview) -> None:
+        data = bytes(data)
+        self.unparsed.extend(data[start : start + SLICE_BYTES] for start in range(0, len(data), SLICE_BYTES))
+
+    def parse(self) -> None:
+        session = self._session
+        while self.unparsed and not session.control_frames and len(session.events) < _EVENTS_AT_ONCE:
+            session.receive(self.unparsed.popleft())
+        if session.control_frames:
+            frames, session.control_frames = session.control_frames, 0
+            if not self._budget.spend(frames, self._service.now):
+                _log.debug("%s sent too many control frames", self.connection.host)
+                self._terminate(ErrorCode.ENHANCE_YOUR_CALM)
+                return
+            # Any of these frames may have opened a window.
+            self._ready, self._blocked = self._blocked | self._ready, {}
+        self._handle_events()
+
+    def advance(self) -> None:
+        if self.connection.is_at_eof:
+            # Unlike in HTTP/1.1, a client cannot receive responses without sending window updates.
+            self.connection.stop_input()
+            return
+        unstarted, self._unstarted = self._unstarted, []
+        for exchange in unstarted:
+            # A request that arrived together with its reset never reaches a handler.
+            if not exchange.is_answered:
+                self._service.begin(exchange)
+
+    def _handle_events(self) -> None:
+        events, self._session.events = self._session.events, []
+        for event in events:
+            if isinstance(event, RequestReceived):
+                if event.has_body and not self._uploads.admit(event.stream_id):
+                    self._update_stream_limit()
+                    self._session.reset(event.stream_id, ErrorCode.REFUSED_STREAM)
+                    continue
+                stream = Http2Stream(self, event.stream_id)
+                exchange = exchange_of(event, stream)
+                self._open[stream.id] = stream, exchange
+                self._unstarted.append(exchange)
+            elif isinstance(event, PingAnswered):
+                self._end_announcement()
+            elif event.stream_id in self._open:
+                stream, exchange = self._open[event.stream_id]
+                if isinstance(event, DataReceived):
+                    self.uploaded_bytes += len(event.data)
+                    exchange.add_body(event.data)
+                elif isinstance(event, BodyEnded):
+                    exchange.end_body()
+                else:
+                    self._cancel(stream, exchange)
+            elif isinstance(event, StreamClosed):
+                self._answered_early.pop(event.stream_id, None)
+
+    def _update_stream_limit(self) -> None:
+        limit = GUARANTEED_UPLOADS if self._uploads.is_limited else STREAMS_MAX
+        if limit != self._stream_limit:
+            self._stream_limit = limit
+            self._session.announce_stream_limit(limit)
+            self.connection.wake()
+
+    def _reopen_receive_window(self, stream: Http2Stream, exchange: Exchange) -> None:
+        read_bytes = exchange.received_bytes - len(exchange.unread)
+        if read_bytes == stream.consumed_bytes:
+            return
+        if (window := self._upload_windows.get(stream.id)) is None:
+            window = Claim(self._service.upload_windows, 0, self.connection.host)
+            self._upload_windows[stream.id] = window
+        # A window cannot be taken back, so it grows only to what the handler reads within a second.
+        stream.recent_bytes += read_bytes - stream.consumed_bytes
+        growth_bytes = min(UPLOAD_WINDOW_BYTES, stream.recent_bytes) - window.amount
+        if growth_bytes > 0 and window.try_add(growth_bytes):
+            self._session.set_receive_window(stream.id, INITIAL_WINDOW_BYTES + window.amount)
+        self._session.consume(stream.id, read_bytes - stream.consumed_bytes)
+        stream.consumed_bytes = read_bytes
+
+    # -- output --------------------------------------------------------------------------------------
+
+    def flush(self) -> bool:
+        session, writer = self._session, self.connection.writer
+        for _ in range(_WRITES_AT_ONCE):
+            if writer.is_blocked:
+                return bool(self.unparsed)
+            # This closes the streams that the library has reset, before they get a turn.
+            session.serialize()
+            self._handle_events()
+            if not session.has_ended:
+                self._take_turns()
+            self._write()
+            if session.has_ended:
+                self.connection.stop_input()
+            if not self._ready:
+                break
+        return bool(self._ready or self.unparsed)
+
+    def _take_turns(self) -> None:
+        """Serialize the responses in turn, until there is enough for one write."""
+        ready, size_bytes = self._ready, 0
+        window_bytes = self._session.connection_window_bytes()
+        for _ in range(_TURNS_PER_WRITE):
+            if not ready or size_bytes >= PIECE_BYTES:
+                return
+            turn_bytes = min(max(_TURN_MIN_BYTES, PIECE_BYTES // len(ready)), window_bytes - size_bytes)
+            del ready[stream_id := next(iter(ready))]
+            size_bytes += self._take_turn(*self._open[stream_id], turn_bytes)
+
+    def _take_turn(self, stream: Http2Stream, exchange: Exchange, max_bytes: int) -> int:
+        """Serialize what is due on one stream, and return the number of body bytes."""
+        session = self._session
+        if not (exchange.is_received or exchange.is_answered):
+            self._reopen_receive_window(stream, exchange)
+        if stream.is_continue_due:
+            stream.is_continue_due = False
+            session.send_headers(stream.id, [response_fields(CONTINUE)], is_last=False)
+        is_complete = exchange.is_answered and not stream.is_truncated
+        if stream.head is not None:
+            head, stream.head = stream.head, None
+            is_last = is_complete and not stream.waiting_bytes
+            session.send_headers(stream.id, head, is_last=is_last)
+            if is_last:
+                self._complete(stream, exchange)
+                return 0
+        if stream.waiting_bytes or is_complete:
+            return self._send_body(stream, exchange, max_bytes, is_complete=is_complete)
+        if stream.is_truncated:
+            self._reset(stream, exchange, ErrorCode.INTERNAL_ERROR)
+        return 0
+
+    def _send_body(
+        self, stream: Http2Stream, exchange: Exchange, max_bytes: int, *, is_complete: bool
+    ) -> int:
+        # The library needs open windows even for the empty frame that ends a streamed body.
+        max_bytes = min(max_bytes, self._session.stream_window_bytes(stream.id))
+        if not max_bytes:
+            self._blocked[stream.id] = None
+            return 0
+        try:
+            piece = stream.take(max_bytes) if stream.waiting_bytes else b""
+        except OSError as error:
+            _log.warning("aborted the response for %s: %s", ascii(exchange.path[:200]), error)
+            self._reset(stream, exchange, ErrorCode.INTERNAL_ERROR)
+            return 0
+        is_last = is_complete and not stream.waiting_bytes
+        self._session.send_data(stream.id, piece, is_last=is_last)
+        self._budget.credit_data(len(piece), is_whole_part=len(piece) < max_bytes)
+        self._sent_bytes += len(piece)
+        stream.active_at = self._service.now
+        if is_last:
+            self._complete(stream, exchange)
+        elif stream.waiting_bytes or stream.is_truncated:
+            self._ready[stream.id] = None
+        return len(piece)
+
+    def _write(self) -> None:
+        self._session.serialize()
+        if output := self._session.output:
+            self.connection.writer.send(b"".join(output))
+            output.clear()
+
+    # -- the end of a stream -------------------------------------------------------------------------
+
+    def _complete(self, stream: Http2Stream, exchange: Exchange) -> None:
+        self._budget.credit_response()
+        if exchange.is_received:
+            self._close(stream)
+        else:
+            self._cancel(stream, exchange)
+            self._answered_early[stream.id] = self._service.now + DISCARD_S
+            self._session.set_receive_window(stream.id, _DISCARD_WINDOW_BYTES)
+
+    def _reset(self, stream: Http2Stream, exchange: Exchange, code: ErrorCode) -> None:
+        self._session.serialize()
+        self._session.reset(stream.id, code)
+        self._cancel(stream, exchange)
+
+    def _cancel(self, stream: Http2Stream, exchange: Exchange) -> None:
+        self._close(stream)
+        stream.cancel()
+        exchange.is_answered, exchange.stream = True, None
+        exchange.break_body()
+
+    def _close(self, stream: Http2Stream) -> None:
+        stream.is_closed = True
+        del self._open[stream.id]
+        self._ready.pop(stream.id, None)
+        self._blocked.pop(stream.id, None)
+        self._uploads.close(stream.id, self._service.now)
+        if stream.id in self._upload_windows:
+            self._upload_windows.pop(stream.id).release()
+        self._idle_since, self._idle_s = self._service.now, KEEP_ALIVE_S
+        if stream in self._buffering:
+            self._buffering.pop(stream).release()
+            self._grant_buffers()
+
+    # -- timeouts and shutdown -----------------------------------------------------------------------
+
+    def tick(self, now: float) -> None:
+        self._grant_buffers()
+        self._uploads.tick(now)
+        self._update_stream_limit()
+        if self._announcement_deadline is not None and now >= self._announcement_deadline:
+            self._end_announcement()
+        for stream_id in [each for each, deadline in self._answered_early.items() if now >= deadline]:
+            del self._answered_early[stream_id]
+            self._session.reset(stream_id, ErrorCode.NO_ERROR)
+            self.connection.wake()
+        if not self._open and now - self._idle_since > self._idle_s * self._service.idle_share:
+            self._terminate(ErrorCode.NO_ERROR)
+        is_too_slow = not self._rate.update(now - self._ticked_at, self._sent_bytes)
+        self._ticked_at, self._sent_bytes = now, 0
+        for stream, exchange in list(self._open.values()):
+            stream.recent_bytes = 0
+            if stream.id not in self._blocked:
+                stream.active_at = now
+            elif is_too_slow or self._is_stalled(stream, now):
+                self._reset(stream, exchange, ErrorCode.CANCEL)
+                self.connection.wake()
+        if not self._blocked:
+            self._rate = MinimumRate()
+
+    def _is_stalled(self, stream: Http2Stream, now: float) -> bool:
+        # On a slow link, a stream can wait long for its share of the connection's window.
+        return now - stream.active_at >= STALLED_S and not self._session.stream_window_bytes(stream.id)
+
+    def end(self) -> None:
+        if not self._is_ending:
+            self._is_ending = True
+            self._announcement_deadline = self._service.now + _ANNOUNCEMENT_S
+            self._session.announce_shutdown()
+
+    def _end_announcement(self) -> None:
+        if self._announcement_deadline is not None:
+            self._announcement_deadline = None
+            self._session.refuse_new_streams()
+            self.connection.wake()
+
+    def _terminate(self, code: ErrorCode) -> None:
+        self._session.terminate(code)
+        self._write()
+        self.connection.stop_input()
+        self.connection.wake()
+
+    def stop(self) -> None:
+        for stream, exchange in list(self._open.values()):
+            self._cancel(stream, exchange)
+        self._unstarted.clear()
+        self.unparsed.clear()

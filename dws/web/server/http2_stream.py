@@ -1,0 +1,178 @@
+"""One HTTP/2 stream, which its handler sees as a connection with a single request."""
+
+import asyncio
+from collections import deque
+from typing import Protocol
+
+from dws.web.server.exchange import Exchange
+from dws.web.server.http2_messages import response_fields
+from dws.web.server.interfaces import ClientConnection
+from dws.web.server.nghttp2.session import PackedFields
+from dws.web.server.writer import PIECE_BYTES, ClientGone, LazyRange
+
+
+class StreamOwner(Protocol):
+    """The interface that a stream needs from the `Http2` of its connection."""
+
+    connection: ClientConnection
+    uploaded_bytes: int
+
+    def wake(self, stream: "Http2Stream") -> None: ...
+    def request_buffers(self, stream: "Http2Stream") -> None: ...
+
+
+class Http2Stream:
+    """The `Channel` and the `Output` of one exchange. It only queues the response; its owner sends it.
+
+    Attributes:
+        is_continue_due: True if 100 Continue is waiting to be sent.
+        head: The response's head while it is waiting to be sent.
+        is_truncated: True if the stream must end with a reset, after the bytes that are waiting.
+        is_closed: True once nothing more can be sent.
+        may_buffer: True once `wait_for_buffers` may return.
+        consumed_bytes: The bytes of the request body for which the client's window was reopened.
+        recent_bytes: How many of those were consumed since the last tick.
+        active_at: When the stream last sent bytes, or had none to send.
+    """
+
+    # Most streams never change most of these, so class attributes save time per request.
+    is_continue_due = is_truncated = is_closed = may_buffer = False
+    head: list[PackedFields] | None = None
+    waiting_bytes = consumed_bytes = recent_bytes = 0
+    _is_cancelled = False
+    _left: asyncio.Event | None = None
+    _changed: asyncio.Event | None = None
+
+    def __init__(self, owner: StreamOwner, stream_id: int) -> None:
+        connection = owner.connection
+        self.id = stream_id
+        self.service, self.tls = connection.service, connection.tls
+        self.host, self.port = connection.host, connection.port
+        self.active_at = connection.service.now
+        self._owner = owner
+        self._waiting: deque[bytes | memoryview | LazyRange] = deque()
+
+    # -- called by its exchange and the handler ------------------------------------------------------
+
+    @property
+    def writer(self) -> "Http2Stream":
+        return self
+
+    @property
+    def left(self) -> asyncio.Event:
+        if self._left is None:
+            self._left = asyncio.Event()
+            if self._is_cancelled:
+                self._left.set()
+        return self._left
+
+    def has_client_closed(self) -> bool:
+        return self._is_cancelled or self._owner.connection.has_client_closed()
+
+    def send_continue(self) -> None:
+        self.is_continue_due = True
+        self.wake()
+
+    def start_response(
+        self, exchange: Exchange, lines: bytes, size_bytes: int | None, body: bytes | memoryview
+    ) -> None:
+        self.head = [response_fields(lines), response_fields(self.service.end_of_head())]
+        if exchange.extra_lines:
+            self.head.append(response_fields(exchange.extra_lines))
+        self.write(body)
+
+    def add(self, part: bytes | memoryview | LazyRange) -> None:
+        if isinstance(part, LazyRange):
+            # The limit on connections allows for one open file each, and not for one per stream.
+            part.close()
+        if size_bytes := len(part):
+            self._waiting.append(part)
+            self.waiting_bytes += size_bytes
+        self._owner.wake(self)
+
+    write = add
+
+    def switch(self, exchange: Exchange) -> bool:
+        return False
+
+    def wake(self) -> None:
+        self._owner.wake(self)
+
+    def truncate(self, exchange: Exchange, *, has_length: bool) -> None:
+        self.is_truncated = True
+
+    def abort(self) -> None:
+        self.is_truncated = True
+        self.head = None
+        self._discard()
+        self.wake()
+
+    def uploaded_bytes(self, exchange: Exchange) -> int:
+        # A browser's uploads share one line unevenly, so a stream can be silent for minutes.
+        return self._owner.uploaded_bytes
+
+    async def wait_for_buffers(self) -> None:
+        if not (self.may_buffer or self.is_closed):
+            self._owner.request_buffers(self)
+        while not (self.may_buffer or self.is_closed):
+            await self._change()
+        if self.is_closed:
+            raise ClientGone
+
+    async def wait_writable(self) -> None:
+        while self.waiting_bytes >= PIECE_BYTES:
+            await self._change()
+        if self.is_closed:
+            raise ClientGone
+
+    async def drained(self) -> None:
+        while self.waiting_bytes:
+            await self._change()
+
+    # -- called by its owner -------------------------------------------------------------------------
+
+    def take(self, max_bytes: int) -> bytes | memoryview:
+        """Dequeue the next bytes of the body, of which there must be some. Raises OSError."""
+        part = self._waiting.popleft()
+        piece: bytes | memoryview
+        if isinstance(part, LazyRange):
+            try:
+                piece = part.read(max_bytes)
+            finally:
+                part.close()
+            if len(part):
+                self._waiting.appendleft(part)
+        elif len(part) > max_bytes:
+            piece = memoryview(part)[:max_bytes]
+            self._waiting.appendleft(memoryview(part)[max_bytes:])
+        else:
+            piece = part
+        self.waiting_bytes -= len(piece)
+        if self.waiting_bytes < PIECE_BYTES:
+            self._notify()
+        return piece
+
+    def allow_buffers(self) -> None:
+        self.may_buffer = True
+        self._notify()
+
+    def cancel(self) -> None:
+        """Drop the unfinished response, and tell the handler that the client has left."""
+        self._is_cancelled = True
+        if self._left is not None:
+            self._left.set()
+        self._discard()
+
+    def _discard(self) -> None:
+        self._waiting.clear()
+        self.waiting_bytes = 0
+        self._notify()
+
+    async def _change(self) -> None:
+        self._changed = self._changed or asyncio.Event()
+        await self._changed.wait()
+
+    def _notify(self) -> None:
+        if self._changed is not None:
+            self._changed.set()
+            self._changed = None

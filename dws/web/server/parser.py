@@ -1,0 +1,209 @@
+"""An incremental HTTP/1.1 request parser.
+
+httptools does the strict parsing. This module adds a size limit for request heads, drops trailer fields,
+ignores Upgrade offers until `switch` is called, and percent-encodes non-ASCII request targets.
+"""
+
+import re
+from collections import deque
+from functools import cache
+from typing import Final
+from urllib.parse import unquote
+
+import httptools
+
+from dws.protocol.limits import FIELD_OVERHEAD_BYTES, HEAD_MAX_BYTES
+from dws.web.server.exchange import Channel, Exchange
+from dws.web.server.headers import HttpError
+from dws.web.server.request_fields import NO_FIELDS, RawFields, checked_fields, head_too_large, origin_form
+
+#: The overhead counted for each name and each value.
+_OVERHEAD_BYTES: Final = FIELD_OVERHEAD_BYTES // 2
+_UNKNOWN_METHOD: Final = "unsupported HTTP method"
+_REQUEST_LINE: Final = re.compile(rb"[A-Z-]+ ")
+_METHOD_MAX_BYTES: Final = 20
+_SLASH: Final = ord("/")
+_NON_ASCII: Final = re.compile(rb"[\x80-\xff]")
+
+
+def quoted_target(target: bytes) -> bytes:
+    """Percent-encode the bytes of a request target that are not ASCII."""
+    return target if target.isascii() else _NON_ASCII.sub(lambda byte: b"%%%02X" % ord(byte[0]), target)
+
+
+# Only the few methods that httptools knows are cached, because the others raise an error.
+@cache
+def check_method(method: bytes) -> None:
+    """Raise HttpError for a method that the parser refuses."""
+    if method == b"CONNECT" or not _REQUEST_LINE.fullmatch(method + b" "):
+        raise HttpError(501, _UNKNOWN_METHOD)
+    try:
+        httptools.HttpRequestParser(None).feed_data(method + b" / HTTP/1.1\r\n")
+    except httptools.HttpParserError:
+        raise HttpError(501, _UNKNOWN_METHOD) from None
+
+
+class RequestParser:
+    """The parser of one connection. It creates an Exchange for each request."""
+
+    def __init__(self, connection: Channel) -> None:
+        self.requests: deque[Exchange] = deque()
+        """The queue of parsed requests whose headers are complete. The connection removes those it starts."""
+        self.is_switched = False
+        self._connection = connection
+        self._parser = httptools.HttpRequestParser(self)
+        self._incoming: Exchange | None = None
+        self._target = self._line_start = b""
+        self._fields: RawFields = []
+        #: Bytes fed since the last head or body part. httptools buffers a header until it is complete.
+        self._buffered_bytes = 0
+        self._body_bytes = 0
+        self._is_upgrade = False
+        self._has_ended = False
+
+    @property
+    def incoming(self) -> Exchange | None:
+        """The request whose body is still arriving, if any."""
+        return self._incoming
+
+    def feed_body(self, data: bytes | memoryview) -> int:
+        """Consume body bytes up to the request's Content-Length, and return the number consumed."""
+        if self._incoming is None or self.is_switched:
+            return 0
+        # httptools has checked that the value is a 64-bit number, but allows any number of leading zeros.
+        length = int(self._incoming.headers.get("content-length", "").lstrip("0") or 0)
+        body = data[: max(0, length - self._body_bytes)]
+        self._parser.feed_data(body)
+        return len(body)
+
+    def feed(self, data: bytes) -> None:
+        """Parse more bytes from the client. Invalid input stops parsing and queues an error response."""
+        if self.is_switched:
+            if self._incoming is not None:
+                self._incoming.add_body(data)
+            return
+        # curl sends a non-ASCII query unencoded, which httptools would reject.
+        while self._incoming is None and not data.isascii() and not self._has_ended:
+            line, end, data = data.partition(b"\n")
+            if _REQUEST_LINE.match(self._line_start + line):
+                line = quoted_target(line)
+            self._parse(line + end)
+        self._parse(data)
+
+    def switch(self, exchange: Exchange) -> bool:
+        """Stop parsing HTTP after a protocol upgrade, and pass all further input on as this request's body.
+
+        Return False, without switching, if the input has ended or another request has already arrived.
+        """
+        if self._has_ended or self.requests:
+            return False
+        self._incoming = exchange
+        self.is_switched = True
+        return True
+
+    def _parse(self, data: bytes) -> None:
+        while data and not self._has_ended:
+            self._buffered_bytes += len(data)
+            try:
+                self._parser.feed_data(data)
+            except httptools.HttpParserUpgrade as upgrade:
+                data = self._without_upgrade() + data[upgrade.args[0] :]
+            except httptools.HttpParserCallbackError as error:
+                if not isinstance(error.__context__, HttpError):
+                    raise
+                self.refuse(error.__context__)
+            except httptools.HttpParserInvalidMethodError:
+                self.refuse(HttpError(501, _UNKNOWN_METHOD))
+            except httptools.HttpParserError as error:
+                self.refuse(HttpError(400, f"malformed HTTP/1.1 request: {error}"))
+            else:
+                if self._buffered_bytes:
+                    self._line_start = (self._line_start + data).rpartition(b"\n")[2][:_METHOD_MAX_BYTES]
+                    if self._buffered_bytes + _OVERHEAD_BYTES * len(self._fields) > HEAD_MAX_BYTES:
+                        self.refuse(head_too_large())
+                return
+
+    def refuse(self, refusal: HttpError) -> None:
+        """Stop parsing and queue an error response. In mid-body, mark the body as truncated instead."""
+        if self._incoming is None and not self._has_ended:
+            method = self._parser.get_method().decode() if self._target else "-"
+            # The access log shows some headers of a refused request, unless they are too large to keep.
+            fields = [] if refusal.status == 431 else self._fields
+            path, _, query = self._target.decode("latin-1").partition("?")
+            refused = Exchange(
+                self._connection, method, "1.1", path, unquote(path), query, NO_FIELDS, fields,
+                refusal=refusal,
+            )  # fmt: skip
+            self.requests.append(refused)
+        self.end()
+
+    def end(self) -> None:
+        """Stop accepting input, and mark an unfinished request body as truncated."""
+        if not self._has_ended:
+            self._has_ended = True
+            # Break the reference cycles, so that no garbage collection is needed.
+            del self._parser, self._connection
+        if self._incoming is not None:
+            self._incoming.break_body()
+            self._incoming = None
+
+    def _without_upgrade(self) -> bytes:
+        """Make httptools read the body of a request with an Upgrade header, which it would otherwise skip.
+
+        Replace the parser, and return artificial headers that prepare the new one for that body. `curl
+        --http2` and Java send such requests.
+        """
+        assert self._incoming is not None
+        self._parser = httptools.HttpRequestParser(self)
+        self._is_upgrade = False
+        fields = self._incoming.headers
+        framing = (name for name in ("content-length", "transfer-encoding") if name in fields)
+        lines = ["PUT / HTTP/1.1", *(f"{name}: {fields[name]}" for name in framing), "", ""]
+        return "\r\n".join(lines).encode("latin-1")
+
+    # -- called by httptools -----------------------------------------------------------------------
+
+    def on_url(self, part: bytes) -> None:
+        self._target += part
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        self._fields.append(name)
+        self._fields.append(value)
+
+    def on_headers_complete(self) -> None:
+        if self._incoming is not None:
+            return  # this is the synthetic head from _without_upgrade
+        parser, target, fields = self._parser, self._target, self._fields
+        if len(target) + len(b"".join(fields)) + _OVERHEAD_BYTES * len(fields) > HEAD_MAX_BYTES:
+            raise head_too_large()
+        method, version = parser.get_method().decode(), parser.get_http_version()
+        known = checked_fields(version, fields)
+        if method == "CONNECT":
+            raise HttpError(501, _UNKNOWN_METHOD)
+        if target[0] != _SLASH:
+            target = origin_form(method, target, known)
+        path, _, query = target.decode("latin-1").partition("#")[0].partition("?")
+        self._incoming = exchange = Exchange(
+            self._connection, method, version, path, unquote(path) if "%" in path else path, query, known,
+            fields, parser.should_keep_alive(),
+        )  # fmt: skip
+        self.requests.append(exchange)
+        self._is_upgrade = parser.should_upgrade()
+        self._fields, self._buffered_bytes = [], 0
+
+    def on_body(self, part: bytes) -> None:
+        assert self._incoming is not None
+        self._buffered_bytes = 0
+        self._body_bytes += len(part)
+        self._incoming.add_body(part)
+
+    def on_message_complete(self) -> None:
+        if self._is_upgrade:
+            return
+        assert self._incoming is not None
+        self._incoming.end_body()
+        self._incoming = None
+        self._target = self._line_start = b""
+        self._buffered_bytes = self._body_bytes = 0
+        if self._fields:
+            self._fields = []  # trailer fields

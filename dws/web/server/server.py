@@ -1,0 +1,434 @@
+"""The HTTP server's lifecycle: listening, certificate reloads, and graceful shutdown on a signal.
+
+One thread runs the connections, the application and its ZeroMQ sockets. Idle connections are cheap, so only
+the open file limit caps them. The application must limit concurrent work, since it knows a request's cost.
+"""
+
+import asyncio
+import errno
+import gc
+import logging
+import random
+import resource
+import signal
+import socket
+import ssl
+import time
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Final, NamedTuple
+from weakref import WeakSet
+
+from dws.auth.tls_pair import server_context
+from dws.errors import ConfigError, Refused
+from dws.protocol.limits import KIB
+from dws.runtime.listener_store import take_inherited
+from dws.runtime.optional_dependencies import how_to_install, is_installed
+from dws.runtime.prefork import DRAIN_S
+from dws.web.server.certificates import Certificate, ExpiryReminder
+from dws.web.server.connection import Connection
+from dws.web.server.handover.bulk_worker import BulkWorker
+from dws.web.server.handover.channel import Peer
+from dws.web.server.nghttp2 import api as nghttp2
+from dws.web.server.service import HttpService
+from patterns.address import Address, plain_host
+from patterns.zeromq.resolver import bind_address
+
+_log = logging.getLogger("dws.http.server")
+
+_BACKLOG: Final = 1024
+#: The unsent bytes that the kernel may hold for a client. By default it takes megabytes, which count towards
+#: a container's memory, and behind which the other responses of an HTTP/2 connection would wait.
+_UNSENT_MAX_BYTES: Final = 64 * KIB
+#: From linux/tcp.h. Pythons that were built for an old C library, such as conda-forge's, lack this name.
+_TCP_NOTSENT_LOWAT: Final = 25
+#: File descriptors reserved for uses other than connections and the page files sent on them.
+_RESERVED_FILES: Final = 256
+_TRIES: Final = 50
+#: How often timeouts and the certificate files are checked.
+_TICK_S: Final = 1.0
+#: The delay before accepting again after the connection limit was reached or accept failed.
+_ACCEPT_RETRY_S: Final = 0.1
+_ACCEPTS_AT_ONCE: Final = 64
+#: How long connections that use the previous certificate stay open after a reload.
+_OLD_CERTIFICATE_S: Final = 600.0
+#: The grace period for responses after a signal, and its polling interval. Later responses are aborted.
+_GRACE_S: Final = 30.0
+_GRACE_TICK_S: Final = 0.02
+#: How long a replaced server waits for one more request on a connection, before it closes idle ones.
+_LAST_REQUEST_S: Final = 2.0
+#: A bulk worker has the same grace period, and then flushes its access log.
+_BULK_FLUSH_S: Final = 3.0
+#: The garbage collection threshold, in net allocations. Requests form no cycles, so few runs are needed.
+_COLLECT_EVERY: Final = 20_000
+
+#: Returns the TLS context for the host name that a client asks for (SNI), or None if it has none.
+ContextFinder = Callable[[str], ssl.SSLContext | None]
+
+
+class ExtraPort(NamedTuple):
+    """A further port of a process. Its application gets no lifecycle calls through this port."""
+
+    label: str
+    listener: socket.socket
+    app: object
+    shares_tls: bool = False
+    """True if the port speaks TLS whenever the main port does, with the same certificates."""
+
+
+def run_loop(main: Coroutine[object, None, None]) -> None:
+    """Run a coroutine on a new event loop of the kind that the HTTP server needs."""
+    import uvloop
+
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        runner.run(main)
+
+
+def run_http(
+    app: object, listener: socket.socket, on_listening: Callable[[int], None] = lambda port: None, *,
+    certificate: Certificate | None = None,
+) -> None:  # fmt: skip
+    """Serve an application that needs no link to a cluster, on a new event loop. See `serve_http`."""
+    with listener:
+        run_loop(serve_http(app, listener, on_listening, certificate=certificate))
+
+
+def listeners_for(workers: int, host: str, port: int, previous_port: int = 0) -> list[socket.socket]:
+    """Return one listening socket per worker, all on the same port. See `listen` for ports and errors."""
+    first = listen(host, port, previous_port)
+    port = first.getsockname()[1]
+    # Only a listener from a predecessor is shared already.
+    if workers > 1 and not first.getsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT):
+        # The exclusive socket proved that the port is free. SO_REUSEPORT could share another server's.
+        first.close()
+        first = _listen(host, port, is_shared=True)
+    return [first, *(_listen(host, port, is_shared=True) for _ in range(1, workers))]
+
+
+def listen(host: str, port: int, previous_port: int = 0) -> socket.socket:
+    """Return an exclusive listening socket. For port 0, try `previous_port` and then a random free port.
+
+    The host `::` means all addresses of both families, or all IPv4 addresses if the system lacks IPv6.
+    Raises Refused if the port is in use, and ConfigError for a non-local address or missing HTTP packages.
+    """
+    if not is_installed():
+        raise ConfigError(how_to_install())
+    if port:
+        return _listen(host, port)
+    if previous_port:
+        try:
+            return _listen(host, previous_port)
+        except Refused as error:
+            _log.warning("%s; using another port, so links to the old port no longer work", error)
+    for _ in range(_TRIES):
+        try:
+            # Stay below Linux's ephemeral ports: an outgoing connection could otherwise take this port while
+            # the process restarts.
+            return _listen(host, random.randrange(20_000, 32_000))
+        except Refused:
+            pass
+    raise Refused(f"found no free port on {host} in {_TRIES} attempts; specify a port")
+
+
+def _listen(host: str, port: int, *, is_shared: bool = False) -> socket.socket:
+    try:
+        address = bind_address(host)
+        if address == "::" and not socket.has_dualstack_ipv6():
+            address = "0.0.0.0"
+        if inherited := take_inherited(address, port):
+            return inherited
+        listener = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_STREAM)
+    except OSError as error:
+        raise ConfigError(f"cannot listen on {Address(host, port)}: {error}") from None
+    try:
+        if address == "::":
+            listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, is_shared)
+        listener.bind((address, port))
+        listener.listen(_BACKLOG)
+        listener.setblocking(False)
+    except OSError as error:
+        listener.close()
+        if error.errno == errno.EADDRINUSE:
+            text = f"port {port} on {host} is already in use; stop the other process or choose another port"
+            raise Refused(text) from None
+        advice = "; ports below 1024 need root or CAP_NET_BIND_SERVICE" if error.errno == errno.EACCES else ""
+        raise ConfigError(f"cannot listen on {Address(host, port)}: {error}{advice}") from None
+    return listener
+
+
+def _connections_max() -> int:
+    """Return the maximum number of connections that fit the open file limit, with one page file each."""
+    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return max(1, (limit - _RESERVED_FILES) // 2)
+
+
+async def serve_http(
+    app: object,
+    listener: socket.socket,
+    on_listening: Callable[[int], None] = lambda port: None,
+    *,
+    certificate: Certificate | None = None,
+    on_certificate: Callable[[datetime], None] = lambda expiry: None,
+    context_for: ContextFinder | None = None,
+    extra_ports: Sequence[ExtraPort] = (),
+    on_ending: Callable[[], None] = lambda: None,
+    offers_http2: bool = True,
+    bulk: BulkWorker | None = None,
+    is_replaced: Callable[[], bool] = lambda: False,
+) -> None:
+    """Serve an application (see service.py) until SIGINT or SIGTERM, then close the listeners.
+
+    `on_listening` receives the port. With a `certificate`, the server uses HTTPS, reloads the files when they
+    change, and passes each certificate's expiry time to `on_certificate`. With `context_for`, it also uses
+    HTTPS, and `certificate` serves only the names for which that function has no context. `on_ending` is
+    called before the server waits for the last responses. Each new connection is first offered to `bulk`.
+    `is_replaced` tells after the signal whether another process now serves the same ports.
+
+    Raises ConfigError if the certificate is unusable, and any error from `app.__rsgi_init__`.
+    """
+    loop = asyncio.get_running_loop()
+    service = HttpService(app, loop)
+    services = {listener: service} | {it.listener: HttpService(it.app, loop, it.label) for it in extra_ports}
+    with_tls = [service, *(services[it.listener] for it in extra_ports if it.shares_tls)]
+    has_http2 = offers_http2 and bool(certificate or context_for) and _can_speak_http2()
+    protocols = ["h2", "http/1.1"] if has_http2 else ["http/1.1"]
+
+    def use(default: ssl.SSLContext | None) -> None:
+        if default is not None:
+            default.set_alpn_protocols(protocols)
+        for each in with_tls:
+            each.tls = _selecting(context_for, default, protocols) if context_for else default
+
+    use(None)
+    reloader = _CertificateReloader(certificate, with_tls, use, on_certificate) if certificate else None
+    ended = asyncio.Event()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        loop.add_signal_handler(number, ended.set)
+    on_listening(listener.getsockname()[1])
+    getattr(app, "__rsgi_init__", lambda _: None)(loop)
+    tune_gc()
+    try:
+        intake = _Intake(loop, services.values(), bulk)
+        acceptors = [_Acceptor(loop, *each, intake) for each in services.items()]
+        while not ended.is_set():
+            intake.tick()
+            for each in services.values():
+                each.tick(loop.time())
+            if reloader is not None:
+                reloader.tick()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(ended.wait(), _TICK_S)
+        for acceptor in acceptors:
+            acceptor.close()
+        grace_s = _GRACE_S
+        if is_replaced():
+            grace_s = DRAIN_S
+            await intake.answer_last_requests()
+        ended_at = time.monotonic()
+        await intake.end()
+        on_ending()
+        # This lets the application end responses that would otherwise never finish.
+        getattr(app, "ending", lambda: None)()
+        await _finish(loop, list(services.values()), grace_s)
+        if bulk is not None:
+            await bulk.wait(ended_at + grace_s + _BULK_FLUSH_S)
+    finally:
+        if bulk is not None:
+            bulk.close()
+        getattr(app, "__rsgi_del__", lambda _: None)(loop)
+
+
+def tune_gc() -> None:
+    """Keep the garbage collector from walking the whole heap while the cache fills."""
+    gc.freeze()
+    gc.set_threshold(_COLLECT_EVERY)
+
+
+def _can_speak_http2() -> bool:
+    try:
+        nghttp2.load()
+    except OSError as error:
+        _log.warning(
+            "HTTP/2 is off, so pages load more slowly: %s; install the library (Debian and Ubuntu:"
+            " `apt install libnghttp2-14`) and restart, or pass --no-http2", error,
+        )  # fmt: skip
+        return False
+    return True
+
+
+def _selecting(
+    context_for: ContextFinder, default: ssl.SSLContext | None, protocols: list[str]
+) -> ssl.SSLContext:
+    """Return a context that hands each handshake to the context of its host name, or else to `default`."""
+
+    def select(session: ssl.SSLObject | ssl.SSLSocket, name: str | None, _: object) -> int | None:
+        if (context := (context_for(name) if name else None) or default) is None:
+            return ssl.ALERT_DESCRIPTION_UNRECOGNIZED_NAME
+        context.set_alpn_protocols(protocols)
+        session.context = context
+        return None
+
+    selecting = server_context()
+    selecting.sni_callback = select
+    return selecting
+
+
+async def _finish(loop: asyncio.AbstractEventLoop, services: Sequence[HttpService], grace_s: float) -> None:
+    def connections() -> list[Connection]:
+        return [connection for service in services for connection in service.connections]
+
+    _end(connections())
+    deadline = loop.time() + grace_s
+    while connections() and loop.time() < deadline:
+        for service in services:
+            service.tick(loop.time())
+        await asyncio.sleep(_GRACE_TICK_S)
+    if left := connections():
+        _log.warning("shutdown timed out after %g s; aborting %d responses", grace_s, len(left))
+    for connection in left:
+        connection.abort()
+
+
+def _end(connections: Iterable[Connection]) -> None:
+    for connection in connections:
+        connection.end()
+
+
+class _Intake:
+    """Passes the accepted sockets of all ports to the bulk worker or to their services, and counts them."""
+
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, services: Iterable[HttpService], bulk: BulkWorker | None
+    ) -> None:
+        self._loop = loop
+        self._services = list(services)
+        self._bulk = bulk
+        self._limit = _connections_max()
+        self._opening: set[asyncio.Task[None]] = set()
+
+    def is_full(self) -> bool:
+        return self._count() >= self._limit
+
+    def _count(self) -> int:
+        return sum(len(each.connections) for each in self._services) + len(self._opening)
+
+    def add(self, service: HttpService, client: socket.socket, peer: Peer, *, is_new: bool = True) -> None:
+        task = self._loop.create_task(self._open(service, client, peer, is_new))
+        self._opening.add(task)
+        task.add_done_callback(self._opening.discard)
+
+    def tick(self) -> None:
+        if self._bulk is not None:
+            by_label = {each.label: each for each in self._services}
+            for label, client, peer in self._bulk.tick():
+                self.add(by_label[label], client, peer, is_new=False)
+
+    async def answer_last_requests(self) -> None:
+        """Let busy clients move to a new connection. Closing theirs would fail a request on its way."""
+        deadline = self._loop.time() + _LAST_REQUEST_S
+        while self._count() and self._loop.time() < deadline:
+            for service in self._services:
+                for connection in service.connections:
+                    connection.end_keep_alive()
+            await asyncio.sleep(_GRACE_TICK_S)
+
+    async def end(self) -> None:
+        if self._bulk is not None:
+            self._bulk.end()
+        await asyncio.gather(*self._opening)
+
+    async def _open(self, service: HttpService, client: socket.socket, peer: Peer, is_new: bool) -> None:
+        try:
+            if is_new and self._bulk is not None and await self._bulk.offer(service.label, client, peer):
+                return
+            client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            client.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, _UNSENT_MAX_BYTES)
+            connection = Connection(service, client.fileno(), *peer)
+            await self._loop.connect_accepted_socket(lambda: connection, client)
+        except OSError as error:
+            _log.debug("the connection from %s closed during setup: %s", peer[0], error)
+            client.close()
+
+
+class _Acceptor:
+    """An accept loop that pauses at the connection limit, which asyncio's own server cannot do."""
+
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, listener: socket.socket, service: HttpService, intake: _Intake
+    ) -> None:
+        self._loop = loop
+        self._listener = listener
+        self._service = service
+        self._intake = intake
+        self._resuming = loop.call_soon(self._resume)
+
+    def close(self) -> None:
+        self._resuming.cancel()
+        self._loop.remove_reader(self._listener.fileno())
+        self._listener.close()
+
+    def _resume(self) -> None:
+        self._loop.add_reader(self._listener.fileno(), self._accept)
+
+    def _pause(self) -> None:
+        self._loop.remove_reader(self._listener.fileno())
+        self._resuming = self._loop.call_later(_ACCEPT_RETRY_S, self._resume)
+
+    def _accept(self) -> None:
+        for _ in range(_ACCEPTS_AT_ONCE):
+            if self._intake.is_full():
+                self._pause()
+                return
+            try:
+                client, address = self._listener.accept()
+            except (BlockingIOError, ConnectionAbortedError):
+                return
+            except OSError as error:
+                _log.warning("cannot accept a connection: %s", error)
+                self._pause()
+                return
+            # A socket for both families reports an IPv4 client as ::ffff:192.0.2.1, and this undoes that.
+            self._intake.add(self._service, client, (plain_host(address[0]), address[1]))
+
+
+class _CertificateReloader:
+    """A watcher that reloads the TLS certificate on change. Raises ConfigError if the initial load fails."""
+
+    def __init__(
+        self, certificate: Certificate, services: list[HttpService], use: Callable[[ssl.SSLContext], None],
+        on_expiry: Callable[[datetime], None],
+    ) -> None:  # fmt: skip
+        self._use = use
+        self._certificate = certificate
+        self._services = services
+        self._on_expiry = on_expiry
+        self._reminder = ExpiryReminder()
+        self._stamp = certificate.stamp()
+        context, self._expiry = certificate.load()
+        use(context)
+
+    def tick(self) -> None:
+        if (stamp := self._certificate.stamp()) != self._stamp:
+            self._stamp = stamp
+            try:
+                self._renew()
+            except ConfigError as error:
+                # This is expected briefly, because the two files are rarely replaced at the same moment.
+                _log.error("keeping the previous certificate: %s", error)
+        if due := self._reminder.due(self._expiry, datetime.now(UTC)):
+            level, text = due
+            _log.log(level, "the certificate in %s %s", self._certificate.cert, text)
+            self._on_expiry(self._expiry)
+
+    def _renew(self) -> None:
+        context, expiry = self._certificate.load()
+        if expiry <= datetime.now(UTC):
+            raise ConfigError(f"the new certificate in {self._certificate.cert} has expired")
+        _log.info("loaded a new certificate")
+        self._use(context)
+        self._expiry = expiry
+        for service in self._services:
+            asyncio.get_running_loop().call_later(_OLD_CERTIFICATE_S, _end, WeakSet(service.connections))

@@ -1,0 +1,68 @@
+"""The address and scheme of a visitor whose request has passed through trusted reverse proxies."""
+
+from collections.abc import Sequence
+from functools import lru_cache
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
+from typing import Final
+
+from dws.web.server.request_fields import HeaderFields
+
+_CACHE_SIZE: Final = 512
+_HOPS_MAX: Final = 16
+#: Enough for that many addresses. The field becomes a cache key, so the rest is cut off.
+_FIELD_MAX_CHARS: Final = 1024
+
+
+class TrustedProxies:
+    """The networks of the reverse proxies whose X-Forwarded-For and X-Forwarded-Proto are trusted."""
+
+    def __init__(self, networks: Sequence[str] = ()) -> None:
+        self._networks = [ip_network(network) for network in networks]
+        self._visitor = lru_cache(_CACHE_SIZE)(self._find_visitor)
+        self.trusts = lru_cache(_CACHE_SIZE)(self._trusts)
+
+    def __bool__(self) -> bool:
+        return bool(self._networks)
+
+    def visitor(self, peer: str, fields: HeaderFields) -> str:
+        """Return the client's IP address: the last one in X-Forwarded-For that is not a trusted proxy.
+
+        The TCP peer, `peer`, counts as the last entry. Entries before the result may be forged. The result
+        has no port, and is "-" if `peer` is invalid.
+        """
+        forwarded = ",".join(fields.get_all("x-forwarded-for")) if self._networks else ""
+        return self._visitor(peer, forwarded[-_FIELD_MAX_CHARS:])
+
+    def _trusts(self, peer: str) -> bool:
+        """Return True if the address `peer` belongs to a trusted proxy."""
+        address = _address(peer)
+        return address is not None and any(address in network for network in self._networks)
+
+    def _find_visitor(self, peer: str, forwarded: str) -> str:
+        visitor = "-"
+        for hop in reversed([*forwarded.split(",")[-_HOPS_MAX:], peer]):
+            if (address := _address(hop.strip())) is None:
+                break
+            visitor = str(address)
+            if not any(address in network for network in self._networks):
+                break
+        return visitor
+
+
+def says_https(forwarded_proto: bytes) -> bool:
+    """Return True if X-Forwarded-Proto names HTTPS. In a list, the first entry is the client's scheme."""
+    return forwarded_proto.partition(b",")[0].strip().lower() == b"https"
+
+
+def _address(text: str) -> IPv4Address | IPv6Address | None:
+    """Parse an address that may have a port. Return None if it is invalid."""
+    if text.startswith("["):
+        text = text[1:].partition("]")[0]
+    elif text.count(":") == 1:
+        text = text.partition(":")[0]
+    try:
+        # Drop the IPv6 zone, which can contain arbitrary text.
+        address = ip_address(text.partition("%")[0])
+    except ValueError:
+        return None
+    return getattr(address, "ipv4_mapped", None) or address

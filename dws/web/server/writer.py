@@ -1,0 +1,253 @@
+"""The output queue of a connection, which preserves order and applies backpressure.
+
+A slow client needs only one small buffer of its own, however large the response is: queued bytes are held by
+reference, and files are sent with sendfile unless the connection uses TLS.
+"""
+
+import asyncio
+import fcntl
+import os
+import sys
+import termios
+from collections import deque
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final, Protocol
+
+from dws.primitives.minimum_rate import PAUSE_MAX_S, MinimumRate
+from dws.protocol.limits import KIB, MIB
+from dws.web.server.tls import Tls
+
+#: The maximum number of bytes copied at once, for encryption or to combine small writes.
+PIECE_BYTES: Final = 64 * KIB
+#: The bytes sent to one client before yielding to other connections.
+_TURN_BYTES: Final = 2 * MIB
+#: The bytes that are copied for a full socket, only so that the transport reports when it is writable again.
+_PROBE_BYTES: Final = 4 * KIB
+#: A client that accepts no bytes for this long is disconnected.
+STALLED_S: Final = PAUSE_MAX_S
+
+#: Byte ranges of files, as (path, start, end).
+FileSlices = Iterable[tuple[Path, int, int]]
+
+
+class ClientGone(Exception):
+    """The client has disconnected before its request body or the response was complete."""
+
+
+class FileRange:
+    """The bytes of a sequence of files that are still to be sent. Only one file is open at a time."""
+
+    def __init__(self, slices: FileSlices, size_bytes: int) -> None:
+        self._slices = iter(slices)
+        self._left_bytes = size_bytes
+        self._path, self._start, self._end = next(self._slices)
+        self._descriptor: int | None = os.open(self._path, os.O_RDONLY)
+
+    def __len__(self) -> int:
+        return self._left_bytes
+
+    def send(self, socket: int) -> int:
+        """Send as many bytes as the socket accepts now, and return their number."""
+        size_bytes = min(self._left_in_file(), _TURN_BYTES)
+        try:
+            sent = os.sendfile(socket, self._open(), self._start, size_bytes)
+        except BlockingIOError:
+            return 0
+        self._start += sent
+        self._left_bytes -= sent
+        return sent
+
+    def read(self, max_bytes: int = PIECE_BYTES) -> bytes:
+        size_bytes = min(self._left_in_file(), max_bytes)
+        piece = os.pread(self._open(), size_bytes, self._start)
+        if not piece and len(self):
+            raise OSError(f"{self._path} was truncated while it was being sent")
+        self._start += len(piece)
+        self._left_bytes -= len(piece)
+        return piece
+
+    def _left_in_file(self) -> int:
+        """Return the unsent bytes of the current file, after moving on to the next one if there are none."""
+        if self._start == self._end and self._left_bytes:
+            self.close()
+            self._path, self._start, self._end = next(self._slices)
+        return self._end - self._start
+
+    def _open(self) -> int:
+        if self._descriptor is None:
+            self._descriptor = os.open(self._path, os.O_RDONLY)
+        return self._descriptor
+
+    def close(self) -> None:
+        """Close the current file. The next read opens it again."""
+        if self._descriptor is not None:
+            os.close(self._descriptor)
+            self._descriptor = None
+
+
+class Content(Protocol):
+    """Bytes that their owner keeps, for example in an open file. The methods raise OSError."""
+
+    def send(self, socket: int, start: int, end: int) -> int: ...
+    def read(self, start: int, end: int) -> bytes: ...
+
+
+class ContentRange:
+    """The bytes of a `Content` that are still to be sent. The methods are those of FileRange."""
+
+    def __init__(self, content: Content, start: int, end: int) -> None:
+        self._content = content
+        self._start, self._end = start, end
+
+    def __len__(self) -> int:
+        return self._end - self._start
+
+    def send(self, socket: int) -> int:
+        try:
+            sent = self._content.send(socket, self._start, min(self._end, self._start + _TURN_BYTES))
+        except BlockingIOError:
+            return 0
+        self._start += sent
+        return sent
+
+    def read(self, max_bytes: int = PIECE_BYTES) -> bytes:
+        if not (piece := self._content.read(self._start, min(self._end, self._start + max_bytes))):
+            raise OSError("a file was truncated while it was being sent")
+        self._start += len(piece)
+        return piece
+
+    def close(self) -> None:
+        """Do nothing, because the content belongs to its owner."""
+
+
+#: Bytes that are read only when the client can take them.
+LazyRange = FileRange | ContentRange
+
+
+class ResponseWriter:
+    """The output queue of one connection. `socket` is the transport's file descriptor."""
+
+    def __init__(self, transport: asyncio.Transport, socket: int, tls: Tls | None) -> None:
+        self.tls = tls
+        self.waiting_bytes = 0
+        self.is_blocked = False
+        """True while the socket is full, so that the asyncio transport has to buffer output."""
+        transport.set_write_buffer_limits(0)
+        self._transport = transport
+        self._socket = socket
+        self._waiting: deque[bytes | memoryview | LazyRange] = deque()
+        self._sent_bytes = 0
+        self._rate = MinimumRate()
+        #: When the socket was last found full, and the bytes that the client had received until then.
+        self._checked: tuple[float, int] | None = None
+        self._writable: asyncio.Event | None = None
+        self._drained: asyncio.Event | None = None
+
+    def add(self, part: bytes | memoryview | LazyRange) -> None:
+        self._waiting.append(part)
+        self.waiting_bytes += len(part)
+
+    def send(self, piece: bytes) -> None:
+        """Send a piece without queueing it, for a caller that keeps its own queues and heeds `is_blocked`."""
+        if not self._transport.is_closing():
+            self._sent_bytes += self._write(piece)
+
+    def flush(self) -> None:
+        """Send queued output until the socket is full or it is another connection's turn. Raises OSError."""
+        waiting, until_bytes = self._waiting, self._sent_bytes + _TURN_BYTES
+        while waiting:
+            if self._transport.is_closing():
+                self.discard()
+                return
+            if self.is_blocked or self._sent_bytes >= until_bytes:
+                break
+            first = waiting[0]
+            if isinstance(first, LazyRange):
+                sent = self._send_file(first)
+            elif len(first) == self.waiting_bytes <= PIECE_BYTES:
+                waiting.popleft()
+                sent = self._write(first)
+            else:
+                sent = self._write(self._piece())
+            self._sent_bytes += sent
+            self.waiting_bytes -= sent
+        if self._writable is not None and not waiting:
+            self._writable.set()
+        if self._drained is not None:
+            self._notify_if_drained()
+
+    def unblock(self) -> None:
+        """Allow writing again and wake waiting senders, now that the transport's write buffer is empty."""
+        self.is_blocked = False
+        self._notify_if_drained()
+
+    def _notify_if_drained(self) -> None:
+        if self._drained is not None and not (self.waiting_bytes or self.is_blocked):
+            self._drained.set()
+            self._drained = None
+
+    def _piece(self) -> bytes | memoryview:
+        """Dequeue the next piece to write: several small parts joined, or one large part without copying."""
+        parts: list[bytes | memoryview] = []
+        waiting, size_bytes = self._waiting, 0
+        while waiting and not isinstance(part := waiting[0], LazyRange):
+            size_bytes += len(part)
+            if size_bytes > PIECE_BYTES:
+                if parts:
+                    break
+                if self.tls is not None:
+                    waiting[0] = memoryview(part)[PIECE_BYTES:]
+                    return part[:PIECE_BYTES]
+            parts.append(part)
+            waiting.popleft()
+        return parts[0] if len(parts) == 1 else b"".join(parts)
+
+    def _send_file(self, file: LazyRange) -> int:
+        sent = file.send(self._socket) if self.tls is None else 0
+        if not sent:
+            sent = self._write(file.read(_PROBE_BYTES if self.tls is None else PIECE_BYTES))
+        if not len(file):
+            self._waiting.popleft()
+            file.close()
+        return sent
+
+    def _write(self, piece: bytes | memoryview) -> int:
+        self._transport.write(piece if self.tls is None else self.tls.encrypt(piece))
+        return len(piece)
+
+    async def wait_writable(self) -> None:
+        """Wait until the queue has capacity for more output. Raises ClientGone."""
+        if self.waiting_bytes >= PIECE_BYTES:
+            self._writable = asyncio.Event()
+            await self._writable.wait()
+        if self._transport.is_closing():
+            raise ClientGone
+
+    async def drained(self) -> None:
+        """Wait until the kernel has taken all bytes, or the connection is closed."""
+        if (self.waiting_bytes or self.is_blocked) and not self._transport.is_closing():
+            self._drained = self._drained or asyncio.Event()
+            await self._drained.wait()
+
+    def is_stalled(self, now: float) -> bool:
+        """Return True if the client has fallen below the minimum rate. Call this regularly."""
+        if not self.is_blocked:
+            if self._checked is not None:
+                self._checked, self._rate = None, MinimumRate()
+            return False
+        # Include the kernel's buffer: a slow client can read from it for minutes before writes resume.
+        in_kernel = int.from_bytes(fcntl.ioctl(self._socket, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
+        received_bytes = self._sent_bytes - self._transport.get_write_buffer_size() - in_kernel
+        checked_at, earlier_bytes = self._checked or (now, received_bytes)
+        self._checked = now, received_bytes
+        return not self._rate.update(now - checked_at, max(0, received_bytes - earlier_bytes))
+
+    def discard(self) -> None:
+        while self._waiting:
+            if isinstance(part := self._waiting.pop(), FileRange):
+                part.close()
+        self.waiting_bytes = 0
+        for event in (self._writable, self._drained):
+            if event is not None:
+                event.set()

@@ -1,0 +1,90 @@
+"""Translation of an HTTP client's request into a message for an app.
+
+Headers are handled as RFC 9110 requires of a proxy, and the app receives the client's address and scheme.
+"""
+
+from typing import Final
+
+from dws.protocol.messages import AppRequest
+from dws.web.server.exchange import Exchange
+from dws.web.server.forwarding import HOP_BY_HOP, PLAIN_OPTIONS, SAFE_METHODS, end_to_end
+from dws.web.server.trusted_proxies import TrustedProxies, says_https
+from patterns.address import bracketed
+
+_VIA: Final = ("via", "1.1 dws")
+_WEBSOCKET: Final = frozenset({("connection", "upgrade"), ("upgrade", "websocket")})
+
+
+def app_request(
+    request: Exchange,
+    root: str,
+    path: str,
+    own_origins: frozenset[str],
+    proxies: TrustedProxies | None = None,
+) -> AppRequest:
+    """Build the message that forwards an HTTP request to an app. The router sets its request ID later.
+
+    Args:
+        root: The app's prefix in the client's URL.
+        path: The rest of the URL path.
+        own_origins: This process's public origins. They reveal that a reverse proxy has terminated HTTPS.
+        proxies: The reverse proxies that may report the client's address and scheme.
+    """
+    host = connection = ""
+    size = 0
+    kept = []
+    for field in request.headers.items():
+        name = field[0]
+        if name not in HOP_BY_HOP:
+            kept.append(field)
+            if name == "host":
+                host = field[1]
+            elif name == "content-length" and not size:
+                size = int(field[1])
+        elif name == "connection":
+            connection = field[1]
+        elif name == "transfer-encoding":
+            size = -1
+    if connection and connection not in PLAIN_OPTIONS:
+        kept = end_to_end(kept, connection)
+    scheme = request.scheme
+    if proxies and (proto := request.known.x_forwarded_proto) and proxies.trusts(request.connection.host):
+        scheme = "https" if says_https(proto) else "http"
+    elif own_origins and scheme == "http" and f"https://{host}" in own_origins:
+        scheme = "https"
+    client = _client_behind(proxies, request) if proxies else request.client
+    host_part = f';host="{host}"' if host and '"' not in host and "\\" not in host else ""
+    kept += (_VIA, ("forwarded", f'for="{client}"{host_part};proto={scheme}'))
+    message = AppRequest(
+        0, request.method, scheme, host, client, root, path, request.query_string, kept, size
+    )
+    # /private/../open was authorized as /open, so an app that routes by the raw path must not see it.
+    if "/../" not in f"{request.path}/":
+        message.raw_path = request.raw_path
+    if connection and connection not in PLAIN_OPTIONS and not size:
+        message.websocket = is_websocket_upgrade(request)
+    return message
+
+
+def _client_behind(proxies: TrustedProxies, request: Exchange) -> str:
+    """Return the original client's `address:port`. The port is 0 if it came through a reverse proxy."""
+    client = request.client
+    peer = client.rpartition(":")[0]
+    host = bracketed(proxies.visitor(peer, request.headers))
+    return client if host == peer else f"{host}:0"
+
+
+def is_websocket_upgrade(request: Exchange) -> bool:
+    """Return True for a WebSocket handshake (RFC 6455, 4.2.1). The app process checks key and version."""
+    options = {
+        (name, option.strip().lower())
+        for name, value in request.headers.items()
+        if name in ("connection", "upgrade")
+        for option in value.split(",")
+    }
+    return options >= _WEBSOCKET and request.method == "GET" and request.http_version == "1.1"
+
+
+def is_retryable(request: AppRequest) -> bool:
+    """Return True if the request has a safe method and no body, so it can be retried."""
+    return not request.size and request.method in SAFE_METHODS

@@ -1,0 +1,207 @@
+"""Request routing and lifecycle shared by gateways and the HTTP processes of web servers.
+
+To add a route, list its path below /_dws/ in `routes`, and give it a branch: in `Application._shared_route`
+if every process serves it, otherwise in the subclass's `handle_reserved`. A path that is not listed reaches
+no handler, and a test tries another customer's key on every listed one. `_authorize` has checked the request:
+
+- Any method except GET and HEAD counts as a write. A cross-site write is refused, and in a cluster with keys
+  a write requires a token for its path: `dws token --write /_dws/NAME`.
+- A read requires a token if the operator has made the path private.
+- On one of the cluster's domains, no such route exists: every path belongs to the site.
+
+Raise HttpError to end a request with an error. Apps get no such write checks, even for cross-site forms.
+"""
+
+from time import monotonic
+from typing import TYPE_CHECKING, ClassVar, Final
+
+from dws.auth.key_mismatch import KeyMismatchLog
+from dws.protocol.releases import DEPLOY
+from dws.protocol.urls import HEALTH_PATHS, TLS_ASK, VERSIONS, is_content, is_reserved, normalize_path
+from dws.tenancy.records import AccessKey
+from dws.tenancy.validation import could_be_domain
+from dws.web.base.content import builtin_pages
+from dws.web.base.content.builtin_pages import PAGE_HEADERS
+from dws.web.base.health import answer_health_check
+from dws.web.base.link import ClusterLink
+from dws.web.base.process import FrontEndApp
+from dws.web.base.settings import ProcessSettings
+from dws.web.certificates.plain_http import CHALLENGES, answer_challenge
+from dws.web.server.eager import run_eagerly
+from dws.web.server.exchange import Exchange
+from dws.web.server.headers import READS, TEXT_HEADERS
+from dws.web.server.request_fields import host_of
+from dws.web.server.trusted_proxies import TrustedProxies
+from dws.web.server.writer import ClientGone
+from dws.web.sites.app_proxy.memory import AppMemory
+from dws.web.sites.app_proxy.reservations import AppReservations
+from dws.web.sites.app_proxy.router import AppRouter
+from dws.web.sites.deploys import DeployHandler
+from dws.web.sites.static.pipeline import ONLY_READS, Pipeline, refuse_method
+from dws.web.sites.uploads import UploadHandler
+
+if TYPE_CHECKING:
+    from dws.web.sites.last_known.fallback import LastKnownFallback
+
+_TICK_S: Final = 1.0
+_WRITES: Final = ("PUT", "DELETE")
+
+
+class Application(FrontEndApp):
+    """The base class for request handling in gateways and web servers.
+
+    Subclasses create the `pipeline`, which serves pages and apps, and add their own routes. `own_hosts` are
+    the host names and origins from which the CSRF check accepts browser writes.
+    """
+
+    routes: ClassVar[tuple[str, ...]] = (
+        *sorted(HEALTH_PATHS), VERSIONS + "{version}/{page}", DEPLOY + "/{site}/",
+    )  # fmt: skip
+    """The paths that dws itself serves. From its first `{` on, a path matches any text."""
+
+    pipeline: Pipeline
+
+    def __init__(self, link: ClusterLink, settings: ProcessSettings, own_hosts: frozenset[str]) -> None:
+        self.link = link
+        self.name = settings.name
+        self.fallback: LastKnownFallback | None = None
+        self.permission = link.permission(own_hosts)
+        self.proxies = TrustedProxies(settings.access_log.proxies)
+        self._uploads = UploadHandler(link.client, self.name, link.transfers, self.permission)
+        self._deploys = DeployHandler(link.client, link.transfers)
+        self._reservations = AppReservations(link.loop, link.client)
+        self.apps = AppRouter(
+            link.loop, link.calls, link.balancer, own_hosts, self._reservations.reserve, self.proxies,
+            AppMemory(link.memory.apps_bytes, link.transfers.admit),
+        )  # fmt: skip
+        self.apps.configure(link.watch.config)
+        link.watch.listeners.append(self.apps.configure)
+        self._key_mismatches = KeyMismatchLog(link.key)
+        self._expired = 0
+        self._timer = link.loop.call_soon(self._tick)
+
+    def tick(self, now: float) -> None:
+        """Run periodic work. Called once a second."""
+
+    async def check_health(self, request: Exchange, path: str) -> None:
+        """Respond to a request for one of HEALTH_PATHS."""
+        await answer_health_check(request, path, self.name, self.link)
+
+    async def handle_reserved(self, path: str, request: Exchange) -> bool:
+        """Handle an authorized request for a subclass's route below /_dws/. Return False if none matches."""
+        return False
+
+    def ending(self) -> None:
+        self.apps.ending()
+        self._uploads.ending()
+
+    def close(self) -> None:
+        self._timer.cancel()
+        self.apps.close()
+        self._reservations.close()
+
+    def _tick(self) -> None:
+        now = monotonic()
+        self.pipeline.visits.flush()
+        self.tick(now)
+        self.apps.tick(now)
+        self._check_key_mismatch()
+        self._timer = self.link.loop.call_later(_TICK_S, self._tick)
+
+    def _check_key_mismatch(self) -> None:
+        if self.link.calls.expired != self._expired:
+            self._expired = self.link.calls.expired
+            self._key_mismatches.silent(self.link.calls.balancer)
+        if self._key_mismatches.given_up():
+            self.link.calls.drop(self.link.calls.balancer)
+
+    def begin(self, request: Exchange, _: Exchange) -> bool:
+        """Pass a read of site content to the pipeline, without a task. Return False for other requests."""
+        path = normalize_path(request.path)
+        if request.method not in READS or not is_content(path) or CHALLENGES in path:
+            return False
+        if (fallback := self.fallback) is not None and fallback.is_outage:
+            run_eagerly(fallback.serve_or(self.pipeline, request, path))
+        elif (waiting := run_eagerly(self.pipeline.serve(request, path))) and fallback is not None:
+            fallback.watch(request, path, waiting)
+        return True
+
+    async def __rsgi__(self, request: Exchange, _: Exchange) -> None:
+        try:
+            await self._route(request, normalize_path(request.path))
+        except ClientGone:
+            raise
+        except Exception as error:
+            self.pipeline.send_failure(request, error)
+
+    async def _route(self, request: Exchange, path: str) -> None:
+        """Pass on any request that `begin` did not take, and check who may make it."""
+        method, pipeline, link = request.method, self.pipeline, self.link
+        if link.keyring and path.startswith(CHALLENGES) and await answer_challenge(request, link.client):
+            return
+        if path not in HEALTH_PATHS:
+            await pipeline.update_config(request, path)
+        elif could_be_domain(host_of(request.known)):
+            # A health check must get its answer even if the cluster has never been reached.
+            await link.watch.recent()
+        root, _, domain = pipeline.site_of(request)
+        is_for_site = domain is not None or is_content(path)
+        if is_for_site and not self.apps.are_known:
+            # Otherwise an app's data could be served, and a PUT to an app would become a page.
+            await self.apps.refresh()
+        if (
+            (method in READS and is_for_site)
+            or (domain and domain.redirect_to)
+            or self._may_be_for_app(request, path)
+        ):
+            await pipeline.serve(request, path)
+        elif method == "OPTIONS" or domain is not None:
+            refuse_method(request, is_domain=domain is not None)
+        elif is_reserved(path):
+            key = await self._authorize(request, path)
+            if not any(_matches(route, path) for route in self.routes):
+                _refuse_reserved(request, path)
+            elif not await self.handle_reserved(path, request):
+                await self._shared_route(request, path, key)
+        elif method in _WRITES:
+            await self._uploads.handle(request, root + path)
+        else:
+            refuse_method(request, is_domain=False)
+
+    def _may_be_for_app(self, request: Exchange, path: str) -> bool:
+        """Return True if the path is below an app's prefix, or only an app could handle the method."""
+        if not self.apps:
+            return False
+        root, _, domain = self.pipeline.site_of(request)
+        if domain is None and is_reserved(path):
+            return False
+        # A domain accepts no uploads, so its root app or the target of a rewrite gets those methods too.
+        is_for_pages = domain is None and request.method in (*_WRITES, "OPTIONS")
+        return bool(self.apps.route(root, path) or (not is_for_pages and self.apps.has_app_in(root)))
+
+    async def _authorize(self, request: Exchange, path: str) -> AccessKey | None:
+        """Check a request for a route below /_dws/, or raise HttpError. Return a write's access key."""
+        if path not in HEALTH_PATHS and path != TLS_ASK:
+            await self.pipeline.authorize(request, await self.pipeline.resolver.reserved(path))
+        return self.permission.check_write(request, path) if request.method not in READS else None
+
+    async def _shared_route(self, request: Exchange, path: str, key: AccessKey | None) -> None:
+        if request.method in ("POST", "PUT") and path.startswith(f"{DEPLOY}/") and path.endswith("/"):
+            await self._deploys.handle(request, path, key.name if key else "")
+        elif request.method not in READS or path not in HEALTH_PATHS:
+            _refuse_reserved(request, path)
+        else:
+            await self.check_health(request, path)
+
+
+def _matches(route: str, path: str) -> bool:
+    start, brace, _ = route.partition("{")
+    return path.startswith(start) if brace else path == route
+
+
+def _refuse_reserved(request: Exchange, path: str) -> None:
+    """Respond to a request below /_dws/ that no route accepts."""
+    if request.method in READS:
+        request.response_str(404, PAGE_HEADERS, builtin_pages.not_found(path))
+    else:
+        request.response_str(405, [*TEXT_HEADERS, ONLY_READS], f"{path[:200]} is read-only\n")

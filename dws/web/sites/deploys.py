@@ -1,0 +1,110 @@
+"""The server side of `dws deploy` over HTTP.
+
+A deploy is a series of requests to `/_dws/deploy/SITE/`. A POST runs one step, such as taking the site's
+lock. A PUT uploads a large file, with its hash as the query string. A request changes only the site in its
+path. It has already been authorized as a write to that path, which is all that a `dws token --deploy` token
+allows. No state is kept, so any process can continue a deploy.
+"""
+
+import re
+from contextlib import closing
+from typing import Final
+
+import msgspec
+
+from dws.deploy.http_client import ERROR_FIELD, REASON_FIELD
+from dws.deploy.store import (
+    STORE_MAX_BYTES,
+    PublishRelease,
+    ReleaseStore,
+    RemovePreview,
+    Show,
+    Step,
+    StepResult,
+)
+from dws.errors import BadRequest, DwsError, OverBound
+from dws.protocol.error_table import deploy_status_of
+from dws.protocol.limits import MIB
+from dws.protocol.names import checked_site
+from dws.protocol.releases import DEPLOY
+from dws.sdk.async_client import AsyncClient
+from dws.sdk.inputs.sources import SizedStream
+from dws.sdk.transport.hosts_behind import hosts_behind_warnings
+from dws.tenancy.history import folder_of
+from dws.web.base.transfers.resources import Transfers
+from dws.web.base.transfers.upload_buffer import UploadBuffer
+from dws.web.server.bodies import BodyReader
+from dws.web.server.budget import Claim, SharedBudget
+from dws.web.server.exchange import Exchange
+from dws.web.server.headers import NO_STORE, TEXT_HEADERS, HttpError
+
+#: The steps that run at once, because each may load a site's list of files. Others wait for their turn.
+_STEPS_MAX: Final = 16
+_STEP_WAIT_S: Final = 20.0
+_STEP_MAX_BYTES: Final = STORE_MAX_BYTES + MIB
+_decoder: Final = msgspec.msgpack.Decoder(Step)
+
+
+class DeployHandler:
+    """The handler of deploy requests. Use it only on the event loop's thread."""
+
+    def __init__(self, client: AsyncClient, transfers: Transfers | None = None) -> None:
+        self._client = client
+        self._transfers = transfers or Transfers()
+        busy = "the gateway has too many deploy requests in progress; retry later"
+        self._steps = SharedBudget(_STEPS_MAX, busy)
+
+    async def handle(self, request: Exchange, path: str, key_name: str = "") -> None:
+        """Run one step of a deploy. `key_name` names the access key that authorized the request, if any."""
+        reader = BodyReader(request, -1, self._transfers.body_limits)
+        try:
+            site = checked_site(path.removeprefix(DEPLOY))
+            # A step whose client has disconnected must not undo a release that was made since.
+            store = ReleaseStore(self._client, site, is_wanted=request.is_awaited, key_name=key_name)
+            with self._transfers.admit(request, bucket := folder_of(f"{site}/")):
+                if request.method == "PUT":
+                    result = await self._store_file(store, request.query_string, reader, bucket)
+                else:
+                    result = await self._run_step(store, reader, bucket)
+        except HttpError as error:
+            status, failure = error.status, DwsError(error.text)
+        except DwsError as error:
+            status, failure = deploy_status_of(error), error
+            await reader.drain()
+        else:
+            headers = [NO_STORE, ("content-type", "application/vnd.msgpack")]
+            request.response_bytes(200, headers, msgspec.msgpack.encode(result))
+            return
+        headers = [*TEXT_HEADERS, (ERROR_FIELD, failure.code), (REASON_FIELD, str(failure.reason))]
+        request.response_str(status, headers, f"{failure}\n")
+
+    async def _store_file(
+        self, store: ReleaseStore, digest: str, reader: BodyReader, bucket: str
+    ) -> StepResult:
+        if not re.fullmatch("[0-9a-f]{64}", digest):
+            raise BadRequest("the query string must be the file's BLAKE3 digest in hex")
+        with closing(UploadBuffer(self._transfers, reader, bucket)) as buffer:
+            await store.store_large(bytes.fromhex(digest), SizedStream(await buffer.chunks(), -1))
+        while await reader.next():
+            # the file is already stored, but the client reads no response until it has sent the body
+            pass
+        return StepResult()
+
+    async def _run_step(self, store: ReleaseStore, reader: BodyReader, bucket: str) -> StepResult:
+        with closing(UploadBuffer(self._transfers, reader, bucket)) as buffer:
+            if (body := await buffer.whole(_STEP_MAX_BYTES)) is None:
+                raise OverBound(f"deploy step too large (limit: {_STEP_MAX_BYTES:,} bytes)")
+            with Claim(self._steps, 0, bucket) as turn:
+                await turn.wait_for(1, _STEP_WAIT_S)
+                try:
+                    step = _decoder.decode(body)
+                except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+                    raise BadRequest(f"the request body is not a valid `dws deploy` step: {error}") from None
+                del body  # the step has a copy
+                result = await store.take(step)
+        if isinstance(step, PublishRelease | Show | RemovePreview) and not (
+            result.lacking or result.questions
+        ):
+            behind = await hosts_behind_warnings(self._client._runner)
+            return msgspec.structs.replace(result, warnings=result.warnings + behind)
+        return result

@@ -1,0 +1,353 @@
+"""The HTTP gateway of a cluster. It is stateless, so any number of gateways may run. It has two modes.
+
+redirect: A page request gets a 302 to the same path and query on a live server that stores the page, chosen
+by load, and the browser stays on that server. Redirects are not cacheable, because a cached one could send
+clients to a server that has since died. The target comes from the balancer's list of servers, never from a
+request header.
+
+proxy: The gateway serves all pages itself, so browsers do not need to reach the web servers.
+"""
+
+import logging
+from collections.abc import Sequence
+from contextlib import ExitStack
+from datetime import datetime
+from time import monotonic, time
+from typing import ClassVar, Final
+from urllib.parse import SplitResult, parse_qs, urlsplit
+
+import msgspec
+
+from dws.errors import DwsError
+from dws.host.directory import directory_of_keys
+from dws.protocol.addresses import host_name
+from dws.protocol.config import REDIRECT
+from dws.protocol.limits import NAME_MAX_BYTES
+from dws.protocol.messages import Because, Ping, Why, to_plain
+from dws.protocol.names import format_version
+from dws.protocol.public_names import is_local_name, public_names
+from dws.protocol.urls import INDEX, METRICS, TLS_ASK, WHY, name_error_status, page_name_error
+from dws.tenancy.certificates import CertificateInfo, certificate_infos
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.orders import ORDERS, orders_of
+from dws.web.base.api_front_end import ApiFrontEnd
+from dws.web.base.auth.csrf import own_hosts
+from dws.web.base.auth.permission import Permission
+from dws.web.base.content.builtin_pages import JSON_HEADERS
+from dws.web.base.link import ClusterLink
+from dws.web.base.process import Process
+from dws.web.base.settings import ProcessSettings
+from dws.web.certificates.previews import PreviewCertificates
+from dws.web.certificates.settings import HTTPS_PORT
+from dws.web.server.certificates import url_of
+from dws.web.server.exchange import Exchange
+from dws.web.server.headers import ANY_ORIGIN, NO_STORE, READS, TEXT_HEADERS, Headers, HttpError
+from dws.web.server.server import listen
+from dws.web.server.trusted_proxies import says_https
+from dws.web.sites.application import Application
+from dws.web.sites.last_known.fallback import LastKnownFallback
+from dws.web.sites.monitoring.choices import BY_BALANCER, BY_LOAD, FROM_CACHE, ROTATED, ChoiceSampler
+from dws.web.sites.monitoring.counters import ROW_BYTES, GatewayStats, VisitCounter
+from dws.web.sites.monitoring.routes import PATHS as MONITORING_PATHS
+from dws.web.sites.monitoring.routes import MonitoringRoutes
+from dws.web.sites.monitoring.usage_reports import VisitReporter
+from dws.web.sites.static.pipeline import Pipeline
+from dws.web.sites.static.routes import PageTarget
+from patterns.address import Address
+
+_log = logging.getLogger("dws.http.gateway")
+
+_DASHBOARD_PORT: Final = "dashboard"
+
+_json = msgspec.json.Encoder()
+
+
+class GatewaySettings(ProcessSettings, frozen=True, kw_only=True):
+    """The settings of an HTTP gateway.
+
+    Attributes:
+        dashboard: The HOST:PORT that alone serves the monitoring routes, or "" for the main port.
+        hostname: The name for uploads and deploys, which no domain can take.
+        public_urls: The origins under which browsers reach the gateway.
+        sites: Maps a host name to the prefix of its pages, such as `/www`, or "" for all pages.
+    """
+
+    mode: str = REDIRECT
+    listings: bool = False
+    public_urls: tuple[str, ...] = ()
+    sites: dict[str, str] = msgspec.field(default_factory=dict)
+    dashboard: str = ""
+    hostname: str = ""
+
+    @property
+    def site_hosts(self) -> frozenset[str]:
+        """The names that these settings give to the sites."""
+        return (self.visitor_hosts | {self.hostname}) - {""}
+
+    @property
+    def visitor_hosts(self) -> frozenset[str]:
+        """The names at which these settings expect visitors, and not only uploads and deploys."""
+        public = (host_name(urlsplit(url).netloc) for url in self.public_urls)
+        return frozenset({*public, *self.sites})
+
+    @property
+    def https_urls(self) -> list[SplitResult]:
+        return [urlsplit(url) for url in self.public_urls if url.startswith("https://")]
+
+    @property
+    def certificate_hosts(self) -> tuple[str, ...]:
+        return (*(host_name(url.netloc) for url in self.https_urls), *self.sites)
+
+
+class Gateway(Application):
+    """The front end of an HTTP gateway.
+
+    Args:
+        url: The gateway's public URL.
+        apis: The other front ends of the process, whose metrics the gateway adds to its own.
+    """
+
+    routes = (*Application.routes, *MONITORING_PATHS, WHY + "{page}", TLS_ASK)
+
+    def __init__(
+        self, link: ClusterLink, settings: GatewaySettings, url: str, stats: GatewayStats,
+        apis: Sequence[ApiFrontEnd] = (),
+    ) -> None:  # fmt: skip
+        super().__init__(link, settings, own_hosts(settings.host, settings.public_urls, settings.site_hosts))
+        self._apis = apis
+        self.observe = stats.observe
+        self._settings = settings
+        self._previews = PreviewCertificates(link.client, link.watch)
+        self._public_hosts = frozenset(settings.certificate_hosts)
+        self._directory = link.calls.directory
+        self._reporters: dict[int, VisitReporter] = {}
+
+        def make_pipeline(source: ClusterLink, permission: Permission) -> Pipeline:
+            return Pipeline(
+                source, self.apps, permission, self.proxies, self,
+                redirector=self._redirect_headers if settings.mode == REDIRECT else None,
+                sites=settings.sites, listings=settings.listings, url=url, hostname=settings.hostname,
+            )  # fmt: skip
+
+        self.pipeline = make_pipeline(link, self.permission)
+        if settings.keys and (host := directory_of_keys(settings.keys)) and host.gateway == settings.data:
+            self.fallback = LastKnownFallback(host, link, self.apps, make_pipeline)
+            self.pipeline.fallback = self.fallback.serve
+        self._choices = ChoiceSampler(self._directory)
+        self._monitoring = MonitoringRoutes(
+            link.calls, link.balancer, self.name, self.pipeline.resolver.is_private, stats,
+            self._choices.recent, self._known_config, self._certificates,
+        )  # fmt: skip
+        self._monitoring.start()
+        self._check_balancer()
+
+    def _known_config(self) -> ClusterConfig | None:
+        watch = self.link.watch
+        return watch.config if watch.generation else None
+
+    async def _certificates(self) -> list[CertificateInfo]:
+        """Return the state of the cluster's certificates, for the metrics. Raises DwsError."""
+        # Most clusters have no configuration, and a listing makes the balancer sort all page names.
+        if self.link.keyring is None or not (self.link.watch.config.checksum or self._public_hosts):
+            return []
+        orders = orders_of([record async for record in self.link.client.list(ORDERS)])
+        config = await self.link.watch.current()
+        return certificate_infos(config, orders, self.link.keyring.identity.public.decode(), time())
+
+    def _check_balancer(self) -> None:
+        """Warn at startup if the balancer is unreachable. Later, failing requests log their own warnings."""
+
+        def on_reply(reply: object) -> None:
+            if isinstance(reply, DwsError):
+                which = "requests other than visits to public sites" if self.fallback else "requests"
+                _log.warning("%s; %s get 503 until the balancer responds", reply, which)
+
+        try:
+            self.link.calls.call(self.link.balancer, Ping(), self.link.calls.patience_s, on_reply)
+        except DwsError as error:
+            on_reply(error)
+
+    def tick(self, now: float) -> None:
+        if self.fallback is not None:
+            self.fallback.pipeline.visits.flush()
+        servers = self._directory.servers
+        for number, reporter in self._reporters.items():
+            if number in servers:
+                # The server may have restarted at another address.
+                reporter.endpoint = servers[number].endpoint
+            if not reporter.tally.is_empty:
+                reporter.report()
+
+    def on_certificate(self, expiry: datetime) -> None:
+        self._monitoring.certificate_end_s = expiry.timestamp()
+
+    def ending(self) -> None:
+        super().ending()
+        # Open dashboard streams would delay the shutdown.
+        self._monitoring.close()
+
+    def close(self) -> None:
+        super().close()
+        if self.fallback is not None:
+            self.fallback.close()
+        self._monitoring.close()
+
+    def _redirect_headers(self, path: str, query: str, holders: list[int]) -> Headers | None:
+        """Return redirect headers for the first replica with an HTTP endpoint, or None if there is none."""
+        servers = self._directory.servers
+        urls = [servers[number].http for number in holders if number in servers and servers[number].http]
+        if not urls:
+            return None
+        target = f"{path}?{query}" if query else path
+        headers = [("location", urls[0] + target), NO_STORE, ANY_ORIGIN]
+        if len(urls) > 1:
+            headers.append(("link", f"<{urls[1]}{target}>; rel=duplicate"))
+        return headers
+
+    async def handle_reserved(self, path: str, request: Exchange) -> bool:
+        is_public_port = request.connection.service.label != _DASHBOARD_PORT
+        if is_public_port and self._settings.dashboard and (path in MONITORING_PATHS or path.startswith(WHY)):
+            return False
+        if is_public_port and path in MONITORING_PATHS and self._serves_https(request):
+            # HTTPS is how the internet reaches a gateway, and these routes name its customers.
+            self.permission.check_granted(request, path if path.count("/") > 1 else f"{path}/")
+        api_metrics = self._api_metrics(request) if path == METRICS else b""
+        if await self._monitoring.handle(path, request, api_metrics):
+            return True
+        if request.method not in READS:
+            return False
+        if path.startswith(WHY):
+            await self._why(path[len(WHY) - 1 :], request)
+            return True
+        if path == TLS_ASK:
+            await self._answer_tls_ask(request)
+            return True
+        return False
+
+    def _serves_https(self, request: Exchange) -> bool:
+        """Return True if the gateway or a proxy before it uses TLS. A forged header only denies access."""
+        forwarded = request.headers.get("x-forwarded-proto") or ""
+        return self._settings.https.is_https or says_https(forwarded.encode())
+
+    def _api_metrics(self, request: Exchange) -> bytes:
+        """Return the metrics of S3 and the console. The public port omits them unless a token grants them."""
+        if self._apis and not self._settings.dashboard:
+            try:
+                self.permission.check_granted(request, METRICS)
+            except HttpError:
+                return b"# The metrics of S3 and the console need a token that may read /_dws/.\n"
+        return b"".join(api.metrics() for api in self._apis)
+
+    async def _answer_tls_ask(self, request: Exchange) -> None:
+        """Tell a reverse proxy whether a name may get a certificate.
+
+        A wildcard domain does not count, because any visitor could then cause an unlimited number of orders.
+        The host name of an existing preview counts, within the budget for previews.
+        """
+        host = host_name(parse_qs(request.query_string).get("domain", [""])[0])
+        is_known = "*" not in host and (host in self.link.watch.config.domains or host in self._public_hosts)
+        if not host:
+            request.response_str(400, TEXT_HEADERS, "the query must have a host name: ?domain=NAME\n")
+        elif is_known or await self._previews.admit_for_proxy(host):
+            request.response_str(200, TEXT_HEADERS, "ok\n")
+        else:
+            request.response_str(404, TEXT_HEADERS, "no such domain\n")
+
+    async def _why(self, name: str, request: Exchange) -> None:
+        """Respond with an explanation of the replica choice for a page, in the format of `dws why --json`."""
+        if name.endswith("/"):
+            name += INDEX
+        problem = page_name_error(name)
+        if problem:
+            body = {"name": name[:NAME_MAX_BYTES], "error": f"the page name {problem}"}
+            request.response_bytes(name_error_status(name), JSON_HEADERS, _json.encode(body))
+            return
+        page, _ = await self.pipeline.resolver.as_shown(name)
+        explanation = page and await self.link.lookups.ask(Why(page.name, self._settings.place))
+        if not isinstance(explanation, Because) or not explanation.version:
+            body = {"name": name, "error": "there is no such page"}
+            request.response_bytes(404, JSON_HEADERS, _json.encode(body))
+            return
+        body = to_plain(explanation) | {
+            "name": name,
+            "version": format_version(explanation.version),
+            "place": self._settings.place,
+        }
+        request.response_bytes(200, JSON_HEADERS, _json.encode(body))
+
+    # -- MetricsRecorder ---------------------------------------------------------------------------------
+
+    def visited(self, target: PageTarget) -> None:
+        """Count visits to a page in the gateway's cache as requests to the web server that stores it."""
+        holders = target.page.holders
+        if (now := monotonic()) >= self._choices.due and not target.is_private:
+            self._choices.note(target.name, target.page.version, holders, FROM_CACHE, now)
+        if tally := self._tally_for(holders[0]):
+            # It does not count for hot-page detection, because extra replicas would not reduce server load.
+            tally.visit(target.counted_name, target.visits, target.sent_bytes)
+            tally.visit_site(target.site, target.visits, target.sent_bytes)
+
+    def relayed(self, target: PageTarget, size_bytes: int) -> None:
+        if target.site and (tally := self._tally_for(target.page.holders[0])):
+            tally.visit_site(target.site, 1, size_bytes)
+
+    def _tally_for(self, server: int) -> VisitCounter | None:
+        """Return the counters that are reported to a web server, or None if its address is unknown."""
+        reporter = self._reporters.get(server)
+        if reporter is None:
+            known = self._directory.servers.get(server)
+            if known is None:
+                return None
+            reporter = self._reporters[server] = VisitReporter(self.link.calls, known.endpoint)
+        return reporter.tally
+
+    def fetched(self, began: float) -> None:
+        self.observe(monotonic() - began)
+
+    def redirected(self, target: PageTarget, holders: list[int], began: float) -> None:
+        self.observe((now := monotonic()) - began)
+        if now >= self._choices.due:
+            without_loads = ROTATED if target.page.reads > 1 else BY_BALANCER
+            reason = BY_LOAD if self._directory.weights.has_estimates(now) else without_loads
+            self._choices.note(target.name, target.page.version, holders, reason, now)
+
+    def failed(self) -> None:
+        self._monitoring.redirects.failed()
+
+
+class GatewayProcess(Process[GatewaySettings]):
+    """The part of a gateway's process that serves sites. dws/web/gateway/ adds the other front ends."""
+
+    role = "gateway"
+    tables: ClassVar[dict[str, int]] = {"redirects": ROW_BYTES, **Process.tables}
+
+    def prepare(self, stack: ExitStack) -> None:
+        if self.settings.dashboard:
+            address = Address.parse(self.settings.dashboard)
+            listener = stack.enter_context(listen(address.host, address.port))
+            self.extra_listeners[_DASHBOARD_PORT] = listener
+            url = url_of(address.host, listener.getsockname()[1], is_https=False)
+            _log.info("the dashboard and the metrics are served only at %s/_dws/", url)
+
+    def on_listening(self, port: int) -> None:
+        _log.info("%s serves %s at %s/", self.settings.name, self.settings.balancer, self.url(port))
+        super().on_listening(port)
+
+    def urls(self, port: int) -> dict[str, str]:
+        return {self.role: self.public_url(port)}
+
+    def public_port(self, port: int) -> int:
+        return next((url.port or HTTPS_PORT for url in self.settings.https_urls), port)
+
+    def public_url(self, port: int) -> str:
+        """Return the URL at which visitors reach the gateway, without a trailing slash."""
+        settings = self.settings
+        if settings.public_urls:
+            return settings.public_urls[0].rstrip("/")
+        if settings.hostname and not is_local_name(settings.hostname):
+            return public_names(settings.hostname).urls(port, settings.https.is_https)[self.role]
+        return self.url(port)
+
+    def sites(self, link: ClusterLink, port: int, apis: Sequence[ApiFrontEnd]) -> Gateway:
+        stats = GatewayStats(*self.table("redirects"), self.main_pid)
+        return Gateway(link, self.settings, self.public_url(port), stats, apis)

@@ -1,0 +1,162 @@
+"""Hands a visit over to the last known state when the balancer does not answer.
+
+A second instance of the request pipeline resolves the visit, so the site's rules have one implementation.
+It takes the visit over only if the result is public. Until then the visit keeps waiting for the balancer.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from dws.access.visibility import visibility
+from dws.errors import DwsError, TryAgain, Unreachable
+from dws.host.directory import HostDirectory
+from dws.protocol.messages import Locate
+from dws.protocol.names import CONFIG_PREFIX
+from dws.web.base.auth.permission import Permission, authorization
+from dws.web.base.content.release_affinity import is_previewing, visitor_of
+from dws.web.base.link import ClusterLink
+from dws.web.server.eager import EagerRun, run_eagerly
+from dws.web.server.exchange import Exchange
+from dws.web.server.headers import READS, HttpError
+from dws.web.sites.app_proxy.router import AppRouter
+from dws.web.sites.last_known.link import last_known_link
+from dws.web.sites.last_known.rules import PROBE_EVERY_S, OutageDetector
+from dws.web.sites.last_known.state import HostState
+from dws.web.sites.static.pipeline import Pipeline
+from dws.web.sites.static.routes import PageTarget, Reply, Route
+
+_log = logging.getLogger("dws.http.site")
+
+_HEADER: Final = b"dws-last-known:"
+_WARN_EVERY_S: Final = 60.0
+
+
+class _Visit(NamedTuple):
+    request: Exchange
+    path: str
+    run: EagerRun
+
+
+class LastKnownFallback:
+    """The fallback of one gateway worker. `make_pipeline` builds the gateway's pipeline on another link."""
+
+    def __init__(
+        self, directory: HostDirectory, link: ClusterLink, apps: AppRouter,
+        make_pipeline: Callable[[ClusterLink, Permission], Pipeline],
+    ) -> None:  # fmt: skip
+        self.is_outage = False
+        self._link = link
+        self._apps = apps
+        self._state = HostState(directory, link)
+        self._known_link = last_known_link(link, self._state)
+        self.pipeline = make_pipeline(self._known_link, self._known_link.permission())
+        self._detector = OutageDetector()
+        self._recent: list[_Visit] = []
+        self._overdue: list[_Visit] = []
+        self._timer: asyncio.TimerHandle | None = None
+        self._warn_at = 0.0
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def watch(self, request: Exchange, path: str, run: EagerRun) -> None:
+        """Offer a waiting visit to the last known state, if an outage begins before its response does."""
+        self._recent.append(_Visit(request, path, run))
+        if self._timer is None:
+            self._timer = self._link.loop.call_later(PROBE_EVERY_S, self._tick)
+
+    async def serve_or(self, ordinary: Pipeline, request: Exchange, path: str) -> None:
+        """Respond to a visit during an outage, in the ordinary way if the last known state must not."""
+        if not await self.serve(request, path):
+            await ordinary.serve(request, path)
+
+    async def serve(self, request: Exchange, path: str, rival: EagerRun | None = None) -> bool:
+        """Respond to an anonymous read of a public page on a domain. Return False for any other request.
+
+        Args:
+            rival: The request's ordinary handler, which is cancelled unless it responds first.
+        """
+        if request.method not in READS or authorization(request) or is_previewing(visitor_of(request.known)):
+            return False
+        if not await self._refresh():
+            return False
+        root, host, domain = self.pipeline.site_of(request)
+        if domain is None or not (domain.prefix or domain.redirect_to):
+            return False
+        is_taken = False
+
+        def take(route: Route) -> None:
+            nonlocal is_taken
+            if _has_response(request) or not self._is_public(route, root, host):
+                raise Unreachable("this page needs a balancer")
+            is_taken = True
+            if rival is not None:
+                rival.cancel()
+            if _HEADER not in request.extra_lines:
+                request.extra_lines += b"%b %d\r\n" % (_HEADER, max(0.0, self._state.age_s))
+
+        try:
+            await self.pipeline.serve(request, path, take)
+        except Exception as error:
+            if is_taken:
+                self.pipeline.send_failure(request, error)
+            elif not isinstance(error, DwsError | HttpError):
+                _log.exception("cannot resolve %s in the last known state", ascii(path[:200]))
+        return is_taken
+
+    def _is_public(self, route: Route, root: str, host: str) -> bool:
+        if route.passwords or not isinstance(route.target, PageTarget | Reply):
+            return False
+        if route.target.status == 404 and not self._apps.are_known and f"{root}/" in self._state.app_prefixes:
+            # The path may belong to the site's app.
+            return False
+        return all(visibility(self._state.config, name, host).is_open for name in route.names)
+
+    async def _refresh(self) -> bool:
+        state, watch = self._state, self._known_link.watch
+        try:
+            await state.refresh()
+        except (DwsError, OSError) as error:
+            if (now := self._link.loop.time()) >= self._warn_at:
+                self._warn_at = now + _WARN_EVERY_S
+                _log.warning("cannot serve sites from the last known state: %s", error)
+            return False
+        if watch.generation != state.generation:
+            watch.config, watch.generation = state.config, state.generation
+            self._apps.hide(state.app_prefixes)
+        return True
+
+    def _tick(self) -> None:
+        overdue = [it for it in self._overdue if it.run.is_running and not _has_response(it.request)]
+        self._overdue, self._recent = overdue + [visit for visit in self._recent if visit.run.is_running], []
+        if is_probing := self._detector.tick(bool(overdue)):
+            run_eagerly(self._probe())
+        self._note_change()
+        while self.is_outage and self._overdue:
+            run_eagerly(self.serve(*self._overdue.pop()))
+        is_busy = is_probing or self._overdue
+        self._timer = self._link.loop.call_later(PROBE_EVERY_S, self._tick) if is_busy else None
+
+    async def _probe(self) -> None:
+        try:
+            await self._link.lookups.ask(Locate([CONFIG_PREFIX], self._link.calls.directory.table))
+        except DwsError as error:
+            # Other errors, such as an outdated catalog, are deliberate refusals and not an outage.
+            if isinstance(error, Unreachable | TryAgain):
+                return
+        self._detector.answered()
+        self._note_change()
+
+    def _note_change(self) -> None:
+        was_outage, self.is_outage = self.is_outage, self._detector.is_outage
+        if self.is_outage and not was_outage:
+            _log.warning("no balancer answers; public sites fall back to this host's last known state")
+        elif was_outage and not self.is_outage:
+            _log.info("a balancer answers again")
+
+
+def _has_response(request: Exchange) -> bool:
+    return bool(request.status) or request.is_answered

@@ -1,0 +1,58 @@
+"""Bucket sizes and quotas for the metrics, which are public and so omit private buckets without a domain."""
+
+import logging
+from collections.abc import Awaitable, Callable
+
+from msgspec import Struct
+
+from dws.access.visibility import visibility
+from dws.errors import DwsError
+from dws.protocol.limits import LOCATE_MAX_NAMES
+from dws.protocol.messages import Usage, UsageIs
+from dws.tenancy.config import ClusterConfig, quota_of, top_folder
+from dws.web.sites.static.attribution import hosts_by_prefix, is_published
+
+_log = logging.getLogger("dws.http.monitoring")
+
+
+class BucketSize(Struct, frozen=True):
+    """The bytes that count towards a bucket's quota, and that quota, which is 0 if there is none.
+
+    The size includes `kept_bytes`, the size of the replaced and removed versions.
+    """
+
+    name: str
+    size_bytes: int
+    quota_bytes: int
+    kept_versions: int = 0
+    kept_bytes: int = 0
+
+
+async def query_bucket_sizes(
+    ask_balancer: Callable[[Usage], Awaitable[object]], config: ClusterConfig
+) -> list[BucketSize]:
+    """Return the sizes of the buckets that are public or have a domain.
+
+    The list is empty if the balancer reports no sizes, as while it waits for a newer catalog. Its status must
+    still be shown then.
+    """
+    published = {top_folder(prefix) for prefix in hosts_by_prefix(config) if is_published(config, prefix)}
+    names = [it for it in config.buckets if it in published or visibility(config, f"/{it}/").is_open]
+    sizes = []
+    for start in range(0, len(names), LOCATE_MAX_NAMES):
+        some = names[start : start + LOCATE_MAX_NAMES]
+        try:
+            reply = await ask_balancer(Usage(some))
+        except DwsError as error:
+            reply = error
+        if not isinstance(reply, UsageIs):
+            _log.debug("the metrics lack the sizes of buckets: %s", reply)
+            return []
+        sizes += [
+            BucketSize(
+                name, used.charged_bytes, quota_of(config.buckets, name),
+                used.kept_versions, used.kept_bytes,
+            )
+            for name, used in zip(some, reply.folders, strict=True)
+        ]  # fmt: skip
+    return sizes

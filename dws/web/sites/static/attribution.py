@@ -1,0 +1,57 @@
+"""Finding the site that a request counts towards in statistics and in the access log.
+
+A site is named by its prefix with a trailing slash, such as `/shop/`. The empty string means no site.
+"""
+
+from collections.abc import Mapping
+from functools import lru_cache
+
+from dws.access.basic_auth import states_above
+from dws.access.visibility import visibility
+from dws.protocol.names import site_of
+from dws.tenancy.config import ClusterConfig
+from dws.web.sites.static.routes import PageTarget, Route, RouteKey
+
+
+def site_of_host(root: str, host: str) -> str:
+    """Return the site that a request's host name leads to. The arguments are those of RouteKey."""
+    return f"{root}/" if root or host else ""
+
+
+def assign_site(key: RouteKey, route: Route, config: ClusterConfig) -> None:
+    """Set the site of a newly resolved route and of its page, so that no request has to work it out."""
+    page = route.target if type(route.target) is PageTarget else None
+    name = page.name if page else key.path
+    route.site = site_of_host(key.root, key.host) or _released_site(name, route) or domain_site(name, config)
+    if page:
+        page.site = route.site
+
+
+def is_published(config: ClusterConfig, site: str) -> bool:
+    """Return True if a domain serves exactly this prefix, and the `private` setting does not close it."""
+    host = hosts_by_prefix(config).get(site)
+    return host is not None and visibility(config, site, host).is_open
+
+
+@lru_cache(1)
+def hosts_by_prefix(config: ClusterConfig) -> Mapping[str, str]:
+    """Return one host name for each prefix that has a domain."""
+    return {domain.prefix: domain.host for domain in config.domains.values() if domain.prefix}
+
+
+def _released_site(name: str, route: Route) -> str:
+    """Return the innermost site with releases above a page. The route has looked up all their state pages."""
+    for state in states_above(name):
+        for lookup in route.lookups:
+            if state in lookup.pages:
+                return f"{site_of(state)}/"
+    return ""
+
+
+def domain_site(name: str, config: ClusterConfig) -> str:
+    """Return the longest prefix above a page that has a domain. It is no deeper than a released site."""
+    if prefixes := hosts_by_prefix(config):
+        for state in states_above(name):
+            if (prefix := f"{site_of(state)}/") in prefixes:
+                return prefix
+    return ""

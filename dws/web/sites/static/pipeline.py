@@ -1,0 +1,506 @@
+"""The request pipeline of gateways and web servers. Every request for content takes these steps, in order:
+
+    1. resolve     host and path -> a reply, an app or a page version, and the credentials that it takes
+    2. authorize   the request's token or password, against the resolved route
+    3. select      the representation of the page for the encodings that the client accepts
+    4. evaluate    the request's preconditions and range
+    5. send        the head, and the body from memory, from the local disk or from a web server
+
+The results of steps 1 and 3, response heads and bodies are cached. Steps 2 and 4 run for every request.
+
+The pipeline is one coroutine that runs without a task (dws/web/server/eager.py). On a cache hit it never
+waits. On a miss it waits for a lookup or a fetch, which it shares with the other misses of the event loop's
+iteration.
+
+A request gets the current version of a page or an error: a cached route is used only while the balancer's
+lease covers the lookups that it was made from. The exceptions are a gateway that allows stale pages, and the
+last known state (dws/web/sites/last_known/).
+"""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from time import monotonic, time
+from typing import Final, Protocol
+
+from dws.client.download import Replaced, replaced
+from dws.client.lookup import NotInSync
+from dws.errors import DwsError, TimedOut, TryAgain, Unavailable, Unreachable, WrongCluster
+from dws.primitives.cache import Section
+from dws.protocol.error_table import FAILED_READ_STATUS
+from dws.protocol.urls import STATE, VERSIONS, is_content, is_reserved, is_rules_file
+from dws.tenancy.history import folder_of
+from dws.tenancy.preview_hosts import parse_preview_host
+from dws.tenancy.records import Domain
+from dws.web.base.auth.password_checks import PasswordChecks
+from dws.web.base.auth.permission import Permission, authorization, has_access_key, send_error
+from dws.web.base.content import builtin_pages
+from dws.web.base.content.builtin_pages import PAGE_HEADERS, PREFLIGHT, RETRY_AFTER
+from dws.web.base.content.conditional import ConditionResult, content_range, evaluate_conditions, may_be_old
+from dws.web.base.content.encodings import accepted_encodings
+from dws.web.base.content.release_affinity import Visitor, visitor_of
+from dws.web.base.link import ClusterLink
+from dws.web.base.sites.domains import redirect_domain
+from dws.web.server.exchange import Exchange
+from dws.web.server.headers import (
+    ALLOW,
+    READS,
+    TEXT_HEADERS,
+    Headers,
+    HttpError,
+    ResponseHead,
+    response_head,
+    url_path,
+)
+from dws.web.server.request_fields import NO_FIELDS, host_of
+from dws.web.server.trusted_proxies import TrustedProxies, says_https
+from dws.web.server.writer import ClientGone
+from dws.web.sites.app_proxy.router import AppRoute, AppRouter
+from dws.web.sites.app_proxy.translate import is_websocket_upgrade
+from dws.web.sites.static.attribution import assign_site, site_of_host
+from dws.web.sites.static.preview_gate import admit_to_preview
+from dws.web.sites.static.resolver import Resolver
+from dws.web.sites.static.routes import (
+    PageTarget,
+    Reply,
+    Route,
+    RouteKey,
+    Variant,
+    route_bytes,
+    variant_bytes,
+)
+from dws.web.sites.static.variants import VariantSelector, is_in_future, response_headers
+from dws.web.sites.static.visits import VisitLog
+
+_log = logging.getLogger("dws.http.site")
+
+#: The maximum attempts to serve a page that keeps being replaced while it is read, and the time for them.
+_TRIES: Final = 3
+_AGAIN_WITHIN_S: Final = 2.0
+#: How long a request waits for web servers to register with a new balancer, before it tries the fallback.
+_SYNC_WAIT_S: Final = 0.3
+#: Even where pages may be stale, a change of passwords, rules or release takes effect within this time.
+_SITE_FILES_STALE_S: Final = 0.5
+#: Warnings are rate-limited, because every request fails for the same reason while the balancer is down.
+_WARN_EVERY_S: Final = 1.0
+ONLY_READS: Final = ("allow", "GET, HEAD, OPTIONS")
+_DOMAIN_REDIRECT: Final = Route(Reply(301, []))
+_REFUSALS: Final = {412: "precondition failed: the page has changed\n", 416: "range not satisfiable\n"}
+
+#: Maps (encoded URL path, query, numbers of the page's servers) to redirect headers. None: serve it here.
+Redirector = Callable[[str, str, list[int]], Headers | None]
+
+
+class MetricsRecorder(Protocol):
+    """The interface for counting page responses. `began` is the monotonic time at which a request arrived."""
+
+    @property
+    def observe(self) -> Callable[[float], None]:
+        """The function that counts the response time of a page served from memory or from the local disk."""
+
+    def visited(self, target: PageTarget) -> None:
+        """Count the recent visits to such a page, which `target` has added up."""
+
+    def fetched(self, began: float) -> None:
+        """Count the response time of a page fetched from another server, which counts the request itself."""
+
+    def relayed(self, target: PageTarget, size_bytes: int) -> None:
+        """Count such a fetched page towards its site, which the other server does not know."""
+
+    def redirected(self, target: PageTarget, holders: list[int], began: float) -> None:
+        """Count a request that was redirected to the first of these web servers."""
+
+    def failed(self) -> None:
+        """Count a request that failed or was aborted for a reason other than a client error."""
+
+
+class Pipeline:
+    """The handler of requests for pages and apps. Use it only on the event loop's thread.
+
+    Args:
+        proxies: The reverse proxies whose X-Forwarded-Proto header is trusted.
+        redirector: A function that builds redirects to web servers. If None, pages are served here.
+        sites: Maps a host name to the name prefix of its pages.
+        listings: If True, a folder without an index page gets a directory listing.
+        url: The public URL of this process.
+        hostname: The name for uploads and deploys, which no domain can take.
+    """
+
+    def __init__(
+        self, link: ClusterLink, apps: AppRouter, permission: Permission, proxies: TrustedProxies,
+        metrics: MetricsRecorder, *, redirector: Redirector | None = None,
+        sites: Mapping[str, str] | None = None, listings: bool = False, url: str = "", hostname: str = "",
+    ) -> None:  # fmt: skip
+        self.visits = VisitLog(metrics.observe, metrics.visited)
+        self.resolver = Resolver(link, apps, listings=listings, url=url)
+        self.fallback: Callable[[Exchange, str], Awaitable[bool]] | None = None
+        """Gets the requests that the cluster cannot serve now, and returns True if it has responded."""
+        self._selector = VariantSelector(link)
+        self._routes: Section[RouteKey, Route] = Section(link.cache)
+        self._link = link
+        # Every cached request uses these three, so they are kept one attribute lookup away.
+        self._lease, self._watch, self._bodies = link.lease, link.watch, link.bodies
+        self._directory = link.calls.directory
+        self._proxies = proxies
+        self._apps = apps
+        self._permission = permission
+        self._passwords = PasswordChecks(link.cache)
+        self._metrics = metrics
+        self._redirector = redirector
+        self._sites = sites or {}
+        self._hostname = hostname
+        self._warned_at = -_WARN_EVERY_S
+
+    def site_of(self, request: Exchange) -> tuple[str, str, Domain | None]:
+        """Return the page name prefix that a request's host name maps to, that name, and its domain.
+
+        The name is "" unless it is one of the cluster's domains. The prefix is "" for all pages.
+        """
+        config = self._watch.config
+        if not (config.domains or self._sites):
+            return "", "", None
+        host = host_of(request.known)
+        if (domain := config.domain_of(host)) and host != self._hostname:
+            if not domain.prefix and (preview := parse_preview_host(config, host)):
+                return preview.root, host, domain
+            return domain.prefix[:-1], host, domain
+        return self._sites.get(host, ""), "", None
+
+    async def update_config(self, request: Exchange, path: str) -> None:
+        """Bring the buckets, access keys and domains up to date for a request. Raises DwsError.
+
+        If the balancer is unreachable, apps, paths below /_dws/ and pages that may be stale use the last
+        known configuration. A request with a named access key fails instead, because the key may be revoked.
+        """
+        root, host, _ = self.site_of(request)
+        is_page = (bool(host) or not is_reserved(path)) and not self._apps.route(root, path)
+        if (is_page and self._directory.locations is None) or has_access_key(request):
+            await self._watch.current()
+        elif self._watch.generation or not (is_content(path) or self._permission.has_keys):
+            await self._watch.recent()
+            if self.site_of(request)[:2] != (root, host):
+                await self._watch.current()
+        else:
+            await self._watch.current()
+
+    async def serve(self, request: Exchange, path: str, gate: Callable[[Route], None] | None = None) -> None:
+        """Respond to a GET or HEAD request, or to any request for an app. `path` has no dot segments.
+
+        A `gate` sees the route before anything is sent, and may refuse it with an error. All errors are then
+        raised to the caller.
+        """
+        began, apps, watch, query, retries = monotonic(), self._apps, self._watch, "", 0
+        previewer = target = None
+        try:
+            if not watch.is_current():
+                await self.update_config(request, path)
+            if not (apps.are_known or gate):
+                # Otherwise an app's data could be served.
+                await apps.refresh()
+            while True:
+                root, host, domain = self.site_of(request)
+                fields, is_https = request.known, request.connection.tls is not None
+                if (proto := fields.x_forwarded_proto) and self._proxies.trusts(request.connection.host):
+                    is_https = says_https(proto)
+                visitor = visitor_of(fields, is_https)
+                if domain is not None:
+                    if is_https and domain.hsts_s is not None and not request.extra_lines:
+                        request.extra_lines = b"strict-transport-security: max-age=%d\r\n" % domain.hsts_s
+                    if domain.redirect_to:
+                        if gate:
+                            gate(_DOMAIN_REDIRECT)
+                        redirect_domain(request, domain)
+                        return
+                    if not domain.prefix:
+                        # The check takes the secret out of the query, so a retry must not repeat it.
+                        if previewer is None:
+                            previewer = await self._admit_to_preview(request, path, visitor)
+                        if previewer is None:
+                            refuse_method(request, is_domain=True)
+                            return
+                        visitor = previewer
+                has_root_app = apps.generation > 0 and apps.root_route(root, path) is not None
+                is_api_call = has_root_app and b"text/html" not in (fields.accept or b"")
+                key = RouteKey(
+                    root, host, path, query, visitor, request.method in READS, has_root_app,
+                    apps.generation, watch.generation, is_api_call,
+                )  # fmt: skip
+                try:
+                    # 1. Resolve.
+                    route = self._routes.get(key)
+                    if route is None or time() >= route.expires_at or not self._lease.covers(route.lookups):
+                        route = await self._resolve(request, key, route)
+                    if route.uses_query and query != request.query_string:
+                        # Most routes serve every query string, so it becomes part of the key only now.
+                        query = request.query_string
+                        continue
+                    request.site = route.site
+                    # 2. Authorize.
+                    if gate:
+                        gate(route)
+                    await self.authorize(request, route, host)
+                    target = route.target
+                    if type(target) is PageTarget:
+                        redirector = self._redirector if target.may_redirect else None
+                        if not (redirector and await self._redirect(request, key, target, redirector, began)):
+                            await self._send_page(request, key, route, target, began)
+                    elif type(target) is Reply:
+                        request.response_bytes(target.status, target.headers, target.body)
+                    elif target is None:
+                        refuse_method(request, is_domain=domain is not None)
+                    else:
+                        assert isinstance(target, AppRoute)
+                        # An upstream may be a customer's, and must not learn the operator's token.
+                        hides = target.app.may_be_proxy and self._permission.has_token(request)
+                        await apps.serve(request, target, hides_token=hides)
+                        request.finish()
+                    return
+                except Unavailable as error:
+                    self._routes.drop(key)
+                    retries += not isinstance(error, NotInSync)
+                    if gate:
+                        raise
+                    if monotonic() - began > _SYNC_WAIT_S and isinstance(error, NotInSync):
+                        if self.fallback and await self.fallback(request, path):
+                            return
+                    await self._wait_to_retry(error, retries, monotonic() - began)
+        except Exception as error:
+            if gate:
+                raise
+            if not (self.fallback and _is_outage(error, bool(target)) and await self.fallback(request, path)):
+                self.send_failure(request, error)
+
+    async def _admit_to_preview(self, request: Exchange, path: str, visitor: Visitor) -> Visitor | None:
+        """Check a preview's secret. If that fails and no app accepts the method either, return None."""
+        root, host, _ = self.site_of(request)
+        try:
+            return await admit_to_preview(self._link, request, host, visitor)
+        except HttpError:
+            if request.method in READS or self._apps.route(root, path) or self._apps.root_route(root, path):
+                raise
+            return None
+
+    async def _resolve(self, request: Exchange, key: RouteKey, cached: Route | None) -> Route:
+        """Return the route for a request whose cached route, if there is one, the lease does not cover."""
+        app = self._apps.route(key.root, key.path) if key.host or not key.path.startswith(VERSIONS) else None
+        if app and not app.app.may_be_proxy:
+            route = Route(app, (key.root + key.path,), site=site_of_host(key.root, key.host))
+            access = self.resolver.settings_access(key.root + key.path, key.host)
+            route.passwords, route.is_private = access.passwords, access.is_private
+            return route
+        if cached is not None and await self._may_serve_stale(request, cached):
+            return cached
+        self._lease.request()
+        if app:
+            route = await self.resolver.resolve_proxy(key, app)
+            route.site = site_of_host(key.root, key.host)
+        else:
+            route = await self.resolver.resolve(key)
+            assign_site(key, route, self._watch.config)
+        if time() < route.expires_at:
+            self._routes.put(key, route, route_bytes(key, route))
+        return route
+
+    async def _may_serve_stale(self, request: Exchange, route: Route) -> bool:
+        """Return True if the operator allows stale pages, and so do this request and the route's age."""
+        target = route.target
+        if self._directory.locations is None or type(target) is not PageTarget or time() >= route.expires_at:
+            return False
+        names = (name for lookup in route.lookups for name in lookup.names)
+        site_files = {name for name in names if is_rules_file(name) or name.endswith(STATE)}
+        return may_be_old(request.headers, target.page.digest) and await self._link.lookups.may_serve_stale(
+            route.lookups, site_files, _SITE_FILES_STALE_S
+        )
+
+    async def authorize(self, request: Exchange, route: Route, host: str = "") -> None:
+        """Raise HttpError unless the request has the token or passwords that its route requires."""
+        if self._watch.config.has_private:
+            self._permission.check_read(request, route.names, host)
+        for rule in route.passwords:
+            await self._passwords.check(rule, authorization(request))
+        if request.known.upgrade and is_websocket_upgrade(request):
+            # Browsers let any site open a WebSocket and read from it, and they send the cached password.
+            if route.is_private or any(map(self.resolver.is_private, route.names)):
+                self._permission.check_origin(request, host)
+
+    async def _redirect(
+        self, request: Exchange, key: RouteKey, target: PageTarget, redirector: Redirector, began: float
+    ) -> bool:
+        """Redirect the client to a web server that stores the page. Return False if none serves HTTP."""
+        target.page.check_available()
+        holders = (await self._link.lookups.replicas(target.page)).holders
+        if (headers := redirector(url_path(key.path), request.query_string, holders)) is None:
+            return False
+        request.response_empty(302, headers)
+        self._metrics.redirected(target, holders, began)
+        return True
+
+    async def _send_page(
+        self, request: Exchange, key: RouteKey, route: Route, target: PageTarget, began: float,
+        may_encode: bool = True,
+    ) -> None:  # fmt: skip
+        fields, method = request.known, request.method
+        # Conditions apply to the requested page, not to an error page such as 404.html.
+        conditions = fields if target.status == 200 else NO_FIELDS
+
+        # 3. Select the representation. Ranges refer to the page as it is stored.
+        may_encode = may_encode and conditions.range is None
+        encodings = accepted_encodings(fields.accept_encoding) if may_encode else ()
+        variant = target.variants.get(encodings)
+        if variant is None:
+            target.page.check_available()
+            variant = target.variants[encodings] = await self._selector.select(key, route, target, encodings)
+            self._routes.grow(key, variant_bytes(variant))
+
+        # 4. Evaluate the conditions and the range.
+        result = evaluate_conditions(variant.representation, conditions, method)
+
+        # 5. Send.
+        source, compression = variant.source, variant.compression
+        if result.status in _REFUSALS:
+            headers = response_headers(target, variant, result)
+            request.response_str(result.status, headers, _REFUSALS[result.status])
+            self.visits.add(target, began)
+        elif result.start == result.end or (method == "HEAD" and not compression):
+            head = variant.heads.get(result.status) or await self._build_head(key, target, variant, result)
+            request.response_prepared(target.status_for(result), head)
+            self.visits.add(target, began)
+        elif self._bodies.is_cheap(source, compression):
+            await self._send_from_memory(request, key, target, variant, result, began)
+        elif variant.fits_in_memory and self._bodies.can_pin(source, compression):
+            with self._bodies.pinned(source, compression):
+                await self._send_from_memory(request, key, target, variant, result, began)
+                await request.connection.writer.drained()
+        elif compression:
+            # Slow clients hold all the memory for large bodies, so stream the page without compression.
+            await self._send_page(request, key, route, target, began, may_encode=False)
+        else:
+            await self._send_stream(request, target, variant, result, began)
+
+    async def _send_from_memory(
+        self, request: Exchange, key: RouteKey, target: PageTarget, variant: Variant, result: ConditionResult,
+        began: float,
+    ) -> None:  # fmt: skip
+        body, is_fetched = self._bodies.cached(variant.source, variant.compression), False
+        if body is None:
+            body, is_fetched = await self._bodies.load(variant.source, variant.compression)
+        status, start, end = result.status, result.start, result.end
+        head = variant.heads.get(status) or await self._build_head(key, target, variant, result, len(body))
+        if status == 206:
+            lines = f"content-range: {content_range(result, len(body))}\r\ncontent-length: {end - start}\r\n"
+            # A view, because a slice would give every slow reader of a range its own copy.
+            part = memoryview(body)[start:end]
+            request.response_prepared(206, ResponseHead(head.lines + lines.encode(), end - start), part)
+        else:
+            request.response_prepared(target.status, head, body)
+        if is_fetched:
+            sent_bytes = end - start if status == 206 else len(body)
+            self._metrics.relayed(target, 0 if request.method == "HEAD" else sent_bytes)
+            self._metrics.fetched(began)
+        elif request.method == "HEAD":
+            self.visits.add(target, began)
+        else:
+            self.visits.add(target, began, end - start if status == 206 else len(body), not start)
+
+    async def _send_stream(
+        self, request: Exchange, target: PageTarget, variant: Variant, result: ConditionResult, began: float
+    ) -> None:
+        """Send a byte range of a large page from its local file, or while fetching it from a web server."""
+        kind = await self._bodies.served_type(target.page, target.name, variant.representation.content_type)
+        headers = response_headers(target, variant, result, kind)
+        status, start, end = target.status_for(result), result.start, result.end
+        if slices := await self._bodies.file(variant.source, start, end):
+            try:
+                request.response_file_range(status, headers, slices, end - start)
+            except FileNotFoundError:
+                raise replaced(variant.source.name) from None
+            self.visits.add(target, began, end - start, not start)
+            return
+        await request.connection.wait_for_buffers()
+        with (
+            self._link.transfers.admit(request, folder_of(variant.source.name)),
+            await self._bodies.open(variant.source, start, end) as download,
+        ):
+            await download.prepare()
+            if download.is_fetched:
+                self._metrics.relayed(target, end - start)
+                self._metrics.fetched(began)
+            else:
+                self.visits.add(target, began, end - start, not start)
+            try:
+                await download.send(request, status, headers)
+            except DwsError as error:
+                # The head is already sent, so aborting the response is the only way to signal the error.
+                _log.warning("aborted the response for %s: %s", ascii(target.name[:200]), error)
+                self._metrics.failed()
+
+    async def _build_head(
+        self, key: RouteKey, target: PageTarget, variant: Variant, result: ConditionResult,
+        size_bytes: int | None = None,
+    ) -> ResponseHead:  # fmt: skip
+        """Serialize and cache the head of a 200, 206 or 304. `size_bytes` is the size of a loaded body."""
+        status, content_type = result.status, variant.representation.content_type
+        kind = "" if status == 304 else await self._bodies.served_type(target.page, target.name, content_type)
+        headers = response_headers(target, variant, result, kind)
+        if status == 206:
+            headers = [each for each in headers if each[0] not in ("content-range", "content-length")]
+            head = response_head(206, headers, None)
+        else:
+            head = response_head(target.status_for(result), headers, size_bytes)
+        if not is_in_future(variant):
+            variant.heads[status] = head
+            self._routes.grow(key, 2 * len(head.lines))
+        return head
+
+    async def _wait_to_retry(self, error: Unavailable, retries: int, waited_s: float) -> None:
+        """Return when a failed request should be resolved again, or raise `error` if it should not."""
+        if isinstance(error, NotInSync) and waited_s <= self._link.calls.patience_s:
+            # This happens briefly after a balancer failover.
+            await asyncio.sleep(error.retry_s)
+        elif retries >= _TRIES or waited_s > _AGAIN_WITHIN_S:
+            # A new lookup helps if the page was replaced while it was read, but rarely after a slow failure.
+            raise error
+
+    def send_failure(self, request: Exchange, error: Exception) -> None:
+        """Respond to a request that ended with an exception."""
+        if isinstance(error, ClientGone):
+            request.connection.abort()
+            return
+        root, host, _ = self.site_of(request)
+        request.site = request.site or site_of_host(root, host)
+        if isinstance(error, HttpError):
+            send_error(request, error)
+            return
+        self._metrics.failed()
+        if not isinstance(error, DwsError):
+            _log.error("%s %s", request.method, ascii(request.path[:200]), exc_info=error)
+            request.fail()
+            return
+        if (now := monotonic()) - self._warned_at >= _WARN_EVERY_S:
+            self._warned_at = now
+            remedy = ". To serve that cluster, restart this node" if isinstance(error, WrongCluster) else ""
+            _log.warning("responded with 503: %s%s", error, remedy)
+        reason = f"{str(error)[:1].upper()}{str(error)[1:]}."
+        if isinstance(error, Unreachable):
+            reason = "The cluster's balancer is not responding. It may be starting."
+        body = builtin_pages.unavailable(reason, dashboard="" if host else "/_dws/")
+        request.response_str(FAILED_READ_STATUS, [*PAGE_HEADERS, RETRY_AFTER], body)
+
+
+def _is_outage(error: Exception, is_resolved: bool) -> bool:
+    """Return True if an error means that the balancer, or its view of the web servers, is missing."""
+    if isinstance(error, TryAgain):
+        # After the lookups, this error comes from the gateway's own limits.
+        return not is_resolved
+    return isinstance(error, Unreachable | Unavailable | TimedOut) and not isinstance(error, Replaced)
+
+
+def refuse_method(request: Exchange, *, is_domain: bool) -> None:
+    """Respond with the allowed methods: with status 204 to OPTIONS, and otherwise with 405."""
+    if request.method == "OPTIONS":
+        request.response_empty(204, PREFLIGHT)
+    elif is_domain:
+        text = "a domain is read-only; send uploads and deploys to the gateway's own address\n"
+        request.response_str(405, [*TEXT_HEADERS, ONLY_READS], text)
+    else:
+        request.response_str(405, [*TEXT_HEADERS, ALLOW], f"method {request.method[:20]} is not allowed\n")

@@ -1,0 +1,180 @@
+"""The results of resolving a URL, which the request pipeline caches: routes, targets and variants."""
+
+from collections.abc import Sequence
+from math import inf
+from sys import getsizeof
+from typing import Final
+
+from msgspec import Struct
+
+from dws.access.basic_auth import AuthFiles
+from dws.access.password_settings import Protection
+from dws.access.site_rules import Rules
+from dws.client.lookup import LocatedPage, Lookup
+from dws.web.base.content.conditional import ConditionResult, Representation
+from dws.web.base.content.release_affinity import Visitor
+from dws.web.base.sites.site_view import ReleasedFile
+from dws.web.server.headers import Headers, ResponseHead
+from dws.web.sites.app_proxy.router import AppRoute
+
+#: The approximate memory of the Python objects of a route, of a located page, and of a header or cookie.
+_ROUTE_BYTES: Final = 700
+_PAGE_BYTES: Final = 700
+_FIELD_BYTES: Final = 200
+
+
+class RouteKey(Struct, frozen=True, gc=False):
+    """Everything about a request that its route depends on. The resolver sees nothing else of the request.
+
+    Attributes:
+        root: The page name prefix that the request's host name maps to.
+        host: The request's host name if it is one of the cluster's domains, otherwise "".
+        path: The decoded URL path, without dot segments.
+        query: The query string, or "" unless the route is known to depend on it.
+        is_read: True for GET and HEAD. Other methods can only reach an app.
+        has_root_app: True if an app receives the requests that match no page.
+        apps_generation: A number that changes when an app takes over a prefix, which hides the pages there.
+        config_generation: A number that changes with the buckets, the domains and the `private` setting.
+        is_api_call: True if there is a root app, and the client does not ask for HTML.
+    """
+
+    root: str
+    host: str
+    path: str
+    query: str
+    visitor: Visitor
+    is_read: bool
+    has_root_app: bool
+    apps_generation: int
+    config_generation: int
+    is_api_call: bool = False
+
+    @property
+    def origin(self) -> str:
+        """The request's scheme and domain, or "" if it has no domain."""
+        return f"{'https' if self.visitor.is_https else 'http'}://{self.host}" if self.host else ""
+
+
+class Reply(Struct, frozen=True, gc=False):
+    """A response that needs no stored page, such as a redirect, a folder listing or a built-in error page."""
+
+    status: int
+    headers: Headers
+    body: bytes = b""
+
+
+class Variant(Struct, gc=False):
+    """One way to send a page: as stored, compressed by dws, or from a precompressed file.
+
+    Attributes:
+        source: The stored page that supplies the bytes.
+        compression: The encoding that dws applies to those bytes, or "".
+        representation: The validators and size that a request's conditions are evaluated against.
+        site_headers: The headers that were stored with the page, or that the site's `_headers` file sets.
+        removed_headers: The default headers that the site's `_headers` file removes.
+        fits_in_memory: False if the body is so large that it is always streamed.
+        heads: The serialized response heads by status. That of a 206 lacks the range and the length.
+    """
+
+    source: LocatedPage
+    compression: str
+    representation: Representation
+    site_headers: Headers
+    removed_headers: frozenset[str]
+    fits_in_memory: bool
+    heads: dict[int, ResponseHead] = {}
+
+
+class PageTarget(Struct, gc=False):
+    """A page version that answers a URL.
+
+    Attributes:
+        name: The page's name in URLs, which differs from `page.name` for a file of a release.
+        status: The status to send on success, such as 404 when the page is a custom 404.html.
+        is_substitute: True if the URL does not name this page, as with a rewrite or a 404.html.
+        is_private: True if the response must not be shared with other clients.
+        may_redirect: True if a gateway may send the client to a web server for this page.
+        is_exact: True if the URL names one specific version of the page.
+        variants: The variants selected so far, by the content encodings that the client accepts.
+        site: The site that its requests count towards. See `Route.site`.
+        visits: The requests served since the last report, with their `sent_bytes`. `demand` counts those that
+            began at the first byte, so that a download in many ranges counts once for hot-page detection.
+        rules_path: The path whose header rules apply, if the URL has it in another letter case.
+    """
+
+    page: LocatedPage
+    name: str
+    rules: Rules
+    auth: AuthFiles
+    released: ReleasedFile | None = None
+    status: int = 200
+    is_substitute: bool = False
+    is_private: bool = False
+    may_redirect: bool = False
+    is_exact: bool = False
+    variants: dict[tuple[str, ...], Variant] = {}
+    site: str = ""
+    visits: int = 0
+    sent_bytes: int = 0
+    demand: int = 0
+    rules_path: str = ""
+
+    def status_for(self, result: ConditionResult) -> int:
+        """Return the response's status, given the outcome of the request's conditions."""
+        return self.status if result.status == 200 else result.status
+
+    @property
+    def counted_name(self) -> str:
+        """The page's name in statistics. A protected file of a release keeps its hidden storage name."""
+        return self.page.name if self.is_private else self.name
+
+
+class Route(Struct, gc=False):
+    """What a URL leads to, who may see it, and how long that remains true.
+
+    Attributes:
+        target: The response, the page or the app. None if nothing accepts the request's method.
+        names: The names that the response reveals. Each private one requires a token.
+        passwords: The site passwords that the request must satisfy.
+        lookups: The lookups that the route was made from. They list every name that it depends on.
+        expires_at: The Unix time after which the route is invalid even if no page has changed.
+        is_private: True if the response is not meant for everyone: it is protected, or is a preview.
+        uses_query: True if a request with another query string may get another route.
+        site: The prefix of the site that the URL belongs to, with a trailing slash, or "" if there is none.
+    """
+
+    target: Reply | PageTarget | AppRoute | None
+    names: Sequence[str] = ()
+    passwords: Sequence[Protection] = ()
+    lookups: list[Lookup] = []
+    expires_at: float = inf
+    is_private: bool = False
+    uses_query: bool = False
+    site: str = ""
+
+
+def route_bytes(key: RouteKey, route: Route) -> int:
+    """Estimate the memory of a cached route, including its key, whose size clients control."""
+    size_bytes = _ROUTE_BYTES + getsizeof(key.path) + len(key.host) + len(key.query)
+    size_bytes += _FIELD_BYTES * len(key.visitor.cookies)
+    for lookup in route.lookups:
+        size_bytes += _PAGE_BYTES * len(lookup.pages) + sum(map(getsizeof, lookup.names))
+    if type(route.target) is Reply:
+        size_bytes += len(route.target.body) + _headers_bytes(route.target.headers)
+    elif type(route.target) is PageTarget and route.target.page.record is not None:
+        size_bytes += len(route.target.page.record.packed_extra)
+    elif type(route.target) is AppRoute:
+        size_bytes += getsizeof(route.target.path) + len(route.target.query)
+        if rules := route.target.header_rules:
+            size_bytes += _ROUTE_BYTES + _FIELD_BYTES * len(rules.removed)
+            size_bytes += _headers_bytes([*rules.defaults.items(), *rules.overrides.items()])
+    return size_bytes
+
+
+def variant_bytes(variant: Variant) -> int:
+    """Estimate the memory that a variant adds to its route, apart from the response heads."""
+    return _PAGE_BYTES + _headers_bytes(variant.site_headers)
+
+
+def _headers_bytes(headers: Headers) -> int:
+    return sum([_FIELD_BYTES + len(name) + len(value) for name, value in headers]) if headers else 0

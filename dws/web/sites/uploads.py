@@ -1,0 +1,266 @@
+"""PUT and DELETE over HTTP, handled by whichever process receives them.
+
+Each process acts as an ordinary cluster client, so 201 and 204 give the same guarantees as a successful put,
+and concurrent small uploads share a batch.
+
+A body of up to one chunk is buffered, so it can be sent again if a server dies. A larger body is streamed
+with backpressure. The body is read only after the headers and preconditions have passed, so a client that
+waits for 100 Continue sends nothing unnecessarily.
+
+If a client disconnects before the response, its write never undoes later writes by other clients.
+"""
+
+import logging
+import time
+from collections.abc import Callable
+from contextlib import closing
+from typing import Final
+from urllib.parse import quote
+
+from blake3 import blake3
+from msgspec import Struct
+
+from dws.errors import Conflict, DwsError, TryAgain
+from dws.primitives.plurals import counted
+from dws.protocol.error_table import report_of
+from dws.protocol.limits import CONTENT_TYPE_MAX, NAME_MAX_BYTES
+from dws.protocol.messages import ABSENT, ANY, Record
+from dws.protocol.names import is_content_type, site_name_error
+from dws.sdk.async_client import AsyncClient
+from dws.sdk.inputs.content_types import content_type
+from dws.sdk.inputs.open_folders import FirstUploads
+from dws.sdk.inputs.sources import HashedStream
+from dws.tenancy.history import folder_of
+from dws.web.base.auth.permission import Permission
+from dws.web.base.content.conditional import etag_matches_page, etags_of, parse_http_date
+from dws.web.base.transfers.resources import Transfers
+from dws.web.base.transfers.upload_buffer import UploadBuffer
+from dws.web.server.bodies import BodyLimits, BodyReader, too_large
+from dws.web.server.exchange import Exchange
+from dws.web.server.headers import NO_STORE, NOSNIFF, TEXT, HttpError
+from dws.web.server.request_fields import HeaderFields
+
+_log = logging.getLogger("dws.http.uploads")
+
+_PUT_TIMEOUT_S: Final = 45.0
+#: After a put result has reported whether its page was new, skip the separate existence check this long.
+_SKIP_STAT_S: Final = 1.0
+_RETRY_AFTER_S: Final = "2"
+_CONDITIONS: Final = ("if-match", "if-none-match", "if-unmodified-since")
+
+
+class _UploadRequest(Struct):
+    """The validated path and headers of a PUT or DELETE request."""
+
+    name: str
+    url: str
+    headers: HeaderFields
+    length: int = -1
+    content_type: str = ""
+
+
+class UploadHandler:
+    """The handler of PUT and DELETE. `name` identifies this process in errors. Event loop thread only."""
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        name: str,
+        bounds: Transfers | None = None,
+        permission: Permission | None = None,
+        send_error: Callable[[Exchange, int, str, tuple[tuple[str, str], ...]], None] | None = None,
+    ) -> None:
+        self._send_error = send_error or _send_error
+        self._client = client
+        self._permission = permission or Permission()
+        self._transfers = bounds or Transfers()
+        self._ending_text = f"{name} is shutting down"
+        self._bodies: set[BodyReader] = set()
+        self._is_ending = False
+        self._skip_stat_until = 0.0
+        self._first_uploads = FirstUploads()
+
+    def ending(self) -> None:
+        """Begin shutdown: respond with 503 to new requests and to those that are still sending their body."""
+        self._is_ending = True
+        for body in self._bodies:
+            body.interrupt(HttpError(503, self._ending_text))
+
+    async def handle(self, request: Exchange, name: str = "") -> None:
+        """Handle one PUT or DELETE. `name` is the page name, if it differs from the request path."""
+        reader = BodyReader(request, -1, self._transfers.body_limits)
+        headers: tuple[tuple[str, str], ...] = ()
+        self._bodies.add(reader)
+        try:
+            if self._is_ending:
+                raise TryAgain(self._ending_text)
+            self._permission.check_write(request, name or request.path)
+            head = _read_head(request, name or request.path, self._transfers.body_limits)
+            reader.length = head.length
+            try:
+                with self._transfers.admit(request, folder_of(head.name)):
+                    if request.method == "DELETE":
+                        await self._remove(head, request)
+                    else:
+                        await self._put(head, reader, request)
+            except Conflict:
+                raise _precondition_failed(head.name) from None
+            return
+        except HttpError as error:
+            status, text, headers = error.status, error.text, error.headers
+        except DwsError as error:
+            status, text = report_of(error).http_status, str(error)
+        except Exception:
+            _log.exception("internal error during an upload")
+            status, text = 500, "internal server error; see the server log"
+        finally:
+            self._bodies.discard(reader)
+        if status != 408 and not reader.awaits_continue:
+            await reader.drain()
+        self._send_error(request, status, text, headers)
+
+    async def _visible(self, name: str) -> Record | None:
+        [stat] = await self._client.stat([name])
+        return stat.record if stat is not None else None
+
+    async def _condition(self, head: _UploadRequest) -> int:
+        """Check a write's If-* headers (RFC 9110, 13.2.2) against the stored page, or raise HttpError.
+
+        Return the version that the page must still have at commit, so that a concurrent write is detected.
+        """
+        match, none_match, unmodified_since = map(head.headers.get, _CONDITIONS)
+        if match is None and not (none_match or unmodified_since):
+            return ANY
+        record = await self._visible(head.name)
+        if match is not None:
+            # Compare strong ETags only. A weak match could overwrite another client's write.
+            if record is None or not etag_matches_page(match, record.digest.hex(), weakly=False):
+                raise _precondition_failed(head.name)
+        elif (since := parse_http_date(unmodified_since)) is not None:
+            if record is not None and int(record.modified) > since.timestamp():
+                raise _precondition_failed(head.name)
+        if record is None:
+            return ABSENT
+        if none_match and etag_matches_page(none_match, record.digest.hex(), weakly=True):
+            raise _precondition_failed(head.name)
+        return record.version
+
+    async def _remove(self, head: _UploadRequest, request: Exchange) -> None:
+        condition = await self._condition(head)
+        missing = HttpError(404, f"no such page: {head.name}")
+        if condition == ABSENT:
+            # A page that is stored from now on has not been checked against the conditions.
+            raise missing
+        result = await self._client.remove(
+            [head.name],
+            conditions={head.name: condition},
+            timeout_s=_PUT_TIMEOUT_S,
+            is_wanted=request.is_awaited,
+        )
+        if not result.removed:
+            raise missing
+        request.response_empty(204, [NO_STORE])
+
+    async def _put(self, head: _UploadRequest, reader: BodyReader, request: Exchange) -> None:
+        condition = await self._condition(head)
+        digests: list[bytes] = []
+        unchecked = self._first_uploads.begin([head.name]) if self._permission.has_keys else []
+        with closing(UploadBuffer(self._transfers, reader, folder_of(head.name))) as buffer:
+            if isinstance(source := await buffer.source(head.length), bytes):
+                digests.append(blake3(source).digest())
+                copies, is_new = await self._store(head, source, condition, request)
+            else:
+                stream = HashedStream(source, head.length, digests.append)
+                copies, is_new = await self._store(head, stream, condition, request)
+        headers = [NO_STORE, ("etag", f'"{digests[0].hex()}"'), ("content-location", head.url)]
+        warning = await self._first_uploads.warning(self._client, unchecked, is_new) if unchecked else ""
+        if not is_new:
+            request.response_empty(204, headers)
+            return
+        headers += [("location", head.url), TEXT, NOSNIFF]
+        text = f"stored {head.name}: {counted(reader.received, 'byte')} on {counted(copies, 'server')}\n"
+        request.response_str(201, headers, f"{text}warning: {warning}\n" if warning else text)
+
+    async def _store(
+        self, head: _UploadRequest, body: bytes | HashedStream, condition: int, request: Exchange
+    ) -> tuple[int, bool]:
+        """Store a page durably. Return the number of copies, and True if the page is new."""
+        is_new = condition == ABSENT
+        if condition == ANY and time.monotonic() >= self._skip_stat_until:
+            # An older balancer does not report whether the page is new. Also, if the balancer is down, this
+            # lookup fails sooner than a put would.
+            is_new = await self._visible(head.name) is None
+        result = await self._client.put(
+            {head.name: body},
+            conditions=None if condition == ANY else {head.name: condition},
+            content_types={head.name: head.content_type},
+            timeout_s=_PUT_TIMEOUT_S,
+            is_wanted=request.is_awaited,
+        )
+        if condition == ANY and result.new is not None:
+            is_new, self._skip_stat_until = bool(result.new), time.monotonic() + _SKIP_STAT_S
+        return result.copies, is_new
+
+
+def _send_error(request: Exchange, status: int, text: str, more: tuple[tuple[str, str], ...] = ()) -> None:
+    headers = [NO_STORE, TEXT, NOSNIFF, *more]
+    if status == 503:
+        headers.append(("retry-after", _RETRY_AFTER_S))
+    request.response_str(status, headers, text + "\n")
+
+
+def _precondition_failed(name: str) -> HttpError:
+    return HttpError(412, f"precondition failed for {name}; nothing was changed")
+
+
+def _read_head(request: Exchange, name: str, bounds: BodyLimits) -> _UploadRequest:
+    """Validate the page name and headers of a write. Raises HttpError if they are invalid."""
+    headers = request.headers
+    if len(name.encode()) > NAME_MAX_BYTES:
+        raise HttpError(414, f"page name too long (limit: {NAME_MAX_BYTES:,} bytes)")
+    if name.endswith("/"):
+        raise HttpError(400, f"{name!r} ends with a slash; use a page name such as {name}index.html")
+    problem = site_name_error(name)
+    if problem is None and "\ufffd" in name:
+        # Invalid UTF-8 has been replaced with this character.
+        problem = "is not valid UTF-8"
+    if problem is not None:
+        raise HttpError(400, f"page name {name[:80]!r}: {problem}")
+    head = _UploadRequest(name, quote(request.path), headers)
+    if "if-none-match" in headers and not etags_of(headers["if-none-match"]):
+        # Such a header would allow every write, which the client cannot have intended.
+        raise HttpError(400, "If-None-Match is empty or malformed; send * or a quoted ETag")
+    if request.method != "DELETE":
+        _read_put_head(head, headers, bounds)
+    return head
+
+
+def _read_put_head(head: _UploadRequest, headers: HeaderFields, bounds: BodyLimits) -> None:
+    if "content-range" in headers:
+        raise HttpError(400, "partial uploads are not supported; omit Content-Range and send the whole page")
+    encoding = headers.get("content-encoding", "identity").strip().lower()
+    if encoding not in ("", "identity"):
+        raise HttpError(415, f"Content-Encoding {encoding} is not supported for uploads; send it decoded")
+    length = headers.get("content-length")
+    if length is None and "transfer-encoding" not in headers:
+        raise HttpError(411, "send a Content-Length header or use chunked transfer encoding")
+    if length is not None:
+        if not (length.isascii() and length.isdigit() and len(length) < 20):
+            raise HttpError(400, "Content-Length is not a valid number of bytes")
+        head.length = int(length)
+        if head.length > bounds.page_max_bytes:
+            raise too_large(bounds.page_max_bytes)
+    kind = headers.get("content-type", "").strip()
+    if len(kind) > CONTENT_TYPE_MAX or not is_content_type(kind):
+        raise HttpError(400, f"Content-Type must be at most {CONTENT_TYPE_MAX} printable ASCII characters")
+    head.content_type = _page_type(kind) or content_type(head.name)
+
+
+def _page_type(field: str) -> str:
+    """Return the page type from a Content-Type header, or "" if the header does not specify one."""
+    kind = field.partition(";")[0].strip().lower()
+    if kind == "multipart/form-data":
+        text = "form uploads are not supported; send the file itself as the body: `curl -T FILE URL`"
+        raise HttpError(415, f"{kind}: {text}")
+    # curl sends this type by default for any data.
+    return "" if kind == "application/x-www-form-urlencoded" else field
