@@ -22,6 +22,9 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from typing import Any
 
+    from dws.bulk.undo.plan import UndoChange as UndoChange
+    from dws.bulk.undo.plan import UndoKind as UndoKind
+    from dws.bulk.undo.survey import UndoResult as UndoResult
     from dws.deploy.site import Site as Site
     from dws.diagnostics.trace import Trace as Trace
     from dws.errors import *  # noqa: F403
@@ -54,9 +57,6 @@ if TYPE_CHECKING:
     from dws.sdk.site_calls import SiteListing as SiteListing
     from dws.sdk.site_calls import TrafficReport as TrafficReport
     from dws.sdk.transport.trace_hooks import Observer as Observer
-    from dws.sdk.undo_plan import UndoChange as UndoChange
-    from dws.sdk.undo_plan import UndoKind as UndoKind
-    from dws.sdk.undo_survey import UndoResult as UndoResult
     from dws.tenancy.audit import AuditEntry as AuditEntry
     from dws.tenancy.certificates import CertificateInfo as CertificateInfo
     from dws.tenancy.certificates import CertificateState as CertificateState
@@ -87,8 +87,8 @@ _EXPORTS = {
     "dws.sdk.history_calls": "HistoryEvent PurgeResult",
     "dws.sdk.site_calls": "SiteInfo SiteListing TrafficReport",
     "dws.sdk.transport.trace_hooks": "Observer",
-    "dws.sdk.undo_plan": "UndoChange UndoKind",
-    "dws.sdk.undo_survey": "UndoResult",
+    "dws.bulk.undo.plan": "UndoChange UndoKind",
+    "dws.bulk.undo.survey": "UndoResult",
     "dws.tenancy.audit": "AuditEntry",
     "dws.tenancy.certificates": "CertificateInfo CertificateState",
     "dws.tenancy.history": "HistoryPolicy",

@@ -36,15 +36,14 @@ PURE_PACKAGES = ("patterns", "dws")
 SHELLS = (
     "patterns.zeromq", "patterns.easy", "patterns.demos", "patterns.bench",
     "dws.stores", "dws.settings", "dws.auth", "dws.runtime", "dws.sdk", "dws.web", "dws.nodes", "dws.deploy",
-    "dws.supervisor", "dws.apps", "dws.filesystem", "dws.backup", "dws.host", "dws.cli",
-    "dws.removal", "dws.moves",
+    "dws.supervisor", "dws.apps", "dws.filesystem", "dws.backup", "dws.host", "dws.cli", "dws.bulk",
 )  # fmt: skip
 #: What lies in a shell's room and is pure: what the machines know of disks, and the machine of the job queue.
 PURE_IN_SHELLS = (
     "dws.stores", "dws.stores.interface", "dws.stores.shared_log", "dws.web.certificates.issuance",
     "dws.web.certificates.problems", "dws.web.certificates.renewal", "dws.stores.catalog.rebuild_state",
     "dws.host.roster", "dws.host.report",
-    "dws.host.coordinator.recovery", "dws.removal.plan", "dws.moves.rules",
+    "dws.host.coordinator.recovery", "dws.bulk.removal.plan", "dws.bulk.moves.rules",
     "dws.host.coordinator.steps", "dws.host.coordinator.plan", "dws.host.coordinator.votes",
     "dws.host.coordinator.removal", "dws.host.etcd.member", "dws.host.etcd.upkeep_policy",
     "dws.host.joining.admission", "dws.host.joining.first_address", "dws.host.joining.invitation",
@@ -59,11 +58,13 @@ PURE_IN_SHELLS = (
 #: From the bottom to the top. Those of one floor know nothing of each other.
 ROOMS = (
     ("stores", "tenancy"), ("access",), ("client", "balancer", "webserver", "diagnostics", "auth", "runtime"),
-    ("recording", "settings", "sdk", "web.server"),
-    ("sim", "nodes", "deploy", "supervisor", "web.certificates", "moves"),
-    ("web.base", "apps", "host", "removal"),
+    ("recording", "settings", "sdk", "web.server"), ("bulk",), ("sdk.client",),
+    ("sim", "nodes", "deploy", "supervisor", "web.certificates"),
+    ("web.base", "apps", "host"),
     ("web.sites", "web.s3", "backup"), ("web.console", "filesystem"), ("web.gateway",), ("cli",),
 )  # fmt: skip
+#: The clients join the calls of `sdk` and of `bulk`, so they are a layer above both.
+CLIENTS = dict.fromkeys(("dws.sdk.client", "dws.sdk.async_client", "dws.sdk.all_calls"), "dws.sdk.client")
 FLOORS = {f"dws.{room}": floor for floor, rooms in enumerate(ROOMS, 1) for room in rooms}
 
 # By what it would let in. A dotted entry forbids that submodule alone.
@@ -125,7 +126,7 @@ def is_shell(name: str) -> bool:
 
 def room_of(name: str) -> str:
     """The package below `dws` that a module is in; "dws" for what lies there directly, "" outside."""
-    parts = name.split(".")
+    parts = CLIENTS.get(".".join(name.split(".")[:3]), name).split(".")
     if parts[0] != "dws":
         return ""
     return next((room for depth in (3, 2) if (room := ".".join(parts[:depth])) in FLOORS), "dws")
@@ -379,11 +380,11 @@ def test_packages_follow_the_structure_rules_and_have_no_import_cycles() -> None
 
 
 def check_no_package_cycle(tree: list[Module]) -> None:
-    package_of = {module.name: module.package for module in tree}
-    graph: dict[str, set[str]] = {module.package: set() for module in tree}
+    package_of = {module.name: module.package for module in tree} | CLIENTS
+    graph: dict[str, set[str]] = {package: set() for package in package_of.values()}
     for module in tree:
         imported = {package_of[name] for _, name in module.imported(module.nodes) if name in package_of}
-        graph[module.package] |= imported - {module.package}
+        graph[package_of[module.name]] |= imported - {package_of[module.name]}
     TopologicalSorter(graph).prepare()
 
 
@@ -400,6 +401,7 @@ def test_every_directory_of_modules_is_a_package() -> None:
 
 
 def test_no_folder_of_dws_has_too_many_modules() -> None:
+    assert len(list(ROOT.glob("dws/*/__init__.py"))) <= FOLDER_MAX_MODULES
     counts = Counter(path.parent for path in modules("dws") if path.name != "__init__.py")
     assert {folder: count for folder, count in counts.items() if count > FOLDER_MAX_MODULES} == {}
 
@@ -489,6 +491,8 @@ BAD = [
     ("rooms", "dws/a.py", "from dws import stores"),
     ("rooms", "dws/balancer/a.py", "from dws.client.download import Page"),
     ("rooms", "dws/balancer/a.py", "from ..webserver import WebServer"),
+    ("rooms", "dws/sdk/calls.py", "import dws.bulk.executor"),
+    ("rooms", "dws/bulk/a.py", "from dws.sdk.all_calls import AllCalls"),
     ("rooms", "dws/stores/a.py", "from dws.runtime.processes import Backoff"),
     ("rooms", "dws/sim/a.py", FOR_TYPES + "import dws.nodes.webserver"),
     ("rooms", "dws/nodes/a.py", "def f():\n    from dws.web.sites import server"),

@@ -8,12 +8,12 @@ from collections.abc import Iterable
 from dws.access.exposure import Guards, Transition, guarded_prefix, may_protect
 from dws.backup.base.manifest import BackupEntry
 from dws.backup.restore_plan import Outcome, PlannedRestore, RestoreJob
+from dws.bulk.undo.publication import opened_paths
 from dws.errors import IntegrityError, NotFound, Unavailable
 from dws.protocol.names import RESERVATIONS_PREFIX, is_below
 from dws.protocol.releases import SiteState, blob_name
 from dws.sdk.client import calls_of
 from dws.sdk.transport.thread_runner import complete
-from dws.sdk.undo_publication import opened_paths
 
 
 class GuardCheck:

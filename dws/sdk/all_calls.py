@@ -1,15 +1,13 @@
-"""The groups of client methods, joined into one class. No group inherits from another."""
+"""The groups of client methods, joined into one class."""
 
+from dws.bulk.undo.calls import UndoCalls
 from dws.sdk.certificate_calls import CertificateCalls
 from dws.sdk.config_calls import ConfigCalls
 from dws.sdk.erase_calls import EraseCalls
-from dws.sdk.history_calls import HistoryCalls
 from dws.sdk.password_calls import PasswordCalls
 from dws.sdk.site_calls import SiteCalls
 from dws.sdk.version_calls import VersionCalls
 
 
-class AllCalls(
-    CertificateCalls, ConfigCalls, EraseCalls, HistoryCalls, PasswordCalls, SiteCalls, VersionCalls
-):
+class AllCalls(CertificateCalls, ConfigCalls, EraseCalls, PasswordCalls, SiteCalls, UndoCalls, VersionCalls):
     """The coroutines behind both the blocking client and the asyncio client."""

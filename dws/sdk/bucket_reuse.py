@@ -9,7 +9,7 @@ apps, until the same bucket continues or an operator opens it.
 """
 
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Final
 
 from msgspec.structs import replace
@@ -18,11 +18,10 @@ from dws.client.operation import Operation, Send
 from dws.errors import NotConfigured, Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import ABSENT, DEAD, Versions, View
-from dws.protocol.names import FORMER_APPS, RESERVATIONS_PREFIX, is_below, reservation_name
+from dws.protocol.names import FORMER_APPS, RESERVATIONS_PREFIX, reservation_name
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.calls import ClientCalls
-from dws.sdk.paging import pages_of, versions_of
-from dws.sdk.undo_plan import UndoChange
+from dws.sdk.paging import versions_of
 from dws.tenancy.app_groups import check_no_apps, closed_prefix, is_closed
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import top_folder
@@ -118,16 +117,6 @@ async def record_former_apps(client: ClientCalls, names: Iterable[str]) -> None:
     """Store a record for each app marker among the names of pages that are about to be removed."""
     for marker in (it for it in names if it.startswith(RESERVATIONS_PREFIX)):
         await client.put({_record_name(marker): b""})
-
-
-async def former_apps_of(client: ClientCalls, target: str, changes: Sequence[UndoChange]) -> list[str]:
-    """Return the released prefixes whose data the changes to the page or folder `target` bring back."""
-    prefixes = []
-    async for record in pages_of(client, FORMER_APPS + top_folder(target)).records():
-        prefix = f"/{record.name.removeprefix(FORMER_APPS)}/"
-        if any(0 < it.version < record.version and is_below(it.name, prefix) for it in changes):
-            prefixes.append(prefix)
-    return prefixes
 
 
 async def reserve_again(client: ClientCalls, prefixes: Iterable[str]) -> None:

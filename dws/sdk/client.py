@@ -9,6 +9,7 @@ from typing import Any, Concatenate, Literal, ParamSpec, TypedDict, Unpack, over
 import zmq
 
 from dws.auth.keys import ClientKey
+from dws.bulk.undo.calls import UndoCalls
 from dws.client.results import Progress, PutResult, RemoveResult, UploadResult
 from dws.protocol import messages
 from dws.protocol.namespace import Kinds
@@ -221,8 +222,8 @@ class Client(ClientState, ReconnectsAfterFork):
     history = _blocking(HistoryCalls.history)
     version_at = _blocking(HistoryCalls.version_at)
     folders_without_history = _blocking(HistoryCalls.folders_without_history)
-    undo = _blocking(HistoryCalls.undo)
-    restore_version = _blocking(HistoryCalls.restore_version)
+    undo = _blocking(UndoCalls.undo)
+    restore_version = _blocking(UndoCalls.restore_version)
     purge = _blocking(HistoryCalls.purge)
     erase = _blocking(EraseCalls.erase)
 

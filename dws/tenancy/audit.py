@@ -4,6 +4,7 @@ An entry is an empty page that is committed in the same batch as the change. Its
 that a listing returns entries in order, and its user metadata holds the rest.
 """
 
+from datetime import UTC, datetime
 from typing import Final
 
 from msgspec import Struct
@@ -11,6 +12,7 @@ from msgspec import Struct
 from dws.protocol.messages import Record
 from dws.protocol.names import AUDIT_PREFIX
 
+PURGE_ACTION: Final = "history purge"
 #: Three fields of this length fit in a page's user metadata, even at four bytes per character.
 _FIELD_MAX_CHARS: Final = 320
 
@@ -44,3 +46,7 @@ def entry_of(record: Record) -> AuditEntry:
     return AuditEntry(
         record.modified, *(fields.get(name, "") for name in ("by", "action", "target", "detail"))
     )
+
+
+def time_text(at: float) -> str:
+    return f"{datetime.fromtimestamp(at, UTC):%Y-%m-%d %H:%M:%S} UTC"

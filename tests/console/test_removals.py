@@ -11,13 +11,13 @@ from unittest.mock import Mock
 import pytest
 
 import dws
+from dws.bulk.removal.executor import carry_out
+from dws.bulk.removal.plan import Target
+from dws.bulk.removal.survey import survey
 from dws.cli import exits, prompts
 from dws.deploy.deploy import ClientLink, DeployLock
 from dws.deploy.store import TakeTurn
 from dws.protocol.names import format_version
-from dws.removal.executor import carry_out
-from dws.removal.plan import Target
-from dws.removal.survey import survey
 from dws.sdk.client import calls_of
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.config import ClusterConfig

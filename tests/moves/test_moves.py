@@ -9,9 +9,9 @@ from itertools import count
 import pytest
 
 import dws
-from dws.moves.execution import run_move
-from dws.moves.rules import Move, Option
-from dws.moves.survey import plan_move
+from dws.bulk.moves.execution import run_move
+from dws.bulk.moves.rules import Move, Option
+from dws.bulk.moves.survey import plan_move
 from dws.protocol.limits import MIB
 from dws.protocol.names import reservation_name
 from dws.protocol.namespace import OBJECTS

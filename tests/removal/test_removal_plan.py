@@ -2,8 +2,8 @@
 
 import pytest
 
+from dws.bulk.removal.plan import Contents, Obstacles, Target, plan_removal
 from dws.errors import BadName, DwsError, NotFound
-from dws.removal.plan import Contents, Obstacles, Target, plan_removal
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import AccessKey, Bucket, Domain, HostCertificate
 

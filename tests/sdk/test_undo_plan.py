@@ -5,9 +5,9 @@ from itertools import product
 import pytest
 
 from dws.access.exposure import Guards, Transition
+from dws.bulk.undo import plan
+from dws.bulk.undo.plan import UndoChange, fences_for, stages_of
 from dws.protocol.messages import Action
-from dws.sdk import undo_plan as plan
-from dws.sdk.undo_plan import UndoChange, fences_for, stages_of
 
 RELEASES = "/s/_dws-releases/"
 

@@ -4,14 +4,14 @@ from posixpath import basename
 
 import click
 
+from dws.bulk.moves.execution import run_move
+from dws.bulk.moves.plan import Plan, size_of
+from dws.bulk.moves.rules import Move, NeedsOption, Option
+from dws.bulk.moves.survey import plan_move
 from dws.cli import output, released, trees
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.errors import NotAllowed, NotFound, Refused
-from dws.moves.execution import run_move
-from dws.moves.plan import Plan, size_of
-from dws.moves.rules import Move, NeedsOption, Option
-from dws.moves.survey import plan_move
 from dws.sdk.calls import ClientCalls
 from dws.sdk.client import Client, calls_of
 from dws.sdk.transport.thread_runner import complete

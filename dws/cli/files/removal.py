@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator
 from itertools import chain
 
 from dws.access.exposure import stage_of
+from dws.bulk.undo.publication import check_unpublished
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session
 from dws.errors import IntegrityError, NotFound, Refused, Unavailable
@@ -15,7 +16,6 @@ from dws.protocol.names import page_key, site_of
 from dws.protocol.releases import read_state, state_name
 from dws.sdk.client import Client, calls_of
 from dws.sdk.transport.thread_runner import complete
-from dws.sdk.undo_publication import check_unpublished
 
 
 def check_hidden_files(client: Client, releases_folder: str) -> None:

@@ -3,13 +3,13 @@
 from collections.abc import Iterator
 from math import inf
 
+from dws.bulk.removal.executor import carry_out
+from dws.bulk.removal.plan import RemovalPlan, Target
+from dws.bulk.removal.survey import survey
 from dws.cli import exits, output, prompts
 from dws.cli.history_text import command_text, undo_command
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session
-from dws.removal.executor import carry_out
-from dws.removal.plan import RemovalPlan, Target
-from dws.removal.survey import survey
 from dws.sdk.client import calls_of
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.history import purge_command

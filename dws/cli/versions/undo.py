@@ -5,6 +5,8 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from dws.bulk.undo.plan import UndoChange, UndoKind
+from dws.bulk.undo.survey import UndoResult
 from dws.cli import exits, output, prompts, released, times, trees
 from dws.cli.history_text import command_text, first_lines, undo_command
 from dws.cli.moments import moment_text
@@ -13,8 +15,6 @@ from dws.cli.session import Session, client_command
 from dws.protocol.names import format_version, site_of
 from dws.protocol.namespace import RELEASES, check_changeable, is_releases_folder, kind_of
 from dws.protocol.releases import is_state
-from dws.sdk.undo_plan import UndoChange, UndoKind
-from dws.sdk.undo_survey import UndoResult
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -37,9 +37,7 @@ Examples:
 """
 )
 @click.argument("prefix")
-@click.option(
-    "--to", metavar="TIME", type=times.moment, help=f"The time to go back to, {times.EXAMPLES}."
-)
+@click.option("--to", metavar="TIME", type=times.moment, help=f"The time to go back to, {times.EXAMPLES}.")
 @click.option("--version", metavar="V", callback=times.version, help="The version of one page to go back to.")
 @click.option("--allow-public", is_flag=True, help="Go on even if protected pages become public.")
 @prompts.yes_option

@@ -10,11 +10,11 @@ import pytest
 from blake3 import blake3
 
 import dws
+from dws.bulk.undo.plan import UndoKind
 from dws.errors import BadRequest, Conflict, Full, Locked, NotFound, Refused
 from dws.protocol.limits import MIB
 from dws.protocol.messages import View
 from dws.protocol.releases import blob_name
-from dws.sdk.undo_plan import UndoKind
 from dws.tenancy.records import LifecycleRule, LockSettings
 from tests.launcher.launch import Cluster
 

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 import dws
+from dws.bulk.undo import plan
 from dws.errors import Refused
 from dws.protocol.messages import DEAD, Action, Step
-from dws.sdk import undo_plan as plan
 from tests.cluster.actions import Shell, write_tree
 from tests.cluster.sites.test_write_order import PASSWORD, SECRET, folder, public_secrets
 from tests.launcher.launch import Cluster, NodeCluster

@@ -9,14 +9,14 @@ from blake3 import blake3
 from msgspec import Meta
 
 from dws.access.principal import Action
+from dws.bulk.undo.plan import UndoChange
+from dws.bulk.undo.survey import UndoResult
 from dws.errors import BadRequest, Conflict, Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES, TIME_MAX
 from dws.protocol.messages import PageVersion, Versions, View
 from dws.protocol.names import format_version, site_of
 from dws.protocol.namespace import FILES, Kind, kind_of
 from dws.sdk.paging import versions_of
-from dws.sdk.undo_plan import UndoChange
-from dws.sdk.undo_survey import UndoResult
 from dws.web.console.api.buckets import folder_document
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.files import Folder, file_document

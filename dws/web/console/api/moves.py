@@ -3,10 +3,10 @@
 from typing import Final
 
 from dws.access.principal import Action
+from dws.bulk.moves.execution import run_move
+from dws.bulk.moves.rules import Move, NeedsOption, Option
+from dws.bulk.moves.survey import plan_move
 from dws.errors import Refused
-from dws.moves.execution import run_move
-from dws.moves.rules import Move, NeedsOption, Option
-from dws.moves.survey import plan_move
 from dws.protocol.error_table import report_of
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.serving import why_unseen

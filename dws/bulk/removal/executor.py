@@ -9,16 +9,17 @@ from collections.abc import Callable
 from typing import Final
 
 from dws.access.exposure import Stage, stage_of
+from dws.bulk.removal.plan import RemovalPlan, Target
+from dws.bulk.removal.survey import pages_in, s3_versions_in
 from dws.errors import Refused
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import ABSENT, Action, Step
 from dws.protocol.names import S3_BUCKETS
-from dws.removal.plan import RemovalPlan, Target
-from dws.removal.survey import pages_in, s3_versions_in
-from dws.sdk.all_calls import AllCalls
 from dws.sdk.audited import RecordWrite, put_audited, write_records
 from dws.sdk.bucket_reuse import record_former_apps
+from dws.sdk.config_calls import ConfigCalls
+from dws.sdk.version_calls import VersionCalls
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.records import Bucket, bucket_page, stored_bucket
 
@@ -27,7 +28,7 @@ _PASSES_MAX: Final = 12
 
 
 async def carry_out(
-    client: AllCalls, plan: RemovalPlan, confirmed: str, *, by: str = "", by_owner: bool = False,
+    client: ConfigCalls, plan: RemovalPlan, confirmed: str, *, by: str = "", by_owner: bool = False,
     on_removed: Callable[[int], None] = lambda pages: None,
 ) -> None:  # fmt: skip
     """Remove everything in a plan that was made just now.
@@ -54,7 +55,7 @@ async def carry_out(
         await _remove_emptied_bucket(client, plan, by, by_owner)
 
 
-async def _remove_emptied_bucket(client: AllCalls, plan: RemovalPlan, by: str, by_owner: bool) -> None:
+async def _remove_emptied_bucket(client: ConfigCalls, plan: RemovalPlan, by: str, by_owner: bool) -> None:
     settings = plan.settings or Bucket(plan.target.bucket)
     if settings.versioning:
         await _delete_s3_versions(client, plan.target)
@@ -67,7 +68,7 @@ async def _remove_emptied_bucket(client: AllCalls, plan: RemovalPlan, by: str, b
     await client.remove_bucket(settings.name, by=by, by_owner=by_owner)
 
 
-async def _make_private(client: AllCalls, name: str, by: str) -> None:
+async def _make_private(client: ConfigCalls, name: str, by: str) -> None:
     """Close a bucket, so that an upload or a deploy that overlaps its removal is never public.
 
     Unlike `set_bucket`, this does not bring a removed bucket and its ended grants back into use.
@@ -79,7 +80,7 @@ async def _make_private(client: AllCalls, name: str, by: str) -> None:
     await write_records(client, [write], entry)
 
 
-async def _remove_pages(client: AllCalls, target: Target, on_removed: Callable[[int], None]) -> None:
+async def _remove_pages(client: ConfigCalls, target: Target, on_removed: Callable[[int], None]) -> None:
     # Looking again after each stage finds a file that was stored meanwhile, before its guard goes. It also
     # finds the fence of a deploy that began meanwhile, which cannot publish once that page is gone.
     for _ in range(_PASSES_MAX):
@@ -95,18 +96,20 @@ async def _remove_pages(client: AllCalls, target: Target, on_removed: Callable[[
     )
 
 
-async def _first_stage(client: AllCalls, target: Target) -> Stage | None:
+async def _first_stage(client: ConfigCalls, target: Target) -> Stage | None:
     stages: set[Stage] = set()
     async for records in pages_in(client, target):
         stages.update(stage_of(it.name, is_removal=True) for it in records)
     return min(stages, default=None)
 
 
-async def _delete_s3_versions(client: AllCalls, target: Target) -> None:
+async def _delete_s3_versions(client: ConfigCalls, target: Target) -> None:
     """Move the S3 versions into the bucket's history."""
     # Delete markers go last, because deleting one would make the version below it current again.
     for is_marker in (False, True):
         async for reply in s3_versions_in(client, target):
             chosen = (it for it in reply.versions if it.revision.is_marker == is_marker)
             for pages in grouped(chosen, BATCH_MAX_PAGES):
-                await client.revise([Step(Action.DELETE, it.name, it.version) for it in pages])
+                await client._sibling(VersionCalls).revise(
+                    [Step(Action.DELETE, it.name, it.version) for it in pages]
+                )

@@ -8,9 +8,9 @@ therefore has at least one name, and is protected under each.
 from collections.abc import AsyncIterator
 
 from dws.access.exposure import guarded_prefix
+from dws.bulk.moves.plan import MovedFile, Plan, batches_of
+from dws.bulk.moves.rules import Move
 from dws.errors import Conflict, SourceChanged
-from dws.moves.plan import MovedFile, Plan, batches_of
-from dws.moves.rules import Move
 from dws.protocol.messages import Record, Span
 from dws.protocol.namespace import FILES, Kind
 from dws.sdk.calls import ClientCalls

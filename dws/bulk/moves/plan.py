@@ -5,7 +5,7 @@ from itertools import chain, groupby
 from typing import NamedTuple
 
 from dws.access.exposure import guarded_prefix
-from dws.moves.rules import Move
+from dws.bulk.moves.rules import Move
 from dws.primitives.packed_list import PackedList
 from dws.protocol.messages import Record
 from dws.protocol.urls import uncompressed

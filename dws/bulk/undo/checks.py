@@ -4,15 +4,16 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
+from dws.bulk.undo.plan import UndoChange
 from dws.errors import NotFound, Refused, Unavailable
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import LIST_MAX_ENTRIES, LOCATE_MAX_NAMES
 from dws.protocol.messages import Locate, Located, Versions, View
-from dws.protocol.names import site_of
+from dws.protocol.names import FORMER_APPS, is_below, site_of
 from dws.protocol.releases import blob_name, is_state, missing_blobs, read_manifest, read_state, state_name
 from dws.sdk.calls import ClientCalls
-from dws.sdk.paging import versions_of
-from dws.sdk.undo_plan import UndoChange
+from dws.sdk.paging import pages_of, versions_of
+from dws.tenancy.config import top_folder
 from dws.tenancy.history import folder_of
 from dws.tenancy.lifecycle import current_due_at
 from dws.tenancy.records import LifecycleRule
@@ -93,3 +94,13 @@ async def _check_site(client: ClientCalls, site: str, state_version: int, at: fl
         text = f"{site}/ would go back to release {release.number}, but some of its files were purged"
         text += " or are on no live server" if lost else ""
         raise Refused(f"{text}; choose a later time, or deploy the site again")
+
+
+async def former_apps_of(client: ClientCalls, target: str, changes: Sequence[UndoChange]) -> list[str]:
+    """Return the released prefixes whose data the changes to the page or folder `target` bring back."""
+    prefixes = []
+    async for record in pages_of(client, FORMER_APPS + top_folder(target)).records():
+        prefix = f"/{record.name.removeprefix(FORMER_APPS)}/"
+        if any(0 < it.version < record.version and is_below(it.name, prefix) for it in changes):
+            prefixes.append(prefix)
+    return prefixes

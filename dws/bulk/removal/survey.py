@@ -5,14 +5,14 @@ from collections.abc import AsyncIterator
 from typing import Final
 
 from dws.access.exposure import may_protect
+from dws.bulk.removal.plan import Contents, Obstacles, RemovalPlan, Target, plan_removal
 from dws.errors import IntegrityError, NotFound, Refused, Unavailable
 from dws.protocol import names
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import DEAD, List, Record, Versions, View
 from dws.protocol.namespace import Kind, kind_of
 from dws.protocol.releases import is_state, read_state, state_name
-from dws.removal.plan import Contents, Obstacles, RemovalPlan, Target, plan_removal
-from dws.sdk.all_calls import AllCalls
+from dws.sdk.config_calls import ConfigCalls
 from dws.sdk.paging import VersionPager, pages_of, versions_of
 from dws.tenancy.history import history_of
 
@@ -22,7 +22,7 @@ _log = logging.getLogger("dws.removal")
 _SEARCH_MAX_REQUESTS: Final = 20
 
 
-async def survey(client: AllCalls, target: Target) -> RemovalPlan:
+async def survey(client: ConfigCalls, target: Target) -> RemovalPlan:
     """Return the plan for removing a target, or raise the errors of `plan_removal`."""
     config = await client._config()
     contents, obstacles = Contents(), Obstacles()
@@ -35,14 +35,14 @@ async def survey(client: AllCalls, target: Target) -> RemovalPlan:
     return plan_removal(target, config, contents, obstacles)
 
 
-async def apps_in(client: AllCalls, folder: str) -> list[str]:
+async def apps_in(client: ConfigCalls, folder: str) -> list[str]:
     """Return the prefixes at or below a folder that are reserved for apps."""
     markers = pages_of(client, names.reservation_name(folder)).records()
     prefixes = [names.reserved_app_prefix(it.name) async for it in markers]
     return [it for it in prefixes if it.startswith(folder)]
 
 
-async def may_have_sites(client: AllCalls, folder: str) -> bool:
+async def may_have_sites(client: ConfigCalls, folder: str) -> bool:
     """Return True if a folder contains releases, or has too many pages for a quick search to exclude that."""
     pager = client._pager(List(folder, "", LIST_MAX_ENTRIES, suffix=state_name("")))
     for _ in range(_SEARCH_MAX_REQUESTS):
@@ -54,7 +54,7 @@ async def may_have_sites(client: AllCalls, folder: str) -> bool:
     return True
 
 
-async def pages_in(client: AllCalls, target: Target) -> AsyncIterator[list[Record]]:
+async def pages_in(client: ConfigCalls, target: Target) -> AsyncIterator[list[Record]]:
     """Yield the pages that belong to a target in batches, including those that are stored below /_dws/."""
     markers, folders = [], [target.prefix]
     # A site keeps the markers of its apps, because its bucket stays with the same customer.
@@ -70,11 +70,13 @@ async def pages_in(client: AllCalls, target: Target) -> AsyncIterator[list[Recor
     yield [it.record for it in await client.stat(markers) if it]
 
 
-def s3_versions_in(client: AllCalls, target: Target) -> VersionPager:
+def s3_versions_in(client: ConfigCalls, target: Target) -> VersionPager:
     return versions_of(client, Versions(target.prefix, View.LISTED, LIST_MAX_ENTRIES))
 
 
-async def _survey_pages(client: AllCalls, target: Target, contents: Contents, obstacles: Obstacles) -> None:
+async def _survey_pages(
+    client: ConfigCalls, target: Target, contents: Contents, obstacles: Obstacles
+) -> None:
     # A removed bucket stays private, which also protects the top-level file of its name.
     [namesake] = [None] if target.is_bucket else await client.stat([target.prefix[:-1]])
     async for records in pages_in(client, target):
@@ -95,7 +97,7 @@ async def _survey_pages(client: AllCalls, target: Target, contents: Contents, ob
                 obstacles.guarded_file = namesake.record.name
 
 
-async def _count_releases(client: AllCalls, state_page: str, contents: Contents) -> None:
+async def _count_releases(client: ConfigCalls, state_page: str, contents: Contents) -> None:
     contents.sites.append(f"{names.site_of(state_page)}/")
     try:
         releases = read_state(await client.get(state_page)).kept
@@ -108,7 +110,7 @@ async def _count_releases(client: AllCalls, state_page: str, contents: Contents)
 
 
 async def _survey_versions(
-    client: AllCalls, target: Target, contents: Contents, obstacles: Obstacles
+    client: ConfigCalls, target: Target, contents: Contents, obstacles: Obstacles
 ) -> None:
     async for reply in s3_versions_in(client, target):
         for page in reply.versions:

@@ -9,20 +9,20 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.access.exposure import Transition
+from dws.bulk.undo.audit import AuditTrail
+from dws.bulk.undo.checks import check_lifecycle, check_releases, former_apps_of, without_copies
+from dws.bulk.undo.guards import UndoGuards
+from dws.bulk.undo.plan import UndoChange, change_for
 from dws.errors import OverBound, Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import PageVersion, VersionList, Versions, View
 from dws.protocol.names import AUDIT_PREFIX, format_version, is_in_releases, site_of
 from dws.protocol.releases import is_state, state_name
-from dws.sdk.bucket_reuse import former_apps_of
 from dws.sdk.calls import ClientCalls
 from dws.sdk.config_calls import ConfigCalls
+from dws.sdk.history_calls import SKEW_S
 from dws.sdk.inputs.file_scan import names_text
 from dws.sdk.paging import pages_of, versions_of
-from dws.sdk.undo_audit import AuditTrail
-from dws.sdk.undo_checks import check_lifecycle, check_releases, without_copies
-from dws.sdk.undo_guards import UndoGuards
-from dws.sdk.undo_plan import UndoChange, change_for
 from dws.tenancy.audit import entry_of, first_page_at
 from dws.tenancy.history import folder_of, history_of
 from dws.tenancy.lifecycle import Candidate, covers, expiry_of, noncurrent_due_at
@@ -32,8 +32,6 @@ _FORGOTTEN: Final = "the version of that time was purged or has expired; `dws hi
 _UNCERTAIN: Final = "a version of that time may have been purged or expired; if there was none, use `dws rm`"
 _NO_COPY: Final = "no live server has the version of that time; repeat the undo when its servers are back"
 _MISDATED: Final = "a wrong clock has dated it in the future; if the page is new, use `dws rm`"
-#: How far a time may lie in the future, because the clocks of two hosts differ.
-SKEW_S: Final = 60.0
 _NAMES_SHOWN: Final = 3
 
 

@@ -2,20 +2,14 @@
 
 from collections import deque
 from collections.abc import Mapping
-from datetime import UTC, datetime
 from typing import Final
 
 from dws.protocol.names import folders_above
-from dws.tenancy.audit import AuditEntry
+from dws.tenancy.audit import PURGE_ACTION, AuditEntry, time_text
 from dws.tenancy.history import folder_of
 from dws.tenancy.records import ROOT, Bucket
 
-PURGE_ACTION: Final = "history purge"
 _SHOWN_MAX: Final = 10
-
-
-def time_text(at: float) -> str:
-    return f"{datetime.fromtimestamp(at, UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
 class AuditTrail:

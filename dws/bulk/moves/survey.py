@@ -3,10 +3,10 @@
 from collections.abc import AsyncIterator, Callable
 
 from dws.access.exposure import Transition, guarded_prefix
+from dws.bulk.moves import rules
+from dws.bulk.moves.plan import MovedFile, Plan
+from dws.bulk.moves.rules import Move, Option
 from dws.errors import Conflict, NotFound, OverBound, Refused
-from dws.moves import rules
-from dws.moves.plan import MovedFile, Plan
-from dws.moves.rules import Move, Option
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import ABSENT, Record

@@ -5,6 +5,8 @@ from typing import Final
 
 from dws.access.basic_auth import names_above
 from dws.access.exposure import Transition, guarded_prefix, is_password_file
+from dws.bulk.undo.plan import UndoChange, change_for
+from dws.bulk.undo.publication import check_unpublished, opened_paths
 from dws.errors import Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import VersionList, Versions, View
@@ -13,8 +15,6 @@ from dws.protocol.releases import is_state, read_state
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of, versions_of
 from dws.sdk.stored_guards import GuardReader
-from dws.sdk.undo_plan import UndoChange, change_for
-from dws.sdk.undo_publication import check_unpublished, opened_paths
 from dws.tenancy.records import ROOT, Bucket
 
 _OVERRIDE: Final = "use `dws undo --allow-public` to publish it"

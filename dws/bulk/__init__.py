@@ -1,0 +1,1 @@
+"""Changes of many pages: one executor, and a planner for each operation. Start with executor.py."""
