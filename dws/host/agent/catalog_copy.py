@@ -87,16 +87,17 @@ class CatalogCopy:
     def step(self) -> float:
         """Do one exchange with a balancer, and return the pause before the next."""
         roster, host = self._situation()
+        pause_s: float | None = None
         with self._copying.attempt():
             try:
-                return self._retire() if host.runs_balancer else self._follow(roster, host)
+                pause_s = self._retire() if host.runs_balancer else self._follow(roster, host)
             except (DwsError, OSError, lmdb.Error) as error:
                 self._reason = str(error)
                 if isinstance(error, lmdb.Error | Refused) and not is_out_of_space(error, self._path):
                     self._needs_snapshot = True
                 self.close()
                 raise DwsError(self._reason) from error
-        return max(_AFTER_FAILURE_S, self._snapshot_at - time.monotonic())
+        return max(_AFTER_FAILURE_S, self._snapshot_at - time.monotonic()) if pause_s is None else pause_s
 
     def close(self) -> None:
         for resource in (self._requests, self._store):
