@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from typing import Any
 
+    from dws.bulk.record import BulkChange as BulkChange
     from dws.bulk.undo.plan import UndoChange as UndoChange
     from dws.bulk.undo.plan import UndoKind as UndoKind
     from dws.bulk.undo.survey import UndoResult as UndoResult
@@ -74,6 +75,9 @@ __version__ = "0.6.0"
 
 #: The public names of each module. The classes of `dws.errors` are public too.
 _EXPORTS = {
+    "dws.bulk.record": "BulkChange",
+    "dws.bulk.undo.plan": "UndoChange UndoKind",
+    "dws.bulk.undo.survey": "UndoResult",
     "dws.deploy.site": "Site",
     "dws.diagnostics.trace": "Trace",
     "dws.protocol.config": "Config",
@@ -87,8 +91,6 @@ _EXPORTS = {
     "dws.sdk.history_calls": "HistoryEvent PurgeResult",
     "dws.sdk.site_calls": "SiteInfo SiteListing TrafficReport",
     "dws.sdk.transport.trace_hooks": "Observer",
-    "dws.bulk.undo.plan": "UndoChange UndoKind",
-    "dws.bulk.undo.survey": "UndoResult",
     "dws.tenancy.audit": "AuditEntry",
     "dws.tenancy.certificates": "CertificateInfo CertificateState",
     "dws.tenancy.history": "HistoryPolicy",

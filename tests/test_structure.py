@@ -53,7 +53,7 @@ PURE_IN_SHELLS = (
     "patterns.easy.backlog", "patterns.easy.capacity", "patterns.easy.history", "patterns.easy.kinds",
     "patterns.easy.outcomes", "patterns.easy.values", "patterns.easy.channel", "patterns.easy.drain",
     "patterns.easy.feed", "dws.web.sites.app_proxy.dispatcher", "dws.web.sites.app_proxy.pace",
-    "dws.web.sites.last_known.rules",
+    "dws.web.sites.last_known.rules", "dws.bulk.edits", "dws.bulk.record", "dws.sdk.batching",
 )  # fmt: skip
 #: From the bottom to the top. Those of one floor know nothing of each other.
 ROOMS = (

@@ -8,6 +8,7 @@ names. With the content of the guards, a `Transition` also tells which pages los
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import IntEnum
+from functools import lru_cache
 from typing import Final, NamedTuple, TypeVar
 
 from dws.access.basic_auth import (
@@ -18,16 +19,25 @@ from dws.access.basic_auth import (
     password_files_for,
     states_above,
 )
+from dws.access.blocking_rules import BlockingChange
 from dws.access.netlify_toml import stored_passwords
 from dws.access.site_rules import Rules
 from dws.errors import IntegrityError, Refused
-from dws.protocol.names import RESERVATIONS_PREFIX, is_below, is_in_releases, reserved_app_prefix, site_of
+from dws.protocol.names import (
+    RESERVATIONS_PREFIX,
+    folders_above,
+    is_below,
+    is_in_releases,
+    reserved_app_prefix,
+    site_of,
+)
 from dws.protocol.namespace import Kind, kind_of
 from dws.protocol.releases import is_state, read_state
 from dws.protocol.urls import is_rules_file
 from dws.tenancy.records import DOMAINS, protects_pages
 
 _Page = TypeVar("_Page")
+_blocking: Final = lru_cache(8)(BlockingChange)
 
 
 class Stage(IntEnum):
@@ -39,10 +49,15 @@ class Stage(IntEnum):
     NEW_RELEASE_FILES = 0
     OLD_PAGES = 1
     NEW_GUARDS = 2
-    RELEASE_STATES = 3
-    OLD_GUARDS = 4
-    NEW_PAGES = 5
-    OLD_RELEASE_FILES = 6
+    #: An outdated `app.js.gz` would be served again unless its version stays older than that of `app.js`.
+    MOVED_COMPRESSED_PAGES = 3
+    #: Pages that leave only when their content has its new name, while the guards of both names exist.
+    MOVED_PAGES = 4
+    RELEASE_STATES = 5
+    OLD_GUARDS = 6
+    NEW_PAGES = 7
+    OLD_RELEASE_FILES = 8
+    NONCURRENT_VERSIONS = 9
 
 
 _STORING: Final = (Stage.NEW_RELEASE_FILES, Stage.NEW_GUARDS, Stage.RELEASE_STATES, Stage.NEW_PAGES)
@@ -56,6 +71,15 @@ def is_headers_file(name: str) -> bool:
 def is_password_file(name: str) -> bool:
     """Return True if `name` is a `_headers` or `netlify.toml` file."""
     return name.endswith(PASSWORD_FILES)
+
+
+def is_redirects_file(name: str) -> bool:
+    return name.endswith("/_redirects")
+
+
+def can_protect(name: str) -> bool:
+    """Return True for a guard, and for a `_redirects` file, whose rules can block pages."""
+    return bool(guarded_prefix(name)) or is_redirects_file(name)
 
 
 def passwords_in(name: str, data: bytes) -> Passwords:
@@ -130,7 +154,7 @@ def removal_order(names: Iterable[str]) -> list[str]:
 
 
 class Guards:
-    """The protection that some password files and release states give.
+    """The protection that some password files, release states and `_redirects` files give.
 
     Args:
         contents: The content of each guard by name. None stands for one that cannot be read, and so blocks
@@ -144,6 +168,7 @@ class Guards:
             if is_password_file(name)
         }
         self._hiding = {name for name, data in contents.items() if is_state(name) and _hides_pages(data)}
+        self.redirects = {name: data for name, data in contents.items() if data and is_redirects_file(name)}
 
     def rule_for(self, name: str) -> AuthRule | None:
         """Return the password of a page. For a release state, return one that its site gets from above."""
@@ -169,6 +194,14 @@ class Guards:
     def password_rules(self) -> dict[str, dict[str, AuthRule]]:
         """The passwords of each file that has any, by the start of their paths."""
         return {name: it.folders for name, it in self._passwords.items() if it.folders}
+
+    def blocking_file(self, name: str) -> str:
+        """Return the nearest `_redirects` file with a rule that blocks a page, or ""."""
+        for folder in folders_above(name) if self.redirects and _is_served(name) else ():
+            file, path = f"{folder}_redirects", name.removeprefix(folder[:-1])
+            if file in self.redirects and _blocking(self.redirects[file], b"").opens_file(path, path):
+                return file
+        return ""
 
     def hiding_state(self, name: str) -> str:
         """Return the state of the site whose active release hides a plain file, or ""."""
@@ -197,6 +230,16 @@ class Transition(NamedTuple):
         if self.before.rule_for(name) is not None:
             return self.before.password_file(name)
         return "" if self.after.hiding_state(name) else self.before.hiding_state(name)
+
+    def lost_rule(self, name: str, new_name: str) -> str:
+        """Return the `_redirects` file that blocked a page, if no rule blocks its new name, or ""."""
+        if not (file := self.before.blocking_file(name)):
+            return ""
+        site = file.rpartition("/")[0]
+        if not new_name.startswith(f"{site}/"):
+            return "" if self.after.blocking_file(new_name) else file
+        rules = _blocking(self.before.redirects[file], self.after.redirects.get(file, b""))
+        return file if rules.opens_file(new_name.removeprefix(site), name.removeprefix(site)) else ""
 
     def changed_passwords(self) -> list[str]:
         """Return the files in which a password is removed or replaced."""

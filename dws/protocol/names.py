@@ -33,8 +33,10 @@ S3_BUCKETS: Final = f"{HIDDEN_PREFIX}buckets/"
 #: Unfinished S3 multipart uploads, and their parts.
 MULTIPART_UPLOADS: Final = f"{HIDDEN_PREFIX}uploads/"
 MULTIPART_PARTS: Final = f"{HIDDEN_PREFIX}parts/"
-#: The app prefixes that removed buckets had. Older nodes would reject a new folder directly below /_dws/.
+#: The app prefixes that removed buckets had, and the unfinished bulk changes. Older nodes would reject a new
+#: folder directly below /_dws/.
 FORMER_APPS: Final = f"{HIDDEN_PREFIX}former-apps/"
+BULK_CHANGES: Final = f"{HIDDEN_PREFIX}bulk-changes/"
 #: Buckets, access keys, domains and certificates; the audit log; and when each access key was last used.
 CONFIG_PREFIX: Final = f"{RESERVED_PREFIX}config/"
 KEYS_PREFIX: Final = f"{CONFIG_PREFIX}keys/"

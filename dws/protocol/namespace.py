@@ -32,6 +32,7 @@ class Kind(Enum):
     UPLOAD =  ("a part of an unfinished S3 upload",      False, False,  True,   True,     False)
     MARKER =  ("the marker of an S3 bucket or an app",   False, False,  False,  True,     False)
     RETIRED = ("an app prefix of a removed bucket",      False, False,  False,  False,    False)
+    BULK =    ("the record of an unfinished change",     False, False,  False,  False,    False)
     CONFIG =  ("a bucket, key, domain or certificate",   False, False,  False,  True,     False)
     LOG =     ("an audit, key use or certificate log",   False, False,  False,  True,     False)
     # fmt: on
@@ -49,12 +50,13 @@ FILES: Final = frozenset(kind for kind in Kind if kind.is_listed)
 #: What S3 clients see, and what the removal of a folder takes with it.
 OBJECTS: Final = FILES | {Kind.FOLDER}
 RELEASES: Final = frozenset({Kind.RELEASE, Kind.LOCK})
-#: What only nodes and admins may change. DATA is the rest.
+#: What only nodes and admins may change. DATA is the rest, but for the records of bulk changes.
 SYSTEM: Final = frozenset({Kind.CONFIG, Kind.LOG})
-DATA: Final = ALL_KINDS - SYSTEM
+DATA: Final = ALL_KINDS - SYSTEM - {Kind.BULK}
 
 #: The folders below /_dws/ and their kinds. Any other page there is a marker.
 _RESERVED_FOLDERS: Final = {
+    names.BULK_CHANGES: Kind.BULK,
     names.CONFIG_PREFIX: Kind.CONFIG,
     names.FORMER_APPS: Kind.RETIRED,
     names.MULTIPART_PARTS: Kind.UPLOAD,

@@ -10,7 +10,7 @@ from typing import Final
 
 from dws.protocol.limits import TIME_MAX
 from dws.protocol.messages import Record
-from dws.protocol.names import AUDIT_PREFIX, LOCKS, MULTIPART_PARTS, MULTIPART_UPLOADS
+from dws.protocol.names import AUDIT_PREFIX, BULK_CHANGES, LOCKS, MULTIPART_PARTS, MULTIPART_UPLOADS
 
 MULTIPART_KEEP_S: Final = 7 * 86_400
 AUDIT_KEEP_S: Final = 400 * 86_400
@@ -24,8 +24,8 @@ EXPIRED: Final = 1
 
 
 def is_temporary(name: str) -> bool:
-    """Return True if `name` is a deploy lock, a multipart upload or one of its parts."""
-    return name.endswith(LOCKS) or name.startswith((MULTIPART_UPLOADS, MULTIPART_PARTS))
+    """Return True for a deploy lock, a bulk change's record, a multipart upload or one of its parts."""
+    return name.endswith(LOCKS) or name.startswith((BULK_CHANGES, MULTIPART_UPLOADS, MULTIPART_PARTS))
 
 
 def upload_of(name: str) -> str:
@@ -40,12 +40,12 @@ def expiry_after_rebuild(record: Record) -> int:
 
     Ordinary pages get 0 (never): the web server's value may be outdated, and could delete a page too early.
     Audit entries and S3 multipart uploads get their fixed lifetime. Deploy locks expire at once; a running
-    deploy locks again.
+    deploy locks again. So do the records of bulk changes, which may have been finished.
     """
     is_audit_entry = record.name.startswith(AUDIT_PREFIX)
     if not (is_audit_entry or is_temporary(record.name)):
         return 0
-    if record.name.endswith(LOCKS):
+    if record.name.endswith(LOCKS) or record.name.startswith(BULK_CHANGES):
         return EXPIRED
     keep_s = AUDIT_KEEP_S if is_audit_entry else MULTIPART_KEEP_S
     return min(max(ceil(record.modified) + keep_s, EXPIRED), TIME_MAX)

@@ -1,5 +1,6 @@
 """The groups of client methods, joined into one class."""
 
+from dws.bulk.claim import BulkCalls
 from dws.bulk.undo.calls import UndoCalls
 from dws.sdk.certificate_calls import CertificateCalls
 from dws.sdk.config_calls import ConfigCalls
@@ -9,5 +10,7 @@ from dws.sdk.site_calls import SiteCalls
 from dws.sdk.version_calls import VersionCalls
 
 
-class AllCalls(CertificateCalls, ConfigCalls, EraseCalls, PasswordCalls, SiteCalls, UndoCalls, VersionCalls):
+class AllCalls(
+    BulkCalls, CertificateCalls, ConfigCalls, EraseCalls, PasswordCalls, SiteCalls, UndoCalls, VersionCalls
+):
     """The coroutines behind both the blocking client and the asyncio client."""

@@ -7,13 +7,13 @@ import getpass
 import os
 import secrets
 import socket
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.errors import BadName, ErrorReason, Refused
+from dws.errors import BadName, ErrorReason, Full, Refused, TooFewServers
 from dws.protocol.messages import ABSENT, ANY
 from dws.protocol.temporary_pages import AUDIT_KEEP_S
 from dws.sdk.calls import ClientCalls, IsWanted
@@ -56,6 +56,14 @@ async def put_audited(
         if error.reason == ErrorReason.OLD_NODE:
             raise Refused(OLD_BALANCER, reason=error.reason) from None
         raise
+
+
+async def log_if_possible(client: ClientCalls, entry: AuditEntry, warn: Callable[[str], None]) -> None:
+    """Add an audit entry, or warn. Full disks must not prevent a purge, an undo or a removal."""
+    try:
+        await put_audited(client, {}, entry)
+    except (Full, Refused, TooFewServers) as error:
+        warn(f"the audit log has no entry for this {entry.action}: {error}")
 
 
 class RecordWrite(NamedTuple):

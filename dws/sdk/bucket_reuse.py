@@ -14,7 +14,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dws.client.operation import Operation, Send
 from dws.errors import NotConfigured, Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import ABSENT, DEAD, Versions, View
@@ -29,18 +28,6 @@ from dws.tenancy.records import APPS, AppGroups, Bucket, Identity, Lineage, sett
 
 #: Gateways fetch the reserved prefixes once a second.
 _PROPAGATION_S: Final = 3.0
-
-
-class _Delay(Operation):
-    """An operation that only waits until its deadline, in a blocking client or in an asyncio one."""
-
-    def start(self, now: float) -> list[Send]:
-        return []
-
-    def tick(self, now: float) -> list[Send]:
-        if now >= self.deadline:
-            self.finish(None)
-        return []
 
 
 async def back_in_use(client: ClientCalls, bucket: Bucket, version: int, *, by_owner: bool) -> Bucket:
@@ -124,7 +111,7 @@ async def reserve_again(client: ClientCalls, prefixes: Iterable[str]) -> None:
     if markers := list(map(reservation_name, prefixes)):
         for marker in markers:
             await client.put({marker: b""})
-        await client._runner.result(_Delay(client._directory, time.monotonic() + _PROPAGATION_S))
+        await client._runner.sleep(_PROPAGATION_S)
         await client.remove(list(map(_record_name, markers)))
 
 

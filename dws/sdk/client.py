@@ -9,6 +9,7 @@ from typing import Any, Concatenate, Literal, ParamSpec, TypedDict, Unpack, over
 import zmq
 
 from dws.auth.keys import ClientKey
+from dws.bulk.claim import BulkCalls
 from dws.bulk.undo.calls import UndoCalls
 from dws.client.results import Progress, PutResult, RemoveResult, UploadResult
 from dws.protocol import messages
@@ -224,6 +225,8 @@ class Client(ClientState, ReconnectsAfterFork):
     folders_without_history = _blocking(HistoryCalls.folders_without_history)
     undo = _blocking(UndoCalls.undo)
     restore_version = _blocking(UndoCalls.restore_version)
+    bulk_changes = _blocking(BulkCalls.bulk_changes)
+    abandon_bulk_change = _blocking(BulkCalls.abandon_bulk_change)
     purge = _blocking(HistoryCalls.purge)
     erase = _blocking(EraseCalls.erase)
 

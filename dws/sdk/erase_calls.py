@@ -8,6 +8,7 @@ from msgspec import Struct
 from dws.client.results import OnProgress, Progress
 from dws.errors import BadRequest, ErrorReason, NotFound, Refused
 from dws.protocol.messages import Erase, Erasing, PageVersion
+from dws.sdk.audited import log_if_possible
 from dws.sdk.calls import ClientCalls
 from dws.sdk.history_calls import HistoryCalls, PurgeResult
 from dws.tenancy.audit import AuditEntry
@@ -55,7 +56,8 @@ class EraseCalls(ClientCalls):
                 raise
             purge = PurgeResult([], [], [f"{error}; unless it was purged earlier, check the number"])
         if not dry_run:
-            purge.warnings.extend(await history._log(AuditEntry(time.time(), by, "history erase", target)))
+            entry = AuditEntry(time.time(), by, "history erase", target)
+            await log_if_possible(self, entry, purge.warnings.append)
             state = await self._run_erasure(Erase(erasure, target), len(purge.purged), on_progress)
         erased = [server.name for server in state.servers if not server.remains]
         remains = [(server.name, text) for server in state.servers for text in server.remains]

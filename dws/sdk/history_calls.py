@@ -14,7 +14,7 @@ from typing import Final
 from msgspec import Struct
 
 from dws.client.results import OnProgress, Progress
-from dws.errors import BadRequest, Full, NotFound, Refused, TooFewServers
+from dws.errors import BadRequest, NotFound, Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import (
     Action,
@@ -29,7 +29,7 @@ from dws.protocol.messages import (
 )
 from dws.protocol.names import check_name, format_version
 from dws.protocol.namespace import Kinds
-from dws.sdk.audited import put_audited
+from dws.sdk.audited import log_if_possible
 from dws.sdk.calls import ClientCalls
 from dws.sdk.config_calls import ConfigCalls
 from dws.sdk.inputs.arguments import check_is_name, check_listing, check_version, checked_kinds, checked_time
@@ -192,18 +192,10 @@ class HistoryCalls(ClientCalls):
             if not start:
                 # Only now is it certain that this client may purge.
                 entry = AuditEntry(time.time(), by, PURGE_ACTION, target, f"{len(result.purged):,} versions")
-                result.warnings.extend(await self._log(entry))
+                await log_if_possible(self, entry, result.warnings.append)
             if on_progress is not None:
                 on_progress(Progress(start + len(steps), len(result.purged), 0, None, 0, 0, steps[-1].name))
         return result
-
-    async def _log(self, entry: AuditEntry) -> list[str]:
-        """Add an audit entry, or return a warning. Full disks must prevent neither a purge nor an undo."""
-        try:
-            await put_audited(self, {}, entry)
-        except (Full, TooFewServers) as error:
-            return [f"the audit log has no entry for this {entry.action}: {error}"]
-        return []
 
     async def _coverage(self, at: float) -> _Coverage:
         return _Coverage(await self._sibling(ConfigCalls)._all_bucket_settings(), at)

@@ -5,11 +5,13 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from dws.access.basic_auth import names_above
-from dws.access.exposure import Guards, Transition, is_password_file
+from dws.access.exposure import Guards, Transition, is_headers_file, is_password_file
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.errors import IntegrityError, NotFound, Unavailable
 from dws.primitives.grouping import grouped
 from dws.protocol.messages import PageStat
+from dws.protocol.names import name_error
+from dws.protocol.urls import is_rules_file
 from dws.tenancy.config import is_in_site
 from dws.tenancy.records import Bucket
 
@@ -18,9 +20,11 @@ _READ_AT_ONCE: Final = 64
 
 
 def guards_above(names: Iterable[str]) -> list[str]:
-    """Return the names of the password files and release states that may exist above some pages."""
+    """Return the names of the rule files and release states that may exist above some pages."""
     folders = {name[: name.rfind("/") + 1] for name in names}
-    return sorted({guard for folder in folders for guard in names_above(folder)})
+    guards = {guard for folder in folders for guard in names_above(folder)}
+    redirects = {it.removesuffix("_headers") + "_redirects" for it in guards if is_headers_file(it)}
+    return sorted(guards | {it for it in redirects if not name_error(it)})
 
 
 def local_guards(files: Iterable[tuple[str, Path, int]]) -> dict[str, bytes]:
@@ -85,10 +89,14 @@ class GuardReader:
 
         The `closed` guards count as unreadable, and those in `new` have that content instead.
         """
+        return Guards(await self.contents(versions, new) | dict.fromkeys(filter(self._applies, closed)))
+
+    async def contents(
+        self, versions: Mapping[str, int], new: Mapping[str, bytes] | None = None
+    ) -> dict[str, bytes | None]:
         names = (it for it in versions if versions[it] and self._applies(it))
         contents = {name: await self._content(name, versions[name]) for name in names}
-        contents |= {name: data for name, data in (new or {}).items() if self._applies(name)}
-        return Guards(contents | dict.fromkeys(filter(self._applies, closed)))
+        return contents | {name: data for name, data in (new or {}).items() if self._applies(name)}
 
     async def _content(self, name: str, version: int) -> bytes | None:
         """Return None if a guard is unreadable, and so blocks its pages."""
@@ -102,4 +110,4 @@ class GuardReader:
         return self._contents[name, version]
 
     def _applies(self, guard: str) -> bool:
-        return not is_password_file(guard) or is_in_site(self._buckets, guard)
+        return not is_rules_file(guard) or is_in_site(self._buckets, guard)

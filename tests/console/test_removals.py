@@ -216,7 +216,7 @@ def test_app_prefix_is_reserved_again_before_its_data_comes_back(client, bucket,
         )
 
     with monkeypatch.context() as patch, pytest.raises(Killed):
-        patch.setattr("dws.sdk.bucket_reuse._Delay", Mock(side_effect=Killed))
+        patch.setattr("dws.sdk.transport.thread_runner.Runner.sleep", Mock(side_effect=Killed))
         bring_back()
     assert client.stat([orders]) == [None]
     bring_back()

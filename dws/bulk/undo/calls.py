@@ -16,6 +16,7 @@ from dws.protocol.messages import (
     Action,
     Step,
 )
+from dws.sdk.audited import log_if_possible
 from dws.sdk.bucket_reuse import reserve_again
 from dws.sdk.history_calls import HistoryCalls, folder_in
 from dws.sdk.inputs.arguments import check_version, checked_time
@@ -64,7 +65,9 @@ class UndoCalls(HistoryCalls):
                 fences[name] = (await self.put({name: secrets.token_bytes(16)})).version
             result = await plan()
         detail = f"to {time_text(to)}, {len(result.changes):,} pages"
-        result.warnings.extend(await self._log(AuditEntry(time.time(), by, "undo", target, detail)))
+        await log_if_possible(
+            self, AuditEntry(time.time(), by, "undo", target, detail), result.warnings.append
+        )
         await reserve_again(self, survey.former_apps)
         await self._make_changes(target, result.changes, fences, survey.transition, on_progress)
         return result

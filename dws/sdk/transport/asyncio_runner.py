@@ -6,7 +6,7 @@ Only the loop's thread calls this code, so its callbacks take no lock.
 import asyncio
 import random
 import time
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Coroutine
 from functools import partial
 from math import inf
 from typing import Any, Final
@@ -109,6 +109,12 @@ class LoopRunner(Dispatcher):
 
     async def offload(self, function: Callable[..., Result], *arguments: Any) -> Result:
         return await asyncio.to_thread(function, *arguments)
+
+    def spawn(self, call: Coroutine[object, None, None]) -> asyncio.Task[None]:
+        return self.loop.create_task(call)
+
+    async def sleep(self, duration_s: float) -> None:
+        await asyncio.sleep(duration_s)
 
     async def during(self, operation: Operation, step: Awaitable[None]) -> None:
         # Use a timeout as a cancel scope, so that the step stays in its task, as async generators require.

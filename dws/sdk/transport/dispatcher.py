@@ -10,11 +10,11 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 import zmq
 
@@ -70,6 +70,10 @@ class _Waiters:
             is_over, wake = waiter
             if is_over():
                 wake()
+
+
+class Task(Awaitable[None], Protocol):
+    def cancel(self) -> object: ...
 
 
 class Dispatcher(ABC):
@@ -132,6 +136,13 @@ class Dispatcher(ABC):
     @abstractmethod
     async def offload(self, function: Callable[..., Result], *arguments: Any) -> Result:
         """Call a blocking function without delaying other callers."""
+
+    @abstractmethod
+    def spawn(self, call: Coroutine[object, None, None]) -> Task:
+        """Run client calls concurrently with the caller."""
+
+    @abstractmethod
+    async def sleep(self, duration_s: float) -> None: ...
 
     @abstractmethod
     async def during(self, operation: Operation, step: Awaitable[None]) -> None:

@@ -14,7 +14,7 @@ import threading
 import time
 import warnings
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Coroutine
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Generator
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -58,6 +58,31 @@ def complete(call: Coroutine[Any, Any, Result]) -> Result:
         return result
     call.close()
     raise RuntimeError("the blocking client cannot await asyncio code; use dws.connect_async")
+
+
+class _ThreadTask:
+    """A blocking client's coroutine in a thread of its own. Awaiting it blocks, and raises its error."""
+
+    def __init__(self, call: Coroutine[object, None, None]) -> None:
+        self._error: BaseException | None = None
+        self._thread = threading.Thread(target=self._run, args=(call,), name="dws-task", daemon=True)
+        self._thread.start()
+
+    def _run(self, call: Coroutine[object, None, None]) -> None:
+        try:
+            complete(call)
+        except BaseException as error:
+            self._error = error
+
+    def __await__(self) -> Generator[None, None, None]:
+        while self._thread.is_alive():
+            self._thread.join(_LONGEST_WAIT_S)  # On Windows, Ctrl-C does not interrupt a wait.
+        if self._error is not None:
+            raise self._error
+        yield from ()
+
+    def cancel(self) -> None:
+        """Leave the thread to itself. Its calls end with their timeouts, or when the client is closed."""
 
 
 class Runner(Dispatcher):
@@ -183,6 +208,12 @@ class Runner(Dispatcher):
 
     async def offload(self, function: Callable[..., Result], *arguments: Any) -> Result:
         return function(*arguments)
+
+    def spawn(self, call: Coroutine[object, None, None]) -> _ThreadTask:
+        return _ThreadTask(call)
+
+    async def sleep(self, duration_s: float) -> None:
+        time.sleep(duration_s)
 
     async def during(self, operation: Operation, step: Awaitable[None]) -> None:
         await step

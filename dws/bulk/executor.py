@@ -1,0 +1,115 @@
+"""The executor of bulk changes: restores, undos, moves, mirrors and removals.
+
+Before a change begins, `review.py` finds what it would expose, and `fit_to_quota` whether it has room. The
+executor then claims its pages, writes the audit entry, and commits the batches of one stage after another.
+"""
+
+import time
+from collections import Counter, deque
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
+from contextlib import aclosing
+from itertools import chain, islice
+
+from dws.access.exposure import Stage
+from dws.bulk.claim import Claim
+from dws.bulk.edits import Copy
+from dws.bulk.plan import Batch, EditPlan, Plan
+from dws.errors import DwsError, ErrorReason, Full
+from dws.sdk.audited import log_if_possible
+from dws.sdk.calls import ClientCalls
+from dws.sdk.transport.dispatcher import Task
+from dws.tenancy.audit import AuditEntry
+from dws.tenancy.config import quota_of
+from dws.tenancy.history import folder_of, history_of
+from dws.tenancy.records import ROOT, Bucket
+
+
+async def execute(
+    client: ClientCalls, plan: Plan[Batch], on_batch: Callable[[Batch], object] = lambda batch: None
+) -> None:
+    """Carry out a plan, and pass each committed batch to `on_batch`.
+
+    Raises Conflict if another bulk change is at work on its pages, or if another client changes one of them.
+    """
+    async with aclosing(committed_batches(client, plan)) as batches:
+        async for batch in batches:
+            on_batch(batch)
+
+
+async def committed_batches(client: ClientCalls, plan: Plan[Batch]) -> AsyncGenerator[Batch, None]:
+    """Carry out a plan like `execute`, and yield each committed batch. Closing the generator stops it."""
+    change, is_large = plan.change, plan.is_large
+    claim = Claim(client, change, plan.warn)
+    async with claim.held(is_large=is_large, undone_to=plan.undone_to):
+        if plan.audit or is_large:
+            action, detail = plan.audit or (change.kind, "")
+            entry = AuditEntry(time.time(), change.by, action, " ".join(change.prefixes), detail)
+            await log_if_possible(client, entry, plan.warn)
+        async for stage in plan.stages(client):
+            claim.check()
+            async with aclosing(_pipelined(client, plan, stage)) as batches:
+                async for batch in batches:
+                    yield batch
+                    claim.check()
+
+
+async def _pipelined(
+    client: ClientCalls, plan: Plan[Batch], stage: Iterable[Batch]
+) -> AsyncGenerator[Batch, None]:
+    """Commit batches concurrently, and yield them in order. After an error, those in flight are awaited."""
+    waiting = iter(stage)
+    first = list(islice(waiting, min(2, plan.window)))
+    is_serial, waiting = len(first) < 2, chain(first, waiting)
+    for batch in waiting if is_serial else ():
+        await plan.commit(client, batch)
+        yield batch
+    running: deque[tuple[Batch, Task]] = deque()
+    failure: DwsError | None = None
+    try:
+        while True:
+            for batch in islice(waiting, 0 if failure else plan.window - len(running)):
+                running.append((batch, client._runner.spawn(plan.commit(client, batch))))
+            if not running:
+                break
+            batch, task = running.popleft()
+            try:
+                await task
+            except DwsError as error:
+                failure = failure or error
+            else:
+                yield batch
+    finally:
+        for _, task in running:
+            task.cancel()
+    if failure:
+        raise failure
+
+
+async def fit_to_quota(client: ClientCalls, plan: EditPlan, buckets: Mapping[str, Bucket]) -> None:
+    """Narrow a plan's window to the room in its buckets. Raise Full if one batch at a time is too much."""
+    lasting, passing = Counter[str](), Counter[str]()
+    for batch in plan.edits.batches(*Stage) if any(it.quota_bytes for it in buckets.values()) else ():
+        sizes = Counter[str]()
+        for copy in (it for it in batch if isinstance(it, Copy)):
+            folder = folder_of(copy.name)
+            (sizes if copy.is_move and folder == folder_of(copy.record.name) else lasting)[folder] += (
+                copy.size
+            )
+        lasting.update({it: sizes.pop(it) for it in list(sizes) if history_of(buckets, it).keeps_versions})
+        passing |= sizes
+    folders = [it for it in lasting + passing if it != ROOT and quota_of(buckets, it)]
+    for folder, usage in zip(folders, await client._usage_of(folders), strict=True):
+        free_bytes = max(0, quota_of(buckets, folder) - usage.charged_bytes)
+        check_room(folder, lasting[folder] + passing[folder], free_bytes)
+        if passing[folder]:
+            plan.window = min(plan.window, (free_bytes - lasting[folder]) // passing[folder])
+
+
+def check_room(bucket: str, needed_bytes: int, free_bytes: int) -> None:
+    if needed_bytes > free_bytes:
+        raise Full(
+            f"quota exceeded: the move needs {needed_bytes:,} bytes in the bucket {bucket!r}, which has"
+            f" {free_bytes:,} left. A file also counts under its old name during the move, and for as long as"
+            " the history keeps it. Move fewer files, or have the quota raised",
+            reason=ErrorReason.QUOTA,
+        )

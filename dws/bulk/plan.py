@@ -1,0 +1,105 @@
+"""What a planner gives to the executor."""
+
+import logging
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from math import inf
+from typing import Generic, TypeVar
+
+from dws.access.exposure import Stage
+from dws.bulk.edits import AnyEdit, Copy, Schedule, steps_of
+from dws.bulk.record import BulkChange
+from dws.errors import Conflict, SourceChanged
+from dws.protocol.messages import Span
+from dws.sdk.calls import ClientCalls
+from dws.sdk.version_calls import VersionCalls
+
+Batch = TypeVar("Batch")
+
+
+class Plan(ABC, Generic[Batch]):
+    """A bulk change as a stream of batches. Planning it again after an interruption gives what is left.
+
+    Attributes:
+        window: The most batches in flight.
+        audit: The action and the detail of its audit entry. Without them, only a large change gets an entry.
+        undone_to: See `BulkChange.settles`.
+    """
+
+    window = 4
+    audit: tuple[str, str] | None = None
+    undone_to = inf
+
+    def __init__(self, change: BulkChange) -> None:
+        self.change = change
+        self.warn: Callable[[str], None] = logging.getLogger("dws.client").warning
+
+    @property
+    @abstractmethod
+    def is_large(self) -> bool:
+        """True if it takes more than one batch, so that an interruption can leave it half done."""
+
+    @abstractmethod
+    def stages(self, client: ClientCalls) -> AsyncIterator[Iterable[Batch]]:
+        """Yield the batches of each stage. The generator resumes when all of them are committed."""
+
+    @abstractmethod
+    async def commit(self, client: ClientCalls, batch: Batch) -> None:
+        """Carry out one batch. With a blocking client, several threads call this at once."""
+
+
+class EditPlan(Plan[Sequence[AnyEdit]]):
+    """A plan of edits, which need no content from outside the cluster."""
+
+    timeout_s = 30.0
+
+    def __init__(self, change: BulkChange) -> None:
+        super().__init__(change)
+        self.edits = Schedule()
+        self._removed: list[int] = []
+
+    @property
+    def removed(self) -> int:
+        """The number of pages that its `Remove` edits have found."""
+        return sum(self._removed)
+
+    @property
+    def is_large(self) -> bool:
+        return not self.edits.fits_one_batch(*Stage)
+
+    async def before(self, client: ClientCalls, stage: Stage) -> None:
+        """Do what must precede a stage. This is also called for the stages without edits."""
+
+    async def stages(self, client: ClientCalls) -> AsyncIterator[Iterable[Sequence[AnyEdit]]]:
+        for stage in Stage:
+            await self.before(client, stage)
+            yield self.edits.batches(stage)
+
+    async def commit(self, client: ClientCalls, batch: Sequence[AnyEdit]) -> None:
+        if steps := steps_of(batch):
+            await client._sibling(VersionCalls).revise(steps)
+        elif copies := [it for it in batch if isinstance(it, Copy)]:
+            await _copy(client, copies)
+        else:
+            versions = {it.name: it.condition for it in batch}
+            result = await client.remove(list(versions), conditions=versions, timeout_s=self.timeout_s)
+            self._removed.append(result.removed)
+
+
+async def _copy(client: ClientCalls, copies: list[Copy]) -> None:
+    """Store the new names before the old ones are removed, so that every file always has a name."""
+    records = {it.name: it.record for it in copies}
+    try:
+        await client.put(
+            {name: Span(it.name, it.version, 0, it.size) for name, it in records.items()},
+            copies=copies[0].record.copies or None,
+            conditions={it.name: it.condition for it in copies},
+            content_types={name: it.content_type for name, it in records.items()},
+            modified={name: it.modified for name, it in records.items()},
+            expires={name: it.expires for name, it in records.items() if it.expires},
+            extras={name: it.extra for name, it in records.items()},
+        )
+    except SourceChanged as error:
+        raise Conflict(f"a file was changed during the move: {error}") from error
+    if moved := {it.record.name: it.record.version for it in copies if it.is_move}:
+        await client.remove(list(moved), conditions=moved)
