@@ -20,6 +20,7 @@ from loadgen.bench.growth import measure_growth
 from loadgen.bench.history import HISTORY_STAGES
 from loadgen.bench.long_tail import LONG_TAIL_STAGES
 from loadgen.bench.one_host.backups import BACKUP_STAGES
+from loadgen.bench.one_host.bulk_changes import BULK_STAGES
 from loadgen.bench.one_host.busy_host import BUSY_HOST_STAGES
 from loadgen.bench.one_host.crowds import CROWD_STAGES
 from loadgen.bench.one_host.http2 import HTTP2_STAGES
@@ -36,7 +37,7 @@ from patterns.zeromq import interrupts
 ALL_STAGES: Final = (
     *STAGES, *BROWSER_STAGES, *LONG_TAIL_STAGES, *TENANT_STAGES, *CERTIFICATE_STAGES, *PAGE_LOAD_STAGES,
     *HTTP2_STAGES, *LARGE_FILE_STAGES, *S3_STAGES, *S3_TRANSFER_STAGES, *HISTORY_STAGES, *BACKUP_STAGES,
-    *CROWD_STAGES, *BUSY_HOST_STAGES,
+    *CROWD_STAGES, *BUSY_HOST_STAGES, *BULK_STAGES,
 )  # fmt: skip
 
 
@@ -50,6 +51,7 @@ class Options(Struct, frozen=True, kw_only=True):
     show_unbelieved: bool = False
     data: Path | None = None
     site: Path | None = None
+    baseline: Path | None = None
 
 
 def bench(options: Options, command: Sequence[str], say: Say) -> Result:
@@ -60,7 +62,8 @@ def bench(options: Options, command: Sequence[str], say: Say) -> Result:
             small=options.small, started=datetime.now(UTC).isoformat(timespec="seconds"),
             command=list(command),
         )  # fmt: skip
-        run = Run(result, options.keys, directory, SMALL if options.small else Sizes(), say, options.site)
+        sizes = SMALL if options.small else Sizes()
+        run = Run(result, options.keys, directory, sizes, say, options.site, options.baseline)
         try:
             _measure(run, options)
         except KeyboardInterrupt:

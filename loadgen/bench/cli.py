@@ -13,7 +13,7 @@ import click
 import msgspec
 
 from dws.cli.local_path import LocalPath
-from loadgen.bench.table import ALL, GROUPS, chosen
+from loadgen.bench.table import ALL, BULK_BASELINE, GROUPS, chosen
 from loadgen.cli_reports import OutputError, writable, write
 
 _DATA_HELP: Final = (
@@ -99,6 +99,11 @@ Exit codes:
     "Debian package python3.11-doc]",
 )
 @click.option(
+    "--baseline",
+    type=LocalPath(exists=True, file_okay=False, path_type=Path),
+    help="The source tree of another dws release, with which the group `bulk` compares this one.",
+)
+@click.option(
     "--json",
     "json_path",
     type=LocalPath(dir_okay=False, allow_dash=True, path_type=Path),
@@ -113,8 +118,8 @@ Exit codes:
 )
 def bench(
     rounds: int, seconds: float, only: tuple[str, ...], growth: bool, keys: bool, small: bool,
-    show_unbelieved: bool, data: Path | None, site: Path | None, json_path: Path | None,
-    html_path: Path | None,
+    show_unbelieved: bool, data: Path | None, site: Path | None, baseline: Path | None,
+    json_path: Path | None, html_path: Path | None,
 ) -> int:  # fmt: skip
     """Benchmark dws against Caddy, MinIO, nginx and SeaweedFS.
 
@@ -136,11 +141,13 @@ def bench(
         wanted = chosen((*only, "keys") if keys else only, growth=growth)
     except KeyError as error:
         raise click.UsageError(f"--only {error.args[0]}: unknown key or group; see `bench --help`") from None
+    if baseline and not (BULK_BASELINE.keys() & wanted and (baseline / "dws" / "__main__.py").exists()):
+        raise click.UsageError("--baseline needs `--only bulk`, and a directory that contains dws/")
     for path in (json_path, html_path):
         writable(path)
     options = Options(
         keys=wanted, rounds=rounds, seconds=seconds, small=small, show_unbelieved=show_unbelieved, data=data,
-        site=site,
+        site=site, baseline=baseline,
     )  # fmt: skip
     try:
         command = list(click.get_current_context().obj or [])

@@ -66,9 +66,10 @@ SMALL: Final = Sizes(
 class Run:
     def __init__(
         self, result: Result, keys: Sequence[str], directory: Path, sizes: Sizes, say: Say,
-        site: Path | None = None,
+        site: Path | None = None, baseline: Path | None = None,
     ) -> None:  # fmt: skip
         self.site = site
+        self.baseline = baseline
         self.result = result
         self.keys = set(keys)
         self.directory = directory

@@ -202,6 +202,14 @@ VERSIONS: Final = {
     for kind, title in (("read", "read"), ("list", "list the folder of"))
     for size, count in (("one", "1 version"), ("many", "100,000 versions"))
 }
+_BULK_CHANGES: Final = {"rm": "removal", "undo": "undo", "mv": "move"}
+BULK: Final = {
+    f"{side}-{command}{suffix}": (f"{release}: {change} of 100,000 files: {title}", unit)
+    for command, change in _BULK_CHANGES.items()
+    for suffix, title, unit in (("", "time", "s"), ("-memory", "peak memory", "MB"))
+    for side, release in (("bulk", "dws"), ("baseline", "baseline"))
+}
+BULK_BASELINE: Final = {key: row for key, row in BULK.items() if key.startswith("baseline")}
 BACKUP_PAGES: Final = {
     "backup-requests": ("first backup of 100,000 pages: requests", "requests"),
     "backup-first": ("first backup of 100,000 pages: uploaded", "MB"),
@@ -280,7 +288,7 @@ ROUNDS: Final = {
 }  # fmt: skip
 ALL: Final = {
     **ROUNDS, **KEYED, **S3_DWS, **S3_WEED, **_S3_TRANSFERS, **S3_HUGE, **HISTORY, **VERSIONS, **_BACKUPS,
-    **PHOTOS, **IDLE_MEMORY, **SLOW_CROWDS, **BUSY_HOST, **GROWTH,
+    **PHOTOS, **IDLE_MEMORY, **SLOW_CROWDS, **BUSY_HOST, **BULK, **GROWTH,
 }  # fmt: skip
 #: Keys of earlier releases, which --only still accepts, and the rows that replaced them.
 ALIASES: Final = {
@@ -328,6 +336,14 @@ _BUSY_HOST_GOALS: Final = tuple(
         at_most=True, harmless=25,
     )
     for job, title in _S3_JOBS.items()
+)  # fmt: skip
+_BULK_GOALS: Final = tuple(
+    Goal(
+        f"bulk-{command}{suffix}", f"baseline-{command}{suffix}", wanted,
+        f"{change} of 100,000 files: {title} vs the baseline", at_most=True,
+    )
+    for command, change in _BULK_CHANGES.items()
+    for suffix, title, wanted in (("", "time", 1), ("-memory", "peak memory", None))
 )  # fmt: skip
 _SITE_GOALS: Final = tuple(
     Goal(f"{server}-{kind}", f"nginx-{kind}", 0.7, f"browsers, {title}: {site} vs nginx")
@@ -386,6 +402,7 @@ GOALS: Final = (
     Goal("host-idle", "peers-idle", None, "idle memory vs Caddy + MinIO"),
     *_CROWD_GOALS,
     *_BUSY_HOST_GOALS,
+    *_BULK_GOALS,
     Goal("lookup-1", "weed-lookup", 1.5, "lookups, one name per request, vs SeaweedFS"),
     Goal("lookup-10", "weed-lookup", 10, "names looked up, ten per request, vs SeaweedFS"),
     Goal("read-1", "weed-read", 1.5, "4 KiB reads, one page per request, vs weed benchmark"),
@@ -497,6 +514,7 @@ GROUPS: Final = {
     "tenants": tuple(TENANTS),
     "certificates": tuple(CERTIFICATES),
     "history": tuple(HISTORY),
+    "bulk": tuple(BULK),
     "versions": tuple(VERSIONS),
     "backup": tuple(_BACKUPS),
     "backup-time": tuple(BACKUP_MIXED),

@@ -176,6 +176,7 @@ def test_a_missing_peer_is_named_and_the_others_are_measured(
         (["--only", "lookup-2"], "--only lookup-2: unknown key or group; see `bench --help`"),
         (["--rounds", "0"], "--rounds"),
         (["--seconds", "0"], "--seconds"),
+        (["--only", "bulk", "--baseline", "/"], "a directory that contains dws/"),
         (["--data", "/no/such/place"], "/no/such/place"),
     ],
 )

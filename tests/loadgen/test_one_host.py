@@ -34,7 +34,8 @@ def measure(directory: Path, *only: str) -> Result:
     keys = table.chosen(only, growth=False)
     result = Result(Machine(2, "", "", 0.0), 1, 0, {}, [table.series_of(key) for key in keys])
     write_files(directory / "site", {"/index.html": b"<p>Hello</p>" * 200, "/a b.png": bytes(range(256))})
-    measure_round(Run(result, keys, directory, SMALL, print, directory / "site"), ALL_STAGES)
+    baseline = Path(__file__).parents[2]
+    measure_round(Run(result, keys, directory, SMALL, print, directory / "site", baseline), ALL_STAGES)
     return result
 
 
@@ -121,6 +122,7 @@ def test_missing_programs_are_named_with_packages(tmp_path: Path, monkeypatch: p
         ("http2", ["h2load", "caddy"]),
         ("large-files", ["s5cmd", "minio"]),
         ("crowd-film", ["caddy", "minio"]),
+        pytest.param("bulk", ["time"], marks=pytest.mark.release),
         *(
             pytest.param(group, ["s5cmd", "caddy", "minio"], marks=pytest.mark.release)
             for group in ("crowds", "photos", "idle", "busy-host")

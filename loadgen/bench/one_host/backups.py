@@ -4,7 +4,6 @@ import os
 import random
 import re
 import secrets
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection
@@ -17,6 +16,7 @@ from dws.protocol.limits import BATCH_MAX_PAGES, KIB, MIB
 from loadgen.bench import bucket, table
 from loadgen.bench.comparison import in_turn
 from loadgen.bench.driving import DriverFailed
+from loadgen.bench.one_host.commands import measure_command
 from loadgen.bench.one_host.large_files import write_random
 from loadgen.bench.one_host.servers import ACCESS_KEY, DWS, DwsHost, MinIO, s3_environment
 from loadgen.bench.peers import find, output_of
@@ -56,8 +56,6 @@ class _Testbed:
         self.client = client
         self.store_url = store.s3_url
         self._run = run
-        self._memory_file = directory / "memory"
-        self._time = [find("time", "Debian package time"), "--format=%M", f"--output={self._memory_file}"]
         self._environment = host.client_variables | s3_environment(store, directory)
         self._environment["RESTIC_PASSWORD"] = secrets.token_hex()
         self._environment["DWS_BACKUP_KEY"] = self.output_of(*DWS, "backup-key").strip()
@@ -67,17 +65,12 @@ class _Testbed:
         return output_of(command, self._environment)
 
     def measure(self, *command: str) -> _Cost:
-        os.sync()
         before = self._counters()
-        with self._run.watched():
-            began = time.monotonic()
-            self.output_of(*self._time, *command)
-            elapsed_s = time.monotonic() - began
+        elapsed_s, memory_mb = measure_command(self._run, command, self._environment)
         requests, received, sent = (new - old for old, new in zip(before, self._counters(), strict=True))
         if not requests:
             raise DriverFailed("MinIO's metrics show no requests; the benchmark needs MinIO 2025 or later")
-        memory_bytes = int(self._memory_file.read_text("ascii")) * KIB
-        return _Cost(elapsed_s, memory_bytes / 1e6, requests, received / 1e6, sent / 1e6)
+        return _Cost(elapsed_s, memory_mb, requests, received / 1e6, sent / 1e6)
 
     def back_up(self) -> _Cost:
         return self.measure(*DWS, "backup", _TARGET)

@@ -54,12 +54,15 @@ _CADDYFILE: Final = """\
 class DwsHost(Child):
     """`dws host run` with its defaults: keys, and one web server and therefore one copy.
 
-    With a certificate, the host serves HTTPS.
+    With a certificate, the host serves HTTPS. With `source`, it runs the dws release in that directory.
     """
 
-    def __init__(self, run: Run, directory: Path, certificate: Certificate | None = None) -> None:
+    def __init__(
+        self, run: Run, directory: Path, certificate: Certificate | None = None, *, source: Path | None = None
+    ) -> None:
         super().__init__()
         run.result.versions["dws"] = dws.__version__
+        self._environment = node_environment() | ({"PYTHONPATH": str(source.resolve())} if source else {})
         self._data = HostDirectory(directory)
         self._tls_flags = tls_flags(*certificate) if certificate else ()
         self._first_port = _free_port_range(_HOST_PORTS + 2)
@@ -74,7 +77,7 @@ class DwsHost(Child):
         command = [*DWS, "host", "run", "--data", str(self._data.path), "--port", str(self._first_port)]
         command += ["--http-bind", LOOPBACK, "--http-port", str(self.port), "--s3-port", str(self.port + 1)]
         root_key = {"DWS_ROOT_USER": ACCESS_KEY, "DWS_ROOT_PASSWORD": self.secret_key}
-        self._run([*command, *self._tls_flags], log, log.parent, node_environment() | root_key)
+        self._run([*command, *self._tls_flags], log, log.parent, self._environment | root_key)
         self._await(lambda: b"\nup: " in log.read_bytes(), log)
 
     @property
@@ -85,7 +88,7 @@ class DwsHost(Child):
     @property
     def client_variables(self) -> dict[str, str]:
         """The variables with which a dws command manages this host."""
-        python = {name: value for name, value in node_environment().items() if name.startswith("PYTHON")}
+        python = {name: value for name, value in self._environment.items() if name.startswith("PYTHON")}
         return python | {"DWS_BALANCER": self._data.balancers_url, "DWS_KEYS": str(self._data.keys)}
 
     def client(self, timeout_s: float) -> dws.Client:
@@ -94,7 +97,7 @@ class DwsHost(Child):
     def deploy(self, site: Path) -> None:
         """Publish a directory as a release, in a folder with the directory's name."""
         command = [*DWS, "deploy", str(site), "--to", f"/{site.name}", "--keys", str(self._data.keys)]
-        output_of([*command, "--balancer", self._data.balancers_url], node_environment())
+        output_of([*command, "--balancer", self._data.balancers_url], self._environment)
 
 
 class Caddy(Child):
