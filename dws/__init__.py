@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from dws.bulk.undo.plan import UndoChange as UndoChange
     from dws.bulk.undo.plan import UndoKind as UndoKind
     from dws.bulk.undo.survey import UndoResult as UndoResult
+    from dws.client.trace import Trace as Trace
     from dws.deploy.site import Site as Site
-    from dws.diagnostics.trace import Trace as Trace
     from dws.errors import *  # noqa: F403
     from dws.protocol.config import Config as Config
     from dws.protocol.messages import ObjectLock as ObjectLock
@@ -79,7 +79,7 @@ _EXPORTS = {
     "dws.bulk.undo.plan": "UndoChange UndoKind",
     "dws.bulk.undo.survey": "UndoResult",
     "dws.deploy.site": "Site",
-    "dws.diagnostics.trace": "Trace",
+    "dws.client.trace": "Trace",
     "dws.protocol.config": "Config",
     "dws.protocol.messages": "ObjectLock PageVersion Record Span",
     "dws.protocol.names": "format_version make_version parse_version",

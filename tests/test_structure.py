@@ -37,6 +37,7 @@ SHELLS = (
     "patterns.zeromq", "patterns.easy", "patterns.demos", "patterns.bench",
     "dws.stores", "dws.settings", "dws.auth", "dws.runtime", "dws.sdk", "dws.web", "dws.nodes", "dws.deploy",
     "dws.supervisor", "dws.apps", "dws.filesystem", "dws.backup", "dws.host", "dws.cli", "dws.bulk",
+    "dws.doctor",
 )  # fmt: skip
 #: What lies in a shell's room and is pure: what the machines know of disks, and the machine of the job queue.
 PURE_IN_SHELLS = (
@@ -49,19 +50,22 @@ PURE_IN_SHELLS = (
     "dws.host.joining.admission", "dws.host.joining.first_address", "dws.host.joining.invitation",
     "dws.host.moving.rules", "dws.host.etcd.versions", "dws.host.etcd.crashes",
     "dws.host.link.messages", "dws.host.overview.health", "dws.host.overview.snapshot",
-    "dws.host.overview.survival", "dws.host.overview.findings", "dws.host.joining.host_list",
+    "dws.host.overview.survival", "dws.doctor.host_findings", "dws.host.joining.host_list",
     "patterns.easy.backlog", "patterns.easy.capacity", "patterns.easy.history", "patterns.easy.kinds",
     "patterns.easy.outcomes", "patterns.easy.values", "patterns.easy.channel", "patterns.easy.drain",
     "patterns.easy.feed", "dws.web.sites.app_proxy.dispatcher", "dws.web.sites.app_proxy.pace",
     "dws.web.sites.last_known.rules", "dws.bulk.edits", "dws.bulk.record", "dws.sdk.batching",
+    "dws.doctor.rules",
 )  # fmt: skip
 #: From the bottom to the top. Those of one floor know nothing of each other.
 ROOMS = (
-    ("stores", "tenancy"), ("access",), ("client", "balancer", "webserver", "diagnostics", "auth", "runtime"),
+    ("stores", "tenancy"), ("access",),
+    ("client", "balancer", "webserver", "doctor.rules", "auth", "runtime"),
     ("recording", "settings", "sdk", "web.server"), ("bulk",), ("sdk.client",),
     ("sim", "nodes", "deploy", "supervisor", "web.certificates"),
     ("web.base", "apps", "host"),
-    ("web.sites", "web.s3", "backup"), ("web.console", "filesystem"), ("web.gateway",), ("cli",),
+    ("web.sites", "web.s3", "backup"), ("doctor",), ("web.console", "filesystem"),
+    ("web.gateway",), ("cli",),
 )  # fmt: skip
 #: The clients join the calls of `sdk` and of `bulk`, so they are a layer above both.
 CLIENTS = dict.fromkeys(("dws.sdk.client", "dws.sdk.async_client", "dws.sdk.all_calls"), "dws.sdk.client")

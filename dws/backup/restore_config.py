@@ -26,7 +26,7 @@ from dws.backup.restore_passwords import LostPasswords, is_wanted
 from dws.backup.restore_plan import Outcome, PlannedRestore, RestoreJob
 from dws.backup.saved_config import private_setting, record_of
 from dws.backup.unused_buckets import unused_buckets
-from dws.diagnostics.doctor_tenancy import LIFTED_QUOTA_BYTES, foreign_key_findings
+from dws.doctor.rules.tenancy import LIFTED_QUOTA_BYTES, foreign_key_findings
 from dws.errors import IntegrityError, Refused
 from dws.primitives.grouping import grouped
 from dws.primitives.packed_list import PackedList

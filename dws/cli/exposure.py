@@ -12,10 +12,10 @@ from pathlib import PurePath
 from typing import Final
 
 from dws.cli import output, prompts
-from dws.diagnostics.findings import Finding
+from dws.doctor import site_checks
+from dws.doctor.rules.findings import Finding
 from dws.protocol.limits import KIB
 from dws.sdk.inputs.file_scan import PlannedFile, hidden_among, names_text
-from dws.web.base.sites import checks as site_checks
 from patterns.zeromq.portable import is_foreground_job
 
 _SECRET_NAME: Final = re.compile(r"\.env(rc|[._-].*)?|.*\.(env|p12|pfx)")

@@ -12,15 +12,12 @@ from typing import TYPE_CHECKING, Final
 from dws.access.replaced_pages import was_served
 from dws.cli import output
 from dws.errors import DwsError, NotFound
-from dws.protocol.limits import LIST_MAX_ENTRIES
-from dws.protocol.messages import List
 from dws.protocol.names import RELEASES_FOLDER, name_error, site_of
 from dws.protocol.namespace import RELEASES, kind_of
 from dws.protocol.releases import (
     Release,
     SiteState,
     blob_name,
-    is_state,
     read_manifest,
     read_part,
     read_state,
@@ -157,19 +154,8 @@ def _deployed(client: "Client", states: Iterable[str]) -> Iterator[tuple[str, Si
             yield site_of(name), state
 
 
-def search_sites(client: "Client") -> Iterator[tuple[list[str], str]]:
-    """Search all pages for sites that have releases.
-
-    After each request, yield the sites that it found, without a trailing slash, and the name at which the
-    search continues, which is "" at the end.
-    """
-    from dws.sdk.client import calls_of
-
-    for reply in calls_of(client)._pager(List("/", "", LIST_MAX_ENTRIES, suffix=state_name(""))):
-        sites = [site_of(it.name) for it in reply.records if is_state(it.name)]
-        yield sites, reply.last if reply.more else ""
-
-
 def all_sites(client: "Client") -> tuple[str, ...]:
     """Return the prefixes of all sites that have releases."""
+    from dws.deploy.site import search_sites  # imported late, so that `--help` does not load zmq
+
     return tuple(f"{site}/" for sites, _ in search_sites(client) for site in sites)

@@ -52,8 +52,10 @@ from dws.deploy.store import (
 )
 from dws.deploy.uploads import zipped_site
 from dws.errors import BadRequest, ConfigError, DwsError, Refused
-from dws.protocol.names import checked_site
-from dws.protocol.releases import Release, SiteState, preview_path
+from dws.protocol.limits import LIST_MAX_ENTRIES
+from dws.protocol.messages import List
+from dws.protocol.names import checked_site, site_of
+from dws.protocol.releases import Release, SiteState, is_state, preview_path, state_name
 from dws.sdk.audited import local_user
 from dws.sdk.client import Client, calls_of
 from dws.sdk.inputs.file_scan import PlannedFile
@@ -438,3 +440,14 @@ def _validate(step: PublishRelease | Show) -> None:
         msgspec.convert(msgspec.to_builtins(step, builtin_types=(bytes,)), type(step))
     except msgspec.ValidationError as error:
         raise BadRequest(f"invalid argument: {error}") from None
+
+
+def search_sites(client: Client) -> Iterator[tuple[list[str], str]]:
+    """Search all pages for sites that have releases.
+
+    After each request, yield the sites that it found, without a trailing slash, and the name at which the
+    search continues, which is "" at the end.
+    """
+    for reply in calls_of(client)._pager(List("/", "", LIST_MAX_ENTRIES, suffix=state_name(""))):
+        sites = [site_of(it.name) for it in reply.records if is_state(it.name)]
+        yield sites, reply.last if reply.more else ""

@@ -16,7 +16,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.diagnostics.doctor import is_emptied
+from dws.doctor.rules.cluster import is_emptied
 from dws.errors import ConfigError, DwsError, Refused
 from dws.host.directory import HostDirectory, load_document, save_document
 from dws.host.roster import DISKS_OFFSET

@@ -4,7 +4,7 @@ from itertools import count
 
 from msgspec.structs import replace
 
-from dws.diagnostics.doctor import Observations, examine
+from dws.doctor.rules.cluster import Observations, examine
 from dws.protocol.limits import LEVEL
 from dws.protocol.messages import Error, Status
 from dws.tenancy.records import Bucket

@@ -17,11 +17,11 @@ from dws import errors
 from dws.cli.diagnostics import doctor as command
 from dws.cli.program import program
 from dws.cli.session import Session
-from dws.diagnostics import doctor as diagnosis
+from dws.doctor.rules import cluster as diagnosis
 from dws.protocol.messages import ClusterStatus, Listing, NodeStatsAre
 from dws.tenancy.config import ClusterConfig
 from tests.app_processes import app
-from tests.diagnostics.test_doctor import server, status
+from tests.doctor.test_doctor import server, status
 from tests.http.certificates import made
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from dws import errors
 from dws.access.site_rules import FILE_MAX_BYTES
-from dws.web.base.sites import checks as site_checks
+from dws.doctor import site_checks
 from tests.cli.fake_client import FakeClient, Run
 
 PASSWORD = "/*\r\n  basic-auth: ann:secret\r\n"
@@ -88,5 +88,5 @@ def test_cluster_check_stops_at_the_first_unreadable_page(client: FakeClient) ->
 
 
 def test_site_checks_can_be_imported_without_http_libraries() -> None:
-    code = "import sys; sys.modules.update(granian=None, werkzeug=None); import dws.web.base.sites.checks"
+    code = "import sys; sys.modules.update(granian=None, werkzeug=None); import dws.doctor.site_checks"
     assert subprocess.run([sys.executable, "-c", code], timeout=120, check=False).returncode == 0

@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from dws.diagnostics.findings import problem
-from dws.host.overview.findings import adapted_to_hosts, host_findings
+from dws.doctor.host_findings import adapted_to_hosts, host_findings
+from dws.doctor.rules.findings import problem
 from dws.host.report import NodeReport
 from dws.host.roster import HostState
 from tests.host.test_overview import cluster

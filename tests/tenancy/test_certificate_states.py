@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from dws.diagnostics.doctor_tenancy import certificate_findings
+from dws.doctor.rules.tenancy import certificate_findings
 from dws.protocol.extras import pack_extra
 from dws.protocol.messages import Record
 from dws.tenancy.certificates import CertificateInfo, certificate_for, certificate_infos

@@ -20,12 +20,12 @@ from dws.cli.tenancy.domains import review_domain
 from dws.deploy.deploy import Confirm
 from dws.deploy.release_files import ReleaseFile
 from dws.deploy.site import GATEWAY_TIMEOUT_S, Activation, DeployResult, ReleaseInfo, Site
+from dws.doctor import site_checks
 from dws.errors import DwsError
 from dws.protocol.names import checked_site
 from dws.protocol.releases import GRACE_MAX_S, KEEP_MAX, SiteState
 from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, names_text
 from dws.tenancy.records import Domain
-from dws.web.base.sites import checks as site_checks
 
 _MESSAGE_SHOWN_CHARS: Final = 60
 _NUMBER: Final = click.IntRange(min=1)

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from dws.cli import exits, output, released
-from dws.cli.diagnostics.backup_survey import BackupSurvey, survey_backups
 from dws.cli.session import Session, client_command
-from dws.diagnostics.app_summary import AppSummary, summarize_apps
-from dws.diagnostics.doctor import is_emptied
-from dws.diagnostics.doctor_balancers import relay_text
-from dws.diagnostics.doctor_etcd import etcd_summary
+from dws.doctor.backup_survey import BackupSurvey, survey_backups
+from dws.doctor.rules.app_summary import AppSummary, summarize_apps
+from dws.doctor.rules.balancers import relay_text
+from dws.doctor.rules.cluster import is_emptied
+from dws.doctor.rules.etcd import etcd_summary
 from dws.errors import ConfigError, DwsError, NotFound
 from dws.protocol.messages import (
     AWAY,

@@ -1,6 +1,6 @@
 """The `dws doctor` command: probe the cluster from this host, and print each problem with its remedy.
 
-The rules that turn the observations into findings are in `dws.diagnostics.doctor`.
+The rules that turn the observations into findings are in `dws.doctor.rules.cluster`.
 """
 
 import email.utils
@@ -15,18 +15,17 @@ from urllib.parse import urlsplit
 import click
 
 from dws.cli import exits, output
-from dws.cli.diagnostics import app_findings, release_findings, tenancy_findings
-from dws.cli.diagnostics.backup_survey import survey_backups
 from dws.cli.diagnostics.host_survey import survey_hosts
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
-from dws.diagnostics.doctor import examine
-from dws.diagnostics.findings import Finding, Observations, ServerProbe, notice
+from dws.doctor import app_findings, release_findings, site_checks, tenancy_findings
+from dws.doctor.backup_survey import survey_backups
+from dws.doctor.host_findings import adapted_to_hosts
+from dws.doctor.rules.cluster import examine
+from dws.doctor.rules.findings import Finding, Observations, ServerProbe, notice
 from dws.errors import DwsError, Unreachable
-from dws.host.overview.findings import adapted_to_hosts
 from dws.protocol.messages import DEAD, ClusterStatus, ServerStatus, to_plain
 from dws.runtime.endpoints import endpoints_of
-from dws.web.base.sites import checks as site_checks
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client

@@ -5,9 +5,9 @@ from typing import Final, NamedTuple
 
 from dws.auth.keys import ClusterKeys
 from dws.cli.session import Session
-from dws.diagnostics.findings import Finding, notice
+from dws.doctor.host_findings import host_findings
+from dws.doctor.rules.findings import Finding, notice
 from dws.errors import DwsError
-from dws.host.overview.findings import host_findings
 from dws.host.overview.observe import observe
 from dws.host.overview.snapshot import Snapshot
 from dws.host.roster_store import RosterStore

@@ -12,7 +12,7 @@ from dws.cli import output
 from dws.cli.diagnostics import trace_text
 from dws.cli.local_path import PATH_TEXT
 from dws.cli.session import Session, client_command
-from dws.diagnostics.trace import EXPIRED, LATE, NOT_SENT, SENT, Elided, Elision, Trace, TraceStep
+from dws.client.trace import EXPIRED, LATE, NOT_SENT, SENT, Elided, Elision, Trace, TraceStep
 from dws.protocol.messages import to_plain
 from dws.protocol.names import check_name
 from dws.runtime.endpoints import endpoints_of
@@ -24,8 +24,7 @@ _ENDED: Final = "end"
 
 
 class TracePrinter:
-    """A client observer that prints a row per message. Repetitive rows are omitted unless `show_all` is set.
-    """
+    """A client observer that prints a row per message. Repetitive rows are omitted unless `show_all` is set."""
 
     def __init__(self, balancer: str, *, is_json: bool, show_all: bool) -> None:
         self.trace = Trace(time.monotonic(), balancer)

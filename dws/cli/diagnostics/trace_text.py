@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from dws.cli import output
-from dws.diagnostics.trace import BALANCER, EXPIRED, LATE, NOT_SENT, REPLY, SENT, Elided, Trace, TraceStep
+from dws.client.trace import BALANCER, EXPIRED, LATE, NOT_SENT, REPLY, SENT, Elided, Trace, TraceStep
 from dws.protocol import messages
 from dws.protocol.limits import MIB
 from dws.protocol.names import format_version

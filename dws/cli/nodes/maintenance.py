@@ -14,8 +14,8 @@ from dws.cli import exits, output
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.cli.times import seconds_up_to
-from dws.diagnostics.app_summary import summarize_apps
-from dws.diagnostics.doctor import is_emptied
+from dws.doctor.rules.app_summary import summarize_apps
+from dws.doctor.rules.cluster import is_emptied
 from dws.errors import Refused, TimedOut, Unreachable
 from dws.protocol.messages import AWAY, CONTESTED, DEAD, ClusterStatus, Maintained, ServerStatus, to_plain
 

@@ -181,7 +181,7 @@ def run(
     )
     if site is not None:
         from dws.cli import exposure  # imported late, because they are slow to load
-        from dws.web.base.sites import checks as site_checks
+        from dws.doctor import site_checks
 
         sites = site_checks.local_sites(settings.get("sites"))
         supervisor.review_site = partial(exposure.review, to="/", sites=sites, may_ask=False)

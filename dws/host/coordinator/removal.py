@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from dws.diagnostics.doctor import is_emptied
+from dws.doctor.rules.cluster import is_emptied
 from dws.errors import Refused
 from dws.host.coordinator.steps import DrainServer, ForgetGateway, ForgetNode, Observation, Save, Steps, Wait
 from dws.host.roster import Host, HostState, Roster

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from dws.diagnostics.doctor_balancers import BEHIND_ENTRIES
+from dws.doctor.rules.balancers import BEHIND_ENTRIES
 from dws.host.overview.snapshot import Snapshot
 from dws.host.roster import Host
 from dws.protocol.capacity import Capacity, data_bytes_of, lacks_space_for

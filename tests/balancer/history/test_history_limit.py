@@ -2,7 +2,7 @@
 
 import pytest
 
-from dws.diagnostics.doctor_space import is_filled_by_history
+from dws.doctor.rules.space import is_filled_by_history
 from dws.protocol.messages import Action, Revise, Status, Step
 from dws.protocol.names import RELEASES_FOLDER
 from tests.balancer.desk import batch_id

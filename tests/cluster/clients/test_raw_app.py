@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from dws.diagnostics.app_summary import AppSummary, summarize_apps
+from dws.doctor.rules.app_summary import AppSummary, summarize_apps
 from tests.cluster.actions import Shell
 from tests.http.client import ask
 from tests.launcher.launch import SupervisedCluster, launch

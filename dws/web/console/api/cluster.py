@@ -3,7 +3,7 @@
 import time
 
 from dws.access.principal import Action
-from dws.diagnostics.backup_health import HEALTH_PAGES, backup_health, can_report_backups
+from dws.doctor.rules.backup_health import HEALTH_PAGES, backup_health, can_report_backups
 from dws.sdk.transport.hosts_behind import hosts_behind_warnings
 from dws.web.console.api.call import Call, Document
 from dws.web.console.requests.parameters import Parameters

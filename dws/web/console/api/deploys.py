@@ -16,10 +16,10 @@ from dws.deploy.file_filter import filter_files
 from dws.deploy.site import DeployResult, Site
 from dws.deploy.store import MESSAGE_MAX_CHARS
 from dws.deploy.uploads import select_files
+from dws.doctor import site_checks
 from dws.errors import BadRequest
 from dws.protocol.names import check_path
 from dws.sdk.inputs.file_scan import PlannedFile, names_text
-from dws.web.base.sites import checks
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.deploy_review import review, review_upload
 from dws.web.console.api.serving import check_no_inner_site
@@ -187,7 +187,9 @@ async def _publish(
 
 def _rule_warnings(plan: list[PlannedFile], site: str) -> list[str]:
     """Return the problems in the deploy's `_headers` and `_redirects` files."""
-    sites = checks.local_sites({"": site})
+    sites = site_checks.local_sites({"": site})
     return [
-        f"{file.name}: {it.text}" for file in plan for it in checks.check_files([file], sites, is_deploy=True)
+        f"{file.name}: {it.text}"
+        for file in plan
+        for it in site_checks.check_files([file], sites, is_deploy=True)
     ]

@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from dws.diagnostics.findings import Finding
+from dws.doctor.rules.findings import Finding
 from dws.errors import TimedOut, Unreachable
 from dws.runtime.processes import node_environment
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from math import isfinite
 from typing import Any, Final
 
-from dws.diagnostics.app_summary import AppSummary, summarize_apps
+from dws.doctor.rules.app_summary import AppSummary, summarize_apps
 from dws.protocol.messages import (
     ALIVE,
     ClusterStatus,

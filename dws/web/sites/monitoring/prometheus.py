@@ -20,8 +20,8 @@ from prometheus_client.core import (
     Metric,
 )
 
-from dws.diagnostics.backup_health import BackupHealth, BackupState
-from dws.diagnostics.doctor_etcd import spare_failures
+from dws.doctor.rules.backup_health import BackupHealth, BackupState
+from dws.doctor.rules.etcd import spare_failures
 from dws.protocol.etcd_states import MemberState
 from dws.protocol.limits import RESPONSE_BOUNDS_S
 from dws.protocol.messages import (

@@ -17,7 +17,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
-from dws.diagnostics.backup_health import HEALTH_PAGES, BackupHealth, backup_health, can_report_backups
+from dws.doctor.rules.backup_health import HEALTH_PAGES, BackupHealth, backup_health, can_report_backups
 from dws.errors import DwsError, Unreachable
 from dws.protocol.limits import KIB, MIB
 from dws.protocol.messages import (

@@ -16,7 +16,7 @@ from msgspec import Struct
 from dws.client.download import ReadPages
 from dws.client.operation import Directory, Operation, Send
 from dws.client.page_stream import StreamPage
-from dws.diagnostics.trace import (
+from dws.client.trace import (
     BALANCER,
     EXPIRED,
     LATE,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dws.diagnostics import doctor_tenancy as rules
+from dws.doctor.rules import tenancy as rules
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import AccessKey, Bucket
 

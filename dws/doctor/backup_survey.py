@@ -3,14 +3,14 @@
 import time
 from typing import TYPE_CHECKING, NamedTuple
 
-from dws.diagnostics.backup_health import (
+from dws.doctor.rules.backup_health import (
     HEALTH_PAGES,
     BackupHealth,
     backup_findings,
     backup_health,
     can_report_backups,
 )
-from dws.diagnostics.findings import Finding, notice
+from dws.doctor.rules.findings import Finding, notice
 from dws.errors import DwsError
 from dws.protocol.messages import ClusterStatus
 

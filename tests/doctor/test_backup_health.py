@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from dws.diagnostics.backup_health import HEALTH_PAGES, backup_findings, backup_health, can_report_backups
+from dws.doctor.rules.backup_health import HEALTH_PAGES, backup_findings, backup_health, can_report_backups
 from dws.protocol.extras import pack_extra
 from dws.protocol.limits import EXTRA_MAX_BYTES
 from dws.protocol.messages import ClusterStatus, PageStat, Record

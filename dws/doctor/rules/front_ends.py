@@ -4,7 +4,7 @@ import shlex
 from collections.abc import Iterator
 from typing import Final
 
-from dws.diagnostics.findings import Finding, Observations, notice, problem
+from dws.doctor.rules.findings import Finding, Observations, notice, problem
 from dws.protocol.messages import DEAD, STOPPED, FrontEndStatus
 
 _ROLE_NAMES: Final = {"s3": "S3 gateway"}

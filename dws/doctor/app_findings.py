@@ -4,7 +4,7 @@ import shlex
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from dws.diagnostics.findings import Finding, notice
+from dws.doctor.rules.findings import Finding, notice
 from dws.protocol.messages import ClusterStatus
 from dws.protocol.names import RESERVATIONS_PREFIX, reserved_app_prefix
 

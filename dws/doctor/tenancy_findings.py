@@ -5,9 +5,9 @@ import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
-from dws.diagnostics import doctor_tenancy as rules
-from dws.diagnostics.doctor_space import history_finding, is_filled_by_history
-from dws.diagnostics.findings import Finding, notice
+from dws.doctor.rules import tenancy as rules
+from dws.doctor.rules.findings import Finding, notice
+from dws.doctor.rules.space import history_finding, is_filled_by_history
 from dws.errors import DwsError
 from dws.protocol.messages import ClusterStatus
 from dws.protocol.names import S3_BUCKETS, folders_above

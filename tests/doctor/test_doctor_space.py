@@ -2,12 +2,12 @@
 
 import pytest
 
-from dws.diagnostics.doctor import Observations, examine
-from dws.diagnostics.doctor_space import history_finding, is_filled_by_history
+from dws.doctor.rules.cluster import Observations, examine
+from dws.doctor.rules.space import history_finding, is_filled_by_history
 from dws.protocol.limits import GIB, REFUSAL_MEMORY_S
 from dws.protocol.messages import Status
 from tests.balancer.desk import Desk, page
-from tests.diagnostics.test_doctor import server, status
+from tests.doctor.test_doctor import server, status
 
 
 @pytest.mark.parametrize("kept_bytes", [0, 3000])

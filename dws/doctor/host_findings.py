@@ -5,8 +5,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dws.diagnostics.doctor_space import more_space_remedy
-from dws.diagnostics.findings import Finding, notice, problem
+from dws.doctor.rules.findings import Finding, notice, problem
+from dws.doctor.rules.space import more_space_remedy
 from dws.host.etcd.versions import version_problem
 from dws.host.overview.health import problems_of
 from dws.host.overview.snapshot import Snapshot

@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
-from dws.diagnostics.doctor_etcd import etcd_findings, etcd_summary
+from dws.doctor.rules.etcd import etcd_findings, etcd_summary
 from dws.protocol.messages import EtcdMemberStatus
-from tests.diagnostics.test_doctor import found, status
+from tests.doctor.test_doctor import found, status
 
 
 def member(state: str = "healthy", **fields: Any) -> EtcdMemberStatus:

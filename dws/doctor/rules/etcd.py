@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 
-from dws.diagnostics.findings import Finding, notice, problem
+from dws.doctor.rules.findings import Finding, notice, problem
 from dws.protocol.etcd_states import FAILED_STATES, MemberState, is_nearly_full
 from dws.protocol.messages import EtcdMemberStatus
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dws.diagnostics.app_summary import summarize_apps
+from dws.doctor.rules.app_summary import summarize_apps
 from dws.protocol.limits import RESPONSE_BOUNDS_S
 from tests.app_processes import app
 

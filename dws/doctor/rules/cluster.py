@@ -1,18 +1,18 @@
 """The rules of `dws doctor`, which turn observations of a cluster into findings. They perform no I/O.
 
-The rules for balancers, etcd, front ends, keys, space and buckets are in the other modules named doctor_*.py.
+The rules for balancers, etcd, front ends, keys, space and buckets are in the neighbouring modules.
 """
 
 import shlex
 from collections.abc import Iterator
 from typing import Final
 
-from dws.diagnostics.app_summary import AppSummary, summarize_apps
-from dws.diagnostics.doctor_balancers import FOREIGN_SERVERS, balancer_findings
-from dws.diagnostics.doctor_front_ends import front_end_findings
-from dws.diagnostics.doctor_keys import COPY_KEYS, key_findings, may_be_locked_out
-from dws.diagnostics.doctor_space import cluster_space_findings, more_space_remedy, server_space_findings
-from dws.diagnostics.findings import Finding, Observations, ServerProbe, notice, problem
+from dws.doctor.rules.app_summary import AppSummary, summarize_apps
+from dws.doctor.rules.balancers import FOREIGN_SERVERS, balancer_findings
+from dws.doctor.rules.findings import Finding, Observations, ServerProbe, notice, problem
+from dws.doctor.rules.front_ends import front_end_findings
+from dws.doctor.rules.keys import COPY_KEYS, key_findings, may_be_locked_out
+from dws.doctor.rules.space import cluster_space_findings, more_space_remedy, server_space_findings
 from dws.protocol.addresses import host_port, is_loopback, split_list
 from dws.protocol.capacity import lacks_space_for
 from dws.protocol.limits import BATCH_MAX_BYTES, CERTIFICATE_WARNING_S

@@ -5,16 +5,16 @@ from collections.abc import Iterator
 from typing import Final
 
 from dws.backup.missing_blobs import check_site
-from dws.cli import released
 from dws.deploy.blobs import ReleaseBlobs
 from dws.deploy.deploy import ClientLink, take
+from dws.deploy.site import search_sites
 from dws.deploy.store import Look
-from dws.diagnostics.findings import Finding, notice, problem
+from dws.doctor.rules.findings import Finding, notice, problem
+from dws.doctor.site_checks import check_unapplied
 from dws.errors import DwsError, TimedOut
 from dws.protocol.urls import NETLIFY_TOML
 from dws.sdk.client import Client, calls_of
 from dws.sdk.transport.thread_runner import complete
-from dws.web.base.sites.checks import check_unapplied
 
 #: Time limit for the whole check. Sites that are not reached by then are skipped, with a notice.
 _CHECK_MAX_S: Final = 30.0
@@ -28,7 +28,7 @@ def check_releases(client: Client) -> Iterator[Finding]:
     """Yield a `dws doctor` finding for each deployed site that lacks files or could not be checked."""
     deadline = time.monotonic() + _CHECK_MAX_S
     try:
-        for sites, position in released.search_sites(client):
+        for sites, position in search_sites(client):
             for site in sites:
                 _check_time(deadline, f"{site}/")
                 yield from _check(client, site)

@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from dws.diagnostics.findings import Finding, Observations, notice, problem
+from dws.doctor.rules.findings import Finding, Observations, notice, problem
 from dws.primitives.key_refusals import Reason, refusals_in
 
 #: Fewer refusals in a row are normal: a node may try its previous key once before it switches.

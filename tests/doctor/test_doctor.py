@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from dws.diagnostics.doctor import Observations, ServerProbe, examine
+from dws.doctor.rules.cluster import Observations, ServerProbe, examine
 from dws.protocol.messages import (
     BalancerStatus,
     ClusterStatus,

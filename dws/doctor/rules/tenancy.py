@@ -11,7 +11,7 @@ from math import ceil
 from typing import Final
 
 from dws.access.visibility import is_open_by_default, stored_visibility
-from dws.diagnostics.findings import Finding, notice, problem
+from dws.doctor.rules.findings import Finding, notice, problem
 from dws.tenancy.certificates import CertificateInfo, CertificateState
 from dws.tenancy.config import ClusterConfig, quota_of
 from dws.tenancy.history import history_of, purge_command

@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.diagnostics.findings import Finding, notice, problem
+from dws.doctor.rules.findings import Finding, notice, problem
 from dws.primitives.units import period_text
 from dws.protocol.messages import ClusterStatus, PageStat
 from dws.tenancy.backup_results import (

@@ -4,8 +4,8 @@ import shlex
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from dws.diagnostics.doctor_etcd import etcd_findings
-from dws.diagnostics.findings import Finding, Observations, notice, problem
+from dws.doctor.rules.etcd import etcd_findings
+from dws.doctor.rules.findings import Finding, Observations, notice, problem
 from dws.errors import Refused
 from dws.protocol.messages import AWAY, FOLLOWING, BalancerStatus, ClusterStatus
 
@@ -39,8 +39,7 @@ def balancer_findings(seen: Observations) -> list[Finding]:
 
 
 def _high_availability(seen: Observations) -> Iterator[Finding]:
-    """Yield findings about a cluster with several balancers: which are missing, and whether failover works.
-    """
+    """Yield findings about a cluster with several balancers: which are missing, and whether failover works."""
     status = seen.later
     if status.log:
         check = "`dws host ls`" if seen.on_hosts else "`etcdctl endpoint health --cluster`"

@@ -1,8 +1,8 @@
 """What `dws doctor` says about gateways and consoles."""
 
-from dws.diagnostics.doctor import Observations, examine
+from dws.doctor.rules.cluster import Observations, examine
 from dws.protocol.messages import FrontEndStatus
-from tests.diagnostics.test_doctor import found, status
+from tests.doctor.test_doctor import found, status
 
 
 def gateway(state: str, url: str = "http://a", trouble: str = "") -> FrontEndStatus:

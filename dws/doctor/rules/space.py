@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from dws.diagnostics.findings import Finding, notice, problem
+from dws.doctor.rules.findings import Finding, notice, problem
 from dws.primitives.plurals import counted
 from dws.protocol.capacity import Capacity, Space
 from dws.protocol.messages import ALIVE, DRAINING, SUSPECT, ClusterStatus, ServerStatus
