@@ -2,17 +2,14 @@
 
 import shlex
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from dws.doctor.rules.findings import Finding, notice
 from dws.protocol.messages import ClusterStatus
 from dws.protocol.names import RESERVATIONS_PREFIX, reserved_app_prefix
-
-if TYPE_CHECKING:
-    from dws.sdk.client import Client
+from dws.sdk.client import Client
 
 
-def check_reservations(client: "Client", status: ClusterStatus) -> Iterator[Finding]:
+def check_reservations(client: Client, status: ClusterStatus) -> Iterator[Finding]:
     """Yield a notice for each URL prefix that is reserved for an app that the balancer does not list."""
     known = {app.prefix for app in status.apps}
     for record in client.list(RESERVATIONS_PREFIX):

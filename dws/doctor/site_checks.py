@@ -15,7 +15,7 @@ from dws.access.netlify_toml import NetlifyToml, password_headers
 from dws.access.site_rules import FILE_MAX_BYTES, Rules
 from dws.deploy.project import read_rules
 from dws.deploy.rule_files import is_withheld
-from dws.doctor.rules.cluster import Finding
+from dws.doctor.rules.findings import Finding, notice, problem
 from dws.errors import DwsError, NotFound
 from dws.protocol.names import CONFIG_PREFIX
 from dws.protocol.namespace import FILES
@@ -107,7 +107,7 @@ def check_pages(client: "Client", names: Iterable[str], sites: Sites) -> list[Fi
             continue  # removed just now
         except DwsError as error:
             text = f"cannot be read, so some _headers and _redirects files were not checked: {error}"
-            return [*found, Finding("notice", "rules-unread", name, text, "run `dws doctor` again later")]
+            return [*found, notice("rules-unread", name, text, "run `dws doctor` again later")]
         found += _check(name, name, data, sites)
     return found
 
@@ -125,15 +125,15 @@ def check_unapplied(
     if has_password and (config is None or config.refusals):
         cause = config.refusals[0] if config else f"the file exceeds the limit of {FILE_MAX_BYTES:,} bytes"
         text = f"it cannot be applied, so the pages in its folder are blocked: {cause}"
-        yield Finding("problem", "password-misplaced", where, text, "fix the file and upload it again")
+        yield problem("password-misplaced", where, text, "fix the file and upload it again")
     elif has_password and config and not config.denies_access:
         text = f"{reason}, except that its passwords protect the files that are stored with it"
-        yield Finding("notice", "rules-misplaced", where, text, advice)
+        yield notice("rules-misplaced", where, text, advice)
     elif config is None or config.may_protect:
         text = f"{reason}, so any files that it should protect are open"
-        yield Finding("problem", "password-misplaced", where, text, advice)
+        yield problem("password-misplaced", where, text, advice)
     elif config.redirects or config.headers:
-        yield Finding("notice", "rules-misplaced", where, f"{reason}, so its rules have no effect", advice)
+        yield notice("rules-misplaced", where, f"{reason}, so its rules have no effect", advice)
 
 
 def _check(
@@ -156,19 +156,19 @@ def _check(
     if has_password and file != proper:
         text = "the file is misnamed, so its Basic-Auth protects nothing and visitors can read the password"
         removal = "deploy again with another password" if is_deploy else f"remove {name}"
-        yield Finding("problem", "password-misplaced", where, text, f"rename it {proper}, and {removal}")
+        yield problem("password-misplaced", where, text, f"rename it {proper}, and {removal}")
     elif has_password and folder.count("/") > DEPTH_MAX:
         text = f"the file is more than {DEPTH_MAX} folders deep, so its Basic-Auth protects nothing"
-        yield Finding("problem", "password-misplaced", where, text, "move its rules to a parent folder")
+        yield problem("password-misplaced", where, text, "move its rules to a parent folder")
     elif file != proper:
-        yield Finding("notice", "rules-misplaced", where, "misnamed, so it is ignored", f"rename it {proper}")
+        yield notice("rules-misplaced", where, "misnamed, so it is ignored", f"rename it {proper}")
     elif folder not in sites.roots:
         effect = "only its Basic-Auth has an effect" if has_password else "it has no effect"
         text = f"{effect} in {folder}, unless a gateway has a site there"
         advice = f"move its rules to the {file} at the site's root, or add {folder} to [sites] in dws.toml"
-        yield Finding("notice", "rules-misplaced", where, text, advice)
+        yield notice("rules-misplaced", where, text, advice)
     for error in _parse_errors(file, data) if file == proper else ():
-        yield Finding("notice", "rules-unusable", where, error, "fix the file and upload it again")
+        yield notice("rules-unusable", where, error, "fix the file and upload it again")
 
 
 def _ignored(name: str, where: str, has_password: bool) -> Finding:
@@ -176,9 +176,7 @@ def _ignored(name: str, where: str, has_password: bool) -> Finding:
     bucket = top_folder(name)
     effect = "its Basic-Auth protects nothing" if has_password else "it is ignored"
     advice = f"if it is one, give it a domain, or run: dws bucket set {shlex.quote(bucket)} --site"
-    return Finding(
-        "notice", "rules-ignored", where, f"the bucket {bucket} is not a site, so {effect}", advice
-    )
+    return notice("rules-ignored", where, f"the bucket {bucket} is not a site, so {effect}", advice)
 
 
 def _parse_errors(file: str, data: bytes | None) -> list[str]:

@@ -3,8 +3,9 @@
 import shlex
 import time
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from dws.auth.keys import ClientKey
 from dws.doctor.rules import tenancy as rules
 from dws.doctor.rules.findings import Finding, notice
 from dws.doctor.rules.space import history_finding, is_filled_by_history
@@ -14,17 +15,15 @@ from dws.protocol.names import S3_BUCKETS, folders_above
 from dws.protocol.namespace import OBJECTS, RELEASES
 from dws.protocol.public_names import is_reserved_host
 from dws.protocol.releases import state_name
+from dws.sdk.client import Client, calls_of
+from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.config import ClusterConfig
-
-if TYPE_CHECKING:
-    from dws.auth.keys import ClientKey
-    from dws.sdk.client import Client
 
 #: Time limit for checking the domains, each of which costs a request or two.
 _DOMAINS_MAX_S: Final = 5.0
 
 
-def check_tenancy(client: "Client", status: ClusterStatus, key: "ClientKey | None") -> Iterator[Finding]:
+def check_tenancy(client: Client, status: ClusterStatus, key: ClientKey | None) -> Iterator[Finding]:
     """Yield the findings for buckets, access keys and domains. A failed request yields only a notice."""
     try:
         markers = [record.name for record in client.list(S3_BUCKETS)]
@@ -34,7 +33,9 @@ def check_tenancy(client: "Client", status: ClusterStatus, key: "ClientKey | Non
         if key is None:
             yield from rules.keyless_findings(config)
         elif status.dws_version:
-            yield from _public_folders(client, config)
+            yield from rules.public_folder_findings(
+                config, complete(calls_of(client)._undecided_folders(config))
+            )
         yield from rules.expiring_key_findings(config.keys.values(), time.time())
         yield from rules.foreign_key_findings(
             config.keys.values(), key.server.decode() if key else "", time.time()
@@ -54,14 +55,6 @@ def check_tenancy(client: "Client", status: ClusterStatus, key: "ClientKey | Non
         yield _unchecked(str(error))
 
 
-def _public_folders(client: "Client", config: ClusterConfig) -> Iterator[Finding]:
-    # Imported late, so that `--help` does not load zmq.
-    from dws.sdk.client import calls_of
-    from dws.sdk.transport.thread_runner import complete
-
-    return rules.public_folder_findings(config, complete(calls_of(client)._undecided_folders(config)))
-
-
 def _hidden_domains(status: ClusterStatus, config: ClusterConfig) -> Iterator[Finding]:
     reserved = [*{host for it in status.front_ends if not it.is_down for host in it.reserved_hosts}]
     for host in config.domains:
@@ -71,7 +64,7 @@ def _hidden_domains(status: ClusterStatus, config: ClusterConfig) -> Iterator[Fi
             yield notice("domain-reserved", host, text, remedy)
 
 
-def _empty_domains(client: "Client", status: ClusterStatus, config: ClusterConfig) -> Iterator[Finding]:
+def _empty_domains(client: Client, status: ClusterStatus, config: ClusterConfig) -> Iterator[Finding]:
     deadline = time.monotonic() + _DOMAINS_MAX_S
     for domain in config.domains.values():
         if time.monotonic() > deadline:
@@ -86,7 +79,7 @@ def _empty_domains(client: "Client", status: ClusterStatus, config: ClusterConfi
             )
 
 
-def _has_pages(client: "Client", prefix: str) -> bool:
+def _has_pages(client: Client, prefix: str) -> bool:
     """Return True if there are pages below `prefix`, or if a site deployed above it may have files there."""
     if client.listing(prefix, limit=1, kinds=OBJECTS | RELEASES).records:
         return True

@@ -14,10 +14,10 @@ import pytest
 from click.testing import CliRunner
 
 from dws import errors
-from dws.cli.diagnostics import doctor as command
 from dws.cli.program import program
 from dws.cli.session import Session
-from dws.doctor.rules import cluster as diagnosis
+from dws.doctor import diagnosis, probes
+from dws.doctor.rules import cluster as rules
 from dws.protocol.messages import ClusterStatus, Listing, NodeStatsAre
 from dws.tenancy.config import ClusterConfig
 from tests.app_processes import app
@@ -81,7 +81,7 @@ class FakeClient:
 
 @pytest.fixture(autouse=True)
 def at_once(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr(command, "_BETWEEN_S", 0.0)
+    monkeypatch.setattr(diagnosis, "_BETWEEN_S", 0.0)
     yield
 
 
@@ -175,8 +175,8 @@ def test_doctor_reports_invalid_or_uncheckable_site_rules(silent: str, said: str
 def test_doctor_reports_expiring_and_expired_https_certificates(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, warn_days: int, codes: list[str]
 ) -> None:
-    monkeypatch.setattr(diagnosis, "CERTIFICATE_WARNING_S", warn_days * 86_400)
-    monkeypatch.setattr(command, "_HTTP_TIMEOUT_S", 60.0)
+    monkeypatch.setattr(rules, "CERTIFICATE_WARNING_S", warn_days * 86_400)
+    monkeypatch.setattr(probes, "_HTTP_TIMEOUT_S", 60.0)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(made(tmp_path) / f"{name}.pem", tmp_path / "one.key")
     with HTTPServer(("127.0.0.1", 0), BaseHTTPRequestHandler) as web:

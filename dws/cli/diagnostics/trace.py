@@ -24,7 +24,7 @@ _ENDED: Final = "end"
 
 
 class TracePrinter:
-    """A client observer that prints a row per message. Repetitive rows are omitted unless `show_all` is set."""
+    """A client observer that prints a row per message. Without `show_all`, it omits repetitive rows."""
 
     def __init__(self, balancer: str, *, is_json: bool, show_all: bool) -> None:
         self.trace = Trace(time.monotonic(), balancer)

@@ -39,7 +39,7 @@ def balancer_findings(seen: Observations) -> list[Finding]:
 
 
 def _high_availability(seen: Observations) -> Iterator[Finding]:
-    """Yield findings about a cluster with several balancers: which are missing, and whether failover works."""
+    """Yield findings about several balancers: which of them are missing, and whether failover works."""
     status = seen.later
     if status.log:
         check = "`dws host ls`" if seen.on_hosts else "`etcdctl endpoint health --cluster`"

@@ -30,8 +30,6 @@ from dws.protocol.messages import (
 from dws.protocol.places import is_configured
 from dws.tenancy.app_groups import command_for
 
-__all__ = ["Finding", "Observations", "ServerProbe", "examine", "is_emptied"]
-
 #: A notice suggests rebalancing if a server's data differs from its fair share by more than this fraction.
 UNEVEN_SHARE: Final = 0.5
 #: An app is reported if more than this fraction of its responses, and at least `_FAILED_MIN`, are 5xx.

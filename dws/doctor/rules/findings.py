@@ -25,6 +25,14 @@ class Finding(Struct):
     next: str
 
 
+class Diagnosis(Struct):
+    """The result of all checks, as `dws doctor --json` prints it."""
+
+    healthy: bool
+    problems: list[Finding]
+    notices: list[Finding]
+
+
 class ServerProbe(Struct):
     """The result of probing one web server from the host that runs `dws doctor`."""
 

@@ -4,6 +4,7 @@ import logging
 from pathlib import Path
 from typing import Final
 
+from dws.doctor.background import Doctor
 from dws.errors import DwsError
 from dws.protocol.error_table import report_of
 from dws.sdk.client import Client
@@ -15,7 +16,6 @@ from dws.web.console.requests.authentication import Authenticator
 from dws.web.console.requests.consent import OPTION, NeedsConsent
 from dws.web.console.requests.owners import owner_of
 from dws.web.console.requests.responses import INERT, send_error, send_json
-from dws.web.console.services.doctor import Doctor
 from dws.web.console.services.downloads import Downloads
 from dws.web.console.services.file_sources import FileSources
 from dws.web.console.services.links import LINKS, Links

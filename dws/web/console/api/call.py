@@ -7,12 +7,12 @@ from typing import TypeVar
 from msgspec import Struct
 
 from dws.deploy.site import Site
+from dws.doctor.background import Doctor
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.transport.config_watch import ConfigWatch
 from dws.web.console.requests.authentication import Authenticator
 from dws.web.console.requests.caller import Caller
 from dws.web.console.requests.parameters import Parameters, body_of, query_of
-from dws.web.console.services.doctor import Doctor
 from dws.web.console.services.downloads import Downloads
 from dws.web.console.services.file_sources import FileSources
 from dws.web.console.services.links import Links

@@ -4,10 +4,10 @@ import time
 
 from dws.access.principal import Action
 from dws.doctor.rules.backup_health import HEALTH_PAGES, backup_health, can_report_backups
+from dws.doctor.rules.findings import Diagnosis
 from dws.sdk.transport.hosts_behind import hosts_behind_warnings
 from dws.web.console.api.call import Call, Document
 from dws.web.console.requests.parameters import Parameters
-from dws.web.console.services.doctor import Diagnosis
 
 
 async def backup(call: Call) -> Document:

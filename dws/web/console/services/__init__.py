@@ -1,1 +1,1 @@
-"""The parts of the console that the handlers of its API use: links, deploys and `dws doctor`."""
+"""The parts of the console that the handlers of its API use: links, downloads and deploys."""

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from dws.auth.keys import ClusterKeys
-from dws.cli.session import Session
+from dws.doctor.connection import Connection
 from dws.doctor.host_findings import host_findings
 from dws.doctor.rules.findings import Finding, notice
 from dws.errors import DwsError
@@ -24,7 +24,7 @@ class HostSurvey(NamedTuple):
     snapshot: Snapshot | None = None
 
 
-def survey_hosts(session: Session, status: ClusterStatus) -> HostSurvey:
+def survey_hosts(session: Connection, status: ClusterStatus) -> HostSurvey:
     """Ask the agents of all hosts. If that is not possible, return only a notice."""
     if session.key is None:
         return HostSurvey()  # a cluster of hosts always has keys
