@@ -85,15 +85,15 @@ class Keyring:
             return Reason.UNKNOWN
         return Reason.EXPIRED_NODE if role == NODE else Reason.EXPIRED_CLIENT
 
+    def is_admin(self, user: str) -> bool:
+        """Return True if `user` is a node or has the admin role."""
+        return user == NODE or self._roles.get(user.encode()) == ADMIN
+
     def refusal(self, user: str, message: Any) -> Error | None:
         """Return a permission error reply if the key of `user` does not allow this request, otherwise None.
         """
         if type(message) in self._allowed.get(user, ()):
-            if (
-                user == NODE
-                or (change := admin_only_change(message)) is None
-                or self._roles[user.encode()] == ADMIN
-            ):
+            if self.is_admin(user) or (change := admin_only_change(message)) is None:
                 return None
             text = f"permission denied: {change} requires the admin role, but your key is for write"
             return Error(NotAllowed.code, text)

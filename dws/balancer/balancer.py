@@ -71,6 +71,7 @@ from dws.balancer.requests.lookup import Lookup
 from dws.balancer.requests.placement import Placement
 from dws.balancer.requests.removal_pruning import RemovalPruning
 from dws.balancer.requests.report_validation import NO_ORDER, WRONG_BUCKET, ReportValidator
+from dws.balancer.requests.state_guard import StateGuard
 from dws.balancer.status import StatusReporter
 from dws.errors import DwsError, Refused, TryAgain
 from dws.protocol.config import Config
@@ -193,7 +194,7 @@ class Balancer:
         self.history_limit = HistoryLimit(self.catalog, self.members, self.loads, now)
         self.batches = Batches(
             self.catalog, self.members, placement, self.decisions, self.expiry, history, self.history_limit,
-            versions, head, config, outcome_of,
+            StateGuard(self.catalog, self.decisions, self.clock), versions, head, config, outcome_of,
         )  # fmt: skip
         self.garbage = GarbageCollector(self.catalog, self.dispatcher, head, config, self.batches.is_open)
         self.repair = Repair(*parts, placement, self.decisions, config, now)
@@ -276,13 +277,13 @@ class Balancer:
                 )
                 if isinstance(admitted, Error):
                     return [Answer(token, admitted)]
-                return self.batches.reserve(token, admitted, now)
+                return self.batches.reserve(token, admitted, event.is_from_admin, now)
             case Await():
                 return self.batches.await_(token, message, now)
             case Abort():
                 return self.batches.abort(token, message, now)
             case Remove() | Revise():
-                return self.batches.remove(token, message, now)
+                return self.batches.remove(token, message, event.is_from_admin, now)
             case Locate():
                 return [Answer(token, self.locate(message, now))]
             case Hold():

@@ -153,6 +153,8 @@ class RequestRouter:
         self.front_ends = FrontEndRegistry()
         self.key_refusal: Callable[[str, Any], Error | None] | None = None
         """If authentication is enabled, returns an error when a user may not send a message."""
+        self.is_admin: Callable[[str], bool] = lambda user: True
+        """If authentication is enabled, returns True only for the admin role and for nodes."""
         self.log_refusal: Callable[[], Error | None] | None = None
         """With several balancers, returns an error for clients unless this one is the leader."""
         self.space_refusal: Callable[[Write], Error | None] = lambda write: None
@@ -240,7 +242,7 @@ class RequestRouter:
         if answer is None:
             if type(message) is Ping and message.wants_hosts_behind and self.feed is not None:
                 return self._ask_feed(route, peer, frame, message, now)
-            return self._defer(route, peer, frame, message)
+            return self._defer(route, peer, frame, message, self.is_admin(user))
         return self._reply(route, peer, frame, answer)
 
     def _awaits_old_leases(self, message: Any) -> bool:
@@ -388,13 +390,13 @@ class RequestRouter:
         return SendReply(route & 1, peer, frame, answer.message)
 
     def _defer(
-        self, route: int, peer: Any, frame: bytes, message: Any
+        self, route: int, peer: Any, frame: bytes, message: Any, is_from_admin: bool = False
     ) -> SendReply | ClientAsked | ServerAsked:
         try:
             token = self._repliers[route & 1].defer(peer, frame) << _ROUTE_BITS | route
         except RemoteError as error:
             return self._reply(route, peer, frame, Error(TryAgain.code, error.text, 0.1))
-        return ServerAsked(token, message) if route == SERVERS else ClientAsked(token, message)
+        return ServerAsked(token, message) if route == SERVERS else ClientAsked(token, message, is_from_admin)
 
     def _reply(self, route: int, peer: Any, frame: bytes, reply: Any, data: bytes | None = None) -> SendReply:
         port = route & 1

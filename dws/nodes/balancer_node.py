@@ -182,6 +182,7 @@ class BalancerNode:
             raise
         if security.keyring is not None:
             self.front.key_refusal = security.keyring.refusal
+            self.front.is_admin = security.keyring.is_admin
         # The next node of this process must listen on the same port, even if it was chosen automatically.
         settings.port = port
         self.endpoint = self.front.endpoint = Address(host, port).endpoint

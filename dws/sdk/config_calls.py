@@ -4,7 +4,6 @@ Each change is one conditional write together with its audit entry. In a cluster
 admin role. When a method returns, its change is in force at every gateway.
 """
 
-import shlex
 import time
 from collections.abc import Sequence
 from typing import Final
@@ -17,14 +16,7 @@ from dws.access.visibility import Visibility, published_at, visibility
 from dws.errors import BadName, BadRequest, ConfigError, Conflict, ErrorReason, NotConfigured, Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import ABSENT, ANY, FolderUsage, Versions, View
-from dws.protocol.names import (
-    AUDIT_PREFIX,
-    KEY_USE_PREFIX,
-    MULTIPART_PARTS,
-    MULTIPART_UPLOADS,
-    S3_BUCKETS,
-    checked_site,
-)
+from dws.protocol.names import AUDIT_PREFIX, KEY_USE_PREFIX, S3_BUCKETS, checked_site
 from dws.protocol.namespace import FILES, RELEASES
 from dws.protocol.public_names import is_reserved_host
 from dws.runtime.optional_dependencies import how_to_install
@@ -49,6 +41,7 @@ from dws.tenancy.lifecycle import applies_selective_rules, selective_rules_refus
 from dws.tenancy.preview_hosts import check_preview_domain, knows_preview_hosts, preview_domain_refusal
 from dws.tenancy.records import ROOT, AccessKey, Bucket, Domain, LifecycleRule, LockSettings, Setting
 from dws.tenancy.redirects import redirects_of
+from dws.tenancy.state_rules import check_key_ids, check_removable
 
 _QUOTA_MAX_BYTES: Final = (1 << 63) - 1
 _HSTS_MAX_S: Final = 10 * 365 * 86_400
@@ -195,7 +188,7 @@ class ConfigCalls(ClientCalls):
             is_site: True if the bucket's stored `_headers` and `_redirects` files should take effect.
             expected: Raise Conflict unless these are still its settings. `Bucket(name)` stands for none.
             allows_compliance: True if keys other than admin keys may lock versions in compliance mode.
-            retention_max_s: The longest retention that an S3 client can give a version. 0 removes the limit.
+            retention_max_s: The longest retention for S3 clients and the write role. 0 removes the limit.
             by_owner: As for `remove_bucket`.
         """
         name, now = validation.checked_bucket(name), time.time()
@@ -242,14 +235,14 @@ class ConfigCalls(ClientCalls):
         before, version = await self._bucket_settings(name)
         if name == ROOT:
             root = replace(before.get(ROOT) or Bucket(ROOT), public=None, quota_bytes=0)
-            await self._change(root, version, by, "bucket rm", name)
+            await self._change(root, version, by, audit.BUCKET_REMOVAL_ACTION, name)
             return info
         bucket = before.get(name) or Bucket(name)
         removed = replace(bucket.with_visibility(False if bucket.public is False else None), removed_at=now)
         removed = bucket_history.after_removal(removed, before, now)
         changes: list[tuple[Setting, int]] = [(removed if by_owner else removed.retired(), version)]
         changes += await closing_apps(self, name)
-        await self._change_all(changes, AuditEntry(time.time(), by, "bucket rm", name, ""))
+        await self._change_all(changes, AuditEntry(time.time(), by, audit.BUCKET_REMOVAL_ACTION, name))
         await self.remove([S3_BUCKETS + name])
         return info
 
@@ -268,21 +261,12 @@ class ConfigCalls(ClientCalls):
         return bucket
 
     async def _check_removable(self, info: BucketInfo) -> None:
-        name, size_bytes = info.name, info.size_bytes - info.kept_bytes
-        if size_bytes or await self._has_pages(name):
-            held = f"{info.pages:,} pages and {size_bytes:,} bytes, counting any unfinished uploads"
-            advice = f"`dws bucket rm -r {name}` removes it with its files, domains and keys"
-            if not info.pages and size_bytes:
-                folders = (f"{it}{name}/" for it in (MULTIPART_UPLOADS, MULTIPART_PARTS))
-                advice = f"`dws rm -r {shlex.join(folders)}` aborts its unfinished uploads"
-            raise Refused(f"the bucket {name!r} is not empty: it holds {held}; {advice}")
-        versions = self._sibling(VersionCalls)
-        if info.history.versioning and await versions.has_versions(f"/{name}/", View.LISTED):
-            advice = f"delete them with an S3 client, or with `dws history /{name}/ --purge`"
-            raise Refused(f"the bucket {name!r} is not empty: it has S3 versions or delete markers; {advice}")
-        if info.domains:
-            advice = f"remove that first, or run `dws bucket rm -r {name}`"
-            raise Refused(f"the bucket {name!r} still has the domain {info.domains[0].host}; {advice}")
+        name, versions = info.name, self._sibling(VersionCalls)
+        has_versions = bool(info.history.versioning) and await versions.has_versions(f"/{name}/", View.LISTED)
+        check_removable(
+            name, info.pages, info.size_bytes - info.kept_bytes, has_pages=await self._has_pages(name),
+            has_s3_versions=has_versions, hosts=(it.host for it in info.domains),
+        )  # fmt: skip
 
     async def buckets(self) -> list[BucketInfo]:
         """Return every bucket and every other top-level folder by name, and `/` if it has settings.
@@ -399,13 +383,12 @@ class ConfigCalls(ClientCalls):
         existing, version = await self._setting(records.KEYS + name, AccessKey)
         if existing is not None and not existing.revoked_at:
             raise Refused(f"the access key {name!r} already exists; revoke it first, or choose another name")
-        for other in await self._settings(records.KEYS, AccessKey) if imported else ():
-            if other.id == key_id and not other.revoked_at:
-                raise Refused(f"the access key {other.name!r} already has the id {key_id}")
         expires_at = now + valid_s if valid_s else 0.0
         key = AccessKey(
             name, key_id, sealed, sealed_for, read, write, deploy, admin, now, expires_at, objects=objects
         )
+        if imported:
+            check_key_ids([key], {it.name: it for it in await self._settings(records.KEYS, AccessKey)})
         await self._change(key, version, by, "access-key create", name, key.grants_text)
         return Credentials(key, secret)
 

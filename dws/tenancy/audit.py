@@ -13,6 +13,7 @@ from dws.protocol.messages import Record
 from dws.protocol.names import AUDIT_PREFIX
 
 PURGE_ACTION: Final = "history purge"
+BUCKET_REMOVAL_ACTION: Final = "bucket rm"
 #: Three fields of this length fit in a page's user metadata, even at four bytes per character.
 _FIELD_MAX_CHARS: Final = 320
 

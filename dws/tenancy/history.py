@@ -95,6 +95,10 @@ def history_of(buckets: Mapping[str, Bucket], folder: str) -> HistoryPolicy:
     return HistoryPolicy(keep_s, since, own.versioning, own.object_lock, rules, inherited_version)
 
 
+def removed_during_upload(name: str) -> Refused:
+    return Refused(f"the bucket of {name} was removed during the upload; upload the page again")
+
+
 def default_history_s(setting: str) -> float:
     """Return the period that a value of the setting `default_history` stands for."""
     return parse_history(setting) if setting else DEFAULT_HISTORY_S

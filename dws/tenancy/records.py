@@ -110,7 +110,8 @@ class LockLimits(Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         allows_compliance: Whether keys other than admin keys may use compliance mode. None is the default.
-        retention_max_s: The longest retention that an S3 client can give a version. 0 means no limit.
+            False also applies to the write role.
+        retention_max_s: The longest retention that S3 clients and the write role can set. 0 means no limit.
     """
 
     allows_compliance: bool | None = None
@@ -607,12 +608,17 @@ def setting_of(record: Record) -> Setting | None:
     if (bucket := bucket_named_by(page)) is not None:
         return stored_bucket(bucket, record)
     if page.startswith(KEYS):
-        return _decoded(page, record.extra, AccessKey)
+        return key_in(page, record.extra)
     if page.startswith(CERTIFICATES):
         return _decoded(page, record.extra, HostCertificate)
     if page.startswith(APPS):
         return _decoded(page, record.extra, AppGroups)
     return password_in(page, record.extra) or domain_in(page, record.extra)
+
+
+def key_in(page: str, extra: Mapping[str, str]) -> AccessKey | None:
+    """Decode the user metadata of a page, or return None if the page does not store an access key."""
+    return _decoded(page, extra, AccessKey)
 
 
 def password_in(page: str, extra: Mapping[str, str]) -> SitePassword | None:

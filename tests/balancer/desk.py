@@ -202,6 +202,7 @@ class Desk:
         """Functions that answer one type of request in place of the servers."""
         self._owed: list[tuple[float, Ask]] = []  # what the silent were asked, and until when
         self._token = 0
+        self.is_admin = True
         for name in names:
             self.join(name)
 
@@ -215,7 +216,7 @@ class Desk:
     def ask(self, message: Any) -> int:
         """A client asks; the token under which `answers` will have the answer."""
         self._token += 1
-        self.happen(ClientAsked(self._token, messages.decode_client_request(encode(message))))
+        self.happen(ClientAsked(self._token, messages.decode_client_request(encode(message)), self.is_admin))
         return self._token
 
     def get(self, message: Any) -> Any:

@@ -412,6 +412,15 @@ def test_admin_decides_on_compliance_mode_and_the_longest_retention(cluster, cli
         assert "--max-retention" in refused["Message"]
 
 
+def test_new_lock_limit_applies_to_an_unfinished_multipart_upload(cluster, clients):
+    s3 = Api(clients["writer"], cluster.bucket(object_lock=LockSettings()))
+    lock = {"ObjectLockMode": "GOVERNANCE", "ObjectLockRetainUntilDate": LATER + DAY}
+    upload = {"Key": "a", "UploadId": s3.create_multipart_upload(Key="a", **lock)["UploadId"]}
+    parts = [{"PartNumber": 1, "ETag": s3.upload_part(PartNumber=1, Body=b"x", **upload)["ETag"]}]
+    cluster.admin.set_bucket(s3.bucket, retention_max_s=60)
+    assert code(s3.complete_multipart_upload, MultipartUpload={"Parts": parts}, **upload) == "AccessDenied"
+
+
 def test_key_cannot_take_over_an_admins_bucket_by_recreating_it(cluster, clients):
     s3 = Api(clients["writer"], cluster.bucket())
     s3.delete_bucket()

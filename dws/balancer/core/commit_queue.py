@@ -77,6 +77,10 @@ class CommitQueue:
         last = self._last.get(name)
         return last if last is not None and last[0] > self.durable else None
 
+    def has_unwritten(self, prefixes: tuple[str, ...]) -> bool:
+        """Return True if a change that is not visible yet affects a name with one of these prefixes."""
+        return any(name.startswith(prefixes) for _, names, _ in self._writing for name in names)
+
     def decided_since(self, names: Iterable[str], since: int) -> bool:
         """Return True if one of the pages may have been written after catalog change number `since`."""
         if since >= self.handed:

@@ -9,8 +9,11 @@ from dws.stores.interface import Decision
 
 
 class ClientAsked(Struct):
+    """A client's request. Nodes count as admins, and so does every client of a cluster without keys."""
+
     token: int
     message: Any
+    is_from_admin: bool = True
 
 
 class ServerAsked(Struct):

@@ -24,7 +24,7 @@ from dws.protocol.limits import PERIODS_MAX, TIME_MAX
 from dws.protocol.messages import NULL_VERSION, LivePeriod, ObjectLock, Revision
 from dws.protocol.names import format_version
 from dws.stores.interface import PageChange
-from dws.tenancy.history import HistoryPolicy
+from dws.tenancy.history import HistoryPolicy, removed_during_upload
 from dws.tenancy.records import ENABLED
 
 _NO_LOCK: Final = ObjectLock()
@@ -89,7 +89,7 @@ class PageEditor:
         """Make the write's new version current."""
         policy, moment = self._policy, self._moment
         if policy.is_inherited(moment.version):
-            raise Refused(f"the bucket of {self._name} was removed during the upload; upload the page again")
+            raise removed_during_upload(self._name)
         if lock is not None:
             check_lockable(self._name, policy)
         default = policy.object_lock

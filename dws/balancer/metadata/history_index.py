@@ -36,6 +36,8 @@ class HistoryIndex:
         """The latest time in any revision that was recorded while the balancer trusted its clock."""
         self.latest_at = 0.0
         """The latest time in any revision that was added since the last search for future times began."""
+        self.listed: Counter[str] = Counter()
+        """The number of revisions in `past` that S3 lists, by top-level folder."""
         self.dropped: Counter[str] = Counter()
         """The number of versions whose history period is running, by top-level folder."""
         self._queues: dict[str, list[_Dropped]] = {}
@@ -77,12 +79,14 @@ class HistoryIndex:
                 self._order.note(name, True)
         before = past.get(revision.version)
         past[revision.version] = revision
+        folder = folder_of(name)
         if revision.dropped_at:
-            folder = folder_of(name)
             self.dropped[folder] += 1
             heappush(self._queues.setdefault(folder, []), (revision.dropped_at, name, revision.version))
-        if before is not None and before.dropped_at:
-            self._uncount(folder_of(name))
+        else:
+            self.listed[folder] += 1
+        if before is not None:
+            self._uncount(folder, before)
 
     def _remove_past(self, name: str, version: int) -> None:
         past = self.past.get(name)
@@ -92,10 +96,14 @@ class HistoryIndex:
             del self.past[name]
             if self._order is not None:
                 self._order.note(name, False)
-        if revision.dropped_at:
-            self._uncount(folder_of(name))
+        self._uncount(folder_of(name), revision)
 
-    def _uncount(self, folder: str) -> None:
+    def _uncount(self, folder: str, revision: Revision) -> None:
+        if revision.is_listed:
+            self.listed[folder] -= 1
+            if not self.listed[folder]:
+                del self.listed[folder]
+            return
         self.dropped[folder] -= 1
         if not self.dropped[folder]:
             del self.dropped[folder], self._queues[folder]
@@ -139,6 +147,7 @@ class HistoryIndex:
         for revisions in self.past.values():
             orders = [it.order for it in revisions.values()]
             assert revisions and orders == sorted(orders)
+        assert self.listed == Counter(folder_of(name) for name, it in past if it.is_listed)
         dropped = {(it.dropped_at, name, it.version) for name, it in past if it.dropped_at}
         assert self.dropped == Counter(folder_of(name) for _, name, _ in dropped)
         assert dropped <= {entry for queue in self._queues.values() for entry in queue}

@@ -78,6 +78,9 @@ class Batch(Struct):
     refusal: Error | None = None  # waits for the client's next poll
     steps: list[Step] = []  # copied from a Revise request
     bypass_governance: bool = False  # likewise
+    is_from_admin: bool = True  # see ClientAsked
+    system_pages: list[PutPage] = []  # the configuration records and log entries among `pages`
+    orphaned_page: str = ""  # one of `pages` whose bucket was removed while the batch was open
     is_control: bool = False  # it has only control records, so it may commit with fewer than `copies`
     copies_until: float = inf  # until then, such a batch waits for the copies on healthy servers
     heard_at: float = 0.0  # the last sign that its client is alive

@@ -46,6 +46,7 @@ from dws.balancer.requests.expiry import Expiry
 from dws.balancer.requests.history_limit import HistoryLimit
 from dws.balancer.requests.placement import Placement
 from dws.balancer.requests.quotas import Quotas
+from dws.balancer.requests.state_guard import StateGuard
 from dws.errors import Conflict, NeverStored, Stale, TryAgain
 from dws.protocol.config import Config
 from dws.protocol.control import is_control_record
@@ -95,6 +96,7 @@ class Batches:
         expiry: Expiry,
         history: HistoryPlanner,
         history_limit: HistoryLimit,
+        state_guard: StateGuard,
         versions: VersionCounter,
         head: CatalogHead,
         config: Config,
@@ -107,6 +109,7 @@ class Batches:
         self._expiry = expiry
         self._history = history
         self._history_limit = history_limit
+        self._state_guard = state_guard
         self._versions = versions
         self._head = head
         self._config = config
@@ -124,10 +127,10 @@ class Batches:
         self._refused: OrderedDict[bytes, Outcome] = OrderedDict()
         self._effects: Effects = []
 
-    def reserve(self, token: int, request: Reserve, now: float) -> Effects:
-        return self._collect(Answer(token, self._reserve(request, now)))
+    def reserve(self, token: int, request: Reserve, is_from_admin: bool, now: float) -> Effects:
+        return self._collect(Answer(token, self._reserve(request, is_from_admin, now)))
 
-    def _reserve(self, request: Reserve, now: float) -> Reserved | Error:
+    def _reserve(self, request: Reserve, is_from_admin: bool, now: float) -> Reserved | Error:
         batch = self._batches.get(request.batch)
         if batch is not None:
             return self._reserve_again(batch, request, now)
@@ -155,10 +158,13 @@ class Batches:
         batch = Batch(
             request.batch, version, pages, conditions, [], copies, deadline, copies_asked=request.copies,
             keep_s=request.keep_s, skipped=[request.pages[index] for index in skip], origins=request.origins,
-            completes_upload=request.completes_upload, spread=request.spread,
+            completes_upload=request.completes_upload, spread=request.spread, is_from_admin=is_from_admin,
+            system_pages=[page for page in pages.values() if kind_of(page.name) in SYSTEM],
         )  # fmt: skip
         if not request.copies:
             batch.is_control = all(is_control_record(page.name, page.size) for page in request.pages)
+        if error := self._state_guard.error(batch, now):
+            return error
         if error := self._quotas.check_upload(batch) or self._history_limit.check_upload(batch, now):
             return error
         if pages:
@@ -202,7 +208,7 @@ class Batches:
             self._end(batch, "abort")
         return self._collect()
 
-    def remove(self, token: int, request: Remove | Revise, now: float) -> Effects:
+    def remove(self, token: int, request: Remove | Revise, is_from_admin: bool, now: float) -> Effects:
         """Handle a write that needs no upload: a removal, or a change of versions."""
         batch = self._batches.get(request.batch)
         if batch is not None:
@@ -229,6 +235,7 @@ class Batches:
                     batch.removes.append(name)
         else:
             batch.steps, batch.bypass_governance = request.steps, request.bypass_governance
+            batch.is_from_admin = is_from_admin
         # The request may have been delayed, so it only proves that the client outlived the decision it cites.
         batch.alive = min(request.decision, self._decisions.handed)
         batch.waiters.append((token, *_UNTIL_FINAL))
@@ -430,16 +437,17 @@ class Batches:
         if self._decisions.decided_since(batch.changes, batch.alive):
             self._request_confirmation(batch, now)
             return
-        if self._history.must_wait(batch.changes, bool(batch.steps)):
+        error = self._state_guard.error(batch, now)
+        if error is None and (
+            self._history.must_wait(batch.changes, bool(batch.steps)) or self._state_guard.must_wait(batch)
+        ):
             self._deferred[batch.version] = batch
             return
         if batch.version not in self._active:  # its servers have come back
             self._heard(batch, now)
         decision = self._decision(batch, expires, now)
-        plan_error = self._history.plan(decision, now, batch.pages, batch.steps, batch.bypass_governance)
-        batch.refusal = (
-            plan_error or self._history_limit.check_commit(batch, now) or self._quotas.commit(batch)
-        )
+        error = error or self._history.plan(decision, now, batch.pages, batch.steps, batch.bypass_governance)
+        batch.refusal = error or self._history_limit.check_commit(batch, now) or self._quotas.commit(batch)
         if batch.refusal is None:
             self._submit(batch, decision)
         elif batch.waiters:
@@ -470,6 +478,7 @@ class Batches:
     def _submit(self, batch: Batch, decision: Decision) -> None:
         """Start committing the batch to the catalog."""
         batch.step("enough copies")
+        self._state_guard.committing(batch, self.uncommitted)
         if batch.is_control and batch.pages:
             batch.copies = min(batch.copies, len(self._placement.holders(batch)))
         self._renewing |= batch.renewed

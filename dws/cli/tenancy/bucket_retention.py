@@ -87,7 +87,7 @@ retention_options = stacked(
     ),
     click.option(
         "--max-retention", "retention_max_s", metavar="PERIOD", type=_age,
-        help="The longest retention that an S3 client can set, such as 90d, or `off`.",
+        help="The longest retention for S3 clients and the write role, such as 90d, or `off`.",
     ),
     click.option(
         "--expire", "expire_s", metavar="AGE", type=_age,

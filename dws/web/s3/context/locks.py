@@ -5,8 +5,8 @@ from collections.abc import Mapping
 from typing import Final
 
 from dws.access.principal import Action
-from dws.primitives.units import period_text
 from dws.protocol.messages import COMPLIANCE, LOCK_MODES, ObjectLock
+from dws.tenancy.state_rules import lock_refusal
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.periods import format_time, parse_time
@@ -48,10 +48,9 @@ def check_lock(request: S3Request, lock: ObjectLock) -> None:
     """Raise S3Error unless the sender may give the request's object this lock."""
     action = Action.LOCK_FOR_COMPLIANCE if lock.mode == COMPLIANCE else Action.LOCK
     request.permissions.check(action, request.bucket, request.key)
-    limits = request.settings.lock_limits
-    if limits and limits.is_exceeded_by(lock.retain_until - time.time()):
-        text = f"the bucket allows a retention of at most {period_text(limits.retention_max_s)}"
-        raise S3Error("AccessDenied", f"{text}; an admin can raise it with `dws bucket set --max-retention`")
+    # The balancer takes a gateway for an admin, and the policy has just decided about compliance mode.
+    if reason := lock_refusal(request.settings, lock, time.time(), may_use_compliance=True):
+        raise S3Error("AccessDenied", reason)
 
 
 def lock_headers(lock: ObjectLock | None) -> dict[str, str]:

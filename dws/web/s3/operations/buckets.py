@@ -150,7 +150,11 @@ async def delete_bucket(storage: Storage, request: S3Request) -> None:
         await storage.remove_below(f"{PARTS}{bucket}/")
         if settings is not None:
             by_owner = request.permissions.owns(bucket)
-            await storage.client.remove_bucket(bucket, by=request.sender.author, by_owner=by_owner)
+            try:
+                await storage.client.remove_bucket(bucket, by=request.sender.author, by_owner=by_owner)
+            except Refused:
+                await _check_empty(storage, settings)  # S3 has its own code for an object that just arrived
+                raise
 
     await retry_conflicts(storage, bucket, attempt)
     await storage.unmark(bucket)

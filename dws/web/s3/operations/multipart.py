@@ -21,7 +21,8 @@ from dws.errors import Conflict, SourceChanged
 from dws.protocol.messages import ObjectLock, Record
 from dws.protocol.temporary_pages import UPLOAD_ID, UPLOAD_KEY
 from dws.sdk.inputs.content_types import content_type
-from dws.web.s3.context.locks import sent_lock
+from dws.tenancy.state_rules import lock_refusal
+from dws.web.s3.context.locks import check_lock, sent_lock
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.responses import ACCOUNT, OWNER, Result, respond_when_done, respond_xml
 from dws.web.s3.context.storage import Storage, new_version_headers
@@ -183,6 +184,8 @@ async def _concatenate(
 ) -> _Completed:
     upload = await _upload(storage, request)
     lock = msgspec.json.decode(upload.extra[_LOCK], type=ObjectLock) if _LOCK in upload.extra else None
+    if lock and lock_refusal(request.settings, lock, time.time()):
+        check_lock(request, lock)  # an admin may have set a limit since the upload began
     listed = storage.client.list(_parts_prefix(request))
     stored = {number: record async for record in listed if (number := _number_of(record)) in parts}
     for number, (etag, checksums) in parts.items():
