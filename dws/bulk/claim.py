@@ -9,14 +9,14 @@ import secrets
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
+from math import inf
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
-from dws.bulk.record import EXTRA_KEY, BulkChange
-from dws.errors import BadRequest, Conflict, DwsError, NotAllowed, NotConfigured, Refused
-from dws.protocol.limits import LIST_MAX_ENTRIES
+from dws.bulk.record import EXTRA_KEY, BulkChange, Busy
+from dws.errors import Conflict, DwsError, NotAllowed, NotConfigured
 from dws.protocol.messages import ABSENT, ALIVE, Versions, View
 from dws.protocol.names import BULK_CHANGES
 from dws.sdk.audited import local_user, log_if_possible
@@ -41,7 +41,7 @@ _Records = dict[BulkChange, int]
 class BulkCalls(ClientCalls):
     async def bulk_changes(self) -> list[BulkChange]:
         """Return the restores, undos, moves, mirrors and removals that are running or were interrupted."""
-        return sorted((await _read(self))[0], key=lambda it: it.started_at)
+        return sorted(await _read(self), key=lambda it: it.started_at)
 
     async def abandon_bulk_change(self, change_id: str, *, by: str = "") -> BulkChange:
         """Forget an unfinished change, and stop it if it runs. No page is changed. Raises NotFound."""
@@ -56,23 +56,25 @@ class BulkCalls(ClientCalls):
 
 async def earlier_run(client: ClientCalls, change: BulkChange) -> BulkChange | None:
     """Return the record of the unfinished change that `change` would continue."""
-    return next((it for it in (await _read(client))[0] if it.id == change.shortened().id), None)
+    return next((it for it in await _read(client) if it.id == change.shortened().id), None)
 
 
-async def _read(client: ClientCalls) -> tuple[_Records, float]:
-    """Return the records, without the owners that have expired, and the balancer's time."""
-    records, now = {}, time.time()
-    try:
-        async for reply in versions_of(client, Versions(BULK_CHANGES, View.ALL, LIST_MAX_ENTRIES)):
-            now = reply.now
-            for page in (it.record for it in reply.versions if it.record):
-                with suppress(msgspec.DecodeError):  # Some other page must not prevent all changes.
-                    change = msgspec.json.decode(page.extra.get(EXTRA_KEY, ""), type=BulkChange)
-                    is_owned = 0 < change.owned_until - now < 2 * OWNED_S
-                    records[change if is_owned else replace(change, owner="")] = page.version
-    except (BadRequest, Refused) as error:
-        _log.debug("the balancer is too old to list unfinished changes: %s", error)
-    return records, now
+async def _read(client: ClientCalls) -> _Records:
+    """Return the records, without the owners that have expired."""
+    pages, records = await client._records(BULK_CHANGES), {}
+    now = await _balancer_time(client) if pages else 0.0
+    for page in pages:
+        with suppress(msgspec.DecodeError):  # A stray page must not prevent all changes.
+            change = msgspec.json.decode(page.extra.get(EXTRA_KEY, ""), type=BulkChange)
+            # The upper bound matters after the clock was set back.
+            is_owned = 0 < change.owned_until - now < 2 * OWNED_S
+            if change.prefixes and change.page == page.name:
+                records[change if is_owned else replace(change, owner="")] = page.version
+    return records
+
+
+async def _balancer_time(client: ClientCalls) -> float:
+    return (await versions_of(client, Versions(BULK_CHANGES, View.ALL, 1)).next()).now
 
 
 class Claim:
@@ -86,19 +88,20 @@ class Claim:
 
     @asynccontextmanager
     async def held(self, *, is_large: bool, undone_to: float) -> AsyncIterator[None]:
-        """Keep a record during the block, and after its failure. Raises Conflict if another change runs.
+        """Keep a record during the block, and after its failure. Raises Busy if another change runs.
 
         A small change needs no record, unless it continues a large one. See `BulkChange.settles`.
         """
-        records, _ = await _read(self._client)
-        if is_large or any(it.id == self._change.id for it in records):
+        records = await _read(self._client)
+        is_new = all(it.id != self._change.id for it in records)
+        if is_large or not is_new:
             await self._take()
         renewal = self._client._runner.spawn(self._renew()) if self._is_held else None
         try:
             yield
-        except BaseException:
+        except BaseException as error:
             if renewal:
-                await self._release(None)
+                await self._release(inf if is_new and isinstance(error, NotAllowed) else None)
             raise
         else:
             if renewal or records:
@@ -113,46 +116,48 @@ class Claim:
 
     async def _take(self) -> None:
         for _ in range(_ATTEMPTS):
-            records, now = await self._without_rivals()
+            records = await self._without_rivals()
             earlier = next((it for it in records if it.id == self._change.id), None)
-            self._change = replace(self._change, started_at=earlier.started_at if earlier else now)
+            self._change = replace(self._change, started_at=earlier.started_at if earlier else 0.0)
             try:
-                version = await self._store(now + OWNED_S, records[earlier] if earlier else ABSENT)
+                version = await self._store(OWNED_S, records[earlier] if earlier else ABSENT)
             except NotAllowed:
                 raise
             except Conflict:
                 continue
             except DwsError as error:
                 return self._warn(f"an interruption of this change would not be reported: {error}")
-            self._is_held = not self._rivals((await _read(self._client))[0])
+            self._is_held = not self._rivals(await _read(self._client))
             if self._is_held:
                 return None
             # Two changes began at the same moment. Both withdraw, and try again at different times.
             page = self._change.page
             await (self._store(0.0, version) if earlier else self._client.remove([page]))
             await self._client._runner.sleep(random.uniform(0, 2 * _POLL_S))
-        raise Conflict("other changes to the same pages keep starting; try again later")
+        raise Busy("other changes to the same pages keep starting; try again later")
 
     def _rivals(self, records: _Records) -> _Records:
         return {it: version for it, version in records.items() if it.excludes(self._change)}
 
-    async def _without_rivals(self) -> tuple[_Records, float]:
-        """Wait until the owners of overlapping changes have expired. Raise Conflict if one is alive."""
-        records, now = await _read(self._client)
+    async def _without_rivals(self) -> _Records:
+        """Wait until the owners of overlapping changes have expired. Raise Busy if one is alive."""
+        records = await _read(self._client)
         while rivals := self._rivals(records):
             await self._client._runner.sleep(_POLL_S)
-            records, now = await _read(self._client)
+            records = await _read(self._client)
             for rival in (it for it in rivals if rivals[it] not in records.values()):
                 # Customers see this text, so it names neither the other change's pages nor its author.
-                raise Conflict(
+                raise Busy(
                     f"another change ({rival.kind}) is at work on {self._change.prefixes[0]}, so this one did"
                     f" not start; try again when it is done, or stop it with `dws bulk abandon {rival.id}`"
                 )
-        return records, now
+        return records
 
-    async def _store(self, owned_until: float, condition: int) -> int:
+    async def _store(self, owned_s: float, condition: int) -> int:
         page, status = self._change.page, await self._client.status()
-        text = msgspec.json.encode(replace(self._change, owned_until=owned_until)).decode()
+        now = await _balancer_time(self._client)
+        self._change = replace(self._change, started_at=self._change.started_at or now)
+        text = msgspec.json.encode(replace(self._change, owned_until=owned_s and now + owned_s)).decode()
         usable = sum(it.state == ALIVE and not it.draining for it in status.servers)
         stored = await self._client.put(
             {page: b""}, conditions={page: condition}, extras={page: {EXTRA_KEY: text}}, keep_s=_KEEP_S,
@@ -172,12 +177,12 @@ class Claim:
         await self._client._runner.sleep(_RENEW_S)
         while self._needs_renewal():
             try:
-                records, now = await _read(self._client)
+                records = await _read(self._client)
                 # After a long pause of this run, another change may have begun.
                 is_owner = any(it.owner == self._change.owner for it in records) or not self._rivals(records)
                 self._is_lost = not (is_owner and self._own_version(records))
                 if self._needs_renewal():
-                    await self._store(now + OWNED_S, self._own_version(records))
+                    await self._store(OWNED_S, self._own_version(records))
             except DwsError as error:
                 _log.debug("cannot renew the record of a bulk change: %s", error)
             await self._client._runner.sleep(_RENEW_S)
@@ -187,7 +192,7 @@ class Claim:
         self._is_held, self._client.timeout_s = False, _TIMEOUT_S
         for _ in range(_ATTEMPTS):
             try:
-                records, _ = await _read(self._client)
+                records = await _read(self._client)
                 if undone_to is not None:
                     idle = records.keys() - self._rivals(records)
                     pages = {it.page: records[it] for it in idle if self._change.settles(it, undone_to)}

@@ -38,14 +38,16 @@ async def execute(
 
 async def committed_batches(client: ClientCalls, plan: Plan[Batch]) -> AsyncGenerator[Batch, None]:
     """Carry out a plan like `execute`, and yield each committed batch. Closing the generator stops it."""
-    change, is_large = plan.change, plan.is_large
+    change, is_large, is_logged = plan.change, plan.is_large, False
     claim = Claim(client, change, plan.warn)
+    plan.check_claim = claim.check
     async with claim.held(is_large=is_large, undone_to=plan.undone_to):
-        if plan.audit or is_large:
-            action, detail = plan.audit or (change.kind, "")
-            entry = AuditEntry(time.time(), change.by, action, " ".join(change.prefixes), detail)
-            await log_if_possible(client, entry, plan.warn)
         async for stage in plan.stages(client):
+            # A planner can still refuse until its first stage.
+            if not is_logged and (is_logged := bool(plan.audit or is_large)):
+                action, detail = plan.audit or (change.kind, "")
+                entry = AuditEntry(time.time(), change.by, action, " ".join(change.prefixes), detail)
+                await log_if_possible(client, entry, plan.warn)
             claim.check()
             async with aclosing(_pipelined(client, plan, stage)) as batches:
                 async for batch in batches:
@@ -99,7 +101,8 @@ async def fit_to_quota(client: ClientCalls, plan: EditPlan, buckets: Mapping[str
         passing |= sizes
     folders = [it for it in lasting + passing if it != ROOT and quota_of(buckets, it)]
     for folder, usage in zip(folders, await client._usage_of(folders), strict=True):
-        free_bytes = max(0, quota_of(buckets, folder) - usage.charged_bytes)
+        freed_bytes = 0 if history_of(buckets, folder).keeps_versions else plan.freed_bytes[folder]
+        free_bytes = max(0, quota_of(buckets, folder) - usage.charged_bytes + freed_bytes)
         check_room(folder, lasting[folder] + passing[folder], free_bytes)
         if passing[folder]:
             plan.window = min(plan.window, (free_bytes - lasting[folder]) // passing[folder])

@@ -2,6 +2,7 @@
 
 import logging
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from math import inf
 from typing import Generic, TypeVar
@@ -24,6 +25,7 @@ class Plan(ABC, Generic[Batch]):
         window: The most batches in flight.
         audit: The action and the detail of its audit entry. Without them, only a large change gets an entry.
         undone_to: See `BulkChange.settles`.
+        check_claim: Raises Conflict once the change must stop. Work that takes long calls it now and then.
     """
 
     window = 4
@@ -33,6 +35,7 @@ class Plan(ABC, Generic[Batch]):
     def __init__(self, change: BulkChange) -> None:
         self.change = change
         self.warn: Callable[[str], None] = logging.getLogger("dws.client").warning
+        self.check_claim: Callable[[], None] = lambda: None
 
     @property
     @abstractmethod
@@ -56,6 +59,8 @@ class EditPlan(Plan[Sequence[AnyEdit]]):
     def __init__(self, change: BulkChange) -> None:
         super().__init__(change)
         self.edits = Schedule()
+        self.freed_bytes = Counter[str]()
+        """The size of the pages that it removes before it copies any, by top-level folder."""
         self._removed: list[int] = []
 
     @property

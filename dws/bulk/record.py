@@ -5,18 +5,24 @@ A record is the metadata of an empty page, so the balancer can list it while web
 
 import shlex
 from posixpath import commonpath
-from typing import Final, Self
+from typing import Annotated, Final, Self
 
 import msgspec
 from msgspec.structs import replace
 
-from dws.protocol.limits import EXTRA_MAX_BYTES
+from dws.errors import Conflict
+from dws.protocol.limits import EXTRA_MAX_BYTES, TIME_MAX
 from dws.protocol.names import BULK_CHANGES, is_below, page_key
 
 #: The key of the record in its page's user metadata.
 EXTRA_KEY: Final = "change"
+_KINDS: Final = ("restore", "undo", "mv", "put", "rm", "bucket rm", "site rm")
 #: This leaves room for the owner and the times.
 _REQUEST_MAX_BYTES: Final = EXTRA_MAX_BYTES - 512
+
+
+class Busy(Conflict):
+    """A change did not start, because another one is at work on its pages."""
 
 
 class BulkChange(msgspec.Struct, frozen=True):
@@ -35,7 +41,7 @@ class BulkChange(msgspec.Struct, frozen=True):
     prefixes: tuple[str, ...]
     arguments: tuple[str, ...] = ()
     by: str = ""
-    started_at: float = 0.0
+    started_at: Annotated[float, msgspec.Meta(ge=0, le=TIME_MAX)] = 0.0
     owner: str = ""
     owned_until: float = 0.0
 
@@ -55,7 +61,9 @@ class BulkChange(msgspec.Struct, frozen=True):
     @property
     def command(self) -> str:
         """The command that continues it, or "" if it must be repeated in the program that began it."""
-        return shlex.join(["dws", *self.kind.split(), *self.arguments]) if self.arguments else ""
+        line = shlex.join(["dws", *self.kind.split(), *self.arguments])
+        # Any write key can store a record, and operators paste this line.
+        return line if self.arguments and self.kind in _KINDS and line.isprintable() else ""
 
     @property
     def _folders(self) -> list[str]:

@@ -1,22 +1,31 @@
 """Finds the pages that a bulk change would open to more readers. `dws.access.readers` judges each page."""
 
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
-from typing import NamedTuple, Self
+from functools import cache
+from typing import Final, NamedTuple, Self
 
 from dws.access.blocking_rules import BlockingChange
 from dws.access.comparison import as_headers
-from dws.access.exposure import Transition, is_password_file, passwords_in
+from dws.access.exposure import Transition, can_protect, is_password_file, passwords_in
 from dws.access.password_lines import sample_paths
 from dws.access.readers import Barrier, Exposure, Reach, Readers, exposure_of, reach_of
+from dws.errors import Refused
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import LOCATE_MAX_NAMES
-from dws.protocol.names import folders_above
+from dws.protocol.names import folders_above, site_of
 from dws.protocol.namespace import FILES, Kind, kind_of
 from dws.protocol.releases import is_state
+from dws.protocol.urls import is_rules_file
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of
 from dws.sdk.stored_guards import GuardReader
 from dws.tenancy.config import ClusterConfig
+
+_NAMED_MAX: Final = 3
+
+
+class WouldExpose(Refused):
+    """A change was refused because it would publish protected content. `allow_public` overrides that."""
 
 
 class NewGuards(NamedTuple):
@@ -78,21 +87,23 @@ class Review:
     async def all(
         self, arriving: Iterable[tuple[str, str]], is_leaving: Callable[[str], bool]
     ) -> AsyncIterator[Exposure]:
-        """Yield the exposures of the pages that get new names, and of the apps and pages that stay."""
-        async for found in self.pages(arriving):
-            yield found
+        """Yield the exposures of the pages that are moved or stored, and of the apps and pages that stay."""
         changed = {*self._new.versions, *self._new.uploaded}
         now = await self._reader.current_above(changed)
         before = await self._reader.contents(now)
         after = await self._reader.contents({**now, **self._new.versions}, self._new.uploaded)
         folders = set()
-        for name in sorted(it for it in changed if not is_state(it) and before.get(it) != after.get(it)):
+        for name in sorted(it for it in changed if is_rules_file(it) and before.get(it) != after.get(it)):
             old, new = before.get(name) or b"", after.get(name) or b""
-            # A nearer guard can also give a page other passwords.
-            if _protects(name, old) or (self._reach is Reach.LIMITED and _protects(name, new)):
+            # An unreadable guard blocks its pages, and a new one can give them other passwords.
+            is_closed = before.get(name, b"") is None
+            if is_closed or _protects(name, old) or (self._reach is Reach.LIMITED and _protects(name, new)):
                 folders.add(name[: name.rfind("/") + 1])
                 async for found in self._app_paths(name, old, new):
                     yield found
+        affected = (it for it in arriving if it[0] != it[1] or not folders.isdisjoint(folders_above(it[0])))
+        async for found in self.pages(affected):
+            yield found
         for folder in sorted(it for it in folders if folders.isdisjoint(folders_above(it[:-1]))):
             async for listing in pages_of(self._client, folder, FILES | {Kind.RELEASE}):
                 names = (it.name for it in listing.records if not is_leaving(it.name))
@@ -116,6 +127,35 @@ class Review:
             found = exposure_of(before, after, name, name) if is_password_file(guard) else unblocked
             if found and found.reach >= self._reach:
                 yield found
+
+
+async def publication_warning(
+    client: ClientCalls, removed: Iterable[str] = (), uploaded: Mapping[str, bytes] = {},
+    arriving: Iterable[tuple[str, str]] = (),
+) -> str:  # fmt: skip
+    """Return a warning if an upload or a removal lets anyone read protected content, or "".
+
+    Args:
+        removed: The names of the removed pages. They are iterated twice.
+        uploaded: As in `NewGuards`.
+        arriving: The name that the content of each uploaded file had, and its new name.
+    """
+    gone = {it: 0 for it in removed if can_protect(it) and is_rules_file(it)}
+    if not (gone or uploaded or (arriving := [it for it in arriving if it[0] != it[1]])):
+        return ""
+    # Hashes take less memory than the names of a large removal.
+    leaving = cache(lambda: set(map(hash, removed)))
+    review, names = await Review.start(client, NewGuards(gone, {}, uploaded), Reach.PUBLIC), list[str]()
+    async for found in review.all(arriving, lambda name: hash(name) in leaving()):
+        if (name := f"{site_of(found.name)}/" if is_state(found.name) else found.new_name) not in names:
+            names.append(name)
+        if names[_NAMED_MAX:]:
+            break
+    shown = ", ".join(names[:_NAMED_MAX]) + (" and others" if names[_NAMED_MAX:] else "")
+    return shown and (
+        f"this ends the password or blocking rule of {shown}, so anyone can read that content;"
+        " `dws password set` protects it without a file"
+    )
 
 
 def _protects(name: str, data: bytes) -> bool:

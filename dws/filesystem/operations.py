@@ -2,21 +2,31 @@
 
 import errno
 import io
+import re
 from collections.abc import Callable, Collection, Iterator
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
+from posixpath import basename, commonpath
 from typing import IO, Any, Final, Literal, NotRequired, TypedDict, cast
 
 from fsspec import AbstractFileSystem
 from fsspec.callbacks import DEFAULT_CALLBACK, Callback
 from fsspec.core import get_compression
+from fsspec.implementations.local import trailing_sep
 from fsspec.utils import stringify_path
 
-from dws.access.exposure import stage_of
 from dws.apps.cluster import shared_client
+from dws.bulk.claim import earlier_run
+from dws.bulk.edits import usual_stage
+from dws.bulk.executor import execute
+from dws.bulk.moves.rules import Move, NeedsOption, Option
+from dws.bulk.moves.survey import plan_renames
+from dws.bulk.record import BulkChange
+from dws.bulk.removal.pages import PageRemoval
+from dws.bulk.review import publication_warning
 from dws.client.results import PutResult
-from dws.errors import BadName
+from dws.errors import BadName, NotAllowed
 from dws.filesystem import urls
 from dws.filesystem.local_targets import check_targets
 from dws.filesystem.os_errors import os_error, os_errors
@@ -40,6 +50,7 @@ from dws.sdk.client import Client, calls_of
 from dws.sdk.inputs.arguments import LocalPath
 from dws.sdk.paging import pages_of
 from dws.sdk.transfers import Source
+from dws.sdk.transport.thread_runner import complete
 
 #: Arguments with which fsspec and dask tune buffered files. Open pages adapt their read-ahead by themselves.
 _BUFFER_HINTS: Final = ("block_size", "cache_type", "cache_options", "default_cache")
@@ -283,7 +294,7 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
         super().copy(*plan.in_safe_order(), recursive=recursive, on_error=on_error, **options)
 
     def _stage(self, path: LocalPath) -> int:
-        return stage_of(self._strip_protocol(path), is_removal=False)
+        return usual_stage(self._strip_protocol(path), is_removal=False)
 
     def put_file(
         self, lpath: LocalPath, rpath: LocalPath, callback: Callback = DEFAULT_CALLBACK,
@@ -299,13 +310,8 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
         callback.set_size(source.stat().st_size)
         self._put({name: source}, on_progress=lambda progress: callback.absolute_update(progress.bytes_done))
 
-    def cp_file(
-        self, path1: LocalPath, path2: LocalPath, on_copied: Callable[[Record, str], None] | None = None
-    ) -> None:
-        """Copy a page with its metadata inside the cluster. A directory has only its S3 marker to copy.
-
-        `on_copied` is called with the source's record and the name of the copy.
-        """
+    def cp_file(self, path1: LocalPath, path2: LocalPath) -> None:
+        """Copy a page with its metadata inside the cluster. A directory has only its S3 marker to copy."""
         source, name = self._strip_protocol(path1), self._changeable(path2)
         record = self._record(source)
         if record is None and name != self.root_marker and (markers := self._markers([source])):
@@ -313,34 +319,55 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
         if record is not None:
             span = Span(record.name, record.version, 0, record.size)
             self._put({name: span}, content_types={name: record.content_type}, extras={name: record.extra})
-            if on_copied is not None:
-                on_copied(record, name)
         elif not self.exists(source):
             raise os_error(errno.ENOENT, source)
 
     def mv(
-        self, path1: LocalPath | list[LocalPath], path2: LocalPath | list[LocalPath], recursive: bool = False,
-        maxdepth: int | None = None,
+        self, path1: _Paths, path2: _Paths, recursive: bool = False, maxdepth: int | None = None,
+        allow_public: bool = False,
     ) -> None:  # fmt: skip
-        """Copy pages, and then remove exactly the versions that were copied.
-
-        The base class would remove whatever matches `path1` afterwards, which can include the copies.
-        """
-        for path in path1 if isinstance(path1, list) else [path1]:
-            self._changeable(path)
-        sources: dict[str, int] = {}
-        copies: set[str] = set()
-
-        def note(source: Record, copy: str) -> None:
-            sources[source.name] = source.version
-            copies.add(copy)
-
-        self.copy(path1, path2, recursive=recursive, maxdepth=maxdepth, on_error="raise", on_copied=note)
-        if not sources:
-            raise OSError(errno.EISDIR, "no page was moved; a directory needs recursive=True", str(path1))
-        moved = {name: version for name, version in sources.items() if name not in copies}
+        """Move pages. Without `allow_public`, raise PermissionError if more people could then read one."""
+        calls, options = calls_of(self._client), [Option.ALLOW_PUBLIC] * allow_public
+        move = Move(self._scope(path1), self._scope(path2), options)
         with os_errors(str(path1)):
-            self._client.remove(list(moved), conditions=moved)
+            is_resumed = complete(earlier_run(calls, move.as_change(""))) is not None
+            if recursive and not isinstance(path1, list) and self._strip_protocol(path1) + "/" == move.source:
+                # A directory goes into an existing target, unless this very move has created that target.
+                if not (is_resumed or trailing_sep(stringify_path(path1))) and move.target.endswith("/"):
+                    move = move._replace(target=move.target + basename(move.source[:-1]))
+                path1, path2 = move.source, _prefix(move.target)
+            is_done = is_resumed and not self.exists(move.source)
+            names = {} if is_done else self._new_names(path1, path2, recursive, maxdepth)
+            try:
+                plan = complete(plan_renames(calls, move, names))
+            except NeedsOption as error:
+                raise NotAllowed(f"{error}; to move it anyway, pass allow_public=True") from None
+            for warning in plan.warnings:
+                plan.warn(warning)
+            complete(execute(calls, plan))
+
+    def _new_names(
+        self, path1: _Paths, path2: _Paths, recursive: bool, maxdepth: int | None
+    ) -> dict[str, str]:
+        """Return the new name of each page and folder marker that fsspec would copy to another name."""
+        AbstractFileSystem.copy(copies := _TransferPlan(self), path1, path2, recursive, maxdepth)
+        if not copies.pairs:
+            raise OSError(errno.EISDIR, "no page was moved; a directory needs recursive=True", str(path1))
+        pairs = {self._changeable(source): self._changeable(target) for source, target in copies.pairs}
+        names = {it.record.name: pairs[it.record.name] for it in self._client.stat(pairs) if it}
+        for folder in pairs.keys() - names.keys():
+            self.info(folder)  # raises for a missing source
+            if pairs[folder] != self.root_marker and self._markers([folder]):
+                names[folder_marker(folder)] = folder_marker(pairs[folder])
+        return {name: new_name for name, new_name in names.items() if name != new_name}
+
+    def _scope(self, paths: _Paths) -> str:
+        """Return the page, or the folder with its trailing slash, that contains some paths and patterns."""
+        given = paths if isinstance(paths, list) else [paths]
+        names = [self._changeable(it, OBJECTS) for it in given]
+        common = commonpath([re.split(r"[^/]*[*?[]", it)[0] for it in names] or ["/"])
+        is_folder = names != [common] or trailing_sep(stringify_path(given[0])) or self.isdir(common)
+        return _prefix(common) if is_folder else common
 
     def rm(
         self, path: LocalPath | list[LocalPath], recursive: bool = False, maxdepth: int | None = None
@@ -348,17 +375,22 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
         names = [self._changeable(it, OBJECTS) for it in self.expand_path(path, recursive, maxdepth)]
         if recursive:
             names += [marker.name for marker in self._markers(names)]
-        with os_errors(names[0]):
-            removed = self._client.remove([name for name in names if name != self.root_marker]).removed
-        if not removed and not recursive:
+        if not self._remove(self._scope(path), names) and not recursive:
             raise os_error(errno.EISDIR if self.exists(names[0]) else errno.ENOENT, names[0])
 
     def rm_file(self, path: LocalPath) -> None:
         # Unlike `rm`, this must not treat characters such as "*" as wildcards.
         name = self._changeable(path, OBJECTS)
-        with os_errors(name):
-            if not self._client.remove([name]).removed:
-                raise os_error(errno.ENOENT, name)
+        if not self._remove(name, [name]):
+            raise os_error(errno.ENOENT, name)
+
+    def _remove(self, scope: str, names: list[str]) -> int:
+        plan = PageRemoval(BulkChange("rm", (scope,)), set(names) - {self.root_marker})
+        with os_errors(names[0]):
+            if warning := complete(publication_warning(calls_of(self._client), plan)):
+                plan.warn(warning)
+            complete(execute(calls_of(self._client), plan))
+        return plan.removed
 
     def rmdir(self, path: LocalPath) -> None:
         name = self._strip_protocol(path)

@@ -5,6 +5,7 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from dws.bulk.record import Busy
 from dws.errors import Conflict, NotAllowed, NotFound
 
 
@@ -20,6 +21,8 @@ def os_errors(name: str) -> Iterator[None]:
         yield
     except NotFound as error:
         raise os_error(errno.ENOENT, name, str(error)) from None
+    except Busy as error:
+        raise os_error(errno.EBUSY, name, str(error)) from None
     except Conflict as error:
         raise os_error(errno.EEXIST, name, str(error)) from None
     except NotAllowed as error:

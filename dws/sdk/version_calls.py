@@ -1,9 +1,8 @@
 """The client methods that list, lock and delete individual page versions. S3 versioning is built on them."""
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Sequence
 from datetime import datetime
-from itertools import islice
 from typing import Final
 
 from dws.client.upload import RevisePages
@@ -24,8 +23,6 @@ from dws.sdk.inputs.arguments import check_page_name, check_version, checked_loc
 from dws.sdk.paging import versions_of
 
 _TIMEOUT_S: Final = 30.0
-#: The most batches in flight. The balancer plans the next ones while it writes the first.
-_WINDOW: Final = 4
 
 
 class VersionCalls(ClientCalls):
@@ -73,41 +70,12 @@ class VersionCalls(ClientCalls):
         for step in steps:
             check_page_name(step.name)
             _check_version_or_null(step.version)
-        operation = self._revision(list(steps), timeout_s, bool(bypass_governance))
+        deadline, bypasses = time.monotonic() + timeout_s, bool(bypass_governance)
+        operation = RevisePages(self._directory, deadline, self._runner.new_id, list(steps), bypasses)
         with IsWantedGuard(is_wanted) as guard:
             operation.is_wanted = guard or operation.is_wanted
             version: int = await self._runner.result(operation)
         return version
-
-    async def _revise_all(self, batches: Iterator[list[Step]], on_done: Callable[[list[Step]], None]) -> None:
-        """Commit batches of valid steps concurrently. After an error, those in flight are awaited."""
-        runner = self._runner
-        running: dict[RevisePages, list[Step]] = {}
-        failed: list[RevisePages] = []
-        try:
-            while True:
-                for steps in islice(batches, 0 if failed else _WINDOW - len(running)):
-                    running[operation := self._revision(steps, _TIMEOUT_S)] = steps
-                    runner.begin(operation)
-                if not running:
-                    break
-                await runner.until(list(running), lambda: any(each.finished for each in running))
-                for operation in [each for each in running if each.finished]:
-                    steps = running.pop(operation)
-                    runner.forget(operation)
-                    if operation.error is None:
-                        on_done(steps)
-                    else:
-                        failed.append(operation)
-        finally:
-            for operation in running:
-                runner.forget(operation)
-        if failed:
-            runner.raise_if_failed(failed[0])
-
-    def _revision(self, steps: list[Step], timeout_s: float, bypass_governance: bool = False) -> RevisePages:
-        deadline = time.monotonic() + timeout_s
-        return RevisePages(self._directory, deadline, self._runner.new_id, steps, bypass_governance)
 
     async def set_retention(
         self, name: str, mode: str, until: float | datetime, *, version: int = 0,

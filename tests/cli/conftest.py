@@ -1,6 +1,8 @@
 """`dws` as the tests here run it: on a `FakeClient`, in an empty directory."""
 
+from contextlib import nullcontext
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from click.testing import CliRunner, Result
@@ -25,6 +27,10 @@ def run(client: FakeClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
         monkeypatch.delenv(variable, raising=False)
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     monkeypatch.setattr("dws.cli.settings.SYSTEM_FILE", tmp_path / "none.toml")
+    # The records and the pipelining of bulk changes need a real client; see tests/bulk.
+    monkeypatch.setattr("dws.bulk.executor.Claim", lambda *_: Mock(held=lambda **_: nullcontext()))
+    monkeypatch.setattr("dws.bulk.executor.log_if_possible", AsyncMock())
+    monkeypatch.setattr("dws.bulk.plan.Plan.window", 1)
     work = tmp_path / "work"
     work.mkdir()
     monkeypatch.chdir(work)

@@ -73,6 +73,21 @@ class FakeCalls:
     async def _app_paths(self, site: str) -> list[str]:
         return []
 
+    async def _config(self) -> ClusterConfig:
+        return self._client._config()
+
+    async def remove(self, names: Sequence[str], **options: Any) -> "Removed":
+        return self._client.remove(names, **options)
+
+    async def _records(self, prefix: str) -> list[Record]:
+        return list(self._client.list(prefix))
+
+    def _pager(self, request: List, kinds: Kinds) -> Pager:
+        async def ask(_: List) -> Listing:
+            return Listing(list(self._client.list(request.prefix, kinds=kinds)), False)
+
+        return Pager(ask, request, kinds)
+
 
 class FakeClient:
     """The puts it got are in `puts`; `fails_after` is how many pages an upload stores before it raises."""

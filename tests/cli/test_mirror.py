@@ -146,5 +146,5 @@ def test_an_unreadable_headers_file_can_be_replaced(run: Run, client: FakeClient
     Path("site/_headers").write_text("/*\n  X-New: 1\n")
     result = run(*MIRROR, "--yes")
     assert result.exit_code == 0, result.output
-    assert "its pages count as protected: wrong digest" in result.stderr
+    assert "this ends the password or blocking rule of /x/" in result.stderr
     assert "/x/_headers" in client.puts[0]["pages"]

@@ -86,13 +86,16 @@ def test_why_names_the_page_of_a_clean_url(run: Run, client: FakeClient, page: s
     assert f"did you mean {page}?" in result.stderr
 
 
-def test_rm_removes_hidden_pages_then_the_release_state_then_its_files(run: Run, client: FakeClient) -> None:
+def test_rm_removes_hidden_pages_then_the_release_state_then_its_files(
+    run: Run, client: FakeClient, monkeypatch
+) -> None:
+    monkeypatch.setattr("dws.bulk.edits.BATCH_MAX_PAGES", 2)
     in_order = ["/blog/secret.html", state_name("/blog"), blob_name("/blog", bytes(32))]
     for name in in_order:
         client.add(name)
     with patch.object(client, "remove", wraps=client.remove) as remove:
         assert run("rm", "-r", "--releases", "--yes", "/blog").exit_code == 0
-    assert remove.call_args.args[0] == in_order
+    assert [call.args[0] for call in remove.call_args_list] == [[name] for name in in_order]
 
 
 def test_large_rm_uses_full_batches_and_removes_the_headers_file_last(run: Run, client: FakeClient) -> None:
@@ -102,7 +105,7 @@ def test_large_rm_uses_full_batches_and_removes_the_headers_file_last(run: Run, 
     with patch.object(client, "remove", wraps=client.remove) as remove:
         assert "removed 2,101 pages" in run("rm", "-r", "--yes", "/site").stdout
     batches = [call.args[0] for call in remove.call_args_list]
-    assert batches == [names[:1000], names[1000:2000], [*names[2000:], "/site/_headers"]]
+    assert batches == [names[:1000], names[1000:2000], names[2000:], ["/site/_headers"]]
 
 
 @pytest.mark.parametrize("prefixes", ["/a /a/b /", "/a/b/ /a/ /a /", "/ /a /a"])

@@ -11,8 +11,8 @@ from unittest.mock import Mock
 import pytest
 
 import dws
-from dws.bulk.removal.executor import carry_out
 from dws.bulk.removal.plan import Target
+from dws.bulk.removal.stages import carry_out
 from dws.bulk.removal.survey import survey
 from dws.cli import exits, prompts
 from dws.deploy.deploy import ClientLink, DeployLock

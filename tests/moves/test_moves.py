@@ -5,17 +5,19 @@ import os
 import subprocess
 import time
 from itertools import count
+from unittest.mock import patch
 
 import pytest
 
 import dws
-from dws.bulk.moves.execution import run_move
+from dws.bulk.executor import execute
 from dws.bulk.moves.rules import Move, Option
 from dws.bulk.moves.survey import plan_move
 from dws.protocol.limits import MIB
 from dws.protocol.names import reservation_name
 from dws.protocol.namespace import OBJECTS
 from dws.sdk.client import calls_of
+from dws.sdk.config_calls import ConfigCalls
 from dws.sdk.transport.thread_runner import complete
 from tests.console.api_client import NASTY, Api, deploy_body, fetch
 from tests.launcher.cluster import new_name
@@ -59,19 +61,20 @@ class Shop:
 
     def move_with(self, before_write, *options):
         """Move a/ to b/, and call `before_write` with the number of each put or removal."""
-        calls, numbers = calls_of(self.admin), count()
+        calls, numbers = calls_of(self.admin)._sibling(ConfigCalls), count()
 
-        class Watched:
-            def __getattr__(self, name):
-                if name in ("put", "remove"):
+        def watched(write):
+            def call(client, names, **options):
+                if any(it.startswith(self.folder) for it in names) and client is calls:
                     before_write(next(numbers))
-                return getattr(calls, name)
+                return write(client, names, **options)
 
-        async def run():
-            move = Move(f"{self.folder}a/", f"{self.folder}b/", options)
-            return [it async for it in run_move(Watched(), await plan_move(calls, move, on_file=print))]
+            return call
 
-        complete(run())
+        move = Move(f"{self.folder}a/", f"{self.folder}b/", options)
+        plan = complete(plan_move(calls, move, on_file=print))
+        with patch.multiple(ConfigCalls, put=watched(ConfigCalls.put), remove=watched(ConfigCalls.remove)):
+            complete(execute(calls, plan))
 
 
 @pytest.fixture

@@ -5,7 +5,6 @@ from itertools import product
 import pytest
 
 from dws.access.exposure import Guards, Transition
-from dws.bulk.undo import plan
 from dws.bulk.undo.plan import UndoChange, fences_for, stages_of
 from dws.protocol.messages import Action
 
@@ -40,7 +39,7 @@ def test_a_large_undo_finishes_each_stage_first_and_keeps_its_batches_small() ->
 
 
 def test_no_undo_batch_exposes_protected_content_to_new_readers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(plan, "BATCH_MAX_PAGES", 3)
+    monkeypatch.setattr("dws.bulk.edits.BATCH_MAX_PAGES", 3)
     contents = {1: b"", 2: b"/*\n Basic-Auth: ann:one", 3: b"/*\n Basic-Auth: bob:two"}
     files = ("/s/_headers", "/s/d/_headers")
 

@@ -1,1 +1,1 @@
-"""Renaming and moving files and folders, for `dws mv` and the console."""
+"""Renaming and moving files and folders, for `dws mv`, the console and fsspec."""

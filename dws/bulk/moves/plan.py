@@ -1,72 +1,69 @@
-"""The files of one move, and the batches in which they get their new names."""
+"""The plan of a move.
 
-from collections.abc import Iterable, Iterator
-from itertools import chain, groupby
-from typing import NamedTuple
+All edits are conditional, so a concurrent write is never lost. Guards arrive first and leave last. Wherever a
+move stops, every file therefore has at least one name, and is protected under each.
+"""
 
-from dws.access.exposure import guarded_prefix
+from collections.abc import Iterator
+
+from dws.access.exposure import Stage, can_protect
+from dws.bulk.edits import Copy, Remove, Revise
 from dws.bulk.moves.rules import Move
-from dws.primitives.packed_list import PackedList
-from dws.protocol.messages import Record
+from dws.bulk.plan import EditPlan
+from dws.bulk.review import NewGuards
+from dws.errors import Conflict
+from dws.protocol.messages import ABSENT, Action, PageStat, Record
+from dws.protocol.namespace import FILES, Kind
 from dws.protocol.urls import uncompressed
-from dws.sdk.batching import grouped_by_size
+from dws.sdk.calls import ClientCalls
+from dws.sdk.paging import pages_of
+from dws.tenancy.history import folder_of
 
 
-class MovedFile(NamedTuple):
-    """A version to move, and the version that its new name must have until then."""
+class Plan(EditPlan):
+    """The edits of a move. `empties_source` is True if no file of a folder is meant to stay."""
 
-    record: Record
-    condition: int
+    def __init__(self, move: Move, by: str = "") -> None:
+        super().__init__(move.as_change(by))
+        self.move, self.empties_source = move, move.is_folder
+        self.count = self.size_bytes = 0
+        self.warnings: list[str] = []
+        self._guards: dict[str, Record] = {}
 
-    @property
-    def name(self) -> str:
-        return self.record.name
-
-    @property
-    def size(self) -> int:
-        return self.record.size
-
-
-class Plan:
-    """The files of a move. `guards` has those that protect others, and `batches` yields the rest."""
-
-    def __init__(self, move: Move) -> None:
-        self.move = move
-        self.count = 0
-        self.size_bytes = 0
-        self.guards: list[MovedFile] = []
-        self._compressed: PackedList[MovedFile] = PackedList(list[MovedFile])
-        self._others: PackedList[MovedFile] = PackedList(list[MovedFile])
-
-    def add(self, file: MovedFile) -> None:
-        name = file.name
+    def add(self, record: Record, name: str, existing: PageStat | None, *, has_arrived: bool = False) -> None:
+        """Move a file to `name`, in place of `existing`. With `has_arrived`, that is a copy of it already."""
         self.count += 1
-        self.size_bytes += file.size
-        if guarded_prefix(name) or guarded_prefix(self.move.new_name(name)):
-            self.guards.append(file)
-        else:
-            (self._others if uncompressed(name) == name else self._compressed).append(file)
+        condition = existing.record.version if existing else ABSENT
+        is_guard = can_protect(record.name) or can_protect(name)
+        stage = (
+            Stage.MOVED_PAGES if uncompressed(record.name) == record.name else Stage.MOVED_COMPRESSED_PAGES
+        )
+        if is_guard:
+            self._guards[name], stage = record, Stage.NEW_GUARDS
+            self.edits.add(Remove(record.name, record.version), Stage.OLD_GUARDS)
+        if not has_arrived:
+            self.size_bytes += record.size
+            self.edits.add(Copy(name, condition, record, is_move=not is_guard), stage)
+        elif not is_guard:
+            self.freed_bytes[folder_of(record.name)] += record.size
+            # These go first, because that frees the quota which the other files need.
+            removal = Revise(record.name, record.version, Action.REMOVE, requires=(name, condition))
+            self.edits.add(removal, Stage.OLD_PAGES)
 
-    def __iter__(self) -> Iterator[MovedFile]:
-        return chain(self.guards, self._compressed, self._others)
+    def copies(self) -> Iterator[tuple[str, str]]:
+        """Yield the old and the new name of each file that has not arrived yet."""
+        return ((it.record.name, it.name) for it in self.edits if isinstance(it, Copy))
 
-    def batches(self) -> Iterator[list[MovedFile]]:
-        # An outdated `app.js.gz` would be served again unless its version stays older than that of `app.js`.
-        return chain(batches_of(self._compressed), batches_of(self._others))
+    @property
+    def new_guards(self) -> NewGuards:
+        versions = {it.name: ABSENT for it in self._guards.values()}
+        versions |= {name: it.version for name, it in self._guards.items()}
+        origins = {(name, it.version): it.name for name, it in self._guards.items()}
+        return NewGuards({name: versions[name] for name in filter(can_protect, versions)}, origins)
 
-    def peak_bytes(self) -> int:
-        """Return the largest size of the files that exist under both names at one time."""
-        return size_of(self.guards) + max(map(size_of, self.batches()), default=0)
-
-
-def batches_of(files: Iterable[MovedFile]) -> Iterator[list[MovedFile]]:
-    """Split files into batches with one replica count each.
-
-    A large file is a batch of its own, so that it is placed on the servers that can link it.
-    """
-    for _, alike in groupby(files, lambda file: file.record.copies):
-        yield from grouped_by_size(alike)
-
-
-def size_of(files: Iterable[MovedFile]) -> int:
-    return sum(file.size for file in files)
+    async def before(self, client: ClientCalls, stage: Stage) -> None:
+        if stage is Stage.OLD_GUARDS and self._guards and self.empties_source:
+            async for record in pages_of(client, self.move.source, FILES | {Kind.RELEASE}).records():
+                if not can_protect(record.name):
+                    text = f"{record.name} was added during the move, so the old _headers files were kept"
+                    raise Conflict(text)

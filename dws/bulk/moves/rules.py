@@ -2,15 +2,13 @@
 
 from collections.abc import Collection
 from enum import StrEnum
+from operator import attrgetter
 from typing import NamedTuple
 
-from dws.access.exposure import Transition
-from dws.access.password_settings import setting_for
-from dws.access.replaced_pages import is_public
-from dws.errors import BadRequest, Conflict, ErrorReason, Full, Refused
-from dws.protocol.messages import ABSENT, Record
-from dws.protocol.names import check_path, is_below
-from dws.protocol.urls import is_rules_file
+from dws.bulk.record import BulkChange
+from dws.errors import BadRequest, Conflict, Refused
+from dws.protocol.messages import ABSENT, PageStat, Record
+from dws.protocol.names import check_path
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.history import folder_of
 from dws.tenancy.records import ROOT
@@ -22,6 +20,10 @@ class Option(StrEnum):
     MERGE = "merge"
     ACROSS_BUCKETS = "across_buckets"
     ALLOW_PUBLIC = "allow_public"
+
+    @property
+    def flag(self) -> str:
+        return f"--{self.replace('_', '-')}"
 
 
 class NeedsOption(Refused):
@@ -48,6 +50,10 @@ class Move(NamedTuple):
 
     def new_name(self, name: str) -> str:
         return self.target + name.removeprefix(self.source)
+
+    def as_change(self, by: str) -> BulkChange:
+        names = (self.source, self.target)
+        return BulkChange("mv", names, (*names, *(it.flag for it in Option if it in self.options)), by)
 
     def require(self, option: Option, reason: str) -> None:
         if option not in self.options:
@@ -92,34 +98,7 @@ def target_condition(move: Move, record: Record, existing: Record | None) -> int
     return existing.version
 
 
-def exposure(
-    config: ClusterConfig, guards: Transition, apps: Collection[str], name: str, new_name: str
-) -> str:
-    """Return why more people could read a file after a move, or "". `apps` has the prefixes of all apps."""
-    before, after = setting_for(config, name), setting_for(config, new_name)
-    if before is not after and is_public(config, new_name):
-        if before is not None:
-            return f"{name} would lose the password of {before.prefix}; see `dws password set`"
-        if guards.before.rule_for(name) is not None:
-            return f"{name} would lose its password from {guards.before.password_file(name)}"
-    if guards.widens(name, new_name):
-        if guards.before.rule_for(name) is not None:
-            return f"{name} would lose its password from {guards.before.password_file(name)}"
-        return f"a deployed site hides {name} from visitors, but would not hide {new_name}"
-
-    def is_served(page: str) -> bool:
-        return is_public(config, page) and not (is_rules_file(page) or any(is_below(page, it) for it in apps))
-
-    if is_served(new_name) and not is_served(name):
-        return f"visitors cannot read {name}, but {new_name} would be public"
-    return ""
-
-
-def check_quota(move: Move, needed_bytes: int, free_bytes: int) -> None:
-    if needed_bytes > free_bytes:
-        raise Full(
-            f"quota exceeded: the move needs {needed_bytes:,} bytes in the bucket {folder_of(move.target)!r},"
-            f" which has {free_bytes:,} left. A file also counts under its old name during the move, and for"
-            " as long as the history keeps it. Move fewer files, or have the quota raised",
-            reason=ErrorReason.QUOTA,
-        )
+def is_copy(record: Record, existing: PageStat | None) -> bool:
+    """Return True if a file's new name has all that a move would store, as after an interrupted move."""
+    stored = attrgetter("digest", "content_type", "extra", "expires", "copies")
+    return bool(existing and existing.live_copies and stored(existing.record) == stored(record))

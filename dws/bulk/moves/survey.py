@@ -1,34 +1,45 @@
 """Finds the files of a move and checks all of them, so that a refused move has changed nothing."""
 
-from collections.abc import AsyncIterator, Callable
+import time
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from itertools import compress, filterfalse
+from posixpath import basename
 
-from dws.access.exposure import Transition, guarded_prefix
+from msgspec.structs import replace
+
+from dws.access.readers import Reach
+from dws.bulk.claim import earlier_run
+from dws.bulk.executor import fit_to_quota
 from dws.bulk.moves import rules
-from dws.bulk.moves.plan import MovedFile, Plan
-from dws.bulk.moves.rules import Move, Option
-from dws.errors import Conflict, NotFound, OverBound, Refused
+from dws.bulk.moves.plan import Plan
+from dws.bulk.moves.rules import Move, NeedsOption, Option
+from dws.bulk.review import Review
+from dws.errors import Conflict, Locked, NotFound, OverBound, Refused
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import LIST_MAX_ENTRIES
-from dws.protocol.messages import ABSENT, Record
-from dws.protocol.names import folders_above, site_of
-from dws.protocol.namespace import FILES, OBJECTS, Kind, kind_of
+from dws.protocol.messages import Record, Versions, View
+from dws.protocol.names import folders_above, name_error, site_of
+from dws.protocol.namespace import OBJECTS, Kind, kind_of
+from dws.protocol.urls import SUFFIXES, uncompressed
 from dws.sdk.config_calls import ConfigCalls
-from dws.sdk.paging import pages_of
-from dws.sdk.stored_guards import GuardReader
-from dws.tenancy.config import ClusterConfig, quota_of
-from dws.tenancy.history import folder_of, history_of
+from dws.sdk.inputs.content_types import content_type
+from dws.sdk.paging import pages_of, versions_of
+from dws.tenancy.history import folder_of
 from dws.tenancy.records import ROOT
 
 
 async def plan_move(
-    client: ConfigCalls, move: Move, *, on_file: Callable[[str, str], None], max_files: int | None = None
-) -> Plan:
+    client: ConfigCalls, move: Move, *, on_file: Callable[[str, str], None], max_files: int | None = None,
+    by: str = "",
+) -> Plan:  # fmt: skip
     """Return the plan of a move, or raise the reason why it is refused.
 
     `on_file` is called with the old and the new name of each file, and may raise to refuse the move.
     """
     rules.check_names(move)
-    plan = Plan(move)
+    if earlier := await earlier_run(client, move.as_change(by)):
+        move = move._replace(options={*move.options, Option.MERGE})
+    plan = Plan(move, by)
     async for records in _sources(client, move):
         for record in records:
             if kind_of(record.name) is Kind.RELEASE:
@@ -36,20 +47,57 @@ async def plan_move(
                 raise Refused(f"{site_of(record.name)}/ is a deployed site, which cannot be moved; {remedy}")
             on_file(record.name, move.new_name(record.name))
         targets = await client.stat(move.new_name(it.name) for it in records)
+        outdated = await _with_compressed_forms(client, compress(records, targets))
         for record, target in zip(records, targets, strict=True):
-            condition = rules.target_condition(move, record, target.record if target else None)
-            plan.add(MovedFile(record, condition))
+            rules.target_condition(move, record, target.record if target else None)
+            moved = _retyped(record, name := move.new_name(record.name))
+            plan.add(
+                moved, name, target, has_arrived=rules.is_copy(moved, target) and moved.name not in outdated
+            )
         if max_files is not None and plan.count > max_files:
             raise OverBound(f"{move.source} has more than {max_files:,} files; move its folders one by one")
-    if not plan.count:
+    if not (plan.count or earlier):
         raise NotFound(f"no such file or folder: {move.source.removesuffix('/')}")
-    config = await client._config()
-    rules.check_config(move, config)
+    rules.check_config(move, await client._config())
     await _check_target(client, move)
-    if Option.ALLOW_PUBLIC not in move.options:
-        await _check_exposure(client, plan, config)
-    await _check_quota(client, plan, config)
+    await _check(client, plan, move.includes)
     return plan
+
+
+async def plan_renames(client: ConfigCalls, move: Move, names: Mapping[str, str]) -> Plan:
+    """Return a plan that gives some files within `move` new names, as fsspec's `mv` does.
+
+    Unlike `plan_move`, it replaces existing files, and the moved files count as new and do not expire.
+    """
+    plan, taken = Plan(move), set(names)
+    plan.change, plan.empties_source = replace(plan.change, arguments=()), False
+    for some in grouped(names, LIST_MAX_ENTRIES):
+        sources = [it.record for it in await client.stat(some) if it]
+        targets = await client.stat(names[it.name] for it in sources)
+        outdated = await _with_compressed_forms(client, compress(sources, targets))
+        for record, target in zip(sources, targets, strict=True):
+            if (name := names[record.name]) in taken:
+                raise Conflict(f"{record.name} would replace {name}, which is part of the same move")
+            taken.add(name)
+            moved = replace(record, expires=0, modified=time.time())
+            plan.add(
+                moved, name, target, has_arrived=rules.is_copy(moved, target) and moved.name not in outdated
+            )
+    await _check(client, plan, names.__contains__)
+    return plan
+
+
+def _retyped(record: Record, new_name: str) -> Record:
+    """Let a type that follows from the suffix change with the suffix, and keep any other."""
+    if basename(record.name) == basename(new_name) or record.content_type != content_type(record.name):
+        return record
+    return replace(record, content_type=content_type(new_name))
+
+
+async def _with_compressed_forms(client: ConfigCalls, records: Iterable[Record]) -> set[str]:
+    """Return the files that must be stored again after their compressed forms, which have yet to move."""
+    forms = (it.name + suffix for it in records for suffix in SUFFIXES.values())
+    return {uncompressed(it.record.name) for it in await client.stat(filterfalse(name_error, forms)) if it}
 
 
 async def _sources(client: ConfigCalls, move: Move) -> AsyncIterator[list[Record]]:
@@ -72,41 +120,27 @@ async def _check_target(client: ConfigCalls, move: Move) -> None:
         move.require(Option.MERGE, f"the folder {folder} already exists")
 
 
-async def _check_exposure(client: ConfigCalls, plan: Plan, config: ClusterConfig) -> None:
-    move = plan.move
-    apps = await client._app_paths("")
-    leaving = {it.name: ABSENT for it in plan.guards}
-    arriving = {move.new_name(it.name): it.record for it in plan.guards}
-    origins = {(name, it.version): it.name for name, it in arriving.items()}
-    changes = leaving | {name: it.version for name, it in arriving.items()}
-    reader = GuardReader(client, config.buckets, origins)
-    async for names in _affected(client, plan):
-        now = await reader.current_above([*names, *names.values()])
-        guards = Transition(await reader.read(now), await reader.read(now | changes))
-        for name, new_name in names.items():
-            if reason := rules.exposure(config, guards, apps, name, new_name):
-                move.require(Option.ALLOW_PUBLIC, reason)
+async def _check(client: ConfigCalls, plan: Plan, is_moved: Callable[[str], bool]) -> None:
+    review = await Review.start(client, plan.new_guards, Reach.LIMITED)
+    if Option.ALLOW_PUBLIC not in plan.move.options:
+        async for exposure in review.all(plan.copies(), is_moved):
+            raise NeedsOption(Option.ALLOW_PUBLIC, str(exposure))
+    buckets = review.config.buckets
+    if any(it.object_lock and folder_of(plan.move.source) in (ROOT, it.name) for it in buckets.values()):
+        await _check_locks(client, plan, is_moved)
+    await fit_to_quota(client, plan, buckets)
 
 
-async def _affected(client: ConfigCalls, plan: Plan) -> AsyncIterator[dict[str, str]]:
-    """Yield groups of the pages whose protection a move can change, each with its name after the move."""
-    move = plan.move
-    for files in grouped(plan, LIST_MAX_ENTRIES):
-        yield {it.name: move.new_name(it.name) for it in files}
-    if not plan.guards:
-        return
-    # Pages that stay can lose a guard, or come under a nearer one with other passwords.
-    folders = [move.target] if move.is_folder else map(guarded_prefix, (move.source, move.target))
-    for folder in filter(None, folders):
-        async for listing in pages_of(client, folder, FILES | {Kind.RELEASE}):
-            yield {it.name: it.name for it in listing.records if not move.includes(it.name)}
-
-
-async def _check_quota(client: ConfigCalls, plan: Plan, config: ClusterConfig) -> None:
-    folder = folder_of(plan.move.target)
-    if folder == ROOT or not (quota_bytes := quota_of(config.buckets, folder)):
-        return
-    [usage] = await client._usage_of([folder])
-    keeps_growing = folder != folder_of(plan.move.source) or history_of(config.buckets, folder).keeps_versions
-    needed_bytes = plan.size_bytes if keeps_growing else plan.peak_bytes()
-    rules.check_quota(plan.move, needed_bytes, max(0, quota_bytes - usage.charged_bytes))
+async def _check_locks(client: ConfigCalls, plan: Plan, is_moved: Callable[[str], bool]) -> None:
+    """Refuse to leave a legal hold behind, and warn of a retention. A lock cannot change its name."""
+    request = Versions(plan.move.source, View.LISTED, LIST_MAX_ENTRIES, exact=not plan.move.is_folder)
+    async for reply in versions_of(client, request):
+        for page in (it for it in reply.versions if it.revision.is_current and is_moved(it.name)):
+            if (lock := page.revision.lock) and lock.legal_hold:
+                remedy = "release the hold first, and set it again afterwards"
+                raise Locked(f"{page.name} has a legal hold, which its new name would lack; {remedy}")
+            if lock and lock.retains(reply.now) and not plan.warnings:
+                plan.warnings.append(
+                    f"locked files such as {page.name} stay stored under their old names until their"
+                    " retention ends; their new names get only the bucket's default retention"
+                )

@@ -1,1 +1,1 @@
-"""Removing a bucket or a site with everything that belongs to it, for the command line and the console."""
+"""Removing pages, or a bucket or a site with everything that belongs to it."""

@@ -8,6 +8,7 @@ from msgspec import Struct
 
 from dws.access.policy import has_ended
 from dws.access.principal import Action, FrontEnd, Principal
+from dws.bulk.record import BulkChange
 from dws.errors import BadName, Locked, NotConfigured, Refused
 from dws.protocol.names import checked_site
 from dws.protocol.namespace import check_changeable
@@ -47,6 +48,11 @@ class Target(Struct, frozen=True):
     @property
     def bucket(self) -> str:
         return top_folder(self.prefix)
+
+    def as_change(self, by: str = "") -> BulkChange:
+        # Only the console removes a site, or a bucket without revoking its keys.
+        arguments = ("-r", self.bucket) if self.revokes_keys else ()
+        return BulkChange("bucket rm" if self.is_bucket else "site rm", (self.prefix,), arguments, by)
 
 
 class Contents(Struct):
@@ -141,7 +147,11 @@ def basic_actions(is_bucket: bool) -> list[Action]:
 
 
 def plan_removal(
-    target: Target, config: ClusterConfig, contents: Contents, obstacles: Obstacles
+    target: Target,
+    config: ClusterConfig,
+    contents: Contents,
+    obstacles: Obstacles,
+    is_unfinished: bool = False,
 ) -> RemovalPlan:
     """Raise NotFound if there is nothing to remove, and Locked or Refused if there is an obstacle."""
     prefix = target.prefix
@@ -151,7 +161,7 @@ def plan_removal(
     domains, redirects = hosts_in(prefix, config)
     keys, shared_keys = _keys_of(prefix, config) if target.revokes_keys else ([], [])
     has_record = target.is_bucket and config.bucket(target.bucket)
-    if not (has_record or contents.pages or domains or redirects or keys or shared_keys):
+    if not (is_unfinished or has_record or contents.pages or domains or redirects or keys or shared_keys):
         what = f"bucket: {target.bucket}" if target.is_bucket else f"site: {prefix}"
         raise NotConfigured(f"no such {what}")
     certificates = filter(None, map(config.certificates.get, domains + redirects))

@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator
 from typing import Final
 
 from dws.access.exposure import may_protect
+from dws.bulk.claim import earlier_run
 from dws.bulk.removal.plan import Contents, Obstacles, RemovalPlan, Target, plan_removal
 from dws.errors import IntegrityError, NotFound, Refused, Unavailable
 from dws.protocol import names
@@ -32,7 +33,9 @@ async def survey(client: ConfigCalls, target: Target) -> RemovalPlan:
     contents.apps = await apps_in(client, target.prefix)
     running = (it.prefix for it in (await client.status()).apps if it.state != DEAD)
     obstacles.running_app = next((it for it in running if names.is_below(it, target.prefix)), "")
-    return plan_removal(target, config, contents, obstacles)
+    return plan_removal(
+        target, config, contents, obstacles, bool(await earlier_run(client, target.as_change()))
+    )
 
 
 async def apps_in(client: ConfigCalls, folder: str) -> list[str]:

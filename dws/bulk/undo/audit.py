@@ -1,11 +1,16 @@
 """What the audit log tells an undo: which histories were purged, and which settings have changed."""
 
+from bisect import bisect
 from collections import deque
 from collections.abc import Mapping
 from typing import Final
 
+from dws.access.earlier_config import affected_prefix, opens, rewound
+from dws.access.password_settings import setting_for
+from dws.access.replaced_pages import is_public
 from dws.protocol.names import folders_above
 from dws.tenancy.audit import PURGE_ACTION, AuditEntry, time_text
+from dws.tenancy.config import ClusterConfig
 from dws.tenancy.history import folder_of
 from dws.tenancy.records import ROOT, Bucket
 
@@ -25,13 +30,37 @@ class AuditTrail:
         self._count = 0
         self.purged: set[str] = set()
         """The pages and folders whose kept versions were purged, without trailing slashes."""
+        self.has_opened = False
+        """True if a domain, a visibility or the end of a password may have published pages since then."""
+        self._access_changes: list[AuditEntry] = []
+        self._configs: dict[int, ClusterConfig] = {}
 
     def add(self, entry: AuditEntry) -> None:
+        self.has_opened |= opens(entry) and self._affects_access(entry)
         if entry.action == PURGE_ACTION:
             self.purged.add(entry.target.removesuffix("/"))
         elif entry.at > self._since and (text := self._setting_text(entry)):
             self._count += 1
             self._newest.append(f"an undo does not reverse this change of {time_text(entry.at)}: {text}")
+
+    def add_access_change(self, entry: AuditEntry) -> None:
+        """Add an entry of any time, in order. `config_at` needs all of them, if `has_opened` is True."""
+        if self._affects_access(entry):
+            self._access_changes.append(entry)
+
+    def config_at(self, config: ClusterConfig, at: float) -> ClusterConfig:
+        """Return today's configuration with the domains, visibilities and passwords of a Unix time."""
+        index = bisect(self._access_changes, at, key=lambda entry: entry.at)
+        if index not in self._configs:
+            self._configs[index] = rewound(config, self._access_changes[:index], self._access_changes[index:])
+        return self._configs[index]
+
+    def was_open(self, config: ClusterConfig, name: str, at: float) -> bool:
+        then = self.config_at(config, at)
+        return is_public(then, name) and not setting_for(then, name)
+
+    def _affects_access(self, entry: AuditEntry) -> bool:
+        return bool(prefix := affected_prefix(entry)) and (prefix == ROOT or self._contains(prefix))
 
     def was_purged(self, name: str) -> bool:
         return bool(self.purged) and any(it[:-1] in self.purged for it in folders_above(f"{name}/"))

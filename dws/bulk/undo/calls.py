@@ -1,28 +1,69 @@
 """The client methods that undo changes."""
 
 import secrets
-import time
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from datetime import datetime
 
-from dws.access.exposure import Transition
+from msgspec.structs import replace
+
+from dws.access.exposure import Stage
+from dws.bulk.claim import earlier_run
+from dws.bulk.edits import AnyEdit
+from dws.bulk.executor import execute
+from dws.bulk.plan import EditPlan
+from dws.bulk.record import BulkChange
 from dws.bulk.undo.checks import former_apps_of
-from dws.bulk.undo.plan import UndoChange, change_for, fences_for, stages_of
+from dws.bulk.undo.plan import UndoChange, change_for, fences_for, schedule_of
 from dws.bulk.undo.survey import UndoResult, UndoSurvey, check_version_restore
 from dws.client.results import OnProgress, Progress
 from dws.errors import Conflict
+from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import (
     Action,
     Step,
 )
-from dws.sdk.audited import log_if_possible
 from dws.sdk.bucket_reuse import reserve_again
+from dws.sdk.calls import ClientCalls
 from dws.sdk.history_calls import HistoryCalls, folder_in
 from dws.sdk.inputs.arguments import check_version, checked_time
 from dws.sdk.version_calls import VersionCalls
-from dws.tenancy.audit import AuditEntry, time_text
+from dws.tenancy.audit import time_text
 from dws.tenancy.records import ROOT
+
+
+class _Undo(EditPlan):
+    def __init__(
+        self, change: BulkChange, to: float, survey: UndoSurvey, result: UndoResult,
+        plan_again: Callable[[], Awaitable[UndoResult]],
+    ) -> None:  # fmt: skip
+        super().__init__(change)
+        self.undone_to, self.result, self._survey, self._plan_again = to, result, survey, plan_again
+        self.warnings: list[str] = []
+        self.warn = self.warnings.append
+
+    @property
+    def is_large(self) -> bool:
+        first = self.result.changes[:BATCH_MAX_PAGES]
+        return not schedule_of(first, dict.fromkeys(fences_for(first), 0)).fits_one_batch(*Stage)
+
+    async def stages(self, client: ClientCalls) -> AsyncIterator[Iterable[Sequence[AnyEdit]]]:
+        fences: dict[str, int] = {}
+        # A deploy may have changed a site before its fence was rewritten, so the plan is made again.
+        while unfenced := fences_for(self.result.changes) - fences.keys():
+            for name in sorted(unfenced):
+                fences[name] = (await client.put({name: secrets.token_bytes(16)})).version
+            self.result = await self._plan_again()
+        if changes := self.result.changes:
+            self.audit = "undo", f"to {time_text(self.undone_to)}, {len(changes):,} pages"
+        await reserve_again(client, self._survey.former_apps)
+        self.edits = schedule_of(changes, fences, self._survey.transition)
+        for stage in Stage:
+            yield self.edits.batches(stage)
+        for name, version in fences.items():
+            # If a deploy has rewritten the fence since the last change, the fence is now that deploy's.
+            with suppress(Conflict):
+                await client.remove([name], conditions={name: version})
 
 
 class UndoCalls(HistoryCalls):
@@ -41,7 +82,7 @@ class UndoCalls(HistoryCalls):
         Args:
             expected: The changes from a dry run. Raise Conflict, and change no page, if they differ now.
             max_changes: Raise OverBound, and change no page, if there are more changes.
-            allow_public: Do not raise Refused if a page would lose its password, or a release that hid it.
+            allow_public: Do not raise Refused if a page that was private or protected would be public.
         """
         to = checked_time("to", to)
         coverage = await self._coverage(to)
@@ -56,48 +97,34 @@ class UndoCalls(HistoryCalls):
             return found
 
         result = await plan()
-        if dry_run or not result.changes:
+        if dry_run:
             return result
-        fences: dict[str, int] = {}
-        # A deploy may have changed a site before its fence was rewritten, so the plan is made again.
-        while unfenced := fences_for(result.changes) - fences.keys():
-            for name in sorted(unfenced):
-                fences[name] = (await self.put({name: secrets.token_bytes(16)})).version
-            result = await plan()
-        detail = f"to {time_text(to)}, {len(result.changes):,} pages"
-        await log_if_possible(
-            self, AuditEntry(time.time(), by, "undo", target, detail), result.warnings.append
+        change = BulkChange(
+            "undo", (target,), (target, "--to", f"@{to}", *["--allow-public"] * allow_public), by
         )
-        await reserve_again(self, survey.former_apps)
-        await self._make_changes(target, result.changes, fences, survey.transition, on_progress)
-        return result
+        earlier, undo = await earlier_run(self, change), _Undo(change, to, survey, result, plan)
+        progress = Progress(0, len(result.changes), 0, None, 0, 0, "")
 
-    async def _make_changes(
-        self, target: str, changes: list[UndoChange], fences: dict[str, int], guards: Transition | None,
-        on_progress: OnProgress,
-    ) -> None:  # fmt: skip
-        progress = Progress(0, len(changes), 0, None, 0, 0, "")
-        # Other pages are removed only for as long as their password changes.
-        removed = {change.name for change in changes if not change.version}
-
-        def count(steps: list[Step]) -> None:
-            progress.pages_done += sum(bool(step.version) or step.name in removed for step in steps)
-            progress.text = steps[-1].name
+        def count(batch: Sequence[AnyEdit]) -> None:
+            progress.pages = len(undo.result.changes)
+            # A page whose password changes takes two edits.
+            progress.pages_done = min(progress.pages, progress.pages_done + len(batch))
+            progress.text = batch[-1].name
             if on_progress is not None:
                 on_progress(progress)
 
         try:
-            for batches in stages_of(changes, fences, guards):
-                await self._sibling(VersionCalls)._revise_all(batches, count)
+            await execute(self, undo, count)
         except Conflict as error:
-            done = f"{progress.pages_done:,} of {len(changes):,} pages were brought back"
+            if not undo.edits:
+                raise
+            done = f"{progress.pages_done:,} of {progress.pages:,} pages were brought back"
             raise Conflict(
                 f"another client is changing {target}; {done}; stop it and retry ({error})"
             ) from None
-        for name, version in fences.items():
-            # If a deploy has rewritten the fence since the last change, the fence is now that deploy's.
-            with suppress(Conflict):
-                await self.remove([name], conditions={name: version})
+        undo.result.warnings.extend(undo.warnings)
+        is_resumed = earlier and earlier.arguments[1:3] == change.arguments[1:3]
+        return replace(undo.result, started_at=earlier.started_at) if earlier and is_resumed else undo.result
 
     async def restore_version(
         self, name: str, version: int, *, dry_run: bool = False, allow_public: bool = False

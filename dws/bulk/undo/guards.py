@@ -1,81 +1,92 @@
-"""Finds the guards before and after an undo, and refuses one that would publish protected content."""
+"""Tells the exposure review which pages an undo affects, and what protected them."""
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 
-from dws.access.basic_auth import names_above
-from dws.access.exposure import Transition, guarded_prefix, is_password_file
+from dws.access.exposure import Transition, can_protect, guarded_prefix
+from dws.access.readers import Barrier, Reach
+from dws.bulk.review import NewGuards, Past, Review, WouldExpose
+from dws.bulk.undo.audit import AuditTrail
 from dws.bulk.undo.plan import UndoChange, change_for
 from dws.bulk.undo.publication import check_unpublished, opened_paths
-from dws.errors import Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import VersionList, Versions, View
 from dws.protocol.names import is_below, site_of
 from dws.protocol.releases import is_state, read_state
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of, versions_of
-from dws.sdk.stored_guards import GuardReader
-from dws.tenancy.records import ROOT, Bucket
+from dws.sdk.stored_guards import guards_above
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.records import ROOT
 
 _OVERRIDE: Final = "use `dws undo --allow-public` to publish it"
+_CAUSES: Final = {
+    Barrier.PASSWORD_FILE: "it had a password from {guard}; bring that file back first",
+    Barrier.RULE: "a rule in {guard} blocked it; bring that file back first",
+    Barrier.RELEASE: "a release hid it; undo the whole site {site}",
+}
 
 
 class UndoGuards:
     """The guards that matter to `changes`, which bring the page or folder `target` back to the time `at`."""
 
     def __init__(
-        self, client: ClientCalls, buckets: Mapping[str, Bucket], target: str, at: float,
-        changes: Sequence[UndoChange],
+        self, client: ClientCalls, config: ClusterConfig, target: str, at: float,
+        changes: Sequence[UndoChange], apps: list[str],
     ) -> None:  # fmt: skip
         self._client = client
-        self._reader = GuardReader(client, buckets)
         self._folder = target.removesuffix("/") + "/"
         self._at = at
         self._changes = changes
-        self._changed = {it.name: it.version for it in changes if guarded_prefix(it.name)}
+        self._changed = {it.name: it.version for it in changes if can_protect(it.name) and not it.is_relisted}
+        self._review = Review(client, config, apps, NewGuards(self._changed), Reach.LATENT)
 
     async def transition(self, names: Iterable[str]) -> Transition | None:
         """Return the guards of some pages before and after the undo, or None if the undo changes no guard."""
-        if not self._changed:
-            return None
-        now = await self._reader.current_above(names)
-        return Transition(await self._reader.read(now), await self._reader.read(now | self._changed))
+        return await self._review.transition(names) if self._changed else None
 
-    async def check_restored(self, left: Iterable[str], purged: Iterable[str]) -> None:
+    async def check_restored(
+        self, left: Iterable[str], trail: AuditTrail, ended_at: Mapping[str, float]
+    ) -> None:
         """Raise Refused if a page would come back without the protection that it had.
 
-        `left` has the pages that cannot be brought back, and `purged` those whose history was purged since.
+        `left` has the pages that cannot be brought back. `ended_at` tells when each returning version
+        was last current, if the trail has opened anything.
         """
         earlier: dict[str, int] = {}
         closed = set(filter(guarded_prefix, left))
-        for guard in filter(guarded_prefix, purged):
+        for guard in filter(guarded_prefix, trail.purged):
             if not (await self._ask(guard, View.AT)).versions:
                 closed.add(guard)
-        for guard in (it for it in names_above(self._folder) if not is_below(it, self._folder)):
+        for guard in (it for it in guards_above([self._folder]) if not is_below(it, self._folder)):
             reply = await self._ask(guard, View.CHANGED)
             earlier |= {it.name: change_for(it).version for it in reply.versions}
             closed.update(reply.forgotten or ())
-        if not (earlier or closed):
+        config = self._review.config
+        if not (earlier or closed or trail.has_opened):
             return
-        names = [it.name for it in self._changes if it.version]
-        after = await self._reader.current_above(names) | self._changed
-        change = Transition(await self._reader.read(after | earlier, closed), await self._reader.read(after))
-        for name in filter(change.exposes, names):
-            guard = change.lost_guard(name)
-            if guard in closed:
+        past = Past(trail.config_at(config, self._at), earlier, closed)
+        async for found in self._review.pages(
+            ((it.name, it.name) for it in self._changes if it.version), past
+        ):
+            name, guard = found.name, found.source
+            if found.barrier in (Barrier.PRIVACY, Barrier.PASSWORD):
+                if name not in ended_at or trail.was_open(config, name, ended_at[name]):
+                    continue
+                cause = "it was not public when it was removed or replaced; protect the folder first"
+            elif guard in closed:
                 cause = f"{guard} may have protected it, and is lost; protect the page first"
-            elif is_password_file(guard):
-                cause = f"it had a password from {guard}; bring that file back first"
             else:
-                cause = f"a release hid it; undo the whole site {guarded_prefix(guard)}"
-            raise Refused(f"{name} would come back unprotected, but {cause}, or {_OVERRIDE}")
+                cause = _CAUSES[found.barrier].format(guard=guard, site=guarded_prefix(guard))
+            shown = guarded_prefix(name) or name
+            raise WouldExpose(f"{shown} would come back unprotected, but {cause}, or {_OVERRIDE}")
 
     async def check_staying(self, left: Collection[str], skipped: Iterable[str]) -> None:
         """Raise Refused if the undo takes the protection from a newer page that it does not change.
 
         Such pages are those in `left`, those in the `skipped` top-level folders, and those beside the target.
         """
-        prefixes = set(map(guarded_prefix, self._changed))
+        prefixes = {guarded_prefix(it) or it.removesuffix("_redirects") for it in self._changed}
         await self._check_pages(left)
         for folder in skipped if ROOT in prefixes else ():
             async for listing in pages_of(self._client, f"/{folder}/"):
@@ -89,7 +100,7 @@ class UndoGuards:
         """Raise Refused if the undo ends a release, and a newer domain would then serve private files."""
         if not (states := {it: version for it, version in self._changed.items() if is_state(it)}):
             return
-        after = await self._reader.read(states)
+        _, after = await self._review.transition(())
         planned = {it.name: it.version for it in self._changes}
         for state in (it for it in states if not after.hiding_state(guarded_prefix(it))):
             await check_unpublished(self._client, guarded_prefix(state), planned, domains_since=self._at)
@@ -101,20 +112,18 @@ class UndoGuards:
             site, version = site_of(name), planned[name]
             earlier = read_state(await self._client.get(name, version=version)) if version else None
             if paths := await opened_paths(self._client, site, earlier, planned):
-                raise Refused(
+                raise WouldExpose(
                     f"{site}{paths[0]} would lose the password that the live release gives it; use `dws"
                     f" rollback {site}/`, which keeps it, or run `dws password set` first, or {_OVERRIDE}"
                 )
 
     async def _check_pages(self, names: Collection[str]) -> None:
-        if (change := await self.transition(names)) is None:
-            return
-        for page in filter(None, await self._client.stat(filter(change.exposes, names))):
-            name = page.record.name
-            raise Refused(
-                f"{name} would stay as it is, but lose the protection of {change.lost_guard(name)};"
-                f" remove the page first, or {_OVERRIDE}"
-            )
+        async for found in self._review.pages((it, it) for it in names if self._changed):
+            if any(await self._client.stat([found.name])):
+                raise WouldExpose(
+                    f"{found.name} would stay as it is, but lose the protection of {found.source};"
+                    f" remove the page first, or {_OVERRIDE}"
+                )
 
     async def _ask(self, name: str, view: View) -> VersionList:
         return await versions_of(self._client, Versions(name, view, 1, at=self._at, exact=True)).next()

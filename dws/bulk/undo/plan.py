@@ -3,23 +3,18 @@
 A large undo takes many batches and may be interrupted, so it follows the stages of `dws.access.exposure`.
 """
 
-from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from enum import StrEnum
-from itertools import chain, islice
 from typing import Final
 
 from msgspec import Struct
-from msgspec.structs import replace
 
-from dws.access.exposure import Stage, Transition, stage_of
-from dws.primitives.grouping import grouped
-from dws.protocol.limits import BATCH_MAX_PAGES, NAME_MAX_BYTES
-from dws.protocol.messages import Action, PageVersion, Step
+from dws.access.exposure import Stage, Transition
+from dws.bulk.edits import Revise, Schedule, usual_stage
+from dws.protocol.messages import ABSENT, ANY, Action, PageVersion
 from dws.protocol.names import FENCE, is_in_releases, site_of
 
-#: The most characters of page names in one batch. It then fits in a catalog update, whatever its histories.
-_BATCH_CHARS: Final = 100_000
+_PAGE_STAGES: Final = tuple(it for it in Stage if it is not Stage.NONCURRENT_VERSIONS)
 _GUARD_STAGES: Final = (Stage.NEW_GUARDS, Stage.RELEASE_STATES, Stage.OLD_GUARDS)
 
 
@@ -67,70 +62,48 @@ def fences_for(changes: Iterable[UndoChange]) -> set[str]:
     return {site_of(each.name) + FENCE for each in changes if is_in_releases(each.name)}
 
 
-def stages_of(
-    changes: Iterable[UndoChange], fences: Mapping[str, int], guards: Transition | None = None
-) -> Iterator[Iterator[list[Step]]]:
-    """Yield the stages of an undo in order, each as batches that may be committed concurrently.
-
-    Changes of pages that fit in one batch are one atomic stage.
+def schedule_of(
+    changes: Sequence[UndoChange], fences: Mapping[str, int], guards: Transition | None = None
+) -> Schedule:
+    """Return the edits of an undo. Changes of pages that fit in one batch are one atomic stage.
 
     Args:
         fences: The version of each site's fence.
         guards: The guards before and after the undo, if it changes any.
     """
-    stages: dict[Stage, list[UndoChange]] = defaultdict(list)
-    relisted = []
+    edits = _scheduled(changes, fences, None)
+    if not edits.join_if_atomic(*_PAGE_STAGES) and guards is not None:
+        edits = _scheduled(changes, fences, guards)
+        edits.join_if_atomic(*_GUARD_STAGES)
+    return edits
+
+
+def _scheduled(
+    changes: Iterable[UndoChange], fences: Mapping[str, int], guards: Transition | None
+) -> Schedule:
+    edits = Schedule()
     # The catalog stores the history of one version in one place.
     for change in sorted(changes, key=lambda change: change.version or change.current):
+        name, current = change.name, change.current
         if change.is_relisted:
-            relisted.append(Step(Action.RELIST, change.name, change.version))
-        else:
-            stages[stage_of(change.name, is_removal=not change.version)].append(change)
-    if not _merge_if_atomic(stages, tuple(Stage), fences) and guards is not None:
-        _merge_if_atomic(stages, _GUARD_STAGES, fences)
-        _advance_protected(stages, guards)
-    yield from (_batches_of(stages[stage], fences) for stage in Stage if stages[stage])
-    if relisted:
-        yield grouped(relisted, _BATCH_CHARS // NAME_MAX_BYTES)
-
-
-def _merge_if_atomic(
-    stages: dict[Stage, list[UndoChange]], merged: tuple[Stage, ...], fences: Mapping[str, int]
-) -> bool:
-    """Join some stages, and return True, if all their changes fit in one batch."""
-    if len(list(islice(_batches_of(chain(*(stages[it] for it in merged)), fences), 2))) > 1:
-        return False
-    stages[merged[0]] = [change for stage in merged for change in stages.pop(stage)]
-    return True
-
-
-def _advance_protected(stages: dict[Stage, list[UndoChange]], guards: Transition) -> None:
-    """Take today's content away before the guards change, wherever that change gives it more readers."""
-    backwards = Transition(guards.after, guards.before)
-    for change in stages.pop(Stage.NEW_PAGES):
-        if not (change.current and guards.widens(change.name)):
-            stages[Stage.NEW_PAGES].append(change)
-        elif backwards.widens(change.name):
-            # Each content has its own password, so the page is absent while the password changes.
-            stages[Stage.OLD_PAGES].append(replace(change, version=0))
-            stages[Stage.NEW_PAGES].append(replace(change, current=0))
-        else:
-            stages[Stage.OLD_PAGES].append(change)
-
-
-def _batches_of(changes: Iterable[UndoChange], fences: Mapping[str, int]) -> Iterator[list[Step]]:
-    steps: dict[str, Step] = {}
-    chars = 0
-    for change in changes:
-        # One change may need two steps.
-        if len(steps) + 2 > BATCH_MAX_PAGES or chars > _BATCH_CHARS:
-            yield list(steps.values())
-            steps, chars = {}, 0
-        if is_in_releases(change.name):
-            fence = site_of(change.name) + FENCE
-            steps[fence] = Step(Action.CHECK, fence, condition=fences[fence])
+            edits.add(Revise(name, ANY, Action.RELIST, change.version), Stage.NONCURRENT_VERSIONS)
+            continue
+        stage = usual_stage(name, is_removal=not change.version)
+        # Today's content goes before the guards change, wherever that change gives it more readers.
+        if guards and current and stage is Stage.NEW_PAGES and _opens(guards, name):
+            if _opens(Transition(guards.after, guards.before), name):
+                # Each content has its own password, so the page is absent while the password changes.
+                edits.add(Revise(name, current, Action.REMOVE), Stage.OLD_PAGES)
+                current = ABSENT
+            else:
+                stage = Stage.OLD_PAGES
+        fence = site_of(name) + FENCE if is_in_releases(name) else ""
         action = Action.RESTORE if change.version else Action.REMOVE
-        steps[change.name] = Step(action, change.name, change.version, change.current)
-        chars += len(change.name)
-    if steps:
-        yield list(steps.values())
+        edits.add(
+            Revise(name, current, action, change.version, (fence, fences[fence]) if fence else None), stage
+        )
+    return edits
+
+
+def _opens(guards: Transition, name: str) -> bool:
+    return guards.widens(name) or bool(guards.lost_rule(name, name))

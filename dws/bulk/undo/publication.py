@@ -8,7 +8,8 @@ from dws.access.exposure import is_password_file, may_protect
 from dws.access.replaced_pages import is_public
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.access.visibility import Visibility, published_at, visibility
-from dws.errors import IntegrityError, NotFound, Refused, Unavailable
+from dws.bulk.review import WouldExpose
+from dws.errors import IntegrityError, NotFound, Unavailable
 from dws.protocol.names import CONFIG_PREFIX
 from dws.protocol.namespace import FILES
 from dws.protocol.releases import SiteState, blob_name, read_manifest, read_part, read_state, state_name
@@ -43,7 +44,7 @@ async def check_unpublished(
             return
         for host in hosts:
             if visibility(config, name, host) is Visibility.PUBLISHED:
-                raise Refused(
+                raise WouldExpose(
                     f"without the releases of {site}, {host} would serve the private file {name};"
                     f" run `dws domain rm {host}` first, or pass --allow-public"
                 )

@@ -17,6 +17,7 @@ from dws.errors import OverBound, Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import PageVersion, VersionList, Versions, View
 from dws.protocol.names import AUDIT_PREFIX, format_version, is_in_releases, site_of
+from dws.protocol.namespace import Kind, kind_of
 from dws.protocol.releases import is_state, state_name
 from dws.sdk.calls import ClientCalls
 from dws.sdk.config_calls import ConfigCalls
@@ -75,6 +76,7 @@ class UndoSurvey:
         self._covers = covers
         self._max_changes = max_changes
         self._is_balancer_old = False
+        self._ended_at: dict[str, float] = {}
         self._expiring: dict[str, LifecycleRule] = {}
         self.transition: Transition | None = None
         """The guards before and after the changes that were last found, if those affect any."""
@@ -84,7 +86,7 @@ class UndoSurvey:
     async def run(self, skipped: list[str], *, allow_public: bool) -> UndoResult:
         """Return the plan. Raise Refused if it is unsafe. `skipped` has the folders without a history."""
         trail = await _audit_trail(self._client, self._folder, self._buckets, self._at)
-        changes, left, now = await self._differences()
+        changes, left, now = await self._differences(trail)
         if inherited := self._inherited_folders(changes):
             changes = [it for it in changes if folder_of(it.name) not in inherited]
             skipped = sorted({*skipped, *inherited})
@@ -98,9 +100,10 @@ class UndoSurvey:
             left = {it: left[it] for it in left if is_state(it) or not is_in_releases(it)}
         warnings = [*_left_warnings(left), *check_lifecycle(changes, self._expiring, now)]
         await check_releases(self._client, changes, self._at)
-        guards = UndoGuards(self._client, self._buckets, self._target, self._at, changes)
+        apps = await _hiding_apps(self._client, self._folder, changes)
+        guards = UndoGuards(self._client, await self._client._config(), self._target, self._at, changes, apps)
         if changes and not allow_public:
-            await guards.check_restored(left, trail.purged)
+            await guards.check_restored(left, trail, self._ended_at)
             await guards.check_staying(left, skipped)
             await guards.check_new_domains()
             await guards.check_live_passwords()
@@ -114,7 +117,7 @@ class UndoSurvey:
         warnings += (f"{it} held an app's data, so the undo reserves it again" for it in self.former_apps)
         return UndoResult(changes, now, skipped, warnings, left, trail.changed_settings)
 
-    async def _differences(self) -> tuple[list[UndoChange], dict[str, str], float]:
+    async def _differences(self, trail: AuditTrail) -> tuple[list[UndoChange], dict[str, str], float]:
         """Return the pages that have changed, those that must stay, and the balancer's time."""
         changes: list[UndoChange] = []
         left, now = {}, 0.0
@@ -127,6 +130,11 @@ class UndoSurvey:
                 else:
                     changes.append(change_for(page))
                     self._note_expiry(page, now)
+                    # Going back to another release of a live site is a rollback, which keeps it public.
+                    if trail.has_opened and (
+                        kind_of(page.name) is Kind.FILE or (is_state(page.name) and not page.current)
+                    ):
+                        self._ended_at[page.name] = page.revision.until
             left.update({it: _FORGOTTEN for it in reply.forgotten or () if self._is_own(folder_of(it))})
             self._check_count(len(changes) + len(left))
         return changes, left, now
@@ -202,7 +210,14 @@ async def check_version_restore(client: ClientCalls, page: PageVersion, *, allow
     if not allow_public:
         at = nextafter(page.revision.until, 0.0)
         trail = await _audit_trail(client, page.name, buckets, at)
-        await UndoGuards(client, buckets, page.name, at, [change_for(page)]).check_restored((), trail.purged)
+        apps = await _hiding_apps(client, page.name, changes := [change_for(page)])
+        guards = UndoGuards(client, await client._config(), page.name, at, changes, apps)
+        await guards.check_restored((), trail, {page.name: at})
+
+
+async def _hiding_apps(client: ClientCalls, target: str, changes: list[UndoChange]) -> list[str]:
+    """Return the prefixes that are reserved for apps once these changes are made."""
+    return await client._app_paths("") + await former_apps_of(client, target, changes)
 
 
 async def _audit_trail(
@@ -211,6 +226,9 @@ async def _audit_trail(
     trail = AuditTrail(folder_of(name), buckets)
     async for record in pages_of(client, AUDIT_PREFIX, after=first_page_at(at)).records():
         trail.add(entry_of(record))
+    if trail.has_opened:
+        async for record in pages_of(client, AUDIT_PREFIX).records():
+            trail.add_access_change(entry_of(record))
     return trail
 
 

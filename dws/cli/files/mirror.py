@@ -1,15 +1,12 @@
-"""`dws put --delete`, which makes the pages under a prefix mirror a local directory.
+"""Compares a local directory with a prefix for `dws put --delete`, and shows the difference."""
 
-A page is removed only if it still has the version that it had during the comparison, so pages that other
-clients store in the meantime are kept.
-"""
-
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import click
 
+from dws.bulk.record import BulkChange
 from dws.cli import output, prompts, released
 from dws.cli.files.undo_notes import UndoNote, prepare_note
 from dws.cli.session import Session
@@ -18,10 +15,12 @@ from dws.protocol.messages import Record
 from dws.protocol.namespace import OBJECTS
 from dws.sdk.inputs.file_scan import PlannedFile, digest_of
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns
-from dws.sdk.stored_guards import guards_above, local_guards, upload_transition
 
 #: Reads that are part of a put wait as long as a put does, for example during a failover.
 _PUT_TIMEOUT_S: Final = 60.0
+
+#: Stores the files, and returns a summary. It calls its argument now and then, which may raise to stop it.
+Upload = Callable[[Callable[[], None]], Mapping[str, object]]
 
 
 def check_usage(paths: Sequence[str], to: str | None, condition: int | None, *, asks: bool) -> None:
@@ -52,13 +51,6 @@ class Difference(NamedTuple):
         question = f"store {stored}, and remove {removed} below {self.prefix}?"
         return prompts.confirm(question, "nothing was stored or removed")
 
-    def undo_note(self, session: Session) -> UndoNote:
-        """Return the note on how to undo the whole upload. It is empty if no page will be removed."""
-        if not self.surplus:
-            return UndoNote()
-        with session.client() as client:
-            return prepare_note(session, client, [self.prefix], [record.name for record in self.surplus])
-
     def old_names(self) -> dict[str, str]:
         """Detect renames by content. Return the old name of each renamed file, by its new name."""
         removed = {it.digest: it.name for it in self.surplus if it.size}
@@ -68,40 +60,32 @@ class Difference(NamedTuple):
         }
         return {name: removed[digest] for name, digest in new.items() if digest in removed}
 
-    def losing_protection(self, session: Session) -> set[str]:
-        """Return the pages to remove first, because the new `_headers` files would open them to others."""
+    def apply(
+        self, session: Session, arguments: Sequence[str], rules: Mapping[str, bytes], upload: Upload
+    ) -> tuple[dict[str, object], UndoNote]:
+        """Upload the files and remove the surplus. Return a summary, and the note on how to undo both."""
         # Imported late, so that `--help` does not load zmq.
+        from dws.bulk.claim import earlier_run
+        from dws.bulk.executor import execute
+        from dws.bulk.mirror import Mirror
+        from dws.sdk.client import calls_of
         from dws.sdk.transport.thread_runner import complete
 
-        names = [record.name for record in self.surplus]
-        if not (names and (guards := local_guards(self.plan))):
-            return set()
+        change, info = BulkChange("put", (self.prefix,), tuple(arguments)), dict[str, object]()
+        plan: Mirror = Mirror(change, self.surplus, rules, lambda: info.update(upload(plan.check_claim)))
+        plan.warn, plan.timeout_s = output.warn, session.timeout_s or plan.timeout_s
         with session.client(timeout_s=session.timeout_s or _PUT_TIMEOUT_S) as client:
-
-            async def get_many(files: list[str]) -> dict[str, bytes]:
-                return client.get_many(files)
-
-            stored = client.stat(guards_above(names))
-            change = complete(upload_transition(stored, guards, get_many, output.warn))
-        return set(filter(change.widens, names))
-
-    def remove(self, session: Session, names: Container[str], warning_start: str) -> int:
-        """Remove the stored pages in `names` that have no local file, and return how many were removed.
-
-        If that fails, print a warning that begins with `warning_start`, such as "all files were stored, but".
-        """
-        versions = {record.name: record.version for record in self.surplus if record.name in names}
-        if not versions:
-            return 0
-        try:
-            with session.client() as client:
-                return client.remove(list(versions), conditions=versions, **session.timeout_options()).removed
-        except DwsError:
-            output.warn(
-                f"{warning_start} not all of {output.pages_text(len(versions))} were removed; "
-                "run the same command again to continue"
-            )
-            raise
+            earlier = complete(earlier_run(calls_of(client), change))
+            note = prepare_note(session, client, [self.prefix], [it.name for it in self.surplus], earlier)
+            try:
+                with note.shown_on_failure():
+                    complete(execute(calls_of(client), plan))
+            except DwsError:
+                if info:
+                    text = f"all files were stored, but not all of {output.pages_text(len(self.surplus))}"
+                    output.warn(f"{text} were removed; run the same command again to continue")
+                raise
+        return info | {"removed": plan.removed}, note
 
     def show(self, session: Session) -> None:
         if session.json:

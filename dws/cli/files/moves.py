@@ -4,10 +4,12 @@ from posixpath import basename
 
 import click
 
-from dws.bulk.moves.execution import run_move
-from dws.bulk.moves.plan import Plan, size_of
+from dws.bulk.edits import size_of
+from dws.bulk.executor import execute
+from dws.bulk.moves.plan import Plan
 from dws.bulk.moves.rules import Move, NeedsOption, Option
 from dws.bulk.moves.survey import plan_move
+from dws.bulk.record import Busy
 from dws.cli import output, released, trees
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
@@ -28,7 +30,7 @@ Examples:
 )
 @click.argument("source")
 @click.argument("target")
-@click.option("--merge", is_flag=True, help="Add to an existing folder, or finish an interrupted move.")
+@click.option("--merge", is_flag=True, help="Add to an existing folder.")
 @click.option("--across-buckets", is_flag=True, help="Allow a target in another bucket.")
 @click.option("--allow-public", is_flag=True, help="Let files become public, or lose their password.")
 @click.option("--dry-run", is_flag=True, help="Check the move, but change nothing.")
@@ -44,6 +46,8 @@ def mv(session: Session, /, source: str, target: str, dry_run: bool, **flags: bo
     with session.client() as client:
         move = Move(*_full_names(client, source, target), [option for option in Option if flags[option]])
         plan = _plan(client, move)
+        for warning in plan.warnings:
+            output.warn(output.printable(warning))
         if not dry_run:
             complete(_run(calls_of(client), plan))
             released.warn_if_hidden(client, [move.target])
@@ -67,7 +71,7 @@ def _plan(client: Client, move: Move) -> Plan:
         with ProgressBar("check the pages") as bar:
             return complete(plan_move(calls_of(client), move, on_file=lambda *_: bar.advance()))
     except NeedsOption as error:
-        raise Refused(f"{error}; to move it anyway, pass --{error.option.replace('_', '-')}") from None
+        raise Refused(f"{error}; to move it anyway, pass {error.option.flag}") from None
     except NotFound:
         released.note_active_release(client, [move.source.removesuffix("/")])
         raise
@@ -75,10 +79,10 @@ def _plan(client: Client, move: Move) -> Plan:
 
 async def _run(client: ClientCalls, plan: Plan) -> None:
     try:
-        with ProgressBar("move", plan.count, plan.size_bytes) as bar:
-            async for files in run_move(client, plan):
-                bar.advance(len(files), size_of(files))
-    except NotAllowed:
+        with ProgressBar("move", len(plan.edits), plan.size_bytes) as bar:
+            plan.warn = bar.warn
+            await execute(client, plan, lambda batch: bar.advance(len(batch), size_of(batch)))
+    except (Busy, NotAllowed):
         raise
     except BaseException:
         output.say("the move is incomplete, but nothing is lost; to finish it, run it again with --merge")

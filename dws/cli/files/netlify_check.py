@@ -13,12 +13,12 @@ from dws.access.visibility import published_at, visibility
 from dws.cli import exposure, output
 from dws.cli.session import Session
 from dws.deploy.project import config_above, read_rules
+from dws.doctor.site_checks import check_unapplied
 from dws.errors import BadRequest
 from dws.protocol.urls import NETLIFY_TOML
 from dws.sdk.inputs.file_scan import PlannedFile, names_text
 from dws.sdk.stored_guards import GuardReader, local_guards
 from dws.tenancy.config import is_in_site
-from dws.web.base.sites.checks import check_unapplied
 
 
 def check_upload(session: Session, paths: Iterable[str], plan: Sequence[PlannedFile], to: str) -> None:

@@ -151,7 +151,9 @@ def stat(session: Session, /, names: tuple[str, ...], recursive: bool) -> int:
     return output.report_missing(missing)
 
 
-def _all_within(client: "Client", prefixes: Sequence[str], kinds: Kinds = DATA) -> Iterator[str]:
+def _all_within(
+    client: "Client", prefixes: Sequence[str], kinds: Kinds = DATA, must_exist: bool = True
+) -> Iterator[str]:
     """Yield the names of all pages under the prefixes, without duplicates. Raise NotFound if none exist."""
     earlier: dict[str, Kinds] = {}
     is_empty = True
@@ -161,7 +163,7 @@ def _all_within(client: "Client", prefixes: Sequence[str], kinds: Kinds = DATA) 
                 is_empty = False
                 yield record.name
         earlier[prefix] = earlier[prefix.rstrip("/") + "/"] = kinds_below(prefix, kinds)
-    if is_empty:
+    if is_empty and must_exist:
         raise NotFound(f"no pages found under {', '.join(prefixes)}")
 
 
@@ -229,10 +231,15 @@ def rm(
 
     In a bucket with history, it prints the command that undoes the removal.
     """
+    from dws.bulk.claim import earlier_run
+    from dws.bulk.executor import execute
+    from dws.bulk.record import BulkChange
+    from dws.bulk.removal.pages import PageRemoval
     from dws.cli import released
-    from dws.cli.files import lost_protection
-    from dws.cli.files.removal import Removal, check_hidden_files
+    from dws.cli.files.lost_protection import check_hidden_files, review
     from dws.cli.files.undo_notes import prepare_note
+    from dws.sdk.client import calls_of
+    from dws.sdk.transport.thread_runner import complete
 
     for name in names:
         trees.check_name_or_prefix(name, recursive)
@@ -245,25 +252,32 @@ def rm(
             check_changeable(name)
     if recursive and not yes:
         prompts.require_terminal("rm -r")
+    flags = {"-r": recursive, "--releases": with_releases, "--allow-public": allow_public}
+    prefixes = tuple(it.rstrip("/") + "/" * recursive for it in names)
+    change = BulkChange("rm", prefixes, (*filter(flags.get, flags), *names))
     with session.client() as client:
+        earlier = complete(earlier_run(calls_of(client), change))
         for name in () if allow_public else filter(is_releases_folder, names):
             check_hidden_files(client, name)
         if recursive:
             with ProgressBar("find the pages") as bar:
-                found = Removal(bar.counting(_all_within(client, names, DATA if with_releases else OBJECTS)))
+                within = _all_within(
+                    client, names, DATA if with_releases else OBJECTS, must_exist=not earlier
+                )
+                found = PageRemoval(change, bar.counting(within))
             count = output.pages_text(len(found))
             if not yes and not click.confirm(f"remove {count} within {', '.join(names)}?", err=True):
                 output.say("nothing was removed")
                 return exits.FAILED
         else:
-            found = Removal(name for name, page in _stats(client, dict.fromkeys(names)) if page is not None)
-        change = lost_protection.Change(removed=found)
-        if not lost_protection.review(session, change, may_ask=not (yes or session.json)):
+            found = PageRemoval(change, (name for name, page in _stats(client, dict.fromkeys(names)) if page))
+        if not review(session, removed=found, may_ask=not (yes or session.json)):
             return exits.FAILED
         with ProgressBar("check the history"):
-            note = prepare_note(session, client, names, found)
-        with note.shown_on_failure():
-            removed = found.run(session, client)
+            note = prepare_note(session, client, names, found, earlier)
+        with note.shown_on_failure(), ProgressBar("remove", len(found)) as bar:
+            found.warn, found.timeout_s = bar.warn, session.timeout_s or found.timeout_s
+            complete(execute(calls_of(client), found, lambda batch: bar.advance(len(batch))))
         if found:
             with ProgressBar("check the sites", len(found)) as bar:
                 released.warn_if_hidden(client, bar.counting(found))
@@ -271,7 +285,7 @@ def rm(
             released.note_active_release(client, names)
     existing = set(names if recursive else found)
     missing = [name for name in dict.fromkeys(names) if name not in existing]
-    document = {"removed": removed, "missing": missing} | note.json
-    session.print_result(document, f"removed {output.pages_text(removed)}")
+    document = {"removed": found.removed, "missing": missing} | note.json
+    session.print_result(document, f"removed {output.pages_text(found.removed)}")
     note.show()
     return output.report_missing(missing)

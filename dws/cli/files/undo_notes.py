@@ -8,8 +8,10 @@ from posixpath import commonpath
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dws.access.exposure import guarded_prefix
+from dws.bulk.record import BulkChange, Busy
 from dws.cli import output
 from dws.cli.history_text import undo_command
+from dws.cli.moments import moment_text
 from dws.cli.session import Session
 from dws.errors import DwsError, NotAllowed
 from dws.primitives.grouping import grouped
@@ -48,7 +50,7 @@ class UndoNote(NamedTuple):
         """Show the note if the block fails or is interrupted, because it may have removed some pages."""
         try:
             yield
-        except NotAllowed:
+        except (Busy, NotAllowed):
             raise
         except BaseException:
             self.show()
@@ -62,12 +64,13 @@ class UndoNote(NamedTuple):
 
 
 def prepare_note(
-    session: Session, client: "Client", targets: Sequence[str], names: Iterable[str]
-) -> UndoNote:
+    session: Session, client: "Client", targets: Sequence[str], names: Iterable[str],
+    earlier: BulkChange | None = None,
+) -> UndoNote:  # fmt: skip
     """Return the note for removing `names`, which the user selected as `targets`. Call it before the removal.
 
     `names` is iterated several times. The note is empty if the history is unknown, as with a balancer of
-    dws 0.1.0.
+    dws 0.1.0. Its commands also undo `earlier`, the interrupted run that this one continues.
     """
     samples = {folder_of(name): name for name in names if can_have_history(name)}
     try:
@@ -84,7 +87,7 @@ def prepare_note(
         return (name for name in names if can_have_history(name) and folder_of(name) in kept)
 
     ordered = sorted(_undo_targets(targets, undoable), key=_outermost_first)
-    commands = [undo_command(session, target, now) for target in ordered]
+    commands = [undo_command(session, target, earlier.started_at if earlier else now) for target in ordered]
     keep_s = min(map(_keep_s, kept.values()))
     if keep_s < inf:
         when = f"within {period_text(keep_s)}"
@@ -93,6 +96,8 @@ def prepare_note(
             "while its S3 versions exist" if any(it.keep_s < inf for it in kept.values()) else "at any time"
         )
     lines = [f"to undo this {when}: {' && '.join(commands)}"]
+    if earlier:
+        lines.append(f"that includes the interrupted run; this run alone began at {moment_text(now)}")
     if lost := sorted(policies.keys() - kept.keys()):
         lines.append(f"there is no history, and so no undo, for {output.folders_text(lost)}")
     # Only these guards can protect the pages of another top-level folder.

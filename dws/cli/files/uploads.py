@@ -3,15 +3,17 @@
 import os
 import sys
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
 from shutil import copyfileobj
 from tempfile import SpooledTemporaryFile
 from typing import IO, TYPE_CHECKING, Any, Final
 
 import click
 
-from dws.access.exposure import is_headers_file
+from dws.access.exposure import can_protect, is_headers_file
 from dws.access.password_lines import missed_folders
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.cli import exits, exposure, output, prompts, released, times, windows
@@ -21,6 +23,7 @@ from dws.cli.local_path import PATH_TEXT
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command, stacked
 from dws.deploy.project import read_rules
+from dws.doctor import site_checks
 from dws.errors import DwsError, Unreachable
 from dws.protocol.messages import ABSENT
 from dws.protocol.names import check_name, format_version, parse_version
@@ -28,7 +31,6 @@ from dws.protocol.namespace import check_changeable
 from dws.protocol.urls import NETLIFY_TOML
 from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, scan
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns
-from dws.web.base.sites import checks as site_checks
 
 if TYPE_CHECKING:
     from dws.sdk.client import Progress
@@ -150,7 +152,8 @@ def put(
     change = mirror.compare(session, plan, paths[0], to, exclude) if delete else None
     if change is not None and no_hidden:
         exposure.warn_of_kept(change.kept.keys() - {page.name for page in plan}, to)
-    if not _review_protection(session, plan, change, condition, may_ask):
+    rules = {file.name: read_rules(file.path) for file in plan if can_protect(file.name)}
+    if not _review_protection(session, plan, change, condition, rules, may_ask):
         return exits.FAILED
     if dry_run:
         if change is None:
@@ -160,9 +163,15 @@ def put(
         return exits.OK
     if change is not None and not yes and not change.confirm():
         return exits.FAILED
-    note = UndoNote() if change is None else change.undo_note(session)
-    with open_folders.noted(session, (page.name for page in plan)), note.shown_on_failure():
-        info = _apply(session, plan, change, condition, options)
+    upload = partial(_store, session, plan, condition, options)
+    with open_folders.noted(session, (page.name for page in plan)):
+        if change is None:
+            info, note = upload(lambda: None), UndoNote()
+        else:
+            arguments = [str(Path(paths[0]).absolute()), "--to", to, "--delete"]
+            arguments += [f"--exclude={it}" for it in exclude] + ["--follow-links"] * follow_links
+            arguments += [f"--copies={copies}"] * bool(copies) + [f"--keep={keep_s}s"] * bool(keep_s)
+            info, note = change.apply(session, arguments, rules, upload)
     _report(session, info | note.json, keep_s)
     note.show()
     return exits.OK
@@ -170,47 +179,29 @@ def put(
 
 def _review_protection(
     session: Session, plan: Sequence[PlannedFile], mirrored: mirror.Difference | None, condition: int | None,
-    may_ask: bool,
+    rules: dict[str, bytes], may_ask: bool,
 ) -> bool:  # fmt: skip
     """Warn of content that the upload leaves or makes unprotected, and return True to proceed."""
     # Imported late, so that `--help` does not load zmq.
-    from dws.cli.files.lost_protection import Change, can_protect, review
+    from dws.cli.files.lost_protection import review
 
     names = [file.name for file in plan]
-    rules = {file.name: read_rules(file.path) for file in plan if can_protect(file.name)}
     for warning in missed_folders({it: rules[it] for it in filter(is_headers_file, rules)}, names):
         output.warn(output.printable(warning))
-    change = Change(rules, names)
-    if mirrored is not None:
-        change = Change(rules, names, [it.name for it in mirrored.surplus], mirrored.old_names())
-    return condition == ABSENT or review(session, change, may_ask=may_ask)
-
-
-def _apply(
-    session: Session,
-    plan: Sequence[PlannedFile],
-    change: mirror.Difference | None,
-    condition: int | None,
-    options: dict[str, Any],
-) -> dict[str, Any]:
-    """Upload the files, remove the pages that --delete selected, and return a summary of the result."""
-    if change is None:
-        return _store(session, plan, condition, options)
-    surplus, first = {record.name for record in change.surplus}, change.losing_protection(session)
-    removed = change.remove(session, first, "no file was stored, and")
-    info = _store(session, plan, condition, options)
-    removed += change.remove(session, surplus - first, "all files were stored, but")
-    return info | {"removed": removed}
+    removed, renamed = ([it.name for it in mirrored.surplus], mirrored.old_names()) if mirrored else ([], {})
+    arriving = ((renamed.get(name, name), name) for name in names)
+    return condition == ABSENT or review(session, removed, rules, arriving, may_ask=may_ask)
 
 
 def _store(
-    session: Session, plan: Sequence[PlannedFile], condition: int | None, options: dict[str, Any]
-) -> dict[str, Any]:
+    session: Session, plan: Sequence[PlannedFile], condition: int | None, options: dict[str, Any],
+    check: Callable[[], None],
+) -> dict[str, Any]:  # fmt: skip
     if len(plan) == 1:
         [page] = plan
         options["modified"] = {page.name: page.path.stat().st_mtime}
         return _put_one(session, page.name, page.path, condition, options)
-    return _put_many(session, plan, options | {"if_absent": condition == ABSENT})
+    return _put_many(session, plan, options | {"if_absent": condition == ABSENT}, check)
 
 
 def _put_one(
@@ -226,7 +217,9 @@ def _put_one(
     return _summary(1, result.bytes, len(result.skipped), result.copies) | version
 
 
-def _put_many(session: Session, plan: Sequence[PlannedFile], options: dict[str, Any]) -> dict[str, Any]:
+def _put_many(
+    session: Session, plan: Sequence[PlannedFile], options: dict[str, Any], check: Callable[[], None]
+) -> dict[str, Any]:
     """Upload many files in concurrent batches.
 
     Each batch is atomic, but the whole upload is not. After a failure, a warning says how many were stored.
@@ -237,6 +230,7 @@ def _put_many(session: Session, plan: Sequence[PlannedFile], options: dict[str, 
         nonlocal stored
         stored = update.pages_done
         bar(update)
+        check()
 
     bar = ProgressBar("put", len(plan), sum(page.size for page in plan))
     with session.client() as client, bar:
@@ -256,7 +250,7 @@ def _put_many(session: Session, plan: Sequence[PlannedFile], options: dict[str, 
 def _put_stdin(
     session: Session, name: str, condition: int | None, options: dict[str, Any], dry_run: bool
 ) -> None:
-    from dws.cli.files.lost_protection import Change, can_protect, review
+    from dws.cli.files.lost_protection import review
 
     if name.endswith("/"):
         raise click.UsageError("- (standard input) requires a full page name: --to /name")
@@ -270,7 +264,7 @@ def _put_stdin(
             source = stack.enter_context(SpooledTemporaryFile(FILE_MAX_BYTES))
             copyfileobj(sys.stdin.buffer, source)
             source.seek(0)
-            review(session, Change({name: source.read(FILE_MAX_BYTES + 1)}), may_ask=False)
+            review(session, uploaded={name: source.read(FILE_MAX_BYTES + 1)}, may_ask=False)
             source.seek(0)
         with open_folders.noted(session, [name]):
             info = _put_one(session, name, source, condition, options)

@@ -3,14 +3,16 @@
 from collections.abc import Iterator
 from math import inf
 
-from dws.bulk.removal.executor import carry_out
+from dws.bulk.claim import earlier_run
 from dws.bulk.removal.plan import RemovalPlan, Target
+from dws.bulk.removal.stages import carry_out
 from dws.bulk.removal.survey import survey
 from dws.cli import exits, output, prompts
+from dws.cli.files.undo_notes import UndoNote
 from dws.cli.history_text import command_text, undo_command
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session
-from dws.sdk.client import calls_of
+from dws.sdk.client import Client, calls_of
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.history import purge_command
 
@@ -28,20 +30,28 @@ def remove_with_contents(session: Session, name: str, *, yes: bool, dry_run: boo
         if asks and not prompts.confirm(f"remove the bucket {target.bucket} with all of this?"):
             return exits.FAILED
         if not dry_run:
-            with ProgressBar("remove", plan.contents.pages) as bar:
-                confirmed, plan = plan.fingerprint, complete(survey(calls, target)) if asks else plan
-                # The history has the balancer's times, and this host's clock may differ.
-                began_at = client.version_listing(target.prefix, limit=1).now
+            confirmed, plan = plan.fingerprint, complete(survey(calls, target)) if asks else plan
+            note = _undo_note(session, client, plan)
+            with note.shown_on_failure(), ProgressBar("remove", plan.contents.pages) as bar:
                 complete(carry_out(calls, plan, confirmed, on_removed=bar.advance))
     if session.json:
         output.emit_json({"name": target.bucket, "dry_run": dry_run} | plan.document)
     outcome = f"removed the bucket {target.bucket}; its folder stays private"
     output.say("nothing was changed" if dry_run else output.printable(outcome))
-    if plan.history_s and plan.contents.pages and not dry_run:
-        reopen = command_text(session, "bucket", "reopen", target.bucket)
-        steps = f"run `{reopen}`, then `{undo_command(session, target.prefix, began_at)}`"
-        output.say(output.printable(f"to undo this, {steps}, and add its domains and keys again"))
+    if not dry_run:
+        note.show()
     return exits.OK
+
+
+def _undo_note(session: Session, client: Client, plan: RemovalPlan) -> UndoNote:
+    target, earlier = plan.target, complete(earlier_run(calls_of(client), plan.target.as_change()))
+    if not (plan.history_s and (plan.contents.pages or earlier)):
+        return UndoNote()
+    # The history has the balancer's times, and this host's clock may differ.
+    began_at = earlier.started_at if earlier else client.version_listing(target.prefix, limit=1).now
+    reopen = command_text(session, "bucket", "reopen", target.bucket)
+    steps = f"run `{reopen}` if it is gone, then `{undo_command(session, target.prefix, began_at)}`"
+    return UndoNote(lines=[f"to undo this, {steps}, and add its domains and keys again"])
 
 
 def _plan_lines(plan: RemovalPlan) -> Iterator[str]:

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from dws.bulk.record import Busy
 from dws.bulk.undo.plan import UndoChange, UndoKind
 from dws.bulk.undo.survey import UndoResult
 from dws.cli import exits, output, prompts, released, times, trees
@@ -84,6 +85,8 @@ def _to_time(
     output.warn_of_no_history(plan.skipped)
     document: dict[str, object] = {"to": moment_text(to), "skipped": plan.skipped} | _notes_json(plan)
     if not plan.changes:
+        if not dry_run and client.bulk_changes():
+            client.undo(target, to, expected=[])  # An undo that was interrupted at its very end is finished.
         _warn([*plan.warnings, *plan.changed_settings])
         if not target.endswith("/"):
             released.note_deployed_file(client, target)
@@ -126,8 +129,9 @@ def _apply(
     try:
         with ProgressBar("undo") as bar:
             return client.undo(target, to, on_progress=bar, allow_public=allow_public)
+    except Busy:
+        raise
     except BaseException:
-        # The resumed undo starts later, so the command that it prints would reverse only its own part.
         resume, reverse = (undo_command(session, target, at) for at in (to, plan.started_at))
         output.say("dws: the undo did not finish, and may have changed some pages")
         output.say(f"to resume it: {output.printable(resume)}{' --allow-public' * allow_public}")

@@ -87,7 +87,7 @@ class CatalogCopy:
     def step(self) -> float:
         """Do one exchange with a balancer, and return the pause before the next."""
         roster, host = self._situation()
-        pause_s: float | None = None
+        pause_s = _AFTER_FAILURE_S
         with self._copying.attempt():
             try:
                 pause_s = self._retire() if host.runs_balancer else self._follow(roster, host)
@@ -96,8 +96,9 @@ class CatalogCopy:
                 if isinstance(error, lmdb.Error | Refused) and not is_out_of_space(error, self._path):
                     self._needs_snapshot = True
                 self.close()
+                pause_s = max(pause_s, self._snapshot_at - time.monotonic())
                 raise DwsError(self._reason) from error
-        return max(_AFTER_FAILURE_S, self._snapshot_at - time.monotonic()) if pause_s is None else pause_s
+        return pause_s
 
     def close(self) -> None:
         for resource in (self._requests, self._store):

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 import dws
-from dws.bulk.undo import plan
 from dws.errors import Refused
 from dws.protocol.messages import DEAD, Action, Step
 from tests.cluster.actions import Shell, write_tree
@@ -75,7 +74,7 @@ def test_undo_keeps_a_password_until_the_protected_content_is_gone(
     client.put(folder(site, SECRET, PASSWORD))
     with pytest.raises(Refused, match="lose the protection"):
         client.undo(f"{site}/_headers", then)
-    monkeypatch.setattr(plan, "BATCH_MAX_PAGES", 3)
+    monkeypatch.setattr("dws.bulk.edits.BATCH_MAX_PAGES", 3)
     exposed: set[str] = set()
     with shared_cluster.client() as visitor:
         client.undo(site, then, on_progress=lambda _: exposed.update(public_secrets(visitor)))

@@ -1,9 +1,10 @@
 """The API for renaming and moving a file or a folder."""
 
+from contextlib import aclosing
 from typing import Final
 
 from dws.access.principal import Action
-from dws.bulk.moves.execution import run_move
+from dws.bulk.executor import committed_batches
 from dws.bulk.moves.rules import Move, NeedsOption, Option
 from dws.bulk.moves.survey import plan_move
 from dws.errors import Refused
@@ -38,12 +39,13 @@ async def move(call: Call) -> Document | None:
         raise Refused(reason)
     wanted = Move(body.source, body.target, [option for option in Option if getattr(body, option)])
     try:
-        plan = await plan_move(call.client, wanted, on_file=check, max_files=_FILES_MAX)
+        plan = await plan_move(call.client, wanted, on_file=check, max_files=_FILES_MAX, by=caller.author)
     except NeedsOption as error:
         send_json(call.request, {"error": str(error), "option": error.option}, report_of(error).http_status)
         return None
     # The move continues if the browser leaves, but not if the key is revoked.
-    async for _ in run_move(call.client, plan):
-        caller = await call.services.authenticator.caller_of(call.request)
-        check(body.source, body.target)
-    return {"moved": plan.count}
+    async with aclosing(committed_batches(call.client, plan)) as batches:
+        async for _ in batches:
+            caller = await call.services.authenticator.caller_of(call.request)
+            check(body.source, body.target)
+    return {"moved": plan.count, **({"warnings": plan.warnings} if plan.warnings else {})}

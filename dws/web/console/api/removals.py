@@ -2,8 +2,8 @@
 
 from dws.access.policy import is_owner
 from dws.access.principal import Action
-from dws.bulk.removal.executor import carry_out
 from dws.bulk.removal.plan import RemovalPlan, Target, basic_actions, hosts_in
+from dws.bulk.removal.stages import carry_out
 from dws.bulk.removal.survey import apps_in, may_have_sites, survey
 from dws.tenancy.records import ROOT, Bucket
 from dws.tenancy.validation import unicode_host

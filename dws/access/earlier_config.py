@@ -1,0 +1,68 @@
+"""Works out from the audit log who could read pages at an earlier time. In doubt, they were private."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from dws.tenancy.audit import AuditEntry
+from dws.tenancy.config import ClusterConfig, PasswordSetting
+from dws.tenancy.records import ROOT, Bucket, Domain
+
+_SAME_CALL_S: Final = 1.0
+
+
+def affected_prefix(entry: AuditEntry) -> str:
+    """Return the prefix whose readers an entry has changed, or ""."""
+    if entry.action in ("domain add", "domain rm") and entry.detail.startswith("/"):
+        return entry.detail.removesuffix(", with its certificate")
+    if entry.action in ("password set", "password rm") and not entry.detail.endswith("previews only"):
+        return entry.target
+    if entry.action.startswith("bucket ") and entry.detail.startswith(("public", "private", "no public")):
+        return ROOT if entry.target == ROOT else f"/{entry.target}/"
+    return ""
+
+
+def opens(entry: AuditEntry) -> bool:
+    return entry.action in ("domain add", "password rm") or entry.detail.startswith("public")
+
+
+def rewound(
+    config: ClusterConfig, earlier: Sequence[AuditEntry], later: Sequence[AuditEntry]
+) -> ClusterConfig:
+    """Return `config` as it was between two parts of the log, whose entries have an `affected_prefix`."""
+    then = ClusterConfig((), config.private)
+    then.buckets, then.domains, then.passwords = (
+        dict(config.buckets),
+        dict(config.domains),
+        dict(config.passwords),
+    )
+    last = {(it.action.split()[0], it.target): it for it in earlier}
+    for entry in reversed(later):
+        target, before = entry.target, last.get((entry.action.split()[0], entry.target))
+        match entry.action:
+            case "domain add":
+                then.domains.pop(target, None)
+            case "domain rm":
+                then.domains[target] = Domain(target, affected_prefix(entry))
+            case "password rm":
+                then.passwords.setdefault((target, False), PasswordSetting(target))
+            case "password set":
+                if before is None or before.detail == "all users":
+                    then.passwords.pop((target, False), None)
+            case _:
+                then.buckets[target] = _bucket_between(
+                    then.buckets.get(target, Bucket(target)), before, entry
+                )
+    return then
+
+
+def _bucket_between(bucket: Bucket, before: AuditEntry | None, after: AuditEntry) -> Bucket:
+    if before is None:
+        # A folder has no visibility of its own until its record is created, a moment before that entry.
+        return bucket.with_visibility(None if after.at < bucket.created_at + _SAME_CALL_S else False)
+    if before.detail.startswith("public: "):
+        patterns = before.detail.removeprefix("public: ").partition("; listable: ")[0].split(", ")
+        prefixes = tuple(it[:-1] for it in patterns if it.endswith("*"))
+        return replace(bucket, public=False, public_prefixes=prefixes)
+    return bucket.with_visibility(before.detail.startswith("public"))

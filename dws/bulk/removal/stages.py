@@ -1,0 +1,138 @@
+"""The stages in which a bucket or a site is removed.
+
+The order makes an interruption harmless. No step lets anyone read more than before, and a new plan finds
+whatever is left: a redirect goes before its target, a file before its guard, and the bucket's record last.
+"""
+
+import time
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from typing import Final
+
+from dws.access.exposure import Stage
+from dws.bulk.edits import AnyEdit, Remove, Revise, Schedule, usual_stage
+from dws.bulk.executor import execute
+from dws.bulk.plan import EditPlan
+from dws.bulk.removal.plan import RemovalPlan, Target
+from dws.bulk.removal.survey import pages_in, s3_versions_in
+from dws.errors import Refused
+from dws.primitives.grouping import grouped
+from dws.protocol.limits import BATCH_MAX_PAGES
+from dws.protocol.messages import ABSENT, ANY, Action
+from dws.protocol.names import MULTIPART_UPLOADS, S3_BUCKETS
+from dws.sdk.audited import RecordWrite, write_records
+from dws.sdk.bucket_reuse import record_former_apps
+from dws.sdk.calls import ClientCalls
+from dws.sdk.config_calls import ConfigCalls
+from dws.tenancy.audit import AuditEntry
+from dws.tenancy.records import Bucket, bucket_page, stored_bucket
+
+#: A removal takes one pass for each of four stages. The others catch pages that arrive in the meantime.
+_PASSES_MAX: Final = 12
+#: This many pages are scheduled at a time, so that the memory does not depend on the bucket's size.
+_SCHEDULED_MAX: Final = 10_000
+
+_Stages = AsyncIterator[Iterable[Sequence[AnyEdit]]]
+
+
+async def carry_out(
+    client: ConfigCalls, plan: RemovalPlan, confirmed: str, *, by: str = "", by_owner: bool = False,
+    on_removed: Callable[[int], None] = lambda pages: None,
+) -> None:  # fmt: skip
+    """Remove everything in a plan that was made just now.
+
+    Args:
+        confirmed: The fingerprint of the plan that the user saw. If it differs, this raises Refused.
+        by_owner: As for `remove_bucket`.
+    """
+    if plan.fingerprint != confirmed:
+        raise Refused(
+            f"{plan.target.prefix} has changed since the preview, so nothing was removed; start again"
+        )
+    await execute(client, _Removal(client, plan, by, by_owner), lambda batch: on_removed(len(batch)))
+
+
+class _Removal(EditPlan):
+    is_large = True
+    undone_to = 0.0
+
+    def __init__(self, client: ConfigCalls, plan: RemovalPlan, by: str, by_owner: bool) -> None:
+        super().__init__(plan.target.as_change(by))
+        self._client, self._plan, self._by_owner, contents = client, plan, by_owner, plan.contents
+        detail = (
+            f"files: {contents.files:,}, releases: {contents.releases:,}, previews: {contents.previews:,}"
+        )
+        self.audit = "bucket empty" if plan.target.is_bucket else "site rm", detail
+
+    async def stages(self, client: ClientCalls) -> _Stages:
+        client, plan, by = self._client, self._plan, self.change.by
+        target, settings = plan.target, plan.settings or Bucket(plan.target.bucket)
+        if target.is_bucket:
+            # A client without the admin role fails here, before it has removed a file.
+            await _make_private(client, target.bucket, by)
+        for name in plan.keys:
+            await client.revoke_access_key(name, by=by)
+        for host in (*reversed(plan.redirects), *plan.domains):
+            await client.remove_domain(host, by=by, with_certificate=host in plan.certificates)
+        yield ()  # An empty bucket gets its audit entry too.
+        async for stage in _page_stages(client, target):
+            yield stage
+        if not target.is_bucket:
+            return
+        # Delete markers go last, because deleting one would make the version below it current again.
+        for is_marker in (False, True) if settings.versioning else ():
+            async for reply in s3_versions_in(client, target):
+                chosen = (it for it in reply.versions if it.revision.is_marker == is_marker)
+                yield grouped(
+                    (Revise(it.name, ANY, Action.DELETE, it.version) for it in chosen), BATCH_MAX_PAGES
+                )
+        if settings.removed_at:
+            # The folder of a removed bucket was used again. Removing it once more only ends the newer grants.
+            if not target.revokes_keys:
+                return
+            # Without any page, it would not count as a bucket.
+            await client.put({S3_BUCKETS + settings.name: b""})
+        await client.remove_bucket(settings.name, by=by, by_owner=self._by_owner)
+
+
+async def _make_private(client: ConfigCalls, name: str, by: str) -> None:
+    """Close a bucket, so that an upload or a deploy that overlaps its removal is never public.
+
+    Unlike `set_bucket`, this does not bring a removed bucket and its ended grants back into use.
+    """
+    [stat] = await client.stat([bucket_page(name)])
+    bucket = stored_bucket(name, stat.record) if stat else Bucket(name)
+    write = RecordWrite.of(bucket.with_visibility(False), stat.record.version if stat else ABSENT)
+    entry = AuditEntry(time.time(), by, "bucket set", name, "private, for its removal")
+    await write_records(client, [write], entry)
+
+
+async def _page_stages(client: ConfigCalls, target: Target) -> _Stages:
+    # Looking again after each stage finds a file that was stored meanwhile, before its guard goes. It also
+    # finds the fence of a deploy that began meanwhile, which cannot publish once that page is gone.
+    for _ in range(_PASSES_MAX):
+        if (stage := await _first_stage(client, target)) is None:
+            return
+        edits = Schedule()
+        async for records in pages_in(client, target):
+            names = [it.name for it in records if usual_stage(it.name, is_removal=True) is stage]
+            await record_former_apps(client, names)
+            for name in names:
+                edits.add(Remove(name), stage)
+            # An upload goes before its parts, which are listed next.
+            if len(edits) >= _SCHEDULED_MAX or (names and names[0].startswith(MULTIPART_UPLOADS)):
+                yield edits.batches(stage)
+                edits = Schedule()
+        yield edits.batches(stage)
+    raise Refused(
+        f"the removal of {target.prefix} is incomplete, because new files keep arriving; stop the program"
+        " that stores them, and repeat the removal"
+    )
+
+
+async def _first_stage(client: ConfigCalls, target: Target) -> Stage | None:
+    stages: set[Stage] = set()
+    async for records in pages_in(client, target):
+        stages.update(usual_stage(it.name, is_removal=True) for it in records)
+        if Stage.OLD_PAGES in stages:
+            break
+    return min(stages, default=None)

@@ -1,1 +1,0 @@
-from dws.doctor.site_checks import *  # noqa: F403
