@@ -4,7 +4,7 @@ Settings are loaded on first use, so that an invalid dws.toml does not break `dw
 """
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property, partial, reduce
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -154,6 +154,17 @@ class Session:
             output.emit_json(document)
         else:
             output.data(text)
+
+    def print_list(
+        self, documents: Iterable[object], headings: Sequence[str], rows: Iterable[Sequence[str]], empty: str
+    ) -> None:
+        """Print `documents` with --json. Otherwise print a table, or the note `empty` if it has no rows."""
+        if self.json:
+            output.emit_json_list(documents)
+        elif listed := list(rows):
+            output.data(output.table(headings, listed))
+        else:
+            output.say(empty)
 
     def _report_silence(self, limit_s: float) -> None:
         hint = "" if FILE in self.balancer else " Use -b or DWS_BALANCER to choose another balancer"

@@ -21,13 +21,9 @@ def sites(session: Session, /, prefix: str) -> None:
         listing = client.sites(prefix)
     for warning in listing.warnings:
         output.warn(output.printable(warning))
-    if session.json:
-        output.emit_json_list(map(_site_json, listing.sites))
-    elif listing.sites:
-        headings = ["site", ">release", ">size", ">requests", ">sent", "domains"]
-        output.data(output.table(headings, map(_row, listing.sites)))
-    else:
-        output.say("no sites found; create one with `dws deploy` or `dws domain add`")
+    headings = ["site", ">release", ">size", ">requests", ">sent", "domains"]
+    empty = "no sites found; create one with `dws deploy` or `dws domain add`"
+    session.print_list(map(_site_json, listing.sites), headings, map(_row, listing.sites), empty)
 
 
 def _site_json(site: SiteInfo) -> dict[str, object]:

@@ -114,22 +114,20 @@ def ls(session: Session, /) -> None:
     """List the access keys with their grants, expiry and last use."""
     with session.client() as client:
         infos, config = client.access_keys(), ClusterConfig(client.list(BUCKETS))
-    if session.json:
-        output.emit_json_list(it.key.document | {"last_used_at": it.last_used_at or None} for it in infos)
-    elif infos:
-        rows = (
-            (
-                it.key.name,
-                it.key.id,
-                _expiry_text(it.key),
-                output.time_text(it.last_used_at),
-                _grants_text(it.key, config),
-            )
-            for it in infos
+    rows = (
+        (
+            it.key.name,
+            it.key.id,
+            _expiry_text(it.key),
+            output.time_text(it.last_used_at),
+            _grants_text(it.key, config),
         )
-        output.data(output.table(("NAME", "ID", "EXPIRES (UTC)", "LAST USED (UTC)", "GRANTS"), rows))
-    else:
-        output.say("there are no access keys; create one with `dws access-key create`")
+        for it in infos
+    )
+    documents = (it.key.document | {"last_used_at": it.last_used_at or None} for it in infos)
+    headings = ("NAME", "ID", "EXPIRES (UTC)", "LAST USED (UTC)", "GRANTS")
+    empty = "there are no access keys; create one with `dws access-key create`"
+    session.print_list(documents, headings, rows, empty)
 
 
 @access_key.command(epilog="\b\nExamples:\n  dws access-key revoke shop-ci\n")

@@ -20,10 +20,6 @@ def audit(session: Session, /, age_s: float | None) -> None:
     """
     with session.client() as client:
         entries = client.audit_log(time.time() - age_s if age_s else 0.0)
-    if session.json:
-        output.emit_json_list(map(asdict, entries))
-    elif entries:
-        rows = ((output.time_text(it.at), it.by, it.action, it.target, it.detail) for it in entries)
-        output.data(output.table(("TIME (UTC)", "BY", "ACTION", "TARGET", "DETAIL"), rows))
-    else:
-        output.say("no changes are recorded")
+    rows = ((output.time_text(it.at), it.by, it.action, it.target, it.detail) for it in entries)
+    headings = ("TIME (UTC)", "BY", "ACTION", "TARGET", "DETAIL")
+    session.print_list(map(asdict, entries), headings, rows, "no changes are recorded")

@@ -175,25 +175,22 @@ def ls(session: Session, /) -> None:
     """
     with session.client() as client:
         buckets, keys, passwords = client.buckets(), _valid_keys(client), client.passwords()
-    if session.json:
-        output.emit_json_list(_document(each, keys) for each in buckets)
-    elif buckets:
-        rows = (
-            (
-                f"{it.name} (removed)" if _is_removed(it) else it.name,
-                output.bytes_text(it.size_bytes),
-                f"{it.pages:,}",
-                _quota_text(it),
-                bucket_retention.history_text(it),
-                output.bytes_text(it.kept_bytes + it.inherited_bytes),
-                _readers_text(it, keys, passwords),
-            )
-            for it in buckets
+    rows = (
+        (
+            f"{it.name} (removed)" if _is_removed(it) else it.name,
+            output.bytes_text(it.size_bytes),
+            f"{it.pages:,}",
+            _quota_text(it),
+            bucket_retention.history_text(it),
+            output.bytes_text(it.kept_bytes + it.inherited_bytes),
+            _readers_text(it, keys, passwords),
         )
-        headings = ("BUCKET", ">SIZE", ">OBJECTS", ">QUOTA", ">HISTORY", ">KEPT", "READABLE BY")
-        output.data(output.table(headings, rows))
-    else:
-        output.say("there are no buckets; create one with `dws bucket create NAME`")
+        for it in buckets
+    )
+    headings = ("BUCKET", ">SIZE", ">OBJECTS", ">QUOTA", ">HISTORY", ">KEPT", "READABLE BY")
+    documents = (_document(each, keys) for each in buckets)
+    empty = "there are no buckets; create one with `dws bucket create NAME`"
+    session.print_list(documents, headings, rows, empty)
 
 
 @bucket.command(epilog="\b\nExamples:\n  dws bucket show shop\n")

@@ -105,13 +105,9 @@ def ls(session: Session, /) -> None:
     """List the protected prefixes and their users."""
     with session.client() as client:
         infos = password_infos(config := client._config())
-    if session.json:
-        output.emit_json_list(map(asdict, infos))
-    elif infos:
-        rows = ((it.prefix, it.user, _effect(config, it)) for it in infos)
-        output.data(output.table(("PREFIX", "USER", "PROTECTS"), rows))
-    else:
-        output.say("there are no passwords; add one with `dws password set PREFIX USER`")
+    rows = ((it.prefix, it.user, _effect(config, it)) for it in infos)
+    empty = "there are no passwords; add one with `dws password set PREFIX USER`"
+    session.print_list(map(asdict, infos), ("PREFIX", "USER", "PROTECTS"), rows, empty)
 
 
 @password.command(epilog="\b\nExamples:\n  dws password rm /shop ann\n  dws password rm /shop --yes\n")
