@@ -5,7 +5,6 @@ balancer continues with that catalog. Several balancers continue from their log 
 balancer has run alone in the meantime. In that case its catalog is the newest, and the others copy it.
 """
 
-from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Final
@@ -35,7 +34,8 @@ def adopt_newest(data: Path) -> str:
         with closing(SharedLmdbCatalogStore(newest)) as store:
             copy.unlink(missing_ok=True)
             store.copy_to(copy)
-        install_copy(data / FIRST, _chunks(copy))
+        with copy.open("rb") as file:
+            install_copy(data / FIRST, iter(lambda: file.read(MIB), b""))
     finally:
         copy.unlink(missing_ok=True)
     return newest.name
@@ -66,9 +66,3 @@ def _progress(directory: Path) -> tuple[int, int]:
     """Return a sort key for finding the newest catalog: its counts of balancer starts and of updates."""
     with closing(SharedLmdbCatalogStore(directory)) as store:
         return store.head.epoch, store.head.decision
-
-
-def _chunks(file: Path) -> Iterator[bytes]:
-    with file.open("rb") as source:
-        while chunk := source.read(MIB):
-            yield chunk
