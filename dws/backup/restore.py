@@ -5,42 +5,67 @@ is never switched from its current release to an incomplete one.
 """
 
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Generator, Iterable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
 from itertools import groupby
-from typing import Final, TypeVar
+from typing import Final
 
-from msgspec import structs
+from msgspec import Struct, structs
 
-from dws.access.exposure import storing_stages
+from dws.access.exposure import Stage
+from dws.backup.base.buffers import in_batches, own_buffers
 from dws.backup.base.manifest import CONTENT_KINDS, BackupEntry
 from dws.backup.missing_blobs import IncompleteSite, check_backup, check_site, missing_in_cluster
 from dws.backup.restore_config import ConfigRestore
 from dws.backup.restore_locks import LockRestore
 from dws.backup.restore_plan import Outcome, PlannedRestore, RestoreJob
 from dws.backup.restore_versions import SavedPage, initial_lock, is_same, saved_pages
+from dws.bulk.edits import usual_stage
+from dws.bulk.executor import committed_batches
+from dws.bulk.plan import Plan
+from dws.bulk.record import BulkChange
 from dws.client.batching.spreading import SplitBudget
-from dws.errors import Conflict, DwsError, IntegrityError, SourceChanged
-from dws.protocol.extras import TAGS, pack_extra
-from dws.protocol.limits import BATCH_METADATA_MAX_BYTES, CHUNK_BYTES
+from dws.errors import Conflict, DwsError, Full, IntegrityError, SourceChanged
+from dws.primitives.grouping import grouped
+from dws.protocol.extras import TAGS
+from dws.protocol.limits import BATCH_MAX_PAGES, CHUNK_BYTES
 from dws.protocol.messages import ABSENT, Record, Span
 from dws.protocol.names import MULTIPART_UPLOADS, epoch_of, site_of
 from dws.protocol.namespace import kind_of
 from dws.protocol.releases import is_state, pack_state, read_state
-from dws.sdk.batching import grouped_by_size
+from dws.protocol.urls import uncompressed
+from dws.sdk.calls import ClientCalls
+from dws.sdk.client import calls_of
 from dws.sdk.inputs.sources import SizedStream
 from dws.sdk.transfers import Source
+from dws.sdk.transport.thread_runner import complete
 
 #: Maximum attempts to compare and store a batch when another client keeps changing one of its pages.
 _TRIES_MAX: Final = 5
 _PUT_TIMEOUT_S: Final = 60.0
+#: The uploads of a killed restore keep their share of a quota until the balancer finds them idle.
+_QUOTA_WAIT_S: Final = 60.0
+_QUOTA_POLL_S: Final = 2.0
 
-_Item = TypeVar("_Item", BackupEntry, SavedPage)
+
+class _Batch(Struct):
+    """Pages that are restored together, and the outcomes for their versions once that is done."""
+
+    pages: list[SavedPage] = []
+    outcomes: list[PlannedRestore] = []
 
 
-class Restore:
-    """A restore of one backup. Iterate over `run` to carry it out."""
+class Restore(Plan[_Batch]):
+    """The plan of a restore. Iterate over `run` to have the executor carry it out."""
+
+    #: Even one page may need a bucket before it, and a domain after it.
+    is_large = True
 
     def __init__(self, job: RestoreJob) -> None:
+        super().__init__(BulkChange("restore", tuple(sorted(job.prefixes)) or ("/",), job.arguments))
+        self.warn, self.audit = job.reporter.warn, ("restore", f"backup {job.backup}")
+        self.window = own_buffers().batches
         self._job = job
         self._client = job.client
         job.archive.select(job.backup)
@@ -58,7 +83,7 @@ class Restore:
         self._postponed: list[SavedPage] = []
         """The guards that must not be overwritten before the pages that they protect now."""
 
-    def run(self) -> Iterator[PlannedRestore]:
+    def run(self) -> Generator[PlannedRestore, None, None]:
         """Restore the wanted pages and the configuration, and yield the outcome for each version."""
         job, end = self._job, self._job.archive.end(self._job.backup)
         for site in check_backup(job.archive, job.backup, job.is_wanted):
@@ -67,32 +92,51 @@ class Restore:
         # The manifest has totals only for the whole backup, so they are unknown when prefixes are given.
         totals = (0, 0) if job.prefixes else (end.pages, end.bytes + end.locked_bytes)
         job.reporter.begin("restore", *totals)
-        yield from self.config.before_pages()
-        for stage in self._stages():
-            self.config.guards.begin_stage()
-            self._splits = SplitBudget()
-            yield from self._restore_stage(stage)
-        yield from self._restore_postponed()
-        yield from self.config.after_pages()
+        client = calls_of(job.client)
+        done = self._dry_run(client) if job.dry_run else committed_batches(client, self)
+        try:
+            with suppress(StopAsyncIteration):
+                while True:
+                    yield from self._counted(complete(anext(done)))
+        finally:
+            complete(done.aclose())
         if not job.dry_run:
             self._check_sites()
 
-    def _stages(self) -> Iterator[Iterable[BackupEntry]]:
-        job = self._job
-        # The balancer removes the parts of a multipart upload that it does not know.
-        yield self.config.uploads
-        for stage in storing_stages(lambda: job.archive.versions(job.backup), lambda entry: entry.name):
-            yield (entry for entry in stage if not entry.name.startswith(MULTIPART_UPLOADS))
+    async def _dry_run(self, client: ClientCalls) -> AsyncGenerator[_Batch, None]:
+        async for stage in self.stages(client):
+            for batch in stage:
+                await self.commit(client, batch)
+                yield batch
 
-    def _restore_stage(self, stage: Iterable[BackupEntry]) -> Iterator[PlannedRestore]:
+    async def stages(self, client: ClientCalls) -> AsyncIterator[Iterable[_Batch]]:
+        yield _reported(self.config.before_pages())
+        versions = partial(self._job.archive.versions, self._job.backup)
+        for stage in sorted({_stage_of(entry.name) for entry in versions()}):
+            self.config.guards.begin_stage()
+            self._splits = SplitBudget()
+            yield self._batches(entry for entry in versions() if _stage_of(entry.name) == stage)
+        for page in self._postponed:
+            if exposed := self.config.guards.exposed_by(page.name):
+                self.warn(
+                    f"{page.name} is not restored, because that would publish newer pages such as {exposed};"
+                    " remove those, or use --allow-public"
+                )
+                yield _reported(PlannedRestore(entry, Outcome.WITHHELD) for entry in page.entries)
+            else:
+                yield [_Batch([page])]
+        yield _reported(self.config.after_pages())
+
+    def _batches(self, stage: Iterable[BackupEntry]) -> Iterator[_Batch]:
         entries = (it for it in stage if self._job.is_wanted(it.name) and kind_of(it.name) in CONTENT_KINDS)
         if self._job.permanent:
             entries = (structs.replace(entry, expires=0) for entry in entries)
         for is_foreign, alike in groupby(entries, self.config.is_foreign):
             if is_foreign:
-                yield from (PlannedRestore(entry, Outcome.FOREIGN) for entry in alike)
+                yield from _reported(PlannedRestore(entry, Outcome.FOREIGN) for entry in alike)
             else:
-                yield from self._restore_pages(self._without_postponed(saved_pages(alike, time.time())))
+                pages = self._without_postponed(saved_pages(alike, time.time()))
+                yield from map(_Batch, in_batches(pages, lambda page: page.newest))
 
     def _without_postponed(self, pages: Iterable[SavedPage]) -> Iterator[SavedPage]:
         for page in pages:
@@ -100,17 +144,6 @@ class Restore:
                 self._postponed.append(page)
             else:
                 yield page
-
-    def _restore_postponed(self) -> Iterator[PlannedRestore]:
-        for page in self._postponed:
-            if exposed := self.config.guards.exposed_by(page.name):
-                self._job.reporter.warn(
-                    f"{page.name} is not restored, because that would publish newer pages such as {exposed};"
-                    " remove those, or use --allow-public"
-                )
-                yield from (PlannedRestore(entry, Outcome.WITHHELD) for entry in page.entries)
-            else:
-                yield from self._restore_pages([page])
 
     def _check_sites(self) -> None:
         """Warn of the restored sites whose releases lack files in the cluster, or cannot be checked."""
@@ -125,38 +158,38 @@ class Restore:
         self._job.reporter.warn(found.text(where))
         self.incomplete.add(f"{found.site}/")
 
-    def _restore_pages(self, saved: Iterable[SavedPage]) -> Iterator[PlannedRestore]:
-        """Restore these pages of the backup, and yield each outcome."""
-        # All pages of a put share one copy count. A site's state is checked against its blobs, so it goes in
-        # a separate, later put.
-        for (_, are_states), alike in groupby(saved, lambda it: (it.newest.copies, is_state(it.name))):
-            for group in _batches(alike):
-                plan = self._restore(group)
-                self._sites += (site_of(page.name) for page in group if are_states and page.current)
-                self.other_settings += sum(it.has_other_settings and it.action == Outcome.SAME for it in plan)
-                for page in plan:
-                    self.config.guards.note(page)
-                    is_short = page.entry.copies > self._job.copies_max
-                    self.fewer_copies += is_short and page.action == Outcome.STORE
-                yield from plan
-                size_bytes = sum(entry.size for page in group for entry in page.entries)
-                self._job.reporter.advance(sum(page.current is not None for page in group), size_bytes)
+    def _counted(self, batch: _Batch) -> list[PlannedRestore]:
+        """Add a committed batch to the totals and the progress, and return its outcomes."""
+        for page in batch.outcomes if batch.pages else ():
+            self.config.guards.note(page)
+            self.other_settings += page.has_other_settings and page.action == Outcome.SAME
+            self.fewer_copies += page.entry.copies > self._job.copies_max and page.action == Outcome.STORE
+        for saved in batch.pages:
+            self._job.reporter.advance(int(bool(saved.current)), sum(it.size for it in saved.entries))
+            if saved.current and is_state(saved.name):
+                self._sites.append(site_of(saved.name))
+        return batch.outcomes
 
-    def _restore(self, group: Sequence[SavedPage]) -> list[PlannedRestore]:
-        tries = 0
-        while True:
+    async def commit(self, client: ClientCalls, batch: _Batch) -> None:
+        tries, deadline = 0, time.monotonic() + _QUOTA_WAIT_S
+        while batch.pages:
             try:
-                prepared = self._locks.prepare(group)
+                prepared = self._locks.prepare(batch.pages)
                 plan = self._plan(prepared.currents, prepared.vacant)
                 if not self._job.dry_run:
                     sizes = [it.entry.size for it in plan if it.action == Outcome.STORE]
                     self._upload(plan, atomic=not self._splits.take(sizes))
-                self._locks.finish(group)
-                return prepared.merged(plan)
+                self._locks.finish(batch.pages)
+                batch.outcomes = prepared.merged(plan)
+                return
             except (Conflict, SourceChanged):
                 tries += 1
                 if tries == _TRIES_MAX:
                     raise
+            except Full as error:
+                if "Retry when those uploads have ended" not in str(error) or time.monotonic() > deadline:
+                    raise
+                time.sleep(_QUOTA_POLL_S)
 
     def _plan(self, group: Sequence[BackupEntry], vacant: dict[str, int]) -> list[PlannedRestore]:
         """Plan the restore of current pages. Those in `vacant` count as missing, but have that version."""
@@ -178,12 +211,10 @@ class Restore:
             else:
                 version = page.record.version if page else vacant.get(entry.name, ABSENT)
                 plan.append(PlannedRestore(entry, Outcome.STORE, version))
-        for planned in plan:
-            if (
-                planned.action == Outcome.STORE
-                and not planned.has_other_settings
-                and self.config.withholds(planned.entry.name)
-            ):
+        for planned in (it for it in plan if it.action == Outcome.STORE):
+            if self.config.refuses_lock(planned.entry):
+                planned.action = Outcome.UNLOCKABLE
+            elif not planned.has_other_settings and self.config.guards.withholds(planned.entry.name):
                 planned.action = Outcome.WITHHELD
         return plan
 
@@ -231,23 +262,18 @@ class Restore:
 
         Without `atomic`, the pages are spread over the web servers, and no versions are returned.
         """
-        by_name = {page.entry.name: page for page in plan}
-        entries = sorted((page.entry for page in plan), key=lambda entry: entry.copies)
         versions: dict[str, int] = {}
-        for copies, alike in groupby(entries, lambda entry: entry.copies):
-            for group in _batches(alike):
-                versions |= self._put([by_name[entry.name] for entry in group], copies, atomic)
+        for group in in_batches(sorted(plan, key=lambda it: it.entry.copies), lambda it: it.entry):
+            versions |= self._put(group, atomic)
         return versions
 
-    def _put(self, plan: Sequence[PlannedRestore], copies: int, atomic: bool) -> dict[str, int]:
-        needed = (it for it in plan if it.action == Outcome.STORE and not it.has_other_settings)
-        self._job.archive.prefetch(page.entry.digest for page in needed)
+    def _put(self, plan: Sequence[PlannedRestore], atomic: bool) -> dict[str, int]:
         sources = dict(self._sources(plan))
         pages = {page.entry.name: page for page in plan if page.entry.name in sources}
         if not pages:
             return {}
         try:
-            return self._put_sources(pages, sources, copies, atomic)
+            return self._put_sources(pages, sources, plan[0].entry.copies, atomic)
         except IntegrityError as error:
             # A stream is verified while it is uploaded, and is the only page of its put.
             if not isinstance(sources.get(plan[0].entry.name), SizedStream):
@@ -279,11 +305,13 @@ class Restore:
     def _sources(self, plan: Sequence[PlannedRestore]) -> Iterator[tuple[str, Source]]:
         """Yield the name and content of each page to upload. If the backup's copy of a page is corrupt, give
         a warning instead and set the page's action to DAMAGED."""
+        needed = (it for it in plan if it.action == Outcome.STORE and not it.has_other_settings)
+        fetched = self._job.archive.read_many(page.entry.digest for page in needed)
         for page in plan:
             if page.action not in (Outcome.STORE, Outcome.EXPIRE):
                 continue
             try:
-                yield page.entry.name, self._source(page)
+                yield page.entry.name, self._source(page, fetched)
             except IntegrityError as error:
                 self._note_damaged(page, error)
 
@@ -291,7 +319,7 @@ class Restore:
         page.action = Outcome.DAMAGED
         self._job.reporter.warn(f"{page.entry.name}: {error}")
 
-    def _source(self, page: PlannedRestore) -> Source:
+    def _source(self, page: PlannedRestore, fetched: dict[str, bytes]) -> Source:
         """Return a page's content from the backup, for uploading. Raise IntegrityError if it is unusable."""
         entry, state = page.entry, page.state
         if state:
@@ -306,6 +334,8 @@ class Restore:
         if is_state(entry.name):
             saved = read_state(content := self._job.archive.read(entry.digest))
             return pack_state(saved.without_versions()) if saved.replaced_version else content
+        if entry.digest in fetched:
+            return fetched[entry.digest]
         archive = self._job.archive
         return archive.large_source(entry.digest) if entry.size > CHUNK_BYTES else archive.read(entry.digest)
 
@@ -315,14 +345,14 @@ def _expiry(entry: BackupEntry) -> int:
     return entry.expires if entry.is_current or entry.expires > time.time() else 0
 
 
-def _batches(items: Iterable[_Item]) -> Iterator[list[_Item]]:
-    """Split the items into batches that each fit into one put."""
-    for group in grouped_by_size(items):
-        start = total_bytes = 0
-        for index, item in enumerate(group):
-            size_bytes = len(item.name.encode()) + len(pack_extra(item.extra))
-            if total_bytes + size_bytes > BATCH_METADATA_MAX_BYTES:
-                yield group[start:index]
-                start, total_bytes = index, 0
-            total_bytes += size_bytes
-        yield group[start:]
+def _stage_of(name: str) -> int:
+    # The balancer removes the parts of a multipart upload that it does not know.
+    if name.startswith(MULTIPART_UPLOADS):
+        return min(Stage) - 1
+    stage = usual_stage(name, is_removal=False)
+    # `app.js.gz` may count as outdated if its version is older than that of `app.js`.
+    return stage + 1 if stage is Stage.NEW_PAGES and uncompressed(name) != name else stage
+
+
+def _reported(outcomes: Iterable[PlannedRestore]) -> Iterator[_Batch]:
+    return (_Batch(outcomes=some) for some in grouped(outcomes, BATCH_MAX_PAGES))

@@ -1,35 +1,36 @@
 """The part of a restore that restores the configuration, the audit log, ACME state and key use.
 
 Only missing records are stored, so a restore never revives a revoked key or a removed domain. Buckets and
-site passwords come before all pages, so that no private page is ever public. Quotas come after the pages,
-because a bucket may hold more than its quota. So do access keys and domains, which give access to the pages.
+site passwords come before all pages, so that no private page is ever public. Access keys and domains come
+after the pages, to which they give access. Until then, a bucket that exceeds its quota has a higher one.
 
 A restore changes only the records of unused buckets, and of removed buckets whose pages it brings back.
 A restored bucket deletes nothing that its folder already has, and its history begins with the restore.
 """
 
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from typing import Final
 
 from msgspec.structs import replace
 
-from dws.access.basic_auth import password_files_for
-from dws.access.exposure import guarded_prefix, is_password_file
+from dws.access.exposure import can_protect, guarded_prefix
 from dws.access.password_settings import setting_for
 from dws.access.visibility import stored_visibility
 from dws.backup.base.manifest import BackupEntry, is_tied_to_cluster
 from dws.backup.foreign_buckets import folders_opened_by, foreign_buckets
 from dws.backup.restore_guards import GuardCheck
-from dws.backup.restore_passwords import LostPasswords, is_wanted
 from dws.backup.restore_plan import Outcome, PlannedRestore, RestoreJob
+from dws.backup.restore_versions import saved_lock
 from dws.backup.saved_config import private_setting, record_of
 from dws.backup.unused_buckets import unused_buckets
 from dws.doctor.rules.tenancy import LIFTED_QUOTA_BYTES, foreign_key_findings
 from dws.errors import IntegrityError, Refused
 from dws.primitives.grouping import grouped
 from dws.primitives.packed_list import PackedList
+from dws.protocol.extras import pack_extra
 from dws.protocol.messages import ABSENT, Record
 from dws.protocol.names import (
     AUDIT_PREFIX,
@@ -40,10 +41,7 @@ from dws.protocol.names import (
     RESERVED_PREFIX,
     S3_BUCKETS,
     UNLISTED_PREFIXES,
-    is_below,
-    is_in_releases,
     parse_version,
-    site_of,
 )
 from dws.protocol.namespace import Kind, kind_of
 from dws.sdk.audited import OLD_BALANCER, RecordWrite, write_records
@@ -52,11 +50,12 @@ from dws.sdk.transport.thread_runner import complete
 from dws.tenancy import rewriting
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange, changed
-from dws.tenancy.config import ClusterConfig, is_in_site, top_folder
+from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.history import can_have_history, folder_of, history_of
 from dws.tenancy.lifecycle import applies_selective_rules, selective_rules_refusal
 from dws.tenancy.passwords import knows_passwords, passwords_refusal
 from dws.tenancy.records import (
+    DOMAINS,
     ROOT,
     AccessKey,
     Bucket,
@@ -73,6 +72,7 @@ from dws.tenancy.records import (
     setting_of,
 )
 from dws.tenancy.removals import may_predate_forgotten
+from dws.tenancy.state_rules import lock_refusal
 from dws.tenancy.validation import is_bucket
 
 #: This many records fit in one put, even with the largest user metadata.
@@ -88,34 +88,27 @@ class ConfigRestore:
         self._client = job.client
         self._entries: dict[str, BackupEntry] = {}
         self._logs = {prefix: PackedList(list[BackupEntry]) for prefix in UNLISTED_PREFIXES}
-        self._guards: dict[str, BackupEntry] = {}
-        self.uploads: list[BackupEntry] = []
-        """The backup's unfinished multipart uploads, without their parts."""
+        self._guards: list[BackupEntry] = []
+        self._sizes = Counter[str]()
         for entry in job.archive.entries(job.backup):
             self._note(entry)
-        self.guards = GuardCheck(job, self._guards.values())
-        self._saved_config = ClusterConfig(map(record_of, self._entries.values()))
+        private = private_setting(job.archive.end(job.backup).private, self._entries.values())
+        self._saved_config = ClusterConfig(map(record_of, self._entries.values()), private)
         self._saved = self._saved_config.buckets
-        closed = self._client.private_prefixes()
-        saved_closed = private_setting(job.archive.end(job.backup).private, self._entries.values())
-        self._unclosed = [it for it in saved_closed if not any(is_below(it, each) for each in closed)]
-        """The prefixes that the balancer's `private` setting covered in the backup, but not here."""
-        self._lost_passwords = LostPasswords(self._saved_config, ClusterConfig())
+        self._stored: dict[str, Record] = {}
+        """The records that this restore has stored, or in a dry run would have."""
         self._foreign: set[str] = set()
         self._wanted_buckets: list[str] = []
         self._buckets: dict[str, Bucket] = {}
         """The cluster's buckets after `before_pages`."""
-        self._warn_once = cache(job.reporter.warn)
         self.unusable_keys: list[str] = []
         """The names of the restored access keys whose secrets this cluster cannot decrypt."""
 
     def _note(self, entry: BackupEntry) -> None:
         """Remember an entry if it is needed later, because each pass over a large manifest takes long."""
         name = entry.name
-        if guarded_prefix(name):
-            self._guards[name] = entry
-        if name.startswith(MULTIPART_UPLOADS):
-            self.uploads.append(entry)
+        if can_protect(name):
+            self._guards.append(entry)
         # A backup that an older release has made includes the pages that are tied to its cluster.
         if kind_of(name) is Kind.CONFIG and not is_tied_to_cluster(name):
             self._entries[name] = entry
@@ -129,10 +122,22 @@ class ConfigRestore:
         self._buckets = dict(live.buckets)
         self._foreign = foreign_buckets(self._job, self._saved_config, live)
         yield from self._passwords(current, live)
-        if not self._saved:
-            return
-        names = filter(self._job.is_wanted, (it.name for it in self._job.archive.versions(self._job.backup)))
-        folders = set(filter(None, map(self._folder_of, names))) - {ROOT}
+        if self._saved:
+            yield from self._restore_buckets(live)
+        # The backup's missing domains count already, because they follow the pages.
+        domains = {name: record_of(it) for name, it in self._entries.items() if name.startswith(DOMAINS)}
+        after = ClusterConfig((domains | current | self._stored).values(), self._client.private_prefixes())
+        self.guards = GuardCheck(self._job, self._guards, self._saved_config, after)
+
+    def _restore_buckets(self, live: ClusterConfig) -> Iterator[PlannedRestore]:
+        folders = set()
+        for entry in self._job.archive.versions(self._job.backup):
+            owner = _owner_of(entry.name) if entry.name.startswith(MULTIPART_PARTS) else folder_of(entry.name)
+            if kind_of(entry.name).is_charged:
+                self._sizes[owner] += entry.size
+            if self._job.is_wanted(entry.name):
+                folders.add(self._folder_of(entry.name))
+        folders -= {"", ROOT}
         self._wanted_buckets = [
             name
             for name in self._saved
@@ -145,7 +150,7 @@ class ConfigRestore:
             it: self._saved[it].for_another_cluster() for it in actions if actions[it] == Outcome.STORE
         }
         planned = self._buckets | missing
-        new = {name: _lifted(self._adapted(bucket, planned)) for name, bucket in missing.items()}
+        new = {name: self._with_room(self._adapted(bucket, planned)) for name, bucket in missing.items()}
         # A folder that was private through the backup's `/` needs a setting of its own if `/` is public here.
         for name in filter(is_bucket, sorted((folders | new.keys()) - self._buckets.keys())):
             if _is_open(planned, name) and not _is_open(self._saved, name):
@@ -164,12 +169,14 @@ class ConfigRestore:
         actions = {}
         for name, entry in self._entries.items():
             password = password_in(name, entry.extra)
-            if password is None or not is_wanted(self._job, password, has_pages):
+            if password is None or not (self._job.is_wanted(name) or self._job.overlaps(password.prefix)):
                 continue
+            if not any(map(self._job.is_wanted, (name, password.prefix))) and has_pages(password.prefix):
+                continue  # It would lock visitors out of pages that are not being restored.
             if name in current:
                 actions[name] = Outcome.SAME if current[name].extra == entry.extra else Outcome.KEPT
             elif not knows_passwords(self._job.status.dws_version):
-                self._warn_once(f"passwords are not restored: {passwords_refusal(['the balancer'])}")
+                self._job.warn_once(f"passwords are not restored: {passwords_refusal(['the balancer'])}")
                 actions[name] = Outcome.REFUSED
             elif setting_for(live, password.prefix, password.previews) and has_pages(password.prefix):
                 # The backup's user would gain access to the cluster's own pages.
@@ -178,8 +185,6 @@ class ConfigRestore:
                 actions[name] = self._missing_action(password, is_too_old=False)
         new = [self._entries[name] for name in actions if actions[name] == Outcome.STORE]
         refused = self._store_config([RecordWrite(it.name, None, it.extra, ABSENT) for it in new])
-        stored = [record_of(it) for it in new if it.name not in refused]
-        self._lost_passwords = LostPasswords(self._saved_config, ClusterConfig([*current.values(), *stored]))
         for name, action in actions.items():
             yield self._outcome(name, action, refused)
 
@@ -219,7 +224,7 @@ class ConfigRestore:
         return True
 
     def _warn_of_foreign(self, name: str) -> None:
-        self._warn_once(
+        self._job.warn_once(
             f"the pages, keys and domains of the backup's {name!r} are not restored, because a different"
             f" bucket now has that name; if both have the same owner, use --merge-bucket {name}"
         )
@@ -229,54 +234,13 @@ class ConfigRestore:
         bucket = self._buckets.get(folder_of(name))
         return bucket.object_lock if bucket and bucket.object_lock and can_have_history(name) else None
 
-    def withholds(self, name: str) -> bool:
-        """Return True, with one warning per bucket, if a page that was private would be public here."""
-        # Always restore _headers and netlify.toml: they are never served, and may protect other pages.
-        if self._job.allow_public or is_password_file(name):
-            return False
-        if guard := self.guards.lost_guard(name):
-            self._warn_once(
-                f"the pages that {guard} protected are not restored, because it is missing or weaker here;"
-                " restore it first, if need be with --overwrite or --at, or use --allow-public"
-            )
+    def refuses_lock(self, entry: BackupEntry) -> bool:
+        """Return True, with a warning, if a bucket's limits forbid this client to set a version's lock."""
+        bucket = None if self._job.is_admin else self._buckets.get(folder_of(entry.name))
+        if bucket and (reason := lock_refusal(bucket, saved_lock(entry), time.time())):
+            self._job.warn_once(f"some locks are not restored: {reason}, or restore with the admin role")
             return True
-        if lost := self._lost_passwords.prefix_for(name):
-            self._warn_once(
-                f"the pages that the password of {lost} protected are not restored, because it is not set"
-                " here; run `dws password set` first, or use --allow-public"
-            )
-            return True
-        for prefix in self._unclosed:
-            if is_below(name, prefix) or (is_in_releases(name) and is_below(prefix, f"{site_of(name)}/")):
-                self._warn_once(
-                    f"the pages below {prefix} are not restored, because the balancer's `private` setting"
-                    " closed them and does not do so here; add the prefix to it, or use --allow-public"
-                )
-                return True
-        if self._loses_passwords(name):
-            self._warn_once(
-                f"the pages of the bucket {top_folder(name)!r} are not restored, because it is not a site"
-                " here and would ignore the passwords in its _headers files; run `dws bucket set` with"
-                " --site, or use --allow-public to restore them anyway"
-            )
-            return True
-        folders = [self._folder_of(name)]
-        if name.startswith(RELEASES_FOLDER):  # a site at `/` can have files in every bucket
-            folders += self._saved.keys() - self._buckets.keys()
-        for folder in filter(None, folders):
-            if _is_open(self._buckets, folder, name) and not _is_open(self._saved, folder, name):
-                self._warn_once(
-                    f"the pages of the bucket {folder!r} are not restored, because they were private in the"
-                    " backup and would be public here; use --allow-public to restore them anyway"
-                )
-                return True
         return False
-
-    def _loses_passwords(self, name: str) -> bool:
-        """Return True if the backup has a password file above a page, and it would have no effect here."""
-        if is_in_site(self._buckets, name) or not is_in_site(self._saved, name) or is_in_releases(name):
-            return False
-        return any(it in self._guards and it.count("/") > 1 for it in password_files_for(name))
 
     def after_pages(self) -> Iterator[PlannedRestore]:
         """Put the quotas in force, and store all other records that are missing."""
@@ -299,7 +263,7 @@ class ConfigRestore:
     def _bucket_action(self, saved: Bucket) -> Outcome:
         if saved.name in self._buckets:
             own = replace(self._buckets[saved.name], history_since=saved.history_since, lineage=saved.lineage)
-            return Outcome.SAME if own in (saved, _lifted(saved)) else Outcome.KEPT
+            return Outcome.SAME if self._with_true_quota(own) == saved else Outcome.KEPT
         # Storing a public bucket must not publish pages that the cluster's `/` keeps private.
         would_publish = (saved.public or saved.opened_prefixes) and not _is_open(self._buckets, saved.name)
         return Outcome.KEPT if would_publish and self._has_pages(saved.name) else Outcome.STORE
@@ -313,7 +277,9 @@ class ConfigRestore:
         keep_s = history_of(planned, name).keep_s
         inherited_s = history_of(self._buckets, name).keep_s
         if inherited_s > keep_s:
-            self._warn_once(f"the bucket {name!r} keeps the history of /, which is longer than in the backup")
+            self._job.warn_once(
+                f"the bucket {name!r} keeps the history of /, which is longer than in the backup"
+            )
         # The bucket may also have inherited its history from a `/` that is not restored.
         longest_s = max(inherited_s, history_of(self._saved, name).keep_s)
         if longest_s > keep_s:
@@ -323,14 +289,14 @@ class ConfigRestore:
             since = history_of(self._buckets, name).complete_since(now)
             bucket = replace(saved, history_since=now if since is None else since)
         if saved.lifecycle and self._has_pages(name):
-            self._warn_once(
+            self._job.warn_once(
                 f"the lifecycle rules of the bucket {name!r} are not restored, because they could remove the"
                 " pages that its folder already has; set them with `dws bucket set`"
             )
             return replace(bucket, lifecycle=())
         if saved.selective_rules and not applies_selective_rules(self._job.status.dws_version):
             refusal = selective_rules_refusal(["the balancer"])
-            self._warn_once(f"some rules of the bucket {name!r} are not restored: {refusal}")
+            self._job.warn_once(f"some rules of the bucket {name!r} are not restored: {refusal}")
             return bucket.without_selective_rules()
         return bucket
 
@@ -340,16 +306,40 @@ class ConfigRestore:
             for rule in history_of(self._buckets, name).lifecycle:
                 if 0 < rule.expire_at <= time.time():
                     pages = f"{'the matching' if rule.has_filter else 'all'} pages of /{name}/{rule.prefix}"
-                    self._warn_once(f"a lifecycle rule whose date has passed removes {pages}")
+                    self._job.warn_once(f"a lifecycle rule whose date has passed removes {pages}")
+
+    def _limited_by(self, name: str) -> list[str]:
+        """Return the backup's top-level folders to which the quota of a bucket, or of `/`, applies."""
+        inheriting = (it for it in self._sizes if not self._saved.get(it, DEFAULTS).quota_bytes)
+        return [name, *(inheriting if name == ROOT else ())]
+
+    def _raised_quota_bytes(self, name: str) -> int:
+        """Return a quota with room for the backup's pages. A continued restore calculates the same one."""
+        # The extra byte tells it from a round number that an admin may choose.
+        return self._saved[name].quota_bytes + max(self._sizes[it] for it in self._limited_by(name)) + 1
+
+    def _with_room(self, bucket: Bucket) -> Bucket:
+        """Raise the quota of a missing bucket if its pages would not fit."""
+        folders = self._limited_by(bucket.name) if bucket.quota_bytes and self._job.status.dws_version else []
+        usage = zip(folders, complete(calls_of(self._client)._usage_of(folders)), strict=True)
+        if all(self._sizes[it] + used.charged_bytes <= bucket.quota_bytes for it, used in usage):
+            return bucket
+        self._job.reporter.say(f"dws: raising the quota of the bucket {bucket.name!r} until the restore ends")
+        return replace(bucket, quota_bytes=self._raised_quota_bytes(bucket.name))
+
+    def _with_true_quota(self, bucket: Bucket) -> Bucket:
+        """Reverse `_with_room`. Releases before 0.6.0 set LIFTED_QUOTA_BYTES instead."""
+        quota_bytes = self._saved[bucket.name].quota_bytes
+        is_raised = quota_bytes and bucket.quota_bytes == self._raised_quota_bytes(bucket.name)
+        if is_raised or bucket.quota_bytes == LIFTED_QUOTA_BYTES:
+            return replace(bucket, quota_bytes=quota_bytes)
+        return bucket
 
     def _apply_quotas(self, current: Mapping[str, Record]) -> None:
-        """Replace the lifted quotas with those of the backup, also if an interrupted restore left them."""
+        """Replace the raised quotas with those of the backup, also if an interrupted restore left them."""
         buckets = ClusterConfig(current.values()).buckets
-        limited = [
-            replace(buckets[name], quota_bytes=self._saved[name].quota_bytes)
-            for name in self._wanted_buckets
-            if name in buckets and buckets[name].quota_bytes == LIFTED_QUOTA_BYTES
-        ]
+        final = (self._with_true_quota(buckets[name]) for name in self._wanted_buckets if name in buckets)
+        limited = (it for it in final if it != buckets[it.name])
         self._store_config([RecordWrite.of(it, current[page_of(it)].version) for it in limited], "quota of ")
 
     def _keys_and_domains(self, current: Mapping[str, Record]) -> Iterator[PlannedRestore]:
@@ -364,9 +354,12 @@ class ConfigRestore:
         actions, keys = {}, {}
         for name, entry in wanted.items():
             setting = setting_of(record_of(entry))
+            is_taken = name in current
             if isinstance(setting, AccessKey):
                 keys[name] = setting
-            is_taken = name in current or (name in keys and keys[name].id in taken_ids)
+                # Older releases could give two keys one id, and only one of them worked.
+                is_twin = not setting.revoked_at and self._saved_config.keys[setting.id] != setting
+                is_taken |= is_twin or setting.id in taken_ids
             actions[name] = Outcome.SAME if name in same else Outcome.KEPT if is_taken else Outcome.STORE
             if actions[name] == Outcome.STORE:
                 actions[name] = self._missing_action(setting, is_too_old)
@@ -393,7 +386,7 @@ class ConfigRestore:
             self._warn_of_foreign(min(foreign))
             return Outcome.FOREIGN
         if is_too_old:
-            self._warn_once(
+            self._job.warn_once(
                 "missing access keys, domains and certificates are not restored, because the cluster may have"
                 " forgotten their removal since this backup; use a newer backup, or create them again"
             )
@@ -444,6 +437,9 @@ class ConfigRestore:
         for pages in grouped(list(by_page), _BATCH_PAGES):
             if not self._try(put, pages, needs_admin=True):
                 refused.update(pages)
+        for page in by_page.keys() - refused:
+            extra = pack_extra(by_page[page].extra)
+            self._stored[page] = Record(page, 0, b"", 0, b"", b"", "", 0.0, 0, packed_extra=extra)
         return refused
 
     def _store_log(self, entries: Sequence[BackupEntry], needs_admin: bool) -> list[PlannedRestore]:
@@ -484,7 +480,7 @@ class ConfigRestore:
             if not self._job.dry_run:
                 put(names)
         except Refused as error:
-            self._warn_once(f"cannot restore the configuration: {error}")
+            self._job.warn_once(f"cannot restore the configuration: {error}")
             return False
         return True
 
@@ -498,14 +494,9 @@ def _owner_of(name: str) -> str:
     return top_folder(guarded_prefix(name))
 
 
-def _is_open(buckets: Mapping[str, Bucket], folder: str, name: str = "") -> bool:
-    """Return True if anyone may read a top-level folder, or the page `name` if it is in that folder."""
-    path = name if top_folder(name) == folder else ROOT if folder == ROOT else f"/{folder}/"
-    return stored_visibility(buckets, path).is_open
-
-
-def _lifted(bucket: Bucket) -> Bucket:
-    return replace(bucket, quota_bytes=LIFTED_QUOTA_BYTES) if bucket.quota_bytes else bucket
+def _is_open(buckets: Mapping[str, Bucket], folder: str) -> bool:
+    """Return True if anyone may read a top-level folder."""
+    return stored_visibility(buckets, ROOT if folder == ROOT else f"/{folder}/").is_open
 
 
 def _description(entry: BackupEntry) -> str:

@@ -7,7 +7,6 @@ that. Both start from what the cluster has, so an interrupted or repeated restor
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from functools import cache
 from itertools import chain, takewhile
 from typing import Final
 
@@ -79,7 +78,6 @@ class LockRestore:
         self._job = job
         self._config = config
         self._upload = upload
-        self._warn_once = cache(job.reporter.warn)
 
     def prepare(self, pages: Sequence[SavedPage]) -> Prepared:
         """Do all that precedes the upload of the current versions. Raises Conflict if a page changes."""
@@ -112,7 +110,7 @@ class LockRestore:
             steps += (
                 Step(Action.RETAIN, page.name, page.version, lock=retention_of(saved_lock(entry)))
                 for entry, page in each.pairs()
-                if page and is_pending(page)
+                if page and is_pending(page) and not self._config.refuses_lock(entry)
             )
             steps += (
                 Step(Action.RETAIN, page.name, page.version, lock=NO_LOCK)
@@ -130,7 +128,7 @@ class LockRestore:
             elif not is_lockable:
                 prepared.outcomes.append(PlannedRestore(entry, Outcome.UNLOCKABLE))
                 bucket = folder_of(entry.name)
-                self._warn_once(
+                self._job.warn_once(
                     f"the locked versions of the bucket {bucket!r} are not restored, because it has no Object"
                     f" Lock here; restore with the admin role, or run `dws bucket set {bucket} --object-lock`"
                 )
@@ -166,8 +164,10 @@ class LockRestore:
                 action = Outcome.DIFFERS
             elif not self._job.archive.has(entry.digest):
                 action = Outcome.DAMAGED
+            elif self._config.refuses_lock(entry):
+                action = Outcome.UNLOCKABLE
             else:
-                action = Outcome.WITHHELD if self._config.withholds(entry.name) else Outcome.STORE
+                action = Outcome.WITHHELD if self._config.guards.withholds(entry.name) else Outcome.STORE
             plan.append(PlannedRestore(entry, action))
         prepared.outcomes += plan
         return [version for version in plan if version.action == Outcome.STORE]
@@ -178,7 +178,7 @@ class LockRestore:
         bypassing: list[Step] = []
         for entry, page in chain.from_iterable(each.pairs() for each in compared):
             if page is not None:
-                action = Outcome.LOCK if is_pending(page) else self._plan_lock(entry, page, steps, bypassing)
+                action = self._plan_lock(entry, page, steps, bypassing)
                 if action != Outcome.SAME or not entry.is_current:
                     prepared.outcomes.append(PlannedRestore(entry, action))
         self._revise(steps)
@@ -188,26 +188,34 @@ class LockRestore:
         self, entry: BackupEntry, page: PageVersion, steps: list[Step], bypassing: list[Step]
     ) -> Outcome:
         """Add the steps that give a version its lock, and return the action to report."""
+        if is_pending(page):  # `finish` sets its lock
+            return Outcome.WEAKER if self._config.refuses_lock(entry) else Outcome.LOCK
         have, saved, now = lock_of(page), saved_lock(entry), time.time()
         lacks_hold, lacks_period = saved.legal_hold and not have.legal_hold, lacks_retention(have, saved, now)
         if not (lacks_hold or lacks_period):
             return Outcome.SAME
         if not self._job.overwrite:
-            self._warn_once("some versions have a weaker lock than in the backup; --overwrite restores it")
+            self._job.warn_once(
+                "some versions have a weaker lock than in the backup; --overwrite restores it"
+            )
             return Outcome.WEAKER
         if lacks_hold:
             steps.append(Step(Action.HOLD, page.name, page.version, lock=saved))
         if not lacks_period:
             return Outcome.LOCK
+        if self._config.refuses_lock(entry):
+            return Outcome.WEAKER
         if not (can_replace(have, saved, now) or (saved.mode == COMPLIANCE and self._is_stand_in(page))):
-            self._warn_once(
+            self._job.warn_once(
                 f"the bucket {folder_of(page.name)!r} has versions with another retention mode than in the"
                 " backup; they keep their retention, because the backup's would weaken it"
             )
             return Outcome.WEAKER
         changes_mode = have.retains(now) and have.mode != saved.mode
         if changes_mode and not self._job.is_admin:
-            self._warn_once("changing a retention from governance to compliance mode requires the admin role")
+            self._job.warn_once(
+                "changing a retention from governance to compliance mode requires the admin role"
+            )
             return Outcome.WEAKER
         step = Step(Action.RETAIN, page.name, page.version, lock=retention_of(saved))
         (bypassing if changes_mode else steps).append(step)
@@ -248,7 +256,7 @@ class LockRestore:
             return None
         if compared.live and (compared.has_same_content or not self._job.overwrite):
             return None
-        return None if self._config.withholds(entry.name) else kept
+        return None if self._config.guards.withholds(entry.name) else kept
 
     def _revise(self, steps: Iterable[Step], bypass_governance: bool = False) -> None:
         for group in () if self._job.dry_run else grouped(list(steps), _STEPS_MAX):

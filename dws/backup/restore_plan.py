@@ -1,8 +1,9 @@
 """What a restore is asked to do, and what it does with each page of a backup."""
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from enum import StrEnum
-from functools import cached_property
+from functools import cache, cached_property
 from typing import Final
 
 from msgspec import Struct
@@ -39,7 +40,7 @@ class Outcome(StrEnum):
     LOCK = "lock"
     #: The cluster has this version with a weaker lock than the backup, and keeps that lock.
     WEAKER = "weaker"
-    #: The version is locked in the backup, and its bucket has no Object Lock in the cluster.
+    #: The version is locked in the backup, and its bucket in the cluster has no Object Lock or limits it.
     UNLOCKABLE = "unlockable"
     #: The page had been removed at the time of the backup, and a rebuild brought its locked version back.
     REMOVE = "remove"
@@ -70,10 +71,19 @@ class RestoreJob:
     key: ClientKey | None = None
     timeout_s: float | None = None
     merged_buckets: tuple[str, ...] = ()
+    #: The arguments with which `dws restore` continues it, if that command can.
+    arguments: tuple[str, ...] = ()
 
     def is_wanted(self, name: str) -> bool:
         """Return True if `name` is one of the prefixes or is under one, or if there are no prefixes."""
         return not self.prefixes or any(is_below(name, it.rstrip("/") + "/") for it in self.prefixes)
+
+    def overlaps(self, folder: str) -> bool:
+        return self.is_wanted(folder) or any(is_below(it, folder) for it in self.prefixes)
+
+    @cached_property
+    def warn_once(self) -> Callable[[str], None]:
+        return cache(self.reporter.warn)
 
     @property
     def is_admin(self) -> bool:

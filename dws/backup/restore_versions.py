@@ -39,14 +39,6 @@ class SavedPage(Struct, frozen=True):
         return self.newest.name
 
     @property
-    def size(self) -> int:
-        return self.newest.size
-
-    @property
-    def extra(self) -> dict[str, str]:
-        return self.newest.extra
-
-    @property
     def current(self) -> BackupEntry | None:
         return self.newest if self.newest.is_current else None
 

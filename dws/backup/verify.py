@@ -4,13 +4,13 @@ from collections.abc import Iterable, Iterator
 
 from msgspec import Struct
 
+from dws.backup.base.buffers import in_batches
 from dws.backup.base.interface import BackupReader
 from dws.backup.base.reporter import Reporter
 from dws.backup.missing_blobs import check_backup
 from dws.backup.stores.interface import StoreError
 from dws.errors import DwsError, IntegrityError
 from dws.primitives.digest_set import DigestSet
-from dws.sdk.batching import grouped_by_size
 
 
 class Damage(Struct):
@@ -44,12 +44,13 @@ def _damage_in(archive: BackupReader, backup: str, intact: DigestSet, reporter: 
     reporter.begin(f"verify {backup}", end.pages + end.locked_versions, end.bytes + end.locked_bytes)
     archive.key_file(backup)
     archive.select(backup)
-    for group in grouped_by_size(archive.versions(backup)):
+    for group in in_batches(archive.versions(backup), lambda entry: entry):
         unread = [(entry, copy) for entry in group if (copy := archive.copy_id(entry.digest)) not in intact]
-        archive.prefetch(entry.digest for entry, _ in unread)
+        checked = set(archive.read_many(entry.digest for entry, _ in unread))
         for entry, copy in unread:
             try:
-                archive.check(entry.digest)
+                if entry.digest not in checked:
+                    archive.check(entry.digest)
                 intact.add(copy)
             except IntegrityError as error:
                 yield Damage(backup, entry.name, str(error))

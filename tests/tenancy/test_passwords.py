@@ -2,12 +2,14 @@
 
 import asyncio
 from base64 import b64encode
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
 from dws.access.password_settings import setting_for
-from dws.backup.restore_passwords import LostPasswords
+from dws.backup.restore_guards import GuardCheck
+from dws.backup.restore_plan import RestoreJob
 from dws.errors import BadName, BadRequest
 from dws.primitives.cache import Cache
 from dws.protocol.limits import MIB
@@ -124,10 +126,13 @@ def test_guessing_is_bounded_and_delays_neither_known_visitors_nor_other_buckets
         ("/shop/a", "/shop/"),
         ("/shop/team/a", ""),
         ("/blog/a", ""),
-        ("/blog/_dws-releases/state", "/blog/plan/"),
+        ("/blog/_dws-releases/state", "/"),
         ("/other/_dws-releases/state", "/"),
     ],
 )
 def test_restore_knows_which_pages_have_lost_their_password(name, lost):
-    assert LostPasswords(CONFIG, config_of(SitePassword("/shop/team/", "new"))).prefix_for(name) == lost
-    assert not LostPasswords(CONFIG, CONFIG).prefix_for(name)
+    job = RestoreJob(Mock(stat=list), Mock(), "", Mock())
+    live = config_of(SitePassword("/shop/team/", "new"))
+    assert GuardCheck(job, [], CONFIG, live).withholds(name) == bool(lost)
+    assert not lost or f"password of {lost} " in job.reporter.warn.call_args.args[0]
+    assert not GuardCheck(job, [], CONFIG, CONFIG).withholds(name)

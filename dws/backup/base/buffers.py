@@ -1,10 +1,18 @@
 """How a backup or a restore divides its part of the host's memory budget among its buffers."""
 
 import sys
-from typing import NamedTuple
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final, NamedTuple, TypeVar
 
-from dws.protocol.limits import GIB, MIB
+from dws.backup.base.manifest import BackupEntry
+from dws.protocol.extras import pack_extra
+from dws.protocol.limits import BATCH_MAX_PAGES, BATCH_METADATA_MAX_BYTES, GIB, MIB
 from dws.runtime.memory_budget import budget_for, own_budget
+
+#: Larger content is split into chunks of this size, and is restored as a stream. No block is larger.
+CHUNK_MAX_BYTES: Final = 4 * MIB
+
+_Item = TypeVar("_Item")
 
 
 class Buffers(NamedTuple):
@@ -13,7 +21,8 @@ class Buffers(NamedTuple):
     Attributes:
         pack_bytes: The size from which a pack is uploaded.
         transfers: The number of packs that are uploaded, or of chunks that are downloaded, in the background.
-        group_bytes: The size of the small pages that are read from the cluster at once.
+        group_bytes: The size of the small pages that are read from the cluster or a backup at once.
+        batches: The number of such groups, or of large pages, that are restored at the same time.
         index_bytes: The cache of the temporary index.
         blocks_bytes: A restore's cache of blocks with small pages.
         releases_memory: Whether freed memory goes back to the kernel after each pack. Keeping it is faster.
@@ -22,6 +31,7 @@ class Buffers(NamedTuple):
     pack_bytes: int
     transfers: int
     group_bytes: int
+    batches: int
     index_bytes: int
     blocks_bytes: int
     releases_memory: bool
@@ -33,6 +43,7 @@ def buffers_for(budget_bytes: int) -> Buffers:
         pack_bytes=eighth_bytes,
         transfers=max(1, min(budget_bytes // (32 * MIB), 3)),
         group_bytes=eighth_bytes,
+        batches=max(2, min(budget_bytes // (16 * MIB), 4)),
         index_bytes=budget_bytes // 16,
         blocks_bytes=min(budget_bytes // 2, 64 * MIB),
         releases_memory=budget_bytes <= 64 * MIB,
@@ -44,3 +55,22 @@ def own_buffers() -> Buffers:
     # A computer with macOS or Windows is never a small host, so it gets the full sizes.
     budget = own_budget() if sys.platform == "linux" else budget_for(4 * GIB)
     return buffers_for(budget.backup_bytes)
+
+
+def in_batches(items: Iterable[_Item], entry_of: Callable[[_Item], BackupEntry]) -> Iterator[list[_Item]]:
+    """Split pages into batches that fit in memory and in one put, which has one copy count."""
+    batch: list[_Item] = []
+    group_bytes, total_bytes, metadata_bytes = own_buffers().group_bytes, 0, 0
+    for item in items:
+        entry = entry_of(item)
+        # A stream counts as too large for any batch, so that it is alone in its put.
+        size_bytes = entry.size if entry.size <= CHUNK_MAX_BYTES else group_bytes + 1
+        record_bytes = len(entry.name.encode()) + len(pack_extra(entry.extra))
+        total_bytes, metadata_bytes = total_bytes + size_bytes, metadata_bytes + record_bytes
+        is_full = total_bytes > group_bytes or metadata_bytes > BATCH_METADATA_MAX_BYTES
+        if batch and (is_full or len(batch) == BATCH_MAX_PAGES or entry_of(batch[0]).copies != entry.copies):
+            yield batch
+            batch, total_bytes, metadata_bytes = [], size_bytes, record_bytes
+        batch.append(item)
+    if batch:
+        yield batch

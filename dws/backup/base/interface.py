@@ -101,8 +101,9 @@ class BackupReader(Backups):
             remedy = "`dws restore --verify` shows the intact backups, and --at chooses one"
             raise IntegrityError(f"backup {backup} cannot be read: {error}; {remedy}") from None
 
-    def prefetch(self, digests: Iterable[str]) -> None:
-        """Announce the content that is read next, so that it can be downloaded in parallel."""
+    def read_many(self, digests: Iterable[str]) -> dict[str, bytes]:
+        """Return the content that is faster to read together, by digest. Damaged content is left out."""
+        return {}
 
     def key_file(self, backup: str) -> str:
         """Return the text of the cluster's key file, or "" if the backup does not have it."""

@@ -19,7 +19,7 @@ from typing import Final
 from msgspec import Struct
 
 from dws.backup.base.manifest import BackupEntry, BackupFooter
-from dws.protocol.limits import KIB, MIB
+from dws.protocol.limits import KIB
 
 FORMAT: Final = 4
 
@@ -32,8 +32,6 @@ BASELINE: Final = "baseline"
 INVENTORY: Final = "inventory"
 RETENTION: Final = "retention"
 
-#: Larger content is split into chunks of this size. No block is larger.
-CHUNK_MAX_BYTES: Final = 4 * MIB
 #: Smaller content shares a block, which is the least that a restore can download.
 SHARED_BLOCK_BYTES: Final = 256 * KIB
 

@@ -8,9 +8,8 @@ from typing import Final
 import zstandard
 from blake3 import blake3
 
-from dws.backup.base.buffers import own_buffers
+from dws.backup.base.buffers import CHUNK_MAX_BYTES, own_buffers
 from dws.backup.encrypted.layout import (
-    CHUNK_MAX_BYTES,
     JOURNAL,
     PACKS,
     SHARED_BLOCK_BYTES,

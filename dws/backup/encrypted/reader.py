@@ -1,24 +1,27 @@
 """Reads the content of encrypted backups, and downloads only the blocks that hold it."""
 
 import sqlite3
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Set
 from concurrent.futures import Executor
+from contextlib import suppress
 from functools import lru_cache
-from itertools import islice
+from io import BytesIO
 
 import msgspec
 import zstandard
 from blake3 import blake3
 
-from dws.backup.base.buffers import own_buffers
+from dws.backup.base.buffers import CHUNK_MAX_BYTES, own_buffers
 from dws.backup.base.interface import BackupReader
 from dws.backup.encrypted.keys import RecoveryKey
-from dws.backup.encrypted.layout import CHUNK_MAX_BYTES, SHARED_BLOCK_BYTES, SNAPSHOTS, Block, Chunk
+from dws.backup.encrypted.layout import SHARED_BLOCK_BYTES, SNAPSHOTS, Block, Chunk
 from dws.backup.encrypted.manifests import EncryptedBackups
 from dws.backup.encrypted.metadata import MetadataStore
-from dws.backup.encrypted.parallel import run_ahead
+from dws.backup.encrypted.parallel import THREADS, run_ahead
 from dws.backup.stores.interface import Store
 from dws.errors import ConfigError, IntegrityError
+from dws.primitives.grouping import grouped
 from dws.sdk.inputs.sources import SizedStream
 
 
@@ -34,8 +37,8 @@ class EncryptedReader(EncryptedBackups, BackupReader):
         buffers = own_buffers()
         self._chunks_ahead = buffers.transfers
         # Neighbouring pages may have been saved on many different days, each in a block of that day.
-        self._cached_blocks = buffers.blocks_bytes // SHARED_BLOCK_BYTES
-        self._shared_block = lru_cache(self._cached_blocks)(lambda it: pool.submit(self._read_block, it))
+        cached_blocks = buffers.blocks_bytes // SHARED_BLOCK_BYTES
+        self._shared_block = lru_cache(cached_blocks)(lambda it: pool.submit(self._read_block, it))
         if not self.backups():
             raise ConfigError(
                 f"{self.location} has no backup; check the path. To read backups that were deleted from a"
@@ -63,11 +66,27 @@ class EncryptedReader(EncryptedBackups, BackupReader):
     def copy_id(self, digest: str) -> bytes:
         return blake3(msgspec.json.encode((digest, self._contents.get(digest)))).digest()
 
-    def prefetch(self, digests: Iterable[str]) -> None:
-        firsts = (chunks[0] for chunks in map(self._contents.get, digests) if chunks)
-        blocks = dict.fromkeys(chunk.block for chunk in firsts if chunk.size_bytes < SHARED_BLOCK_BYTES)
-        for block in islice(blocks, self._cached_blocks // 2):
-            self._shared_block(block)
+    def read_many(self, digests: Iterable[str]) -> dict[str, bytes]:
+        wanted: defaultdict[Block, list[Chunk]] = defaultdict(list)
+        for chunks in map(self._contents.get, set(digests)):
+            if chunks and len(chunks) == 1:
+                wanted[chunks[0].block] += chunks
+        contents: dict[str, bytes] = {}
+
+        def read_range(blocks: list[Block]) -> None:
+            with suppress(IntegrityError):  # `read` reports the damage for each page.
+                for block, data in zip(blocks, self._read_blocks(blocks), strict=True):
+                    contents.update((it.digest, self._cut(it, data)) for it in wanted[block])
+
+        # The other pages of a shared block may be wanted next, so such a block goes through the cache.
+        shared = {it for it in wanted if sum(chunk.size_bytes for chunk in wanted[it]) < SHARED_BLOCK_BYTES}
+        ranges = self._pool.map(read_range, _adjacent(wanted.keys() - shared))
+        for some in grouped(shared, 2 * THREADS):
+            for block, download in [(it, self._shared_block(it)) for it in some]:
+                with suppress(IntegrityError):
+                    contents.update((it.digest, self._cut(it, download.result())) for it in wanted[block])
+        list(ranges)
+        return contents
 
     def read(self, digest: str) -> bytes:
         return b"".join(self._parts(self._chunks(digest)))
@@ -107,13 +126,32 @@ class EncryptedReader(EncryptedBackups, BackupReader):
         return data
 
     def _read_block(self, block: Block) -> bytes:
-        encrypted = self._store.get(block.pack, block.offset, block.length)
+        return self._decoded(block, self._store.get(block.pack, block.offset, block.length))
+
+    def _read_blocks(self, blocks: list[Block]) -> Iterator[bytes]:
+        """Download adjacent blocks with one request."""
+        data = BytesIO(self._store.get(blocks[0].pack, blocks[0].offset, sum(it.length for it in blocks)))
+        return (self._decoded(block, data.read(block.length)) for block in blocks)
+
+    def _decoded(self, block: Block, encrypted: bytes) -> bytes:
         try:
             with zstandard.ZstdDecompressor().stream_reader(self._key.decrypt(encrypted)) as stream:
                 return stream.read(CHUNK_MAX_BYTES)
         except (IntegrityError, zstandard.ZstdError):
             cause = "truncated" if len(encrypted) < block.length else "altered"
             raise IntegrityError(f"{self.location}/{block.pack} is damaged: it is {cause}") from None
+
+
+def _adjacent(blocks: Iterable[Block]) -> list[list[Block]]:
+    """Group blocks into ranges of their packs, each no larger than the largest block."""
+    ranges: list[list[Block]] = []
+    end = None
+    for block in sorted(blocks, key=lambda it: (it.pack, it.offset)):
+        follows, end = end == (block.pack, block.offset), (block.pack, block.offset + block.length)
+        if not follows or block.offset + block.length - ranges[-1][0].offset > CHUNK_MAX_BYTES:
+            ranges.append([])
+        ranges[-1].append(block)
+    return ranges
 
 
 class _PartStream:

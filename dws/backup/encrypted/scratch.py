@@ -1,8 +1,9 @@
 """Temporary tables on disk, which keep memory use independent of the number of pages."""
 
 import sqlite3
+import threading
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from typing import Generic, TypeVar
 
 import msgspec
@@ -12,19 +13,24 @@ from dws.errors import DwsError
 from dws.protocol.limits import KIB
 
 _Value = TypeVar("_Value")
+#: The batches of a restore look up their content from several threads.
+_lookups = threading.Lock()
 
 
 @contextmanager
 def scratch_database() -> Iterator[sqlite3.Connection]:
     """Open a database in an unlinked file, so that even a killed process leaves no page names behind."""
     cache_kib = own_buffers().index_bytes // KIB
+    database = sqlite3.connect("", check_same_thread=False)
     try:
-        with closing(sqlite3.connect("")) as database:
-            database.executescript(f"PRAGMA journal_mode = OFF; PRAGMA cache_size = -{cache_kib}")
-            yield database
+        database.executescript(f"PRAGMA journal_mode = OFF; PRAGMA cache_size = -{cache_kib}")
+        yield database
     except sqlite3.OperationalError as error:
         remedy = "set TMPDIR to a writable directory with 1.5 KB of free space per page"
         raise DwsError(f"cannot write the backup's temporary index: {error}; {remedy}") from error
+    finally:
+        with _lookups:
+            database.close()
 
 
 class Table(Generic[_Value]):
@@ -37,13 +43,15 @@ class Table(Generic[_Value]):
         self._execute(f"CREATE TABLE {name} (key TEXT PRIMARY KEY, value BLOB)")
 
     def __contains__(self, key: str) -> bool:
-        return self._execute(f"SELECT 1 FROM {self._name} WHERE key = ?", (key,)).fetchone() is not None
+        with _lookups:
+            return self._execute(f"SELECT 1 FROM {self._name} WHERE key = ?", (key,)).fetchone() is not None
 
     def __setitem__(self, key: str, value: _Value) -> None:
         self._execute(f"REPLACE INTO {self._name} VALUES (?, ?)", (key, msgspec.msgpack.encode(value)))
 
     def get(self, key: str) -> _Value | None:
-        row = self._execute(f"SELECT value FROM {self._name} WHERE key = ?", (key,)).fetchone()
+        with _lookups:
+            row = self._execute(f"SELECT value FROM {self._name} WHERE key = ?", (key,)).fetchone()
         return self._decode(row[0]) if row else None
 
     def clear(self) -> None:

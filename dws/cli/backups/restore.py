@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Final
 
@@ -103,13 +103,22 @@ def restore(
         archive.on_read = bar.advance
         if not at and (doubt := doubt_about_newest(archive)):
             output.warn(doubt)
+        flags = {"--overwrite": overwrite, "--permanent": permanent, "--allow-public": allow_public}
+        arguments = (
+            str(target.absolute() if isinstance(target, Path) else target), *prefixes, "--at", backup,
+            *filter(flags.get, flags), *(f"--merge-bucket={it}" for it in merged),
+            *([f"--as-of=@{as_of}"] if as_of else []),
+            *([f"--backup-key={backup_key.absolute()}"] if backup_key and backup_key.is_file() else []),
+        )  # fmt: skip
         job = RestoreJob(
             client, archive, backup, bar, prefixes, overwrite=overwrite, permanent=permanent,
             allow_public=allow_public, dry_run=dry_run, key=session.key, timeout_s=session.timeout_s,
             merged_buckets=tuple(map(checked_bucket, merged)),
+            arguments=arguments if "".join(arguments).isprintable() else (),
         )  # fmt: skip
         restorer = Restore(job)
-        counts = _show(session, restorer.run()) if dry_run else Counter(map(_counted_as, restorer.run()))
+        outcomes = stack.enter_context(closing(restorer.run()))
+        counts = _show(session, outcomes) if dry_run else Counter(map(_counted_as, outcomes))
     if not counts and prefixes:
         output.say(f"dws: error: backup {backup} has no pages under {', '.join(prefixes)}")
         output.say("a deployed site is restored as a whole, so name the site instead of a folder in it")
@@ -191,7 +200,7 @@ def _rest(counts: Counter[str]) -> str:
         Outcome.FOREIGN: "skipped because they belong to another bucket of the same name",
         Outcome.LOCK: "locked as in the backup",
         Outcome.WEAKER: "left with a weaker lock than in the backup",
-        Outcome.UNLOCKABLE: "skipped because their bucket has no Object Lock",
+        Outcome.UNLOCKABLE: "skipped because their bucket has no Object Lock or limits it",
         Outcome.REMOVE: "removed again because a rebuild had brought them back",
     }
     return "".join(f"; {counts[action]:,} {text}" for action, text in texts.items() if counts[action])

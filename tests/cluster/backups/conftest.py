@@ -16,7 +16,7 @@ def keyed_nodes(request):
 @pytest.fixture
 def running(keyed_nodes, monkeypatch):
     # The doctor pauses to compare the counters of the nodes, which these tests do not look at.
-    monkeypatch.setattr("dws.cli.diagnostics.doctor._BETWEEN_S", 0.0)
+    monkeypatch.setattr("dws.doctor.diagnosis._BETWEEN_S", 0.0)
     wipe(keyed_nodes.admin)
     keyed_nodes.admin.purge("/")
     wipe(keyed_nodes.admin)  # The purge may have added an audit entry.

@@ -310,3 +310,16 @@ def test_overwrite_brings_back_the_locks_that_a_rebuild_lost(
         assert versions_in(client, "default") == {"a": [(b"1", FIRM), (b"2", FIRM)]}
         assert [it.version for it in listed_versions(client, "/") if it.record] == before
         assert restore(running, saved, "--overwrite").keys() == {"same"}
+
+
+def test_only_an_admin_restores_locks_beyond_the_limits_of_a_bucket(
+    source: NodeCluster, target: NodeCluster, old: Client, new: Client, tmp_path: Path
+) -> None:
+    fill(old, "limited")
+    dws(source, "backup", tmp_path)
+    new.create_bucket("limited", object_lock=LockSettings())
+    new.set_bucket("limited", allows_compliance=False)
+    assert restore(target, tmp_path, "/limited", code=5, role=WRITE)["unlockable"]
+    restore(target, tmp_path, "/limited", "--overwrite")
+    restored = versions_in(new, "limited")
+    assert all(version in restored[name] for name in SAVED for version in SAVED[name])

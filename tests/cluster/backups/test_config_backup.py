@@ -10,6 +10,8 @@ from click.testing import Result
 from msgspec.structs import replace
 
 from dws.backup import create
+from dws.backup.archive import Archive
+from dws.doctor.rules.tenancy import LIFTED_QUOTA_BYTES
 from dws.errors import Full, TimedOut
 from dws.protocol.extras import TAGS
 from dws.protocol.messages import Action, Step
@@ -107,15 +109,15 @@ def test_everything_is_restored_even_above_the_quota(
     assert dws_json(running, "restore", tmp_path, "--permanent")[0] == 0
     assert (buckets_of(client), client.access_keys(), client.domains()) == before
     versions = everything(client)
-    first_audit = min(version for name, version in versions.items() if name.startswith(AUDIT_PREFIX))
-    assert first_audit < min(versions[name] for name in PAGES), "the bucket was stored before the pages"
+    _, bucket_audit, *_ = sorted(it for name, it in versions.items() if name.startswith(AUDIT_PREFIX))
+    assert bucket_audit < min(versions[name] for name in PAGES), "the bucket was stored before the pages"
     restored = {record.name: (record.expires, record.extra) for record in client.list(AUDIT_PREFIX)}
     assert {name: restored[name] for name in audit} == audit
     assert {entry.action for entry in client.audit_log()[len(audit) :]} == {"restore"}
 
     code, result = dws_json(running, "restore", tmp_path, role=WRITE)
     assert (code, result["stored"], result["kept"]) == (0, 0, 0)
-    assert len(client.audit_log()) == len(restored)
+    assert len(client.audit_log()) == len(restored) + 1
 
 
 @pytest.mark.parametrize("use", ["none", "created by hand", "made private", "has history"])
@@ -144,7 +146,7 @@ def test_every_kind_that_is_backed_up_is_restored(
     internal = ["/blog/empty/ ", blob_name("/blog", b"1"), f"/blog{LOCKS[0]}", f"{S3_BUCKETS}blog"]
     client.put(dict.fromkeys([*internal, f"{MULTIPART_PARTS}blog/1/1", f"{FORMER_APPS}shop/api"], b""))
     before = everything(client).keys()
-    assert set(map(kind_of, before)) == set(Kind)
+    assert set(map(kind_of, before)) == set(Kind) - {Kind.BULK}
     back_up(running, tmp_path)
     wipe(client)
     assert not everything(client)
@@ -160,11 +162,11 @@ def test_later_changes_survive_a_restore(running: NodeCluster, client: Client, t
     client.set_bucket("blog", public=False)
     client.revoke_access_key("ci")
     client.remove_domain("shop.example")
-    before = everything(client, CONFIG_PREFIX, AUDIT_PREFIX, KEY_USE_PREFIX)
+    before = everything(client, CONFIG_PREFIX, KEY_USE_PREFIX)
 
     result = dws(running, "restore", tmp_path, "--overwrite")
     assert result.exit_code == 0
-    assert everything(client, CONFIG_PREFIX, AUDIT_PREFIX, KEY_USE_PREFIX) == before
+    assert everything(client, CONFIG_PREFIX, KEY_USE_PREFIX) == before
     for kept in ("the bucket 'blog'", "the access key 'ci'", "the domain 'shop.example'"):
         assert kept in result.stderr
 
@@ -249,8 +251,9 @@ def test_restore_never_withholds_a_headers_file_with_passwords(
     assert dws(running, "ls").stdout.split() == ["/_headers", "/blog/a"]
 
 
+@pytest.mark.parametrize("then", ["continued", "abandoned", "left by 0.5"])
 def test_an_interrupted_restore_stays_private_and_can_be_finished(
-    running: NodeCluster, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    running: NodeCluster, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, then: str
 ) -> None:
     def time_out(*_: object, **__: object) -> None:
         raise TimedOut("interrupted")
@@ -259,11 +262,21 @@ def test_an_interrupted_restore_stays_private_and_can_be_finished(
     wipe(client)
     with monkeypatch.context() as patch:
         patch.setattr(Client, "put", time_out)
-        assert dws(running, "restore", tmp_path).exit_code == 4
+        patch.chdir(tmp_path)
+        assert dws(running, "restore", ".", "--permanent").exit_code == 4
     assert not client.bucket("shop").public and not names(client, "/shop/")
+    [change] = client.bulk_changes()
+    assert change.arguments == (str(tmp_path), "--at", Archive(tmp_path).chosen(), "--permanent")
+    if then == "abandoned":
+        client.abandon_bulk_change(change.id)
+        with pytest.raises(Full):
+            client.put({"/shop/c": bytes(3000)})
+    elif then == "left by 0.5":
+        client.set_bucket("shop", quota_bytes=LIFTED_QUOTA_BYTES)
 
-    assert dws_json(running, "restore", tmp_path)[0] == 0
-    assert client.get_many(list(PAGES)) == PAGES
+    assert dws_json(running, "restore", *change.arguments)[0] == 0
+    assert client.get_many(list(PAGES)) == PAGES and not client.bulk_changes()
+    assert client.bucket("shop").settings.quota_bytes == 1000
     with pytest.raises(Full):
         client.put({"/shop/c": b"c"})
 
@@ -325,7 +338,9 @@ def test_commands_for_pages_leave_the_configuration_alone(
     ):
         result = dws(running, *refused)
         assert result.exit_code == 2 and "reserved for the cluster's" in result.stderr
-    assert everything(client) == before
+    # A large removal adds an audit entry.
+    after = everything(client)
+    assert {it: after[it] for it in after if it in before or not it.startswith(AUDIT_PREFIX)} == before
 
 
 def test_doctor_and_restore_report_bucket_key_and_domain_problems(

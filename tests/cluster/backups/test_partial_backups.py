@@ -6,7 +6,7 @@ import pytest
 from blake3 import blake3
 
 from dws.backup.archive import Archive
-from dws.protocol.names import CONFIG_PREFIX
+from dws.protocol.names import CONFIG_PREFIX, LOCKS
 from dws.sdk.client import Client
 from tests.cluster.backups.test_config_backup import back_up, client, dws_json, names, wipe
 from tests.launcher.launch import NodeCluster, launch
@@ -122,3 +122,42 @@ def test_removed_bucket_is_reopened_with_its_pages(
     assert dws_json(running, "restore", tmp_path)[0] == 0
     [shop] = (it for it in client.buckets() if it.name == "shop")
     assert shop.pages == 2 and shop.settings and not shop.settings.removed_at
+
+
+@pytest.mark.parametrize("is_deployed", [False, True])
+@pytest.mark.parametrize("had_domain", [False, True])
+def test_newer_domain_serves_only_restored_files_that_were_public(
+    running: NodeCluster, client: Client, tmp_path: Path, had_domain: bool, is_deployed: bool
+) -> None:
+    client.set_bucket("shop", quota_bytes=0)
+    if is_deployed:
+        wipe(client, "/shop/")
+        (tmp_path / "index.html").write_text("draft")
+        running.command("deploy", tmp_path, "--to", "/shop")
+    if had_domain:
+        client.add_domain("old.example", to="/shop")
+    back_up(running, tmp_path / "saved")
+    saved = [it for it in names(client, "/shop/") if not it.endswith(LOCKS)]
+    wipe(client, "/shop/")
+    if had_domain:
+        client.remove_domain("old.example")
+    client.add_domain("new.example", to="/shop")
+    code, _ = dws_json(running, "restore", tmp_path / "saved")
+    assert (code, names(client, "/shop/")) == ((0, saved) if had_domain else (5, []))
+
+
+def test_blocked_page_is_restored_only_after_its_rule(
+    running: NodeCluster, client: Client, tmp_path: Path
+) -> None:
+    client.put({"/_redirects": b"/Drafts/* /404.html 404!\n", "/Drafts/a": b"secret"})
+    back_up(running, tmp_path)
+    client.remove(["/Drafts/a", "/blog/a"])
+    client.put({"/_redirects": b"/old /new\n"})
+    code, result = dws_json(running, "restore", tmp_path)
+    assert (code, result["withheld"], result["stored"]) == (5, 1, 1)
+    assert dws_json(running, "restore", tmp_path, "--overwrite")[0] == 0
+    rules, page = client.stat(["/_redirects", "/Drafts/a"])
+    assert rules.record.version < page.record.version
+    wipe(client)
+    Archive(tmp_path).path(rules.record.digest.hex()).write_bytes(b"damaged")
+    assert dws_json(running, "restore", tmp_path)[0] == 5 and not names(client, "/Drafts/")
