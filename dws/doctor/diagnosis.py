@@ -6,6 +6,7 @@ from typing import Final
 
 from dws.doctor import app_findings, release_findings, site_checks, tenancy_findings
 from dws.doctor.backup_survey import survey_backups
+from dws.doctor.bulk_survey import survey_bulk_changes
 from dws.doctor.connection import Connection
 from dws.doctor.host_findings import adapted_to_hosts
 from dws.doctor.host_survey import survey_hosts
@@ -40,7 +41,7 @@ def diagnose(session: Connection, sites: Mapping[str, str]) -> tuple[Diagnosis, 
         seen = Observations(
             first, last, probes, balancers, session.key is not None, _hidden_pages(client, last),
             client.relay, clock_s, _site_findings(session, last, sites), hosts.on_hosts, hosts.findings,
-            survey_backups(client, last).findings,
+            survey_backups(client, last).findings, survey_bulk_changes(client, last).findings,
         )  # fmt: skip
     found = examine(seen)
     if hosts.snapshot is not None:

@@ -13,7 +13,7 @@ from typing import Any, cast
 import pytest
 from click.testing import CliRunner
 
-from dws import errors
+from dws import BulkChange, errors
 from dws.cli.program import program
 from dws.cli.session import Session
 from dws.doctor import diagnosis, probes
@@ -32,6 +32,7 @@ class FakeClient:
         self.told = list(told)
         self.silent: set[str] = set()
         self.pages: list[str] = []
+        self.changes: list[BulkChange] = []
         self._calls = self
 
     def _reconnect_if_forked(self) -> None:
@@ -60,6 +61,11 @@ class FakeClient:
 
     def _config(self) -> ClusterConfig:
         return ClusterConfig()
+
+    def bulk_changes(self) -> list[BulkChange]:
+        if "bulk" in self.silent:
+            raise errors.TimedOut("not in time")
+        return self.changes
 
     def domains(self) -> list[object]:
         return []
@@ -190,3 +196,25 @@ def test_doctor_reports_expiring_and_expired_https_certificates(
             web.shutdown()
             serving.join()
     assert [each["code"] for each in plain["problems"] + plain["notices"] if each["code"] != "clock"] == codes
+
+
+@pytest.mark.parametrize("command", ["doctor", "status"])
+@pytest.mark.parametrize(
+    ("change", "is_problem", "said"),
+    [
+        (BulkChange("rm", ("/a b/",), ("-r", "/a b/")), True, "continue it: dws rm -r '/a b/'\n"),
+        (BulkChange("rm", ("/a/",), owner="run"), False, "wait, or stop it: dws bulk abandon "),
+        (BulkChange("mv", ("/a/", "/b/")), True, "by repeating it"),
+        (BulkChange("access-key create", ("/a/",), ("--admin",)), True, "by repeating it"),
+        (BulkChange("rm\x1b", ("/\x1b",), ("\x1b",), by="\n"), True, r"/\x1b: the rm\x1b by \n was"),
+        (None, False, "unfinished changes were not checked: not in time"),
+    ],
+)
+def test_unfinished_change_is_reported_and_only_an_interrupted_one_is_a_problem(
+    command: str, change: BulkChange | None, is_problem: bool, said: str
+) -> None:
+    client = FakeClient(*[status(dws_version="0.4.0")] * 2)
+    client.changes, client.silent = ([change], set()) if change else ([], {"bulk"})
+    result = CliRunner().invoke(program, [command], obj=Session(cast(Any, client.connect)))
+    assert said in result.stdout and "\x1b" not in result.stdout
+    assert result.exit_code == (is_problem and command == "doctor")

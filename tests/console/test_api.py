@@ -16,6 +16,7 @@ from dws.protocol.limits import MIB
 from dws.protocol.names import LOCKS
 from dws.web.console.api.routes import ROUTES
 from tests.console.api_client import NASTY, Api, deploy_body, fetch
+from tests.doctor.bulk_records import leave_record
 from tests.http.protocols import PROTOCOLS, connect, flags_for
 from tests.launcher.cluster import new_name
 from tests.launcher.commands import finish, spawn_dws
@@ -26,6 +27,7 @@ from tests.waiting import until
 pytestmark = pytest.mark.slow
 
 SECRET = b"the secret of customer B"
+CHANGE = dws.BulkChange("rm", ("/ooo/",))
 
 
 @pytest.fixture(scope="module", params=PROTOCOLS)
@@ -36,6 +38,7 @@ def cluster(request, tmp_path_factory):
         client.create_bucket("ooo")
         client.put({"/ooo/secret.txt": SECRET, "/ooo/gone.txt": SECRET})
         client.remove(["/ooo/gone.txt"])
+        leave_record(client, CHANGE)
         client.add_domain("ooo.test", to="/ooo/site")
         running.admin_api = Api(running.console, client.create_access_key("boss", admin=True).token)
         running.admin_api.ok("POST", "deploys", deploy_body({"/index.html": SECRET}), site="/ooo/site")
@@ -62,6 +65,7 @@ FOLDER, FILE, SITE = {"path": "/ooo/"}, {"name": "/ooo/secret.txt"}, {"site": "/
 #: For each route, a valid request that concerns customer B. None marks a route that lists the caller's own.
 FOR_CUSTOMER_B = {
     "GET session": None, "GET hosts-behind": None, "GET buckets": None, "GET sites": None,
+    "GET bulk-changes": None, "DELETE bulk-changes": {"id": CHANGE.id},
     "POST buckets": {"name": "new"}, "PATCH buckets": {"name": "ooo", "public": True},
     "GET folder": FOLDER, "DELETE folder": FOLDER, "GET folder-size": FOLDER, "GET deleted": FOLDER,
     "GET files/": {}, "PUT files/": {}, "DELETE files/": {}, "POST links": FILE | {"valid_s": 60},
@@ -84,6 +88,11 @@ FOR_CUSTOMER_B = {
 ALL_ROUTES = [f"{method} {path[len('/api/') :]}" for path, handlers in ROUTES.items() for method in handlers]
 
 
+def refusal_of(route):
+    # The id of a change can be guessed, so a 403 would reveal that the change exists.
+    return 404 if route == "DELETE bulk-changes" else 403
+
+
 def send_for_customer_b(api, route):
     method, path = route.split()
     has_files = route in ("PUT files/", "POST deploys", "POST site-edits")
@@ -98,7 +107,7 @@ def test_every_route_isolates_customers_and_requires_authentication(cluster, api
         if FOR_CUSTOMER_B[route] is None:
             assert reply.status == 200 and b"ooo" not in reply.body, route
         else:
-            assert reply.status == 403, (route, reply.body)
+            assert reply.status == refusal_of(route), (route, reply.body)
         assert send_for_customer_b(Api(cluster.console), route).status == 401, route
 
 
@@ -106,7 +115,9 @@ def test_read_grant_allows_no_changes_and_reveals_no_preview_url(cluster, api_wi
     cluster.admin_api.ok("POST", "deploys", deploy_body({"/a": b"a"}), **SITE, preview="true")
     reader = api_with(read=["/ooo/"])
     for route in set(ALL_ROUTES) - {"POST links"}:
-        assert route.startswith("GET") or send_for_customer_b(reader, route).status == 403, route
+        assert route.startswith("GET") or send_for_customer_b(reader, route).status == refusal_of(route), (
+            route
+        )
     secret = cluster.admin_api.ok("GET", "site", **SITE)["releases"][0]["preview_path"].rpartition("/")[2]
     assert len(secret) == 32 and secret.encode() not in reader.send("GET", "site", **SITE).body
     assert [it["name"] for it in reader.ok("GET", "folder", **FOLDER)["files"]] == ["/ooo/secret.txt"]

@@ -5,17 +5,19 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
 from dws.cli import exits, output, released
 from dws.cli.session import Session, client_command
-from dws.doctor.backup_survey import BackupSurvey, survey_backups
+from dws.doctor.backup_survey import survey_backups
+from dws.doctor.bulk_survey import survey_bulk_changes
 from dws.doctor.rules.app_summary import AppSummary, summarize_apps
 from dws.doctor.rules.balancers import relay_text
 from dws.doctor.rules.cluster import is_emptied
 from dws.doctor.rules.etcd import etcd_summary
+from dws.doctor.rules.findings import Finding
 from dws.errors import ConfigError, DwsError, NotFound
 from dws.protocol.messages import (
     AWAY,
@@ -72,18 +74,21 @@ def status(session: Session, /, watch: bool) -> int:
     if watch:
         return StatusWatch(session).run()
     with session.client() as client:
-        status, relay = client.status(), client.relay
-        backups = survey_backups(client, status)
-    session.print_result(_status_json(status, relay, backups), status_text(status, relay, backups.text))
+        report = _report(client, client.status())
+    session.print_result(*report)
     return exits.OK
 
 
-def _status_json(status: ClusterStatus, relay: str, backups: BackupSurvey) -> dict[str, Any]:
-    plain: dict[str, Any] = to_plain(status)
-    return plain | {"relay": relay, "backup": to_plain(backups.health)}
+def _report(client: "Client", status: ClusterStatus) -> tuple[dict[str, object], str]:
+    """Return the status together with the backups and the unfinished changes, as JSON and as text."""
+    relay, backups, bulk = client.relay, survey_backups(client, status), survey_bulk_changes(client, status)
+    added = {"relay": relay, "backup": to_plain(backups.health), "bulk_changes": bulk.documents}
+    return to_plain(status) | added, status_text(status, relay, backups.text, bulk.findings)
 
 
-def status_text(status: ClusterStatus, relay: str = "", backup_text: str = "") -> str:
+def status_text(
+    status: ClusterStatus, relay: str = "", backup_text: str = "", bulk: Iterable[Finding] = ()
+) -> str:
     """Format the report of `dws status`. `relay` is the balancer that forwarded the request, if any."""
     states = [server.state for server in status.servers]
     apps, jobs = summarize_apps(status.apps), status.backup_jobs_sent
@@ -99,6 +104,7 @@ def status_text(status: ClusterStatus, relay: str = "", backup_text: str = "") -
             f"servers   {summary}",
             *(f"version   {line}" for line in _versions_text(status)),
             *([f"backup    {output.printable(backup_text)}"] if backup_text else []),
+            *map(output.printable, _bulk_text(bulk)),
             *([f"balancers {balancers}"] if (balancers := _balancers_text(status)) else []),
             *([f"etcd      {etcd}"] if (etcd := etcd_summary(status.etcd)) else []),
             *([f"relay     {relay_text(status.balancers, relay)}"] if relay else []),
@@ -118,6 +124,12 @@ def status_text(status: ClusterStatus, relay: str = "", backup_text: str = "") -
             *(f"note      {output.printable(app.name)}: {note}" for app in apps if (note := _app_note(app))),
         )
     )
+
+
+def _bulk_text(findings: Iterable[Finding]) -> Iterator[str]:
+    for finding in findings:
+        yield f"bulk      {finding.where}: {finding.text}"
+        yield f"          next: {finding.next}"
 
 
 def _contents_text(status: ClusterStatus) -> list[str]:
@@ -425,10 +437,8 @@ class StatusWatch:
             self._replied_at = self._clock()
         except DwsError as error:
             return self._error_report(error)
-        backups = survey_backups(client, self._last)
-        if self._session.json:
-            return output.to_json(_status_json(self._last, client.relay, backups))
-        return f"{self._session.balancer}\n{status_text(self._last, client.relay, backups.text)}"
+        document, text = _report(client, self._last)
+        return output.to_json(document) if self._session.json else f"{self._session.balancer}\n{text}"
 
     def _error_report(self, error: DwsError) -> str:
         since = self._clock() - (self._started_at if self._replied_at is None else self._replied_at)

@@ -26,8 +26,8 @@ def doctor(session: Session, /) -> int:
     """Check the cluster for problems and suggest how to fix them.
 
     Requests the status from the balancer twice, and connects from this host to each web server and its HTTP
-    endpoint. Also checks the `_headers` and `_redirects` files of sites, buckets, access keys, domains and
-    the last backup. With the key file, it checks each host of `dws host run` too.
+    endpoint. Also checks the `_headers` and `_redirects` files of sites, buckets, access keys, domains,
+    unfinished changes and the last backup. With the key file, it checks each host of `dws host run` too.
     """
     try:
         with ProgressBar("doctor"):

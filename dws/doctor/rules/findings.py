@@ -62,6 +62,7 @@ class Observations(Struct):
     on_hosts: bool = False  # True if `dws host run` runs the cluster
     host_findings: Sequence[Finding] = ()
     backup_findings: Sequence[Finding] = ()
+    bulk_findings: Sequence[Finding] = ()
 
     @property
     def leader(self) -> str:

@@ -17,7 +17,7 @@ from dws.tenancy.config import ClusterConfig, quota_of
 from dws.tenancy.history import history_of, purge_command
 from dws.tenancy.records import AccessKey
 
-#: The quota that `dws restore` gives a bucket until its pages are stored. No user would choose this number.
+#: The quota that an older release's `dws restore` leaves on a bucket if it is interrupted.
 LIFTED_QUOTA_BYTES: Final = (1 << 63) - 2
 _QUOTA_PERCENT: Final = 90
 _EXPIRY_DAYS: Final = 7

@@ -4,6 +4,7 @@ import logging
 from pathlib import Path
 from typing import Final
 
+from dws.bulk.review import WouldExpose
 from dws.doctor.background import Doctor
 from dws.errors import DwsError
 from dws.protocol.error_table import report_of
@@ -74,8 +75,9 @@ class Console:
         try:
             await self._route(request, reader)
             return
-        except NeedsConsent as error:
-            send_json(request, {"error": str(error), "option": OPTION}, report_of(error).http_status)
+        except (NeedsConsent, WouldExpose) as error:
+            option = "allow_public" if isinstance(error, WouldExpose) else OPTION
+            send_json(request, {"error": str(error), "option": option}, report_of(error).http_status)
             return
         except HttpError as error:
             status, text, headers = error.status, error.text, error.headers

@@ -38,6 +38,7 @@ class _Versions(Parameters):
 class _Version(Parameters):
     name: str
     version: str
+    allow_public: bool = False
 
 
 class _Deleted(Folder):
@@ -46,9 +47,10 @@ class _Deleted(Folder):
 
 class _Moment(Folder):
     to: Annotated[float, Meta(ge=0, le=TIME_MAX)]
+    allow_public: bool = False
 
 
-class _Undo(_Moment):
+class _Undo(_Moment, kw_only=True):
     """`plan` comes from the preview, and identifies the changes that the user has seen."""
 
     plan: str
@@ -75,7 +77,7 @@ async def restore_version(call: Call) -> Document:
     if not (version := version_in(wanted.version)):
         raise BadRequest("the version must not be empty")
     call.caller.check_version(wanted.name, version)
-    await call.client.restore_version(wanted.name, version)
+    await call.client.restore_version(wanted.name, version, allow_public=wanted.allow_public)
     reason = await why_unseen(call, wanted.name)
     return {"name": wanted.name, "version": wanted.version, "warnings": [reason] if reason else []}
 
@@ -120,13 +122,16 @@ async def undo(call: Call) -> Document:
     if _digest_of(changes) != wanted.plan:
         raise Conflict(f"files in {wanted.path} have changed since the preview; nothing was restored")
     result = await call.client.undo(
-        wanted.path, wanted.to, by=call.caller.author, expected=changes, max_changes=UNDO_MAX_CHANGES
-    )
+        wanted.path, wanted.to, by=call.caller.author, expected=changes, max_changes=UNDO_MAX_CHANGES,
+        allow_public=wanted.allow_public,
+    )  # fmt: skip
     return _undo_document(result)
 
 
 async def _plan(call: Call, moment: _Moment) -> UndoResult:
-    plan = await call.client.undo(moment.path, moment.to, dry_run=True, max_changes=UNDO_MAX_CHANGES)
+    plan = await call.client.undo(
+        moment.path, moment.to, dry_run=True, max_changes=UNDO_MAX_CHANGES, allow_public=moment.allow_public
+    )
     if not all(call.caller.may_see_version(it.name, it.version) for it in plan.changes):
         raise Refused(f"at that time, {moment.path} held files of a removed bucket; choose a later time")
     return plan

@@ -5,6 +5,7 @@ from typing import Final
 from dws.web.console.api import (
     access,
     buckets,
+    bulk_changes,
     cluster,
     deploys,
     files,
@@ -36,6 +37,7 @@ ROUTES: Final[dict[str, dict[str, Handler]]] = {
     "/api/versions": {"GET": history.list_versions, "POST": history.restore_version},
     "/api/deleted": {"GET": history.list_deleted},
     "/api/undo": {"GET": history.preview_undo, "POST": history.undo},
+    "/api/bulk-changes": {"GET": bulk_changes.list_changes, "DELETE": bulk_changes.abandon_change},
     "/api/sites": {"GET": sites.list_sites},
     "/api/site": {
         "GET": sites.describe_site,

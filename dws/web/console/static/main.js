@@ -1,6 +1,7 @@
 // Signs the user in, and shows the page that the address names.
 
 import {get, signOut, takeSignOutReason} from "./api.js";
+import {showBulkChanges} from "./bulk_changes.js";
 import {showCommandsFor} from "./commands.js";
 import {$} from "./dashboard/dom.js";
 import {watchChanges} from "./hosts_behind.js";
@@ -42,6 +43,7 @@ function show(session) {
   showVisit($("view"), () => fill($("view"), pagesFor(session).includes(page) ? PAGES.get(page)({session, parameters, signal: leaving.signal})
     : [heading("Not found"), emptyState("There is no such page, or your key may not open it.")]));
   document.title = `${document.querySelector("h1").textContent} · dws console`;
+  showBulkChanges();
 }
 
 function start(session) {

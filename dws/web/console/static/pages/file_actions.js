@@ -2,6 +2,7 @@
 
 import {describeFile, fileUrl, get, hasKey, open, post, remove} from "../api.js";
 import {dws, shell} from "../commands.js";
+import {consent} from "../consent.js";
 import {bytes} from "../dashboard/format.js";
 import {openDialog} from "../dialog.js";
 import {changeList} from "../lists.js";
@@ -114,14 +115,15 @@ const deleteFile = name => open(fileUrl(name), {method: "DELETE"}).catch(error =
 
 // `folder` is given if the restore replaces a current version.
 export function restoreDialog(version, folder) {
-  const line = () => dws("undo", version.name, "--version", version.version);
+  const asking = consent("allow_public");
+  const line = () => dws("undo", version.name, "--version", version.version, asking.isGiven() && "--allow-public");
   const restored = `the version of ${exactDate(version.modified_at)} (${bytes(version.size_bytes)})`;
   openDialog(`Restore ${baseName(version.name)}?`, {
-    body: el("p", {class: "text"}, folder ? `This replaces the current content of ${version.name} with ${restored}. ${recoveryText(folder)}`
-      : `This brings ${version.name} back, in ${restored}.`),
+    body: [el("p", {class: "text"}, folder ? `This replaces the current content of ${version.name} with ${restored}. ${recoveryText(folder)}`
+      : `This brings ${version.name} back, in ${restored}.`), asking.box],
     line, submit: "Restore",
     run: async () => {
-      const {warnings} = await post("versions", {name: version.name, version: version.version});
+      const {warnings} = await asking.run(answer => post("versions", {name: version.name, version: version.version, ...answer}));
       refresh();
       notify(`Restored ${version.name}.`, {line: line(), more: warnings});
     },

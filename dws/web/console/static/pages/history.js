@@ -2,6 +2,7 @@
 
 import {get, post} from "../api.js";
 import {dws} from "../commands.js";
+import {consent, needsConsent} from "../consent.js";
 import {bytes} from "../dashboard/format.js";
 import {openDialog} from "../dialog.js";
 import {BUTTONS, DATE, NUMBER, changeList, loader, pagedTable, table} from "../lists.js";
@@ -65,13 +66,18 @@ function timeForm(folder) {
     el("div", {class: "inline"}, field("Your local time", time), el("button", {type: "submit", class: "primary"}, "Preview changes")));
 }
 
-const undoCommand = (path, at) =>
-  dws("undo", path, "--to", Number.isInteger(at) ? new Date(at * 1000).toISOString().replace(".000", "") : `@${at.toFixed(6)}`);
+const undoCommand = (path, at, flag) =>
+  dws("undo", path, "--to", Number.isInteger(at) ? new Date(at * 1000).toISOString().replace(".000", "") : `@${at.toFixed(6)}`, flag);
 
 async function undoDialog(folder, to) {
-  const {path} = folder, plan = await get("undo", {path, to});
+  const {path} = folder, asking = consent("allow_public");
+  const plan = await get("undo", {path, to}).catch(error => {
+    if (!needsConsent(error, "allow_public")) throw error;
+    asking.ask(error.message);
+    return get("undo", {path, to, allow_public: true});
+  });
   const total = Object.values(plan.counts).reduce((sum, each) => sum + each, 0);
-  const title = `Restore ${path} to ${exactDate(to)}`, line = () => undoCommand(path, to);
+  const title = `Restore ${path} to ${exactDate(to)}`, line = () => undoCommand(path, to, asking.isGiven() && "--allow-public");
   const skipped = plan.skipped.length > 0 && message("warn", `These folders have no history of that time, and stay as they are: ${plan.skipped.join(", ")}`);
   const notes = warnings([...plan.warnings, ...plan.changed_settings]);
   if (!total && !plan.sites.length) return openDialog(title, {body: [el("p", {}, "Nothing has changed since then."), skipped, notes], line});
@@ -80,10 +86,10 @@ async function undoDialog(folder, to) {
     el("p", {}, `This brings back ${files(restore)}, reverts ${files(revert)} and deletes ${files(remove)}. ${recoveryText(folder)}`),
     total > 0 && changeList(plan.changes.map(({name, action}) => [...ACTIONS[action], name.slice(path.length)]), total),
     plan.sites.map(site => message("warn", `The site ${site} goes back to the releases that it had then. Visitors see that at once.`)),
-    skipped, notes,
+    skipped, notes, folder.may_write && asking.box,
   ];
   const run = async () => {
-    const result = await post("undo", {path, to, plan: plan.plan});
+    const result = await asking.run(answer => post("undo", {path, to, plan: plan.plan, ...answer}));
     refresh();
     notify(`Restored ${path} to ${exactDate(to)}.`, {line: line(), more: result.warnings, reverse: () => undoDialog(folder, result.started_at)});
   };
