@@ -22,7 +22,7 @@ class BulkSurvey(NamedTuple):
 
 def survey_bulk_changes(client: "Client", status: ClusterStatus) -> BulkSurvey:
     if status.log or not status.dws_version:
-        return BulkSurvey([])  # Neither a balancer without etcd nor dws 0.1.0 can list the records.
+        return BulkSurvey([])  # A balancer that has lost etcd cannot list the records, and 0.1.0 has none.
     try:
         changes = client.bulk_changes()
     except DwsError as error:

@@ -26,7 +26,7 @@ export async function showBulkChanges() {
 function banner(change) {
   const subject = `${NOUNS.get(change.kind) ?? change.kind} of ${change.prefixes.join(", ")}`;
   const start = `It was started on ${exactDate(change.started_at)}${change.by && ` by ${change.by}`}.`;
-  const remedy = change.command ? "This command continues it." : "To continue it, whoever started it must repeat it.";
+  const remedy = change.command ? "The command below continues it." : "To continue it, whoever started it must repeat it.";
   const state = change.is_running ? `is running. ${start}` : `was interrupted, and may be half done. ${start} ${remedy}`;
   const abandon = () => openDialog(`Abandon the ${subject}?`, {
     body: el("p", {}, change.is_running && "It stops within seconds. ", "What it has already done is not reversed."),
