@@ -4,12 +4,12 @@ A page is removed only if it still has the version that it had during the compar
 clients store in the meantime are kept.
 """
 
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from dws.access.exposure import Stage
 from dws.access.readers import Reach
-from dws.bulk.edits import AnyEdit, Remove, usual_stage
-from dws.bulk.plan import EditPlan
+from dws.bulk.edits import Remove, usual_stage
+from dws.bulk.plan import EditPlan, Stages
 from dws.bulk.record import BulkChange
 from dws.bulk.review import NewGuards, Review
 from dws.protocol.messages import Record
@@ -36,7 +36,7 @@ class Mirror(EditPlan):
         super().__init__(change)
         self._surplus, self._rules, self._upload = surplus, rules, upload
 
-    async def stages(self, client: ClientCalls) -> AsyncIterator[Iterable[Sequence[AnyEdit]]]:
+    async def stages(self, client: ClientCalls) -> Stages:
         exposed = set[str]()
         if self._rules and self._surplus:
             review = await Review.start(client, NewGuards(uploaded=self._rules), Reach.LIMITED)

@@ -16,6 +16,7 @@ from dws.sdk.calls import ClientCalls
 from dws.sdk.version_calls import VersionCalls
 
 Batch = TypeVar("Batch")
+Stages = AsyncIterator[Iterable[Sequence[AnyEdit]]]
 
 
 class Plan(ABC, Generic[Batch]):
@@ -75,7 +76,7 @@ class EditPlan(Plan[Sequence[AnyEdit]]):
     async def before(self, client: ClientCalls, stage: Stage) -> None:
         """Do what must precede a stage. This is also called for the stages without edits."""
 
-    async def stages(self, client: ClientCalls) -> AsyncIterator[Iterable[Sequence[AnyEdit]]]:
+    async def stages(self, client: ClientCalls) -> Stages:
         for stage in Stage:
             await self.before(client, stage)
             yield self.edits.batches(stage)

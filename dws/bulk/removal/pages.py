@@ -1,11 +1,19 @@
-"""The plan for removing some pages, for `dws rm` and fsspec."""
+"""The plans for removing pages: those that a user has confirmed, or all that a folder has."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from typing import Final
 
 from dws.access.exposure import Stage
-from dws.bulk.edits import Remove, usual_stage
-from dws.bulk.plan import EditPlan
+from dws.bulk.edits import Remove, Schedule, usual_stage
+from dws.bulk.plan import EditPlan, Stages
 from dws.bulk.record import BulkChange
+from dws.protocol.messages import Record
+from dws.protocol.names import MULTIPART_UPLOADS
+from dws.protocol.namespace import OBJECTS
+from dws.sdk.calls import ClientCalls
+from dws.sdk.paging import pages_of
+
+_SCHEDULED_MAX: Final = 10_000
 
 
 class PageRemoval(EditPlan):
@@ -22,3 +30,42 @@ class PageRemoval(EditPlan):
 
     def __iter__(self) -> Iterator[str]:
         return (edit.name for edit in self.edits)
+
+
+class FolderRemoval(EditPlan):
+    """The removal of a folder's files while they are listed. `check` may raise to stop it before a file."""
+
+    is_large = False
+
+    def __init__(self, folder: str, by: str, check: Callable[[str], None], *, is_large: bool) -> None:
+        super().__init__(BulkChange("rm", (folder,), ("-r", folder), by))
+        self._folder, self._check, self.is_large = folder, check, is_large
+
+    async def stages(self, client: ClientCalls) -> Stages:
+        async def checked(stage: Stage) -> AsyncIterator[list[str]]:
+            async for listing in pages_of(client, self._folder, OBJECTS):
+                for name in (names := names_in(stage, listing.records)):
+                    self._check(name)
+                yield names
+
+        # The second pass finds the files that were stored during the first, before their guards go.
+        for stage in (Stage.OLD_PAGES, Stage.OLD_PAGES, Stage.OLD_GUARDS):
+            async for batches in removals_of(checked(stage)):
+                yield batches
+
+
+def names_in(stage: Stage, records: Iterable[Record]) -> list[str]:
+    return [it.name for it in records if usual_stage(it.name, is_removal=True) is stage]
+
+
+async def removals_of(listings: AsyncIterator[list[str]]) -> Stages:
+    """Yield the removals of one stage in parts, so that the memory does not depend on their number."""
+    edits = Schedule()
+    async for names in listings:
+        for name in names:
+            edits.add(Remove(name), Stage.OLD_PAGES)
+        # An upload goes before its parts, which are listed next.
+        if len(edits) >= _SCHEDULED_MAX or (names and names[0].startswith(MULTIPART_UPLOADS)):
+            yield edits.batches(Stage.OLD_PAGES)
+            edits = Schedule()
+    yield edits.batches(Stage.OLD_PAGES)

@@ -5,20 +5,21 @@ whatever is left: a redirect goes before its target, a file before its guard, an
 """
 
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable
 from typing import Final
 
 from dws.access.exposure import Stage
-from dws.bulk.edits import AnyEdit, Remove, Revise, Schedule, usual_stage
+from dws.bulk.edits import Revise, usual_stage
 from dws.bulk.executor import execute
-from dws.bulk.plan import EditPlan
+from dws.bulk.plan import EditPlan, Stages
+from dws.bulk.removal.pages import names_in, removals_of
 from dws.bulk.removal.plan import RemovalPlan, Target
 from dws.bulk.removal.survey import pages_in, s3_versions_in
 from dws.errors import Refused
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import ABSENT, ANY, Action
-from dws.protocol.names import MULTIPART_UPLOADS, S3_BUCKETS
+from dws.protocol.names import S3_BUCKETS
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.bucket_reuse import record_former_apps
 from dws.sdk.calls import ClientCalls
@@ -28,10 +29,6 @@ from dws.tenancy.records import Bucket, bucket_page, stored_bucket
 
 #: A removal takes one pass for each of four stages. The others catch pages that arrive in the meantime.
 _PASSES_MAX: Final = 12
-#: This many pages are scheduled at a time, so that the memory does not depend on the bucket's size.
-_SCHEDULED_MAX: Final = 10_000
-
-_Stages = AsyncIterator[Iterable[Sequence[AnyEdit]]]
 
 
 async def carry_out(
@@ -63,7 +60,7 @@ class _Removal(EditPlan):
         )
         self.audit = "bucket empty" if plan.target.is_bucket else "site rm", detail
 
-    async def stages(self, client: ClientCalls) -> _Stages:
+    async def stages(self, client: ClientCalls) -> Stages:
         client, plan, by = self._client, self._plan, self.change.by
         target, settings = plan.target, plan.settings or Bucket(plan.target.bucket)
         if target.is_bucket:
@@ -106,23 +103,19 @@ async def _make_private(client: ConfigCalls, name: str, by: str) -> None:
     await write_records(client, [write], entry)
 
 
-async def _page_stages(client: ConfigCalls, target: Target) -> _Stages:
+async def _page_stages(client: ConfigCalls, target: Target) -> Stages:
+    async def listings(stage: Stage) -> AsyncIterator[list[str]]:
+        async for records in pages_in(client, target):
+            await record_former_apps(client, names := names_in(stage, records))
+            yield names
+
     # Looking again after each stage finds a file that was stored meanwhile, before its guard goes. It also
     # finds the fence of a deploy that began meanwhile, which cannot publish once that page is gone.
     for _ in range(_PASSES_MAX):
         if (stage := await _first_stage(client, target)) is None:
             return
-        edits = Schedule()
-        async for records in pages_in(client, target):
-            names = [it.name for it in records if usual_stage(it.name, is_removal=True) is stage]
-            await record_former_apps(client, names)
-            for name in names:
-                edits.add(Remove(name), stage)
-            # An upload goes before its parts, which are listed next.
-            if len(edits) >= _SCHEDULED_MAX or (names and names[0].startswith(MULTIPART_UPLOADS)):
-                yield edits.batches(stage)
-                edits = Schedule()
-        yield edits.batches(stage)
+        async for batches in removals_of(listings(stage)):
+            yield batches
     raise Refused(
         f"the removal of {target.prefix} is incomplete, because new files keep arriving; stop the program"
         " that stores them, and repeat the removal"

@@ -1,7 +1,7 @@
 """The client methods that undo changes."""
 
 import secrets
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from datetime import datetime
 
@@ -11,7 +11,7 @@ from dws.access.exposure import Stage
 from dws.bulk.claim import earlier_run
 from dws.bulk.edits import AnyEdit
 from dws.bulk.executor import execute
-from dws.bulk.plan import EditPlan
+from dws.bulk.plan import EditPlan, Stages
 from dws.bulk.record import BulkChange
 from dws.bulk.undo.checks import former_apps_of
 from dws.bulk.undo.plan import UndoChange, change_for, fences_for, schedule_of
@@ -47,7 +47,7 @@ class _Undo(EditPlan):
         first = self.result.changes[:BATCH_MAX_PAGES]
         return not schedule_of(first, dict.fromkeys(fences_for(first), 0)).fits_one_batch(*Stage)
 
-    async def stages(self, client: ClientCalls) -> AsyncIterator[Iterable[Sequence[AnyEdit]]]:
+    async def stages(self, client: ClientCalls) -> Stages:
         fences: dict[str, int] = {}
         # A deploy may have changed a site before its fence was rewritten, so the plan is made again.
         while unfenced := fences_for(self.result.changes) - fences.keys():
@@ -57,7 +57,7 @@ class _Undo(EditPlan):
         if changes := self.result.changes:
             self.audit = "undo", f"to {time_text(self.undone_to)}, {len(changes):,} pages"
         await reserve_again(client, self._survey.former_apps)
-        self.edits = schedule_of(changes, fences, self._survey.transition)
+        self.edits = await client._runner.offload(schedule_of, changes, fences, self._survey.transition)
         for stage in Stage:
             yield self.edits.batches(stage)
         for name, version in fences.items():

@@ -1,15 +1,17 @@
 """The API for files and folders."""
 
 import time
+from contextlib import aclosing
+from functools import partial
 from math import ceil
 from typing import Annotated, Final
 
 from msgspec import Meta
 
-from dws.access.exposure import guarded_prefix
 from dws.access.principal import Action
+from dws.bulk.executor import committed_batches
+from dws.bulk.removal.pages import FolderRemoval
 from dws.errors import BadName, BadRequest, Refused
-from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import Record
 from dws.protocol.names import format_version
 from dws.protocol.namespace import OBJECTS
@@ -115,9 +117,15 @@ async def remove_folder(call: Call) -> Document:
     """Remove the files below a folder, but not the releases of its sites."""
     path = call.query(Folder).path
     call.caller.check_folder(path, Action.WRITE)
-    # `_headers` files go in a second pass, so that a file never outlives its password.
-    removed = await _remove_all(call, path, with_headers=False)
-    return {"removed": removed + await _remove_all(call, path, with_headers=True)}
+    is_large = (await call.client.listing(path, kinds=OBJECTS)).more
+    plan = FolderRemoval(
+        path, call.caller.author, partial(call.caller.check, Action.WRITE), is_large=is_large
+    )
+    async with aclosing(committed_batches(call.client, plan)) as batches:
+        async for _ in batches:
+            if not call.request.is_awaited():
+                break
+    return {"removed": plan.removed}
 
 
 async def describe_file(call: Call) -> Document:
@@ -185,16 +193,3 @@ def _entry_document(file: Entry) -> Document:
         "name": file.name, "size_bytes": file.size_bytes, "content_type": content_type(file.name),
         "modified_at": file.modified_at,
     }  # fmt: skip
-
-
-async def _remove_all(call: Call, path: str, *, with_headers: bool) -> int:
-    removed = 0
-    batch: list[str] = []
-    async for record in call.client.list(path, kinds=OBJECTS):
-        if with_headers or not guarded_prefix(record.name):
-            call.caller.check(Action.WRITE, record.name)
-            batch.append(record.name)
-        if len(batch) == BATCH_MAX_PAGES:
-            removed += (await call.client.remove(batch, is_wanted=call.request.is_awaited)).removed
-            batch = []
-    return removed + (await call.client.remove(batch, is_wanted=call.request.is_awaited)).removed

@@ -61,6 +61,7 @@ function openMoveDialog(verb, names, source, box, body, targetOf) {
   };
   if (source.site) return moveInSite(verb, names, source, body, checkedTargets);
   const consents = el("div", {class: "stack", hidden: true}), progress = note(), done = new Set();
+  let warning = "";
   const options = () => [...consents.querySelectorAll(":checked")].map(each => each.name);
   // A consent holds only for the target for which it was asked.
   box.addEventListener("input", () => fill(consents).hidden = true);
@@ -71,7 +72,10 @@ function openMoveDialog(verb, names, source, box, body, targetOf) {
       const targets = checkedTargets(), target = targetOf(names[0]);
       const allowed = {allow_unseen: false, ...Object.fromEntries(options().map(each => [each, true]))};
       try {
-        await workThrough([...targets.keys()], {done, progress, signal}, name => post("moves", {source: name, target: targets.get(name), ...allowed}));
+        await workThrough([...targets.keys()], {done, progress, signal}, async name => {
+          const {warnings} = await post("moves", {source: name, target: targets.get(name), ...allowed});
+          if (warnings) warning = ` Note that ${warnings[0]}.`;
+        });
       } catch (error) {
         if (error.option && !consents.querySelector(`[name=${error.option}]`)) {
           consents.append(checkbox(OPTIONS[error.option], input(error.option, {type: "checkbox"})));
@@ -82,7 +86,7 @@ function openMoveDialog(verb, names, source, box, body, targetOf) {
       // A file's own page follows the file.
       if (currentRoute().parameters.name === names[0]) history.replaceState(null, "", hrefOf("files", {name: target}));
       refresh();
-      notify(`${verb}d ${subjectOf(names)} to ${names.length > 1 ? parentOf(target) : target}.`, {line: line && line()});
+      notify(`${verb}d ${subjectOf(names)} to ${names.length > 1 ? parentOf(target) : target}.${warning}`, {line: line && line()});
     },
   });
 }

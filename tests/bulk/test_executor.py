@@ -1,0 +1,103 @@
+"""What the executor refuses, and what it must never prevent, on a real cluster."""
+
+import time
+from unittest.mock import AsyncMock
+
+import pytest
+
+import dws
+from dws.bulk.review import WouldExpose
+from dws.filesystem import DwsFileSystem
+from tests.launcher.launch import launch
+from tests.waiting import until
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def fs(shared_cluster):
+    return DwsFileSystem(shared_cluster.admin.balancer, key=shared_cluster.key())
+
+
+def fill(client, folder, thousands):
+    for batch in range(thousands):
+        client.put({f"{folder}{batch}-{number}": b"x" * 10 for number in range(1000)})
+
+
+@pytest.mark.parametrize("opening", ["domain", "visibility", "end of password"])
+def test_undo_publishes_only_what_was_public_when_it_was_removed(shared_cluster, opening):
+    admin, name = shared_cluster.admin, shared_cluster.bucket(public=opening == "end of password")
+    if opening == "end of password":
+        admin.set_password(f"/{name}/", "ann", "a long password")
+    dump, page = f"/{name}/dump", f"/{name}/page"
+    version, then = admin.put({dump: b"dump", page: b"page"}).version, time.time()
+    admin.remove([dump])
+    {
+        "domain": lambda: admin.add_domain(f"{name}.test", to=f"/{name}/"),
+        "visibility": lambda: admin.set_bucket(name, public=True),
+        "end of password": lambda: admin.remove_password(f"/{name}/"),
+    }[opening]()
+    admin.remove([page])
+    with pytest.raises(WouldExpose, match=dump):
+        admin.undo(f"/{name}/", then)
+    with pytest.raises(WouldExpose):
+        admin.restore_version(dump, version)
+    assert len(admin.undo(page, then).changes) == len(admin.undo(dump, then, allow_public=True).changes) == 1
+
+
+@pytest.mark.parametrize(
+    ("guard", "rules"), [("_headers", b"/a/*\n Basic-Auth: ann:one"), ("_redirects", b"/a/* /404.html 404!")]
+)
+def test_fsspec_neither_moves_nor_silently_uncovers_a_protected_file(
+    shared_cluster, fs, guard, rules, caplog
+):
+    folder = f"/{shared_cluster.bucket(public=True, is_site=True)}/"
+    fs.pipe({folder + guard: rules, f"{folder}a/1": b"1", f"{folder}a/2": b"2"})
+    with pytest.raises(PermissionError, match="allow_public"):
+        fs.mv(f"{folder}a", f"{folder}b", recursive=True)
+    fs.mv(f"{folder}a/1", f"{folder}1", allow_public=True)
+    fs.rm(folder + guard)
+    assert f"{folder}a/2, so anyone can read" in caplog.text
+
+
+def test_move_refuses_a_legal_hold_and_warns_of_a_retention(shared_cluster):
+    admin, folder = shared_cluster.admin, f"/{shared_cluster.bucket(object_lock=dws.LockSettings())}/"
+    locks = {
+        f"{folder}a/held": dws.ObjectLock(legal_hold=True),
+        f"{folder}kept": dws.ObjectLock("governance", time.time() + 3600),
+    }
+    admin.put(dict.fromkeys(locks, b"x"), locks=locks)
+    assert "legal hold" in shared_cluster.command("mv", f"{folder}a", f"{folder}b", check=False).stderr
+    assert "retention" in shared_cluster.command("mv", f"{folder}kept", f"{folder}new").stderr
+    assert [it.name for it in admin.list(folder)] == [f"{folder}a/held", f"{folder}new"]
+
+
+@pytest.mark.parametrize(("history_s", "quota_bytes"), [(0, 40_000), (3600, 60_000)])
+def test_half_done_move_needs_no_more_quota_than_a_whole_one(shared_cluster, history_s, quota_bytes):
+    admin, folder = (
+        shared_cluster.admin,
+        f"/{shared_cluster.bucket(history_s=history_s, quota_bytes=quota_bytes)}/",
+    )
+    fill(admin, f"{folder}a/", 3)
+    fill(admin, f"{folder}b/", 1)
+    shared_cluster.command("mv", f"{folder}a", f"{folder}b", "--merge")
+    assert [len(list(admin.list(folder + it))) for it in "ab"] == [0, 3000]
+
+
+def test_removal_goes_on_if_its_record_cannot_be_stored(shared_cluster, fs, monkeypatch, caplog):
+    fill(shared_cluster.admin, folder := f"/{shared_cluster.bucket()}/", 2)
+    monkeypatch.setattr("dws.sdk.calls.ClientCalls.put", AsyncMock(side_effect=dws.Full("no space")))
+    fs.rm(folder, recursive=True)
+    assert not fs.exists(folder) and "would not be reported: no space" in caplog.text
+
+
+def test_removal_and_undo_are_recorded_while_one_of_two_hosts_is_down(tmp_path):
+    with launch(tmp_path, hosts=2) as cluster:
+        admin, seen = cluster.admin, set()
+        fill(admin, folder := f"/{cluster.bucket()}/", 2)
+        then = time.time()
+        cluster.hosts[1].kill()
+        until(lambda: any(it.state == "dead" for it in admin.status().servers), "the second host is dead")
+        assert "removed 2,000" in cluster.command("rm", "-ry", folder).stdout
+        admin.undo(folder, then, on_progress=lambda _: seen.update(it.kind for it in admin.bulk_changes()))
+        assert (len(list(admin.list(folder))), seen, admin.bulk_changes()) == (2000, {"undo"}, [])
