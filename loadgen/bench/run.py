@@ -48,6 +48,7 @@ class Sizes(Struct, frozen=True, kw_only=True):
     grow_many: int = 1_000_000
     overwritten: int = 20_000
     photos: int = 250
+    restored_bytes: int = 800_000_000
 
 
 SMALL: Final = Sizes(
@@ -60,6 +61,7 @@ SMALL: Final = Sizes(
     grow_many=20_000,
     overwritten=1_000,
     photos=4,
+    restored_bytes=12_000_000,
 )
 
 

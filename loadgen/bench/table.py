@@ -228,7 +228,14 @@ BACKUP_MEMORY: Final = {
     for command in ("backup", "restore")
     for size, title in (("small", "1 MiB"), ("medium", "256 MiB"), ("large", "2 GiB"))
 }
-_BACKUPS: Final = {**BACKUP_PAGES, **BACKUP_MIXED, **BACKUP_MEMORY}
+_RESTORED: Final = {"400k": "2,000 files of 400 kB", "3m": "266 files of 3 MB"}
+DISTANT_RESTORE: Final = {
+    f"{side}-{size}{suffix}": (f"{program} restore of {files} at 50 ms: {title}", unit)
+    for size, files in _RESTORED.items()
+    for suffix, title, unit in (("", "time", "s"), ("-memory", "peak memory", "MB"))
+    for side, program in (("restore", "dws"), ("restic", "restic"))
+}
+_BACKUPS: Final = {**BACKUP_PAGES, **BACKUP_MIXED, **BACKUP_MEMORY, **DISTANT_RESTORE}
 APPS_DWS: Final = {
     "app": ("dws: hello-world WSGI app through a proxy gateway, wrk -t1 -c32", "requests/s"),
     "app-p99": ("dws: hello-world app at half its maximum rate: p99", "µs"),
@@ -456,6 +463,8 @@ GOALS: Final = (
     Goal("backup-next", "backup-first", 0.05, "upload after 1% changed vs the first backup", at_most=True),
     Goal("restore-folder", "backup-first", None, "download for one folder in 100 vs the whole backup"),
     Goal("backup-mixed", "restic-mixed", 1.5, "backup of mixed files: time vs restic", at_most=True),
+    Goal("restore-400k", "restic-400k", 2, "distant restore of 400 kB files: time vs restic", at_most=True),
+    Goal("restore-3m", "restic-3m", None, "distant restore of 3 MB files: time vs restic", at_most=True),
     Goal("backup-large", "backup-medium", 1.25, "backup memory, 2 GiB vs 256 MiB", at_most=True),
     Goal("restore-large", "restore-medium", 1.25, "restore memory, 2 GiB vs 256 MiB", at_most=True),
     Goal("grow-lookup-many", "grow-lookup-few", 1.5, "lookup CPU at 1,000,000 vs 1,000 pages", at_most=True),
@@ -518,6 +527,7 @@ GROUPS: Final = {
     "versions": tuple(VERSIONS),
     "backup": tuple(_BACKUPS),
     "backup-time": tuple(BACKUP_MIXED),
+    "restore-time": tuple(DISTANT_RESTORE),
     "s3": (*S3_DWS, *S3_WEED, *S3_LONG_TAIL, *_S3_TRANSFERS),
     "s3-large": tuple(_S3_TRANSFERS),
     "s3-huge": tuple(S3_HUGE),

@@ -4,6 +4,7 @@ import os
 import random
 import re
 import secrets
+import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection
@@ -23,6 +24,7 @@ from loadgen.bench.peers import find, output_of
 from loadgen.bench.run import Run
 from loadgen.bench.site_files import html_pages, read_site, write_files
 from loadgen.bench.stages import Stages
+from loadgen.drill.line_process import LineProcess
 from patterns.zeromq import interrupts
 
 _TARGET: Final = f"s3://{bucket.NAME}/dws"
@@ -36,6 +38,9 @@ _MIX: Final = (
     ("log", 0.15, 8 * MIB, True),
     ("mp4", 0.35, 48 * MIB, False),
 )
+_ROUND_TRIP_S: Final = 0.05
+#: restic's default is five connections, and its lock takes several round trips.
+_RESTIC_TUNING: Final = ("--no-lock", "--option", "s3.connections=16")
 _COUNTERS: Final = ("total", "traffic_received_bytes", "traffic_sent_bytes")
 
 
@@ -60,6 +65,13 @@ class _Testbed:
         self._environment["RESTIC_PASSWORD"] = secrets.token_hex()
         self._environment["DWS_BACKUP_KEY"] = self.output_of(*DWS, "backup-key").strip()
         bucket.Bucket(store.s3_url, ACCESS_KEY, store.secret_key).ask("PUT", "")
+
+    def reach_store_through(self, line: LineProcess) -> str:
+        """Make later commands use an emulated line to the store, and return the store's new URL."""
+        host, _, port = urlsplit(self.store_url).netloc.partition(":")
+        _, near_port = line.listen((host, 0), (host, int(port)))
+        url = self._environment["AWS_ENDPOINT_URL"] = f"http://{host}:{near_port}"
+        return url
 
     def output_of(self, *command: str) -> str:
         return output_of(command, self._environment)
@@ -181,6 +193,35 @@ def measure_mixed_files(run: Run, directory: Path) -> None:
             _note(run, {f"{side}-mixed": cost.elapsed_s, f"{side}-mixed-size": cost.uploaded_mb})
 
 
+def measure_distant_restore(run: Run, directory: Path) -> None:
+    for size, size_bytes in {"400k": 400_000, "3m": 3_000_000}.items():
+        if any(run.wants(key) for key in table.DISTANT_RESTORE if size in key):
+            run.say(f"a restore of files of {size_bytes:,} bytes from a distant store: dws, and restic")
+            for side, cost in _distant_restores(run, directory / size, size_bytes):
+                _note(run, {f"{side}-{size}": cost.elapsed_s, f"{side}-{size}-memory": cost.memory_mb})
+            shutil.rmtree(directory / size)
+
+
+def _distant_restores(run: Run, directory: Path, size_bytes: int) -> list[tuple[str, _Cost]]:
+    program, files = find("restic", "conda-forge package restic"), directory / "files"
+    for number in range(run.sizes.restored_bytes // size_bytes):
+        interrupts.check()
+        write_files(files, {f"{number}.jpg": os.urandom(size_bytes)})
+    with _testbed(run, directory) as testbed, LineProcess(round_trip_s=_ROUND_TRIP_S) as line:
+        run.result.versions["restic"] = testbed.output_of(program, "version").split()[1]
+        restic = (program, "--repo", f"s3:{testbed.reach_store_through(line)}/{bucket.NAME}/restic")
+        testbed.output_of(*restic, "init")
+        testbed.output_of(*restic, "backup", str(files))
+        testbed.output_of(*DWS, "put", str(files), "--to", "/files")
+        testbed.back_up()
+        shutil.rmtree(files)
+        command = (*restic, *_RESTIC_TUNING, "restore", "latest", "--target", str(files))
+        return [
+            (side, testbed.measure(*command) if side == "restic" else testbed.restore("/files/"))
+            for side in in_turn(run, ["restore", "restic"])
+        ]
+
+
 def measure_memory(run: Run, directory: Path) -> None:
     run.say("the memory of a backup and a restore, by the size of the file")
     sizes = {"small": MIB, "medium": run.sizes.large_bytes // 4, "large": run.sizes.large_bytes * 2}
@@ -197,4 +238,5 @@ BACKUP_STAGES: Final[Stages] = (
     (tuple(table.BACKUP_PAGES), measure_small_pages),
     (tuple(table.BACKUP_MIXED), measure_mixed_files),
     (tuple(table.BACKUP_MEMORY), measure_memory),
+    (tuple(table.DISTANT_RESTORE), measure_distant_restore),
 )
