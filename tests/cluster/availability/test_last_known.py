@@ -1,8 +1,11 @@
 """A host serves its public sites, and nothing else, while no balancer answers."""
 
 import os
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import ExitStack
 from random import Random
+from threading import Event
+from urllib.request import Request, urlopen
 
 import pytest
 
@@ -106,3 +109,38 @@ def test_every_web_server_gets_the_manifest_and_the_rules_of_a_release(tmp_path)
         assert len(metadata) == 4
         until(lambda: all(len(cluster.holders(it)) == 2 for it in metadata), "both servers to have them")
         assert {len(cluster.holders(it)) for it in content} == {1}
+
+
+@pytest.mark.release
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("workers", [1, 2])
+def test_hundred_slow_downloads_outlast_a_frozen_balancer_and_a_changed_setting_in_1_gb(tmp_path, workers):
+    video, piece_bytes, begun, may_hurry = VIDEO * 10, 20_000, [], Event()
+
+    def watch(url):
+        with urlopen(Request(f"{url}/video", headers={"Host": "www.test"}), timeout=120) as response:
+            begun.append(response.headers["dws-last-known"])
+            for start in range(0, len(video), piece_bytes):
+                assert response.read(piece_bytes) == video[start : start + piece_bytes]
+                may_hurry.wait(0.5)
+
+    with (
+        launch(tmp_path, "--workers", workers, memory_bytes=10**9) as cluster,
+        ThreadPoolExecutor(100) as pool,
+        ExitStack() as stack,
+    ):
+        stack.callback(may_hurry.set)
+        [host] = cluster.hosts
+        cluster.admin.put({"/www/video": video})
+        cluster.admin.add_domain("www.test", to="/www/")
+        nodes = host.nodes()
+        nodes["balancer"].suspend()
+        viewers = [pool.submit(watch, host.url) for _ in range(100)]
+        until(lambda: len(begun) == 100, "all downloads have begun")
+        nodes["balancer"].resume()
+        host.command("config", "set", "hostname=dws.test")
+        # This is longer than the time that a stopping gateway gets.
+        assert not wait(viewers, timeout=50).done and nodes["gateway"].is_running()
+        may_hurry.set()
+        assert [it.exception() for it in viewers] == [None] * 100 and any(begun)
+        until(lambda: not nodes["gateway"].is_running(), "the replaced gateway has exited")
