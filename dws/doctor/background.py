@@ -7,7 +7,7 @@ from typing import Final
 from dws.auth.keys import admin_key
 from dws.doctor.diagnosis import diagnose
 from dws.doctor.rules.findings import Diagnosis
-from dws.errors import TimedOut
+from dws.errors import TimedOut, TryAgain
 from dws.host.directory import directory_of_keys
 from dws.sdk.client import Client, connect
 
@@ -58,6 +58,8 @@ class Doctor:
             found, _ = await asyncio.wait_for(asyncio.to_thread(diagnose, connection, {}), _TIMEOUT_S)
         except TimeoutError:
             raise TimedOut(f"dws doctor did not finish within {_TIMEOUT_S:.0f} s") from None
+        except asyncio.CancelledError:
+            raise TryAgain("the check was stopped, because this server is shutting down") from None
         finally:
             connection.close()
         return found

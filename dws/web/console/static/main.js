@@ -36,6 +36,7 @@ const focusHeading = () => document.querySelector("h1")?.focus({preventScroll: t
 function show(session) {
   const {page: named, parameters} = currentRoute();
   const page = named || (session.folders.length ? "files" : "sites");
+  showBulkChanges();
   leaving.abort();
   leaving = new AbortController();
   fill($("navigation"), pagesFor(session).map(each =>
@@ -43,7 +44,6 @@ function show(session) {
   showVisit($("view"), () => fill($("view"), pagesFor(session).includes(page) ? PAGES.get(page)({session, parameters, signal: leaving.signal})
     : [heading("Not found"), emptyState("There is no such page, or your key may not open it.")]));
   document.title = `${document.querySelector("h1").textContent} · dws console`;
-  showBulkChanges();
 }
 
 function start(session) {
