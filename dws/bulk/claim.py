@@ -104,7 +104,7 @@ class Claim:
                 await self._release(inf if is_new and isinstance(error, NotAllowed) else None)
             raise
         else:
-            if renewal or records:
+            if is_large or records:
                 await self._release(undone_to)
         finally:
             if renewal:

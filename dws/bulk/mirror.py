@@ -4,7 +4,8 @@ A page is removed only if it still has the version that it had during the compar
 clients store in the meantime are kept.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from math import ceil
 
 from dws.access.exposure import Stage
 from dws.access.readers import Reach
@@ -12,8 +13,9 @@ from dws.bulk.edits import Remove, usual_stage
 from dws.bulk.plan import EditPlan, Stages
 from dws.bulk.record import BulkChange
 from dws.bulk.review import NewGuards, Review
+from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import Record
-from dws.sdk.calls import ClientCalls
+from dws.sdk.calls import ClientCalls, upload_batches
 
 
 class Mirror(EditPlan):
@@ -22,9 +24,8 @@ class Mirror(EditPlan):
     Args:
         rules: The content of the uploaded files that can protect others.
         upload: Stores the files, which an upload orders and batches by itself.
+        changed_sizes: The size in bytes of each file that probably differs from its page.
     """
-
-    is_large = True
 
     def __init__(
         self,
@@ -32,9 +33,15 @@ class Mirror(EditPlan):
         surplus: Sequence[Record],
         rules: Mapping[str, bytes],
         upload: Callable[[], None],
+        changed_sizes: Iterable[int],
     ) -> None:
         super().__init__(change)
         self._surplus, self._rules, self._upload = surplus, rules, upload
+        self._upload_batches = sum(1 for _ in upload_batches(changed_sizes, int))
+
+    @property
+    def is_large(self) -> bool:
+        return self._upload_batches + ceil(len(self._surplus) / BATCH_MAX_PAGES) > 1
 
     async def stages(self, client: ClientCalls) -> Stages:
         exposed = set[str]()

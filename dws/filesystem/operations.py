@@ -29,7 +29,7 @@ from dws.client.results import PutResult
 from dws.errors import BadName, NotAllowed
 from dws.filesystem import urls
 from dws.filesystem.local_targets import check_targets
-from dws.filesystem.os_errors import os_error, os_errors
+from dws.filesystem.os_errors import os_error, os_errors, waiting_while_busy
 from dws.filesystem.reading import PageFile, stale_cache_error
 from dws.filesystem.writing import CompressedWriter, FileWriter, PageTransaction, kept_metadata
 from dws.protocol.addresses import split_list
@@ -322,6 +322,7 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
         elif not self.exists(source):
             raise os_error(errno.ENOENT, source)
 
+    @waiting_while_busy
     def mv(
         self, path1: _Paths, path2: _Paths, recursive: bool = False, maxdepth: int | None = None,
         allow_public: bool = False,
@@ -369,6 +370,7 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
         is_folder = names != [common] or trailing_sep(stringify_path(given[0])) or self.isdir(common)
         return _prefix(common) if is_folder else common
 
+    @waiting_while_busy
     def rm(
         self, path: LocalPath | list[LocalPath], recursive: bool = False, maxdepth: int | None = None
     ) -> None:

@@ -1,6 +1,7 @@
 """What the executor refuses, and what it must never prevent, on a real cluster."""
 
 import time
+from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import AsyncMock
 
 import pytest
@@ -58,6 +59,15 @@ def test_fsspec_neither_moves_nor_silently_uncovers_a_protected_file(
     fs.mv(f"{folder}a/1", f"{folder}1", allow_public=True)
     fs.rm(folder + guard)
     assert f"{folder}a/2, so anyone can read" in caplog.text
+
+
+def test_workers_can_move_their_results_into_one_folder_at_once(shared_cluster, fs):
+    folder = f"/{shared_cluster.bucket()}"
+    fs.pipe({f"{folder}/{worker}/{worker}{part}": bytes(300_000) for worker in range(8) for part in "ab"})
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(lambda worker: fs.mv(f"{folder}/{worker}/*", f"{folder}/out/"), range(8)))
+    assert len(fs.ls(f"{folder}/out")) == len(fs.find(folder)) == 16
+    assert not [it for it in shared_cluster.admin.bulk_changes() if it.prefixes[0].startswith(folder)]
 
 
 def test_move_refuses_a_legal_hold_and_warns_of_a_retention(shared_cluster):

@@ -19,11 +19,17 @@ _SCHEDULED_MAX: Final = 10_000
 class PageRemoval(EditPlan):
     """The removal of distinct pages, which is atomic if they fit in one batch. It yields their names."""
 
-    def __init__(self, change: BulkChange, names: Iterable[str]) -> None:
+    def __init__(self, change: BulkChange, names: Iterable[str], *, is_recursive: bool = True) -> None:
         super().__init__(change)
+        self._is_recursive = is_recursive
         for name in names:
             self.edits.add(Remove(name), usual_stage(name, is_removal=True))
         self.edits.join_if_atomic(*Stage)
+
+    @property
+    def is_large(self) -> bool:
+        # A list of names claims no folder, so that `xargs -P` can run several removals in one.
+        return self._is_recursive and super().is_large
 
     def __len__(self) -> int:
         return len(self.edits)

@@ -72,7 +72,10 @@ class Difference(NamedTuple):
         from dws.sdk.transport.thread_runner import complete
 
         change, info = BulkChange("put", (self.prefix,), tuple(arguments)), dict[str, object]()
-        plan: Mirror = Mirror(change, self.surplus, rules, lambda: info.update(upload(plan.check_claim)))
+        sizes = (it.size for it in self.plan if not _looks_same(self.kept.get(it.name), it))
+        plan: Mirror = Mirror(
+            change, self.surplus, rules, lambda: info.update(upload(plan.check_claim)), sizes
+        )
         plan.warn, plan.timeout_s = output.warn, session.timeout_s or plan.timeout_s
         with session.client(timeout_s=session.timeout_s or _PUT_TIMEOUT_S) as client:
             earlier = complete(earlier_run(calls_of(client), change))
@@ -134,6 +137,10 @@ def compare(
             f"under {prefix}. If you want that, run: dws rm -r {prefix}"
         )
     return Difference(prefix, plan, kept, surplus)
+
+
+def _looks_same(record: Record | None, file: PlannedFile) -> bool:
+    return record is not None and (record.size, record.modified) == (file.size, file.path.stat().st_mtime)
 
 
 def _is_same(record: Record | None, path: Path, size: int) -> bool:

@@ -270,7 +270,8 @@ def rm(
                 output.say("nothing was removed")
                 return exits.FAILED
         else:
-            found = PageRemoval(change, (name for name, page in _stats(client, dict.fromkeys(names)) if page))
+            stored = (name for name, page in _stats(client, dict.fromkeys(names)) if page)
+            found = PageRemoval(change, stored, is_recursive=False)
         if not review(session, removed=found, may_ask=not (yes or session.json)):
             return exits.FAILED
         with ProgressBar("check the history"):
