@@ -135,8 +135,11 @@ class EncryptedReader(EncryptedBackups, BackupReader):
 
     def _decoded(self, block: Block, encrypted: bytes) -> bytes:
         try:
-            with zstandard.ZstdDecompressor().stream_reader(self._key.decrypt(encrypted)) as stream:
-                return stream.read(CHUNK_MAX_BYTES)
+            frame = self._key.decrypt(encrypted)
+            with zstandard.ZstdDecompressor().stream_reader(frame) as stream:
+                # Allocating the largest size for each block would take longer than the decompression.
+                size_bytes = zstandard.frame_content_size(frame)
+                return stream.read(size_bytes if 0 <= size_bytes < CHUNK_MAX_BYTES else CHUNK_MAX_BYTES)
         except (IntegrityError, zstandard.ZstdError):
             cause = "truncated" if len(encrypted) < block.length else "altered"
             raise IntegrityError(f"{self.location}/{block.pack} is damaged: it is {cause}") from None
