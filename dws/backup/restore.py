@@ -28,6 +28,7 @@ from dws.bulk.record import BulkChange
 from dws.client.batching.spreading import SplitBudget
 from dws.errors import Conflict, DwsError, Full, IntegrityError, SourceChanged
 from dws.primitives.grouping import grouped
+from dws.primitives.packed_list import PackedList
 from dws.protocol.extras import TAGS
 from dws.protocol.limits import BATCH_MAX_PAGES, CHUNK_BYTES
 from dws.protocol.messages import ABSENT, Record, Span
@@ -82,6 +83,8 @@ class Restore(Plan[_Batch]):
         """The number of restored pages that want more copies than the cluster has servers for."""
         self._postponed: list[SavedPage] = []
         """The guards that must not be overwritten before the pages that they protect now."""
+        self._waiting = PackedList(list[SavedPage])
+        """The pages that may need one of those guards, and so follow them."""
 
     def run(self) -> Generator[PlannedRestore, None, None]:
         """Restore the wanted pages and the configuration, and yield the outcome for each version."""
@@ -125,6 +128,9 @@ class Restore(Plan[_Batch]):
                 yield _reported(PlannedRestore(entry, Outcome.WITHHELD) for entry in page.entries)
             else:
                 yield [_Batch([page])]
+        for _, pages in groupby(self._waiting, lambda it: _stage_of(it.name)):
+            self.config.guards.begin_stage()
+            yield map(_Batch, in_batches(pages, lambda it: it.newest))
         yield _reported(self.config.after_pages())
 
     def _batches(self, stage: Iterable[BackupEntry]) -> Iterator[_Batch]:
@@ -142,6 +148,8 @@ class Restore(Plan[_Batch]):
         for page in pages:
             if self.config.guards.exposed_by(page.name):
                 self._postponed.append(page)
+            elif self._postponed and self.config.guards.lacks_guard(page.name):
+                self._waiting.append(page)
             else:
                 yield page
 

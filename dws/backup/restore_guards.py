@@ -77,6 +77,10 @@ class GuardCheck:
     def begin_stage(self) -> None:
         self._after = _readers(self._after.config, self._live)
 
+    def lacks_guard(self, name: str) -> bool:
+        """Return True if a page would be exposed under the guards that the cluster has in this stage."""
+        return not is_in_releases(name) and bool(_exposure(self._before, self._after, name))
+
     def withholds(self, name: str) -> bool:
         """Return True, with one warning per cause, if a page would lose the protection that it had."""
         # Always restore _headers and netlify.toml: they are never served, and may protect other pages.

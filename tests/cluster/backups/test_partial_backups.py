@@ -161,3 +161,16 @@ def test_blocked_page_is_restored_only_after_its_rule(
     wipe(client)
     Archive(tmp_path).path(rules.record.digest.hex()).write_bytes(b"damaged")
     assert dws_json(running, "restore", tmp_path)[0] == 5 and not names(client, "/Drafts/")
+
+
+def test_one_restore_moves_a_password_back_to_another_folder(
+    running: NodeCluster, client: Client, tmp_path: Path
+) -> None:
+    saved = {"/blog/_headers": b"/x" + PASSWORD, "/blog/x/1": b"secret", "/blog/y/1": b"open"}
+    client.put(saved)
+    back_up(running, tmp_path)
+    client.put({"/blog/_headers": b"/y" + PASSWORD, "/blog/x/1": b"open", "/blog/y/1": b"secret"})
+    assert dws_json(running, "restore", tmp_path, "--overwrite")[0] == 0
+    assert client.get_many(list(saved)) == saved
+    guard, secret, opened = (it.record.version for it in client.stat(list(saved)))
+    assert opened < guard < secret
