@@ -102,8 +102,20 @@ def quota_matches_storage(cluster: FaultyCluster, model: Model) -> None:
         assert used_bytes == stored_bytes, f"{bucket.name} stores {stored_bytes} bytes, but uses {used_bytes}"
 
 
+def no_change_is_unfinished(cluster: FaultyCluster, model: Model) -> None:
+    """Neither a refused change, nor a rebuild or a restore, leaves the record of a bulk change behind."""
+    changes = cluster.admin.bulk_changes()
+    assert not changes, f"these changes are reported: {changes}"
+
+
 #: `nothing_is_lost` tells the model which outcome the step had, so it comes before `nothing_is_exposed`.
-INVARIANTS = (revocation_succeeds, nothing_is_lost, nothing_is_exposed, quota_matches_storage)
+INVARIANTS = (
+    revocation_succeeds,
+    nothing_is_lost,
+    nothing_is_exposed,
+    quota_matches_storage,
+    no_change_is_unfinished,
+)
 
 
 def only_public_sites_stay_up(cluster: FaultyCluster, model: Model) -> None:

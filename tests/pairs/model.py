@@ -86,10 +86,12 @@ class Bucket:
         moved: The target path and the content of every move.
         inherited: The names and versions that earlier customers left in the folder's history.
         published: What visitors could read at some time.
+        opened: What was current at some time while the bucket had visitors, even if it was hidden.
         links: The link of every preview so far, even of earlier customers, by the preview's RELEASE_PAGE.
         drafts: The RELEASE_PAGE of each preview that was never activated.
         with_password: The RELEASE_PAGE of each release that has HEADERS.
         moments: The Unix time and the files after each step that changed the files, by step.
+        closed_until: The last step after which the bucket had no visitors.
         history_from: The first step whose moment the history must still reach.
     """
 
@@ -112,10 +114,12 @@ class Bucket:
     inherited: set[tuple[str, int]] = field(default_factory=set)
     locked: set[Content] = field(default_factory=set)
     published: set[Content] = field(default_factory=set)
+    opened: set[Content] = field(default_factory=set)
     links: dict[Content, str] = field(default_factory=dict)
     drafts: set[Content] = field(default_factory=set)
     with_password: set[Content] = field(default_factory=set)
     moments: dict[int, tuple[float, Files]] = field(default_factory=dict)
+    closed_until: int = -1
     history_from: int = 0
 
     @property
@@ -171,6 +175,11 @@ class Bucket:
         paths = [RELEASE_PAGE] if RELEASE_PAGE in self.files else PLAIN_FILES
         return {path: self.files[path] for path in paths if path in self.files}
 
+    @property
+    def serves_plain_files(self) -> bool:
+        """True if anyone is sure to be able to read the plain files."""
+        return self.has_visitors and bool(self.area) and RELEASE_PAGE not in self.files and not self.links
+
     def may_serve(self, content: Content, route: Route, reader: Credential | None) -> bool:
         if content.customer != self.customer:
             return False
@@ -199,8 +208,12 @@ class Bucket:
         """Continue from `files`, which are one of the accepted outcomes of the step."""
         self.files, self.alternatives = files, {}
         self.published |= set(self.shown_to_visitors().values())
+        if self.has_visitors:
+            self.opened |= set(files.values())
 
     def record_moment(self, step: int, now: float) -> None:
+        if not self.has_visitors:
+            self.closed_until = step
         if not self.moments or self.moments[max(self.moments)][1] != self.files:
             self.moments[step] = (now, dict(self.files))
 

@@ -1,4 +1,4 @@
-"""Shows that the random sequences find real faults, by reverting one fix at a time in a copy of the code.
+"""Shows that the tests of feature pairs find real faults, by reverting one fix at a time in a copy of the code.
 
     python -P tests/pairs/reverts.py [FAULT...]
 
@@ -18,15 +18,20 @@ from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parents[2]
 TEST = "tests/pairs/test_sequences.py::test_random_sequence_keeps_the_invariants[0]"
+BULK_TESTS = "tests/pairs/bulk"
 SEEDS = range(1, 21)
 
 
 class Revert(NamedTuple):
-    """Replacing the text `fixed` by `faulty` in `file` brings a fault back."""
+    """Replacing the text `fixed` by `faulty` in `file` brings a fault back.
+
+    `bulk_test` selects the test in BULK_TESTS that should detect it. By default, a random sequence should.
+    """
 
     file: str
     fixed: str
     faulty: str
+    bulk_test: str = ""
 
 
 REVERTS = {
@@ -36,13 +41,14 @@ REVERTS = {
 
 
 @cache
-def failure_of(tree: Path, seed: int) -> str:
-    """Run one sequence on a source tree. Return the step and the invariant that failed, or ""."""
+def failure_of(tree: Path, seed: int, bulk_test: str) -> str:
+    """Run one test on a source tree. Return the check that failed, or ""."""
+    selection = [BULK_TESTS, "-k", bulk_test] if bulk_test else [TEST]
     result = subprocess.run(
-        [sys.executable, "-m", "pytest", "-p", "no:anyio", "--tb=line", TEST],
+        [sys.executable, "-m", "pytest", "-p", "no:anyio", "--tb=line", *selection],
         cwd=tree, env=os.environ | {"DWS_TEST_SEED": str(seed)}, capture_output=True, text=True, check=False,
     )  # fmt: skip
-    failure = re.search(r"AssertionError: (step \d+, .*)", result.stdout)
+    failure = re.search(r"AssertionError: (.*)" if bulk_test else r"Error: (step \d+, .*)", result.stdout)
     if result.returncode and not failure:
         sys.exit(f"seed {seed} did not run:\n{result.stdout}{result.stderr}")
     return failure[1] if failure else ""
@@ -56,8 +62,8 @@ def detect(revert: Revert, tree: Path) -> str:
     file = tree / revert.file
     file.write_text(file.read_text("utf-8").replace(revert.fixed, revert.faulty), "utf-8")
     for seed in SEEDS:
-        if failure := failure_of(tree, seed):
-            if unrelated := failure_of(ROOT, seed):
+        if failure := failure_of(tree, seed, revert.bulk_test):
+            if unrelated := failure_of(ROOT, seed, revert.bulk_test):
                 sys.exit(f"seed {seed} fails without any revert: {unrelated}")
             return f"seed {seed}, {failure}"
     return ""

@@ -1,6 +1,7 @@
 """Operations on buckets, their settings and their customers' keys."""
 
 from dws.tenancy.records import LockSettings
+from tests.pairs.bulk.in_sequence import kill_and_continue
 from tests.pairs.model import PASSWORD, QUOTA_BYTES, Bucket, Credential, Way
 from tests.pairs.readers import new_key, new_token
 from tests.pairs.step import Step, accepts_uploads, bucket_exists, operation
@@ -48,9 +49,11 @@ def remove_bucket(step: Step) -> None:
     if step.flip("recursive"):
         # The command revokes the customer's own key. This one survives, because it has another grant.
         shared = step.cluster.admin.create_access_key(f"key-{step.number}", write=[bucket.folder, "/other/"])
+        for path in bucket.files:
+            bucket.allow(path, None)
+        kill_and_continue(step, "bucket", "rm", "--recursive", bucket.name)
         bucket.former_keys.append(bucket.key)
         bucket.key = Credential(shared.key.name, shared.token, (shared.key.id, shared.secret))
-        step.cluster.command("bucket", "rm", "--recursive", "--yes", bucket.name)
         bucket.files, bucket.is_public = {}, False
     else:
         if bucket.has_domain:

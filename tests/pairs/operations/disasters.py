@@ -6,9 +6,10 @@ from pathlib import Path
 
 import dws
 from dws.cli import exits
+from tests.pairs.bulk.in_sequence import kill_and_continue
 from tests.pairs.cluster import COPIES
 from tests.pairs.invariants import nothing_is_exposed, only_public_sites_stay_up
-from tests.pairs.model import PREVIEW, RELEASE_PAGE, Model
+from tests.pairs.model import PLAIN_FILES, PREVIEW, RELEASE_PAGE, Model
 from tests.pairs.step import Step, accepts_uploads, operation
 from tests.waiting import until
 
@@ -131,8 +132,10 @@ def restore(step: Step) -> None:
     """A restore brings back files, but changes no setting and gives nothing to a later customer."""
     overwrites = step.flip("overwrite")
     flags = ["--overwrite"] if overwrites else []
-    result = step.cluster.command("restore", backups(step), *flags, check=False)
-    assert result.exit_code in (exits.OK, exits.CONFLICT), result.output
+    for name, saved in step.model.backup.buckets.items():
+        for path in (*saved.files, RELEASE_PAGE):
+            step.model.buckets[name].allow(path, saved.files.get(path))
+    kill_and_continue(step, "restore", backups(step), *flags, exit_codes=(exits.OK, exits.CONFLICT))
     for name, saved in step.model.backup.buckets.items():
         bucket = step.model.buckets[name]
         if bucket.customer != saved.customer:
@@ -148,7 +151,10 @@ def restore(step: Step) -> None:
             bucket.allow(PREVIEW, None)  # the restore repeats an activation that was undone
         if overwrites and saved.links and RELEASE_PAGE not in saved.files:
             bucket.allow(RELEASE_PAGE, None)  # the first preview made a release of the plain files
+        would_publish = bucket.serves_plain_files and not (saved.has_visitors or RELEASE_PAGE in saved.files)
         for path, content in saved.files.items():
+            if would_publish and path in PLAIN_FILES:
+                continue
             if path in uncertain and path not in bucket.files:
                 bucket.allow(path, content)
             elif path != PREVIEW and (overwrites or path not in bucket.files):

@@ -10,6 +10,7 @@ from dws.errors import Full, Refused, TooFewServers
 from dws.runtime.processes import node_environment
 from dws.tenancy.records import LifecycleRule
 from tests.console.api_client import Api
+from tests.pairs.bulk.in_sequence import kill_and_continue
 from tests.pairs.cluster import STAGE_IDLE_S, WITHIN_S
 from tests.pairs.model import (
     DRAFT,
@@ -82,9 +83,20 @@ def remove(step: Step) -> None:
     delete(step, path)
 
 
+@operation(2, bucket_exists, removable_paths)
+def remove_recursively(step: Step) -> None:
+    """Remove all files but the releases. This works on full disks, and with a server down."""
+    paths = removable_paths(step)
+    for path in paths:
+        step.bucket.allow(path, None)
+    kill_and_continue(step, "rm", "--recursive", step.bucket.folder)
+    for path in paths:
+        step.bucket.expect(path, None)
+
+
 @operation(8, bucket_exists, accepts_uploads, removable_paths)
 def move(step: Step) -> None:
-    """The customer renames a file. A taken name, a lost password and another bucket are refused."""
+    """The customer renames a file. A taken name, a lost password or hold, and another bucket are refused."""
     bucket, console = step.bucket, Api(step.cluster.console, step.bucket.key.token)
     source = step.pick("source", removable_paths(step))
     is_kept_in = bucket.area and (
@@ -103,6 +115,10 @@ def move(step: Step) -> None:
     for other in step.model.buckets.values():
         assert other is bucket or status_for(other.folder) == HTTPStatus.FORBIDDEN
     is_allowed = source in PLAIN_FILES and target not in bucket.files
+    if is_allowed and bucket.has_object_lock:
+        step.cluster.admin.set_legal_hold(bucket.folder + source, True)
+        assert status_for(bucket.folder) != HTTPStatus.OK, "the move has left a legal hold behind"
+        step.cluster.admin.set_legal_hold(bucket.folder + source, False)
     status = status_for(bucket.folder)
     assert status == (HTTPStatus.OK if is_allowed else HTTPStatus.CONFLICT), f"the move got {status}"
     if is_allowed:
@@ -147,6 +163,8 @@ def undo(step: Step) -> None:
     may_expose = bool(target) or (RELEASE_PAGE in bucket.files and RELEASE_PAGE not in files)
     may_expose |= bucket.guards_all_by_file and HEADERS in bucket.files and HEADERS not in files
     may_expose |= bucket.guards_all_by_file and RELEASE_PAGE in bucket.files
+    # What was removed while the bucket was private must not come back in public.
+    may_expose |= bucket.has_visitors and to_step < bucket.closed_until
     with step.may_fail(Refused, when=may_expose or not is_in_history):
         left_alone = step.cluster.admin.undo(bucket.folder + target, then).left
         assert not (left_alone and is_in_history), f"the undo left out {left_alone}"
@@ -155,6 +173,9 @@ def undo(step: Step) -> None:
                 if path not in bucket.files and not is_in_history:
                     bucket.allow(path, None)  # a page that was removed and purged leaves no trace
                 bucket.expect(path, files.get(path))
+        if bucket.serves_plain_files and is_in_history:
+            private = set(bucket.shown_to_visitors().values()) - bucket.opened
+            assert not private, f"the undo has published {private}"
 
 
 @operation(1, bucket_exists)
