@@ -8,6 +8,9 @@ import re
 from enum import StrEnum
 from typing import Final
 
+#: The advice in a quota error that only unfinished uploads cause. Clients recognize the error by this text.
+RETRY_AFTER_UPLOADS = "Retry when those uploads have ended"
+
 
 class ErrorReason(StrEnum):
     """The causes that programs can tell apart among errors with the same code."""

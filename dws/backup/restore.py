@@ -26,7 +26,7 @@ from dws.bulk.executor import committed_batches
 from dws.bulk.plan import Plan
 from dws.bulk.record import BulkChange
 from dws.client.batching.spreading import SplitBudget
-from dws.errors import Conflict, DwsError, Full, IntegrityError, SourceChanged
+from dws.errors import Conflict, DwsError, IntegrityError, SourceChanged
 from dws.primitives.grouping import grouped
 from dws.primitives.packed_list import PackedList
 from dws.protocol.extras import TAGS
@@ -45,9 +45,6 @@ from dws.sdk.transport.thread_runner import complete
 #: Maximum attempts to compare and store a batch when another client keeps changing one of its pages.
 _TRIES_MAX: Final = 5
 _PUT_TIMEOUT_S: Final = 60.0
-#: The uploads of a killed restore keep their share of a quota until the balancer finds them idle.
-_QUOTA_WAIT_S: Final = 60.0
-_QUOTA_POLL_S: Final = 2.0
 
 
 class _Batch(Struct):
@@ -179,7 +176,7 @@ class Restore(Plan[_Batch]):
         return batch.outcomes
 
     async def commit(self, client: ClientCalls, batch: _Batch) -> None:
-        tries, deadline = 0, time.monotonic() + _QUOTA_WAIT_S
+        tries = 0
         while batch.pages:
             try:
                 prepared = self._locks.prepare(batch.pages)
@@ -194,10 +191,6 @@ class Restore(Plan[_Batch]):
                 tries += 1
                 if tries == _TRIES_MAX:
                     raise
-            except Full as error:
-                if "Retry when those uploads have ended" not in str(error) or time.monotonic() > deadline:
-                    raise
-                time.sleep(_QUOTA_POLL_S)
 
     def _plan(self, group: Sequence[BackupEntry], vacant: dict[str, int]) -> list[PlannedRestore]:
         """Plan the restore of current pages. Those in `vacant` count as missing, but have that version."""

@@ -9,12 +9,13 @@ from collections import Counter, deque
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from contextlib import aclosing
 from itertools import chain, islice
+from typing import Final
 
 from dws.access.exposure import Stage
 from dws.bulk.claim import Claim
 from dws.bulk.edits import Copy
 from dws.bulk.plan import Batch, EditPlan, Plan
-from dws.errors import DwsError, ErrorReason, Full
+from dws.errors import RETRY_AFTER_UPLOADS, DwsError, ErrorReason, Full
 from dws.sdk.audited import log_if_possible
 from dws.sdk.calls import ClientCalls
 from dws.sdk.transport.dispatcher import Task
@@ -22,6 +23,10 @@ from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import quota_of
 from dws.tenancy.history import folder_of, history_of
 from dws.tenancy.records import ROOT, Bucket
+
+#: The batches of a killed run keep their share of a quota until the balancer finds them idle.
+_QUOTA_WAIT_S: Final = 60.0
+_QUOTA_POLL_S: Final = 2.0
 
 
 async def execute(
@@ -63,14 +68,14 @@ async def _pipelined(
     first = list(islice(waiting, min(2, plan.window)))
     is_serial, waiting = len(first) < 2, chain(first, waiting)
     for batch in waiting if is_serial else ():
-        await plan.commit(client, batch)
+        await _commit(client, plan, batch)
         yield batch
     running: deque[tuple[Batch, Task]] = deque()
     failure: DwsError | None = None
     try:
         while True:
             for batch in islice(waiting, 0 if failure else plan.window - len(running)):
-                running.append((batch, client._runner.spawn(plan.commit(client, batch))))
+                running.append((batch, client._runner.spawn(_commit(client, plan, batch))))
             if not running:
                 break
             batch, task = running.popleft()
@@ -85,6 +90,17 @@ async def _pipelined(
             task.cancel()
     if failure:
         raise failure
+
+
+async def _commit(client: ClientCalls, plan: Plan[Batch], batch: Batch) -> None:
+    deadline = time.monotonic() + _QUOTA_WAIT_S
+    while True:
+        try:
+            return await plan.commit(client, batch)
+        except Full as error:
+            if RETRY_AFTER_UPLOADS not in str(error) or time.monotonic() > deadline:
+                raise
+        await client._runner.sleep(_QUOTA_POLL_S)
 
 
 async def fit_to_quota(client: ClientCalls, plan: EditPlan, buckets: Mapping[str, Bucket]) -> None:

@@ -48,7 +48,7 @@ class BulkChange(msgspec.Struct, frozen=True):
     @property
     def id(self) -> str:
         """Changes of one kind to the same prefixes have the same id, and continue each other."""
-        return page_key("\n".join([self.kind, *self._folders])).hex()[:10]
+        return page_key("\n".join([self.kind, *self.folders])).hex()[:10]
 
     @property
     def page(self) -> str:
@@ -66,7 +66,7 @@ class BulkChange(msgspec.Struct, frozen=True):
         return line if self.arguments and self.kind in _KINDS and line.isprintable() else ""
 
     @property
-    def _folders(self) -> list[str]:
+    def folders(self) -> list[str]:
         return [it.removesuffix("/") + "/" for it in self.prefixes]
 
     def shortened(self) -> Self:
@@ -78,7 +78,7 @@ class BulkChange(msgspec.Struct, frozen=True):
 
     def excludes(self, other: "BulkChange") -> bool:
         """Return True if this change is running, and another run must keep away from its pages."""
-        pairs = ((own, it) for own in self._folders for it in other._folders)
+        pairs = ((own, it) for own in self.folders for it in other.folders)
         return self.owner not in ("", other.owner) and any(is_below(a, b) or is_below(b, a) for a, b in pairs)
 
     def settles(self, other: "BulkChange", undone_to: float) -> bool:
@@ -87,5 +87,5 @@ class BulkChange(msgspec.Struct, frozen=True):
         `undone_to` is the time to which an undo returns its pages. It is 0 for the removal of a bucket or a
         site, and infinity for all other changes.
         """
-        is_covered = all(it.startswith(tuple(self._folders)) for it in other._folders)
+        is_covered = all(it.startswith(tuple(self.folders)) for it in other.folders)
         return other.id == self.id or (is_covered and undone_to <= other.started_at)

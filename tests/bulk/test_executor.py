@@ -9,6 +9,7 @@ import pytest
 import dws
 from dws.bulk.review import WouldExpose
 from dws.filesystem import DwsFileSystem
+from tests.console.api_client import Api
 from tests.launcher.launch import launch
 from tests.waiting import until
 
@@ -92,6 +93,22 @@ def test_half_done_move_needs_no_more_quota_than_a_whole_one(shared_cluster, his
     fill(admin, f"{folder}b/", 1)
     shared_cluster.command("mv", f"{folder}a", f"{folder}b", "--merge")
     assert [len(list(admin.list(folder + it))) for it in "ab"] == [0, 3000]
+
+
+def test_customer_sees_but_cannot_stop_an_admins_running_undo(shared_cluster):
+    admin, name, statuses = shared_cluster.admin, shared_cluster.bucket(), set()
+    api, then = (
+        Api(shared_cluster.console, admin.create_access_key(name, write=[f"/{name}/"]).token),
+        time.time(),
+    )
+    fill(admin, f"/{name}/", 1)
+
+    def abandon(_):
+        [change] = api.ok("GET", "bulk-changes")["changes"]
+        statuses.add(api.send("DELETE", "bulk-changes", id=change["id"]).status)
+
+    admin.undo(f"/{name}", then, on_progress=abandon)
+    assert statuses == {403}
 
 
 def test_removal_goes_on_if_its_record_cannot_be_stored(shared_cluster, fs, monkeypatch, caplog):

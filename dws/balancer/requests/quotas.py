@@ -13,7 +13,7 @@ from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.tenants import charged_folder
 from dws.balancer.requests.batch import Batch
-from dws.errors import ErrorReason, Full
+from dws.errors import RETRY_AFTER_UPLOADS, ErrorReason, Full
 from dws.protocol.messages import Error
 from dws.tenancy.config import quota_of
 
@@ -97,7 +97,7 @@ class Quotas:
                 kept = f" ({kept_bytes:,} of them in its history)" if kept_bytes else ""
                 remedy = "Purge old versions with `dws history --purge`" if kept_bytes else "Remove files"
                 if used_bytes + more_bytes <= quota_bytes:
-                    remedy = "Retry when those uploads have ended (an interrupted one ends within a minute)"
+                    remedy = f"{RETRY_AFTER_UPLOADS} (an interrupted one ends within a minute)"
                 return Error(
                     Full.code,
                     f"quota exceeded: the bucket {folder!r} may hold {quota_bytes:,} bytes. It holds"
