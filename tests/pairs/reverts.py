@@ -1,4 +1,4 @@
-"""Shows that the tests of feature pairs find real faults, by reverting one fix at a time in a copy of the code.
+"""Shows that these tests find real faults, by reverting one fix at a time in a copy of the code.
 
     python -P tests/pairs/reverts.py [FAULT...]
 

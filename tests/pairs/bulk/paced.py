@@ -6,6 +6,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
+from unittest.mock import patch
 
 from dws.bulk.record import BulkChange
 from dws.runtime.processes import node_environment
@@ -79,7 +80,9 @@ def reported_change(cluster: Cluster) -> BulkChange:
     until(lambda: not any(it.is_running for it in cluster.admin.bulk_changes()), "the claim to expire")
     changes = cluster.admin.bulk_changes()
     assert len(changes) == 1, f"the cluster should know of one unfinished change, but has {changes}"
-    [change], doctor = changes, cluster.command("doctor", check=False)
+    [change] = changes
+    with patch("dws.doctor.diagnosis._BETWEEN_S", 0.01):
+        doctor = cluster.command("doctor", check=False)
     assert doctor.exit_code, "doctor calls the cluster healthy"
     for report in (cluster.command("status").stdout, doctor.stdout):
         assert f"dws bulk abandon {change.id}" in report and change.command in report, report
