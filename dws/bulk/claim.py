@@ -19,7 +19,7 @@ from dws.bulk.record import EXTRA_KEY, BulkChange, Busy
 from dws.errors import Conflict, DwsError, NotAllowed, NotConfigured
 from dws.protocol.messages import ABSENT, ALIVE, Versions, View
 from dws.protocol.names import BULK_CHANGES
-from dws.sdk.audited import local_user, log_if_possible
+from dws.sdk.audited import cause_of, local_user, log_if_possible
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import versions_of
 from dws.tenancy.audit import AuditEntry
@@ -126,7 +126,7 @@ class Claim:
             except Conflict:
                 continue
             except DwsError as error:
-                return self._warn(f"an interruption of this change would not be reported: {error}")
+                return self._warn(f"an interruption of this change would not be reported: {cause_of(error)}")
             self._is_held = not self._rivals(await _read(self._client))
             if self._is_held:
                 return None
@@ -142,6 +142,8 @@ class Claim:
     async def _without_rivals(self) -> _Records:
         """Wait until the owners of overlapping changes have expired. Raise Busy if one is alive."""
         records = await _read(self._client)
+        if self._rivals(records):
+            self._warn(f"waiting up to {OWNED_S:g} s to see if an earlier change of these pages still runs")
         while rivals := self._rivals(records):
             await self._client._runner.sleep(_POLL_S)
             records = await _read(self._client)
@@ -202,5 +204,5 @@ class Claim:
             except Conflict:
                 continue  # A last renewal was under way.
             except DwsError as error:
-                self._warn(f"`dws status` may report this change as unfinished: {error}")
+                self._warn(f"`dws status` may report this change as unfinished: {cause_of(error)}")
             return

@@ -53,11 +53,9 @@ async def committed_batches(client: ClientCalls, plan: Plan[Batch]) -> AsyncGene
                 action, detail = plan.audit or (change.kind, "")
                 entry = AuditEntry(time.time(), change.by, action, " ".join(change.prefixes), detail)
                 await log_if_possible(client, entry, plan.warn)
-            claim.check()
             async with aclosing(_pipelined(client, plan, stage)) as batches:
                 async for batch in batches:
                     yield batch
-                    claim.check()
 
 
 async def _pipelined(
@@ -95,6 +93,7 @@ async def _pipelined(
 async def _commit(client: ClientCalls, plan: Plan[Batch], batch: Batch) -> None:
     deadline = time.monotonic() + _QUOTA_WAIT_S
     while True:
+        plan.check_claim()
         try:
             return await plan.commit(client, batch)
         except Full as error:

@@ -88,4 +88,5 @@ class BulkChange(msgspec.Struct, frozen=True):
         site, and infinity for all other changes.
         """
         is_covered = all(it.startswith(tuple(self.folders)) for it in other.folders)
-        return other.id == self.id or (is_covered and undone_to <= other.started_at)
+        refills = other.kind == "rm" and self.kind in ("put", "restore")
+        return other.id == self.id or (is_covered and (refills or undone_to <= other.started_at))

@@ -374,7 +374,16 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def rm(
         self, path: LocalPath | list[LocalPath], recursive: bool = False, maxdepth: int | None = None
     ) -> None:
-        names = [self._changeable(it, OBJECTS) for it in self.expand_path(path, recursive, maxdepth)]
+        try:
+            names = [self._changeable(it, OBJECTS) for it in self.expand_path(path, recursive, maxdepth)]
+        except FileNotFoundError:
+            # An interrupted removal may have left nothing but its record.
+            if not complete(
+                earlier_run(calls_of(self._client), BulkChange("rm", (scope := self._scope(path),)))
+            ):
+                raise
+            self._remove(scope, [])
+            return
         if recursive:
             names += [marker.name for marker in self._markers(names)]
         if not self._remove(self._scope(path), names) and not recursive:
@@ -388,7 +397,7 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     def _remove(self, scope: str, names: list[str]) -> int:
         plan = PageRemoval(BulkChange("rm", (scope,)), set(names) - {self.root_marker})
-        with os_errors(names[0]):
+        with os_errors(scope):
             if warning := complete(publication_warning(calls_of(self._client), plan)):
                 plan.warn(warning)
             complete(execute(calls_of(self._client), plan))

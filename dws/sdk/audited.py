@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.errors import BadName, ErrorReason, Full, Refused, TooFewServers
+from dws.errors import BadName, DwsError, ErrorReason, Full, Refused, TooFewServers
 from dws.protocol.messages import ABSENT, ANY
 from dws.protocol.temporary_pages import AUDIT_KEEP_S
 from dws.sdk.calls import ClientCalls, IsWanted
@@ -58,12 +58,17 @@ async def put_audited(
         raise
 
 
+def cause_of(error: DwsError) -> str:
+    """Return why a record was not stored, without the advice to purge, which could ruin an undo."""
+    return "the disks are full" if isinstance(error, Full) else str(error)
+
+
 async def log_if_possible(client: ClientCalls, entry: AuditEntry, warn: Callable[[str], None]) -> None:
     """Add an audit entry, or warn. Full disks must not prevent a purge, an undo or a removal."""
     try:
         await put_audited(client, {}, entry)
     except (Full, Refused, TooFewServers) as error:
-        warn(f"the audit log has no entry for this {entry.action}: {error}")
+        warn(f"the audit log has no entry for this {entry.action}: {cause_of(error)}")
 
 
 class RecordWrite(NamedTuple):

@@ -1,14 +1,20 @@
 """What the executor refuses, and what it must never prevent, on a real cluster."""
 
+import json
 import time
 from concurrent.futures import ThreadPoolExecutor
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 import dws
+from dws.bulk.executor import execute
+from dws.bulk.record import BulkChange
+from dws.bulk.removal.pages import PageRemoval
 from dws.bulk.review import WouldExpose
 from dws.filesystem import DwsFileSystem
+from dws.sdk.client import calls_of
+from dws.sdk.transport.thread_runner import complete
 from tests.console.api_client import Api
 from tests.launcher.launch import launch
 from tests.waiting import until
@@ -111,11 +117,24 @@ def test_customer_sees_but_cannot_stop_an_admins_running_undo(shared_cluster):
     assert statuses == {403}
 
 
+@pytest.mark.parametrize("has_new_file", [False, True])
+def test_continued_removal_prints_an_undo_that_misses_none_of_its_own_files(shared_cluster, has_new_file):
+    fill(admin := shared_cluster.admin, folder := f"/{shared_cluster.bucket()}/", 2)
+    plan = PageRemoval(BulkChange("rm", (folder,)), (it.name for it in admin.list(folder)))
+    with pytest.raises(KeyboardInterrupt):
+        complete(execute(calls_of(admin), plan, Mock(side_effect=[None, KeyboardInterrupt])))
+    if has_new_file:
+        admin.put({f"{folder}new": b"new"})
+    [undo] = json.loads(shared_cluster.command("rm", "-ry", "--json", folder).stdout)["undo"]["commands"]
+    shared_cluster.command(*undo.split()[1:], "--yes")
+    assert len(list(admin.list(folder))) == (1 if has_new_file else 2000)
+
+
 def test_removal_goes_on_if_its_record_cannot_be_stored(shared_cluster, fs, monkeypatch, caplog):
     fill(shared_cluster.admin, folder := f"/{shared_cluster.bucket()}/", 2)
     monkeypatch.setattr("dws.sdk.calls.ClientCalls.put", AsyncMock(side_effect=dws.Full("no space")))
     fs.rm(folder, recursive=True)
-    assert not fs.exists(folder) and "would not be reported: no space" in caplog.text
+    assert not fs.exists(folder) and "would not be reported: the disks are full" in caplog.text
 
 
 def test_removal_and_undo_are_recorded_while_one_of_two_hosts_is_down(tmp_path):

@@ -38,6 +38,7 @@ def test_only_a_running_change_of_overlapping_pages_excludes_another(prefix, own
         ("undo", "/a/", 99.0, True),
         ("undo", "/a/", 101.0, False),
         ("undo", "/a/b/c/", 99.0, False),
+        ("put", "/a/", inf, True),
         ("bucket rm", "/a/", 0.0, True),
     ],
 )

@@ -118,7 +118,12 @@ def restore(
         )  # fmt: skip
         restorer = Restore(job)
         outcomes = stack.enter_context(closing(restorer.run()))
-        counts = _show(session, outcomes) if dry_run else Counter(map(_counted_as, outcomes))
+        try:
+            counts = _show(session, outcomes) if dry_run else Counter(map(_counted_as, outcomes))
+        except KeyboardInterrupt:
+            if not dry_run:
+                output.say("the restore is incomplete; to continue it, run the same command again")
+            raise
     if not counts and prefixes:
         output.say(f"dws: error: backup {backup} has no pages under {', '.join(prefixes)}")
         output.say("a deployed site is restored as a whole, so name the site instead of a folder in it")

@@ -85,5 +85,5 @@ async def _run(client: ClientCalls, plan: Plan) -> None:
     except (Busy, NotAllowed):
         raise
     except BaseException:
-        output.say("the move is incomplete, but nothing is lost; to finish it, run it again with --merge")
+        output.say("the move may be incomplete, but nothing is lost; to finish it, run it again with --merge")
         raise

@@ -16,6 +16,8 @@ from dws.cli.session import Session
 from dws.errors import DwsError, NotAllowed
 from dws.primitives.grouping import grouped
 from dws.primitives.units import period_text
+from dws.protocol.limits import LIST_MAX_ENTRIES
+from dws.protocol.messages import Versions, View
 from dws.protocol.names import is_below, site_of
 from dws.tenancy.history import HistoryPolicy, can_have_history, folder_of
 from dws.tenancy.records import ENABLED
@@ -70,8 +72,10 @@ def prepare_note(
     """Return the note for removing `names`, which the user selected as `targets`. Call it before the removal.
 
     `names` is iterated several times. The note is empty if the history is unknown, as with a balancer of
-    dws 0.1.0. Its commands also undo `earlier`, the interrupted run that this one continues.
+    dws 0.1.0. It also covers `earlier`, the interrupted run that this one continues.
     """
+    if earlier and not any(names):
+        names = earlier.folders
     samples = {folder_of(name): name for name in names if can_have_history(name)}
     try:
         policies = {folder: client.history_policy(name) for folder, name in samples.items()}
@@ -80,6 +84,7 @@ def prepare_note(
             return UndoNote()
         # The history has the balancer's times, and this host's clock may differ.
         now = client.version_listing(samples[next(iter(kept))], limit=1).now
+        covers_both = bool(earlier and (earlier.kind == "put" or not _has_newer_pages(client, earlier)))
     except DwsError:
         return UndoNote()
 
@@ -87,7 +92,8 @@ def prepare_note(
         return (name for name in names if can_have_history(name) and folder_of(name) in kept)
 
     ordered = sorted(_undo_targets(targets, undoable), key=_outermost_first)
-    commands = [undo_command(session, target, earlier.started_at if earlier else now) for target in ordered]
+    began_at = earlier.started_at if earlier and covers_both else now
+    commands = [undo_command(session, target, began_at) for target in ordered]
     keep_s = min(map(_keep_s, kept.values()))
     if keep_s < inf:
         when = f"within {period_text(keep_s)}"
@@ -97,7 +103,7 @@ def prepare_note(
         )
     lines = [f"to undo this {when}: {' && '.join(commands)}"]
     if earlier:
-        lines.append(f"that includes the interrupted run; this run alone began at {moment_text(now)}")
+        lines.append(other_run_text(earlier, now, covers_both=covers_both))
     if lost := sorted(policies.keys() - kept.keys()):
         lines.append(f"there is no history, and so no undo, for {output.folders_text(lost)}")
     # Only these guards can protect the pages of another top-level folder.
@@ -106,6 +112,23 @@ def prepare_note(
     if any(policy.object_lock is not None for policy in kept.values()):
         lines.append("the bucket has Object Lock: locked versions stay stored until their locks end")
     return UndoNote(commands, keep_s, lines)
+
+
+def _has_newer_pages(client: "Client", change: BulkChange) -> bool:
+    """Return True if pages were stored since a removal began. An undo to its start would lack them."""
+    from dws.sdk.client import calls_of
+    from dws.sdk.paging import versions_of
+
+    requests = (Versions(it, View.CHANGED, LIST_MAX_ENTRIES, at=change.started_at) for it in change.folders)
+    replies = (reply for request in requests for reply in versions_of(calls_of(client), request))
+    return any(page.current for reply in replies for page in reply.versions)
+
+
+def other_run_text(earlier: BulkChange, now: float, *, covers_both: bool) -> str:
+    if covers_both:
+        return f"that includes the interrupted run; for this run alone, use --to {moment_text(now)}"
+    first = moment_text(earlier.started_at)
+    return f"that omits the interrupted run; to go back to before it, without newer files, use --to {first}"
 
 
 def _outermost_first(target: str) -> int:

@@ -8,7 +8,7 @@ from dws.bulk.removal.plan import RemovalPlan, Target
 from dws.bulk.removal.stages import carry_out
 from dws.bulk.removal.survey import survey
 from dws.cli import exits, output, prompts
-from dws.cli.files.undo_notes import UndoNote
+from dws.cli.files.undo_notes import UndoNote, other_run_text
 from dws.cli.history_text import command_text, undo_command
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session
@@ -48,10 +48,12 @@ def _undo_note(session: Session, client: Client, plan: RemovalPlan) -> UndoNote:
     if not (plan.history_s and (plan.contents.pages or earlier)):
         return UndoNote()
     # The history has the balancer's times, and this host's clock may differ.
-    began_at = earlier.started_at if earlier else client.version_listing(target.prefix, limit=1).now
+    now = client.version_listing(target.prefix, limit=1).now
+    began_at = earlier.started_at if earlier else now
+    more = [other_run_text(earlier, now, covers_both=True)] if earlier else []
     reopen = command_text(session, "bucket", "reopen", target.bucket)
     steps = f"run `{reopen}` if it is gone, then `{undo_command(session, target.prefix, began_at)}`"
-    return UndoNote(lines=[f"to undo this, {steps}, and add its domains and keys again"])
+    return UndoNote(lines=[f"to undo this, {steps}, and add its domains and keys again", *more])
 
 
 def _plan_lines(plan: RemovalPlan) -> Iterator[str]:
