@@ -6,6 +6,7 @@ from dws.bulk.record import BulkChange
 from dws.doctor.rules.findings import Finding, notice, problem
 from dws.errors import DwsError
 from dws.protocol.messages import ClusterStatus
+from dws.tenancy.audit import time_text
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -43,4 +44,5 @@ def change_finding(change: BulkChange) -> Finding:
     # The command comes last and without backticks, so that it can be copied whatever its arguments are.
     repeat = f": {change.command}" if change.command else " by repeating it where it was started"
     remedy = f"leave the files as they are with `{abandon}`, or continue it{repeat}"
-    return problem("bulk-interrupted", where, f"{subject} was interrupted, and may be half done", remedy)
+    text = f"{subject} was interrupted, and may be half done; continuing it also affects files stored since"
+    return problem("bulk-interrupted", where, f"{text} {time_text(change.started_at)}", remedy)

@@ -21,12 +21,15 @@ async def list_changes(call: Call) -> Document:
 
 async def abandon_change(call: Call) -> Document:
     wanted = call.query(_Change).id
-    if not any(it.id == wanted for it in await _visible(call)):
+    if (change := next((it for it in await _visible(call) if it.id == wanted), None)) is None:
         raise NotFound("there is no such unfinished change; it may have finished in the meantime")
+    if change.is_running and change.by != call.caller.author:
+        # A stolen key must not be able to stop the undo that repairs its damage.
+        call.caller.check(Action.ADMINISTER, change.prefixes[0])
     await call.client.abandon_bulk_change(wanted, by=call.caller.author)
     return {"id": wanted}
 
 
 async def _visible(call: Call) -> list[BulkChange]:
     changes = await call.client.bulk_changes()
-    return [it for it in changes if all(call.caller.may(Action.WRITE, prefix) for prefix in it.prefixes)]
+    return [it for it in changes if all(call.caller.may(Action.WRITE, prefix) for prefix in it.folders)]
