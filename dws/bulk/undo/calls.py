@@ -71,6 +71,7 @@ class UndoCalls(HistoryCalls):
         self, target: str, to: float | datetime, *, dry_run: bool = False, by: str = "",
         on_progress: OnProgress = None, expected: Sequence[UndoChange] | None = None,
         max_changes: int | None = None, allow_public: bool = False,
+        on_plan: Callable[[UndoResult], None] | None = None,
     ) -> UndoResult:  # fmt: skip
         """Bring a page or folder back to a time: restore what it had, and remove what was added since.
 
@@ -83,6 +84,7 @@ class UndoCalls(HistoryCalls):
             expected: The changes from a dry run. Raise Conflict, and change no page, if they differ now.
             max_changes: Raise OverBound, and change no page, if there are more changes.
             allow_public: Do not raise Refused if a page that was private or protected would be public.
+            on_plan: Called before any change, with what a dry run would return.
         """
         to = checked_time("to", to)
         coverage = await self._coverage(to)
@@ -97,6 +99,8 @@ class UndoCalls(HistoryCalls):
             return found
 
         result = await plan()
+        if on_plan is not None:
+            on_plan(result)
         if dry_run:
             return result
         change = BulkChange(
@@ -122,9 +126,9 @@ class UndoCalls(HistoryCalls):
             raise Conflict(
                 f"another client is changing {target}; {done}; stop it and retry ({error})"
             ) from None
-        undo.result.warnings.extend(undo.warnings)
+        result = replace(undo.result, warnings=undo.result.warnings + undo.warnings)
         is_resumed = earlier and earlier.arguments[1:3] == change.arguments[1:3]
-        return replace(undo.result, started_at=earlier.started_at) if earlier and is_resumed else undo.result
+        return replace(result, started_at=earlier.started_at) if earlier and is_resumed else result
 
     async def restore_version(
         self, name: str, version: int, *, dry_run: bool = False, allow_public: bool = False

@@ -80,31 +80,27 @@ def _to_time(
     session: Session, client: "Client", target: str, to: float, allow_public: bool, *, yes: bool,
     dry_run: bool,
 ) -> int:  # fmt: skip
-    with ProgressBar("find the changes"):
-        plan, asks = client.undo(target, to, dry_run=True, allow_public=allow_public), not (yes or dry_run)
-    output.warn_of_no_history(plan.skipped)
-    document: dict[str, object] = {"to": moment_text(to), "skipped": plan.skipped} | _notes_json(plan)
+    asks, plan = not (yes or dry_run), None
+    if asks or dry_run:
+        with ProgressBar("find the changes"):
+            result = plan = client.undo(target, to, dry_run=True, allow_public=allow_public)
+        _show_plan(session, target, to, plan, asks=asks)
+        if asks and plan.changes and not prompts.confirm("make these changes?"):
+            return exits.FAILED
+    if plan is None or asks:
+        plan, result = _apply(session, client, target, to, plan, allow_public)
+    document: dict[str, object] = {"to": moment_text(to), "skipped": plan.skipped} | _notes_json(result)
     if not plan.changes:
-        if not dry_run and client.bulk_changes():
-            client.undo(target, to, expected=[])  # An undo that was interrupted at its very end is finished.
-        _warn([*plan.warnings, *plan.changed_settings])
         if not target.endswith("/"):
             released.note_deployed_file(client, target)
         changes = command_text(session, "history", target)
         text = f"nothing to undo: {target} is as it was at {moment_text(to)}; `{changes}` lists its changes"
         return _finish(session, document, [], dry_run, text)
-    heading = f"to bring {target} back to {moment_text(to)}:"
-    prompts.preview(session, [heading, *_preview(plan.changes)], asks=asks)
-    _warn([*plan.warnings, *plan.changed_settings])
     if dry_run:
         return _finish(session, document, plan.changes, dry_run, "this was a dry run; nothing was changed")
-    if asks and not prompts.confirm("make these changes?"):
-        return exits.FAILED
-    result = _apply(session, client, target, to, plan, allow_public)
     if result.changes != plan.changes:
         output.warn("another client made changes after the preview, and those were undone too")
     _warn(each for each in result.warnings if each not in plan.warnings)
-    document |= _notes_json(result)
     if not any(kind_of(each.name) in RELEASES for each in result.changes):
         released.warn_if_hidden(client, (each.name for each in result.changes))
     text = f"brought {target} back to {moment_text(to)}"
@@ -123,20 +119,39 @@ def _warn(warnings: Iterable[str]) -> None:
         output.warn(output.printable(warning))
 
 
+def _show_plan(session: Session, target: str, to: float, plan: UndoResult, *, asks: bool) -> None:
+    output.warn_of_no_history(plan.skipped)
+    if plan.changes:
+        heading = f"to bring {target} back to {moment_text(to)}:"
+        prompts.preview(session, [heading, *_preview(plan.changes)], asks=asks)
+    _warn([*plan.warnings, *plan.changed_settings])
+
+
 def _apply(
-    session: Session, client: "Client", target: str, to: float, plan: UndoResult, allow_public: bool
-) -> UndoResult:
+    session: Session, client: "Client", target: str, to: float, shown: UndoResult | None, allow_public: bool
+) -> tuple[UndoResult, UndoResult]:
+    """Make the changes, and show their plan unless one was `shown`. Return that plan, and the result."""
+
+    def show(plan: UndoResult) -> None:
+        nonlocal shown
+        if shown is None:
+            _show_plan(session, target, to, shown := plan, asks=False)
+
+    # An empty plan only finishes the record of an interrupted change, and nobody has confirmed anything else.
+    expected = shown.changes if shown and not shown.changes else None
     try:
         with ProgressBar("undo") as bar:
-            return client.undo(target, to, on_progress=bar, allow_public=allow_public)
-    except Busy:
+            result = client.undo(
+                target, to, on_progress=bar, expected=expected, allow_public=allow_public, on_plan=show
+            )
+    except BaseException as error:
+        if shown and shown.changes and not isinstance(error, Busy):
+            resume, reverse = (undo_command(session, target, at) for at in (to, shown.started_at))
+            output.say("dws: the undo did not finish, and may have changed some pages")
+            output.say(f"to resume it: {output.printable(resume)}{' --allow-public' * allow_public}")
+            output.say(f"to reverse it, now or after resuming: {output.printable(reverse)}")
         raise
-    except BaseException:
-        resume, reverse = (undo_command(session, target, at) for at in (to, plan.started_at))
-        output.say("dws: the undo did not finish, and may have changed some pages")
-        output.say(f"to resume it: {output.printable(resume)}{' --allow-public' * allow_public}")
-        output.say(f"to reverse it, now or after resuming: {output.printable(reverse)}")
-        raise
+    return shown or result, result
 
 
 def _to_version(
