@@ -107,6 +107,7 @@ class Claim:
             if is_large or records:
                 await self._release(undone_to)
         finally:
+            self._is_lost = True  # This stops a thread that still waits for quota.
             if renewal:
                 renewal.cancel()
 

@@ -8,6 +8,7 @@ import time
 from collections import Counter, deque
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from contextlib import aclosing
+from functools import cache
 from itertools import chain, islice
 from typing import Final
 
@@ -43,16 +44,17 @@ async def execute(
 
 async def committed_batches(client: ClientCalls, plan: Plan[Batch]) -> AsyncGenerator[Batch, None]:
     """Carry out a plan like `execute`, and yield each committed batch. Closing the generator stops it."""
-    change, is_large, is_logged = plan.change, plan.is_large, False
+    change, is_large, is_first_stage = plan.change, plan.is_large, True
     claim = Claim(client, change, plan.warn)
     plan.check_claim = claim.check
     async with claim.held(is_large=is_large, undone_to=plan.undone_to):
         async for stage in plan.stages(client):
             # A planner can still refuse until its first stage.
-            if not is_logged and (is_logged := bool(plan.audit or is_large)):
+            if is_first_stage and (plan.audit or is_large):
                 action, detail = plan.audit or (change.kind, "")
                 entry = AuditEntry(time.time(), change.by, action, " ".join(change.prefixes), detail)
                 await log_if_possible(client, entry, plan.warn)
+            is_first_stage = False
             async with aclosing(_pipelined(client, plan, stage)) as batches:
                 async for batch in batches:
                     yield batch
@@ -64,10 +66,13 @@ async def _pipelined(
     """Commit batches concurrently, and yield them in order. After an error, those in flight are awaited."""
     waiting = iter(stage)
     first = list(islice(waiting, min(2, plan.window)))
-    is_serial, waiting = len(first) < 2, chain(first, waiting)
-    for batch in waiting if is_serial else ():
-        await _commit(client, plan, batch)
-        yield batch
+    waiting = chain(first, waiting)
+    if len(first) < 2:
+        # One batch at a time needs no thread, so Ctrl-C cancels it.
+        for batch in waiting:
+            await _commit(client, plan, batch)
+            yield batch
+        return
     running: deque[tuple[Batch, Task]] = deque()
     failure: DwsError | None = None
     try:
@@ -104,19 +109,21 @@ async def _commit(client: ClientCalls, plan: Plan[Batch], batch: Batch) -> None:
 
 async def fit_to_quota(client: ClientCalls, plan: EditPlan, buckets: Mapping[str, Bucket]) -> None:
     """Narrow a plan's window to the room in its buckets. Raise Full if one batch at a time is too much."""
+    if not any(it.quota_bytes for it in buckets.values()):
+        return
+    # By bucket: the bytes that stay, and the most that one batch needs until it has removed its old names.
     lasting, passing = Counter[str](), Counter[str]()
-    for batch in plan.edits.batches(*Stage) if any(it.quota_bytes for it in buckets.values()) else ():
+    keeps_versions = cache(lambda folder: history_of(buckets, folder).keeps_versions)
+    for batch in plan.edits.batches(*Stage):
         sizes = Counter[str]()
         for copy in (it for it in batch if isinstance(it, Copy)):
             folder = folder_of(copy.name)
-            (sizes if copy.is_move and folder == folder_of(copy.record.name) else lasting)[folder] += (
-                copy.size
-            )
-        lasting.update({it: sizes.pop(it) for it in list(sizes) if history_of(buckets, it).keeps_versions})
+            is_freed = copy.is_move and folder == folder_of(copy.record.name) and not keeps_versions(folder)
+            (sizes if is_freed else lasting)[folder] += copy.size
         passing |= sizes
     folders = [it for it in lasting + passing if it != ROOT and quota_of(buckets, it)]
     for folder, usage in zip(folders, await client._usage_of(folders), strict=True):
-        freed_bytes = 0 if history_of(buckets, folder).keeps_versions else plan.freed_bytes[folder]
+        freed_bytes = 0 if keeps_versions(folder) else plan.freed_bytes[folder]
         free_bytes = max(0, quota_of(buckets, folder) - usage.charged_bytes + freed_bytes)
         check_room(folder, lasting[folder] + passing[folder], free_bytes)
         if passing[folder]:

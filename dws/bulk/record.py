@@ -35,6 +35,7 @@ class BulkChange(msgspec.Struct, frozen=True):
         by: Who ran it last, as in the audit log.
         started_at: When its first run began.
         owner: The id of the run that is carrying it out, or "". That run keeps extending `owned_until`.
+        is_partial: True if it covers only some of the pages in its folders.
     """
 
     kind: str
@@ -44,11 +45,12 @@ class BulkChange(msgspec.Struct, frozen=True):
     started_at: Annotated[float, msgspec.Meta(ge=0, le=TIME_MAX)] = 0.0
     owner: str = ""
     owned_until: float = 0.0
+    is_partial: bool = False
 
     @property
     def id(self) -> str:
         """Changes of one kind to the same prefixes have the same id, and continue each other."""
-        return page_key("\n".join([self.kind, *self.folders])).hex()[:10]
+        return page_key("\n".join([self.kind, str(self.is_partial), *self.folders])).hex()[:10]
 
     @property
     def page(self) -> str:
@@ -74,7 +76,7 @@ class BulkChange(msgspec.Struct, frozen=True):
         for each in (self, replace(self, arguments=())):
             if len(msgspec.json.encode(each)) <= _REQUEST_MAX_BYTES:
                 return each
-        return replace(self, arguments=(), prefixes=(commonpath(self.prefixes),))
+        return replace(self, arguments=(), prefixes=(commonpath(self.prefixes),), is_partial=True)
 
     def excludes(self, other: "BulkChange") -> bool:
         """Return True if this change is running, and another run must keep away from its pages."""
@@ -87,6 +89,6 @@ class BulkChange(msgspec.Struct, frozen=True):
         `undone_to` is the time to which an undo returns its pages. It is 0 for the removal of a bucket or a
         site, and infinity for all other changes.
         """
-        is_covered = all(it.startswith(tuple(self.folders)) for it in other.folders)
+        is_covered = not self.is_partial and all(it.startswith(tuple(self.folders)) for it in other.folders)
         refills = other.kind == "rm" and self.kind in ("put", "restore")
         return other.id == self.id or (is_covered and (refills or undone_to <= other.started_at))

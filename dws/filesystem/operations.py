@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable, Collection, Iterator
 from datetime import UTC, datetime
 from functools import partial
+from glob import has_magic
 from pathlib import Path
 from posixpath import basename, commonpath
 from typing import IO, Any, Final, Literal, NotRequired, TypedDict, cast
@@ -374,30 +375,30 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def rm(
         self, path: LocalPath | list[LocalPath], recursive: bool = False, maxdepth: int | None = None
     ) -> None:
+        is_whole = recursive and not (maxdepth or isinstance(path, list) or has_magic(stringify_path(path)))
+        change = BulkChange("rm", (self._scope(path),), is_partial=not is_whole)
         try:
             names = [self._changeable(it, OBJECTS) for it in self.expand_path(path, recursive, maxdepth)]
         except FileNotFoundError:
             # An interrupted removal may have left nothing but its record.
-            if not complete(
-                earlier_run(calls_of(self._client), BulkChange("rm", (scope := self._scope(path),)))
-            ):
+            if not complete(earlier_run(calls_of(self._client), change)):
                 raise
-            self._remove(scope, [])
+            self._remove(change, [])
             return
         if recursive:
             names += [marker.name for marker in self._markers(names)]
-        if not self._remove(self._scope(path), names) and not recursive:
+        if not self._remove(change, names) and not recursive:
             raise os_error(errno.EISDIR if self.exists(names[0]) else errno.ENOENT, names[0])
 
     def rm_file(self, path: LocalPath) -> None:
         # Unlike `rm`, this must not treat characters such as "*" as wildcards.
         name = self._changeable(path, OBJECTS)
-        if not self._remove(name, [name]):
+        if not self._remove(BulkChange("rm", (name,), is_partial=True), [name]):
             raise os_error(errno.ENOENT, name)
 
-    def _remove(self, scope: str, names: list[str]) -> int:
-        plan = PageRemoval(BulkChange("rm", (scope,)), set(names) - {self.root_marker})
-        with os_errors(scope):
+    def _remove(self, change: BulkChange, names: list[str]) -> int:
+        plan = PageRemoval(change, set(names) - {self.root_marker})
+        with os_errors(change.prefixes[0]):
             if warning := complete(publication_warning(calls_of(self._client), plan)):
                 plan.warn(warning)
             complete(execute(calls_of(self._client), plan))

@@ -53,6 +53,7 @@ def test_record_of_many_names_never_suggests_removing_their_whole_folder():
     names = tuple(f"/a/b/{number}" for number in range(2000))
     record = BulkChange("rm", names, names).shortened()
     assert (record.prefixes, record.command) == (("/a/b",), "")
+    assert not record.settles(BulkChange("rm", ("/a/b/",)), inf)
     assert len(msgspec.json.encode(record)) < EXTRA_MAX_BYTES
 
 

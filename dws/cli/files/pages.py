@@ -254,7 +254,7 @@ def rm(
         prompts.require_terminal("rm -r")
     flags = {"-r": recursive, "--releases": with_releases, "--allow-public": allow_public}
     prefixes = tuple(it.rstrip("/") + "/" * recursive for it in names)
-    change = BulkChange("rm", prefixes, (*filter(flags.get, flags), *names))
+    change = BulkChange("rm", prefixes, (*filter(flags.get, flags), *names), is_partial=not recursive)
     with session.client() as client:
         earlier = complete(earlier_run(calls_of(client), change))
         for name in () if allow_public else filter(is_releases_folder, names):
