@@ -1,6 +1,6 @@
 """A program that makes a bulk change in small batches, and asks its parent for permission before each write.
 
-    python -m tests.pairs.bulk.child OWNED_S RENEW_S PROGRAM ARGUMENT...
+    python -P tests/pairs/bulk/child.py OWNED_S RENEW_S PROGRAM ARGUMENT...
 
 It prints each `Event` to stdout, and takes a line on stdin as the permission. Other output goes to stderr.
 """
@@ -59,7 +59,7 @@ def paced(write: Callable) -> Callable:
 
 async def renew_and_report(self: claim.Claim, renew: Callable = claim.Claim._renew) -> None:
     await renew(self)
-    if self._is_lost:
+    if self._is_lost and self._is_held:
         report(Event.CLAIM_LOST)
 
 

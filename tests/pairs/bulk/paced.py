@@ -28,7 +28,7 @@ class PacedChange(AbstractContextManager):
         self, cluster: Cluster, command: Sequence[object], owned_s: float = 0.05, renew_s: float = NEVER_S
     ) -> None:
         self._log = cluster.directory / f"change-{new_name()}.log"
-        arguments = [sys.executable, "-P", "-m", child.__name__, *map(str, (owned_s, renew_s, *command))]
+        arguments = [sys.executable, "-P", child.__file__, *map(str, (owned_s, renew_s, *command))]
         environment = node_environment() | cluster.environment | {"DWS_KEY": cluster.key().line()}
         with self._log.open("w") as log:
             self._process = subprocess.Popen(
