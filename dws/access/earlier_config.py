@@ -13,7 +13,7 @@ _SAME_CALL_S: Final = 1.0
 
 
 def affected_prefix(entry: AuditEntry) -> str:
-    """Return the prefix whose readers an entry has changed, or ""."""
+    """Return the folder whose domain, password or visibility an audit entry is about, or ""."""
     if entry.action in ("domain add", "domain rm") and entry.detail.startswith("/"):
         return entry.detail.removesuffix(", with its certificate")
     if entry.action in ("password set", "password rm") and not entry.detail.endswith("previews only"):

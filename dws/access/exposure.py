@@ -82,6 +82,11 @@ def can_protect(name: str) -> bool:
     return bool(guarded_prefix(name)) or is_redirects_file(name)
 
 
+def protected_folder(guard: str) -> str:
+    """Return the folder that a guard or a `_redirects` file can protect, with its trailing slash."""
+    return guarded_prefix(guard) or guard.removesuffix("_redirects")
+
+
 def passwords_in(name: str, data: bytes) -> Passwords:
     """Return the passwords in the content of a `_headers` or `netlify.toml` file."""
     return Rules.parse(headers=data).passwords if is_headers_file(name) else stored_passwords(data)

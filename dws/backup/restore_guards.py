@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from functools import cache
 from typing import Final
 
-from dws.access.exposure import Guards, guarded_prefix, is_password_file, is_redirects_file
+from dws.access.exposure import Guards, is_password_file, is_redirects_file, protected_folder
 from dws.access.password_settings import setting_for
 from dws.access.readers import Barrier, Reach, Readers, exposure_of
 from dws.access.visibility import Visibility, stored_visibility, visibility
@@ -44,7 +44,7 @@ class GuardCheck:
         self._job = job
         self._saved: dict[str, bytes | None] = {}
         self._live: dict[str, bytes | None] = {}
-        entries = [] if job.allow_public else [it for it in guards if job.overlaps(_scope(it.name))]
+        entries = [] if job.allow_public else [it for it in guards if job.overlaps(protected_folder(it.name))]
         for entry, page in zip(entries, job.client.stat([it.name for it in entries]), strict=True):
             name, content = entry.name, self._read_saved(entry)
             if page and page.record.digest.hex() == entry.digest:
@@ -124,7 +124,7 @@ class GuardCheck:
             return ""
         now = _readers(self._after.config, self._live)
         after = _readers(now.config, self._live | {guard: self._saved[guard]})
-        records = self._job.client.list(_scope(guard))
+        records = self._job.client.list(protected_folder(guard))
         exposed = {it.name: it.digest.hex() for it in records if _exposure(now, after, it.name)}
         for entry in self._job.archive.entries(self._job.backup) if exposed else ():
             is_planned = self._job.dry_run and self._job.is_wanted(entry.name)
@@ -134,14 +134,12 @@ class GuardCheck:
         return min(exposed, default="")
 
 
-def _scope(guard: str) -> str:
-    return guarded_prefix(guard) or guard.removesuffix("_redirects")
-
-
 def _readers(config: ClusterConfig, guards: Mapping[str, bytes | None]) -> Readers:
     in_force = {it: guards[it] for it in guards if not is_rules_file(it) or is_in_site(config.buckets, it)}
     return Readers(
-        config, Guards(in_force), [_scope(it) for it in guards if it.startswith(RESERVATIONS_PREFIX)]
+        config,
+        Guards(in_force),
+        [protected_folder(it) for it in guards if it.startswith(RESERVATIONS_PREFIX)],
     )
 
 

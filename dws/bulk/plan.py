@@ -53,7 +53,7 @@ class Plan(ABC, Generic[Batch]):
 
 
 class EditPlan(Plan[Sequence[AnyEdit]]):
-    """A plan of edits, which need no content from outside the cluster."""
+    """A plan whose batches remove, copy or restore pages that the cluster already stores."""
 
     timeout_s = 30.0
 

@@ -6,7 +6,7 @@ from typing import Final, NamedTuple, Self
 
 from dws.access.blocking_rules import BlockingChange
 from dws.access.comparison import as_headers
-from dws.access.exposure import Transition, can_protect, is_password_file, passwords_in
+from dws.access.exposure import Transition, can_protect, is_password_file, passwords_in, protected_folder
 from dws.access.password_lines import sample_paths
 from dws.access.readers import Barrier, Exposure, Reach, Readers, exposure_of, reach_of
 from dws.errors import Refused
@@ -43,7 +43,12 @@ class NewGuards(NamedTuple):
 
 
 class Past(NamedTuple):
-    """The protection that returning pages had: their guards after the change, but for these differences."""
+    """The protection that pages had at the time to which an undo returns them.
+
+    Attributes:
+        versions: The earlier versions of the guards that the undo does not restore.
+        unknown: The guards whose earlier content is lost. They count as blocking all their pages.
+    """
 
     config: ClusterConfig
     versions: Mapping[str, int]
@@ -51,7 +56,7 @@ class Past(NamedTuple):
 
 
 class Review:
-    """A search for the exposures that have at least a given reach."""
+    """Finds the pages that gain readers through a change. It ignores exposures below `reach`."""
 
     def __init__(
         self, client: ClientCalls, config: ClusterConfig, apps: list[str], new: NewGuards, reach: Reach
@@ -98,7 +103,7 @@ class Review:
             # An unreadable guard blocks its pages, and a new one can give them other passwords.
             is_closed = before.get(name, b"") is None
             if is_closed or _protects(name, old) or (self._reach is Reach.LIMITED and _protects(name, new)):
-                folders.add(name[: name.rfind("/") + 1])
+                folders.add(protected_folder(name))
                 async for found in self._app_paths(name, old, new):
                     yield found
         affected = (it for it in arriving if it[0] != it[1] or not folders.isdisjoint(folders_above(it[0])))

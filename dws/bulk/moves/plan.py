@@ -31,7 +31,7 @@ class Plan(EditPlan):
         self._guards: dict[str, Record] = {}
 
     def add(self, record: Record, name: str, existing: PageStat | None, *, has_arrived: bool = False) -> None:
-        """Move a file to `name`, in place of `existing`. With `has_arrived`, that is a copy of it already."""
+        """Add the edits that move a file to `name`. With `has_arrived`, only its old name is removed."""
         self.count += 1
         condition = existing.record.version if existing else ABSENT
         is_guard = can_protect(record.name) or can_protect(name)

@@ -95,7 +95,10 @@ def _retyped(record: Record, new_name: str) -> Record:
 
 
 async def _with_compressed_forms(client: ConfigCalls, records: Iterable[Record]) -> set[str]:
-    """Return the files that must be stored again after their compressed forms, which have yet to move."""
+    """Return the files that still have a compressed variant, such as `app.js.gz`, in the source.
+
+    Such a file is copied again after its variant, so that an outdated variant never becomes the newer one.
+    """
     forms = (it.name + suffix for it in records for suffix in SUFFIXES.values())
     return {uncompressed(it.record.name) for it in await client.stat(filterfalse(name_error, forms)) if it}
 

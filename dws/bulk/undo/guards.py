@@ -3,7 +3,7 @@
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 
-from dws.access.exposure import Transition, can_protect, guarded_prefix
+from dws.access.exposure import Transition, can_protect, guarded_prefix, protected_folder
 from dws.access.readers import Barrier, Reach
 from dws.bulk.review import NewGuards, Past, Review, WouldExpose
 from dws.bulk.undo.audit import AuditTrail
@@ -86,7 +86,7 @@ class UndoGuards:
 
         Such pages are those in `left`, those in the `skipped` top-level folders, and those beside the target.
         """
-        prefixes = {guarded_prefix(it) or it.removesuffix("_redirects") for it in self._changed}
+        prefixes = set(map(protected_folder, self._changed))
         await self._check_pages(left)
         for folder in skipped if ROOT in prefixes else ():
             async for listing in pages_of(self._client, f"/{folder}/"):

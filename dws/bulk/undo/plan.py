@@ -92,7 +92,7 @@ def _scheduled(
         # Today's content goes before the guards change, wherever that change gives it more readers.
         if guards and current and stage is Stage.NEW_PAGES and _opens(guards, name):
             if _opens(Transition(guards.after, guards.before), name):
-                # Each content has its own password, so the page is absent while the password changes.
+                # The old and the new version need different passwords, so the page is removed in between.
                 edits.add(Revise(name, current, Action.REMOVE), Stage.OLD_PAGES)
                 current = ABSENT
             else:

@@ -21,19 +21,15 @@ def ls(session: Session, /) -> None:
     """List the running and interrupted changes, with the commands that continue them."""
     with session.client() as client:
         changes = client.bulk_changes()
-    if session.json:
-        output.emit_json_list(map(change_document, changes))
-    elif changes:
-        rows = (
-            (
-                it.id, it.kind, "running" if it.is_running else "interrupted", ", ".join(it.prefixes),
-                output.time_text(it.started_at), it.by, it.command or "-",
-            )
-            for it in changes
-        )  # fmt: skip
-        output.data(output.table(("ID", "KIND", "STATE", "CHANGES", "STARTED (UTC)", "BY", "COMMAND"), rows))
-    else:
-        output.say("there are no unfinished changes")
+    rows = (
+        (
+            it.id, it.kind, "running" if it.is_running else "interrupted", ", ".join(it.prefixes),
+            output.time_text(it.started_at), it.by, it.command or "-",
+        )
+        for it in changes
+    )  # fmt: skip
+    headings = ("ID", "KIND", "STATE", "CHANGES", "STARTED (UTC)", "BY", "COMMAND")
+    session.print_list(map(change_document, changes), headings, rows, "there are no unfinished changes")
 
 
 @bulk.command(epilog="\b\nExamples:\n  dws bulk abandon 3fa85f6457\n")

@@ -17,7 +17,7 @@ def review(
     session: Session, removed: Iterable[str] = (), uploaded: Mapping[str, bytes] = {},
     arriving: Iterable[tuple[str, str]] = (), *, may_ask: bool,
 ) -> bool:  # fmt: skip
-    """Show any `publication_warning`, and return True to proceed."""
+    """Warn if a change would publish protected content. Return False if the user then declines it."""
     if not (removed or uploaded):
         return True
     try:
