@@ -44,6 +44,8 @@ ROSTER_PAGE: Final = f"{CONFIG_PREFIX}hosts"
 #: The key, the schedule and the results of the cluster's backups.
 BACKUP_PREFIX: Final = f"{CONFIG_PREFIX}backup/"
 BACKUP_KEY_PAGE: Final = f"{BACKUP_PREFIX}key"
+ALERTS_PREFIX: Final = f"{CONFIG_PREFIX}alerts/"
+RECEIVERS_PREFIX: Final = f"{ALERTS_PREFIX}receivers/"
 AUDIT_PREFIX: Final = f"{RESERVED_PREFIX}audit/"
 KEY_USE_PREFIX: Final = f"{RESERVED_PREFIX}key-use/"
 #: The accounts at certificate authorities, and the progress of certificate orders.
