@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import ClusterConfig, PasswordSetting
+from dws.tenancy.passwords import FIRST_MARK
 from dws.tenancy.records import ROOT, Bucket, Domain
 
 _SAME_CALL_S: Final = 1.0
@@ -48,7 +49,8 @@ def rewound(
             case "password rm":
                 then.passwords.setdefault((target, False), PasswordSetting(target))
             case "password set":
-                if before is None or before.detail == "all users":
+                # The lack of an earlier entry proves nothing, because entries expire.
+                if entry.detail.startswith(FIRST_MARK):
                     then.passwords.pop((target, False), None)
             case _:
                 then.buckets[target] = _bucket_between(

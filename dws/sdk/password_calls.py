@@ -13,7 +13,7 @@ from dws.tenancy import passwords
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.passwords import PasswordInfo
-from dws.tenancy.records import BUCKETS, SitePassword, page_of
+from dws.tenancy.records import SitePassword, page_of
 
 _BATCH_RECORDS: Final = 500
 
@@ -36,12 +36,14 @@ class PasswordCalls(ClientCalls):
         if not passwords.knows_passwords((await self.status()).dws_version):
             raise passwords.passwords_refusal(["the balancer"])
         hashed = await self._runner.offload(passwords.hash_password, password, salt)
-        bucket = ClusterConfig(await self._records(BUCKETS)).buckets.get(top_folder(prefix), DEFAULTS)
+        config = ClusterConfig(await self._records(CONFIG_PREFIX))
+        bucket = config.buckets.get(top_folder(prefix), DEFAULTS)
         # A slow clock must not make this look like a password of an earlier bucket of the same name.
         set_at = max(time.time(), bucket.grants_since)
         record = SitePassword(prefix, user, bool(previews), salt, hashed, set_at)
         _, version = await self._setting(page_of(record), SitePassword)
-        entry = AuditEntry(record.set_at, by, "password set", prefix, _detail(user, previews))
+        mark = "" if (prefix, record.previews) in config.passwords else passwords.FIRST_MARK
+        entry = AuditEntry(record.set_at, by, "password set", prefix, mark + _detail(user, previews))
         await write_records(self, [RecordWrite.of(record, version)], entry)
         return PasswordInfo.of(record)
 

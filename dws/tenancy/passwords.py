@@ -17,6 +17,8 @@ from dws.tenancy.records import ROOT, SitePassword
 from dws.tenancy.validation import checked_prefixes
 
 SALT_BYTES: Final = 16
+#: The start of the audit detail for a password that protects a prefix which had none.
+FIRST_MARK: Final = "first "
 _USER_MAX_BYTES: Final = 128
 _PASSWORD_MAX_BYTES: Final = 1024
 

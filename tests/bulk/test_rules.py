@@ -102,3 +102,10 @@ def test_bucket_that_was_made_public_had_the_visibility_of_its_previous_entry(ea
     first, second = (AuditEntry(50.0, "", "bucket set", "s", it) for it in (earlier, "public"))
     then = rewound(readers().config, list(filter(affected_prefix, [first])), [second])
     assert Readers(then, Guards({})).serves("/s/a") == was_public
+
+
+@pytest.mark.parametrize(("detail", "was_protected"), [("first user ann", False), ("user ann", True)])
+def test_password_may_be_older_than_the_audit_log_unless_its_entry_calls_it_the_first(detail, was_protected):
+    changes = [("password set", detail), ("password rm", "all users")]
+    later = [AuditEntry(50.0, "", action, "/s/", text) for action, text in changes]
+    assert bool(rewound(readers().config, [], later).passwords) == was_protected
