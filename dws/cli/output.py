@@ -15,6 +15,7 @@ import click
 
 from dws.cli import exits
 from dws.primitives.plurals import counted as counted  # noqa: PLC0414 (commands use it from here)
+from dws.primitives.printable import printable as printable
 
 #: Lines of a long listing are written in groups, which saves a system call per line.
 _LINES_AT_ONCE: Final = 1000
@@ -127,11 +128,6 @@ def to_json(value: Any, indent: int | None = None) -> str:
     import json  # imported late, because most commands print no JSON
 
     return json.dumps(value, indent=indent)
-
-
-def printable(text: str) -> str:
-    """Return `text` with its unprintable characters escaped."""
-    return text if text.isprintable() else "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
 
 
 def bytes_text(count: float) -> str:

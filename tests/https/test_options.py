@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from dws.primitives.retry_after import retry_after_s
 from dws.settings.parsers import parse_email, parse_listen_address
-from dws.web.certificates.authority import retry_after_s
 from tests.launcher.commands import run_dws
 
 # A refusal comes before any connection, but the authority is on loopback in case one is missing.

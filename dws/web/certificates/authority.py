@@ -4,11 +4,9 @@ All calls block, and the libraries are large, so gateways use this module only t
 """
 
 import logging
-import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from email.utils import parsedate_to_datetime
 from functools import cached_property
 from typing import Final, cast
 
@@ -25,6 +23,7 @@ from josepy.jwa import ES256
 from josepy.jwk import JWKEC
 
 import dws
+from dws.primitives.retry_after import retry_after_s
 from dws.web.certificates.issuance import OrderFailed, Progress, Stage, Step
 from dws.web.certificates.problems import Problem, failure_of
 from dws.web.certificates.renewal import RenewalHint
@@ -213,16 +212,6 @@ class Authority:
     def _note_response(self, response: requests.Response, **_: object) -> None:
         self._status, self._body = response.status_code, response.content
         self._retry_after_s = retry_after_s(response.headers.get("retry-after", ""), time.time())
-
-
-def retry_after_s(header: str, now: float) -> float:
-    """Return the delay in a Retry-After header, which has seconds or a date. It is 0 if there is none."""
-    try:
-        if header.strip().isdecimal():
-            return min(float(header), sys.float_info.max)  # JSON has no infinity
-        return max(0.0, parsedate_to_datetime(header).timestamp() - now)
-    except (ValueError, OverflowError):
-        return 0.0
 
 
 def _http_challenge(authorization: messages.Authorization) -> messages.ChallengeBody:

@@ -1,0 +1,129 @@
+r"""Turns a message into a subject, a text and JSON.
+
+Findings contain names of files, which anyone who can upload may choose. All text is therefore untrusted:
+a line break in it is shown as `\n`, and each kind of markup has a function that keeps it from being parsed.
+"""
+
+import html
+import re
+from collections.abc import Callable
+from datetime import UTC, datetime
+from typing import Final
+
+import msgspec
+
+from dws.doctor.alerts.messages import Alert, Message
+from dws.primitives.printable import printable
+
+Markup = Callable[[str], str]
+
+_SUBJECT_MAX_BYTES: Final = 150
+_NAME_MAX_BYTES: Final = 60
+_LISTED_MAX: Final = 20
+#: The lengths that are tried for a finding's text and remedy, until the first finding fits.
+_LINE_LIMITS_BYTES: Final = (2000, 800, 350, 150)
+#: Chats and push services accept this much.
+CHAT_MAX_BYTES: Final = 3500
+
+_BREAK: Final = "\N{ZERO WIDTH SPACE}"
+_FULL_WIDTH_OFFSET: Final = 0xFEE0
+_WITHOUT_ALERTS: Final = {"test": "This is a test. Alerts will arrive here.", "heartbeat": "All is well."}
+
+
+def as_plain(text: str) -> str:
+    return text
+
+
+def as_html(text: str) -> str:
+    return f"<pre>{html.escape(text, quote=False)}</pre>"
+
+
+def as_chat_html(text: str) -> str:
+    return as_html(_without_mentions(text))
+
+
+def as_code_block(text: str) -> str:
+    """Return a Markdown code block. Slack and Google Chat parse `<…>` even there."""
+    return f"```\n{_widened('``+|<', _without_mentions(text))}\n```"
+
+
+def as_paragraphs(text: str) -> str:
+    """Return text for Teams, whose Markdown has neither code blocks nor reliable escapes."""
+    markup = r"[*~`\[\]<{\\]|&(?=#?\w+;)|(?<![^\W_])_|_(?![^\W_])"
+    return re.sub("\n+", "\n\n", _widened(markup, _without_mentions(text)))
+
+
+def _without_mentions(text: str) -> str:
+    """Break mentions and bare links, which some chats look for even in code."""
+    return re.sub(r"(?i)@|https?:(?=//)|\bwww(?=\.)", rf"\g<0>{_BREAK}", text)
+
+
+def _widened(pattern: str, text: str) -> str:
+    """Replace the matching ASCII characters with their full-width forms, which mean nothing in markup."""
+    return re.sub(pattern, lambda found: "".join(chr(ord(c) + _FULL_WIDTH_OFFSET) for c in found[0]), text)
+
+
+def subject_of(message: Message) -> str:
+    """Return one line with the cluster and the most important alert."""
+    entries = _entries(message)
+    start = f"dws {_line(message.cluster, _NAME_MAX_BYTES)}: "
+    end = f" (and {len(entries) - 1} more)" if len(entries) > 1 else ""
+    point = _headline(*entries[0]) if entries else _WITHOUT_ALERTS.get(message.event, "")
+    subject = start + _line(point, _SUBJECT_MAX_BYTES - len(start.encode()) - len(end)) + end
+    # In a mail header, "=?" starts an encoded word, which can hold any character.
+    return subject.replace("=?", "= ?")
+
+
+def text_of(message: Message, markup: Markup, max_bytes: int) -> str:
+    """Return as many alerts as fit in `max_bytes`, and count the rest. An SMS gets only the subject."""
+    entries = _entries(message)
+    host, cluster = _line(message.host, _NAME_MAX_BYTES), _line(message.cluster, _NAME_MAX_BYTES)
+    footer = f"Sent by {host} of the dws cluster {cluster} at {_time(message.at)}."
+    for line_bytes in _LINE_LIMITS_BYTES:
+        paragraphs = [_paragraph(label, alert, line_bytes) for label, alert in entries[:_LISTED_MAX]]
+        paragraphs = paragraphs or [_WITHOUT_ALERTS.get(message.event, "")]
+        for count in range(len(paragraphs), 0, -1):
+            left_out = len(entries) - count
+            rest = [f"And {left_out} more. To see all problems, run: dws doctor"] if left_out > 0 else []
+            text = markup("\n\n".join([*paragraphs[:count], *rest, footer]))
+            if len(text.encode()) <= max_bytes:
+                return text
+    return markup(subject_of(message))
+
+
+def json_of(message: Message) -> bytes:
+    """Return a webhook's body. Self-hosted chats such as Mattermost show its field `text` as Markdown."""
+    rendered = {"subject": subject_of(message), "text": text_of(message, as_code_block, CHAT_MAX_BYTES)}
+    return msgspec.json.encode(msgspec.structs.asdict(message) | rendered)
+
+
+def _entries(message: Message) -> list[tuple[str, Alert]]:
+    groups = {"Problem": message.new, "Resolved": message.resolved, "Still a problem": message.ongoing}
+    return [(label, alert) for label, alerts in groups.items() for alert in alerts]
+
+
+def _headline(label: str, alert: Alert) -> str:
+    where = "" if alert.text.startswith(alert.where) else f"{_line(alert.where, _NAME_MAX_BYTES)}: "
+    return f"{label}: {where}{alert.text}"
+
+
+def _paragraph(label: str, alert: Alert, line_bytes: int) -> str:
+    lines = [_line(_headline(label, alert), line_bytes)]
+    if alert.next and label != "Resolved":
+        remedy = printable(alert.next)
+        # A shortened command could act on the wrong files.
+        lines.append(f"What to do: {remedy if len(remedy.encode()) <= line_bytes else 'dws doctor'}")
+    return "\n".join([*lines, f"First seen: {_time(alert.since)} ({alert.code})"])
+
+
+def _line(text: str, max_bytes: int) -> str:
+    """Return `text` on one line. A long text loses its middle, because the verb may follow a long name."""
+    encoded = printable(text).encode()
+    if len(encoded) > max_bytes:
+        third = (max_bytes - 3) // 3
+        encoded = encoded[: 2 * third] + b"..." + encoded[-third:]
+    return encoded.decode(errors="ignore")
+
+
+def _time(at: float) -> str:
+    return f"{datetime.fromtimestamp(at, UTC):%Y-%m-%d %H:%M} UTC"
