@@ -273,7 +273,7 @@ class ReadPages(LocatePages):
         self._serial += 1
         self._fetching[self._serial] = server, group
         share.ask(size_bytes)
-        request = Fetch([(page.name, page.version) for page in group])
+        request = Fetch([(page.name, page.version) for page in group], not self.directory.is_visitor)
         tag = "fetched", self._round, server, share, now, self._serial, size_bytes
         return Send(server, request, tag, share.line.patience_s)
 
@@ -282,7 +282,7 @@ class ReadPages(LocatePages):
         _, reading = self._readings.setdefault(page.name, (page, PageReading(page)))
         sends = [
             Send(server, read, ("read", self._round, server, share, now, read), share.line.patience_s)
-            for read in reading.ask(share)
+            for read in reading.ask(share, for_copy=not self.directory.is_visitor)
         ]
         if reading.is_asked:
             source.pages.popleft()

@@ -58,6 +58,8 @@ class Directory:
 
     def __init__(self, max_stale_s: float = 0.0, place: str = "") -> None:
         self.place = place
+        self.is_visitor = True
+        """False if the web servers should not count this client's downloads as visits."""
         self.locations = Locations(max_stale_s) if max_stale_s else None
         """The location cache, or None if every read queries the balancer."""
         self.epoch = 0

@@ -1,43 +1,87 @@
-"""Runs the checks on a thread, so that their blocking probes do not stop a server's event loop."""
+"""Runs the checks inside a server: repeatedly for alerts and uptime checkers, or once for the console."""
 
 import asyncio
+import threading
 from pathlib import Path
 from typing import Final
+from weakref import WeakSet
 
-from dws.auth.keys import admin_key
-from dws.doctor.diagnosis import diagnose
+from dws.auth.keys import ClientKey, admin_key
+from dws.doctor.diagnosis import Checks, TimeLimits
 from dws.doctor.rules.findings import Diagnosis
 from dws.errors import TimedOut, TryAgain
-from dws.host.directory import directory_of_keys
-from dws.sdk.client import Client, connect
+from dws.host.directory import HostDirectory, directory_of_keys
+from dws.protocol.messages import ClusterStatus
+from dws.sdk.client import Client, calls_of, connect
 
 _TIMEOUT_S: Final = 180.0
+_REQUEST_TIMEOUT_S: Final = 5.0
+_REPEATED: Final = TimeLimits(probes_s=8.0, scans_s=2.5, others_s=14.0, releases_s=900.0)
+_STOPPED: Final = "the check was stopped, because this server is shutting down"
 
 
 class _Connection:
-    """The clients of one run. A thread cannot be killed, but closing its clients makes it fail soon."""
+    """The clients of the checks. A thread cannot be killed, but closing its clients makes it fail soon."""
 
     def __init__(self, balancer: str, keys: Path | None) -> None:
         self.balancer, self.keys = balancer, keys
-        self.key = admin_key(keys) if keys else None
-        self.host_of_keys = directory_of_keys(keys) if keys else None
-        self._clients: list[Client] = []
+        self.key: ClientKey | None = None
+        self.host_of_keys: HostDirectory | None = None
+        self._clients = WeakSet[Client]()
+        self._lock = threading.Lock()
         self._is_closed = False
 
-    def client(self, *, timeout_s: float = 10.0, on_silence: None = None) -> Client:
+    def load_keys(self) -> None:
+        if self.keys:
+            self.key, self.host_of_keys = admin_key(self.keys), directory_of_keys(self.keys)
+
+    def client(self, *, timeout_s: float = _REQUEST_TIMEOUT_S, on_silence: None = None) -> Client:
         client = connect(self.balancer, key=self.key, timeout_s=timeout_s, on_silence=on_silence)
-        self._clients.append(client)
-        if self._is_closed:
-            client.close()
+        calls_of(client)._directory.is_visitor = False
+        with self._lock:
+            if self._is_closed:
+                client.close()
+                raise TryAgain(_STOPPED)
+            self._clients.add(client)
         return client
 
     def close(self) -> None:
-        self._is_closed = True
-        for client in self._clients:
-            client.close()
+        with self._lock:
+            self._is_closed = True
+            for client in self._clients:
+                client.close()
+
+
+class Examiner:
+    """Runs the checks again and again at a small cost. Only `close` may be called from another thread."""
+
+    def __init__(self, balancer: str, keys: Path | None, limits: TimeLimits = _REPEATED) -> None:
+        self._connection = _Connection(balancer, keys)
+        self._checks = Checks(self._connection, {}, limits)
+
+    @property
+    def is_conclusive(self) -> bool:
+        """True if the last run completed every check other than the scans of buckets and sites."""
+        return self._checks.is_conclusive
+
+    def use_balancer(self, balancer: str) -> None:
+        self._connection.balancer = balancer
+
+    def diagnose(self) -> tuple[Diagnosis, ClusterStatus]:
+        """Return the findings and the status, by default within 15 s. Raises DwsError.
+
+        Findings about buckets and sites may be those of an earlier run; see `scans.py`.
+        """
+        self._connection.load_keys()  # they may have been rotated
+        return self._checks.run()
+
+    def close(self) -> None:
+        self._connection.close()
 
 
 class Doctor:
+    """Runs all checks afresh on a thread, for a person who may just have solved a problem."""
+
     def __init__(self, balancer: str, keys: Path | None) -> None:
         self._balancer, self._keys = balancer, keys
         self._run: asyncio.Task[Diagnosis] | None = None
@@ -53,13 +97,13 @@ class Doctor:
             self._run.cancel()
 
     async def _examine(self) -> Diagnosis:
-        connection = await asyncio.to_thread(_Connection, self._balancer, self._keys)
+        examiner = Examiner(self._balancer, self._keys, TimeLimits())
         try:
-            found, _ = await asyncio.wait_for(asyncio.to_thread(diagnose, connection, {}), _TIMEOUT_S)
+            found, _ = await asyncio.wait_for(asyncio.to_thread(examiner.diagnose), _TIMEOUT_S)
         except TimeoutError:
             raise TimedOut(f"dws doctor did not finish within {_TIMEOUT_S:.0f} s") from None
         except asyncio.CancelledError:
-            raise TryAgain("the check was stopped, because this server is shutting down") from None
+            raise TryAgain(_STOPPED) from None
         finally:
-            connection.close()
+            examiner.close()
         return found

@@ -1,54 +1,131 @@
 """Observes a cluster from this host, and applies all rules to the observations."""
 
 import time
-from collections.abc import Mapping
-from typing import Final
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from math import inf
+from typing import Final, NamedTuple
 
-from dws.doctor import app_findings, release_findings, site_checks, tenancy_findings
+from dws.doctor.alerts.survey import survey_alerts
+from dws.doctor.app_findings import check_reservations
 from dws.doctor.backup_survey import survey_backups
 from dws.doctor.bulk_survey import survey_bulk_changes
 from dws.doctor.connection import Connection
 from dws.doctor.host_findings import adapted_to_hosts
-from dws.doctor.host_survey import survey_hosts
+from dws.doctor.host_survey import HostSurvey, survey_hosts
 from dws.doctor.probes import clock_skew_s, probe_servers
+from dws.doctor.release_findings import CHECK_MAX_S
 from dws.doctor.rules.cluster import examine
-from dws.doctor.rules.findings import Diagnosis, Finding, Observations, notice
-from dws.errors import DwsError
+from dws.doctor.rules.findings import Diagnosis, Finding, Observations, ServerProbe, notice
+from dws.doctor.rules.tenancy import certificate_findings
+from dws.doctor.scans import Scans
+from dws.doctor.surveys import Survey, is_unchecked
 from dws.protocol.messages import DEAD, ClusterStatus
 from dws.runtime.endpoints import endpoints_of
 from dws.sdk.client import Client
 
-#: Pause between the two status requests. A rejected server retries every second, so this covers a retry.
+#: Time between the two status requests. A rejected server retries every second, so this covers a retry.
 _BETWEEN_S: Final = 1.5
-_SITES_TIMEOUT_S: Final = 2.0
 #: Maximum number of app prefixes to check for hidden pages. Each check costs one request.
 _PREFIXES_MAX: Final = 100
 
 
+class TimeLimits(NamedTuple):
+    """For how long after its start a run waits for probes, scans and all other checks.
+
+    A scan continues after the run. That of the releases stops after `releases_s`.
+    """
+
+    probes_s: float = inf
+    scans_s: float = inf
+    others_s: float = inf
+    releases_s: float = CHECK_MAX_S
+
+
 def diagnose(session: Connection, sites: Mapping[str, str]) -> tuple[Diagnosis, ClusterStatus]:
-    """Return the findings and the last status. This blocks for seconds; see `background.py` for event loops.
+    """Return the findings and the last status. This blocks for seconds; see `background.py` for servers.
 
     `sites` is the local setting of that name. Raises DwsError if the balancer does not respond.
     """
-    with session.client() as client:
-        first = client.status()
-        probes = probe_servers(session, first)
-        time.sleep(_BETWEEN_S)
-        sent_at = time.time()
-        last = client.status()
-        clock_s = clock_skew_s(last.counters, sent_at)
-        hosts, balancers = survey_hosts(session, last), ",".join(endpoints_of(session.balancer))
+    return Checks(session, sites, TimeLimits()).run()
+
+
+class Checks:
+    """All checks of one cluster. A check that cannot run keeps its earlier findings, and adds a notice."""
+
+    def __init__(self, session: Connection, sites: Mapping[str, str], limits: TimeLimits) -> None:
+        self.is_conclusive = False
+        """True if the last run completed every check other than the scans."""
+        self._session, self._limits = session, limits
+        self._probes: dict[int, ServerProbe] = {}
+        self._hosts = HostSurvey()
+        self._hidden: dict[str, str] = {}
+        self._scans = Scans(session, sites, limits.releases_s)
+        self._server_survey = Survey("servers-unchecked", "the connections to the web servers")
+        self._host_survey = Survey("hosts-unchecked", "the hosts")
+        self._catalog_surveys: dict[Survey, Callable[[Client, ClusterStatus], Iterable[Finding]]] = {
+            Survey("certificates-unchecked", "the certificates"): self._check_certificates,
+            Survey("apps-unchecked", "the prefixes of apps"): self._check_apps,
+            Survey("backup-unchecked", "the backups"): lambda *it: survey_backups(*it).findings,
+            Survey("bulk-unchecked", "unfinished changes"): lambda *it: survey_bulk_changes(*it).findings,
+            Survey("alerts-unchecked", "the receivers of alerts"): survey_alerts,
+        }
+
+    def run(self) -> tuple[Diagnosis, ClusterStatus]:
+        """Return the findings and the last status. Raises DwsError if the balancer does not respond."""
+        session, limits, began = self._session, self._limits, time.monotonic()
+        with session.client() as client:
+            first = client.status()
+            self._server_survey.start(partial(self._probe_servers, first))
+            time.sleep(_BETWEEN_S)
+            others = [*self._server_survey.wait(began + limits.probes_s)]
+            probes, sent_at = self._probes, time.time()
+            last = client.status()
+            clock_s = clock_skew_s(last.counters, sent_at)
+            self._host_survey.start(partial(self._check_hosts, last))
+            others += self._check_catalog(client, last, began + limits.others_s)
+            of_hosts = self._host_survey.wait(began + limits.others_s)
+            relay = client.relay
+        self.is_conclusive = not any(map(is_unchecked, (*of_hosts, *others)))
+        if not last.log:
+            self._scans.start_due(last)
+        hosts, balancers = self._hosts, ",".join(endpoints_of(session.balancer))
         seen = Observations(
-            first, last, probes, balancers, session.key is not None, _hidden_pages(client, last),
-            client.relay, clock_s, _site_findings(session, last, sites), hosts.on_hosts, hosts.findings,
-            survey_backups(client, last).findings, survey_bulk_changes(client, last).findings,
+            first, last, probes, balancers, session.key is not None, self._hidden, relay, clock_s,
+            self._scans.wait(began + limits.scans_s), hosts.on_hosts, of_hosts,
         )  # fmt: skip
-    found = examine(seen)
-    if hosts.snapshot is not None:
-        found = adapted_to_hosts(found, hosts.snapshot)
-    problems = [finding for finding in found if finding.level == "problem"]
-    notices = [finding for finding in found if finding.level != "problem"]
-    return Diagnosis(not problems, problems, notices), last
+        found = [*examine(seen), *others]
+        if hosts.snapshot is not None:
+            found = adapted_to_hosts(found, hosts.snapshot)
+        problems = [finding for finding in found if finding.level == "problem"]
+        notices = [finding for finding in found if finding.level != "problem"]
+        return Diagnosis(not problems, problems, notices), last
+
+    def _probe_servers(self, status: ClusterStatus) -> Sequence[Finding]:
+        self._probes = probe_servers(self._session, status)
+        return ()
+
+    def _check_hosts(self, status: ClusterStatus) -> Sequence[Finding]:
+        hosts = survey_hosts(self._session, status)
+        if self._hosts.snapshot is None or not any(map(is_unchecked, hosts.findings)):
+            self._hosts = hosts
+        return hosts.findings
+
+    def _check_catalog(self, client: Client, status: ClusterStatus, deadline: float) -> list[Finding]:
+        if status.log:
+            text = "backups, certificates, buckets and sites cannot be checked while no balancer leads"
+            unchecked = notice("catalog-unchecked", "cluster", text, "solve the other problems first")
+            return [unchecked, *(it for survey in self._catalog_surveys for it in survey.found)]
+        for survey, check in self._catalog_surveys.items():
+            survey.start(partial(check, client, status))
+        return [it for survey in self._catalog_surveys for it in survey.wait(deadline)]
+
+    def _check_certificates(self, client: Client, status: ClusterStatus) -> Iterable[Finding]:
+        return certificate_findings(client.certificates()) if status.pages and self._session.key else ()
+
+    def _check_apps(self, client: Client, status: ClusterStatus) -> Iterable[Finding]:
+        self._hidden = _hidden_pages(client, status)
+        return check_reservations(client, status) if status.pages else ()
 
 
 def _hidden_pages(client: Client, status: ClusterStatus) -> dict[str, str]:
@@ -56,26 +133,5 @@ def _hidden_pages(client: Client, status: ClusterStatus) -> dict[str, str]:
 
     An app at `/` hides no pages, because stored pages take precedence there.
     """
-    prefixes = {app.prefix for app in status.apps if app.state != DEAD} - {"/"}
-    pages = {prefix: next(client.list(prefix), None) for prefix in sorted(prefixes)[:_PREFIXES_MAX]}
-    return {prefix: page.name for prefix, page in pages.items() if page is not None}
-
-
-def _site_findings(session: Connection, status: ClusterStatus, sites: Mapping[str, str]) -> list[Finding]:
-    """Return the `dws doctor` findings for invalid `_headers` and `_redirects` files, URL prefixes reserved
-    for absent apps, deployed sites that lack files, and the configuration. A failed request yields only a
-    notice."""
-    if status.log or not status.pages:
-        return []
-    with session.client(timeout_s=_SITES_TIMEOUT_S) as client:
-        found = list(tenancy_findings.check_tenancy(client, status, session.key))
-        try:
-            return [
-                *found,
-                *site_checks.check_cluster(client, site_checks.cluster_sites(client, sites)),
-                *app_findings.check_reservations(client, status),
-                *release_findings.check_releases(client),
-            ]
-        except DwsError as error:
-            text = f"the _headers and _redirects files of sites could not be checked: {error}"
-            return [*found, notice("rules-unread", "cluster", text, "run `dws doctor` again")]
+    prefixes = sorted({app.prefix for app in status.apps if app.state != DEAD} - {"/"})[:_PREFIXES_MAX]
+    return {prefix: page.name for prefix in prefixes for page in client.listing(prefix, limit=1).records}

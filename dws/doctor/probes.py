@@ -5,7 +5,9 @@ import http.client
 import ssl
 import time
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -14,6 +16,7 @@ from dws.doctor.connection import Connection
 from dws.doctor.rules.findings import ServerProbe
 from dws.errors import DwsError
 from dws.protocol.messages import DEAD, ClusterStatus, ServerStatus
+from dws.protocol.urls import LIVE
 from dws.sdk.client import Client
 
 _SERVER_TIMEOUT_S: Final = 2.0
@@ -21,6 +24,7 @@ _HTTP_TIMEOUT_S: Final = 2.0
 _HANDSHAKE_TIMEOUT_S: Final = 1.0
 #: Maximum number of dead servers to probe, most recently seen first. Most take the whole timeout.
 _DEAD_MAX: Final = 5
+_AT_ONCE: Final = 32
 
 
 def probe_servers(session: Connection, status: ClusterStatus) -> dict[int, ServerProbe]:
@@ -30,14 +34,17 @@ def probe_servers(session: Connection, status: ClusterStatus) -> dict[int, Serve
     taken = {server.endpoint for server in others}
     dead = [server for server in known if server.endpoint not in taken]
     dead.sort(key=lambda server: server.last_beat_age_s)
-    with session.client(timeout_s=_SERVER_TIMEOUT_S) as client:
-        return {server.number: _probe_server(session, client, server) for server in others + dead[:_DEAD_MAX]}
+    servers = others + dead[:_DEAD_MAX]
+    with session.client(timeout_s=_SERVER_TIMEOUT_S) as client, ThreadPoolExecutor(_AT_ONCE) as pool:
+        probes = pool.map(partial(_probe_server, session, client), servers)
+        return {server.number: probe for server, probe in zip(servers, probes, strict=True)}
 
 
 def _probe_server(session: Connection, client: Client, server: ServerStatus) -> ServerProbe:
     probe, sent_at = ServerProbe(), time.time()
     try:
-        counters = client.node_stats(server.name, 0, number=server.number).counters
+        # A request for no pages would get the counters of all sites instead.
+        counters = client.node_stats(server.name, 1, number=server.number).counters
     except DwsError as error:
         probe.error = str(error)
         probe.rejects_key = refusal(server.endpoint, session.key, _HANDSHAKE_TIMEOUT_S) is not None
@@ -69,7 +76,7 @@ def _probe_http(url: str, probe: ServerProbe) -> None:
     """
     try:
         with closing(_connection(url)) as connection:
-            connection.request("HEAD", "/")
+            connection.request("HEAD", LIVE)  # a page would count as a visit
             if isinstance(connection.sock, ssl.SSLSocket) and (cert := connection.sock.getpeercert()):
                 probe.certificate_s = ssl.cert_time_to_seconds(str(cert["notAfter"])) - time.time()
             date = email.utils.parsedate_tz(connection.getresponse().getheader("Date"))

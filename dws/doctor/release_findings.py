@@ -1,7 +1,7 @@
 """The `dws doctor` check for deployed sites whose releases lack files, or have rules that are not applied."""
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from dws.backup.missing_blobs import check_site
@@ -17,30 +17,41 @@ from dws.sdk.client import Client, calls_of
 from dws.sdk.transport.thread_runner import complete
 
 #: Time limit for the whole check. Sites that are not reached by then are skipped, with a notice.
-_CHECK_MAX_S: Final = 30.0
+CHECK_MAX_S: Final = 30.0
 _REPAIR: Final = (
     "restore the site from a backup, or deploy it again; `dws deploy --keep 1 --grace 0` also drops"
     " older releases that are incomplete"
 )
 
 
-def check_releases(client: Client) -> Iterator[Finding]:
+def check_releases(client: Client, limit_s: float = CHECK_MAX_S) -> Iterator[Finding]:
     """Yield a `dws doctor` finding for each deployed site that lacks files or could not be checked."""
-    deadline = time.monotonic() + _CHECK_MAX_S
+    deadline = time.monotonic() + limit_s
+
+    def check_time(position: str) -> None:
+        if time.monotonic() > deadline:
+            raise TimedOut(f"the check stopped at {position} after {limit_s:.0f} s")
+
     try:
         for sites, position in search_sites(client):
             for site in sites:
-                _check_time(deadline, f"{site}/")
+                check_time(f"{site}/")
                 yield from _check(client, site)
             if position:
-                _check_time(deadline, position)
+                check_time(position)
     except DwsError as error:
         yield _unchecked("cluster", str(error))
 
 
-def _check_time(deadline: float, position: str) -> None:
-    if time.monotonic() > deadline:
-        raise TimedOut(f"the check stopped at {position} after {_CHECK_MAX_S:.0f} s")
+def recheck_releases(client: Client, earlier: Sequence[Finding]) -> Iterator[Finding]:
+    """Repeat `check_releases` for only the sites that its earlier findings name."""
+    deadline = time.monotonic() + CHECK_MAX_S
+    by_folder: dict[str, list[Finding]] = {}
+    for finding in earlier:
+        by_folder.setdefault(finding.where.removesuffix(NETLIFY_TOML), []).append(finding)
+    for folder, findings in by_folder.items():
+        can_check = folder.endswith("/") and time.monotonic() < deadline
+        yield from _check(client, folder[:-1]) if can_check else findings
 
 
 def _check(client: Client, site: str) -> Iterator[Finding]:

@@ -47,8 +47,6 @@ def check_tenancy(client: Client, status: ClusterStatus, key: ClientKey | None) 
             yield from rules.quota_findings(config, sizes, kept)
             if is_filled:
                 yield history_finding(status, {it.name: it.kept_bytes + it.inherited_bytes for it in infos})
-        if key is not None:
-            yield from rules.certificate_findings(client.certificates())
         yield from _hidden_domains(status, config)
         yield from _empty_domains(client, status, config)
     except DwsError as error:

@@ -22,13 +22,15 @@ SUFFIXES: Final = {"br": ".br", "zstd": ".zst", "gzip": ".gz"}
 HEALTH: Final = "/health"
 LIVE: Final = "/_dws/livez"
 READY: Final = "/_dws/readyz"
+#: Tells an uptime checker whether `dws doctor` finds problems anywhere in the cluster.
+DOCTOR: Final = "/_dws/doctorz"
 METRICS: Final = "/_dws/metrics"
 VERSIONS: Final = "/_dws/version/"
 WHY: Final = "/_dws/why/"
 #: A reverse proxy asks here whether to order a certificate. It cannot send a token.
 TLS_ASK: Final = "/_dws/tls/ask"
 #: Health checks never require a token.
-HEALTH_PATHS: Final = frozenset({HEALTH, LIVE, READY})
+HEALTH_PATHS: Final = frozenset({HEALTH, LIVE, READY, DOCTOR})
 
 
 class VersionPath(NamedTuple):

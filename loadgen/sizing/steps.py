@@ -31,6 +31,7 @@ from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from dws.stores.catalog.replica_map_file import MAP_NAME
 from dws.supervisor.options import ClusterOptions, balancer_name
 from dws.supervisor.supervisor import Supervisor
+from loadgen.sizing.checks import add_customers, measure_checks
 from loadgen.sizing.pages import PREFIX, WEBSERVERS, create_cluster, metadata, page
 from patterns.address import Address
 from patterns.zeromq import interrupts
@@ -44,6 +45,10 @@ _POLL_S: Final = 0.02
 _WAIT_S: Final = 3_600.0
 _WRITE_BEFORE_S: Final = 1.0
 _BALANCERS: Final = 3
+_PAGES_PER_CUSTOMER: Final = 2_000
+#: A larger cluster is scanned less often, so its checks are measured for longer.
+_PAGES_PER_CHECK: Final = 33_000
+_CHECKS_MIN: Final = 3
 #: A new cluster begins with its daily scrub, which would take half of a small host's CPU during every step.
 _CONFIG: Final = Config(scrub_bytes_s=0)
 _NOT_YET: Final = (OutcomeUnknown, TimedOut, TryAgain, Unavailable, Unreachable)
@@ -65,11 +70,12 @@ class Sizing(Struct, frozen=True):
     note: Callable[[str, float, str], None]
 
     def cluster(
-        self, *, webservers: int = WEBSERVERS, balancers: int = 1, restart: bool = True
-    ) -> Supervisor:
+        self, *, webservers: int = WEBSERVERS, balancers: int = 1, restart: bool = True,
+        keys: Path | None = None,
+    ) -> Supervisor:  # fmt: skip
         options = ClusterOptions(
             data=self.data, webservers=webservers, balancers=balancers, port=0, restart_first_s=_POLL_S,
-            restart_most_s=_POLL_S, start_timeout_s=_WAIT_S, restart=restart, config=_CONFIG,
+            restart_most_s=_POLL_S, start_timeout_s=_WAIT_S, restart=restart, config=_CONFIG, keys=keys,
         )  # fmt: skip
         return Supervisor(options)
 
@@ -165,6 +171,16 @@ def backup(run: Sizing) -> None:
     shutil.rmtree(run.data / "backup")
 
 
+def checks(run: Sizing) -> None:
+    """Add customers with sites, and measure the checks behind alerts. Certificates need a key file."""
+    keys = run.data / "checks.keys"
+    with run.cluster(webservers=len(list(run.data.glob("web-*"))), keys=keys) as cluster:
+        with cluster.client(timeout_s=_WAIT_S) as client:
+            add_customers(client, run.pages // _PAGES_PER_CUSTOMER)
+        for result in measure_checks(cluster, keys, max(_CHECKS_MIN, run.pages // _PAGES_PER_CHECK)):
+            run.note(*result)
+
+
 def rebalance(run: Sizing) -> None:
     """Add a web server, and move a fifth of all copies to it."""
     with run.cluster(webservers=WEBSERVERS + 1) as cluster:
@@ -247,8 +263,8 @@ def _writing(cluster: Supervisor) -> Iterator[dict[str, bytes]]:
         writer.result()
 
 
-#: In the order in which they run. The last two change the cluster for good.
+#: In the order in which they run. The last three change the cluster for good.
 STEPS: Final[dict[str, Callable[[Sizing], None]]] = {
     "fill": fill, "start": start, "restart": restart, "backup": backup, "failover": failover,
-    "rebalance": rebalance, "rm": remove,
+    "rebalance": rebalance, "checks": checks, "rm": remove,
 }  # fmt: skip

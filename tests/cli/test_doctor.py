@@ -76,6 +76,9 @@ class FakeClient:
     def list(self, prefix: str = "/", **_: object) -> Iterator[SimpleNamespace]:
         return (SimpleNamespace(name=name) for name in self.pages if name.startswith(prefix))
 
+    def listing(self, prefix: str, limit: int) -> SimpleNamespace:
+        return SimpleNamespace(records=[*self.list(prefix)][:limit])
+
     def _pager(self, request: object) -> Iterator[Listing]:
         yield Listing([], False)
 

@@ -22,6 +22,7 @@ from dws.web.base.settings import ProcessSettings
 from dws.web.base.sites.site_files import SiteFiles
 from dws.web.base.transfers.local_files import LocalFiles
 from dws.web.base.transfers.resources import Transfers
+from dws.web.base.uptime import UptimeCheck
 
 
 class ClusterLink:
@@ -52,6 +53,7 @@ class ClusterLink:
         self.bodies = Bodies(self.cache, self.lookups, self.fetcher, self._local_files, self.transfers)
         self.site_files = SiteFiles(self.cache, self.lookups, self.fetcher)
         self.key_use = KeyUseLog(self.client)
+        self.uptime = UptimeCheck(settings.keys)
 
     def permission(self, own_hosts: frozenset[str] = frozenset()) -> Permission:
         """Return the token and CSRF checks for a front end that accepts browser writes from `own_hosts`."""
@@ -67,6 +69,7 @@ class ClusterLink:
 
     def close(self) -> None:
         self._poll_timer.cancel()
+        self.uptime.close()
         self.balancers.close()
         self._local_files.close()
         self.transfers.close()

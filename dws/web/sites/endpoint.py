@@ -11,7 +11,7 @@ from msgspec.structs import asdict
 from dws.nodes.endpoint_process import CERTIFICATE_END_FILE, HTTP_DIRECTORY, EndpointProcessSettings
 from dws.protocol.addresses import PORT_MAX
 from dws.protocol.limits import DELAY_MAX_S
-from dws.protocol.urls import READY
+from dws.protocol.urls import DOCTOR, READY
 from dws.stores.atomic_files import write_atomic
 from dws.stores.pages.page_reader import SharedPageReader
 from dws.web.base.auth.csrf import own_hosts
@@ -88,6 +88,9 @@ class Endpoint(Application):
         self._reader.close()
 
     async def check_health(self, request: Exchange, path: str) -> None:
+        if path == DOCTOR:
+            await super().check_health(request, path)
+            return
         reporter = self._reporter
         is_ready = reporter.number >= 0 and time.monotonic() - reporter.answered_at < _READY_S
         problem = "not connected to the cluster" if path == READY and not is_ready else ""
