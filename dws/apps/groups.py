@@ -6,16 +6,15 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dws.errors import ConfigError, Conflict, ErrorReason, Refused, TryAgain
-from dws.primitives.versions import is_at_least
-from dws.protocol.messages import DEAD, AppRef, Apps, AppsAre, ClusterStatus
+from dws.errors import ConfigError, Conflict, Refused, TryAgain
+from dws.protocol.messages import AppRef, Apps, AppsAre, ClusterStatus
 from dws.sdk.client import Client, calls_of
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.app_groups import GROUPS_MAX, exclusion, with_groups, without_groups
+from dws.tenancy.old_nodes import nodes_before, upgrade_refusal
 from dws.tenancy.records import AppGroups, page_of
 
 _POLL_S: Final = 0.2
-_NODES_SHOWN: Final = 20
 
 
 class GroupEditor:
@@ -112,10 +111,5 @@ class GroupEditor:
 
 def _check_versions(status: ClusterStatus) -> None:
     """Raise Refused if a node would route requests without regard to groups."""
-    nodes = [(it.name, it.dws_version) for it in status.balancers] or [("the balancer", status.dws_version)]
-    nodes += [(it.name, it.dws_version) for it in status.servers if it.state != DEAD and it.incarnation]
-    nodes += [(it.name, it.dws_version) for it in status.front_ends if not it.is_down]
-    if old := [name for name, version in dict.fromkeys(nodes) if not is_at_least(version, (0, 6))]:
-        names = ", ".join(old[:_NODES_SHOWN])
-        text = f"app groups need dws 0.6.0 or later on every node; first upgrade {names}"
-        raise Refused(text, reason=ErrorReason.OLD_NODE)
+    if old := nodes_before(status, (0, 6)):
+        raise upgrade_refusal("app groups need dws 0.6.0", old)

@@ -70,6 +70,7 @@ _SECTIONS: Final = {
     "Diagnostics": {
         "status": ("diagnostics.cluster", "Show the cluster's pages, servers and last backup."),
         "doctor": ("diagnostics.doctor", "Check the cluster for problems and suggest how to fix them."),
+        "alert": ("diagnostics.alerts", "Send problems to mail, chat or a webhook."),
         "bulk": ("diagnostics.bulk", "List and abandon unfinished changes of many files."),
         "why": ("diagnostics.cluster", "Show which server would serve a page, and why."),
         "trace": ("diagnostics.trace", "Run an operation and show each message that it sends and receives."),

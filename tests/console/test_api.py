@@ -84,6 +84,8 @@ FOR_CUSTOMER_B = {
     "POST certificate-retries": {"host": "ooo.test"},
     "GET keys": {}, "POST keys": {"name": "evil", "admin": True}, "DELETE keys": {"name": "boss"},
     "GET audit": {}, "GET backup": {}, "GET doctor": {}, "GET events": {},
+    "GET alerts": {}, "POST alerts": {"url": ""}, "DELETE alerts": {"id": "0"},
+    "POST alert-tests": {"id": "0"},
 }  # fmt: skip
 ALL_ROUTES = [f"{method} {path[len('/api/') :]}" for path, handlers in ROUTES.items() for method in handlers]
 

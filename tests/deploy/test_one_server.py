@@ -76,7 +76,8 @@ def s3(visitor: Host, gateway: Host, key: dict[str, str], name: str, flags: str 
 
 def findings(host: Host) -> list[str]:
     report = json.loads(host.attempt("dws doctor --json").stdout)
-    return [it["code"] for it in report["problems"] + report["notices"] if it["code"] != "backup-none"]
+    codes = (it["code"] for it in report["problems"] + report["notices"])
+    return [code for code in codes if code not in ("backup-none", "no-alerts")]
 
 
 def installed_state(host: Host) -> str:
@@ -164,7 +165,7 @@ def use_s3_and_console(first: Host, visitor: Host, token: str) -> None:
     # These need a directory and a child process, which the unit's sandbox must allow.
     visitor.run("""printf '{"files": [{"path": "/index.html", "size": 3}]}\\nnew' > deploy-body""")
     assert call("deploys?site=/www&preview=true", "--data-binary @deploy-body")["is_new"]
-    assert [notice["code"] for notice in call("doctor")["notices"]] == ["single-copy", "backup-none"]
+    assert [it["code"] for it in call("doctor")["notices"]] == ["single-copy", "backup-none", "no-alerts"]
     [domain] = call("site?site=/www")["domains"]
     assert (domain["url"], domain["certificate"]["state"]) == (f"https://{DOMAIN}/", "valid")
 

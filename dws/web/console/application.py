@@ -52,6 +52,7 @@ class Console:
             sites=SiteRunner(Client(balancer, key=link.key, place=settings.place)),
             monitoring=MonitoringRoutes(link.calls, balancer, settings.name),
             doctor=Doctor(balancer, settings.keys),
+            key_file=settings.keys,
             gateway_url=settings.gateway_url,
             spool=spool,
         )

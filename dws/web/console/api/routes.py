@@ -4,6 +4,7 @@ from typing import Final
 
 from dws.web.console.api import (
     access,
+    alerts,
     buckets,
     bulk_changes,
     cluster,
@@ -61,6 +62,12 @@ ROUTES: Final[dict[str, dict[str, Handler]]] = {
     "/api/certificate-retries": {"POST": sites.retry_certificate},
     "/api/keys": {"GET": access.list_keys, "POST": access.create_key, "DELETE": access.revoke_key},
     "/api/audit": {"GET": access.audit_log},
+    "/api/alerts": {
+        "GET": alerts.list_receivers,
+        "POST": alerts.add_receiver,
+        "DELETE": alerts.remove_receiver,
+    },
+    "/api/alert-tests": {"POST": alerts.send_test},
     "/api/backup": {"GET": cluster.backup},
     "/api/doctor": {"GET": cluster.doctor},
     "/api/hosts-behind": {"GET": cluster.hosts_behind},

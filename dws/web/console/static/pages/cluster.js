@@ -1,4 +1,4 @@
-// The findings of `dws doctor` and the last backup, above the dashboard that the gateways also serve.
+// The findings of `dws doctor`, the alerts and the last backup, above the dashboard that the gateways also serve.
 
 import {get} from "../api.js";
 import {dws} from "../commands.js";
@@ -9,6 +9,7 @@ import {EventStream} from "../event_stream.js";
 import {emptyState, loader} from "../lists.js";
 import {button, card, command, details, el, fill, heading, note, pill, text} from "../ui.js";
 import {date, exactDate} from "../wording.js";
+import {alertsCard} from "./alerts.js";
 
 export function clusterPage({signal}) {
   const stop = startDashboard(query => new EventStream(`/api/events${query}`));
@@ -26,6 +27,7 @@ export function clusterPage({signal}) {
   return [
     heading("Cluster"),
     card("Health", button("Check again", check), health, command(dws("doctor"))),
+    alertsCard(),
     card("Backup", null, backup, command(dws("status"))),
   ];
 }

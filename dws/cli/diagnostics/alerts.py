@@ -1,0 +1,129 @@
+"""The `dws alert` commands. They import the client late, so that `--help` does not load it."""
+
+import os
+import sys
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from dws.cli import exits, output, prompts
+from dws.cli.session import Session, client_command
+from dws.cli.tenancy.credential_files import credential_text
+
+if TYPE_CHECKING:
+    from dws.doctor.alerts.receivers import ReceiverInfo
+
+_EXAMPLES: Final = """\b
+Examples:
+  dws alert add 'mailtos://USER:PASSWORD@smtp.example.org?to=ops@example.org'
+  dws alert add - < webhook-url.txt
+  dws alert add --heartbeat https://hc-ping.com/UUID
+  dws alert test
+"""
+
+
+@click.group(epilog=_EXAMPLES)
+def alert() -> None:
+    """Send the problems that `dws doctor` finds to mail, chat or a webhook.
+
+    A problem that lasts a minute is sent once, then daily, and once more when it is resolved.
+    """
+
+
+# click's own error for a surplus argument would repeat it, and it may be a URL with a password.
+@alert.command(epilog=_EXAMPLES, context_settings={"allow_extra_args": True})
+@click.argument("url")
+@click.option(
+    "--heartbeat", is_flag=True, help="Ping the URL while there are no problems, and send no alerts."
+)
+@client_command
+def add(session: Session, /, url: str, heartbeat: bool) -> None:
+    """Add a receiver of alerts. Adding the same URL again changes nothing.
+
+    An http:// or https:// URL gets a JSON POST. Mail, Slack, ntfy and other services take Apprise's URLs.
+    With -, the URL is read from standard input, which keeps its secrets out of the shell's history.
+    """
+    from dws.auth.keys import ClusterKeys
+    from dws.doctor.alerts.control import add_receiver
+    from dws.doctor.alerts.urls import checked_url
+    from dws.sdk.client import calls_of
+    from dws.sdk.transport.thread_runner import complete
+
+    if click.get_current_context().args:
+        raise click.UsageError("give one URL at a time, in quotes")
+    url = checked_url(_read_url() if url == "-" else url, is_heartbeat=heartbeat)
+    # With a client key, the settings may still name a key file that only root can read.
+    keys = ClusterKeys.load(session.keys) if session.keys and os.access(session.keys, os.R_OK) else None
+    with session.client() as client:
+        adding = add_receiver(calls_of(client), url, is_heartbeat=heartbeat, admin=session.key, keys=keys)
+        added = complete(adding)
+    info, verb = added.receiver, "added" if added.is_new else "already added"
+    session.print_result(added, output.printable(f"{verb} {info.id}: {_use(info)} go to {info.url}"))
+    for warning in added.warnings:
+        output.warn(warning)
+    if added.is_new:
+        output.say(f"to check that they arrive, run: dws alert test {info.id}")
+
+
+@alert.command(epilog="\b\nExamples:\n  dws alert ls\n")
+@client_command
+def ls(session: Session, /) -> None:
+    """List the receivers and their last deliveries. The secrets in URLs are masked."""
+    from dws.doctor.alerts.control import list_receivers
+    from dws.sdk.client import calls_of
+    from dws.sdk.transport.thread_runner import complete
+
+    with session.client() as client:
+        receivers = complete(list_receivers(calls_of(client)))
+    rows = (
+        (
+            it.id, _use(it), it.url, output.time_text(it.sent_at) if it.sent_at else "never",
+            f"{it.state}: {it.error}" if it.error else it.state,
+        )
+        for it in receivers
+    )  # fmt: skip
+    headings = ("ID", "GETS", "URL", "LAST SENT (UTC)", "STATE")
+    session.print_list(receivers, headings, rows, "no alert is set up; add one with `dws alert add URL`")
+
+
+@alert.command(epilog="\b\nExamples:\n  dws alert rm 3fa85f64\n")
+@click.argument("receiver_id", metavar="ID")
+@client_command
+def rm(session: Session, /, receiver_id: str) -> None:
+    """Remove a receiver. `dws alert ls` shows the ids."""
+    from dws.doctor.alerts.control import remove_receiver
+    from dws.sdk.client import calls_of
+    from dws.sdk.transport.thread_runner import complete
+
+    with session.client() as client:
+        old = complete(remove_receiver(calls_of(client), receiver_id))
+    session.print_result({"id": old.id, "url": old.shown}, output.printable(f"removed {old.id}: {old.shown}"))
+
+
+@alert.command(epilog="\b\nExamples:\n  dws alert test\n  dws alert test 3fa85f64\n")
+@click.argument("receiver_id", metavar="[ID]", required=False)
+@client_command
+def test(session: Session, /, receiver_id: str | None) -> int:
+    """Send a test message to one receiver, or to all.
+
+    The cluster sends it in the same way as an alert. The exit code is 1 if a delivery fails.
+    """
+    from dws.doctor.alerts.control import send_tests
+    from dws.sdk.client import calls_of
+    from dws.sdk.transport.thread_runner import complete
+
+    with session.client() as client:
+        results = complete(send_tests(calls_of(client), receiver_id))
+    rows = ((it.id, it.url, f"failed: {it.error}" if it.error else "delivered") for it in results)
+    session.print_list(results, ("ID", "URL", "RESULT"), rows, "")
+    return exits.FAILED if any(it.error for it in results) else exits.OK
+
+
+def _read_url() -> str:
+    if prompts.has_terminal():
+        return str(click.prompt("URL", hide_input=True, err=True))
+    return credential_text(sys.stdin.buffer, "the standard input")
+
+
+def _use(receiver: "ReceiverInfo") -> str:
+    return "heartbeats" if receiver.heartbeat else "alerts"

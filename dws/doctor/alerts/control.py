@@ -1,0 +1,253 @@
+"""Adding, listing, removing and testing the receivers of alerts. Each change is audited."""
+
+import os
+import time
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import suppress
+from typing import Final, NamedTuple, TypeVar
+
+from blake3 import blake3
+from msgspec import Struct
+from msgspec.structs import replace
+
+from dws.auth.keys import ClientKey, ClusterKeys
+from dws.doctor.alerts.receivers import (
+    RECEIVER_PAGES,
+    RECEIVERS_MAX,
+    UNSEALABLE,
+    Receiver,
+    ReceiverInfo,
+    info_of,
+    receiver_of,
+)
+from dws.doctor.alerts.state import STATE_PAGE, AlertState, decode_state
+from dws.doctor.alerts.urls import masked
+from dws.errors import ConfigError, Conflict, IntegrityError, NotConfigured, NotFound, OverBound, TimedOut
+from dws.protocol.messages import ABSENT
+from dws.sdk.audited import RecordWrite, write_records
+from dws.sdk.calls import ClientCalls
+from dws.tenancy.audit import AuditEntry
+from dws.tenancy.old_nodes import nodes_before, upgrade_refusal
+
+_Result = TypeVar("_Result")
+
+#: Sealed with each URL, so that no other sealed secret of the cluster can be passed off as one.
+_LABEL: Final = "alert URL\n"
+_POLL_S: Final = 0.5
+#: This covers a delivery that is under way, the test itself, and the watcher's pauses.
+_TEST_WAIT_S: Final = 75.0
+
+
+class Addition(Struct, frozen=True):
+    """The result of adding a URL. `is_new` is False if the cluster had the URL already."""
+
+    receiver: ReceiverInfo
+    is_new: bool
+    warnings: tuple[str, ...] = ()
+
+
+class DeliveryTest(Struct, frozen=True):
+    """The result of a test message. `error` is "" if the message was delivered."""
+
+    id: str
+    url: str
+    error: str
+
+
+class _Slots(NamedTuple):
+    """The receivers in force, and the versions of the stored pages, both by page name."""
+
+    receivers: dict[str, Receiver]
+    versions: dict[str, int]
+
+    def page_of(self, receiver_id: str) -> str:
+        for page, receiver in self.receivers.items():
+            if receiver.id == receiver_id.strip().lower():
+                return page
+        # The argument is not repeated, because it may be a URL with a password.
+        raise NotConfigured("no receiver has this id; `dws alert ls` lists the ids")
+
+
+async def read_state(calls: ClientCalls) -> AlertState:
+    try:
+        return decode_state(await calls.get(STATE_PAGE))
+    except NotFound:
+        return AlertState()
+
+
+def url_of(receiver: Receiver, keys: ClusterKeys | None) -> str:
+    """Return a receiver's URL with its secrets. Raises IntegrityError if these keys cannot unseal it."""
+    if keys:
+        from dws.auth.sealing import unseal
+
+        text = unseal(receiver.sealed, keys.identity)
+    else:
+        text = receiver.sealed.decode(errors="replace")
+    if not text.startswith(_LABEL):
+        raise IntegrityError(UNSEALABLE)
+    return text.removeprefix(_LABEL)
+
+
+async def list_receivers(calls: ClientCalls, cluster: bytes = b"") -> list[ReceiverInfo]:
+    """Return the receivers, oldest first. Passing the cluster's id saves a request."""
+    receivers = sorted((await _read_slots(calls, cluster)).receivers.values(), key=lambda it: it.added_at)
+    state = await read_state(calls) if receivers else AlertState()
+    return [info_of(it, state, _public_key(calls)) for it in receivers]
+
+
+async def add_receiver(
+    calls: ClientCalls, url: str, *, is_heartbeat: bool, admin: ClientKey | None,
+    keys: ClusterKeys | None = None, by: str = "",
+) -> Addition:  # fmt: skip
+    """Add a URL that `checked_url` has returned, unless the cluster has it already.
+
+    Args:
+        admin: The admin key, or None in a cluster without keys. It recognizes the URLs that it has added.
+        keys: The key file, if the caller has it. It also recognizes the URLs from before a key rotation.
+    """
+    status = await calls.status()
+    if old := nodes_before(status, (0, 6)):
+        raise upgrade_refusal("alerts need dws 0.6.0", old)
+    new = _new_receiver(url, is_heartbeat, status.cluster, admin)
+
+    def has_url(receiver: Receiver) -> bool:
+        try:
+            return receiver.digest == new.digest or url_of(receiver, keys) == url
+        except IntegrityError:
+            return False
+
+    async def attempt() -> Addition:
+        slots = await _read_slots(calls, status.cluster)
+        usable = [it for it in slots.receivers.values() if it.sealed_for == new.sealed_for]
+        if same := next(filter(has_url, usable), None):
+            if same.is_heartbeat != is_heartbeat:
+                use = "heartbeats" if same.is_heartbeat else "alerts"
+                raise ConfigError(f"this URL already gets {use}; first remove the receiver {same.id}")
+            return Addition(info_of(same, await read_state(calls), new.sealed_for), is_new=False)
+        await _store(calls, slots, {_page_for(new, slots): new}, _entry("add", new, by))
+        warnings = tuple(_warnings(new, uncompared=[] if keys else usable))
+        return Addition(info_of(new, AlertState(), new.sealed_for), is_new=True, warnings=warnings)
+
+    return await _retried(attempt)
+
+
+async def remove_receiver(calls: ClientCalls, receiver_id: str, by: str = "") -> Receiver:
+    """Remove a receiver and its URL. Raises NotConfigured if no receiver has this id."""
+
+    async def attempt() -> Receiver:
+        slots = await _read_slots(calls)
+        page = slots.page_of(receiver_id)
+        # The page stays, because a rebuild of the catalog can bring a removed page back.
+        await _store(calls, slots, {page: None}, _entry("rm", slots.receivers[page], by))
+        return slots.receivers[page]
+
+    return await _retried(attempt)
+
+
+async def send_tests(calls: ClientCalls, receiver_id: str | None = None, by: str = "") -> list[DeliveryTest]:
+    """Have the cluster send a test message to one receiver or to all, and wait for the results."""
+    cluster = (await calls.status()).cluster
+
+    async def request() -> list[Receiver]:
+        slots = await _read_slots(calls, cluster)
+        pages = list(slots.receivers) if receiver_id is None else [slots.page_of(receiver_id)]
+        if not pages:
+            raise NotConfigured("no alert is set up; add one with `dws alert add URL`")
+        asked = {page: replace(slots.receivers[page], test_id=os.urandom(8).hex()) for page in pages}
+        entry = AuditEntry(time.time(), by, "alert test", ", ".join(it.id for it in asked.values()))
+        await _store(calls, slots, asked, entry)
+        return list(asked.values())
+
+    receivers = await _retried(request)
+    errors = {it.id: UNSEALABLE for it in receivers if it.sealed_for != _public_key(calls)}
+    give_up_at = time.monotonic() + _TEST_WAIT_S
+    while waiting := [it.id for it in receivers if it.id not in errors]:
+        if time.monotonic() >= give_up_at:
+            raise TimedOut(
+                f"the cluster did not report a test of {', '.join(waiting)} within {_TEST_WAIT_S:.0f} s;"
+                " run `dws doctor`, and see the log of the leading host or balancer"
+            )
+        await calls._runner.sleep(_POLL_S)
+        errors |= await _finished_tests(calls, cluster, waiting)
+    return [DeliveryTest(it.id, it.shown, errors[it.id]) for it in receivers]
+
+
+async def _finished_tests(calls: ClientCalls, cluster: bytes, waiting: list[str]) -> dict[str, str]:
+    """Return the errors of the tests that have ended. Another caller's later test stands in for ours."""
+    latest = {it.id: it.test_id for it in (await _read_slots(calls, cluster)).receivers.values()}
+    deliveries, errors = (await read_state(calls)).deliveries, {}
+    for receiver_id in waiting:
+        if receiver_id not in latest:
+            errors[receiver_id] = "the receiver was removed during the test"
+        elif (delivery := deliveries.get(receiver_id)) and delivery.test_id == latest[receiver_id]:
+            errors[receiver_id] = delivery.test_error
+    return errors
+
+
+def _new_receiver(url: str, is_heartbeat: bool, cluster: bytes, admin: ClientKey | None) -> Receiver:
+    sealed, sealed_for = (_LABEL + url).encode(), ""
+    if admin:
+        from dws.auth.sealing import seal
+
+        sealed, sealed_for = seal(_LABEL + url, admin.server), admin.server.decode()
+    # A read key can list the record, and could check guesses of a password against a hash without a key.
+    key = blake3(admin.pair.secret if admin else b"", derive_key_context="dws alert URL 1").digest()
+    return Receiver(
+        os.urandom(4).hex(), masked(url), sealed, is_heartbeat, cluster=cluster, sealed_for=sealed_for,
+        digest=blake3(url.encode(), key=key).hexdigest(16), digest_key=blake3(key).hexdigest(8),
+        added_at=time.time(),
+    )  # fmt: skip
+
+
+def _warnings(new: Receiver, uncompared: list[Receiver]) -> Iterator[str]:
+    if not new.sealed_for:
+        yield "this cluster has no keys, so any client can read the secrets in the URL"
+    for it in uncompared:
+        if it.shown == new.shown and it.digest_key != new.digest_key:
+            remedy = f"if so, run `dws alert rm {it.id}`"
+            yield f"the receiver {it.id} is from before a key rotation, and may have the same URL; {remedy}"
+
+
+def _page_for(new: Receiver, slots: _Slots) -> str:
+    """Return the page of the receiver that `new` replaces after a change of the key file, or a free page."""
+    for page, it in slots.receivers.items():
+        if it.sealed_for != new.sealed_for and (it.shown, it.is_heartbeat) == (new.shown, new.is_heartbeat):
+            return page
+    for page in RECEIVER_PAGES:
+        if page not in slots.receivers:
+            return page
+    raise OverBound(f"too many receivers of alerts (limit: {RECEIVERS_MAX}); remove one first")
+
+
+def _public_key(calls: ClientCalls) -> str:
+    return (calls._runner.cluster_public_key() or b"").decode()
+
+
+async def _read_slots(calls: ClientCalls, cluster: bytes = b"") -> _Slots:
+    cluster = cluster or (await calls.status()).cluster
+    records = [page.record for page in await calls.stat(RECEIVER_PAGES) if page]
+    receivers = {it.name: receiver for it in records if (receiver := receiver_of(it, cluster))}
+    return _Slots(receivers, {it.name: it.version for it in records})
+
+
+def _entry(command: str, receiver: Receiver, by: str) -> AuditEntry:
+    detail = "--heartbeat " * receiver.is_heartbeat + receiver.shown
+    return AuditEntry(time.time(), by, f"alert {command}", receiver.id, detail)
+
+
+async def _store(
+    calls: ClientCalls, slots: _Slots, changed: Mapping[str, Receiver | None], entry: AuditEntry
+) -> None:
+    writes = [
+        RecordWrite(page, it, it.extra if it else {}, slots.versions.get(page, ABSENT))
+        for page, it in changed.items()
+    ]
+    await write_records(calls, writes, entry)
+
+
+async def _retried(attempt: Callable[[], Awaitable[_Result]]) -> _Result:
+    """Repeat a change while other clients get ahead of it, as when a set-up script runs on every host."""
+    for _ in range(RECEIVERS_MAX):
+        with suppress(Conflict):
+            return await attempt()
+    return await attempt()

@@ -1,0 +1,18 @@
+"""What `dws doctor` reports about the receivers of alerts. A read key is enough."""
+
+import time
+
+from dws.doctor.alerts.control import list_receivers
+from dws.doctor.alerts.receivers import receiver_findings
+from dws.doctor.rules.findings import Finding
+from dws.primitives.versions import is_at_least
+from dws.protocol.messages import ClusterStatus
+from dws.sdk.client import Client, calls_of
+from dws.sdk.transport.thread_runner import complete
+
+
+def survey_alerts(client: Client, status: ClusterStatus) -> list[Finding]:
+    if not is_at_least(status.dws_version, (0, 6)):
+        return []
+    receivers = complete(list_receivers(calls_of(client), status.cluster))
+    return list(receiver_findings(receivers, time.time()))

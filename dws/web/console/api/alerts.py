@@ -1,0 +1,50 @@
+"""The API for the receivers of alerts. It is for admins, because an alert can name any customer's files."""
+
+import asyncio
+from datetime import UTC, datetime
+
+from dws.access.principal import Action
+from dws.auth.keys import ClusterKeys
+from dws.doctor.alerts import control
+from dws.doctor.alerts.urls import checked_url
+from dws.protocol.roles import ADMIN
+from dws.web.console.api.call import Call, Document
+from dws.web.console.requests.parameters import Parameters
+
+
+class _NewReceiver(Parameters):
+    url: str
+    heartbeat: bool = False
+
+
+class _Receiver(Parameters):
+    id: str
+
+
+async def list_receivers(call: Call) -> Document:
+    call.caller.check(Action.ADMINISTER)
+    call.query(Parameters)
+    return {"receivers": await control.list_receivers(call.client)}
+
+
+async def add_receiver(call: Call) -> control.Addition:
+    call.caller.check(Action.ADMINISTER)
+    new, key_file = await call.body(_NewReceiver), call.services.key_file
+    url = await asyncio.to_thread(checked_url, new.url, is_heartbeat=new.heartbeat)
+    keys = await asyncio.to_thread(ClusterKeys.load, key_file) if key_file else None
+    admin = keys.client(ADMIN, datetime.now(UTC)) if keys else None
+    return await control.add_receiver(
+        call.client, url, is_heartbeat=new.heartbeat, admin=admin, keys=keys, by=call.caller.author
+    )
+
+
+async def remove_receiver(call: Call) -> Document:
+    call.caller.check(Action.ADMINISTER)
+    old = await control.remove_receiver(call.client, call.query(_Receiver).id, call.caller.author)
+    return {"id": old.id, "url": old.shown}
+
+
+async def send_test(call: Call) -> control.DeliveryTest:
+    call.caller.check(Action.ADMINISTER)
+    [result] = await control.send_tests(call.client, (await call.body(_Receiver)).id, call.caller.author)
+    return result
