@@ -3,6 +3,7 @@
     DIR/manifests/20261219T205047Z.jsonl    one version per line, between a header and a footer
     DIR/objects/3f/3fa9…                    page content, named by its BLAKE3 digest
     DIR/baseline                            the name of the last accepted backup (baseline.py)
+    DIR/dispute                             the note of a cluster that was refused (ancestry/standing.py)
 
 - An object gets its final name only after it is synced, and a manifest only after all its objects are. Every
   manifest that exists is therefore complete, even after a crash or power loss.
@@ -26,8 +27,8 @@ import msgspec
 from blake3 import blake3
 
 from dws.access.exposure import guarded_prefix
-from dws.backup.base.interface import BackupReader, BackupRunning, BackupWriter, Download
-from dws.backup.base.manifest import BackupEntry, BackupFooter, BackupHeader
+from dws.backup.base.interface import BackupReader, BackupRunning, BackupWriter, DamagedManifest, Download
+from dws.backup.base.manifest import BackupEntry, BackupFooter, BackupHeader, Dispute
 from dws.backup.base.reporter import Reporter
 from dws.client.download import Page
 from dws.errors import ConfigError, DwsError, IntegrityError
@@ -64,6 +65,7 @@ class Archive(BackupReader):
         self._manifests = directory / MANIFESTS
         self._objects = directory / "objects"
         self._baseline = directory / "baseline"
+        self._dispute = directory / "dispute"
         self._objects_text = str(self._objects)
 
     def backups(self) -> list[str]:
@@ -106,6 +108,12 @@ class Archive(BackupReader):
 
     def baseline(self) -> str:
         return self._baseline.read_text("ascii", "replace").strip() if self._baseline.exists() else ""
+
+    def dispute(self) -> Dispute | None:
+        if not self._dispute.exists():
+            return None
+        with self._dispute.open("rb") as file:
+            return _decoded(msgspec.json.Decoder(Dispute).decode, file.readline(), file)
 
     def _manifest(self, backup: str) -> Path:
         return self._manifests / f"{backup}.jsonl"
@@ -158,7 +166,8 @@ class WritableArchive(Archive, BackupWriter):
             reporter.begin("verify", sum(1 for _ in self.digests()), unit="file")
         for digest in self.digests() if verify else self._sample():
             try:
-                reporter.advance(1, self.check(digest).stat().st_size)
+                with self.checks.attempt("checking the stored content"):
+                    reporter.advance(1, self.check(digest).stat().st_size)
             except IntegrityError as error:
                 self.damaged.append(digest)
                 reporter.warn(f"{error}; moved to {self.set_aside(digest)}")
@@ -247,6 +256,9 @@ class WritableArchive(Archive, BackupWriter):
     def set_baseline(self, backup: str) -> None:
         write_atomic(self._baseline, f"{backup}\n")
 
+    def set_dispute(self, dispute: Dispute) -> None:
+        write_atomic(self._dispute, f"{msgspec.json.encode(dispute).decode()}\n")
+
     def _delete(self, old: list[str], kept: set[str]) -> None:
         needed = DigestSet(bytes.fromhex(entry.digest) for backup in kept for entry in self.versions(backup))
         for backup in old:
@@ -328,4 +340,4 @@ def _decoded(decode: Callable[[bytes], _Line], line: bytes, file: BinaryIO, numb
         return decode(line)
     except msgspec.DecodeError as error:
         where = f"{file.name}, line {number}" if number else f"{file.name}, last line"
-        raise DwsError(f"{where} is not a valid backup manifest line: {error}") from None
+        raise DamagedManifest(f"{where} is not a valid backup manifest line: {error}") from None

@@ -7,6 +7,7 @@ pages is not accepted, so later runs are still compared with the good backup, no
 import time
 from collections.abc import Iterable
 
+from dws.backup.ancestry.standing import describe_dispute
 from dws.backup.base.interface import Backups
 from dws.backup.base.manifest import CONTENT_KINDS, BackupEntry
 from dws.errors import DwsError
@@ -41,13 +42,17 @@ def doubt_about_newest(archive: Backups) -> str:
     """Return the reason why the newest backup may be the wrong one to restore, or an empty string."""
     backup = archive.chosen()
     try:
-        baseline = archive.baseline()
-        if baseline == backup or baseline not in archive.backups():
-            newer = [name for name in archive.missing() if name > backup]
-            return f"the newest backup, {newer[-1]}, is missing from {archive.location}" if newer else ""
-        loss = describe_loss(archive, baseline, backup)
+        return "; ".join(filter(None, (describe_dispute(archive), _doubt_about_content(archive, backup))))
     except DwsError as error:
         return f"backup {backup} cannot be compared with the last good backup: {error}"
+
+
+def _doubt_about_content(archive: Backups, backup: str) -> str:
+    baseline = archive.baseline()
+    if baseline == backup or baseline not in archive.backups():
+        newer = [name for name in archive.missing() if name > backup]
+        return f"the newest backup, {newer[-1]}, is missing from {archive.location}" if newer else ""
+    loss = describe_loss(archive, baseline, backup)
     return loss and f"{loss}; `--at {baseline}` restores that one"
 
 

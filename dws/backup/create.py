@@ -20,14 +20,24 @@ from math import inf
 from blake3 import blake3
 from msgspec import Struct, structs
 
+from dws.backup.ancestry.record import add_mark
+from dws.backup.ancestry.standing import admit
 from dws.backup.base.buffers import own_buffers
 from dws.backup.base.interface import BackupReader, BackupWriter
-from dws.backup.base.manifest import CONTENT_KINDS, BackupEntry, BackupFooter, BackupLock, is_tied_to_cluster
+from dws.backup.base.manifest import (
+    CONTENT_KINDS,
+    BackupEntry,
+    BackupFooter,
+    BackupHeader,
+    BackupLock,
+    is_tied_to_cluster,
+)
 from dws.backup.base.reporter import Reporter
 from dws.backup.base.retention import Retention
 from dws.backup.baseline import baseline_for, describe_loss
 from dws.backup.locked_versions import locked_buckets, versions_to_save
 from dws.backup.missing_blobs import IncompleteSite, SiteBlobs, incomplete_site
+from dws.backup.stores.interface import StoreError
 from dws.errors import Conflict, DwsError, IntegrityError, NotFound, Refused, Unavailable
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import BATCH_MAX_PAGES
@@ -37,6 +47,7 @@ from dws.protocol.namespace import kind_of
 from dws.protocol.releases import blob_name, read_state
 from dws.sdk.batching import get_batch, grouped_by_size
 from dws.sdk.client import Client
+from dws.tenancy.backup_results import BucketReport
 from dws.tenancy.history import folder_of
 from dws.tenancy.passwords import protected_prefixes
 
@@ -49,6 +60,7 @@ _STATE_RETRIES_MAX = 10
 _CACHED_PAGES = 32
 #: How often a download starts again because the page was replaced meanwhile.
 _RESTARTS_MAX = 3
+_COMPARE = "the comparison with the last good backup"
 
 
 class BackupResult(Struct, frozen=True):
@@ -61,6 +73,7 @@ class BackupResult(Struct, frozen=True):
         deleted: The number of older backups that were deleted.
         is_prune_refused: True if older backups were kept because the new one may not take their place.
         prune_error: The damage that has prevented pruning, or "".
+        failed_checks: The messages of the failed steps that the new backup does not depend on.
     """
 
     name: str
@@ -73,6 +86,8 @@ class BackupResult(Struct, frozen=True):
     deleted: int
     is_prune_refused: bool
     prune_error: str
+    failed_checks: tuple[str, ...] = ()
+    bucket: BucketReport | None = None
 
     @property
     def problems(self) -> list[str]:
@@ -101,40 +116,54 @@ class BackupResult(Struct, frozen=True):
         if self.is_prune_refused:
             cause = f"{self.loss}, so " if self.loss else ""
             found.append(f"{cause}no old backup was deleted; run once with --force-prune to delete them")
-        return found
+        return [*found, *self.failed_checks]
 
 
 def back_up(
     client: Client, archive: BackupWriter, reporter: Reporter, *, keep: Retention | None, force_prune: bool,
-    verify: bool, previous: str = "",
+    verify: bool, command: str, previous: str = "",
 ) -> BackupResult:  # fmt: skip
     """Create a backup. If it is good, or with `force_prune`, delete the backups that `keep` does not keep.
 
     Args:
+        command: The command that a refusal names for a takeover.
         previous: The last backup that the cluster has recorded for this target, to detect an emptied store.
+
+    Raises:
+        Conflict: The target's newest backup comes from another cluster, or from another copy of this one.
     """
+    standing = admit(client, archive, reporter, command)
+    keep = keep and standing.sparing(keep, time.time())
     missing = archive.missing() or ([previous] if previous > max(archive.backups(), default="") else [])
     archive.prepare(reporter, verify=verify)
     saver = _Saver(client, archive, reporter)
-    name, end = saver.run()
+    head, end = saver.run()
+    # The mark is stored first, so no crash can leave a backup that its own cluster does not recognize.
+    end.position, end.takeover = add_mark(client, reporter), standing.takeover
+    name = archive.finish(head, end)
     reporter.begin("check the backup", unit="line")
     archive.on_read = reporter.advance
-    loss = _loss_since_baseline(archive, name)
+    loss = ""
+    with archive.checks.attempt(_COMPARE):
+        loss = _loss_since_baseline(archive, name)
     is_accepted = force_prune or not (saver.incomplete or loss)
-    if is_accepted:
-        archive.set_baseline(name)
+    if is_accepted and _COMPARE not in archive.checks.failed:
+        with archive.checks.attempt("recording the last good backup"):
+            archive.set_baseline(name)
     # Object Lock is extended first, so that a failure to prune cannot let it expire.
     archive.protect(reporter)
     reporter.begin("delete old backups", unit="line")
     deleted, prune_error = 0, ""
     try:
-        deleted = archive.keep(keep) if keep and is_accepted else 0
+        with archive.checks.attempt("pruning"):
+            deleted = archive.keep(keep) if keep and is_accepted and not archive.checks.failed else 0
     except IntegrityError as error:
         prune_error = str(error)
     has_surplus = keep is not None and keep.kept(archive.backups()) != set(archive.backups())
     return BackupResult(
         name, end, archive.new_bytes, missing, archive.unrepaired(), saver.incomplete, loss, deleted,
         is_prune_refused=has_surplus and not is_accepted, prune_error=prune_error,
+        failed_checks=archive.checks.problems, bucket=archive.bucket,
     )  # fmt: skip
 
 
@@ -160,6 +189,8 @@ def _loss_since_baseline(archive: BackupWriter, name: str) -> str:
             return ""
         archive.set_baseline(baseline)  # or the next run might choose the new backup
         return describe_loss(archive, baseline, name)
+    except StoreError:
+        raise  # this says nothing about the backups, so --force-prune would be the wrong advice
     except DwsError as error:
         return f"backup {name} cannot be compared with the earlier backups: {error}"
 
@@ -179,8 +210,8 @@ class _Saver:
         self.incomplete: list[IncompleteSite] = []
         """The sites that lack files in the current round."""
 
-    def run(self) -> tuple[str, BackupFooter]:
-        """Write a backup, and return its name and footer."""
+    def run(self) -> tuple[BackupHeader, BackupFooter]:
+        """Write the content and the draft of a manifest, and return the draft's header and footer."""
         if self._holds_target:
             self._reporter.warn(f"{self._archive.location} is in this cluster, and would be lost with it")
         rounds, repeat_until = 0, inf
@@ -199,7 +230,7 @@ class _Saver:
             end.omitted_bytes = max(0, after.kept_bytes - end.locked_bytes)
             end.one_moment = (before.epoch, before.decision) == (after.epoch, after.decision)
             if end.one_moment or rounds == _ROUNDS_MAX or time.monotonic() > repeat_until:
-                return self._archive.finish(head, end), end
+                return head, end
             repeat_until = min(repeat_until, time.monotonic() + _REPEATS_MAX_S)
 
     def _counted(self, entries: Iterator[BackupEntry]) -> Iterator[BackupEntry]:

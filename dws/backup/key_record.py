@@ -25,11 +25,12 @@ from dws.tenancy.audit import AuditEntry
 
 
 class _KeyRecord(Struct):
-    """The page's content. `fingerprint` is that of the key file in `key`."""
+    """The page's content. `fingerprint` and the public `identity` are those of the key file in `key`."""
 
     key: WriteKey
     fingerprint: str = ""
     signature: bytes = b""
+    identity: bytes = b""
 
 
 def has_write_key(client: Client) -> bool:
@@ -43,10 +44,11 @@ def install_key(
     _store(client, _signed(recovery_key.write_key(), keys), "backup-key set", ANY if replace else ABSENT)
 
 
-def load_write_key(client: Client, keys: ClusterKeys | None) -> WriteKey:
+def load_write_key(client: Client, keys: ClusterKeys | None, identity: bytes = b"") -> WriteKey:
     """Return the cluster's write key. Raise ConfigError if it has none, or `keys` have not signed it.
 
     If `keys` have been rotated, the page gets the new key file, for the hosts that back up without one.
+    Those pass the cluster's public `identity`, so that they never save a key file that has been replaced.
     """
     [page] = client.stat([BACKUP_KEY_PAGE])
     if page is None:
@@ -57,11 +59,16 @@ def load_write_key(client: Client, keys: ClusterKeys | None) -> WriteKey:
         record = msgspec.json.decode(stored, type=_KeyRecord)
     except msgspec.DecodeError:
         raise ConfigError(f"the cluster's backup key is damaged; {remedy}") from None
-    if keys is None:
-        return record.key
-    if not hmac.compare_digest(record.signature, _signature(record.key, record.fingerprint, keys)):
-        raise ConfigError(f"the cluster's backup key was not created with this key file; {remedy}")
-    if record.fingerprint != keys.fingerprint():
+    if keys:
+        is_own = hmac.compare_digest(record.signature, _signature(record.key, record.fingerprint, keys))
+    else:
+        is_own = not identity or record.identity in (b"", identity)
+    if not is_own:
+        raise ConfigError(
+            f"the cluster's backup key was not created with this key file; {remedy} on a host. If the cluster"
+            " has a schedule, then run `dws backup-schedule set` again"
+        )
+    if keys and (record.fingerprint, record.identity) != (keys.fingerprint(), keys.identity.public):
         record = _signed(record.key, keys)
         with suppress(Conflict, NotAllowed):  # this backup has the new key file in any case
             _store(client, record, "backup-key refresh", page.record.version, stored)
@@ -72,7 +79,9 @@ def _signed(key: WriteKey, keys: ClusterKeys | None) -> _KeyRecord:
     if keys is None:
         return _KeyRecord(key)
     key = WriteKey(key.recipient, key.metadata_key, key.encrypt(keys.text().encode()))
-    return _KeyRecord(key, keys.fingerprint(), _signature(key, keys.fingerprint(), keys))
+    return _KeyRecord(
+        key, keys.fingerprint(), _signature(key, keys.fingerprint(), keys), keys.identity.public
+    )
 
 
 def _signature(key: WriteKey, fingerprint: str, keys: ClusterKeys) -> bytes:

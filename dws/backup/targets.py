@@ -4,7 +4,7 @@ The libraries for encryption and S3 are loaded on demand, because plain backups 
 """
 
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, closing, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -14,8 +14,10 @@ from dws.backup.encrypted.layout import LOCKS, SNAPSHOTS
 from dws.backup.stores.directory import DirectoryStore
 from dws.backup.stores.interface import Store
 from dws.backup.stores.s3_access import S3Access, S3Location
+from dws.backup.stores.survey import survey
 from dws.errors import ConfigError
 from dws.runtime import optional_dependencies
+from dws.tenancy.backup_results import BucketReport
 
 if TYPE_CHECKING:
     from dws.backup.encrypted.keys import RecoveryKey, WriteKey
@@ -74,6 +76,12 @@ def open_writer(
 
     key = write_key()
     return writing(_store(target, access, None), key, only_prunes=only_prunes)
+
+
+def survey_bucket(location: S3Location, access: S3Access) -> BucketReport:
+    """Return what a bucket will do with backups. A setting that cannot be read is reported as unknown."""
+    with closing(_store(location, access, None)) as store:
+        return survey(store).report
 
 
 def _store(target: Target, access: S3Access | None, as_of: float | None) -> Store:

@@ -6,13 +6,15 @@ from datetime import UTC, datetime, time, timedelta
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from dws.backup.base.manifest import BackupEntry, BackupFooter, BackupHeader
+from dws.backup.base.manifest import BackupEntry, BackupFooter, BackupHeader, Dispute
 from dws.backup.base.reporter import Reporter
 from dws.backup.base.retention import Retention
+from dws.backup.base.side_checks import SideChecks
 from dws.client.download import Page
-from dws.errors import ConfigError, IntegrityError
+from dws.errors import ConfigError, DwsError, IntegrityError
 from dws.sdk.client import Client
 from dws.sdk.inputs.sources import SizedStream
+from dws.tenancy.backup_results import BucketReport
 
 #: A backup is named after its time, so names sort chronologically.
 _NAME: Final = "%Y%m%dT%H%M%SZ"
@@ -23,6 +25,10 @@ Download = Callable[[BinaryIO], Page]
 
 class BackupRunning(ConfigError):
     """Another process is writing backups to the same place."""
+
+
+class DamagedManifest(DwsError):
+    """A line of a plain backup's manifest cannot be decoded."""
 
 
 class Backups(ABC):
@@ -60,6 +66,10 @@ class Backups(ABC):
     @abstractmethod
     def baseline(self) -> str:
         """Return the name of the backup that new backups are compared with, or "" if none is set."""
+
+    @abstractmethod
+    def dispute(self) -> Dispute | None:
+        """Return the note of the last cluster that was refused although it had unsaved pages."""
 
     @abstractmethod
     def has(self, digest: str) -> bool:
@@ -136,12 +146,16 @@ class BackupWriter(Backups):
     Attributes:
         new_bytes: The size of the content that was added.
         damaged: The names of the stored objects that were found to be missing or damaged.
+        checks: The failures that did not stop the backup.
+        bucket: What the store does with the backups, if `protect` has found that out.
     """
 
     def __init__(self, location: str) -> None:
         super().__init__(location)
         self.new_bytes = 0
         self.damaged: list[str] = []
+        self.checks = SideChecks()
+        self.bucket: BucketReport | None = None
 
     @abstractmethod
     def prepare(self, reporter: Reporter, *, verify: bool) -> None:
@@ -168,6 +182,10 @@ class BackupWriter(Backups):
     @abstractmethod
     def set_baseline(self, backup: str) -> None:
         """Durably store the name of the backup that later backups are compared with."""
+
+    @abstractmethod
+    def set_dispute(self, dispute: Dispute) -> None:
+        """Durably replace the note that `dispute` returns."""
 
     @abstractmethod
     def _delete(self, old: list[str], kept: set[str]) -> None:

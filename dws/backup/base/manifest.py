@@ -5,7 +5,7 @@ from typing import Final
 from msgspec import Struct
 
 from dws.protocol.messages import ObjectLock
-from dws.protocol.names import BACKUP_PREFIX, ROSTER_PAGE
+from dws.protocol.names import ALERTS_PREFIX, BACKUP_PREFIX, ROSTER_PAGE
 from dws.protocol.namespace import DATA
 
 #: The kinds that are backed up as ordinary pages. The configuration and the logs have steps of their own.
@@ -16,8 +16,9 @@ def is_tied_to_cluster(name: str) -> bool:
     """Return True for the configuration that would be wrong in any other cluster, and is never restored.
 
     The roster lists this cluster's hosts. A restored schedule would let a test cluster prune real backups.
+    With the receivers of alerts, it would ping the real cluster's heartbeat URL and so hide an outage.
     """
-    return name == ROSTER_PAGE or name.startswith(BACKUP_PREFIX)
+    return name == ROSTER_PAGE or name.startswith((BACKUP_PREFIX, ALERTS_PREFIX))
 
 
 class BackupHeader(Struct):
@@ -59,6 +60,39 @@ class BackupEntry(Struct, omit_defaults=True):
         return 0 < self.expires <= now
 
 
+class Position(Struct, frozen=True):
+    """A point in a cluster's life: the number of its marks, the last mark, and its catalog's counters.
+
+    `dws.backup.ancestry.rules` explains marks.
+    """
+
+    marks: int
+    mark: str
+    epoch: int
+    run_id: str
+    decision: int
+
+
+class Takeover(Struct, frozen=True):
+    """A change of the cluster that writes to a target: the last backup before it, and its Unix time.
+
+    `is_assumed` means that the earlier backups could not be read, so that only they can tell.
+    """
+
+    after: str
+    at: float
+    is_assumed: bool = False
+
+
+class Dispute(Struct, frozen=True):
+    """A note that a cluster with so many unsaved `pages` was not allowed to continue after `backup`."""
+
+    backup: str
+    at: float
+    host: str
+    pages: int
+
+
 class BackupFooter(Struct):
     """The last line of a backup manifest: the number and size of its current pages, and what else it has.
 
@@ -70,6 +104,8 @@ class BackupFooter(Struct):
         unreadable: The number of listed versions whose content the cluster could not provide.
         private: The prefixes of the balancer's `private` setting, and then those with site passwords, which
             an older version of the restore must not publish.
+        position: The state of the cluster at the end of the backup, or None before dws 0.6.0.
+        takeover: The target's latest takeover, if it has had one.
     """
 
     pages: int
@@ -82,6 +118,8 @@ class BackupFooter(Struct):
     omitted_bytes: int | None = None
     unreadable: int = 0
     private: tuple[str, ...] = ()
+    position: Position | None = None
+    takeover: Takeover | None = None
 
     def count(self, entry: BackupEntry) -> None:
         if entry.is_current:

@@ -6,6 +6,7 @@
     journal/3fa9…               what a pack holds, until a snapshot refers to that pack
     locks/d41d…                 the process that is writing
     baseline                    the name of the last accepted backup
+    dispute                     the note of a cluster that was refused although it had unsaved pages
     inventory                   the backups that must exist, so that a deletion is noticed
     retention                   how long Object Lock protects the objects
 
@@ -29,6 +30,7 @@ SNAPSHOTS: Final = "snapshots/"
 JOURNAL: Final = "journal/"
 LOCKS: Final = "locks/"
 BASELINE: Final = "baseline"
+DISPUTE: Final = "dispute"
 INVENTORY: Final = "inventory"
 RETENTION: Final = "retention"
 
@@ -36,7 +38,7 @@ RETENTION: Final = "retention"
 SHARED_BLOCK_BYTES: Final = 256 * KIB
 
 _NAME: Final = re.compile(
-    r"(packs|lists|journal|locks)/[0-9a-f]{24}|snapshots/\d{8}T\d{6}Z|baseline|inventory|retention"
+    r"(packs|lists|journal|locks)/[0-9a-f]{24}|snapshots/\d{8}T\d{6}Z|baseline|dispute|inventory|retention"
 )
 
 

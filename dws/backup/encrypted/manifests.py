@@ -6,8 +6,17 @@ from concurrent.futures import Executor
 from functools import lru_cache, partial
 
 from dws.backup.base.interface import Backups
-from dws.backup.base.manifest import BackupEntry, BackupFooter
-from dws.backup.encrypted.layout import BASELINE, INVENTORY, SNAPSHOTS, Chunk, Line, Snapshot, is_object
+from dws.backup.base.manifest import BackupEntry, BackupFooter, Dispute
+from dws.backup.encrypted.layout import (
+    BASELINE,
+    DISPUTE,
+    INVENTORY,
+    SNAPSHOTS,
+    Chunk,
+    Line,
+    Snapshot,
+    is_object,
+)
 from dws.backup.encrypted.metadata import MetadataStore
 from dws.backup.encrypted.parallel import run_ahead
 from dws.backup.encrypted.scratch import Rows, Table
@@ -53,6 +62,12 @@ class EncryptedBackups(Backups):
 
     def baseline(self) -> str:
         return self._metadata.get(BASELINE, str) if BASELINE in self._sizes else ""
+
+    def has(self, digest: str) -> bool:
+        return digest in self._contents
+
+    def dispute(self) -> Dispute | None:
+        return self._metadata.get(DISPUTE, Dispute) if DISPUTE in self._sizes else None
 
     def missing(self) -> list[str]:
         expected = self._metadata.get(INVENTORY, set[str]) if INVENTORY in self._sizes else set()

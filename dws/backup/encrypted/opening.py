@@ -6,6 +6,7 @@ from contextlib import closing, contextmanager
 from dws.backup.encrypted.keys import RecoveryKey, WriteKey
 from dws.backup.encrypted.layout import SNAPSHOTS, is_leftover, is_object
 from dws.backup.encrypted.lock import WriterLock
+from dws.backup.encrypted.manifests import EncryptedBackups
 from dws.backup.encrypted.metadata import MetadataStore
 from dws.backup.encrypted.parallel import request_pool
 from dws.backup.encrypted.reader import EncryptedReader
@@ -45,6 +46,13 @@ def writing(store: Store, key: WriteKey, *, only_prunes: bool = False) -> Iterat
             request_pool() as pool,
         ):
             yield EncryptedWriter(metadata, lock, database, pool)
+
+
+@contextmanager
+def inspecting(store: Store, key: WriteKey) -> Iterator[EncryptedBackups]:
+    """Open only the manifests, which needs neither the recovery key nor the writer's lock."""
+    with closing(store), scratch_database() as database, request_pool() as pool:
+        yield EncryptedBackups(MetadataStore(store, key), database, pool)
 
 
 def _check_ours(metadata: MetadataStore) -> None:

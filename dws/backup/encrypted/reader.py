@@ -52,9 +52,6 @@ class EncryptedReader(EncryptedBackups, BackupReader):
             if line.chunks is not None:
                 self._contents[line.entry.digest] = line.chunks
 
-    def has(self, digest: str) -> bool:
-        return digest in self._contents
-
     def key_file(self, backup: str) -> str:
         encrypted = self._snapshot(backup).key_file
         return self._key.decrypt(encrypted).decode() if encrypted else ""

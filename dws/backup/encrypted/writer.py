@@ -12,10 +12,11 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from dws.backup.base.interface import BackupRunning, BackupWriter, Download
-from dws.backup.base.manifest import BackupEntry, BackupFooter, BackupHeader
+from dws.backup.base.manifest import BackupEntry, BackupFooter, BackupHeader, Dispute
 from dws.backup.base.reporter import Reporter
 from dws.backup.encrypted.layout import (
     BASELINE,
+    DISPUTE,
     FORMAT,
     INVENTORY,
     JOURNAL,
@@ -54,6 +55,11 @@ _PACKS_AHEAD: Final = 2
 #: A pack is read back in parts, because the allocator keeps the peak memory of each thread.
 _READ_BACK_BYTES: Final = 2 * MIB
 
+_READ_SNAPSHOTS: Final = "reading the kept backups"
+_READ_INVENTORY: Final = "looking for deleted backups"
+_READ_BACK: Final = "reading back the new backup"
+_CLEAN_UP: Final = "deleting temporary objects"
+
 
 class EncryptedWriter(EncryptedBackups, BackupWriter):
     """Writes one backup to a store whose lock this process holds."""
@@ -75,11 +81,13 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
         """The objects that the remaining backups need, once `protect` has run."""
 
     def prepare(self, reporter: Reporter, *, verify: bool) -> None:
-        self._store.delete(
-            [it.name for it in self._store.list() if is_leftover(it.name) and not it.name.startswith(LOCKS)]
-        )
+        with self.checks.attempt(_CLEAN_UP):
+            names = (it.name for it in self._store.list())
+            self._store.delete([it for it in names if is_leftover(it) and not it.startswith(LOCKS)])
         # The baseline is reused too, so that undoing a mass deletion does not upload everything again.
-        recent = sorted({self.baseline(), *self.backups()[-1:]} & set(self.backups()))
+        recent = self.backups()[-1:]
+        with self.checks.attempt("finding the last good backup"):
+            recent = sorted({self.baseline(), *recent} & set(self.backups()))
         snapshots = list(self._intact_snapshots(recent, reporter))
         packs = {name: info for snapshot in snapshots for name, info in snapshot.packs.items()}
         self._bad_packs = {name for it in snapshots for name in it.damaged if name in self._sizes}
@@ -95,12 +103,15 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
         self._reusable = {
             name: info
             for name, info in packs.items()
-            if name not in self._bad_packs and info.used_bytes >= info.content_bytes * _REUSED_MIN_SHARE
+            if name not in self._bad_packs
+            and self._sizes.get(name) == info.size_bytes
+            and info.used_bytes >= info.content_bytes * _REUSED_MIN_SHARE
         }
         reporter.begin("read the last backup", unit="line")
         for snapshot in snapshots:
             self._reuse(snapshot, reporter)
-        self._resume(reporter, verify)
+        with self.checks.attempt("resuming the interrupted backup"):
+            self._resume(reporter, verify)
 
     def _note_damage(self, name: str, error: IntegrityError, reporter: Reporter) -> None:
         if name not in self.damaged:
@@ -110,11 +121,17 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
     def _intact_snapshots(self, backups: Iterable[str], reporter: Reporter) -> Iterator[Snapshot]:
         for backup in backups:
             try:
-                yield self._snapshot(backup)
+                with self.checks.attempt(_READ_SNAPSHOTS):
+                    yield self._snapshot(backup)
             except IntegrityError as error:
                 self._note_damage(SNAPSHOTS + backup, error, reporter)
 
     def _check_packs(self, packs: dict[str, PackInfo], reporter: Reporter) -> None:
+        # The first refusal ends the check, because each further request could wait for its retries.
+        with self.checks.attempt("checking the stored content"):
+            self._find_bad_packs(packs, reporter)
+
+    def _find_bad_packs(self, packs: dict[str, PackInfo], reporter: Reporter) -> None:
         reporter.begin("verify", len(packs), unit="file")
         for name, check in run_ahead(
             self._pool, lambda it: self._read_back(it, packs[it]), packs, _PACKS_AHEAD
@@ -137,8 +154,9 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
 
     def _reuse(self, snapshot: Snapshot, reporter: Reporter) -> None:
         """Make the content and the manifest lines of a backup available to the new one."""
-        for name, error in self._download_lists(snapshot.lists):
-            self._note_damage(name, error, reporter)
+        with self.checks.attempt("reading the last backup"):
+            for name, error in self._download_lists(snapshot.lists):
+                self._note_damage(name, error, reporter)
         reusable = reusable_lists(snapshot)
         for name, info in snapshot.lists.items():
             if name in self._first_rows:
@@ -229,9 +247,12 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
         self._check_uploads(snapshot)
         backup = self._new_name()
         self._metadata.put(SNAPSHOTS + backup, snapshot)
-        self._snapshot(backup)  # reads it back
-        self._store.delete(self._names(JOURNAL))
-        self._sizes = self._list()
+        self._sizes[SNAPSHOTS + backup] = 0  # in case the store cannot be listed again
+        with self.checks.attempt(_READ_BACK):
+            self._snapshot(backup)
+        with self.checks.attempt(_CLEAN_UP):
+            self._store.delete(self._names(JOURNAL))
+            self._sizes = self._list()
         return backup
 
     def _write_lists(self) -> dict[str, PackInfo]:
@@ -251,10 +272,11 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
     def _check_uploads(self, snapshot: Snapshot) -> None:
         """Read back the new lists and one new pack, and check that the store has all that a backup needs."""
         try:
-            for _, error in self._download_lists(snapshot.lists):
-                raise error
-            if new := self._packer.packs:
-                self._read_back(*random.choice(list(new.items())))
+            with self.checks.attempt(_READ_BACK):
+                for _, error in self._download_lists(snapshot.lists):
+                    raise error
+                if new := self._packer.packs:
+                    self._read_back(*random.choice(list(new.items())))
         except IntegrityError as error:
             # Other uploads may be damaged too, so the next run must not build on them.
             self._store.delete([each.name for each in self._store.list(JOURNAL)])
@@ -282,12 +304,16 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
     def set_baseline(self, backup: str) -> None:
         self._metadata.put(BASELINE, backup)
 
+    def set_dispute(self, dispute: Dispute) -> None:
+        self._metadata.put(DISPUTE, dispute)
+
     def missing(self) -> list[str]:
         try:
-            return super().missing()
+            with self.checks.attempt(_READ_INVENTORY):
+                return super().missing()
         except IntegrityError:
             self.damaged.append(INVENTORY)  # this run writes it again
-            return []
+        return []
 
     def _write_inventory(self, backups: Iterable[str]) -> None:
         try:
@@ -299,8 +325,13 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
     def protect(self, reporter: Reporter) -> None:
         snapshots = self._intact_snapshots(self.backups(), reporter)
         self._needed = {*self._names(SNAPSHOTS), *_needed_by(snapshots)}
-        extend_locks(self._metadata, self._needed | {BASELINE}, self._pool, reporter)
-        self._write_inventory(self.backups())
+        self.bucket = extend_locks(
+            self._metadata, self._needed | {BASELINE}, self._pool, reporter, self.checks,
+            is_complete=_READ_SNAPSHOTS not in self.checks.failed,
+        )  # fmt: skip
+        if _READ_INVENTORY not in self.checks.failed:  # or the evidence of a deletion would be lost
+            with self.checks.attempt("recording the list of backups"):
+                self._write_inventory(self.backups())
 
     def unrepaired(self) -> list[str]:
         return [name for name in self.damaged if name in self._needed]

@@ -8,6 +8,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from dws.auth.keys import ClusterKeys, admin_key
+from dws.backup.ancestry.record import note_restore
 from dws.backup.base.interface import BackupReader
 from dws.backup.base.reporter import Reporter
 from dws.backup.key_record import install_key
@@ -47,6 +48,7 @@ def complete(plan: RecoveryPlan, reporter: Reporter) -> None:
                     " with --allow-incomplete to serve the rest. On an empty host, --at chooses a backup"
                 )
             reporter.warn(f"{text}; `dws restore --at` can add missing pages from an earlier backup")
+        note_restore(client, reader, backup, reporter)
         if plan.recovery_key:
             install_key(client, plan.recovery_key, ClusterKeys.load(directory.keys), replace=True)
     if restore.fewer_copies:

@@ -52,12 +52,13 @@ def require_schedule(state: ScheduleState) -> BackupSchedule:
     return state.schedule
 
 
-def check_balancers(status: ClusterStatus) -> None:
-    """Raise Refused if a balancer that leads, or may lead later, would ignore a schedule."""
+def check_balancers(status: ClusterStatus, *, for_takeover: bool = False) -> None:
+    """Raise Refused if a balancer that leads, or may lead later, would ignore a schedule or a takeover."""
+    feature, minor = ("takeovers", 6) if for_takeover else ("scheduled backups", 5)
     versions = {it.name: it.dws_version for it in status.balancers} or {"the balancer": status.dws_version}
-    if old := [name for name, version in versions.items() if not is_at_least(version, (0, 5))]:
+    if old := [name for name, version in versions.items() if not is_at_least(version, (0, minor))]:
         raise Refused(
-            f"scheduled backups need dws 0.5.0 or later on every balancer; first upgrade {', '.join(old)}",
+            f"{feature} need dws 0.{minor}.0 or later on every balancer; first upgrade {', '.join(old)}",
             reason=ErrorReason.OLD_NODE,
         )
 

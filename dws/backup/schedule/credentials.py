@@ -5,6 +5,8 @@ only the key file provides, and repeats the schedule. An admin key can neither r
 the hosts to another address, nor shorten the retention. A cluster without keys has nothing to encrypt with.
 """
 
+import shlex
+
 import msgspec
 from blake3 import blake3
 from nacl.exceptions import CryptoError
@@ -25,7 +27,8 @@ def seal_access(schedule: BackupSchedule, access: S3Access, keys: ClusterKeys | 
 def unseal_access(schedule: BackupSchedule, content: bytes, keys: ClusterKeys | None) -> S3Access:
     """Return the access to a schedule's target. Raise ConfigError unless `seal_access` made the content."""
     refusal = ConfigError(
-        "the backup schedule was not made with this cluster's key file; run `dws backup-schedule set` again"
+        "the backup schedule was not made with this cluster's key file; set the store's AWS_ variables, and"
+        f" run `dws backup-schedule set {shlex.quote(schedule.target)}` again"
     )
     try:
         document = _box(keys).decrypt(content) if keys else content

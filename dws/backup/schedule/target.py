@@ -8,13 +8,16 @@ from typing import Final
 from msgspec.structs import replace
 
 from dws.auth.keys import ClusterKeys
+from dws.backup.ancestry.standing import Standing, standing_of
 from dws.backup.base.interface import BackupRunning, BackupWriter
 from dws.backup.base.reporter import Reporter
 from dws.backup.base.retention import Retention
 from dws.backup.create import BackupResult, back_up
+from dws.backup.encrypted.opening import inspecting
 from dws.backup.key_record import load_write_key
 from dws.backup.results import last_scheduled_backup
 from dws.backup.schedule.credentials import seal_access, unseal_access
+from dws.backup.stores.s3 import S3Store
 from dws.backup.stores.s3_access import S3Access, S3Location
 from dws.backup.targets import open_writer
 from dws.errors import ConfigError
@@ -46,6 +49,20 @@ def checked_access(
     return seal_access(schedule, access, keys)
 
 
+def stored_access(client: Client, schedule: BackupSchedule, keys: ClusterKeys | None) -> S3Access:
+    """Return the credentials of the current schedule. Raise ConfigError if `keys` did not seal them."""
+    return unseal_access(schedule, client.get(SCHEDULE_PAGE), keys)
+
+
+def standing_in_target(
+    client: Client, schedule: BackupSchedule, access: S3Access, keys: ClusterKeys | None
+) -> Standing:
+    """Return how the cluster relates to a schedule's target, even while a backup is running there."""
+    write_key = load_write_key(client, keys)
+    with inspecting(S3Store(S3Location.parse(schedule.target), access), write_key) as backups:
+        return standing_of(client, backups)
+
+
 def back_up_to_target(
     client: Client,
     schedule: BackupSchedule,
@@ -54,8 +71,9 @@ def back_up_to_target(
     reporter: Reporter,
 ) -> BackupResult:
     """Wait for the store's lock, make a backup, and delete those that the schedule does not keep."""
-    access = unseal_access(schedule, client.get(SCHEDULE_PAGE), keys)
+    # After a change of the key file, both of these fail, and the write key must be repaired first.
     location, write_key = S3Location.parse(schedule.target), load_write_key(client, keys)
+    access = stored_access(client, schedule, keys)
     give_up_at, is_waiting = time.monotonic() + _LOCK_WAIT_S, False
     while True:
         try:
@@ -80,7 +98,8 @@ def _back_up(
     force_prune = options.force_prune
     previous = last_scheduled_backup(client, schedule.target, schedule.cluster)
     result = back_up(
-        client, writer, reporter, keep=keep, force_prune=force_prune, verify=options.verify, previous=previous
-    )
+        client, writer, reporter, keep=keep, force_prune=force_prune, verify=options.verify,
+        previous=previous, command="dws backup-schedule run",
+    )  # fmt: skip
     # Nobody reads this run's warnings, so a mass deletion is a failure even if nothing was due for pruning.
     return replace(result, is_prune_refused=True) if result.loss and not force_prune else result

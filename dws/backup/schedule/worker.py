@@ -106,8 +106,8 @@ def _ended(run: Run, outcome: BackupResult | str) -> Run:
     run = replace(run, ended_at=time.time())
     if isinstance(outcome, str):
         return replace(run, error=outcome)
-    # Unreadable pages may come back with their server. The other problems need an operator.
-    is_final = bool(outcome.missing) or not outcome.end.unreadable
+    # Unreadable pages may come back with their server, and the store may recover. The rest needs an operator.
+    is_final = bool(outcome.missing) or not (outcome.end.unreadable or outcome.failed_checks)
     return replace(run, backup=outcome.name, error="; ".join(outcome.problems), is_final=is_final)
 
 

@@ -1,5 +1,6 @@
 """The `dws backup` command, which copies every page of a running cluster to a directory or to S3."""
 
+import shlex
 import time
 from contextlib import ExitStack
 from functools import partial
@@ -8,6 +9,8 @@ from typing import TYPE_CHECKING
 
 import click
 
+from dws.backup.ancestry.record import is_read_only
+from dws.backup.ancestry.standing import standing_of
 from dws.backup.base.interface import BackupRunning, BackupWriter
 from dws.backup.base.manifest import BackupFooter
 from dws.backup.base.retention import Retention
@@ -17,9 +20,11 @@ from dws.backup.targets import Target, open_writer
 from dws.cli import exits, output
 from dws.cli.backups.backup_key import cluster_keys
 from dws.cli.backups.options import TARGET
+from dws.cli.backups.takeover import offer_takeover, takeover_options
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
-from dws.errors import DwsError, ErrorReason, NotAllowed, Unreachable
+from dws.doctor.rules.backup_bucket import bucket_warnings
+from dws.errors import DwsError, Unreachable
 from dws.sdk.client import Client
 
 if TYPE_CHECKING:
@@ -52,10 +57,12 @@ Examples:
 )
 @click.option("--prune-only", is_flag=True, help="With --keep: make no backup, and only delete old ones.")
 @click.option("--verify", is_flag=True, help="First verify the checksums of all data already in TARGET.")
+@takeover_options
 @client_command
 def backup(
     session: Session, /, target: Target, encrypt: bool, keep: int | None, keep_daily: int | None,
     keep_weekly: int | None, keep_monthly: int | None, force_prune: bool, prune_only: bool, verify: bool,
+    take_over: bool, yes: bool,
 ) -> int:  # fmt: skip
     """Back up every page of a running cluster.
 
@@ -77,6 +84,9 @@ def backup(
     If a deployed site lacks files, or if --keep is given and the new backup lacks more than half of the pages
     of the last good backup, no old backup is deleted and the exit code is 5.
 
+    If another cluster or a clone made the newest backup, or this cluster was rolled back, no backup is made
+    or deleted, and the exit code is 5. --take-over, which needs the admin role, ends that.
+
     The result is recorded for `dws status`, unless your key has only the read or write role.
     """
     counts = keep or 0, keep_daily or 0, keep_weekly or 0, keep_monthly or 0
@@ -85,17 +95,26 @@ def backup(
         raise click.UsageError(f"{'--force-prune' if force_prune else '--prune-only'} requires --keep")
     if prune_only and verify:
         raise click.UsageError("--prune-only cannot be combined with --verify")
+    command = f"dws backup {shlex.quote(_shown(target))}"
     with session.client() as client, ExitStack() as stack:
         open_target = partial(open_writer, target, partial(_write_key, session, client), encrypt=encrypt)
         if retention and prune_only:
-            deleted = prune(stack.enter_context(open_target(only_prunes=True)), retention, force=force_prune)
+            archive = stack.enter_context(open_target(only_prunes=True))
+            if not offer_takeover(client, standing_of(client, archive), take_over=take_over, yes=yes):
+                return exits.FAILED
+            deleted = _prune(client, archive, retention, command, force=force_prune)
             session.print_result({"deleted": deleted}, f"deleted {output.counted(deleted, 'older backup')}")
             return exits.OK
         started_at = time.time()
         try:
             archive = stack.enter_context(open_target())
+            if not offer_takeover(client, standing_of(client, archive), take_over=take_over, yes=yes):
+                return exits.FAILED
             with ProgressBar("backup") as bar:
-                result = back_up(client, archive, bar, keep=retention, force_prune=force_prune, verify=verify)
+                result = back_up(
+                    client, archive, bar, keep=retention, force_prune=force_prune, verify=verify,
+                    command=command,
+                )  # fmt: skip
         except (DwsError, OSError) as error:
             # A backup that is already running records its own result.
             if not isinstance(error, BackupRunning | Unreachable):
@@ -110,33 +129,47 @@ def backup(
     return exits.CONFLICT if result.problems else exits.OK
 
 
+def _prune(client: Client, archive: BackupWriter, keep: Retention, command: str, *, force: bool) -> int:
+    """Delete old backups. Only `force` deletes those from before a recent takeover, as a full store needs."""
+    standing = standing_of(client, archive)
+    standing.check(command)
+    sparing = keep if force else standing.sparing(keep, time.time())
+    if sparing.kept(archive.backups()) != keep.kept(archive.backups()):
+        output.warn("the backups from before the recent takeover stay; add --force-prune to delete them")
+    return prune(archive, sparing, force=force)
+
+
+def _shown(target: Target) -> str:
+    return str(target.absolute() if isinstance(target, Path) else target)
+
+
 def _record(client: Client, target: Target, started_at: float, outcome: BackupResult | str) -> None:
     """Store the outcome in the cluster, if that is possible. The backup does not depend on it."""
-    shown = str(target.absolute() if isinstance(target, Path) else target)
     try:
-        record_run(client, shown, started_at, outcome, is_scheduled=False)
+        record_run(client, _shown(target), started_at, outcome, is_scheduled=False)
     except DwsError as error:
         # A read key and an older cluster are normal, and cron would mail a warning about them every night.
-        if not isinstance(error, NotAllowed) and error.reason != ErrorReason.OLD_NODE:
+        if not is_read_only(error):
             output.warn(f"the result was not recorded, so `dws status` does not show this backup: {error}")
 
 
 def _write_key(session: Session, client: Client) -> "WriteKey":
     from dws.backup.key_record import load_write_key  # plain backups work without its libraries
 
-    return load_write_key(client, cluster_keys(session))
+    return load_write_key(client, cluster_keys(session), session.key.server if session.key else b"")
 
 
 def _report(session: Session, archive: BackupWriter, result: BackupResult) -> None:
     name, end, incomplete = result.name, result.end, result.incomplete
     if session.json:
+        unreadable = archive.unreadable(name) if end.unreadable else ()
         output.emit_json(
             {
                 "backup": name, "pages": end.pages, "bytes": end.bytes, "one_moment": end.one_moment,
                 "new_bytes": archive.new_bytes, "damaged": len(archive.damaged), "deleted": result.deleted,
                 "incomplete_sites": [f"{each.site}/" for each in incomplete],
                 "prune_refused": result.is_prune_refused, "problems": result.problems, **history_json(end),
-                "unreadable": [{"name": it.name, "version": it.version} for it in archive.unreadable(name)],
+                "unreadable": [{"name": it.name, "version": it.version} for it in unreadable],
             }
         )  # fmt: skip
     else:
@@ -149,7 +182,7 @@ def _report(session: Session, archive: BackupWriter, result: BackupResult) -> No
         output.data(history_text(end))
     if not end.one_moment:
         output.warn("pages kept changing during the backup, so it may contain only part of a multi-page put")
-    for problem in result.problems:
+    for problem in (*result.problems, *bucket_warnings(result.bucket, has_pruned=bool(result.deleted))):
         output.warn(output.printable(problem))
 
 

@@ -7,11 +7,13 @@ from pathlib import Path
 import click
 
 from dws.auth.keys import ClusterKeys
+from dws.backup.schedule.control import read_state
 from dws.backup.targets import check_libraries
 from dws.cli import output
 from dws.cli.backups.options import backup_key_option, recovery_key
 from dws.cli.session import Session, client_command
-from dws.errors import Conflict, NotAllowed
+from dws.errors import Conflict, DwsError, NotAllowed
+from dws.sdk.client import Client
 
 
 @click.command(
@@ -57,6 +59,7 @@ def backup_key(session: Session, /, replace: bool, existing: bool, backup_key: P
         if existing:
             install_key(client, key, keys, replace=replace)
             session.print_result({"id": key_id}, f"backups are now encrypted for key {key_id}")
+            _check_schedule(client, keys)
             return
         # The key is printed first, so that the cluster never uses a key that nobody has.
         session.print_result({"id": key_id, "key": key.text}, key.text)
@@ -68,6 +71,17 @@ def backup_key(session: Session, /, replace: bool, existing: bool, backup_key: P
             "earlier backups need the old key, and new ones need a new prefix or directory; if the cluster"
             " has a schedule, run `dws backup-schedule set` with a new prefix"
         )
+
+
+def _check_schedule(client: Client, keys: ClusterKeys | None) -> None:
+    """Warn if the schedule's credentials were sealed with a key file that has been replaced."""
+    from dws.backup.schedule.target import stored_access
+
+    try:
+        if schedule := read_state(client).schedule:
+            stored_access(client, schedule, keys)
+    except DwsError as error:
+        output.warn(output.printable(f"scheduled backups will fail: {error}"))
 
 
 def require_cluster_keys(session: Session) -> ClusterKeys | None:

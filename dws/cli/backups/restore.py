@@ -8,6 +8,7 @@ from typing import Final
 
 import click
 
+from dws.backup.ancestry.record import note_restore
 from dws.backup.base.manifest import BackupFooter
 from dws.backup.baseline import doubt_about_newest
 from dws.backup.restore import Restore
@@ -124,6 +125,8 @@ def restore(
             if not dry_run:
                 output.say("the restore is incomplete; to continue it, run the same command again")
             raise
+        if not (dry_run or prefixes or restorer.incomplete or counts.keys() & LEFT_OUT):
+            note_restore(client, archive, backup, bar)
     if not counts and prefixes:
         output.say(f"dws: error: backup {backup} has no pages under {', '.join(prefixes)}")
         output.say("a deployed site is restored as a whole, so name the site instead of a folder in it")

@@ -1,20 +1,26 @@
 """The `dws backup-schedule` commands, which make the cluster back itself up every day."""
 
+import shlex
 import time
 from typing import Any, Final
 
 import click
+from msgspec import to_builtins
 from msgspec.structs import replace
 
+from dws.backup.results import scheduled_bucket
 from dws.backup.schedule import control
 from dws.backup.stores.s3_access import S3Access, S3Location
-from dws.backup.targets import check_libraries
+from dws.backup.targets import check_libraries, survey_bucket
 from dws.balancer.backup_scheduler import next_start
 from dws.cli import exits, output
 from dws.cli.backups.backup_key import require_cluster_keys
+from dws.cli.backups.takeover import offer_takeover, takeover_options
 from dws.cli.moments import parse_daily_time
 from dws.cli.session import Decorator, Session, client_command
+from dws.doctor.rules.backup_bucket import bucket_lines
 from dws.errors import ConfigError
+from dws.sdk.client import Client
 from dws.tenancy.backup_schedule import BackupSchedule, DailyTime, Run, RunOptions
 
 _DEFAULT: Final = BackupSchedule(
@@ -61,8 +67,9 @@ Examples:
 @_keep_option("--keep-daily", "days", _DEFAULT.keep_daily, least=1)
 @_keep_option("--keep-weekly", "weeks", _DEFAULT.keep_weekly)
 @_keep_option("--keep-monthly", "months", _DEFAULT.keep_monthly)
+@takeover_options
 @client_command
-def set_schedule(session: Session, /, target: str, **options: Any) -> None:
+def set_schedule(session: Session, /, target: str, take_over: bool, yes: bool, **options: Any) -> int:
     """Set or change the schedule, and start a backup.
 
     TARGET is s3://BUCKET/PREFIX. The store's address and credentials come from the AWS_ variables. They are
@@ -71,38 +78,49 @@ def set_schedule(session: Session, /, target: str, **options: Any) -> None:
     """
     location, keys = _location(target), require_cluster_keys(session)
     check_libraries()
-    from dws.backup.schedule.target import checked_access
+    from dws.backup.schedule.target import checked_access, standing_in_target
 
     access = S3Access.from_environment()
     given = {name: value for name, value in options.items() if value is not None}
     with session.client() as client:
         status = client.status()
-        control.check_balancers(status)
+        control.check_balancers(status, for_takeover=take_over)
         before = control.read_state(client, status.cluster).schedule or _DEFAULT
         schedule = replace(before, target=str(location), set_at=time.time(), cluster=status.cluster, **given)
-        control.store_schedule(client, schedule, checked_access(client, schedule, access, keys))
-    session.print_result(_schedule_json(schedule), _schedule_text(schedule))
+        sealed_access = checked_access(client, schedule, access, keys)
+        standing = standing_in_target(client, schedule, access, keys)
+        if not take_over:
+            standing.check(f"dws backup-schedule set {shlex.quote(schedule.target)}")
+        if not offer_takeover(client, standing, take_over=take_over, yes=yes):
+            return exits.FAILED
+        control.store_schedule(client, schedule, sealed_access)
+    bucket = survey_bucket(location, access)
+    lines = [_schedule_text(schedule), *map(output.printable, bucket_lines(bucket, time.time()))]
+    session.print_result(_schedule_json(schedule) | {"bucket": to_builtins(bucket)}, "\n".join(lines))
     output.say("a backup starts now; `dws backup-schedule show` shows its result")
     if keys is None:
         output.warn(
             "this cluster has no keys, so anyone who can connect to it can read the store's credentials"
         )
+    return exits.OK
 
 
 @backup_schedule.command(epilog="\b\nExamples:\n  dws backup-schedule show\n")
 @client_command
 def show(session: Session, /) -> None:
-    """Show the schedule, the last run and the time of the next one."""
+    """Show the schedule, the last and the next run, and the locks."""
     with session.client() as client:
         state = control.read_state(client)
-    schedule, last = control.require_schedule(state), state.last_run
+        schedule, last = control.require_schedule(state), state.last_run
+        bucket = scheduled_bucket(client, schedule.target, schedule.cluster)
     lines = [_schedule_text(schedule)]
     if last:
         lines.append(f"last run: {_run_text(last)}")
     next_at = max(next_start(state), time.time())
     lines.append(f"next run: {output.time_text(next_at)} UTC")
     document = _schedule_json(schedule) | {"last_run": _run_json(last) if last else None, "next_at": next_at}
-    session.print_result(document, "\n".join(lines))
+    lines += map(output.printable, bucket_lines(bucket, time.time()))
+    session.print_result(document | {"bucket": to_builtins(bucket)}, "\n".join(lines))
 
 
 @backup_schedule.command(epilog="\b\nExamples:\n  dws backup-schedule off\n")
@@ -123,6 +141,7 @@ def off(session: Session, /) -> None:
 Examples:
   dws backup-schedule run
   dws backup-schedule run --force-prune    after you have removed most pages on purpose
+  dws backup-schedule run --take-over      after this machine was rolled back to a snapshot
 """
 )
 @click.option(
@@ -131,14 +150,18 @@ Examples:
     help="Delete old backups even if the new one has lost most pages or has an incomplete site.",
 )
 @click.option("--verify", is_flag=True, help="First verify the checksums of all data already in the store.")
+@takeover_options
 @client_command
-def run(session: Session, /, force_prune: bool, verify: bool) -> int:
+def run(session: Session, /, force_prune: bool, verify: bool, take_over: bool, yes: bool) -> int:
     """Make the cluster back up now, and wait for the result.
 
     A backup that is already running finishes first. The backup continues if you interrupt this command.
     The exit code is 1 if no backup was stored, and 5 if one was stored but has a problem.
+    --take-over needs the cluster's key file.
     """
     with session.client() as client:
+        if take_over and not _take_over(session, client, yes=yes):
+            return exits.FAILED
         ended = control.run_now(client, RunOptions(force_prune, verify), lambda it: output.say(_run_text(it)))
     if session.json or not ended.error:
         session.print_result(_run_json(ended), _run_text(ended))
@@ -146,6 +169,18 @@ def run(session: Session, /, force_prune: bool, verify: bool) -> int:
         return exits.OK
     output.say(f"dws: error: {_run_text(ended)}")
     return exits.CONFLICT if ended.backup else exits.FAILED
+
+
+def _take_over(session: Session, client: Client, *, yes: bool) -> bool:
+    """Take the current schedule's target over. Return False if the user declines."""
+    keys = require_cluster_keys(session)
+    check_libraries()
+    from dws.backup.schedule.target import standing_in_target, stored_access
+
+    control.check_balancers(client.status(), for_takeover=True)
+    schedule = control.require_schedule(control.read_state(client))
+    standing = standing_in_target(client, schedule, stored_access(client, schedule, keys), keys)
+    return offer_takeover(client, standing, take_over=True, yes=yes)
 
 
 def _location(target: str) -> S3Location:

@@ -1,0 +1,116 @@
+"""The page with a cluster's lineage. It has only user metadata, so it can be written on full disks."""
+
+import secrets
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from dws.backup.ancestry.rules import MARK_BYTES, Lineage, Origin
+from dws.backup.base.interface import Backups
+from dws.backup.base.manifest import Position
+from dws.backup.base.reporter import Reporter
+from dws.backup.schedule.control import read_state
+from dws.errors import Conflict, DwsError, ErrorReason, NotAllowed, Refused
+from dws.protocol.messages import ABSENT, ClusterStatus
+from dws.protocol.names import BACKUP_PREFIX
+from dws.sdk.audited import RecordWrite, write_records, write_status
+from dws.sdk.client import Client, calls_of
+from dws.sdk.transport.thread_runner import complete
+from dws.tenancy.audit import AuditEntry
+from dws.tenancy.backup_results import (
+    MANUAL_RESULTS_PAGE,
+    SCHEDULED_RESULTS_PAGE,
+    records_backups,
+    results_in,
+)
+
+LINEAGE_PAGE: Final = f"{BACKUP_PREFIX}lineage"
+
+_DOCUMENT: Final = "json"
+_ATTEMPTS: Final = 5
+_WRITE_TIMEOUT_S: Final = 15.0
+
+
+def read_lineage(client: Client) -> tuple[Lineage, Position]:
+    """Return the cluster's lineage and its current position."""
+    lineage, _, status = _read(client)
+    return lineage, lineage.position(status.epoch, getattr(status, "run_id", ""), status.decision)
+
+
+def recorded_backups(client: Client) -> set[tuple[str, str]]:
+    """Return the targets and names of the backups in the cluster's latest results."""
+    pages, cluster = client.stat([SCHEDULED_RESULTS_PAGE, MANUAL_RESULTS_PAGE]), client.status().cluster
+    results = (results_in(page.record, cluster) for page in pages if page)
+    return {(run.target, run.name) for it in results for run in (it.last, it.last_good) if run}
+
+
+def add_mark(client: Client, reporter: Reporter) -> Position:
+    """Store a new mark if that is possible, and return the position for a backup that is listed in full."""
+    mark = secrets.token_hex(MARK_BYTES)
+    _change_if_possible(client, lambda it: it.with_mark(mark), reporter, "this backup")
+    return read_lineage(client)[1]
+
+
+def note_restore(client: Client, archive: Backups, backup: str, reporter: Reporter) -> None:
+    """Remember that the cluster has all of another cluster's backup, so that it may replace that cluster."""
+    origin, cluster = Origin(backup, archive.cluster(backup), None), client.status().cluster
+    # With a schedule, the next run would take the target over before anybody is asked or warned.
+    if origin.cluster != cluster.hex() and read_state(client, cluster).schedule is None:
+        _change_if_possible(client, lambda it: replace(it, restored=origin.id), reporter, "this restore")
+
+
+def take_over(client: Client, target: str, origin: Origin) -> None:
+    """Let the cluster continue after this backup, but after no later one. This needs the admin role."""
+    entry = AuditEntry(time.time(), "", "backup take-over", target, f"after backup {origin.backup}")
+    _change(client, lambda it: it.with_takeover(origin), entry)
+
+
+def is_read_only(error: DwsError) -> bool:
+    """Return True if a record was refused for a lasting and normal reason: the key's role or an old node."""
+    return isinstance(error, NotAllowed) or error.reason == ErrorReason.OLD_NODE
+
+
+def _change_if_possible(
+    client: Client, edit: Callable[[Lineage], Lineage], reporter: Reporter, event: str
+) -> None:
+    try:
+        _change(client, edit)
+    except DwsError as error:
+        if not is_read_only(error):
+            reporter.warn(f"the cluster could not add {event} to the ancestry of its backups: {error}")
+
+
+def _read(client: Client) -> tuple[Lineage, int, ClusterStatus]:
+    """Return the lineage, the version of its page, and a status that is at least as new."""
+    [page], status = client.stat([LINEAGE_PAGE]), client.status()
+    empty = Lineage(status.cluster.hex())
+    if page is None:
+        return empty, ABSENT, status
+    try:
+        found = msgspec.json.decode(page.record.extra.get(_DOCUMENT, ""), type=Lineage)
+    except msgspec.DecodeError:
+        found = empty  # the cluster then counts as behind, and a takeover replaces the page
+    # The `dws restore` of versions before 0.5.0 copies this page from one cluster to another.
+    return found if found.cluster == empty.cluster else empty, page.record.version, status
+
+
+def _change(client: Client, edit: Callable[[Lineage], Lineage], entry: AuditEntry | None = None) -> None:
+    for _ in range(_ATTEMPTS):
+        before, version, status = _read(client)
+        if not (entry or records_backups(status.dws_version)):
+            raise Refused("the balancer is older than dws 0.5.0", reason=ErrorReason.OLD_NODE)
+        lineage = edit(before)
+        write = RecordWrite(
+            LINEAGE_PAGE, lineage, {_DOCUMENT: msgspec.json.encode(lineage).decode()}, version
+        )
+        with suppress(Conflict):
+            if entry:
+                complete(write_records(calls_of(client), [write], entry))
+            else:
+                complete(write_status(calls_of(client), write, _WRITE_TIMEOUT_S))
+            return
+    raise Conflict(f"other backups changed {LINEAGE_PAGE} first, {_ATTEMPTS} times in a row; try again")
