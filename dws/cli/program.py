@@ -72,6 +72,7 @@ _SECTIONS: Final = {
         "doctor": ("diagnostics.doctor", "Check the cluster for problems and suggest how to fix them."),
         "alert": ("diagnostics.alerts", "Send problems to mail, chat or a webhook."),
         "bulk": ("diagnostics.bulk", "List and abandon unfinished changes of many files."),
+        "lost": ("diagnostics.lost", "List the files that have no copy left, and accept their loss."),
         "why": ("diagnostics.cluster", "Show which server would serve a page, and why."),
         "trace": ("diagnostics.trace", "Run an operation and show each message that it sends and receives."),
         "sim": ("simulation.sim", "Simulate a cluster in virtual time, or replay a node's recording."),
