@@ -56,6 +56,7 @@ from dws.balancer.replica_map.loading import load_catalog
 from dws.balancer.replication.erasure import Erasures, WipeStep
 from dws.balancer.replication.garbage import GarbageCollector
 from dws.balancer.replication.hot_pages import Demand, HotPageTracker
+from dws.balancer.replication.losses import Losses
 from dws.balancer.replication.maintenance import Maintenance
 from dws.balancer.replication.misplaced import MisplacedReplicas
 from dws.balancer.replication.over_replicated import Proof, SurplusReplicas
@@ -192,9 +193,11 @@ class Balancer:
         self.old_releases = OldReleases(self.catalog, writer(), self.clock)
         self.removals = RemovalPruning(self.catalog, self.members, writer())
         self.history_limit = HistoryLimit(self.catalog, self.members, self.loads, now)
+        self.losses = Losses(self.catalog, self.members)
         self.batches = Batches(
             self.catalog, self.members, placement, self.decisions, self.expiry, history, self.history_limit,
-            StateGuard(self.catalog, self.decisions, self.clock), versions, head, config, outcome_of,
+            StateGuard(self.catalog, self.decisions, self.clock, self.losses), versions, head, config,
+            outcome_of,
         )  # fmt: skip
         self.garbage = GarbageCollector(self.catalog, self.dispatcher, head, config, self.batches.is_open)
         self.repair = Repair(*parts, placement, self.decisions, config, now)

@@ -18,6 +18,7 @@ from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.recovery.closure import CLOSED, Closure
 from dws.balancer.replication.garbage import GarbageCollector
 from dws.balancer.replication.hot_pages import HotPageTracker
+from dws.balancer.replication.losses import Losses
 from dws.balancer.replication.maintenance import Maintenance
 from dws.balancer.replication.misplaced import MisplacedReplicas
 from dws.balancer.replication.over_replicated import SurplusReplicas
@@ -71,6 +72,7 @@ class BalancerComponents(Protocol):
     rebalancer: Rebalancer
     maintenance: Maintenance
     lookup: Lookup
+    losses: Losses
     closure: Closure
     clock: Clock
     counters: Counter[str]
@@ -165,6 +167,8 @@ class StatusReporter:
             app_groups=parts.app_groups(now),
             refused_folders=parts.history_limit.refused_folders(now),
             default_history=self._config.default_history,
+            run_id=f"{self._head.nonce:016x}"[-8:],
+            lost=parts.losses.status(now),
         )  # fmt: skip
 
     def _repair(self, now: float) -> RepairStatus:
@@ -224,6 +228,7 @@ class StatusReporter:
             http_endpoint=server.http_endpoint,
             draining=server.draining,
             damaged=beat.damaged if beat else 0,
+            damaged_age_s=beat.damaged_age_s if beat else 0.0,
             to_move=to_move,
             to_move_bytes=to_move_bytes,
             paused_s=server.paused_s(now),

@@ -41,6 +41,8 @@ def _adapted(finding: Finding, seen: Snapshot) -> Finding | None:
         return finding
     if any(node.problem for node in seen.nodes_of(host) if node.name == finding.where):
         return replace(finding, next=f"solve the problem that the host {host.name} reports")
+    if finding.code.startswith("front-end-") and not seen.should_run_gateway(host):
+        return finding  # The agent will not start this gateway again, so only forgetting it helps.
     return replace(finding, next=f"{_read_log(host)}, and check the firewalls between the hosts")
 
 

@@ -493,6 +493,7 @@ class Action(StrEnum):
     HOLD = "hold"  # set a version's legal hold to that of `lock`
     TAG = "tag"  # replace a version's S3 tags with `tags`
     RELIST = "relist"  # put a deleted version back into S3's list, without making it current
+    DISCARD = "discard"  # forget a version, current or not, of which no web server has a copy
 
 
 class Step(_Message):
@@ -509,7 +510,7 @@ class Step(_Message):
 class Revise(_Message, tag="revise"):
     """A request to change the versions of some pages atomically. It is decided and answered like a Remove.
 
-    Purging, releasing a legal hold and `bypass_governance` need the admin role.
+    Purging, discarding, releasing a legal hold and `bypass_governance` need the admin role.
     """
 
     batch: Id
@@ -583,6 +584,7 @@ class View(StrEnum):
     AT = "at"  # the version that was current at the time `at`
     CHANGED = "changed"  # the same if it is no longer current; the current one if the page was absent then
     DELETED = "deleted"  # the noncurrent versions that S3 listed at the time `at`, and that are deleted now
+    LOST = "lost"  # the versions of which no web server has a copy, including internal records
 
 
 class Versions(_Message, tag="versions"):
@@ -765,6 +767,7 @@ class ServerStatus(_Message):
     inodes_free: Count = 0
     refused_bytes: Count = 0  # the size of an upload that the store recently refused for lack of space
     full_in_s: float = -1.0  # when the server will be full at its recent growth; -1: it is not filling
+    damaged_age_s: Annotated[float, Meta(ge=0)] = 0.0  # as in Beat
 
 
 class RefusedServer(_Message):
@@ -938,6 +941,18 @@ class FrontEndStatus(_Message):
         return name == self.name or name.rstrip("/") == self.url
 
 
+LOST_NAMES_MAX: Final = 5
+
+
+class LossStatus(_Message):
+    """What no web server has a copy of, whether that server is running or not."""
+
+    pages: Count = 0  # current pages, apart from `records`
+    versions: Count = 0  # kept versions
+    records: Count = 0  # internal records that the cluster can do without, or that have only metadata
+    names: Annotated[list[Name], Meta(max_length=LOST_NAMES_MAX)] = []  # some of `pages`
+
+
 class ClusterStatus(_Message, tag="cluster"):
     cluster: OptionalId
     epoch: Epoch
@@ -981,6 +996,14 @@ class ClusterStatus(_Message, tag="cluster"):
     # The top-level folders whose uploads are being refused because their history fills the disks.
     refused_folders: Annotated[list[Name], Meta(max_length=REFUSED_MAX)] = []
     default_history: Text = ""  # the balancer's setting of this name
+    run_id: Text = ""  # differs between two copies of a catalog in the same epoch; empty before 0.6.0
+    lost: LossStatus | None = None  # None until every web server has reported its pages, and before 0.6.0
+
+    @property
+    def unavailable_pages(self) -> int:
+        """The number of pages and kept versions without a live copy that an absent server may bring back."""
+        lost = self.lost or LossStatus()
+        return max(0, self.page_copies[0] - lost.pages - lost.versions - lost.records)
 
 
 class Drain(_Message, tag="drain"):
@@ -1872,6 +1895,7 @@ class Beat(_Message, tag="beat", kw_only=True):
     inodes_free: Count = 0
     growth_bytes_s: Annotated[float, Meta(ge=0)] = 0.0  # the lasting rate at which free space shrinks
     refused_bytes: Count = 0  # the size of an upload that the store recently refused for lack of space
+    damaged_age_s: Annotated[float, Meta(ge=0)] = 0.0  # time since `damaged` last rose; 0 before 0.6.0
 
 
 # -- front end → balancer, heartbeats -----------------------------------------------------

@@ -111,6 +111,8 @@ def admin_only_change(message: object) -> str | None:
     for step in message.steps:
         if step.action is Action.PURGE:
             return f"purging a version of {step.name}"
+        if step.action is Action.DISCARD:
+            return "accepting the loss of files"
         if step.action is Action.HOLD and not step.lock.legal_hold:
             return f"releasing the legal hold of {step.name}"
     return None

@@ -66,12 +66,17 @@ class SuspectPages:
     def __init__(self, store: PageStore, counters: Counter[str]) -> None:
         self.set_aside = 0
         """The number of pages quarantined since the process started."""
+        self._set_aside_at = 0.0
         self._store = store
         self._counters = counters
         self._all: dict[Key, _Suspect] = {}
 
     def __len__(self) -> int:
         return len(self._all)
+
+    def set_aside_age_s(self, now: float) -> float:
+        """Return the time since a page was last quarantined, or 0 if none was."""
+        return max(0.0, now - self._set_aside_at) if self.set_aside else 0.0
 
     def doubt(
         self, key: Key, why: str, part: Part | None = None, verdict: int = 0, now: float = 0.0
@@ -157,6 +162,7 @@ class SuspectPages:
             self._counters["doubts without reason"] += 1
             return []
         self.set_aside += 1
+        self._set_aside_at = now
         return [Log("error", f"{_title(key)} is damaged and was quarantined: {page.reason}")]
 
     def _step(self, key: Key, suspect: _Suspect, event: str) -> None:

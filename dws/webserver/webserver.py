@@ -1,7 +1,7 @@
 """The web server's state machine: it serves pages, accepts uploads, runs jobs and reports changes.
 
-    effects = server.handle(event, now)
-    reply, data = server.fetch(request)      reads are plain methods, to avoid event and effect objects
+effects = server.handle(event, now)
+reply, data = server.fetch(request)      reads are plain methods, to avoid event and effect objects
 """
 
 from collections import Counter
@@ -457,7 +457,7 @@ class WebServer:
             write_wait_s=metrics.write_wait_s, read_wait_s=metrics.read_wait_s,
             damaged=self._integrity.suspects.set_aside, refuses=metrics.refuses, disk_full=metrics.disk_full,
             inodes=metrics.inodes, inodes_free=metrics.inodes_free, growth_bytes_s=metrics.growth_bytes_s,
-            refused_bytes=metrics.refused_bytes,
+            refused_bytes=metrics.refused_bytes, damaged_age_s=self._integrity.suspects.set_aside_age_s(now),
             http_lag_s=self._http_lag.lag_s(now), uploads=self._uploads.staging.receiving(now),
         )  # fmt: skip
 

@@ -151,6 +151,10 @@ CASES: dict[str, tuple[ClusterStatus, list[tuple[str, ...]]]] = {
         status(page_copies=[0, 2, 8, 0], repair=RepairStatus(missing=2)),
         [("problem", "too-few-copies", "cluster")],
     ),
+    "damage that has not recurred": (
+        status(server(1, damaged=2, damaged_age_s=4_000.0), server(2)),
+        [("notice", "damaged-earlier", "web-1")],
+    ),
     "one copy, and no more was wanted": (status(page_copies=[0, 2, 8, 0]), []),
     "one copy by default": (
         status(server(1), copies=1, page_copies=[0, 10, 0, 0]), [("notice", "single-copy", "cluster")],

@@ -151,7 +151,7 @@ class Cluster:
         status = SimpleNamespace(
             refused=[RefusedServer(name, 1, Stale.code, "", 0.0) for name in self.rolled_back],
             servers=list(self.servers.values()), balancers=balancers, front_ends=[], epoch=1,
-            page_copies=[self.pages_without_copy], repair=SimpleNamespace(text="", missing_bytes=0),
+            unavailable_pages=self.pages_without_copy, repair=SimpleNamespace(text="", missing_bytes=0),
             copies=2, bytes_visible=0, kept_bytes=0,
         )  # fmt: skip
         reports = {

@@ -129,8 +129,7 @@ class PageEditor:
             raise Refused(f"cannot list {self._text(revision)} again: its bucket has no S3 versioning")
         is_null = revision.is_null and self._find(NULL_VERSION) is None
         self._edited[revision.version] = replace(revision, dropped_at=0.0, is_null=is_null)
-        if self._current is None and not next(self._listed()).is_marker:
-            self._edited[self._moment.version] = replace(self._new_revision(is_marker=True), is_null=False)
+        self._stay_removed()
 
     def delete(self, version: int) -> None:
         """Take a version or delete marker out of S3's list. Deleting one that is not there does nothing."""
@@ -153,6 +152,17 @@ class PageEditor:
         self._edited[revision.version] = None
         if revision.is_listed and all(each.is_marker for each in self._listed()):
             self._edited |= dict.fromkeys([marker.version for marker in self._listed()])
+
+    def discard(self, version: int) -> None:
+        """Forget a lost version, and leave all others as they are. A locked one only stops being current."""
+        if (revision := self._find(version)) is None:
+            return
+        if revision.is_current:
+            self._end(revision, was_removed=True)
+        if not (revision.is_listed and revision.lock and revision.lock.protects(self._moment.earliest)):
+            self.purge(version)
+        if self._policy.versioning:
+            self._stay_removed()
 
     def retain(self, version: int, wanted: ObjectLock) -> None:
         """Set a version's retention period. One that is in force can only be extended."""
@@ -190,6 +200,11 @@ class PageEditor:
         kept = before if before != current and self._edited.get(before) is not None else 0
         restored_at = self._moment.latest if current in self._past else 0.0
         return PageChange(page, current, revisions, purged, kept, restored_at)
+
+    def _stay_removed(self) -> None:
+        """Add a delete marker if S3 clients would otherwise take a noncurrent version for the page."""
+        if self._current is None and (newest := next(self._listed(), None)) and not newest.is_marker:
+            self._edited[self._moment.version] = replace(self._new_revision(is_marker=True), is_null=False)
 
     def _new_revision(self, *, lock: ObjectLock | None = None, is_marker: bool = False) -> Revision:
         moment = self._moment

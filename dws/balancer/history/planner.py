@@ -148,6 +148,9 @@ class HistoryPlanner:
                 editor.delete(step.version)
             case Action.PURGE:
                 editor.purge(step.version)
+            case Action.DISCARD:
+                if self._catalog.key_of(step.name, step.version):
+                    editor.discard(step.version)
             case Action.RETAIN:
                 editor.retain(step.version, step.lock)
             case Action.HOLD:

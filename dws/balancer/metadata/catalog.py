@@ -341,13 +341,13 @@ class Catalog:
         if packed is None:
             return None
         version, size, _, _, number, _, slot = unpack_page(packed)
+        group = self.groups.numbered[number]
         # Return the string that the catalog already holds, so that callers need not store a second copy.
         if keep:
             key = kept_key(name, version)
-            self.packed[key], name = packed, self.groups.rename(slot, key)
+            self.packed[key], name = packed, self.groups.rename(slot, key, group)
             self._count_kept(name, version, size, 1)
         else:
-            group = self.groups.numbered[number]
             name = self.groups.remove(slot, size, group)
             for server in group.holders:
                 self.inventories[server].strays[(name, version)] = now

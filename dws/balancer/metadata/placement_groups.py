@@ -48,6 +48,8 @@ class PlacementGroups(Mapping[GroupKey, PlacementGroup]):
     def __init__(self) -> None:
         self.numbered: dict[int, PlacementGroup] = {}
         """Group number → placement group. A page's packed metadata refers to its group by this number."""
+        self.unheld_changes = 0
+        """Grows with every change of a group that no server holds."""
         self._by_key: dict[GroupKey, PlacementGroup] = {}
         # These are indexed by slot. A group's own slot has an empty name.
         self._next = array("I")
@@ -82,6 +84,7 @@ class PlacementGroups(Mapping[GroupKey, PlacementGroup]):
         last = self._previous[ring]
         self._next[last] = self._previous[ring] = slot
         self._next[slot], self._previous[slot] = ring, last
+        self.unheld_changes += not group.holders
         group.pages += 1
         group.size_bytes += size
         return slot
@@ -95,6 +98,7 @@ class PlacementGroups(Mapping[GroupKey, PlacementGroup]):
         self._next.extend((*slots[1:], ring))
         self._previous.extend((last, *slots[:-1]))
         self._next[last], self._previous[ring] = slots[0], slots[-1]
+        self.unheld_changes += not group.holders
         group.pages += len(names)
         group.size_bytes += size_bytes
         return slots
@@ -105,14 +109,16 @@ class PlacementGroups(Mapping[GroupKey, PlacementGroup]):
         self._next[before], self._previous[after] = after, before
         name, self._names[slot] = self._names[slot], ""
         self._free.append(slot)
+        self.unheld_changes += not group.holders
         group.pages -= 1
         group.size_bytes -= size
         self._end_if_empty(group)
         return name
 
-    def rename(self, slot: int, name: str) -> str:
+    def rename(self, slot: int, name: str, group: PlacementGroup) -> str:
         """Give the page in `slot` another name, and return the one that it had."""
         before, self._names[slot] = self._names[slot], name
+        self.unheld_changes += not group.holders
         return before
 
     def move(self, slots: Sequence[int], size_bytes: int, old: PlacementGroup, new: PlacementGroup) -> None:
@@ -129,6 +135,7 @@ class PlacementGroups(Mapping[GroupKey, PlacementGroup]):
             last = slot
         after[last] = ring
         before[ring] = last
+        self.unheld_changes += not (old.holders and new.holders)
         new.pages += len(slots)
         new.size_bytes += size_bytes
         old.pages -= len(slots)

@@ -70,7 +70,7 @@ class _Lister:
         """Add pages and folders until the reply is full or a folder is skipped. Return where to continue."""
         reply = self.reply
         for name in names:
-            if name.startswith(RESERVED_PREFIX):
+            if name.startswith(RESERVED_PREFIX) and self._request.view is not View.LOST:
                 return RESERVED_PREFIX + AFTER_FOLDER
             folder = self._folder_of(name)
             if not folder:
@@ -133,11 +133,17 @@ class _Lister:
             revisions = (each for each in revisions if not each.is_marker)
         elif request.view is View.DELETED:
             revisions = (each for each in revisions if _was_deleted_since(each, request.at))
+        elif request.view is View.LOST:
+            revisions = (each for each in revisions if self._is_lost(name, each))
         else:
             revisions = self._at_time(name)
         if request.exact and request.version:
             return islice((each for each in revisions if _is_named(each, request.version)), 1)
         return revisions
+
+    def _is_lost(self, name: str, revision: Revision) -> bool:
+        group = self._catalog.group_of(name if revision.is_current else kept_key(name, revision.version))
+        return group is not None and not group.holders
 
     def _at_time(self, name: str) -> Iterator[Revision]:
         at = self._request.at

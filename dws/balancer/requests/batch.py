@@ -117,8 +117,7 @@ class Batch(Struct):
 
     @property
     def is_unconfirmed(self) -> bool:
-        """True if the batch would overwrite a newer write and its client has yet to confirm it still waits.
-        """
+        """True if the batch would overwrite a newer write and its client has yet to confirm the batch."""
         return self.asked > self.alive
 
     @property
@@ -175,11 +174,13 @@ def validate_steps(request: Revise) -> Error | None:
     """Return an error if a step names an internal page, has an invalid lock, or contradicts another."""
     steps_per_page = Counter(step.name for step in request.steps)
     for step in request.steps:
-        if step.action is not Action.CHECK and not kind_of(step.name).has_history:
+        if step.action not in (Action.CHECK, Action.DISCARD) and not kind_of(step.name).has_history:
             return Error(BadRequest.code, f"{step.name} is an internal page, which has no history")
         if step.action in _EXCLUSIVE and steps_per_page[step.name] > 1:
             text = f"{step.name} cannot be {_EXCLUSIVE[step.action]} and changed in one request"
             return Error(BadRequest.code, text)
+        if (step.action is Action.DISCARD) != (request.steps[0].action is Action.DISCARD):
+            return Error(BadRequest.code, "a request that discards lost versions cannot have other steps")
         if error := _validate_lock(step.name, step.lock):
             return error
     return None

@@ -142,7 +142,7 @@ def _limit_error(records: list[PutPage], catalog: Catalog) -> Error | None:
 def _damage_error(request: Reserve, records: list[PutPage], catalog: Catalog) -> Error | None:
     """Return an error if the request would change an audit entry or one of `records` by accident."""
     entries = [page for page in request.pages if page.name.startswith(AUDIT_PREFIX)]
-    if any(page.condition != ABSENT and page.name in catalog.packed for page in entries):
+    if any(_replaces_entry(page, catalog) for page in entries):
         return Error(Refused.code, "an entry of the audit log cannot be replaced")
     for page in records:
         is_automatic = page.name == ROSTER_PAGE or page.name.startswith(BACKUP_PREFIX)
@@ -151,6 +151,13 @@ def _damage_error(request: Reserve, records: list[PutPage], catalog: Catalog) ->
             text = f"{page.name} is part of the cluster's configuration, which an ordinary put cannot change"
             return Error(Refused.code, f"{text}; leave out /_dws/, or use `dws backup` and `dws restore`")
     return None
+
+
+def _replaces_entry(page: PutPage, catalog: Catalog) -> bool:
+    """Return True if a page would replace an audit entry, unless it repeats one that has no copy left."""
+    if page.condition == ABSENT or (stored := catalog.pages.get(page.name)) is None:
+        return False
+    return bool(stored.holders) or page.expires != stored.expires or not _is_harmless_copy(page, catalog)
 
 
 def _with_unknown_fields(page: PutPage, catalog: Catalog) -> PutPage:

@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterator
 from dws.balancer.core.clock import Clock
 from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.replication.losses import Losses
 from dws.balancer.requests.batch import Batch
 from dws.errors import NotAllowed, Refused
 from dws.protocol.extras import unpack_extra
@@ -23,11 +24,12 @@ from dws.tenancy.state_rules import check_key_ids, check_removable, lock_refusal
 
 
 class StateGuard:
-    def __init__(self, catalog: Catalog, decisions: CommitQueue, clock: Clock) -> None:
+    def __init__(self, catalog: Catalog, decisions: CommitQueue, clock: Clock, losses: Losses) -> None:
         self._catalog = catalog
         self._tenants = catalog.tenants
         self._decisions = decisions
         self._clock = clock
+        self._losses = losses
 
     def error(self, batch: Batch, now: float) -> Error | None:
         """Return an error if the batch breaks a rule, given the visible catalog."""
@@ -35,6 +37,7 @@ class StateGuard:
             return Error.of(removed_during_upload(batch.orphaned_page))
         try:
             self._check_locks(batch, now)
+            self._losses.check_discards(batch.steps)
             if keys := _keys_in(batch):
                 check_key_ids(keys, self._tenants.config.keys)
             for name in self._removed_buckets(batch):

@@ -12,6 +12,7 @@ from dws.doctor.rules.balancers import FOREIGN_SERVERS, balancer_findings
 from dws.doctor.rules.findings import Finding, Observations, ServerProbe, notice, problem
 from dws.doctor.rules.front_ends import front_end_findings
 from dws.doctor.rules.keys import COPY_KEYS, key_findings, may_be_locked_out
+from dws.doctor.rules.losses import loss_findings
 from dws.doctor.rules.space import cluster_space_findings, more_space_remedy, server_space_findings
 from dws.protocol.addresses import host_port, is_loopback, split_list
 from dws.protocol.capacity import lacks_space_for
@@ -50,9 +51,10 @@ FILES_SHARE: Final = 0.8
 CLOCK_S: Final = 5.0
 #: A larger clock skew is a problem on a node whose clock expires pages (the leader), or keys and tokens.
 CLOCK_PROBLEM_S: Final = 300.0
+#: Quarantined records are a problem for this long. Pages that still lack copies then have their own findings.
+_DAMAGED_S: Final = 3_600.0
 _DAY_S: Final = 86_400
 
-_BRING_BACK: Final = "bring the unavailable servers back; `dws stat NAME` shows which servers stored a page"
 _KEYS_FIRST: Final = "the balancer is refusing keys, which may be the cause: solve that problem first"
 
 
@@ -265,12 +267,13 @@ def _draining(server: ServerStatus, status: ClusterStatus) -> Finding:
 
 
 def _server_health(server: ServerStatus) -> Iterator[Finding]:
-    if server.damaged:
-        yield problem(
-            "damaged", server.name, f"{server.damaged:,} damaged records were quarantined since it started",
-            "they are repaired from other copies; check the disk, and if more appear: dws node drain"
-            f" {shlex.quote(server.name)}",
-        )  # fmt: skip
+    if server.damaged and server.state != DEAD:  # the last report of a dead server never ages
+        text = f"{server.damaged:,} damaged records were quarantined since it started"
+        step = f"check the disk, and if more appear: dws node drain {shlex.quote(server.name)}"
+        if server.damaged_age_s < _DAMAGED_S:
+            yield problem("damaged", server.name, text, f"they are repaired from other copies; {step}")
+        else:
+            yield notice("damaged-earlier", server.name, f"{text}, but none in the last hour", step)
     if server.note and server.state in (ALIVE, DRAINING):
         yield notice("note", server.name, server.note, "see the balancer's log for details")
 
@@ -327,7 +330,7 @@ def _names_of(pair: SilentPair) -> tuple[str, str]:
 
 
 def _copies(status: ClusterStatus) -> Iterator[Finding]:
-    none, few = status.page_copies[0], status.repair.missing
+    few = status.repair.missing
     if any(server.draining for server in status.servers):
         # Copies on a draining server are not lost, and the drain has its own notice.
         few = min(few, sum(status.page_copies[1 : min(3, status.copies)]))
@@ -339,21 +342,12 @@ def _copies(status: ClusterStatus) -> Iterator[Finding]:
     ]
     where = f"; unavailable servers: {', '.join(absent)}" if absent else ""
     what = "pages or kept versions" if status.kept_versions else "pages"
-    if none:
-        text = f"{none:,} {what} have no live copy and cannot be read{where}"
-        yield problem("no-copy", "cluster", text, _BRING_BACK if absent else _loss_remedy(status))
+    yield from loss_findings(status, absent)
     if few:
         yield problem(
             "too-few-copies", "cluster", f"{few:,} {what} have fewer live copies than required{where}",
             _repair_remedy(status),
         )  # fmt: skip
-
-
-def _loss_remedy(status: ClusterStatus) -> str:
-    step = "no server is missing, so restore them from a backup with `dws restore`, or upload them again"
-    if status.kept_versions:
-        step += "; a lost version then counts until its history period ends, or until `dws history --purge`"
-    return step
 
 
 def _single_copy(seen: Observations) -> Iterator[Finding]:

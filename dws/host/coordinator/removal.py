@@ -76,7 +76,7 @@ def _may_have_last_copies(seen: Observation, host: Host, states: set[str]) -> st
     # After a start, the balancer counts every server as joining, and knows no copies until they have synced.
     answering = (it for it in seen.roster.hosts if it.id in seen.reports)
     is_synced = all(server.state != JOINING for it in answering for server in seen.servers_of(it))
-    if (lost := seen.status.page_copies[0]) and (DEAD in states or (JOINING in states and is_synced)):
+    if (lost := seen.status.unavailable_pages) and (DEAD in states or (JOINING in states and is_synced)):
         return f"it may have the last copy of pages that have no live copy ({lost:,}). {remedy}"
     return ""
 

@@ -55,7 +55,7 @@ def _present_failure(seen: Snapshot, status: ClusterStatus) -> str:
         return "its balancer cannot use etcd"
     if status.closed:
         return "its rebuilt catalog keeps all pages private and read-only (see `dws doctor`)"
-    if lost := status.page_copies[0]:
+    if lost := status.unavailable_pages + (status.lost.pages if status.lost else 0):
         return f"{_pages_have(lost)} no live copy"
     if _lacks_gateway(seen, ()):
         return "no gateway works"

@@ -46,6 +46,16 @@ def replace_disk(step: Step) -> None:
     step.cluster.replace_disk(step.pick("disk", step.cluster.disks))
 
 
+@operation(1)
+def accept_losses(step: Step) -> None:
+    """No sequence loses the last copy of a file, so this must remove none, even while disks are away."""
+    result = step.cluster.command("lost", "accept", "--yes", "--json", check=False)
+    if step.cluster.failed_disks:
+        assert "dws node forget" in result.stderr, result.output
+    else:
+        assert not (result.exit_code or json.loads(result.stdout)["files"]), result.output
+
+
 @operation(0.7, is_healthy)
 def add_and_remove_host(step: Step) -> None:
     step.cluster.add_and_remove_host()
