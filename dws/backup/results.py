@@ -15,6 +15,8 @@ from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.backup_results import (
     MANUAL_RESULTS_PAGE,
     SCHEDULED_RESULTS_PAGE,
+    BucketReport,
+    LatestResults,
     RunResult,
     records_backups,
     results_in,
@@ -40,12 +42,13 @@ def record_run(
     """
     run = _with_outcome(RunResult(started_at, time.time(), target, host or socket.gethostname()), outcome)
     name = SCHEDULED_RESULTS_PAGE if is_scheduled else MANUAL_RESULTS_PAGE
+    bucket = None if isinstance(outcome, str) else outcome.bucket
     status = client.status()
     if not records_backups(status.dws_version):
         raise Refused("the balancer is older than dws 0.5.0", reason=ErrorReason.OLD_NODE)
     for _ in range(_ATTEMPTS):
         [page] = client.stat([name])
-        results = results_in(page.record if page else None, status.cluster).after(run)
+        results = results_in(page.record if page else None, status.cluster).after(run, bucket)
         write = RecordWrite(name, results, results.extra, page.record.version if page else ABSENT)
         try:
             complete(write_status(calls_of(client), write, _WRITE_TIMEOUT_S))
@@ -57,11 +60,20 @@ def record_run(
 
 def last_scheduled_backup(client: Client, target: str, cluster: bytes) -> str:
     """Return the name of the last backup that the schedule is known to have stored in a target, or ""."""
-    [page] = client.stat([SCHEDULED_RESULTS_PAGE])
-    results = results_in(page.record if page else None, cluster)
+    results = _scheduled_results(client, cluster)
     return max(
         (it.name for it in (results.last, results.last_good) if it and it.target == target), default=""
     )
+
+
+def scheduled_bucket(client: Client, target: str, cluster: bytes) -> BucketReport | None:
+    """Return what the scheduled runs have last found out about a target's bucket."""
+    return _scheduled_results(client, cluster).bucket_of(target)
+
+
+def _scheduled_results(client: Client, cluster: bytes) -> LatestResults:
+    [page] = client.stat([SCHEDULED_RESULTS_PAGE])
+    return results_in(page.record if page else None, cluster)
 
 
 def _with_outcome(run: RunResult, outcome: BackupResult | str) -> RunResult:

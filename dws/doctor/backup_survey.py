@@ -3,6 +3,7 @@
 import time
 from typing import TYPE_CHECKING, NamedTuple
 
+from dws.doctor.rules.backup_bucket import bucket_findings
 from dws.doctor.rules.backup_health import (
     HEALTH_PAGES,
     BackupHealth,
@@ -32,7 +33,10 @@ class BackupSurvey(NamedTuple):
     def findings(self) -> list[Finding]:
         if self.error:
             return [notice("backup-unchecked", "cluster", self.error, "run `dws doctor` again")]
-        return list(backup_findings(self.health)) if self.health else []
+        if self.health is None:
+            return []
+        bucket = bucket_findings(self.health.bucket, time.time()) if self.health.bucket else ()
+        return [*backup_findings(self.health), *bucket]
 
 
 def survey_backups(client: "Client", status: ClusterStatus) -> BackupSurvey:

@@ -4,6 +4,7 @@ Scheduled and manual backups have a page each, so that one kind never hides the 
 record is its page's user metadata, so the balancer can return it while all web servers are down.
 """
 
+from enum import StrEnum
 from typing import Final
 
 import msgspec
@@ -43,26 +44,72 @@ class RunResult(Struct, frozen=True):
     error: str = ""
 
 
+class LockState(StrEnum):
+    LOCKED = "locked"
+    NOT_EXTENDED = "not-extended"
+    NO_RETENTION = "no-retention"
+    OFF = "off"
+    UNKNOWN = "unknown"
+
+
+class SpaceState(StrEnum):
+    """Whether pruning frees space."""
+
+    FREED = "freed"
+    DELAYED = "delayed"
+    NEVER = "never"
+    RULES_UNKNOWN = "rules-unknown"
+    UNKNOWN = "unknown"
+
+
+class BucketReport(Struct, frozen=True):
+    """What the target's bucket does with the backups. Times are Unix timestamps.
+
+    Attributes:
+        mode: The mode of the bucket's default retention, whose period is `retention_s`.
+        locked_until: Until when every object of every kept backup is locked, if a run has ensured that.
+        delay_days: How long after pruning a lifecycle rule frees the space.
+        has_harmful_rule: Whether a lifecycle rule deletes or archives needed objects, or None if unknown.
+        has_failed_check: True if a setting is unknown because the store was unavailable.
+    """
+
+    checked_at: int
+    lock: LockState = LockState.UNKNOWN
+    mode: str = ""
+    retention_s: int = 0
+    locked_until: int | None = None
+    space: SpaceState = SpaceState.UNKNOWN
+    delay_days: int | None = None
+    has_harmful_rule: bool | None = None
+    has_failed_check: bool = False
+
+
 class LatestResults(Struct, frozen=True):
     """The last run and the last successful run of one kind of backup.
 
     Attributes:
         cluster: The ID of the cluster that was backed up, in hexadecimal.
+        bucket: The newest report about the target of `last`.
     """
 
     cluster: str
     last: RunResult | None = None
     last_good: RunResult | None = None
+    bucket: BucketReport | None = None
 
-    def after(self, run: RunResult) -> "LatestResults":
+    def after(self, run: RunResult, bucket: BucketReport | None = None) -> "LatestResults":
         """Return the results after the end of `run`."""
+        bucket = bucket or self.bucket_of(run.target)
         run = replace(
             run,
             target=_one_line(run.target, _TARGET_MAX_BYTES),
             host=_one_line(run.host, _HOST_MAX_BYTES),
             error=_one_line(run.error, _ERROR_MAX_BYTES),
         )
-        return LatestResults(self.cluster, run, self.last_good if run.error else run)
+        return LatestResults(self.cluster, run, self.last_good if run.error else run, bucket)
+
+    def bucket_of(self, target: str) -> BucketReport | None:
+        return self.bucket if self.last and self.last.target == _one_line(target, _TARGET_MAX_BYTES) else None
 
     @property
     def extra(self) -> dict[str, str]:

@@ -7,7 +7,7 @@ from blake3 import blake3
 from dws.backup.base.manifest import BackupEntry
 from dws.backup.encrypted.keys import RecoveryKey
 from dws.backup.encrypted.opening import reading, writing
-from dws.backup.stores.interface import StoredObject, StoreError
+from dws.backup.stores.interface import Lifecycle, LockSettings, StoredObject, StoreError
 from dws.errors import IntegrityError
 
 KEY = RecoveryKey.generate()
@@ -69,8 +69,14 @@ class MemoryStore:
                 self._change()
                 self.objects.pop(name, None)
 
-    def default_retention(self):
-        return self.retention
+    def lock_settings(self):
+        return LockSettings(bool(self.retention), self.retention)
+
+    def is_versioned(self):
+        return False
+
+    def lifecycle(self):
+        return Lifecycle()
 
     def retain(self, name, mode, until):
         self.locked_until[name] = max(until, self.locked_until.get(name, 0))

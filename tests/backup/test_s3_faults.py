@@ -6,87 +6,20 @@ import ssl
 import threading
 from collections import deque
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
-from http.client import HTTPConnection
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
-from dws.backup.stores.interface import StoreDenied, StoreError, StoreFull
+from dws.backup.stores.interface import StoreDenied, StoreError, StoreFull, StoreUnavailable
 from dws.backup.stores.s3 import S3Store
-from dws.backup.stores.s3_access import S3Location
-from dws.backup.stores.s3_client import RetryPolicy
 from loadgen.bench.self_signed import self_signed
+from tests.backup.providers import REFUSALS
+from tests.backup.s3_proxy import QUICK, Proxy, error
 from tests.minio_server import S3Server
 
 pytestmark = pytest.mark.slow
 
-QUICK = RetryPolicy(attempts=3, first_delay_s=0.001)
 DATA = os.urandom(300_000)
-#: The name of a fault in transit, or the status and the body of a made-up response.
-Fault = str | tuple[int, str]
-
-
-def error(status: int, code: str, message: str = "") -> Fault:
-    return status, f"<Error><Code>{code}</Code><Message>{message}</Message></Error>"
-
-
-class Handler(BaseHTTPRequestHandler):
-    protocol_version = "HTTP/1.1"
-    server: "Proxy"
-
-    def forward(self) -> None:
-        self.close_connection = True
-        self.server.header_names.append({name.lower() for name in self.headers})
-        fault = self.server.faults.popleft() if self.server.faults else ""
-        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        if isinstance(fault, tuple):
-            self.respond(fault[0], [("Content-Length", str(len(fault[1])))], fault[1].encode())
-            return
-        with closing(HTTPConnection(self.server.minio.access.endpoint.removeprefix("http://"))) as upstream:
-            upstream.request(self.command, self.path, body[::-1] if fault == "damage" else body, self.headers)
-            response = upstream.getresponse()
-            body = response.read()
-        if fault != "drop":
-            self.respond(response.status, response.getheaders(), body[:-9] if fault == "truncate" else body)
-
-    do_GET = do_PUT = do_POST = forward
-
-    def respond(self, status: int, headers: list[tuple[str, str]], body: bytes) -> None:
-        self.send_response_only(status)
-        for name, value in (*headers, ("Connection", "close")):
-            self.send_header(name, value)
-        self.end_headers()
-        self.wfile.write(body)
-
-
-class Proxy(ThreadingHTTPServer):
-    """Applies one of `faults` to each request, until none is left."""
-
-    daemon_threads = False
-
-    def __init__(self, minio: S3Server) -> None:
-        super().__init__(("127.0.0.1", 0), Handler)
-        self.minio = minio
-        self.location = S3Location(minio.bucket(), "backups")
-        self.faults: deque[Fault] = deque()
-        self.header_names: list[set[str]] = []
-
-    @contextmanager
-    def running(self) -> Iterator[None]:
-        thread = threading.Thread(target=self.serve_forever, args=(0.01,))
-        thread.start()
-        try:
-            yield
-        finally:
-            self.shutdown()
-            thread.join()
-
-    def store(self, retries: RetryPolicy = QUICK, **changes: str) -> closing[S3Store]:
-        access = replace(self.minio.access, **{"endpoint": f"http://127.0.0.1:{self.server_port}"} | changes)
-        return closing(S3Store(self.location, access, retries=retries))
 
 
 @pytest.fixture
@@ -117,9 +50,6 @@ def test_transient_faults_are_retried(proxy: Proxy, store: S3Store) -> None:
 def test_persistent_faults_raise_their_cause_after_bounded_attempts(proxy: Proxy, store: S3Store) -> None:
     store.put("pack", DATA)
     for fault, cause, attempts in (
-        (error(507, "XMinioStorageFull"), "store is full", 1),
-        (error(403, "QuotaExceeded"), "store is full", 1),
-        (error(403, "AccessDenied", "Forbidden: Bucket size quota is reached"), "store is full", 1),
         (error(400, "ExpiredToken"), "credentials have expired", 1),
         (error(403, "RequestTimeTooSkewed"), "clocks", 1),
         (error(403, "InvalidObjectState"), "archived", 1),
@@ -134,8 +64,40 @@ def test_persistent_faults_raise_their_cause_after_bounded_attempts(proxy: Proxy
         proxy.faults = deque([fault] * 9)
         with pytest.raises(StoreError, match=f"cannot read {store.location}/pack at http.*{cause}") as caught:
             store.get("pack")
-        kind = StoreFull if cause == "store is full" else StoreError
+        kind = StoreUnavailable if attempts > 1 else StoreError
         assert (type(caught.value), 9 - len(proxy.faults)) == (kind, attempts), fault
+
+
+def test_providers_errors_get_advice_that_fits_the_operation(proxy: Proxy, store: S3Store) -> None:
+    operations = {
+        "get": lambda: store.get("pack"), "put": lambda: store.put("pack", b"data"),
+        "list": lambda: list(store.list()), "delete": lambda: store.delete(["pack"]),
+    }  # fmt: skip
+    for provider, operation, fault, advice in REFUSALS:
+        proxy.rules = {"": fault}
+        with pytest.raises(StoreError, match=advice) as caught:
+            operations[operation]()
+        is_full = advice == "store is full"
+        assert isinstance(caught.value, StoreFull) == is_full, (provider, fault)
+        assert ("delete old backups" in str(caught.value)) == is_full, (provider, fault)
+
+
+def test_cleanup_does_not_wait_again_for_a_store_that_is_down(proxy: Proxy, store: S3Store) -> None:
+    proxy.rules = {"": "drop"}
+    with pytest.raises(StoreUnavailable):
+        store.put("pack", DATA)
+    with pytest.raises(StoreUnavailable, match=r"cannot delete.*connection to the store broke"):
+        store.delete(["lock"])
+    assert len(proxy.header_names) == QUICK.attempts
+
+
+def test_first_listing_has_a_deadline_even_if_dns_hangs(proxy: Proxy, monkeypatch) -> None:
+    released = threading.Event()
+    with proxy.store(QUICK._replace(timeout_s=0.1, retry_for_s=0.1)) as store:
+        monkeypatch.setattr(socket, "getaddrinfo", lambda *_: released.wait(30) and [])
+        with pytest.raises(StoreUnavailable, match=r"unreachable.*no response"):
+            list(store.list())
+    released.set()
 
 
 def test_bad_listing_is_never_taken_for_a_complete_one(proxy: Proxy, store: S3Store) -> None:
@@ -162,9 +124,9 @@ def test_store_needs_neither_new_checksums_nor_object_lock(proxy: Proxy, store: 
     for names in proxy.header_names:
         assert "content-md5" in names and not any("checksum" in name for name in names)
     proxy.faults += [error(501, "NotImplemented"), error(403, "AccessDenied")]
-    assert store.default_retention() is None
+    assert store.lock_settings().default is None
     with pytest.raises(StoreDenied):
-        store.default_retention()
+        store.lock_settings()
 
 
 def test_unreachable_or_slow_store_raises_an_error_with_the_cause(proxy: Proxy) -> None:

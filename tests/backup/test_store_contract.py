@@ -53,7 +53,7 @@ def contents(store: Store) -> dict[str, bytes]:
 
 def check_contract(store: Store) -> None:
     assert [*store.list(), *store.list("packs/")] == []
-    assert store.default_retention() is None
+    assert store.lock_settings().default is None
     started = time.time()
     packs = {f"packs/{size:08x}": os.urandom(size) for size in (*range(9), 17 * MIB)}
     with ThreadPoolExecutor(10) as pool:
@@ -118,7 +118,7 @@ def test_as_of_view_ignores_later_changes(server: S3Server, open_store: Opener) 
 def test_locks_are_extended_and_never_weakened(server: S3Server, open_store: Opener) -> None:
     bucket = server.bucket(lock_days=1)
     store = open_store(bucket, "")
-    assert store.default_retention() == ("COMPLIANCE", 86_400)
+    assert store.lock_settings().default == ("COMPLIANCE", 86_400)
     store.put("pack", b"data")
     first = server.call(bucket, "get_object_retention", Key="pack")["Retention"]["RetainUntilDate"]
     first = first.replace(microsecond=0)

@@ -7,7 +7,15 @@ from dws.doctor.rules.backup_health import HEALTH_PAGES, backup_findings, backup
 from dws.protocol.extras import pack_extra
 from dws.protocol.limits import EXTRA_MAX_BYTES
 from dws.protocol.messages import ClusterStatus, PageStat, Record
-from dws.tenancy.backup_results import MANUAL_RESULTS_PAGE, SCHEDULED_RESULTS_PAGE, LatestResults, RunResult
+from dws.tenancy.backup_results import (
+    MANUAL_RESULTS_PAGE,
+    SCHEDULED_RESULTS_PAGE,
+    BucketReport,
+    LatestResults,
+    LockState,
+    RunResult,
+    SpaceState,
+)
 from dws.tenancy.backup_schedule import RUN_PAGE, SCHEDULE_PAGE, BackupSchedule, DailyTime, Run, extra_of
 
 CLUSTER = b"c" * 16
@@ -112,7 +120,19 @@ def test_failure_is_shown_with_its_cause_and_the_last_success():
 def test_results_with_any_text_fit_in_the_metadata_of_a_page(letter):
     text, large = letter * 5000, 1 << 62
     run = RunResult(at(1 / 7), at(2 / 7), text, text, "n" * 40, large, large, large)
-    assert len(pack_extra(results(run, replace(run, error=text)))) <= EXTRA_MAX_BYTES
+    number = 1 << 40
+    bucket = BucketReport(
+        number, LockState.NOT_EXTENDED, "m" * 16, number, number, SpaceState.RULES_UNKNOWN, number
+    )
+    latest = LatestResults(CLUSTER.hex()).after(run).after(replace(run, error=text), bucket)
+    assert len(pack_extra(latest.extra)) <= EXTRA_MAX_BYTES
+
+
+def test_bucket_report_outlasts_a_failed_run_but_not_a_change_of_the_target():
+    latest = LatestResults(CLUSTER.hex()).after(good(1), bucket := BucketReport(at(1)))
+    assert latest.after(bad(2)).bucket_of("s3://vault/dws") == bucket
+    assert latest.bucket_of("s3://other") is None
+    assert latest.after(replace(bad(2), target="s3://other")).bucket is None
 
 
 @pytest.mark.parametrize(

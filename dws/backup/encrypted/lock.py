@@ -127,7 +127,10 @@ class WriterLock:
                     return "an unknown process"
                 if not holder.is_dead():
                     return f"process {holder.pid} on {holder.host}"
-        self._store.delete(list(locks))
+        try:
+            self._store.delete(list(locks))
+        except StoreError as error:
+            _log.warning("abandoned locks stay in the store: %s", error)
         return ""
 
     def _renew(self) -> None:

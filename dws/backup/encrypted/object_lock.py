@@ -6,17 +6,22 @@ to it. Each run therefore makes sure that every needed object stays locked for t
 
 from collections.abc import Set
 from concurrent.futures import Executor
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from dws.backup.base.reporter import Reporter
+from dws.backup.base.side_checks import SideChecks
 from dws.backup.encrypted.layout import RETENTION
 from dws.backup.encrypted.metadata import MetadataStore
 from dws.backup.encrypted.parallel import run_ahead
-from dws.backup.stores.interface import DefaultRetention, StoreDenied
+from dws.backup.stores.interface import DefaultRetention, Store, StoreError, StoreUnavailable
+from dws.backup.stores.survey import survey
 from dws.errors import IntegrityError
+from dws.tenancy.backup_results import BucketReport, LockState
 
 #: Locks are extended by this multiple of the period, so that most runs extend only those of new objects.
 _MARGIN: Final = 1.25
@@ -36,24 +41,44 @@ class Protection(Struct, frozen=True):
         return Protection(wanted.mode, now + wanted.period_s * _MARGIN)
 
 
-def extend_locks(metadata: MetadataStore, names: Set[str], pool: Executor, reporter: Reporter) -> None:
-    """Lock these objects for the bucket's default retention period from now, if the bucket has one."""
-    store = metadata.store
-    try:
+def extend_locks(
+    metadata: MetadataStore, names: Set[str], pool: Executor, reporter: Reporter, checks: SideChecks, *,
+    is_complete: bool,
+) -> BucketReport:  # fmt: skip
+    """Lock objects for the bucket's default retention period, if it has one. Return what the bucket does.
+
+    Args:
+        is_complete: False if `names` may lack needed objects, because a snapshot could not be read.
+    """
+    report, lock, outages = survey(metadata.store)
+    for outage in outages:
+        reporter.warn(str(outage))
+    protection = Protection()
+    with checks.attempt("reading the record of the locks"), suppress(IntegrityError):
         protection = metadata.get(RETENTION, Protection)
-    except IntegrityError:
-        protection = Protection()
-    try:
-        wanted = store.default_retention()
-    except StoreDenied as error:
-        if protection.mode:
-            raise
-        reporter.warn(f"if the bucket has Object Lock, its locks are not extended: {error}")
-        return
-    if wanted is None:
-        if protection.mode:
-            reporter.warn(f"{store.location} has lost its default retention, so new backups are not locked")
-        return
+    with checks.attempt("extending the Object Lock"):
+        if isinstance(lock, StoreError):
+            # Some credentials, such as R2's object tokens, can never read the settings of a bucket.
+            if protection.mode or isinstance(lock, StoreUnavailable):
+                raise lock
+            reporter.warn(f"if the bucket has Object Lock, its locks are not extended: {lock}")
+        elif lock.default:
+            report = replace(report, lock=LockState.NOT_EXTENDED)
+            protection = _extended(metadata.store, names, protection, lock.default, pool, reporter)
+            if is_complete:
+                report = replace(report, lock=LockState.LOCKED, locked_until=int(protection.until))
+            # After a failure, a later run may need objects that this run has left out.
+            metadata.put(RETENTION, replace(protection, stored_before=0.0) if checks.failed else protection)
+        elif protection.mode:
+            location = metadata.store.location
+            reporter.warn(f"{location} has lost its default retention, so new backups are not locked")
+    return report
+
+
+def _extended(
+    store: Store, names: Set[str], protection: Protection, wanted: DefaultRetention, pool: Executor,
+    reporter: Reporter,
+) -> Protection:  # fmt: skip
     stored = {each.name: each.modified for each in store.list() if each.name in names}
     # A host's wrong clock must not lock objects for years, so the time is that of the newest snapshot.
     now = max(stored.values())
@@ -63,4 +88,4 @@ def extend_locks(metadata: MetadataStore, names: Set[str], pool: Executor, repor
     for _, request in run_ahead(pool, partial(store.retain, mode=wanted.mode, until=protection.until), due):
         request.result()
         reporter.advance()
-    metadata.put(RETENTION, Protection(wanted.mode, protection.until, now))
+    return Protection(wanted.mode, protection.until, now)

@@ -6,7 +6,14 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from dws.backup.stores.interface import FULL_REMEDY, DefaultRetention, StoredObject, StoreError, StoreFull
+from dws.backup.stores.interface import (
+    FULL_REMEDY,
+    Lifecycle,
+    LockSettings,
+    StoredObject,
+    StoreError,
+    StoreFull,
+)
 from dws.errors import IntegrityError
 from dws.stores.atomic_files import write_atomic
 from dws.stores.store_directory import SyncFailed, sync_directory
@@ -61,8 +68,14 @@ class DirectoryStore:
             for folder in filter(Path.is_dir, {path.parent for path in paths}):
                 sync_directory(folder)
 
-    def default_retention(self) -> DefaultRetention | None:
-        return None
+    def lock_settings(self) -> LockSettings:
+        return LockSettings()
+
+    def is_versioned(self) -> bool:
+        return False
+
+    def lifecycle(self) -> Lifecycle:
+        return Lifecycle()
 
     def retain(self, name: str, mode: str, until: float) -> None:
         raise StoreError(f"cannot lock {self.location}/{name}: a directory has no Object Lock")

@@ -18,6 +18,10 @@ class StoreFull(StoreError):
     """The store has no space left, or a quota is used up."""
 
 
+class StoreUnavailable(StoreError):
+    """The store is down, is throttling requests or has reached a daily cap. A later request may succeed."""
+
+
 FULL_REMEDY: Final = "add space, or delete old backups with `dws backup TARGET --prune-only --keep N`"
 
 
@@ -34,6 +38,25 @@ class DefaultRetention(NamedTuple):
 
     mode: str
     period_s: float
+
+
+class LockSettings(NamedTuple):
+    """A bucket's Object Lock. Without a default retention, it locks nothing."""
+
+    is_enabled: bool = False
+    default: DefaultRetention | None = None
+
+
+class Lifecycle(NamedTuple):
+    """The effect of a bucket's lifecycle rules on the backups.
+
+    Attributes:
+        noncurrent_days: How long a bucket with versioning keeps a deleted object, or None for ever.
+        is_harmful: True if a rule deletes or archives objects that backups still need.
+    """
+
+    noncurrent_days: int | None = None
+    is_harmful: bool = False
 
 
 class Store(Protocol):
@@ -55,8 +78,14 @@ class Store(Protocol):
     def delete(self, names: Sequence[str]) -> None:
         """Durably delete those of the objects that exist. A versioned bucket only hides them."""
 
-    def default_retention(self) -> DefaultRetention | None:
-        """Return the Object Lock of new objects, or None if they get none."""
+    def lock_settings(self) -> LockSettings:
+        """Return the bucket's Object Lock."""
+
+    def is_versioned(self) -> bool:
+        """Return True if deleted objects may stay in the bucket as noncurrent versions."""
+
+    def lifecycle(self) -> Lifecycle:
+        """Return the effect of the bucket's lifecycle rules."""
 
     def retain(self, name: str, mode: str, until: float) -> None:
         """Extend an object's lock to a Unix time. A lock that lasts longer stays as it is."""

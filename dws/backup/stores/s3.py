@@ -3,13 +3,15 @@
 import math
 import threading
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Final
 
-from dws.backup.stores.interface import DefaultRetention, StoredObject, StoreError
+from dws.backup.stores.interface import DefaultRetention, Lifecycle, LockSettings, StoredObject, StoreError
 from dws.backup.stores.s3_access import S3Access, S3Location
 from dws.backup.stores.s3_client import Document, RetryPolicy, S3Client, content_md5
-from dws.backup.stores.s3_failures import NotSupported
+from dws.backup.stores.s3_failures import NoSuchSetting, NotSupported
+from dws.backup.stores.s3_lifecycle import lifecycle_of
 from dws.errors import ConfigError, IntegrityError
 
 #: S3's limit for one page of a listing, and for one bulk deletion.
@@ -32,6 +34,7 @@ class S3Store:
         self._root = f"{location.prefix}/" if location.prefix else ""
         self._as_of = as_of
         self._view: dict[str, Document] | None = None
+        self._has_bulk_delete = True
         self._view_lock = threading.Lock()
         self._client = S3Client(location.bucket, access, retries or RetryPolicy())
 
@@ -71,20 +74,46 @@ class S3Store:
         self._change(action, "put_object", Key=self._root + name, Body=data, ContentMD5=content_md5(data))
 
     def delete(self, names: Sequence[str]) -> None:
+        action = f"delete objects in {self.location}"
         for start in range(0, len(names), _MAX_KEYS):
             objects = [{"Key": self._root + name} for name in names[start : start + _MAX_KEYS]]
-            action = f"delete objects in {self.location}"
-            self._change(action, "delete_objects", Delete={"Objects": objects, "Quiet": True})
+            if self._has_bulk_delete:
+                try:
+                    self._change(action, "delete_objects", Delete={"Objects": objects, "Quiet": True})
+                    continue
+                except NotSupported:  # as at Google Cloud Storage
+                    self._has_bulk_delete = False
+            for each in objects:
+                with suppress(IntegrityError):  # the object is gone already
+                    self._change(action, "delete_object", **each)
 
-    def default_retention(self) -> DefaultRetention | None:
+    def lock_settings(self) -> LockSettings:
         action = f"read the Object Lock settings of {self.location}"
         try:
             response = self._client.call(action, "get_object_lock_configuration")
         except NotSupported:
-            return None
-        rule = response.get("ObjectLockConfiguration", {}).get("Rule", {}).get("DefaultRetention", {})
-        days = rule.get("Days", 0) + 365 * rule.get("Years", 0)
-        return DefaultRetention(rule["Mode"], days * _DAY_S) if days else None
+            return LockSettings()
+        settings = response.get("ObjectLockConfiguration", {})
+        rule = settings.get("Rule", {}).get("DefaultRetention", {})
+        if "Mode" in rule and (days := rule.get("Days", 0) + 365 * rule.get("Years", 0)):
+            return LockSettings(True, DefaultRetention(rule["Mode"], days * _DAY_S))
+        return LockSettings(settings.get("ObjectLockEnabled") == "Enabled")
+
+    def is_versioned(self) -> bool:
+        try:
+            response = self._client.call(f"read the versioning of {self.location}", "get_bucket_versioning")
+        except NotSupported:
+            return False
+        # A bucket with suspended versioning still keeps the objects from before the suspension.
+        return response.get("Status") in ("Enabled", "Suspended")
+
+    def lifecycle(self) -> Lifecycle:
+        action = f"read the lifecycle rules of {self.location}"
+        try:
+            response = self._client.call(action, "get_bucket_lifecycle_configuration")
+        except NoSuchSetting:  # a store that lacks the request may still have rules of its own kind
+            return Lifecycle()
+        return lifecycle_of(response.get("Rules", ()), self._root)
 
     def retain(self, name: str, mode: str, until: float) -> None:
         action, key = f"extend the Object Lock of {self.location}/{name}", self._root + name

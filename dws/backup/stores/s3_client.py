@@ -6,8 +6,12 @@ import os
 import random
 import threading
 import time
+from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import ExitStack, closing
+from functools import partial
 from http import HTTPStatus
+from math import inf
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from botocore.client import BaseClient
@@ -16,8 +20,9 @@ from botocore.exceptions import BotoCoreError, ClientError
 from botocore.parsers import ResponseParserError
 from botocore.session import Session
 
+from dws.backup.stores.interface import StoreUnavailable
 from dws.backup.stores.s3_access import S3Access
-from dws.backup.stores.s3_failures import REQUEST_ERRORS, diagnose
+from dws.backup.stores.s3_failures import REQUEST_ERRORS, UNREACHABLE, diagnose
 from dws.errors import ConfigError
 from dws.stores.memory_file import secret_path
 
@@ -26,6 +31,12 @@ Document: TypeAlias = dict[str, Any]
 
 _MAX_CONNECTIONS: Final = 16
 _READ_BYTES: Final = 256 << 10
+#: No backup is possible without these operations. If one gets no response, the whole store counts as down.
+_ESSENTIAL: Final = ("list_objects_v2", "put_object")
+#: A backup does not depend on the bucket's settings, so a command does not wait long for them.
+_ATTEMPTS_MAX: Final = dict.fromkeys(
+    ("get_object_lock_configuration", "get_bucket_versioning", "get_bucket_lifecycle_configuration"), 5
+)
 
 
 class RetryPolicy(NamedTuple):
@@ -36,7 +47,7 @@ class RetryPolicy(NamedTuple):
     #: An attempt fails if the store is silent for this long.
     timeout_s: float = 30.0
     #: No attempt starts later than this after the first failure.
-    retry_for_s: float = 60.0
+    retry_for_s: float = 30.0
     #: A download that still makes progress fails after this long.
     download_s: float = 1800.0
 
@@ -49,6 +60,9 @@ class S3Client:
         self._store_name = access.endpoint or "Amazon S3"
         self._policy = policy
         self._closed = threading.Event()
+        self._succeeded_at = -inf
+        self._outage = (-inf, "")
+        """Until when requests fail at once, and why. Otherwise each cleanup step would wait as long again."""
         with ExitStack() as stack:
             ca_file = stack.enter_context(secret_path(access.ca_pem.encode())) if access.ca_pem else None
             self._client = stack.enter_context(closing(_create_client(access, ca_file, policy.timeout_s)))
@@ -59,20 +73,40 @@ class S3Client:
 
         `action` completes the error message "cannot …".
         """
-        attempts, deadline = 0, float("inf")
-        while True:
+        failure = f"cannot {action} at {self._store_name}"
+        request = partial(self._with_retries, failure, operation, parameters)
+        if self._succeeded_at > -inf or not operation.startswith("list_"):
+            return request()
+        # Each command starts with a listing. It gets an overall limit, because the socket's timeout does not
+        # cover DNS, and applies to each of the store's addresses in turn.
+        limit_s = self._policy.timeout_s + self._policy.retry_for_s
+        try:
+            return _in_background(request).result(limit_s)
+        except TimeoutError:
+            raise StoreUnavailable(f"{failure}: {UNREACHABLE.text} (no response in {limit_s:g} s)") from None
+
+    def _with_retries(self, failure: str, operation: str, parameters: Document) -> Document:
+        attempts, deadline, started_at = 0, inf, time.monotonic()
+        attempts_max = min(self._policy.attempts, _ATTEMPTS_MAX.get(operation, inf))
+        while time.monotonic() >= self._outage[0]:
             try:
-                return self._attempt(operation, parameters)
+                response = self._attempt(operation, parameters)
             except REQUEST_ERRORS as error:
-                cause, detail = diagnose(error)
+                cause, detail = diagnose(error, operation)
                 delay_s = self._policy.first_delay_s * 2**attempts * random.uniform(0.5, 1)
                 attempts += 1
                 deadline = min(deadline, time.monotonic() + self._policy.retry_for_s)
-                is_last = attempts >= self._policy.attempts or time.monotonic() + delay_s > deadline
-                if not cause.is_transient or is_last or self._closed.wait(delay_s):
-                    tried = f" after {attempts} attempts" if attempts > 1 else ""
-                    message = f"cannot {action} at {self._store_name}{tried}: {cause.text} ({detail})"
-                    raise cause.error_type(message) from error
+                is_last = attempts >= attempts_max or time.monotonic() + delay_s > deadline
+                if cause.is_transient and not is_last and not self._closed.wait(delay_s):
+                    continue
+                is_silent = cause.is_transient and not isinstance(error, ClientError)
+                if is_silent and operation in _ESSENTIAL and self._succeeded_at < started_at:
+                    self._outage = (time.monotonic() + self._policy.retry_for_s, f"{cause.text} ({detail})")
+                tried = f" after {attempts} attempts" if attempts > 1 else ""
+                raise cause.error_type(f"{failure}{tried}: {cause.text} ({detail})") from error
+            self._succeeded_at = time.monotonic()
+            return response
+        raise StoreUnavailable(f"{failure}: {self._outage[1]}")
 
     def close(self) -> None:
         """Close the connections, and end the retries of other threads."""
@@ -87,6 +121,8 @@ class S3Client:
             if "Range" in parameters and status == HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE:
                 return {"Body": b""}
             raise
+        except ValueError as error:  # botocore does not wrap the error for a malformed number or date
+            raise ResponseParserError(str(error)) from error
         # botocore would take any well-formed web page for an empty listing.
         if operation.startswith("list_") and "IsTruncated" not in response:
             raise ResponseParserError("the response is not a listing")
@@ -107,6 +143,20 @@ class S3Client:
                 if time.monotonic() > deadline:
                     raise TimeoutError(f"the download took more than {self._policy.download_s:g} s")
         return b"".join(chunks)
+
+
+def _in_background(request: Callable[[], Document]) -> Future[Document]:
+    """Run a request in a thread that, unlike those of an executor, does not delay the end of the process."""
+    future: Future[Document] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(request())
+        except Exception as error:
+            future.set_exception(error)
+
+    threading.Thread(target=run, name="backup store", daemon=True).start()
+    return future
 
 
 def content_md5(data: bytes) -> str:

@@ -16,6 +16,7 @@ from dws.protocol.messages import ClusterStatus, PageStat
 from dws.tenancy.backup_results import (
     MANUAL_RESULTS_PAGE,
     SCHEDULED_RESULTS_PAGE,
+    BucketReport,
     LatestResults,
     RunResult,
     records_backups,
@@ -55,6 +56,7 @@ class BackupHealth(Struct, frozen=True):
         text: One line with the age and the result of the last backup.
         age_s: The time since the end of `last_good`.
         due_at: The Unix time of the next scheduled backup, or None without a schedule.
+        bucket: What the schedule's bucket does with the backups, if a run has found that out.
     """
 
     state: BackupState
@@ -64,6 +66,7 @@ class BackupHealth(Struct, frozen=True):
     last_good: RunResult | None
     age_s: float | None
     due_at: float | None = None
+    bucket: BucketReport | None = None
 
 
 def can_report_backups(status: ClusterStatus) -> bool:
@@ -123,7 +126,8 @@ def _with_schedule(
         parts.insert(0, f"the new schedule has not made a backup to {schedule.target} yet")
     if running:
         parts.append(f"a backup started on {running.host} {_duration_text(now - running.started_at)} ago")
-    return BackupHealth(state, "; ".join(parts), True, last, last_good, _age_s(last_good, now), due_at)
+    text, bucket = "; ".join(parts), results.bucket_of(schedule.target)
+    return BackupHealth(state, text, True, last, last_good, _age_s(last_good, now), due_at, bucket)
 
 
 def _counts_for(schedule: BackupSchedule, run: RunResult) -> bool:
