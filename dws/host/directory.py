@@ -47,6 +47,7 @@ class HostDirectory:
         self.provisioned_file = path / "provisioned.json"
         self.requested_file = path / "requested-settings.json"
         self.recovery_file = path / "recovery.json"
+        self.alerts_file = path / "alerts.json"
         self.founding_file = path / "founding"
         self.balancer = path / "balancer"
         self.catalog_copy = path / "catalog-copy"

@@ -42,7 +42,7 @@ from dws.protocol.config import Config
 from dws.protocol.effects import Answer, Log
 from dws.protocol.limits import FRAME_MAX_BYTES
 from dws.protocol.messages import FRONT_END_TOPIC, encode
-from dws.protocol.names import BACKUP_KEY_PAGE
+from dws.protocol.names import BACKUP_KEY_PAGE, RECEIVER_PAGES
 from dws.runtime.endpoints import (
     SERVERS_OFFSET,
     announce,
@@ -62,6 +62,7 @@ from patterns.zeromq.sockets import make_context, make_socket
 if TYPE_CHECKING:
     from dws.nodes.backup_launcher import BackupLauncher
     from dws.nodes.recording import RecordSettings
+    from dws.nodes.watcher_launcher import WatcherLauncher
     from dws.recording.recorder import Recorder
 
 _log = logging.getLogger("dws.balancer")
@@ -214,6 +215,7 @@ class BalancerNode:
         self._links: dict[int, _Link] = {}
         self._keeper = FrontEndKeeper(settings.data, self.front, self._calls, time.monotonic())
         self._backups: BackupLauncher | None = None
+        self._watcher: WatcherLauncher | None = None
         self._sharing: CatalogSharing | None = None
         self._log = make_log(self._context, self.handle, used, self.endpoint)
         self.front.log_refusal = self._log.refusal
@@ -301,6 +303,8 @@ class BalancerNode:
                 self._sharing.close()
             if self._backups is not None:
                 self._backups.close()
+            if self._watcher is not None:
+                self._watcher.close()
             if self._map_writer is not None:
                 self._map_writer.close()
             for number in list(self._links):
@@ -386,6 +390,7 @@ class BalancerNode:
             for link in self._links.values():
                 link.dialer.follow()
             self._poll_backups(now)
+            self._poll_watcher(now)
             self.on_tick(now)
         if self._map_writer is not None:
             self._map_writer.on_round(now)
@@ -400,11 +405,29 @@ class BalancerNode:
         if self._backups is None and BACKUP_KEY_PAGE in self.machine.catalog.pages:
             from dws.nodes.backup_launcher import BackupLauncher
 
-            own = self._settings
-            endpoint = Address("127.0.0.1" if is_wildcard(own.bind) else own.bind, own.port).endpoint
+            own, endpoint = self._settings, self._local_endpoint
             self._backups = BackupLauncher(own.name, endpoint, own.data, own.keys, self._security.keyring)
         if self._backups is not None:
             self._backups.poll(self.machine.catalog, self.cluster, now)
+
+    def _poll_watcher(self, now: float) -> None:
+        """Have alerts sent while leading a cluster with receivers, unless a host's agent does that."""
+        if (own := self._settings).directives or not isinstance(self.machine, Balancer):
+            return
+        if any(page and page.packed_extra for page in map(self.machine.catalog.pages.get, RECEIVER_PAGES)):
+            if self._watcher is None:
+                from dws.nodes.watcher_launcher import WatcherLauncher, WatcherSettings
+
+                settings = WatcherSettings(self.cluster, own.name, self._local_endpoint, own.keys)
+                self._watcher = WatcherLauncher(settings)
+            self._watcher.poll(now)
+        elif self._watcher is not None:
+            self._watcher.close()
+
+    @property
+    def _local_endpoint(self) -> str:
+        own = self._settings
+        return Address("127.0.0.1" if is_wildcard(own.bind) else own.bind, own.port).endpoint
 
     def _wake_at(self) -> float:
         wake_at = self.machine.wake_at()

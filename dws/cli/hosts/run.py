@@ -19,6 +19,7 @@ from dws.cli.hosts.run_recovery import RecoveryThread
 from dws.cli.hosts.run_settings import check_variables, given, host_flags, host_options
 from dws.cli.nodes.node_settings import Values
 from dws.cli.session import Session, pass_session
+from dws.doctor.alerts.host_watcher import HostWatcher
 from dws.errors import ConfigError
 from dws.host.agent.agent import Agent, HostRemoved
 from dws.host.agent.founding import found
@@ -94,7 +95,7 @@ def run(
         check_settings(directory, options, roster.settings)
         try:
             agent = Agent(directory, options, roster, is_new=is_new)
-            return _serve(agent, recovery, lambda: _show(agent, directory, options))
+            return _serve(agent, recovery, lambda: _show(agent, directory, options), HostWatcher(directory))
         except HostRemoved as removed:
             output.say(f"dws: {removed}")
             return exits.REMOVED
@@ -114,13 +115,15 @@ def _recovery(
     return pending_recovery(directory, request, directory.keys) if request else None
 
 
-def _serve(agent: Agent, recovery: RecoveryPlan | None, on_up: Callable[[], None]) -> int:
+def _serve(
+    agent: Agent, recovery: RecoveryPlan | None, on_up: Callable[[], None], watcher: HostWatcher
+) -> int:
     """Run the host until it stops, and return the exit code."""
     thread = RecoveryThread(recovery, agent.stop) if recovery else None
     with interrupts.noted():
         if thread:
             thread.start()
-        is_clean = agent.run(on_up)
+        is_clean = agent.run(on_up, watcher.step)
         if thread and thread.error and not interrupts.is_noted():
             raise thread.error
     if thread and (thread.is_alive() or thread.error):

@@ -348,6 +348,28 @@ def acme_client(settings: str, log_level: str, lifeline: int | None) -> None:
     serve_sessions(decode_argument(settings, HttpsSettings))
 
 
+@serve.command("uptime-worker", hidden=True)
+@_child_options
+def uptime_worker(settings: str, log_level: str, lifeline: int | None) -> None:
+    """Run doctor's checks for /_dws/doctorz. A front end starts this at the first request for that URL."""
+    _prepare_process(log_level, lifeline)
+    from dws.doctor.uptime_worker import serve_verdicts
+    from dws.web.base.uptime import UptimeSettings
+
+    serve_verdicts(decode_argument(settings, UptimeSettings))
+
+
+@serve.command("alert-watcher", hidden=True)
+@_child_options
+def alert_watcher(settings: str, log_level: str, lifeline: int | None) -> None:
+    """Send the alerts of a cluster without hosts. The leading balancer runs this if there are receivers."""
+    _prepare_process(log_level, lifeline)
+    from dws.doctor.alerts.process import watch
+    from dws.nodes.watcher_launcher import WatcherSettings
+
+    watch(decode_argument(settings, WatcherSettings))
+
+
 @serve.command("backup-worker", hidden=True)
 @_child_options
 def backup_worker(settings: str, log_level: str, lifeline: int | None) -> None:

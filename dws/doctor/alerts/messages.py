@@ -4,6 +4,8 @@ from typing import Literal
 
 from msgspec import Struct
 
+AlertKey = tuple[str, str]
+
 
 class Alert(Struct, frozen=True):
     """A finding that has lasted long enough to be sent. `since` is the Unix time of its first sighting."""
@@ -15,7 +17,7 @@ class Alert(Struct, frozen=True):
     since: float
 
     @property
-    def key(self) -> tuple[str, str]:
+    def key(self) -> AlertKey:
         """The alert's identity. Its text is no part of it, because it holds counts and ages."""
         return self.code, self.where
 

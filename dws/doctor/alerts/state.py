@@ -5,7 +5,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from dws.doctor.alerts.messages import Alert
+from dws.doctor.alerts.messages import Alert, AlertKey
 from dws.protocol.names import ALERTS_PREFIX
 
 STATE_PAGE: Final = f"{ALERTS_PREFIX}state"
@@ -15,13 +15,14 @@ class Delivery(Struct, frozen=True):
     """The deliveries to one receiver. Times are Unix times, or 0 for never.
 
     Attributes:
-        told: The keys of the alerts that the receiver takes for unresolved.
+        told: The keys of the alerts that the receiver takes for unresolved, as of `told_at`.
         sent_at: When the last message was delivered. For a heartbeat URL, it is up to an hour behind.
         error: Why the last attempt failed, or "".
         test_id: That of the last test message that was attempted. `test_error` is its result.
     """
 
-    told: tuple[tuple[str, str], ...] = ()
+    told: tuple[AlertKey, ...] = ()
+    told_at: float = 0.0
     sent_at: float = 0.0
     error: str = ""
     failing_since: float = 0.0

@@ -2,7 +2,7 @@
 
 The main thread saves each new roster and makes the nodes match it. It never waits for the cluster, so a host
 starts and restarts its nodes even while no balancer answers. Other threads follow the roster, answer other
-hosts, run the coordinator, decide when changed settings apply, and maintain etcd.
+hosts, run the coordinator, decide when changed settings apply, maintain etcd, and send alerts.
 """
 
 import logging
@@ -60,6 +60,8 @@ _AFTER_BUG_S: Final = 10.0
 #: Shorter failures are normal while a new cluster starts.
 _FOUNDING_S: Final = 10.0
 
+Watch = Callable[[RosterStore, Roster, Host], float]
+
 
 class HostRemoved(Exception):
     """The roster no longer lists this host."""
@@ -105,11 +107,12 @@ class Agent:
     def host_name(self) -> str:
         return self._host.name
 
-    def run(self, on_up: Callable[[], None]) -> bool:
+    def run(self, on_up: Callable[[], None], watch: Watch | None = None) -> bool:
         """Run until `stop` or a signal that `interrupts.noted` records. Return False if a node was killed.
 
         Args:
             on_up: Called once, when the host serves.
+            watch: Sends alerts. It is called repeatedly in a thread, and returns the next pause.
 
         Raises:
             HostRemoved: After all nodes have stopped.
@@ -136,6 +139,8 @@ class Agent:
             self._repeat("dws-catalog-copy", self._copy.step)
             self._repeat("dws-provisioner", self._provision)
             self._repeat("dws-formation", partial(self._formation.step, self._new_store()))
+            if watch:
+                self._repeat("dws-alerts", lambda: watch(self._new_store(), self.roster, self._host))
             self._supervise(coordinator, on_up)
             _log.info("stopping")
             self._stopping.set()

@@ -1,0 +1,109 @@
+"""The alerts of one host: those of the cluster while its balancer leads, and its own if no balancer does."""
+
+import logging
+import time
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from dws.auth.keys import ClusterKeys
+from dws.doctor.alerts.channel import Channel
+from dws.doctor.alerts.receivers import Receiver, receivers_of
+from dws.doctor.alerts.state import AlertState
+from dws.doctor.alerts.watcher import POLL_S, Watcher
+from dws.doctor.host_findings import host_findings
+from dws.doctor.rules.findings import Finding, problem
+from dws.errors import DwsError, Refused
+from dws.host.agent.output import FailureLog
+from dws.host.directory import HostDirectory, load_document, save_document
+from dws.host.overview.health import is_leader, recovery_advice
+from dws.host.overview.observe import observe
+from dws.host.overview.snapshot import Snapshot
+from dws.host.roster import Host, Roster
+from dws.host.roster_store import RosterStore
+from dws.host.shared_settings import HOSTNAME
+from dws.protocol.messages import ClusterStatus
+from dws.protocol.names import RECEIVER_PAGES
+from dws.sdk.client import Client
+
+_log = logging.getLogger("dws.alerts")
+
+#: This leaves time for the only balancer's host to reboot.
+_NO_LEADER_S: Final = 120.0
+_FAILOVER_S: Final = 60.0
+
+
+class _Saved(Struct, frozen=True):
+    """What a host needs to report by itself, even after a restart. The URLs stay sealed."""
+
+    receivers: tuple[Receiver, ...] = ()
+    state: AlertState = AlertState()
+
+
+class HostWatcher:
+    """A task of the agent, which outlives the host's other processes. Call `step` from one thread."""
+
+    def __init__(self, directory: HostDirectory) -> None:
+        self._directory = directory
+        try:
+            self._saved = load_document(directory.alerts_file, _Saved) or _Saved()
+        except (Refused, OSError) as error:
+            _log.warning("the receivers of alerts are unknown until a balancer answers: %s", error)
+            self._saved = _Saved()
+        self._receivers = self._saved.receivers
+        self._own = Channel(self._saved.state, ClusterKeys.load(directory.keys), _NO_LEADER_S)
+        self._watcher: Watcher | None = None
+        self._watching = FailureLog("watch the cluster", _FAILOVER_S)
+        self._saving = FailureLog("save the receivers of alerts")
+
+    def step(self, store: RosterStore, roster: Roster, host: Host) -> float:
+        """Do what is due, and return the pause before the next call."""
+        now, pause_s, findings = time.monotonic(), POLL_S, []
+        name = roster.settings.get(HOSTNAME) or roster.hosts[0].name
+        try:
+            status = self._read_receivers(store.client)
+        except DwsError:
+            findings = [_no_leader(host, observe(store, roster))] if self._receivers else []
+        else:
+            if status and self._receivers and is_leader(host, Snapshot(roster, {}, status)):
+                with self._watching.attempt():
+                    pause_s = self._leaders_watcher(store.client).step(self._receivers, name, host.name)
+            elif self._watcher:
+                self._watcher.close()
+                self._watcher = None
+        self._own.tracker.observe(findings, set(), now, time.time())
+        # Heartbeats and tests are left to the leader's watcher.
+        people = [replace(it, test_id="") for it in self._receivers if not it.is_heartbeat]
+        self._own.deliver(people, name, host.name)
+        self._save()
+        return pause_s
+
+    def _read_receivers(self, client: Client) -> ClusterStatus | None:
+        """Update the receivers. Return the status, which a cluster without receivers is not asked for."""
+        records = [page.record for page in client.stat(RECEIVER_PAGES) if page and page.record.extra]
+        status = client.status() if records else None
+        self._receivers = tuple(receivers_of(records, status.cluster)) if status else ()
+        return status
+
+    def _leaders_watcher(self, client: Client) -> Watcher:
+        if self._watcher is None:
+            self._watcher = Watcher(client, self._directory.balancers_url, self._directory.keys)
+        return self._watcher
+
+    def _save(self) -> None:
+        if (current := _Saved(self._receivers, self._own.notifier.state)) != self._saved:
+            with self._saving.attempt():
+                save_document(self._directory.alerts_file, current, keep_spare=True)
+                self._saved = current
+
+
+def _no_leader(host: Host, seen: Snapshot) -> Finding:
+    """Return the finding of a host without a leader, with the causes that the other agents reveal."""
+    causes = (
+        f"{it.where}: {it.text}"
+        for it in host_findings(seen)
+        if it.level == "problem" and seen.roster.named(it.where)
+    )
+    text = "; ".join(["reaches no leading balancer, so uploads and private files are unavailable", *causes])
+    return problem("no-leader", host.name, text, recovery_advice(seen) or f"run `dws host ls` on {host.name}")

@@ -1,0 +1,106 @@
+"""Runs doctor's checks beside the leading balancer, sends the alerts, and stores what it has sent.
+
+A message is stored after its delivery, so a crash between the two repeats it and never loses it. Sending does
+not depend on storing, because alerts matter most when the cluster cannot be written to.
+"""
+
+import logging
+import time
+from collections.abc import Sequence
+from math import inf
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from dws.auth.keys import ClusterKeys
+from dws.doctor.alerts.channel import Channel
+from dws.doctor.alerts.control import read_state
+from dws.doctor.alerts.receivers import Receiver
+from dws.doctor.alerts.state import STATE_PAGE, AlertState
+from dws.doctor.alerts.tracker import CHECK_FAILED
+from dws.doctor.background import Examiner
+from dws.doctor.rules.findings import problem
+from dws.errors import DwsError
+from dws.host.agent.output import FailureLog
+from dws.protocol.messages import ABSENT, ALIVE
+from dws.sdk.audited import RecordWrite, write_status
+from dws.sdk.client import Client, calls_of
+from dws.sdk.transport.thread_runner import complete
+
+_log = logging.getLogger("dws.alerts")
+
+CHECK_INTERVAL_S: Final = 20.0
+POLL_S: Final = 4.0
+_SENDING_POLL_S: Final = 0.5
+_STORE_TIMEOUT_S: Final = 5.0
+_STORE_RETRY_S: Final = 20.0
+#: After a failover, the web servers that hold the state need a moment to register.
+_LOAD_WAIT_S: Final = 30.0
+
+
+class Watcher:
+    """Call `step` from one thread, while the local balancer leads and the cluster has receivers."""
+
+    def __init__(self, client: Client, balancer: str, keys: Path | None) -> None:
+        self._client = client
+        self._keys = ClusterKeys.load(keys) if keys else None
+        self._examiner = Examiner(balancer, keys)
+        self._stored, self._version = AlertState(), ABSENT
+        self._channel = Channel(self._stored, self._keys)
+        self._storing = FailureLog("store the state of the alerts")
+        self._load_until = time.monotonic() + _LOAD_WAIT_S
+        self._check_at = self._store_at = -inf
+
+    def step(self, receivers: Sequence[Receiver], cluster_name: str, host_name: str) -> float:
+        """Do what is due, and return the pause before the next call. Raises DwsError."""
+        self._load()
+        if (now := time.monotonic()) >= self._check_at:
+            self._check_at = now + CHECK_INTERVAL_S
+            self._check(now)
+        self._channel.deliver(receivers, cluster_name, host_name)
+        self._store()
+        pause_s = _SENDING_POLL_S if self._channel.notifier.is_sending else POLL_S
+        return max(0.0, min(pause_s, self._check_at - time.monotonic()))
+
+    def close(self) -> None:
+        self._examiner.close()
+        self._channel.close()
+
+    def _load(self) -> None:
+        """Continue from the stored state, if another watcher has written it."""
+        [page] = self._client.stat([STATE_PAGE])
+        if page is None:
+            self._stored, self._version = AlertState(), ABSENT
+        elif page.record.version != self._version:
+            try:
+                self._stored = complete(read_state(calls_of(self._client)))
+            except DwsError as error:
+                if time.monotonic() < self._load_until:
+                    raise
+                _log.warning("alerts may be repeated, because their state cannot be read: %s", error)
+            else:
+                self._channel.close()
+                self._channel = Channel(self._stored, self._keys)
+            self._version = page.record.version
+
+    def _check(self, now: float) -> None:
+        try:
+            diagnosis, status = self._examiner.diagnose()
+            findings = [*diagnosis.problems, *diagnosis.notices]
+            offline = {it.name for it in status.servers if it.state != ALIVE}
+        except Exception as error:
+            # Even a bug in a check must reach the operator, who would take silence for health.
+            _log.warning("the checks failed: %s", error, exc_info=not isinstance(error, DwsError))
+            text = f"cannot check its own health: {error}"
+            findings, offline = [problem(CHECK_FAILED, "cluster", text, "run `dws doctor`")], set()
+        self._channel.tracker.observe(findings, offline, now, time.time())
+
+    def _store(self) -> None:
+        if (state := self._channel.notifier.state) == self._stored or time.monotonic() < self._store_at:
+            return
+        self._store_at = time.monotonic() + _STORE_RETRY_S
+        write = RecordWrite(STATE_PAGE, None, {}, self._version, msgspec.json.encode(state))
+        with self._storing.attempt():
+            self._version = complete(write_status(calls_of(self._client), write, _STORE_TIMEOUT_S))
+            self._stored, self._store_at = state, -inf
