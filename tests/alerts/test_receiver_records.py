@@ -7,11 +7,12 @@ import pytest
 from dws.auth.keys import ClusterKeys
 from dws.auth.sealing import seal
 from dws.doctor.alerts.control import url_of
-from dws.doctor.alerts.receivers import RECEIVER_PAGES, Receiver, info_of, receiver_findings, receivers_of
+from dws.doctor.alerts.receivers import Receiver, info_of, receiver_findings, receivers_of
 from dws.doctor.alerts.state import AlertState, Delivery
 from dws.errors import IntegrityError
 from dws.protocol.extras import pack_extra
 from dws.protocol.messages import Record
+from dws.protocol.names import RECEIVER_PAGES
 from dws.tenancy.records import DOCUMENT
 
 RECEIVER = Receiver("a1", "https://hook.test/***", b"", cluster=b"production", sealed_for="key")

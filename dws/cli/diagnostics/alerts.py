@@ -1,6 +1,5 @@
 """The `dws alert` commands. They import the client late, so that `--help` does not load it."""
 
-import os
 import sys
 from typing import TYPE_CHECKING, Final
 
@@ -38,12 +37,11 @@ def alert() -> None:
 )
 @client_command
 def add(session: Session, /, url: str, heartbeat: bool) -> None:
-    """Add a receiver of alerts. Adding the same URL again changes nothing.
+    """Add a receiver of alerts. A URL that is added twice gets each message once.
 
     An http:// or https:// URL gets a JSON POST. Mail, Slack, ntfy and other services take Apprise's URLs.
     With -, the URL is read from standard input, which keeps its secrets out of the shell's history.
     """
-    from dws.auth.keys import ClusterKeys
     from dws.doctor.alerts.control import add_receiver
     from dws.doctor.alerts.urls import checked_url
     from dws.sdk.client import calls_of
@@ -52,11 +50,8 @@ def add(session: Session, /, url: str, heartbeat: bool) -> None:
     if click.get_current_context().args:
         raise click.UsageError("give one URL at a time, in quotes")
     url = checked_url(_read_url() if url == "-" else url, is_heartbeat=heartbeat)
-    # With a client key, the settings may still name a key file that only root can read.
-    keys = ClusterKeys.load(session.keys) if session.keys and os.access(session.keys, os.R_OK) else None
     with session.client() as client:
-        adding = add_receiver(calls_of(client), url, is_heartbeat=heartbeat, admin=session.key, keys=keys)
-        added = complete(adding)
+        added = complete(add_receiver(calls_of(client), url, is_heartbeat=heartbeat, admin=session.key))
     info, verb = added.receiver, "added" if added.is_new else "already added"
     session.print_result(added, output.printable(f"{verb} {info.id}: {_use(info)} go to {info.url}"))
     for warning in added.warnings:

@@ -2,7 +2,7 @@
 
 import os
 import time
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple, TypeVar
 
@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from dws.auth.keys import ClientKey, ClusterKeys
 from dws.doctor.alerts.receivers import (
-    RECEIVER_PAGES,
     RECEIVERS_MAX,
     UNSEALABLE,
     Receiver,
@@ -24,6 +23,7 @@ from dws.doctor.alerts.state import STATE_PAGE, AlertState, decode_state
 from dws.doctor.alerts.urls import masked
 from dws.errors import ConfigError, Conflict, IntegrityError, NotConfigured, NotFound, OverBound, TimedOut
 from dws.protocol.messages import ABSENT
+from dws.protocol.names import RECEIVER_PAGES
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.calls import ClientCalls
 from dws.tenancy.audit import AuditEntry
@@ -96,36 +96,28 @@ async def list_receivers(calls: ClientCalls, cluster: bytes = b"") -> list[Recei
 
 
 async def add_receiver(
-    calls: ClientCalls, url: str, *, is_heartbeat: bool, admin: ClientKey | None,
-    keys: ClusterKeys | None = None, by: str = "",
-) -> Addition:  # fmt: skip
-    """Add a URL that `checked_url` has returned, unless the cluster has it already.
+    calls: ClientCalls, url: str, *, is_heartbeat: bool, admin: ClientKey | None, by: str = ""
+) -> Addition:
+    """Add a URL that `checked_url` has returned, unless the same admin key has added it before.
 
-    Args:
-        admin: The admin key, or None in a cluster without keys. It recognizes the URLs that it has added.
-        keys: The key file, if the caller has it. It also recognizes the URLs from before a key rotation.
+    `admin` is None in a cluster without keys.
     """
     status = await calls.status()
     if old := nodes_before(status, (0, 6)):
         raise upgrade_refusal("alerts need dws 0.6.0", old)
     new = _new_receiver(url, is_heartbeat, status.cluster, admin)
 
-    def has_url(receiver: Receiver) -> bool:
-        try:
-            return receiver.digest == new.digest or url_of(receiver, keys) == url
-        except IntegrityError:
-            return False
-
     async def attempt() -> Addition:
         slots = await _read_slots(calls, status.cluster)
-        usable = [it for it in slots.receivers.values() if it.sealed_for == new.sealed_for]
-        if same := next(filter(has_url, usable), None):
+        if same := next((it for it in slots.receivers.values() if it.digest == new.digest), None):
             if same.is_heartbeat != is_heartbeat:
                 use = "heartbeats" if same.is_heartbeat else "alerts"
                 raise ConfigError(f"this URL already gets {use}; first remove the receiver {same.id}")
             return Addition(info_of(same, await read_state(calls), new.sealed_for), is_new=False)
         await _store(calls, slots, {_page_for(new, slots): new}, _entry("add", new, by))
-        warnings = tuple(_warnings(new, uncompared=[] if keys else usable))
+        warnings = (
+            () if admin else ("this cluster has no keys, so any client can read the secrets in the URL",)
+        )
         return Addition(info_of(new, AlertState(), new.sealed_for), is_new=True, warnings=warnings)
 
     return await _retried(attempt)
@@ -144,6 +136,19 @@ async def remove_receiver(calls: ClientCalls, receiver_id: str, by: str = "") ->
     return await _retried(attempt)
 
 
+async def remove_duplicates(
+    calls: ClientCalls, receivers: Sequence[Receiver], keys: ClusterKeys | None
+) -> None:
+    """Keep only the newest receiver of each URL. After a key rotation, only the key file can compare URLs."""
+    seen = set()
+    for receiver in sorted(receivers, key=lambda it: it.added_at, reverse=True):
+        # Doctor reports a URL that cannot be unsealed, and an admin may have removed the duplicate already.
+        with suppress(IntegrityError, NotConfigured):
+            if (use := (url_of(receiver, keys), receiver.is_heartbeat)) in seen:
+                await remove_receiver(calls, receiver.id, by="the cluster (duplicate URL)")
+            seen.add(use)
+
+
 async def send_tests(calls: ClientCalls, receiver_id: str | None = None, by: str = "") -> list[DeliveryTest]:
     """Have the cluster send a test message to one receiver or to all, and wait for the results."""
     cluster = (await calls.status()).cluster
@@ -158,30 +163,29 @@ async def send_tests(calls: ClientCalls, receiver_id: str | None = None, by: str
         await _store(calls, slots, asked, entry)
         return list(asked.values())
 
-    receivers = await _retried(request)
-    errors = {it.id: UNSEALABLE for it in receivers if it.sealed_for != _public_key(calls)}
-    give_up_at = time.monotonic() + _TEST_WAIT_S
-    while waiting := [it.id for it in receivers if it.id not in errors]:
+    asked, give_up_at = {it.id for it in await _retried(request)}, time.monotonic() + _TEST_WAIT_S
+    while (results := await _test_results(calls, cluster, asked)) is None:
         if time.monotonic() >= give_up_at:
             raise TimedOut(
-                f"the cluster did not report a test of {', '.join(waiting)} within {_TEST_WAIT_S:.0f} s;"
+                f"the cluster did not report the result of the test within {_TEST_WAIT_S:.0f} s;"
                 " run `dws doctor`, and see the log of the leading host or balancer"
             )
         await calls._runner.sleep(_POLL_S)
-        errors |= await _finished_tests(calls, cluster, waiting)
-    return [DeliveryTest(it.id, it.shown, errors[it.id]) for it in receivers]
+    if not results:
+        raise NotConfigured("the receiver was removed during the test")
+    return results
 
 
-async def _finished_tests(calls: ClientCalls, cluster: bytes, waiting: list[str]) -> dict[str, str]:
-    """Return the errors of the tests that have ended. Another caller's later test stands in for ours."""
-    latest = {it.id: it.test_id for it in (await _read_slots(calls, cluster)).receivers.values()}
-    deliveries, errors = (await read_state(calls)).deliveries, {}
-    for receiver_id in waiting:
-        if receiver_id not in latest:
-            errors[receiver_id] = "the receiver was removed during the test"
-        elif (delivery := deliveries.get(receiver_id)) and delivery.test_id == latest[receiver_id]:
-            errors[receiver_id] = delivery.test_error
-    return errors
+async def _test_results(calls: ClientCalls, cluster: bytes, asked: set[str]) -> list[DeliveryTest] | None:
+    """Return None while a test is pending. Another caller's later test stands in for an earlier one."""
+    receivers = (await _read_slots(calls, cluster)).receivers.values()
+    deliveries, results = (await read_state(calls)).deliveries, []
+    for receiver in (it for it in receivers if it.id in asked):
+        delivery = deliveries.get(receiver.id)
+        if delivery is None or delivery.test_id != receiver.test_id:
+            return None
+        results.append(DeliveryTest(receiver.id, receiver.shown, delivery.test_error))
+    return results
 
 
 def _new_receiver(url: str, is_heartbeat: bool, cluster: bytes, admin: ClientKey | None) -> Receiver:
@@ -194,18 +198,8 @@ def _new_receiver(url: str, is_heartbeat: bool, cluster: bytes, admin: ClientKey
     key = blake3(admin.pair.secret if admin else b"", derive_key_context="dws alert URL 1").digest()
     return Receiver(
         os.urandom(4).hex(), masked(url), sealed, is_heartbeat, cluster=cluster, sealed_for=sealed_for,
-        digest=blake3(url.encode(), key=key).hexdigest(16), digest_key=blake3(key).hexdigest(8),
-        added_at=time.time(),
+        digest=blake3(url.encode(), key=key).hexdigest(16), added_at=time.time(),
     )  # fmt: skip
-
-
-def _warnings(new: Receiver, uncompared: list[Receiver]) -> Iterator[str]:
-    if not new.sealed_for:
-        yield "this cluster has no keys, so any client can read the secrets in the URL"
-    for it in uncompared:
-        if it.shown == new.shown and it.digest_key != new.digest_key:
-            remedy = f"if so, run `dws alert rm {it.id}`"
-            yield f"the receiver {it.id} is from before a key rotation, and may have the same URL; {remedy}"
 
 
 def _page_for(new: Receiver, slots: _Slots) -> str:

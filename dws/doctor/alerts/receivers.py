@@ -13,12 +13,11 @@ from msgspec import Struct
 from dws.doctor.alerts.state import AlertState, Delivery
 from dws.doctor.rules.findings import Finding, notice, problem
 from dws.protocol.messages import Record
-from dws.protocol.names import RECEIVERS_PREFIX
+from dws.protocol.names import RECEIVER_PAGES
 from dws.tenancy.audit import time_text
 from dws.tenancy.records import DOCUMENT
 
-RECEIVERS_MAX: Final = 10
-RECEIVER_PAGES: Final = tuple(f"{RECEIVERS_PREFIX}{slot}" for slot in range(RECEIVERS_MAX))
+RECEIVERS_MAX: Final = len(RECEIVER_PAGES)
 UNSEALABLE: Final = "the URL was not stored with this cluster's key file"
 _FAILING_S: Final = 60.0
 
@@ -33,7 +32,7 @@ class Receiver(Struct, frozen=True):
         sealed: The URL, encrypted for the public key `sealed_for`. Without keys, it is not encrypted.
         test_id: A new value asks the watcher to send a test message.
         cluster: The cluster's id. A copy of the record has no effect in any other cluster.
-        digest: A hash of the URL that only the admin key with the id `digest_key` can compute.
+        digest: A hash of the URL that cannot be computed without the admin key.
     """
 
     id: str
@@ -44,7 +43,6 @@ class Receiver(Struct, frozen=True):
     cluster: bytes = b""
     sealed_for: str = ""
     digest: str = ""
-    digest_key: str = ""
     added_at: float = 0.0
 
     @property

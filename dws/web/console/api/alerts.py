@@ -1,13 +1,11 @@
 """The API for the receivers of alerts. It is for admins, because an alert can name any customer's files."""
 
 import asyncio
-from datetime import UTC, datetime
 
 from dws.access.principal import Action
-from dws.auth.keys import ClusterKeys
+from dws.auth.keys import admin_key
 from dws.doctor.alerts import control
 from dws.doctor.alerts.urls import checked_url
-from dws.protocol.roles import ADMIN
 from dws.web.console.api.call import Call, Document
 from dws.web.console.requests.parameters import Parameters
 
@@ -31,10 +29,9 @@ async def add_receiver(call: Call) -> control.Addition:
     call.caller.check(Action.ADMINISTER)
     new, key_file = await call.body(_NewReceiver), call.services.key_file
     url = await asyncio.to_thread(checked_url, new.url, is_heartbeat=new.heartbeat)
-    keys = await asyncio.to_thread(ClusterKeys.load, key_file) if key_file else None
-    admin = keys.client(ADMIN, datetime.now(UTC)) if keys else None
+    admin = await asyncio.to_thread(admin_key, key_file) if key_file else None
     return await control.add_receiver(
-        call.client, url, is_heartbeat=new.heartbeat, admin=admin, keys=keys, by=call.caller.author
+        call.client, url, is_heartbeat=new.heartbeat, admin=admin, by=call.caller.author
     )
 
 
