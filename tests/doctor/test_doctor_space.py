@@ -3,6 +3,7 @@
 import pytest
 
 from dws.doctor.rules.cluster import Observations, examine
+from dws.doctor.rules.findings import ServerProbe
 from dws.doctor.rules.space import history_finding, is_filled_by_history
 from dws.protocol.limits import GIB, REFUSAL_MEMORY_S
 from dws.protocol.messages import Status
@@ -63,3 +64,12 @@ def test_refused_upload_is_a_problem_until_it_would_fit() -> None:
     assert not desk.balancer.placement.refused_bytes(desk.now + REFUSAL_MEMORY_S)
     desk.beat(desk.figures["web-1"])
     assert codes_of(desk) == []
+
+
+@pytest.mark.parametrize(
+    ("free_gib", "size_gib", "is_low"), [(1, 20, True), (3, 20, False), (9, 900, False), (0, 0, False)]
+)
+def test_disk_that_other_files_have_nearly_filled_is_reported(free_gib, size_gib, is_low):
+    probe = ServerProbe(counters={"disk free bytes": free_gib * GIB, "disk size bytes": size_gib * GIB})
+    seen = status(server(1), server(2))
+    assert [it.code for it in examine(Observations(seen, seen, {1: probe}))] == ["disk-low"] * is_low

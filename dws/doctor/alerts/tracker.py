@@ -26,6 +26,7 @@ _UNCHECKED_S: Final = 600.0
 #: The notices that announce an outage, each with the problem that replaces it if nobody acts.
 _WARNINGS: Final = {
     "disk-low": "disk-full",
+    "disk-filling": "disk-full",
     "inodes-low": "disk-full",
     "certificate-ends": "certificate",
     "host-certificate-expiring": "host-certificate-expired",

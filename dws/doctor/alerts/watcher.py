@@ -15,7 +15,7 @@ import msgspec
 
 from dws.auth.keys import ClusterKeys
 from dws.doctor.alerts.channel import Channel
-from dws.doctor.alerts.control import read_state
+from dws.doctor.alerts.control import read_state, remove_duplicates
 from dws.doctor.alerts.receivers import Receiver
 from dws.doctor.alerts.state import STATE_PAGE, AlertState
 from dws.doctor.alerts.tracker import CHECK_FAILED
@@ -49,6 +49,7 @@ class Watcher:
         self._stored, self._version = AlertState(), ABSENT
         self._channel = Channel(self._stored, self._keys)
         self._storing = FailureLog("store the state of the alerts")
+        self._tidying = FailureLog("remove a duplicate receiver of alerts")
         self._load_until = time.monotonic() + _LOAD_WAIT_S
         self._check_at = self._store_at = -inf
 
@@ -60,6 +61,8 @@ class Watcher:
             self._check(now)
         self._channel.deliver(receivers, cluster_name, host_name)
         self._store()
+        with self._tidying.attempt():
+            complete(remove_duplicates(calls_of(self._client), receivers, self._keys))
         pause_s = _SENDING_POLL_S if self._channel.notifier.is_sending else POLL_S
         return max(0.0, min(pause_s, self._check_at - time.monotonic()))
 

@@ -3,9 +3,10 @@
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from dws.doctor.rules.findings import Finding, notice, problem
+from dws.doctor.rules.findings import Finding, ServerProbe, notice, problem
 from dws.primitives.plurals import counted
 from dws.protocol.capacity import Capacity, Space
+from dws.protocol.limits import GIB
 from dws.protocol.messages import ALIVE, DRAINING, SUSPECT, ClusterStatus, ServerStatus
 from dws.tenancy.history import history_remedy
 from dws.tenancy.records import ROOT
@@ -15,12 +16,17 @@ _HISTORY_SHARE: Final = 0.05
 _BUCKETS_MAX: Final = 5
 #: A server is reported if less than this fraction of its disk's inodes is free.
 _INODES_SHARE: Final = 0.1
+#: A file system is nearly full below both limits, however little of it the pages take.
+_DISK_LOW_SHARE: Final = 0.1
+_DISK_LOW_BYTES: Final = 5 * GIB
 #: A server gets a notice if it will be full within this time.
 _FILLING_S: Final = 7 * 86_400
 _RUNNING: Final = (ALIVE, SUSPECT, DRAINING)
 
 
-def server_space_findings(server: ServerStatus, status: ClusterStatus) -> Iterator[Finding]:
+def server_space_findings(
+    server: ServerStatus, status: ClusterStatus, probe: ServerProbe | None = None
+) -> Iterator[Finding]:
     """Yield problems for a web server that refuses uploads, and notices for one that soon will."""
     if server.state not in _RUNNING:
         return
@@ -50,9 +56,19 @@ def server_space_findings(server: ServerStatus, status: ClusterStatus) -> Iterat
     remedy += " and run `dws rebalance`"
     if _is_low(server):
         yield notice("disk-low", server.name, f"is nearly full: {left}", remedy)
+    elif probe:
+        yield from _filled_by_others(server, probe)
     if _is_filling(server):
         text = f"will be full in {server.full_in_s / 86_400:.1f} days at its recent rate: {left}"
         yield notice("disk-filling", server.name, text, remedy)
+
+
+def _filled_by_others(server: ServerStatus, probe: ServerProbe) -> Iterator[Finding]:
+    free_bytes, size_bytes = (probe.counters.get(f"disk {it} bytes", 0) for it in ("free", "size"))
+    if free_bytes < min(_DISK_LOW_SHARE * size_bytes, _DISK_LOW_BYTES):
+        text = f"its disk is nearly full: {free_bytes:,.0f} of {size_bytes:,.0f} bytes are left"
+        remedy = "most of it holds other files than pages: delete some (see `du -x`), or enlarge the disk"
+        yield notice("disk-low", server.name, text, remedy)
 
 
 def _full_disk_remedy(server: ServerStatus, purge: str) -> str:
