@@ -4,6 +4,7 @@ import sys
 from typing import TYPE_CHECKING, Final
 
 import click
+from msgspec import to_builtins
 
 from dws.cli import exits, output, prompts
 from dws.cli.session import Session, client_command
@@ -53,7 +54,9 @@ def add(session: Session, /, url: str, heartbeat: bool) -> None:
     with session.client() as client:
         added = complete(add_receiver(calls_of(client), url, is_heartbeat=heartbeat, admin=session.key))
     info, verb = added.receiver, "added" if added.is_new else "already added"
-    session.print_result(added, output.printable(f"{verb} {info.id}: {_use(info)} go to {info.url}"))
+    session.print_result(
+        to_builtins(added), output.printable(f"{verb} {info.id}: {_use(info)} go to {info.url}")
+    )
     for warning in added.warnings:
         output.warn(warning)
     if added.is_new:
@@ -78,7 +81,9 @@ def ls(session: Session, /) -> None:
         for it in receivers
     )  # fmt: skip
     headings = ("ID", "GETS", "URL", "LAST SENT (UTC)", "STATE")
-    session.print_list(receivers, headings, rows, "no alert is set up; add one with `dws alert add URL`")
+    session.print_list(
+        to_builtins(receivers), headings, rows, "no alert is set up; add one with `dws alert add URL`"
+    )
 
 
 @alert.command(epilog="\b\nExamples:\n  dws alert rm 3fa85f64\n")
@@ -110,7 +115,7 @@ def test(session: Session, /, receiver_id: str | None) -> int:
     with session.client() as client:
         results = complete(send_tests(calls_of(client), receiver_id))
     rows = ((it.id, it.url, f"failed: {it.error}" if it.error else "delivered") for it in results)
-    session.print_list(results, ("ID", "URL", "RESULT"), rows, "")
+    session.print_list(to_builtins(results), ("ID", "URL", "RESULT"), rows, "")
     return exits.FAILED if any(it.error for it in results) else exits.OK
 
 
