@@ -17,7 +17,7 @@ from dws.sdk.client import Client
 _TIMEOUT_S: Final = 2.0
 #: Shares of one core. Three small ones and that of the releases add up to 0.85 %.
 _SMALL_SHARE: Final = 0.0015
-_RELEASES_SHARE: Final = 0.004
+RELEASES_SHARE: Final = 0.004
 #: The balancer's CPU time for each page name in a search for sites.
 _SEARCH_NAME_S: Final = 0.3e-6
 
@@ -33,7 +33,7 @@ class Scans:
         self._rules = Scan("rules-unread", "the _headers and _redirects files of sites")
         self._releases = Scan("releases-unchecked", "the releases of sites")
         self._tenancy_budget, self._rules_budget = CpuBudget(_SMALL_SHARE), CpuBudget(_SMALL_SHARE)
-        self._releases_budget, self._recheck_budget = CpuBudget(_RELEASES_SHARE), CpuBudget(_SMALL_SHARE)
+        self._releases_budget, self._recheck_budget = CpuBudget(RELEASES_SHARE), CpuBudget(_SMALL_SHARE)
 
     def start_due(self, status: ClusterStatus) -> None:
         def start(scan: Scan, budget: CpuBudget, check: _Check, remote_s: float = 0.0) -> None:

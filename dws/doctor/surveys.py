@@ -13,7 +13,7 @@ from dws.errors import DwsError
 _log = logging.getLogger("dws.doctor")
 
 #: The nodes use less CPU time to answer a check than the check uses itself.
-_COST_FACTOR: Final = 2.0
+COST_FACTOR: Final = 2.0
 #: On Windows, Ctrl-C does not interrupt a wait.
 _WAIT_STEP_S: Final = 0.5
 
@@ -108,4 +108,4 @@ class CpuBudget:
 
     def charge(self, own_s: float, remote_s: float = 0.0) -> None:
         """Account for a run's CPU time. `remote_s` is work of the nodes that does not grow with `own_s`."""
-        self._due_at = time.monotonic() + (_COST_FACTOR * own_s + remote_s) / self._share
+        self._due_at = time.monotonic() + (COST_FACTOR * own_s + remote_s) / self._share

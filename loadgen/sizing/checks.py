@@ -11,7 +11,8 @@ import psutil
 
 from dws.deploy.site import Site
 from dws.doctor.background import Examiner
-from dws.doctor.surveys import is_unchecked
+from dws.doctor.scans import RELEASES_SHARE
+from dws.doctor.surveys import COST_FACTOR, is_unchecked
 from dws.errors import DwsError
 from dws.sdk.client import Client
 from dws.supervisor.supervisor import Supervisor
@@ -21,6 +22,7 @@ from patterns.zeromq import interrupts
 _INTERVAL_S: Final = 20.0
 #: The number of new or changed files in each release of a site.
 _RELEASE_FILES: Final = (200, 20, 20)
+_FIRST_RUNS_MAX: Final = 30
 _UPLOADS: Final = 20
 
 
@@ -43,8 +45,12 @@ def add_customers(client: Client, count: int) -> None:
 
 
 def measure_checks(cluster: Supervisor, keys: Path, runs: int) -> Iterator[tuple[str, float, str]]:
-    """Yield the name, value and unit of each result. They include the first run, which scans everything."""
-    nodes = [psutil.Process(node.pid) for node in cluster.nodes()]
+    """Yield the name, value and unit of each result.
+
+    The scan of all releases may repeat only hourly. Its average is therefore calculated from the first scan's
+    CPU time, and from the pause that follows a scan of that cost.
+    """
+    nodes = [psutil.Process(node.pid) for node in cluster.nodes]
     durations_s, unchecked = list[float](), list[str]()
     with closing(Examiner(cluster.endpoint, keys)) as examiner:
 
@@ -53,14 +59,22 @@ def measure_checks(cluster: Supervisor, keys: Path, runs: int) -> Iterator[tuple
             unchecked[:] = (it.text for it in examiner.diagnose()[0].notices if is_unchecked(it))
             durations_s.append(time.monotonic() - began)
 
+        first = [_cpu_percent(nodes, 1, check)]
+        while unchecked and len(first) < _FIRST_RUNS_MAX:
+            first.append(_cpu_percent(nodes, 1, check))
         own, busy = _cpu_percent(nodes, runs, check)
     if unchecked:
         raise DwsError(f"the last run was incomplete: {unchecked[0]}")
-    own_idle, idle = _cpu_percent(nodes, max(1, runs // 2), lambda: None)
+    own_idle, idle = _cpu_percent(nodes, max(2, runs // 2), lambda: None)
+    scan_own_s = sum(it - own_idle for it, _ in first) * _INTERVAL_S / 100
+    scan_s = scan_own_s + max(0.0, sum(it - idle for _, it in first)) * _INTERVAL_S / 100
+    scans = 100 * scan_s / (COST_FACTOR * scan_own_s / RELEASES_SHARE)
     yield "CPU of the idle nodes", idle, "% of a core"
+    yield "checks: CPU time of the first full scan", scan_s, "s"
+    yield "checks: later full scans, calculated", scans, "% of a core"
     yield "checks: CPU of the checker", own - own_idle, "% of a core"
     yield "checks: added CPU of the nodes", busy - idle, "% of a core"
-    yield "checks: total CPU", own - own_idle + busy - idle, "% of a core"
+    yield "checks: total CPU", scans + own - own_idle + busy - idle, "% of a core"
     yield "checks: longest run", max(durations_s), "s"
 
 

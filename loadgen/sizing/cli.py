@@ -32,7 +32,7 @@ def sizing(data: Path, pages: int, only: tuple[str, ...], baseline: Path | None)
     The step `fill` creates the cluster in DATA, which must be new or empty. It needs about 2 GB of disk space
     per million pages. The directory is kept, so that later runs can repeat steps with --only and the same
     --pages. The step `rebalance` adds a web server, after which only `checks` and `rm` can run. `checks`
-    adds a site for every 2,000 pages. `failover` needs etcd.
+    adds a site for every 4,000 pages. `failover` needs etcd.
     """
     steps = [name for name in STEPS if name in only or not only]
     if "fill" in steps and data.exists() and any(data.iterdir()):

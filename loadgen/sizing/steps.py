@@ -45,9 +45,9 @@ _POLL_S: Final = 0.02
 _WAIT_S: Final = 3_600.0
 _WRITE_BEFORE_S: Final = 1.0
 _BALANCERS: Final = 3
-_PAGES_PER_CUSTOMER: Final = 2_000
+_PAGES_PER_CUSTOMER: Final = 4_000
 #: A larger cluster is scanned less often, so its checks are measured for longer.
-_PAGES_PER_CHECK: Final = 33_000
+_PAGES_PER_CHECK: Final = 66_000
 _CHECKS_MIN: Final = 3
 #: A new cluster begins with its daily scrub, which would take half of a small host's CPU during every step.
 _CONFIG: Final = Config(scrub_bytes_s=0)

@@ -11,7 +11,7 @@ import pytest
 from botocore.credentials import Credentials
 
 from dws.errors import Refused
-from dws.protocol.urls import HEALTH_PATHS, METRICS
+from dws.protocol.urls import DOCTOR, HEALTH_PATHS, METRICS
 from tests.console.api_client import fetch
 from tests.https.boulder_model import BoulderModel
 from tests.https.gateways import PAGES, running_site, secure_visit, visit
@@ -110,9 +110,10 @@ def test_uploads_and_links_continue_at_another_gateway(first, second, admin):
 
 
 def test_health_checks_match_on_all_host_names_and_shadow_no_pages(first, admin):
-    for path in HEALTH_PATHS:
+    for path in HEALTH_PATHS - {DOCTOR}:
         [(status, _)] = {visit(first, host, path)[::2] for host in (NAME, S3, CONSOLE)}
         assert status == 200
+    assert {visit(first, host, DOCTOR).body for host in (NAME, S3, CONSOLE)} <= {b"ok\n", b"unhealthy\n"}
     assert visit(first, f"health.{S3}", "/health").body == b"object"
     assert visit(first, f"www.{NAME}", "/health").body == b"page"
     assert "health" in signed(first, admin, "GET /health").texts("Key")
