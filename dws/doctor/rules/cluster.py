@@ -105,7 +105,7 @@ def _servers(seen: Observations) -> Iterator[Finding]:
         # The keys explain why such a server is absent; its state would suggest another cause.
         if not (probe and probe.rejects_key and server.state in (DEAD, JOINING)):
             yield from _state(server, is_name_reused, seen)
-        yield from server_space_findings(server, status)
+        yield from server_space_findings(server, status, probe)
         yield from _server_health(server)
         # Without a leader, the probe cannot look up the server's endpoint, so its failure means nothing.
         if probe and not probe.rejects_key and not (seen.status.log or status.log):
