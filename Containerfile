@@ -36,6 +36,10 @@ RUN python3 -m venv --without-pip /opt/dws \
     # botocore describes hundreds of services, and backups need only S3.
     && find botocore/data -mindepth 1 -maxdepth 1 -type d ! -name s3 -exec rm -r {} + \
     && gzip botocore/data/endpoints.json \
+    # Alerts use few of Apprise's services, and none of its images, translations or configuration files.
+    && /opt/dws/bin/python /src/deploy/container/prune_apprise.py \
+    && rm -r apprise/assets apprise/i18n yaml _yaml [Pp]y[Yy][Aa][Mm][Ll]-* *oauthlib* \
+        markdown [Mm]arkdown-* /opt/dws/bin/apprise /opt/dws/bin/markdown_py \
     # zstandard's second backend is for PyPy.
     && rm -f zstandard/_cffi*.so \
     # Libraries ship their tests, type stubs, and the sources of their compiled modules.

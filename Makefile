@@ -94,7 +94,7 @@ test-lowest: $(STAMPS)/lowest ## run a short end-to-end test with the lowest ver
 test-newest: wheel ## run the same test with the wheel on the newest supported Python, or on NEWEST_PYTHON
 	@$(NEWEST_PYTHON) -m venv --clear $(NEWEST)
 	@$(NEWEST)/bin/python $(INSTALL) $(PINNED) "$$(ls -t dist/dws_cluster-*.whl | head -n 1)[reload,fsspec]" \
-	    pytest pytest-timeout boto3
+	    pytest pytest-timeout boto3 aiosmtpd
 	@cp -r tests pyproject.toml $(NEWEST)
 	@cd $(NEWEST) && $(call pytest,.) tests/releases/test_installation.py
 
@@ -177,7 +177,7 @@ $(STAMPS)/lowest: $(STAMPS)/venv pyproject.toml patterns/pyproject.toml .ci/lowe
 	@$(BIN)/python -m venv --clear --without-pip $(LOWEST)
 	@$(BIN)/python .ci/lowest_requirements.py > $(LOWEST)/requirements.txt
 	@$(BIN)/python -m pip --python $(LOWEST) install -q --disable-pip-version-check --no-compile \
-	    -r $(LOWEST)/requirements.txt pytest pytest-timeout hypothesis boto3
+	    -r $(LOWEST)/requirements.txt pytest pytest-timeout hypothesis boto3 aiosmtpd
 	@touch $@
 
 $(STAMPS)/bench: $(STAMPS)/venv pyproject.toml

@@ -15,7 +15,7 @@ import click
 
 from dws.cli import exits
 from dws.primitives.plurals import counted as counted  # noqa: PLC0414 (commands use it from here)
-from dws.primitives.printable import printable as printable
+from dws.primitives.printable import printable as printable  # noqa: PLC0414
 
 #: Lines of a long listing are written in groups, which saves a system call per line.
 _LINES_AT_ONCE: Final = 1000

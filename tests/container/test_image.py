@@ -124,6 +124,12 @@ def check_image(engine: Engine) -> None:
     script = Path(__file__).with_name("check_packages.py").read_text()
     pins = (ROOT / "constraints.txt").read_text().split()
     engine.run(*RUN, "--network=none", "--read-only", "--entrypoint=python", "dws", "-c", script, *pins)
+    # Apprise must work without the files that the Containerfile removes.
+    script = """
+from dws.doctor.alerts.apprise_client import Message, notify
+print(notify("ntfy://127.0.0.1/topic", Message("test", "shop", "h1", 0)))
+"""
+    assert "refused" in engine.run(*RUN, "--network=none", "--entrypoint=python", "dws", "-c", script)
 
 
 def check_misplaced_volume(engine: Engine) -> None:

@@ -70,6 +70,7 @@ def check_management():
     dws("domain add shop.test --to /blog")
     dws("cert attach shop.test pair.pem")
     assert "shop.test" in dws("audit")
+    assert "the chat is missing" in dws("alert add tgram://1:token", code=2)
     for line in ("status", "why /shop/index.html", "trace get /shop/index.html"):
         assert "web-" in dws(line)
     assert json.loads(CliRunner().invoke(program, ["doctor", "--json"]).stdout)

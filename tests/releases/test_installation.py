@@ -27,6 +27,8 @@ from dws.filesystem import DwsFileSystem
 from dws.protocol.limits import MIB
 from dws.runtime.processes import node_environment
 from loadgen.bench.self_signed import self_signed
+from tests.alerts.receivers import Mailbox, Webhook
+from tests.alerts.samples import PROBLEM, delivered
 from tests.cluster.conftest import close_shared_clients
 from tests.https.gateways import secure_visit
 from tests.launcher.launch import HostCluster, launch
@@ -132,6 +134,13 @@ def test_a_proxy_forwards_to_its_upstream(served: HostCluster) -> None:
         finally:
             proxy.terminate()
     assert proxy.returncode == 0
+
+
+def test_alerts_are_sent_through_apprise() -> None:
+    with Mailbox() as mailbox, Webhook(429, {"Retry-After": "7"}) as ntfy:
+        mail, push = delivered(PROBLEM, mailbox.url, f"ntfy://{ntfy.address}/topic")
+    assert (mail.error, push.retry_after_s) == ("", 7)
+    assert "h2 is down" in mailbox.texts[0]
 
 
 def test_the_load_generator_runs(served: HostCluster) -> None:

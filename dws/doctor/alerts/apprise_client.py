@@ -21,13 +21,13 @@ from dws.doctor.alerts.rendering import CHAT_MAX_BYTES, as_chat_html, as_html, s
 from dws.doctor.alerts.services import SERVICES, Service, service_scheme
 from dws.errors import ConfigError
 
-#: The options that neither name a file nor change the markup, retries or storage. This lists what is allowed,
+#: The options that neither name a file nor change the markup, retries or storage. All others are refused,
 #: because a later Apprise may add an option that reads files.
 _OPTIONS: Final = frozenset(
     """
-    api-version apikey auth avatar_url bcc botname cc channel channels class click discovery email expire flags
-    footer from group hsreq icon_url id interval key method mode msgtype name pa ping powerautomate priority
-    region reply route routeid severity sid sig silent smtp sound team thread to token topic
+    api-version apikey auth avatar_url bcc botname cc channel channels click discovery email expire flags
+    footer from hsreq icon_url id interval key method mode msgtype name pa ping powerautomate priority
+    region reply route routeid sid sig silent smtp sound team thread to token topic
     ver verify webhook workspace xtags
     """.split()  # noqa: SIM905
 )
@@ -119,31 +119,43 @@ def _load(url: str) -> tuple[Service, NotifyBase]:
         if settings:
             _check_options(service, kind, settings["qsd"])
             settings |= {"asset": asset, "cto": SILENCE_MAX_S, "rto": SILENCE_MAX_S}
-            if service is SERVICES["matrix"]:
-                settings["e2ee"] = False  # it needs keys that last longer than this process
-            if service is SERVICES["mailto"] and settings["port"] == 465:
-                settings.setdefault("secure_mode", "ssl")  # Apprise would wait for a greeting without TLS
-            plugin = kind(**settings)
-            if service is SERVICES["mailto"] and plugin.password and not plugin.secure:
-                if "mode" not in settings["qsd"] and plugin.smtp_host not in ("localhost", "127.0.0.1"):
-                    raise ConfigError(
-                        "mailto:// would send the password unencrypted; write mailtos://, or add mode=insecure"
-                    )
-            # Without a chat, Apprise would write to whoever wrote to the bot first.
-            if service is SERVICES["tgram"] and not plugin.targets:
-                raise ValueError("the chat is missing")
-            if service is SERVICES["ntfy"] and not plugin.topics:
-                raise ValueError("the topic is missing")
+            plugin = _plugin(service, kind, settings)
             # A plugin only warns of an invalid recipient, and leaves it out.
             if not _attempt.warning:
                 return service, plugin
-    except (TypeError, ValueError, LookupError, AttributeError) as error:
+    except LookupError:
+        _attempt.warning = "a part is missing"
+    except (TypeError, ValueError, AttributeError) as error:
         _attempt.warning = _attempt.warning or str(error)
     reason = f" ({without_secrets(_attempt.warning, url).rstrip('.')})" if _attempt.warning else ""
     raise ConfigError(
         f"the URL is not valid{reason}; write {scheme}://{service.form}, "
         "and percent-encode any / ? # or @ in a password"
     )
+
+
+def _plugin(service: Service, kind: type[NotifyBase], settings: dict[str, object]) -> NotifyBase:
+    """Create the plugin, without those defaults of Apprise that are unsafe or cannot work here."""
+    is_mail = service is SERVICES["mailto"]
+    if is_mail and settings["port"] == 465:
+        settings.setdefault("secure_mode", "ssl")  # otherwise both sides wait for the other
+    if service is SERVICES["matrix"]:
+        settings["e2ee"] = False  # it needs keys that last longer than this process
+    if service is SERVICES["discord"]:
+        settings["format"] = "text"  # in a thread, the default is an embed
+    plugin = kind(**settings)
+    parsed = vars(plugin)
+    if is_mail and plugin.password and not plugin.secure and "secure_mode" not in settings:
+        if parsed["smtp_host"] not in ("localhost", "127.0.0.1"):
+            raise ConfigError(
+                "mailto:// sends the password unencrypted; use mailtos://, or add mode=insecure"
+            )
+    # Without a chat, Apprise would write to whoever wrote to the bot first.
+    if service is SERVICES["tgram"] and not parsed["targets"]:
+        raise ValueError("the chat is missing")
+    if service is SERVICES["ntfy"] and not parsed["topics"]:
+        raise ValueError("the topic is missing")
+    return plugin
 
 
 def _apprise_form(url: str, scheme: str) -> str:

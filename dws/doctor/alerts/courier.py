@@ -1,4 +1,4 @@
-"""Delivers messages in child processes, so that a receiver can neither block the caller nor use its memory."""
+"""Delivers messages in child processes, so that no receiver can block the caller or use its memory."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""Describes why a delivery failed. Libraries and servers quote URLs, so their texts are never copied whole."""
+"""Describes why a delivery failed. Libraries and servers quote URLs, so their texts are filtered."""
 
 import os
 import re

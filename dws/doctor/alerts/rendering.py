@@ -79,15 +79,20 @@ def text_of(message: Message, markup: Markup, max_bytes: int) -> str:
     entries = _entries(message)
     host, cluster = _line(message.host, _NAME_MAX_BYTES), _line(message.cluster, _NAME_MAX_BYTES)
     footer = f"Sent by {host} of the dws cluster {cluster} at {_time(message.at)}."
+    if not entries:
+        return markup(f"{_WITHOUT_ALERTS.get(message.event, '')}\n\n{footer}")
     for line_bytes in _LINE_LIMITS_BYTES:
-        paragraphs = [_paragraph(label, alert, line_bytes) for label, alert in entries[:_LISTED_MAX]]
-        paragraphs = paragraphs or [_WITHOUT_ALERTS.get(message.event, "")]
-        for count in range(len(paragraphs), 0, -1):
-            left_out = len(entries) - count
-            rest = [f"And {left_out} more. To see all problems, run: dws doctor"] if left_out > 0 else []
-            text = markup("\n\n".join([*paragraphs[:count], *rest, footer]))
-            if len(text.encode()) <= max_bytes:
-                return text
+        paragraphs, fitting = [], ""
+        for label, alert in entries[:_LISTED_MAX]:
+            paragraphs.append(_paragraph(label, alert, line_bytes))
+            left_out = len(entries) - len(paragraphs)
+            rest = [f"And {left_out} more. To see all problems, run: dws doctor"] if left_out else []
+            text = markup("\n\n".join([*paragraphs, *rest, footer]))
+            if len(text.encode()) > max_bytes:
+                break
+            fitting = text
+        if fitting:
+            return fitting
     return markup(subject_of(message))
 
 

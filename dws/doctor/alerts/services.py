@@ -46,7 +46,6 @@ _BY_SCHEMES: Final = {
     "gotify gotifys": Service("gotify:NotifyGotify", "HOST/TOKEN"),
     "pover": Service("pushover:NotifyPushover", "USER_KEY@TOKEN"),
     "pbul": Service("pushbullet:NotifyPushBullet", "TOKEN"),
-    "pagerduty": Service("pagerduty:NotifyPagerDuty", "INTEGRATION_KEY@API_KEY", title=None),
     "twilio": Service("twilio:NotifyTwilio", "SID:TOKEN@FROM_NUMBER/TO_NUMBER", title=None),
     "json jsons": Service("custom_json:NotifyJSON", "HOST/PATH"),
 }

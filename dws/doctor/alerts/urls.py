@@ -5,7 +5,7 @@ import subprocess
 import sys
 import threading
 from typing import Final
-from urllib.parse import quote, unquote, urlsplit
+from urllib.parse import quote, urlsplit
 
 import idna
 
@@ -106,7 +106,7 @@ def masked(url: str) -> str:
     if not found:
         return "***"
     address = _public_address(*found.groups())
-    public = next((f" ({it[1]})" for part in _PUBLIC_PARTS if (it := re.match(part, unquote(url)))), "")
+    public = next((f" ({it[1]})" for part in _PUBLIC_PARTS if (it := re.match(part, url))), "")
     return f"{found[1]}://{address}{'/' if address else ''}***{public}"[:_SHOWN_MAX_CHARS]
 
 

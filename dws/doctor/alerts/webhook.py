@@ -21,9 +21,8 @@ def post(url: str, message: Message) -> Outcome:
     """Deliver `message`. Network errors are raised."""
     status, outcome = _request(url, json_of(message))
     # A check of Healthchecks.io may silently ignore GET, but Uptime Kuma 1 accepts nothing else.
-    if message.event in ("heartbeat", "test") and status in (404, 405, 501):
-        if message.event == "heartbeat" or "/api/push/" in url:
-            _, outcome = _request(url, None)
+    if message.event == "heartbeat" and status in (404, 405, 501):
+        _, outcome = _request(url, None)
     return outcome
 
 
