@@ -1,8 +1,8 @@
 """Refuses writes to the configuration that are accidental, or that the cluster cannot honour yet.
 
 A deliberate change adds an audit entry in the same batch. A program that copies pages does not, so it may
-only add the records that are missing. The roster of hosts and the records of backups, which the cluster
-updates by itself, can be changed by conditional writes instead.
+only add the records that are missing. The roster of hosts, the records of backups and the state of alerts,
+which the cluster updates by itself, can be changed by conditional writes instead.
 
 No write erases fields that its client does not know; see `dws.tenancy.rewriting`.
 """
@@ -37,7 +37,7 @@ from dws.protocol.messages import (
     PutPage,
     Reserve,
 )
-from dws.protocol.names import AUDIT_PREFIX, BACKUP_PREFIX, ROSTER_PAGE
+from dws.protocol.names import ALERTS_PREFIX, AUDIT_PREFIX, BACKUP_PREFIX, ROSTER_PAGE
 from dws.protocol.namespace import SYSTEM, Kind, kind_of
 from dws.tenancy.config import top_folder
 from dws.tenancy.history import history_of
@@ -145,7 +145,7 @@ def _damage_error(request: Reserve, records: list[PutPage], catalog: Catalog) ->
     if any(_replaces_entry(page, catalog) for page in entries):
         return Error(Refused.code, "an entry of the audit log cannot be replaced")
     for page in records:
-        is_automatic = page.name == ROSTER_PAGE or page.name.startswith(BACKUP_PREFIX)
+        is_automatic = page.name in (ROSTER_PAGE, f"{ALERTS_PREFIX}state") or page.name.startswith(BACKUP_PREFIX)
         is_deliberate = entries or (is_automatic and page.condition != ANY)
         if page.expires or request.keep_s or not (is_deliberate or _is_harmless_copy(page, catalog)):
             text = f"{page.name} is part of the cluster's configuration, which an ordinary put cannot change"

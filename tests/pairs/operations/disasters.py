@@ -123,13 +123,20 @@ def rebuild(step: Step) -> None:
 
 @operation(2.5)
 def back_up(step: Step) -> None:
-    """Four in five backups are encrypted. Each deletes its predecessor, with which it shares content."""
+    """Four in five backups are encrypted. Each deletes its predecessor, with which it shares content.
+
+    Only a new cluster takes a directory over, so no other event may lock a cluster out of its backups.
+    """
     cluster, flags = step.cluster, ["--json", "--keep", "1", "--force-prune"]
     step.model.is_backup_encrypted = step.number % 5 < 4
     if step.model.is_backup_encrypted:
         cluster.command("backup-key", "--existing", "--replace")
         flags.append("--encrypt")
+    last_writer, cluster_id = backups(step).with_suffix(".writer"), cluster.admin.status().cluster
+    if last_writer.exists() and last_writer.read_bytes() != cluster_id:
+        flags += ["--take-over", "--yes"]
     made = json.loads(cluster.command("backup", backups(step), *flags).stdout)
+    last_writer.write_bytes(cluster_id)
     step.notes.append(f"encrypted={step.model.is_backup_encrypted} deleted={made['deleted']}")
     status = json.loads(cluster.command("status", "--json").stdout)
     assert status["backup"]["last_good"]["name"] == made["backup"]
