@@ -38,7 +38,7 @@ _WRITE_TIMEOUT_S: Final = 15.0
 def read_lineage(client: Client) -> tuple[Lineage, Position]:
     """Return the cluster's lineage and its current position."""
     lineage, _, status = _read(client)
-    return lineage, lineage.position(status.epoch, getattr(status, "run_id", ""), status.decision)
+    return lineage, lineage.position(status.epoch, status.run_id, status.decision)
 
 
 def recorded_backups(client: Client) -> set[tuple[str, str]]:
