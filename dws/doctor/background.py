@@ -16,7 +16,7 @@ from dws.sdk.client import Client, calls_of, connect
 
 _TIMEOUT_S: Final = 180.0
 _REQUEST_TIMEOUT_S: Final = 5.0
-_REPEATED: Final = TimeLimits(probes_s=8.0, scans_s=2.5, others_s=14.0, releases_s=900.0)
+_REPEATED: Final = TimeLimits(probes_s=8.0, scans_s=2.0, total_s=14.0, releases_s=900.0)
 _STOPPED: Final = "the check was stopped, because this server is shutting down"
 
 

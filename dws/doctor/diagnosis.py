@@ -31,14 +31,14 @@ _PREFIXES_MAX: Final = 100
 
 
 class TimeLimits(NamedTuple):
-    """For how long after its start a run waits for probes, scans and all other checks.
+    """For how long after its start a run waits for the probes, and for any check.
 
-    A scan continues after the run. That of the releases stops after `releases_s`.
+    It waits only `scans_s` for scans, which then continue. That of the releases stops after `releases_s`.
     """
 
     probes_s: float = inf
     scans_s: float = inf
-    others_s: float = inf
+    total_s: float = inf
     releases_s: float = CHECK_MAX_S
 
 
@@ -83,16 +83,17 @@ class Checks:
             last = client.status()
             clock_s = clock_skew_s(last.counters, sent_at)
             self._host_survey.start(partial(self._check_hosts, last))
-            others += self._check_catalog(client, last, began + limits.others_s)
-            of_hosts = self._host_survey.wait(began + limits.others_s)
+            others += self._check_catalog(client, last, began + limits.total_s)
+            of_hosts = self._host_survey.wait(began + limits.total_s)
             relay = client.relay
         self.is_conclusive = not any(map(is_unchecked, (*of_hosts, *others)))
         if not last.log:
             self._scans.start_due(last)
+        scans_deadline = min(time.monotonic() + limits.scans_s, began + limits.total_s)
         hosts, balancers = self._hosts, ",".join(endpoints_of(session.balancer))
         seen = Observations(
             first, last, probes, balancers, session.key is not None, self._hidden, relay, clock_s,
-            self._scans.wait(began + limits.scans_s), hosts.on_hosts, of_hosts,
+            self._scans.wait(scans_deadline), hosts.on_hosts, of_hosts,
         )  # fmt: skip
         found = [*examine(seen), *others]
         if hosts.snapshot is not None:
