@@ -5,9 +5,10 @@ A version is *lost* if no web server of the cluster has a copy, whether that ser
 
 import shlex
 
-from dws.access.exposure import controls_access
+from dws.access.exposure import controls_access, is_access_setting
 from dws.protocol.names import ROSTER_PAGE, site_of
 from dws.protocol.namespace import Kind, kind_of
+from dws.protocol.releases import is_state
 
 
 def is_bookkeeping(name: str, size_bytes: int) -> bool:
@@ -20,12 +21,16 @@ def reason_to_stay(name: str) -> str:
     """Return why accepting losses must not remove this current page, with the remedy, or ""."""
     if kind_of(name) is Kind.RELEASE:
         site = shlex.quote(f"{site_of(name)}/")
-        return (
-            f"the releases of {site} have lost files: restore them, deploy the site again with"
-            f" `--keep 1 --grace 0`, or remove it with `dws rm -r --releases {site}`"
-        )
-    if kind_of(name) is Kind.CONFIG and (name == ROSTER_PAGE or controls_access(name)):
-        return f"{name} is needed by the cluster: restore it from a backup"
+        removal = f"`dws rm -r --releases {site}`"
+        if is_state(name):
+            restore = "restore the site with `--overwrite`"
+            return f"the list of releases of {site} is lost: {restore}, or run {removal} before a new deploy"
+        deploy = "deploy the site again with `--keep 1 --grace 0`"
+        return f"the releases of {site} have lost files: restore them, {deploy}, or run {removal}"
+    if name == ROSTER_PAGE:
+        return f"{name} is the list of hosts: wait for a running host to store it again"
+    if is_access_setting(name):
+        return f"{name} decides who can read files: set it again"
     if controls_access(name):
         return (
             f"{name} may have had a password or a blocking rule: upload it again, or give up that protection"

@@ -17,7 +17,7 @@ from dws.auth.keys import ClusterKeys
 from dws.errors import Conflict, NotConfigured, NotFound, Unavailable, WrongCluster
 from dws.host.roster import Roster
 from dws.primitives.unknown_fields import rewritten_json
-from dws.protocol.messages import ABSENT
+from dws.protocol.messages import ABSENT, ALIVE
 from dws.protocol.names import ROSTER_PAGE
 from dws.sdk.client import Client
 
@@ -30,8 +30,8 @@ _POLL_S: Final = 0.2
 class RosterStore:
     """Reads and changes the roster. Each thread needs its own store.
 
-    `known` is the newest roster seen so far. If the page is missing or older, as in a new cluster or after a
-    rebuild of the catalog, the store writes that roster back.
+    `known` is the newest roster seen so far. If the page is missing, lost or older, as in a new cluster or
+    after a rebuild of the catalog, the store writes that roster back.
 
     A new or recovered cluster stores its roster only after its nodes have started. The first read therefore
     waits a while for `awaited_generation`.
@@ -77,7 +77,13 @@ class RosterStore:
         if version != self._version or self._stored is None:
             # The content may be newer than the version. A write then fails its condition, and is repeated.
             self._stored, self._version = self._fetch() if page else None, version
+        elif page and not page.holders and self._can_replace_lost_page():
+            self._stored = None
         return self._stored.generation if self._stored else 0
+
+    def _can_replace_lost_page(self) -> bool:
+        status = self.client.status()
+        return bool(status.lost and status.lost.pages) and any(it.state == ALIVE for it in status.servers)
 
     def _newest(self) -> Roster:
         while self._refresh() < self._awaited_generation and time.monotonic() < self._wait_until:

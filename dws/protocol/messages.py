@@ -1296,7 +1296,7 @@ class Fetch(_Message, tag="fetch"):
     """A request for the full content of several small pages."""
 
     pages: Annotated[list[tuple[Name, Version]], Meta(max_length=FETCH_MAX_PAGES)]
-    for_copy: bool = False  # sent by another web server, so it is not a visit
+    for_copy: bool = False  # sent by another web server or by a periodic check, so it is not a visit
 
 
 class Fetched(_Message, tag="fetched"):

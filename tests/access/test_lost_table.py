@@ -6,6 +6,7 @@ import shutil
 import pytest
 
 from dws.protocol.messages import ALIVE, DEAD
+from dws.protocol.names import ROSTER_PAGE
 from dws.protocol.roles import CLIENT_ROLES
 from tests.access.tables import assert_table
 from tests.launcher.launch import launch
@@ -26,6 +27,7 @@ def lose_disk(cluster):
     assert "may have copies" in cluster.command("lost", "accept", "-y", check=False).stderr
     cluster.command("node", "forget", cluster.admin.status().servers[0].name, "--force")
     until(lambda: states() == [ALIVE] and not cluster.admin.status().unavailable_pages, "a new web server")
+    until(lambda: cluster.admin.stat([ROSTER_PAGE])[0].live_copies, "the host to store its roster again")
 
 
 def command_rows(cluster):
@@ -46,9 +48,9 @@ def test_only_an_admin_accepts_losses_and_doctor_turns_green(tmp_path):
 
         admin.put({"/shop/saved": b"saved"})
         cluster.command("backup", tmp_path / "backups")
-        admin.create_bucket("late")
+        admin.create_bucket("team")
         admin.put({"/shop/new": b"new", "/team/_headers": b"/*\n  Basic-Auth: ann:secret\n"})
-        settings = admin.bucket("late").settings
+        settings = admin.bucket("team").settings
         lose_disk(cluster)
         cluster.command("restore", tmp_path / "backups")
         [problem] = document("doctor")["problems"]
@@ -62,6 +64,6 @@ def test_only_an_admin_accepts_losses_and_doctor_turns_green(tmp_path):
         admin.put({"/team/_headers": b"/*\n  Basic-Auth: ann:other\n"})
         assert document("doctor")["healthy"]
         assert document("lost accept -y")["versions"] == 1 and not admin.status().page_copies[0]
-        assert admin.get("/shop/saved") == b"saved" and admin.bucket("late").settings == settings
+        assert admin.get("/shop/saved") == b"saved" and admin.bucket("team").settings == settings
         entries = {(it["action"], it["target"]) for it in document("audit")}
-        assert {("bucket create", "late"), ("history purge", "/team/_headers")} <= entries
+        assert {("bucket create", "team"), ("history purge", "/team/_headers")} <= entries

@@ -11,7 +11,7 @@ from dws.errors import Refused
 from dws.protocol.messages import LOST_NAMES_MAX, Action, LossStatus, Step
 
 #: The pause between two counts, for each lost version. Counting then takes about 1 % of the time at most.
-_PAUSE_S: Final = 2e-5
+_PAUSE_S: Final = 1e-4
 #: Up to this many versions are counted without a pause.
 _FEW: Final = 10_000
 

@@ -145,7 +145,9 @@ def _damage_error(request: Reserve, records: list[PutPage], catalog: Catalog) ->
     if any(_replaces_entry(page, catalog) for page in entries):
         return Error(Refused.code, "an entry of the audit log cannot be replaced")
     for page in records:
-        is_automatic = page.name in (ROSTER_PAGE, f"{ALERTS_PREFIX}state") or page.name.startswith(BACKUP_PREFIX)
+        is_automatic = page.name in (ROSTER_PAGE, f"{ALERTS_PREFIX}state") or page.name.startswith(
+            BACKUP_PREFIX
+        )
         is_deliberate = entries or (is_automatic and page.condition != ANY)
         if page.expires or request.keep_s or not (is_deliberate or _is_harmless_copy(page, catalog)):
             text = f"{page.name} is part of the cluster's configuration, which an ordinary put cannot change"

@@ -63,8 +63,7 @@ def examine(seen: Observations) -> list[Finding]:
     found = [
         *seen.host_findings, *key_findings(seen), *_servers(seen), *_pairs(seen), *_copies(seen.later),
         *_single_copy(seen), *_apps(seen), *balancer_findings(seen), *front_end_findings(seen), *_hosts(seen),
-        *seen.site_findings, *_places(seen.later), *_no_keys(seen), *_closed(seen), *seen.backup_findings,
-        *seen.bulk_findings,
+        *seen.site_findings, *_places(seen.later), *_no_keys(seen), *_closed(seen),
     ]  # fmt: skip
     return sorted(found, key=lambda finding: finding.level != "problem")
 

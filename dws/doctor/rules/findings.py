@@ -58,11 +58,9 @@ class Observations(Struct):
     hidden: dict[str, str] = {}  # maps an app's prefix to one page that the app hides
     relay: str = ""  # the balancer that forwarded the requests because the leader was unreachable
     clock_s: float | None = None  # how far the leader's clock is ahead of the local one
-    site_findings: list[Finding] = []  # findings about sites, app reservations and the configuration
+    site_findings: list[Finding] = []  # findings about sites and the configuration
     on_hosts: bool = False  # True if `dws host run` runs the cluster
     host_findings: Sequence[Finding] = ()
-    backup_findings: Sequence[Finding] = ()
-    bulk_findings: Sequence[Finding] = ()
 
     @property
     def leader(self) -> str:

@@ -34,8 +34,9 @@ def loss_findings(status: ClusterStatus, absent: Sequence[str]) -> Iterator[Find
     others = {"earlier version": lost.versions, "internal record": lost.records}
     if listed := " and ".join(counted(count, noun) for noun, count in others.items() if count):
         yield notice(
-            "lost-history", "cluster", f"has no copy of {listed}, which no current file needs",
-            "list them with `dws lost ls`; `dws lost accept` clears all that Object Lock does not protect",
+            "lost-history", "cluster", f"has no copy of {listed}; no current file is among them",
+            "list them with `dws lost ls`; `dws lost accept` drops the versions that are not locked, and"
+            " stores settings and audit entries again",
         )  # fmt: skip
 
 
