@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 _EXAMPLES: Final = """\b
 Examples:
-  dws alert add 'mailtos://USER:PASSWORD@smtp.example.org?to=ops@example.org'
+  dws alert add 'mailtos://USER:PASSWORD@HOST?from=ADDRESS&to=ADDRESS'
   dws alert add - < webhook-url.txt
   dws alert add --heartbeat https://hc-ping.com/UUID
   dws alert test

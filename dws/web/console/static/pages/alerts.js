@@ -29,7 +29,7 @@ function addDialog() {
   openDialog("Add a receiver of alerts", {
     body: [
       el("p", {}, "A problem that lasts a minute is sent once, then daily, and once more when it is resolved."),
-      field("URL", url, "A webhook's https:// URL, or an Apprise URL such as ntfys://ntfy.sh/TOPIC or mailtos://USER:PASSWORD@smtp.example.org?to=ops@example.org. Its secrets cannot be shown again."),
+      field("URL", url, "A webhook's https:// URL, or an Apprise URL such as ntfys://ntfy.sh/TOPIC or mailtos://USER:PASSWORD@HOST?from=ADDRESS&to=ADDRESS. Its secrets cannot be shown again."),
       checkbox("Heartbeat", heartbeat, "Ping this URL while there are no problems, so that an outside service notices a dead cluster."),
     ],
     line, submit: "Add",
