@@ -17,14 +17,15 @@ from dws.doctor.rules.findings import Finding, problem
 from dws.errors import DwsError, Refused
 from dws.host.agent.output import FailureLog
 from dws.host.directory import HostDirectory, load_document, save_document
+from dws.host.link.client import fetch_reports
 from dws.host.overview.health import is_leader, recovery_advice
-from dws.host.overview.observe import observe
 from dws.host.overview.snapshot import Snapshot
 from dws.host.roster import Host, Roster
 from dws.host.roster_store import RosterStore
 from dws.host.shared_settings import HOSTNAME
 from dws.protocol.messages import ClusterStatus
 from dws.protocol.names import RECEIVER_PAGES
+from dws.protocol.public_names import LOCALHOST
 from dws.sdk.client import Client
 
 _log = logging.getLogger("dws.alerts")
@@ -32,6 +33,7 @@ _log = logging.getLogger("dws.alerts")
 #: This leaves time for the only balancer's host to reboot.
 _NO_LEADER_S: Final = 120.0
 _FAILOVER_S: Final = 60.0
+_AGENT_TIMEOUT_S: Final = 2.0
 
 
 class _Saved(Struct, frozen=True):
@@ -60,11 +62,12 @@ class HostWatcher:
     def step(self, store: RosterStore, roster: Roster, host: Host) -> float:
         """Do what is due, and return the pause before the next call."""
         now, pause_s, findings = time.monotonic(), POLL_S, []
-        name = roster.settings.get(HOSTNAME) or roster.hosts[0].name
+        if (name := roster.settings.get(HOSTNAME) or LOCALHOST) == LOCALHOST:
+            name = roster.hosts[0].name
         try:
             status = self._read_receivers(store.client)
         except DwsError:
-            findings = [_no_leader(host, observe(store, roster))] if self._receivers else []
+            findings = [_no_leader(host, roster, store.keys)] if self._receivers else []
         else:
             if status and self._receivers and is_leader(host, Snapshot(roster, {}, status)):
                 with self._watching.attempt():
@@ -98,12 +101,14 @@ class HostWatcher:
                 self._saved = current
 
 
-def _no_leader(host: Host, seen: Snapshot) -> Finding:
+def _no_leader(host: Host, roster: Roster, keys: ClusterKeys) -> Finding:
     """Return the finding of a host without a leader, with the causes that the other agents reveal."""
+    reports = fetch_reports(roster.hosts, keys, _AGENT_TIMEOUT_S)
+    seen = Snapshot(roster, reports, None, keys_fingerprint=keys.fingerprint())
     causes = (
         f"{it.where}: {it.text}"
         for it in host_findings(seen)
-        if it.level == "problem" and seen.roster.named(it.where)
+        if it.level == "problem" and roster.named(it.where)
     )
     text = "; ".join(["reaches no leading balancer, so uploads and private files are unavailable", *causes])
     return problem("no-leader", host.name, text, recovery_advice(seen) or f"run `dws host ls` on {host.name}")

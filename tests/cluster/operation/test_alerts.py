@@ -37,10 +37,10 @@ class Operator:
 
     def expect(self, *codes, since, part="new"):
         def has_arrived():
-            return set(codes) <= set(self.codes(part)) and len(self.mailbox.mails) == len(self.hook.messages)
+            mailed = "".join(it for it in self.mailbox.texts if ("Resolved:" in it) == (part == "resolved"))
+            return all(code in self.codes(part) and code in mailed for code in codes)
 
         until(has_arrived, f"{part}: {codes}", since + ALERT_WITHIN_S - time.monotonic())
-        assert all(code in "".join(self.mailbox.texts) for code in codes)
         print(f"{part} after {time.monotonic() - since:.0f} s: {codes}\n{self.mailbox.texts[-1]}")
 
     def expect_heartbeats(self, count=1):
@@ -143,7 +143,7 @@ def test_host_without_a_leader_says_so_even_after_its_own_restart(tmp_path):
         )
         first.kill()
         second.kill()
-        second.start(wait=False)
+        second.start(wait=False).wait_for_log("/gateway, pid")
         operator.expect("no-leader", since=time.monotonic())
         assert f"Bring back {first.entry.name}" in operator.mailbox.texts[0]
         first.start()
