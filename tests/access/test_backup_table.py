@@ -9,6 +9,8 @@ import time
 import pytest
 
 import dws
+from dws.backup.ancestry.record import LINEAGE_PAGE
+from dws.backup.archive import writable
 from dws.cli import exits
 from dws.protocol.names import BACKUP_KEY_PAGE, BACKUP_PREFIX
 from dws.protocol.roles import CLIENT_ROLES
@@ -23,7 +25,7 @@ from tests.waiting import until
 pytestmark = pytest.mark.slow
 
 TARGET_FOLDER = "secret-place"
-RECORDS = (BACKUP_KEY_PAGE, SCHEDULE_PAGE, SCHEDULED_RESULTS_PAGE)
+RECORDS = (BACKUP_KEY_PAGE, SCHEDULE_PAGE, SCHEDULED_RESULTS_PAGE, LINEAGE_PAGE)
 #: Each key is for all folders, which is the most that a customer can have.
 ACCESS_KEYS = {"read": {"read": ["/"]}, "write": {"write": ["/"]}, "admin": {"admin": True}}
 REQUESTS = (
@@ -39,7 +41,8 @@ REQUESTS = (
 #: The order matters: the schedule is off before other backups need the target's lock.
 COMMANDS = (
     "status", "backup-schedule show", "backup-schedule set TARGET", "backup-schedule run",
-    "backup-schedule off", "backup TARGET", "backup-key --replace",
+    "backup-schedule run --take-over -y", "backup-schedule off", "backup TARGET", "backup FOREIGN",
+    "backup FOREIGN --take-over -y", "backup-key --replace",
 )  # fmt: skip
 
 
@@ -61,9 +64,11 @@ def request_rows(cluster):
 def command_rows(cluster, target, variables):
     keys = (cluster.command("keys", "show", role).stdout.strip() for role in CLIENT_ROLES)
     environments = [*(variables | {"DWS_KEY": key, "DWS_KEYS": None} for key in keys), variables]
+    with writable(cluster.directory / "foreign") as foreign:
+        foreign.finish(*foreign.write_manifest("another cluster", iter(())))
     yield ["command", *CLIENT_ROLES, "key file"]
     for line in COMMANDS:
-        words = line.replace("TARGET", target).split()
+        words = line.replace("TARGET", target).replace("FOREIGN", foreign.location).split()
         results = (cluster.command(*words, env=it, check=False) for it in environments)
         yield [f"dws {line}", *(cell(it.exit_code, it.output) for it in results)]
     for page in RECORDS:

@@ -22,10 +22,7 @@ from dws.sdk.client import Client, calls_of
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.backup_results import (
-    MANUAL_RESULTS_PAGE,
-    SCHEDULED_RESULTS_PAGE,
     records_backups,
-    results_in,
 )
 
 LINEAGE_PAGE: Final = f"{BACKUP_PREFIX}lineage"
@@ -39,13 +36,6 @@ def read_lineage(client: Client) -> tuple[Lineage, Position]:
     """Return the cluster's lineage and its current position."""
     lineage, _, status = _read(client)
     return lineage, lineage.position(status.epoch, status.run_id, status.decision)
-
-
-def recorded_backups(client: Client) -> set[tuple[str, str]]:
-    """Return the targets and names of the backups in the cluster's latest results."""
-    pages, cluster = client.stat([SCHEDULED_RESULTS_PAGE, MANUAL_RESULTS_PAGE]), client.status().cluster
-    results = (results_in(page.record, cluster) for page in pages if page)
-    return {(run.target, run.name) for it in results for run in (it.last, it.last_good) if run}
 
 
 def add_mark(client: Client, reporter: Reporter) -> Position:

@@ -10,13 +10,12 @@ from blake3 import blake3
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.backup.ancestry.record import read_lineage, recorded_backups
+from dws.backup.ancestry.record import read_lineage
 from dws.backup.ancestry.rules import Origin, Verdict, judge
 from dws.backup.base.interface import Backups, BackupWriter, DamagedManifest
 from dws.backup.base.manifest import CONTENT_KINDS, Dispute, Takeover
 from dws.backup.base.reporter import Reporter
 from dws.backup.base.retention import Retention
-from dws.backup.stores.interface import StoreError
 from dws.errors import Conflict, DwsError, IntegrityError
 from dws.primitives.digest_set import DigestSet
 from dws.protocol.temporary_pages import is_temporary
@@ -72,13 +71,7 @@ class Standing(Struct, frozen=True):
 
 def standing_of(client: Client, archive: Backups) -> Standing:
     """Compare a cluster with a target. Raise StoreError if it is impossible to tell whose target it is."""
-    try:
-        newest, takeover = _newest_origin(archive)
-    except StoreError:
-        # A store that refuses downloads must not stop the cluster that is known to have written last.
-        if (archive.location, archive.chosen()) not in recorded_backups(client):
-            raise
-        return Standing(archive.location, takeover=Takeover(archive.chosen(), time.time(), is_assumed=True))
+    newest, takeover = _newest_origin(archive)
     if newest is None:
         return Standing(archive.location)
     verdict = judge(*read_lineage(client), newest)
@@ -130,15 +123,14 @@ def _origins(archive: Backups) -> Iterator[tuple[Origin, Takeover | None]]:
 
 
 def _newest_origin(archive: Backups) -> tuple[Origin | None, Takeover | None]:
-    """Return the first of `_origins`. What that backup does not record is taken from its predecessors."""
+    """Return the first of `_origins`. An older release's backup inherits the ancestry of its predecessors."""
     newest = None
     for origin, takeover in _origins(archive):
         newest = newest or origin
         if origin.cluster != newest.cluster:
             break
-        newest = replace(newest, position=newest.position or origin.position)
-        if origin.position and not (takeover and takeover.is_assumed):
-            return newest, takeover
+        if origin.position:
+            return replace(newest, position=origin.position), takeover
     return newest, None
 
 

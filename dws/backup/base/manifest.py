@@ -74,14 +74,10 @@ class Position(Struct, frozen=True):
 
 
 class Takeover(Struct, frozen=True):
-    """A change of the cluster that writes to a target: the last backup before it, and its Unix time.
-
-    `is_assumed` means that the earlier backups could not be read, so that only they can tell.
-    """
+    """A change of the cluster that writes to a target: the last backup before it, and its Unix time."""
 
     after: str
     at: float
-    is_assumed: bool = False
 
 
 class Dispute(Struct, frozen=True):

@@ -154,7 +154,9 @@ def test_host_serves_only_after_its_recovery_and_recovers_once(hosts: HostCluste
         assert client.get("/notes/a") == b"private" != page_at(host, "/notes/a")
         assert client.bucket("fresh").settings
         client.remove(["/www/0.txt"])
-    host.command("backup", str(saved.path))
+    # The lost cluster made another backup after the recovered one.
+    assert "--take-over" in host.command("backup", saved.path, check=False).stderr
+    host.command("backup", saved.path, "--take-over", "--yes")
     host.command("restore", str(saved.path), "--verify", env=host.variables)
     assert host.stop() == 0
     assert (
