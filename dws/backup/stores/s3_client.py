@@ -51,6 +51,11 @@ class RetryPolicy(NamedTuple):
     #: A download that still makes progress fails after this long.
     download_s: float = 1800.0
 
+    @property
+    def give_up_s(self) -> float:
+        """About how long a request to a silent store takes to fail."""
+        return self.timeout_s + self.retry_for_s
+
 
 class S3Client:
     """A thread-safe client of one bucket. It ignores this host's `AWS_` variables and profiles."""
@@ -79,7 +84,7 @@ class S3Client:
             return request()
         # Each command starts with a listing. It gets an overall limit, because the socket's timeout does not
         # cover DNS, and applies to each of the store's addresses in turn.
-        limit_s = self._policy.timeout_s + self._policy.retry_for_s
+        limit_s = self._policy.give_up_s
         try:
             return _in_background(request).result(limit_s)
         except TimeoutError:
@@ -101,7 +106,7 @@ class S3Client:
                     continue
                 is_silent = cause.is_transient and not isinstance(error, ClientError)
                 if is_silent and operation in _ESSENTIAL and self._succeeded_at < started_at:
-                    self._outage = (time.monotonic() + self._policy.retry_for_s, f"{cause.text} ({detail})")
+                    self._outage = (time.monotonic() + self._policy.give_up_s, f"{cause.text} ({detail})")
                 tried = f" after {attempts} attempts" if attempts > 1 else ""
                 raise cause.error_type(f"{failure}{tried}: {cause.text} ({detail})") from error
             self._succeeded_at = time.monotonic()

@@ -20,7 +20,7 @@ SIDE_CHECKS = (
     ("GET .*/packs/", ARCHIVED, "checking the stored content"),
     ("GET .*/(packs|lists)/", DOWNLOAD_CAP, "reading back the new backup"),
     ("GET .*/baseline", DOWNLOAD_CAP, "the comparison with the last good backup"),
-    ("PUT .*/baseline$", DENIED, "recording the last good backup"),
+    ("PUT .*/baseline$", DENIED, "the last good backup"),
     ("GET .*/inventory", DOWNLOAD_CAP, "looking for deleted backups"),
     ("PUT .*/inventory", DENIED, "recording the list of backups"),
     ("GET .*/retention", DOWNLOAD_CAP, "reading the record of the locks"),
