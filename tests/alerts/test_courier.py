@@ -26,7 +26,10 @@ def senders() -> list[psutil.Process]:
 
 def test_webhook_gets_exact_json_and_mail_gets_plain_text():
     with Webhook() as hook, Mailbox() as mailbox:
-        assert delivered(MARKUP, f"http://u:p%40@{hook.address}/a?b", mailbox.url) == [Outcome()] * 2
+        assert (
+            delivered(MARKUP, f"http://u:p%40@{hook.address}/a?b", f"{mailbox.url}&name=Shop")
+            == [Outcome()] * 2
+        )
     (request,), (mail,) = hook.requests, mailbox.mails
     assert (request.method, request.path, request.headers["Authorization"]) == (
         "POST",

@@ -55,7 +55,8 @@ class _LogReader(logging.Handler):
         # Plugins log while they handle an exception, and then drop it.
         if isinstance(error := sys.exception(), OSError):
             _attempt.error = error
-        if record.levelno >= logging.WARNING and not _attempt.warning:
+        # A deprecated option still works. Apprise logs it at a level of its own.
+        if record.levelno in (logging.WARNING, logging.ERROR) and not _attempt.warning:
             _attempt.warning = record.getMessage()
 
 
