@@ -11,6 +11,7 @@ from dws.access.exposure import guarded_prefix
 from dws.backup.encrypted.keys import RecoveryKey
 from dws.protocol.messages import ALIVE, DEAD, PageVersion
 from dws.protocol.names import CONFIG_PREFIX, LOCKS, reservation_name
+from tests.alerts.receivers import Webhook
 from tests.launcher.cluster import new_name
 from tests.launcher.hosts import Host, HostCluster
 from tests.pairs.model import GROUPED_BUCKET, PROXY
@@ -45,6 +46,7 @@ class FaultyCluster(HostCluster):
         self.failed_disks: dict[str, bytes] = {}
         self.is_full = False
         self.is_private = is_private
+        self.webhook = self._resources.enter_context(Webhook())
         self._upstream = upstream
 
     @property

@@ -1,5 +1,6 @@
 """What must hold after every step, whichever operations came before."""
 
+import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -108,6 +109,18 @@ def no_change_is_unfinished(cluster: FaultyCluster, model: Model) -> None:
     assert not changes, f"these changes are reported: {changes}"
 
 
+def receiver_stays_with_its_cluster(cluster: FaultyCluster, model: Model) -> None:
+    """The receiver of alerts lasts and can be replaced. None comes back, or reaches a recovered cluster."""
+    cluster_id = cluster.admin.status().cluster
+    expected = model.receivers.get(cluster_id)
+    found = [it["id"] for it in json.loads(cluster.command("alert", "ls", "--json").stdout)]
+    assert found == ([expected] if expected else []), f"the receivers are {found}, not {expected}"
+    if expected:
+        cluster.command("alert", "rm", expected)
+    added = json.loads(cluster.command("alert", "add", cluster.webhook.url, "--json").stdout)
+    model.receivers[cluster_id] = added["receiver"]["id"]
+
+
 #: `nothing_is_lost` tells the model which outcome the step had, so it comes before `nothing_is_exposed`.
 INVARIANTS = (
     revocation_succeeds,
@@ -115,6 +128,7 @@ INVARIANTS = (
     nothing_is_exposed,
     quota_matches_storage,
     no_change_is_unfinished,
+    receiver_stays_with_its_cluster,
 )
 
 

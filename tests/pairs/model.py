@@ -227,6 +227,7 @@ class Model:
         backup: The state at the time of the latest backup.
         contents: Every content that was sent to the cluster, even if it was refused, by its body.
         stolen_key: A key from before the current step, which is revoked after the step.
+        receivers: The id of the receiver of alerts, by cluster id.
     """
 
     buckets: dict[str, Bucket] = field(default_factory=dict)
@@ -235,4 +236,5 @@ class Model:
     is_backup_encrypted: bool = False
     contents: dict[bytes, Content] = field(default_factory=dict)
     stolen_key: Credential | None = None
+    receivers: dict[bytes, str] = field(default_factory=dict)
     protections: Iterator[tuple[str, Way]] | None = None

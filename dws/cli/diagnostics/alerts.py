@@ -24,9 +24,10 @@ Examples:
 
 @click.group(epilog=_EXAMPLES)
 def alert() -> None:
-    """Send the problems that `dws doctor` finds to mail, chat or a webhook.
+    """Send problems to mail, chat or a webhook.
 
-    A problem that lasts a minute is sent once, then daily, and once more when it is resolved.
+    The cluster runs the checks of `dws doctor` by itself. A problem that lasts a minute is sent once, then
+    daily, and once more when it is resolved.
     """
 
 
