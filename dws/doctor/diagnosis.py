@@ -16,10 +16,10 @@ from dws.doctor.host_survey import HostSurvey, survey_hosts
 from dws.doctor.probes import clock_skew_s, probe_servers
 from dws.doctor.release_findings import CHECK_MAX_S
 from dws.doctor.rules.cluster import examine
-from dws.doctor.rules.findings import Diagnosis, Finding, Observations, ServerProbe, notice
+from dws.doctor.rules.findings import Diagnosis, Finding, Observations, ServerProbe, is_unchecked, notice
 from dws.doctor.rules.tenancy import certificate_findings
 from dws.doctor.scans import Scans
-from dws.doctor.surveys import Survey, is_unchecked
+from dws.doctor.surveys import Survey
 from dws.protocol.messages import DEAD, ClusterStatus
 from dws.runtime.endpoints import endpoints_of
 from dws.sdk.client import Client

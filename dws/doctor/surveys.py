@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from math import inf
 from typing import Final
 
-from dws.doctor.rules.findings import Finding, notice
+from dws.doctor.rules.findings import Finding, is_unchecked, notice
 from dws.errors import DwsError
 
 _log = logging.getLogger("dws.doctor")
@@ -16,11 +16,6 @@ _log = logging.getLogger("dws.doctor")
 COST_FACTOR: Final = 2.0
 #: On Windows, Ctrl-C does not interrupt a wait.
 _WAIT_STEP_S: Final = 0.5
-
-
-def is_unchecked(finding: Finding) -> bool:
-    """Return True for a notice that a check could not run."""
-    return finding.code.endswith("-unchecked") or finding.code == "rules-unread"
 
 
 def carried_over(earlier: Iterable[Finding], found: Sequence[Finding]) -> list[Finding]:

@@ -45,6 +45,7 @@ ROSTER_PAGE: Final = f"{CONFIG_PREFIX}hosts"
 BACKUP_PREFIX: Final = f"{CONFIG_PREFIX}backup/"
 BACKUP_KEY_PAGE: Final = f"{BACKUP_PREFIX}key"
 ALERTS_PREFIX: Final = f"{CONFIG_PREFIX}alerts/"
+ALERT_STATE_PAGE: Final = f"{ALERTS_PREFIX}state"
 #: Each of these pages stores one receiver of alerts, or is free if it has no user metadata.
 RECEIVER_PAGES: Final = tuple(f"{ALERTS_PREFIX}receivers/{slot}" for slot in range(10))
 AUDIT_PREFIX: Final = f"{RESERVED_PREFIX}audit/"

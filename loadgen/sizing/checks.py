@@ -11,8 +11,9 @@ import psutil
 
 from dws.deploy.site import Site
 from dws.doctor.background import Examiner
+from dws.doctor.rules.findings import is_unchecked
 from dws.doctor.scans import RELEASES_SHARE
-from dws.doctor.surveys import COST_FACTOR, is_unchecked
+from dws.doctor.surveys import COST_FACTOR
 from dws.errors import DwsError
 from dws.sdk.client import Client
 from dws.supervisor.supervisor import Supervisor

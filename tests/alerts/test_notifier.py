@@ -7,9 +7,9 @@ import msgspec
 import pytest
 
 from dws.doctor.alerts.messages import Alert, Message, Outcome
-from dws.doctor.alerts.notifier import REMINDER_S, Notifier
 from dws.doctor.alerts.receivers import Receiver
 from dws.doctor.alerts.state import AlertState, decode_state
+from dws.doctor.watching.notifier import REMINDER_S, Notifier
 
 HOOK, MAIL, BEAT = Receiver("hook", "", b""), Receiver("mail", "", b""), Receiver("beat", "", b"", True)
 DELIVERED, REFUSED = Outcome(), Outcome("refused")

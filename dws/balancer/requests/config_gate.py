@@ -37,7 +37,7 @@ from dws.protocol.messages import (
     PutPage,
     Reserve,
 )
-from dws.protocol.names import ALERTS_PREFIX, AUDIT_PREFIX, BACKUP_PREFIX, ROSTER_PAGE
+from dws.protocol.names import ALERT_STATE_PAGE, AUDIT_PREFIX, BACKUP_PREFIX, ROSTER_PAGE
 from dws.protocol.namespace import SYSTEM, Kind, kind_of
 from dws.tenancy.config import top_folder
 from dws.tenancy.history import history_of
@@ -145,9 +145,7 @@ def _damage_error(request: Reserve, records: list[PutPage], catalog: Catalog) ->
     if any(_replaces_entry(page, catalog) for page in entries):
         return Error(Refused.code, "an entry of the audit log cannot be replaced")
     for page in records:
-        is_automatic = page.name in (ROSTER_PAGE, f"{ALERTS_PREFIX}state") or page.name.startswith(
-            BACKUP_PREFIX
-        )
+        is_automatic = page.name in (ROSTER_PAGE, ALERT_STATE_PAGE) or page.name.startswith(BACKUP_PREFIX)
         is_deliberate = entries or (is_automatic and page.condition != ANY)
         if page.expires or request.keep_s or not (is_deliberate or _is_harmless_copy(page, catalog)):
             text = f"{page.name} is part of the cluster's configuration, which an ordinary put cannot change"

@@ -1,1 +1,1 @@
-"""Alerts: the cluster runs the checks by itself, and tells its operator. `watcher.py` joins the parts."""
+"""The receivers of alerts (`control.py`), and the delivery of messages to them (`courier.py`)."""

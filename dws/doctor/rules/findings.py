@@ -74,3 +74,8 @@ def problem(code: str, where: str, text: str, remedy: str) -> Finding:
 
 def notice(code: str, where: str, text: str, remedy: str) -> Finding:
     return Finding("notice", code, where, text, remedy)
+
+
+def is_unchecked(finding: Finding) -> bool:
+    """Return True for a notice that a check could not run."""
+    return finding.level == "notice" and finding.code.endswith(("-unchecked", "-unread"))

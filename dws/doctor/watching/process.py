@@ -5,7 +5,7 @@ import time
 
 from dws.auth.keyring import keyring_of
 from dws.doctor.alerts.receivers import receivers_of
-from dws.doctor.alerts.watcher import POLL_S, Watcher
+from dws.doctor.watching.watcher import POLL_S, Watcher
 from dws.host.agent.output import FailureLog
 from dws.nodes.watcher_launcher import WatcherSettings
 from dws.protocol.names import RECEIVER_PAGES

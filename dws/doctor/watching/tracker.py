@@ -11,7 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 from dws.doctor.alerts.messages import Alert, AlertKey
-from dws.doctor.rules.findings import Finding
+from dws.doctor.rules.findings import Finding, is_unchecked
 
 LASTING_S: Final = 60.0
 #: The code of the finding that stands for a run of doctor without any result.
@@ -65,7 +65,7 @@ class Tracker:
         down = {it.where for it in found if it.code in _OUTAGES}
         present = self._note([it for it in found if not (down and it.code in _CONSEQUENCES)], now, unix_now)
         has_failed = any(it.code == CHECK_FAILED for it in found)
-        is_partial = any(it.code.endswith(("-unchecked", "-unread")) for it in findings)
+        is_partial = any(map(is_unchecked, findings))
         for key, sighting in list(self._sightings.items()):
             code, where = key
             is_masked = bool(down) and (code in _CONSEQUENCES or where in down or where in offline)

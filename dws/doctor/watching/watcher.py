@@ -14,13 +14,12 @@ from typing import Final
 import msgspec
 
 from dws.auth.keys import ClusterKeys
-from dws.doctor.alerts.channel import Channel
 from dws.doctor.alerts.control import read_state, remove_duplicates
 from dws.doctor.alerts.receivers import Receiver
 from dws.doctor.alerts.state import STATE_PAGE, AlertState
-from dws.doctor.alerts.tracker import CHECK_FAILED
-from dws.doctor.background import Examiner
 from dws.doctor.rules.findings import problem
+from dws.doctor.watching.channel import Channel
+from dws.doctor.watching.tracker import CHECK_FAILED
 from dws.errors import DwsError
 from dws.host.agent.output import FailureLog
 from dws.protocol.messages import ABSENT, ALIVE
@@ -43,6 +42,9 @@ class Watcher:
     """Call `step` from one thread, while the local balancer leads and the cluster has receivers."""
 
     def __init__(self, client: Client, balancer: str, keys: Path | None) -> None:
+        # Most agents never send the cluster's alerts, and should not hold the checks in memory.
+        from dws.doctor.background import Examiner
+
         self._client = client
         self._keys = ClusterKeys.load(keys) if keys else None
         self._examiner = Examiner(balancer, keys)
