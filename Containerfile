@@ -7,6 +7,8 @@
 ARG BASE=debian:bookworm-slim
 
 FROM ${BASE} AS runtime
+# Bytecode is much smaller without column numbers. Tracebacks still show their lines.
+ARG PYTHONNODEBUGRANGES=1
 RUN apt-get update \
     && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends \
         ca-certificates etcd-server libnghttp2-14 python3 tini \
@@ -14,11 +16,13 @@ RUN apt-get update \
     && rm -rf /var/lib/apt/lists/* /var/cache/debconf/*-old /var/lib/dpkg/*-old \
     # Python's own tests, the texts of its interactive help, and a second build of tini are never used.
     && rm -rf /usr/lib/python3.*/test /usr/lib/python3.*/pydoc_data /usr/bin/tini-static \
+        /usr/lib/python3.*/lib-dynload/_test* \
     && useradd --uid 10001 --user-group --no-log-init --home-dir /nonexistent dws \
     # The mode lets a container with any --user write to a new volume.
     && install -d -o dws -g dws -m 1777 /data
 
 FROM runtime AS build
+ARG PYTHONNODEBUGRANGES=1
 RUN apt-get update && apt-get install -y --no-install-recommends binutils python3-pip
 COPY . /src
 RUN python3 -m venv --without-pip /opt/dws \
@@ -29,7 +33,7 @@ RUN python3 -m venv --without-pip /opt/dws \
     # Debug symbols are much of the size of these libraries.
     && cd /opt/dws/lib/python3*/site-packages \
     && strip --strip-unneeded _awscrt*.so _brotli*.so blake3/*.so cryptography/hazmat/bindings/*.so \
-        httptools/parser/*.so lmdb/*.so nacl/*.so uvloop/*.so zstandard/*.so \
+        httptools/parser/*.so lmdb/*.so nacl/*.so psutil/*.so uvloop/*.so zstandard/*.so \
         aiohttp/*.so aiohttp/_websocket/*.so frozenlist/*.so multidict/*.so propcache/*.so yarl/*.so \
     # rich depends on a syntax highlighter and a Markdown parser, which dws never loads.
     && rm -r [Pp]ygments* markdown_it* /opt/dws/bin/pygmentize /opt/dws/bin/markdown-it \

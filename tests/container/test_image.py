@@ -17,7 +17,7 @@ from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
 
-ADDED_MAX_BYTES = 157_000_000
+ADDED_MAX_BYTES = 150_000_000
 #: Every published port differs from the one in the container.
 S3, CONSOLE, SITES = (f"http://localhost:{port}" for port in (19000, 19001, 18080))
 S3_OF_SECOND_HOST = "http://localhost:9100"
