@@ -19,6 +19,7 @@ from tests.deploy.authority import FLAGS, ISSUING_ROOT, authority, point
 from tests.deploy.backup_store import backup_store, with_store
 from tests.deploy.hosts import Host, Hosts
 from tests.deploy.installing import PIP_COMMANDS
+from tests.deploy.mail_server import mailbox_beside
 from tests.deploy.pages import ROOT, Page
 from tests.deploy.several import ETCDS_PACKAGE, needs_etcd, poll, wait_until_redundant
 from tests.pebble import needs_pebble
@@ -127,6 +128,16 @@ def check_safe_defaults(first: Host, visitor: Host, token: str) -> None:
     assert "<title>" in first.run(f"curl -sf -u any:{token} {dashboard}")
     assert re.search(rf"{DOMAIN} .* valid", follow(first, GUIDE.commands("Check the server")[0]))
     assert findings(first) == ["single-copy"]
+
+
+def get_alerts(first: Host, visitor: Host) -> None:
+    """Both the mail and the uptime check need a child process, which the unit's sandbox must allow."""
+    [commands] = GUIDE.commands("Get alerts")
+    with mailbox_beside(first) as account:
+        assert "delivered" in follow(first, re.sub(r"mailtos://[^?]+", account, commands))
+    first.run(f"dws alert rm {json.loads(first.run('dws alert ls --json'))[0]['id']}")
+    uptime_url = f"https://{NAMES[0]}/_dws/doctorz"
+    poll(lambda: visit(visitor, first.address, uptime_url).strip() == "ok", "the uptime check passes")
 
 
 def deploy_with_wrong_dns(first: Host, elsewhere: Host) -> None:
@@ -330,6 +341,7 @@ def test_guide_sets_up_https_on_an_empty_host_and_grows_to_three_hosts(
     assert admin["AWS_SECRET_ACCESS_KEY"] not in first.run("journalctl")
     for host in (third, second, first):
         check_idle_memory(host)
+    get_alerts(first, fourth)
     add_disk(third)
     members = [first, second, third]
     switch_off_in_turn(members if is_release_run else [first, third], members, fourth, admin)

@@ -19,11 +19,11 @@ from dws.doctor.alerts.receivers import (
     info_of,
     receiver_of,
 )
-from dws.doctor.alerts.state import STATE_PAGE, AlertState, decode_state
+from dws.doctor.alerts.state import AlertState, decode_state
 from dws.doctor.alerts.urls import masked
 from dws.errors import ConfigError, Conflict, IntegrityError, NotConfigured, NotFound, OverBound, TimedOut
 from dws.protocol.messages import ABSENT
-from dws.protocol.names import RECEIVER_PAGES
+from dws.protocol.names import ALERT_STATE_PAGE, RECEIVER_PAGES
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.calls import ClientCalls
 from dws.tenancy.audit import AuditEntry
@@ -70,7 +70,7 @@ class _Slots(NamedTuple):
 
 async def read_state(calls: ClientCalls) -> AlertState:
     try:
-        return decode_state(await calls.get(STATE_PAGE))
+        return decode_state(await calls.get(ALERT_STATE_PAGE))
     except NotFound:
         return AlertState()
 

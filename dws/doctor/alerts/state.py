@@ -1,14 +1,9 @@
 """What each receiver has been told. It is stored in the cluster, so that another host can continue."""
 
-from typing import Final
-
 import msgspec
 from msgspec import Struct
 
 from dws.doctor.alerts.messages import Alert, AlertKey
-from dws.protocol.names import ALERTS_PREFIX
-
-STATE_PAGE: Final = f"{ALERTS_PREFIX}state"
 
 
 class Delivery(Struct, frozen=True):

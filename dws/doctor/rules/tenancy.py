@@ -12,6 +12,7 @@ from typing import Final
 
 from dws.access.visibility import is_open_by_default, stored_visibility
 from dws.doctor.rules.findings import Finding, notice, problem
+from dws.tenancy.audit import time_text
 from dws.tenancy.certificates import CertificateInfo, CertificateState
 from dws.tenancy.config import ClusterConfig, quota_of
 from dws.tenancy.history import history_of, purge_command
@@ -132,6 +133,8 @@ def certificate_findings(infos: Sequence[CertificateInfo]) -> Iterator[Finding]:
         if info.state is not CertificateState.VALID or info.cause:
             summary, remedy = _CERTIFICATE_TEXTS[info.state]
             text = f"{summary}: {info.reason}" if info.reason else summary
+            if info.state is CertificateState.EXPIRING and info.certificate:
+                text += f"; it expires at {time_text(info.certificate.not_after)}"
             report = problem if info.state is CertificateState.EXPIRED else notice
             yield report(f"host-certificate-{info.state}", info.host, text, info.remedy or remedy)
 

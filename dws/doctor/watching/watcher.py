@@ -16,13 +16,14 @@ import msgspec
 from dws.auth.keys import ClusterKeys
 from dws.doctor.alerts.control import read_state, remove_duplicates
 from dws.doctor.alerts.receivers import Receiver
-from dws.doctor.alerts.state import STATE_PAGE, AlertState
+from dws.doctor.alerts.state import AlertState
 from dws.doctor.rules.findings import problem
 from dws.doctor.watching.channel import Channel
 from dws.doctor.watching.tracker import CHECK_FAILED
 from dws.errors import DwsError
 from dws.host.agent.output import FailureLog
 from dws.protocol.messages import ABSENT, ALIVE
+from dws.protocol.names import ALERT_STATE_PAGE
 from dws.sdk.audited import RecordWrite, write_status
 from dws.sdk.client import Client, calls_of
 from dws.sdk.transport.thread_runner import complete
@@ -74,7 +75,7 @@ class Watcher:
 
     def _load(self) -> None:
         """Continue from the stored state, if another watcher has written it."""
-        [page] = self._client.stat([STATE_PAGE])
+        [page] = self._client.stat([ALERT_STATE_PAGE])
         if page is None:
             self._stored, self._version = AlertState(), ABSENT
         elif page.record.version != self._version:
@@ -105,7 +106,7 @@ class Watcher:
         if (state := self._channel.notifier.state) == self._stored or time.monotonic() < self._store_at:
             return
         self._store_at = time.monotonic() + _STORE_RETRY_S
-        write = RecordWrite(STATE_PAGE, None, {}, self._version, msgspec.json.encode(state))
+        write = RecordWrite(ALERT_STATE_PAGE, None, {}, self._version, msgspec.json.encode(state))
         with self._storing.attempt():
             self._version = complete(write_status(calls_of(self._client), write, _STORE_TIMEOUT_S))
             self._stored, self._store_at = state, -inf
