@@ -13,7 +13,6 @@ from dws.backup.ancestry.rules import MARK_BYTES, Lineage, Origin
 from dws.backup.base.interface import Backups
 from dws.backup.base.manifest import Position
 from dws.backup.base.reporter import Reporter
-from dws.backup.schedule.control import read_state
 from dws.errors import Conflict, DwsError, ErrorReason, NotAllowed, Refused
 from dws.protocol.messages import ABSENT, ClusterStatus
 from dws.protocol.names import BACKUP_PREFIX
@@ -24,6 +23,7 @@ from dws.tenancy.audit import AuditEntry
 from dws.tenancy.backup_results import (
     records_backups,
 )
+from dws.tenancy.backup_schedule import SCHEDULE_PAGE, schedule_of
 
 LINEAGE_PAGE: Final = f"{BACKUP_PREFIX}lineage"
 
@@ -48,8 +48,9 @@ def add_mark(client: Client, reporter: Reporter) -> Position:
 def note_restore(client: Client, archive: Backups, backup: str, reporter: Reporter) -> None:
     """Remember that the cluster has all of another cluster's backup, so that it may replace that cluster."""
     origin, cluster = Origin(backup, archive.cluster(backup), None), client.status().cluster
+    [page] = client.stat([SCHEDULE_PAGE])
     # With a schedule, the next run would take the target over before anybody is asked or warned.
-    if origin.cluster != cluster.hex() and read_state(client, cluster).schedule is None:
+    if origin.cluster != cluster.hex() and schedule_of(page.record if page else None, cluster) is None:
         _change_if_possible(client, lambda it: replace(it, restored=origin.id), reporter, "this restore")
 
 
