@@ -58,9 +58,10 @@ async def plan_move(
             raise OverBound(f"{move.source} has more than {max_files:,} files; move its folders one by one")
     if not (plan.count or earlier):
         raise NotFound(f"no such file or folder: {move.source.removesuffix('/')}")
-    rules.check_config(move, await client._config())
+    review = await Review.start(client, plan.new_guards, Reach.LIMITED)
+    rules.check_config(move, review.config)
     await _check_target(client, move)
-    await _check(client, plan, move.includes)
+    await _check(client, plan, review, move.includes)
     return plan
 
 
@@ -83,7 +84,8 @@ async def plan_renames(client: ConfigCalls, move: Move, names: Mapping[str, str]
             plan.add(
                 moved, name, target, has_arrived=rules.is_copy(moved, target) and moved.name not in outdated
             )
-    await _check(client, plan, names.__contains__)
+    review = await Review.start(client, plan.new_guards, Reach.LIMITED)
+    await _check(client, plan, review, names.__contains__)
     return plan
 
 
@@ -123,8 +125,7 @@ async def _check_target(client: ConfigCalls, move: Move) -> None:
         move.require(Option.MERGE, f"the folder {folder} already exists")
 
 
-async def _check(client: ConfigCalls, plan: Plan, is_moved: Callable[[str], bool]) -> None:
-    review = await Review.start(client, plan.new_guards, Reach.LIMITED)
+async def _check(client: ConfigCalls, plan: Plan, review: Review, is_moved: Callable[[str], bool]) -> None:
     if Option.ALLOW_PUBLIC not in plan.move.options:
         async for exposure in review.all(plan.copies(), is_moved):
             raise NeedsOption(Option.ALLOW_PUBLIC, str(exposure))
