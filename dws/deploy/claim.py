@@ -9,7 +9,7 @@ from typing import Final
 
 from blake3 import blake3
 
-from dws.protocol.messages import ABSENT, Record
+from dws.protocol.messages import ABSENT
 from dws.protocol.releases import claim_name
 from dws.sdk.all_calls import AllCalls
 from dws.tenancy.config import ClusterConfig, quota_of
@@ -29,13 +29,9 @@ class DeployClaim:
         self._client = client
         self._name = claim_name(site)
 
-    async def record(self) -> Record | None:
-        [page] = await self._client.stat([self._name])
-        return page.record if page else None
-
     async def renew(self, secret: str, *, may_begin: bool) -> None:
         """Extend the claim, which may be that of an interrupted deploy."""
-        name, held = self._name, await self.record()
+        name, held = self._name, await self._client._record(self._name)
         if held or may_begin:
             await self._client.put(
                 {name: b""}, conditions={name: held.version if held else ABSENT}, keep_s=await self._keep_s(),
@@ -45,12 +41,12 @@ class DeployClaim:
 
     async def is_inherited(self, secret: str) -> bool:
         """Return True if another deploy began the claim, and so may have left files."""
-        held = await self.record()
+        held = await self._client._record(self._name)
         return held is not None and held.extra != _extra(secret)
 
     async def end(self) -> None:
         """Remove the claim, and keep its files."""
-        if await self.record():
+        if await self._client._record(self._name):
             await self._client.remove([self._name])
 
     async def _keep_s(self) -> float:

@@ -305,7 +305,7 @@ class ReleaseStore:
         return StepResult(state, domains=domains, warnings=warnings, preview_urls=urls, redirects=redirects)
 
     async def _acquire_lock(self, step: TakeTurn) -> str:
-        held = await self._record(self._lock_page)
+        held = await self._client._record(self._lock_page)
         other = _other_deployer(held, step.secret)
         name = self._waiter_page if other else self._lock_page
         conditions = {} if other else {name: held.version if held else ABSENT}
@@ -319,7 +319,8 @@ class ReleaseStore:
         return other
 
     async def _release_lock(self, step: EndTurn) -> str:
-        held, waiting = await self._record(self._lock_page), await self._record(self._waiter_page)
+        held = await self._client._record(self._lock_page)
+        waiting = await self._client._record(self._waiter_page)
         if held is not None and _is_owned_by(held, step.secret):
             conditions = {self._lock_page: held.version}
             await self._client.remove([self._lock_page, self._waiter_page], conditions=conditions)
@@ -543,7 +544,7 @@ class ReleaseStore:
         """Return the site's list of releases and the version of its page, for compare-and-set."""
         # The version is read first, so it is never newer than the state. This stat also evicts an outdated
         # cached location, so the state is current even if stale reads are allowed.
-        record = await self._record(state_name(self._site))
+        record = await self._client._record(state_name(self._site))
         if record is None:
             return SiteState(), ABSENT
         state = releases.read_state(await self._client.get(record.name))
@@ -600,10 +601,6 @@ class ReleaseStore:
             return f"access key {self._key_name}"
         # The suffix keeps an HTTP client from passing as an access key.
         return claimed if self._key_name is None else f"{claimed} (unverified)"
-
-    async def _record(self, name: str) -> Record | None:
-        [page] = await self._client.stat([name])
-        return page.record if page else None
 
     def _busy(self) -> TryAgain:
         return TryAgain(f"another deploy is changing the releases of {self._site}/; retry later")

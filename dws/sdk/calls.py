@@ -713,12 +713,16 @@ class ClientCalls(ClientState):
 
     async def _setting(self, page: str, kind: type[_Setting]) -> tuple[_Setting | None, int]:
         """Return the record in a page, if any, and the page's version."""
-        [stat] = await self.stat([page])
-        setting = records.setting_of(stat.record) if stat else None
-        return setting if isinstance(setting, kind) else None, stat.record.version if stat else ABSENT
+        record = await self._record(page)
+        setting = records.setting_of(record) if record else None
+        return setting if isinstance(setting, kind) else None, record.version if record else ABSENT
 
     async def _settings(self, prefix: str, kind: type[_Setting]) -> list[_Setting]:
         return [it for it in map(records.setting_of, await self._records(prefix)) if isinstance(it, kind)]
+
+    async def _record(self, name: str) -> Record | None:
+        [stat] = await self.stat([name])
+        return stat.record if stat else None
 
     async def _records(self, prefix: str, after: str = "") -> list[Record]:
         return [record async for record in pages_of(self, prefix, after=after).records()]
