@@ -227,15 +227,6 @@ class Transition(NamedTuple):
     before: Guards
     after: Guards
 
-    def lost_guard(self, name: str) -> str:
-        """Return the guard whose protection a page loses without getting a password instead, or ""."""
-        if self.after.rule_for(name) is not None:
-            return ""
-        # A release is no substitute for a password, because a rollback ends it.
-        if self.before.rule_for(name) is not None:
-            return self.before.password_file(name)
-        return "" if self.after.hiding_state(name) else self.before.hiding_state(name)
-
     def lost_rule(self, name: str, new_name: str) -> str:
         """Return the `_redirects` file that blocked a page, if no rule blocks its new name, or ""."""
         if not (file := self.before.blocking_file(name)):
@@ -252,8 +243,9 @@ class Transition(NamedTuple):
         return sorted(it for it in before if not before[it].items() <= after.get(it, {}).items())
 
     def exposes(self, name: str) -> bool:
-        """Return True if a protected page loses its protection."""
-        return bool(self.lost_guard(name))
+        """Return True if a protected page loses its protection without getting a password instead."""
+        # A release is no substitute for a password, because a rollback ends it.
+        return self.after.rule_for(name) is None and self.widens(name)
 
     def widens(self, name: str, new_name: str = "") -> bool:
         """Return True if anyone gains access to a page, even if that still takes a password.
