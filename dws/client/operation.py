@@ -4,6 +4,7 @@ An operation is a state machine without I/O. Call `start`, then `answered`, `una
 is `finished`, with `result` or `error` set. Each of these methods returns the requests to send.
 """
 
+from collections import defaultdict
 from collections.abc import Iterable
 from random import Random
 from typing import Any, Final
@@ -72,22 +73,16 @@ class Directory:
         self.private: tuple[str, ...] = ()
         """The balancer's `private` setting: the prefixes of pages that HTTP clients need a token to read."""
         self._penalties: dict[int, _Penalty] = {}
-        self._lines: dict[int, Line] = {}
-        self._lines_up: dict[int, Line] = {}
+        self._lines: dict[int, Line] = defaultdict(Line)
+        self._lines_up: dict[int, Line] = defaultdict(lambda: Line(_DISK_TIMEOUT_S))
 
     def line(self, server: int) -> Line:
         """Return the link measurements that limit how many bytes to request from a web server at once."""
-        line = self._lines.get(server)
-        if line is None:
-            line = self._lines[server] = Line()
-        return line
+        return self._lines[server]
 
     def upload_line(self, server: int) -> Line:
         """Return the link measurements that pace uploads to a web server, including its disk latency."""
-        line = self._lines_up.get(server)
-        if line is None:
-            line = self._lines_up[server] = Line(_DISK_TIMEOUT_S)
-        return line
+        return self._lines_up[server]
 
     @property
     def is_near(self) -> bool:
