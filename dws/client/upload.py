@@ -559,17 +559,15 @@ class PutBatch(BatchOperation):
             if with_bytes:
                 self._on_staged(outbox.size_bytes)
             return []
-        if isinstance(message, Error) and with_bytes and message.code in (NotHeld.code, TryAgain.code):
-            # Fall back to staging the data first. The server ignores bytes that it already has.
+        code = message.code if isinstance(message, Error) else None
+        if code == TryAgain.code or (code == NotHeld.code and with_bytes):
+            # Data that came with the Commit is now staged first. The server ignores bytes that it has.
             self._committed = False
             return self.pause(now, message.retry_s or _RETRY_S)
-        if isinstance(message, Error) and message.code == NotHeld.code and not outbox.all_acknowledged:
+        if code == NotHeld.code and not outbox.all_acknowledged:
             # The Commit overtook data that the primary had deferred. It is resent after that data.
             self._committed = False
             return []
-        if isinstance(message, Error) and message.code == TryAgain.code:
-            self._committed = False
-            return self.pause(now, message.retry_s or _RETRY_S)
         return self._restage(message, now)
 
     def take_outcome(self, message: Any, now: float) -> list[Send]:
