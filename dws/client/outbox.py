@@ -57,9 +57,7 @@ class Outbox:
     a slow link but need the server's support.
     """
 
-    def __init__(
-        self, items: list[PutItem], skip: set[int], version: int, attempt: int, in_pieces: bool = True
-    ) -> None:
+    def __init__(self, items: list[PutItem], skip: set[int], version: int, in_pieces: bool = True) -> None:
         self.version = version
         self.bytes_done = 0
         self.started = False

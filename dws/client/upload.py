@@ -308,7 +308,7 @@ class PutBatch(BatchOperation):
         self._tries = 0
         self._placement += 1
         in_pieces = message.primary.level > 0
-        self._outbox = Outbox(self._items, set(message.skip), message.version, self._attempt, in_pieces)
+        self._outbox = Outbox(self._items, set(message.skip), message.version, in_pieces)
         self.release_links()
         self._share = Share(self.directory.upload_line(message.primary.number))
         self.directory.servers.update((backup.number, backup) for backup in message.backups)

@@ -46,7 +46,7 @@ def drain(outbox: Outbox, reorder: Random | None = None, share: Share | None = N
 @pytest.mark.parametrize("known", [True, False])
 def test_outbox_sends_all_bytes_and_computes_the_size_and_digest(size: int, known: bool) -> None:
     data = Random(size).randbytes(size)
-    outbox = Outbox([item("/a", data, known=known, rereadable=False)], set(), VERSION, 1)
+    outbox = Outbox([item("/a", data, known=known, rereadable=False)], set(), VERSION)
     assert drain(outbox) == data
     (page,) = outbox.commit_pages()
     assert (page.size, page.digest) == (size, blake3(data).digest())
@@ -56,14 +56,14 @@ def test_outbox_sends_all_bytes_and_computes_the_size_and_digest(size: int, know
 @pytest.mark.parametrize("seed", seeds(4, release=10))
 def test_refused_and_early_chunks_are_sent_again_in_any_order(seed: int) -> None:
     data = Random(seed).randbytes(5 * CHUNK_BYTES + seed)
-    outbox = Outbox([item("/a", data, known=bool(seed % 2))], set(), VERSION, 1)
+    outbox = Outbox([item("/a", data, known=bool(seed % 2))], set(), VERSION)
     assert drain(outbox, Random(seed)) == data
 
 
 @pytest.mark.parametrize("size", SIZES)
 def test_page_is_sent_in_small_pieces_over_a_slow_connection(size: int) -> None:
     data = Random(size).randbytes(size)
-    outbox = Outbox([item("/a", data, known=bool(size % 2))], set(), VERSION, 1)
+    outbox = Outbox([item("/a", data, known=bool(size % 2))], set(), VERSION)
     share = Share(Line())
     first = outbox.next_messages(share)
     assert all(len(data) <= PIECE_MIN_BYTES for _, _, data in first)
@@ -75,7 +75,7 @@ def test_page_is_sent_in_small_pieces_over_a_slow_connection(size: int) -> None:
 
 def test_a_server_of_an_earlier_release_gets_whole_chunks() -> None:
     items = [item("/small", bytes(100 * KIB)), item("/large", bytes(2 * CHUNK_BYTES + 5))]
-    outbox = Outbox(items, set(), VERSION, 1, in_pieces=False)
+    outbox = Outbox(items, set(), VERSION, in_pieces=False)
     share = Share(Line())
     parts = []
     while messages := outbox.next_messages(share):
@@ -88,7 +88,7 @@ def test_a_server_of_an_earlier_release_gets_whole_chunks() -> None:
 
 def test_small_pages_share_messages_of_a_megabyte() -> None:
     items = [item(f"/{number}", bytes(100 * KIB)) for number in range(25)]
-    outbox = Outbox(items, {3}, VERSION, 1)
+    outbox = Outbox(items, {3}, VERSION)
     messages = outbox.next_messages(quick())
     assert all(len(data) <= MIB for _, _, data in messages) and len(messages) == 3
     assert [part.page for _, parts, _ in messages for part in parts] == [n for n in range(25) if n != 3]
@@ -96,7 +96,7 @@ def test_small_pages_share_messages_of_a_megabyte() -> None:
 
 def test_acknowledgement_of_a_page_does_not_cover_the_previous_page() -> None:
     """A primary passes over parts that come too early, and answers about the last page of a message."""
-    outbox = Outbox([item("/a", bytes(PIECE_MIN_BYTES + 1)), item("/b", b"b")], set(), VERSION, 1)
+    outbox = Outbox([item("/a", bytes(PIECE_MIN_BYTES + 1)), item("/b", b"b")], set(), VERSION)
     refused, *sent = outbox.next_messages(Share(Line()))
     outbox.failed(refused[0])
     have = [0, 0]
