@@ -278,9 +278,8 @@ class Deploy:
         self.sent_files = 0
         self.sent_bytes = 0
         """The number of bytes that the deploy has uploaded, including the release's file list."""
-        self.lost_front_page = False
-        self.lingering: list[str] = []
-        self.open_folder = ""
+        self.published = StepResult()
+        """The reply to the request that published the release."""
         self._confirm = confirm
         self._link = link
         self._contents = contents
@@ -311,8 +310,7 @@ class Deploy:
             self._send(self._adopt(answer.lacking) if answer.may_adopt else answer.lacking)
             answer = activate(self._link, publish, self._confirm)
             if not answer.lacking:
-                self.lost_front_page, self.lingering = answer.lost_front_page, answer.lingering
-                self.open_folder = answer.open_folder
+                self.published = answer
                 for warning in answer.warnings:
                     self._report(warning)
                 return answer.state

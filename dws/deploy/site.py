@@ -372,13 +372,13 @@ class Site:
             warn_of_old_gateway(self._link(), self._notify)
         run = Deploy(self._link(contents.manifest_blobs), contents, self._notify, on_progress, confirm)
         before, after = run.run(step)
-        if run.open_folder and not gets_domain:
-            self._notify(run.open_folder)
+        if run.published.open_folder and not gets_domain:
+            self._notify(run.published.open_folder)
         new = after.with_secret(step.secret)
         release = self._describe(after, new or after.kept_release(after.shown))
-        sent = (run.sent_files, run.sent_bytes)
+        sent, reply = (run.sent_files, run.sent_bytes), run.published
         return DeployResult(
-            release, new is not None, *sent, run.lost_front_page, before, after, tuple(run.lingering)
+            release, new is not None, *sent, reply.lost_front_page, before, after, tuple(reply.lingering)
         )
 
     def _describe(self, state: SiteState, it: Release) -> ReleaseInfo:
