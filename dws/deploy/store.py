@@ -41,6 +41,7 @@ from dws.errors import (
     TryAgain,
     Unavailable,
 )
+from dws.primitives.grouping import grouped
 from dws.protocol import releases
 from dws.protocol.limits import BATCH_MAX_PAGES, KIB, MIB
 from dws.protocol.messages import ABSENT, Record
@@ -527,12 +528,11 @@ class ReleaseStore:
     async def _sweep(self, *new_manifests: bytes) -> list[bytes]:
         state, _ = await self._state()
         garbage, lacking = await self._blobs.survey(state.manifests.union(new_manifests))
-        at_once = BATCH_MAX_PAGES - 1  # leave space for the fence in the same atomic batch
-        for start in range(0, len(garbage), at_once):
+        for some in grouped(garbage, BATCH_MAX_PAGES - 1):  # leave space for the fence in the same batch
             fence = await self._new_fence()
             if (await self._state())[0].manifests - state.manifests:
                 raise self._busy()
-            await self._client.remove([*fence, *garbage[start : start + at_once]], conditions=fence)
+            await self._client.remove([*fence, *some], conditions=fence)
         return lacking[: releases.FILES_MAX]
 
     async def _new_fence(self) -> dict[str, int]:

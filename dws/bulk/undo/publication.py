@@ -32,7 +32,7 @@ async def check_unpublished(
         domains_since: Only domains that were added after this Unix time count.
         state: The site's releases. The files that were public before its first deploy do not count.
     """
-    config = ClusterConfig([record async for record in pages_of(client, CONFIG_PREFIX).records()])
+    config = ClusterConfig(await client._records(CONFIG_PREFIX))
     hosts = [it for it in published_at(config, site) if config.domains[it].created_at >= domains_since]
     if not hosts:
         return
