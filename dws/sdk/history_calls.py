@@ -7,6 +7,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable
 from datetime import datetime
+from functools import cache
 from itertools import groupby, islice
 from math import ceil
 from typing import Final
@@ -79,14 +80,9 @@ class _Coverage:
         self.settings = settings
         self._at = at
         self._now = time.time()
-        self._known: dict[str, bool] = {}
+        self.covers = cache(lambda folder: not self._gap(folder))
         if at > self._now + SKEW_S:
             raise BadRequest(f"{time_text(at)} is in the future")
-
-    def covers(self, folder: str) -> bool:
-        if folder not in self._known:
-            self._known[folder] = not self._gap(folder)
-        return self._known[folder]
 
     def require(self, prefix: str) -> None:
         """Raise Refused unless the history of the prefix, or for `/` that of any folder, reaches the time."""
