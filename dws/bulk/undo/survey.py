@@ -240,5 +240,4 @@ def _state_of(name: str) -> str:
 def _left_warnings(left: Mapping[str, str]) -> Iterator[str]:
     for reason in dict.fromkeys(left.values()):
         names = [name for name in left if left[name] == reason]
-        more = f" and {len(names) - _NAMES_SHOWN:,} more" if len(names) > _NAMES_SHOWN else ""
-        yield f"cannot undo {', '.join(names[:_NAMES_SHOWN])}{more}: {reason}"
+        yield f"cannot undo {names_text(names, _NAMES_SHOWN)}: {reason}"

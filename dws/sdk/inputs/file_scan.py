@@ -55,10 +55,10 @@ def digest_of(path: Path) -> bytes:
     return hasher.digest()
 
 
-def names_text(names: Sequence[str]) -> str:
+def names_text(names: Sequence[str], limit: int = _NAMED_MAX) -> str:
     """Return the first few names and the number of the others, for a message."""
-    more = f" and {len(names) - _NAMED_MAX:,} more" if len(names) > _NAMED_MAX else ""
-    return ", ".join(names[:_NAMED_MAX]) + more
+    more = f" and {len(names) - limit:,} more" if len(names) > limit else ""
+    return ", ".join(names[:limit]) + more
 
 
 def scan_tree(
