@@ -142,9 +142,6 @@ class Locations:
         for name in names:
             self._drop(name)
 
-    def clear(self) -> None:
-        self.forget(list(self._known))
-
     def _keep(self, name: str, location: _Location) -> None:
         self._drop(name)
         self._known[name] = location

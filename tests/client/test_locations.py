@@ -100,19 +100,17 @@ def test_conflicting_results_of_concurrent_lookups_are_not_cached() -> None:
     assert version(locations, "/b", 101.0) == 1
 
 
-@pytest.mark.parametrize("how", ["forget", "saw", "clear"])
+@pytest.mark.parametrize("how", ["forget", "saw"])
 def test_invalidated_location_requires_a_new_lookup(how: str) -> None:
     locations = Locations(STALE_S)
     learnt(locations, 100.0, a=page(1))
     before = locations.begin(100.5)
     if how == "forget":
         locations.forget(["/a"])
-    elif how == "saw":
+    else:
         locations.saw({"/a": 1, "/b": 5})
         assert version(locations, "/a", 101.0) == 1
         locations.saw({"/a": 2})
-    else:
-        locations.clear()
     assert version(locations, "/a", 101.0) is None
     locations.learn(["/a"], [page(1)], before)
     assert version(locations, "/a", 101.0) is None
