@@ -19,7 +19,7 @@ from dws.backup.create import BackupResult
 from dws.backup.results import record_run
 from dws.backup.schedule.control import read_state, require_schedule
 from dws.backup.targets import check_libraries
-from dws.balancer.backup_scheduler import BackUp, RecordFailure, RefreshKey
+from dws.balancer.backup_scheduler import BackUp, RecordFailure, RefreshKey, is_resumed
 from dws.errors import Conflict, DwsError
 from dws.nodes.backup_launcher import WorkerSettings
 from dws.sdk.audited import RecordWrite, write_status
@@ -118,7 +118,8 @@ def _record_end(client: Client, run: Run, version: int, outcome: BackupResult | 
         _log.error("the scheduled backup failed: %s", run.error)
     target = _schedule_of(client, run, version).target
     # In this order, a crash between the two writes repeats the backup, and never hides its result.
-    record_run(client, target, run.started_at, outcome, is_scheduled=True, host=run.host)
+    if not is_resumed(run):  # a restart that only delays the backup must not raise an alert
+        record_run(client, target, run.started_at, outcome, is_scheduled=True, host=run.host)
     _store_run(client, run, version)
 
 
