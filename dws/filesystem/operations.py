@@ -51,7 +51,6 @@ from dws.sdk.client import Client, calls_of
 from dws.sdk.inputs.arguments import LocalPath
 from dws.sdk.paging import pages_of
 from dws.sdk.transfers import Source
-from dws.sdk.transport.thread_runner import complete
 
 #: Arguments with which fsspec and dask tune buffered files. Open pages adapt their read-ahead by themselves.
 _BUFFER_HINTS: Final = ("block_size", "cache_type", "cache_options", "default_cache")
@@ -329,10 +328,10 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
         allow_public: bool = False,
     ) -> None:  # fmt: skip
         """Move pages. Without `allow_public`, raise PermissionError if more people could then read one."""
-        calls, options = calls_of(self._client), [Option.ALLOW_PUBLIC] * allow_public
+        options = [Option.ALLOW_PUBLIC] * allow_public
         move = Move(self._scope(path1), self._scope(path2), options)
         with os_errors(str(path1)):
-            is_resumed = complete(earlier_run(calls, move.as_change(""))) is not None
+            is_resumed = self._client._complete(earlier_run, move.as_change("")) is not None
             if recursive and not isinstance(path1, list) and self._strip_protocol(path1) + "/" == move.source:
                 # A directory goes into an existing target, unless this very move has created that target.
                 if not (is_resumed or trailing_sep(stringify_path(path1))) and move.target.endswith("/"):
@@ -341,12 +340,12 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
             is_done = is_resumed and not self.exists(move.source)
             names = {} if is_done else self._new_names(path1, path2, recursive, maxdepth)
             try:
-                plan = complete(plan_renames(calls, move, names))
+                plan = self._client._complete(plan_renames, move, names)
             except NeedsOption as error:
                 raise NotAllowed(f"{error}; to move it anyway, pass allow_public=True") from None
             for warning in plan.warnings:
                 plan.warn(warning)
-            complete(execute(calls, plan))
+            self._client._complete(execute, plan)
 
     def _new_names(
         self, path1: _Paths, path2: _Paths, recursive: bool, maxdepth: int | None
@@ -381,7 +380,7 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
             names = [self._changeable(it, OBJECTS) for it in self.expand_path(path, recursive, maxdepth)]
         except FileNotFoundError:
             # An interrupted removal may have left nothing but its record.
-            if not complete(earlier_run(calls_of(self._client), change)):
+            if not self._client._complete(earlier_run, change):
                 raise
             self._remove(change, [])
             return
@@ -399,9 +398,9 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def _remove(self, change: BulkChange, names: list[str]) -> int:
         plan = PageRemoval(change, set(names) - {self.root_marker})
         with os_errors(change.prefixes[0]):
-            if warning := complete(publication_warning(calls_of(self._client), plan)):
+            if warning := self._client._complete(publication_warning, plan):
                 plan.warn(warning)
-            complete(execute(calls_of(self._client), plan))
+            self._client._complete(execute, plan)
         return plan.removed
 
     def rmdir(self, path: LocalPath) -> None:

@@ -167,6 +167,16 @@ class Client(ClientState, ReconnectsAfterFork):
     def timeout_s(self, timeout_s: float) -> None:
         self._timeout_s = self._calls.timeout_s = timeout_s
 
+    def _complete(
+        self,
+        call: Callable[Concatenate[AllCalls, _Arguments], Coroutine[object, None, Result]],
+        /,
+        *arguments: _Arguments.args,
+        **options: _Arguments.kwargs,
+    ) -> Result:
+        """Run a coroutine function whose first argument is a client's coroutine API."""
+        return complete(call(calls_of(self), *arguments, **options))
+
     get = _blocking(ClientCalls.get)
     get_many = _blocking(ClientCalls.get_many)
     download = _blocking(ClientCalls.download)

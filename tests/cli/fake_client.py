@@ -28,7 +28,7 @@ from dws.protocol.messages import (
 )
 from dws.protocol.names import make_version
 from dws.protocol.namespace import Kinds
-from dws.sdk.client import Progress
+from dws.sdk.client import Client, Progress
 from dws.sdk.inputs.arguments import checked_kinds
 from dws.sdk.paging import OnSkip, Pager
 from dws.tenancy.config import ClusterConfig
@@ -93,6 +93,8 @@ class FakeClient:
     """The puts it got are in `puts`; `fails_after` is how many pages an upload stores before it raises."""
 
     relay = ""
+
+    _complete = Client._complete
 
     def __init__(self) -> None:
         self.pages: dict[str, tuple[Record, bytes]] = {}

@@ -12,8 +12,7 @@ from dws.bulk.removal.pages import PageRemoval
 from dws.bulk.undo.plan import UndoChange, schedule_of
 from dws.cli.session import Session
 from dws.protocol.messages import Record, Step
-from dws.sdk.client import Client, calls_of
-from dws.sdk.transport.thread_runner import complete
+from dws.sdk.client import Client
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.history import folder_of
 
@@ -25,7 +24,7 @@ class Removal(PageRemoval):
 
     def run(self, session: Session, client: Client) -> int:
         self.timeout_s = session.timeout_s or self.timeout_s
-        complete(execute(calls_of(client), self))
+        client._complete(execute, self)
         return self.removed
 
 

@@ -46,14 +46,12 @@ def add(session: Session, /, url: str, heartbeat: bool) -> None:
     """
     from dws.doctor.alerts.control import add_receiver
     from dws.doctor.alerts.urls import checked_url
-    from dws.sdk.client import calls_of
-    from dws.sdk.transport.thread_runner import complete
 
     if click.get_current_context().args:
         raise click.UsageError("give one URL at a time, in quotes")
     url = checked_url(_read_url() if url == "-" else url, is_heartbeat=heartbeat)
     with session.client() as client:
-        added = complete(add_receiver(calls_of(client), url, is_heartbeat=heartbeat, admin=session.key))
+        added = client._complete(add_receiver, url, is_heartbeat=heartbeat, admin=session.key)
     info, verb = added.receiver, "added" if added.is_new else "already added"
     session.print_result(
         to_builtins(added), output.printable(f"{verb} {info.id}: {_use(info)} go to {info.url}")
@@ -69,11 +67,9 @@ def add(session: Session, /, url: str, heartbeat: bool) -> None:
 def ls(session: Session, /) -> None:
     """List the receivers and their last deliveries. The secrets in URLs are masked."""
     from dws.doctor.alerts.control import list_receivers
-    from dws.sdk.client import calls_of
-    from dws.sdk.transport.thread_runner import complete
 
     with session.client() as client:
-        receivers = complete(list_receivers(calls_of(client)))
+        receivers = client._complete(list_receivers)
     rows = (
         (
             it.id, _use(it), it.url, output.time_text(it.sent_at) if it.sent_at else "never",
@@ -93,11 +89,9 @@ def ls(session: Session, /) -> None:
 def rm(session: Session, /, receiver_id: str) -> None:
     """Remove a receiver. `dws alert ls` shows the ids."""
     from dws.doctor.alerts.control import remove_receiver
-    from dws.sdk.client import calls_of
-    from dws.sdk.transport.thread_runner import complete
 
     with session.client() as client:
-        old = complete(remove_receiver(calls_of(client), receiver_id))
+        old = client._complete(remove_receiver, receiver_id)
     session.print_result({"id": old.id, "url": old.shown}, output.printable(f"removed {old.id}: {old.shown}"))
 
 
@@ -110,11 +104,9 @@ def test(session: Session, /, receiver_id: str | None) -> int:
     The cluster sends it in the same way as an alert. The exit code is 1 if a delivery fails.
     """
     from dws.doctor.alerts.control import send_tests
-    from dws.sdk.client import calls_of
-    from dws.sdk.transport.thread_runner import complete
 
     with session.client() as client:
-        results = complete(send_tests(calls_of(client), receiver_id))
+        results = client._complete(send_tests, receiver_id)
     rows = ((it.id, it.url, f"failed: {it.error}" if it.error else "delivered") for it in results)
     session.print_list(to_builtins(results), ("ID", "URL", "RESULT"), rows, "")
     return exits.FAILED if any(it.error for it in results) else exits.OK

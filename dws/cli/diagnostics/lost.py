@@ -11,8 +11,6 @@ from dws.cli.session import Session, client_command
 from dws.primitives.packed_list import PackedList
 from dws.protocol.messages import PageVersion
 from dws.protocol.names import format_version
-from dws.sdk.client import calls_of
-from dws.sdk.transport.thread_runner import complete
 
 _target = click.argument("target", metavar="[NAME]", default="/")
 
@@ -38,7 +36,7 @@ def ls(session: Session, /, target: str) -> None:
         rows.append((loss_of(page), format_version(page.version), size_bytes, page.name))
 
     with session.client() as client, ProgressBar("find the lost files"):
-        complete(each_lost(calls_of(client), target, take))
+        client._complete(each_lost, target, take)
     if session.json:
         output.emit_json_list(dict(zip(("kind", "version", "size", "name"), it, strict=True)) for it in rows)
         return
@@ -68,16 +66,15 @@ def accept(session: Session, /, target: str, yes: bool, dry_run: bool) -> int:
     plan = Acceptance(target)
     plan.warn = output.warn
     with session.client() as client:
-        calls = calls_of(client)
         with ProgressBar("find the lost files"):
-            complete(each_lost(calls, target, plan.add))
-        complete(plan.check_allowed(calls))
+            client._complete(each_lost, target, plan.add)
+        client._complete(plan.check_allowed)
         prompts.preview(session, first_lines(plan.files, len(plan.files)), asks=asks)
         if plan.edits and not dry_run:
             if asks and not prompts.confirm(f"accept the loss of {plan.summary}? This cannot be undone"):
                 return exits.FAILED
             with ProgressBar("accept the losses"):
-                complete(execute(calls, plan))
+                client._complete(execute, plan)
     _report(session, plan, dry_run)
     return exits.FAILED if plan.left else exits.OK
 

@@ -9,8 +9,7 @@ from dws.cli.session import Session
 from dws.errors import DwsError, IntegrityError, NotFound, Refused, Unavailable
 from dws.protocol.names import site_of
 from dws.protocol.releases import read_state, state_name
-from dws.sdk.client import Client, calls_of
-from dws.sdk.transport.thread_runner import complete
+from dws.sdk.client import Client
 
 
 def review(
@@ -22,7 +21,7 @@ def review(
         return True
     try:
         with session.client() as client:
-            warning = complete(publication_warning(calls_of(client), removed, uploaded, arriving))
+            warning = client._complete(publication_warning, removed, uploaded, arriving)
     except DwsError as error:
         # A dry run works without a cluster, and this change may be the one that repairs a damaged file.
         output.warn(f"could not check whether this publishes protected content: {error}")
@@ -42,4 +41,4 @@ def check_hidden_files(client: Client, releases_folder: str) -> None:
     except (IntegrityError, Refused, Unavailable):
         state = None  # A damaged state hides all files too.
     if state is None or state.hides_pages:
-        complete(check_unpublished(calls_of(client), f"{site}/", {}, state=state))
+        client._complete(check_unpublished, f"{site}/", {}, state=state)

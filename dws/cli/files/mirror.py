@@ -68,8 +68,6 @@ class Difference(NamedTuple):
         from dws.bulk.claim import earlier_run
         from dws.bulk.executor import execute
         from dws.bulk.mirror import Mirror
-        from dws.sdk.client import calls_of
-        from dws.sdk.transport.thread_runner import complete
 
         change, info = BulkChange("put", (self.prefix,), tuple(arguments)), dict[str, object]()
         sizes = (it.size for it in self.plan if not _looks_same(self.kept.get(it.name), it))
@@ -78,11 +76,11 @@ class Difference(NamedTuple):
         )
         plan.warn, plan.timeout_s = output.warn, session.timeout_s or plan.timeout_s
         with session.client(timeout_s=session.timeout_s or _PUT_TIMEOUT_S) as client:
-            earlier = complete(earlier_run(calls_of(client), change))
+            earlier = client._complete(earlier_run, change)
             note = prepare_note(session, client, [self.prefix], [it.name for it in self.surplus], earlier)
             try:
                 with note.shown_on_failure():
-                    complete(execute(calls_of(client), plan))
+                    client._complete(execute, plan)
             except DwsError:
                 if info:
                     text = f"all files were stored, but not all of {output.pages_text(len(self.surplus))}"

@@ -15,8 +15,7 @@ from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.errors import NotAllowed, NotFound, Refused
 from dws.sdk.calls import ClientCalls
-from dws.sdk.client import Client, calls_of
-from dws.sdk.transport.thread_runner import complete
+from dws.sdk.client import Client
 
 
 @click.command(
@@ -49,7 +48,7 @@ def mv(session: Session, /, source: str, target: str, dry_run: bool, **flags: bo
         for warning in plan.warnings:
             output.warn(output.printable(warning))
         if not dry_run:
-            complete(_run(calls_of(client), plan))
+            client._complete(_run, plan)
             released.warn_if_hidden(client, [move.target])
     document = {"source": move.source, "target": move.target, "moved": plan.count, "dry_run": dry_run}
     text = f"{output.pages_text(plan.count)} from {move.source} to {move.target}"
@@ -69,7 +68,7 @@ def _full_names(client: Client, source: str, target: str) -> tuple[str, str]:
 def _plan(client: Client, move: Move) -> Plan:
     try:
         with ProgressBar("check the pages") as bar:
-            return complete(plan_move(calls_of(client), move, on_file=lambda *_: bar.advance()))
+            return client._complete(plan_move, move, on_file=lambda *_: bar.advance())
     except NeedsOption as error:
         raise Refused(f"{error}; to move it anyway, pass {error.option.flag}") from None
     except NotFound:

@@ -35,15 +35,11 @@ def noted(session: Session, names: Iterable[str]) -> Iterator[None]:
 
 
 def _warn(session: Session, names: list[str], *, only_empty: bool = True) -> None:
-    # Imported late, so that `--help` does not load zmq.
-    from dws.sdk.client import calls_of
-    from dws.sdk.transport.thread_runner import complete
-
     if not names:
         return
     with session.client(timeout_s=min(_LOOKUP_MAX_S, session.timeout_s or _LOOKUP_MAX_S)) as client:
         if only_empty:
-            folders = complete(new_open_folders(calls_of(client), names))
+            folders = client._complete(new_open_folders, names)
         else:
             folders = open_folders(client._config(), names)
     if warning := warning_for(folders, partial(command_text, session)):

@@ -238,8 +238,6 @@ def rm(
     from dws.cli import released
     from dws.cli.files.lost_protection import check_hidden_files, review
     from dws.cli.files.undo_notes import prepare_note
-    from dws.sdk.client import calls_of
-    from dws.sdk.transport.thread_runner import complete
 
     for name in names:
         trees.check_name_or_prefix(name, recursive)
@@ -256,7 +254,7 @@ def rm(
     prefixes = tuple(it.rstrip("/") + "/" * recursive for it in names)
     change = BulkChange("rm", prefixes, (*filter(flags.get, flags), *names), is_partial=not recursive)
     with session.client() as client:
-        earlier = complete(earlier_run(calls_of(client), change))
+        earlier = client._complete(earlier_run, change)
         for name in () if allow_public else filter(is_releases_folder, names):
             check_hidden_files(client, name)
         if recursive:
@@ -278,7 +276,7 @@ def rm(
             note = prepare_note(session, client, names, found, earlier)
         with note.shown_on_failure(), ProgressBar("remove", len(found)) as bar:
             found.warn, found.timeout_s = bar.warn, session.timeout_s or found.timeout_s
-            complete(execute(calls_of(client), found, lambda batch: bar.advance(len(batch))))
+            client._complete(execute, found, lambda batch: bar.advance(len(batch)))
         if found:
             with ProgressBar("check the sites", len(found)) as bar:
                 released.warn_if_hidden(client, bar.counting(found))

@@ -307,12 +307,10 @@ def allow_app(session: Session, /, prefix: str) -> None:
     """
     # Imported late, so that `--help` does not load the client.
     from dws.sdk import bucket_reuse
-    from dws.sdk.client import calls_of
-    from dws.sdk.transport.thread_runner import complete
 
     prefix = f"{checked_site(prefix)}/"
     with session.client() as client:
-        complete(bucket_reuse.allow_app(calls_of(client), prefix))
+        client._complete(bucket_reuse.allow_app, prefix)
     session.print_result({"prefix": prefix}, output.printable(f"apps may serve {prefix} again"))
 
 

@@ -88,11 +88,9 @@ def review_domain(
     """Say which existing files a new domain publishes, and return False if the user declines."""
     # Imported late, so that `--help` does not load the client.
     from dws.deploy.domain_files import files_published_by
-    from dws.sdk.client import calls_of
-    from dws.sdk.transport.thread_runner import complete
 
     planned = client.check_domain(host, to=prefix)
-    found = complete(files_published_by(calls_of(client), planned, is_deploying=is_deploying))
+    found = client._complete(files_published_by, planned, is_deploying=is_deploying)
     text = output.printable(
         f"{_host_text(planned)} will publish {found.text} to everyone, unless a _headers file protects them"
     )
@@ -108,12 +106,8 @@ def _has_pages(client: "Client", prefix: str) -> bool:
     """Return True if a prefix has stored pages, or files in the release of a site above it."""
     # Imported late, so that `--help` does not load the client.
     from dws.deploy.domain_files import served_names
-    from dws.sdk.client import calls_of
-    from dws.sdk.transport.thread_runner import complete
 
-    return bool(
-        client.listing(prefix, limit=1).records or complete(served_names(calls_of(client), prefix))[0]
-    )
+    return bool(client.listing(prefix, limit=1).records or client._complete(served_names, prefix)[0])
 
 
 def _overrides_policy(client: "Client", prefix: str) -> bool:

@@ -81,14 +81,12 @@ def _has_content(client: "Client", config: ClusterConfig, info: PasswordInfo) ->
     """Return False if a password covers no file and no app, as after a typo in its prefix."""
     # Imported late, so that `--help` does not load the client.
     from dws.deploy.domain_files import served_names
-    from dws.sdk.client import calls_of
-    from dws.sdk.transport.thread_runner import complete
 
     prefix, apps = info.prefix, [it.prefix for it in client.status().apps]
     if client.listing(prefix, limit=1).records or any(prefix.startswith(it) for it in apps):
         return True
     # The prefix may name a file, so its parent folder is searched.
-    names, is_complete = complete(served_names(calls_of(client), prefix[:-1].rpartition("/")[0] + "/"))
+    names, is_complete = client._complete(served_names, prefix[:-1].rpartition("/")[0] + "/")
     settings = (setting_for(config, name, info.previews) for name in (*names, *apps))
     return not is_complete or any(it and it.prefix.startswith(prefix) for it in settings)
 
