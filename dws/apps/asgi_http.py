@@ -33,7 +33,7 @@ class HttpCall(AppResponseWriter):
         super().__init__(exchange, app_name)
         self._has_read = False
         self._ignored = 0
-        self._waiting: list[asyncio.Future[None]] | None = None
+        self._progress: asyncio.Event | None = None
 
     async def run(self, app: Callable[..., Awaitable[None]], scope: Message) -> None:
         """Run the ASGI app for this request. Raises its exception, InvalidResponse or ClientDisconnected."""
@@ -151,22 +151,17 @@ class HttpCall(AppResponseWriter):
 
     async def _wait_for_value(self, poll: Callable[[], _T | None]) -> _T:
         loop = asyncio.get_running_loop()
-        if self._waiting is None:
-            self._waiting = []
+        if self._progress is None:
+            self._progress = asyncio.Event()
             self.exchange.watch(lambda: _notify(loop, self._wake_waiters))
         while (found := poll()) is None:
-            waiter = loop.create_future()
-            # An app that polls for a disconnect cancels a wait each time.
-            self._waiting = [*(each for each in self._waiting if not each.done()), waiter]
-            await waiter
+            self._progress.clear()
+            await self._progress.wait()
         return found
 
     def _wake_waiters(self) -> None:
-        if self._waiting:
-            for waiter in self._waiting:
-                if not waiter.done():
-                    waiter.set_result(None)
-            self._waiting.clear()
+        if self._progress is not None:
+            self._progress.set()
 
 
 def _notify(loop: asyncio.AbstractEventLoop, callback: Callable[[], None]) -> None:

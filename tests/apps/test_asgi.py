@@ -457,7 +457,7 @@ def test_an_app_that_polls_for_a_disconnect_takes_no_more_memory() -> None:
             with pytest.raises(TimeoutError):
                 async with asyncio.timeout(0):
                     await receive()
-        waits.append(len(receive.__self__._waiting))
+        waits.append(len(receive.__self__._progress._waiters))
         await send(START)
         await send(part(b""))
 
