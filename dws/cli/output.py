@@ -65,6 +65,12 @@ def warn(text: str) -> None:
     say(f"dws: warning: {text}")
 
 
+def warn_of_each(warnings: Iterable[str]) -> None:
+    """Print warnings that may quote names from the cluster, with unprintable characters escaped."""
+    for warning in warnings:
+        warn(printable(warning))
+
+
 def report_missing(names: Sequence[str]) -> int:
     """Print an error for each missing page. Return exit code 3 if there are any, and 0 otherwise."""
     for name in names:

@@ -150,8 +150,7 @@ def _confirmation(
 
     def confirm(warnings: list[str]) -> bool:
         before_asking()
-        for warning in warnings:
-            output.warn(output.printable(warning))
+        output.warn_of_each(warnings)
         try:
             return click.confirm("activate it anyway?", err=True)
         except click.Abort:

@@ -19,8 +19,7 @@ def sites(session: Session, /, prefix: str) -> None:
     """
     with session.client() as client:
         listing = client.sites(prefix)
-    for warning in listing.warnings:
-        output.warn(output.printable(warning))
+    output.warn_of_each(listing.warnings)
     headings = ["site", ">release", ">size", ">requests", ">sent", "domains"]
     empty = "no sites found; create one with `dws deploy` or `dws domain add`"
     session.print_list(map(_site_json, listing.sites), headings, map(_row, listing.sites), empty)

@@ -45,8 +45,7 @@ def mv(session: Session, /, source: str, target: str, dry_run: bool, **flags: bo
     with session.client() as client:
         move = Move(*_full_names(client, source, target), [option for option in Option if flags[option]])
         plan = _plan(client, move)
-        for warning in plan.warnings:
-            output.warn(output.printable(warning))
+        output.warn_of_each(plan.warnings)
         if not dry_run:
             client._complete(_run, plan)
             released.warn_if_hidden(client, [move.target])

@@ -186,8 +186,7 @@ def _review_protection(
     from dws.cli.files.lost_protection import review
 
     names = [file.name for file in plan]
-    for warning in missed_folders({it: rules[it] for it in filter(is_headers_file, rules)}, names):
-        output.warn(output.printable(warning))
+    output.warn_of_each(missed_folders({it: rules[it] for it in filter(is_headers_file, rules)}, names))
     removed, renamed = ([it.name for it in mirrored.surplus], mirrored.old_names()) if mirrored else ([], {})
     arriving = ((renamed.get(name, name), name) for name in names)
     return condition == ABSENT or review(session, removed, rules, arriving, may_ask=may_ask)

@@ -249,8 +249,7 @@ def _all_kept(infos: "list[BucketInfo]") -> tuple[int, int]:
 def confirm_lasting(flags: RetentionFlags, info: "BucketInfo", *, yes: bool) -> bool:
     """Warn of settings whose effects cannot be reversed. On a terminal, return False if the user declines."""
     warnings = list(_lasting_effects(flags, info))
-    for warning in warnings:
-        output.warn(output.printable(warning))
+    output.warn_of_each(warnings)
     return yes or not warnings or not prompts.has_terminal() or prompts.confirm(f"change {info.name}?")
 
 

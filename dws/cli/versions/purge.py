@@ -99,8 +99,7 @@ def _remaining_text(client: "Client", name: str) -> str:
 
 
 def _report(session: Session, result: PurgeResult | EraseResult, dry_run: bool) -> None:
-    for warning in result.warnings:
-        output.warn(output.printable(warning))
+    output.warn_of_each(result.warnings)
     text = f"{'would purge' if dry_run else 'purged'} {_amount(result.purged)}"
     erasure: dict[str, object] = {}
     if isinstance(result, EraseResult):

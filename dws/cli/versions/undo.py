@@ -1,6 +1,6 @@
 """The `dws undo` command, which brings a page or folder back to an earlier time or version."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -100,7 +100,7 @@ def _to_time(
         return _finish(session, document, plan.changes, dry_run, "this was a dry run; nothing was changed")
     if result.changes != plan.changes:
         output.warn("another client made changes after the preview, and those were undone too")
-    _warn(each for each in result.warnings if each not in plan.warnings)
+    output.warn_of_each(each for each in result.warnings if each not in plan.warnings)
     if not any(kind_of(each.name) in RELEASES for each in result.changes):
         released.warn_if_hidden(client, (each.name for each in result.changes))
     text = f"brought {target} back to {moment_text(to)}"
@@ -114,17 +114,12 @@ def _notes_json(result: UndoResult) -> dict[str, object]:
     return {"left": result.left, "warnings": result.warnings, "changed_settings": result.changed_settings}
 
 
-def _warn(warnings: Iterable[str]) -> None:
-    for warning in warnings:
-        output.warn(output.printable(warning))
-
-
 def _show_plan(session: Session, target: str, to: float, plan: UndoResult, *, asks: bool) -> None:
     output.warn_of_no_history(plan.skipped)
     if plan.changes:
         heading = f"to bring {target} back to {moment_text(to)}:"
         prompts.preview(session, [heading, *_preview(plan.changes)], asks=asks)
-    _warn([*plan.warnings, *plan.changed_settings])
+    output.warn_of_each([*plan.warnings, *plan.changed_settings])
 
 
 def _apply(
