@@ -414,14 +414,12 @@ class Catalog:
         packed = self.packed.get(name)
         return None if packed is None else self.groups.numbered[unpack_head(packed)[-1]].key
 
-    def hold(self, server: int, record: Record, now: float) -> bool:
-        """Note that a server stores this page version. Return False if that was already known. It does not
-        count as a replica if its digest is wrong or it is about to be deleted."""
-        return self.hold_all(server, [record], now) == 1
-
     def hold_all(self, server: int, records: Iterable[Record | SavedCopy], now: float) -> int:
-        """Record that a server stores these records, and return how many of them were new. This is a bulk
-        operation because a balancer loads millions of records when it starts."""
+        """Record that a server stores these records, and return how many of them were new.
+
+        A record does not count as a replica if its digest is wrong or it is about to be deleted. This is a
+        bulk operation because a balancer loads millions of records when it starts.
+        """
         inventory, pages = self.inventories[server], self.packed
         strays, disowned, sums = inventory.strays, inventory.disowned, inventory.sums
         known = inventory.count
@@ -455,10 +453,6 @@ class Catalog:
             sums[bucket] = (sums[bucket] + known_hash) & MASK_64
         moves.end()
         return inventory.count - known
-
-    def release(self, server: int, name: str, version: int) -> bool:
-        """Record that a server no longer stores this record. Return False if that was already known."""
-        return self.release_all(server, [(name, version)]) == 1
 
     def release_all(self, server: int, copies: Iterable[tuple[str, int]]) -> int:
         """Record that a server no longer stores these records, and return how many were removed."""

@@ -250,8 +250,7 @@ class SurplusReplicas:
         for check in list(self._checks.values()):
             if check.server == number and check.state == DROPPING:
                 self._step(check, "new life")
-                for name, version in check.records:
-                    self._catalog.release(number, name, version)
+                self._catalog.release_all(number, check.records)
 
     def _step(self, check: _Check, event: str) -> None:
         if (check.state, event) not in TRANSITIONS:

@@ -172,7 +172,7 @@ def test_standby_drops_the_hello_and_copies_of_a_forgotten_server() -> None:
 
 def test_page_keeps_its_holders_when_its_expiry_changes() -> None:
     standby, renewed = Standby(HEAD, Catalog([record("/a", 1)]), HASTY, 0.0), record("/a", 1)
-    standby.catalog.hold(1, record("/a", 1), 0.0)
+    standby.catalog.hold_all(1, [record("/a", 1)], 0.0)
     renewed.expires = 99
     standby.handle(decided(2, renewed), 0.0)
     entry = standby.catalog.pages["/a"]

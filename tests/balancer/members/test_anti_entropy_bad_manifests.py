@@ -23,7 +23,7 @@ class TestManifests:
         catalog.add_server(1)
         sync.add_server(1)
         for name in PAGES:
-            catalog.hold(1, record(name, 1), 0.0)
+            catalog.hold_all(1, [record(name, 1)], 0.0)
         (ask,) = sync.begin(Server(1, bytes(16), "web-1", incarnation=5))
         return catalog, sync, ask
 

@@ -54,8 +54,8 @@ class CatalogBesideAModel(RuleBasedStateMachine):
         if (name, version) in self.held[server]:
             return  # a disk holds a version once, and never changes it
         self.held[server][name, version] = content(name, version, damaged)
-        assert self.catalog.hold(server, content(name, version, damaged), self.now)
-        assert not self.catalog.hold(server, content(name, version, damaged), self.now), "it is known by now"
+        assert self.catalog.hold_all(server, [content(name, version, damaged)], self.now)
+        assert not self.catalog.hold_all(server, [content(name, version, damaged)], self.now), "already known"
         self.note_strays()
 
     @rule(server=SERVERS, told=st.lists(st.tuples(NAMES, VERSIONS, DAMAGED), max_size=6))
@@ -71,7 +71,7 @@ class CatalogBesideAModel(RuleBasedStateMachine):
     @rule(server=SERVERS, name=NAMES, version=VERSIONS)
     def release(self, server: int, name: str, version: int) -> None:
         was_held = self.held[server].pop((name, version), None) is not None
-        assert self.catalog.release(server, name, version) == was_held
+        assert self.catalog.release_all(server, [(name, version)]) == was_held
         self.note_strays()
 
     @rule(server=SERVERS, told=st.lists(st.tuples(NAMES, VERSIONS), max_size=6))
@@ -189,7 +189,7 @@ def test_listing_reflects_added_and_removed_pages(listed: Catalog) -> None:
 def test_held_in_returns_only_the_requested_buckets() -> None:
     catalog = Catalog()
     catalog.add_server(1)
-    catalog.hold(1, record("/a", 1), 0.0)
+    catalog.hold_all(1, [record("/a", 1)], 0.0)
     bucket = bucket_of(1)
     assert {at: it.pairs() for at, it in catalog.held_in(1, {bucket}).items()} == {bucket: {("/a", 1)}}
     assert catalog.held_in(1, {(bucket + 1) % 256}) == {(bucket + 1) % 256: HeldRecords()}
@@ -201,6 +201,6 @@ def test_show_names_only_holders_that_were_reported() -> None:
     catalog = Catalog()
     for server in (1, 2):
         catalog.add_server(server)
-    catalog.hold(1, record("/a", 1), 0.0)
+    catalog.hold_all(1, [record("/a", 1)], 0.0)
     catalog.show(record("/a", 1), [1, 2], 1.0)
     assert catalog.pages["/a"].holders == (1,)

@@ -43,7 +43,7 @@ class Scene:
         self.version += 1
         self.uploads.append(record(name, self.version))
         for server in servers:
-            self.catalog.hold(server, self.uploads[-1], self.now)
+            self.catalog.hold_all(server, [self.uploads[-1]], self.now)
             self.catalog.inventories[server].change_number += 1
 
     def decide(self, puts=(), removes=(), history=()):
@@ -114,11 +114,11 @@ def test_saved_map_restores_the_catalog_state_after_every_write(seed):
             case 3 if visible:
                 scene.remove_and_keep(name) if rng.random() < 0.3 else scene.decide(removes=[name])
             case 4 if visible:
-                catalog.hold(server, record(name, visible[0]), scene.now)
+                catalog.hold_all(server, [record(name, visible[0])], scene.now)
             case 5 if visible:
-                catalog.release(server, name, visible[0])
+                catalog.release_all(server, [(name, visible[0])])
             case 6 if strays := list(catalog.inventories[server].strays):
-                catalog.release(server, *rng.choice(strays))
+                catalog.release_all(server, [rng.choice(strays)])
         scene.step()
         assert view(scene.load()[0]) == view(catalog)
     assert scene.rewrites > 1
@@ -191,7 +191,7 @@ def test_a_server_that_the_catalog_has_forgotten_is_left_out():
 @pytest.mark.parametrize("is_rewritten", [False, True])
 def test_a_copy_with_the_wrong_digest_is_never_loaded_as_a_replica(is_rewritten):
     scene = filled()
-    scene.catalog.hold(3, record("/0", 1, b"other bytes"), scene.now)
+    scene.catalog.hold_all(3, [record("/0", 1, b"other bytes")], scene.now)
     scene.rewrite() if is_rewritten else scene.step()
     assert scene.load()[0].pages["/0"].holders == (1, 2)
 
@@ -200,7 +200,7 @@ def test_no_rewrite_begins_while_a_page_list_is_read():
     scene = filled()
     scene.catalog.inventories[3].change_number = -1
     for number in range(8):
-        scene.catalog.hold(3, record(f"/{number}", number + 1), scene.now)
+        scene.catalog.hold_all(3, [record(f"/{number}", number + 1)], scene.now)
         scene.step()
     assert scene.new_file == []
     scene.rewrite()
