@@ -119,7 +119,6 @@ class _Incarnation:
         self._sharing.read_log = lambda: self._election.hurry(lease_clock())
         self._log.on_durable = lambda entry: self._sharing.feed.append(entry, time.monotonic())
         self._node.front.peers = self._election.endpoints
-        self._standby.counted_elsewhere = self._node.counters
         self._node.on_tick = DirectivesWatcher(settings, self._node, self._etcd).poll
 
     @property

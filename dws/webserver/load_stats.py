@@ -58,7 +58,7 @@ class LoadStats:
         self._reported: OrderedDict[bytes, int] = OrderedDict()
         self._busy_s = 0.0
         self._busy_pages = 0.0
-        self._waiting = 0
+        self.waiting = 0
 
     def visit(self, name: str, size_bytes: int, is_first: bool = True) -> None:
         """Count a served page or chunk. Only a page's first chunk adds to its popularity. This is a hot path.
@@ -127,13 +127,13 @@ class LoadStats:
         """Return the traffic and load counters, so that `--record` can save them for replay."""
         return (
             self.visits, self.served, self.served_by_http, self.failed, self.bytes_sent,
-            self._waiting, self._busy_s, self._busy_pages,
+            self.waiting, self._busy_s, self._busy_pages,
         )  # fmt: skip
 
     def set_tallies(self, tallies: Sequence[float]) -> None:
         """During a replay, restore the traffic and load counters that `tallies` returned for recording."""
         counts = [int(each) for each in tallies[:6]]
-        self.visits, self.served, self.served_by_http, self.failed, self.bytes_sent, self._waiting = counts
+        self.visits, self.served, self.served_by_http, self.failed, self.bytes_sent, self.waiting = counts
         self._busy_s, self._busy_pages = tallies[6:]
 
     @property
@@ -142,7 +142,7 @@ class LoadStats:
 
     def round(self, requests: int, pages: int, busy_s: float) -> None:
         """Record one event loop iteration: the requests waiting, the pages served and the time taken."""
-        self._waiting = requests
+        self.waiting = requests
         if pages:
             self._busy_s += busy_s
             self._busy_pages += pages
@@ -156,15 +156,11 @@ class LoadStats:
         The mean is weighted by pages, not loop iterations. Otherwise one iteration that was descheduled would
         outweigh hundreds of pages and distort load balancing.
         """
-        waiting, self._waiting = self._waiting, 0
+        waiting, self.waiting = self.waiting, 0
         service_s = self._busy_s / self._busy_pages if self._busy_pages else 0.0
         self._busy_s *= _AGING
         self._busy_pages *= _AGING
         return waiting, service_s
-
-    @property
-    def waiting(self) -> int:
-        return self._waiting
 
     def turn(self, now: float) -> bool:
         """Start a new statistics period if the current one is over. Return True if a new one started."""

@@ -6,7 +6,7 @@ leader. The page lists may lag, so a new leader fetches recent changes before it
 """
 
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any, Final
 
 from dws.balancer.core.effects import Ask, Connect
@@ -50,7 +50,6 @@ class Standby:
 
     def __init__(self, head: CatalogHead, catalog: Catalog, config: Config, now: float) -> None:
         self.counters: Counter[str] = Counter()
-        self.counted_elsewhere: Mapping[str, Mapping[str, int]] = {}
         self.catalog = catalog
         self._sync = AntiEntropy(self.catalog, config)
         self._by_id: dict[bytes, Server] = {}

@@ -262,9 +262,6 @@ class Members:
     def poll(self, now: float) -> list[Server]:
         return self._apply_verdicts(self._watcher.poll(now))
 
-    def wake_at(self) -> float | None:
-        return self._watcher.wake_at()
-
     def silence_s(self, server: Server, now: float) -> float:
         heard_at = self._watcher.heard_at(server.id)
         return now - heard_at if heard_at is not None else 0.0

@@ -108,8 +108,8 @@ class ReplicaCounts:
             self._waiting_since = now
         return joining[0].name if now - self._waiting_since < self._config.dead_s else ""
 
-    def count(self, now: float) -> bool:
-        """Recompute which servers count toward the replication factor. Return True if that changed."""
+    def count(self, now: float) -> None:
+        """Recompute which servers count toward the replication factor."""
         before = self.counting
         servers = self._members.by_number.values()
         for server in servers:
@@ -120,7 +120,6 @@ class ReplicaCounts:
         if (self.counting, awaited) != (before, self.awaited):
             self.look_again(now)
         self.awaited = awaited
-        return self.counting != before
 
     def _in_grace_period(self, before: frozenset[int], now: float) -> frozenset[int]:
         """Return the offline servers that still have time to come back before their pages are repaired."""
