@@ -10,6 +10,8 @@ assumed to complete at the service rate, so only the time when a server's backlo
 from math import inf
 from statistics import median
 
+from msgspec import Struct
+
 from dws.protocol.capacity import Space
 from dws.protocol.config import Config
 from dws.protocol.limits import DELAY_MAX_S, DELAY_NOISE_S, MIB
@@ -45,22 +47,16 @@ _FULL_S = 10.0
 _DECAY = 0.9
 
 
-class ServerLoad:
-    __slots__ = (
-        "beat", "beat_at", "least_rtt_s", "measured", "per_page_s", "reserved_before", "reserved_bytes",
-        "rtt_s", "waiting",
-    )  # fmt: skip
-
-    def __init__(self) -> None:
-        self.rtt_s = _RTT_S
-        self.measured = False  # True if a probe has succeeded since the server was last unavailable
-        self.least_rtt_s = inf  # the lowest rtt since then: the latency without queueing
-        self.per_page_s = _SERVICE_S
-        self.waiting = 0
-        self.reserved_bytes = 0  # uploads assigned since the last heartbeat
-        self.reserved_before = 0  # uploads assigned earlier that bytes_stored does not include yet
-        self.beat: Beat | None = None
-        self.beat_at = 0.0
+class ServerLoad(Struct, eq=False):
+    rtt_s: float = _RTT_S
+    measured: bool = False  # True if a probe has succeeded since the server was last unavailable
+    least_rtt_s: float = inf  # the lowest rtt since then: the latency without queueing
+    per_page_s: float = _SERVICE_S
+    waiting: int = 0
+    reserved_bytes: int = 0  # uploads assigned since the last heartbeat
+    reserved_before: int = 0  # uploads assigned earlier that bytes_stored does not include yet
+    beat: Beat | None = None
+    beat_at: float = 0.0
 
 
 class Congestion:

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from msgspec import Struct
+from msgspec.structs import replace
 
 from dws.errors import DwsError
 from dws.protocol.limits import REFUSED_MAX, TEXT_MAX
@@ -12,31 +12,21 @@ from dws.protocol.messages import Hello, RefusedServer
 _GONE_S: Final = 30.0
 
 
-class _Rejection(Struct):
-    name: str
-    pages: int
-    code: str
-    text: str
-    at: float
-
-
 class RejectedHellos:
     def __init__(self) -> None:
-        self._last: dict[bytes, _Rejection] = {}  # by server id, oldest first
+        self._last: dict[bytes, tuple[RefusedServer, float]] = {}  # id → (refusal, time), oldest first
 
     def refused(self, hello: Hello, why: DwsError, now: float) -> None:
         self._last.pop(hello.server, None)
         if len(self._last) == REFUSED_MAX:
             del self._last[next(iter(self._last))]
-        self._last[hello.server] = _Rejection(hello.name, hello.pages, why.code, str(why), now)
+        refusal = RefusedServer(hello.name, hello.pages, why.code, str(why)[:TEXT_MAX], age_s=0.0)
+        self._last[hello.server] = refusal, now
 
     def accepted(self, server: bytes) -> None:
         self._last.pop(server, None)
 
     def recent(self, now: float) -> list[RefusedServer]:
         """Return the recently rejected servers, newest first."""
-        recent = [each for each in reversed(self._last.values()) if now - each.at < _GONE_S]
-        return [
-            RefusedServer(each.name, each.pages, each.code, each.text[:TEXT_MAX], now - each.at)
-            for each in recent
-        ]
+        newest_first = reversed(self._last.values())
+        return [replace(refusal, age_s=now - at) for refusal, at in newest_first if now - at < _GONE_S]
