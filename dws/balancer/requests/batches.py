@@ -202,9 +202,7 @@ class Batches:
             return self._collect(Answer(token, self._ended(request.batch) or self._refuse(request.batch)))
         batch.waiters.append((token, *_UNTIL_FINAL))
         if batch.state == OPEN:
-            stored = len(self._placement.holders(batch))
-            why = self._placement.partition_hint(batch)
-            batch.text = f"{stored} of {batch.copies} copies were stored when the client aborted{why}"
+            batch.text = self._placement.shortfall_text(batch, "when the client aborted")
             self._end(batch, "abort")
         return self._collect()
 
@@ -271,7 +269,10 @@ class Batches:
 
     def dropped(self, number: int, records: list[Dropped]) -> None:
         """Stop counting an uncommitted batch's pages on a server that has deleted them, e.g. as corrupt."""
-        self._placement.lost(self._by_version, number, records)
+        for record in records:
+            batch = self._by_version.get(record.version)
+            if batch is not None:
+                batch.found.get(number, set()).discard(record.name)
 
     def copy_failed(self, number: int, report: CopyFailed, text: str, now: float) -> Effects:
         batch = self._by_version.get(report.version)
@@ -320,9 +321,7 @@ class Batches:
                 self._end(batch, "client gone")
                 continue
             if batch.state == OPEN and now >= batch.deadline:
-                stored = len(self._placement.holders(batch))
-                why = self._placement.partition_hint(batch)
-                batch.text = f"{stored} of {batch.copies} copies were stored by the deadline{why}"
+                batch.text = self._placement.shortfall_text(batch, "by the deadline")
                 self._end(batch, "deadline")
                 continue
             if 0 < batch.direct_until <= now:

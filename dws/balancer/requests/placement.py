@@ -22,7 +22,7 @@ from dws.balancer.requests.control_allowance import ControlAllowance
 from dws.errors import Full, TooFewServers, TryAgain, space_remedy
 from dws.protocol.capacity import Capacity
 from dws.protocol.limits import CONTROL_LEVEL, REFUSAL_MEMORY_S
-from dws.protocol.messages import ALIVE, DEAD, Dropped, Error, PutPage, Record, ServerRef
+from dws.protocol.messages import ALIVE, DEAD, Error, PutPage, Record, ServerRef
 from dws.protocol.names import MULTIPART_UPLOADS
 from dws.protocol.places import nearness
 from dws.protocol.temporary_pages import upload_of
@@ -138,13 +138,6 @@ class Placement:
             return False
         batch.found.setdefault(number, set()).add(record.name)
         return True
-
-    def lost(self, batches: dict[int, Batch], number: int, records: list[Dropped]) -> None:
-        """Record that a server deleted these records. `batches` holds the open batches by version."""
-        for record in records:
-            batch = batches.get(record.version)
-            if batch is not None:
-                batch.found.get(number, set()).discard(record.name)
 
     def has_already(self, page: PutPage, copies: int) -> bool:
         """Return True if the upload of a page can be skipped, because an identical page is already stored.
@@ -432,10 +425,12 @@ class Placement:
         by_number = self._members.by_number
         return sorted(targets, key=lambda each: (each in avoid, -nearness(by_number[each].place, place)))
 
-    def partition_hint(self, batch: Batch) -> str:
-        """Return an error message suffix naming the batch's servers that cannot reach each other, or ""."""
-        text = self._partitions.text({*batch.targets, *self.holders(batch), *batch.failed, *batch.ordered})
-        return f": {text}" if text else ""
+    def shortfall_text(self, batch: Batch, when: str) -> str:
+        """Return a message with a failed batch's copies, and its servers that cannot reach each other."""
+        holders = self.holders(batch)
+        text = f"{len(holders)} of {batch.copies} copies were stored {when}"
+        partitions = self._partitions.text({*batch.targets, *holders, *batch.failed, *batch.ordered})
+        return f"{text}: {partitions}" if partitions else text
 
     def _reserve(self, targets: list[int], size_bytes: int) -> None:
         for number in targets:
@@ -482,7 +477,8 @@ class Placement:
 
         The client of a cluster that is still starting is told to retry, while its deadline leaves time.
         """
-        self.note_refusal(batch, error, now)
+        if error.code == Full.code:
+            self._refusal = _Refusal(batch.size_bytes, batch.copies, now + REFUSAL_MEMORY_S)
         # A cluster with servers for its default copies counts as complete, unless uploads already wait.
         needed = batch.copies if self._has_early_upload else min(batch.copies, self._members.copies)
         lacks_servers = error.code == TooFewServers.code and len(self._members.by_number) < needed
@@ -493,10 +489,6 @@ class Placement:
 
     def _can_await_servers(self, batch: Batch, now: float) -> bool:
         return self._members.is_starting(now) and now + 2 * _STARTING_RETRY_S < batch.deadline
-
-    def note_refusal(self, batch: Batch, error: Error, now: float) -> None:
-        if error.code == Full.code:
-            self._refusal = _Refusal(batch.size_bytes, batch.copies, now + REFUSAL_MEMORY_S)
 
     def refused_bytes(self, now: float) -> int:
         """Return the size of an upload that was recently refused and that still does not fit, or 0."""
