@@ -242,8 +242,8 @@ class Balancer:
             ClientAsked: self._client_asked,
             ServerAsked: self._server_asked,
             Beaten: self._beaten,
-            Answered: self._answered,
-            Unanswered: self._unanswered,
+            Answered: lambda event, now: self._dispatch_reply(event.tag, event.message, now),
+            Unanswered: lambda event, now: self._dispatch_reply(event.tag, None, now),
             Persisted: self._persisted,
             LinkUp: self._link_up,
             LinkDown: self._link_down,
@@ -426,12 +426,6 @@ class Balancer:
             if server.synced != self.sync.is_live(server.number) and server not in changed:
                 changed.append(server)
         return effects + self._changed(changed, now)
-
-    def _answered(self, event: Answered, now: float) -> Effects:
-        return self._dispatch_reply(event.tag, event.message, now)
-
-    def _unanswered(self, event: Unanswered, now: float) -> Effects:
-        return self._dispatch_reply(event.tag, None, now)
 
     def _dispatch_reply(self, purpose: Any, answer: Any, now: float) -> Effects:
         """Pass a web server's reply to the component that asked. A wrong reply type counts as a timeout."""

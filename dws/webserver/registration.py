@@ -149,26 +149,18 @@ class Registration:
         return [self.hello(index, now) for index in self._in_use()]
 
     def answered(self, tag: Greeting | ChangesReport, index: int, message: Any, now: float) -> Effects:
+        """Handle a balancer's reply, which is None after a timeout."""
         if tag.epoch != self.epoch:
             return []  # a late reply to a request from an earlier epoch
         match tag:
             case Greeting():
+                if message is None:
+                    return self._hello_timed_out(index, now)
                 if self._balancers[index].is_removed:
                     return []
                 return self._welcomed(index, message, tag.nonce, now)
             case ChangesReport():
                 self._reported(message, now)
-                return []
-        assert_never(tag)
-
-    def unanswered(self, tag: Greeting | ChangesReport, index: int, now: float) -> Effects:
-        if tag.epoch != self.epoch:
-            return []
-        match tag:
-            case Greeting():
-                return self._hello_timed_out(index, now)
-            case ChangesReport():
-                self._feed.unanswered(now)
                 return []
         assert_never(tag)
 
@@ -191,7 +183,7 @@ class Registration:
 
     def _reported(self, message: Any, now: float) -> None:
         leader = self._balancers[self.leader]
-        if leader.is_removed:
+        if message is None or leader.is_removed:
             self._feed.unanswered(now)
         elif isinstance(message, Applied):
             self._feed.answered(message.number, now)

@@ -144,8 +144,8 @@ class WebServer:
         self._handlers: dict[type[Any], Callable[[Any, float], Effects]] = {
             PeerAsked: self._peer_asked,
             JobCame: self._on_job,
-            ReportAnswered: self._report_answered,
-            ReportUnanswered: self._report_unanswered,
+            ReportAnswered: self._report_ended,
+            ReportUnanswered: self._report_ended,
             PeerAnswered: self._peer_answered,
             PeerUnanswered: self._peer_unanswered,
             Written: self._written,
@@ -397,22 +397,13 @@ class WebServer:
         self.book.period_s = welcome.period_s
         return self._copies.begin_epoch(welcome.epoch) + self._registration.begin(welcome, now)
 
-    def _report_answered(self, event: ReportAnswered, now: float) -> Effects:
+    def _report_ended(self, event: ReportAnswered | ReportUnanswered, now: float) -> Effects:
+        reply = event.message if isinstance(event, ReportAnswered) else None
         match event.tag:
             case Greeting() | ChangesReport():
-                return self._registration.answered(event.tag, event.balancer, event.message, now)
+                return self._registration.answered(event.tag, event.balancer, reply, now)
             case SourcesLookup():
-                return self._assemblies.located(event.tag, event.message, now)
-            case FailureReport():
-                return []
-        assert_never(event.tag)
-
-    def _report_unanswered(self, event: ReportUnanswered, now: float) -> Effects:
-        match event.tag:
-            case Greeting() | ChangesReport():
-                return self._registration.unanswered(event.tag, event.balancer, now)
-            case SourcesLookup():
-                return self._assemblies.located(event.tag, None, now)
+                return self._assemblies.located(event.tag, reply, now)
             case FailureReport():
                 return []
         assert_never(event.tag)
