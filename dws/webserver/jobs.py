@@ -52,10 +52,8 @@ class CopyJobs:
     def begin_epoch(self, epoch: int) -> Effects:
         """Cancel all replication jobs after a balancer restart or failover, which makes them obsolete."""
         effects: Effects = []
-        for copying in self._running.values():
-            copying.cancel()
-            effects += discard("copy", copying.handles)
-        self._running.clear()
+        for copying in list(self._running.values()):
+            effects += self._drop(copying)
         self._waiting.clear()
         self._epoch = epoch
         return effects
