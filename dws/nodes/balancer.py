@@ -15,10 +15,11 @@ from dws.nodes.balancer_node import (
     release_closed_node,
 )
 from dws.nodes.catalog_sharing import CatalogSharing
-from dws.nodes.catalog_space import CatalogSpace, SpaceCounters, pausing_if_full
+from dws.nodes.catalog_space import CatalogSpace, pausing_if_full
 from dws.nodes.decision_log import LocalLog
 from dws.nodes.directives_watcher import DirectivesWatcher, etcd_address, read_directives
 from dws.nodes.map_writer import MapWriter
+from dws.nodes.process_stats import LiveCounters
 from dws.runtime.endpoints import (
     advertised,
     withdraw,
@@ -81,7 +82,7 @@ def _serve(settings: BalancerSettings, store: LmdbCatalogStore, host: str) -> bo
         settings, machine, host, head.cluster, log, recorder, map_writer=map_writer, locked_at=locked_at
     )
     sharing: CatalogSharing = node.share(store)
-    node.counters["catalog"] = SpaceCounters(store)
+    node.counters["catalog"] = LiveCounters(space.counters)
     machine.counted_elsewhere = node.counters
     node.front.space_refusal = space.refusal
     node.on_tick = DirectivesWatcher(settings, node).poll

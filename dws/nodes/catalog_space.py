@@ -2,7 +2,7 @@
 
 import logging
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final, ParamSpec, TypeVar
 
@@ -56,24 +56,13 @@ class CatalogSpace:
 
         return retry
 
+    def counters(self) -> dict[str, int]:
+        """Return the counter `disk full`, which exists only while the catalog lives on its reserved space."""
+        is_full = self._store.room() is not None and free_disk_bytes(self._store.path) < _RESUME_BYTES
+        return {"disk full": 1} if is_full else {}
+
     def close(self) -> None:
         self._closed.set()
-
-
-class SpaceCounters(Mapping[str, int]):
-    """The status counter `disk full`, which exists only while the catalog lives on its reserved space."""
-
-    def __init__(self, store: LmdbCatalogStore) -> None:
-        self._store = store
-
-    def __getitem__(self, key: str) -> int:
-        return {"disk full": 1}[key]
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(["disk full"] * len(self))
-
-    def __len__(self) -> int:
-        return int(self._store.room() is not None and free_disk_bytes(self._store.path) < _RESUME_BYTES)
 
 
 def pausing_if_full(data: Path, run: Callable[[], bool]) -> bool:

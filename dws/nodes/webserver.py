@@ -24,9 +24,8 @@ from dws.auth.socket_security import SocketSecurity
 from dws.errors import BadRequest, Full, TryAgain
 from dws.nodes.bad_frames import refuse
 from dws.nodes.balancer_links import BalancerLinks
-from dws.nodes.disk_stats import DiskStats
 from dws.nodes.endpoint_process import EndpointProcess, EndpointProcessSettings, HttpSettings
-from dws.nodes.process_stats import ProcessStats
+from dws.nodes.process_stats import LiveCounters, ProcessStats, disk_stats
 from dws.nodes.reactor_calls import reactor_calls
 from dws.nodes.space_samples import SpaceSamples
 from dws.nodes.traffic_file import TrafficFile
@@ -438,7 +437,7 @@ class WebServerNode:
             "calls": self._calls.counters,
             "replies": self._calls.requester.counters,
             "process": ProcessStats(),
-            "disk": DiskStats(settings.data),
+            "disk": LiveCounters(partial(disk_stats, settings.data)),
             "quarantine": store.quarantine.counters,
             "certificate": self._http.certificate if self._http is not None else {},
             **security.counters,
