@@ -124,10 +124,6 @@ class _Link:
         self.connect = connect
         self.pages_endpoint = connect.pages_endpoint
 
-    def send(self, frame: bytes) -> None:
-        """Send a job without blocking. Raise zmq.Again if the queue is full."""
-        self.push.send(frame, zmq.NOBLOCK)
-
 
 class BalancerNode:
     """A balancer's sockets and event loop.
@@ -455,7 +451,7 @@ class BalancerNode:
         link = self._links.get(effect.server)
         try:
             if link is not None:
-                link.send(effect.frame)
+                link.push.send(effect.frame, zmq.NOBLOCK)
         except zmq.Again:
             # The send queue is full. The job is reissued when it times out.
             self.machine.counters["jobs not pushed"] += 1

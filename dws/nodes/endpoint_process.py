@@ -75,10 +75,6 @@ class EndpointProcess:
         self.certificate: dict[str, int] = {}
         """The TLS certificate's expiry time, for the web server's statistics; empty without HTTPS."""
 
-    @property
-    def pid(self) -> int | None:
-        return self._process.pid if self._process is not None else None
-
     def start(self) -> None:
         try:
             self._process = ChildProcess(child_command("http", self._settings))

@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any, Final
 
 import zmq
+from msgspec import Struct
 
 from dws.balancer.core.effects import ApplyEntries, Compact, EndRun, Lead, Transact
 from dws.balancer.core.events import DecisionsApplied, Persisted
@@ -42,14 +43,13 @@ def lease_clock() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
-class _Failed(Exception):
+class _Failed(Struct, frozen=True):
     """A failed etcd request. `is_refused` is True if the request certainly had no effect. `detail` has the
     etcd members' errors."""
 
-    def __init__(self, text: str, is_refused: bool, detail: str = "") -> None:
-        super().__init__(text)
-        self.is_refused = is_refused
-        self.detail = detail
+    text: str
+    is_refused: bool
+    detail: str = ""
 
 
 _Request = Transact | Compact
@@ -123,7 +123,6 @@ class SharedLog:
         self._notices = OperatorNotices()
         self._handle = handle
         self._count_servers = count_servers
-        self._lead = lead
         self._leave = leave
         self.on_durable: Callable[[LogEntry], None] = lambda entry: None
         """Called with each entry that is in etcd, in order."""
@@ -136,7 +135,7 @@ class SharedLog:
             Transact: lambda effect: self._pools[effect.lane].submit(effect),
             Compact: self._pools[LOG_LANE].submit,
             ApplyEntries: self._do_take_in,
-            Lead: lambda effect: self._lead(),
+            Lead: lambda effect: lead(),
             EndRun: self._do_leave,
             # Debug level only, because the operator notices already report each of these changes once.
             Log: lambda effect: _log.debug("%s", effect.text),
@@ -189,12 +188,12 @@ class SharedLog:
         for request, result in lane.results():
             if isinstance(request, Compact):
                 if isinstance(result, _Failed):
-                    _log.warning("etcd compaction failed: %s", result.detail or result)
+                    _log.warning("etcd compaction failed: %s", result.detail or result.text)
                 continue
             now = lease_clock()
             if isinstance(result, _Failed):
-                effects = self._election.unanswered(request.tag, str(result), result.is_refused, now)
-                self._log_notices(self._notices.failed(str(result), result.detail, now))
+                effects = self._election.unanswered(request.tag, result.text, result.is_refused, now)
+                self._log_notices(self._notices.failed(result.text, result.detail, now))
             else:
                 assert result is not None
                 effects = self._election.answered(request.tag, result, now)

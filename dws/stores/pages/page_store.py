@@ -181,7 +181,8 @@ class LmdbPageStore(PageReader):
         self._written_at = self._committed_at = clock()
         # The error of the last index checkpoint, or empty if it succeeded.
         self._index_error = ""
-        self._is_full = False
+        self.is_disk_full = False
+        """True if the last call to `usage` found the disk full."""
         self.inodes = self.inodes_free = 0
         """The file system's inodes at the last call to `usage`, or 0 if it has no fixed number."""
         self._refusals = RefusedWrites(clock)
@@ -250,14 +251,9 @@ class LmdbPageStore(PageReader):
             free += self._parts.compactor.waste()
         if self._index_error or lacks_inodes(disk, _INODES_RESERVE):
             free = 0
-        self._is_full = free < (_FULL_RECOVERY_BYTES if self._is_full else 1)
-        free = 0 if self._is_full else max(0, min(self._quota_free(), free))
+        self.is_disk_full = free < (_FULL_RECOVERY_BYTES if self.is_disk_full else 1)
+        free = 0 if self.is_disk_full else max(0, min(self._quota_free(), free))
         return StoreUsage(state.pages, state.bytes, free)
-
-    @property
-    def is_disk_full(self) -> bool:
-        """True if the last call to `usage` found the disk full."""
-        return self._is_full
 
     @property
     def refused_bytes(self) -> int:

@@ -76,7 +76,7 @@ class PageTransaction:
         self._parts = parts
         self._edits = edits
         self._before = identity
-        self._identity = identity
+        self.identity = identity
         self._quota_free, self._disk_free = space
         self._draft = parts.segments.draft(rotate=rotate)
         self._entry = FrameMetadata()
@@ -101,8 +101,8 @@ class PageTransaction:
             result = self._store(operation)
         else:
             result = self._drop(operation)
-        if not result.code and operation.decision > self._identity.decision:
-            self._identity = replace(self._identity, decision=operation.decision)
+        if not result.code and operation.decision > self.identity.decision:
+            self.identity = replace(self.identity, decision=operation.decision)
         return result
 
     def compact(self, bytes_max: int, *, all_waste: bool = False) -> None:
@@ -115,18 +115,14 @@ class PageTransaction:
         if self._added:
             self._parts.files.sync_names(self._added)
             sync_directory(self._parts.staged.directory)
-        if self._identity != self._before:
-            self._entry.identity = encode_identity(self._identity)
+        if self.identity != self._before:
+            self._entry.identity = encode_identity(self.identity)
         entry = self._entry
         if not (entry.changes or entry.moved or entry.identity or entry.cursor is not None):
             return None
         is_vital = not (entry.changes or entry.moved) and entry.cursor is None
         self._parts.segments.append(self._draft, encode_entry(entry), is_vital=is_vital)
         return entry
-
-    @property
-    def identity(self) -> Identity:
-        return self._identity
 
     @property
     def changes_files(self) -> bool:
@@ -150,7 +146,7 @@ class PageTransaction:
     def _stale(self, operation: StoreBatch | DropRecords) -> str:
         """Return an error message if this server or the balancer has restarted or failed over since the write
         was issued, else ""."""
-        mine = self._identity
+        mine = self.identity
         if operation.incarnation != mine.incarnation:
             ids = f"incarnation {operation.incarnation:#x}, now {mine.incarnation:#x}"
             return f"stale write: this server has restarted since it was issued ({ids})"
@@ -160,13 +156,13 @@ class PageTransaction:
         return ""
 
     def _remember(self, operation: Remember) -> OpResult:
-        self._identity = replace(
-            self._identity,
+        self.identity = replace(
+            self.identity,
             cluster=operation.cluster,
             start_epoch=operation.start_epoch,
             start_nonce=operation.start_nonce,
             buckets_stamp=operation.buckets_stamp,
-            decision=max(operation.decision, self._identity.decision),
+            decision=max(operation.decision, self.identity.decision),
         )
         return OpResult()
 
