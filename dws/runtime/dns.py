@@ -9,7 +9,6 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Sequence
-from functools import partial
 from math import inf
 from queue import Empty, SimpleQueue
 from typing import Final
@@ -35,12 +34,7 @@ def look_up(endpoints: str, within_s: float) -> str:
     "" as soon as one host resolves, or a description of the problem if the result is inconclusive."""
     results: SimpleQueue[tuple[str, socket.gaierror | None]] = SimpleQueue()
     hosts = _hosts(endpoints)
-
-    def check(host: str) -> None:
-        results.put((host, _lookup_error(host)))
-
-    for host in hosts:
-        _in_thread(partial(check, host))
+    _start_lookups(hosts, lambda host, failure: results.put((host, failure)))
     until = time.monotonic() + within_s
     failures: dict[str, socket.gaierror] = {}
     while len(failures) < len(hosts):
@@ -62,13 +56,11 @@ def look_up(endpoints: str, within_s: float) -> str:
 def log_unknown(endpoints: str) -> None:
     """Log an error for each host in `endpoints` that does not resolve. This does not wait for DNS."""
 
-    def check(host: str) -> None:
-        failure = _lookup_error(host)
+    def log(host: str, failure: socket.gaierror | None) -> None:
         if failure is not None:
             _log.error("cannot resolve %s: %s; retrying", host, _error_text(failure))
 
-    for host in _hosts(endpoints):
-        _in_thread(partial(check, host))
+    _start_lookups(_hosts(endpoints), log)
 
 
 class Addresses:
@@ -134,17 +126,18 @@ def _hosts(endpoints: str) -> list[str]:
     return list(dict.fromkeys(Address.parse(endpoint).host for endpoint in endpoints_of(endpoints)))
 
 
-def _in_thread(function: Callable[[], None]) -> None:
-    threading.Thread(target=function, name="dws-look-up", daemon=True).start()
-
-
 def _error_text(failure: socket.gaierror) -> str:
     return (failure.strerror or str(failure)).lower()
 
 
-def _lookup_error(host: str) -> socket.gaierror | None:
-    try:
-        addresses_of(host)
-    except socket.gaierror as error:
-        return error
-    return None
+def _start_lookups(hosts: list[str], on_result: Callable[[str, socket.gaierror | None], None]) -> None:
+    def check(host: str) -> None:
+        try:
+            addresses_of(host)
+        except socket.gaierror as error:
+            on_result(host, error)
+        else:
+            on_result(host, None)
+
+    for host in hosts:
+        threading.Thread(target=check, args=[host], name="dws-look-up", daemon=True).start()
