@@ -5,7 +5,6 @@ memory is left for the programs themselves, the catalog and the kernel.
 """
 
 from functools import cache
-from typing import Final
 
 from msgspec import Struct
 
@@ -31,27 +30,16 @@ class MemoryBudget(Struct, frozen=True, kw_only=True):
     backup_bytes: int
 
 
-#: Below these sizes, a process cannot do its work.
-_LEAST: Final = MemoryBudget(
-    cache_bytes=CACHE_MIN_BYTES, requests_bytes=32 * MIB, buffers_bytes=16 * MIB, apps_bytes=16 * MIB,
-    backup_bytes=32 * MIB,
-)  # fmt: skip
-#: Above these sizes, one core cannot put the memory to use.
-_MOST: Final = MemoryBudget(
-    cache_bytes=CACHE_BYTES, requests_bytes=256 * MIB, buffers_bytes=32 * MIB, apps_bytes=256 * MIB,
-    backup_bytes=256 * MIB,
-)  # fmt: skip
-
-
 def budget_for(memory_bytes: int, processes: int = 1) -> MemoryBudget:
     """Return one process's budget on a host with this much memory and this many HTTP processes."""
     each_bytes = memory_bytes // processes
+    # Below the lower bounds, a process cannot do its work. Above the upper ones, one core gains nothing.
     return MemoryBudget(
-        cache_bytes=_within(each_bytes // 8, _LEAST.cache_bytes, _MOST.cache_bytes),
-        requests_bytes=_within(each_bytes // 4, _LEAST.requests_bytes, _MOST.requests_bytes),
-        buffers_bytes=_within(each_bytes // 16, _LEAST.buffers_bytes, _MOST.buffers_bytes),
-        apps_bytes=_within(each_bytes // 16, _LEAST.apps_bytes, _MOST.apps_bytes),
-        backup_bytes=_within(memory_bytes // 16, _LEAST.backup_bytes, _MOST.backup_bytes),
+        cache_bytes=_within(each_bytes // 8, CACHE_MIN_BYTES, CACHE_BYTES),
+        requests_bytes=_within(each_bytes // 4, 32 * MIB, 256 * MIB),
+        buffers_bytes=_within(each_bytes // 16, 16 * MIB, 32 * MIB),
+        apps_bytes=_within(each_bytes // 16, 16 * MIB, 256 * MIB),
+        backup_bytes=_within(memory_bytes // 16, 32 * MIB, 256 * MIB),
     )
 
 
