@@ -67,8 +67,7 @@ class HostDirectory:
 
     def requested_changes(self) -> dict[str, str]:
         """Return the settings that were changed on this host without a balancer, and are unpublished."""
-        saved = load_document(self.requested_file, SavedSettings)
-        return saved.settings if saved else {}
+        return load_saved_settings(self.requested_file) or {}
 
     def save_roster(self, roster: Roster) -> None:
         save_document(self.roster_file, roster, keep_spare=True)
@@ -91,6 +90,11 @@ def load_document(file: Path, kind: type[_Document]) -> _Document | None:
         return None
     except msgspec.DecodeError as error:
         raise Refused(f"{file} is damaged: {error}") from None
+
+
+def load_saved_settings(file: Path) -> dict[str, str] | None:
+    saved = load_document(file, SavedSettings)
+    return saved.settings if saved else None
 
 
 def save_document(file: Path, document: Struct, *, keep_spare: bool = False) -> None:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from dws.errors import DwsError
 from dws.host.agent.output import FailureLog
-from dws.host.directory import HostDirectory, SavedSettings, load_document, save_document
+from dws.host.directory import HostDirectory, SavedSettings, load_saved_settings, save_document
 from dws.host.link.client import fetch_reports
 from dws.host.overview.health import is_leader
 from dws.host.overview.snapshot import Snapshot
@@ -34,8 +34,7 @@ _PROVEN_FILE: Final = "settings.json"
 
 def proven_settings(directory: HostDirectory) -> dict[str, str] | None:
     """Return the last shared settings with which the host's nodes ran, or None before its first start."""
-    saved = load_document(directory.path / _PROVEN_FILE, SavedSettings)
-    return saved.settings if saved else None
+    return load_saved_settings(directory.path / _PROVEN_FILE)
 
 
 def request_changes(directory: HostDirectory, changes: Mapping[str, str]) -> None:

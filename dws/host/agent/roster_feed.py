@@ -3,14 +3,13 @@
 import logging
 from typing import Final
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.auth.keyring import Keyring
 from dws.errors import DwsError
 from dws.host.agent.output import FailureLog
 from dws.host.agent.own_changes import OwnChanges
-from dws.host.directory import HostDirectory, load_document, save_document
+from dws.host.directory import HostDirectory, SavedSettings, load_saved_settings, save_document
 from dws.host.disks import Disks
 from dws.host.link.client import newest_roster
 from dws.host.moving.address_book import AddressBook
@@ -28,18 +27,9 @@ _ASK_AGENTS_S: Final = 1.0
 _QUIET_S: Final = 10.0
 
 
-class _Published(Struct, frozen=True):
-    settings: dict[str, str]
-
-
 def unpublished(directory: HostDirectory, given: dict[str, str]) -> dict[str, str]:
     """Return those of the given shared settings that this host has not published yet."""
-    return differing(given, _published(directory))
-
-
-def _published(directory: HostDirectory) -> dict[str, str]:
-    document = load_document(directory.published_file, _Published)
-    return document.settings if document else {}
+    return differing(given, load_saved_settings(directory.published_file) or {})
 
 
 class RosterFeed:
@@ -113,8 +103,8 @@ class RosterFeed:
         if self._has_published:
             return
         self._changes = replace(self._changes, settings={})
-        if (before := _published(self._directory)) != self._given:
-            save_document(self._directory.published_file, _Published(self._given))
+        if (before := load_saved_settings(self._directory.published_file) or {}) != self._given:
+            save_document(self._directory.published_file, SavedSettings(self._given))
         self._has_published = True
         for key in sorted(before.keys() - self._given.keys()):
             _log.warning("this host no longer sets %s; the cluster keeps its value until one is given", key)
