@@ -20,9 +20,10 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from itertools import islice
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import lmdb
 import msgspec
@@ -84,20 +85,18 @@ def walk(path: Path, within_s: float) -> CheckResult:
     read, lifeline = os.pipe()
     try:
         # Without -u, a warning that a full disk keeps out of the log would change the exit status.
-        child = subprocess.Popen(
+        child = subprocess.run(
             [sys.executable, "-P", "-u", "-m", __name__, str(path), str(within_s), str(read)],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             pass_fds=[read],
             start_new_session=True,
             env=os.environ | {"PYTHONPATH": str(Path(dws.__file__).resolve().parent.parent)},
+            timeout=within_s + _HANGS_S,
+            check=False,
         )
-        try:
-            output, _ = child.communicate(timeout=within_s + _HANGS_S)
-        except subprocess.TimeoutExpired:
-            child.kill()
-            child.communicate()
-            raise CheckFailed(f"{path}: consistency check timed out in {within_s + _HANGS_S:g} s") from None
+    except subprocess.TimeoutExpired:
+        raise CheckFailed(f"{path}: consistency check timed out in {within_s + _HANGS_S:g} s") from None
     finally:
         os.close(read)
         os.close(lifeline)
@@ -106,7 +105,7 @@ def walk(path: Path, within_s: float) -> CheckResult:
         return CheckResult(f"the consistency check crashed with {signal.Signals(-code).name}")
     if code:
         raise CheckFailed(f"{path}: consistency check exited with status {code}; the store was not modified")
-    result = msgspec.json.decode(output, type=CheckResult)
+    result = msgspec.json.decode(child.stdout, type=CheckResult)
     if result.refused:
         raise Refused(result.refused)
     return result
@@ -141,16 +140,11 @@ def _open(path: Path, *, readonly: bool) -> lmdb.Environment:
 
 def _replay(path: Path) -> None:
     """Bring the LMDB index up to date with the commits in the segment files."""
-    environment = _open(path, readonly=False)
-    try:
-        tables, segments = open_tables(environment), Segments(path / SEGMENTS_NAME, path / RESERVE_NAME)
-        try:
+    with _open(path, readonly=False) as environment:
+        tables = open_tables(environment)
+        with closing(Segments(path / SEGMENTS_NAME, path / RESERVE_NAME)) as segments:
             known = resume(environment, tables, segments)
             write_checkpoint(environment, tables, known, segments.end)
-        finally:
-            segments.close()
-    finally:
-        environment.close()
 
 
 def _was_never_used(path: Path) -> bool:
@@ -159,11 +153,8 @@ def _was_never_used(path: Path) -> bool:
         return False
     if not (path / STORE_NAME).stat().st_size:
         return True
-    environment = _open(path, readonly=True)
-    try:
+    with _open(path, readonly=True) as environment:
         return not environment.stat()["entries"]
-    finally:
-        environment.close()
 
 
 class _Checker:
@@ -301,8 +292,7 @@ def main(arguments: list[str]) -> int:
         result = look(Path(path), float(within_s))
     except Refused as refused:
         result = CheckResult(refused=str(refused))
-    output: Any = msgspec.to_builtins(result)
-    print(json.dumps(output))
+    print(json.dumps(msgspec.to_builtins(result)))
     return 0
 
 
