@@ -89,10 +89,8 @@ class DiskReads:
 
     def _open(self, path: Path) -> None:
         self._close()
-        self._descriptor, self._is_direct = _open_direct(path)
+        self._descriptor, self._is_direct = _open_direct(path, self._direct_check)
         self._path = path
-        if not self._is_direct:
-            self._direct_check.warn(path, "does not support O_DIRECT")
 
     def _close(self) -> None:
         if self._descriptor >= 0:
@@ -138,9 +136,7 @@ class DiskProbe:
     def read(self) -> None:
         """Read the file's first block. Not thread-safe. Raises OSError."""
         if self._descriptor < 0:
-            self._descriptor, is_direct = _open_direct(self._path)
-            if not is_direct:
-                self._direct_check.warn(self._path, "does not support O_DIRECT")
+            self._descriptor, _ = _open_direct(self._path, self._direct_check)
         before = self._direct_check.before()
         os.preadv(self._descriptor, [self._buffer], 0)
         self._direct_check.after(self._path, before)
@@ -152,7 +148,7 @@ class DiskProbe:
         self._buffer.close()
 
 
-def _open_direct(path: Path) -> tuple[int, bool]:
+def _open_direct(path: Path, direct_check: DirectReadCheck) -> tuple[int, bool]:
     """Open a file for reading. Return its descriptor and whether O_DIRECT is in effect. Raises OSError."""
     try:
         return os.open(path, os.O_RDONLY | os.O_DIRECT), True
@@ -160,6 +156,7 @@ def _open_direct(path: Path) -> tuple[int, bool]:
         if error.errno != errno.EINVAL:
             raise
         # For example, an in-memory file system has no disk to read from.
+        direct_check.warn(path, "does not support O_DIRECT")
         return os.open(path, os.O_RDONLY), False
 
 
