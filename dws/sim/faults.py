@@ -151,11 +151,13 @@ class Faults:
         node = self._node()
         if not node.up or node.host.paused:
             return False
-        pause_s = self._rng.choice(_PAUSE_S)
+        self._pause_for(node, self._rng.choice(_PAUSE_S))
+        return True
+
+    def _pause_for(self, node: Node, pause_s: float) -> None:
         self._note(f"{node.name} is paused for {pause_s:g} s")
         node.host.pause()
         self._world.at(pause_s, node.host.resume)
-        return True
 
     def _abandon(self) -> bool:
         """Kill a client that has a write in progress. Return False if there is no such client."""
@@ -188,12 +190,9 @@ class Faults:
         if rng.random() < 0.5:
             source, target = rng.sample([holder.name, world.balancer.name], 2)
             self._note(f"the network is blocked from {source} to {target} for {for_s:g} s")
-            world.network.cut(source, target)
-            self._world.at(for_s, world.network.heal, source, target)
+            self._cut_for(source, target, for_s, both=False)
         elif holder.up and not holder.host.paused:
-            self._note(f"{holder.name} is paused for {for_s:g} s")
-            holder.host.pause()
-            self._world.at(for_s, holder.host.resume)
+            self._pause_for(holder, for_s)
         self._next_trouble()
 
     def _break(self) -> bool:
@@ -216,15 +215,16 @@ class Faults:
         if isinstance(one, ClientNode) and isinstance(other, ClientNode):
             return False
         cut_s = self._rng.choice(_CUT_S)
-        pairs = [(one.name, other.name)]
-        if both:
-            pairs.append((other.name, one.name))
         self._note(f"the network is blocked {'between' if both else 'from'} {one.name} "
                    f"{'and' if both else 'to'} {other.name} for {cut_s:g} s")  # fmt: skip
-        for pair in pairs:
-            self._world.network.cut(*pair)
-            self._world.at(cut_s, self._world.network.heal, *pair)
+        self._cut_for(one.name, other.name, cut_s, both=both)
         return True
+
+    def _cut_for(self, source: str, target: str, cut_s: float, *, both: bool) -> None:
+        self._world.network.cut(source, target)
+        self._world.at(cut_s, self._world.network.heal, source, target)
+        if both:
+            self._cut_for(target, source, cut_s, both=False)
 
     def _pair(self) -> bool:
         """Partition two web servers from each other until the faults end. This happens at most once per run.
@@ -276,9 +276,7 @@ class Faults:
             # Prefer the leader.
             node = self._rng.choice([world.balancer, world.balancer, *world.balancers])
             self._note(f"{node.name} cannot reach etcd for {for_s:g} s")
-            for pair in ((node.name, HOST), (HOST, node.name)):
-                world.network.cut(*pair)
-                self._world.at(for_s, world.network.heal, *pair)
+            self._cut_for(node.name, HOST, for_s, both=True)
             return True
         self._note(f"etcd has no {'quorum' if kind == 'away' else 'free space'} for {for_s:g} s")
         world.shared.is_away, world.shared.items.is_full = kind == "away", kind == "full"

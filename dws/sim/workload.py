@@ -41,6 +41,7 @@ from dws.stores.interface import Decision
 
 _KINDS: Final = (PUT, REMOVE, GET, STREAM, ASK)
 _WEIGHTS: Final = (8, 2, 5, 2, 1)
+_OUTCOMES: Final = ((OutcomeUnknown, UNKNOWN), (Conflict, CONFLICT), (NotFound, MISSING))
 #: Page sizes for one put, and their weights. They cover both inline pages and pages stored as separate files.
 _SIZES: Final = ((0, 5), (5, 100), (100 * KIB, 300 * KIB))
 _SIZE_WEIGHTS: Final = (4, 8, 1)
@@ -170,14 +171,9 @@ class Workload:
         if error is None:
             self._note_result(call, operation)
             self._end(call, DONE)
-        elif isinstance(error, OutcomeUnknown):
-            self._end(call, UNKNOWN, repr(error))
-        elif isinstance(error, Conflict):
-            self._end(call, CONFLICT, repr(error))
-        elif isinstance(error, NotFound):
-            self._end(call, MISSING, repr(error))
         else:
-            self._end(call, FAILED, repr(error))
+            outcome = next((outcome for kind, outcome in _OUTCOMES if isinstance(error, kind)), FAILED)
+            self._end(call, outcome, repr(error))
         if then is not None:
             then(client)
 
