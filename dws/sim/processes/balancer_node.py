@@ -230,8 +230,7 @@ class SimBalancerNode(Node):
         server = self.world.server_at(link.jobs_endpoint)
         if server is not None:
             self.world.observer.ordered(self, server, messages.decode_job(effect.frame[HEADER_BYTES:]))
-        if not link.push.send((effect.frame,)):
-            self.counters["jobs not pushed"] += 1
+        link.push.send((effect.frame,))
 
     def _do_ask(self, effect: Ask) -> None:
         link = self._links.get(effect.server)

@@ -5,6 +5,7 @@ They mirror the I/O layer of real nodes, and run the production protocol code on
 
 from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from math import inf
 from random import Random
@@ -162,8 +163,7 @@ class Calls:
             return  # there is no endpoint, so let the request time out
         self._node.world.observer.request(self._node.name, endpoint, request_id, body, asker)
         frames = (frame,) if data is None else (frame, bytes(data))
-        if not self.link(endpoint).send(frames):
-            self._node.counters["not-sent-full"] += 1
+        self.link(endpoint).send(frames)
 
     def link(self, endpoint: str) -> Socket:
         socket = self._links.get(endpoint)
@@ -223,17 +223,13 @@ class SimService:
         request_id = request_id_of(frame)
         assert request_id is not None and len(frame) >= HEADER_BYTES
         self._node.world.observer.reply(self._node.name, self._endpoint, peer, request_id)
-        try:
-            if not self._socket.send((frame,) if data is None else (frame, data), peer):
-                self._node.counters["reply-dropped-full"] += 1
-        except Unreachable:
-            self._node.counters["reply-dropped-gone"] += 1
+        with suppress(Unreachable):  # as in production, a reply to a peer that has gone is dropped
+            self._socket.send((frame,) if data is None else (frame, data), peer)
 
     def _received(self, peer: int, frames: Frames) -> None:
         frame = frames[0]
         body = self.replier.receive(frame)
         if not self.replier.realm_matches(frame):
-            self._node.counters["refused-realm"] += 1
             return
         self._answer(peer, frame, body, memoryview(frames[1]) if len(frames) > 1 else memoryview(b""))
         self._node.arm()
