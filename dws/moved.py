@@ -328,7 +328,6 @@ MOVED_NAMES = {
         "with_history_from": "dws.balancer.history.rebuilding:rebuilt_record",
     },
     "dws.balancer.requests.batch": {"validate_removal": _ADAPTED},
-    "dws.balancer.status": {"BalancerComponents": "dws.balancer.balancer:Balancer"},
     "dws.bulk.moves.plan": {
         "MovedFile": f"{_BULK}:moved_file",
         "batches_of": "dws.bulk.edits",

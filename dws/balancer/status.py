@@ -1,15 +1,43 @@
 """Builds the replies to the read-only requests `stat`, `why` and `status`."""
 
-from typing import TYPE_CHECKING
+from collections import Counter
+from collections.abc import Callable, Mapping
+from typing import Protocol
 
 from dws import __version__
+from dws.balancer.core.clock import Clock
+from dws.balancer.core.commit_queue import CommitQueue
+from dws.balancer.core.jobs import JobDispatcher
+from dws.balancer.members.health import Health
+from dws.balancer.members.load import LoadTracker
+from dws.balancer.members.membership import Members
+from dws.balancer.members.partitions import Partitions
+from dws.balancer.members.rejected_hellos import RejectedHellos
 from dws.balancer.members.server import Server
-from dws.balancer.recovery.closure import CLOSED
+from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.recovery.closure import CLOSED, Closure
+from dws.balancer.replication.garbage import GarbageCollector
+from dws.balancer.replication.hot_pages import HotPageTracker
+from dws.balancer.replication.losses import Losses
+from dws.balancer.replication.maintenance import Maintenance
+from dws.balancer.replication.misplaced import MisplacedReplicas
+from dws.balancer.replication.over_replicated import SurplusReplicas
+from dws.balancer.replication.rebalance import Rebalancer
+from dws.balancer.replication.repair import Repair
+from dws.balancer.requests.batches import Batches
+from dws.balancer.requests.history_limit import HistoryLimit
+from dws.balancer.requests.lookup import Lookup
+from dws.balancer.requests.placement import Placement
 from dws.protocol.config import Config
 from dws.protocol.messages import (
+    AppGroupStatus,
+    AppStatus,
+    BalancerStatus,
     Because,
     Choice,
     ClusterStatus,
+    EtcdMemberStatus,
+    FrontEndStatus,
     Holder,
     NodeStatsAre,
     PageStat,
@@ -21,12 +49,43 @@ from dws.protocol.messages import (
 )
 from dws.stores.interface import CatalogHead
 
-if TYPE_CHECKING:
-    from dws.balancer.balancer import Balancer
+
+class BalancerComponents(Protocol):
+    """The components of the balancer that status reports read."""
+
+    catalog: Catalog
+    loads: LoadTracker
+    members: Members
+    dispatcher: JobDispatcher
+    partitions: Partitions
+    decisions: CommitQueue
+    batches: Batches
+    placement: Placement
+    history_limit: HistoryLimit
+    garbage: GarbageCollector
+    health: Health
+    rejected: RejectedHellos
+    repair: Repair
+    hot: HotPageTracker
+    separation: MisplacedReplicas
+    surplus: SurplusReplicas
+    rebalancer: Rebalancer
+    maintenance: Maintenance
+    lookup: Lookup
+    losses: Losses
+    closure: Closure
+    clock: Clock
+    counters: Counter[str]
+    counted_elsewhere: Mapping[str, Mapping[str, int]]
+    standing: Callable[[], tuple[list[BalancerStatus], str]]
+    etcd_members: Callable[[], list[EtcdMemberStatus]]
+    apps: Callable[[float], list[AppStatus]]
+    app_groups: Callable[[float], list[AppGroupStatus]]
+    front_ends: Callable[[float], list[FrontEndStatus]]
 
 
 class StatusReporter:
-    def __init__(self, parts: "Balancer", head: CatalogHead, config: Config, now: float) -> None:
+    def __init__(self, parts: BalancerComponents, head: CatalogHead, config: Config, now: float) -> None:
         self._parts = parts
         self._head = head
         self._config = config
