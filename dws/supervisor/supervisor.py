@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Sequence
 from operator import itemgetter
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, Final, Self
+from typing import IO, Any, Final, Self
 
 import msgspec
 from msgspec import Struct
@@ -29,11 +29,12 @@ from dws.errors import ConfigError, DwsError, Refused, TimedOut, TryAgain, Unrea
 from dws.protocol.addresses import is_loopback
 from dws.protocol.messages import ALIVE, DRAINING, ServerStatus
 from dws.runtime.processes import STANDARD_OUTPUT, Backoff, NodeProcess
+from dws.sdk.client import Client, connect
 from dws.sdk.inputs.file_scan import PlannedFile, scan_tree
 from dws.stores.atomic_files import retire, write_atomic
 from dws.stores.etcd import NO_PEERS
 from dws.stores.store_directory import CATALOG_NAME
-from dws.supervisor import etcd_members
+from dws.supervisor import balancer_catalogs, etcd_members
 from dws.supervisor.node_group import (
     BALANCER,
     CONSOLE,
@@ -61,9 +62,6 @@ from dws.supervisor.options import (
 )
 from patterns.address import Address
 from patterns.zeromq import interrupts
-
-if TYPE_CHECKING:
-    from dws.sdk.client import Client
 
 #: The healthy states: a web server that is in sync and serving, or a balancer that is leader or standby.
 _UP: Final = (ALIVE, DRAINING, "leading", "following")
@@ -165,10 +163,8 @@ class Supervisor:
             ClusterKeys.load_or_make(self.keys)
         check_private(self.options.config, self.keys)
 
-    def client(self, **options: Any) -> "Client":
+    def client(self, **options: Any) -> Client:
         """Return a client for this cluster, with admin rights."""
-        from dws.sdk.client import connect
-
         return connect(self.endpoint, key=admin_key(self.keys) if self.keys else None, **options)
 
     def _refuse_fewer(self) -> None:
@@ -191,7 +187,7 @@ class Supervisor:
         options = self.options
         check_ports(self.options)
         alone = options.balancers == 1
-        has_catalog = not alone and self._last_ran_alone()
+        has_catalog = not alone and balancer_catalogs.last_ran_alone(options.data)
         peers = self._leave_etcd() if alone else self._start_etcd(reset=has_catalog)
         for number in range(options.balancers):
             port = options.port and options.port + BALANCERS_APART * number
@@ -207,12 +203,6 @@ class Supervisor:
         for node in self._balancers:
             self._pin_port(node)
         self.endpoint = ",".join(map(self._address, self._balancers))
-
-    def _last_ran_alone(self) -> bool:
-        """Return True if the cluster last ran with one balancer, whose changes are therefore not in etcd."""
-        from dws.supervisor import balancer_catalogs
-
-        return balancer_catalogs.last_ran_alone(self.options.data)
 
     def _await_lead(self, node: NodeProcess) -> None:
         """Wait until this balancer is the leader. The first leader's page catalog initializes etcd, so a
@@ -234,8 +224,6 @@ class Supervisor:
         """Start etcd and return the balancers' --peers value. With `reset`, delete etcd's data first."""
         data = self.options.data
         if reset:
-            from dws.supervisor import balancer_catalogs
-
             balancer_catalogs.retire_other_catalogs(data)
             etcd_members.forget(data)
         members = etcd_members.members_in(data, self.options.balancers)
@@ -248,8 +236,6 @@ class Supervisor:
         balancers. In that case, first give it the newest of their catalogs."""
         if not etcd_members.exist_in(self.options.data):
             return ""
-        from dws.supervisor import balancer_catalogs
-
         if taken := balancer_catalogs.adopt_newest(self.options.data):
             self._say(f"{BALANCER} continues with the page catalog of {taken}, which is newer than its own")
         return NO_PEERS
@@ -359,7 +345,7 @@ class Supervisor:
             found = [(node.log, node.last_error()) for node in self._nodes]
         return next((f"\n  {log}: {line}" for log, line in found if line), "")
 
-    def _not_alive(self, client: "Client") -> str:
+    def _not_alive(self, client: Client) -> str:
         """Return the nodes that are not yet up and in sync, with their states, or "" if all are ready."""
         with self._nodes_lock:
             down = [node.name for node in self._nodes if not (node.is_running() and node.announced())]

@@ -1,6 +1,6 @@
 """What `dws setup` does on a host with a service for each node. It refuses before it changes anything."""
 
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from dws.auth.keys import admin_key
 from dws.cli.nodes.https_settings import https_settings
@@ -14,11 +14,8 @@ from dws.host.names import host_name
 from dws.host.roster import DEFAULT_PORT
 from dws.protocol.messages import ALIVE, ClusterStatus
 from dws.runtime.endpoints import endpoints_of
-from dws.sdk.client import connect
+from dws.sdk.client import Client, connect
 from patterns.address import Address, plain_host
-
-if TYPE_CHECKING:
-    from dws.sdk.client import Client
 
 _TIMEOUT_S: Final = 10.0
 
@@ -90,7 +87,7 @@ def _address_towards(balancers: str) -> str:
         raise ConfigError(f"--join: cannot reach {error}") from None
 
 
-def client_for(settings: Settings, timeout_s: float = _TIMEOUT_S) -> "Client":
+def client_for(settings: Settings, timeout_s: float = _TIMEOUT_S) -> Client:
     return connect(settings.get("balancer"), key=admin_key(settings.get("keys")), timeout_s=timeout_s)
 
 

@@ -4,7 +4,7 @@ import http.client
 import time
 from collections.abc import Iterable
 from contextlib import closing, suppress
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import psutil
 
@@ -16,12 +16,10 @@ from dws.cli.setup import system
 from dws.errors import ConfigError, DwsError, Refused
 from dws.host.roster import DEFAULT_PORT
 from dws.protocol.messages import ALIVE, ClusterStatus
+from dws.sdk.client import Client
 from dws.supervisor.options import BALANCER_PORTS
 from dws.web.certificates.settings import HTTP_PORT, HTTPS_PORT, HttpsSettings
 from patterns.address import Address
-
-if TYPE_CHECKING:
-    from dws.sdk.client import Client
 
 #: The service that runs all nodes of a host. Each of the other services runs one node.
 HOST: Final = "dws"
@@ -110,7 +108,7 @@ def _program_on(port: int) -> str:
     return "another program"
 
 
-def wait_until_ready(units: list[str], settings: Settings, client: "Client") -> ClusterStatus:
+def wait_until_ready(units: list[str], settings: Settings, client: Client) -> ClusterStatus:
     """Wait until the services work. Raise DwsError with a service's log if it exits or takes too long."""
     deadline = time.monotonic() + START_TIMEOUT_S
     for unit in units:
@@ -130,7 +128,7 @@ def start_error(unit: str, what: str) -> DwsError:
     )
 
 
-def _is_ready(unit: str, settings: Settings, client: "Client") -> bool:
+def _is_ready(unit: str, settings: Settings, client: Client) -> bool:
     try:
         if unit == GATEWAY and (plain := Front.of(gateway_values(settings)).plain):
             with closing(http.client.HTTPConnection(str(plain), timeout=_PROBE_TIMEOUT_S)) as connection:

@@ -11,6 +11,7 @@ from dws.cli.times import seconds_up_to
 from dws.errors import ConfigError
 from dws.protocol.names import normalize_prefix
 from dws.protocol.releases import DEPLOY
+from dws.runtime.optional_dependencies import how_to_install
 from dws.tenancy.records import Grant
 
 if TYPE_CHECKING:
@@ -124,8 +125,6 @@ def token(
 
 
 def _token(grant: Grant, secret: "Secret") -> dict[str, str]:
-    from dws.runtime.optional_dependencies import how_to_install
-
     try:
         from dws.auth.tokens import issue
     except ImportError:
