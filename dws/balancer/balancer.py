@@ -56,7 +56,6 @@ from dws.balancer.replica_map.loading import load_catalog
 from dws.balancer.replication.erasure import Erasures, WipeStep
 from dws.balancer.replication.garbage import GarbageCollector
 from dws.balancer.replication.hot_pages import Demand, HotPageTracker
-from dws.balancer.replication.losses import Losses
 from dws.balancer.replication.maintenance import Maintenance
 from dws.balancer.replication.misplaced import MisplacedReplicas
 from dws.balancer.replication.over_replicated import Proof, SurplusReplicas
@@ -69,6 +68,7 @@ from dws.balancer.requests.expiry import Expiry
 from dws.balancer.requests.history_limit import HistoryLimit
 from dws.balancer.requests.leases import Leases
 from dws.balancer.requests.lookup import Lookup
+from dws.balancer.requests.losses import Losses
 from dws.balancer.requests.placement import Placement
 from dws.balancer.requests.removal_pruning import RemovalPruning
 from dws.balancer.requests.report_validation import NO_ORDER, WRONG_BUCKET, ReportValidator

@@ -18,7 +18,6 @@ from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.recovery.closure import CLOSED, Closure
 from dws.balancer.replication.garbage import GarbageCollector
 from dws.balancer.replication.hot_pages import HotPageTracker
-from dws.balancer.replication.losses import Losses
 from dws.balancer.replication.maintenance import Maintenance
 from dws.balancer.replication.misplaced import MisplacedReplicas
 from dws.balancer.replication.over_replicated import SurplusReplicas
@@ -27,6 +26,7 @@ from dws.balancer.replication.repair import Repair
 from dws.balancer.requests.batches import Batches
 from dws.balancer.requests.history_limit import HistoryLimit
 from dws.balancer.requests.lookup import Lookup
+from dws.balancer.requests.losses import Losses
 from dws.balancer.requests.placement import Placement
 from dws.protocol.config import Config
 from dws.protocol.messages import (

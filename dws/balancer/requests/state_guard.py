@@ -10,8 +10,8 @@ from collections.abc import Collection, Iterator
 from dws.balancer.core.clock import Clock
 from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.replication.losses import Losses
 from dws.balancer.requests.batch import Batch
+from dws.balancer.requests.losses import Losses
 from dws.errors import NotAllowed, Refused
 from dws.protocol.extras import unpack_extra
 from dws.protocol.messages import Action, Error, ObjectLock
