@@ -136,7 +136,10 @@ async def send_stream(
     responder: Exchange, status: int, headers: Headers, part: bytes | memoryview,
     next_part: Callable[[], Awaitable[bytes | memoryview]],
 ) -> None:  # fmt: skip
-    await Exchange.send_stream(responder, status, headers, part, next_part)
+    with responder.response_stream(status, headers) as stream:
+        await stream.send_bytes(part)
+        while part := await next_part():
+            await stream.send_bytes(part)
 
 
 def serve_console(settings: ConsoleSettings) -> int:

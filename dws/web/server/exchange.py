@@ -7,7 +7,6 @@ complete.
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
 from typing import Final, Protocol, Self
 
 from msgspec import Struct
@@ -261,27 +260,6 @@ class Exchange(Struct, eq=False):
         self.stream = Stream(self, length, is_chunked=length is None and self.http_version == "1.1")
         return self.stream
 
-    async def send_stream(
-        self,
-        status: int,
-        headers: Headers,
-        part: bytes | memoryview,
-        next_part: Callable[[], Awaitable[bytes | memoryview]],
-    ) -> None:
-        """Stream a response body: first `part`, then each result of `next_part()` until one is empty.
-
-        Raises ClientGone if the client leaves. If `next_part` raises or ends early, the stream is aborted.
-        """
-        stream = self.response_stream(status, headers)
-        try:
-            await stream.send_bytes(part)
-            while part := await next_part():
-                await stream.send_bytes(part)
-        except BaseException:
-            stream.abort()
-            raise
-        stream.end()
-
     def switch_protocols(self, protocol: str, headers: Headers) -> "Stream":
         """Send 101. From then on, the request body and the returned stream carry the connection's raw bytes.
 
@@ -339,6 +317,16 @@ class Stream:
         self._connection = exchange.connection
         self._left_bytes = length
         self._is_chunked = is_chunked
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        """End the response, or abort it if the block has failed."""
+        if error_type is None:
+            self.end()
+        else:
+            self.abort()
 
     async def send_bytes(self, part: bytes | memoryview) -> None:
         """Send a part of the body, dropping any bytes beyond the declared length. Raises ClientGone."""

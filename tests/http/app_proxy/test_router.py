@@ -90,7 +90,7 @@ class Visitor:
         self.method = method
         self.headers = {"host": "example.org", "content-length": str(len(body))}
         self.answers: list[tuple[int, bytes | str]] = []
-        self.stream = Mock(Stream)
+        self.stream = Mock(Stream, __enter__=Stream.__enter__, __exit__=Stream.__exit__)
         self.connection = Mock(writer=AsyncMock())
         self.is_received = self.is_readable = True
         self._parts = [body] if body else []
@@ -103,9 +103,6 @@ class Visitor:
     def response_stream(self, status: int, headers: Any) -> Any:
         self.answers.append((status, "a stream"))
         return self.stream
-
-    def response_empty(self, status: int, headers: Any) -> None:
-        self.answers.append((status, b""))
 
     def __aiter__(self) -> "Visitor":
         return self

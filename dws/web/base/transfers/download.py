@@ -72,14 +72,9 @@ class Download:
         status. A later failure aborts the response.
         """
         await self.prepare()
-        stream = request.response_stream(status, headers)
-        try:
+        with request.response_stream(status, headers) as stream:
             while unsent := await self.prepare():
                 await stream.send_range(unsent)
-        except BaseException:
-            stream.abort()
-            raise
-        stream.end()
 
     async def pieces(self, max_bytes: int = PIECE_BYTES) -> AsyncIterator[bytes]:
         """Yield the bytes, for a caller that has to process them."""

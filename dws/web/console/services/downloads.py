@@ -108,7 +108,7 @@ class Downloads:
         members = self._members(download, files if request.method == "GET" else [])
         try:
             async with aclosing(members), aclosing(zip_pieces(members)) as pieces:
-                await _stream(request, 200, headers, pieces)
+                await _stream(request, headers, pieces)
         except DwsError as error:
             _log.warning("the zip file of %a is incomplete: %s", download.name, error)
             raise
@@ -242,13 +242,11 @@ async def _once(body: bytes) -> AsyncIterator[bytes]:
     yield body
 
 
-async def _stream(
-    request: Exchange, status: int, headers: Headers, parts: AsyncIterator[bytes | memoryview]
-) -> None:
+async def _stream(request: Exchange, headers: Headers, parts: AsyncIterator[bytes]) -> None:
     """Send a body no faster than the client reads it. An error after the first part aborts the response."""
-
-    async def next_part() -> bytes | memoryview:
-        await request.connection.writer.drained()
-        return await anext(parts, b"")
-
-    await request.send_stream(status, headers, await anext(parts, b""), next_part)
+    part = await anext(parts, b"")
+    with request.response_stream(200, headers) as stream:
+        while part:
+            await stream.send_bytes(part)
+            await request.connection.writer.drained()
+            part = await anext(parts, b"")

@@ -534,15 +534,10 @@ class AppRouter:
             self._begin_task(self._stream(visit, head))
             return
         self._end(visit)
-        if head.data:
-            headers = filter_response_headers(head.headers, keeps_length=False)
-            visit.exchange.response_bytes(head.status, headers, head.data)
-        else:
-            # For HEAD and 304, Content-Length does not describe the (empty) body that is sent.
-            keeps_length = visit.request.method == "HEAD" or head.status == 304
-            visit.exchange.response_empty(
-                head.status, filter_response_headers(head.headers, keeps_length=keeps_length)
-            )
+        # For HEAD and 304, Content-Length does not describe the (empty) body that is sent.
+        keeps_length = not head.data and (visit.request.method == "HEAD" or head.status == 304)
+        headers = filter_response_headers(head.headers, keeps_length=keeps_length)
+        visit.exchange.response_bytes(head.status, headers, head.data)
         visit.settle()
 
     def _leave_slot(self, visit: _AppCall) -> None:
@@ -671,14 +666,12 @@ class AppRouter:
 
     async def _relay_response(self, visit: _AppCall, head: AppHead, size: PartSize) -> None:
         exchange = visit.exchange
-        stream = exchange.response_stream(
-            head.status, filter_response_headers(head.headers, keeps_length=True)
-        )
+        headers = filter_response_headers(head.headers, keeps_length=True)
         part: AppHead | AppPart = head
         if any(name.lower() == "content-length" for name, _ in head.headers):
             # Most files fit into the socket's buffer, so they start with large parts.
             size.moved(PART_MAX_BYTES)
-        try:
+        with exchange.response_stream(head.status, headers) as stream:
             while part.more:
                 # Only a fast visitor's next part is requested while this one is being sent.
                 is_fast = size.size_bytes > PART_MIN_BYTES
@@ -696,10 +689,6 @@ class AppRouter:
                     raise Unreachable(f"the app at {visit.app.prefix} aborted its response")
                 part = outcome
             await stream.send_bytes(part.data)
-        except BaseException:
-            stream.abort()
-            raise
-        stream.end()
 
     def _open_tunnel(self, visit: _AppCall, head: AppHead) -> None:
         self._count_as_stream(visit)
