@@ -108,10 +108,8 @@ class Endpoint(Application):
             tally.visit(name, target.visits, target.sent_bytes)
             tally.visit(target.page.name, 0, 0, target.demand)
 
-    def fetched(self, began: float) -> None:
-        """Do nothing for a page fetched from another server, because that server has counted the request."""
-
-    def relayed(self, target: PageTarget, size_bytes: int) -> None:
+    def fetched(self, target: PageTarget, began: float, size_bytes: int) -> None:
+        """Count only the site, because the other server has counted the request and its time."""
         self._reporter.tally.visit_site(target.site, 1, size_bytes)
 
     def redirected(self, target: PageTarget, holders: list[int], began: float) -> None:

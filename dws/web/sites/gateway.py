@@ -287,7 +287,8 @@ class Gateway(Application):
             tally.visit(target.counted_name, target.visits, target.sent_bytes)
             tally.visit_site(target.site, target.visits, target.sent_bytes)
 
-    def relayed(self, target: PageTarget, size_bytes: int) -> None:
+    def fetched(self, target: PageTarget, began: float, size_bytes: int) -> None:
+        self.observe(monotonic() - began)
         if target.site and (tally := self._tally_for(target.page.holders[0])):
             tally.visit_site(target.site, 1, size_bytes)
 
@@ -300,9 +301,6 @@ class Gateway(Application):
                 return None
             reporter = self._reporters[server] = VisitReporter(self.link.calls, known.endpoint)
         return reporter.tally
-
-    def fetched(self, began: float) -> None:
-        self.observe(monotonic() - began)
 
     def redirected(self, target: PageTarget, holders: list[int], began: float) -> None:
         self.observe((now := monotonic()) - began)

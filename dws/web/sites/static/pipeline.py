@@ -101,11 +101,8 @@ class MetricsRecorder(Protocol):
     def visited(self, target: PageTarget) -> None:
         """Count the recent visits to such a page, which `target` has added up."""
 
-    def fetched(self, began: float) -> None:
-        """Count the response time of a page fetched from another server, which counts the request itself."""
-
-    def relayed(self, target: PageTarget, size_bytes: int) -> None:
-        """Count such a fetched page towards its site, which the other server does not know."""
+    def fetched(self, target: PageTarget, began: float, size_bytes: int) -> None:
+        """Count a page fetched from another server, which counts the request but does not know its site."""
 
     def redirected(self, target: PageTarget, holders: list[int], began: float) -> None:
         """Count a request that was redirected to the first of these web servers."""
@@ -393,14 +390,13 @@ class Pipeline:
             request.response_prepared(206, ResponseHead(head.lines + lines.encode(), end - start), part)
         else:
             request.response_prepared(target.status, head, body)
+        sent_bytes = end - start if status == 206 else len(body)
         if is_fetched:
-            sent_bytes = end - start if status == 206 else len(body)
-            self._metrics.relayed(target, 0 if request.method == "HEAD" else sent_bytes)
-            self._metrics.fetched(began)
+            self._metrics.fetched(target, began, 0 if request.method == "HEAD" else sent_bytes)
         elif request.method == "HEAD":
             self.visits.add(target, began)
         else:
-            self.visits.add(target, began, end - start if status == 206 else len(body), not start)
+            self.visits.add(target, began, sent_bytes, not start)
 
     async def _send_stream(
         self, request: Exchange, target: PageTarget, variant: Variant, result: ConditionResult, began: float
@@ -423,8 +419,7 @@ class Pipeline:
         ):
             await download.prepare()
             if download.is_fetched:
-                self._metrics.relayed(target, end - start)
-                self._metrics.fetched(began)
+                self._metrics.fetched(target, began, end - start)
             else:
                 self.visits.add(target, began, end - start, not start)
             try:
