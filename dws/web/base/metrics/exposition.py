@@ -25,6 +25,11 @@ def render(families: Iterable[Metric]) -> bytes:
     return generate_latest(registry)
 
 
+def cumulative(bounds_s: Iterable[float], counts: Iterable[float]) -> list[tuple[str, float]]:
+    """Convert per-bucket counts to the cumulative histogram buckets that Prometheus expects."""
+    return list(zip([*map(str, bounds_s), "+Inf"], accumulate(counts), strict=True))
+
+
 def request_metrics(counts: RequestCounts, api: str, gateway: str) -> Iterator[Metric]:
     """Yield the metrics of `s3` or `console`, summed over the workers of the process named `gateway`."""
     names = ["gateway", "operation"]
@@ -42,9 +47,8 @@ def request_metrics(counts: RequestCounts, api: str, gateway: str) -> Iterator[M
         for status in sorted({row.labels.status for row in rows}):
             count = sum(sum(row.buckets) for row in rows if row.labels.status == status)
             requests.add_metric([*labels, str(status)], count)
-        totals = accumulate(sum(column) for column in zip(*(row.buckets for row in rows), strict=True))
-        buckets = list(zip([*map(str, DURATION_BOUNDS_S), "+Inf"], totals, strict=True))
-        durations.add_metric(labels, buckets, sum(row.total_s for row in rows))
+        totals = (sum(column) for column in zip(*(row.buckets for row in rows), strict=True))
+        durations.add_metric(labels, cumulative(DURATION_BOUNDS_S, totals), sum(row.total_s for row in rows))
         received.add_metric(labels, sum(row.received_bytes for row in rows))
         sent.add_metric(labels, sum(row.sent_bytes for row in rows))
     yield from (requests, durations, received, sent)

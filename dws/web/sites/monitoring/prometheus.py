@@ -7,7 +7,7 @@ fresh replies, so removed servers leave no stale series.
 import os
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from math import inf, isfinite
+from math import isfinite
 from typing import Any, Final
 
 import psutil
@@ -47,7 +47,7 @@ from dws.protocol.messages import (
     SilentPair,
 )
 from dws.tenancy.certificates import CertificateInfo
-from dws.web.base.metrics.exposition import render
+from dws.web.base.metrics.exposition import cumulative, render
 from dws.web.sites.monitoring.buckets import BucketSize
 from dws.web.sites.monitoring.counters import GatewayStats
 
@@ -241,7 +241,7 @@ def _certificate_metric(stats: Sequence[NodeStatsAre], gateway: str, gateway_end
 def _gateway_metrics(gateway: str, redirects: GatewayStats) -> Iterator[Metric]:
     text = "Time that the gateway took to redirect or serve a page request, including the lookup."
     times = HistogramMetricFamily("dws_gateway_redirect_seconds", text, labels=["gateway"])
-    times.add_metric([gateway], _buckets(redirects.counts), sum_value=redirects.total_s)
+    _add_times(times, [gateway], redirects.counts, redirects.total_s)
     yield times
     text = "Page requests that the gateway failed to redirect or serve."
     failed = CounterMetricFamily("dws_gateway_failed_redirects", text, labels=["gateway"])
@@ -337,13 +337,11 @@ def _server_metrics(servers: Sequence[ServerStatus], stats: Sequence[NodeStatsAr
     states = GaugeMetricFamily(
         "dws_server_state", "1 for the server's current state, otherwise 0.", labels=["server", "state"]
     )
-    for label, server in named:
-        _add_states(states, [label], _STATES, server.state)
-    yield states
     places = InfoMetricFamily("dws_server", "The server's place (failure domain).", labels=["server"])
     for label, server in named:
+        _add_states(states, [label], _STATES, server.state)
         places.add_metric([label], {"place": server.place})
-    yield places
+    yield from (states, places)
     for name, text, field in _SERVER_GAUGES:
         gauge = GaugeMetricFamily(name, text, labels=["server"])
         for label, server in named:
@@ -360,9 +358,8 @@ def _server_metrics(servers: Sequence[ServerStatus], stats: Sequence[NodeStatsAr
     text = "The server's response time for page requests."
     times = HistogramMetricFamily("dws_server_response_seconds", text, labels=["server"])
     for label, each in zip(_unique(each.name for each in stats), stats, strict=True):
-        if len(each.response) == len(RESPONSE_BOUNDS_S) + 1:
-            # An older server reports no sum. Omitting the sum is better than exporting a wrong one.
-            times.add_metric([label], _buckets(each.response), sum_value=each.counters.get("response s"))
+        # An older server reports no sum. Omitting the sum is better than exporting a wrong one.
+        _add_times(times, [label], each.response, each.counters.get("response s"))
     yield times
 
 
@@ -389,8 +386,7 @@ def _app_metrics(apps: Sequence[AppStatus]) -> Iterator[Metric]:
     times = HistogramMetricFamily("dws_app_response_seconds", text, labels=labels)
     for names, each in processes.items():
         _add_states(states, names, _APP_STATES, each.state)
-        if len(each.response) == len(RESPONSE_BOUNDS_S) + 1:
-            times.add_metric(names, _buckets(each.response), sum_value=each.response_s)
+        _add_times(times, names, each.response, each.response_s)
     yield from (states, times)
     for kind, families in ((GaugeMetricFamily, _APP_GAUGES), (CounterMetricFamily, _APP_COUNTERS)):
         for name, text, field in families:
@@ -453,13 +449,12 @@ def _add_states(family: GaugeMetricFamily, labels: Sequence[str], known: Iterabl
         family.add_metric([*labels, state], float(state == current))
 
 
-def _buckets(counts: Sequence[int]) -> list[tuple[str, float]]:
-    """Convert per-bucket counts to the cumulative histogram buckets that Prometheus expects."""
-    total, buckets = 0, []
-    for bound, count in zip((*RESPONSE_BOUNDS_S, inf), counts, strict=True):
-        total += count
-        buckets.append(("+Inf" if bound == inf else repr(bound), float(total)))
-    return buckets
+def _add_times(
+    family: HistogramMetricFamily, labels: Sequence[str], counts: Sequence[int], total_s: float | None
+) -> None:
+    """Add a histogram of response times, unless it is from a version with other buckets."""
+    if len(counts) == len(RESPONSE_BOUNDS_S) + 1:
+        family.add_metric(labels, cumulative(RESPONSE_BOUNDS_S, counts), total_s)
 
 
 def _unique(names: Iterable[str]) -> list[str]:
