@@ -23,6 +23,14 @@ ROW_BYTES: Final = 8 * _COLUMNS
 class VisitCounter:
     def __init__(self, endpoint: bytes) -> None:
         """Create empty request counters. `endpoint` is a 16-byte ID, unique to this run of the process."""
+        self.lag_s: float | None = None
+        """How long requests wait for this process, if it is the web server's own HTTP process."""
+        self._endpoint = endpoint
+        self._number = 0
+        self._waiting: deque[Visits] = deque()
+        self._reset()
+
+    def _reset(self) -> None:
         self.served = 0
         self.failed = 0
         self.bytes_sent = 0
@@ -32,11 +40,6 @@ class VisitCounter:
         self.response_s = 0.0
         self.damaged: dict[tuple[str, int], None] = {}
         """The (name, version) of pages found corrupt on disk, to be reported to the web server."""
-        self.lag_s: float | None = None
-        """How long requests wait for this process, if it is the web server's own HTTP process."""
-        self._endpoint = endpoint
-        self._number = 0
-        self._waiting: deque[Visits] = deque()
 
     @property
     def is_empty(self) -> bool:
@@ -102,12 +105,7 @@ class VisitCounter:
                 report.response, report.response_s = self.response, self.response_s
                 report.damaged, report.lag_s = list(self.damaged), self.lag_s
             self._waiting.append(report)
-        self.served = self.failed = self.bytes_sent = 0
-        self.pages = {}
-        self.sites = {}
-        self.damaged = {}
-        self.response = [0] * len(self.response)
-        self.response_s = 0.0
+        self._reset()
 
 
 class GatewayStats:

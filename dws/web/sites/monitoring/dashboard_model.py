@@ -5,7 +5,7 @@ that the node restarted and counts from zero. The first sample from a node contr
 """
 
 import re
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from math import isfinite
 from typing import Any, Final
@@ -17,7 +17,6 @@ from dws.protocol.messages import (
     FrontEndStatus,
     NodeStatsAre,
     RecentChoice,
-    ServerStatus,
 )
 from dws.protocol.names import format_version
 from dws.protocol.response_times import BUCKETS, quantile, sum_histograms
@@ -128,7 +127,7 @@ class DashboardModel:
         self.status, self.taken_at, self.error = status, now, ""
         if step.span_s:
             self._steps.append(step)
-            self.points.append(self._point(now))
+            self.points.append([round(now, 1), *self._figures(self._recent())])
 
     def add_failure(self, error: str, now: float) -> None:
         """Record a failed poll of the cluster as a gap in the dashboard's charts."""
@@ -172,14 +171,13 @@ class DashboardModel:
             del steps[0]
         return steps
 
-    def _point(self, now: float) -> list[Any]:
-        steps = self._recent()
-        rates = self._rates(steps)
-        response = sum_histograms(step.response for step in steps)
-        redirect = sum_histograms(step.redirect_times for step in steps)
+    def _figures(self, timed: Sequence[_Interval]) -> list[float | None]:
+        """Return the values of FIELDS after the time: the current rates, and the percentiles of `timed`."""
+        response = sum_histograms(step.response for step in timed)
+        redirect = sum_histograms(step.redirect_times for step in timed)
         times = [quantile(response, share) for share in (0.5, 0.95, 0.99)]
         times += [quantile(redirect, share) for share in (0.5, 0.99)]
-        return [round(now, 1), *rates, *map(_rounded, times)]
+        return [*self._rates(self._recent()), *map(_rounded, times)]
 
     @staticmethod
     def _rates(steps: Sequence[_Interval]) -> list[float]:
@@ -206,7 +204,7 @@ class DashboardModel:
         return base | {
             "age": round(max(0.0, now - self.taken_at), 1),
             "cluster": self._cluster(status),
-            "now": self._now(),
+            "now": dict(zip(FIELDS[1:], self._figures(self._steps), strict=True)),
             "servers": self._servers(status, servers_max),
             "servers_total": len(status.servers),
             **self._app_rows(status, min(servers_max, _APPS_MAX)),
@@ -236,7 +234,7 @@ class DashboardModel:
             "too_near_waits": _truncate(status.separation.text),
             "hot_pages": len(status.hot),
             "uptime": round(status.uptime_s),
-            "states": _states(status.servers),
+            "states": Counter(_truncate(server.state) for server in status.servers),
             "balancers": [
                 {
                     "name": _truncate(each.name),
@@ -249,18 +247,6 @@ class DashboardModel:
             ],
             "log": _truncate(status.log),
         }
-
-    def _now(self) -> dict[str, Any]:
-        served, lookups, redirects, failed = self._rates(self._recent())
-        response = sum_histograms(step.response for step in self._steps)
-        redirect = sum_histograms(step.redirect_times for step in self._steps)
-        return {
-            "served": served, "lookups": lookups, "redirects": redirects, "failed": failed,
-            "p50": _rounded(quantile(response, 0.5)), "p95": _rounded(quantile(response, 0.95)),
-            "p99": _rounded(quantile(response, 0.99)),
-            "redirect_p50": _rounded(quantile(redirect, 0.5)),
-            "redirect_p99": _rounded(quantile(redirect, 0.99)),
-        }  # fmt: skip
 
     def _servers(self, status: ClusterStatus, servers_max: int) -> list[dict[str, Any]]:
         """Return the dashboard's server table. If too long, keep unhealthy servers, then the busiest."""
@@ -331,21 +317,18 @@ class DashboardModel:
         Pages whose traffic earns them extra replicas come first, with current and target copy counts.
         """
         copies = {page.name: (page.copies, page.wanted) for page in self.status.hot} if self.status else {}
-        merged = {name: [0, 0, 0] for name in copies}
+        visits, sent_bytes, servers = Counter[str](), Counter[str](), Counter[str]()
         for each in self._hot.values():
-            here = set()
-            for name, visits, size_bytes in [*each.hot, *each.hot_last]:
-                counted = merged.setdefault(name, [0, 0, 0])
-                counted[0] += visits
-                counted[1] += size_bytes
-                here.add(name)
-            for name in here:
-                merged[name][2] += 1
-        ranked = sorted(merged.items(), key=lambda item: (item[0] not in copies, -item[1][0], item[0]))
+            pages = [*each.hot, *each.hot_last]
+            servers.update({name for name, _, _ in pages})
+            for name, count, size_bytes in pages:
+                visits[name] += count
+                sent_bytes[name] += size_bytes
+        ranked = sorted({*copies, *visits}, key=lambda name: (name not in copies, -visits[name], name))
         return [
-            {"name": _truncate(name), "visits": visits, "bytes": size_bytes, "servers": servers}
-            | ({"copies": copies[name]} if name in copies else {})
-            for name, (visits, size_bytes, servers) in ranked[:_HOT_MAX]
+            {"name": _truncate(it), "visits": visits[it], "bytes": sent_bytes[it], "servers": servers[it]}
+            | ({"copies": copies[it]} if it in copies else {})
+            for it in ranked[:_HOT_MAX]
         ]
 
 
@@ -376,13 +359,6 @@ def _choice(choice: RecentChoice) -> dict[str, Any]:
         ],
         "reason": _truncate(choice.reason),
     }
-
-
-def _states(servers: Iterable[ServerStatus]) -> dict[str, int]:
-    counted: dict[str, int] = {}
-    for server in servers:
-        counted[_truncate(server.state)] = counted.get(_truncate(server.state), 0) + 1
-    return counted
 
 
 def _by_name(name: str) -> list[tuple[str, int]]:
