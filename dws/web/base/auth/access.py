@@ -7,6 +7,7 @@ from typing import Final
 
 from dws.access.policy import Denial, Reason
 from dws.access.principal import FrontEnd, Principal
+from dws.primitives.printable import printable
 from dws.protocol.names import is_below
 from dws.tenancy.config import top_folder
 from dws.tenancy.records import BadToken
@@ -33,7 +34,7 @@ def refusal_for(denial: Denial, writes: bool, names: Sequence[str], private: Seq
     """Return the response to a denial. The denied names and the `private` setting determine its advice."""
     if denial.reason is Reason.NO_CREDENTIAL:
         return _token_required(writes, names, private)
-    text = _printable(denial.text, _TEXT_MAX_CHARS)
+    text = printable(denial.text[:_TEXT_MAX_CHARS])
     if denial.reason is Reason.NO_CLUSTER_KEYS:
         return HttpError(403, text)
     return _refused(403, "insufficient_scope", "the token does not grant access to this path", writes, text)
@@ -91,5 +92,5 @@ def _challenges(bearer: str, writes: bool) -> tuple[tuple[str, str], ...]:
     return (("www-authenticate", bearer), *(() if writes else (_BASIC,)))
 
 
-def _printable(text: str, max_chars: int = _NAME_MAX_CHARS) -> str:
-    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text[:max_chars])
+def _printable(name: str) -> str:
+    return printable(name[:_NAME_MAX_CHARS])

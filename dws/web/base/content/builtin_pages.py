@@ -3,6 +3,7 @@
 import html
 from typing import Final
 
+from dws.primitives.printable import printable
 from dws.web.server.headers import ALLOW, ANY_ORIGIN, NO_STORE, NOSNIFF, Headers
 
 JSON: Final = ("content-type", "application/json")
@@ -62,8 +63,7 @@ def page(title: str, body: str, footer: str = "") -> str:
 def code(text: str) -> str:
     """Render text as a <code> element, truncated, with invisible and bidirectional characters escaped."""
     truncated = text if len(text) <= _CODE_MAX_CHARS else text[:_CODE_MAX_CHARS] + "…"
-    visible = "".join(each if each.isprintable() else repr(each)[1:-1] for each in truncated)
-    return f"<code>{html.escape(visible)}</code>"
+    return f"<code>{html.escape(printable(truncated))}</code>"
 
 
 def not_found(name: str, dashboard: str = "/_dws/") -> str:

@@ -16,6 +16,7 @@ from dws.access.policy import decide
 from dws.access.principal import Action
 from dws.client.lookup import Lookup
 from dws.primitives.cache import Section
+from dws.primitives.grouping import grouped
 from dws.protocol.limits import KIB, LOCATE_MAX_NAMES
 from dws.protocol.messages import Record
 from dws.protocol.names import folders_above, name_error, reservation_name
@@ -83,9 +84,7 @@ async def listable_records(link: ClusterLink, reader: Permissions, records: Sequ
         return {name for name in names if name not in reasons and lookups[0].version(name)}
 
     checks = (
-        visible_in(folder, names[start : start + _PAGES_MAX])
-        for folder, names in by_folder.items()
-        for start in range(0, len(names), _PAGES_MAX)
+        visible_in(folder, some) for folder, names in by_folder.items() for some in grouped(names, _PAGES_MAX)
     )
     visible = {name for names in await asyncio.gather(*checks) for name in names}
     return [record for record in records if record.name in visible]

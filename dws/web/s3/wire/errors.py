@@ -8,6 +8,7 @@ from html import escape
 from typing import Final
 
 from dws.errors import DwsError
+from dws.primitives.printable import printable
 from dws.protocol.error_table import report_of
 from dws.protocol.limits import TEXT_MAX
 
@@ -60,8 +61,7 @@ class S3Error(Exception):
 
 
 def _text(value: str) -> str:
-    printable = "".join(each if each.isprintable() else ascii(each)[1:-1] for each in value[:TEXT_MAX])
-    return escape(printable, quote=False)
+    return escape(printable(value[:TEXT_MAX]), quote=False)
 
 
 def s3_error(error: DwsError) -> S3Error:
