@@ -49,10 +49,11 @@ class RequestParser:
     def __init__(self, connection: Channel) -> None:
         self.requests: deque[Exchange] = deque()
         """The queue of parsed requests whose headers are complete. The connection removes those it starts."""
+        self.incoming: Exchange | None = None
+        """The request whose body is still arriving, if any."""
         self.is_switched = False
         self._connection = connection
         self._parser = httptools.HttpRequestParser(self)
-        self._incoming: Exchange | None = None
         self._target = self._line_start = b""
         self._fields: RawFields = []
         #: Bytes fed since the last head or body part. httptools buffers a header until it is complete.
@@ -61,17 +62,12 @@ class RequestParser:
         self._is_upgrade = False
         self._has_ended = False
 
-    @property
-    def incoming(self) -> Exchange | None:
-        """The request whose body is still arriving, if any."""
-        return self._incoming
-
     def feed_body(self, data: bytes | memoryview) -> int:
         """Consume body bytes up to the request's Content-Length, and return the number consumed."""
-        if self._incoming is None or self.is_switched:
+        if self.incoming is None or self.is_switched:
             return 0
         # httptools has checked that the value is a 64-bit number, but allows any number of leading zeros.
-        length = int(self._incoming.headers.get("content-length", "").lstrip("0") or 0)
+        length = int(self.incoming.headers.get("content-length", "").lstrip("0") or 0)
         body = data[: max(0, length - self._body_bytes)]
         self._parser.feed_data(body)
         return len(body)
@@ -79,11 +75,11 @@ class RequestParser:
     def feed(self, data: bytes) -> None:
         """Parse more bytes from the client. Invalid input stops parsing and queues an error response."""
         if self.is_switched:
-            if self._incoming is not None:
-                self._incoming.add_body(data)
+            if self.incoming is not None:
+                self.incoming.add_body(data)
             return
         # curl sends a non-ASCII query unencoded, which httptools would reject.
-        while self._incoming is None and not data.isascii() and not self._has_ended:
+        while self.incoming is None and not data.isascii() and not self._has_ended:
             line, end, data = data.partition(b"\n")
             if _REQUEST_LINE.match(self._line_start + line):
                 line = quoted_target(line)
@@ -97,7 +93,7 @@ class RequestParser:
         """
         if self._has_ended or self.requests:
             return False
-        self._incoming = exchange
+        self.incoming = exchange
         self.is_switched = True
         return True
 
@@ -125,7 +121,7 @@ class RequestParser:
 
     def refuse(self, refusal: HttpError) -> None:
         """Stop parsing and queue an error response. In mid-body, mark the body as truncated instead."""
-        if self._incoming is None and not self._has_ended:
+        if self.incoming is None and not self._has_ended:
             method = self._parser.get_method().decode() if self._target else "-"
             # The access log shows some headers of a refused request, unless they are too large to keep.
             fields = [] if refusal.status == 431 else self._fields
@@ -143,9 +139,9 @@ class RequestParser:
             self._has_ended = True
             # Break the reference cycles, so that no garbage collection is needed.
             del self._parser, self._connection
-        if self._incoming is not None:
-            self._incoming.break_body()
-            self._incoming = None
+        if self.incoming is not None:
+            self.incoming.break_body()
+            self.incoming = None
 
     def _without_upgrade(self) -> bytes:
         """Make httptools read the body of a request with an Upgrade header, which it would otherwise skip.
@@ -153,10 +149,10 @@ class RequestParser:
         Replace the parser, and return artificial headers that prepare the new one for that body. `curl
         --http2` and Java send such requests.
         """
-        assert self._incoming is not None
+        assert self.incoming is not None
         self._parser = httptools.HttpRequestParser(self)
         self._is_upgrade = False
-        fields = self._incoming.headers
+        fields = self.incoming.headers
         framing = (name for name in ("content-length", "transfer-encoding") if name in fields)
         lines = ["PUT / HTTP/1.1", *(f"{name}: {fields[name]}" for name in framing), "", ""]
         return "\r\n".join(lines).encode("latin-1")
@@ -171,7 +167,7 @@ class RequestParser:
         self._fields.append(value)
 
     def on_headers_complete(self) -> None:
-        if self._incoming is not None:
+        if self.incoming is not None:
             return  # this is the synthetic head from _without_upgrade
         parser, target, fields = self._parser, self._target, self._fields
         if len(target) + len(b"".join(fields)) + _OVERHEAD_BYTES * len(fields) > HEAD_MAX_BYTES:
@@ -183,7 +179,7 @@ class RequestParser:
         if target[0] != _SLASH:
             target = origin_form(method, target, known)
         path, _, query = target.decode("latin-1").partition("#")[0].partition("?")
-        self._incoming = exchange = Exchange(
+        self.incoming = exchange = Exchange(
             self._connection, method, version, path, unquote(path) if "%" in path else path, query, known,
             fields, parser.should_keep_alive(),
         )  # fmt: skip
@@ -192,17 +188,17 @@ class RequestParser:
         self._fields, self._buffered_bytes = [], 0
 
     def on_body(self, part: bytes) -> None:
-        assert self._incoming is not None
+        assert self.incoming is not None
         self._buffered_bytes = 0
         self._body_bytes += len(part)
-        self._incoming.add_body(part)
+        self.incoming.add_body(part)
 
     def on_message_complete(self) -> None:
         if self._is_upgrade:
             return
-        assert self._incoming is not None
-        self._incoming.end_body()
-        self._incoming = None
+        assert self.incoming is not None
+        self.incoming.end_body()
+        self.incoming = None
         self._target = self._line_start = b""
         self._buffered_bytes = self._body_bytes = 0
         if self._fields:
