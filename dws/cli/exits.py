@@ -97,10 +97,6 @@ def guarded(run: Callable[[], int | None], program: str = "dws") -> int:
         # Flush now, so that a closed pipe is handled here and not during interpreter shutdown.
         sys.stdout.flush()
         return code or OK
-    except BrokenPipeError:
-        # The reader closed the pipe. Python flushes stdout again at exit, so redirect it to /dev/null.
-        _silence_stdout()
-        return FAILED
     except (KeyboardInterrupt, click.Abort) as error:
         print(f"{program}: interrupted", file=sys.stderr)
         return code_of(error)
@@ -108,7 +104,8 @@ def guarded(run: Callable[[], int | None], program: str = "dws") -> int:
         print(error.format_message(), file=sys.stderr)
         return USAGE
     except (errors.DwsError, click.ClickException, OSError) as error:
-        if windows.is_broken_pipe(error):
+        if isinstance(error, BrokenPipeError) or windows.is_broken_pipe(error):
+            # The reader closed the pipe. Python flushes stdout again at exit, so redirect it to /dev/null.
             _silence_stdout()
             return FAILED
         line = line_of(error)

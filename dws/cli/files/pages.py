@@ -263,9 +263,8 @@ def rm(
                     client, names, DATA if with_releases else OBJECTS, must_exist=not earlier
                 )
                 found = PageRemoval(change, bar.counting(within))
-            count = output.pages_text(len(found))
-            if not yes and not click.confirm(f"remove {count} within {', '.join(names)}?", err=True):
-                output.say("nothing was removed")
+            question = f"remove {output.pages_text(len(found))} within {', '.join(names)}?"
+            if not yes and not prompts.confirm(question, "nothing was removed"):
                 return exits.FAILED
         else:
             stored = (name for name, page in _stats(client, dict.fromkeys(names)) if page)

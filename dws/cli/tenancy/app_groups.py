@@ -57,13 +57,9 @@ def ls(session: Session, /, prefix: str) -> None:
     """List the groups at or below a prefix, with the number of processes that serve each."""
     with session.client() as client:
         groups = [it for it in client.status().app_groups if it.prefix.startswith(prefix)]
-    if session.json:
-        output.emit_json(to_plain(groups))
-    elif groups:
-        rows = ((it.prefix, it.name, it.hash_by, f"{it.processes:,}") for it in groups)
-        output.data(output.table(("PREFIX", "GROUP", "HASH BY", ">PROCESSES"), rows))
-    else:
-        output.say("there are no app groups; start an app or a proxy with --group and --hash-by")
+    rows = ((it.prefix, it.name, it.hash_by, f"{it.processes:,}") for it in groups)
+    empty = "there are no app groups; start an app or a proxy with --group and --hash-by"
+    session.print_list(to_plain(groups), ("PREFIX", "GROUP", "HASH BY", ">PROCESSES"), rows, empty)
 
 
 @app_group.command(epilog="\b\nExamples:\n  dws app-group add /shop east west --hash-by cookie:account\n")

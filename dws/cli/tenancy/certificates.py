@@ -36,13 +36,12 @@ def ls(session: Session, /) -> None:
     """List each host name's certificate, and the reason if it has none."""
     with session.client() as client:
         infos = client.certificates()
-    if session.json:
-        output.emit_json_list({"host": it.host, **certificate_document(it)} for it in infos)
-    elif infos:
-        output.data(output.table(("HOST", "STATE", "EXPIRES (UTC)", "ISSUER", "RENEWAL"), map(_row, infos)))
+    documents = ({"host": it.host, **certificate_document(it)} for it in infos)
+    headings = ("HOST", "STATE", "EXPIRES (UTC)", "ISSUER", "RENEWAL")
+    empty = "there are no certificates; start a gateway with --acme EMAIL, and add a domain"
+    session.print_list(documents, headings, map(_row, infos), empty)
+    if not session.json:
         explain_certificates(infos)
-    else:
-        output.say("there are no certificates; start a gateway with --acme EMAIL, and add a domain")
 
 
 @cert.command(

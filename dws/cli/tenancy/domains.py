@@ -127,16 +127,12 @@ def ls(session: Session, /) -> None:
             (it, infos.get(it.host, CertificateInfo(it.host, CertificateState.NONE)))
             for it in client.domains()
         ]
-    if session.json:
-        output.emit_json_list(
-            {**_document(it), "certificate": certificate_document(info)} for it, info in rows
-        )
-    elif rows:
-        cells = ((_host_text(it), _target_text(it), info.state, _hsts_text(it)) for it, info in rows)
-        output.data(output.table(("DOMAIN", "TARGET", "CERTIFICATE", "HSTS"), cells))
+    documents = ({**_document(it), "certificate": certificate_document(info)} for it, info in rows)
+    cells = ((_host_text(it), _target_text(it), info.state, _hsts_text(it)) for it, info in rows)
+    empty = "there are no domains; add one with `dws domain add HOST --to PREFIX`"
+    session.print_list(documents, ("DOMAIN", "TARGET", "CERTIFICATE", "HSTS"), cells, empty)
+    if not session.json:
         explain_certificates(info for _, info in rows if info.state is not CertificateState.NONE)
-    else:
-        output.say("there are no domains; add one with `dws domain add HOST --to PREFIX`")
 
 
 def _hsts_seconds(text: str) -> int:
