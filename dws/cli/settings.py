@@ -170,8 +170,15 @@ def find_file(environ: Mapping[str, str], directory: Path) -> Path | None:
     paths = [directory / FILE_NAME, *([Path(own) / "dws" / FILE_NAME] if own else [])]
     if sys.platform != "win32":  # there, any user can create that directory
         paths.append(SYSTEM_FILE)
-    # After runuser(1), HOME and the working directory may still be root's, where Path.is_file would raise.
-    return next(filter(os.path.isfile, paths), None)
+    return next((path for path in paths if _is_file(path)), None)
+
+
+def _is_file(path: Path) -> bool:
+    try:
+        return path.is_file()
+    except PermissionError:
+        # After runuser(1), HOME and the working directory may still be root's.
+        return False
 
 
 def _parsed(setting: Setting, value: Any, source: str) -> Any:
