@@ -44,13 +44,13 @@ RUN python3 -m venv --without-pip /opt/dws \
     && /opt/dws/bin/python /src/deploy/container/prune_apprise.py \
     && rm -r apprise/assets apprise/i18n yaml _yaml [Pp]y[Yy][Aa][Mm][Ll]-* *oauthlib* \
         markdown [Mm]arkdown-* /opt/dws/bin/apprise /opt/dws/bin/markdown_py \
-    # zstandard's second backend is for PyPy.
-    && rm -f zstandard/_cffi*.so \
+    # zstandard's second backend is for PyPy, and charset_normalizer has the same code in Python.
+    && rm -f zstandard/_cffi*.so charset_normalizer/*.so \
     # Libraries ship their tests, type stubs, and the sources of their compiled modules.
     && rm -rf acme/_internal/tests \
     && find . -regex '.*\.\(c\|cpp\|pyx\|pyi\)' -delete \
-    # No node loads the load generator or the simulator, so they can do without precompiled bytecode.
-    && find loadgen dws/sim -name __pycache__ -prune -exec rm -r {} + \
+    # No node loads these packages, so they can do without precompiled bytecode.
+    && find loadgen dws/sim patterns/bench patterns/demos rich cffi pycparser -name __pycache__ -prune -exec rm -r {} + \
     && /opt/dws/bin/python /src/deploy/container/update_records.py \
     && chmod -R a+rX /opt/dws \
     && install -D -m 644 /src/deploy/container/dws.toml /etc/dws/dws.toml
