@@ -19,8 +19,7 @@ from dws.primitives.unknown_fields import rewritten_json
 from dws.protocol.messages import ABSENT, ANY
 from dws.protocol.names import BACKUP_KEY_PAGE
 from dws.sdk.audited import put_audited
-from dws.sdk.client import Client, calls_of
-from dws.sdk.transport.thread_runner import complete
+from dws.sdk.client import Client
 from dws.tenancy.audit import AuditEntry
 
 
@@ -95,4 +94,4 @@ def _store(client: Client, record: _KeyRecord, action: str, version: int, stored
         {BACKUP_KEY_PAGE: rewritten_json(stored, record)},
         AuditEntry(time.time(), "", action, record.key.id),
     )
-    complete(put_audited(calls_of(client), pages, entry, conditions={BACKUP_KEY_PAGE: version}))
+    client._complete(put_audited, pages, entry, conditions={BACKUP_KEY_PAGE: version})

@@ -431,7 +431,7 @@ class ConfigRestore:
         def put(pages: Sequence[str]) -> None:
             detail = what + ", ".join(page.removeprefix(CONFIG_PREFIX) for page in pages)
             entry = AuditEntry(time.time(), "", "restore", f"backup {self._job.backup}", detail)
-            complete(write_records(calls_of(self._client), [by_page[page] for page in pages], entry))
+            self._client._complete(write_records, [by_page[page] for page in pages], entry)
 
         refused: set[str] = set()
         for pages in grouped(list(by_page), _BATCH_PAGES):

@@ -25,8 +25,6 @@ from dws.protocol.names import (
 )
 from dws.protocol.releases import SiteState, blob_name, is_state
 from dws.protocol.urls import is_rules_file
-from dws.sdk.client import calls_of
-from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.config import ClusterConfig, is_in_site, top_folder
 from dws.tenancy.history import folder_of
 from dws.tenancy.records import ROOT
@@ -112,7 +110,7 @@ class GuardCheck:
             paths = (
                 []
                 if job.allow_public
-                else complete(opened_paths(calls_of(job.client), site, state, {}, read))
+                else job.client._complete(opened_paths, site, state, {}, read)
             )
         except NotFound:
             return ""  # The restore never activates an incomplete release, and reports that itself.

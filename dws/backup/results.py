@@ -10,8 +10,7 @@ from dws.backup.create import BackupResult
 from dws.errors import Conflict, ErrorReason, Refused
 from dws.protocol.messages import ABSENT
 from dws.sdk.audited import RecordWrite, write_status
-from dws.sdk.client import Client, calls_of
-from dws.sdk.transport.thread_runner import complete
+from dws.sdk.client import Client
 from dws.tenancy.backup_results import (
     MANUAL_RESULTS_PAGE,
     SCHEDULED_RESULTS_PAGE,
@@ -51,7 +50,7 @@ def record_run(
         results = results_in(page.record if page else None, status.cluster).after(run, bucket)
         write = RecordWrite(name, results, results.extra, page.record.version if page else ABSENT)
         try:
-            complete(write_status(calls_of(client), write, _WRITE_TIMEOUT_S))
+            client._complete(write_status, write, _WRITE_TIMEOUT_S)
         except Conflict:
             continue
         return

@@ -17,8 +17,7 @@ from dws.errors import Conflict, DwsError, ErrorReason, NotAllowed, Refused
 from dws.protocol.messages import ABSENT, ClusterStatus
 from dws.protocol.names import BACKUP_PREFIX
 from dws.sdk.audited import RecordWrite, write_records, write_status
-from dws.sdk.client import Client, calls_of
-from dws.sdk.transport.thread_runner import complete
+from dws.sdk.client import Client
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.backup_results import (
     records_backups,
@@ -100,8 +99,8 @@ def _change(client: Client, edit: Callable[[Lineage], Lineage], entry: AuditEntr
         )
         with suppress(Conflict):
             if entry:
-                complete(write_records(calls_of(client), [write], entry))
+                client._complete(write_records, [write], entry)
             else:
-                complete(write_status(calls_of(client), write, _WRITE_TIMEOUT_S))
+                client._complete(write_status, write, _WRITE_TIMEOUT_S)
             return
     raise Conflict(f"other backups changed {LINEAGE_PAGE} first, {_ATTEMPTS} times in a row; try again")

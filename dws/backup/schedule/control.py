@@ -18,8 +18,7 @@ from dws.errors import (
 from dws.primitives.versions import is_at_least
 from dws.protocol.messages import ANY, ClusterStatus
 from dws.sdk.audited import RecordWrite, write_records
-from dws.sdk.client import Client, calls_of
-from dws.sdk.transport.thread_runner import complete
+from dws.sdk.client import Client
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.backup_schedule import (
     REQUEST_PAGE,
@@ -128,4 +127,4 @@ def _store(
     entry: AuditEntry,
 ) -> None:
     write = RecordWrite(page, record, extra_of(record) if record else {}, version, content)
-    complete(write_records(calls_of(client), [write], entry))
+    client._complete(write_records, [write], entry)

@@ -23,8 +23,7 @@ from dws.balancer.backup_scheduler import BackUp, RecordFailure, RefreshKey, is_
 from dws.errors import Conflict, DwsError
 from dws.nodes.backup_launcher import WorkerSettings
 from dws.sdk.audited import RecordWrite, write_status
-from dws.sdk.client import Client, Progress, calls_of
-from dws.sdk.transport.thread_runner import complete
+from dws.sdk.client import Client, Progress
 from dws.tenancy.backup_schedule import RUN_PAGE, BackupSchedule, Run, extra_of
 
 _log = logging.getLogger("dws.backup")
@@ -85,7 +84,7 @@ def _store_run(client: Client, run: Run, version: int) -> int:
     """Replace that version of the run's page, and return the new one. Raises Conflict."""
     run = replace(run, error=run.error[:_ERROR_MAX_CHARS])
     write = RecordWrite(RUN_PAGE, run, extra_of(run), version)
-    return complete(write_status(calls_of(client), write, _CLIENT_TIMEOUT_S))
+    return client._complete(write_status, write, _CLIENT_TIMEOUT_S)
 
 
 def _attempt(

@@ -7,12 +7,11 @@ from dws.doctor.alerts.receivers import receiver_findings
 from dws.doctor.rules.findings import Finding
 from dws.primitives.versions import is_at_least
 from dws.protocol.messages import ClusterStatus
-from dws.sdk.client import Client, calls_of
-from dws.sdk.transport.thread_runner import complete
+from dws.sdk.client import Client
 
 
 def survey_alerts(client: Client, status: ClusterStatus) -> list[Finding]:
     if not is_at_least(status.dws_version, (0, 6)):
         return []
-    receivers = complete(list_receivers(calls_of(client), status.cluster))
+    receivers = client._complete(list_receivers, status.cluster)
     return list(receiver_findings(receivers, time.time()))

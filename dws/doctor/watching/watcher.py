@@ -25,8 +25,7 @@ from dws.host.agent.output import FailureLog
 from dws.protocol.messages import ABSENT, ALIVE
 from dws.protocol.names import ALERT_STATE_PAGE
 from dws.sdk.audited import RecordWrite, write_status
-from dws.sdk.client import Client, calls_of
-from dws.sdk.transport.thread_runner import complete
+from dws.sdk.client import Client
 
 _log = logging.getLogger("dws.alerts")
 
@@ -65,7 +64,7 @@ class Watcher:
         self._channel.deliver(receivers, cluster_name, host_name)
         self._store()
         with self._tidying.attempt():
-            complete(remove_duplicates(calls_of(self._client), receivers, self._keys))
+            self._client._complete(remove_duplicates, receivers, self._keys)
         pause_s = _SENDING_POLL_S if self._channel.notifier.is_sending else POLL_S
         return max(0.0, min(pause_s, self._check_at - time.monotonic()))
 
@@ -80,7 +79,7 @@ class Watcher:
             self._stored, self._version = AlertState(), ABSENT
         elif page.record.version != self._version:
             try:
-                self._stored = complete(read_state(calls_of(self._client)))
+                self._stored = self._client._complete(read_state)
             except DwsError as error:
                 if time.monotonic() < self._load_until:
                     raise
@@ -108,5 +107,5 @@ class Watcher:
         self._store_at = time.monotonic() + _STORE_RETRY_S
         write = RecordWrite(ALERT_STATE_PAGE, None, {}, self._version, msgspec.json.encode(state))
         with self._storing.attempt():
-            self._version = complete(write_status(calls_of(self._client), write, _STORE_TIMEOUT_S))
+            self._version = self._client._complete(write_status, write, _STORE_TIMEOUT_S)
             self._stored, self._store_at = state, -inf

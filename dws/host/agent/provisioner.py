@@ -18,8 +18,7 @@ from dws.host.directory import HostDirectory, load_document, save_document
 from dws.host.private_default import apply_to_existing
 from dws.protocol.messages import ABSENT
 from dws.sdk.audited import RecordWrite, write_records
-from dws.sdk.client import Client, calls_of
-from dws.sdk.transport.thread_runner import complete
+from dws.sdk.client import Client
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.provisioning import AUTHOR, ROOT_KEY_NAME, Provisions, RootLogin, plan_root_key
@@ -119,7 +118,7 @@ class Provisioner:
         detail = ", replaces ".join([root.grants_text, *plan.replaces])
         writes = [RecordWrite.of(key, versions.get(page_of(key), ABSENT)) for key in (root, *revoked)]
         entry = AuditEntry(now, AUTHOR, "access-key create", root.name, detail)
-        complete(write_records(calls_of(client), writes, entry))
+        client._complete(write_records, writes, entry)
         _log.info("set the access key %s from DWS_ROOT_USER and DWS_ROOT_PASSWORD", root.name)
 
     def _digest(self, login: RootLogin) -> str:
