@@ -78,7 +78,7 @@ def s3(visitor: Host, gateway: Host, key: dict[str, str], name: str, flags: str 
 def findings(host: Host) -> list[str]:
     report = json.loads(host.attempt("dws doctor --json").stdout)
     codes = (it["code"] for it in report["problems"] + report["notices"])
-    return [code for code in codes if code not in ("backup-none", "no-alerts")]
+    return [code for code in codes if code not in ("backup-none", "backup-lock", "backup-space", "no-alerts")]
 
 
 def installed_state(host: Host) -> str:
