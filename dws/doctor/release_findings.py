@@ -13,7 +13,8 @@ from dws.doctor.rules.findings import Finding, notice, problem
 from dws.doctor.site_checks import check_unapplied
 from dws.errors import DwsError, TimedOut
 from dws.protocol.urls import NETLIFY_TOML
-from dws.sdk.client import Client
+from dws.sdk.client import Client, calls_of
+from dws.sdk.transport.thread_runner import complete
 
 #: Time limit for the whole check. Sites that are not reached by then are skipped, with a notice.
 CHECK_MAX_S: Final = 30.0
@@ -67,7 +68,7 @@ def _check_netlify_toml(client: Client, site: str) -> Iterator[Finding]:
     """Report a `netlify.toml` in the active release. A deploy that applies the file does not store it."""
     active = take(ClientLink(client, site), Look()).state.current
     if active and active.manifest:
-        data = client._complete(ReleaseBlobs, site).rule_file(active.manifest, f"/{NETLIFY_TOML}")
+        data = complete(ReleaseBlobs(calls_of(client), site).rule_file(active.manifest, f"/{NETLIFY_TOML}"))
         reason = f"release {active.number} was made by a version of dws that ignored this file"
         yield from check_unapplied(f"{site}/{NETLIFY_TOML}", data, reason)
 
