@@ -51,7 +51,10 @@ def load_write_key(client: Client, keys: ClusterKeys | None, identity: bytes = b
     """
     [page] = client.stat([BACKUP_KEY_PAGE])
     if page is None:
-        raise ConfigError("this cluster has no key for encrypted backups; create one with `dws backup-key`")
+        raise ConfigError(
+            "this cluster has no key for encrypted backups; create one with `dws backup-key`, or add"
+            " --existing to continue with a recovery key that you have"
+        )
     remedy = "put your recovery key in DWS_BACKUP_KEY, and run `dws backup-key --existing --replace`"
     stored = client.get(BACKUP_KEY_PAGE)
     try:

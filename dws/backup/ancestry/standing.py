@@ -59,7 +59,8 @@ class Standing(Struct, frozen=True):
         if not self.verdict.may_write:
             raise Conflict(
                 f"{self.cause}; no backup was made or deleted. If this is the real cluster, stop any other,"
-                f" and run `{command} --take-over`. If not, turn its backups off or use another target"
+                f" and run `{command} --take-over`. If not, remove its alerts, and turn its backups off or"
+                " use another target"
             )
 
     def sparing(self, keep: Retention, now: float) -> Retention:

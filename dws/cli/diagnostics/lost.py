@@ -57,7 +57,8 @@ def accept(session: Session, /, target: str, yes: bool, dry_run: bool) -> int:
     """Remove what `dws lost ls` shows from the catalog. This needs the admin role.
 
     Intact earlier versions stay in the history. Lost rule files, such as _headers, and lost parts of releases
-    stay too, because removing them could publish something. The exit code is then 1.
+    stay too, because removing them could publish something. So do the key and the schedule of backups, which
+    you must set again. The exit code is then 1.
     """
     trees.check_name_or_prefix(target, is_prefix=True)
     asks = not (yes or dry_run)

@@ -96,7 +96,10 @@ def backup_findings(health: BackupHealth) -> Iterator[Finding]:
             level, remedy = problem, "read the leading balancer's log, and try `dws backup-schedule run`"
         case BackupState.FAILED if health.is_scheduled:
             level = problem
-            remedy = "remove the cause, and then run `dws backup-schedule run`; `set` stores new credentials"
+            remedy = (
+                "unless the error names a command, remove the cause, and then run `dws backup-schedule run`;"
+                " `set` stores new credentials"
+            )
         case BackupState.FAILED:
             remedy = "remove the cause, and then run `dws backup` again"
         case BackupState.PENDING:

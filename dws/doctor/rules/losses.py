@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from dws.access.losses import reason_to_stay
 from dws.doctor.rules.findings import Finding, notice, problem
 from dws.primitives.plurals import counted
 from dws.protocol.messages import ClusterStatus, LossStatus
@@ -23,7 +24,7 @@ def loss_findings(status: ClusterStatus, absent: Sequence[str]) -> Iterator[Find
     lost, texts, remedies = status.lost or LossStatus(), [], []
     if lost.pages:
         texts.append(f"has lost {counted(lost.pages, 'file')}, with no live copy left: {_names_text(lost)}")
-        remedies.append(_ACCEPT)
+        remedies += dict.fromkeys(reason_to_stay(name) or _ACCEPT for name in sorted(lost.names))
     if unavailable := status.unavailable_pages:
         what = "other " * bool(texts) + ("pages or kept versions" if status.kept_versions else "pages")
         where = f"; unavailable servers: {', '.join(absent)}" if absent else ""

@@ -84,6 +84,12 @@ def test_lost_page_that_may_protect_others_is_not_discarded(name):
     assert discard(bucket, put_and_lose(bucket, name)) == "refused"
 
 
+@pytest.mark.parametrize("name", ["/_dws/config/backup/key", "/_dws/config/backup/schedule"])
+def test_accepting_losses_cannot_end_the_backups(name):
+    bucket = BucketDesk()
+    assert discard(bucket, put_and_lose(bucket, name)) == "refused"
+
+
 @pytest.mark.parametrize("versioning", ["", ENABLED, SUSPENDED])
 def test_intact_earlier_version_is_neither_deleted_nor_published(versioning):
     bucket = BucketDesk(history_s=0 if versioning else HOUR_S)
