@@ -10,14 +10,15 @@ from dws.doctor.alerts.messages import Alert, Message, Outcome
 from dws.doctor.alerts.receivers import Receiver
 from dws.doctor.alerts.state import AlertState, decode_state
 from dws.doctor.watching.notifier import REMINDER_S, Notifier
+from dws.doctor.watching.tracker import Situation
 
 HOOK, MAIL, BEAT = Receiver("hook", "", b""), Receiver("mail", "", b""), Receiver("beat", "", b"", True)
 DELIVERED, REFUSED = Outcome(), Outcome("refused")
 
 
-def due(notifier, receivers, codes, now):
+def due(notifier, receivers, codes, now, **others):
     alerts = [Alert(code, "beat", f"for {now} s", "", 0.0) for code in codes]
-    return notifier.due(receivers, alerts, Message("test", "", "", 1e9 + now), now)
+    return notifier.due(receivers, Situation(alerts, **others), Message("test", "", "", 1e9 + now), now)
 
 
 def send(notifier, receiver, codes, now, outcome=DELIVERED):
@@ -67,6 +68,17 @@ def test_heartbeat_stops_during_an_alert_and_rarely_changes_the_state(notifier):
     stored = notifier.state
     assert [send(notifier, BEAT, "a", 60), send(notifier, BEAT, "", 120)] == [None, "heartbeat"]
     assert notifier.state == stored
+
+
+def test_heartbeat_waits_while_a_problem_is_too_new_for_an_alert(notifier):
+    assert not due(notifier, [BEAT], "", 0, pending={("a", "cluster")})
+
+
+def test_problem_that_has_just_gone_is_not_called_ongoing_but_is_resolved_later(notifier):
+    send(notifier, HOOK, "a", 0)
+    assert due(notifier, [HOOK], "ab", 1, fading={("a", "beat")})["hook"].ongoing == ()
+    notifier.finished("hook", DELIVERED, 1)
+    assert [it.code for it in due(notifier, [HOOK], "b", 2)["hook"].resolved] == ["a"]
 
 
 def test_slow_receiver_delays_no_other_and_can_be_removed(notifier):

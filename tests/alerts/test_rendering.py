@@ -18,8 +18,9 @@ from tests.alerts.samples import PROBLEM, problem
 
 def test_subject_names_the_most_important_alert():
     message = replace(PROBLEM, resolved=problem("disk").new, ongoing=problem("backup").new)
-    assert subject_of(message) == "dws shop: Problem: h2 is down (and 2 more)"
-    assert subject_of(replace(message, new=())) == "dws shop: Resolved: disk (and 1 more)"
+    assert subject_of(message) == "dws shop: Problem: h2 is down"
+    assert subject_of(replace(message, new=message.new * 3)).endswith("h2 is down (and 2 more)")
+    assert subject_of(replace(message, new=())) == "dws shop: Resolved: disk"
     assert subject_of(replace(message, new=(), resolved=())) == "dws shop: Still a problem: backup"
 
 

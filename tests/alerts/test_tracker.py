@@ -19,10 +19,10 @@ def changes(checks, tracker=None):
     """Return the codes of the alerts, by the number of each check that changes them."""
     tracker, found = tracker or Tracker(), {}
     for number, check in enumerate(checks):
-        before = [it.key for it in tracker.alerts]
+        before = [it.key for it in tracker.situation.alerts]
         tracker.observe(list(map(finding, check.split())), {"h2-disk"}, 20.0 * number, 0.0)
-        if [it.key for it in tracker.alerts] != before:
-            found[number] = " ".join(it.code for it in tracker.alerts)
+        if [it.key for it in tracker.situation.alerts] != before:
+            found[number] = " ".join(it.code for it in tracker.situation.alerts)
     return found
 
 
@@ -37,6 +37,7 @@ CASES = {
     "warning that comes true": (LOW + ["disk-full@h2-disk"] * 9, {3: "disk-low", 7: "disk-full disk-low"}),
     "dead host": ([f"{EFFECTS} host-down@h2"] * 9, {3: "host-down"}),
     "late effect": (["host-down@h2"] + ["no-copy host-down@h2"] * 9, {3: "host-down no-copy"}),
+    "problems that end together": (["a b"] * 4 + ["b"] + [""] * 5, {3: "a b", 7: ""}),
     "unrelated blip": (["a"] * 3 + ["a b"] + ["a"] * 5, {3: "a"}),
     "effect without an outage": (["too-few-copies"] * 4, {3: "too-few-copies"}),
     "rolling restart": ([f"{EFFECTS} {it}" for n in "123" for it in (*[f"host-down@h{n}"] * 2, "")], {}),
@@ -54,7 +55,7 @@ def test_alerts_follow_the_checks(checks, expected):
 def test_inherited_alert_continues_with_its_start_or_is_resolved():
     tracker = Tracker(Alert(code, "cluster", "old", "old", 7.0) for code in "ab")
     assert changes(["a"] * 5, tracker) == {3: "a"}
-    assert tracker.alerts == [Alert("a", "cluster", "text", "remedy", 7.0)]
+    assert tracker.situation.alerts == [Alert("a", "cluster", "text", "remedy", 7.0)]
 
 
 def test_many_findings_of_one_kind_are_summarized_and_hide_no_other_kind():
@@ -70,3 +71,8 @@ def test_alert_changes_exactly_when_four_checks_in_a_row_agree(seed):
         if state not in checks[number - 3 : number + 1]:
             expected[number] = state = checks[number]
     assert changes(checks) == expected != {}
+
+
+def test_situation_names_what_is_about_to_begin_or_end():
+    changes(["a"] * 4 + ["b"], tracker := Tracker())
+    assert (tracker.situation.fading, tracker.situation.pending) == ({("a", "cluster")}, {("b", "cluster")})

@@ -72,7 +72,7 @@ def ls(session: Session, /) -> None:
         receivers = client._complete(list_receivers)
     rows = (
         (
-            it.id, _use(it), it.url, output.time_text(it.sent_at) if it.sent_at else "never",
+            it.id, _use(it), it.url, _last_sent(it),
             f"{it.state}: {it.error}" if it.error else it.state,
         )
         for it in receivers
@@ -120,3 +120,10 @@ def _read_url() -> str:
 
 def _use(receiver: "ReceiverInfo") -> str:
     return "heartbeats" if receiver.heartbeat else "alerts"
+
+
+def _last_sent(receiver: "ReceiverInfo") -> str:
+    if not receiver.sent_at:
+        return "never"
+    # The cluster stores the time of only one heartbeat an hour.
+    return output.time_text(receiver.sent_at) + (" or later" if receiver.heartbeat else "")

@@ -14,7 +14,6 @@ from dws.primitives.retry_after import retry_after_s
 
 #: How long a receiver may be silent.
 SILENCE_MAX_S: Final = 15.0
-_RETRY_AFTER_MAX_S: Final = 3600.0
 _QUOTED_MAX_CHARS: Final = 160
 
 
@@ -26,7 +25,7 @@ def http_failure(status: int, retry_after: str, detail: str = "") -> Outcome:
         error += f": {detail}"
     elif status in (401, 403, 404, 410):
         error += "; check the URL and its password or token"
-    return Outcome(error, min(retry_after_s(retry_after, time.time()), _RETRY_AFTER_MAX_S))
+    return Outcome(error, retry_after_s(retry_after, time.time()))
 
 
 def cause_of(error: BaseException) -> str:

@@ -67,7 +67,8 @@ def subject_of(message: Message) -> str:
     """Return one line with the cluster and the most important alert."""
     entries = _entries(message)
     start = f"dws {_line(message.cluster, _NAME_MAX_BYTES)}: "
-    end = f" (and {len(entries) - 1} more)" if len(entries) > 1 else ""
+    alike = len(message.new or message.resolved or message.ongoing)
+    end = f" (and {alike - 1} more)" if alike > 1 else ""
     point = _headline(*entries[0]) if entries else _WITHOUT_ALERTS.get(message.event, "")
     subject = start + _line(point, _SUBJECT_MAX_BYTES - len(start.encode()) - len(end)) + end
     # In a mail header, "=?" starts an encoded word, which can hold any character.

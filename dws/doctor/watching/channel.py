@@ -31,7 +31,7 @@ class Channel:
         for receiver_id, outcome in self._courier.poll().items():
             self._finish(receiver_id, outcome)
         blank = Message("test", cluster_name, host_name, time.time())
-        due = self.notifier.due(receivers, self.tracker.alerts, blank, time.monotonic())
+        due = self.notifier.due(receivers, self.tracker.situation, blank, time.monotonic())
         parcels = {}
         for receiver in (it for it in receivers if it.id in due):
             if not receiver.is_heartbeat:

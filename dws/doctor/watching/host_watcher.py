@@ -37,10 +37,16 @@ _AGENT_TIMEOUT_S: Final = 2.0
 
 
 class _Saved(Struct, frozen=True):
-    """What a host needs to report by itself, even after a restart. The URLs stay sealed."""
+    """What a host needs to report by itself, even after a restart. The URLs stay sealed.
+
+    Attributes:
+        state: That of the host's own alert.
+        leaders_state: That of the cluster's alerts, while this host sends them. It survives a lost disk.
+    """
 
     receivers: tuple[Receiver, ...] = ()
     state: AlertState = AlertState()
+    leaders_state: AlertState = AlertState()
 
 
 class HostWatcher:
@@ -53,7 +59,7 @@ class HostWatcher:
         except (Refused, OSError) as error:
             _log.warning("the receivers of alerts are unknown until a balancer answers: %s", error)
             self._saved = _Saved()
-        self._receivers = self._saved.receivers
+        self._receivers, self._leaders_state = self._saved.receivers, self._saved.leaders_state
         self._own = Channel(self._saved.state, ClusterKeys.load(directory.keys), _NO_LEADER_S)
         self._watcher: Watcher | None = None
         self._watching = FailureLog("watch the cluster", _FAILOVER_S)
@@ -71,10 +77,9 @@ class HostWatcher:
         else:
             if status and self._receivers and is_leader(host, Snapshot(roster, {}, status)):
                 with self._watching.attempt():
-                    pause_s = self._leaders_watcher(store.client).step(self._receivers, name, host.name)
-            elif self._watcher:
-                self._watcher.close()
-                self._watcher = None
+                    pause_s = self._lead(store.client, name, host.name)
+            else:
+                self._stand_down()
         self._own.tracker.observe(findings, set(), now, time.time())
         # Heartbeats and tests are left to the leader's watcher.
         people = [replace(it, test_id="") for it in self._receivers if not it.is_heartbeat]
@@ -89,13 +94,21 @@ class HostWatcher:
         self._receivers = tuple(receivers_of(records, status.cluster)) if status else ()
         return status
 
-    def _leaders_watcher(self, client: Client) -> Watcher:
+    def _lead(self, client: Client, cluster_name: str, host_name: str) -> float:
         if self._watcher is None:
-            self._watcher = Watcher(client, self._directory.balancers_url, self._directory.keys)
-        return self._watcher
+            directory = self._directory
+            self._watcher = Watcher(client, directory.balancers_url, directory.keys, self._leaders_state)
+        pause_s = self._watcher.step(self._receivers, cluster_name, host_name)
+        self._leaders_state = self._watcher.state
+        return pause_s
+
+    def _stand_down(self) -> None:
+        if self._watcher is not None:
+            self._watcher.close()
+        self._watcher, self._leaders_state = None, AlertState()
 
     def _save(self) -> None:
-        if (current := _Saved(self._receivers, self._own.notifier.state)) != self._saved:
+        if (current := _Saved(self._receivers, self._own.notifier.state, self._leaders_state)) != self._saved:
             with self._saving.attempt():
                 save_document(self._directory.alerts_file, current, keep_spare=True)
                 self._saved = current

@@ -11,9 +11,10 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.doctor.alerts.messages import Alert, Message, Outcome
+from dws.doctor.alerts.messages import Message, Outcome
 from dws.doctor.alerts.receivers import Receiver
 from dws.doctor.alerts.state import AlertState, Delivery
+from dws.doctor.watching.tracker import Situation
 
 REMINDER_S: Final = 86_400.0
 HEARTBEAT_S: Final = 60.0
@@ -50,15 +51,15 @@ class Notifier:
         return any(it.in_flight for it in self._lines.values())
 
     def due(
-        self, receivers: Sequence[Receiver], alerts: Sequence[Alert], blank: Message, now: float
+        self, receivers: Sequence[Receiver], situation: Situation, blank: Message, now: float
     ) -> dict[str, Message]:
         """Return the messages to send now, by receiver id. `blank` supplies their sender and their time."""
         busy = {name: it for name, it in self._lines.items() if it.in_flight}
         self._lines = busy | {it.id: self._lines.get(it.id) or _Line() for it in receivers}
         self._forget_resolved()
         # The alert about a failing heartbeat URL could never end if it stopped the heartbeats.
-        heartbeats = {it.id for it in receivers if it.is_heartbeat}
-        is_well = all(it.code == "alert-failing" and it.where in heartbeats for it in alerts)
+        harmless = {("alert-failing", it.id) for it in receivers if it.is_heartbeat}
+        is_well = {*situation.pending, *(it.key for it in situation.alerts)} <= harmless
         messages = {}
         for receiver in (it for it in receivers if it.id not in busy):
             line = self._lines[receiver.id]
@@ -68,8 +69,10 @@ class Notifier:
                 continue
             if receiver.is_heartbeat:
                 line.in_flight = replace(blank, event="heartbeat") if is_well or is_test else None
+            elif is_test:
+                line.in_flight = replace(blank, event="test")
             else:
-                line.in_flight = replace(blank, event="test") if is_test else self._news(line, alerts, blank)
+                line.in_flight = self._news(line, situation, blank)
             if line.in_flight:
                 messages[receiver.id] = line.in_flight
         return messages
@@ -90,15 +93,17 @@ class Notifier:
         if not is_heartbeat or abs(message.at - delivery.sent_at) >= _HEARTBEAT_STORED_S:
             delivery = replace(delivery, sent_at=message.at)
         if message.event not in ("test", "heartbeat"):
-            told = {it.key: it for it in (*message.new, *message.ongoing)}
-            delivery = replace(delivery, told=tuple(told), told_at=message.at)
-            self._told |= told
+            listed = {it.key: it for it in (*message.new, *message.ongoing)}
+            told = {*delivery.told, *listed} - {it.key for it in message.resolved}
+            delivery = replace(delivery, told=tuple(sorted(told)), told_at=message.at)
+            self._told |= listed
         line.delivery = replace(delivery, error="", failing_since=0.0)
         line.next_at, line.backoff_s = now + (HEARTBEAT_S if is_heartbeat else 0.0), _BACKOFF_MIN_S
         self._forget_resolved()
 
-    def _news(self, line: _Line, alerts: Sequence[Alert], blank: Message) -> Message | None:
-        told, current = line.delivery.told, {it.key for it in alerts}
+    def _news(self, line: _Line, situation: Situation, blank: Message) -> Message | None:
+        told, current = line.delivery.told, {it.key for it in situation.alerts}
+        alerts = [it for it in situation.alerts if it.key not in situation.fading]
         message = replace(
             blank,
             new=tuple(it for it in alerts if it.key not in told),

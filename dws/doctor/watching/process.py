@@ -5,6 +5,7 @@ import time
 
 from dws.auth.keyring import keyring_of
 from dws.doctor.alerts.receivers import receivers_of
+from dws.doctor.alerts.state import AlertState
 from dws.doctor.watching.watcher import POLL_S, Watcher
 from dws.host.agent.output import FailureLog
 from dws.nodes.watcher_launcher import WatcherSettings
@@ -15,7 +16,7 @@ from dws.sdk.client import Client
 def watch(settings: WatcherSettings) -> None:
     keyring, failures = keyring_of(settings.keys), FailureLog("watch the cluster")
     with Client(settings.balancer, key=keyring.key if keyring else None) as client:
-        watcher = Watcher(client, settings.balancer, settings.keys)
+        watcher = Watcher(client, settings.balancer, settings.keys, AlertState())
         while True:
             pause_s = POLL_S
             with failures.attempt():

@@ -5,7 +5,7 @@ been absent for a minute. Restarts and brief relapses therefore send nothing.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Sequence, Set
+from collections.abc import Iterable, Mapping, Sequence, Set
 from typing import Final
 
 from msgspec import Struct
@@ -39,6 +39,19 @@ _CONSEQUENCES: Final = frozenset(
 )
 
 
+class Situation(Struct, frozen=True):
+    """The alerts, with outages first and warnings last.
+
+    Attributes:
+        fading: Those alerts that the last check did not find, and that will end unless they come back.
+        pending: The findings that are not alerts yet.
+    """
+
+    alerts: Sequence[Alert]
+    fading: Set[AlertKey] = frozenset()
+    pending: Set[AlertKey] = frozenset()
+
+
 class _Sighting(Struct):
     alert: Alert
     first_at: float
@@ -54,10 +67,13 @@ class Tracker:
         self._sightings = {it.key: _Sighting(it, 0.0, is_pending=False) for it in inherited}
 
     @property
-    def alerts(self) -> list[Alert]:
-        """The current alerts, with outages first and warnings last."""
+    def situation(self) -> Situation:
         alerts = (it.alert for it in self._sightings.values() if not it.is_pending)
-        return sorted(alerts, key=lambda it: (it.code not in _OUTAGES, it.code in _WARNINGS))
+        return Situation(
+            sorted(alerts, key=lambda it: (it.code not in _OUTAGES, it.code in _WARNINGS)),
+            fading={key for key, it in self._sightings.items() if it.absent_since is not None},
+            pending={key for key, it in self._sightings.items() if it.is_pending},
+        )
 
     def observe(self, findings: Sequence[Finding], offline: Set[str], now: float, unix_now: float) -> None:
         """Take the result of one check. `offline` names the web servers that are not running."""
@@ -75,9 +91,7 @@ class Tracker:
                 sighting.absent_since = None
             elif sighting.absent_since is None:
                 sighting.absent_since = now
-            elif now - sighting.absent_since >= (_UNCHECKED_S if is_partial else LASTING_S):
-                del self._sightings[key]
-        self._promote(now)
+        self._advance(now, _UNCHECKED_S if is_partial else LASTING_S)
 
     def _note(self, findings: Iterable[Finding], now: float, unix_now: float) -> set[AlertKey]:
         """Record the findings with their latest texts, and return their keys."""
@@ -95,9 +109,18 @@ class Tracker:
             present.add(key)
         return present
 
-    def _promote(self, now: float) -> None:
-        """Raise the alerts that are due. Slightly younger ones join them, as they often share a cause."""
-        pending = [it for it in self._sightings.values() if it.is_pending]
-        if any(now - it.first_at >= self._lasting_s for it in pending):
-            for it in pending:
-                it.is_pending = now - it.first_at < self._lasting_s / 2
+    def _advance(self, now: float, fading_s: float) -> None:
+        """Begin and end the alerts that are due."""
+        sightings = self._sightings.items()
+        present_s = {key: now - it.first_at for key, it in sightings if it.is_pending}
+        absent_s = {key: now - it.absent_since for key, it in sightings if it.absent_since is not None}
+        for key in _due_together(present_s, self._lasting_s):
+            self._sightings[key].is_pending = False
+        for key in _due_together(absent_s, fading_s):
+            del self._sightings[key]
+
+
+def _due_together(ages_s: Mapping[AlertKey, float], period_s: float) -> list[AlertKey]:
+    """Return the keys whose period is over. Those past its half join them, as they often share a cause."""
+    is_any_due = any(age_s >= period_s for age_s in ages_s.values())
+    return [key for key, age_s in ages_s.items() if is_any_due and age_s >= period_s / 2]

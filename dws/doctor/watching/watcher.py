@@ -39,9 +39,12 @@ _LOAD_WAIT_S: Final = 30.0
 
 
 class Watcher:
-    """Call `step` from one thread, while the local balancer leads and the cluster has receivers."""
+    """Call `step` from one thread, while the local balancer leads and the cluster has receivers.
 
-    def __init__(self, client: Client, balancer: str, keys: Path | None) -> None:
+    `known` is the state to continue from if the cluster has none that can be read.
+    """
+
+    def __init__(self, client: Client, balancer: str, keys: Path | None, known: AlertState) -> None:
         # Most agents never send the cluster's alerts, and should not hold the checks in memory.
         from dws.doctor.background import Examiner
 
@@ -49,11 +52,15 @@ class Watcher:
         self._keys = ClusterKeys.load(keys) if keys else None
         self._examiner = Examiner(balancer, keys)
         self._stored, self._version = AlertState(), ABSENT
-        self._channel = Channel(self._stored, self._keys)
+        self._channel = Channel(known, self._keys)
         self._storing = FailureLog("store the state of the alerts")
         self._tidying = FailureLog("remove a duplicate receiver of alerts")
         self._load_until = time.monotonic() + _LOAD_WAIT_S
         self._check_at = self._store_at = -inf
+
+    @property
+    def state(self) -> AlertState:
+        return self._channel.notifier.state
 
     def step(self, receivers: Sequence[Receiver], cluster_name: str, host_name: str) -> float:
         """Do what is due, and return the pause before the next call. Raises DwsError."""
@@ -77,6 +84,8 @@ class Watcher:
         [page] = self._client.stat([ALERT_STATE_PAGE])
         if page is None:
             self._stored, self._version = AlertState(), ABSENT
+        elif page.record.version == self._version and not page.holders:
+            self._stored = AlertState()  # its copies are gone, so it must be stored again
         elif page.record.version != self._version:
             try:
                 self._stored = self._client._complete(read_state)
@@ -102,7 +111,7 @@ class Watcher:
         self._channel.tracker.observe(findings, offline, now, time.time())
 
     def _store(self) -> None:
-        if (state := self._channel.notifier.state) == self._stored or time.monotonic() < self._store_at:
+        if (state := self.state) == self._stored or time.monotonic() < self._store_at:
             return
         self._store_at = time.monotonic() + _STORE_RETRY_S
         write = RecordWrite(ALERT_STATE_PAGE, None, {}, self._version, msgspec.json.encode(state))

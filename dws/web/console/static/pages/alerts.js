@@ -14,7 +14,8 @@ const TONES = {ok: "good", failing: "bad", unusable: "bad"};
 export function alertsCard() {
   const list = loader(() => get("alerts"), ({receivers}) => table(COLUMNS, receivers.map(each => [
     el("span", {}, text(each.url), sub(each.id)), each.heartbeat ? "heartbeats" : "alerts",
-    el("span", {}, pill(each.state, TONES[each.state]), sub(each.error)), date(each.sent_at),
+    el("span", {}, pill(each.state, TONES[each.state]), sub(each.error)),
+    el("span", {}, date(each.sent_at), sub(each.heartbeat && each.sent_at ? "or later" : "")),
     actions(
       button("Test", () => testDialog(each, list), "quiet", each.url),
       button("Remove", () => removeDialog(each, receivers), "quiet red", each.url)),
