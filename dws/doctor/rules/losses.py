@@ -21,7 +21,7 @@ def loss_findings(status: ClusterStatus, absent: Sequence[str]) -> Iterator[Find
 
     `absent` names the unavailable web servers.
     """
-    lost, texts, remedies = status.lost or LossStatus(), [], []
+    lost, texts, remedies = status.lost or LossStatus(), list[str](), list[str]()
     if lost.pages:
         texts.append(f"has lost {counted(lost.pages, 'file')}, with no live copy left: {_names_text(lost)}")
         remedies += dict.fromkeys(reason_to_stay(name) or _ACCEPT for name in sorted(lost.names))

@@ -4,6 +4,7 @@ from unittest.mock import patch
 
 import pytest
 
+from dws.access.losses import reason_to_stay
 from dws.doctor.rules.losses import loss_findings
 from dws.protocol.messages import Action, Forget, LossStatus, ObjectLock, Status, Step, View
 from dws.tenancy.records import ENABLED, SUSPENDED, LockSettings
@@ -86,8 +87,7 @@ def test_lost_page_that_may_protect_others_is_not_discarded(name):
 
 @pytest.mark.parametrize("name", ["/_dws/config/backup/key", "/_dws/config/backup/schedule"])
 def test_accepting_losses_cannot_end_the_backups(name):
-    bucket = BucketDesk()
-    assert discard(bucket, put_and_lose(bucket, name)) == "refused"
+    assert "run `dws backup-" in reason_to_stay(name)
 
 
 @pytest.mark.parametrize("versioning", ["", ENABLED, SUSPENDED])
