@@ -14,6 +14,7 @@ import msgspec
 from dws.doctor.alerts.messages import Message, Outcome
 from dws.doctor.alerts.services import service_scheme
 from dws.runtime.processes import node_environment
+from dws.stores.memory_file import memory_file
 
 #: The URL and the message for each receiver id.
 Parcels = Mapping[str, tuple[str, Message]]
@@ -32,7 +33,7 @@ class _Sender:
         self._pending = set(parcels)
         self._within_s, self._deadline = within_s, time.monotonic() + within_s
         # Unlike a pipe, a file in memory takes any amount without blocking.
-        with ExitStack() as kept, ExitStack() as passed, open(os.memfd_create("parcels"), "w+b") as stdin:
+        with ExitStack() as kept, ExitStack() as passed, memory_file("parcels") as stdin:
             stdin.write(msgspec.json.encode(parcels))
             stdin.seek(0)
             lifeline, held = os.pipe()
