@@ -26,7 +26,8 @@ PYTEST  = $(call pytest,$(VENV))
 SPREAD  = --dist worksteal -n 4
 # The code that also runs on macOS and Windows.
 CLIENT  = patterns/easy $(filter-out %/lifeline.py,$(wildcard patterns/zeromq/*.py)) \
-          $(addprefix dws/,auth backup bulk client deploy doctor filesystem sdk settings runtime/dns.py runtime/endpoints.py) \
+          $(addprefix dws/,auth backup bulk client deploy filesystem sdk settings runtime/dns.py runtime/endpoints.py) \
+          $(filter-out %/courier.py %/sender.py,$(wildcard dws/doctor/*.py dws/doctor/*/*.py)) \
           $(addprefix dws/stores/,atomic_files.py memory_file.py store_directory.py) \
           $(addprefix dws/cli/,*.py backups deploys diagnostics files tenancy versions) \
           $(patsubst %,dws/cli/%.py,hosts/invite hosts/ls hosts/remove nodes/keys nodes/maintenance nodes/rebalance)
