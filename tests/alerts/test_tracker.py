@@ -76,3 +76,9 @@ def test_alert_changes_exactly_when_four_checks_in_a_row_agree(seed):
 def test_situation_names_what_is_about_to_begin_or_end():
     changes(["a"] * 4 + ["b"], tracker := Tracker())
     assert (tracker.situation.fading, tracker.situation.pending) == ({("a", "cluster")}, {("b", "cluster")})
+
+
+def test_long_remedy_is_replaced_and_never_truncated():
+    tracker = Tracker(lasting_s=0)
+    tracker.observe([problem("a", "/", "text", "dws rm -r" + " /shop/old" * 150)], set(), 0.0, 0.0)
+    assert tracker.situation.alerts[0].next == "run `dws doctor`"

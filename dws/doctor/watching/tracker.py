@@ -98,7 +98,9 @@ class Tracker:
         counts = Counter(code for code, _ in self._sightings)
         present: set[AlertKey] = set()
         for it in findings:
-            key, text, remedy = (it.code, it.where), it.text[:_TEXT_MAX_CHARS], it.next[:_TEXT_MAX_CHARS]
+            key, text = (it.code, it.where), it.text[:_TEXT_MAX_CHARS]
+            # A truncated command could act on the wrong files.
+            remedy = it.next if len(it.next) <= _TEXT_MAX_CHARS else "run `dws doctor`"
             if key not in self._sightings and counts[it.code] >= PER_CODE_MAX:
                 key, text, remedy = (it.code, _OTHERS), "have the same problem", "list them with `dws doctor`"
             if (known := self._sightings.get(key)) is None:
@@ -110,7 +112,7 @@ class Tracker:
         return present
 
     def _advance(self, now: float, fading_s: float) -> None:
-        """Begin and end the alerts that are due."""
+        """Turn lasting findings into alerts, and resolve the alerts that were absent for `fading_s`."""
         sightings = self._sightings.items()
         present_s = {key: now - it.first_at for key, it in sightings if it.is_pending}
         absent_s = {key: now - it.absent_since for key, it in sightings if it.absent_since is not None}
@@ -121,6 +123,6 @@ class Tracker:
 
 
 def _due_together(ages_s: Mapping[AlertKey, float], period_s: float) -> list[AlertKey]:
-    """Return the keys whose period is over. Those past its half join them, as they often share a cause."""
+    """Once one key is `period_s` old, return all keys at least half as old; they often share a cause."""
     is_any_due = any(age_s >= period_s for age_s in ages_s.values())
     return [key for key, age_s in ages_s.items() if is_any_due and age_s >= period_s / 2]
