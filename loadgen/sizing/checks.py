@@ -14,13 +14,13 @@ from dws.doctor.background import Examiner
 from dws.doctor.rules.findings import is_unchecked
 from dws.doctor.scans import RELEASES_SHARE
 from dws.doctor.surveys import COST_FACTOR
+from dws.doctor.watching.watcher import CHECK_INTERVAL_S
 from dws.errors import DwsError
 from dws.sdk.client import Client
 from dws.supervisor.supervisor import Supervisor
 from loadgen.bench.self_signed import self_signed
 from patterns.zeromq import interrupts
 
-_INTERVAL_S: Final = 20.0
 #: The number of new or changed files in each release of a site.
 _RELEASE_FILES: Final = (200, 20, 20)
 _FIRST_RUNS_MAX: Final = 30
@@ -67,8 +67,8 @@ def measure_checks(cluster: Supervisor, keys: Path, runs: int) -> Iterator[tuple
     if unchecked:
         raise DwsError(f"the last run was incomplete: {unchecked[0]}")
     own_idle, idle = _cpu_percent(nodes, max(2, runs // 2), lambda: None)
-    scan_own_s = sum(it - own_idle for it, _ in first) * _INTERVAL_S / 100
-    scan_s = scan_own_s + max(0.0, sum(it - idle for _, it in first)) * _INTERVAL_S / 100
+    scan_own_s = sum(it - own_idle for it, _ in first) * CHECK_INTERVAL_S / 100
+    scan_s = scan_own_s + max(0.0, sum(it - idle for _, it in first)) * CHECK_INTERVAL_S / 100
     scans = 100 * scan_s / (COST_FACTOR * scan_own_s / RELEASES_SHARE)
     yield "CPU of the idle nodes", idle, "% of a core"
     yield "checks: CPU time of the first full scan", scan_s, "s"
@@ -88,6 +88,6 @@ def _cpu_percent(nodes: list[psutil.Process], runs: int, call: Callable[[], None
     began, own_s, before_s = time.monotonic(), time.process_time(), nodes_s()
     for run in range(runs):
         call()
-        interrupts.sleep(max(0.0, began + (run + 1) * _INTERVAL_S - time.monotonic()))
+        interrupts.sleep(max(0.0, began + (run + 1) * CHECK_INTERVAL_S - time.monotonic()))
     scale = 100 / (time.monotonic() - began)
     return (time.process_time() - own_s) * scale, (nodes_s() - before_s) * scale

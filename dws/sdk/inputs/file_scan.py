@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from blake3 import blake3
 
 from dws.errors import BadName, DwsError
+from dws.primitives.printable import printable
 from dws.protocol.limits import CHUNK_BYTES, GIB, PAGE_MAX_BYTES
 from dws.protocol.names import check_name, name_error
 from dws.protocol.namespace import SYSTEM, kind_of
@@ -196,5 +197,4 @@ def _duplicate_errors(files: list[PlannedFile]) -> Iterator[str]:
 
 def _display(path: Path) -> str:
     """Format a path for display, escaping invalid UTF-8 and unprintable characters."""
-    text = os.fsencode(path).decode(errors="backslashreplace")
-    return text if text.isprintable() else "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
+    return printable(os.fsencode(path).decode(errors="backslashreplace"))
