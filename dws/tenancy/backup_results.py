@@ -63,7 +63,7 @@ class SpaceState(StrEnum):
 
 
 class BucketReport(Struct, frozen=True):
-    """What the target's bucket does with the backups. Times are Unix timestamps.
+    """Whether a bucket locks the backups, and whether pruning frees space. Times are Unix timestamps.
 
     Attributes:
         mode: The mode of the bucket's default retention, whose period is `retention_s`.

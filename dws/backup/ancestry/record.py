@@ -19,9 +19,7 @@ from dws.protocol.names import BACKUP_PREFIX
 from dws.sdk.audited import RecordWrite, write_records, write_status
 from dws.sdk.client import Client
 from dws.tenancy.audit import AuditEntry
-from dws.tenancy.backup_results import (
-    records_backups,
-)
+from dws.tenancy.backup_results import records_backups
 from dws.tenancy.backup_schedule import SCHEDULE_PAGE, schedule_of
 
 LINEAGE_PAGE: Final = f"{BACKUP_PREFIX}lineage"
@@ -60,7 +58,7 @@ def take_over(client: Client, target: str, origin: Origin) -> None:
 
 
 def is_read_only(error: DwsError) -> bool:
-    """Return True if a record was refused for a lasting and normal reason: the key's role or an old node."""
+    """Return True if a write was refused because the key lacks the admin role, or a node is too old."""
     return isinstance(error, NotAllowed) or error.reason == ErrorReason.OLD_NODE
 
 

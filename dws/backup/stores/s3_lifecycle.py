@@ -15,7 +15,7 @@ _FOLDERS: Final = ("packs/", "lists/", "snapshots/")
 def lifecycle_of(rules: Sequence[Document], root: str) -> Lifecycle:
     """Return the effect of the rules on the backups whose keys start with `root`."""
     if not all("Status" in rule for rule in rules):
-        raise StoreError("the lifecycle rules are not in the format of S3")  # Google has its own
+        raise StoreError("the lifecycle rules are not in the format of S3")  # as at Google Cloud Storage
     folders = [root + folder for folder in _FOLDERS]
     delays_days, is_harmful = [], False
     for rule in rules:

@@ -1,4 +1,4 @@
-"""What the operator is told about the bucket of the backups, by `dws doctor` and the backup commands."""
+"""Findings and warnings about the backup bucket's Object Lock, versioning and lifecycle rules."""
 
 from collections.abc import Iterator
 from typing import Final

@@ -1,4 +1,4 @@
-"""The way from findings to receivers: a tracker and a notifier decide, and a courier sends."""
+"""Connects the tracker and the notifier, which decide what to send, to the courier, which sends it."""
 
 import logging
 import time
@@ -30,8 +30,8 @@ class Channel:
         """Collect the outcomes of earlier messages, and start sending those that are due, without waiting."""
         for receiver_id, outcome in self._courier.poll().items():
             self._finish(receiver_id, outcome)
-        blank = Message("test", cluster_name, host_name, time.time())
-        due = self.notifier.due(receivers, self.tracker.situation, blank, time.monotonic())
+        template = Message("test", cluster_name, host_name, time.time())
+        due = self.notifier.due(receivers, self.tracker.situation, template, time.monotonic())
         parcels = {}
         for receiver in (it for it in receivers if it.id in due):
             if not receiver.is_heartbeat:

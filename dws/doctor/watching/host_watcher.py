@@ -1,4 +1,4 @@
-"""The alerts of one host: those of the cluster while its balancer leads, and its own if no balancer does."""
+"""Sends the cluster's alerts while this host is the leader, and a `no-leader` alert if it reaches none."""
 
 import logging
 import time
@@ -40,8 +40,8 @@ class _Saved(Struct, frozen=True):
     """What a host needs to report by itself, even after a restart. The URLs stay sealed.
 
     Attributes:
-        state: That of the host's own alert.
-        leaders_state: That of the cluster's alerts, while this host sends them. It survives a lost disk.
+        state: The deliveries of this host's `no-leader` alert.
+        leaders_state: A copy of the cluster's alert state, in case no web server can return that page.
     """
 
     receivers: tuple[Receiver, ...] = ()
@@ -88,7 +88,7 @@ class HostWatcher:
         return pause_s
 
     def _read_receivers(self, client: Client) -> ClusterStatus | None:
-        """Update the receivers. Return the status, which a cluster without receivers is not asked for."""
+        """Update the receivers. Return the cluster's status, or None if no receiver is stored."""
         records = [page.record for page in client.stat(RECEIVER_PAGES) if page and page.record.extra]
         status = client.status() if records else None
         self._receivers = tuple(receivers_of(records, status.cluster)) if status else ()

@@ -25,7 +25,7 @@ _RETRY_AFTER_MAX_S: Final = 3_600.0
 _HEARTBEAT_STORED_S: Final = 3_600.0
 
 
-class _Line(Struct):
+class _ReceiverState(Struct):
     """A receiver's stored deliveries, with the state of the current attempt."""
 
     delivery: Delivery = Delivery()
@@ -40,55 +40,57 @@ class Notifier:
 
     def __init__(self, state: AlertState) -> None:
         self._told = {it.key: it for it in state.alerts}
-        self._lines = {name: _Line(it) for name, it in state.deliveries.items()}
+        self._entries = {name: _ReceiverState(it) for name, it in state.deliveries.items()}
 
     @property
     def state(self) -> AlertState:
-        return AlertState(tuple(self._told.values()), {name: it.delivery for name, it in self._lines.items()})
+        return AlertState(
+            tuple(self._told.values()), {name: it.delivery for name, it in self._entries.items()}
+        )
 
     @property
     def is_sending(self) -> bool:
-        return any(it.in_flight for it in self._lines.values())
+        return any(it.in_flight for it in self._entries.values())
 
     def due(
-        self, receivers: Sequence[Receiver], situation: Situation, blank: Message, now: float
+        self, receivers: Sequence[Receiver], situation: Situation, template: Message, now: float
     ) -> dict[str, Message]:
-        """Return the messages to send now, by receiver id. `blank` supplies their sender and their time."""
-        busy = {name: it for name, it in self._lines.items() if it.in_flight}
-        self._lines = busy | {it.id: self._lines.get(it.id) or _Line() for it in receivers}
+        """Return the messages to send now, by receiver id. `template` has their sender and time."""
+        busy = {name: it for name, it in self._entries.items() if it.in_flight}
+        self._entries = busy | {it.id: self._entries.get(it.id) or _ReceiverState() for it in receivers}
         self._forget_resolved()
         # The alert about a failing heartbeat URL could never end if it stopped the heartbeats.
         harmless = {("alert-failing", it.id) for it in receivers if it.is_heartbeat}
         is_well = {*situation.pending, *(it.key for it in situation.alerts)} <= harmless
         messages = {}
         for receiver in (it for it in receivers if it.id not in busy):
-            line = self._lines[receiver.id]
-            line.test_id = receiver.test_id
-            is_test = line.test_id != line.delivery.test_id
-            if now < line.next_at and not is_test:
+            entry = self._entries[receiver.id]
+            entry.test_id = receiver.test_id
+            is_test = entry.test_id != entry.delivery.test_id
+            if now < entry.next_at and not is_test:
                 continue
             if receiver.is_heartbeat:
-                line.in_flight = replace(blank, event="heartbeat") if is_well or is_test else None
+                entry.in_flight = replace(template, event="heartbeat") if is_well or is_test else None
             elif is_test:
-                line.in_flight = replace(blank, event="test")
+                entry.in_flight = replace(template, event="test")
             else:
-                line.in_flight = self._news(line, situation, blank)
-            if line.in_flight:
-                messages[receiver.id] = line.in_flight
+                entry.in_flight = self._next_message(entry, situation, template)
+            if entry.in_flight:
+                messages[receiver.id] = entry.in_flight
         return messages
 
     def finished(self, receiver_id: str, outcome: Outcome, now: float) -> None:
-        line = self._lines[receiver_id]
-        message, line.in_flight, delivery = line.in_flight, None, line.delivery
+        entry = self._entries[receiver_id]
+        message, entry.in_flight, delivery = entry.in_flight, None, entry.delivery
         assert message is not None
         is_heartbeat = message.event == "heartbeat"
-        if line.test_id != delivery.test_id:
-            delivery = replace(delivery, test_id=line.test_id, test_error=outcome.error)
+        if entry.test_id != delivery.test_id:
+            delivery = replace(delivery, test_id=entry.test_id, test_error=outcome.error)
         if outcome.error:
             since = delivery.failing_since or message.at
-            line.delivery = replace(delivery, error=outcome.error, failing_since=since)
-            line.next_at = now + max(line.backoff_s, min(outcome.retry_after_s, _RETRY_AFTER_MAX_S))
-            line.backoff_s = min(2 * line.backoff_s, HEARTBEAT_S if is_heartbeat else _BACKOFF_MAX_S)
+            entry.delivery = replace(delivery, error=outcome.error, failing_since=since)
+            entry.next_at = now + max(entry.backoff_s, min(outcome.retry_after_s, _RETRY_AFTER_MAX_S))
+            entry.backoff_s = min(2 * entry.backoff_s, HEARTBEAT_S if is_heartbeat else _BACKOFF_MAX_S)
             return
         if not is_heartbeat or abs(message.at - delivery.sent_at) >= _HEARTBEAT_STORED_S:
             delivery = replace(delivery, sent_at=message.at)
@@ -97,15 +99,15 @@ class Notifier:
             told = {*delivery.told, *listed} - {it.key for it in message.resolved}
             delivery = replace(delivery, told=tuple(sorted(told)), told_at=message.at)
             self._told |= listed
-        line.delivery = replace(delivery, error="", failing_since=0.0)
-        line.next_at, line.backoff_s = now + (HEARTBEAT_S if is_heartbeat else 0.0), _BACKOFF_MIN_S
+        entry.delivery = replace(delivery, error="", failing_since=0.0)
+        entry.next_at, entry.backoff_s = now + (HEARTBEAT_S if is_heartbeat else 0.0), _BACKOFF_MIN_S
         self._forget_resolved()
 
-    def _news(self, line: _Line, situation: Situation, blank: Message) -> Message | None:
-        told, current = line.delivery.told, {it.key for it in situation.alerts}
+    def _next_message(self, entry: _ReceiverState, situation: Situation, template: Message) -> Message | None:
+        told, current = entry.delivery.told, {it.key for it in situation.alerts}
         alerts = [it for it in situation.alerts if it.key not in situation.fading]
         message = replace(
-            blank,
+            template,
             new=tuple(it for it in alerts if it.key not in told),
             ongoing=tuple(it for it in alerts if it.key in told),
             resolved=tuple(it for key, it in self._told.items() if key in told and key not in current),
@@ -113,9 +115,9 @@ class Notifier:
         if message.new or message.resolved:
             return replace(message, event="problem" if message.new else "resolved")
         # With abs(), a clock that was far ahead cannot silence the reminders.
-        is_due = message.ongoing and abs(blank.at - line.delivery.told_at) >= REMINDER_S
+        is_due = message.ongoing and abs(template.at - entry.delivery.told_at) >= REMINDER_S
         return replace(message, event="reminder") if is_due else None
 
     def _forget_resolved(self) -> None:
-        keys = {key for line in self._lines.values() for key in line.delivery.told}
+        keys = {key for entry in self._entries.values() for key in entry.delivery.told}
         self._told = {key: it for key, it in self._told.items() if key in keys}
