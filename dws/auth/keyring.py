@@ -20,8 +20,9 @@ from patterns.zeromq.curve import KeyPair, Secure, listen
 
 _log = logging.getLogger("dws.keys")
 
-#: The two kinds of port: open to any valid key, or only to node keys.
+#: The kinds of port: open to any valid key, to node and admin keys, or only to node keys.
 ALL: Final = "all"
+ADMINS: Final = "admins"
 NODES: Final = "nodes"
 
 _REFRESH_INTERVAL_S: Final = 1.0
@@ -53,8 +54,7 @@ class Keyring:
         """The function that sets the node's current key on a socket, before the socket connects."""
 
     def listening(self, port: str) -> Secure:
-        """Return a function that encrypts a listening socket. `port` says who may connect: "all" or "nodes".
-        """
+        """Return a function that encrypts a listening socket. `port` is ALL, ADMINS or NODES."""
         return lambda socket: listen(socket, self._keys.identity, port)
 
     def admit(self, port: str, public: bytes, address: str) -> str:
@@ -62,7 +62,7 @@ class Keyring:
         role = self.role_of(public)
         if role == NODE:
             return NODE
-        if role is not None and port == ALL:
+        if (role is not None and port == ALL) or (role == ADMIN and port == ADMINS):
             return public.decode()
         if role is not None:
             self._warn(f"refused {address}: this port is for nodes only, but it used a client key ({role})")
@@ -90,8 +90,7 @@ class Keyring:
         return user == NODE or self._roles.get(user.encode()) == ADMIN
 
     def refusal(self, user: str, message: Any) -> Error | None:
-        """Return a permission error reply if the key of `user` does not allow this request, otherwise None.
-        """
+        """Return a permission error reply if the key of `user` does not allow this request."""
         if type(message) in self._allowed.get(user, ()):
             if self.is_admin(user) or (change := admin_only_change(message)) is None:
                 return None

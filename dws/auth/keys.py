@@ -148,10 +148,14 @@ class ClusterKeys:
         return ClientKey(role, self.identity.public, self.valid(now)[0].pair(role))
 
     def node(self, now: datetime) -> ClientKey:
-        """Return the key that a node connects with, from a secret that all nodes should have by now."""
+        """Return the key that a node connects with."""
+        return self.in_use(NODE, now)
+
+    def in_use(self, role: str, now: datetime) -> ClientKey:
+        """Return the key for `role`, from a secret that all nodes should have by now."""
         valid = self.valid(now)
         known = next((secret for secret in valid if secret.used_from <= now), valid[-1])
-        return ClientKey(NODE, self.identity.public, known.pair(NODE))
+        return ClientKey(role, self.identity.public, known.pair(role))
 
     @classmethod
     def load(cls, path: Path) -> Self:

@@ -389,7 +389,7 @@ class ReleaseStore:
 
     async def _open_folder_warning(self) -> str:
         """Return a warning if anyone can read a new site, although nobody has decided that."""
-        if not self._client._runner.cluster_public_key() or await self._domains():
+        if not await self._client._cluster_public_key() or await self._domains():
             return ""
         return warning_for(open_folders(await self._client._config(), [f"{self._site}/"]))
 

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, get_args
 import zmq
 from msgspec import Struct
 
-from dws.auth.keyring import ALL, NODES
+from dws.auth.keyring import ADMINS, ALL, NODES
 from dws.auth.socket_security import SocketSecurity
 from dws.errors import BadRequest, Full, TryAgain
 from dws.nodes.bad_frames import refuse
@@ -35,7 +35,6 @@ from dws.protocol.config import Config
 from dws.protocol.effects import Answer, Effects, Log
 from dws.protocol.limits import FRAME_MAX_BYTES
 from dws.protocol.messages import Dropped, Error, Fetch, LocalSocketIs, Ping, Read, encode
-from dws.protocol.roles import NODE
 from dws.runtime.endpoints import (
     BEATS_OFFSET,
     advertised,
@@ -345,7 +344,7 @@ class _Sockets:
 
     def _bind_local(self, security: SocketSecurity) -> LocalSocketIs | None:
         if security.keyring is not None:
-            listen_unencrypted(self.pages, NODES)
+            listen_unencrypted(self.pages, ADMINS)
         try:
             return bind_local(self.pages, self._data)
         except (OSError, zmq.ZMQError) as error:
@@ -546,7 +545,9 @@ class WebServerNode:
             self._handle(PeerAsked(peer, token, message, buffer))
 
     def _offers_local_socket(self) -> bool:
-        return self._sockets.local is not None and (self._keyring is None or self._service.user == NODE)
+        # A gateway forwards the requests of its tunnels with the admin role.
+        is_trusted = self._keyring is None or self._keyring.is_admin(self._service.user)
+        return self._sockets.local is not None and is_trusted
 
     def _refuse(self, peer: bytes, frame: bytes, reason: str) -> None:
         self.server.counters[f"refused: {reason}"] += 1

@@ -17,6 +17,7 @@ EXAMPLE: Final = "tcp://127.0.0.1:5600"
 #: The prefix of an item in a `balancer` setting that names a file of endpoints. The path follows verbatim.
 FILE: Final = "file://"
 
+_HOST: Final = re.compile(r"(?!-)[a-z0-9_-]+(?<!-)(\.(?!-)[a-z0-9_-]+(?<!-))*|[0-9a-f.]*:[0-9a-f:.]+")
 _DEFAULT_PORTS: Final = {"http": ":80", "https": ":443"}
 _ENDPOINT: Final = re.compile(r"([a-z]+)://(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+):([0-9]{1,9})", re.ASCII)
 
@@ -130,6 +131,42 @@ def ascii_url(url: str) -> str:
 def origin_of(scheme: str, netloc: str) -> str:
     """Return the origin for HOST:PORT as browsers write it, omitting the scheme's default port."""
     return f"{scheme}://{netloc.removesuffix(_DEFAULT_PORTS.get(scheme, '/'))}"
+
+
+def parse_origin(url: str) -> str:
+    """Return a URL without a path in its normal form. Raise ValueError for any other text."""
+    url = url.strip()
+    try:
+        parts = urlsplit(url)
+        port = parts.port
+    except ValueError as error:
+        raise ValueError(f"{url!r}: {error}") from None
+    if parts.scheme not in ("http", "https") or not parts.hostname:
+        raise ValueError(f"{url!r} is not a URL of the form https://www.example.org")
+    if parts.path.strip("/") or parts.query or parts.fragment or parts.username is not None:
+        raise ValueError(f"{url!r} must have only a scheme, a host and a port, with no path, query or user")
+    host = parse_host(parts.hostname)
+    netloc = bracketed(host)
+    return origin_of(parts.scheme, netloc if port is None else f"{netloc}:{port}")
+
+
+def parse_host(text: str) -> str:
+    """Return the host name in `text`, which may also be HOST:PORT or a URL copied from a browser."""
+    netloc = re.sub(r"^https?://([^/]*)/?$", r"\1", text.strip(), flags=re.IGNORECASE)
+    name = host_name(netloc)
+    if name.startswith("*."):
+        raise ValueError(f"{text.strip()!r} is not a host name: leave out the *.")
+    try:
+        name = ascii_host(name).removesuffix(".")
+    except UnicodeError as error:
+        raise ValueError(f"{text.strip()!r} is not a host name: {error}") from None
+    if len(name) > 253 or not _HOST.fullmatch(name):
+        raise ValueError(f"{text.strip()!r} is not a host name, such as www.example.org")
+    return name
+
+
+def is_http_url(text: str) -> bool:
+    return text.strip().lower().startswith(("http://", "https://"))
 
 
 def split_netloc(netloc: str) -> tuple[str, str]:

@@ -36,6 +36,7 @@ def connect_async(
     key: str | ClientKey | None = None,
     max_stale_s: float = 0.0,
     place: str = "",
+    token: str | None = None,
 ) -> "AsyncClient":
     """Return an asyncio client for the running event loop. The arguments are those of `dws.connect`.
 
@@ -48,11 +49,11 @@ def connect_async(
     own, rng = checked_key(key), random.Random(seed)
     calls = LeaderCalls(
         loop, balancer, own().secure if own else None, max_stale_s, checked_place(place), context=context,
-        rng=rng, observer=observer,
+        rng=rng, observer=observer, token=token,
     )  # fmt: skip
     runner = LoopRunner(calls, key=own, rng=rng, on_silence=on_silence)
     client = AsyncClient(runner, timeout_s=timeout_s)
-    client._first_uploads = FirstUploads() if key else None
+    client._first_uploads = FirstUploads() if key or calls.balancers.bridge else None
     _close_if_dropped(client, f"client of {balancer}", lambda: not runner.closed, runner.close)
     return client
 

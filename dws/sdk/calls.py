@@ -25,6 +25,7 @@ from dws.client.operation import SimpleRequest
 from dws.client.outbox import PutItem
 from dws.client.page_stream import SelectRange
 from dws.client.results import OnProgress, Progress, PutResult, RemoveResult, UploadResult
+from dws.client.tunnel import Identity
 from dws.client.upload import BatchResult, RemovePages
 from dws.errors import BadRequest, ConfigError, ErrorReason, NotFound, OverBound, Refused
 from dws.primitives.grouping import grouped
@@ -685,6 +686,19 @@ class ClientCalls(ClientState):
         """Check that the balancer replies. Return a number that grows with each restart or failover."""
         epoch: int = (await self._call(Ping())).epoch
         return epoch
+
+    async def _identity(self) -> Identity | None:
+        """Return what the gateway has verified, or None if the client does not use the tunnel."""
+        if (bridge := self._runner.balancers.bridge) is None:
+            return None
+        if bridge.identity is None:
+            await self.ping()
+        return bridge.identity
+
+    async def _cluster_public_key(self) -> bytes | None:
+        """Return the key for which secrets are encrypted, or None if the cluster has no keys."""
+        identity = await self._identity()
+        return identity.cluster_public_key if identity else self._runner.cluster_public_key()
 
     async def _learn_servers(self) -> None:
         """Fetch the addresses of the web servers, which `_call` needs to reach one by its number."""

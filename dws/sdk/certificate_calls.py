@@ -42,7 +42,7 @@ class CertificateCalls(ClientCalls):
         # Orders come first, so that one that ends meanwhile does not appear to have left no certificate.
         orders = orders_of(await self._records(ORDERS))
         config = ClusterConfig(await self._records(CONFIG_PREFIX))
-        public_key = self._runner.cluster_public_key() or b""
+        public_key = await self._cluster_public_key() or b""
         return certificate_infos(config, orders, public_key.decode(), time.time())
 
     async def attach_certificate(
@@ -61,7 +61,7 @@ class CertificateCalls(ClientCalls):
         from dws.auth.tls_pair import TlsPair
 
         host, now = validation.checked_host(host), time.time()
-        if (public_key := self._runner.cluster_public_key()) is None:
+        if (public_key := await self._cluster_public_key()) is None:
             raise ConfigError(
                 "certificates need a cluster with keys, which encrypt their private keys, and a client with"
                 " its admin key (--keys or --key)"

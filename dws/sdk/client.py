@@ -63,11 +63,13 @@ def connect(
     key: str | ClientKey | None = None,
     max_stale_s: float = 0.0,
     place: str = "",
+    token: str | None = None,
 ) -> "Client":
     """Return a blocking client of a dws cluster. The connection is opened on first use.
 
     Args:
         balancer: The balancer's endpoint, or several separated by commas: "tcp://a:5600,tcp://b:5600".
+            Or the URL of a gateway, such as "https://dws.example.org", which needs a `token`.
         timeout_s: How long a read or query may go without progress. Writes take their own timeout.
         context: The ZeroMQ context to use. By default, the client creates its own.
         seed: Makes request ids and batch ids reproducible, for tests.
@@ -77,9 +79,10 @@ def connect(
         max_stale_s: Allow reads to be this many seconds out of date, so that page locations can be cached.
             The client never reads a version older than one that it has already seen or written.
         place: The location of this program, such as "north/room-2". Reads prefer the nearest copy.
+        token: For a gateway's URL, the token of an admin access key. Any other token raises NotAllowed.
 
     Raises:
-        ConfigError: `balancer` is not of the form tcp://HOST:PORT, or another argument is invalid.
+        ConfigError: `balancer` is neither tcp://HOST:PORT nor a URL, or another argument is invalid.
     """
     return Client(
         balancer,
@@ -91,6 +94,7 @@ def connect(
         key=checked_key(key),
         max_stale_s=max_stale_s,
         place=place,
+        token=token,
     )
 
 
@@ -126,13 +130,14 @@ class Client(ClientState, ReconnectsAfterFork):
         key: Key = None,
         max_stale_s: float = 0.0,
         place: str = "",
+        token: str | None = None,
     ) -> None:
         self._timeout_s = timeout_s
         self._context, self._seed = context, seed
         self._has_key = key is not None
         self._make_runner = partial(
             Runner, balancer, observer=observer, on_silence=on_silence, key=key, max_stale_s=max_stale_s,
-            place=checked_place(place),
+            place=checked_place(place), token=token,
         )  # fmt: skip
         ReconnectsAfterFork.__init__(self)
 
@@ -141,7 +146,7 @@ class Client(ClientState, ReconnectsAfterFork):
         # A forked process cannot use this context, and with this seed it would repeat its parent's batch ids.
         self._context, self._seed = None, None
         self._calls = AllCalls(runner)
-        self._calls._first_uploads = FirstUploads() if self._has_key else None
+        self._calls._first_uploads = FirstUploads() if self._has_key or runner.balancers.bridge else None
         ClientState.__init__(self, runner, timeout_s=self._timeout_s)
 
     def __enter__(self) -> "Client":

@@ -379,7 +379,7 @@ class ConfigCalls(ClientCalls):
             raise BadRequest("an access key needs at least one grant: a prefix to read, write or deploy")
         if valid_s is not None and not 0 < valid_s < float("inf"):
             raise BadRequest(f"valid_s must be None or a positive number of seconds, got {valid_s!r}")
-        key_id, secret, sealed, sealed_for = self._sealed_credentials(imported)
+        key_id, secret, sealed, sealed_for = await self._sealed_credentials(imported)
         existing, version = await self._setting(records.KEYS + name, AccessKey)
         if existing is not None and not existing.revoked_at:
             raise Refused(f"the access key {name!r} already exists; revoke it first, or choose another name")
@@ -392,9 +392,9 @@ class ConfigCalls(ClientCalls):
         await self._change(key, version, by, "access-key create", name, key.grants_text)
         return Credentials(key, secret)
 
-    def _sealed_credentials(self, imported: tuple[str, str] | None) -> tuple[str, str, bytes, str]:
+    async def _sealed_credentials(self, imported: tuple[str, str] | None) -> tuple[str, str, bytes, str]:
         """Return an access key's id, its secret, the encrypted secret and the public key used for that."""
-        if (public_key := self._runner.cluster_public_key()) is None:
+        if (public_key := await self._cluster_public_key()) is None:
             raise ConfigError(
                 "access keys need a cluster with keys, and a client with its admin key (--keys or --key)."
                 " A cluster without keys checks no credentials"

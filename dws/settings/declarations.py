@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
 from dws.primitives.units import parse_size
-from dws.protocol.addresses import EXAMPLE, split_list
+from dws.protocol.addresses import EXAMPLE, parse_origin, split_list
 from dws.protocol.places import parse_place
 from dws.settings import parsers
 from dws.settings.paths import parse_path, parse_path_text, parse_paths
@@ -69,7 +69,7 @@ DECLARATIONS: Final = (
         "A client key from `dws keys show ROLE`. The flag names a file; the variable holds the key itself."),
     Setting("keys", "DWS_KEYS", "--keys FILE", parse_path, None,
         "The cluster's key file, which only the hosts that run nodes should have.", ROLES),
-    Setting("gateway", "DWS_GATEWAY", "--gateway URL", parsers.parse_origin, "",
+    Setting("gateway", "DWS_GATEWAY", "--gateway URL", parse_origin, "",
         "Send the request to this gateway over HTTP or HTTPS, with the token in DWS_TOKEN."),
     Setting("token", "DWS_TOKEN", "", str.strip, "", "The deploy token to send to the gateway."),
     Setting("place", "DWS_PLACE", "--place PLACE", parse_place, "",

@@ -7,15 +7,20 @@ from urllib.parse import urlsplit
 
 from dws.errors import ConfigError
 from dws.primitives.units import parse_duration, parse_size
-from dws.protocol.addresses import ascii_host, ascii_url, endpoints_error, host_name, origin_of, split_list
+from dws.protocol.addresses import (
+    ascii_url,
+    endpoints_error,
+    parse_host,
+    parse_origin,
+    split_list,
+)
 from dws.protocol.limits import CACHE_MIN_BYTES, GIB, MIB
-from patterns.address import Address, bracketed
+from patterns.address import Address
 
 if TYPE_CHECKING:
     from dws.auth.keys import ClientKey
 
 #: Dot-separated labels, or an IPv6 address.
-_HOST: Final = re.compile(r"(?!-)[a-z0-9_-]+(?<!-)(\.(?!-)[a-z0-9_-]+(?<!-))*|[0-9a-f.]*:[0-9a-f:.]+")
 #: The comma between two HOST=PREFIX items. A prefix may itself contain commas.
 _SITE_SEPARATOR: Final = re.compile(r",(?=[^,=/]*=)")
 _URL_MAX_CHARS: Final = 500
@@ -145,7 +150,7 @@ def parse_email(text: str) -> str:
     local, _, domain = address.rpartition("@")
     if not re.fullmatch(r"[\w.+'=-]+", local, re.ASCII) or "." not in domain or ":" in domain:
         raise ValueError(f"{text!r} is not an e-mail address, such as admin@example.org")
-    return f"{local}@{_host(domain)}"
+    return f"{local}@{parse_host(domain)}"
 
 
 def parse_directory(text: str) -> str:
@@ -164,12 +169,12 @@ def parse_listen_address(text: str) -> str:
 
 def parse_hosts(text: str) -> tuple[str, ...]:
     """Parse a comma-separated list of host names. Ports are dropped."""
-    return tuple(_host(name) for name in text.split(",") if name.strip())
+    return tuple(parse_host(name) for name in text.split(",") if name.strip())
 
 
 def parse_hostname(text: str) -> str:
     """Parse a name that can have subdomains, which an IP address cannot."""
-    name = _host(text) if text.strip() else ""
+    name = parse_host(text) if text.strip() else ""
     if ":" in name or name.rpartition(".")[2].isdigit():
         raise ValueError(f"{name} is an IP address; give a DNS name such as dws.example.org, or localhost")
     return name
@@ -181,22 +186,6 @@ def parse_region(text: str) -> str:
     return region
 
 
-def parse_origin(url: str) -> str:
-    url = url.strip()
-    try:
-        parts = urlsplit(url)
-        port = parts.port
-    except ValueError as error:
-        raise ValueError(f"{url!r}: {error}") from None
-    if parts.scheme not in ("http", "https") or not parts.hostname:
-        raise ValueError(f"{url!r} is not a URL of the form https://www.example.org")
-    if parts.path.strip("/") or parts.query or parts.fragment or parts.username is not None:
-        raise ValueError(f"{url!r} must have only a scheme, a host and a port, with no path, query or user")
-    host = _host(parts.hostname)
-    netloc = bracketed(host)
-    return origin_of(parts.scheme, netloc if port is None else f"{netloc}:{port}")
-
-
 def parse_sites(text: str) -> dict[str, str]:
     """Parse comma-separated HOST=PREFIX items. Ports and trailing slashes are dropped."""
     sites: dict[str, str] = {}
@@ -204,25 +193,10 @@ def parse_sites(text: str) -> dict[str, str]:
         netloc, equals, prefix = site.partition("=")
         if not equals:
             raise ValueError(f"{site!r} is not of the form www.example.org=/www")
-        host, below = _host(netloc), _prefix(prefix)
+        host, below = parse_host(netloc), _prefix(prefix)
         if sites.setdefault(host, below) != below:
             raise ValueError(f"{host} has two sites, {sites[host] or '/'} and {below or '/'}")
     return sites
-
-
-def _host(text: str) -> str:
-    """Return the host name in `text`, which may also be HOST:PORT or a URL copied from a browser."""
-    netloc = re.sub(r"^https?://([^/]*)/?$", r"\1", text.strip(), flags=re.IGNORECASE)
-    name = host_name(netloc)
-    if name.startswith("*."):
-        raise ValueError(f"{text.strip()!r} is not a host name: leave out the *.")
-    try:
-        name = ascii_host(name).removesuffix(".")
-    except UnicodeError as error:
-        raise ValueError(f"{text.strip()!r} is not a host name: {error}") from None
-    if len(name) > 253 or not _HOST.fullmatch(name):
-        raise ValueError(f"{text.strip()!r} is not a host name, such as www.example.org")
-    return name
 
 
 def _prefix(text: str) -> str:

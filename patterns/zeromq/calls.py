@@ -26,6 +26,7 @@ UNAWAITED_MAX: Final = 64
 _MORE: Final = zmq.SNDMORE | zmq.NOBLOCK
 
 Tag = TypeVar("Tag")
+Connect = Callable[["zmq.Socket[bytes]", str], None]
 
 
 class Calls(Generic[Tag]):
@@ -41,6 +42,7 @@ class Calls(Generic[Tag]):
             DEALER that loses its connection after a key change is closed, and the next call creates a new
             one. A monitor socket reports such losses. Like a DEALER, the monitor socket is passed to
             `on_socket`, and the caller must call `receive` on it when it is readable.
+        connect: Called with each new DEALER and its endpoint, to connect it to a proxy for that endpoint.
     """
 
     def __init__(
@@ -53,6 +55,7 @@ class Calls(Generic[Tag]):
         links_max: int = 1024,
         used: "Callable[[zmq.Socket[bytes]], None]" = nobody_to_tell,
         secure: Secure | None = None,
+        connect: Connect | None = None,
     ) -> None:
         self.requester = requester
         self.counters: Counter[str] = Counter()
@@ -62,6 +65,7 @@ class Calls(Generic[Tag]):
         self._links_max = links_max
         self._used = used
         self._secure = secure
+        self._connect = connect
         self._links: dict[str, zmq.Socket[bytes]] = {}
         self._dialers: dict[zmq.Socket[bytes], Dialer] = {}
         """The sockets whose endpoint has a host name."""
@@ -119,7 +123,7 @@ class Calls(Generic[Tag]):
                     prepare(socket)
                 elif isinstance(self._secure, Rotating):
                     self._add_monitor(endpoint, socket)
-                self._dial(socket, endpoint)
+                (self._connect or self._dial)(socket, endpoint)
             except zmq.ZMQError:
                 self._remove_monitor(endpoint)
                 socket.close(0)

@@ -148,11 +148,13 @@ def test_unusable_offer_leaves_the_gateway_on_tcp(keys, endpoint, alter):
         pytest.param(KEYS.node(NOW), True, False, id="node over TCP"),
         pytest.param(OLD_KEYS.node(NOW), False, False, id="expired node"),
         pytest.param(ClusterKeys.new(NOW).node(NOW), False, False, id="another cluster"),
-        pytest.param(KEYS.client("admin", NOW), False, False, id="client"),
+        pytest.param(KEYS.client("admin", NOW), False, True, id="admin"),
+        pytest.param(KEYS.client("admin", NOW), True, False, id="admin over TCP"),
+        pytest.param(KEYS.client("write", NOW), False, False, id="writer"),
         pytest.param(None, False, False, id="no key"),
     ],
 )
-def test_only_current_nodes_may_skip_encryption(keys, endpoint, key, over_tcp, is_admitted):
+def test_only_current_nodes_and_admins_may_skip_encryption(keys, endpoint, key, over_tcp, is_admitted):
     path = Path(os.fsdecode(offer_to(Keyring(keys).secure, endpoint).path))
     with (
         closing(PrivateDirectory(path.parent)) as directory,
@@ -166,8 +168,8 @@ def test_only_current_nodes_may_skip_encryption(keys, endpoint, key, over_tcp, i
         assert until(monitor.drain, "the end of the handshake")[0] is is_admitted
 
 
-def test_server_does_not_offer_its_unix_socket_to_clients(endpoint):
-    assert type(offer_to(KEYS.client("admin", NOW).secure, endpoint)) is Pong
+def test_server_does_not_offer_its_unix_socket_to_other_clients(endpoint):
+    assert type(offer_to(KEYS.client("write", NOW).secure, endpoint)) is Pong
 
 
 def test_server_behind_a_proxy_offers_no_socket(tmp_path, keys):

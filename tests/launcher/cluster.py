@@ -80,6 +80,20 @@ class Cluster(ABC):
         """A client that is closed together with the cluster."""
         return self._resources.enter_context(self.client())
 
+    @cached_property
+    def admin_token(self) -> str:
+        """The token of an admin access key named `laptop`."""
+        return self.admin.create_access_key("laptop", admin=True).token
+
+    def tunnel_client(self, **options) -> dws.Client:
+        """Return a client that reaches the cluster only through its gateway."""
+        return dws.connect(self.gateway, **{"token": self.admin_token, "timeout_s": WITHIN_S} | options)
+
+    @property
+    def laptop_environment(self) -> dict[str, str | None]:
+        """The variables that make a command use the tunnel."""
+        return dict.fromkeys(self.environment) | {"DWS_GATEWAY": self.gateway, "DWS_TOKEN": self.admin_token}
+
     def bucket(self, **settings) -> str:
         """Create a bucket, and return its name."""
         return self.admin.create_bucket(new_name(), **settings).name

@@ -92,7 +92,8 @@ async def list_receivers(calls: ClientCalls, cluster: bytes = b"") -> list[Recei
     """Return the receivers, oldest first. Passing the cluster's id saves a request."""
     receivers = sorted((await _read_slots(calls, cluster)).receivers.values(), key=lambda it: it.added_at)
     state = await read_state(calls) if receivers else AlertState()
-    return [info_of(it, state, _public_key(calls)) for it in receivers]
+    public_key = await _public_key(calls)
+    return [info_of(it, state, public_key) for it in receivers]
 
 
 async def add_receiver(
@@ -213,8 +214,8 @@ def _page_for(new: Receiver, slots: _Slots) -> str:
     raise OverBound(f"too many receivers of alerts (limit: {RECEIVERS_MAX}); remove one first")
 
 
-def _public_key(calls: ClientCalls) -> str:
-    return (calls._runner.cluster_public_key() or b"").decode()
+async def _public_key(calls: ClientCalls) -> str:
+    return (await calls._cluster_public_key() or b"").decode()
 
 
 async def _read_slots(calls: ClientCalls, cluster: bytes = b"") -> _Slots:

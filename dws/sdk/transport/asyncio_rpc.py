@@ -9,7 +9,7 @@ import random
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import zmq
 
@@ -22,6 +22,9 @@ from patterns.zeromq.calls import Calls
 from patterns.zeromq.curve import Secure
 from patterns.zeromq.loop_readers import readers_of
 from patterns.zeromq.sockets import is_readable, make_context
+
+if TYPE_CHECKING:
+    from dws.sdk.tunnel.bridge import Bridge
 
 #: Called once, with the decoded reply or a DwsError.
 Answered = Callable[[Any], None]
@@ -38,7 +41,7 @@ class LoopCalls:
     """Sends requests from one event loop, and delivers exactly one reply or timeout for each.
 
     Without a `context`, it creates and owns one. `secure` configures each socket's encryption, `rng`
-    generates request ids, and `observer` is notified of every message.
+    generates request ids, and `observer` is notified of every message. A `bridge` carries all requests.
     """
 
     def __init__(
@@ -50,15 +53,18 @@ class LoopCalls:
         secure: Secure | None = None,
         rng: random.Random | None = None,
         observer: Observer | None = None,
+        bridge: "Bridge | None" = None,
     ) -> None:
         self.loop = loop
+        self._bridge = bridge
         self._readers = readers_of(loop)
         self._owns_context = context is None
         self.context = context or make_context()
         first_id = (rng or random).getrandbits(63)
         self._calls: Calls[Replied] = make_calls(
-            self.context, first_id, self._socket_changed, observer, secure, pending_max=pending_max
-        )
+            self.context, first_id, self._socket_changed, observer, secure, pending_max=pending_max,
+            connect=bridge.connect if bridge else None,
+        )  # fmt: skip
         self.expired = 0
         self._scheduled: set[zmq.Socket[bytes]] = set()
         self._receiving: zmq.Socket[bytes] | None = None
@@ -131,6 +137,8 @@ class LoopCalls:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
+        if self._bridge is not None:
+            self._bridge.close()
         self._calls.close()
         if self._owns_context:
             self.context.term()

@@ -12,6 +12,7 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from contextlib import suppress
+from copy import copy
 from functools import partial
 from math import inf
 from typing import Any, Final, Protocol, TypeVar
@@ -173,7 +174,7 @@ class Dispatcher(ABC):
         """Run a blocking test of whether the cluster rejects the client's key, and act on its result."""
 
     def cluster_public_key(self) -> bytes | None:
-        """Return the cluster's public key, or None if this client uses no key."""
+        """Return the cluster's public key from the client key, or None if this client has no such key."""
         return self._key().server if self._key else None
 
     def check_usable(self) -> None:
@@ -405,7 +406,9 @@ class Dispatcher(ABC):
         # If other balancers are known, wait for their replies before suspecting the key.
         is_alone = not others or self._heard_at < self._silence_checked_at
         self._silence_checked_at = now
-        if is_alone and now >= self._heard_at + _REFUSED_LATER_S and now >= self._key_check_at:
+        if balancers.bridge is not None:
+            self._on_bridge_failure(balancers.bridge.failure)
+        elif is_alone and now >= self._heard_at + _REFUSED_LATER_S and now >= self._key_check_at:
             from dws.auth.key_mismatch import refusal
 
             endpoints, key = ",".join(balancers.trusted), self._key() if self._key else None
@@ -414,6 +417,11 @@ class Dispatcher(ABC):
         self._silence_limit_s = SILENT_S if balancers.may_move else _REFUSED_LATER_S
         is_more_to_come = balancers.may_move or balancers.addresses.is_pending
         self._silence_check_at = time.monotonic() + (PROBE_S if is_more_to_come else _REFUSED_LATER_S)
+
+    def _on_bridge_failure(self, failure: tuple[float, DwsError] | None) -> None:
+        """Fail the operations that a gateway has refused. A later operation gets an attempt of its own."""
+        if failure is not None and not isinstance(error := failure[1], Unreachable):
+            self._fail([each for each in list(self._running) if each.began <= failure[0]], copy(error))
 
     def _send_probes(self, probes: Sequence[tuple[str, Any]]) -> None:
         for endpoint, probe in probes:

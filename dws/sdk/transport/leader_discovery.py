@@ -5,22 +5,28 @@ from typing import TYPE_CHECKING, Any, Final
 
 from dws.client.balancers import PROBE_S, LeaderTracker
 from dws.client.operation import Directory
+from dws.client.tunnel import GATEWAYS_BALANCER
 from dws.protocol.addresses import split_list
 from dws.protocol.messages import Error, Ping, Relay
 from dws.runtime.dns import Addresses
 
 if TYPE_CHECKING:
     from dws.sdk.transport.balancer_watch import BalancerWatch
+    from dws.sdk.tunnel.bridge import Bridge
 
 #: The balancers' host names are resolved again after this long without a reply.
 _RESOLVE_AFTER_S: Final = 1.0
 
 
 class LeaderDiscovery(LeaderTracker):
-    """Finds the leader among the comma-separated endpoints in `given`. Raises ConfigError if invalid."""
+    """Finds the leader among the comma-separated endpoints in `given`. Raises ConfigError if invalid.
 
-    def __init__(self, given: str, directory: Directory) -> None:
-        self.addresses = Addresses(split_list(given))
+    With a `bridge`, `given` is the URL of a gateway, and the search starts at that gateway's balancer.
+    """
+
+    def __init__(self, given: str, directory: Directory, bridge: "Bridge | None" = None) -> None:
+        self.bridge = bridge
+        self.addresses = Addresses([GATEWAYS_BALANCER] if bridge else split_list(given))
         super().__init__(self.addresses.endpoints, directory)
         self.given = given
         self.watch: BalancerWatch | None = None
@@ -31,7 +37,8 @@ class LeaderDiscovery(LeaderTracker):
     @property
     def may_move(self) -> bool:
         """True if the leader may soon appear at another endpoint."""
-        return self.addresses.has_file or bool(self.others or (self.watch and self.watch.has_learned))
+        has_learned = self.others or (self.watch and self.watch.has_learned)
+        return bool(self.addresses.has_file or self.bridge or has_learned)
 
     def search(self, heard_at: float, now: float) -> list[tuple[str, Ping | Relay]]:
         """Return the pings that look for the leader, rate-limited. `heard_at` is the last reply's time."""
@@ -63,6 +70,8 @@ class LeaderDiscovery(LeaderTracker):
 
     def no_answer(self, tried_s: float) -> str:
         """Return the error message for a call that got no reply from the leader for `tried_s` seconds."""
+        if self.bridge and (failure := self.bridge.failure):
+            return f"{failure[1]} (tried for {tried_s:.0f} s)"
         where = self.given
         if self.addresses.has_file:
             where = f"{','.join(self.addresses.endpoints)} (from {where})"
@@ -70,6 +79,8 @@ class LeaderDiscovery(LeaderTracker):
             said = self.why_leaderless
             text = f"no leading balancer at {where}, or it is not responding (tried for {tried_s:.0f} s)"
             return f"{text}; a standby balancer reports: {said}" if said else text
+        if self.bridge:
+            return f"no answer from {where} for {tried_s:.0f} s"
         if "," in where:
             return f"no answer from {where} for {tried_s:.0f} s: is a balancer running there?"
         return f"no answer from the balancer at {where} for {tried_s:.0f} s: is it running there?"

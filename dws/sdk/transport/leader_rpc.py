@@ -17,6 +17,7 @@ from dws.protocol.messages import Error, Ping, Relay
 from dws.sdk.transport.asyncio_rpc import LoopCalls, Replied
 from dws.sdk.transport.leader_discovery import LeaderDiscovery
 from dws.sdk.transport.trace_hooks import Observer
+from dws.sdk.tunnel.choice import bridge_for
 from patterns.zeromq.curve import Secure
 
 #: The second byte (the tag length) of an encoded Error. Few other replies share it, so few need decoding.
@@ -67,11 +68,13 @@ class LeaderCalls(LoopCalls):
         context: "zmq.Context[zmq.Socket[bytes]] | None" = None,
         rng: random.Random | None = None,
         observer: Observer | None = None,
+        token: str | None = None,
     ) -> None:
         # Validate the arguments first, so that an error does not leak a ZeroMQ context.
         self.directory = Directory(max_stale_s, place)
-        self.balancers = LeaderDiscovery(balancer, self.directory)
-        super().__init__(loop, context, secure=secure, rng=rng, observer=observer)
+        bridge = bridge_for(balancer, token, has_key=secure is not None)
+        self.balancers = LeaderDiscovery(balancer, self.directory, bridge)
+        super().__init__(loop, context, secure=secure, rng=rng, observer=observer, bridge=bridge)
         self._balancer = balancer
         self.waiting = 0
         """The number of balancer requests that have no reply yet."""

@@ -30,6 +30,7 @@ from dws.protocol.messages import encode
 from dws.sdk.transport.dispatcher import Dispatcher, Key, OnSilence, PendingRequest, Result, Work
 from dws.sdk.transport.leader_discovery import LeaderDiscovery
 from dws.sdk.transport.trace_hooks import Observer, make_calls
+from dws.sdk.tunnel.choice import bridge_for
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.curve import Secure
 from patterns.zeromq.portable import Wakeup, make_wakeup
@@ -103,9 +104,11 @@ class Runner(Dispatcher):
         key: Key = None,
         max_stale_s: float = 0.0,
         place: str = "",
+        token: str | None = None,
     ) -> None:
         directory = Directory(max_stale_s, place)
-        balancers = LeaderDiscovery(balancer, directory)
+        bridge = bridge_for(balancer, token, has_key=key is not None)
+        balancers = LeaderDiscovery(balancer, directory, bridge)
         self._owns_context = context is None
         self._context = context or make_context()
         self._readiness = readiness = Readiness()
@@ -118,7 +121,7 @@ class Runner(Dispatcher):
         # Calls must not reference this object: a cycle would keep it alive until garbage collection.
         self._calls: Calls[PendingRequest] = make_calls(
             self._context, rng.getrandbits(63), partial(_socket_changed, readiness), observer,
-            secure, readiness.used,
+            secure, readiness.used, connect=bridge.connect if bridge else None,
         )  # fmt: skip
         self._outstanding: Counter[str] = Counter()
         """The number of outstanding replies per endpoint."""
@@ -161,6 +164,8 @@ class Runner(Dispatcher):
                 self._closing.set()
                 self._end_calls()
                 self._wake_poller()
+            if self.balancers.bridge is not None:
+                self.balancers.bridge.close()
             self._calls.close()
             if self._owns_context:
                 self._context.term()

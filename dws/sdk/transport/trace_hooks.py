@@ -11,7 +11,7 @@ from dws.client.balancers import SURVEY
 from dws.protocol.limits import FRAME_MAX_BYTES
 from dws.protocol.messages import encode
 from patterns.request_reply import HEADER_BYTES, Requester, request_id_of
-from patterns.zeromq.calls import Calls
+from patterns.zeromq.calls import Calls, Connect
 from patterns.zeromq.curve import Secure
 from patterns.zeromq.readiness import nobody_to_tell
 
@@ -62,9 +62,7 @@ class _ObservedRequester(Requester[Tag]):
             self.observer.late(time.monotonic(), request_id, self.endpoint, body)
         return received
 
-    def expire(
-        self, now: float, hoped_until: Callable[[Tag], float] | None = None
-    ) -> list[tuple[int, Tag]]:
+    def expire(self, now: float, hoped_until: Callable[[Tag], float] | None = None) -> list[tuple[int, Tag]]:
         expired = super().expire(now, hoped_until)
         for request_id, _ in expired:
             if request_id not in self.surveys:
@@ -110,6 +108,7 @@ def make_calls(
     secure: Secure | None,
     used: "Callable[[zmq.Socket[bytes]], None]" = nobody_to_tell,
     pending_max: int = PENDING_MAX,
+    connect: Connect | None = None,
 ) -> Calls[Tag]:
     """Create a client's request/reply layer, with tracing hooks only if there is an observer."""
     requester: Requester[Tag]
@@ -117,4 +116,12 @@ def make_calls(
         kind, requester = Calls[Tag], Requester(first_id, pending_max=pending_max, learn_realm=True)
     else:
         kind, requester = ObservedCalls[Tag], _ObservedRequester(first_id, observer, pending_max)
-    return kind(context, requester, on_socket, frame_max_bytes=FRAME_MAX_BYTES, used=used, secure=secure)
+    return kind(
+        context,
+        requester,
+        on_socket,
+        frame_max_bytes=FRAME_MAX_BYTES,
+        used=used,
+        secure=secure,
+        connect=connect,
+    )

@@ -18,6 +18,7 @@ from typing import Final
 import zmq
 
 from dws.auth.keyring import Keyring
+from dws.auth.keys import RotatingKey
 from dws.errors import DwsError, Unreachable
 from dws.protocol.limits import CHUNK_BYTES
 from dws.protocol.messages import Assemble, Commit, Digests, Fetch, LocalSocketIs, Ping, Read, Stage, Unstage
@@ -58,14 +59,17 @@ class _Server:
 
 
 class LocalCalls(LeaderCalls):
-    """A request sender that prefers a web server's Unix socket. Callers always name the TCP endpoint."""
+    """A request sender that prefers a web server's Unix socket. Callers always name the TCP endpoint.
+
+    It authenticates with `key`, which by default is the node key of `keyring`.
+    """
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, balancer: str, keyring: Keyring | None,
-        max_stale_s: float = 0.0, place: str = "",
+        max_stale_s: float = 0.0, place: str = "", *, key: RotatingKey | None = None,
     ) -> None:  # fmt: skip
-        super().__init__(loop, balancer, keyring.secure if keyring else None, max_stale_s, place)
-        self._keyring = keyring
+        self._key = key or (keyring.key if keyring else None)
+        super().__init__(loop, balancer, self._key.secure if self._key else None, max_stale_s, place)
         self._servers: dict[str, _Server] = {}
         self._connections: dict[zmq.Socket[bytes], tuple[_Server, Monitor, PrivateDirectory]] = {}
 
@@ -109,8 +113,8 @@ class LocalCalls(LeaderCalls):
             socket.setsockopt(zmq.RECONNECT_IVL, -1)  # a restarted server has another socket
             # With the default size, both sides would be woken several times for each chunk.
             socket.setsockopt(zmq.SNDBUF, CHUNK_BYTES)
-            if self._keyring is not None:
-                dial_unencrypted(socket, self._keyring.key().pair)
+            if self._key is not None:
+                dial_unencrypted(socket, self._key().pair)
             self._connections[socket] = server, Monitor(socket, zmq.EVENT_CLOSED), directory
 
         try:

@@ -139,10 +139,13 @@ class Claim:
         other.amount, self.amount = self.amount, 0
         return other
 
+    def shrink(self, amount: int) -> None:
+        self.amount -= amount
+        self._budget.give_back(amount, self.owner)
+
     def release(self) -> None:
         if self.amount:
-            amount, self.amount = self.amount, 0
-            self._budget.give_back(amount, self.owner)
+            self.shrink(self.amount)
 
     def __enter__(self) -> Self:
         return self

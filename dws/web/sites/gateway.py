@@ -13,11 +13,12 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from datetime import datetime
 from time import monotonic, time
-from typing import ClassVar, Final
+from typing import TYPE_CHECKING, ClassVar, Final
 from urllib.parse import SplitResult, parse_qs, urlsplit
 
 import msgspec
 
+from dws.client.tunnel import PATH as TUNNEL
 from dws.errors import DwsError
 from dws.host.directory import directory_of_keys
 from dws.protocol.addresses import host_name
@@ -54,6 +55,9 @@ from dws.web.sites.monitoring.usage_reports import VisitReporter
 from dws.web.sites.static.pipeline import Pipeline
 from dws.web.sites.static.routes import PageTarget
 from patterns.address import Address
+
+if TYPE_CHECKING:
+    from dws.web.sites.tunnel.handler import TunnelHandler
 
 _log = logging.getLogger("dws.http.gateway")
 
@@ -107,7 +111,7 @@ class Gateway(Application):
         apis: The other front ends of the process, whose metrics the gateway adds to its own.
     """
 
-    routes = (*Application.routes, *MONITORING_PATHS, WHY + "{page}", TLS_ASK)
+    routes = (*Application.routes, *MONITORING_PATHS, WHY + "{page}", TLS_ASK, TUNNEL)
 
     def __init__(
         self, link: ClusterLink, settings: GatewaySettings, url: str, stats: GatewayStats,
@@ -121,6 +125,7 @@ class Gateway(Application):
         self._public_hosts = frozenset(settings.certificate_hosts)
         self._directory = link.calls.directory
         self._reporters: dict[int, VisitReporter] = {}
+        self._tunnels: TunnelHandler | None = None
 
         def make_pipeline(source: ClusterLink, permission: Permission) -> Pipeline:
             return Pipeline(
@@ -190,6 +195,8 @@ class Gateway(Application):
         super().close()
         if self.fallback is not None:
             self.fallback.close()
+        if self._tunnels is not None:
+            self._tunnels.close()
         self._monitoring.close()
 
     def _redirect_headers(self, path: str, query: str, holders: list[int]) -> Headers | None:
@@ -222,7 +229,19 @@ class Gateway(Application):
         if path == TLS_ASK:
             await self._answer_tls_ask(request)
             return True
+        if path == TUNNEL:
+            await self._serve_tunnel(request)
+            return True
         return False
+
+    async def _serve_tunnel(self, request: Exchange) -> None:
+        if self._tunnels is None:
+            # Only a process that has served an administrator spends memory on the libraries and sockets.
+            self.permission.check_admin(request)
+            from dws.web.sites.tunnel.handler import TunnelHandler
+
+            self._tunnels = TunnelHandler(self.link, self.permission)
+        await self._tunnels.handle(request)
 
     def _serves_https(self, request: Exchange) -> bool:
         """Return True if the gateway or a proxy before it uses TLS. A forged header only denies access."""

@@ -89,6 +89,21 @@ class Permission:
         self.check_origin(request)
         return principal.key
 
+    def check_admin(self, request: Exchange) -> Principal:
+        """Require a program, and not a browser, with an admin access key. Return the key's owner."""
+        if not self.has_keys:
+            raise HttpError(403, "a cluster without keys cannot be managed through its gateway")
+        if "origin" in request.headers:
+            raise HttpError(403, "a web page may not manage the cluster")
+        # A browser would add a cached Basic password by itself.
+        if not access.is_bearer(fields := authorization(request)):
+            text = "managing the cluster requires an admin access key, sent as Authorization: Bearer TOKEN"
+            raise HttpError(401, text, (("www-authenticate", 'Bearer realm="dws"'),))
+        sender = access.principal_of(fields, self.verify, True)
+        if denial := decide(sender, Action.ADMINISTER, "the cluster", self.config()):
+            raise access.refusal_for(denial, True, [RESERVED_PREFIX], ())
+        return sender
+
     def check_origin(self, request: Exchange, host: str = "") -> None:
         """Reject a cross-site request, which could abuse a browser's network access or cached password."""
         if self.has_keys and access.is_bearer(authorization(request)):

@@ -1,0 +1,164 @@
+"""A thread that passes a client's ZeroMQ messages to a gateway, and the replies back.
+
+The client keeps its DEALER for each node. They all connect to the bridge's inproc ROUTER, each with its
+node's endpoint as its routing id. Like a ZeroMQ connection, the bridge reconnects by itself and may lose
+messages, so the client's timeouts, retries and failover work unchanged.
+"""
+
+import os
+import selectors
+import threading
+import time
+from concurrent.futures import Future
+from contextlib import closing, suppress
+from typing import Final
+
+import zmq
+
+from dws.client.tunnel import PING_EVERY_S, REPLY_MAX_BYTES, Envelope, Identity
+from dws.errors import DwsError, GatewayUnreachable
+from dws.sdk.tunnel.connection import Connection
+from dws.sdk.tunnel.handshake import Opened, Opener
+from patterns.zeromq.greenlets import park_if_forked
+from patterns.zeromq.portable import make_wakeup
+from patterns.zeromq.sockets import is_readable, make_socket
+
+_BACKOFF_MIN_S: Final = 0.1
+_BACKOFF_MAX_S: Final = 1.0
+_HANDSHAKE_POLL_S: Final = 0.02
+
+
+class Bridge:
+    """A client's tunnel to the gateway at `url`. It connects whenever it has a request and no connection."""
+
+    def __init__(self, url: str, token: str) -> None:
+        self.identity: Identity | None = None
+        """This is set before the first reply is delivered."""
+        self.failure: tuple[float, DwsError] | None = None
+        """When and why the latest connection or attempt has failed, until another one succeeds."""
+        self._url = url
+        self._opener = Opener(url, token)
+        self._endpoint = f"inproc://dws-tunnel-{os.urandom(8).hex()}"
+        self._thread: threading.Thread | None = None
+        self._closing = threading.Event()
+        self._pid = os.getpid()
+
+    def connect(self, dealer: "zmq.Socket[bytes]", endpoint: str) -> None:
+        """Make a new DEALER send its requests to the node at `endpoint`, through the tunnel."""
+        if self._thread is None:
+            self._start(dealer.context)
+        dealer.setsockopt(zmq.ROUTING_ID, endpoint.encode())
+        dealer.connect(self._endpoint)
+
+    def close(self) -> None:
+        """Stop the thread and close its sockets. Call this once, before terminating the ZeroMQ context."""
+        if self._thread is None or os.getpid() != self._pid:
+            return
+        self._closing.set()
+        self._wakeup.set()
+        # The garbage collector may close a dropped client in the bridge's own thread.
+        if self._thread is not threading.current_thread():
+            self._thread.join()
+        self._router.close()
+        self._wakeup.close()
+
+    def _start(self, context: "zmq.Context[zmq.Socket[bytes]]") -> None:
+        self._router = make_socket(context, zmq.ROUTER, frame_max_bytes=REPLY_MAX_BYTES)
+        self._router.setsockopt(zmq.ROUTER_MANDATORY, 0)  # the client may have closed a DEALER
+        self._router.setsockopt(zmq.ROUTER_HANDOVER, 1)  # or have replaced it
+        self._router.bind(self._endpoint)
+        self._wakeup = make_wakeup()
+        self._thread = threading.Thread(target=self._run, name="dws-tunnel", daemon=True)
+        self._thread.start()
+
+    def _run(self) -> None:
+        try:
+            with selectors.DefaultSelector() as self._selector:
+                for descriptor in (self._router.fileno(), self._wakeup.descriptor):
+                    self._selector.register(descriptor, selectors.EVENT_READ)
+                self._keep_connected()
+        except zmq.ZMQError:
+            if not self._router.closed:
+                raise
+
+    def _keep_connected(self) -> None:
+        backoff_s = 0.0
+        while not self._closing.is_set():
+            if not is_readable(self._router):
+                self._wait()
+                continue
+            try:
+                if opened := self._open():
+                    self.identity, self.failure, backoff_s = opened.identity, None, 0.0
+                    with closing(Connection(self._url, opened)) as connection:
+                        self._serve(connection)
+            except OSError as error:
+                self._fail(GatewayUnreachable(f"lost the connection to {self._url}: {error}"))
+            except DwsError as error:
+                self._fail(error)
+            backoff_s = min(_BACKOFF_MAX_S, max(_BACKOFF_MIN_S, 2 * backoff_s))
+            self._closing.wait(backoff_s)
+            park_if_forked(self._pid)
+
+    def _fail(self, error: DwsError) -> None:
+        # The client repeats the requests that it still needs. Others must not take effect much later.
+        while is_readable(self._router):
+            self._router.recv_multipart(copy=False)
+        self.failure = time.monotonic(), error
+
+    def _open(self) -> Opened | None:
+        """Return a new WebSocket, or None if the bridge is closed first. Raises DwsError."""
+        # A DNS lookup cannot be interrupted, so the handshake needs a thread that can be left behind.
+        attempt: Future[Opened] = Future()
+        threading.Thread(
+            target=_open_into, args=(self._opener, attempt), name="dws-dial", daemon=True
+        ).start()
+        while not self._closing.is_set():
+            with suppress(TimeoutError):
+                attempt.exception(_HANDSHAKE_POLL_S)
+            park_if_forked(self._pid)
+            if attempt.done():
+                return attempt.result()
+        attempt.add_done_callback(_discard)
+        return None
+
+    def _serve(self, connection: Connection) -> None:
+        self._selector.register(connection.socket, selectors.EVENT_READ)
+        try:
+            while not self._closing.is_set():
+                for endpoint, frame, data in connection.receive():
+                    self._router.send_multipart([endpoint.encode(), frame, *([] if data is None else [data])])
+                is_sent = self._send_requests(connection)
+                events = selectors.EVENT_READ | (0 if is_sent else selectors.EVENT_WRITE)
+                self._selector.modify(connection.socket, events)
+                self._wait()
+            # A closing client aborts its unfinished uploads.
+            self._send_requests(connection)
+        finally:
+            self._selector.unregister(connection.socket)
+
+    def _send_requests(self, connection: Connection) -> bool:
+        """Send the waiting requests. Return False if the socket is full."""
+        while True:
+            is_sent = connection.flush()
+            # This check also resets the ROUTER's descriptor, so it must run even if the socket is full.
+            if not (is_readable(self._router) and is_sent):
+                return is_sent
+            endpoint, frame, *data = self._router.recv_multipart(copy=False)
+            connection.send(Envelope(endpoint.bytes.decode(), frame.bytes, data[0].buffer if data else None))
+
+    def _wait(self) -> None:
+        self._selector.select(PING_EVERY_S)
+        park_if_forked(self._pid)
+
+
+def _open_into(opener: Opener, attempt: Future[Opened]) -> None:
+    try:
+        attempt.set_result(opener.open())
+    except Exception as error:
+        attempt.set_exception(error)
+
+
+def _discard(attempt: Future[Opened]) -> None:
+    if attempt.exception() is None:
+        attempt.result().socket.close()

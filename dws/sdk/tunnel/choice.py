@@ -1,0 +1,30 @@
+"""Decides from a client's arguments whether it uses the tunnel."""
+
+from typing import TYPE_CHECKING
+
+from dws.errors import ConfigError, NotAllowed
+from dws.protocol.addresses import is_http_url, parse_origin
+
+if TYPE_CHECKING:
+    from dws.sdk.tunnel.bridge import Bridge
+
+
+def bridge_for(address: str, token: str | None, *, has_key: bool) -> "Bridge | None":
+    """Return a bridge if `address` is a gateway's URL. Raises DwsError if the credential does not fit."""
+    if not is_http_url(address):
+        if token:
+            raise ConfigError("a token works only with a gateway's URL, such as https://dws.example.org")
+        return None
+    try:
+        url = parse_origin(address)
+    except ValueError as error:
+        raise ConfigError(f"invalid gateway URL: {error}") from None
+    if has_key:
+        raise ConfigError(f"a client key does not work with {url}; pass an admin access key as `token`")
+    if not (token := (token or "").strip()):
+        raise NotAllowed(f"{url} requires an admin access key; pass it as `token`")
+    if not (token.isascii() and token.isprintable()):
+        raise ConfigError("the token is not valid; use the one that `dws access-key create` prints")
+    from dws.sdk.tunnel.bridge import Bridge  # other clients need neither TLS nor WebSockets
+
+    return Bridge(url, token)
