@@ -51,6 +51,17 @@ class Session:
         return bool(self.flags.get("json"))
 
     @property
+    def tunnel(self) -> str:
+        """The URL of the gateway through which `client` connects, or "" if it connects directly."""
+        return "" if self._given_balancer or self.keys or self.key else self.gateway
+
+    @property
+    def token(self) -> str:
+        """The token to send to `gateway`."""
+        token: str = self.settings.get("token")
+        return token
+
+    @property
     def balancer(self) -> str:
         endpoint: str = self.settings.get("balancer", self.flags.get("balancer"))
         return host.balancers_url if not self._given_balancer and (host := self.host_of_keys) else endpoint
@@ -140,10 +151,12 @@ class Session:
         from patterns.zeromq.process import keep_freed_memory
 
         keep_freed_memory()
-        if warning := look_up(self.balancer, min(_LOOK_UP_S, self.timeout_s or _LOOK_UP_S)):
+        if self.tunnel:
+            options["token"] = self.token
+        elif warning := look_up(self.balancer, min(_LOOK_UP_S, self.timeout_s or _LOOK_UP_S)):
             output.warn(f"{warning}; trying to connect anyway")
         options.setdefault("on_silence", self._report_silence)
-        client = connect(self.balancer, **options)
+        client = connect(self.tunnel or self.balancer, **options)
         calls_of(client)._first_uploads = None  # A command warns before its upload begins.
         _warn_of_hosts_behind(client)
         return client
