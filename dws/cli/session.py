@@ -56,6 +56,19 @@ class Session:
         return "" if self._given_balancer or self.keys or self.key else self.gateway
 
     @property
+    def address(self) -> str:
+        """The address to which `client` connects, for messages."""
+        return self.tunnel or self.balancer
+
+    def refuse_tunnel(self, why: str) -> None:
+        """Raise NotAllowed if the command would use the tunnel. `why` is a clause, such as "it reads X"."""
+        if self.tunnel:
+            raise NotAllowed(
+                f"this command does not work through {self.tunnel}, because {why}; "
+                "run it on one of the cluster's hosts"
+            )
+
+    @property
     def token(self) -> str:
         """The token to send to `gateway`."""
         token: str = self.settings.get("token")
@@ -156,7 +169,7 @@ class Session:
         elif warning := look_up(self.balancer, min(_LOOK_UP_S, self.timeout_s or _LOOK_UP_S)):
             output.warn(f"{warning}; trying to connect anyway")
         options.setdefault("on_silence", self._report_silence)
-        client = connect(self.tunnel or self.balancer, **options)
+        client = connect(self.address, **options)
         calls_of(client)._first_uploads = None  # A command warns before its upload begins.
         _warn_of_hosts_behind(client)
         return client
