@@ -22,7 +22,7 @@ from patterns.zeromq.resolver import addresses_of, resolve
 _log = logging.getLogger("dws.hosts")
 
 #: Resolver errors for a name that does not exist or has no address. Other errors may be temporary.
-_UNKNOWN_HOST: Final = (socket.EAI_NONAME, socket.EAI_NODATA)
+UNKNOWN_HOST: Final = (socket.EAI_NONAME, socket.EAI_NODATA)
 #: The minimum interval between lookups of the balancers' names while no leader is known.
 _LOOKUP_INTERVAL_S: Final = 3.0
 #: The minimum interval between reads of a file of endpoints.
@@ -46,7 +46,7 @@ def look_up(endpoints: str, within_s: float) -> str:
         if failure is None:
             return ""
         failures[host] = failure
-    temporary = {host: failure for host, failure in failures.items() if failure.errno not in _UNKNOWN_HOST}
+    temporary = {host: failure for host, failure in failures.items() if failure.errno not in UNKNOWN_HOST}
     if not temporary:
         raise Unreachable(f"cannot resolve {' or '.join(hosts)}: unknown host")
     host, failure = next(iter(temporary.items()))
