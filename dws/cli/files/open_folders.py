@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from dws.cli import output
 from dws.cli.history_text import command_text
@@ -12,15 +12,19 @@ from dws.errors import DwsError
 from dws.protocol.namespace import is_reserved_name
 from dws.sdk.inputs.open_folders import failed_check, new_open_folders, open_folders, warning_for
 
+if TYPE_CHECKING:
+    from dws.sdk.client import Client
+
 _LOOKUP_MAX_S: Final = 3.0
 
 
 @contextmanager
-def noted(session: Session, names: Iterable[str]) -> Iterator[None]:
+def noted(session: Session, client: "Client", names: Iterable[str]) -> Iterator[None]:
     """Wrap an upload of `names`, and warn if it creates a folder that is public only by default."""
-    names = [name for name in names if not is_reserved_name(name)] if session.key else []
+    has_keys = session.key or session.tunnel
+    names = [name for name in names if not is_reserved_name(name)] if has_keys else []
     try:
-        _warn(session, names)
+        _warn(session, client, names)
     except DwsError:
         # The upload waits longer for the cluster, and reports the error if it lasts.
         is_checked = False
@@ -29,18 +33,26 @@ def noted(session: Session, names: Iterable[str]) -> Iterator[None]:
     yield
     if not is_checked:
         try:
-            _warn(session, names, only_empty=False)
+            _warn(session, client, names, only_empty=False)
         except DwsError as error:
             output.warn(failed_check(error))
 
 
-def _warn(session: Session, names: list[str], *, only_empty: bool = True) -> None:
+def _warn(session: Session, client: "Client", names: list[str], *, only_empty: bool = True) -> None:
     if not names:
         return
-    with session.client(timeout_s=min(_LOOKUP_MAX_S, session.timeout_s or _LOOKUP_MAX_S)) as client:
+    usual_timeout_s, on_silence = client.timeout_s, client._runner._on_silence
+    client.timeout_s = min(_LOOKUP_MAX_S, usual_timeout_s)
+    try:
         if only_empty:
             folders = client._complete(new_open_folders, names)
         else:
             folders = open_folders(client._config(), names)
+    except DwsError:
+        # A client reports silence only once, but the upload has to announce its own, longer wait.
+        client._runner._on_silence = on_silence
+        raise
+    finally:
+        client.timeout_s = usual_timeout_s
     if warning := warning_for(folders, partial(command_text, session)):
         output.warn(output.printable(warning))

@@ -33,7 +33,7 @@ from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, scan
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns
 
 if TYPE_CHECKING:
-    from dws.sdk.client import Progress
+    from dws.sdk.client import Client, Progress
 
 _DOMAINS_TIMEOUT_S: Final = 3.0
 
@@ -163,8 +163,8 @@ def put(
         return exits.OK
     if change is not None and not yes and not change.confirm():
         return exits.FAILED
-    upload = partial(_store, session, plan, condition, options)
-    with open_folders.noted(session, (page.name for page in plan)):
+    with session.client() as client, open_folders.noted(session, client, (page.name for page in plan)):
+        upload = partial(_store, client, plan, condition, options)
         if change is None:
             info, note = upload(lambda: None), UndoNote()
         else:
@@ -193,22 +193,22 @@ def _review_protection(
 
 
 def _store(
-    session: Session, plan: Sequence[PlannedFile], condition: int | None, options: dict[str, Any],
+    client: "Client", plan: Sequence[PlannedFile], condition: int | None, options: dict[str, Any],
     check: Callable[[], None],
 ) -> dict[str, Any]:  # fmt: skip
     if len(plan) == 1:
         [page] = plan
         options["modified"] = {page.name: page.path.stat().st_mtime}
-        return _put_one(session, page.name, page.path, condition, options)
-    return _put_many(session, plan, options | {"if_absent": condition == ABSENT}, check)
+        return _put_one(client, page.name, page.path, condition, options)
+    return _put_many(client, plan, options | {"if_absent": condition == ABSENT}, check)
 
 
 def _put_one(
-    session: Session, name: str, source: Any, condition: int | None, options: dict[str, Any]
+    client: "Client", name: str, source: Any, condition: int | None, options: dict[str, Any]
 ) -> dict[str, Any]:
     """Upload one page from a file or stream, and return the result, including the page's new version."""
     conditions = None if condition is None else {name: condition}
-    with session.client() as client, ProgressBar("put") as bar:
+    with ProgressBar("put") as bar:
         result = client.put({name: source}, conditions=conditions, on_progress=bar, **options)
         released.warn_if_hidden(client, [name])
     # An unchanged page keeps its existing version.
@@ -217,7 +217,7 @@ def _put_one(
 
 
 def _put_many(
-    session: Session, plan: Sequence[PlannedFile], options: dict[str, Any], check: Callable[[], None]
+    client: "Client", plan: Sequence[PlannedFile], options: dict[str, Any], check: Callable[[], None]
 ) -> dict[str, Any]:
     """Upload many files in concurrent batches.
 
@@ -232,7 +232,7 @@ def _put_many(
         check()
 
     bar = ProgressBar("put", len(plan), sum(page.size for page in plan))
-    with session.client() as client, bar:
+    with bar:
         try:
             result = client.upload_files(plan, on_progress=progress, **options)
         except DwsError:
@@ -265,8 +265,8 @@ def _put_stdin(
             source.seek(0)
             review(session, uploaded={name: source.read(FILE_MAX_BYTES + 1)}, may_ask=False)
             source.seek(0)
-        with open_folders.noted(session, [name]):
-            info = _put_one(session, name, source, condition, options)
+        with session.client() as client, open_folders.noted(session, client, [name]):
+            info = _put_one(client, name, source, condition, options)
     _report(session, info, options.get("keep_s"))
     if site_checks.is_rules_file(name):  # stdin cannot be reread, so check the stored page
         with session.client() as client:
