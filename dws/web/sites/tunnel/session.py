@@ -6,6 +6,7 @@ in between. So no request that arrives after a revocation is forwarded.
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable
 from functools import partial
 from typing import Final
@@ -94,7 +95,7 @@ class TunnelSession:
             if not self._replier.realm_matches(envelope.frame):
                 raise WrongCluster("the gateway now serves another cluster; connect again")
             endpoint, is_for_balancer = await self._forwarder.resolve(envelope.endpoint)
-            request = checked_request(body, author, is_for_balancer=is_for_balancer)
+            request = checked_request(body, author, time.time(), is_for_balancer=is_for_balancer)
             await self._window.wait_for(claim, expected_reply_bytes(request))
         except Unreachable:
             raise
