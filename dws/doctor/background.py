@@ -1,16 +1,21 @@
-"""Runs the checks inside a server: repeatedly for alerts and uptime checkers, or once for the console."""
+"""Runs the checks inside a server: repeatedly for alerts and uptime checkers, or once for a person."""
 
 import asyncio
 import threading
+from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, Generic
 from weakref import WeakSet
 
 from dws.auth.keys import ClientKey, admin_key
-from dws.doctor.diagnosis import Checks, TimeLimits
+from dws.doctor.diagnosis import Checks, TimeLimits, diagnose
+from dws.doctor.host_survey import observe_hosts
+from dws.doctor.reports import DoctorReport, Report
 from dws.doctor.rules.findings import Diagnosis
 from dws.errors import TimedOut, TryAgain
 from dws.host.directory import HostDirectory, directory_of_keys
+from dws.host.overview.listing import HostListing, listing_of
 from dws.protocol.messages import ClusterStatus
 from dws.sdk.client import Client, calls_of, connect
 
@@ -80,30 +85,68 @@ class Examiner:
 
 
 class Doctor:
-    """Runs all checks afresh on a thread, for a person who may just have solved a problem."""
+    """Runs all checks afresh on a thread, for a person who may just have solved a problem.
 
-    def __init__(self, balancer: str, keys: Path | None) -> None:
-        self._balancer, self._keys = balancer, keys
-        self._run: asyncio.Task[Diagnosis] | None = None
+    Concurrent callers share one run. `sites` is the gateway's setting. The coroutines raise DwsError.
+    """
+
+    def __init__(self, balancer: str, keys: Path | None, sites: Mapping[str, str] | None = None) -> None:
+        connection = partial(_Connection, balancer, keys)
+        self._checks = _SharedRun(
+            "doctor", connection, lambda it: DoctorReport.of(*diagnose(it, sites or {}))
+        )
+        self._hosts = _SharedRun("host ls", connection, _list_hosts)
 
     async def diagnose(self) -> Diagnosis:
-        """Return the findings. Concurrent callers share one run. Raises DwsError."""
-        if self._run is None or self._run.done():
-            self._run = asyncio.create_task(self._examine())
-        return await asyncio.shield(self._run)
+        return (await self.report()).diagnosis
+
+    async def report(self) -> DoctorReport:
+        return await self._checks.result()
+
+    async def list_hosts(self) -> HostListing:
+        return await self._hosts.result()
 
     def stop(self) -> None:
-        if self._run is not None:
-            self._run.cancel()
+        self._checks.stop()
+        self._hosts.stop()
 
-    async def _examine(self) -> Diagnosis:
-        examiner = Examiner(self._balancer, self._keys, TimeLimits())
+
+def _list_hosts(connection: _Connection) -> HostListing:
+    assert connection.keys is not None
+    with connection.client() as client:
+        return listing_of(observe_hosts(client, connection.keys, connection.host_of_keys))
+
+
+class _SharedRun(Generic[Report]):
+    """The blocking work of one command, which runs on at most one thread at a time."""
+
+    def __init__(
+        self, command: str, new_connection: Callable[[], _Connection], work: Callable[[_Connection], Report]
+    ) -> None:
+        self._command, self._new_connection, self._work = command, new_connection, work
+        self._task: asyncio.Task[Report] | None = None
+
+    async def result(self) -> Report:
+        if self._task is None or self._task.done():
+            self._task = asyncio.create_task(self._run())
+        return await asyncio.shield(self._task)
+
+    def stop(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    async def _run(self) -> Report:
+        connection = self._new_connection()
+
+        def work() -> Report:
+            connection.load_keys()
+            return self._work(connection)
+
         try:
-            found, _ = await asyncio.wait_for(asyncio.to_thread(examiner.diagnose), _TIMEOUT_S)
+            return await asyncio.wait_for(asyncio.to_thread(work), _TIMEOUT_S)
         except TimeoutError:
-            raise TimedOut(f"dws doctor did not finish within {_TIMEOUT_S:.0f} s") from None
+            raise TimedOut(f"dws {self._command} did not finish within {_TIMEOUT_S:.0f} s") from None
         except asyncio.CancelledError:
             raise TryAgain(_STOPPED) from None
         finally:
-            examiner.close()
-        return found
+            connection.close()

@@ -1,6 +1,7 @@
 """What `dws doctor` can find out about the hosts, if `dws host run` runs the cluster."""
 
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Final, NamedTuple
 
 from dws.auth.keys import ClusterKeys
@@ -8,11 +9,13 @@ from dws.doctor.connection import Connection
 from dws.doctor.host_findings import host_findings
 from dws.doctor.rules.findings import Finding, notice
 from dws.errors import DwsError
+from dws.host.directory import HostDirectory
 from dws.host.overview.observe import observe
 from dws.host.overview.snapshot import Snapshot
 from dws.host.roster_store import RosterStore
 from dws.protocol.messages import ClusterStatus
 from dws.protocol.names import ROSTER_PAGE
+from dws.sdk.client import Client
 
 _TIMEOUT_S: Final = 2.0
 _ASK_ON_A_HOST: Final = "run `dws host ls` as root on one of the hosts"
@@ -36,12 +39,14 @@ def survey_hosts(session: Connection, status: ClusterStatus) -> HostSurvey:
                 return HostSurvey()
             if session.keys is None:
                 return _unchecked("that needs the cluster's key file", on_hosts)
-            directory = session.host_of_keys
-            store = RosterStore(client, ClusterKeys.load(session.keys))
-            snapshot = observe(store, directory.roster() if directory else None)
+            snapshot = observe_hosts(client, session.keys, session.host_of_keys)
     except (DwsError, OSError) as error:
         return _unchecked(str(error), on_hosts)
     return HostSurvey(on_hosts, host_findings(snapshot), snapshot)
+
+
+def observe_hosts(client: Client, keys: Path, directory: HostDirectory | None) -> Snapshot:
+    return observe(RosterStore(client, ClusterKeys.load(keys)), directory.roster() if directory else None)
 
 
 def _unchecked(why: str, on_hosts: bool) -> HostSurvey:

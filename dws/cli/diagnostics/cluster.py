@@ -11,6 +11,7 @@ import click
 
 from dws.cli import exits, output, released
 from dws.cli.session import Session, client_command
+from dws.client.tunnel import GATEWAYS_BALANCER
 from dws.doctor.backup_survey import survey_backups
 from dws.doctor.bulk_survey import survey_bulk_changes
 from dws.doctor.rules.app_summary import AppSummary, summarize_apps
@@ -18,7 +19,7 @@ from dws.doctor.rules.balancers import relay_text
 from dws.doctor.rules.cluster import is_emptied
 from dws.doctor.rules.etcd import etcd_summary
 from dws.doctor.rules.findings import Finding
-from dws.errors import ConfigError, DwsError, NotFound
+from dws.errors import ConfigError, DwsError, NotFound, Unreachable
 from dws.protocol.messages import (
     AWAY,
     DEAD,
@@ -42,6 +43,8 @@ if TYPE_CHECKING:
     from dws.sdk.client import Client
 
 _POLL_INTERVAL_S: Final = 1.0
+#: How often `--watch` checks between two polls whether its access key was revoked.
+_REFUSAL_CHECKS: Final = 10
 # Short timeout for `--watch`, because the display is not updated while a request is waiting.
 _WATCH_TIMEOUT_S: Final = 2.0
 #: Maximum number of partitioned server pairs to list. The rest are only counted.
@@ -69,26 +72,28 @@ def status(session: Session, /, watch: bool) -> int:
     reserve (free_reserve, 5 % by default).
 
     The exit code is 4 if the balancer does not respond. With --watch, the error is shown and the command
-    keeps retrying.
+    keeps retrying, unless a gateway refuses the access key.
     """
     if watch:
         return StatusWatch(session).run()
     with session.client() as client:
-        report = _report(client, client.status())
+        report = _report(client, client.status(), session.tunnel)
     session.print_result(*report)
     return exits.OK
 
 
-def _report(client: "Client", status: ClusterStatus) -> tuple[dict[str, object], str]:
+def _report(client: "Client", status: ClusterStatus, tunnel: str) -> tuple[dict[str, object], str]:
     """Return the status together with the backups and the unfinished changes, as JSON and as text."""
     relay, backups, bulk = client.relay, survey_backups(client, status), survey_bulk_changes(client, status)
+    relay = tunnel if relay == GATEWAYS_BALANCER else relay
     added = {"relay": relay, "backup": to_plain(backups.health), "bulk_changes": bulk.documents}
-    return to_plain(status) | added, status_text(status, relay, backups.text, bulk.findings)
+    return to_plain(status) | added, status_text(status, relay, backups.text, bulk.findings, tunnel)
 
 
 def status_text(
-    status: ClusterStatus, relay: str = "", backup_text: str = "", bulk: Iterable[Finding] = ()
-) -> str:
+    status: ClusterStatus, relay: str = "", backup_text: str = "", bulk: Iterable[Finding] = (),
+    tunnel: str = "",
+) -> str:  # fmt: skip
     """Format the report of `dws status`. `relay` is the balancer that forwarded the request, if any."""
     states = [server.state for server in status.servers]
     apps, jobs = summarize_apps(status.apps), status.backup_jobs_sent
@@ -107,7 +112,7 @@ def status_text(
             *map(output.printable, _bulk_text(bulk)),
             *([f"balancers {balancers}"] if (balancers := _balancers_text(status)) else []),
             *([f"etcd      {etcd}"] if (etcd := etcd_summary(status.etcd)) else []),
-            *([f"relay     {relay_text(status.balancers, relay)}"] if relay else []),
+            *([f"relay     {relay_text(status.balancers, relay, tunnel)}"] if relay else []),
             *([f"log       {status.log}"] if status.log else []),
             *(f"silence   {pair}" for pair in _pairs_text(status)),
             *([f"repair    {repair}"] if (repair := _repair_text(status)) else []),
@@ -428,7 +433,17 @@ class StatusWatch:
             with suppress(ConfigError):
                 if self._replied_at == replied_at and self._session.reload_key():
                     return
-            time.sleep(max(0.0, sent_at + _POLL_INTERVAL_S - self._clock()))
+            pause_s = max(0.0, sent_at + _POLL_INTERVAL_S - self._clock())
+            steps = _REFUSAL_CHECKS if self._session.tunnel else 1
+            for _ in range(steps):
+                time.sleep(pause_s / steps)
+                self._raise_refusal(client)
+
+    def _raise_refusal(self, client: "Client") -> None:
+        """Raise the error with which a gateway has refused or closed the tunnel, if retrying cannot help."""
+        bridge = client._runner.balancers.bridge if self._session.tunnel else None
+        if bridge and (failure := bridge.failure) and not isinstance(failure[1], Unreachable):
+            raise failure[1]
 
     def report(self, client: "Client") -> str:
         """Poll the balancer once, and return the status or the error as text to display."""
@@ -436,16 +451,17 @@ class StatusWatch:
             self._last = client.status()
             self._replied_at = self._clock()
         except DwsError as error:
+            self._raise_refusal(client)
             return self._error_report(error)
-        document, text = _report(client, self._last)
-        return output.to_json(document) if self._session.json else f"{self._session.balancer}\n{text}"
+        document, text = _report(client, self._last, self._session.tunnel)
+        return output.to_json(document) if self._session.json else f"{self._session.address}\n{text}"
 
     def _error_report(self, error: DwsError) -> str:
         since = self._clock() - (self._started_at if self._replied_at is None else self._replied_at)
         if self._session.json:
             return output.to_json({"lost_touch_s": round(since, 3), "error": error.code, "text": str(error)})
         text = (
-            f"NO RESPONSE from {self._session.balancer} for {output.duration_text(since)}: {error}\n"
+            f"NO RESPONSE from {self._session.address} for {output.duration_text(since)}: {error}\n"
             "still trying; press Ctrl-C to quit"
         )
         if self._last is None:

@@ -3,12 +3,14 @@
 import click
 
 from dws.cli import exits, output
+from dws.cli.gateway_reports import fetch_report
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.doctor.diagnosis import diagnose
-from dws.doctor.rules.findings import Diagnosis
+from dws.doctor.reports import Answer, DoctorReport
 from dws.errors import Unreachable
-from dws.protocol.messages import ClusterStatus, to_plain
+from dws.protocol.messages import to_plain
+from dws.protocol.urls import DOCTOR_REPORT
 
 
 @click.command(
@@ -28,25 +30,39 @@ def doctor(session: Session, /) -> int:
     Requests the status from the balancer twice, and connects from this host to each web server and its HTTP
     endpoint. Also checks the `_headers` and `_redirects` files of sites, buckets, access keys, domains,
     unfinished changes and the last backup. With the key file, it checks each host of `dws host run` too.
+
+    After `dws login`, the gateway runs all these checks from its own host.
     """
+    if session.tunnel:
+        with ProgressBar("doctor"):
+            gateway, report = fetch_report(session, DOCTOR_REPORT, Answer[DoctorReport])
+    else:
+        gateway, report = "", _check_directly(session)
+    text = _text(report)
+    session.print_result(to_plain(report.diagnosis), text)
+    if gateway and "this host" in text:
+        output.say(output.printable(f'"This host" is that of the gateway {gateway}, which ran the checks.'))
+    return exits.OK if report.diagnosis.healthy else exits.FAILED
+
+
+def _check_directly(session: Session) -> DoctorReport:
     try:
         with ProgressBar("doctor"):
-            found, status = diagnose(session, session.settings.get("sites"))
+            return DoctorReport.of(*diagnose(session, session.settings.get("sites")))
     except Unreachable:
         if session.host_of_keys:
             output.warn("no balancer leads; `dws host ls` shows which hosts and nodes are down")
         raise
-    session.print_result(to_plain(found), _text(status, found))
-    return exits.OK if found.healthy else exits.FAILED
 
 
-def _text(status: ClusterStatus, found: Diagnosis) -> str:
+def _text(report: DoctorReport) -> str:
+    found = report.diagnosis
     problems = len(found.problems)
     lines = [
         f"{finding.level:7}  {output.printable(finding.where)}:"
         f" {output.printable(finding.text)}\n         next: {output.printable(finding.next)}"
         for finding in found.problems + found.notices
     ]
-    whole = f"{output.counted(len(status.servers), 'web server')}, {output.pages_text(status.pages)}"
+    whole = f"{output.counted(report.server_count, 'web server')}, {output.pages_text(report.page_count)}"
     verdict = f"{output.counted(problems, 'problem')}; {whole}" if problems else f"healthy: {whole}"
     return "\n".join([*lines, verdict])

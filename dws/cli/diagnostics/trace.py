@@ -13,6 +13,7 @@ from dws.cli.diagnostics import trace_text
 from dws.cli.local_path import PATH_TEXT
 from dws.cli.session import Session, client_command
 from dws.client.trace import EXPIRED, LATE, NOT_SENT, SENT, Elided, Elision, Trace, TraceStep
+from dws.client.tunnel import GATEWAYS_BALANCER
 from dws.protocol.messages import to_plain
 from dws.protocol.names import check_name
 from dws.runtime.endpoints import endpoints_of
@@ -28,6 +29,7 @@ class TracePrinter:
 
     def __init__(self, balancer: str, *, is_json: bool, show_all: bool) -> None:
         self.trace = Trace(time.monotonic(), balancer)
+        self._shown_as = {GATEWAYS_BALANCER: balancer}
         self._elision: Elision[TraceStep] | None = None if show_all else Elision()
         self._show = self._show_json if is_json else self._show_text
 
@@ -35,7 +37,7 @@ class TracePrinter:
         self, now: float, request_id: int, endpoint: str, body: bytes, data_bytes: int, patience_s: float,
         *, is_on_the_way: bool,
     ) -> None:  # fmt: skip
-        trace = self.trace
+        trace, endpoint = self.trace, self._shown_as.get(endpoint, endpoint)
         self._add(
             trace.sent(now, request_id, endpoint, body, data_bytes, patience_s, is_on_the_way=is_on_the_way)
         )
@@ -47,7 +49,7 @@ class TracePrinter:
         self._add(self.trace.expired(now, request_id))
 
     def late(self, now: float, request_id: int, endpoint: str, body: memoryview) -> None:
-        self._add(self.trace.late(now, request_id, endpoint, body))
+        self._add(self.trace.late(now, request_id, self._shown_as.get(endpoint, endpoint), body))
 
     def begin(self) -> None:
         """Restart the trace's clock, so that import time is not counted."""
@@ -89,12 +91,13 @@ def _traced(
     session: Session, operation: str, subject: str, show_all: bool, run: "Callable[[Client], str]"
 ) -> None:
     """Run a get or put and print its messages. The last rows and the summary are printed even if it fails."""
-    balancers = ",".join(endpoints_of(session.balancer))
+    balancers = session.tunnel or ",".join(endpoints_of(session.balancer))
     printer = TracePrinter(balancers, is_json=session.json, show_all=show_all)
     with session.client(observer=printer) as client:
         if not session.json:
             target = "one of the balancers" if "," in balancers else "the balancer"
-            output.data(f"{operation} {output.printable(subject)}, using {target} at {balancers}\n")
+            route = "through the gateway" if session.tunnel else f"using {target}"
+            output.data(f"{operation} {output.printable(subject)}, {route} at {balancers}\n")
             output.data(trace_text.HEADINGS)
         printer.begin()
         try:

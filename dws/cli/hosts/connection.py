@@ -26,6 +26,13 @@ def host_directory(session: Session) -> HostDirectory | None:
     return HostDirectory(path) if path else session.host_of_keys
 
 
+def local_directory(session: Session) -> HostDirectory | None:
+    """Return `host_directory` for a command that cannot work without it, and so not through a gateway."""
+    if (directory := host_directory(session)) is None:
+        session.refuse_tunnel("it needs the host's data directory")
+    return directory
+
+
 @contextmanager
 def open_roster(session: Session, **client_options: object) -> Iterator[RosterStore]:
     """Connect to the cluster with its key file, and yield the store of its roster."""
@@ -35,6 +42,7 @@ def open_roster(session: Session, **client_options: object) -> Iterator[RosterSt
         session.flags.setdefault("balancer", directory.balancers_url)
         session.flags.setdefault("keys", str(directory.keys))
     if session.keys is None:
+        session.refuse_tunnel("it needs the cluster's key file")
         raise click.UsageError("this command needs the cluster's key file: use --data DIR or --keys FILE")
     # The key file outranks a client key from the environment, which may not be an admin key.
     session.flags.setdefault("keys", str(session.keys))

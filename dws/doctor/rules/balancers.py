@@ -74,11 +74,11 @@ def _high_availability(seen: Observations) -> Iterator[Finding]:
         )  # fmt: skip
 
 
-def relay_text(balancers: Sequence[BalancerStatus], relay: str) -> str:
+def relay_text(balancers: Sequence[BalancerStatus], relay: str, gateway: str = "") -> str:
     """Return a message that the leading balancer is unreachable, naming the one that forwards requests."""
     names = {each.endpoint: each.name for each in balancers}
-    via = names.get(relay, relay)
-    return f"the leader {balancers[0].name} is unreachable from this host; requests are relayed through {via}"
+    via, origin = names.get(relay, relay), gateway or "this host"
+    return f"the leader {balancers[0].name} is unreachable from {origin}; requests are relayed through {via}"
 
 
 def _away(balancer: BalancerStatus, is_name_reused: bool, seen: Observations) -> Finding:

@@ -5,6 +5,7 @@ This is only scheduling. In every process, router.py chooses the front end for e
 
 from dws.client.tunnel import PATH as TUNNEL
 from dws.protocol.public_names import is_local_name, is_reserved_host
+from dws.protocol.urls import REPORTS
 from dws.web.gateway.settings import CombinedSettings
 from dws.web.s3.process import S3FrontEnd
 from dws.web.server.handover.bulk_worker import BulkRule
@@ -21,7 +22,7 @@ def bulk_rules(settings: CombinedSettings) -> dict[str, BulkRule]:
 
         def is_bulk(opening: Opening) -> bool:
             host = opening.host
-            if opening.path == TUNNEL:
+            if opening.path in (TUNNEL, *REPORTS):
                 return True
             return host not in visited and is_reserved_host(host, reserved) and _is_work(opening)
 

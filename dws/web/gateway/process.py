@@ -10,6 +10,7 @@ from dws.web.base.link import ClusterLink
 from dws.web.base.process import FrontEndApp
 from dws.web.console.process import ConsoleFrontEnd, warn_if_unencrypted
 from dws.web.gateway.bulk_rules import bulk_rules
+from dws.web.gateway.reports import ReportRoutes
 from dws.web.gateway.router import Router
 from dws.web.gateway.settings import CombinedSettings
 from dws.web.s3.process import S3FrontEnd
@@ -68,4 +69,5 @@ class CombinedProcess(GatewayProcess):
             spool_number = (self.worker_number - settings.workers) % settings.processes
             apis.append(ConsoleFrontEnd(link, console, counts, spool_number))
         sites = self.sites(link, port, apis)
+        sites.reports = ReportRoutes(link, settings)
         return Router(settings, sites, {api.role: api for api in apis}) if apis else sites

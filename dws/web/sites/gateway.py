@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from datetime import datetime
 from time import monotonic, time
-from typing import TYPE_CHECKING, ClassVar, Final
+from typing import TYPE_CHECKING, ClassVar, Final, Protocol
 from urllib.parse import SplitResult, parse_qs, urlsplit
 
 import msgspec
@@ -27,7 +27,7 @@ from dws.protocol.limits import NAME_MAX_BYTES
 from dws.protocol.messages import Because, Ping, Why, to_plain
 from dws.protocol.names import format_version
 from dws.protocol.public_names import is_local_name, public_names
-from dws.protocol.urls import INDEX, METRICS, TLS_ASK, WHY, name_error_status, page_name_error
+from dws.protocol.urls import INDEX, METRICS, REPORTS, TLS_ASK, WHY, name_error_status, page_name_error
 from dws.tenancy.certificates import CertificateInfo, certificate_infos
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.orders import ORDERS, orders_of
@@ -103,6 +103,13 @@ class GatewaySettings(ProcessSettings, frozen=True, kw_only=True):
         return (*(host_name(url.netloc) for url in self.https_urls), *self.sites)
 
 
+class Reports(Protocol):
+    """The handler of REPORTS. dws/web/gateway/ supplies it, because doctor is a layer above the sites."""
+
+    async def handle(self, path: str, request: Exchange, permission: Permission) -> None: ...
+    def stop(self) -> None: ...
+
+
 class Gateway(Application):
     """The front end of an HTTP gateway.
 
@@ -111,7 +118,7 @@ class Gateway(Application):
         apis: The other front ends of the process, whose metrics the gateway adds to its own.
     """
 
-    routes = (*Application.routes, *MONITORING_PATHS, WHY + "{page}", TLS_ASK, TUNNEL)
+    routes = (*Application.routes, *MONITORING_PATHS, WHY + "{page}", TLS_ASK, TUNNEL, *REPORTS)
 
     def __init__(
         self, link: ClusterLink, settings: GatewaySettings, url: str, stats: GatewayStats,
@@ -126,6 +133,7 @@ class Gateway(Application):
         self._directory = link.calls.directory
         self._reporters: dict[int, VisitReporter] = {}
         self._tunnels: TunnelHandler | None = None
+        self.reports: Reports | None = None
 
         def make_pipeline(source: ClusterLink, permission: Permission) -> Pipeline:
             return Pipeline(
@@ -188,6 +196,8 @@ class Gateway(Application):
 
     def ending(self) -> None:
         super().ending()
+        if self.reports is not None:
+            self.reports.stop()
         # Open dashboard streams would delay the shutdown.
         self._monitoring.close()
 
@@ -228,6 +238,9 @@ class Gateway(Application):
             return True
         if path == TLS_ASK:
             await self._answer_tls_ask(request)
+            return True
+        if path in REPORTS and self.reports is not None:
+            await self.reports.handle(path, request, self.permission)
             return True
         if path == TUNNEL:
             await self._serve_tunnel(request)

@@ -1,0 +1,30 @@
+"""What `dws doctor` and `dws host ls` print, in the form in which a gateway sends it to an administrator."""
+
+from typing import Generic, Self, TypeVar
+
+from msgspec import Struct
+
+from dws.doctor.rules.findings import Diagnosis
+from dws.host.overview.listing import HostListing
+from dws.protocol.messages import ClusterStatus, Error
+
+
+class DoctorReport(Struct):
+    diagnosis: Diagnosis
+    server_count: int
+    page_count: int
+
+    @classmethod
+    def of(cls, diagnosis: Diagnosis, status: ClusterStatus) -> Self:
+        return cls(diagnosis, len(status.servers), status.pages)
+
+
+Report = TypeVar("Report", bound=DoctorReport | HostListing)
+
+
+class Answer(Struct, Generic[Report], omit_defaults=True):
+    """A gateway's name, with either a report or an error. The HTTP status is sent before the checks end."""
+
+    gateway: str
+    report: Report | None = None
+    error: Error | None = None
