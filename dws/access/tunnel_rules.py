@@ -1,31 +1,180 @@
-"""What an admin access key may send through the tunnel. The nodes then check the admin client role."""
+"""What an admin access key may send through the tunnel. The nodes then check the admin client role.
+
+That role can also read the secrets of backups, overwrite the hosts' records, and forge or remove audit
+entries. An access key can do none of this through any other front end, so these rules refuse it here too.
+Listings need no rule, because the metadata of a page never has an unencrypted secret.
+"""
+
+from collections.abc import Iterable
+from enum import Enum
+from typing import Final
 
 from msgspec.structs import replace
 
 from dws.errors import BadRequest, NotAllowed
-from dws.protocol import messages
-from dws.protocol.messages import Relay
-from dws.protocol.roles import ADMIN, ALLOWED
+from dws.protocol import messages, names
+from dws.protocol.extras import is_extra, pack_extra, unpack_extra
+from dws.protocol.messages import ABSENT, Action, CommitPage, PutPage, Relay
+from dws.protocol.namespace import SYSTEM, kind_of
+from dws.protocol.roles import admin_only_page
+from dws.protocol.temporary_pages import AUDIT_KEEP_S
+from dws.tenancy import audit
+from dws.tenancy.backup_results import LINEAGE_PAGE, MANUAL_RESULTS_PAGE
+from dws.tenancy.backup_schedule import REQUEST_PAGE, SCHEDULE_PAGE
+from dws.tenancy.orders import ORDERS
 
 Request = messages.ClientRequest | messages.PageRequest
 
+#: How far the time of a change's audit entry may be from the gateway's. S3 allows as much for a signature.
+_CLOCK_SKEW_MAX_S: Final = 900
 
-def checked_request(body: bytes | memoryview, author: str, *, is_for_balancer: bool) -> Request:
+#: The requests that neither return a page's content nor choose a page to change.
+UNRESTRICTED: Final = frozenset({
+    messages.Abort, messages.Apps, messages.Await, messages.Doubt, messages.Drain, messages.Erase,
+    messages.Forget, messages.ForgetFrontEnd, messages.List, messages.Locate, messages.NodeStats,
+    messages.Pause, messages.Rebalance, messages.Resume, messages.Stage, messages.Stat, messages.Status,
+    messages.Unstage, messages.Usage, messages.Versions, messages.Why,
+})  # fmt: skip
+
+
+class Write(Enum):
+    """How a tunnel may write a page. Each value completes the sentence "the page can be written …"."""
+
+    FREE = "freely"
+    AUDITED = "only together with a new audit entry"
+    IF_MISSING = "only if it does not exist"
+    EMPTIED = "only by `dws backup-schedule off`, or on a host"
+    NEVER = "only on a host"
+
+
+#: The pages and folders whose content a tunnel cannot read: invitations, and the secrets of backups.
+_SECRET: Final = (names.ROSTER_PAGE, names.BACKUP_PREFIX)
+#: The rules for configuration records and logs. The first match applies, and without one the rule is NEVER.
+_WRITES: Final = {
+    names.ROSTER_PAGE: Write.NEVER,
+    names.ALERT_STATE_PAGE: Write.NEVER,
+    SCHEDULE_PAGE: Write.EMPTIED,
+    REQUEST_PAGE: Write.AUDITED,
+    # `dws backup` records its run, and `dws cert retry` ends the backoff of an order.
+    LINEAGE_PAGE: Write.FREE,
+    MANUAL_RESULTS_PAGE: Write.FREE,
+    ORDERS: Write.FREE,
+    names.BACKUP_PREFIX: Write.NEVER,
+    names.CONFIG_PREFIX: Write.AUDITED,
+    names.AUDIT_PREFIX: Write.IF_MISSING,
+    # `dws restore` brings these back.
+    names.ACME_PREFIX: Write.IF_MISSING,
+    names.KEY_USE_PREFIX: Write.IF_MISSING,
+}
+
+
+def checked_request(body: bytes | memoryview, author: str, now: float, *, is_for_balancer: bool) -> Request:
     """Return the request to forward for the access key that `author` names. Raises DwsError."""
     request = _decoded(body, is_for_balancer)
-    if isinstance(request, Relay):
-        if isinstance(inner := _decoded(request.request, True), Relay):
-            raise BadRequest("a relayed request cannot be relayed again")
-        return replace(request, request=messages.encode(inner))
-    return request
+    if not isinstance(request, Relay):
+        return _checked(request, author, now)
+    if isinstance(inner := _decoded(request.request, True), Relay):
+        raise BadRequest("a relayed request cannot be relayed again")
+    return replace(request, request=messages.encode(_checked(inner, author, now)))
 
 
 def _decoded(body: bytes | memoryview, is_for_balancer: bool) -> Request:
     decode = messages.decode_client_request if is_for_balancer else messages.decode_page_request
     try:
-        request: Request = decode(body)
+        return decode(body)
     except messages.MalformedMessage as error:
         raise BadRequest(f"this is not a client's request: {error}") from None
-    if type(request) not in ALLOWED[ADMIN]:
-        raise NotAllowed(f"permission denied: only nodes may send {type(request).__name__}")
+
+
+def _checked(request: Request, author: str, now: float) -> Request:
+    match request:
+        case messages.Read() | messages.Digests():
+            _check_readable([request.name])
+        case messages.Fetch():
+            _check_readable(name for name, _ in request.pages)
+        case messages.Assemble():
+            _check_readable(part.span.name for part in request.parts)
+        case messages.Reserve():
+            _check_readable(name for name, _ in request.origins)
+            _check_audited(request.pages, now)
+            return replace(request, pages=[_reserved(it, request.keep_s, author) for it in request.pages])
+        case messages.Commit():
+            return replace(request, pages=[_committed(it, author) for it in request.pages])
+        case messages.Remove():
+            if name := admin_only_page(request):
+                raise _denied(name, "cannot be removed")
+        case messages.Revise():
+            for step in request.steps:
+                if step.action is not Action.CHECK and kind_of(step.name) in SYSTEM:
+                    raise _denied(step.name, "cannot be removed or reverted")
+        case messages.Ping():
+            return replace(request, wants_local_socket=False)
+        case _ if type(request) not in UNRESTRICTED:
+            raise NotAllowed(f"permission denied: only nodes may send {type(request).__name__}")
     return request
+
+
+def _check_readable(pages: Iterable[str]) -> None:
+    for name in pages:
+        if name.startswith(_SECRET):
+            raise _denied(name, "cannot be read or copied")
+
+
+def _rule_for(name: str) -> Write:
+    if kind_of(name) not in SYSTEM:
+        return Write.FREE
+    matches = (it for it in _WRITES if name == it or (it.endswith("/") and name.startswith(it)))
+    return _WRITES.get(next(matches, ""), Write.NEVER)
+
+
+def _check_audited(pages: list[PutPage], now: float) -> None:
+    """Require a current audit entry for a change of the configuration. An old one would hide the change."""
+    changed = [it.name for it in pages if _rule_for(it.name) in (Write.AUDITED, Write.EMPTIED)]
+    if not changed:
+        return
+    skews_s = [abs(audit.time_of(it.name) - now) for it in pages if it.name.startswith(names.AUDIT_PREFIX)]
+    if not skews_s:
+        raise _denied(changed[0], f"can be written {Write.AUDITED.value}")
+    if min(skews_s) > _CLOCK_SKEW_MAX_S:
+        raise BadRequest(
+            f"the time of this change differs from the gateway's by {min(skews_s):,.0f} s"
+            f" (limit: {_CLOCK_SKEW_MAX_S} s); correct the clock of this computer or of the host"
+        )
+
+
+def _check_writable(page: PutPage | CommitPage) -> None:
+    rule = _rule_for(page.name)
+    if (
+        rule is Write.NEVER
+        or (rule is Write.EMPTIED and (page.size or page.packed_extra))
+        or (rule is Write.IF_MISSING and isinstance(page, PutPage) and page.condition != ABSENT)
+    ):
+        raise _denied(page.name, f"can be written {rule.value}")
+
+
+def _reserved(page: PutPage, keep_s: float, author: str) -> PutPage:
+    _check_writable(page)
+    if not page.name.startswith(names.AUDIT_PREFIX):
+        return page
+    kept_until = int(audit.time_of(page.name)) + AUDIT_KEEP_S
+    if keep_s or 0 < page.expires < kept_until:
+        raise _denied(page.name, "cannot expire before other audit entries")
+    return replace(page, packed_extra=_attributed(page, author))
+
+
+def _committed(page: CommitPage, author: str) -> CommitPage:
+    """Check a web server's copy. The catalog takes its time from there, and a rebuild takes all of it."""
+    _check_writable(page)
+    if not page.name.startswith(names.AUDIT_PREFIX):
+        return page
+    return replace(page, modified=audit.time_of(page.name), packed_extra=_attributed(page, author))
+
+
+def _attributed(entry: PutPage | CommitPage, author: str) -> bytes:
+    if not is_extra(entry.packed_extra):
+        raise BadRequest(f"the metadata of {entry.name} must be a msgpack map of strings to strings")
+    return pack_extra(audit.attributed(unpack_extra(entry.packed_extra), author))
+
+
+def _denied(name: str, rule: str) -> NotAllowed:
+    return NotAllowed(f"permission denied: with an access key, {name:.300} {rule}")

@@ -374,9 +374,8 @@ class ConfigRestore:
             yield self._outcome(name, action, refused)
         present = (name for name in keys if actions[name] in (Outcome.STORE, Outcome.SAME))
         restored = [keys[name] for name in present if name not in refused]
-        for finding in foreign_key_findings(
-            restored, self._job.key.server.decode() if self._job.key else "", time.time()
-        ):
+        public_key = complete(calls_of(self._client)._cluster_public_key()) or b""
+        for finding in foreign_key_findings(restored, public_key.decode(), time.time()):
             self.unusable_keys.append(finding.where)
             self._job.reporter.warn(f"{finding.where}: {finding.text}; {finding.next}")
 

@@ -19,7 +19,7 @@ from dws.bulk.record import EXTRA_KEY, BulkChange, Busy
 from dws.errors import Conflict, DwsError, NotAllowed, NotConfigured
 from dws.protocol.messages import ABSENT, ALIVE, Versions, View
 from dws.protocol.names import BULK_CHANGES
-from dws.sdk.audited import cause_of, local_user, log_if_possible
+from dws.sdk.audited import author_of, cause_of, log_if_possible
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import versions_of
 from dws.tenancy.audit import AuditEntry
@@ -82,7 +82,7 @@ class Claim:
 
     def __init__(self, client: ClientCalls, change: BulkChange, warn: Callable[[str], None]) -> None:
         self._client = ClientCalls(client._runner, timeout_s=client.timeout_s)
-        self._change = replace(change.shortened(), by=change.by or local_user(), owner=secrets.token_hex(8))
+        self._change = replace(change.shortened(), owner=secrets.token_hex(8))
         self._warn = warn
         self._is_held = self._is_lost = False
 
@@ -116,6 +116,7 @@ class Claim:
             raise Conflict("this change was abandoned, or another one has taken its place; see `dws bulk ls`")
 
     async def _take(self) -> None:
+        self._change = replace(self._change, by=await author_of(self._client, self._change.by))
         for _ in range(_ATTEMPTS):
             records = await self._without_rivals()
             earlier = next((it for it in records if it.id == self._change.id), None)

@@ -19,7 +19,7 @@ from dws.primitives.grouping import grouped
 from dws.primitives.plurals import counted
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import ANY, DEAD, JOINING, Action, PageVersion, Step, Versions, View
-from dws.protocol.namespace import is_reserved_name
+from dws.protocol.namespace import SYSTEM, is_reserved_name, kind_of
 from dws.sdk.audited import put_audited
 from dws.sdk.calls import ClientCalls
 from dws.sdk.history_calls import folder_in
@@ -72,19 +72,23 @@ class Acceptance(EditPlan):
         left: The reasons, with remedies, why other lost pages stay.
     """
 
-    def __init__(self, target: str) -> None:
+    def __init__(self, target: str, *, is_tunneled: bool = False) -> None:
         super().__init__(BulkChange(_ACTION, (target,), (target,)))
         self.counts = Counter[Loss]()
         self.files: list[str] = []
         self.locked = 0
         self.left: set[str] = set()
         self._guards: set[str] = set()
+        self._is_tunneled = is_tunneled
 
     @property
     def summary(self) -> str:
         return ", ".join(counted(self.counts[it], it) for it in Loss if self.counts[it])
 
     def add(self, page: PageVersion, now: float) -> None:
+        if self._is_tunneled and kind_of(page.name) in SYSTEM:
+            self.left.add("configuration records or logs are lost: run `dws lost accept` on a host")
+            return
         loss, revision = loss_of(page), page.revision
         if revision.is_listed and revision.lock and revision.lock.protects(now):
             self.locked += 1

@@ -56,7 +56,7 @@ from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import List
 from dws.protocol.names import checked_site, site_of
 from dws.protocol.releases import Release, SiteState, is_state, preview_path, state_name
-from dws.sdk.audited import local_user
+from dws.sdk.audited import author_of, local_user
 from dws.sdk.client import Client, calls_of
 from dws.sdk.inputs.file_scan import PlannedFile
 from dws.sdk.transport.thread_runner import complete
@@ -134,7 +134,6 @@ class Site:
         self._connection = client
         self._gateway_url = ""
         self._notify = on_notice
-        self._by = local_user().encode(errors="replace").decode()[:BY_MAX_CHARS]
 
     @classmethod
     def via_gateway(
@@ -422,6 +421,12 @@ class Site:
             except DwsError:
                 self._notify(f"release {release.number} was deployed, but adding the domain {host} failed")
                 raise
+
+    @property
+    def _by(self) -> str:
+        connection = self._connection
+        author = connection._complete(author_of) if isinstance(connection, Client) else local_user()
+        return author.encode(errors="replace").decode()[:BY_MAX_CHARS]
 
     def _link(self, known: Mapping[bytes, bytes] | None = None) -> Link:
         connection = self._connection

@@ -35,16 +35,22 @@ def local_user() -> str:
     return f"{name}@{socket.gethostname()}"
 
 
+async def author_of(client: ClientCalls, claimed: str = "") -> str:
+    """Return the author of a client's changes. Through the tunnel, that is always the access key."""
+    identity = await client._identity()
+    return identity.author if identity else claimed or local_user()
+
+
 async def put_audited(
     client: ClientCalls, pages: Mapping[str, bytes], entry: AuditEntry, *,
     conditions: Mapping[str, int] | None = None, extras: Mapping[str, Mapping[str, str]] | None = None,
     content_types: Mapping[str, str] | None = None, is_wanted: IsWanted = None,
 ) -> None:  # fmt: skip
-    """Store pages and an audit entry in one atomic batch. An entry without an author gets `user@host`.
+    """Store pages and an audit entry in one atomic batch. `author_of` decides the entry's author.
 
     Raises Refused, with nothing stored, if a node is too old to keep an audit log.
     """
-    entry = replace(entry, by=entry.by or local_user())
+    entry = replace(entry, by=await author_of(client, entry.by))
     name = entry.page(secrets.token_hex(4))
     try:
         await client.put(

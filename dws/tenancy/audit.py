@@ -4,11 +4,14 @@ An entry is an empty page that is committed in the same batch as the change. Its
 that a listing returns entries in order, and its user metadata holds the rest.
 """
 
+import re
+from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Final
 
 from msgspec import Struct
 
+from dws.errors import BadName
 from dws.protocol.messages import Record
 from dws.protocol.names import AUDIT_PREFIX
 
@@ -40,6 +43,20 @@ class AuditEntry(Struct, frozen=True):
 def first_page_at(at: float) -> str:
     """Return a name that sorts just before the entries from the Unix time `at` on."""
     return f"{AUDIT_PREFIX}{int(max(at, 0.0) * 1e6):017d}"
+
+
+def time_of(page: str) -> float:
+    """Return the Unix time in the name of an entry's page. Raises BadName."""
+    if not (found := re.match(f"{AUDIT_PREFIX}([0-9]{{17}})-", page)):
+        raise BadName(f"page name {page[:80]!r}: the name of an audit entry must start with its time")
+    return int(found[1]) / 1e6
+
+
+def attributed(extra: Mapping[str, str], author: str) -> dict[str, str]:
+    """Return an entry's metadata with a verified author. A restored entry keeps its own as a remark."""
+    claimed = extra.get("by", "")
+    by = author if claimed in ("", author) else f"{author} (unverified: {claimed})"
+    return {**extra, "by": by[:_FIELD_MAX_CHARS]}
 
 
 def entry_of(record: Record) -> AuditEntry:

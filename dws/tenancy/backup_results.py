@@ -17,6 +17,7 @@ from dws.protocol.names import BACKUP_PREFIX
 
 SCHEDULED_RESULTS_PAGE: Final = f"{BACKUP_PREFIX}results/scheduled"
 MANUAL_RESULTS_PAGE: Final = f"{BACKUP_PREFIX}results/manual"
+LINEAGE_PAGE: Final = f"{BACKUP_PREFIX}lineage"
 
 _DOCUMENT: Final = "json"
 #: With these limits, two runs fit in a page's user metadata even if JSON escapes every character.

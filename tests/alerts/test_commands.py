@@ -16,6 +16,7 @@ from tests.alerts.receivers import Webhook
 from tests.console.api_client import Api
 from tests.launcher.cluster import new_keys
 from tests.launcher.launch import NodeCluster, launch
+from tests.launcher.transports import both_transports
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -46,8 +47,9 @@ def alert_findings(cluster):
     return [it["code"] for it in report["problems"] + report["notices"] if "alert" in it["code"]]
 
 
-def test_admin_key_manages_receivers_and_reveals_no_url(tmp_path, webhook):
-    with launch(tmp_path) as cluster, Webhook(status=500) as broken:
+@both_transports
+def test_admin_key_manages_receivers_and_reveals_no_url(tmp_path, webhook, uses_tunnel):
+    with launch(tmp_path, uses_tunnel=uses_tunnel) as cluster, Webhook(status=500) as broken:
         env = admin_key_only(cluster)
         assert "no alert is set up" in alert(cluster, "test", code=exits.NOT_FOUND)
         good = alert(cluster, "add", "-", input=f"{webhook.url}\r\n", env=env)["receiver"]["id"]
@@ -76,7 +78,7 @@ def test_concurrent_additions_without_keys_keep_one_receiver_per_url_and_the_lim
         def add(number):
             with cluster.client() as client:
                 url = f"{webhook.url}/{number // 2}"
-                return complete(add_receiver(calls_of(client), url, is_heartbeat=False, admin=None))
+                return complete(add_receiver(calls_of(client), url, is_heartbeat=False, secret=b""))
 
         assert sum(it.is_new for it in pool.map(add, range(2 * RECEIVERS_MAX))) == RECEIVERS_MAX
         assert "limit: 10" in alert(cluster, "add", webhook.url, code=exits.FAILED)

@@ -15,14 +15,11 @@ from dws.backup.base.manifest import Position
 from dws.backup.base.reporter import Reporter
 from dws.errors import Conflict, DwsError, ErrorReason, NotAllowed, Refused
 from dws.protocol.messages import ABSENT, ClusterStatus
-from dws.protocol.names import BACKUP_PREFIX
 from dws.sdk.audited import RecordWrite, write_records, write_status
 from dws.sdk.client import Client
 from dws.tenancy.audit import AuditEntry
-from dws.tenancy.backup_results import records_backups
+from dws.tenancy.backup_results import LINEAGE_PAGE, records_backups
 from dws.tenancy.backup_schedule import SCHEDULE_PAGE, schedule_of
-
-LINEAGE_PAGE: Final = f"{BACKUP_PREFIX}lineage"
 
 _DOCUMENT: Final = "json"
 _ATTEMPTS: Final = 5

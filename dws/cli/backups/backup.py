@@ -16,7 +16,7 @@ from dws.backup.base.manifest import BackupFooter
 from dws.backup.base.retention import Retention
 from dws.backup.create import BackupResult, back_up, prune
 from dws.backup.results import record_run
-from dws.backup.targets import Target, open_writer
+from dws.backup.targets import Target, is_encrypted, open_writer
 from dws.cli import exits, output
 from dws.cli.backups.backup_key import cluster_keys
 from dws.cli.backups.options import TARGET
@@ -95,6 +95,11 @@ def backup(
         raise click.UsageError(f"{'--force-prune' if force_prune else '--prune-only'} requires --keep")
     if prune_only and verify:
         raise click.UsageError("--prune-only cannot be combined with --verify")
+    if encrypt or is_encrypted(target):
+        session.refuse_tunnel(
+            "an encrypted backup needs the cluster's backup key (`dws backup-schedule run` and a backup to an"
+            " unencrypted directory work from here)"
+        )
     command = f"dws backup {shlex.quote(_shown(target))}"
     with session.client() as client, ExitStack() as stack:
         open_target = partial(open_writer, target, partial(_write_key, session, client), encrypt=encrypt)

@@ -85,7 +85,8 @@ def _check_schedule(client: Client, keys: ClusterKeys | None) -> None:
 
 
 def require_cluster_keys(session: Session) -> ClusterKeys | None:
-    """Return the key file, or None for a cluster without keys. Raise NotAllowed with only a client key."""
+    """Return the key file, or None for a cluster without keys. Raise NotAllowed if the file is missing."""
+    session.refuse_tunnel("it needs the cluster's key file")
     keys = cluster_keys(session)
     if session.key and keys is None:
         raise NotAllowed(

@@ -8,6 +8,7 @@ import click
 from msgspec import to_builtins
 from msgspec.structs import replace
 
+from dws.auth.keys import ClusterKeys
 from dws.backup.results import scheduled_bucket
 from dws.backup.schedule import control
 from dws.backup.stores.s3_access import S3Access, S3Location
@@ -159,8 +160,9 @@ def run(session: Session, /, force_prune: bool, verify: bool, take_over: bool, y
     The exit code is 1 if no backup was stored, and 5 if one was stored but has a problem.
     --take-over needs the cluster's key file.
     """
+    keys = require_cluster_keys(session) if take_over else None
     with session.client() as client:
-        if take_over and not _take_over(session, client, yes=yes):
+        if take_over and not _take_over(client, keys, yes=yes):
             return exits.FAILED
         ended = control.run_now(client, RunOptions(force_prune, verify), lambda it: output.say(_run_text(it)))
     if session.json or not ended.error:
@@ -171,9 +173,8 @@ def run(session: Session, /, force_prune: bool, verify: bool, take_over: bool, y
     return exits.CONFLICT if ended.backup else exits.FAILED
 
 
-def _take_over(session: Session, client: Client, *, yes: bool) -> bool:
+def _take_over(client: Client, keys: ClusterKeys | None, *, yes: bool) -> bool:
     """Take the current schedule's target over. Return False if the user declines."""
-    keys = require_cluster_keys(session)
     check_libraries()
     from dws.backup.schedule.target import standing_in_target, stored_access
 

@@ -51,7 +51,7 @@ def add(session: Session, /, url: str, heartbeat: bool) -> None:
         raise click.UsageError("give one URL at a time, in quotes")
     url = checked_url(_read_url() if url == "-" else url, is_heartbeat=heartbeat)
     with session.client() as client:
-        added = client._complete(add_receiver, url, is_heartbeat=heartbeat, admin=session.key)
+        added = client._complete(add_receiver, url, is_heartbeat=heartbeat, secret=_secret(session))
     info, verb = added.receiver, "added" if added.is_new else "already added"
     session.print_result(
         to_builtins(added), output.printable(f"{verb} {info.id}: {_use(info)} go to {info.url}")
@@ -110,6 +110,12 @@ def test(session: Session, /, receiver_id: str | None) -> int:
     rows = ((it.id, it.url, f"failed: {it.error}" if it.error else "delivered") for it in results)
     session.print_list(to_builtins(results), ("ID", "URL", "RESULT"), rows, "")
     return exits.FAILED if any(it.error for it in results) else exits.OK
+
+
+def _secret(session: Session) -> bytes:
+    if session.tunnel:
+        return session.token.encode()
+    return session.key.pair.secret if session.key else b""
 
 
 def _read_url() -> str:

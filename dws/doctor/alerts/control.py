@@ -10,7 +10,7 @@ from blake3 import blake3
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.auth.keys import ClientKey, ClusterKeys
+from dws.auth.keys import ClusterKeys
 from dws.doctor.alerts.receivers import (
     RECEIVERS_MAX,
     UNSEALABLE,
@@ -33,6 +33,7 @@ _Result = TypeVar("_Result")
 
 #: Sealed with each URL, so that no other sealed secret of the cluster can be passed off as one.
 _LABEL: Final = "alert URL\n"
+_NOT_SEALED: Final = "this cluster has no keys, so any client can read the secrets in the URL"
 _POLL_S: Final = 0.5
 #: This covers a delivery that is under way, the test itself, and the watcher's pauses.
 _TEST_WAIT_S: Final = 75.0
@@ -97,16 +98,17 @@ async def list_receivers(calls: ClientCalls, cluster: bytes = b"") -> list[Recei
 
 
 async def add_receiver(
-    calls: ClientCalls, url: str, *, is_heartbeat: bool, admin: ClientKey | None, by: str = ""
+    calls: ClientCalls, url: str, *, is_heartbeat: bool, secret: bytes, by: str = ""
 ) -> Addition:
     """Add a URL that `checked_url` has returned, unless the same admin key has added it before.
 
-    `admin` is None in a cluster without keys.
+    `secret` is that of the caller's client key or access key, and is empty in a cluster without keys.
+    If another key has added the URL, the cluster finds that in `remove_duplicates`.
     """
     status = await calls.status()
     if old := nodes_before(status, (0, 6)):
         raise upgrade_refusal("alerts need dws 0.6.0", old)
-    new = _new_receiver(url, is_heartbeat, status.cluster, admin)
+    new = _new_receiver(url, is_heartbeat, status.cluster, await _public_key(calls), secret)
 
     async def attempt() -> Addition:
         slots = await _read_slots(calls, status.cluster)
@@ -116,9 +118,7 @@ async def add_receiver(
                 raise ConfigError(f"this URL already gets {use}; first remove the receiver {same.id}")
             return Addition(info_of(same, await read_state(calls), new.sealed_for), is_new=False)
         await _store(calls, slots, {_page_for(new, slots): new}, _entry("add", new, by))
-        warnings = (
-            () if admin else ("this cluster has no keys, so any client can read the secrets in the URL",)
-        )
+        warnings = () if new.sealed_for else (_NOT_SEALED,)
         return Addition(info_of(new, AlertState(), new.sealed_for), is_new=True, warnings=warnings)
 
     return await _retried(attempt)
@@ -140,7 +140,7 @@ async def remove_receiver(calls: ClientCalls, receiver_id: str, by: str = "") ->
 async def remove_duplicates(
     calls: ClientCalls, receivers: Sequence[Receiver], keys: ClusterKeys | None
 ) -> None:
-    """Keep only the newest receiver of each URL. After a key rotation, only the key file can compare URLs."""
+    """Keep only the newest receiver of each URL. Different admin keys give one URL different digests."""
     seen = set()
     for receiver in sorted(receivers, key=lambda it: it.added_at, reverse=True):
         # Doctor reports a URL that cannot be unsealed, and an admin may have removed the duplicate already.
@@ -189,14 +189,14 @@ async def _test_results(calls: ClientCalls, cluster: bytes, asked: set[str]) -> 
     return results
 
 
-def _new_receiver(url: str, is_heartbeat: bool, cluster: bytes, admin: ClientKey | None) -> Receiver:
-    sealed, sealed_for = (_LABEL + url).encode(), ""
-    if admin:
+def _new_receiver(url: str, is_heartbeat: bool, cluster: bytes, sealed_for: str, secret: bytes) -> Receiver:
+    sealed = (_LABEL + url).encode()
+    if sealed_for:
         from dws.auth.sealing import seal
 
-        sealed, sealed_for = seal(_LABEL + url, admin.server), admin.server.decode()
+        sealed = seal(_LABEL + url, sealed_for.encode())
     # A read key can list the record, and could check guesses of a password against a hash without a key.
-    key = blake3(admin.pair.secret if admin else b"", derive_key_context="dws alert URL 1").digest()
+    key = blake3(secret, derive_key_context="dws alert URL 1").digest()
     return Receiver(
         os.urandom(4).hex(), masked(url), sealed, is_heartbeat, cluster=cluster, sealed_for=sealed_for,
         digest=blake3(url.encode(), key=key).hexdigest(16), added_at=time.time(),
