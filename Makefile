@@ -29,7 +29,7 @@ CLIENT  = patterns/easy $(filter-out %/lifeline.py,$(wildcard patterns/zeromq/*.
           $(addprefix dws/,auth backup bulk client deploy filesystem sdk settings runtime/dns.py runtime/endpoints.py) \
           $(filter-out %/courier.py %/sender.py,$(wildcard dws/doctor/*.py dws/doctor/*/*.py)) \
           $(addprefix dws/stores/,atomic_files.py memory_file.py store_directory.py) \
-          $(addprefix dws/cli/,*.py backups deploys diagnostics files tenancy versions) \
+          $(addprefix dws/cli/,*.py backups deploys diagnostics files logins tenancy versions) \
           $(patsubst %,dws/cli/%.py,hosts/invite hosts/ls hosts/remove nodes/keys nodes/maintenance nodes/rebalance)
 
 .DEFAULT_GOAL := help

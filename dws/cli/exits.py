@@ -10,7 +10,7 @@ import click
 
 from dws import errors
 from dws.cli import windows
-from dws.protocol.addresses import FILE
+from dws.protocol.addresses import EXAMPLE, FILE
 from dws.protocol.error_table import report_of
 from patterns.zeromq.installation import is_missing_package
 
@@ -85,8 +85,13 @@ def line_of(error: BaseException) -> str:
         return where + error.strerror
     hint = next((_HINTS[kind] for kind in type(error).__mro__ if kind in _HINTS), "")
     text = str(error) or type(error).__name__
-    if type(error) is errors.Unreachable and FILE in text:
-        hint = "run `dws host ls` to see which hosts are up"
+    if type(error) is errors.Unreachable:
+        if "http://" in text or "https://" in text:
+            hint = "check the URL and your network, or run `dws doctor` on a host of the cluster"
+        elif FILE in text:
+            hint = "run `dws host ls` to see which hosts are up"
+        elif EXAMPLE in text:
+            hint = f"sign in to a remote cluster with `dws login URL`, or {hint}"
     return f"{text}{' ' if text.endswith('?') else '; '}{hint}" if hint else text
 
 

@@ -22,8 +22,22 @@ def first_lines(lines: Iterable[str], count: int, limit: int = NAMES_SHOWN) -> l
 
 def command_text(session: Session, *words: str) -> str:
     """Return a `dws` command for the cluster of this session, quoted for a shell."""
-    flags = [(flag, str(session.flags[key])) for key, flag in _CLUSTER_FLAGS.items() if key in session.flags]
-    return shlex.join(["dws", *words, *(word for pair in flags for word in pair)])
+    return shlex.join(["dws", *words, *(word for pair in _cluster_flags(session).items() for word in pair)])
+
+
+def _cluster_flags(session: Session) -> dict[str, str]:
+    from dws.cli.profiles import has_profiles  # loaded on demand, for a faster start
+
+    if profile := session.destination.profile:
+        return {"--profile": profile}
+    # In a shell without this command's variables, a command without flags would use the default login.
+    if session.tunnel:
+        needs_flag = "gateway" in session.flags or session.direct_setting or has_profiles()
+        return {"--gateway": session.tunnel} if needs_flag else {}
+    flags = {flag: str(session.flags[key]) for key, flag in _CLUSTER_FLAGS.items() if key in session.flags}
+    if flags or not has_profiles():
+        return flags
+    return {"-b": session.balancer} | ({"--keys": str(session.keys)} if session.keys else {})
 
 
 def undo_command(session: Session, target: str, to: float) -> str:

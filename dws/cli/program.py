@@ -15,6 +15,11 @@ from patterns.zeromq import interrupts
 
 #: Each summary repeats the first paragraph of the command's help, so that `dws --help` imports no command.
 _SECTIONS: Final = {
+    "Signing in": {
+        "login": ("logins.commands", "Sign in to a cluster, to manage it from this computer."),
+        "logout": ("logins.commands", "Remove a saved login from this computer."),
+        "profile": ("logins.commands", "List the saved logins, and choose the default one."),
+    },
     "Files": {
         "put": ("files.uploads", "Upload files and directories as pages."),
         "get": ("files.downloads", "Download pages to files or to standard output."),
@@ -131,6 +136,7 @@ class Program(LazyGroup):
 Examples:
   dws put site/ --to /            upload a directory, storing each file on two servers
   dws get /index.html -o -        print a page
+  dws login dws.example.org       manage a remote cluster from this computer
   dws -b tcp://192.0.2.10:5600 status --watch
 
 \b

@@ -23,8 +23,16 @@ def require_terminal(what: str) -> None:
         raise click.UsageError(f"{what} needs confirmation, but stdin is not a terminal; pass --yes")
 
 
+def ask(question: str) -> bool:
+    """Ask for a yes or no. The question starts with the address of the cluster that it concerns."""
+    context = click.get_current_context(silent=True)
+    if session := context and context.find_object(Session):
+        question = f"[{session.flags.get('serve.data') or session.address}] {question}"
+    return click.confirm(output.printable(question), err=True)
+
+
 def confirm(question: str, if_declined: str = "nothing was changed") -> bool:
-    if click.confirm(output.printable(question), err=True):
+    if ask(question):
         return True
     output.say(if_declined)
     return False

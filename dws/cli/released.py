@@ -68,18 +68,22 @@ def note_deployed_file(client: "Client", name: str) -> None:
         )
 
 
-def warn_if_nested(client: "Client", site: str, names: Iterable[str], *, is_new: bool) -> None:
+def warn_if_nested(
+    client: "Client", site: str, names: Iterable[str], *, is_new: bool, program: str = "dws"
+) -> None:
     """After a deploy, warn if an inner site, such as /a/b/, hides the files of an outer site, such as /a/.
 
     If `site` is the inner one, warn only on its first deploy (`is_new`). Also warn if the check fails.
+    `program` is the start of a command for this cluster.
     """
     try:
         for other, _ in _deployed(client, _states_above(client, names)):
             outer, inner = sorted((site, other), key=len)
             if other != site and (is_new or outer == site):
+                folder = output.printable(inner + RELEASES_FOLDER)
                 output.warn(
                     f"the site {site_text(inner)} hides any files that {site_text(outer)} has in that folder;"
-                    f" to remove it, run `dws rm -r --releases {output.printable(inner + RELEASES_FOLDER)}`"
+                    f" to remove it, run `{program} rm -r --releases {folder}`"
                 )
     except DwsError as error:
         output.warn(f"could not check whether this site is nested with another site: {error}")

@@ -5,9 +5,9 @@ Settings are loaded on first use, so that an invalid dws.toml does not break `dw
 
 import os
 from collections.abc import Callable, Iterable, Sequence
-from functools import cached_property, partial, reduce
+from functools import cached_property, partial, reduce, update_wrapper
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar
 
 import click
 
@@ -19,14 +19,20 @@ from dws.settings.declarations import DECLARED, Setting
 
 if TYPE_CHECKING:
     from dws.auth.keys import ClientKey
+    from dws.cli.destination import Destination
     from dws.cli.settings import Settings
     from dws.host.directory import HostDirectory
     from dws.sdk.client import Client
 
 Decorator = Callable[[Callable[..., object]], Callable[..., object]]
+_P = ParamSpec("_P")
+_R = TypeVar("_R")
 
 #: How long a command waits for the DNS lookup of the balancer before it tries to connect anyway.
 _LOOK_UP_S: Final = 2.0
+#: The settings that lead to a balancer, and those that lead to a gateway.
+_DIRECT_KEYS: Final = ("balancer", "keys", "key", "serve.data")
+_GATEWAY_KEYS: Final = ("profile", "gateway")
 
 
 class Session:
@@ -35,6 +41,8 @@ class Session:
     def __init__(self, connect: "Callable[..., Client] | None" = None) -> None:
         self._connect = connect
         self.flags: dict[str, Any] = {}
+        self.is_deploy = False
+        """True for the deploy commands, in which a configured gateway outranks a configured balancer."""
 
     @cached_property
     def settings(self) -> "Settings":
@@ -50,10 +58,46 @@ class Session:
     def json(self) -> bool:
         return bool(self.flags.get("json"))
 
+    @cached_property
+    def destination(self) -> "Destination":
+        """Where this command goes. Commands that start nodes never ask, so they never use a login."""
+        from dws.cli.destination import Given, choose
+        from dws.cli.local_cluster import find_local_cluster
+        from dws.cli.profiles import load_profiles
+
+        settings, flags = self.settings, self.flags
+        chosen = {key: settings.get(key, flags[key]) for key in _GATEWAY_KEYS if key in flags}
+        given = Given(
+            profile_flag=chosen.get("profile", ""),
+            gateway_flag=chosen.get("gateway", ""),
+            direct_flag=next((DECLARED[key].flag for key in _DIRECT_KEYS if key in flags), ""),
+            direct_setting=self.direct_setting,
+            profile=settings.get("profile", flags.get("profile")),
+            token=settings.get("token"),
+            is_deploy=self.is_deploy,
+        )
+        # An invalid DWS_GATEWAY must not break the commands for which it has no meaning.
+        is_direct = "balancer" in flags if self.is_deploy else given.direct_flag or given.direct_setting
+        if not (chosen or is_direct):
+            given = given._replace(gateway=settings.get("gateway"))
+        destination = choose(given, load_profiles, find_local_cluster)
+        if destination.notice:
+            output.say(f"dws: {destination.notice}")
+        return destination
+
+    @property
+    def direct_setting(self) -> str:
+        """The variable of a configured balancer, key or data directory, or "" if there is none."""
+        return next((DECLARED[key].variable for key in _DIRECT_KEYS if self.settings.is_set(key)), "")
+
     @property
     def tunnel(self) -> str:
         """The URL of the gateway through which `client` connects, or "" if it connects directly."""
-        return "" if self._given_balancer or self.keys or self.key else self.gateway
+        return self.destination.url
+
+    @property
+    def cluster_has_keys(self) -> bool:
+        return bool(self.tunnel or self.key)
 
     @property
     def address(self) -> str:
@@ -71,8 +115,7 @@ class Session:
     @property
     def token(self) -> str:
         """The token to send to `gateway`."""
-        token: str = self.settings.get("token")
-        return token
+        return self.destination.token
 
     @property
     def balancer(self) -> str:
@@ -99,10 +142,11 @@ class Session:
     @property
     def gateway(self) -> str:
         """The URL of the HTTP gateway to deploy through, or "" to connect directly to the balancer."""
-        flag = self.flags.get("gateway")
-        # An explicit -b overrides a gateway from the environment or dws.toml.
-        url: str = "" if flag is None and "balancer" in self.flags else self.settings.get("gateway", flag)
-        return url
+        return self.destination.url
+
+    @property
+    def _has_gateway_flag(self) -> bool:
+        return any(key in self.flags for key in _GATEWAY_KEYS)
 
     @property
     def timeout_s(self) -> float | None:
@@ -118,6 +162,8 @@ class Session:
     @property
     def keys(self) -> Path | None:
         """The cluster's key file. Unless a balancer is set, it defaults to a host's DWS_DATA/keys."""
+        if self._has_gateway_flag:
+            return None
         path: Path | None = self.settings.get("keys", self.flags.get("keys"))
         if path or self._given_balancer or not (data := self.settings.get("serve.data")):
             return path
@@ -132,6 +178,8 @@ class Session:
         return self._read_key()
 
     def _read_key(self) -> "ClientKey | None":
+        if self._has_gateway_flag:
+            return None
         if file := self.flags.get("key"):
             from dws.auth.keys import ClientKey
 
@@ -154,25 +202,33 @@ class Session:
 
     def client(self, **options: Any) -> "Client":
         """Connect to the cluster. Use the result as a context manager."""
-        options = self.timeout_options() | ({"key": self.key} if self.key else {}) | options
+        options = self.timeout_options() | self._credentials() | options
         if self.place:
             options.setdefault("place", self.place)
         if self._connect is not None:
-            return self._connect(self.balancer, **options)
+            return self._connect(self.address, **options)
         from dws.runtime.dns import look_up
         from dws.sdk.client import calls_of, connect
         from patterns.zeromq.process import keep_freed_memory
 
         keep_freed_memory()
-        if self.tunnel:
-            options["token"] = self.token
-        elif warning := look_up(self.balancer, min(_LOOK_UP_S, self.timeout_s or _LOOK_UP_S)):
+        look_up_s = min(_LOOK_UP_S, self.timeout_s or _LOOK_UP_S)
+        if not self.tunnel and (warning := look_up(self.balancer, look_up_s)):
             output.warn(f"{warning}; trying to connect anyway")
         options.setdefault("on_silence", self._report_silence)
         client = connect(self.address, **options)
         calls_of(client)._first_uploads = None  # A command warns before its upload begins.
         _warn_of_hosts_behind(client)
         return client
+
+    def _credentials(self) -> dict[str, object]:
+        if not self.tunnel:
+            return {"key": self.key} if self.key else {}
+        if not self.token:
+            raise NotAllowed(
+                f"this command needs an admin access key; run `dws login {self.tunnel}`, or set DWS_TOKEN"
+            )
+        return {"token": self.token}
 
     def print_result(self, document: object, text: str) -> None:
         """Print a command's result: `document` with --json, and `text` otherwise."""
@@ -193,8 +249,12 @@ class Session:
             output.say(empty)
 
     def _report_silence(self, limit_s: float) -> None:
-        hint = "" if FILE in self.balancer else " Use -b or DWS_BALANCER to choose another balancer"
-        text = f"no answer from {self.balancer} yet; trying for {limit_s:.0f} s; is the cluster running?"
+        hint = ""
+        if not (self.tunnel or FILE in self.balancer):
+            hint = " Use -b or DWS_BALANCER to choose another balancer"
+            if not (self._given_balancer or self.key):
+                hint += ", or sign in to a gateway with `dws login URL`"
+        text = f"no answer from {self.address} yet; trying for {limit_s:.0f} s; is the cluster running?"
         output.say(f"dws: {text}{hint}")
 
 
@@ -247,12 +307,29 @@ gateway_option = setting_option(DECLARED["gateway"])
 keys_option = setting_option(DECLARED["keys"])
 #: The options of every command that connects to the cluster.
 client_options = stacked(
-    *(setting_option(DECLARED[key]) for key in ("balancer", "timeout_s", "place", "key", "keys"))
+    *(setting_option(DECLARED[key]) for key in ("balancer", "timeout_s", "place", "key", "keys", "profile")),
+    gateway_option,
 )
 json_option = click.option(
     "--json", is_flag=True, default=None, expose_value=False, callback=partial(_remember, "json"),
     help="Print data as JSON.",
 )  # fmt: skip
-pass_session = click.make_pass_decorator(Session)
+
+
+def pass_session(command: Callable[Concatenate[Session, _P], _R]) -> Callable[_P, _R]:
+    """Pass the Session to a command. Refuse `dws --profile NAME COMMAND` if the command lacks that flag."""
+
+    def run(*args: _P.args, **kwargs: _P.kwargs) -> _R:
+        context = click.get_current_context()
+        session = context.ensure_object(Session)
+        accepted = {param.name for param in context.command.params if not getattr(param, "hidden", False)}
+        for key in _GATEWAY_KEYS:
+            if key in session.flags and key not in accepted:
+                raise click.UsageError(f"--{key} does not apply to this command, which acts on this computer")
+        return command(session, *args, **kwargs)
+
+    return update_wrapper(run, command)
+
+
 #: Gives a command --json and the options for connecting, and passes the Session as its first argument.
 client_command = stacked(json_option, client_options, pass_session)

@@ -165,12 +165,17 @@ def find_file(environ: Mapping[str, str], directory: Path) -> Path | None:
             return parse_path(named) if named else None
         except ValueError as error:
             raise ConfigError(f"{FILE_VARIABLE}: {error}") from None
-    home = environ.get("HOME") or environ.get("USERPROFILE")
-    own = environ.get("XDG_CONFIG_HOME") or (home and f"{home}/.config")
-    paths = [directory / FILE_NAME, *([Path(own) / "dws" / FILE_NAME] if own else [])]
+    paths = [folder / FILE_NAME for folder in (directory, user_folder(environ)) if folder]
     if sys.platform != "win32":  # there, any user can create that directory
         paths.append(SYSTEM_FILE)
     return next((path for path in paths if _is_file(path)), None)
+
+
+def user_folder(environ: Mapping[str, str]) -> Path | None:
+    """Return the folder of this user's settings and logins, or None if the user has no home."""
+    home = environ.get("HOME") or environ.get("USERPROFILE")
+    own = environ.get("XDG_CONFIG_HOME") or (home and f"{home}/.config")
+    return Path(own) / "dws" if own else None
 
 
 def _is_file(path: Path) -> bool:

@@ -70,8 +70,11 @@ DECLARATIONS: Final = (
     Setting("keys", "DWS_KEYS", "--keys FILE", parse_path, None,
         "The cluster's key file, which only the hosts that run nodes should have.", ROLES),
     Setting("gateway", "DWS_GATEWAY", "--gateway URL", parse_origin, "",
-        "Send the request to this gateway over HTTP or HTTPS, with the token in DWS_TOKEN."),
-    Setting("token", "DWS_TOKEN", "", str.strip, "", "The deploy token to send to the gateway."),
+        "Connect through this gateway, with the token in DWS_TOKEN or the login saved for this URL."),
+    Setting("token", "DWS_TOKEN", "", str.strip, "",
+        "The token to send to `gateway`. Commands other than deploys need that of an admin access key."),
+    Setting("profile", "DWS_PROFILE", "--profile NAME", parsers.parse_profile, "",
+        "Use this login from `dws login`, instead of the default one."),
     Setting("place", "DWS_PLACE", "--place PLACE", parse_place, "",
         "This host's failure domain, such as north/room-2. Copies are spread over places, and reads prefer"
         " a nearby copy.", _ALL_BUT_BALANCER),

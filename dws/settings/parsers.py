@@ -219,3 +219,10 @@ def parse_buckets(text: str) -> tuple[str, ...]:
             hint = "; to make a bucket public, use `dws bucket set NAME --public`" if ":" in name else ""
             raise ValueError(f"invalid bucket name {name[:80]!r}: it must have {NEW_BUCKET_RULE}{hint}")
     return names
+
+
+def parse_profile(text: str) -> str:
+    name = text.strip()
+    if not name or name.startswith("-") or not all(it.isalnum() or it in "._-:[]" for it in name):
+        raise ValueError(f"{text!r} is not a profile's name, such as staging or dws.example.org")
+    return name

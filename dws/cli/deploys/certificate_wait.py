@@ -19,11 +19,11 @@ _POLL_S: Final = 0.5
 def wait_for_certificates(session: Session, domains: Iterable[str]) -> None:
     """Wait until the first order for each domain has ended, and warn about those without a certificate.
 
-    Does nothing unless this host's settings say that the gateway orders certificates. An error is only a
-    warning, because the deploy has succeeded.
+    Does nothing unless the gateway orders certificates. An error is only a warning, because the deploy has
+    succeeded.
     """
     hosts = set(map(checked_host, domains))
-    if not (hosts and session.settings.of("gateway").get("serve.acme")):
+    if not (hosts and (session.tunnel or session.settings.of("gateway").get("serve.acme"))):
         return
     try:
         infos = _settled(session, hosts)
@@ -41,6 +41,9 @@ def _settled(session: Session, hosts: set[str]) -> list[CertificateInfo]:
     with session.client() as client:
         while True:
             known = {info.host: info for info in client.certificates()}
+            # A laptop lacks the gateway's settings, but --acme also orders for the gateway's own name.
+            if session.tunnel and not any(map(_is_ordered, known.values())):
+                return []
             # A preview is listed only once its order has begun, and never if a wildcard covers it.
             infos = [
                 known.get(host) or known.get(wildcard_for(host), CertificateInfo(host, CertificateState.NONE))
@@ -53,6 +56,10 @@ def _settled(session: Session, hosts: set[str]) -> list[CertificateInfo]:
                 output.say(f"dws: waiting for the certificate of {', '.join(awaited)}")
             is_first = False
             time.sleep(_POLL_S)
+
+
+def _is_ordered(info: CertificateInfo) -> bool:
+    return bool(info.certificate.directory) if info.certificate else info.state != CertificateState.NONE
 
 
 def _is_awaited(info: CertificateInfo) -> bool:

@@ -1,8 +1,8 @@
 """The `dws deploy`, `releases`, `release` and `rollback` commands, which switch whole sites atomically."""
 
-import shlex
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import wraps
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
@@ -13,22 +13,35 @@ from dws.cli import exits, exposure, output, prompts, released, times, windows
 from dws.cli.deploys.certificate_wait import wait_for_certificates
 from dws.cli.deploys.site_urls import SiteUrls
 from dws.cli.files.uploads import tree_options
+from dws.cli.history_text import command_text
+from dws.cli.key_check import is_admin_token
 from dws.cli.local_path import LocalPath
 from dws.cli.progress import ProgressBar
-from dws.cli.session import Session, client_command, gateway_option
+from dws.cli.session import Session, client_command
 from dws.cli.tenancy.domains import review_domain
 from dws.deploy.deploy import Confirm
 from dws.deploy.release_files import ReleaseFile
 from dws.deploy.site import GATEWAY_TIMEOUT_S, Activation, DeployResult, ReleaseInfo, Site
 from dws.doctor import site_checks
-from dws.errors import DwsError
+from dws.errors import ConfigError, DwsError
 from dws.protocol.names import checked_site
 from dws.protocol.releases import GRACE_MAX_S, KEEP_MAX, SiteState
 from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, names_text
-from dws.tenancy.records import Domain
+from dws.tenancy.records import TOKEN_PREFIX, Domain
 
 _MESSAGE_SHOWN_CHARS: Final = 60
 _NUMBER: Final = click.IntRange(min=1)
+
+
+def _deploy_command(command: Callable[..., object]) -> Callable[..., object]:
+    """Like `client_command`, for a command that prefers a configured gateway to a configured balancer."""
+
+    @wraps(command)
+    def run(session: Session, /, **arguments: object) -> object:
+        session.is_deploy = True
+        return command(session, **arguments)
+
+    return client_command(run)
 
 
 def _grace_seconds(text: str) -> float:
@@ -61,8 +74,8 @@ Examples:
 @click.option("-m", "--message", metavar="TEXT", default="", help="A description to store with the release.")
 @click.option(
     "--domain", "domains", metavar="HOST", multiple=True,
-    help="Serve the site on this host name. A new top-level folder becomes a private bucket. Requires the"
-    " admin role, and does not work with --gateway. Repeatable.",
+    help="Serve the site on this host name. A new top-level folder becomes a private bucket. Requires an"
+    " admin key. Repeatable.",
 )  # fmt: skip
 @click.option(
     "--keep", metavar="N", type=click.IntRange(1, KEEP_MAX),
@@ -76,8 +89,7 @@ Examples:
 @tree_options
 @click.option("--include-hidden", is_flag=True, help="Also publish names that start with a dot, like .env.")
 @prompts.yes_option
-@gateway_option
-@client_command
+@_deploy_command
 def deploy(
     session: Session, /, source: Path, to: str, preview: bool, keep: int | None, grace_s: float | None,
     follow_links: bool, exclude: tuple[str, ...], no_hidden: bool, yes: bool, preview_name: str | None,
@@ -97,7 +109,7 @@ def deploy(
         raise click.UsageError("use only one of --no-hidden and --include-hidden")
     if no_hidden:
         exclude = (*HIDDEN_PATTERNS, *exclude)
-    with _site(session, to) as site:
+    with _site(session, to, needs_client=bool(domains)) as site:
         prefix = site.prefix
         plan = click.get_current_context().with_resource(
             site.scanning(source, follow_links=follow_links, exclude=exclude, include_hidden=include_hidden)
@@ -115,26 +127,40 @@ def deploy(
                 confirm=_confirmation(session, yes, bar.close),
             )  # fmt: skip
         serving, redirects = _domains_after_deploy(site)
-    wait_for_certificates(session, filter(None, [*domains, urlsplit(result.release.preview_url).hostname]))
+    if has_client := bool(domains) or _can_use_client(session):
+        hosts = [*domains, urlsplit(result.release.preview_url).hostname]
+        wait_for_certificates(session, filter(None, hosts))
     urls = SiteUrls(session, prefix, serving)
     _report(session, prefix, result, urls, redirects)
     if not result.release.preview_url and (advice := urls.port_advice()):
         output.say(output.printable(advice))
-    _report_side_effects(prefix, result, message)
+    _report_side_effects(session, prefix, result, message)
     for host in site_checks.unserved_hosts(plan, prefix, serving):
         output.warn(f"_redirects has rules for {host}, which have no effect: it is not a domain of this site")
-    if not session.gateway:
+    if has_client:
         with session.client() as client:
             names = (file.name for file in plan)
-            released.warn_if_nested(client, prefix, names, is_new=not result.before.releases)
+            released.warn_if_nested(
+                client, prefix, names, is_new=not result.before.releases, program=command_text(session)
+            )
     return exits.OK
+
+
+def _can_use_client(session: Session) -> bool:
+    """Return True if `session.client()` works, which the optional checks after a deploy need."""
+    if not session.gateway:
+        return True
+    try:
+        return session.token.startswith(TOKEN_PREFIX) and is_admin_token(session.gateway, session.token)
+    except DwsError:
+        return False  # an older gateway, or a proxy without WebSockets, still takes deploys
 
 
 def _review_domains(
     session: Session, site: str, hosts: tuple[str, ...], *, yes: bool, is_preview: bool
 ) -> bool:
     """Say which existing files the new domains publish, and return False if the user declines."""
-    if not hosts or session.gateway:
+    if not hosts:
         return True
     with session.client() as client:
         return all(
@@ -152,7 +178,7 @@ def _confirmation(
         before_asking()
         output.warn_of_each(warnings)
         try:
-            return click.confirm("activate it anyway?", err=True)
+            return prompts.ask("activate it anyway?")
         except click.Abort:
             return False  # so that the deploy deletes its files and releases its lock
 
@@ -187,7 +213,8 @@ def _report(
         output.data(f"{title} is a preview: {size}\n{output.printable(urls.preview(made))}")
         if not (made.preview_url or urls.gateway or urls.live()):
             output.say("this path works on any host of the site; set DWS_PUBLIC_URL to print its public URL")
-        return output.say(output.printable(f"run `dws release {site}/ {made.number}` to activate it"))
+        command = command_text(session, "release", f"{site}/", str(made.number))
+        return output.say(output.printable(f"run `{command}` to activate it"))
     if result.is_new:
         output.data(f"{title} is active{_in_place_of(previous)}: {size}")
     else:
@@ -202,16 +229,16 @@ def _report(
         output.say(f"the {pages} stored there by `dws put` became release {old.number}: {fate}")
 
 
-def _report_side_effects(site: str, result: DeployResult, message: str) -> None:
+def _report_side_effects(session: Session, site: str, result: DeployResult, message: str) -> None:
     before, state, made = result.before, result.after, result.release
     if result.lost_front_page:
-        undo = f" To undo, run `{shlex.join(['dws', 'rollback', f'{site}/'])} --grace 0`"
+        undo = f" To undo, run `{command_text(session, 'rollback', f'{site}/', '--grace', '0')}`"
         output.warn(
             f"release {made.number} has no index.html, although the site had one, so it has no front page."
             f" Is this the right directory?{'' if made.preview_path else undo}"
         )
     if result.lingering:
-        command = shlex.join(["dws", "rollback", f"{site}/", str(made.number), "--grace", "0"])
+        command = command_text(session, "rollback", f"{site}/", str(made.number), "--grace", "0")
         _notify(
             f"removed files stay downloadable for {output.duration_text(state.grace_s)}:"
             f" {names_text(result.lingering)}; to end that now and keep this release, run `{command}`"
@@ -241,8 +268,7 @@ Examples:
     help="Write the files of RELEASE to a new or empty directory.",
 )  # fmt: skip
 @click.option("--remove-preview", "preview", metavar="NAME", help="Remove a preview, by its name or number.")
-@gateway_option
-@client_command
+@_deploy_command
 def releases(
     session: Session, /, prefix: str, which: str | None, lists_files: bool, directory: Path | None,
     preview: str | None,
@@ -250,13 +276,13 @@ def releases(
     """List the releases of a site.
 
     RELEASE is a release number or a preview's name, and defaults to the active release. --files and
-    --download do not work with --gateway.
+    --download need an admin key if you connect through a gateway.
     """
     if lists_files + (directory is not None) + (preview is not None) > 1:
         raise click.UsageError("use only one of --files, --download and --remove-preview")
     if which is not None and not lists_files and directory is None:
         raise click.UsageError("RELEASE requires --files or --download")
-    with _site(session, prefix) as site:
+    with _site(session, prefix, needs_client=lists_files or directory is not None) as site:
         if lists_files:
             _report_files(session, site.files(which))
         elif directory is not None:
@@ -314,12 +340,11 @@ def _report_removal(session: Session, site: str, number: int) -> None:
 @click.command(epilog="\b\nExamples:\n  dws release /blog 7\n  dws release 7\n")
 @click.argument("words", metavar="[SITE] N", nargs=-1, required=True)
 @prompts.yes_option
-@gateway_option
-@client_command
+@_deploy_command
 def release(session: Session, /, words: tuple[str, ...], yes: bool) -> None:
     """Activate a preview or another release of a site.
 
-    SITE is optional if only one site in the cluster has releases. It is always required with --gateway.
+    SITE is optional if only one site in the cluster has releases. A deploy key always requires it.
     """
     prefixes, last = words[:-1], words[-1]
     if not (last.isdecimal() and int(last)):
@@ -327,7 +352,7 @@ def release(session: Session, /, words: tuple[str, ...], yes: bool) -> None:
             "the last argument must be a release number from `dws releases`, as in `dws release /blog 7`"
         )
     number = int(last)
-    if not prefixes and not session.gateway:
+    if not prefixes and _can_use_client(session):
         with session.client() as client:
             prefixes = released.all_sites(client)
     if len(prefixes) != 1:
@@ -347,8 +372,7 @@ def release(session: Session, /, words: tuple[str, ...], yes: bool) -> None:
     "--old-passwords", is_flag=True,
     help="Use only the passwords in the old release's files, even if that publishes protected pages.",
 )  # fmt: skip
-@gateway_option
-@client_command
+@_deploy_command
 def rollback(
     session: Session, /, prefix: str, number: int | None, grace_s: float | None, old_passwords: bool
 ) -> None:
@@ -372,10 +396,16 @@ def _report_activation(session: Session, site: str, change: Activation) -> None:
 
 
 @contextmanager
-def _site(session: Session, prefix: str) -> Iterator[Site]:
+def _site(session: Session, prefix: str, *, needs_client: bool = False) -> Iterator[Site]:
+    """Yield a site. A gateway's deploy requests are preferred to the tunnel, which needs an admin key."""
     prefix = f"{checked_site(windows.page_prefix(prefix))}/"
-    if session.gateway:
-        token, timeout_s = session.settings.get("token"), session.timeout_s or GATEWAY_TIMEOUT_S
+    if session.gateway and needs_client and not session.token:
+        raise ConfigError(
+            "this is not possible through a gateway without an admin access key; run"
+            f" `dws login {session.gateway}`, set DWS_TOKEN, or connect to the balancer with -b"
+        )
+    if session.gateway and not needs_client:
+        token, timeout_s = session.token, session.timeout_s or GATEWAY_TIMEOUT_S
         yield Site.via_gateway(session.gateway, prefix, token, timeout_s=timeout_s, on_notice=_notify)
     else:
         with session.client() as client:

@@ -42,7 +42,7 @@ def init(session: Session, /, file: Path | None) -> None:
     """
     from dws.auth.keys import ClusterKeys
 
-    path = file or _file(session)
+    path = file or _file(session, is_new=True)
     if path.exists():
         raise ConfigError(
             f"{path} already exists; use `dws keys rotate` to replace a cluster's keys. If the file itself"
@@ -114,7 +114,9 @@ def rotate(session: Session, /, for_s: float) -> None:
     output.say(f"give clients their new keys (`dws keys show ROLE`) before {ended}")
 
 
-def _file(session: Session) -> Path:
+def _file(session: Session, *, is_new: bool = False) -> Path:
     if path := session.keys:
         return path
+    if not is_new:
+        session.refuse_tunnel("it needs the cluster's key file")
     raise click.UsageError("no key file given; name one, or set --keys FILE, DWS_KEYS or `keys` in dws.toml")

@@ -11,6 +11,7 @@ from typing import Final
 import click
 
 from dws.cli import exits, output
+from dws.cli.history_text import command_text
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.cli.times import seconds_up_to
@@ -77,7 +78,8 @@ def drain(session: Session, /, name: str, no_wait: bool, number: int | None) -> 
                 # Only web servers have a number.
                 return (_Drain if target.number else _AppDrain)(session, target, bar).wait(client.status)
         except KeyboardInterrupt:
-            output.say(f"{target.name} is still draining; cancel with `dws node resume {target.name}`")
+            resume = command_text(session, "node", "resume", target.name)
+            output.say(f"{target.name} is still draining; cancel with `{resume}`")
             raise
 
 
@@ -114,7 +116,7 @@ class _Drain:
             return False
         self._end(
             f"{server.name} is safe to stop: all its pages are on other servers. To remove it permanently,"
-            f" stop it and run `dws node forget {server.name}`"
+            f" stop it and run `{command_text(self._session, 'node', 'forget', server.name)}`"
         )
         return True
 

@@ -11,7 +11,7 @@ from dws.cli.settings import Settings
 from dws.settings.declarations import DECLARATIONS
 
 #: A shell often has these for the client commands that follow.
-_CLIENT_KEYS: Final = ("balancer", "timeout_s", "key", "gateway", "token")
+_CLIENT_KEYS: Final = ("balancer", "timeout_s", "key", "gateway", "token", "profile")
 
 
 def warn_of_unused(

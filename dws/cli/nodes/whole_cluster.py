@@ -14,7 +14,7 @@ from dws.cli.local_path import PATH_TEXT, LocalPath
 from dws.cli.nodes.https_settings import gateway_port, https_settings
 from dws.cli.nodes.node_settings import check_http_files, node_options, resolve
 from dws.cli.nodes.unused_variables import warn_of_unused
-from dws.cli.session import Session
+from dws.cli.session import Session, pass_session
 from dws.cli.settings import Settings
 from dws.errors import ConfigError
 from dws.host.directory import HostDirectory
@@ -125,7 +125,7 @@ Examples:
     " Without FILE, it is `keys` in the data directory, which later starts also use.  [env DWS_KEYS]",
 )  # fmt: skip
 @node_options(CLUSTER)
-@click.make_pass_decorator(Session, ensure=True)
+@pass_session
 def run(
     session: Session, /, webservers: int, balancers: int, places: tuple[str, ...], data: Path | None,
     host: str, advertise: str, port: int, webserver_port: int, http_port: int | None, s3_port: int | None,

@@ -218,3 +218,5 @@ def _report(
         output.say(f"The cluster is waiting for {seen.waiting_for}. `dws host ls` shows the progress.")
     output.say(survival(seen).sentence)
     output.say(f"next: {report.next_step(status)}")
+    if gateway:
+        report.login_command(gateway)

@@ -88,6 +88,18 @@ def _prints_to_journal() -> bool:
     return os.environ.get("JOURNAL_STREAM") == f"{stream.st_dev}:{stream.st_ino}"
 
 
+def login_command(gateway: Values) -> None:
+    """Show how to sign in from another computer, if the gateway has a public name."""
+    if not gateway["hostname"]:
+        return
+    names = public_names(gateway["hostname"], gateway["s3_hosts"], gateway["console_hosts"])
+    if names.in_dns:
+        front = Front.of(gateway)
+        # A gateway with plain HTTP is behind a reverse proxy, which serves HTTPS on the usual port.
+        url = names.urls(front.main.port if front.https.is_https else 443, True)["gateway"]
+        output.say(f"to manage the cluster from your own computer, run there: dws login {url}")
+
+
 def next_step(status: ClusterStatus) -> str:
     if status.repair.missing or (status.copies > 1 and status.page_copies[1]):
         return "watch the cluster make the missing copies: dws status --watch"

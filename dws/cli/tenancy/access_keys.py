@@ -10,14 +10,16 @@ import click
 from dws.access.policy import has_ended
 from dws.access.principal import Action, FrontEnd, Principal
 from dws.cli import output, windows
+from dws.cli.history_text import command_text
+from dws.cli.key_check import is_rejected
 from dws.cli.local_path import LocalPath
 from dws.cli.session import Session, client_command, client_options, pass_session
 from dws.cli.tenancy.credential_files import read_credentials
 from dws.cli.times import keep_seconds
-from dws.errors import NotFound
+from dws.errors import NotAllowed, NotFound, OutcomeUnknown
 from dws.tenancy.config import ClusterConfig, top_folder
-from dws.tenancy.records import BUCKETS
-from dws.tenancy.validation import is_bucket
+from dws.tenancy.records import BUCKETS, token_of
+from dws.tenancy.validation import checked_key_name, is_bucket
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -60,7 +62,7 @@ Examples:
 @click.option(
     "--admin",
     is_flag=True,
-    help="Allow everything that S3, HTTP and the console offer, including creating keys.",
+    help="Allow everything that S3, HTTP, the console and `dws login` offer, including creating keys.",
 )
 @click.option(
     "--for", "valid_s", metavar="TIME", type=keep_seconds,
@@ -98,7 +100,7 @@ def create(
         until = f"until {output.time_text(key.expires_at)} UTC" if key.expires_at else "until it is revoked"
         output.say(f"created the access key {key.name}: {output.printable(key.grants_text)}, {until}")
         output.say("save the secret now; it cannot be shown again")
-        _warn_of_missing_buckets(client, Principal.of_key(FrontEnd.HTTP, key))
+        _warn_of_missing_buckets(session, client, Principal.of_key(FrontEnd.HTTP, key))
 
 
 def print_credentials(made: "Credentials") -> None:
@@ -137,7 +139,22 @@ def ls(session: Session, /) -> None:
 def revoke(session: Session, /, name: str) -> None:
     """Revoke an access key, with its token and its presigned URLs."""
     with session.client() as client:
-        output.say(f"revoked the access key {client.revoke_access_key(name).name}")
+        if not _is_own_key(session, client, checked_key_name(name)):
+            return output.say(f"revoked the access key {client.revoke_access_key(name).name}")
+        try:
+            client.revoke_access_key(name)
+        except (NotAllowed, OutcomeUnknown):
+            # The gateway may close the tunnel before the reply has passed through it.
+            if not is_rejected(session.tunnel, session.token):
+                raise
+        client._on_exit = None  # the check of the other hosts would need the key
+    output.say(f"revoked the access key {name}")
+    output.warn(f"this command used that key; to sign in with another one, run `dws login {session.tunnel}`")
+
+
+def _is_own_key(session: Session, client: "Client", name: str) -> bool:
+    ids = (it.key.id for it in client.access_keys() if it.key.name == name) if session.tunnel else ()
+    return any(session.token.startswith(token_of(key_id, "")) for key_id in ids)
 
 
 def _grants_text(key: "AccessKey", config: ClusterConfig) -> str:
@@ -146,7 +163,7 @@ def _grants_text(key: "AccessKey", config: ClusterConfig) -> str:
     return f"{key.grants_text} (ended when the bucket was removed: {ended})" if ended else key.grants_text
 
 
-def _warn_of_missing_buckets(client: "Client", owner: Principal) -> None:
+def _warn_of_missing_buckets(session: Session, client: "Client", owner: Principal) -> None:
     """Warn of each grant for a missing bucket. It may be a typo, or create a public folder later."""
     prefixes = owner.folders(Action.WRITE, Action.DEPLOY)
     for name in dict.fromkeys(filter(is_bucket, map(top_folder, prefixes))):
@@ -155,7 +172,7 @@ def _warn_of_missing_buckets(client: "Client", owner: Principal) -> None:
         except NotFound:
             shown = output.printable(name)
             effect = ", so uploads over HTTP would be public" if client.bucket("/").public else ""
-            command = f"dws bucket create {shlex.quote(shown)}"
+            command = command_text(session, "bucket", "create", shown)
             output.warn(f"there is no bucket {shown!r} yet{effect}; run `{command}`")
 
 

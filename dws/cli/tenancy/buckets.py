@@ -360,7 +360,7 @@ def _print_settings(session: Session, client: "Client", name: str, shows_site: b
         output.warn("it stays private until you remove it from the balancer's `private` setting")
     if 0 < info.quota_bytes < info.size_bytes:
         output.warn(f"it already holds {output.bytes_text(info.size_bytes)}, so it accepts nothing new")
-    if not info.public and session.key is None:
+    if not info.public and not session.cluster_has_keys:
         output.warn(
             "the cluster has no keys: gateways refuse to show this bucket, but anyone can still write to it,"
             " and read it through the balancer; see `dws keys --help`"

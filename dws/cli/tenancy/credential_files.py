@@ -37,23 +37,23 @@ def is_placeholder(secret: str) -> bool:
     return _PLACEHOLDER.fullmatch(secret) is not None
 
 
-def read_credentials(file: IO[bytes]) -> tuple[str, str]:
+def read_credentials(file: IO[bytes], description: str = "the file to import") -> tuple[str, str]:
     """Return the id and secret in an environment, INI, JSON or CSV file. No error quotes the file."""
-    text = credential_text(file, "the file to import")
+    text = credential_text(file, description)
     fields = list(_fields_of(text.replace("\N{NO-BREAK SPACE}", " ")))
     ids, secrets = (
         {value for name, value in fields if value and _normalized(name) in names}
         for names in (_ID_NAMES, _SECRET_NAMES)
     )
     if len(ids) > 1 or len(secrets) > 1:
-        raise ConfigError("the file to import contains several access keys; keep only one in it")
+        raise ConfigError(f"{description} contains several access keys; keep only one in it")
     if not (ids and secrets):
         raise ConfigError(
-            f"the file to import has no {'secret' if ids else 'access key id'}: it needs the lines"
+            f"{description} has no {'secret' if ids else 'access key id'}: it needs the lines"
             " AWS_ACCESS_KEY_ID=… and AWS_SECRET_ACCESS_KEY=…, or such columns or JSON fields"
         )
     if is_placeholder(secret := secrets.pop()):
-        raise ConfigError("the file to import has a variable or a placeholder instead of the secret itself")
+        raise ConfigError(f"{description} has a variable or a placeholder instead of the secret itself")
     return ids.pop(), secret
 
 

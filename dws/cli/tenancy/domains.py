@@ -6,6 +6,7 @@ import click
 
 from dws.access.visibility import stored_visibility
 from dws.cli import exits, exposure, output, prompts, windows
+from dws.cli.history_text import command_text
 from dws.cli.session import Session, client_command, client_options, pass_session
 from dws.cli.tenancy.certificates import certificate_document, explain_certificates
 from dws.cli.times import keep_seconds
@@ -75,9 +76,10 @@ def add(
         for app in apps:
             output.say(output.printable(f"it also publishes the app at {app}"))
         if added.prefix and _overrides_policy(client, added.prefix):
+            undo = command_text(session, "domain", "rm", added.host)
             output.warn(
                 f"this domain publishes all of {output.printable(added.prefix)}, although the bucket's policy"
-                f" opens only some prefixes; to undo that, run `dws domain rm {added.host}`"
+                f" opens only some prefixes; to undo that, run `{undo}`"
             )
     return exits.OK
 

@@ -86,6 +86,7 @@ def token(
     if not write and not read:
         raise click.UsageError("no access given; pass --write PREFIX or --read PREFIX, as in --write /site/")
     if session.keys is None:
+        session.refuse_tunnel("it needs the cluster's key file, unlike `dws access-key create`")
         raise ConfigError(
             "creating a token requires the cluster's keys: set --keys FILE, DWS_KEYS or `keys` in dws.toml."
             " A cluster without keys needs no token, because anyone can write to it"

@@ -1,0 +1,133 @@
+"""The rule that decides whether a command goes to a balancer or to a gateway, and with which token."""
+
+from collections.abc import Callable
+from enum import Enum, auto
+from ipaddress import ip_address
+from typing import Final, NamedTuple
+from urllib.parse import urlsplit
+
+from dws.cli.profiles import Profiles
+from dws.errors import ConfigError
+from dws.protocol.addresses import EXAMPLE
+from dws.protocol.public_names import is_local_name
+
+
+class LocalCluster(Enum):
+    """The state of the cluster without keys that `dws cluster run` starts at the default address."""
+
+    ABSENT = auto()
+    STOPPED = auto()
+    RUNNING = auto()
+
+
+class Given(NamedTuple):
+    """A command's flags, and its settings from the environment or dws.toml.
+
+    `direct_flag` and `direct_setting` name an option that sets a balancer, a key or a data directory.
+    """
+
+    profile_flag: str = ""
+    gateway_flag: str = ""
+    direct_flag: str = ""
+    profile: str = ""
+    gateway: str = ""
+    direct_setting: str = ""
+    token: str = ""
+    is_deploy: bool = False
+
+
+class Destination(NamedTuple):
+    """A gateway, or the balancer if `url` is empty. `notice` explains a choice that may be unexpected."""
+
+    url: str = ""
+    token: str = ""
+    profile: str = ""
+    notice: str = ""
+
+
+DIRECT: Final = Destination()
+_USING_LOCAL: Final = "using the cluster that runs on this computer; for the remote one, pass"
+
+
+def choose(given: Given, saved: Callable[[], Profiles], local: Callable[[], LocalCluster]) -> Destination:
+    """Return where a command goes, or raise ConfigError. `saved` and `local` are called only if needed."""
+    if given.profile_flag:
+        if other := "--gateway" if given.gateway_flag else given.direct_flag:
+            raise ConfigError(f"use only one of --profile and {other}")
+        return _profile(saved(), given.profile_flag)
+    if given.gateway_flag:
+        if given.direct_flag and not given.is_deploy:
+            raise ConfigError(f"use only one of --gateway and {given.direct_flag}")
+        return _gateway(given.gateway_flag, given, saved)
+    deploys_to_gateway = given.is_deploy and given.gateway and given.direct_flag != "--balancer"
+    if given.direct_flag and not deploys_to_gateway:
+        return DIRECT
+    if given.profile:
+        return _configured_profile(given, saved())
+    if deploys_to_gateway:
+        return _gateway(given.gateway, given, saved)
+    if given.direct_setting:
+        return DIRECT
+    if given.gateway:
+        return _unless_local(_gateway(given.gateway, given, saved), local)
+    return _default(given, saved(), local)
+
+
+def is_on_this_computer(url: str) -> bool:
+    host = urlsplit(url).hostname or ""
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return is_local_name(host)
+
+
+def _profile(profiles: Profiles, name: str) -> Destination:
+    login = profiles.named(name)
+    return Destination(login.url, login.token, name)
+
+
+def _gateway(url: str, given: Given, saved: Callable[[], Profiles]) -> Destination:
+    if not given.token and (name := (profiles := saved()).name_for(url, given.profile)):
+        return _profile(profiles, name)
+    return Destination(url, given.token)
+
+
+def _unless_local(gateway: Destination, local: Callable[[], LocalCluster]) -> Destination:
+    """Return the balancer of a local cluster without keys, beside which a gateway is only for deploys."""
+    if is_on_this_computer(gateway.url):
+        return gateway if gateway.token else DIRECT
+    if local() is not LocalCluster.RUNNING:
+        return gateway
+    return Destination(notice=f"{_USING_LOCAL} --gateway {gateway.url}") if gateway.token else DIRECT
+
+
+def _configured_profile(given: Given, profiles: Profiles) -> Destination:
+    chosen = _profile(profiles, given.profile)
+    if other := given.direct_setting if given.gateway in ("", chosen.url) else "DWS_GATEWAY":
+        raise ConfigError(
+            f"both DWS_PROFILE and {other} are set, as variables or in dws.toml; remove one of them, or pass"
+            f" --profile {given.profile}"
+        )
+    return _noting_unused_token(chosen, given)
+
+
+def _default(given: Given, profiles: Profiles, local: Callable[[], LocalCluster]) -> Destination:
+    if not profiles.logins:
+        return DIRECT
+    state, flag = local(), f"--profile {profiles.default or 'NAME'}"
+    if state is LocalCluster.RUNNING:
+        return Destination(notice=f"{_USING_LOCAL} {flag}")
+    if state is LocalCluster.STOPPED:
+        raise ConfigError(
+            f"./dws-data holds a local cluster, but you are also signed in; pass {flag} or -b {EXAMPLE}"
+        )
+    if not profiles.default:
+        names = ", ".join(profiles.logins)
+        raise ConfigError(f"no profile is the default; run `dws profile use NAME` with one of {names}")
+    return _noting_unused_token(_profile(profiles, profiles.default), given)
+
+
+def _noting_unused_token(chosen: Destination, given: Given) -> Destination:
+    if given.token in ("", chosen.token):
+        return chosen
+    return chosen._replace(notice=f"using the saved key of the profile {chosen.profile}, and not DWS_TOKEN")
