@@ -1,33 +1,43 @@
 """An HTTP client that sends deploy steps to a gateway.
 
 Redirects are not followed, so the token reaches only that gateway. The token never appears in an error.
-Certificates are verified against the system's certificate authorities, or those in SSL_CERT_FILE.
 """
 
-import ssl
+import logging
 from contextlib import closing
-from functools import partial
-from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection
+from http.client import HTTPException, HTTPResponse
 from io import BytesIO
 from pathlib import Path
+from socket import socket
 from typing import BinaryIO, Final
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote
 
 import msgspec
 
 from dws.deploy.store import Step, StepResult
-from dws.errors import ConfigError, DwsError, ErrorReason, GatewayUnreachable, NotAllowed, Refused, from_code
+from dws.errors import (
+    ConfigError,
+    DwsError,
+    ErrorReason,
+    GatewayUnreachable,
+    NotAllowed,
+    Refused,
+    Unreachable,
+    from_code,
+)
 from dws.protocol.addresses import ascii_url
-from dws.protocol.limits import KIB, MIB
+from dws.protocol.limits import MIB
 from dws.protocol.releases import DEPLOY
+from dws.sdk.tunnel.dialing import Connect, Dialer, no_answer
+
+_log = logging.getLogger("dws.deploy")
 
 #: The response headers that carry the code and the reason of a DwsError.
 ERROR_FIELD: Final = "dws-error"
 REASON_FIELD: Final = "dws-error-reason"
 #: How long a request may go without progress. It is longer than the timeout of a put in the gateway.
 _SILENCE_MAX_S: Final = 120.0
-#: A socket's timeout limits a whole `sendall`, so a body is sent in blocks that any line carries in time.
-_BLOCK_BYTES: Final = 64 * KIB
+_UNAVAILABLE: Final = (502, 503, 504)
 _RESPONSE_MAX_BYTES: Final = 16 * MIB
 
 
@@ -41,12 +51,12 @@ class GatewayLink:
         self.outage_s = 0.0
         try:
             self._url = ascii_url(url)
+            self._dialer = Dialer(self._url)
         except ValueError as error:
             raise ConfigError(f"invalid gateway URL {url[:80]!r}: {error}") from None
         self._site = site
+        self._path = f"{DEPLOY}{quote(site)}/"
         self._headers = {"authorization": f"Bearer {token}"} if token else {}
-        secure = partial(HTTPSConnection, context=ssl.create_default_context())
-        self._connection = secure if url.startswith("https:") else partial(HTTPConnection)
 
     def take(self, step: Step) -> StepResult:
         body = msgspec.msgpack.encode(step)
@@ -57,24 +67,19 @@ class GatewayLink:
             self._request("PUT", f"?{digest.hex()}", file, self._headers)
 
     def _request(self, method: str, query: str, body: BinaryIO, headers: dict[str, str]) -> StepResult:
-        host = urlsplit(self._url).netloc
         try:
-            with closing(
-                self._connection(host, timeout=self.timeout_s, blocksize=_BLOCK_BYTES)
-            ) as connection:
-                connection.connect()
+            with closing(self._dialer.http_over(self._connect())) as connection:
                 connection.sock.settimeout(max(self.timeout_s, _SILENCE_MAX_S))
-                connection.request(method, f"{DEPLOY}{quote(self._site)}/{query}", body, headers)
+                connection.request(method, self._path + query, body, headers)
                 with connection.getresponse() as response:
                     data = response.read(_RESPONSE_MAX_BYTES)
-        except ssl.SSLCertVerificationError as error:
-            advice = f"{error.verify_message}; set SSL_CERT_FILE to trust your own certificate authority"
-            raise ConfigError(f"cannot verify the certificate of {self._url}: {advice}") from None
+        except Unreachable as error:
+            raise GatewayUnreachable(str(error)) from None
         except (OSError, HTTPException) as error:
-            if isinstance(error, ssl.SSLError) and error.reason == "TLSV1_UNRECOGNIZED_NAME":
-                advice = "use the name in the gateway's --public-url, and see `dws cert ls`"
-                raise ConfigError(f"{self._url} has no certificate for that name; {advice}") from None
-            raise GatewayUnreachable(f"no answer from {self._url}: {error!r}") from None
+            self._dialer.avoid_latest_address()
+            raise GatewayUnreachable(str(no_answer(self._url, error))) from None
+        if response.status in _UNAVAILABLE:
+            self._dialer.avoid_latest_address()
         if response.status != 200:
             raise self._error(response, data)
         # The URL has proved right, so a later failure is probably temporary.
@@ -83,6 +88,33 @@ class GatewayLink:
             return msgspec.msgpack.decode(data, type=StepResult)
         except (msgspec.DecodeError, UnicodeDecodeError):
             raise GatewayUnreachable(f"{self._url} sent a truncated response or is not a gateway") from None
+
+    def _connect(self) -> socket:
+        dialer = self._dialer
+        try:
+            return dialer.open(self._connect_if_alive, self.timeout_s)
+        except DwsError as error:
+            if not dialer.uses_proxy or self.outage_s:
+                raise
+            # Deploys ignored HTTPS_PROXY before 0.6.0, so a job may have a proxy that misses its gateway.
+            direct = Dialer(self._url, is_direct=True)
+            try:
+                stream = direct.open(self._connect_if_alive, self.timeout_s)
+            except DwsError:
+                raise error from None
+            _log.warning("connected without the proxy, because: %s", error)
+            self._dialer = direct
+            return stream
+
+    def _connect_if_alive(self, connect: Connect, is_in_doubt: bool) -> socket:
+        # A step may take minutes, so a quick request has to tell whether an address hangs.
+        if is_in_doubt:
+            with closing(self._dialer.http_over(connect())) as probe:
+                probe.request("OPTIONS", self._path)
+                with probe.getresponse() as response:
+                    if response.status in _UNAVAILABLE:
+                        raise self._error(response, b"")
+        return connect()
 
     def _error(self, response: HTTPResponse, body: bytes) -> DwsError:
         text = "".join(filter(str.isprintable, body[:500].decode(errors="replace")))
@@ -100,7 +132,7 @@ class GatewayLink:
                 f"set DWS_TOKEN to a token from `dws access-key create NAME {grant}` or `dws token {grant}`"
             )
             return NotAllowed(f"{self._url} denied access: {why}; {advice}")
-        if status in (502, 503, 504):
+        if status in _UNAVAILABLE:
             return GatewayUnreachable(f"{self._url} returned HTTP {status}")
         advice = f"check that it is a dws gateway and that any proxy forwards {DEPLOY}/ without a size limit"
         if status == 308 and self._url.startswith("http:"):

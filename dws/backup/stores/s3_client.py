@@ -6,8 +6,6 @@ import os
 import random
 import threading
 import time
-from collections.abc import Callable
-from concurrent.futures import Future
 from contextlib import ExitStack, closing
 from functools import partial
 from http import HTTPStatus
@@ -24,6 +22,7 @@ from dws.backup.stores.interface import StoreUnavailable
 from dws.backup.stores.s3_access import S3Access
 from dws.backup.stores.s3_failures import REQUEST_ERRORS, UNREACHABLE, diagnose
 from dws.errors import ConfigError
+from dws.runtime.background import in_background
 from dws.stores.memory_file import secret_path
 
 #: A request or a response, as botocore represents it.
@@ -86,7 +85,7 @@ class S3Client:
         # cover DNS, and applies to each of the store's addresses in turn.
         limit_s = self._policy.give_up_s
         try:
-            return _in_background(request).result(limit_s)
+            return in_background(request, "backup store").result(limit_s)
         except TimeoutError:
             raise StoreUnavailable(f"{failure}: {UNREACHABLE.text} (no response in {limit_s:g} s)") from None
 
@@ -148,20 +147,6 @@ class S3Client:
                 if time.monotonic() > deadline:
                     raise TimeoutError(f"the download took more than {self._policy.download_s:g} s")
         return b"".join(chunks)
-
-
-def _in_background(request: Callable[[], Document]) -> Future[Document]:
-    """Run a request in a thread that, unlike those of an executor, does not delay the end of the process."""
-    future: Future[Document] = Future()
-
-    def run() -> None:
-        try:
-            future.set_result(request())
-        except Exception as error:
-            future.set_exception(error)
-
-    threading.Thread(target=run, name="backup store", daemon=True).start()
-    return future
 
 
 def content_md5(data: bytes) -> str:

@@ -15,6 +15,8 @@ def bridge_for(address: str, token: str | None, *, has_key: bool) -> "Bridge | N
         if token:
             raise ConfigError("a token works only with a gateway's URL, such as https://dws.example.org")
         return None
+    if any(mark in address for mark in "@?#"):  # the URL is not quoted, because it may hold a token
+        raise ConfigError("a gateway's URL must have no user, password or query; pass the token as `token`")
     try:
         url = parse_origin(address)
     except ValueError as error:

@@ -9,6 +9,7 @@ from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import ExitStack
 from functools import partial
 from http.client import HTTPConnection, HTTPException
+from math import inf
 from typing import Final, Protocol, TypeAlias, TypeVar
 from urllib.parse import urlsplit
 
@@ -16,11 +17,13 @@ from dws.errors import GatewayUnreachable, NotAllowed, Unreachable
 from dws.protocol.limits import KIB
 from dws.runtime.background import in_background
 from dws.runtime.dns import UNKNOWN_HOST
-from dws.sdk.tunnel.forward_proxy import Proxy, proxy_for
+from dws.sdk.tunnel.forward_proxy import Proxy, parse_proxy, proxy_url
 from dws.sdk.tunnel.trust import tls_context, tls_error
 
 #: How long an address is tried alone before the next one joins it, as in Happy Eyeballs (RFC 8305).
 _HEAD_START_S: Final = 0.25
+#: How long the other addresses may take once one has denied access.
+_AFTER_DENIAL_S: Final = 1.5
 #: A socket's timeout limits a whole `sendall`, so a body is sent in blocks that any line carries in time.
 _BLOCK_BYTES: Final = 64 * KIB
 _THREAD_NAME: Final = "dws-dial"
@@ -38,18 +41,21 @@ Connect: TypeAlias = Callable[[], socket.socket]
 class Dialer:
     """Opens connections to the gateway at `url`. Several threads may use it."""
 
-    def __init__(self, url: str, *, uses_proxy: bool = True) -> None:
+    def __init__(self, url: str, *, is_direct: bool = False) -> None:
         parts = urlsplit(url)
         self._url = url
         self._is_secure = parts.scheme == "https"
-        self._uses_proxy = uses_proxy and self._is_secure
         self._host = parts.hostname or ""
         self._port = parts.port or (443 if self._is_secure else 80)
-        self._preferred = self._avoided = ""
+        self._proxy_url = proxy_url(self._host, self._port, os.environ)
+        self.uses_proxy = bool(self._proxy_url) and self._is_secure and not is_direct
+        self._preferred = ""
+        self._failed_at: dict[str, float] = {}
 
     def avoid_latest_address(self) -> None:
         """Move the address of the latest connection from the first place to the last."""
-        self._preferred, self._avoided = "", self._preferred or self._avoided
+        self._failed_at[self._preferred] = time.monotonic()
+        self._preferred = ""
 
     def open(self, greet: Callable[[Connect, bool], _Opened], timeout_s: float) -> _Opened:
         """Call `greet` for one address after another, with overlap, and return the first result.
@@ -58,7 +64,7 @@ class Dialer:
         several and has not proved itself. Raises GatewayUnreachable if another attempt may succeed, and any
         other DwsError if not.
         """
-        proxy = proxy_for(self._host, self._port, os.environ) if self._uses_proxy else None
+        proxy = parse_proxy(self._proxy_url, self._host) if self.uses_proxy else None
         # The roots load while DNS and TCP wait for the network.
         context = in_background(tls_context, _THREAD_NAME) if self._is_secure else None
         try:
@@ -87,7 +93,8 @@ class Dialer:
     def _look_up(self, host: str) -> list[str]:
         found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
         addresses = dict.fromkeys(str(each[4][0]) for each in found)
-        return sorted(addresses, key=lambda each: (each != self._preferred, each == self._avoided))
+        failed_at = self._failed_at = {each: self._failed_at.get(each, -inf) for each in addresses}
+        return sorted(addresses, key=lambda each: (each != self._preferred, failed_at[each]))
 
     def _connect(
         self, address: str, proxy: Proxy | None, context: Future[ssl.SSLContext] | None, timeout_s: float
@@ -108,7 +115,7 @@ class Dialer:
 
 
 def http_connection(url: str, timeout_s: float) -> HTTPConnection:
-    """Return an open connection to the gateway at `url`. Raises DwsError if there is none to be had."""
+    """Return an open connection to the gateway at `url`. Raises DwsError on failure."""
     dialer = Dialer(url)
     return dialer.http_over(dialer.open(lambda connect, _: connect(), timeout_s))
 
@@ -119,7 +126,7 @@ def no_answer(where: str, error: OSError | HTTPException) -> Unreachable:
     if isinstance(error, socket.gaierror) and error.errno in UNKNOWN_HOST:
         return Unreachable(f"{failure}: unknown host; check the name's spelling and its DNS records")
     if not isinstance(error, OSError):
-        return Unreachable(f"{failure}: the reply is not HTTP; check the URL's scheme and port")
+        return Unreachable(f"{failure}: the reply is not valid HTTP; check the URL's scheme and port")
     cause = "timed out" if isinstance(error, TimeoutError) else error.strerror or error
     return GatewayUnreachable(f"{failure}: {cause}; check the URL, and that the server runs and is reachable")
 
@@ -141,8 +148,8 @@ def _race(addresses: list[str], attempt: Callable[[str], _Opened], timeout_s: fl
                 if (error := future.exception()) is None:
                     return address, future.result()
                 errors.append(error)
-                if not isinstance(error, OSError | GatewayUnreachable):
-                    deadline = min(deadline, time.monotonic() + timeout_s / 3 + head_start_s * len(untried))
+                if isinstance(error, NotAllowed):
+                    deadline = min(deadline, time.monotonic() + _AFTER_DENIAL_S)
     finally:
         for future in running:
             future.add_done_callback(discard)

@@ -40,13 +40,17 @@ class Proxy:
         raise kind(f"{failure}; check that the proxy can reach that address, or add {host} to NO_PROXY")
 
 
-def proxy_for(host: str, port: int, environment: Mapping[str, str]) -> Proxy | None:
-    """Return the proxy for an HTTPS server, if any. Raises ConfigError if the variable is not usable."""
+def proxy_url(host: str, port: int, environment: Mapping[str, str]) -> str:
+    """Return the URL of the proxy for an HTTPS server, or "" if it is reached directly."""
     # As in curl and urllib, the lower-case variables win.
     url = environment.get("https_proxy", environment.get("HTTPS_PROXY", "")).strip()
     exempt = environment.get("no_proxy", environment.get("NO_PROXY", "")).replace(",", " ").split()
-    if not url or is_loopback(host) or any(_matches(entry, host, port) for entry in exempt):
-        return None
+    is_local = is_loopback(host) or host.endswith(".localhost")
+    return "" if is_local or any(_matches(entry, host, port) for entry in exempt) else url
+
+
+def parse_proxy(url: str, host: str) -> Proxy:
+    """Return the proxy at `url`, which is to reach `host`. Raises ConfigError if the URL is not usable."""
     try:
         return _parse(url)
     except ValueError:

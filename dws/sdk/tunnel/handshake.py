@@ -2,25 +2,36 @@
 
 import socket
 import ssl
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
+from http.client import HTTPException, HTTPResponse
 from typing import Final, NamedTuple
-from urllib.parse import unquote, unquote_to_bytes
+from urllib.parse import unquote, unquote_to_bytes, urlsplit
 
-from websockets.client import ClientProtocol
-from websockets.http11 import Response
-from websockets.typing import Subprotocol
-from websockets.uri import parse_uri
+from websockets.protocol import Protocol, Side
+from websockets.utils import accept_key, generate_key
 
 from dws.client.tunnel import AUTHOR_FIELD, PATH, PIECE_MAX_BYTES, PUBLIC_KEY_FIELD, SUBPROTOCOL, Identity
-from dws.errors import GatewayUnreachable, NotAllowed
+from dws.errors import DwsError, GatewayUnreachable, NotAllowed
+from dws.protocol.limits import KIB
+from dws.sdk.tunnel.dialing import Connect, Dialer
+from dws.sdk.tunnel.refusals import refusal
 
-_TIMEOUT_S: Final = 10.0
+#: This leaves a call with the default timeout of 10 s the time for a second attempt.
+_TIMEOUT_S: Final = 6.0
+_BODY_MAX_BYTES: Final = 4 * KIB
+
+
+class NotAnAdmin(NotAllowed):
+    """The gateway has verified the token, but it does not belong to an admin access key."""
 
 
 class Opened(NamedTuple):
     socket: socket.socket
-    protocol: ClientProtocol
+    protocol: Protocol
     identity: Identity
+
+    def close(self) -> None:
+        self.socket.close()
 
 
 class Opener:
@@ -28,37 +39,61 @@ class Opener:
 
     def __init__(self, url: str, token: str) -> None:
         self._url, self._token = url, token
+        self._dialer = Dialer(url)
+        self._has_succeeded = False
 
     def open(self) -> Opened:
         """Block until the gateway has accepted the token.
 
         Raises GatewayUnreachable if another attempt may succeed, and any other DwsError if not.
         """
-        uri = parse_uri("ws" + self._url.removeprefix("http") + PATH)
-        protocol = ClientProtocol(uri, subprotocols=[Subprotocol(SUBPROTOCOL)], max_size=PIECE_MAX_BYTES)
-        request = protocol.connect()
-        request.headers["Authorization"] = f"Bearer {self._token}"
-        protocol.send_request(request)
+        self._dialer.avoid_latest_address()  # a new connection is needed only after one has failed
+        try:
+            opened = self._dialer.open(self._shake_hands, _TIMEOUT_S)
+        except DwsError as error:
+            # The URL has proved right, so the cause may be an upgrade, or a change of the laptop's network.
+            if self._has_succeeded and not isinstance(error, NotAllowed):
+                raise GatewayUnreachable(str(error)) from None
+            raise
+        self._has_succeeded = True
+        return opened
+
+    def _shake_hands(self, connect: Connect, _is_in_doubt: bool) -> Opened:
+        key = generate_key()
         with ExitStack() as stack:
-            try:
-                stream = stack.enter_context(socket.create_connection((uri.host, uri.port), _TIMEOUT_S))
-                stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                if uri.secure:
-                    context = ssl.create_default_context()
-                    stream = stack.enter_context(context.wrap_socket(stream, server_hostname=uri.host))
-                stream.sendall(b"".join(protocol.data_to_send()))
-                while not (events := protocol.events_received()):
-                    if not (data := stream.recv(PIECE_MAX_BYTES)):
-                        raise ConnectionError("the connection was closed")
-                    protocol.receive_data(data)
-            except OSError as error:
-                raise GatewayUnreachable(f"no answer from {self._url}: {error}") from None
-            response = events[0]
-            assert isinstance(response, Response)
-            if protocol.handshake_exc is not None:
-                kind = NotAllowed if response.status_code in (401, 403) else GatewayUnreachable
-                raise kind(f"{self._url}: {bytes(response.body or b'').decode().strip()}")
+            stream = stack.enter_context(connect())
+            stream.sendall(self._request(key))
+            # The parser of `websockets` rejects error pages that proxies send, such as those in HTTP/1.0.
+            with HTTPResponse(stream) as response:
+                response.begin()
+                identity = self._identity(response, key)
+                protocol = Protocol(Side.CLIENT, max_size=PIECE_MAX_BYTES)
+                # The first frames may be in the response's buffer already.
+                stream.setblocking(False)
+                with suppress(ssl.SSLWantReadError):
+                    protocol.receive_data(response.fp.read1())
             stack.pop_all()
-        fields = response.headers
-        identity = Identity(unquote_to_bytes(fields[PUBLIC_KEY_FIELD]), unquote(fields[AUTHOR_FIELD]))
         return Opened(stream, protocol, identity)
+
+    def _request(self, key: str) -> bytes:
+        return (
+            f"GET {PATH} HTTP/1.1\r\nHost: {urlsplit(self._url).netloc}\r\nUser-Agent: dws\r\n"
+            f"Authorization: Bearer {self._token}\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
+            f"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: {key}\r\n"
+            f"Sec-WebSocket-Protocol: {SUBPROTOCOL}\r\n\r\n"
+        ).encode()
+
+    def _identity(self, response: HTTPResponse, key: str) -> Identity:
+        """Return what the gateway has verified. Raises DwsError if the response opens no tunnel."""
+        fields = {name.lower(): value for name, value in response.getheaders()}
+        agreed = response.status, fields.get("sec-websocket-accept"), fields.get("sec-websocket-protocol")
+        if agreed == (101, accept_key(key), SUBPROTOCOL) and {PUBLIC_KEY_FIELD, AUTHOR_FIELD} <= set(fields):
+            return Identity(unquote_to_bytes(fields[PUBLIC_KEY_FIELD]), unquote(fields[AUTHOR_FIELD]))
+        try:
+            body = response.read(_BODY_MAX_BYTES).decode(errors="replace")
+        except (OSError, HTTPException):
+            body = ""  # the status still explains the failure
+        error = refusal(self._url, self._token, response.status, fields, body)
+        if response.status == 403 and "insufficient_scope" in fields.get("www-authenticate", ""):
+            raise NotAnAdmin(str(error))
+        raise error
