@@ -19,5 +19,5 @@ class Front(Nginx):
         super().__init__(directory, directory, both)
         for page in ("guides/static-sites.md", "guides/releases.md"):
             text = (ROOT / "docs" / page).read_text("utf-8")
-            locations = re.search(r"^    location .*?(?=^\}|^```)", text, re.M | re.S)[0]
+            locations = "".join(re.findall(r"^    location .*?(?=^\}|^```)", text, re.M | re.S))
             self._passes_on += locations.replace("http://127.0.0.1:8080", gateway)

@@ -22,6 +22,7 @@ from tests.apps.served import ServedApp
 from tests.launcher.launch import Cluster, launch
 from tests.launcher.supervised import ROOT, SITE
 from tests.ports import free_ports
+from tests.tunnel.networks import ConnectProxy, check_transfers
 from tests.waiting import WITHIN_S, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("caddy"), reason="needs caddy")]
@@ -169,7 +170,7 @@ def test_only_an_existing_preview_gets_a_certificate(cluster: Cluster, caddy: Ca
 def test_the_dashboard_is_not_public(caddy: Caddy) -> None:
     paths = ["/_dws", "/_dws/", "/_dws/status", "/_dws/metrics", "//_dws/status", "/%5Fdws/status"]
     paths += ["/_dws/deploy/../status", "/_dws/deploy/%2e%2e/status", "/_dws/deploy/..%2fstatus"]
-    paths += ["/_dws//../status", "/_dws/deploy//../status", "/a/../_dws/status"]
+    paths += ["/_dws//../status", "/_dws/deploy//../status", "/a/../_dws/status", "/_dws/tunnel/../status"]
     assert {path: caddy.get(OWN_NAME, path).status for path in paths} == dict.fromkeys(paths, 404)
     assert caddy.get(OWN_NAME, "/health").status == 200
     assert caddy.get(OWN_NAME, "/_dws/deploy/www/", "-d", "{}").status == 401
@@ -181,3 +182,20 @@ def test_an_app_sees_scheme_and_address(cluster: Cluster, caddy: Caddy, tmp_path
         until(lambda: caddy.get("shop.example.org", "/api/").status == 200, "the gateway finds the app")
         assert caddy.get("shop.example.org", "/api/scheme").body == "https"
         assert caddy.get("shop.example.org", "/api/address", "--interface", "127.0.0.9").body == "127.0.0.9"
+
+
+def test_a_laptop_works_through_a_connect_proxy_and_caddy(
+    cluster: Cluster, caddy: Caddy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    url, token = f"https://{OWN_NAME}", cluster.admin_token
+    monkeypatch.setenv("SSL_CERT_FILE", str(caddy.root_certificate))
+    with ConnectProxy(caddy.https_port, monkeypatch):
+        with dws.connect(url, token=token, timeout_s=WITHIN_S) as client:
+            check_transfers(client, cluster.bucket())
+            dws.Site(client, "/laptop").deploy(SITE, domains=["laptop.example.org"])
+        assert caddy.get("laptop.example.org", "/").status == 200
+        assert dws.Site.via_gateway(url, "/laptop", token).deploy(SITE, preview=True).release.number == 2
+        for name, cause in ("laptop", "a site's domain"), ("unknown", "no certificate for that name"):
+            wrong = dws.connect(f"https://{name}.example.org", token=token)
+            with wrong, pytest.raises(dws.DwsError, match=cause):
+                wrong.status()
