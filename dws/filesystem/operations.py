@@ -33,7 +33,7 @@ from dws.filesystem.local_targets import check_targets
 from dws.filesystem.os_errors import os_error, os_errors, waiting_while_busy
 from dws.filesystem.reading import PageFile, stale_cache_error
 from dws.filesystem.writing import CompressedWriter, FileWriter, PageTransaction, kept_metadata
-from dws.protocol.addresses import split_list
+from dws.protocol.addresses import is_http_url, split_list
 from dws.protocol.messages import ABSENT, Record, Span
 from dws.protocol.names import name_error
 from dws.protocol.namespace import (
@@ -78,7 +78,8 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
     """The pages of a dws cluster as an fsspec file system. Paths are page names.
 
     The arguments are those of `dws.connect`. `balancer`, `key` and `place` default to DWS_BALANCER, DWS_KEY
-    and DWS_PLACE. Inside a hosted app, the default is the cluster that hosts it.
+    and DWS_PLACE. Without a balancer or a key, DWS_GATEWAY and DWS_TOKEN apply. Inside a hosted app, the
+    default is the cluster that hosts it.
 
     `asynchronous` and `anon` have no effect. zarr passes the first to every file system, and pandas passes
     the second when it retries after a PermissionError. `use_listings_cache` can only be False.
@@ -91,13 +92,13 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def __init__(
         self, balancer: str | None = None, *, key: str | None = None, place: str | None = None,
         timeout_s: float = 10.0, max_stale_s: float = 0.0, asynchronous: bool = False, anon: bool = False,
-        use_listings_cache: bool = False,
+        use_listings_cache: bool = False, token: str | None = None,
     ) -> None:  # fmt: skip
         if use_listings_cache:
             raise ValueError("use_listings_cache must be False, because dws never caches listings")
         super().__init__()
         self._balancer = balancer
-        self._settings = balancer, key, place, timeout_s, max_stale_s
+        self._settings = balancer, key, place, timeout_s, max_stale_s, token
         # The base class calls this on every path. Only an instance can reject the URL of another cluster.
         self._strip_protocol = self._checked_page_name  # type: ignore[method-assign]
 
@@ -107,9 +108,10 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
         return shared_client(*self._settings)
 
     def _checked_page_name(self, path: LocalPath) -> str:
-        named = urls.balancer_of(path)
-        if named and not set(split_list(named)) <= set(endpoints_of(own := self._client.balancer)):
-            raise ValueError(f"{path} is not in the cluster of this file system ({own})")
+        if named := urls.balancer_of(path):
+            own = self._client.balancer
+            if is_http_url(own) or not set(split_list(named)) <= set(endpoints_of(own)):
+                raise ValueError(f"{path} is not in the cluster of this file system ({own})")
         return urls.page_name(path)
 
     @classmethod

@@ -18,7 +18,7 @@ from dws.sdk.page_reader import OpenPage, RawPage
 from patterns.pieces import Chunk
 
 #: The arguments of `shared_client`.
-_Settings = tuple[str | None, str | None, str | None, float, float]
+_Settings = tuple[str | None, str | None, str | None, float, float, str | None]
 
 
 def stale_cache_error(name: str, reason: str) -> OSError:

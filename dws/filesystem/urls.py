@@ -7,7 +7,7 @@ from typing import Final
 from fsspec.core import get_fs_token_paths
 from fsspec.utils import stringify_path
 
-from dws.protocol.addresses import FILE, split_list
+from dws.protocol.addresses import FILE, is_http_url, split_list
 from dws.runtime.endpoints import endpoints_of
 from dws.sdk.inputs.arguments import LocalPath
 
@@ -34,6 +34,8 @@ def balancer_of(path: LocalPath) -> str | None:
 
 def url_of(path: str, balancer: str | None) -> str:
     """Return the URL of a path in the cluster of `balancer`. A URL that names a balancer keeps it."""
+    if balancer and is_http_url(balancer):
+        balancer = None  # a URL cannot name a gateway, or it could choose where DWS_TOKEN is sent
     endpoints = split_list(balancer_of(path) or balancer or "")
     if any(each.startswith(FILE) for each in endpoints):
         endpoints = endpoints_of(",".join(endpoints))
