@@ -210,6 +210,19 @@ BULK: Final = {
     for side, release in (("bulk", "dws"), ("baseline", "baseline"))
 }
 BULK_BASELINE: Final = {key: row for key, row in BULK.items() if key.startswith("baseline")}
+#: Each task's title, the program to compare with, and the highest acceptable ratio of their times.
+_LAPTOP_TASKS: Final = {
+    "ls": ("listing of 100 files", "aws", 2.0),
+    "large-up": ("upload of 200 MiB", "mc", 1.5),
+    "large-down": ("download of 200 MiB", "mc", 1.5),
+    "small-up": ("upload of 2,000 small files", "mc", 1.5),
+    "small-down": ("download of 2,000 small files", "mc", 1.5),
+}
+LAPTOP: Final = {
+    f"{side}-{task}": (f"{program} at 50 ms: {title}", "s")
+    for task, (title, peer, _) in _LAPTOP_TASKS.items()
+    for side, program in (("laptop", "dws"), (peer, peer))
+}
 BACKUP_PAGES: Final = {
     "backup-requests": ("first backup of 100,000 pages: requests", "requests"),
     "backup-first": ("first backup of 100,000 pages: uploaded", "MB"),
@@ -295,7 +308,7 @@ ROUNDS: Final = {
 }  # fmt: skip
 ALL: Final = {
     **ROUNDS, **KEYED, **S3_DWS, **S3_WEED, **_S3_TRANSFERS, **S3_HUGE, **HISTORY, **VERSIONS, **_BACKUPS,
-    **PHOTOS, **IDLE_MEMORY, **SLOW_CROWDS, **BUSY_HOST, **BULK, **GROWTH,
+    **PHOTOS, **IDLE_MEMORY, **SLOW_CROWDS, **BUSY_HOST, **BULK, **LAPTOP, **GROWTH,
 }  # fmt: skip
 #: Keys of earlier releases, which --only still accepts, and the rows that replaced them.
 ALIASES: Final = {
@@ -352,6 +365,10 @@ _BULK_GOALS: Final = tuple(
     for command, change in _BULK_CHANGES.items()
     for suffix, title, wanted in (("", "time", 1), ("-memory", "peak memory", None))
 )  # fmt: skip
+_LAPTOP_GOALS: Final = tuple(
+    Goal(f"laptop-{task}", f"{peer}-{task}", wanted, f"{title} at 50 ms: time vs {peer}", at_most=True)
+    for task, (title, peer, wanted) in _LAPTOP_TASKS.items()
+)
 _SITE_GOALS: Final = tuple(
     Goal(f"{server}-{kind}", f"nginx-{kind}", 0.7, f"browsers, {title}: {site} vs nginx")
     for server, site in (("browser", "ordinary pages"), ("released", "a released site"))
@@ -410,6 +427,7 @@ GOALS: Final = (
     *_CROWD_GOALS,
     *_BUSY_HOST_GOALS,
     *_BULK_GOALS,
+    *_LAPTOP_GOALS,
     Goal("lookup-1", "weed-lookup", 1.5, "lookups, one name per request, vs SeaweedFS"),
     Goal("lookup-10", "weed-lookup", 10, "names looked up, ten per request, vs SeaweedFS"),
     Goal("read-1", "weed-read", 1.5, "4 KiB reads, one page per request, vs weed benchmark"),
@@ -524,6 +542,7 @@ GROUPS: Final = {
     "certificates": tuple(CERTIFICATES),
     "history": tuple(HISTORY),
     "bulk": tuple(BULK),
+    "laptop": tuple(LAPTOP),
     "versions": tuple(VERSIONS),
     "backup": tuple(_BACKUPS),
     "backup-time": tuple(BACKUP_MIXED),

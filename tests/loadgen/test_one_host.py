@@ -122,6 +122,7 @@ def test_missing_programs_are_named_with_packages(tmp_path: Path, monkeypatch: p
         ("http2", ["h2load", "caddy"]),
         ("large-files", ["s5cmd", "minio"]),
         ("crowd-film", ["caddy", "minio"]),
+        pytest.param("laptop", ["aws", "mc"], marks=pytest.mark.release),
         pytest.param("bulk", ["time"], marks=pytest.mark.release),
         *(
             pytest.param(group, ["s5cmd", "caddy", "minio"], marks=pytest.mark.release)
