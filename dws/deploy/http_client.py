@@ -129,7 +129,8 @@ class GatewayLink:
             why = text if self._headers or status == 403 else "a token is required"
             grant = f"--deploy {self._site}/"
             advice = (
-                f"set DWS_TOKEN to a token from `dws access-key create NAME {grant}` or `dws token {grant}`"
+                f"set DWS_TOKEN to a token from `dws access-key create NAME {grant}` or `dws token {grant}`,"
+                " or run `dws login` with such an access key"
             )
             return NotAllowed(f"{self._url} denied access: {why}; {advice}")
         if status in _UNAVAILABLE:
