@@ -22,6 +22,8 @@ import sys
 import threading
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack
+from functools import partial
+from itertools import groupby
 from pathlib import Path
 from time import monotonic
 from typing import Any
@@ -87,6 +89,21 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
         parser.addini("timeout", "has no effect without pytest-timeout")
 
 
+@pytest.fixture(scope="session", autouse=True)
+def without_own_logins(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Hide the developer's `dws login` from all tests. Other programs, such as pip, keep their settings."""
+    own = Path(os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"))
+    folder = tmp_path_factory.mktemp("config")
+    for entry in own.glob("*"):
+        if entry.name != "dws":
+            (folder / entry.name).symlink_to(entry)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_CONFIG_HOME", str(folder))
+        for variable in ("DWS_PROFILE", "DWS_GATEWAY", "DWS_TOKEN"):
+            patch.delenv(variable, raising=False)
+        yield
+
+
 @pytest.fixture(scope="session")
 def is_release_run(request: pytest.FixtureRequest) -> bool:
     """Return True under `make test-release`, where tests use their full sizes and repetitions."""
@@ -106,8 +123,15 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if not config.option.release:
         config.hook.pytest_deselected(items=[it for it in items if it.get_closest_marker("release")])
         items[:] = [it for it in items if not it.get_closest_marker("release")]
+    # Each change of the transport restarts a module's cluster.
+    modules = groupby(items, lambda it: it.path)
+    items[:] = [it for _, tests in modules for it in sorted(tests, key=is_tunnel_run)]
     if hasattr(config, "workerinput") and config.option.markexpr != "not slow":
         start_longest_first(items, config.workerinput["workercount"])
+
+
+def is_tunnel_run(item: pytest.Item) -> bool:
+    return hasattr(item, "callspec") and bool(item.callspec.params.get("uses_tunnel"))
 
 
 def start_longest_first(items: list[pytest.Item], processes: int) -> None:
@@ -318,11 +342,17 @@ def sockets(context: zmq.Context[zmq.Socket[bytes]]) -> Iterator[Callable[..., z
 
 
 @pytest.fixture(scope="module")
-def shared_cluster(request: pytest.FixtureRequest):
+def uses_tunnel(request: pytest.FixtureRequest) -> bool:
+    """Return True in the second run of a test that is marked `both_transports`."""
+    return bool(getattr(request, "param", None))
+
+
+@pytest.fixture(scope="module")
+def shared_cluster(request: pytest.FixtureRequest, uses_tunnel: bool):
     """Return a host with two copies. Tests must use their own buckets, and change nothing else on it."""
     from tests.launcher.launch import launch, shared
 
-    return shared(request, lambda directory: launch(directory, disks=2, copies=2))
+    return shared(request, partial(launch, disks=2, copies=2, uses_tunnel=uses_tunnel), uses_tunnel)
 
 
 @pytest.fixture

@@ -17,6 +17,7 @@ from dws.sdk.client import calls_of
 from dws.sdk.transport.thread_runner import complete
 from tests.console.api_client import Api
 from tests.launcher.launch import launch
+from tests.launcher.transports import both_transports_in_release
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -77,6 +78,7 @@ def test_workers_can_move_their_results_into_one_folder_at_once(shared_cluster, 
     assert not [it for it in shared_cluster.admin.bulk_changes() if it.prefixes[0].startswith(folder)]
 
 
+@both_transports_in_release
 def test_move_refuses_a_legal_hold_and_warns_of_a_retention(shared_cluster):
     admin, folder = shared_cluster.admin, f"/{shared_cluster.bucket(object_lock=dws.LockSettings())}/"
     locks = {
@@ -90,6 +92,7 @@ def test_move_refuses_a_legal_hold_and_warns_of_a_retention(shared_cluster):
 
 
 @pytest.mark.parametrize(("history_s", "quota_bytes"), [(0, 40_000), (3600, 60_000)])
+@both_transports_in_release
 def test_half_done_move_needs_no_more_quota_than_a_whole_one(shared_cluster, history_s, quota_bytes):
     admin, folder = (
         shared_cluster.admin,
@@ -118,6 +121,7 @@ def test_customer_sees_but_cannot_stop_an_admins_running_undo(shared_cluster):
 
 
 @pytest.mark.parametrize("has_new_file", [False, True])
+@both_transports_in_release
 def test_continued_removal_prints_an_undo_that_misses_none_of_its_own_files(shared_cluster, has_new_file):
     fill(admin := shared_cluster.admin, folder := f"/{shared_cluster.bucket()}/", 2)
     plan = PageRemoval(BulkChange("rm", (folder,)), (it.name for it in admin.list(folder)))

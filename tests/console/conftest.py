@@ -12,9 +12,9 @@ _numbers = count(1)
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
+def cluster(tmp_path_factory, uses_tunnel):
     """Return a host for one module, because an administrator's pages list what all earlier tests left."""
-    with launch(tmp_path_factory.mktemp("console")) as running:
+    with launch(tmp_path_factory.mktemp("console"), uses_tunnel=uses_tunnel) as running:
         running.admin_key = running.admin.create_access_key("admin", admin=True)
         running.admin.create_bucket("rival")
         running.admin.put({"/rival/plans.txt": b"secret plans"})

@@ -26,6 +26,7 @@ from dws.tenancy.records import BUCKETS, LockSettings
 from loadgen.bench.self_signed import self_signed
 from tests.console.api_client import Api, fetch, stored, tree
 from tests.console.browser import in_both_roles
+from tests.launcher.transports import both_transports_in_release
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -77,6 +78,7 @@ def remove(client, target, **options):
     complete(carry_out(calls_of(client), plan, plan.fingerprint, **options))
 
 
+@both_transports_in_release
 def test_one_command_removes_a_customer_and_spares_its_neighbour(
     cluster, client, run, deploy, tmp_path, monkeypatch
 ):
@@ -122,6 +124,7 @@ def test_one_command_removes_a_customer_and_spares_its_neighbour(
     assert [shared.send("GET", "folder", path=it).status for it in ("/acme/", "/acme2/")] == [403, 200]
 
 
+@both_transports_in_release
 def test_removal_prints_the_commands_that_undo_it(client, run, bucket):
     client.put({f"{bucket}invoice": b"17"})
     last_line = run(f"bucket rm -r --yes {bucket}").splitlines()[-1]
@@ -273,6 +276,7 @@ def test_object_lock_or_running_deploy_blocks_bucket_removal(client, bucket, cus
     assert "1 earlier S3 version" in run(line)
 
 
+@both_transports_in_release
 def test_folder_without_a_bucket_can_be_removed_again_after_it_was_reused(client, run):
     for _ in range(2):
         client.put({"/Plain_Folder/f": b"1"})

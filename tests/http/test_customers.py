@@ -18,6 +18,7 @@ from dws.web.sites.gateway import Gateway
 from tests.http.background import repeating
 from tests.http.client import Answer, ask
 from tests.launcher.launch import Cluster, SupervisedCluster, launch
+from tests.launcher.transports import both_transports
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -32,10 +33,11 @@ def send(
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory, uses_tunnel: bool) -> Iterator[Cluster]:
     """A redirecting gateway and two web servers, with the private buckets `aaa` and `bbb`."""
     flags = ("--keys", "--set", "private=/aaa/internal/", "--listings")
-    with launch(tmp_path_factory.mktemp("customers") / "data", *flags, layout=SupervisedCluster) as running:
+    directory = tmp_path_factory.mktemp("customers") / "data"
+    with launch(directory, *flags, layout=SupervisedCluster, uses_tunnel=uses_tunnel) as running:
         with running.client() as client:
             for name in ("aaa", "bbb"):
                 client.create_bucket(name)
@@ -246,6 +248,7 @@ def test_a_rollback_to_ordinary_pages_warns_that_it_publishes_them(
     assert "serves all pages stored below /moved/" in notices[-1]
 
 
+@both_transports
 def test_the_commands_set_up_a_customer_and_take_it_down(cluster: Cluster) -> None:
     def dws_(line: str, stdin: str = "") -> str:
         return cluster.command(*line.split(), input=stdin).stdout
@@ -270,7 +273,7 @@ def test_the_commands_set_up_a_customer_and_take_it_down(cluster: Cluster) -> No
     entries = [it for it in json.loads(dws_("audit --since 1h --json")) if it["target"].startswith("shop")]
     actions = "bucket create, access-key create, domain add, domain rm, access-key revoke, bucket rm"
     assert ", ".join(entry["action"] for entry in entries) == actions
-    assert all("@" in entry["by"] for entry in entries)
+    assert all(("laptop" if cluster.uses_tunnel else "@") in entry["by"] for entry in entries)
 
 
 @pytest.mark.parametrize(
@@ -289,6 +292,7 @@ def test_the_commands_set_up_a_customer_and_take_it_down(cluster: Cluster) -> No
         ("domain add http://b.test --to /bbb", 2, "without scheme"),
     ],
 )
+@both_transports
 def test_bad_input_changes_nothing(
     cluster: Cluster, client: dws.Client, line: str, code: int, reason: str
 ) -> None:

@@ -14,6 +14,7 @@ from dws.sdk import site_calls
 from dws.sdk.site_calls import SiteListing
 from tests.http.client import ask
 from tests.launcher.launch import Cluster, SupervisedCluster, launch
+from tests.launcher.transports import both_transports_in_release
 from tests.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
@@ -24,13 +25,13 @@ DOMAINS = {"shop.test": "/shop", "www.shop.test": "/shop", "wiki.test": "/all/wi
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory, uses_tunnel: bool) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("sites")
     (directory / "build").mkdir()
     (directory / "build" / "a.bin").write_bytes(PAGE)
     flags = ["--keys", "--http-mode", "proxy", "--copies", "1"]
     flags += ["--access-log", str(directory / "access.log"), "--access-log-site"]
-    with launch(directory / "data", *flags, layout=SupervisedCluster) as running:
+    with launch(directory / "data", *flags, layout=SupervisedCluster, uses_tunnel=uses_tunnel) as running:
         with running.client() as client:
             client.create_bucket("shop", quota_bytes=2**30)
             client.create_bucket("secret")
@@ -52,6 +53,7 @@ def exported(cluster: Cluster, metric: str, label: str) -> dict[str, float]:
     return totals
 
 
+@both_transports_in_release
 def test_sites_are_listed_with_domains_releases_and_sizes(cluster: Cluster) -> None:
     listed = json.loads(cluster.command("sites", "--json").stdout)
     assert [(it["site"], it["domains"], it["release"], it["bytes"]) for it in listed] == [

@@ -20,6 +20,7 @@ from dws.tenancy.records import CERTIFICATES, HostCertificate, extra_of
 from loadgen.bench.self_signed import self_signed
 from tests.https.gateways import Site, running_site, secure_visit, visit
 from tests.https.issuing import Issued
+from tests.launcher.transports import both_transports_in_release
 from tests.ports import free_ports
 from tests.waiting import until
 
@@ -47,7 +48,7 @@ class Front(NamedTuple):
 
 
 @pytest.fixture(scope="module")
-def front(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Front]:
+def front(tmp_path_factory: pytest.TempPathFactory, uses_tunnel: bool) -> Iterator[Front]:
     with running_site(tmp_path_factory.mktemp("site")) as site:
         http, dashboard = free_ports(2)
         chain, key = self_signed(site.directory / "own", OWN)
@@ -56,9 +57,12 @@ def front(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Front]:
             "--public-url", f"https://{OWN}", "--mode", "proxy",
         ]  # fmt: skip
         https = site.gateway(1, *flags)
+        if uses_tunnel:
+            site.cluster.use_tunnel()
         yield Front(site, https, ("127.0.0.1", http), ("127.0.0.1", dashboard), chain)
 
 
+@both_transports_in_release
 def test_wildcard_certificate_serves_its_names_and_the_default_serves_others(
     front: Front, tmp_path: Path
 ) -> None:
@@ -99,6 +103,7 @@ def test_wildcard_certificate_serves_its_names_and_the_default_serves_others(
         (["a.b.test"], -1, "other", "does not match the certificate"),
     ],
 )
+@both_transports_in_release
 def test_an_unusable_certificate_is_refused(
     front: Front, tmp_path: Path, names: list[str], starts_in_days: int, key_of: str, message: str
 ) -> None:
@@ -127,6 +132,7 @@ def test_a_chain_that_clients_reject_is_refused(front: Front, tmp_path: Path) ->
     assert (result.exit_code, "clients would reject the chain" in result.stderr) == (2, True)
 
 
+@both_transports_in_release
 def test_attaching_a_certificate_without_its_chain_gives_a_warning(front: Front, tmp_path: Path) -> None:
     issuer = Issued("Issuer", Issued("Root"))
     leaf = Issued("chain.test", issuer)
@@ -145,6 +151,7 @@ def test_a_preview_link_uses_a_domain_that_has_a_certificate(front: Front, tmp_p
     assert "https://working.test/" in front.site.dws("deploy", files, "--to", "/moving", "--preview").stdout
 
 
+@both_transports_in_release
 def test_an_attached_certificate_cannot_be_renewed(front: Front) -> None:
     host, _ = front.domain()
     assert "was attached" in front.site.dws("cert", "renew", host).stderr
@@ -175,6 +182,7 @@ def test_a_damaged_certificate_does_not_hold_up_the_others(front: Front) -> None
     front.site.client.remove_certificate(damaged.host)
 
 
+@both_transports_in_release
 def test_hsts_is_sent_with_every_https_response_of_its_domain(front: Front) -> None:
     (host, root), (other, other_root) = front.domain(), front.domain()
 

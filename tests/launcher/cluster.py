@@ -6,7 +6,7 @@ import signal
 import subprocess
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from datetime import UTC, datetime
 from functools import cached_property
@@ -21,6 +21,7 @@ from dws.protocol.roles import ADMIN
 from dws.runtime.processes import Backoff, NodeProcess
 from dws.supervisor.supervisor import BALANCER, WEBSERVER
 from tests.launcher.commands import run_dws, spawn_dws
+from tests.launcher.transports import HOST_COMMANDS
 from tests.launcher.wire import Wire
 from tests.waiting import WITHIN_S, suspend, until
 
@@ -47,9 +48,11 @@ class Cluster(ABC):
         keys: The key file, if the cluster has one.
         gateway: The URL of the sites, without a trailing slash. `s3` and `console` are alike.
         nodes: The nodes that were added with `add`. Nothing restarts them.
+        uses_tunnel: Whether an admin's commands run as on a laptop.
     """
 
     endpoint = gateway = s3 = console = ""
+    uses_tunnel = False
 
     def __init__(self, directory: Path, keys: Path | None, settings: dict[str, object]) -> None:
         directory.mkdir(parents=True, exist_ok=True)
@@ -85,6 +88,12 @@ class Cluster(ABC):
         """The token of an admin access key named `laptop`."""
         return self.admin.create_access_key("laptop", admin=True).token
 
+    def use_tunnel(self) -> None:
+        """Send an admin's commands through the tunnel from now on."""
+        self.gateway = self.gateway or self.serve("gateway", "tunnel-gateway")
+        assert self.admin_token  # created now, so that no test sees the audit log change
+        self.uses_tunnel = True
+
     def tunnel_client(self, **options) -> dws.Client:
         """Return a client that reaches the cluster only through its gateway."""
         return dws.connect(self.gateway, **{"token": self.admin_token, "timeout_s": WITHIN_S} | options)
@@ -103,13 +112,23 @@ class Cluster(ABC):
         """The variables that point a command at this cluster, with its key file."""
         return {"DWS_BALANCER": self.endpoint} | ({"DWS_KEYS": str(self.keys)} if self.keys else {})
 
+    def variables_for(self, arguments: Sequence[object], env: Mapping = {}) -> dict[str, str | None]:
+        """Return a command's variables. The tunnel replaces only the key file or the admin's client key."""
+        variables = {**self.environment, **env}
+        if self.uses_tunnel and arguments[0] not in HOST_COMMANDS:
+            key = variables.get("DWS_KEY")
+            if key == self.key().line() if key else variables["DWS_KEYS"]:
+                direct = dict.fromkeys(("DWS_BALANCER", "DWS_KEYS", "DWS_KEY"))
+                variables = self.laptop_environment | variables | direct
+        return variables
+
     def command(self, *arguments: object, env: Mapping = {}, **options) -> Result:
         """Call `run_dws` for this cluster. A variable whose value is None is unset."""
-        return run_dws(*arguments, env={**self.environment, **env}, **options)
+        return run_dws(*arguments, env=self.variables_for(arguments, env), **options)
 
     def spawn(self, *arguments: object, env: Mapping = {}, **options) -> subprocess.Popen:
         """Call `spawn_dws` for this cluster."""
-        return spawn_dws(*arguments, env={**self.environment, **env}, **options)
+        return spawn_dws(*arguments, env=self.variables_for(arguments, env), **options)
 
     # Nodes
 

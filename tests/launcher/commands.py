@@ -20,11 +20,15 @@ def run_dws(*arguments: object, env: Mapping = {}, input: str | bytes | None = N
     return result
 
 
+def process_environment(env: Mapping) -> dict[str, str]:
+    """Return a child process's environment. A variable whose value in `env` is None is unset."""
+    return {name: value for name, value in {**node_environment(), **env}.items() if value is not None}
+
+
 def spawn_dws(
     *arguments: object, env: Mapping = {}, launcher=(sys.executable,), **options
 ) -> subprocess.Popen:
     """Start a command as a process. `launcher` ends with a Python interpreter, and `options` go to Popen."""
-    variables = {name: value for name, value in {**node_environment(), **env}.items() if value is not None}
     defaults = {
         "stdin": subprocess.DEVNULL,
         "stdout": subprocess.PIPE,
@@ -32,7 +36,7 @@ def spawn_dws(
         "text": True,
     }
     command = [*launcher, "-P", "-m", "dws", *arguments]
-    return subprocess.Popen(list(map(str, command)), env=variables, **defaults | options)
+    return subprocess.Popen(list(map(str, command)), env=process_environment(env), **defaults | options)
 
 
 def finish(process: subprocess.Popen, check=True) -> subprocess.CompletedProcess:

@@ -26,7 +26,7 @@ __all__ = ["Cluster", "HostCluster", "NodeCluster", "SupervisedCluster", "launch
 
 @contextmanager
 def launch(
-    directory: Path, *flags: object, layout: type[Cluster] = HostCluster, **options
+    directory: Path, *flags: object, layout: type[Cluster] = HostCluster, uses_tunnel: bool = False, **options
 ) -> Iterator[Cluster]:
     """Run a cluster in `directory` for the duration of the block.
 
@@ -34,15 +34,19 @@ def launch(
     """
     with closing(layout(directory, *map(str, flags), **options)) as cluster:
         cluster.begin()
+        if uses_tunnel:
+            cluster.use_tunnel()
         yield cluster
 
 
-def shared(request: pytest.FixtureRequest, start: Callable[[Path], AbstractContextManager]) -> Cluster:
+def shared(
+    request: pytest.FixtureRequest, start: Callable[[Path], AbstractContextManager], variant: object = None
+) -> Cluster:
     """Return the cluster of a module-scoped fixture, and keep it for the other modules in the same directory.
 
     The scope is not the session, because an idle cluster would take CPU time from all later tests.
     """
-    folder, key = request.node.parent, _stash_key(request.fixturename)
+    folder, key = request.node.parent, _stash_key(request.fixturename, variant)
     if key not in folder.stash:
         stack = ExitStack()
         folder.addfinalizer(stack.close)
@@ -53,5 +57,5 @@ def shared(request: pytest.FixtureRequest, start: Callable[[Path], AbstractConte
 
 
 @cache
-def _stash_key(_fixture: str) -> pytest.StashKey[Cluster]:
+def _stash_key(_fixture: str, _variant: object) -> pytest.StashKey[Cluster]:
     return pytest.StashKey()

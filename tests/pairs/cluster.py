@@ -1,7 +1,9 @@
 """The system under test: the launcher's host with several disks, and the faults that it can suffer."""
 
 import shutil
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import cached_property
 from pathlib import Path
 
 import psutil
@@ -64,6 +66,20 @@ class FaultyCluster(HostCluster):
     @property
     def accepts_uploads(self) -> bool:
         return not self.is_full and len(self.disks) - len(self.failed_disks) >= COPIES
+
+    @cached_property
+    def laptop(self) -> dws.Client:
+        """A client of the tunnel. It stays open across faults, so it has to reconnect."""
+        return self._resources.enter_context(self.tunnel_client())
+
+    @contextmanager
+    def managed_from_laptop(self) -> Iterator[None]:
+        """Send the commands and the calls of `admin` through the tunnel."""
+        direct, self.admin, self.uses_tunnel = self.admin, self.laptop, True
+        try:
+            yield
+        finally:
+            self.admin, self.uses_tunnel = direct, False
 
     def versions(self, folder: str) -> dict[tuple[str, int], PageVersion]:
         """Return the current and kept versions in a folder, except delete markers and deploy locks."""
@@ -140,7 +156,8 @@ class FaultyCluster(HostCluster):
     def recover(self, target: Path, backup: str) -> None:
         """Lose the proxies and all of the host but its key file, and start again from a backup."""
         self.admin.close()
-        del self.admin  # a client talks to only one cluster
+        self.laptop.close()
+        del self.admin, self.laptop  # a client talks to only one cluster
         self.kill(*self.nodes)
         self.host.kill()
         lost = self._lose(self.host.directory.path)

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from itertools import cycle
 from pathlib import Path
 from random import Random
@@ -22,6 +22,8 @@ OPERATIONS = [
     for each in vars(module).values()
     if isinstance(each, Operation)
 ]
+#: Faults and backups happen on the host. The other operations use the tunnel half of the time.
+ON_HOST = {each for each in OPERATIONS if each.run.__module__ == disasters.__name__}
 STEPS_MIN = 80
 STEPS_MAX = 400
 #: The weight of an operation that has not run yet doubles after this many steps.
@@ -62,6 +64,8 @@ def run_sequence(seed: int, directory: Path) -> None:
     ):
         cluster.admin.add_domain("*.preview.test", previews=True)
         cluster.admin.put({TYPO_PAGE: b"dump"})
+        cluster.laptop.ping()  # creates its access key before the first backup
+        transports = Random(f"transports {seed}")
         for number in range(STEPS_MAX):
             is_setup = number < len(BUCKET_NAMES)
             name = BUCKET_NAMES[number] if is_setup else random.choices(BUCKET_NAMES, (3, 1))[0]
@@ -71,7 +75,7 @@ def run_sequence(seed: int, directory: Path) -> None:
             else:
                 operation = draw(step, weights, unused)
                 unused.discard(operation)
-            take(step, operation)
+            take(step, operation, uses_tunnel=transports.random() < 0.5 and operation not in ON_HOST)
             check(step)
             if number >= STEPS_MIN and not unused:
                 break
@@ -86,9 +90,11 @@ def draw(step: Step, weights: dict[Operation, float], unused: set[Operation]) ->
     return step.random.choices(possible, chances)[0]
 
 
-def take(step: Step, operation: Operation) -> None:
+def take(step: Step, operation: Operation, *, uses_tunnel: bool) -> None:
+    step.notes += ["(tunnel)"] * uses_tunnel
+    transport = step.cluster.managed_from_laptop if uses_tunnel else nullcontext
     try:
-        with blamed_on(step, operation.run.__name__):
+        with blamed_on(step, operation.run.__name__), transport():
             operation.run(step)
     finally:
         print(f"{step.number:3} {step.bucket_name}: {operation.run.__name__}", *step.notes, flush=True)

@@ -21,8 +21,7 @@ _LOOKUP_MAX_S: Final = 3.0
 @contextmanager
 def noted(session: Session, client: "Client", names: Iterable[str]) -> Iterator[None]:
     """Wrap an upload of `names`, and warn if it creates a folder that is public only by default."""
-    has_keys = session.key or session.tunnel
-    names = [name for name in names if not is_reserved_name(name)] if has_keys else []
+    names = [name for name in names if not is_reserved_name(name)] if session.cluster_has_keys else []
     try:
         _warn(session, client, names)
     except DwsError:

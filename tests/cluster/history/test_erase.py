@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.launcher.launch import NodeCluster, launch
+from tests.launcher.transports import both_transports_in_release
 
 pytestmark = pytest.mark.slow
 
@@ -23,8 +24,12 @@ def erase(cluster: NodeCluster) -> tuple[int, list[str]]:
     return done.exit_code, [it["server"] for it in json.loads(done.stdout)["remains"]]
 
 
-def test_secret_is_erased_from_each_server_that_is_up(tmp_path: Path) -> None:
-    with launch(tmp_path, layout=NodeCluster) as cluster, cluster.client() as client:
+@both_transports_in_release
+def test_secret_is_erased_from_each_server_that_is_up(tmp_path: Path, uses_tunnel: bool) -> None:
+    with (
+        launch(tmp_path, layout=NodeCluster, keys=uses_tunnel, uses_tunnel=uses_tunnel) as cluster,
+        cluster.client() as client,
+    ):
         secret, copies = os.urandom(32), len(cluster.webservers)
         client.create_bucket("shop")
         first = client.put({"/shop/.env": secret, "/shop/other": b"other"}, copies=copies).version

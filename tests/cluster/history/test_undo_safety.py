@@ -13,6 +13,7 @@ from dws.protocol.messages import DEAD, Action, Step
 from tests.cluster.actions import Shell, write_tree
 from tests.cluster.sites.test_write_order import PASSWORD, SECRET, folder, public_secrets
 from tests.launcher.launch import Cluster, NodeCluster
+from tests.launcher.transports import both_transports
 
 pytestmark = pytest.mark.slow
 
@@ -58,6 +59,7 @@ def test_undo_warns_when_it_removes_a_password(client: dws.Client, site: str) ->
     assert not client.undo(site, result.started_at).warnings
 
 
+@both_transports
 def test_undo_commands_printed_by_rm_restore_the_pages(run: Shell, client: dws.Client, site: str) -> None:
     pages = {f"{site}/a": b"1", f"{site}/d/b": b"2", f"{site}/_headers": PASSWORD}
     client.put(pages)
@@ -92,6 +94,7 @@ def test_undo_refuses_to_restore_a_release_without_its_parents_password(
         client.undo(f"{site}/blog/", then)
 
 
+@both_transports
 def test_removing_releases_is_refused_if_it_would_publish_private_files(
     run: Shell, client: dws.Client, site: str, tmp_path: Path
 ) -> None:
@@ -105,6 +108,7 @@ def test_removing_releases_is_refused_if_it_would_publish_private_files(
     assert client.undo(site, then).changes
 
 
+@both_transports
 def test_undo_skips_pages_whose_old_version_was_purged(run: Shell, client: dws.Client, site: str) -> None:
     replaced, recreated, added = (f"{site}/{it}" for it in "abc")
     old, then = client.put({replaced: b"1", recreated: b"1"}).version, time.time()

@@ -15,7 +15,8 @@ import subprocess
 import sys
 import threading
 import urllib.request
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -35,6 +36,7 @@ from dws.supervisor.options import ClusterOptions, check, config_flags, fault_of
 from dws.supervisor.supervisor import Supervisor
 from tests.cluster.actions import write_tree
 from tests.launcher.commands import run_dws
+from tests.launcher.launch import launch
 from tests.ports import free_ports
 from tests.waiting import WITHIN_S, until
 
@@ -104,7 +106,11 @@ class Run:
 
 
 def command(balancer: str, *arguments: str, code: int = 0, stdin: bytes = b"") -> Result:
-    done = run_dws(*arguments, env={"DWS_BALANCER": balancer}, input=stdin, check=False)
+    return command_with({"DWS_BALANCER": balancer}, *arguments, code=code, stdin=stdin)
+
+
+def command_with(variables: Mapping, *arguments: str, code: int = 0, stdin: bytes = b"") -> Result:
+    done = run_dws(*arguments, env=variables, input=stdin, check=False)
     assert done.exit_code == code, done.stderr
     return done
 
@@ -163,7 +169,7 @@ def test_uploaded_directory_downloads_unchanged_after_a_cluster_restart(tmp_path
         assert "1 pages" in cluster.output
         assert command(cluster.endpoint, "get", "/page", "-o", "-").stdout_bytes == b"first"
         command(cluster.endpoint, "rm", "/page")
-        try_commands(cluster.endpoint, tmp_path, files)
+        try_commands(partial(command, cluster.endpoint), tmp_path, files)
         command(cluster.endpoint, "put", "-", "--to", "/page", stdin=b"changed since")
         pids = cluster.pids
         assert cluster.stop(signal.SIGTERM) == 0
@@ -184,30 +190,36 @@ def test_uploaded_directory_downloads_unchanged_after_a_cluster_restart(tmp_path
     assert "may exist only on web-3. Start 3 web servers" in output
 
 
-def try_commands(balancer: str, tmp_path: Path, files: dict[str, bytes]) -> None:
-    stored = json.loads(command(balancer, "put", str(tmp_path / "site"), "--to", "/", "--json").stdout)
+@pytest.mark.slow
+def test_file_commands_work_through_the_tunnel(tmp_path: Path) -> None:
+    with launch(tmp_path / "data", disks=2, copies=2) as cluster:
+        try_commands(partial(command_with, cluster.laptop_environment), tmp_path, site(tmp_path / "site"))
+
+
+def try_commands(run: Callable[..., Result], tmp_path: Path, files: dict[str, bytes]) -> None:
+    stored = json.loads(run("put", str(tmp_path / "site"), "--to", "/", "--json").stdout)
     assert (stored["pages"], stored["copies"]) == (len(files), 2)
-    command(balancer, "get", "-r", "/", "-o", str(tmp_path / "back"))
+    run("get", "-r", "/", "-o", str(tmp_path / "back"))
     assert read_tree(tmp_path / "back") == files
-    pages = json.loads(command(balancer, "stat", "-r", "/", "--json").stdout)
+    pages = json.loads(run("stat", "-r", "/", "--json").stdout)
     assert {page["name"] for page in pages} == {f"/{name}" for name in files}
     assert all(page["copies"] == len({holder["name"] for holder in page["holders"]}) == 2 for page in pages)
-    command(balancer, "put", "-", "--to", "/now.txt", stdin=b"from a pipe")
-    assert command(balancer, "get", "/now.txt", "-o", "-").stdout_bytes == b"from a pipe"
-    version = json.loads(command(balancer, "stat", "--json", "/now.txt").stdout)[0]["version"]
-    command(balancer, "put", "-", "--to", "/now.txt", "--if-absent", stdin=b"other", code=5)
-    command(balancer, "put", "-", "--to", "/now.txt", "--if-version", "1.999", stdin=b"other", code=5)
-    command(balancer, "put", "-", "--to", "/now.txt", "--if-version", version, stdin=b"from a pipe")
-    assert command(balancer, "ls", "/many/7").stdout_bytes == b"/many/7\n"
-    why = json.loads(command(balancer, "why", "--json", "/index.html").stdout)
+    run("put", "-", "--to", "/now.txt", stdin=b"from a pipe")
+    assert run("get", "/now.txt", "-o", "-").stdout_bytes == b"from a pipe"
+    version = json.loads(run("stat", "--json", "/now.txt").stdout)[0]["version"]
+    run("put", "-", "--to", "/now.txt", "--if-absent", stdin=b"other", code=5)
+    run("put", "-", "--to", "/now.txt", "--if-version", "1.999", stdin=b"other", code=5)
+    run("put", "-", "--to", "/now.txt", "--if-version", version, stdin=b"from a pipe")
+    assert run("ls", "/many/7").stdout_bytes == b"/many/7\n"
+    why = json.loads(run("why", "--json", "/index.html").stdout)
     assert why["chosen"] in {choice["server"] for choice in why["choices"] if choice["holds"]}
-    told = json.loads(command(balancer, "status", "--json").stdout)
-    assert told["pages"] == len(files) + 1
+    told = json.loads(run("status", "--json").stdout)
+    assert told["files"] == len(files) + 1
     assert {server["state"] for server in told["servers"]} == {"alive"}
-    command(balancer, "put", "-", "--to", "/short", stdin=b"short lived")
-    command(balancer, "rm", "/short")
-    command(balancer, "rm", "/short", code=3)
-    command(balancer, "get", "/short", "-o", "-", code=3)
+    run("put", "-", "--to", "/short", stdin=b"short lived")
+    run("rm", "/short")
+    run("rm", "/short", code=3)
+    run("get", "/short", "-o", "-", code=3)
 
 
 @pytest.mark.slow

@@ -16,6 +16,7 @@ from tests.cluster.actions import Shell, write_tree
 from tests.cluster.sites.test_sites import job
 from tests.http.client import ask
 from tests.launcher.launch import Cluster
+from tests.launcher.transports import both_transports_in_release
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -55,6 +56,7 @@ def shop(shared_cluster: Cluster, tmp_path: Path) -> Shop:
     return Shop(shared_cluster, tmp_path)
 
 
+@both_transports_in_release
 def test_rollbacks_walk_back_to_ordinary_pages_with_the_live_password(shop: Shop):
     shop.cluster.admin.put({f"{shop.prefix}/index.html": b"one"})
     for text, files in (("two", {}), ("three", locked("old")), ("four", locked("new"))):
@@ -173,6 +175,7 @@ def test_edit_withdraws_removed_and_renamed_files_at_once(shop: Shop):
         shop.deploy(text)
 
 
+@both_transports_in_release
 def test_deploy_names_the_edits_that_it_replaces_and_the_files_that_linger(shop: Shop):
     shop.deploy("one", {"pay.pdf": b"pay"}, keep=1)
     for path in ("/index.html", "/copied.html"):
@@ -206,6 +209,7 @@ def test_rollback_names_a_file_that_was_moved_behind_a_password(shop: Shop):
 
 
 @pytest.mark.parametrize("way", ["rm", "put", "put --delete", "standard input"])
+@both_transports_in_release
 def test_command_that_ends_a_stored_password_asks_or_warns(shop: Shop, way: str, monkeypatch):
     file, command = f"{shop.prefix}/_headers", shop.cluster.command
     command("put", shop.tree("one", locked("new")), "--to", shop.prefix)
@@ -238,6 +242,7 @@ def test_only_content_that_becomes_public_counts_as_losing_a_stored_password(sho
 
 
 @pytest.mark.parametrize("command", ["put", "deploy"])
+@both_transports_in_release
 def test_upload_names_a_password_that_lacks_its_wildcard(shop: Shop, command: str):
     tree = shop.tree("one", {"team/a": b"a"} | locked("new", "/team"))
     assert "path as /team/*" in shop.cluster.command(command, tree, "--to", shop.prefix).stderr

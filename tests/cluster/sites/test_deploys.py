@@ -23,9 +23,10 @@ from dws.protocol import releases
 from dws.protocol.names import LOCKS
 from dws.sdk.client import calls_of
 from dws.sdk.inputs.file_scan import scan_tree
+from loadgen.bench.self_signed import self_signed
 from tests.cluster.actions import Shell, write_tree
-from tests.http.certificates import made
 from tests.launcher.launch import Cluster, NodeCluster, launch
+from tests.launcher.transports import both_transports_in_release
 from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -34,11 +35,11 @@ LARGE = bytes(range(256)) * 9000
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory, uses_tunnel: bool) -> Iterator[Cluster]:
     home = tmp_path_factory.mktemp("deploys")
-    made(home)
+    self_signed(home / "one", "localhost", "127.0.0.1")
     tls = ("--tls-cert", str(home / "one.pem"), "--tls-key", str(home / "one.key"))
-    with launch(home, *tls, private="/_dws/") as running:
+    with launch(home, *tls, private="/_dws/", uses_tunnel=uses_tunnel) as running:
         yield running
 
 
@@ -51,7 +52,8 @@ def client(cluster: Cluster) -> Iterator[Client]:
 @pytest.fixture
 def dws(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Shell:
     monkeypatch.chdir(tmp_path)
-    return Shell(cluster)
+    trust = {"SSL_CERT_FILE": str(cluster.directory / "one.pem")} if cluster.uses_tunnel else {}
+    return Shell(cluster, **trust)
 
 
 def write(directory: Path, **files: bytes) -> dict[str, bytes]:
@@ -78,6 +80,7 @@ def prepared(directory: Path, site: str, data: bytes) -> tuple[Contents, Publish
     return contents, PublishRelease(secrets.token_hex(16), "ann", contents.manifest)
 
 
+@both_transports_in_release
 def test_releases_survive_put_and_rm_and_are_restored_from_a_backup(dws: Shell, client: Client) -> None:
     one, two = write(Path("one"), a=b"1", b=LARGE, c=b""), write(Path("two"), a=b"2", moved=LARGE)
     client.put({"/blog/old": b"old"})
@@ -98,6 +101,7 @@ def test_releases_survive_put_and_rm_and_are_restored_from_a_backup(dws: Shell, 
     assert shown(client, "/blog") == two
 
 
+@both_transports_in_release
 def test_first_deploy_does_not_upload_files_already_stored_by_put(dws: Shell, client: Client) -> None:
     write(Path("site"), same=b"1", large=LARGE, empty=b"", changed=b"old")
     dws("put site --to /was")
@@ -107,6 +111,7 @@ def test_first_deploy_does_not_upload_files_already_stored_by_put(dws: Shell, cl
     assert shown(client, "/was") == files
 
 
+@both_transports_in_release
 def test_release_matches_its_directory_as_the_site_grows_and_shrinks(dws: Shell, client: Client) -> None:
     stored = set[bytes]()
     # Within one number of parts, and across.
@@ -117,6 +122,7 @@ def test_release_matches_its_directory_as_the_site_grows_and_shrinks(dws: Shell,
         stored.update(files.values())
 
 
+@both_transports_in_release
 def test_deploy_restores_any_blob_that_was_removed(dws: Shell, client: Client) -> None:
     files = write(Path("site"), a=b"1", b=LARGE)
     dws("deploy site --to /holes")
@@ -149,6 +155,7 @@ def test_deploy_and_restore_replace_pages_that_lost_all_copies(
         assert shown(client, "/a") == files
 
 
+@both_transports_in_release
 def test_restore_activates_the_saved_release_and_keeps_later_releases(dws: Shell, client: Client) -> None:
     one, two = write(Path("one"), a=b"1"), write(Path("two"), a=b"2")
     dws("deploy one --to /saved --keep 1 --grace 0")
@@ -163,6 +170,7 @@ def test_restore_activates_the_saved_release_and_keeps_later_releases(dws: Shell
     assert shown(client, "/saved") == two
 
 
+@both_transports_in_release
 def test_page_commands_mention_the_active_release(dws: Shell, client: Client) -> None:
     write(Path("site"), a=b"released", **{"index.html": b""})
     client.put({"/told/a": b"put", "/told/gone": b""})
@@ -309,6 +317,7 @@ def test_interrupted_deploy_releases_its_lock(
     assert link.take(TakeTurn("0" * 32, "bob")).other == ""
 
 
+@both_transports_in_release
 def test_deploy_reports_removed_releases_and_files_hidden_by_a_nested_site(dws: Shell) -> None:
     write(Path("site"), a=b"1")
     write(Path("site/css"), b=b"")
@@ -320,6 +329,7 @@ def test_deploy_reports_removed_releases_and_files_hidden_by_a_nested_site(dws: 
     assert "/outer/css/ hides" in told and "removed old releases: 1" in told and "keeps 1 release," in told
 
 
+@both_transports_in_release
 def test_rollback_with_zero_grace_stops_serving_the_newer_releases_file(dws: Shell) -> None:
     for name in ("a.txt", "leak.txt"):
         write(Path("site"), **{name: b"1"})

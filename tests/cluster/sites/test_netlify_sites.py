@@ -13,6 +13,7 @@ from tests.cluster.sites import test_sites
 from tests.cluster.sites.test_sites import Get, job
 from tests.gateway.sites.test_netlify_toml import DIST, MOVED, PASSWORD
 from tests.launcher.launch import Cluster
+from tests.launcher.transports import both_transports_in_release
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 client, run, get = test_sites.client, test_sites.run, test_sites.get
@@ -32,6 +33,7 @@ def statuses(get: Get, url: str) -> list[int]:
     return [get(url + path).status for path in ("/admin/", "/old", "/netlify.toml")]
 
 
+@both_transports_in_release
 def test_rules_survive_downloads_and_edits(
     run: Shell, get: Get, shared_cluster: Cluster, client: dws.Client
 ) -> None:
@@ -65,6 +67,7 @@ def test_rules_survive_downloads_and_edits(
     assert "lacks the password" in run(f"release /store {opened}").stderr
 
 
+@both_transports_in_release
 def test_put_is_refused_only_if_it_would_expose_protected_files(run: Shell, client: dws.Client) -> None:
     write_tree("site", SITE | CONFIG)
     client.create_bucket("sources")
@@ -82,6 +85,7 @@ def test_put_is_refused_only_if_it_would_expose_protected_files(run: Shell, clie
         assert "netlify.toml: only a deploy applies it" in run(f"put {source} --to /published").stderr
 
 
+@both_transports_in_release
 def test_stored_netlify_toml_protects_pages_and_is_never_served(
     run: Shell, get: Get, shared_cluster: Cluster, client: dws.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

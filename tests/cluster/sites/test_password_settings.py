@@ -10,14 +10,15 @@ import dws
 from tests.access.upstream import running_upstream
 from tests.console.api_client import fetch
 from tests.launcher.launch import launch
+from tests.launcher.transports import both_transports
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
-def host(tmp_path_factory):
-    with launch(tmp_path_factory.mktemp("passwords")) as cluster:
+def host(tmp_path_factory, uses_tunnel):
+    with launch(tmp_path_factory.mktemp("passwords"), uses_tunnel=uses_tunnel) as cluster:
         yield cluster
 
 
@@ -26,6 +27,7 @@ def status(url, credentials="", **headers):
     return fetch(url, headers=headers | login).status
 
 
+@both_transports
 def test_password_covers_every_address_until_it_is_removed(host, tmp_path):
     bucket = host.bucket(public=True, is_site=True)
     site, domain = dws.Site(host.admin, f"/{bucket}"), f"{bucket}.test"
@@ -85,6 +87,7 @@ def test_password_for_previews_neither_closes_nor_opens_the_live_site(host, tmp_
     assert statuses() == [401, 401, 200]
 
 
+@both_transports
 def test_typo_in_a_deployed_path_is_reported(host, tmp_path):
     bucket = host.bucket(public=True)
     (tmp_path / "pay.pdf").write_text("pay")
@@ -123,6 +126,7 @@ def test_password_covers_the_spellings_that_a_backend_may_accept(host):
         host.stop("proxy")
 
 
+@both_transports
 def test_move_and_restore_do_not_separate_a_file_from_its_password(host, tmp_path):
     bucket = host.bucket(public=True)
     name = f"/{bucket}/team/pay/a.txt"

@@ -21,6 +21,7 @@ from dws.protocol.roles import WRITE
 from tests.cluster.actions import Shell, write_tree
 from tests.http.client import Answer, ask
 from tests.launcher.launch import Cluster
+from tests.launcher.transports import both_transports, both_transports_in_release
 from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -62,6 +63,7 @@ def job(shared_cluster: Cluster, name: str) -> dict[str, str]:
     return {"DWS_KEYS": "", "DWS_GATEWAY": shared_cluster.gateway, "DWS_TOKEN": token}
 
 
+@both_transports
 def test_one_command_publishes_a_private_bucket_on_its_domains(
     run: Shell, get: Get, shared_cluster: Cluster
 ) -> None:
@@ -78,6 +80,7 @@ def test_one_command_publishes_a_private_bucket_on_its_domains(
     assert "set DWS_PUBLIC_URL" in run("deploy site --to /shop", DWS_PUBLIC_URL="").stderr
 
 
+@both_transports
 def test_deploy_names_the_domains_that_redirect_to_the_site(
     run: Shell, shared_cluster: Cluster, client: dws.Client
 ) -> None:
@@ -98,6 +101,7 @@ def test_an_existing_folder_keeps_its_visibility(client: dws.Client) -> None:
     assert (client.bucket("Old_Site").public, [it.host for it in site.domains()]) == (True, ["old.test"])
 
 
+@both_transports
 def test_a_deploy_with_a_bad_domain_or_option_changes_nothing(
     run: Shell, shared_cluster: Cluster, client: dws.Client
 ) -> None:
@@ -127,6 +131,7 @@ def test_a_deploy_with_a_bad_domain_or_option_changes_nothing(
     assert stored() == before
 
 
+@both_transports
 def test_changes_record_their_message_key_and_audit_entry(
     run: Shell, shared_cluster: Cluster, client: dws.Client
 ) -> None:
@@ -189,6 +194,7 @@ def test_deploy_with_a_message_is_refused_by_an_old_gateway() -> None:
     assert [type(each) for each in seen[-2:]] == [store.Sweep, store.EndTurn]
 
 
+@both_transports
 def test_the_files_of_a_release_are_listed_and_downloaded(run: Shell, client: dws.Client) -> None:
     files = {"a b/ü.txt": b"1", "empty": b"", "large": LARGE, "same": b"1"}
     client.put({"/files/old": b"old"})
@@ -204,6 +210,7 @@ def test_the_files_of_a_release_are_listed_and_downloaded(run: Shell, client: dw
     assert "no preview named 'x'" in run("releases /files x --files", code=1).stderr
 
 
+@both_transports
 def test_named_preview_keeps_its_url_across_deploys_until_it_is_removed(
     run: Shell, get: Get, client: dws.Client
 ) -> None:
@@ -232,6 +239,7 @@ def test_named_preview_keeps_its_url_across_deploys_until_it_is_removed(
 
 @pytest.mark.parametrize("name", ["direct", "http"])
 @pytest.mark.parametrize("size_bytes", [200_000, 2_000_000])
+@both_transports_in_release
 def test_a_deploy_over_the_quota_leaves_space_for_a_smaller_one(
     run: Shell, shared_cluster: Cluster, client: dws.Client, name: str, size_bytes: int
 ) -> None:
@@ -261,6 +269,7 @@ def test_a_full_bucket_answers_507_and_can_be_rolled_back(
     assert site.rollback().shown == 1
 
 
+@both_transports
 def test_a_deploy_that_loses_the_front_page_warns(run: Shell, shared_cluster: Cluster) -> None:
     write_tree("site", {"public/index.html": b""})
     ci = job(shared_cluster, "wrong")
@@ -310,6 +319,7 @@ def test_content_type_of_a_png_without_a_suffix_is_detected(get: Get, client: dw
             assert types == ["image/png"] * 2 + ["application/octet-stream"] * 3
 
 
+@both_transports
 def test_host_rules_apply_among_the_domains_of_a_site(run: Shell, get: Get) -> None:
     rules = b"https://www.apex.test/* https://apex.test/:splat 301!\n"
     rules += b"http://www.apex.test/* http://apex.test/:splat 301!\n"
@@ -321,6 +331,7 @@ def test_host_rules_apply_among_the_domains_of_a_site(run: Shell, get: Get) -> N
     assert get("http://apex.test/").status == 200
 
 
+@both_transports
 def test_deploy_leaves_out_hidden_files_unless_they_are_included(run: Shell, client: dws.Client) -> None:
     write_tree("site", dict.fromkeys(["a", ".env", ".git/config", ".well-known/b", ".well-known/.c"], b""))
     site = dws.Site(client, "/dots")

@@ -17,6 +17,7 @@ from dws.host.private_default import apply_to_existing, is_pending
 from tests.console.api_client import tree
 from tests.launcher.commands import finish
 from tests.launcher.launch import Cluster, launch
+from tests.launcher.transports import both_transports
 from tests.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
@@ -61,6 +62,7 @@ def test_existing_cluster_becomes_private_only_if_nothing_goes_offline(tmp_path:
             host_service._apply_default(store, False)
 
 
+@both_transports
 def test_first_upload_and_doctor_name_a_folder_that_is_public_by_default(
     shared_cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

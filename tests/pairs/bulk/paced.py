@@ -9,8 +9,8 @@ from contextlib import AbstractContextManager
 from unittest.mock import patch
 
 from dws.bulk.record import BulkChange
-from dws.runtime.processes import node_environment
 from tests.launcher.cluster import Cluster, new_name
+from tests.launcher.commands import process_environment
 from tests.pairs.bulk import child
 from tests.pairs.bulk.child import Event
 from tests.waiting import WITHIN_S, until
@@ -29,7 +29,8 @@ class PacedChange(AbstractContextManager):
     ) -> None:
         self._log = cluster.directory / f"change-{new_name()}.log"
         arguments = [sys.executable, "-P", child.__file__, *map(str, (owned_s, renew_s, *command))]
-        environment = node_environment() | cluster.environment | {"DWS_KEY": cluster.key().line()}
+        variables = cluster.variables_for(command[1:], {"DWS_KEY": cluster.key().line()})
+        environment = process_environment(variables)
         with self._log.open("w") as log:
             self._process = subprocess.Popen(
                 arguments,

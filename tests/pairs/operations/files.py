@@ -7,9 +7,9 @@ import time
 from http import HTTPStatus
 
 from dws.errors import Full, Refused, TooFewServers
-from dws.runtime.processes import node_environment
 from dws.tenancy.records import LifecycleRule
 from tests.console.api_client import Api
+from tests.launcher.commands import process_environment
 from tests.pairs.bulk.in_sequence import kill_and_continue
 from tests.pairs.cluster import STAGE_IDLE_S, WITHIN_S
 from tests.pairs.model import (
@@ -139,7 +139,7 @@ def kill_upload_twice(step: Step) -> None:
     """Each upload claims most of the quota, so the second is admitted only if the first claim has ended."""
     name, size_bytes = f"{step.bucket.folder}video.mp4", QUOTA_BYTES * 2 // 3
     command = [sys.executable, "-P", "-c", KILLED_UPLOAD, name, str(size_bytes)]
-    environment = node_environment() | step.cluster.environment
+    environment = process_environment(step.cluster.variables_for(["put"]))
 
     def is_admitted() -> bool:
         result = subprocess.run(command, env=environment, timeout=WITHIN_S, capture_output=True, check=False)
