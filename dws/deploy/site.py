@@ -5,6 +5,7 @@ import secrets
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import cached_property
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final, Literal, Self
@@ -422,7 +423,7 @@ class Site:
                 self._notify(f"release {release.number} was deployed, but adding the domain {host} failed")
                 raise
 
-    @property
+    @cached_property
     def _by(self) -> str:
         connection = self._connection
         author = connection._complete(author_of) if isinstance(connection, Client) else local_user()
