@@ -31,7 +31,7 @@ _CLOCK_SKEW_MAX_S: Final = 900
 #: The requests that neither return a page's content nor choose a page to change.
 UNRESTRICTED: Final = frozenset({
     messages.Abort, messages.Apps, messages.Await, messages.Doubt, messages.Drain, messages.Erase,
-    messages.Forget, messages.ForgetFrontEnd, messages.List, messages.Locate, messages.NodeStats,
+    messages.Forget, messages.ForgetFrontEnd, messages.List, messages.NodeStats,
     messages.Pause, messages.Rebalance, messages.Resume, messages.Stage, messages.Stat, messages.Status,
     messages.Unstage, messages.Usage, messages.Versions, messages.Why,
 })  # fmt: skip
@@ -90,6 +90,9 @@ def _checked(request: Request, author: str, now: float) -> Request:
     match request:
         case messages.Read() | messages.Digests():
             _check_readable([request.name])
+        case messages.Locate():
+            # A reader stops at a refused lookup, but would repeat a refused download on other servers.
+            _check_readable(request.names)
         case messages.Fetch():
             _check_readable(name for name, _ in request.pages)
         case messages.Assemble():

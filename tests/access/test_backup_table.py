@@ -9,12 +9,11 @@ import time
 import pytest
 
 import dws
-from dws.backup.ancestry.record import LINEAGE_PAGE
 from dws.backup.archive import writable
 from dws.cli import exits
 from dws.protocol.names import BACKUP_KEY_PAGE, BACKUP_PREFIX
 from dws.protocol.roles import CLIENT_ROLES
-from dws.tenancy.backup_results import SCHEDULED_RESULTS_PAGE
+from dws.tenancy.backup_results import LINEAGE_PAGE, SCHEDULED_RESULTS_PAGE
 from dws.tenancy.backup_schedule import SCHEDULE_PAGE
 from tests.access.tables import assert_table
 from tests.console.api_client import fetch
@@ -26,6 +25,8 @@ pytestmark = pytest.mark.slow
 
 TARGET_FOLDER = "secret-place"
 RECORDS = (BACKUP_KEY_PAGE, SCHEDULE_PAGE, SCHEDULED_RESULTS_PAGE, LINEAGE_PAGE)
+#: The tunnel precedes the admin client key, so that it still finds a schedule to turn off.
+CLIENTS = ("read", "write", "tunnel", "admin")
 #: Each key is for all folders, which is the most that a customer can have.
 ACCESS_KEYS = {"read": {"read": ["/"]}, "write": {"write": ["/"]}, "admin": {"admin": True}}
 REQUESTS = (
@@ -64,9 +65,10 @@ def request_rows(cluster):
 def command_rows(cluster, target, variables):
     keys = (cluster.command("keys", "show", role).stdout.strip() for role in CLIENT_ROLES)
     environments = [*(variables | {"DWS_KEY": key, "DWS_KEYS": None} for key in keys), variables]
+    environments.insert(-2, cluster.laptop_environment | variables)
     with writable(cluster.directory / "foreign") as foreign:
         foreign.finish(*foreign.write_manifest("another cluster", iter(())))
-    yield ["command", *CLIENT_ROLES, "key file"]
+    yield ["command", *CLIENTS, "key file"]
     for line in COMMANDS:
         words = line.replace("TARGET", target).replace("FOREIGN", foreign.location).split()
         results = (cluster.command(*words, env=it, check=False) for it in environments)
@@ -75,14 +77,14 @@ def command_rows(cluster, target, variables):
         for label, is_conditional in (("put", False), ("conditional put", True)):
             yield [
                 f"{label} {page}",
-                *(str(put(cluster, it, page, is_conditional)) for it in CLIENT_ROLES),
+                *(str(put(cluster, it, page, is_conditional)) for it in CLIENTS),
                 "-",
             ]
 
 
 def put(cluster, role, page, is_conditional):
     """Overwrite a record through the Python client, and return the exit code for the outcome."""
-    with cluster.client(key=cluster.key(role)) as client:
+    with cluster.tunnel_client() if role == "tunnel" else cluster.client(key=cluster.key(role)) as client:
         [stored] = client.stat([page])
         try:
             client.put({page: b"x"}, conditions={page: stored.record.version} if is_conditional else None)

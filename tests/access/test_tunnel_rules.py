@@ -48,7 +48,7 @@ def requests_for(name):
         "read or copy": [
             messages.Read(name, 1, 0, 1), messages.Digests(name, 1), messages.Fetch([("/a", 1), (name, 1)]),
             messages.Assemble(BATCH, 1, 1, [messages.AssemblePart(0, 0, messages.Span(name, 1, 0, 1))]),
-            reserve(page("/a"), origins=[(name, 1)]),
+            reserve(page("/a"), origins=[(name, 1)]), messages.Locate([name]),
         ],
         "add": [reserve(page(name))],
         "replace": [reserve(page(name, it)) for it in (ANY, 7)],

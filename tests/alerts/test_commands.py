@@ -56,7 +56,8 @@ def test_admin_key_manages_receivers_and_reveals_no_url(tmp_path, webhook, uses_
         api = Api(cluster.console, cluster.admin.create_access_key("boss", admin=True).token)
         bad = api.ok("POST", "alerts", url=broken.url, heartbeat=True)["receiver"]["id"]
         assert not alert(cluster, "add", webhook.url, env=env)["is_new"]
-        assert not alert(cluster, "add", "--heartbeat", broken.url, env=env)["is_new"]
+        if not uses_tunnel:  # There the cluster removes the duplicate later; see tests/tunnel/test_audit.py.
+            assert not alert(cluster, "add", "--heartbeat", broken.url, env=env)["is_new"]
         for mistake in (["--heartbeat", webhook.url], [webhook.url, webhook.url], [SECRET]):
             alert(cluster, "add", *mistake, code=exits.USAGE)
         alert(cluster, "rm", webhook.url, code=exits.NOT_FOUND)

@@ -114,6 +114,7 @@ def test(session: Session, /, receiver_id: str | None) -> int:
 
 def _secret(session: Session) -> bytes:
     if session.tunnel:
+        # With the key of the other digests, even a revoked caller could check guesses of their passwords.
         return session.token.encode()
     return session.key.pair.secret if session.key else b""
 
