@@ -71,4 +71,5 @@ def check_transfers(client: dws.Client, bucket: str) -> None:
     """Upload and download more than a proxy's buffers and its default limit on bodies."""
     content = os.urandom((200 if os.environ.get("DWS_FULL_SIZE") else 12) << 20)
     client.put({f"/{bucket}/large": content})
-    assert client.get(f"/{bucket}/large") == content
+    with client.open(f"/{bucket}/large") as file:
+        assert b"".join(iter(lambda: file.read(32 << 20), b"")) == content

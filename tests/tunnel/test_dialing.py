@@ -3,6 +3,7 @@
 import socket
 import ssl
 import subprocess
+import sys
 import time
 from contextlib import ExitStack, closing
 
@@ -202,6 +203,16 @@ def test_authority_is_found_in_a_folder(secure, tmp_path, monkeypatch):
     monkeypatch.setenv("SSL_CERT_FILE", "")
     monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))
     assert address_of(Opener(secure.url, TOKEN))
+
+
+@pytest.mark.slow
+def test_roots_are_loaded_once_and_again_after_gevent_patches():
+    program = (
+        "import gevent.monkey, ssl; from dws.sdk.tunnel.trust import tls_context\n"
+        "assert tls_context() is tls_context(); gevent.monkey.patch_all()\n"
+        "assert type(tls_context()) is ssl.SSLContext"
+    )
+    subprocess.run([sys.executable, "-c", program], check=True)
 
 
 def test_python_without_roots_uses_those_of_macos(secure, tmp_path, monkeypatch):

@@ -114,12 +114,6 @@ class Dialer:
         return stream
 
 
-def http_connection(url: str, timeout_s: float) -> HTTPConnection:
-    """Return an open connection to the gateway at `url`. Raises DwsError on failure."""
-    dialer = Dialer(url)
-    return dialer.http_over(dialer.open(lambda connect, _: connect(), timeout_s))
-
-
 def no_answer(where: str, error: OSError | HTTPException) -> Unreachable:
     """Return the error for a failed connection. It quotes nothing that the server has sent."""
     failure = f"no answer from {where}"
@@ -128,7 +122,7 @@ def no_answer(where: str, error: OSError | HTTPException) -> Unreachable:
     if not isinstance(error, OSError):
         return Unreachable(f"{failure}: the reply is not valid HTTP; check the URL's scheme and port")
     cause = "timed out" if isinstance(error, TimeoutError) else error.strerror or error
-    return GatewayUnreachable(f"{failure}: {cause}; check the URL, and that the server runs and is reachable")
+    return GatewayUnreachable(f"{failure}: {cause}")
 
 
 def _race(addresses: list[str], attempt: Callable[[str], _Opened], timeout_s: float) -> tuple[str, _Opened]:

@@ -19,11 +19,12 @@ _NOT_TLS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
 
 def tls_context() -> ssl.SSLContext:
     """Return a context with the system's roots, or with those in SSL_CERT_FILE and SSL_CERT_DIR."""
-    return _load(os.environ.get("SSL_CERT_FILE", ""), os.environ.get("SSL_CERT_DIR", ""))
+    # gevent replaces the class, and a context from before its patch would block all greenlets.
+    return _load(ssl.SSLContext, os.environ.get("SSL_CERT_FILE", ""), os.environ.get("SSL_CERT_DIR", ""))
 
 
 @lru_cache(maxsize=1)  # parsing a system's roots can take 0.1 s
-def _load(file: str, folders: str) -> ssl.SSLContext:
+def _load(_kind: type[ssl.SSLContext], file: str, folders: str) -> ssl.SSLContext:
     context = ssl.create_default_context()
     if not (file or folders or context.cert_store_stats()["x509"]) and _MACOS_ROOTS.is_file():
         context.load_verify_locations(_MACOS_ROOTS)
