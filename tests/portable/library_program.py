@@ -1,7 +1,6 @@
-"""Uses the client library against the cluster in DWS_BALANCER. `test_other_systems.py` runs this program."""
+"""Uses the client library with a balancer or a gateway. `test_other_systems.py` runs this program."""
 
 import asyncio
-import os
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -12,12 +11,13 @@ import pytest
 import dws
 from dws.filesystem import DwsFileSystem
 
-BALANCER, KEY = os.environ["DWS_BALANCER"], sys.argv[1]
+ADDRESS, SECRET = sys.argv[1:]
+CREDENTIAL = {"token" if ADDRESS.startswith("http") else "key": SECRET}
 LARGE = b"line\r\nline\n\x1a" * 200_000
 
 
 def check_blocking_client():
-    with dws.connect(BALANCER, key=KEY, timeout_s=60) as client:
+    with dws.connect(ADDRESS, **CREDENTIAL, timeout_s=60) as client:
 
         def round_trip(content):
             with client.open(f"/library/{len(content)}", "wb") as file:
@@ -32,13 +32,13 @@ def check_blocking_client():
 
 
 async def check_asyncio_client():
-    async with dws.connect_async(BALANCER, key=KEY, timeout_s=60) as client:
+    async with dws.connect_async(ADDRESS, **CREDENTIAL, timeout_s=60) as client:
         await client.put({"/library/async": Path("large")})
         assert await asyncio.gather(client.get("/library/async"), client.get("/library/1")) == [LARGE, b"l"]
 
 
 def check_fsspec():
-    fs = DwsFileSystem(balancer=BALANCER, key=KEY)
+    fs = DwsFileSystem(balancer=ADDRESS, **CREDENTIAL)
     fs.pipe({"/fs/good/a/b": b"b", "/fs/case/a": b"1", "/fs/case/A": b"2", "/fs/stream/a:b": b"3"})
     fs.get("/fs/good", "good", recursive=True)
     assert Path("good/a/b").read_bytes() == b"b"

@@ -55,14 +55,24 @@ def cluster(system, tmp_path, monkeypatch):
         yield running
 
 
-def test_commands_and_library_work(system, cluster):
+def test_commands_and_library_work(system, cluster, monkeypatch):
     certificate = Issued("shop.test", issuer := Issued("Issuer"))
     Path("pair.pem").write_text(certificate.pem + issuer.pem + certificate.key_pem)
     run(system, HERE / "commands_program.py", cluster.gateway)
-    run(system, HERE / "library_program.py", run(system, DWS, "keys", "show", "write").decode().strip())
+    key = run(system, DWS, "keys", "show", "write").decode().strip()
+    run(system, HERE / "library_program.py", cluster.endpoint, key)
     content = bytes(range(256)) + b"\r\n"
     run(system, DWS, "put", "-", "--to", "/piped", stdin=content)
     assert run(system, DWS, "get", "/piped", "-o", "-") == content
+
+    monkeypatch.delenv("DWS_BALANCER")
+    monkeypatch.delenv("DWS_KEYS")
+    shutil.rmtree("good")
+    run(system, HERE / "library_program.py", cluster.gateway, cluster.admin_token)
+    for variable in ("HOME", "APPDATA", "XDG_CONFIG_HOME"):
+        monkeypatch.setenv(variable, str(Path.cwd()))
+    run(system, DWS, "login", cluster.gateway, "--profile", "work", stdin=cluster.admin_token.encode())
+    assert run(system, DWS, "get", "/piped", "-o", "-", "--profile", "work") == content
 
 
 def test_patterns_program_runs_on_other_systems(system):

@@ -9,7 +9,7 @@ from textwrap import dedent
 
 import pytest
 
-from tests.launcher.launch import NodeCluster
+from tests.cluster.clients.routes import Route, route_to
 
 pytestmark = pytest.mark.slow
 
@@ -19,85 +19,84 @@ WITHIN_S = 300.0
 BEGIN = """
     import gc, os, sys, warnings
     import dws
-    endpoint = sys.argv[1]
+    endpoint, token = sys.argv[1:]
 
     def lent():
         return len(os.listdir("/proc/self/fd")), len(os.listdir("/proc/self/task"))
 """
 
 
-@pytest.fixture(scope="module")
-def running(shared_nodes: NodeCluster) -> NodeCluster:
-    shared_nodes.admin.put({"/g": b"good", "/large": bytes(3 << 20)})
-    return shared_nodes
+@pytest.fixture(scope="module", params=["direct", "tunnel"])
+def route(request: pytest.FixtureRequest) -> Route:
+    return route_to(request)
 
 
-def run(running: NodeCluster, script: str, *flags: str) -> subprocess.CompletedProcess[str]:
+def run(route: Route, script: str, *flags: str) -> subprocess.CompletedProcess[str]:
     """Run it as a program, which has to succeed."""
-    command = [sys.executable, *flags, "-c", dedent(BEGIN) + dedent(script), running.endpoint]
+    command = [sys.executable, *flags, "-c", dedent(BEGIN) + dedent(script), *route]
     done = subprocess.run(command, capture_output=True, text=True, timeout=WITHIN_S, check=False)
     assert done.returncode == 0, done.stderr
     return done
 
 
-def test_unclosed_clients_are_freed_immediately_with_a_warning(running: NodeCluster) -> None:
+def test_unclosed_clients_are_freed_immediately_with_a_warning(route: Route) -> None:
     script = """
-        with dws.connect(endpoint) as client:  # loads whatever is loaded once
-            client.get("/g")
+        with dws.connect(endpoint, token=token) as client:  # loads whatever is loaded once
+            client.get("/route/g")
         before = lent()
         gc.disable()
         with warnings.catch_warnings(record=True) as told:
             warnings.simplefilter("always")
             for number in range(30):
-                assert dws.connect(endpoint).get("/g") == b"good"
-                dws.connect(endpoint).put({f"/put/{number}": b"x"})
-                assert dws.connect(endpoint).open("/large").read(9) == bytes(9)
+                assert dws.connect(endpoint, token=token).get("/route/g") == b"good"
+                dws.connect(endpoint, token=token).put({f"/route/put/{number}": b"x"})
+                assert dws.connect(endpoint, token=token).open("/route/large").read(9) == bytes(range(9))
         assert lent() == before, (lent(), before)
         texts = [str(each.message) for each in told if each.category is ResourceWarning]
         assert texts.count(f"unclosed client of {endpoint}") == 90, texts
-        assert texts.count("unclosed page /large") == 30, texts
+        assert texts.count("unclosed page /route/large") == 30, texts
         assert len(texts) == 120, texts
     """
-    run(running, script)
+    run(route, script)
 
 
-def test_garbage_collected_clients_leak_no_descriptors_or_threads(running: NodeCluster) -> None:
+def test_garbage_collected_clients_leak_no_descriptors_or_threads(route: Route) -> None:
     script = """
-        with dws.connect(endpoint) as client:
-            client.get("/g")
+        with dws.connect(endpoint, token=token) as client:
+            client.get("/route/g")
         before = lent()
         for number in range(30):
-            client = dws.connect(endpoint)
-            page = client.open("/large")
+            client = dws.connect(endpoint, token=token)
+            page = client.open("/route/large")
             client.itself, page.itself = client, page
-            assert client.get("/g") == b"good"
+            assert client.get("/route/g") == b"good"
         del client, page
         gc.collect()
         assert lent() == before, (lent(), before)
     """
-    run(running, script)
+    run(route, script)
 
 
-def test_program_with_unclosed_clients_exits_cleanly(running: NodeCluster) -> None:
+def test_program_with_unclosed_clients_exits_cleanly(route: Route) -> None:
     script = """
         import threading
-        client = dws.connect(endpoint)
-        page = client.open("/large")
-        looped = dws.connect(endpoint)
+        client = dws.connect(endpoint, token=token)
+        page = client.open("/route/large")
+        looped = dws.connect(endpoint, token=token)
         looped.itself = looped
-        looped.get("/g")
-        dws.kept = dws.connect(endpoint)
-        dws.kept.get("/g")
+        looped.get("/route/g")
+        dws.kept = dws.connect(endpoint, token=token)
+        dws.kept.get("/route/g")
         used = threading.Event()
 
         def use():
-            client = dws.connect(endpoint)
-            while client.get("/g"):
+            client = dws.connect(endpoint, token=token)
+            while client.get("/route/g"):
                 used.set()
 
         threading.Thread(target=use, daemon=True).start()
         used.wait()
         print("done")
     """
-    done = run(running, script, "-W", "always::ResourceWarning")
+    done = run(route, script, "-W", "always::ResourceWarning")
     assert (done.stdout, done.stderr) == ("done\n", "")

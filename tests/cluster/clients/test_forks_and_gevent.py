@@ -11,7 +11,8 @@ import pytest
 from dws.auth.keys import ClusterKeys
 from patterns.easy import JobQueue, LockServer, PresenceServer, Publisher, Service, Worker
 from tests.cluster.actions import unused_endpoint
-from tests.launcher.launch import Cluster, NodeCluster
+from tests.cluster.clients.routes import Route, route_to
+from tests.launcher.launch import Cluster
 
 pytestmark = pytest.mark.slow
 
@@ -20,8 +21,9 @@ PATCH = "import gevent.monkey; gevent.monkey.patch_all()\n"
 IMPORTS = """
 import os, sys, threading, time
 import dws
-from dws.sdk.client import connect
+from functools import partial
 from patterns.easy import Client, JobQueue, Lock, Presence, Producer, Subscriber, Worker
+connect = partial(dws.connect, token=sys.argv.pop(2))
 endpoint, ANY_PORT = sys.argv[1], "tcp://127.0.0.1:*"
 
 def in_child(function):
@@ -35,40 +37,40 @@ STARTS = {"threads": IMPORTS, "gevent first": PATCH + IMPORTS, "gevent last": IM
 GEVENT = [name for name in STARTS if name != "threads"]
 
 
-@pytest.fixture(scope="module")
-def running(shared_nodes: NodeCluster) -> NodeCluster:
-    shared_nodes.admin.put({"/g": b"good", "/large": bytes(range(256)) * (3 << 12)})
-    return shared_nodes
+@pytest.fixture(scope="module", params=["direct", "tunnel"])
+def route(request: pytest.FixtureRequest) -> Route:
+    return route_to(request)
 
 
-def run(running: Cluster, start: str, script: str, *arguments: str) -> None:
+def run(route: Route, start: str, script: str, *arguments: str) -> None:
     program = STARTS[start] + dedent(script)
-    command = [sys.executable, "-W", "always::ResourceWarning", "-c", program, running.endpoint, *arguments]
+    command = [sys.executable, "-W", "always::ResourceWarning", "-c", program, *route, *arguments]
     done = subprocess.run(command, capture_output=True, text=True, timeout=WITHIN_S, check=False)
     assert done.returncode == 0, done.stderr
     assert "Traceback" not in done.stderr and "unclosed" not in done.stderr, done.stderr
 
 
 @pytest.mark.parametrize("start", ["threads", "gevent first"])
-def test_a_dws_client_and_its_files_work_after_a_fork(running: NodeCluster, start: str) -> None:
+def test_a_dws_client_and_its_files_work_after_a_fork(route: Route, start: str) -> None:
     script = """
         client, closed = connect(endpoint, seed=int(sys.argv[2])), connect(endpoint)
         closed.close()
         client.timeout_s = 60
-        page, written = client.open("/large"), client.open("/written", "wb")
+        page, written = client.open("/route/large"), client.open("/route/written", "wb")
         page.read((1 << 20) + 256)
         written.write(b"once")
         rest = bytes(range(256)) * ((2 << 12) - 1)
 
         def child():
-            threads = [threading.Thread(target=client.put, args=[{f"/fork/{n}": b"child"}]) for n in range(8)]
+            batches = [{f"/route/fork/{n}": b"child"} for n in range(8)]
+            threads = [threading.Thread(target=client.put, args=[batch]) for batch in batches]
             [thread.start() for thread in threads]
             [thread.join() for thread in threads]
-            assert [client.get(each.name) for each in client.list("/fork/")] == [b"child"] * 8
+            assert [client.get(each.name) for each in client.list("/route/fork/")] == [b"child"] * 8
             assert page.read() == rest and client.timeout_s == 60
-            in_child(lambda: client.get("/g"))
+            in_child(lambda: client.get("/route/g"))
             try:
-                closed.get("/g")
+                closed.get("/route/g")
                 assert False
             except dws.DwsError as error:
                 assert "closed" in str(error)
@@ -77,13 +79,13 @@ def test_a_dws_client_and_its_files_work_after_a_fork(running: NodeCluster, star
         in_child(child)
         # With the child's batch ids, the balancer would take these puts for repeats.
         for n in range(8):
-            client.put({f"/fork/{n}": b"parent"})
-            assert client.get(f"/fork/{n}") == b"parent"
+            client.put({f"/route/fork/{n}": b"parent"})
+            assert client.get(f"/route/fork/{n}") == b"parent"
         written.close()
-        assert page.read() == rest and client.get("/written") == b"once"
+        assert page.read() == rest and client.get("/route/written") == b"once"
         page.close(), client.close()
     """
-    run(running, start, script, str(len(start)))
+    run(route, start, script, str(len(start)))
 
 
 @pytest.fixture(scope="module")
@@ -103,7 +105,7 @@ def servers() -> Iterator[list[str]]:
 
 
 @pytest.mark.parametrize("start", ["threads", "gevent first"])
-def test_easy_clients_work_after_a_fork(running: NodeCluster, servers: list[str], start: str) -> None:
+def test_easy_clients_work_after_a_fork(servers: list[str], start: str) -> None:
     script = """
         service, queue, locks, members, feed = sys.argv[2:]
         client, producer, lock = Client(service), Producer(queue), Lock(locks, "the lock")
@@ -126,11 +128,11 @@ def test_easy_clients_work_after_a_fork(running: NodeCluster, servers: list[str]
         in_child(producer.close)
         use()
     """
-    run(running, start, script, *servers)
+    run(Route(""), start, script, *servers)
 
 
 @pytest.mark.parametrize("start", GEVENT)
-def test_greenlets_share_clients(running: NodeCluster, start: str) -> None:
+def test_greenlets_share_clients(route: Route, start: str) -> None:
     script = """
         import gevent
         with connect(endpoint, timeout_s=60) as client, JobQueue(ANY_PORT) as queue:
@@ -139,24 +141,24 @@ def test_greenlets_share_clients(running: NodeCluster, start: str) -> None:
 
             def visit(number):
                 body = os.urandom(3 << 20 if number % 10 == 0 else 100)
-                client.put({f"/greenlet/{number}": body})
-                with client.open(f"/greenlet/{number}") as file:
-                    assert file.read() == client.get(f"/greenlet/{number}") == body
+                client.put({f"/route/greenlet/{number}": body})
+                with client.open(f"/route/greenlet/{number}") as file:
+                    assert file.read() == client.get(f"/route/greenlet/{number}") == body
                 [job] = producer.finished([producer.submit("abs", -number)])
                 assert job.result() == number
 
             with worker, Producer(queue.endpoint) as producer:
                 gevent.joinall([gevent.spawn(visit, number) for number in range(50)], raise_error=True)
     """
-    run(running, start, script)
+    run(route, start, script)
 
 
 @pytest.mark.parametrize("start", GEVENT)
-def test_a_waiting_call_lets_other_greenlets_run(running: NodeCluster, start: str) -> None:
+def test_a_waiting_call_lets_other_greenlets_run(start: str) -> None:
     """The calls get no reply for an hour, so the program ends only if they yield."""
     script = """
         import gevent
-        nobody = sys.argv[2]
+        nobody = endpoint
         with connect(nobody, timeout_s=3600) as client, Producer(nobody, timeout_s=3600) as producer:
             calls = [gevent.spawn(client.get, "/g") for _ in range(3)] + [gevent.spawn(producer.submit, "a")]
             # Waits that block would allow only a few of these turns per second.
@@ -165,7 +167,7 @@ def test_a_waiting_call_lets_other_greenlets_run(running: NodeCluster, start: st
             assert not any(call.ready() for call in calls)
             gevent.killall(calls)
     """
-    run(running, start, script, unused_endpoint())
+    run(Route(unused_endpoint()), start, script)
 
 
 def test_a_wrong_key_is_diagnosed_under_gevent(shared_cluster: Cluster) -> None:
@@ -173,9 +175,9 @@ def test_a_wrong_key_is_diagnosed_under_gevent(shared_cluster: Cluster) -> None:
     script = """
         with connect(endpoint, key=sys.argv[2], timeout_s=60) as client:
             try:
-                client.get("/g")
+                client.get("/route/g")
                 assert False
             except dws.NotAllowed as error:
                 assert "another cluster" in str(error)
     """
-    run(shared_cluster, "gevent last", script, other.line())
+    run(Route(shared_cluster.endpoint), "gevent last", script, other.line())
