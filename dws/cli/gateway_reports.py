@@ -14,24 +14,19 @@ from dws.protocol.limits import MIB
 from dws.sdk.tunnel.dialing import Connect, Dialer
 
 _RESPONSE_MAX_BYTES: Final = 16 * MIB
-_WITHOUT_LEADER: Final = (
-    "a gateway can verify an access key only while a balancer leads; "
-    "run `dws host ls` on one of the hosts to see which hosts and nodes are down"
-)
 
 
 def fetch_report(session: Session, path: str, kind: type[Answer[Report]]) -> tuple[str, Report]:
     """Return the name of the gateway that made the report at `path`, and the report. Raises DwsError."""
     url = session.tunnel
     with session.client() as client:
-        try:
-            # This waits for a failover, and explains a wrong URL or key, as in every other command.
-            client.status()
-        except Unreachable as error:
-            raise type(error)(f"{error}; {_WITHOUT_LEADER}") from None
+        # This waits for a failover, and explains a wrong URL or key, as in every other command.
+        client.status()
         timeout_s = client.timeout_s
     try:
         answer = msgspec.json.decode(_get(url, path, session.token.strip(), timeout_s), type=kind)
+    except GatewayUnreachable as error:
+        raise Unreachable(str(error)) from None  # the hint for GatewayUnreachable is about deploys
     except (msgspec.DecodeError, UnicodeDecodeError):
         answer = Answer("")
     if error_reply := answer.error:
@@ -40,18 +35,18 @@ def fetch_report(session: Session, path: str, kind: type[Answer[Report]]) -> tup
         is_missing = error_reply.code == NotConfigured.code
         raise NotConfigured(error_reply.text) if is_missing else error_reply.exception()
     if answer.report is None:
-        raise GatewayUnreachable(f"{url} sent an incomplete report; run the command again")
+        raise Unreachable(f"{url} sent an incomplete report")
     return answer.gateway, answer.report
 
 
 def _get(url: str, path: str, token: str, timeout_s: float) -> bytes:
     """Return the body from the first address that accepts the request. Redirects are not followed."""
-    dialer = Dialer(url)
+    dialer, headers = Dialer(url), {"authorization": f"Bearer {token}", "user-agent": "dws"}
 
     def request(connect: Connect, _: bool) -> HTTPResponse:
         # The response keeps the socket open until it is closed too.
         with connect() as stream:
-            dialer.http_over(stream).request("GET", path, headers={"authorization": f"Bearer {token}"})
+            dialer.http_over(stream).request("GET", path, headers=headers)
             response = HTTPResponse(stream)
         with ExitStack() as stack:
             stack.enter_context(response).begin()
@@ -64,12 +59,12 @@ def _get(url: str, path: str, token: str, timeout_s: float) -> bytes:
         try:
             return response.read(_RESPONSE_MAX_BYTES)
         except (OSError, HTTPException):
-            raise GatewayUnreachable(f"lost the connection to {url}; run the command again") from None
+            raise GatewayUnreachable(f"lost the connection to {url}") from None
 
 
 def _refusal(url: str, status: int) -> DwsError:
     failure = f"{url} returned HTTP {status}"
     if status >= 500:
-        return GatewayUnreachable(f"{failure}; run the command again")
+        return GatewayUnreachable(failure)
     kind = NotAllowed if status in (401, 403) else DwsError
     return kind(f"{failure}; check that any reverse proxy forwards this path and the Authorization header")

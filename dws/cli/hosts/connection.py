@@ -22,15 +22,9 @@ host_command = stacked(setting_option(_DATA), client_command)
 
 def host_directory(session: Session) -> HostDirectory | None:
     """Return the directory that --data or its setting names, or else the one that holds the key file."""
+    session.refuse_tunnel("it needs a host's key file or data directory")
     path: Path | None = session.settings.get(_DATA.key, session.flags.get(_DATA.key))
     return HostDirectory(path) if path else session.host_of_keys
-
-
-def local_directory(session: Session) -> HostDirectory | None:
-    """Return `host_directory` for a command that cannot work without it, and so not through a gateway."""
-    if (directory := host_directory(session)) is None:
-        session.refuse_tunnel("it needs the host's data directory")
-    return directory
 
 
 @contextmanager
@@ -42,7 +36,6 @@ def open_roster(session: Session, **client_options: object) -> Iterator[RosterSt
         session.flags.setdefault("balancer", directory.balancers_url)
         session.flags.setdefault("keys", str(directory.keys))
     if session.keys is None:
-        session.refuse_tunnel("it needs the cluster's key file")
         raise click.UsageError("this command needs the cluster's key file: use --data DIR or --keys FILE")
     # The key file outranks a client key from the environment, which may not be an admin key.
     session.flags.setdefault("keys", str(session.keys))

@@ -4,7 +4,7 @@ from typing import Final
 
 import click
 
-from dws.cli.hosts.connection import host_command, local_directory, open_roster
+from dws.cli.hosts.connection import host_command, host_directory, open_roster
 from dws.cli.session import Session
 from dws.errors import Refused
 from dws.host.link.client import fetch_reports
@@ -19,7 +19,7 @@ def ready(session: Session, /) -> None:
 
     The exit code is 0 if the host has joined its cluster, all its nodes are running, and a balancer leads.
     """
-    if (directory := local_directory(session)) is None:
+    if (directory := host_directory(session)) is None:
         raise click.UsageError("this command needs the host's directory: use --data DIR or DWS_DATA")
     roster, identity = directory.roster(), directory.identity()
     host = roster.host(identity.host_id) if roster and identity else None

@@ -9,7 +9,7 @@ import click
 
 from dws.auth.keys import ClusterKeys, admin_key
 from dws.cli import exits, output
-from dws.cli.hosts.connection import host_command, local_directory
+from dws.cli.hosts.connection import host_command, host_directory
 from dws.cli.prompts import confirm, preview, require_terminal, yes_option
 from dws.cli.session import Session
 from dws.errors import Refused, TimedOut, TryAgain, Unreachable
@@ -45,7 +45,7 @@ def recover(session: Session, /, yes: bool) -> int:
 
     If all hosts are lost, use `dws setup --from-backup` or `dws host run --from-backup` instead.
     """
-    directory = local_directory(session)
+    directory = host_directory(session)
     if directory is None or (saved := directory.roster()) is None:
         raise click.UsageError("pass the data directory of `dws host run` with --data DIR")
     with lock_directory(directory.path, "stop this host first (`systemctl stop dws`, or its container)"):

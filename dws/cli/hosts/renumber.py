@@ -6,7 +6,7 @@ import click
 
 from dws.auth.keys import ClusterKeys
 from dws.cli import exits, output
-from dws.cli.hosts.connection import host_command, local_directory
+from dws.cli.hosts.connection import host_command, host_directory
 from dws.cli.session import Session
 from dws.host.moving import renumbering
 from dws.protocol.addresses import split_list
@@ -26,7 +26,7 @@ def renumber(session: Session, /, addresses: tuple[str, ...]) -> int:
 
     A single host that starts at a new address needs no command.
     """
-    directory = local_directory(session)
+    directory = host_directory(session)
     if directory is None or (saved := directory.roster()) is None:
         raise click.UsageError("pass the data directory of `dws host run` with --data DIR")
     keys, given = ClusterKeys.load(directory.keys), split_list(",".join(addresses))

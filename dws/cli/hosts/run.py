@@ -177,6 +177,8 @@ def _show(agent: Agent, directory: HostDirectory, options: HostOptions) -> None:
     print_line(f"host       {agent.host_name}, in a cluster of {output.counted(len(roster.hosts), 'host')}")
     for role, text in urls.items():
         print_line(f"{'site' if role == GATEWAY else role:<10} {text}")
+    if urls.get(GATEWAY, "").startswith("https:") and urls[GATEWAY] != url:
+        print_line(f"sign in    dws login {urls[GATEWAY]}")
     if roster.wanted_copies > roster.copies:
         print_line(f"copies     {roster.copies}, and {roster.wanted_copies} once there are as many disks")
     print_line(f"up: try `dws --keys {shlex.quote(str(directory.keys))} status`")
