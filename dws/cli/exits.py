@@ -87,7 +87,7 @@ def line_of(error: BaseException) -> str:
     text = str(error) or type(error).__name__
     if type(error) is errors.Unreachable:
         if "http://" in text or "https://" in text:
-            hint = "check the URL and your network, or run `dws doctor` on a host of the cluster"
+            hint = ""  # the errors of a gateway's tunnel have their own advice
         elif FILE in text:
             hint = "run `dws host ls` to see which hosts are up"
         elif EXAMPLE in text:

@@ -202,7 +202,7 @@ class Session:
 
     def client(self, **options: Any) -> "Client":
         """Connect to the cluster. Use the result as a context manager."""
-        options = self.timeout_options() | self._credentials() | options
+        options = {**self.timeout_options(), **self._credentials(), **options}
         if self.place:
             options.setdefault("place", self.place)
         if self._connect is not None:

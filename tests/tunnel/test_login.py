@@ -80,8 +80,9 @@ def test_deploy_key_signs_in_only_for_deploys(shared_cluster):
     bucket = shared_cluster.bucket()
     sign_in(shared_cluster, deploy=[f"/{bucket}/"])
     assert "warning" not in dws(f"deploy site --to /{bucket}")
-    for line in ("ls", f"deploy site --to /{bucket} --domain no.test", f"releases /{bucket} --files"):
-        assert "admin" in dws(line, 6)
+    assert "admin" in dws("ls", 6)
+    for line in (f"deploy site --to /{bucket} --domain no.test", f"releases /{bucket} --files"):
+        assert "admin" in dws(line, 2)
 
 
 def test_revoking_the_key_in_use_reports_success(shared_cluster):

@@ -23,7 +23,7 @@ from dws.deploy.deploy import Confirm
 from dws.deploy.release_files import ReleaseFile
 from dws.deploy.site import GATEWAY_TIMEOUT_S, Activation, DeployResult, ReleaseInfo, Site
 from dws.doctor import site_checks
-from dws.errors import ConfigError, DwsError
+from dws.errors import ConfigError, DwsError, NotAllowed, Unreachable
 from dws.protocol.names import checked_site
 from dws.protocol.releases import GRACE_MAX_S, KEEP_MAX, SiteState
 from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, names_text
@@ -399,17 +399,34 @@ def _report_activation(session: Session, site: str, change: Activation) -> None:
 def _site(session: Session, prefix: str, *, needs_client: bool = False) -> Iterator[Site]:
     """Yield a site. A gateway's deploy requests are preferred to the tunnel, which needs an admin key."""
     prefix = f"{checked_site(windows.page_prefix(prefix))}/"
-    if session.gateway and needs_client and not session.token:
-        raise ConfigError(
-            "this is not possible through a gateway without an admin access key; run"
-            f" `dws login {session.gateway}`, set DWS_TOKEN, or connect to the balancer with -b"
-        )
+
+    def notify(line: str) -> None:
+        # The gateway or the library wrote the notice, without the flags that select this cluster.
+        _notify(line.replace("run `dws ", f"run `{command_text(session)} "))
+
+    if session.gateway and needs_client:
+        _require_admin_key(session)
     if session.gateway and not needs_client:
         token, timeout_s = session.token, session.timeout_s or GATEWAY_TIMEOUT_S
-        yield Site.via_gateway(session.gateway, prefix, token, timeout_s=timeout_s, on_notice=_notify)
+        yield Site.via_gateway(session.gateway, prefix, token, timeout_s=timeout_s, on_notice=notify)
     else:
         with session.client() as client:
-            yield Site(client, prefix, on_notice=_notify)
+            yield Site(client, prefix, on_notice=notify)
+
+
+def _require_admin_key(session: Session) -> None:
+    """Raise ConfigError if the token or the gateway is good only for deploys."""
+    try:
+        if session.token and is_admin_token(session.gateway, session.token):
+            return
+    except (NotAllowed, Unreachable):
+        raise
+    except DwsError as error:
+        raise ConfigError(str(error)) from None
+    raise ConfigError(
+        "adding a domain or reading a release's files is not possible through a gateway without an admin"
+        f" access key; use one in `dws login {session.gateway}` or DWS_TOKEN, or connect directly with -b"
+    )
 
 
 def _notify(line: str) -> None:
