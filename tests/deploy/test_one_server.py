@@ -105,6 +105,7 @@ def go_online(first: Host, visitor: Host) -> dict[str, str]:
     printed = follow(first, setup)
     print(printed)
     assert all(f"https://{name}\n" in printed and re.search(rf" {name} +A ", printed) for name in NAMES)
+    assert f"dws login https://{NAMES[0]}\n" in printed
     [url] = re.findall(r"https?://\S+", follow(first, deploy))
     assert url == f"https://{DOMAIN}/" and url in GUIDE.section("Install and deploy")
     assert json.loads(first.run("dws cert ls --json"))[0]["state"] == "valid"
@@ -147,14 +148,13 @@ def deploy_with_wrong_dns(first: Host, elsewhere: Host) -> None:
     first.run("dws domain rm wrong.example.org")
 
 
-def deploy_from_elsewhere(first: Host, laptop: Host) -> None:
-    heading = "Deploy from another computer"
-    on_server, on_laptop = GUIDE.commands(heading)
-    token = credentials(follow(first, on_server))["DWS_TOKEN"]
+def deploy_from_elsewhere(first: Host, laptop: Host, token: str) -> None:
+    [commands] = GUIDE.commands("Deploy from another computer")
     until(lambda: visit(laptop, first.address, "https://dws.example.org/health"), "the gateway has its name")
     laptop.run(f"echo {first.address} dws.example.org >> /etc/hosts; cp -r /opt/dws/share/dws/site .")
-    variables = {"PATH": "/opt/dws/bin:/usr/bin", "SSL_CERT_FILE": ISSUING_ROOT}
-    assert f"https://{DOMAIN}/" in laptop.run(on_laptop.replace("=TOKEN", f"={token}"), **variables)
+    variables = {"PATH": "/opt/dws/bin:/usr/bin", "SSL_CERT_FILE": ISSUING_ROOT, "HOME": "/root"}
+    assert f"https://{DOMAIN}/" in laptop.run(f"echo {token} | {commands}", **variables)
+    assert re.search(rf"{DOMAIN} .* valid", laptop.run("dws domain ls; dws logout", **variables))
 
 
 def check_serving(visitor: Host, gateway: Host, key: dict[str, str], name: str) -> None:
@@ -332,7 +332,7 @@ def test_guide_sets_up_https_on_an_empty_host_and_grows_to_three_hosts(
     with authority([*hosts.values()], tmp_path):
         admin = go_online(first, fourth)
         use_s3_and_console(first, fourth, admin["DWS_TOKEN"])
-        deploy_from_elsewhere(first, fourth)
+        deploy_from_elsewhere(first, fourth, admin["DWS_TOKEN"])
         check_safe_defaults(first, fourth, admin["DWS_TOKEN"])
         deploy_with_wrong_dns(first, fourth)
         run_setup_again(first)
