@@ -26,7 +26,7 @@ from dws.client.batching.coalescer import Coalescer
 from dws.client.operation import Directory, Operation, Send
 from dws.client.page_stream import StreamPage
 from dws.client.upload import PutBatch
-from dws.errors import ConfigError, DwsError, NotAllowed, Unreachable, WrongThread
+from dws.errors import ConfigError, DwsError, GatewayUnreachable, NotAllowed, Unreachable, WrongThread
 from dws.protocol import messages
 from dws.protocol.messages import Error
 from dws.sdk.transport.leader_discovery import LeaderDiscovery
@@ -420,7 +420,7 @@ class Dispatcher(ABC):
 
     def _on_bridge_failure(self, failure: tuple[float, DwsError] | None) -> None:
         """Fail the operations that a gateway has refused. A later operation gets an attempt of its own."""
-        if failure is not None and not isinstance(error := failure[1], Unreachable):
+        if failure is not None and not isinstance(error := failure[1], GatewayUnreachable):
             self._fail([each for each in list(self._running) if each.began <= failure[0]], copy(error))
 
     def _send_probes(self, probes: Sequence[tuple[str, Any]]) -> None:

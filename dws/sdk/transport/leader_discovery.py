@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, Final
 from dws.client.balancers import PROBE_S, LeaderTracker
 from dws.client.operation import Directory
 from dws.client.tunnel import GATEWAYS_BALANCER
+from dws.errors import GatewayUnreachable
 from dws.protocol.addresses import split_list
 from dws.protocol.messages import Error, Ping, Relay
 from dws.runtime.dns import Addresses
@@ -71,7 +72,9 @@ class LeaderDiscovery(LeaderTracker):
     def no_answer(self, tried_s: float) -> str:
         """Return the error message for a call that got no reply from the leader for `tried_s` seconds."""
         if self.bridge and (failure := self.bridge.failure):
-            return f"{failure[1]} (tried for {tried_s:.0f} s)"
+            _, error = failure
+            was_retried = isinstance(error, GatewayUnreachable)
+            return f"{error} (tried for {tried_s:.0f} s)" if was_retried else str(error)
         where = self.given
         if self.addresses.has_file:
             where = f"{','.join(self.addresses.endpoints)} (from {where})"

@@ -9,7 +9,6 @@ import os
 import selectors
 import threading
 import time
-from concurrent.futures import Future
 from contextlib import closing, suppress
 from typing import Final
 
@@ -17,7 +16,9 @@ import zmq
 
 from dws.client.tunnel import PING_EVERY_S, REPLY_MAX_BYTES, Envelope, Identity
 from dws.errors import DwsError, GatewayUnreachable
+from dws.runtime.background import in_background
 from dws.sdk.tunnel.connection import Connection
+from dws.sdk.tunnel.dialing import discard
 from dws.sdk.tunnel.handshake import Opened, Opener
 from patterns.zeromq.greenlets import park_if_forked
 from patterns.zeromq.portable import make_wakeup
@@ -109,17 +110,14 @@ class Bridge:
     def _open(self) -> Opened | None:
         """Return a new WebSocket, or None if the bridge is closed first. Raises DwsError."""
         # A DNS lookup cannot be interrupted, so the handshake needs a thread that can be left behind.
-        attempt: Future[Opened] = Future()
-        threading.Thread(
-            target=_open_into, args=(self._opener, attempt), name="dws-dial", daemon=True
-        ).start()
+        attempt = in_background(self._opener.open, "dws-dial")
         while not self._closing.is_set():
             with suppress(TimeoutError):
                 attempt.exception(_HANDSHAKE_POLL_S)
             park_if_forked(self._pid)
             if attempt.done():
                 return attempt.result()
-        attempt.add_done_callback(_discard)
+        attempt.add_done_callback(discard)
         return None
 
     def _serve(self, connection: Connection) -> None:
@@ -150,15 +148,3 @@ class Bridge:
     def _wait(self) -> None:
         self._selector.select(PING_EVERY_S)
         park_if_forked(self._pid)
-
-
-def _open_into(opener: Opener, attempt: Future[Opened]) -> None:
-    try:
-        attempt.set_result(opener.open())
-    except Exception as error:
-        attempt.set_exception(error)
-
-
-def _discard(attempt: Future[Opened]) -> None:
-    if attempt.exception() is None:
-        attempt.result().socket.close()
