@@ -122,7 +122,7 @@ def no_answer(where: str, error: OSError | HTTPException) -> Unreachable:
     if not isinstance(error, OSError):
         return Unreachable(f"{failure}: the reply is not valid HTTP; check the URL's scheme and port")
     cause = "timed out" if isinstance(error, TimeoutError) else error.strerror or error
-    return GatewayUnreachable(f"{failure}: {cause}")
+    return GatewayUnreachable(f"{failure}: {cause}; check the URL, your network and the server")
 
 
 def _race(addresses: list[str], attempt: Callable[[str], _Opened], timeout_s: float) -> tuple[str, _Opened]:
