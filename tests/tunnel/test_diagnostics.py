@@ -4,10 +4,12 @@ import json
 import socket
 from urllib.request import Request, urlopen
 
+import msgspec
 import pytest
 
 from dws.cli import exits
 from dws.client.tunnel import GATEWAYS_BALANCER
+from dws.doctor.reports import Answer, DoctorReport
 from dws.protocol.urls import DOCTOR_REPORT
 from tests.launcher.commands import finish, run_dws
 from tests.waiting import until
@@ -77,5 +79,5 @@ def test_key_that_is_revoked_during_the_checks_gets_no_report(shared_cluster):
     request = Request(shared_cluster.gateway + DOCTOR_REPORT, headers={"Authorization": f"Bearer {token}"})
     with urlopen(request) as response:
         shared_cluster.admin.revoke_access_key("report-reader")
-        answer = json.load(response)
-    assert "report" not in answer and answer["error"]["code"] == "not-allowed"
+        answer = msgspec.json.decode(response.read(), type=Answer[DoctorReport])
+    assert answer.report is None and answer.error.code == "not-allowed"
