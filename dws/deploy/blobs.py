@@ -173,7 +173,8 @@ class ReleaseBlobs:
             return ReleaseCheck(lacking)
         parts = await self._parts(manifest)
         base_parts = await self._parts(base.manifest) if base else set()
-        if lacking := await self._missing_manifest_blobs(parts - base_parts):
+        # A gateway has no copy of its own, so it also needs the parts that `base` should have stored.
+        if lacking := await self._missing_manifest_blobs(parts):
             return ReleaseCheck(lacking)
         files, size_bytes = (base.files, base.size_bytes) if base else (0, 0)
         old, new = set[File](), set[File]()
