@@ -31,7 +31,8 @@ _SMALL_FILES: Final = 2_000
 _LISTED_NAMES: Final = [f"{number:03}.jpg" for number in range(100)]
 _LISTINGS: Final = 5
 _TIMEOUT_S: Final = 60.0
-#: By default, mc starts with one worker for each core, which is far too few for a distant host.
+#: mc starts with one worker for each core, which is far too few for small files and a distant host. It adds
+#: GOMAXPROCS workers every 4 s. Its flag --max-workers only limits their number.
 _MC_WORKERS: Final = 64
 
 
@@ -90,7 +91,8 @@ def _transfer_commands(side: str, bucket: str, source: Path, copy: Path) -> dict
             f"{bucket}-down": [*DWS, "get", "--recursive", f"/{bucket}/", "--output", str(copy)],
         }
     mc = find("mc", "conda-forge package minio-client")
-    command = [mc, "cp", "--quiet", "--recursive", f"--max-workers={_MC_WORKERS}"]
+    tuning = ["env", f"GOMAXPROCS={_MC_WORKERS}"] if bucket == "mc-small" else []
+    command = [*tuning, mc, "cp", "--quiet", "--recursive"]
     return {
         f"{bucket}-up": [*command, f"{source}/", f"bench/{bucket}/"],
         f"{bucket}-down": [*command, f"bench/{bucket}/", f"{copy}/"],
