@@ -76,6 +76,8 @@ def test_one_command_publishes_a_private_bucket_on_its_domains(
     assert get(f"{shared_cluster.gateway}/shop/").status == 401
     later = run("deploy site --to /shop --json", **job(shared_cluster, "shop"))
     assert json.loads(later.stdout)["urls"] == urls
+    if shared_cluster.uses_tunnel:
+        return  # The gateway's own URL gives the scheme and the port.
     assert "\nhttps://shop.test/\n" in run("deploy site --to /shop", DWS_PUBLIC_URL="https://gw.test").stdout
     assert "set DWS_PUBLIC_URL" in run("deploy site --to /shop", DWS_PUBLIC_URL="").stderr
 
@@ -114,14 +116,14 @@ def test_a_deploy_with_a_bad_domain_or_option_changes_nothing(
         prefixes = "/fresh", "/there", "/Not_Valid", CONFIG_PREFIX
         return [client.audit_log(), *(list(client.list(it, kinds=ALL_KINDS)) for it in prefixes)]
 
-    before, gateway = stored(), shared_cluster.gateway
+    before, gateway, no_token = stored(), shared_cluster.gateway, {"DWS_TOKEN": ""}
     for line, code, why, settings in (
         ("/fresh --domain ok.test --domain bad_host", 2, "invalid host name", {}),
         ("/fresh --domain taken.test", 1, "already leads to /there/", {}),
         ("/Not_Valid --domain ok.test", 2, "invalid bucket name", {}),
         ("/fresh --domain ok.test", 6, "requires the admin role", {"role": WRITE}),
         ("/there --domain ok.test", 6, "requires the admin role", {"role": WRITE}),
-        (f"/fresh --domain ok.test --gateway {gateway}", 2, "not possible through a gateway", {}),
+        (f"/fresh --domain ok.test --gateway {gateway}", 2, "not possible through a gateway", no_token),
         ("/fresh --domain ok.test --preview-name=", 2, "invalid preview name", {}),
         (f"/fresh --domain ok.test -m {'x' * 1001}", 2, "message is too long", {}),
     ):
