@@ -43,7 +43,7 @@ SHELLS = (
 PURE_IN_SHELLS = (
     "dws.stores", "dws.stores.interface", "dws.stores.shared_log", "dws.web.certificates.issuance",
     "dws.web.certificates.problems", "dws.web.certificates.renewal", "dws.stores.catalog.rebuild_state",
-    "dws.host.roster", "dws.host.report",
+    "dws.host.roster", "dws.host.report", "dws.host.overview.listing",
     "dws.host.coordinator.recovery", "dws.bulk.removal.plan", "dws.bulk.moves.rules",
     "dws.host.coordinator.steps", "dws.host.coordinator.plan", "dws.host.coordinator.votes",
     "dws.host.coordinator.removal", "dws.host.etcd.member", "dws.host.etcd.upkeep_policy",
