@@ -17,7 +17,8 @@ _FILE_NAME: Final = "logins.json"
 class Login(Struct, frozen=True):
     url: str
     token: str
-    is_admin: bool = True
+    opens_tunnel: bool = True
+    """What the gateway answered at the login. It grants nothing: the gateway checks every request."""
 
     def __repr__(self) -> str:
         return f"Login({self.url!r})"

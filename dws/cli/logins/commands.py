@@ -61,7 +61,7 @@ def login(session: Session, /, url: str, allow_http: bool) -> None:
         raise Unreachable(f"could not check the key: {error}") from None
     # Another login may have finished while this one waited for the key.
     profiles = load_profiles()
-    if not is_admin and name in profiles.logins and profiles.logins[name].is_admin:
+    if not is_admin and name in profiles.logins and profiles.logins[name].opens_tunnel:
         raise ConfigError(
             f"this is not an admin key, and would replace the admin key of the profile {name}; choose another"
             f" name with --profile, or first run `dws logout --profile {name}`"
@@ -123,11 +123,11 @@ def ls(session: Session, /) -> None:
     profiles = load_profiles()
     logins = [(name, it, name == profiles.default) for name, it in profiles.logins.items()]
     documents = (
-        {"name": name, "url": it.url, "admin": it.is_admin, "default": is_default}
+        {"name": name, "url": it.url, "admin": it.opens_tunnel, "default": is_default}
         for name, it, is_default in logins
     )
     rows = (
-        (name, it.url, "admin" if it.is_admin else "deploys only", "default" if is_default else "")
+        (name, it.url, "admin" if it.opens_tunnel else "deploys only", "default" if is_default else "")
         for name, it, is_default in logins
     )
     empty = "you are not signed in; run `dws login URL`"
