@@ -17,6 +17,7 @@ EXAMPLE: Final = "tcp://127.0.0.1:5600"
 #: The prefix of an item in a `balancer` setting that names a file of endpoints. The path follows verbatim.
 FILE: Final = "file://"
 
+#: Dot-separated labels, or an IPv6 address.
 _HOST: Final = re.compile(r"(?!-)[a-z0-9_-]+(?<!-)(\.(?!-)[a-z0-9_-]+(?<!-))*|[0-9a-f.]*:[0-9a-f:.]+")
 _DEFAULT_PORTS: Final = {"http": ":80", "https": ":443"}
 _ENDPOINT: Final = re.compile(r"([a-z]+)://(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+):([0-9]{1,9})", re.ASCII)

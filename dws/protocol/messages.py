@@ -1094,9 +1094,7 @@ class Erasing(_Message, tag="erasing"):
 
 class Ping(_Message, tag="ping"):
     wants_balancers: bool = False  # if set, a balancer of level 6 or later replies with BalancersAre
-    wants_local_socket: bool = (
-        False  # if set by a node or an admin, a web server may reply with LocalSocketIs
-    )
+    wants_local_socket: bool = False  # a web server may then offer LocalSocketIs to a node or an admin
     wants_hosts_behind: bool = False  # if set, a leading balancer of 0.6.0 or later replies with HostsBehind
 
 

@@ -20,7 +20,6 @@ from patterns.address import Address
 if TYPE_CHECKING:
     from dws.auth.keys import ClientKey
 
-#: Dot-separated labels, or an IPv6 address.
 #: The comma between two HOST=PREFIX items. A prefix may itself contain commas.
 _SITE_SEPARATOR: Final = re.compile(r",(?=[^,=/]*=)")
 _URL_MAX_CHARS: Final = 500
