@@ -60,7 +60,7 @@ class Session:
 
     @cached_property
     def destination(self) -> "Destination":
-        """Where this command goes. Commands that start nodes never ask, so they never use a login."""
+        """Where this command goes. Nodes never use a login."""
         from dws.cli.destination import Given, choose
         from dws.cli.local_cluster import find_local_cluster
         from dws.cli.profiles import load_profiles

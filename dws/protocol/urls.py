@@ -24,9 +24,10 @@ LIVE: Final = "/_dws/livez"
 READY: Final = "/_dws/readyz"
 #: Tells an uptime checker whether `dws doctor` finds problems anywhere in the cluster.
 DOCTOR: Final = "/_dws/doctorz"
-#: A gateway runs `dws doctor` and `dws host ls` here, for an admin access key.
-DOCTOR_REPORT: Final = "/_dws/reports/doctor"
-HOSTS_REPORT: Final = "/_dws/reports/hosts"
+#: A gateway runs `dws doctor` and `dws host ls` here, for an admin access key. The paths are below the
+#: tunnel's, so that a reverse proxy needs only one rule.
+DOCTOR_REPORT: Final = "/_dws/tunnel/doctor"
+HOSTS_REPORT: Final = "/_dws/tunnel/hosts"
 REPORTS: Final = (DOCTOR_REPORT, HOSTS_REPORT)
 METRICS: Final = "/_dws/metrics"
 VERSIONS: Final = "/_dws/version/"

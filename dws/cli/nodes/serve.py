@@ -14,6 +14,7 @@ from dws.cli.local_path import LocalPath
 from dws.cli.nodes.https_settings import gateway_port, https_settings
 from dws.cli.nodes.node_settings import Values, build, check_http_files, node_options, resolve
 from dws.cli.nodes.unused_variables import warn_of_unused
+from dws.cli.profiles import has_profiles
 from dws.cli.session import Decorator, Session, pass_session, stacked
 from dws.cli.tenancy.app_groups import hash_by_option
 from dws.errors import ConfigError
@@ -443,6 +444,9 @@ def _node_values(session: Session, role: str, pairs: tuple[str, ...]) -> Values:
 def _app_values(session: Session, command: str, pairs: tuple[str, ...], at: str, stem: str) -> Values:
     """Return the validated settings of an app or a proxy. Its default name starts with `stem`."""
     values = resolve(session, "app", pairs)
+    is_configured = any(map(session.settings.of("app").is_set, ("balancer", "keys")))
+    if not is_configured and has_profiles() and session.destination.profile:
+        session.refuse_tunnel("an app is a node, which needs the cluster's key file")
     on_host = _on_host(session)
     used = [setting.key for setting in declared_for("app")]
     warn_of_unused(session.settings, f"dws serve {command}", [*used, "serve.data"] if on_host else used)
