@@ -108,7 +108,7 @@ def _configured_profile(given: Given, profiles: Profiles) -> Destination:
             f"both DWS_PROFILE and {other} are set, as variables or in dws.toml; remove one of them, or pass"
             f" --profile {given.profile}"
         )
-    return _noting_unused_token(chosen, given)
+    return _unless_other_token(chosen, given)
 
 
 def _default(given: Given, profiles: Profiles, local: Callable[[], LocalCluster]) -> Destination:
@@ -124,10 +124,14 @@ def _default(given: Given, profiles: Profiles, local: Callable[[], LocalCluster]
     if not profiles.default:
         names = ", ".join(profiles.logins)
         raise ConfigError(f"no profile is the default; run `dws profile use NAME` with one of {names}")
-    return _noting_unused_token(_profile(profiles, profiles.default), given)
+    return _unless_other_token(_profile(profiles, profiles.default), given)
 
 
-def _noting_unused_token(chosen: Destination, given: Given) -> Destination:
+def _unless_other_token(chosen: Destination, given: Given) -> Destination:
     if given.token in ("", chosen.token):
         return chosen
-    return chosen._replace(notice=f"using the saved key of the profile {chosen.profile}, and not DWS_TOKEN")
+    # The token may be another cluster's, and the saved key may allow far more than its user intends.
+    raise ConfigError(
+        f"DWS_TOKEN is set, but you are signed in with another key; to use DWS_TOKEN, pass --gateway"
+        f" {chosen.url}, and to use the login, pass --profile {chosen.profile} or unset DWS_TOKEN"
+    )

@@ -50,6 +50,8 @@ def endpoints_error(text: str) -> str | None:
 
 
 def _item_error(item: str) -> str | None:
+    if is_http_url(item):
+        return f"{endpoint_error(item)}. A gateway's URL belongs in --gateway or `dws login`"
     if not item.startswith("file:"):
         return endpoint_error(item)
     if item.startswith(f"{FILE}/") and "\0" not in item:

@@ -14,6 +14,8 @@ from dws.tenancy.validation import checked_host
 
 _TIMEOUT_S: Final = 30.0
 _POLL_S: Final = 0.5
+#: Each gateway process looks for new certificates twice a second.
+_LOADING_S: Final = 1.0
 
 
 def wait_for_certificates(session: Session, domains: Iterable[str]) -> None:
@@ -51,6 +53,8 @@ def _settled(session: Session, hosts: set[str]) -> list[CertificateInfo]:
             ]
             awaited = [info.host for info in infos if _is_awaited(info)]
             if not awaited or time.monotonic() > deadline:
+                if not is_first:
+                    time.sleep(_LOADING_S)
                 return infos
             if is_first:
                 output.say(f"dws: waiting for the certificate of {', '.join(awaited)}")

@@ -127,7 +127,7 @@ def ls(session: Session, /) -> None:
         for name, it, is_default in logins
     )
     rows = (
-        (name, it.url, "admin" if it.opens_tunnel else "deploys only", "default" if is_default else "")
+        (name, it.url, "admin" if it.opens_tunnel else "limited", "default" if is_default else "")
         for name, it, is_default in logins
     )
     empty = "you are not signed in; run `dws login URL`"

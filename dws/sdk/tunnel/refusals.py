@@ -8,7 +8,7 @@ from dws.errors import DwsError, GatewayUnreachable, NotAllowed
 from dws.primitives.printable import printable
 
 _QUOTE_MAX_CHARS: Final = 200
-_OWN_NAME: Final = "use the gateway's own name, which is its --public-url"
+_OWN_NAME: Final = "use the gateway's own name, which is its --hostname or --public-url"
 _FORWARD: Final = f"a reverse proxy must forward {PATH}"
 
 

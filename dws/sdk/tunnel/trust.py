@@ -10,7 +10,7 @@ from dws.errors import ConfigError, DwsError, Unreachable
 
 #: macOS keeps a copy of its roots here. The Python from python.org comes with none.
 _MACOS_ROOTS: Final = Path("/etc/ssl/cert.pem")
-_WRONG_NAME: Final = "use the name in the gateway's --public-url, and see `dws cert ls`"
+_WRONG_NAME: Final = "use the name in the gateway's --public-url or --hostname, and see `dws cert ls`"
 _WRONG_TIME: Final = "check this computer's clock, and run `dws cert ls` on a host"
 #: The remedies for OpenSSL's X509_V_ERR codes that another authority would not cure.
 _REMEDIES: Final = {9: _WRONG_TIME, 10: _WRONG_TIME, 62: _WRONG_NAME, 64: _WRONG_NAME}

@@ -16,8 +16,17 @@ from time import monotonic
 from typing import TYPE_CHECKING, ClassVar, Final
 
 from dws.auth.key_mismatch import KeyMismatchLog
+from dws.client.tunnel import PATH as TUNNEL
 from dws.protocol.releases import DEPLOY
-from dws.protocol.urls import HEALTH_PATHS, TLS_ASK, VERSIONS, is_content, is_reserved, normalize_path
+from dws.protocol.urls import (
+    HEALTH_PATHS,
+    REPORTS,
+    TLS_ASK,
+    VERSIONS,
+    is_content,
+    is_reserved,
+    normalize_path,
+)
 from dws.tenancy.records import AccessKey
 from dws.tenancy.validation import could_be_domain
 from dws.web.base.content import builtin_pages
@@ -44,6 +53,8 @@ if TYPE_CHECKING:
     from dws.web.sites.last_known.fallback import LastKnownFallback
 
 _TICK_S: Final = 1.0
+#: These routes are open to everyone, or else require an admin key themselves.
+_WITHOUT_READ_GRANT: Final = frozenset({*HEALTH_PATHS, TLS_ASK, TUNNEL, *REPORTS})
 _WRITES: Final = ("PUT", "DELETE")
 
 
@@ -181,7 +192,7 @@ class Application(FrontEndApp):
 
     async def _authorize(self, request: Exchange, path: str) -> AccessKey | None:
         """Check a request for a route below /_dws/, or raise HttpError. Return a write's access key."""
-        if path not in HEALTH_PATHS and path != TLS_ASK:
+        if path not in _WITHOUT_READ_GRANT:
             await self.pipeline.authorize(request, await self.pipeline.resolver.reserved(path))
         return self.permission.check_write(request, path) if request.method not in READS else None
 
