@@ -1,6 +1,7 @@
 """A tunnel client while the nodes behind its gateway fail or change their keys."""
 
 import random
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -8,8 +9,9 @@ import pytest
 import dws
 from dws.auth.keys import ClusterKeys
 from dws.errors import NotAllowed
-from dws.protocol.limits import MIB
+from dws.protocol.limits import GIB, MIB
 from tests.launcher.launch import launch
+from tests.launcher.resources import out_of_memory_kills, slow_line
 from tests.waiting import WITHIN_S, until
 
 BODY = random.Random(1).randbytes(24 * MIB)
@@ -73,3 +75,22 @@ def test_client_follows_a_failover_behind_its_gateway(tmp_path):
             leader.kill()
             check_transfers(client, "after")
             assert client.ping() > epoch
+
+
+@pytest.mark.release
+def test_hundred_slow_clients_fit_on_a_small_host(tmp_path):
+    body, count = BODY[: MIB + 1], 100
+    with (
+        launch(tmp_path, memory_bytes=GIB) as cluster,
+        slow_line(cluster.gateway, count * 125_000, round_trip_s=0.05) as url,
+        ThreadPoolExecutor(count) as pool,
+    ):
+        bucket, token = cluster.bucket(), cluster.admin_token
+
+        def transfer(number):
+            with dws.connect(url, token=token, timeout_s=WITHIN_S) as client:
+                client.put({f"/{bucket}/{number}": body})
+                return client.get(f"/{bucket}/{number}") == body
+
+        assert all(pool.map(transfer, range(count)))
+        assert not out_of_memory_kills(cluster.hosts[0].cgroups[0])
