@@ -65,7 +65,7 @@ ROOMS = (
     ("recording", "settings", "sdk", "web.server"), ("bulk",), ("sdk.client",),
     ("sim", "nodes", "deploy", "supervisor", "web.certificates"),
     ("web.base", "apps", "host"),
-    ("web.sites", "web.s3", "backup"), ("doctor",), ("web.console", "filesystem"),
+    ("web.sites", "web.s3", "backup"), ("doctor", "backup.importing"), ("web.console", "filesystem"),
     ("web.gateway",), ("cli",),
 )  # fmt: skip
 #: The clients join the calls of `sdk` and of `bulk`, so they are a layer above both.
