@@ -159,6 +159,17 @@ def matches_chunks(chunks: Sequence[str], text: str) -> bool:
     return True
 
 
+def chunks_overlap(first: Sequence[str], second: Sequence[str]) -> bool:
+    """Return True if some text matches both patterns, which have the form that `matches_chunks` takes."""
+    if len(first) == 1:
+        return matches_chunks(second, first[0])
+    if len(second) == 1:
+        return matches_chunks(first, second[0])
+    # The wildcards of each pattern can take all inner chunks of the other, so only the ends can conflict.
+    starts, ends = (sorted((first[at], second[at]), key=len) for at in (0, -1))
+    return starts[1].startswith(starts[0]) and ends[1].endswith(ends[0])
+
+
 def _parse(segments: Sequence[str], used: Collection[str]) -> tuple[_Segment, ...]:
     if segments and segments[-1] == "":
         segments = segments[:-1]

@@ -50,6 +50,9 @@ _CLOCK_SKEW_S: Final = 900
 _BUCKET_MAX_BYTES: Final = EXTRA_MAX_BYTES - 256
 #: Version 0.2.0 stores a default retention in S3's `Years` only as a multiple of these 365.25 days.
 _MEAN_YEAR_S: Final = 31_557_600
+#: A public pattern is stored as a public prefix that starts with this character, which no page name has.
+#: Older versions then serve nothing for it, but see that the bucket is partly open, and can close it.
+_PATTERN_MARK: Final = "\t"
 
 _Duration = Annotated[int, Meta(ge=0)]
 
@@ -235,6 +238,8 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
             bucket gets a domain.
         public_prefixes: The starts of the page names, without the leading `/BUCKET/`, that anyone may read
             even if `public` is not True.
+        public_patterns: Further keys that anyone may read, such as `logo.png` and `*/pictures/*`. `*` is any
+            text, including slashes. None ends with a slash, so one that matches a folder opens all of it.
         listable_prefixes: The key prefixes that anyone may list over S3. "" is the whole bucket.
         policy: The S3 bucket policy that set `public` or these prefixes, as JSON. It is only displayed.
         creator: BY_ADMIN or BY_KEY. It is empty for a plain folder, and in the records of version 0.2.0.
@@ -260,6 +265,7 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
     lock_limits: LockLimits | None = None
     lineage: Lineage | None = None
     listable_prefixes: tuple[str, ...] = ()
+    public_patterns: tuple[str, ...] = ()
 
     @property
     def identity(self) -> Identity:
@@ -313,12 +319,17 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
 
     @property
     def opened_prefixes(self) -> tuple[str, ...]:
-        """The key prefixes that anyone may read or list, whatever `public` says."""
-        return self.public_prefixes + self.listable_prefixes
+        """A key or prefix in each part that anyone may read or list, whatever `public` says.
+
+        A pattern stands for its part, because it matches its own text.
+        """
+        return self.public_prefixes + self.listable_prefixes + self.public_patterns
 
     def with_visibility(self, public: bool | None) -> "Bucket":
         """Return these settings with one visibility for the whole bucket, which replaces any policy."""
-        return replace(self, public=public, public_prefixes=(), listable_prefixes=(), policy="")
+        return replace(
+            self, public=public, public_prefixes=(), public_patterns=(), listable_prefixes=(), policy=""
+        )
 
     def without_s3_settings(self) -> "Bucket":
         """Return these settings without those that end when the bucket is removed."""
@@ -545,7 +556,9 @@ def extra_of(setting: Setting) -> dict[str, str]:
     if isinstance(setting, Bucket):
         selective = {at: rule for at, rule in enumerate(setting.lifecycle) if rule.is_selective}
         plain = setting.without_selective_rules().lifecycle + ((_PLACEHOLDER_RULE,) if selective else ())
-        documents = {DOCUMENT: replace(setting, lifecycle=plain), SELECTIVE: selective}
+        prefixes = setting.public_prefixes + tuple(_PATTERN_MARK + it for it in setting.public_patterns)
+        stored = replace(setting, lifecycle=plain, public_prefixes=prefixes, public_patterns=())
+        documents = {DOCUMENT: stored, SELECTIVE: selective}
     return {key: msgspec.json.encode(document).decode() for key, document in documents.items()}
 
 
@@ -592,7 +605,9 @@ def bucket_in(name: str, extra: Mapping[str, str]) -> Bucket:
     rules = tuple(rule for rule in bucket.lifecycle if rule != _PLACEHOLDER_RULE)
     for at, rule in selective.items():
         rules = (*rules[:at], rule, *rules[at:])
-    return replace(bucket, lifecycle=rules)
+    prefixes = tuple(it for it in bucket.public_prefixes if not it.startswith(_PATTERN_MARK))
+    patterns = tuple(it[1:] for it in bucket.public_prefixes if it.startswith(_PATTERN_MARK))
+    return replace(bucket, lifecycle=rules, public_prefixes=prefixes, public_patterns=patterns)
 
 
 def stored_bucket(name: str, record: Record) -> Bucket:

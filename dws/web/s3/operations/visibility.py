@@ -3,11 +3,10 @@
 A bucket has one visibility. Its ACL and its policy are two views of it, so the latest change of either wins.
 """
 
-from typing import Final, NamedTuple
-
-from msgspec.structs import replace
+from typing import Final
 
 from dws.access.principal import Action
+from dws.access.public_access import PublicAccess
 from dws.access.visibility import Visibility
 from dws.tenancy.records import Bucket
 from dws.web.s3.context.request import S3Request
@@ -15,41 +14,24 @@ from dws.web.s3.context.storage import Storage
 from dws.web.s3.operations.bucket_settings import store_settings
 from dws.web.s3.wire.errors import S3Error
 
-
-class PublicAccess(NamedTuple):
-    """The key prefixes that anyone may read, and those that anyone may list. "" is the whole bucket."""
-
-    readable: tuple[str, ...] = ()
-    listable: tuple[str, ...] = ()
-
-    def __str__(self) -> str:
-        parts = {"public": self.readable, "listable": self.listable}
-        texts = (f"{label}: {'*, '.join(prefixes)}*" for label, prefixes in parts.items() if prefixes)
-        return "; ".join(texts) or "no public access"
-
-
 #: What the bucket ACL `public-read` grants.
 PUBLIC_READ: Final = PublicAccess(("",), ("",))
 
 
 async def publish(storage: Storage, request: S3Request, access: PublicAccess, policy: str = "") -> None:
     """Give anonymous readers exactly this access. Raises S3Error."""
-    permissions, prefixes = request.permissions, access.readable + access.listable
-    for prefix in prefixes:
+    permissions = request.permissions
+    for prefix in access.readable + access.listable + access.patterns:
         if permissions.visibility(request.bucket, prefix) is Visibility.CLOSED:
             text = "cannot be made public, because the balancer's `private` setting covers it"
             raise S3Error("AccessDenied", f"{f'/{request.bucket}/{prefix}'!r} {text}")
 
     def plan(settings: Bucket) -> Bucket:
-        if "" in access.readable:
-            wanted = settings.with_visibility(True)
-        else:
-            # Only a named access key can still use a private bucket. For others, the default of `/` returns.
-            closed = False if permissions.allows(Action.MAKE_PRIVATE, request.bucket) else None
-            is_undecided = permissions.visibility(request.bucket) is Visibility.UNDECIDED
-            public = closed if settings.public or prefixes or is_undecided else settings.public
-            wanted = replace(settings, public=public, public_prefixes=access.readable)
-        wanted = replace(wanted, listable_prefixes=access.listable, policy=policy)
+        # Only a named access key can still use a private bucket. For others, the default of `/` returns.
+        closed = False if permissions.allows(Action.MAKE_PRIVATE, request.bucket) else None
+        is_undecided = permissions.visibility(request.bucket) is Visibility.UNDECIDED
+        rest = closed if settings.public or any(access) or is_undecided else settings.public
+        wanted = access.applied_to(settings, policy, rest)
         if wanted != settings:
             permissions.check(Action.CHANGE_VISIBILITY, request.bucket, settings=settings)
         return wanted

@@ -1,0 +1,139 @@
+"""Translates a source bucket's policy into public access that is never wider than the source's."""
+
+from collections.abc import Iterator
+from itertools import product
+from typing import Final, NamedTuple
+
+from dws.access.path_patterns import chunks_overlap, matches_chunks
+from dws.access.public_access import PublicAccess
+from dws.backup.importing.omissions import Omission
+from dws.web.s3.wire.errors import S3Error
+from dws.web.s3.wire.json_documents import parse_object
+from dws.web.s3.wire.policy_documents import (
+    ARN,
+    GET,
+    LIST,
+    LOCATE,
+    PLACEHOLDER,
+    UnsupportedPolicy,
+    access_of,
+    allow_everyone,
+    as_list,
+    parse_policy,
+    policy_text,
+)
+
+_Statement = dict[str, object]
+_CARRIED: Final = (GET, LIST, LOCATE)
+
+
+class ReadPolicy(NamedTuple):
+    """A bucket's public access, the policy `text` that shows it, and what was left out of the source's."""
+
+    access: PublicAccess = PublicAccess()
+    text: str = ""
+    omissions: tuple[Omission, ...] = ()
+
+
+def read_policy(document: bytes | None, bucket: str) -> ReadPolicy:
+    """Return the part of a source bucket's policy that dws can apply. Without a policy, nothing is public."""
+    if not document:
+        return ReadPolicy()
+    where = f"the policy of s3://{bucket}"
+    try:
+        statements = as_list(parse_object(document, "MalformedPolicy").get("Statement"))
+    except S3Error as error:
+        return ReadPolicy(omissions=(Omission(where, f"{error}, so the bucket stays private"),))
+    access, reasons = _narrowed([it if isinstance(it, dict) else {} for it in statements], bucket)
+    omissions = tuple(Omission(where, reason) for reason in dict.fromkeys(reasons))
+    return ReadPolicy(access, _text_of(access, document, bucket) if any(access) else "", omissions)
+
+
+def _narrowed(statements: list[_Statement], bucket: str) -> tuple[PublicAccess, list[str]]:
+    """Return what the statements certainly allow, and a sentence about each part that is left out."""
+    grants, denials, reasons = [], [], []
+    for number, statement in enumerate(statements, 1):
+        label = f"statement {number}"
+        if statement.get("Effect") != "Allow":
+            denials.append((label, statement))
+            continue
+        if others := [it for it in _texts(statement.get("Action")) if it not in _CARRIED]:
+            reasons.append(
+                f"{label} allows {', '.join(sorted(others)):.300}, but visitors can only download and list"
+            )
+        for part in _single_grants(statement, bucket):
+            try:
+                grants.append(access_of(part, bucket))
+            except S3Error as error:
+                cause = f"{error.what} is not supported" if isinstance(error, UnsupportedPolicy) else error
+                reasons.append(f"a permission of {label} is left out: {cause}")
+    access = PublicAccess.union(grants)
+    for label, statement in denials:
+        before, access = access, _without(access, statement, bucket)
+        lost = [repr(it) for it in before.resources if it not in access.resources]
+        lost += ["listings"] if before.listable != access.listable else []
+        effect = f", so these stay private: {', '.join(lost)}" if lost else ""
+        reasons.append(f"dws cannot apply the Deny of {label}{effect}")
+    return access, reasons
+
+
+def _single_grants(statement: _Statement, bucket: str) -> Iterator[_Statement]:
+    """Split an Allow statement by action and resource, so that an unsupported part spares the others."""
+    actions, resources = _texts(statement.get("Action")), _texts(statement.get("Resource"))
+    if not (actions and resources):
+        yield statement
+    own = ARN + bucket
+    for action, resource in product(actions, resources):
+        if _matches(action, LIST) and _matches(resource, own):
+            yield statement | {"Action": LIST, "Resource": own}
+        if _matches(action, GET) and resource != own:
+            has_all_keys = resource.endswith("*") and _matches(resource, f"{own}/")
+            yield statement | {"Action": GET, "Resource": f"{own}/*" if has_all_keys else resource}
+
+
+def _without(access: PublicAccess, denial: _Statement, bucket: str) -> PublicAccess:
+    """Drop each grant that a Deny may touch. Its Principal, Condition and exceptions count as matching."""
+    actions, resources = (
+        [PLACEHOLDER.sub("*", it) for it in _texts(denial.get(name))] or ["*"]
+        for name in ("Action", "Resource")
+    )
+
+    def denies(action: str) -> bool:
+        return any(_matches(it.lower(), action.lower()) for it in actions)
+
+    readable = access.resources
+    # In MinIO, s3:GetObjectVersion includes s3:GetObject, and the resource `b/a` includes the key `a/`.
+    if denies(GET) or denies(f"{GET}Version"):
+        folders = [f"{it}/" for it in resources if "/" in it and "*" not in it]
+        for denied in (it.split("*") for it in resources + folders):
+            readable = tuple(
+                it for it in readable if not chunks_overlap(denied, f"{ARN}{bucket}/{it}".split("*"))
+            )
+    return PublicAccess.of(readable, () if denies(LIST) else access.listable)
+
+
+def _text_of(access: PublicAccess, document: bytes, bucket: str) -> str:
+    """Return the source's policy if it says exactly `access`, or else a new policy that does."""
+    try:
+        stated, text = parse_policy(document, bucket)
+    except S3Error:
+        stated, text = None, ""
+    if stated == access:
+        return text
+    statements = [allow_everyone([LOCATE], [ARN + bucket])]
+    if access.listable:
+        limit = (
+            {} if "" in access.listable else {"Condition": {"StringEquals": {"s3:prefix": access.listable}}}
+        )
+        statements.append(allow_everyone([LIST], [ARN + bucket]) | limit)
+    if access.resources:
+        statements.append(allow_everyone([GET], [f"{ARN}{bucket}/{it}" for it in access.resources]))
+    return policy_text(statements)
+
+
+def _matches(pattern: str, text: str) -> bool:
+    return matches_chunks(pattern.split("*"), text)
+
+
+def _texts(value: object) -> list[str]:
+    return [it for it in as_list(value) if isinstance(it, str)]
