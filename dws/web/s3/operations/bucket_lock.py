@@ -1,24 +1,17 @@
 """GetObjectLockConfiguration and PutObjectLockConfiguration."""
 
-from typing import Final
-from xml.etree.ElementTree import Element
-
 from dws.access.principal import Action
-from dws.primitives.years import YEARS_MAX
 from dws.protocol.messages import COMPLIANCE
 from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.records import ENABLED, Bucket, LockSettings
-from dws.web.s3.context.locks import MODES
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.responses import respond_xml
 from dws.web.s3.context.storage import Storage
 from dws.web.s3.operations.bucket_settings import change_settings, read_settings
-from dws.web.s3.wire.arguments import parse_count
 from dws.web.s3.wire.errors import S3Error
-from dws.web.s3.wire.periods import DAY_S, days_in, parse_days
-from dws.web.s3.wire.xml import children, choice, element, fields, malformed, parse_document, required
-
-_DOCUMENT: Final = "ObjectLockConfiguration"
+from dws.web.s3.wire.periods import DAY_S
+from dws.web.s3.wire.settings.lock import DOCUMENT, parse_lock, rule_xml
+from dws.web.s3.wire.xml import fields
 
 
 async def get_lock_configuration(storage: Storage, request: S3Request) -> None:
@@ -26,14 +19,11 @@ async def get_lock_configuration(storage: Storage, request: S3Request) -> None:
     if lock is None:
         text = f"the bucket {request.bucket!r} does not have Object Lock"
         raise S3Error("ObjectLockConfigurationNotFoundError", text)
-    respond_xml(request, _DOCUMENT, fields(ObjectLockEnabled="Enabled"), _rule_xml(lock))
+    respond_xml(request, DOCUMENT, fields(ObjectLockEnabled="Enabled"), rule_xml(lock))
 
 
 async def put_lock_configuration(storage: Storage, request: S3Request) -> None:
-    document = parse_document(await request.body.whole(), _DOCUMENT)
-    found = children(document, "ObjectLockEnabled", "Rule")
-    choice(required(document, "ObjectLockEnabled"), {"Enabled": True})
-    wanted = _parse_rule(found["Rule"]) if "Rule" in found else LockSettings()
+    wanted = parse_lock(await request.body.whole())
 
     def plan(settings: Bucket) -> HistoryChange | None:
         if settings.versioning != ENABLED:
@@ -59,23 +49,3 @@ def _is_weaker(new: LockSettings, old: LockSettings) -> bool:
         # Calendar years can have one leap day less than `retain_s` includes.
         is_shorter = new.retain_s - (DAY_S if new.years % 4 else 0) < old.retain_s
     return is_shorter or (old.mode == COMPLIANCE and new.mode != COMPLIANCE)
-
-
-def _parse_rule(rule: Element) -> LockSettings:
-    children(rule, "DefaultRetention")
-    retention = required(rule, "DefaultRetention")
-    found = children(retention, "Mode", "Days", "Years")
-    mode = choice(required(retention, "Mode"), MODES)
-    if ("Days" in found) == ("Years" in found):
-        raise malformed("must have either Days or Years in DefaultRetention")
-    if "Days" in found:
-        return LockSettings(mode, parse_days(found["Days"]))
-    return LockSettings.for_years(mode, parse_count("Years", found["Years"].text or "", YEARS_MAX))
-
-
-def _rule_xml(lock: LockSettings) -> str:
-    if not lock.mode:
-        return ""
-    years = lock.calendar_years
-    period = fields(Years=years) if years else fields(Days=days_in(lock.retain_s))
-    return element("Rule", element("DefaultRetention", fields(Mode=lock.mode.upper()), period))
