@@ -9,7 +9,7 @@ NULL_VERSION: Final = "null"
 
 
 class Unreadable(DwsError):
-    """One version cannot be imported, but others can. The message is the reason, and does not name the key."""
+    """One version cannot be imported, but others can. The message is the reason, without the key."""
 
 
 class Labels(NamedTuple):
@@ -39,6 +39,7 @@ class SourceVersion(NamedTuple):
     obstacle: str = ""
     #: Only MinIO lists these. `SourceBucket.labels` works with every store.
     listed_labels: Labels | None = None
+    is_latest: bool = False
 
 
 class SourceKey(NamedTuple):

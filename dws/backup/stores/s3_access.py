@@ -82,7 +82,7 @@ class S3Access(Struct, frozen=True, kw_only=True):
             key_id, secret, token = _key_from_variables() or _key_from_profile(session)
             endpoint = ConfiguredEndpointProvider(session.full_config, profile, "s3").provide()
         except (BotoCoreError, OSError, ValueError) as error:
-            raise ConfigError(f"cannot read the AWS settings for the backup store: {error}") from error
+            raise ConfigError(f"cannot read the AWS settings for the S3 store: {error}") from error
         if not (text := key_id + token).isascii() or not (text + secret).isprintable():
             raise ConfigError("the AWS credentials contain a line break or another invalid character")
         region = _variable("AWS_REGION") or _variable("AWS_DEFAULT_REGION") or profile.get("region")
@@ -111,14 +111,14 @@ def _key_from_variables() -> tuple[str, str, str] | None:
     key_id, secret = _variable("AWS_ACCESS_KEY_ID"), _variable("AWS_SECRET_ACCESS_KEY")
     if bool(key_id) != bool(secret):
         missing = "AWS_SECRET_ACCESS_KEY" if key_id else "AWS_ACCESS_KEY_ID"
-        raise ConfigError(f"the credentials for the backup store are incomplete: set {missing} too")
+        raise ConfigError(f"the credentials for the S3 store are incomplete: set {missing} too")
     return (key_id, secret, _variable("AWS_SESSION_TOKEN")) if key_id else None
 
 
 def _key_from_profile(session: "Session") -> tuple[str, str, str]:
     if _SIGN_IN_SETTINGS.intersection(session.get_scoped_config()):
         raise ConfigError(
-            f"the AWS profile {session.profile or 'default'!r} uses a role or a sign-in, but backups need an "
+            f"the AWS profile {session.profile or 'default'!r} uses a role or a sign-in, but dws needs an "
             "access key; `aws configure export-credentials --format env` prints a temporary one"
         )
     providers = session.get_component("credential_provider")
@@ -127,7 +127,7 @@ def _key_from_profile(session: "Session") -> tuple[str, str, str]:
             key = credentials.get_frozen_credentials()
             return key.access_key, key.secret_key, key.token or ""
     raise ConfigError(
-        "there are no credentials for the backup store: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, "
+        "there are no credentials for the S3 store: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, "
         "or AWS_PROFILE; for a store other than Amazon S3, also set AWS_ENDPOINT_URL"
     )
 

@@ -6,11 +6,12 @@ import os
 import random
 import threading
 import time
+from collections.abc import Callable
 from contextlib import ExitStack, closing
 from functools import partial
 from http import HTTPStatus
 from math import inf
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from botocore.client import BaseClient
 from botocore.config import Config
@@ -20,16 +21,19 @@ from botocore.session import Session
 
 from dws.backup.stores.interface import StoreUnavailable
 from dws.backup.stores.s3_access import S3Access
-from dws.backup.stores.s3_failures import REQUEST_ERRORS, UNREACHABLE, diagnose
+from dws.backup.stores.s3_failures import REQUEST_ERRORS, THROTTLED, UNREACHABLE, diagnose
 from dws.errors import ConfigError
 from dws.runtime.background import in_background
 from dws.stores.memory_file import secret_path
 
 #: A request or a response, as botocore represents it.
 Document: TypeAlias = dict[str, Any]
+_Result = TypeVar("_Result")
 
 _MAX_CONNECTIONS: Final = 16
 _READ_BYTES: Final = 256 << 10
+#: While a request waits for throttling to end, its delay doubles only this often.
+_THROTTLED_DOUBLINGS: Final = 4
 #: No backup is possible without these operations. If one gets no response, the whole store counts as down.
 _ESSENTIAL: Final = ("list_objects_v2", "put_object")
 #: A backup does not depend on the bucket's settings, so a command does not wait long for them.
@@ -49,11 +53,59 @@ class RetryPolicy(NamedTuple):
     retry_for_s: float = 30.0
     #: A download that still makes progress fails after this long.
     download_s: float = 1800.0
+    #: For this long, a throttled request is repeated without using up its attempts.
+    throttled_for_s: float = 0.0
 
     @property
     def give_up_s(self) -> float:
         """About how long a request to a silent store takes to fail."""
         return self.timeout_s + self.retry_for_s
+
+
+class Retrier:
+    """Repeats the failed requests to one store, and explains the last failure. It is thread-safe."""
+
+    def __init__(self) -> None:
+        self.succeeded_at = -inf
+        self._closed = threading.Event()
+        self._outage = (-inf, "")
+        """Until when requests fail at once, and why. Otherwise each cleanup step would wait as long again."""
+
+    def run(
+        self, policy: RetryPolicy, failure: str, operation: str, attempt: Callable[[], _Result]
+    ) -> _Result:
+        """Return the result of `attempt`. An error's message starts with `failure`."""
+        attempts, throttles, deadline, started_at = 0, 0, inf, time.monotonic()
+        attempts_max = min(policy.attempts, _ATTEMPTS_MAX.get(operation, inf))
+        while time.monotonic() >= self._outage[0]:
+            try:
+                response = attempt()
+            except REQUEST_ERRORS as error:
+                cause, detail = diagnose(error, operation)
+                delay_s = policy.first_delay_s * random.uniform(0.5, 1)
+                if cause is THROTTLED and time.monotonic() < started_at + policy.throttled_for_s:
+                    delay_s *= 2 ** min(throttles, _THROTTLED_DOUBLINGS)
+                    throttles += 1
+                    is_last = False
+                else:
+                    delay_s *= 2**attempts
+                    attempts += 1
+                    deadline = min(deadline, time.monotonic() + policy.retry_for_s)
+                    is_last = attempts >= attempts_max or time.monotonic() + delay_s > deadline
+                if cause.is_transient and not is_last and not self._closed.wait(delay_s):
+                    continue
+                is_silent = cause.is_transient and not isinstance(error, ClientError)
+                if is_silent and operation in _ESSENTIAL and self.succeeded_at < started_at:
+                    self._outage = (time.monotonic() + policy.give_up_s, f"{cause.text} ({detail})")
+                tried = f" after {attempts + throttles} attempts" if attempts > 1 else ""
+                raise cause.error_type(f"{failure}{tried}: {cause.text} ({detail})") from error
+            self.succeeded_at = time.monotonic()
+            return response
+        raise StoreUnavailable(f"{failure}: {self._outage[1]}")
+
+    def close(self) -> None:
+        """End the retries of all threads."""
+        self._closed.set()
 
 
 class S3Client:
@@ -63,10 +115,7 @@ class S3Client:
         self._bucket = bucket
         self._store_name = access.endpoint or "Amazon S3"
         self._policy = policy
-        self._closed = threading.Event()
-        self._succeeded_at = -inf
-        self._outage = (-inf, "")
-        """Until when requests fail at once, and why. Otherwise each cleanup step would wait as long again."""
+        self._retrier = Retrier()
         with ExitStack() as stack:
             ca_file = stack.enter_context(secret_path(access.ca_pem.encode())) if access.ca_pem else None
             self._client = stack.enter_context(closing(_create_client(access, ca_file, policy.timeout_s)))
@@ -78,8 +127,9 @@ class S3Client:
         `action` completes the error message "cannot …".
         """
         failure = f"cannot {action} at {self._store_name}"
-        request = partial(self._with_retries, failure, operation, parameters)
-        if self._succeeded_at > -inf or not operation.startswith("list_"):
+        attempt = partial(self._attempt, operation, parameters)
+        request = partial(self._retrier.run, self._policy, failure, operation, attempt)
+        if self._retrier.succeeded_at > -inf or not operation.startswith("list_"):
             return request()
         # Each command starts with a listing. It gets an overall limit, because the socket's timeout does not
         # cover DNS, and applies to each of the store's addresses in turn.
@@ -89,32 +139,9 @@ class S3Client:
         except TimeoutError:
             raise StoreUnavailable(f"{failure}: {UNREACHABLE.text} (no response in {limit_s:g} s)") from None
 
-    def _with_retries(self, failure: str, operation: str, parameters: Document) -> Document:
-        attempts, deadline, started_at = 0, inf, time.monotonic()
-        attempts_max = min(self._policy.attempts, _ATTEMPTS_MAX.get(operation, inf))
-        while time.monotonic() >= self._outage[0]:
-            try:
-                response = self._attempt(operation, parameters)
-            except REQUEST_ERRORS as error:
-                cause, detail = diagnose(error, operation)
-                delay_s = self._policy.first_delay_s * 2**attempts * random.uniform(0.5, 1)
-                attempts += 1
-                deadline = min(deadline, time.monotonic() + self._policy.retry_for_s)
-                is_last = attempts >= attempts_max or time.monotonic() + delay_s > deadline
-                if cause.is_transient and not is_last and not self._closed.wait(delay_s):
-                    continue
-                is_silent = cause.is_transient and not isinstance(error, ClientError)
-                if is_silent and operation in _ESSENTIAL and self._succeeded_at < started_at:
-                    self._outage = (time.monotonic() + self._policy.give_up_s, f"{cause.text} ({detail})")
-                tried = f" after {attempts} attempts" if attempts > 1 else ""
-                raise cause.error_type(f"{failure}{tried}: {cause.text} ({detail})") from error
-            self._succeeded_at = time.monotonic()
-            return response
-        raise StoreUnavailable(f"{failure}: {self._outage[1]}")
-
     def close(self) -> None:
         """Close the connections, and end the retries of other threads."""
-        self._closed.set()
+        self._retrier.close()
         self._resources.close()
 
     def _attempt(self, operation: str, parameters: Document) -> Document:

@@ -47,7 +47,7 @@ _FULL: Final = Cause(
 _RAISE_CAP: Final = "raise the cap in the store's account, or wait until it is reset"
 _DOWNLOAD_CAP: Final = Cause(f"the cap on downloads is reached; {_RAISE_CAP}", error_type=StoreUnavailable)
 _REQUEST_CAP: Final = Cause(f"the cap on requests is reached; {_RAISE_CAP}", error_type=StoreUnavailable)
-_THROTTLED: Final = _transient("the store is throttling requests; try again later")
+THROTTLED: Final = _transient("the store is throttling requests; try again later")
 _SLOW: Final = _transient("the store is too slow, and the request timed out")
 _BROKEN: Final = _transient("the connection to the store broke, or damaged the data")
 _FAILING: Final = _transient("the store is unavailable, or has an internal error")
@@ -62,7 +62,7 @@ _REFUSED: Final = Cause("the store refused the request")
 
 _CODES: Final = {
     _FULL: "QuotaExceeded InsufficientStorage XMinioStorageFull XMinioAdminBucketQuotaExceeded",
-    _THROTTLED: "SlowDown Throttling TooManyRequests RequestLimitExceeded",
+    THROTTLED: "SlowDown SlowDownRead Throttling TooManyRequests RequestLimitExceeded",
     _SLOW: "RequestTimeout",
     _BROKEN: "BadDigest ClientDisconnect",
     # MinIO also answers like this when its disk fills up during an upload.
@@ -104,7 +104,7 @@ _BY_STATUS: Final = {
     405: _UNSUPPORTED,
     408: _SLOW,
     413: Cause("the upload is too large for the store or its proxy; raise the limit on request bodies"),
-    429: _THROTTLED,
+    429: THROTTLED,
     501: _UNSUPPORTED,
     504: _SLOW,
     507: _FULL,
@@ -112,7 +112,11 @@ _BY_STATUS: Final = {
 _PERMISSIONS: Final = {
     "list_objects_v2": "s3:ListBucket",
     "list_object_versions": "s3:ListBucketVersions",
-    "get_object": "s3:GetObject (s3:GetObjectVersion for --as-of)",
+    "get_object": "s3:GetObject (s3:GetObjectVersion for versions)",
+    "get_object_tagging": "s3:GetObjectTagging (s3:GetObjectVersionTagging for versions)",
+    "get_object_retention": "s3:GetObjectRetention",
+    "get_object_legal_hold": "s3:GetObjectLegalHold",
+    "list_buckets": "s3:ListAllMyBuckets",
     "put_object": "s3:PutObject",
     "delete_object": "s3:DeleteObject",
     "delete_objects": "s3:DeleteObject",
@@ -133,6 +137,13 @@ def diagnose(error: Exception, operation: str = "") -> tuple[Cause, str]:
         detail = str(getattr(error, "kwargs", {}).get("error", error))
         cause = _cause_without_response(error, detail)
     return cause, "".join(it if it.isprintable() else " " for it in detail[:_MAX_DETAIL_LENGTH])
+
+
+def refusal_behind(error: DwsError) -> tuple[int, str]:
+    """Return the HTTP status and the S3 error code that caused `error`, or 0 and "" without a response."""
+    if not isinstance(cause := error.__cause__, exceptions.ClientError):
+        return 0, ""
+    return cause.response["ResponseMetadata"]["HTTPStatusCode"], cause.response["Error"]["Code"]
 
 
 def _cause_of_response(status: int, code: str, message: str) -> Cause:

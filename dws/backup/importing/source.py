@@ -1,0 +1,321 @@
+"""The S3 server that an import reads. Nothing here can write to it.
+
+`Unreadable` concerns one version, `StoreUnavailable` the whole source, and any other error one bucket.
+"""
+
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from functools import cached_property, partial
+from http import HTTPStatus
+from typing import Final, TypeVar
+
+from dws.backup.importing.source_content import CHANGED, SourceContent, check_unchanged
+from dws.backup.importing.source_documents import (
+    LEGAL_HOLD,
+    LOCK_MODE,
+    BucketListing,
+    ListingPage,
+    encryption_obstacle,
+    grouped_by_key,
+    labels_in,
+    parse_buckets,
+    parse_lock,
+    parse_page,
+    parse_tags,
+)
+from dws.backup.importing.source_versions import (
+    NULL_VERSION,
+    Details,
+    Labels,
+    SourceKey,
+    SourceVersion,
+    Unreadable,
+)
+from dws.backup.stores.interface import StoreDenied, StoreError, StoreUnavailable
+from dws.backup.stores.s3_access import S3Access
+from dws.backup.stores.s3_client import RetryPolicy
+from dws.backup.stores.s3_failures import NotSupported, refusal_behind
+from dws.backup.stores.s3_reader import Request, S3Reader
+from dws.errors import DwsError, IntegrityError, NotFound
+
+_Result = TypeVar("_Result")
+
+_RETRIES: Final = RetryPolicy(first_delay_s=0.1, timeout_s=20.0, retry_for_s=15.0, throttled_for_s=60.0)
+_PROBE_ATTEMPTS: Final = 3
+_PAGE_KEYS: Final = 1000
+#: The source counts as down once this many versions in a row have used up their retries.
+_FAILURES_MAX: Final = 32
+
+
+class Source:
+    """An S3 server. With `decrypt`, objects that the server itself has encrypted can be read too."""
+
+    def __init__(
+        self, access: S3Access, retries: RetryPolicy | None = None, *, decrypt: bool = False
+    ) -> None:
+        self._reader = S3Reader(access, retries or _RETRIES)
+        self._decrypt = decrypt
+        self._buckets: dict[str, SourceBucket] = {}
+
+    @property
+    def downloaded_bytes(self) -> int:
+        """The content of all closed downloads, without listings and headers."""
+        return sum(bucket.downloaded_bytes for bucket in self._buckets.values())
+
+    def listing(self) -> BucketListing:
+        return self._reader.fetch("list the buckets", Request("list_buckets"), parse_buckets)
+
+    def bucket(self, name: str) -> "SourceBucket":
+        return self._buckets.setdefault(name, SourceBucket(self._reader, name, decrypt=self._decrypt))
+
+    def close(self) -> None:
+        self._reader.close()
+
+
+class SourceBucket:
+    """A bucket of the source. It is thread-safe."""
+
+    def __init__(self, reader: S3Reader, name: str, *, decrypt: bool) -> None:
+        self.name = name
+        self.downloaded_bytes = 0
+        self._reader = reader
+        self._decrypt = decrypt
+        self._lock = threading.Lock()
+        self._failures_in_a_row = 0
+        self._may_read_tags: bool | None = None
+        self._supports_tags = True
+
+    def setting(self, subresource: str) -> bytes | None:
+        """Return a document such as `lifecycle`, or None if the bucket or the store has no such setting."""
+        request = Request("get_bucket_setting", self.name, query={subresource: ""})
+        try:
+            body = self._fetch(f"read the {subresource} setting of", request, bytes)
+        except StoreError as error:
+            status, code = refusal_behind(error)
+            if isinstance(error, NotSupported) or (status == HTTPStatus.NOT_FOUND and code):
+                return None
+            raise
+        # A store that ignores an unknown parameter answers with a listing.
+        return body if body and b"<ListBucketResult" not in body[:200] else None
+
+    def keys(self) -> Iterator[SourceKey]:
+        """Yield the keys in the order of their UTF-8 bytes, which is also the order of Python's strings."""
+        return grouped_by_key(self._versions(), self.name)
+
+    def open(self, version: SourceVersion) -> SourceContent:
+        """Start to download exactly this version. The result is a context manager."""
+        return SourceContent(
+            self._reader,
+            self._content_request(version),
+            version,
+            describe=partial(self._describe, version, is_head=False),
+            explain=self._explain,
+            on_close=self._count_download,
+        )
+
+    def details(self, version: SourceVersion) -> Details:
+        """Ask the source for a version's headers, tags and lock."""
+        request = self._content_request(version)._replace(is_head=True)
+        try:
+            connection = self._reader.retry("read it", request.operation, partial(self._reader.send, request))
+        except StoreError as error:
+            raise self._explain(error) from error
+        headers = connection.headers
+        self._reader.release(connection)
+        check_unchanged(version, headers)
+        details = self._describe(version, headers, is_head=True)
+        self._count_download(0, True)
+        return details
+
+    def labels(self, version: SourceVersion) -> Labels:
+        """Return a version's tags and lock, from the listing if possible.
+
+        A policy can hide the tags of only some keys from the listing. So ask `details` before removing tags.
+        """
+        listed = version.listed_labels
+        try:
+            if listed and (listed.tags or self._shows_tags(version)):
+                return listed
+        except (StoreError, IntegrityError) as error:
+            raise self._explain(error) from error
+        return self.details(version).labels
+
+    def _fetch(
+        self,
+        verb: str,
+        request: Request,
+        parse: Callable[[bytes], _Result],
+        policy: RetryPolicy | None = None,
+    ) -> _Result:
+        try:
+            return self._reader.fetch(f"{verb} s3://{self.name}", request, parse, policy)
+        except StoreError as error:
+            if refusal_behind(error)[1] != "NoSuchBucket":
+                raise
+            where = f"s3://{self.name} does not exist at {self._reader.store_name}"
+            raise NotFound(f"the bucket {where}; check its name and AWS_ENDPOINT_URL") from error
+
+    def _versions(self) -> Iterator[SourceVersion]:
+        read_page = self._page_of_versions
+        try:
+            page = read_page({})
+        except StoreError as error:
+            # A plain listing of a bucket with versions would leave them behind without a word.
+            if isinstance(error, StoreUnavailable) or self._may_have_versions():
+                raise
+            read_page = self._page_of_objects
+            page = read_page({})
+        yield from page.versions
+        while position := page.following:
+            page = read_page(position)
+            if page.following == position:
+                raise StoreError(f"cannot list s3://{self.name}: the store repeats a page of its listing")
+            yield from page.versions
+
+    def _may_have_versions(self) -> bool:
+        try:
+            document = self.setting("versioning") or b""
+        except StoreDenied:
+            return True
+        return b">Enabled<" in document or b">Suspended<" in document
+
+    def _page_of_versions(self, position: Mapping[str, str]) -> ListingPage:
+        try:
+            return self._page("list_object_versions", {"versions": "", "metadata": "true", **position})
+        except StoreUnavailable:
+            raise
+        except StoreError:
+            # Other stores may refuse MinIO's parameter, and MinIO writes invalid XML for some header names.
+            return self._page("list_object_versions", {"versions": "", **position})
+
+    def _page_of_objects(self, position: Mapping[str, str]) -> ListingPage:
+        return self._page("list_objects_v2", {"list-type": "2", **position})
+
+    def _page(self, operation: str, query: dict[str, str]) -> ListingPage:
+        request = Request(
+            operation, self.name, query=query | {"encoding-type": "url", "max-keys": str(_PAGE_KEYS)}
+        )
+        parse = partial(parse_page, has_versions="versions" in query, decrypt=self._decrypt)
+        return self._fetch("list", request, parse)
+
+    def _content_request(self, version: SourceVersion) -> Request:
+        if version.obstacle:
+            raise Unreadable(version.obstacle)
+        headers = {"if-match": f'"{version.etag}"'} if version.etag else {}
+        return Request("get_object", self.name, version.key, _selector(version), headers)
+
+    def _fetch_label(
+        self, version: SourceVersion, subresource: str, parse: Callable[[bytes], _Result]
+    ) -> _Result:
+        operation = f"get_object_{subresource.replace('-', '_')}"
+        request = Request(operation, self.name, version.key, {subresource: "", **_selector(version)})
+        return self._reader.fetch(f"read its {subresource}", request, parse)
+
+    def _describe(self, version: SourceVersion, headers: dict[str, str], *, is_head: bool) -> Details:
+        if obstacle := encryption_obstacle(headers, self._decrypt):
+            raise Unreadable(obstacle)
+        if "x-amz-missing-meta" in headers:
+            raise Unreadable("it has metadata that the source cannot send as HTTP headers")
+        try:
+            tags = self._tags(version, headers, is_head)
+            # Headers leave out a lock that the credentials may not read. MinIO's listing does not.
+            if listed := version.listed_labels:
+                return Details(headers, listed._replace(tags=tags))
+            return Details(headers, labels_in(headers | self._hidden_lock(version, headers), tags))
+        except (StoreError, IntegrityError) as error:
+            raise self._explain(error) from error
+        except ValueError as error:
+            raise Unreadable(f"the source sent an invalid lock or number of tags: {error}") from error
+
+    def _tags(
+        self, version: SourceVersion, headers: Mapping[str, str], is_head: bool
+    ) -> tuple[tuple[str, str], ...]:
+        count, listed = int(headers.get("x-amz-tagging-count", 0)), version.listed_labels
+        if listed and len(listed.tags) == count:
+            return listed.tags
+        if count:
+            return self._fetch_label(version, "tagging", parse_tags)
+        # MinIO always sends the count. Other stores send it only for a GET, and only with the permission.
+        if listed or headers.get("server", "").startswith("MinIO"):
+            return ()
+        if self._shows_tags(version) and not (is_head and self._supports_tags):
+            return ()
+        return self._fetch_label(version, "tagging", parse_tags)
+
+    def _shows_tags(self, version: SourceVersion) -> bool:
+        """Return False if the credentials may not read tags. Only the bucket's first version is tried."""
+        if self._may_read_tags is None:
+            try:
+                self._fetch_label(version, "tagging", parse_tags)
+            except StoreDenied:
+                self._may_read_tags = False
+                return False
+            except StoreError as error:
+                if not _is_absent(error):
+                    raise
+                self._supports_tags = False
+            self._may_read_tags = True
+        return self._may_read_tags
+
+    def _hidden_lock(self, version: SourceVersion, headers: Mapping[str, str]) -> dict[str, str]:
+        """Ask for the parts of a lock that `headers` lack, so that a missing permission causes an error."""
+        found: dict[str, str] = {}
+        for name, subresource in ((LOCK_MODE, "retention"), (LEGAL_HOLD, "legal-hold")):
+            if name not in headers and self._may_have_locks:
+                try:
+                    found |= self._fetch_label(version, subresource, parse_lock)
+                except StoreError as error:
+                    if not _is_absent(error):
+                        raise
+        return found
+
+    @cached_property
+    def _may_have_locks(self) -> bool:
+        try:
+            return b">Enabled<" in (self.setting("object-lock") or b"")
+        except StoreDenied:
+            return self._may_have_versions()
+
+    def _count_download(self, size_bytes: int, is_complete: bool) -> None:
+        with self._lock:
+            self.downloaded_bytes += size_bytes
+            if is_complete:
+                self._failures_in_a_row = 0
+
+    def _explain(self, error: DwsError) -> DwsError:
+        """Return Unreadable if a failed request concerns only its version, and otherwise StoreUnavailable."""
+        status, code = refusal_behind(error)
+        if status == HTTPStatus.PRECONDITION_FAILED:
+            return Unreadable(CHANGED)
+        if status == HTTPStatus.NOT_FOUND:
+            return Unreadable("it was deleted from the source during the import")
+        if code in ("AccessDenied", "InvalidObjectState"):
+            return Unreadable(str(error))
+        with self._lock:
+            self._failures_in_a_row += isinstance(error, StoreUnavailable)
+            if self._failures_in_a_row >= _FAILURES_MAX:
+                return StoreUnavailable(
+                    f"{_FAILURES_MAX} objects of s3://{self.name} failed in a row; the last: {error}"
+                )
+        # A listing fails too if the source is down, or if the credentials have expired.
+        probe = Request("list_objects_v2", self.name, query={"list-type": "2", "max-keys": "1"})
+        try:
+            self._fetch("read", probe, bytes, self._reader.policy._replace(attempts=_PROBE_ATTEMPTS))
+        except StoreError as outage:
+            return StoreUnavailable(str(outage))
+        return Unreadable(str(error))
+
+
+def _selector(version: SourceVersion) -> dict[str, str]:
+    """Return the parameters that select a version. A store without versions may refuse even the null ID."""
+    return (
+        {} if version.version_id == NULL_VERSION and version.is_latest else {"versionId": version.version_id}
+    )
+
+
+def _is_absent(error: StoreError) -> bool:
+    """Return True if a request for tags or a lock failed because the object or its store has none."""
+    return isinstance(error, NotSupported) or refusal_behind(error)[1] in (
+        "InvalidRequest",
+        "InvalidArgument",
+    )

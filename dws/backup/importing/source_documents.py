@@ -1,0 +1,142 @@
+"""Parsers for the listings, tags and locks of an import's source. They raise ValueError for bad input."""
+
+from collections.abc import Iterable, Iterator, Mapping
+from datetime import UTC, datetime
+from heapq import merge
+from itertools import groupby
+from operator import attrgetter
+from typing import Final, NamedTuple
+from urllib.parse import parse_qsl, unquote_plus
+from xml.etree.ElementTree import Element
+
+from dws.backup.importing.source_versions import NULL_VERSION, Labels, SourceKey, SourceVersion
+from dws.backup.stores.interface import StoreError
+from dws.backup.stores.s3_reader import parse_xml
+
+ENCRYPTION: Final = "x-amz-server-side-encryption"
+LOCK_MODE: Final = "x-amz-object-lock-mode"
+LEGAL_HOLD: Final = "x-amz-object-lock-legal-hold"
+_RETAIN_UNTIL: Final = "x-amz-object-lock-retain-until-date"
+_ENTRIES: Final = ("Version", "DeleteMarker", "Contents")
+
+
+class BucketListing(NamedTuple):
+    """A store's buckets, with the Unix time of each one's creation."""
+
+    owner_id: str
+    created_at: dict[str, float]
+
+
+class ListingPage(NamedTuple):
+    """Versions by key, newest first. `following` has the parameters for the next page, if there is one."""
+
+    versions: list[SourceVersion]
+    following: dict[str, str]
+
+
+def parse_buckets(body: bytes) -> BucketListing:
+    root = parse_xml(body, "ListAllMyBucketsResult")
+    dates = {it.findtext("Name", ""): it.findtext("CreationDate") for it in root.iter("Bucket")}
+    created_at = {name: _unix_time(date) if date else 0.0 for name, date in sorted(dates.items())}
+    return BucketListing(root.findtext("Owner/ID", ""), created_at)
+
+
+def parse_page(body: bytes, *, has_versions: bool, decrypt: bool) -> ListingPage:
+    """Parse the response to ListObjectVersions or to ListObjectsV2."""
+    root = parse_xml(body, "ListVersionsResult" if has_versions else "ListBucketResult")
+    is_encoded = root.findtext("EncodingType") == "url"
+
+    def key_in(parent: Element, name: str) -> str:
+        text = parent.findtext(name, "")
+        return unquote_plus(text, errors="strict") if is_encoded else text
+
+    versions = [_version(it, key_in(it, "Key"), decrypt) for it in root if it.tag in _ENTRIES]
+    if root.findtext("IsTruncated") == "false":
+        return ListingPage(_in_order(versions), {})
+    markers = {
+        "key-marker": key_in(root, "NextKeyMarker"),
+        "version-id-marker": root.findtext("NextVersionIdMarker"),
+        "continuation-token": root.findtext("NextContinuationToken"),
+    }
+    if not (following := {name: value for name, value in markers.items() if value}):
+        raise ValueError("the store did not say where its listing continues")
+    return ListingPage(_in_order(versions), following)
+
+
+def grouped_by_key(versions: Iterable[SourceVersion], bucket: str) -> Iterator[SourceKey]:
+    """Group a listing by key. Raises StoreError unless the keys ascend, which a comparison relies on."""
+    previous = ""
+    for key, group in groupby(versions, attrgetter("key")):
+        if key <= previous:
+            raise StoreError(
+                f"cannot import s3://{bucket}: the store lists {key!r} after {previous!r}, but an import "
+                "needs the keys in ascending order; copy this bucket with rclone or `mc mirror`"
+            )
+        previous = key
+        # A key's versions can be listed again if the version at the end of a page is deleted meanwhile.
+        distinct = {it.version_id: it for it in group}
+        yield SourceKey(key, tuple(reversed(distinct.values())))
+
+
+def parse_tags(body: bytes) -> tuple[tuple[str, str], ...]:
+    tags = parse_xml(body, "Tagging").iter("Tag")
+    return tuple(sorted((it.findtext("Key", ""), it.findtext("Value", "")) for it in tags))
+
+
+def parse_lock(body: bytes) -> dict[str, str]:
+    """Return a version's retention or its legal hold in the form of headers."""
+    root = parse_xml(body, "Retention", "LegalHold", "ObjectLockRetention", "ObjectLockLegalHold")
+    names = {"Mode": LOCK_MODE, "RetainUntilDate": _RETAIN_UNTIL, "Status": LEGAL_HOLD}
+    return {names[it.tag]: it.text or "" for it in root if it.tag in names}
+
+
+def labels_in(headers: Mapping[str, str], tags: tuple[tuple[str, str], ...]) -> Labels:
+    mode = headers.get(LOCK_MODE, "").upper()
+    until = _unix_time(headers.get(_RETAIN_UNTIL, "")) if mode else 0.0
+    return Labels(tags, mode, until, headers.get(LEGAL_HOLD, "").upper() == "ON")
+
+
+def encryption_obstacle(headers: Mapping[str, str], decrypt: bool) -> str:
+    """Return why an object's encryption prevents its import, or "" if it does not."""
+    if f"{ENCRYPTION}-customer-algorithm" in headers:
+        return "it is encrypted with a key that only its application has (SSE-C)"
+    if ENCRYPTION in headers and not decrypt:
+        return "it is encrypted in the source, and dws would store it unencrypted; --decrypt allows that"
+    return ""
+
+
+def bare_etag(text: str) -> str:
+    return text.removeprefix("W/").strip('"')
+
+
+def _version(entry: Element, key: str, decrypt: bool) -> SourceVersion:
+    version_id = entry.findtext("VersionId") or NULL_VERSION
+    modified = _unix_time(entry.findtext("LastModified", ""))
+    is_latest = entry.findtext("IsLatest") != "false"
+    if entry.tag == "DeleteMarker":
+        return SourceVersion(key, version_id, modified, is_delete_marker=True, is_latest=is_latest)
+    obstacle, labels = "", None
+    # MinIO adds Internal to an entry whose metadata the credentials may read.
+    if entry.find("Internal") is not None:
+        # A lock that was changed later has a name in lower case, which must win, and so sorts last.
+        fields = sorted((it.tag, it.text or "") for parent in entry.findall("UserMetadata") for it in parent)
+        headers = {name.lower(): value for name, value in fields}
+        tags = parse_qsl(text, keep_blank_values=True) if (text := entry.findtext("UserTags")) else []
+        obstacle, labels = encryption_obstacle(headers, decrypt), labels_in(headers, tuple(sorted(tags)))
+    size_bytes, etag = int(entry.findtext("Size", "")), bare_etag(entry.findtext("ETag", ""))
+    if not etag.isprintable():
+        raise ValueError(f"the ETag {etag!r} is not valid")
+    return SourceVersion(key, version_id, modified, size_bytes, etag, False, obstacle, labels, is_latest)
+
+
+def _in_order(versions: list[SourceVersion]) -> list[SourceVersion]:
+    """Sort a page by key. Times can tie, so they count only if the delete markers are listed apart."""
+    runs = [list(run) for _, run in groupby(versions, attrgetter("is_delete_marker"))]
+    if len(runs) == 2:
+        versions = list(merge(*runs, key=lambda it: (it.key, not it.is_latest, -it.modified)))
+    return sorted(versions, key=attrgetter("key"))
+
+
+def _unix_time(text: str) -> float:
+    moment = datetime.fromisoformat(text)
+    return (moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp()

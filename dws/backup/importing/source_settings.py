@@ -1,0 +1,152 @@
+"""Translates the settings of a bucket at the source into those of a dws bucket."""
+
+from collections.abc import Callable, Iterator
+from typing import Final
+from xml.etree.ElementTree import Element
+
+from msgspec.structs import replace
+
+from dws.backup.importing.read_policy import with_read_policy
+from dws.backup.stores.interface import StoreDenied
+from dws.errors import BadRequest
+from dws.tenancy.bucket_history import HistoryChange, changed
+from dws.tenancy.records import ENABLED, Bucket
+from dws.web.s3.wire.errors import S3Error
+from dws.web.s3.wire.periods import DAY_S
+from dws.web.s3.wire.settings import cors, lifecycle
+from dws.web.s3.wire.settings.lock import VERSIONING_STATES, parse_lock
+from dws.web.s3.wire.tags import BUCKET_TAGS_MAX, parse_tagging
+from dws.web.s3.wire.xml import choice, parse
+
+#: Receives the reason why a setting, or a part of one, is left out.
+Omit = Callable[[str], None]
+
+#: The settings that dws lacks, by their subresource.
+_LACKING: Final = {
+    "encryption": "default encryption is not imported, because dws does not encrypt objects",
+    "notification": "notifications are not imported, because dws sends none",
+    "replication": "replication is not imported; for an off-site copy, use `dws backup-schedule`",
+    "website": "the website configuration is not imported; to serve a site, use `dws domain add`",
+}
+#: The lifecycle actions that dws lacks. A rule deletes no more without them, unlike without a condition.
+_LACKING_ACTIONS: Final = (
+    "Transition", "NoncurrentVersionTransition", "DelMarkerExpiration", "AllVersionsExpiration",
+    "ExpiredObjectAllVersions",
+)  # fmt: skip
+
+
+def read_settings(imported: Bucket, fetch: Callable[[str], bytes | None], omit: Omit) -> Bucket:
+    """Return the settings of a bucket at the source, as far as dws can express them.
+
+    Args:
+        imported: The result of the previous run. If a setting cannot be read now, it keeps that value, unless
+            it publishes or deletes objects.
+        fetch: Returns the document of a subresource, or None if there is none.
+    """
+    bucket = replace(imported.with_visibility(False), lifecycle=())
+    for subresource in (*_TRANSLATIONS, *_LACKING):
+        try:
+            document = fetch(subresource) or b""
+            if subresource in _TRANSLATIONS:
+                bucket = _TRANSLATIONS[subresource](bucket, document, omit)
+            elif len(_tree(document)):
+                omit(_LACKING[subresource])
+        except StoreDenied:
+            omit(f"the {subresource} setting is not imported, because this access key may not read it")
+        except S3Error as error:
+            omit(f"the {subresource} setting is not imported: {error}")
+    return bucket
+
+
+def _tree(document: bytes) -> Element:
+    return parse(document) if document else Element("")
+
+
+def _with_versioning(bucket: Bucket, document: bytes, omit: Omit) -> Bucket:
+    tree = _tree(document)
+    excluded = [it.text or "" for it in tree.iterfind("ExcludedPrefixes/Prefix")]
+    if excluded := excluded + ["folders"] * (tree.findtext("ExcludeFolders") == "true"):
+        omit(f"dws cannot exclude {', '.join(excluded)} from versioning, and will keep their versions too")
+    if "Enabled" in (tree.findtext("MfaDelete"), tree.findtext("MFADelete")):
+        omit("MFA delete is not imported; use Object Lock to protect versions")
+    status = tree.find("Status")
+    return bucket if status is None else replace(bucket, versioning=choice(status, VERSIONING_STATES))
+
+
+def _with_lock(bucket: Bucket, document: bytes, _: Omit) -> Bucket:
+    if not _tree(document).findtext("ObjectLockEnabled"):
+        return bucket
+    return replace(bucket, object_lock=parse_lock(document), versioning=ENABLED)
+
+
+def _with_lifecycle(bucket: Bucket, document: bytes, omit: Omit) -> Bucket:
+    for number, node in enumerate(_tree(document).iterfind("Rule"), 1):
+        label = f"the lifecycle rule {node.findtext('ID') or number}"
+        if lacking := sorted(set(_remove_lacking_actions(node))):
+            omit(f"{label} loses {' and '.join(lacking)}, which dws does not support")
+        _join_conditions(node)
+        try:
+            rule = lifecycle.parse_rule(node)
+            # The source waits for the next midnight after an age is reached, and dws does not.
+            ages_s = {it: getattr(rule, it) for it in ("expire_s", "noncurrent_s", "abort_s")}
+            rule = replace(rule, **{it: age_s + DAY_S for it, age_s in ages_s.items() if age_s})
+            if rule.expires_anything or rule.abort_s:
+                rules = changed(bucket, HistoryChange(lifecycle=(*bucket.lifecycle, rule)), {}, 0.0).lifecycle
+                bucket = replace(bucket, lifecycle=rules)
+        except (S3Error, BadRequest) as error:
+            omit(f"{label} is not imported: {error}")
+    return bucket
+
+
+def _remove_lacking_actions(rule: Element) -> Iterator[str]:
+    """Remove the actions that dws lacks, and yield the names of those that had an effect."""
+    for parent in (rule, *rule.findall("Expiration")):
+        for action in [it for it in parent if it.tag in _LACKING_ACTIONS]:
+            parent.remove(action)
+            if "".join(action.itertext()).strip() not in ("", "false"):
+                yield action.tag
+
+
+def _join_conditions(rule: Element) -> None:
+    """Add the And that MinIO leaves out around a prefix and a size."""
+    if (selection := rule.find("Filter")) is not None and len(selection) > 1:
+        joined = Element("And")
+        joined.extend(selection)
+        selection[:] = [joined]
+
+
+def _with_cors(bucket: Bucket, document: bytes, _: Omit) -> Bucket:
+    # Without rules, dws allows every origin, as MinIO does.
+    return replace(bucket, cors=cors.parse_rules(document) if len(_tree(document)) else ())
+
+
+def _with_tags(bucket: Bucket, document: bytes, _: Omit) -> Bucket:
+    return replace(bucket, tags=parse_tagging(document, BUCKET_TAGS_MAX) if document else ())
+
+
+def _with_policy(bucket: Bucket, document: bytes, omit: Omit) -> Bucket:
+    return with_read_policy(bucket, document, omit) if document else bucket
+
+
+def _with_access_block(bucket: Bucket, document: bytes, _: Omit) -> Bucket:
+    """Follow Amazon's setting that turns a public policy off."""
+    is_blocked = _tree(document).findtext("RestrictPublicBuckets", "").lower() == "true"
+    return bucket.with_visibility(False) if is_blocked else bucket
+
+
+def _without_acl(bucket: Bucket, document: bytes, omit: Omit) -> Bucket:
+    if len(_tree(document).findall("AccessControlList/Grant")) > 1 and not bucket.public:
+        omit("the grants in the bucket's ACL are not imported; use a bucket policy or access keys")
+    return bucket
+
+
+_TRANSLATIONS: Final[dict[str, Callable[[Bucket, bytes, Omit], Bucket]]] = {
+    "versioning": _with_versioning,
+    "object-lock": _with_lock,
+    "policy": _with_policy,
+    "publicAccessBlock": _with_access_block,
+    "acl": _without_acl,
+    "cors": _with_cors,
+    "tagging": _with_tags,
+    "lifecycle": _with_lifecycle,
+}

@@ -1,0 +1,241 @@
+"""Signed GET and HEAD requests to an S3 store, with raw responses. No other method can be sent.
+
+An import makes a request for each object, and botocore's client would use more CPU time for it than both
+servers together. The settings, the retries and the explanations of errors are those of `S3Client`.
+"""
+
+import hmac
+import os
+import re
+import socket
+import ssl
+import threading
+import time
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from functools import lru_cache, partial
+from hashlib import sha256
+from html import unescape
+from http import HTTPStatus
+from http.client import HTTPException
+from typing import Final, NamedTuple, TypeVar
+from urllib.parse import quote, urlsplit
+from xml.etree.ElementTree import Element, ParseError, fromstring
+
+from botocore.exceptions import ClientError, EndpointConnectionError
+from botocore.parsers import ResponseParserError
+
+from dws.backup.stores.http_connection import HttpConnection
+from dws.backup.stores.s3_access import S3Access
+from dws.backup.stores.s3_client import Retrier, RetryPolicy
+from dws.errors import ConfigError, GatewayUnreachable
+from dws.protocol.limits import MIB
+from dws.sdk.tunnel.forward_proxy import parse_proxy, proxy_url
+from dws.sdk.tunnel.trust import tls_context
+
+_Result = TypeVar("_Result")
+
+_ALGORITHM: Final = "AWS4-HMAC-SHA256"
+_EMPTY_SHA256: Final = sha256().hexdigest()
+_REGION: Final = re.compile(r"[\w-]{1,64}", re.ASCII)
+_DEFAULT_PORTS: Final = {"http": 80, "https": 443}
+_IDLE_MAX: Final = 64
+#: Enough for a listing of 1,000 long keys with their metadata and tags.
+_DOCUMENT_MAX_BYTES: Final = 32 * MIB
+
+
+class Request(NamedTuple):
+    """A request that changes nothing. `operation` is botocore's name for it, which selects error messages."""
+
+    operation: str
+    bucket: str = ""
+    key: str = ""
+    query: Mapping[str, str] = {}
+    #: These are not signed, so their names cannot start with x-amz-.
+    headers: Mapping[str, str] = {}
+    is_head: bool = False
+
+
+class S3Reader:
+    """A thread-safe, read-only client of all buckets of a store."""
+
+    def __init__(self, access: S3Access, policy: RetryPolicy) -> None:
+        if not _REGION.fullmatch(access.region):
+            raise ConfigError(f"AWS_REGION must be like us-east-1, but it is {access.region!r}")
+        self.store_name = access.endpoint or "Amazon S3"
+        self.policy = policy
+        self._access = access
+        self._retrier = Retrier()
+        self._regions: dict[str, str] = {}
+        self._tls: ssl.SSLContext | None = None
+        if not access.endpoint.startswith("http://"):
+            self._tls = ssl.create_default_context(cadata=access.ca_pem) if access.ca_pem else tls_context()
+        self._lock = threading.Lock()
+        self._idle: list[HttpConnection] = []
+        self._is_closed = False
+
+    def retry(
+        self, action: str, operation: str, attempt: Callable[[], _Result], policy: RetryPolicy | None = None
+    ) -> _Result:
+        """Call `attempt` until it succeeds. `action` completes the error message "cannot …"."""
+        failure = f"cannot {action} at {self.store_name}"
+        return self._retrier.run(policy or self.policy, failure, operation, attempt)
+
+    def fetch(
+        self,
+        action: str,
+        request: Request,
+        parse: Callable[[bytes], _Result],
+        policy: RetryPolicy | None = None,
+    ) -> _Result:
+        """Return a parsed response, with retries. `parse` raises ValueError for a malformed body."""
+        return self.retry(action, request.operation, partial(self._fetch_once, request, parse), policy)
+
+    def send(self, request: Request, *, may_change_region: bool = True) -> HttpConnection:
+        """Make one attempt, and return a successful response to `release`. Raises one of REQUEST_ERRORS."""
+        region = self._regions.get(request.bucket, self._access.region)
+        origin = self._access.endpoint or _amazon_url(region)
+        connection = self._take_idle(origin) or self._connect(origin)
+        try:
+            connection.request(_signed_head(self._access, origin, region, request))
+        except BaseException:
+            connection.close()
+            # The store has probably closed the other connections too, and each would use up an attempt.
+            self._close_idle()
+            raise
+        if (status := connection.status) < HTTPStatus.MULTIPLE_CHOICES:
+            return connection
+        named_region = connection.headers.get("x-amz-bucket-region")
+        error = _error_fields(self._read_document(connection))
+        named_region = named_region or error["Region"]
+        if may_change_region and named_region != region and _REGION.fullmatch(named_region):
+            self._regions[request.bucket] = named_region
+            return self.send(request, may_change_region=False)
+        if request.is_head and status == HTTPStatus.SERVICE_UNAVAILABLE:
+            error["Code"] = "SlowDown"  # there is no body to say so
+        raise ClientError({"Error": error, "ResponseMetadata": {"HTTPStatusCode": status}}, request.operation)
+
+    def release(self, connection: HttpConnection) -> None:
+        with self._lock:
+            if connection.is_reusable and not self._is_closed and len(self._idle) < _IDLE_MAX:
+                self._idle.append(connection)
+                return
+        connection.close()
+
+    def close(self) -> None:
+        """Close the connections, and end the retries of other threads."""
+        self._is_closed = True
+        self._retrier.close()
+        self._close_idle()
+
+    def _fetch_once(self, request: Request, parse: Callable[[bytes], _Result]) -> _Result:
+        body = self._read_document(self.send(request))
+        try:
+            return parse(body)
+        except ValueError as error:
+            raise ResponseParserError(str(error)) from error
+
+    def _read_document(self, connection: HttpConnection) -> bytes:
+        body, deadline = bytearray(), time.monotonic() + self.policy.download_s
+        try:
+            while piece := connection.read_piece():
+                body += piece
+                if len(body) > _DOCUMENT_MAX_BYTES:
+                    raise ResponseParserError(f"the response has over {_DOCUMENT_MAX_BYTES:,} bytes")
+                if time.monotonic() > deadline:
+                    raise TimeoutError(f"the response took more than {self.policy.download_s:g} s")
+        finally:
+            self.release(connection)
+        return bytes(body)
+
+    def _take_idle(self, origin: str) -> HttpConnection | None:
+        with self._lock:
+            while self._idle:
+                if (connection := self._idle.pop()).origin == origin:
+                    return connection
+                connection.close()
+        return None
+
+    def _close_idle(self) -> None:
+        with self._lock:
+            while self._idle:
+                self._idle.pop().close()
+
+    def _connect(self, origin: str) -> HttpConnection:
+        url = urlsplit(origin)
+        host, port = url.hostname or "", url.port or _DEFAULT_PORTS[url.scheme]
+        through = proxy_url(host, port, os.environ) if self._tls else ""
+        proxy = parse_proxy(through, host) if through else None
+        with ExitStack() as stack:
+            try:
+                address = (proxy.host, proxy.port) if proxy else (host, port)
+                stream = stack.enter_context(socket.create_connection(address, self.policy.timeout_s))
+                stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                if proxy:
+                    proxy.connect(stream, host, port)
+            except (OSError, UnicodeError, HTTPException, GatewayUnreachable) as error:
+                raise EndpointConnectionError(endpoint_url=origin, error=error) from error
+            if self._tls:
+                stream = self._tls.wrap_socket(stream, server_hostname=host)
+            stack.pop_all()
+        return HttpConnection(stream, origin)
+
+
+def parse_xml(body: bytes, *root_names: str) -> Element:
+    """Parse a response, dropping namespaces. Raises ValueError unless its root has one of these names."""
+    try:
+        root = fromstring(body)
+    except ParseError as error:
+        raise ValueError(f"invalid XML: {error}") from error
+    for node in root.iter():
+        node.tag = node.tag.rpartition("}")[2]
+    if root.tag not in root_names:
+        raise ValueError(f"expected {root_names[0]}, but got {root.tag}")
+    return root
+
+
+def _error_fields(body: bytes) -> dict[str, str]:
+    # An error that quotes an unusual key is not always valid XML, and a proxy's error is not XML at all.
+    text = body.decode(errors="replace")
+    found = {name: re.search(f"<{name}>([^<]*)<", text) for name in ("Code", "Message", "Region")}
+    return {name: unescape(match[1]) if match else "" for name, match in found.items()}
+
+
+def _amazon_url(region: str) -> str:
+    return f"https://s3.{region}.amazonaws.com{'.cn' if region.startswith('cn-') else ''}"
+
+
+def _signed_head(access: S3Access, origin: str, region: str, request: Request) -> bytes:
+    """Return a request as HTTP, with AWS Signature Version 4."""
+    url, method = urlsplit(origin), "HEAD" if request.is_head else "GET"
+    path = url.path + quote(f"/{request.bucket}/{request.key}" if request.key else f"/{request.bucket}")
+    query = "&".join(f"{name}={quote(value, safe='')}" for name, value in sorted(request.query.items()))
+    date = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+    host = url.netloc.removesuffix(f":{_DEFAULT_PORTS[url.scheme]}")
+    signed = {"host": host, "x-amz-content-sha256": _EMPTY_SHA256, "x-amz-date": date}
+    if access.session_token:
+        signed["x-amz-security-token"] = access.session_token
+    names, scope = ";".join(signed), f"{date[:8]}/{region}/s3/aws4_request"
+    lines = [f"{name}:{value}" for name, value in signed.items()]
+    canonical = "\n".join([method, path, query, *lines, "", names, _EMPTY_SHA256])
+    text = f"{_ALGORITHM}\n{date}\n{scope}\n{sha256(canonical.encode()).hexdigest()}"
+    signer = _signer(access.secret_access_key, scope).copy()
+    signer.update(text.encode())
+    credential = f"Credential={access.access_key_id}/{scope}"
+    headers = {
+        **signed,
+        **request.headers,
+        "authorization": f"{_ALGORITHM} {credential}, SignedHeaders={names}, Signature={signer.hexdigest()}",
+        "accept-encoding": "identity",
+        "user-agent": "dws",
+    }
+    fields = "".join([f"{name}: {value}\r\n" for name, value in headers.items()])
+    return f"{method} {path}{'?' if query else ''}{query} HTTP/1.1\r\n{fields}\r\n".encode()
+
+
+@lru_cache(16)
+def _signer(secret_key: str, scope: str) -> hmac.HMAC:
+    key = f"AWS4{secret_key}".encode()
+    for part in scope.split("/"):
+        key = hmac.digest(key, part.encode(), "sha256")
+    return hmac.new(key, digestmod="sha256")
