@@ -3,6 +3,7 @@
 import shlex
 import time
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
@@ -70,7 +71,8 @@ Examples:
 )  # fmt: skip
 @click.option(
     "--import", "imported", metavar="FILE", type=LocalPath(dir_okay=False, allow_dash=True),
-    help="Use the id and secret in this environment, INI, JSON or CSV file (- for standard input).",
+    help="Use the id and secret in this environment, INI, JSON or CSV file (- for standard input), or those"
+    " of the account NAME in MinIO's IAM export.",
 )  # fmt: skip
 @client_command
 def create(
@@ -83,8 +85,12 @@ def create(
     """
     if not (read or objects or write or deploy or admin):
         raise click.UsageError("no access given; pass --read, --objects, --write, --deploy or --admin")
-    credentials = None
-    if imported is not None:
+    credentials, is_from_export = None, False
+    if imported is not None and (is_from_export := _is_zip(imported)):
+        from dws.backup.importing.iam_export import read_export
+
+        credentials = read_export(Path(imported)).credentials_of(name)
+    elif imported is not None:
         with click.open_file(imported, "rb") as file:
             credentials = read_credentials(file)
     with session.client() as client:
@@ -94,13 +100,21 @@ def create(
         )  # fmt: skip
         key = made.key
         if session.json:
-            output.emit_json(key.document | {"secret": made.secret, "token": made.token})
-        else:
+            secrets = {} if is_from_export else {"secret": made.secret, "token": made.token}
+            output.emit_json(key.document | secrets)
+        elif not is_from_export:
             print_credentials(made)
         until = f"until {output.time_text(key.expires_at)} UTC" if key.expires_at else "until it is revoked"
         output.say(f"created the access key {key.name}: {output.printable(key.grants_text)}, {until}")
-        output.say("save the secret now; it cannot be shown again")
+        if not is_from_export:
+            output.say("save the secret now; it cannot be shown again")
         _warn_of_missing_buckets(session, client, Principal.of_key(FrontEnd.HTTP, key))
+
+
+def _is_zip(path: str) -> bool:
+    from zipfile import is_zipfile  # loaded on demand, so that the other commands start faster
+
+    return path.lower().endswith(".zip") or (Path(path).is_file() and is_zipfile(path))
 
 
 def print_credentials(made: "Credentials") -> None:

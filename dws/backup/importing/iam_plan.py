@@ -1,0 +1,160 @@
+"""The decision what to store for one account of an IAM export, and what to report. There is no I/O."""
+
+import shlex
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from dws.access.policy import has_ended
+from dws.access.principal import FrontEnd, Principal
+from dws.backup.importing.iam_export import Account
+from dws.backup.importing.iam_grants import Grants, Level, Translation, includes, translate
+from dws.errors import BadRequest
+from dws.protocol.limits import EXTRA_MAX_BYTES
+from dws.tenancy.config import ClusterConfig, top_folder
+from dws.tenancy.records import DOCUMENT, AccessKey, extra_of
+from dws.tenancy.validation import check_credentials
+
+#: The rest of a record is for the encrypted secret and its fingerprint.
+_KEY_MAX_BYTES: Final = EXTRA_MAX_BYTES - 512
+
+
+class KeyPlan(NamedTuple):
+    """The key that dws should have, or None to store nothing, and the reasons of the omissions."""
+
+    key: AccessKey | None
+    reasons: list[str]
+
+
+@dataclass(frozen=True)
+class KeyPlanner:
+    """The state against which accounts are planned.
+
+    Attributes:
+        keys: All access keys of dws by name, including the revoked ones.
+        buckets: The buckets of this import.
+        source_key_id: The id with which the import reads the source.
+    """
+
+    config: ClusterConfig
+    keys: dict[str, AccessKey]
+    buckets: Collection[str]
+    export_path: str
+    source_key_id: str
+    now: float
+
+    def plan(self, account: Account, own: AccessKey | None) -> KeyPlan:
+        """Plan one account. `own` is the valid key that an earlier import has stored for it."""
+        revoke = f"dws access-key revoke {account.key_name}"
+        still_valid = f". The key of an earlier import is unchanged; end it with `{revoke}`" if own else ""
+        if obstacle := _why_unusable(account, self.now) or ("" if own else self._conflict(account)):
+            return KeyPlan(None, [f"not imported, because {obstacle}{still_valid}"])
+        held = self._buckets_of(own) if own else set()
+        found = translate(account.rights, {*self.buckets, *held})
+        if doubt := "" if own else self._doubt(account):
+            remedy = f". To import it anyway, run `{self._command(account, found.wider)}`" * bool(found.wider)
+            return KeyPlan(None, [f"not imported, because {doubt}{remedy}"])
+        sites = {it for it in map(top_folder, found.grants) if it not in held and self._is_site(it)}
+        grants = {prefix: level for prefix, level in found.grants.items() if top_folder(prefix) not in sites}
+        losses = [*_losses(account, found), *(f"it gets no grant for the site {it}" for it in sorted(sites))]
+        if losses:
+            command = f"{revoke} && " * bool(grants or own) + self._command(account, found.wider)
+            remedy = f"To grant that, and with it more than MinIO did, run `{command}`"
+            losses = [f"{'narrowed' if grants else 'not imported'}: {'; '.join(losses)}. {remedy}"]
+        losses += self._admin_losses(account, grants)
+        if not grants:
+            return KeyPlan(None, [*losses, f"it has no grant any more{still_valid}"] if own else losses)
+        key = self._key(account, own, grants)
+        if len(extra_of(replace(key, sealed_secret=b""))[DOCUMENT].encode()) > _KEY_MAX_BYTES:
+            reason = f"its {len(grants)} grants exceed the {_KEY_MAX_BYTES:,} bytes of an access key"
+            return KeyPlan(None, [f"not imported, because {reason}{still_valid}"])
+        return KeyPlan(key, losses)
+
+    def _conflict(self, account: Account) -> str:
+        other = self.config.keys.get(account.id) or self.keys.get(account.key_name)
+        if other is None:
+            return ""
+        if other.revoked_at:
+            return f"the access key {other.name} was revoked in dws"
+        return (
+            f"dws has another access key with this {'id' if other.id == account.id else 'name'}, or the"
+            f" secret has changed in MinIO. The key {other.name} is unchanged: {other.grants_text}"
+        )
+
+    def _doubt(self, account: Account) -> str:
+        if account.is_external:
+            return "its user comes from LDAP or OpenID, and dws would not notice when that user loses access"
+        # The accounts of a former root user look the same in the export, but have no rights.
+        if account.unlisted_parent not in ("", self.source_key_id):
+            parent = account.unlisted_parent
+            return f"the export lacks its user {parent}. If that is MinIO's root user, import with its key"
+        return ""
+
+    def _is_site(self, name: str) -> bool:
+        return bool((bucket := self.config.bucket(name)) and bucket.is_site)
+
+    def _has_ended(self, key: AccessKey, prefix: str) -> bool:
+        return has_ended(Principal.of_key(FrontEnd.S3, key), prefix, self.config)
+
+    def _buckets_of(self, key: AccessKey) -> set[str]:
+        return {
+            top_folder(it) for it in (*key.read, *key.objects, *key.write) if not self._has_ended(key, it)
+        }
+
+    def _key(self, account: Account, own: AccessKey | None, grants: Grants) -> AccessKey:
+        key = own or AccessKey(account.key_name, account.id, created_at=self.now)
+        # A bucket that reuses the name of a removed one accepts only keys that are newer than the removal.
+        if any(self._has_ended(key, it) for it in grants):
+            key = replace(key, created_at=self.now)
+        read, objects, write = (tuple(it for it in grants if grants[it] is level) for level in Level)
+        return replace(key, read=read, objects=objects, write=write, expires_at=float(account.expires_at))
+
+    def _command(self, account: Account, grants: Grants) -> str:
+        flags = [word for prefix, level in grants.items() for word in (f"--{level.name.lower()}", prefix)]
+        if account.expires_at:
+            flags += ["--for", f"{max(int(account.expires_at - self.now) // 3600, 1)}h"]
+        return shlex.join(
+            ["dws", "access-key", "create", account.key_name, *flags, "--import", self.export_path]
+        )
+
+    def _admin_losses(self, account: Account, grants: Grants) -> Iterator[str]:
+        """Yield the lost rights that no grant for an imported bucket can bring back."""
+        if account.rights.may_administer:
+            yield "its admin rights are left out; `dws access-key create NAME --admin` creates an admin key"
+        if grants and account.rights.has_bucket_wildcard:
+            yield "narrowed: its policy has a wildcard for buckets, but its grants name only imported ones"
+        for bucket in filter(None, map(self.config.bucket, sorted(set(map(top_folder, grants))))):
+            if not bucket.object_lock or not includes(grants, f"/{bucket.name}/", Level.WRITE):
+                continue
+            yield f"narrowed: only admin keys can release legal holds or bypass a retention in {bucket.name}"
+            if not bucket.allows_compliance:
+                command = f"dws bucket set {bucket.name} --allow-compliance"
+                yield f"narrowed: it cannot lock objects in compliance mode until you run `{command}`"
+
+
+def _why_unusable(account: Account, now: float) -> str:
+    try:
+        check_credentials(account.id, account.secret)
+    except BadRequest as error:
+        return str(error)
+    return "it has expired" if 0 < account.expires_at <= now else account.why_inactive
+
+
+def _losses(account: Account, found: Translation) -> Iterator[str]:
+    prefixes_by_actions: dict[str, list[str]] = {}
+    for prefix, lost in found.lost.items():
+        prefixes_by_actions.setdefault(", ".join(dict.fromkeys(lost)), []).append(prefix)
+    for actions, prefixes in prefixes_by_actions.items():
+        yield f"it loses {actions} in {', '.join(prefixes)}"
+    if found.lost:
+        obstacles = dict.fromkeys(it for rule in account.rights.rules for it in rule.obstacles())
+        policies = f"its policies ({', '.join(account.policies)})"
+        if obstacles:
+            yield f"grants cannot express these parts of {policies}: {', '.join(obstacles)}"
+        else:
+            yield (
+                f"{policies} allow only a part of a grant: --read is get and list, --objects adds put and"
+                " delete, and --write adds all settings and locks"
+            )
