@@ -382,6 +382,7 @@ MOVED_NAMES = {
     "dws.nodes.balancer_ha": {"serve_ha": "dws.nodes.balancer:serve"},
     "dws.s3.permissions": {"not_signed": _ADAPTED},
     "dws.s3.policies": {"public_prefixes": _ADAPTED},
+    "dws.web.s3.operations.policies": {"public_access": "dws.web.s3.wire.policy_documents"},
     "dws.web.s3.process": {"serve": f"{_ADAPTED}:serve_s3", "serve_as_worker": f"{_ADAPTED}:serve_s3_worker"},
     "dws.web.s3.wire.bodies": {"UploadLimits": _ADAPTED},
     "dws.sdk.bucket_reuse": {"former_apps_of": "dws.bulk.undo.checks"},

@@ -3,14 +3,14 @@
 from collections.abc import Sequence
 from typing import Final
 
-from msgspec.structs import replace
-
+from dws.access.public_access import PublicAccess
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import ClusterConfig, PasswordSetting
 from dws.tenancy.passwords import FIRST_MARK
 from dws.tenancy.records import ROOT, Bucket, Domain
 
 _SAME_CALL_S: Final = 1.0
+_VISIBILITY_DETAILS: Final = ("public", "private", "no public", "listable")
 
 
 def affected_prefix(entry: AuditEntry) -> str:
@@ -19,7 +19,7 @@ def affected_prefix(entry: AuditEntry) -> str:
         return entry.detail.removesuffix(", with its certificate")
     if entry.action in ("password set", "password rm") and not entry.detail.endswith("previews only"):
         return entry.target
-    if entry.action.startswith("bucket ") and entry.detail.startswith(("public", "private", "no public")):
+    if entry.action.startswith("bucket ") and entry.detail.startswith(_VISIBILITY_DETAILS):
         return ROOT if entry.target == ROOT else f"/{entry.target}/"
     return ""
 
@@ -64,7 +64,5 @@ def _bucket_between(bucket: Bucket, before: AuditEntry | None, after: AuditEntry
         # A folder has no visibility of its own until its record is created, a moment before that entry.
         return bucket.with_visibility(None if after.at < bucket.created_at + _SAME_CALL_S else False)
     if before.detail.startswith("public: "):
-        patterns = before.detail.removeprefix("public: ").partition("; listable: ")[0].split(", ")
-        prefixes = tuple(it[:-1] for it in patterns if it.endswith("*"))
-        return replace(bucket, public=False, public_prefixes=prefixes)
+        return PublicAccess.of_audit_detail(before.detail).applied_to(bucket, "")
     return bucket.with_visibility(before.detail.startswith("public"))

@@ -159,6 +159,11 @@ def matches_chunks(chunks: Sequence[str], text: str) -> bool:
     return True
 
 
+def matches_wildcards(pattern: str, text: str) -> bool:
+    """Return True if `text` matches a pattern whose only special character is `*`, as in a bucket policy."""
+    return matches_chunks(pattern.split("*"), text) if "*" in pattern else text == pattern
+
+
 def chunks_overlap(first: Sequence[str], second: Sequence[str]) -> bool:
     """Return True if some text matches both patterns, which have the form that `matches_chunks` takes."""
     if len(first) == 1:

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from dws.access.basic_auth import PASSWORD_FILES
 from dws.access.principal import Action, FrontEnd, Principal
-from dws.access.visibility import Visibility, is_listable, stored_visibility, visibility
+from dws.access.visibility import Visibility, is_listable, is_public_marker, stored_visibility, visibility
 from dws.protocol.names import RESERVED_PREFIX
 from dws.protocol.releases import DEPLOY, Release
 from dws.protocol.urls import HEADERS, is_netlify_toml, uncompressed
@@ -117,7 +117,7 @@ def _is_open(principal: Principal, action: Action, name: str, config: ClusterCon
         return False
     if action is Action.LIST:
         return is_listable(config, name)
-    return visibility(config, name) is Visibility.PUBLIC
+    return visibility(config, name) is Visibility.PUBLIC or is_public_marker(config, name)
 
 
 def _decide_without_keys(

@@ -1,12 +1,20 @@
 """What a bucket's policy or ACL opens to everyone."""
 
+import re
 from collections.abc import Iterable, Sequence
 from itertools import chain
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from dws.tenancy.audit import FIELD_MAX_CHARS
 from dws.tenancy.records import Bucket
+
+#: A longer policy with patterns is not stored, so that the bucket's record has room for the patterns.
+_POLICY_MAX_CHARS: Final = 1024
+#: In an audit entry, this stands for omitted text. No policy can contain it.
+_OMITTED: Final = "?"
+_SEPARATOR: Final = re.compile("[,;](?= )")
 
 
 class PublicAccess(NamedTuple):
@@ -32,6 +40,17 @@ class PublicAccess(NamedTuple):
         return cls(tuple(prefixes), tuple(listable), tuple(patterns))
 
     @classmethod
+    def of_policy(cls, bucket: Bucket) -> "PublicAccess":
+        """Return what is open in a bucket whatever its `public` setting says."""
+        return cls(bucket.public_prefixes, bucket.listable_prefixes, bucket.public_patterns)
+
+    @classmethod
+    def of_audit_detail(cls, detail: str) -> "PublicAccess":
+        """Return the readable keys that an audit entry, which starts with "public: ", names in full."""
+        resources = detail.removeprefix("public: ").partition("; listable: ")[0].split(", ")
+        return cls.of(it for it in resources if _OMITTED not in it)
+
+    @classmethod
     def union(cls, parts: Sequence["PublicAccess"]) -> "PublicAccess":
         return cls(*(tuple(dict.fromkeys(chain(*field))) for field in zip(*parts, strict=True)))
 
@@ -48,10 +67,16 @@ class PublicAccess(NamedTuple):
             bucket = replace(
                 bucket, public=rest, public_prefixes=self.readable, public_patterns=self.patterns
             )
+        if bucket.public_patterns and len(policy) > _POLICY_MAX_CHARS:
+            policy = ""
         return replace(bucket, listable_prefixes=self.listable, policy=policy)
 
     def __str__(self) -> str:
         """Return the detail of the audit entry that records this access."""
         parts = {"public": self.resources, "listable": [f"{prefix}*" for prefix in self.listable]}
-        texts = (f"{label}: {', '.join(keys)}" for label, keys in parts.items() if keys)
-        return "; ".join(texts) or "no public access"
+        # A key that is split or cut off could be read back as a wider one.
+        lists = {
+            label: ", ".join(_SEPARATOR.sub(_OMITTED, it) for it in keys) for label, keys in parts.items()
+        }
+        text = "; ".join(f"{label}: {keys}" for label, keys in lists.items() if keys) or "no public access"
+        return text if len(text) <= FIELD_MAX_CHARS else text[: FIELD_MAX_CHARS - 1] + _OMITTED

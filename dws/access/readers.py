@@ -7,7 +7,9 @@ from typing import NamedTuple
 from dws.access.exposure import Guards, Transition
 from dws.access.password_settings import setting_for
 from dws.access.replaced_pages import is_public
-from dws.protocol.names import is_below
+from dws.access.visibility import opened_examples
+from dws.protocol.names import is_below, site_of
+from dws.protocol.releases import is_state
 from dws.protocol.urls import is_rules_file
 from dws.tenancy.config import ClusterConfig
 
@@ -69,18 +71,30 @@ def exposure_of(before: Readers, after: Readers, name: str, new_name: str) -> Ex
 def reach_of(after: Readers, name: str, lost: Barrier) -> Reach:
     if setting_for(after.config, name) or after.guards.rule_for(name):
         return Reach.LIMITED
-    if after.serves(name) and not after.guards.hiding_state(name):
+    if any(map(after.serves, _stand_ins(after.config, name, name))) and not after.guards.hiding_state(name):
         return Reach.PUBLIC
     # A release is no substitute for a password, because a rollback ends it.
     return Reach.LIMITED if lost in (Barrier.PRIVACY, Barrier.RULE) else Reach.LATENT
+
+
+def _stand_ins(config: ClusterConfig, name: str, new_name: str) -> dict[str, str]:
+    """Map the names by which to judge a page's visibility after a change to those before it.
+
+    A site's list of releases stands for all their files, of which a bucket policy may open only some.
+    """
+    if not (is_state(name) and is_state(new_name)):
+        return {new_name: name}
+    old, new = f"{site_of(name)}/", f"{site_of(new_name)}/"
+    return {it: old + it.removeprefix(new) for it in (new, *opened_examples(config, new).values())}
 
 
 def _lost_barriers(
     before: Readers, after: Readers, name: str, new_name: str
 ) -> Iterator[tuple[Barrier, str]]:
     guards, setting = Transition(before.guards, after.guards), setting_for(before.config, name)
-    has_other_setting = setting is not setting_for(after.config, new_name) and is_public(
-        after.config, new_name
+    stand_ins = _stand_ins(after.config, name, new_name)
+    has_other_setting = setting is not setting_for(after.config, new_name) and any(
+        is_public(after.config, it) for it in stand_ins
     )
     if before.guards.rule_for(name) and (has_other_setting or guards.widens(name, new_name)):
         yield Barrier.PASSWORD_FILE, before.guards.password_file(name)
@@ -90,5 +104,5 @@ def _lost_barriers(
         yield Barrier.RULE, rules
     if setting and has_other_setting:
         yield Barrier.PASSWORD, setting.prefix
-    if after.serves(new_name) and not before.serves(name):
+    if any(after.serves(new) and not before.serves(old) for new, old in stand_ins.items()):
         yield Barrier.PRIVACY, ""

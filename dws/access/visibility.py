@@ -4,6 +4,8 @@ from collections.abc import Mapping
 from enum import Enum
 
 from dws.access.password_settings import setting_for
+from dws.access.path_patterns import matches_wildcards
+from dws.access.public_access import PublicAccess
 from dws.protocol.names import is_below
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.preview_hosts import parse_preview_host
@@ -17,7 +19,7 @@ class Visibility(Enum):
     PRIVATE = "Its bucket is private, or has no visibility of its own while `/` is private.", False
     PUBLISHED = "It is private, but is requested on a domain that serves it.", True
     UNDECIDED = "Its folder has no visibility of its own, and `/` is not private.", True
-    PUBLIC = "Its bucket was made public, or a bucket policy opens its prefix.", True
+    PUBLIC = "Its bucket was made public, or a bucket policy opens it.", True
 
     def __init__(self, description: str, is_open: bool) -> None:
         self.description, self.is_open = description, is_open
@@ -40,8 +42,39 @@ def stored_visibility(buckets: Mapping[str, Bucket], name: str) -> Visibility:
     own = buckets.get(folder, DEFAULTS)
     if own.public or key.startswith(own.public_prefixes):
         return Visibility.PUBLIC
+    for pattern in own.public_patterns:
+        # An open folder means that all its pages are open, but `a/` names only a folder marker.
+        if matches_wildcards(pattern, key) and not pattern.endswith("/"):
+            return Visibility.PUBLIC
     is_private = own.public is False or buckets.get(ROOT, DEFAULTS).public is False
     return Visibility.PRIVATE if is_private else Visibility.UNDECIDED
+
+
+def is_public_marker(config: ClusterConfig, name: str) -> bool:
+    """Return True if a pattern opens an S3 object whose key ends with a slash."""
+    folder, _, key = name[1:].partition("/")
+    patterns = config.buckets.get(folder, DEFAULTS).public_patterns if key.endswith("/") else ()
+    is_granted = any(matches_wildcards(it, key) for it in patterns)
+    return is_granted and visibility(config, name) is not Visibility.CLOSED
+
+
+def opened_examples(config: ClusterConfig, folder: str) -> dict[str, str]:
+    """Map each prefix and pattern of a bucket's policy that opens names in a folder to one such name.
+
+    The names keep their `*`. They stand in for files whose names are not known, such as those of a release.
+    """
+    bucket, examples = top_folder(folder), {}
+    for resource in PublicAccess.of_policy(config.buckets.get(bucket, DEFAULTS)).resources:
+        start, star, rest = f"/{bucket}/{resource}".partition("*")
+        if start.startswith(folder) or (star and folder.startswith(start)):
+            examples[resource] = max(start, folder, key=len) + star + rest
+    return {resource: name for resource, name in examples.items() if visibility(config, name).is_open}
+
+
+def patterns_in(config: ClusterConfig, folder: str) -> list[str]:
+    """Return those of a bucket's `public_patterns` that can open a page in a folder."""
+    patterns = config.buckets.get(top_folder(folder), DEFAULTS).public_patterns
+    return [it for it in opened_examples(config, folder) if it in patterns]
 
 
 def is_open_by_default(config: ClusterConfig, name: str) -> bool:

@@ -10,7 +10,7 @@ from typing import Final
 from dws.access.exposure import Guards, is_password_file, is_redirects_file, protected_folder
 from dws.access.password_settings import setting_for
 from dws.access.readers import Barrier, Reach, Readers, exposure_of
-from dws.access.visibility import Visibility, stored_visibility, visibility
+from dws.access.visibility import Visibility, opened_examples, stored_visibility, visibility
 from dws.backup.base.manifest import BackupEntry
 from dws.backup.restore_plan import Outcome, PlannedRestore, RestoreJob
 from dws.bulk.undo.publication import opened_paths
@@ -107,11 +107,7 @@ class GuardCheck:
                 return job.client.get(blob_name(site, digest))
 
         try:
-            paths = (
-                []
-                if job.allow_public
-                else job.client._complete(opened_paths, site, state, {}, read)
-            )
+            paths = [] if job.allow_public else job.client._complete(opened_paths, site, state, {}, read)
         except NotFound:
             return ""  # The restore never activates an incomplete release, and reports that itself.
         return site + paths[0] if paths else ""
@@ -150,6 +146,7 @@ def _site_objection(saved: ClusterConfig, live: ClusterConfig, site: str) -> str
     folders |= {it for it in prefixes if site != ROOT or top_folder(it) not in live.buckets}
     before, after = _readers(saved, {}), _readers(live, {})
     within = sorted(it for it in folders if it.startswith(site))
+    within += opened_examples(live, site).values()
     reasons = (_objection(before, after, it, is_preview) for it in within for is_preview in (False, True))
     return next(filter(None, reasons), "")
 

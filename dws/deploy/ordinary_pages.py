@@ -6,7 +6,7 @@ A release hides them. Neither a deploy nor a rollback publishes those that were 
 import secrets
 from collections.abc import AsyncIterator
 
-from dws.access.replaced_pages import is_public, public_prefixes, was_public
+from dws.access.replaced_pages import is_among, is_public, public_prefixes, was_public
 from dws.access.visibility import visibility
 from dws.errors import Refused
 from dws.protocol.messages import Record
@@ -33,14 +33,14 @@ class OrdinaryPages:
             return None
         files = size_bytes = 0
         async for record in self._records():
-            if record.name.startswith(prefixes):
+            if is_among(prefixes, record.name):
                 files, size_bytes = files + 1, size_bytes + record.size
         return Release(0, b"", secrets.token_hex(16), now, "", files, size_bytes) if files else None
 
     async def first_private(self) -> str:
         """Return the name of a page that visitors cannot read, or ""."""
         prefixes = await self.public_prefixes()
-        return await anext((it.name async for it in self._records() if not it.name.startswith(prefixes)), "")
+        return await anext((it.name async for it in self._records() if not is_among(prefixes, it.name)), "")
 
     async def check_activation(self, state: SiteState, release: Release, *, is_rollback: bool) -> None:
         """Raise Refused if `release`, which consists of these pages, is empty or has a private page."""

@@ -188,7 +188,7 @@ class SiteState(Struct, frozen=True):
     """The highest page version at the time of the site's first deploy. Browser tabs opened before that deploy
     may still load directly uploaded pages up to this version; later ones were never visible to visitors."""
     public_prefixes: tuple[str, ...] | UnsetType = UNSET
-    """The name prefixes of the pages that were public at that time. A dws before 0.4.0 leaves this out."""
+    """The name prefixes and patterns that were public at that time. A dws before 0.4.0 leaves this out."""
 
     @property
     def current(self) -> Release | None:

@@ -18,7 +18,7 @@ from dws.protocol.names import AUDIT_PREFIX
 PURGE_ACTION: Final = "history purge"
 BUCKET_REMOVAL_ACTION: Final = "bucket rm"
 #: Three fields of this length fit in a page's user metadata, even at four bytes per character.
-_FIELD_MAX_CHARS: Final = 320
+FIELD_MAX_CHARS: Final = 320
 
 
 class AuditEntry(Struct, frozen=True):
@@ -37,7 +37,7 @@ class AuditEntry(Struct, frozen=True):
     @property
     def extra(self) -> dict[str, str]:
         fields = {"by": self.by, "action": self.action, "target": self.target, "detail": self.detail}
-        return {name: text[:_FIELD_MAX_CHARS] for name, text in fields.items()}
+        return {name: text[:FIELD_MAX_CHARS] for name, text in fields.items()}
 
 
 def first_page_at(at: float) -> str:
@@ -56,7 +56,7 @@ def attributed(extra: Mapping[str, str], author: str) -> dict[str, str]:
     """Return an entry's metadata with a verified author. A restored entry keeps its own as a remark."""
     claimed = extra.get("by", "")
     by = author if claimed in ("", author) else f"{author} (unverified: {claimed})"
-    return {**extra, "by": by[:_FIELD_MAX_CHARS]}
+    return {**extra, "by": by[:FIELD_MAX_CHARS]}
 
 
 def entry_of(record: Record) -> AuditEntry:

@@ -52,7 +52,7 @@ _BUCKET_MAX_BYTES: Final = EXTRA_MAX_BYTES - 256
 _MEAN_YEAR_S: Final = 31_557_600
 #: A public pattern is stored as a public prefix that starts with this character, which no page name has.
 #: Older versions then serve nothing for it, but see that the bucket is partly open, and can close it.
-_PATTERN_MARK: Final = "\t"
+PATTERN_MARK: Final = "\t"
 
 _Duration = Annotated[int, Meta(ge=0)]
 
@@ -239,7 +239,7 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
         public_prefixes: The starts of the page names, without the leading `/BUCKET/`, that anyone may read
             even if `public` is not True.
         public_patterns: Further keys that anyone may read, such as `logo.png` and `*/pictures/*`. `*` is any
-            text, including slashes. None ends with a slash, so one that matches a folder opens all of it.
+            text, including slashes.
         listable_prefixes: The key prefixes that anyone may list over S3. "" is the whole bucket.
         policy: The S3 bucket policy that set `public` or these prefixes, as JSON. It is only displayed.
         creator: BY_ADMIN or BY_KEY. It is empty for a plain folder, and in the records of version 0.2.0.
@@ -556,7 +556,7 @@ def extra_of(setting: Setting) -> dict[str, str]:
     if isinstance(setting, Bucket):
         selective = {at: rule for at, rule in enumerate(setting.lifecycle) if rule.is_selective}
         plain = setting.without_selective_rules().lifecycle + ((_PLACEHOLDER_RULE,) if selective else ())
-        prefixes = setting.public_prefixes + tuple(_PATTERN_MARK + it for it in setting.public_patterns)
+        prefixes = setting.public_prefixes + tuple(PATTERN_MARK + it for it in setting.public_patterns)
         stored = replace(setting, lifecycle=plain, public_prefixes=prefixes, public_patterns=())
         documents = {DOCUMENT: stored, SELECTIVE: selective}
     return {key: msgspec.json.encode(document).decode() for key, document in documents.items()}
@@ -605,8 +605,8 @@ def bucket_in(name: str, extra: Mapping[str, str]) -> Bucket:
     rules = tuple(rule for rule in bucket.lifecycle if rule != _PLACEHOLDER_RULE)
     for at, rule in selective.items():
         rules = (*rules[:at], rule, *rules[at:])
-    prefixes = tuple(it for it in bucket.public_prefixes if not it.startswith(_PATTERN_MARK))
-    patterns = tuple(it[1:] for it in bucket.public_prefixes if it.startswith(_PATTERN_MARK))
+    prefixes = tuple(it for it in bucket.public_prefixes if not it.startswith(PATTERN_MARK))
+    patterns = tuple(it[1:] for it in bucket.public_prefixes if it.startswith(PATTERN_MARK))
     return replace(bucket, lifecycle=rules, public_prefixes=prefixes, public_patterns=patterns)
 
 

@@ -5,8 +5,8 @@ import pytest
 from dws.access.visibility import Visibility, visibility
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import Bucket
-from dws.web.s3.operations.policies import public_access
 from dws.web.s3.wire.errors import S3Error
+from dws.web.s3.wire.policy_documents import public_access
 from tests.tenancy.test_config import stored
 
 ARN = "arn:aws:s3:::b"
@@ -16,10 +16,10 @@ READ = {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Resource
 @pytest.mark.parametrize(
     ("change", "result"),
     [
-        ({}, [""]),
-        ({"Sid": "x", "Principal": {"AWS": ["*"]}, "Action": ["S3:getobject"]}, [""]),
-        ({"Resource": [ARN, f"{ARN}/media/*", f"{ARN}/$a*", f"{ARN}/media/*"]}, ["media/", "$a"]),
-        ({"Action": ["s3:GetBucketLocation", "s3:GetObject"], "Resource": [ARN, f"{ARN}/*"]}, [""]),
+        ({}, ["*"]),
+        ({"Sid": "x", "Principal": {"AWS": ["*"]}, "Action": ["S3:getobject"]}, ["*"]),
+        ({"Resource": [ARN, f"{ARN}/media/*", f"{ARN}/$a*", f"{ARN}/media/*"]}, ["media/*", "$a*"]),
+        ({"Action": ["s3:GetBucketLocation", "s3:GetObject"], "Resource": [ARN, f"{ARN}/*"]}, ["*"]),
         ({"Action": "s3:GetBucketLocation"}, "NotImplemented"),
         ({"Effect": "Deny"}, "NotImplemented"),
         ({"Principal": {"AWS": "arn:aws:iam::1:root"}}, "NotImplemented"),
@@ -29,8 +29,9 @@ READ = {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Resource
         ({"Action": "s3:*"}, "NotImplemented"),
         ({"Condition": {"IpAddress": {"aws:SourceIp": "192.0.2.0/24"}}}, "NotImplemented"),
         ({"NotResource": f"{ARN}/secret/*"}, "NotImplemented"),
-        ({"Resource": f"{ARN}/*.jpg"}, "NotImplemented"),
-        ({"Resource": f"{ARN}/a.jpg"}, "NotImplemented"),
+        ({"Resource": f"{ARN}/*.jpg"}, ["*.jpg"]),
+        ({"Resource": f"{ARN}/a.jpg"}, ["a.jpg"]),
+        ({"Resource": f"{ARN}/"}, "NotImplemented"),
         ({"Resource": f"{ARN}/?/*"}, "NotImplemented"),
         ({"Resource": f"{ARN}/${{aws:username}}/*"}, "NotImplemented"),
         ({"Resource": f"{ARN}-other/*"}, "MalformedPolicy"),
@@ -41,13 +42,11 @@ READ = {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Resource
     ],
     ids=ascii,
 )
-def test_policy_statement_yields_readable_prefixes_or_is_refused(
-    change: dict, result: list[str] | str
-) -> None:
+def test_policy_statement_yields_readable_keys_or_is_refused(change: dict, result: list[str] | str) -> None:
     for statement in (READ | change, [READ | change]):
         try:
             access = public_access({"Version": "2012-10-17", "Statement": statement}, "b")
-            assert (list(access.readable), access.listable) == (result, ())
+            assert (list(access.resources), access.listable) == (result, ())
         except S3Error as error:
             assert error.code == result
 
@@ -72,7 +71,7 @@ def test_policy_statement_yields_readable_prefixes_or_is_refused(
 def test_condition_limits_a_listing_or_is_refused(condition: object, result: tuple[str, ...] | str) -> None:
     statement = READ | {"Action": "s3:ListBucket", "Resource": ARN, "Condition": condition}
     try:
-        assert public_access({"Statement": statement}, "b") == ((), result)
+        assert public_access({"Statement": statement}, "b") == ((), result, ())
     except S3Error as error:
         assert error.code == result
 
@@ -104,3 +103,9 @@ def test_bucket_settings_determine_anonymous_access_over_s3_and_http(
     config = ClusterConfig([stored(Bucket("b", **settings))], private=["/b/closed/"])
     assert (visibility(config, f"/b/{key}") is Visibility.PUBLIC) == over_s3
     assert visibility(config, f"/b/{key}").is_open == over_http
+
+
+@pytest.mark.parametrize("action", ["s3:ListBucketMultipartUploads", "s3:PutObject", "s3:*"])
+def test_refusal_of_anonymous_writes_names_the_commands_to_use(action: str) -> None:
+    with pytest.raises(S3Error, match=r"set download ALIAS/b`.*`dws access-key create NAME --objects /b/`"):
+        public_access({"Statement": READ | {"Action": ["s3:GetBucketLocation", action]}}, "b")

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from itertools import product
 from typing import Final, NamedTuple
 
-from dws.access.path_patterns import chunks_overlap, matches_chunks
+from dws.access.path_patterns import chunks_overlap, matches_wildcards
 from dws.access.public_access import PublicAccess
 from dws.backup.importing.omissions import Omission
 from dws.web.s3.wire.errors import S3Error
@@ -17,10 +17,9 @@ from dws.web.s3.wire.policy_documents import (
     PLACEHOLDER,
     UnsupportedPolicy,
     access_of,
-    allow_everyone,
     as_list,
     parse_policy,
-    policy_text,
+    policy_for,
 )
 
 _Statement = dict[str, object]
@@ -84,10 +83,10 @@ def _single_grants(statement: _Statement, bucket: str) -> Iterator[_Statement]:
         yield statement
     own = ARN + bucket
     for action, resource in product(actions, resources):
-        if _matches(action, LIST) and _matches(resource, own):
+        if matches_wildcards(action, LIST) and matches_wildcards(resource, own):
             yield statement | {"Action": LIST, "Resource": own}
-        if _matches(action, GET) and resource != own:
-            has_all_keys = resource.endswith("*") and _matches(resource, f"{own}/")
+        if matches_wildcards(action, GET) and resource != own:
+            has_all_keys = resource.endswith("*") and matches_wildcards(resource, f"{own}/")
             yield statement | {"Action": GET, "Resource": f"{own}/*" if has_all_keys else resource}
 
 
@@ -99,7 +98,7 @@ def _without(access: PublicAccess, denial: _Statement, bucket: str) -> PublicAcc
     )
 
     def denies(action: str) -> bool:
-        return any(_matches(it.lower(), action.lower()) for it in actions)
+        return any(matches_wildcards(it.lower(), action.lower()) for it in actions)
 
     readable = access.resources
     # In MinIO, s3:GetObjectVersion includes s3:GetObject, and the resource `b/a` includes the key `a/`.
@@ -118,21 +117,7 @@ def _text_of(access: PublicAccess, document: bytes, bucket: str) -> str:
         stated, text = parse_policy(document, bucket)
     except S3Error:
         stated, text = None, ""
-    if stated == access:
-        return text
-    statements = [allow_everyone([LOCATE], [ARN + bucket])]
-    if access.listable:
-        limit = (
-            {} if "" in access.listable else {"Condition": {"StringEquals": {"s3:prefix": access.listable}}}
-        )
-        statements.append(allow_everyone([LIST], [ARN + bucket]) | limit)
-    if access.resources:
-        statements.append(allow_everyone([GET], [f"{ARN}{bucket}/{it}" for it in access.resources]))
-    return policy_text(statements)
-
-
-def _matches(pattern: str, text: str) -> bool:
-    return matches_chunks(pattern.split("*"), text)
+    return text if stated == access else policy_for(access, bucket)
 
 
 def _texts(value: object) -> list[str]:

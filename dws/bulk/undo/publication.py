@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dws.access.basic_auth import password_files_for
 from dws.access.comparison import Comparison
 from dws.access.exposure import is_password_file, may_protect
-from dws.access.replaced_pages import is_public
+from dws.access.replaced_pages import is_among, is_public
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.access.visibility import Visibility, published_at, visibility
 from dws.bulk.review import WouldExpose
@@ -40,7 +40,7 @@ async def check_unpublished(
     def check(name: str, version: int) -> None:
         if not version or not may_protect(state_name(site[:-1]), name):
             return
-        if state and version <= state.replaced_version and name.startswith(state.public_prefixes or ()):
+        if state and version <= state.replaced_version and is_among(state.public_prefixes or (), name):
             return
         for host in hosts:
             if visibility(config, name, host) is Visibility.PUBLISHED:

@@ -40,9 +40,9 @@ from dws.web.console.settings import ConsoleSettings
 from dws.web.gateway.process import CombinedProcess
 from dws.web.gateway.settings import CombinedSettings
 from dws.web.s3.auth.permissions import NOT_SIGNED
-from dws.web.s3.operations.policies import public_access
 from dws.web.s3.process import S3GatewaySettings, S3Process
 from dws.web.s3.wire.errors import S3Error
+from dws.web.s3.wire.policy_documents import public_access
 from dws.web.server.bodies import BodyLimits
 from dws.web.server.budget import SharedBudget
 from dws.web.server.exchange import Exchange

@@ -346,6 +346,8 @@ def _print_settings(session: Session, client: "Client", name: str, shows_site: b
     if info.published_at and not info.public:
         readers = _anyone(_folder(info), passwords)
         output.say(f"it is published at {_published_text(info)}, where {readers} can read it")
+    if parts := ", ".join(_public_parts(info)):
+        output.say(output.printable(f"its policy lets {_anyone(_folder(info), passwords)} read {parts}"))
     for note in _listing_texts(info) + _password_texts(info, passwords):
         output.say(output.printable(note))
     period = {"off": "no history", "forever": "its history forever"}.get(
@@ -415,9 +417,15 @@ def _readers_text(info: "BucketInfo", keys: "list[AccessKey]", passwords: "list[
     if info.public:
         return "; ".join([anyone, *notes])
     hosts, names = _published_text(info), ", ".join(_reading_keys(info, keys))
-    parts = [f"{anyone} in /{info.name}/{prefix}*" for prefix in settings_of(info).public_prefixes]
+    parts = [f"{anyone} in {it}" for it in _public_parts(info)]
     parts += [f"{anyone}, published at {hosts}"] * bool(hosts) + [f"keys {names}"] * bool(names)
     return "; ".join(parts + notes) or "nobody yet"
+
+
+def _public_parts(info: "BucketInfo") -> list[str]:
+    from dws.access.public_access import PublicAccess
+
+    return [f"/{info.name}/{it}" for it in PublicAccess.of_policy(settings_of(info)).resources]
 
 
 def _listing_texts(info: "BucketInfo") -> list[str]:
@@ -439,6 +447,7 @@ def _document(info: "BucketInfo", keys: "list[AccessKey]") -> dict[str, object]:
         "removed": _is_removed(info),
         "site": bool(settings_of(info).is_site),
         "public_prefixes": list(settings_of(info).public_prefixes),
+        "public_patterns": list(settings_of(info).public_patterns),
         "listable_prefixes": list(settings_of(info).listable_prefixes),
         "tags": dict(settings_of(info).tags),
     } | bucket_retention.settings_json(info)

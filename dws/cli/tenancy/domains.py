@@ -113,10 +113,11 @@ def _has_pages(client: "Client", prefix: str) -> bool:
 
 
 def _overrides_policy(client: "Client", prefix: str) -> bool:
-    """Return True if a prefix is private in a bucket whose policy opens other prefixes."""
+    """Return True if a prefix is private in a bucket whose policy opens only some keys."""
     buckets = ClusterConfig(client.list(BUCKETS)).buckets
     bucket = buckets.get(top_folder(prefix))
-    return bool(bucket and bucket.public_prefixes) and not stored_visibility(buckets, prefix).is_open
+    is_partly_open = bool(bucket and (bucket.public_prefixes or bucket.public_patterns))
+    return is_partly_open and not stored_visibility(buckets, prefix).is_open
 
 
 @domain.command(epilog="\b\nExamples:\n  dws domain ls\n")

@@ -8,7 +8,7 @@ from msgspec import Meta
 
 from dws.access.password_settings import setting_for
 from dws.access.principal import Action
-from dws.access.visibility import is_listable, published_at, visibility
+from dws.access.visibility import is_listable, patterns_in, published_at, visibility
 from dws.errors import NotConfigured
 from dws.sdk.config_calls import BucketInfo
 from dws.tenancy.config import DEFAULTS, top_folder
@@ -80,6 +80,7 @@ def folder_document(call: Call, folder: str) -> Document:
         "published_at": hosts,
         "redirects": [it.host for it in redirecting_to(_redirects_of(config), folder, hosts)],
         "public_prefixes": [it for it in settings.public_prefixes if f"/{bucket}/{it}".startswith(folder)],
+        "public_patterns": patterns_in(config, folder) if folder.endswith("/") else [],
         "listable": any(is_listable(config, name) for name in (folder, *inner)),
         "password_for": password_for(call, folder),
         "has_inner_passwords": any(

@@ -17,7 +17,8 @@ export function period(seconds) {
   return many(seconds / unitS, unit, `${unit}s`);
 }
 
-export const hasVisitors = folder => folder.public || folder.published_at.length > 0 || folder.public_prefixes.length > 0;
+export const isPartlyPublic = folder => folder.public_prefixes.length > 0 || folder.public_patterns.length > 0;
+export const hasVisitors = folder => folder.public || folder.published_at.length > 0 || isPartlyPublic(folder);
 export const historyText = folder => folder.is_versioned ? "versioned" : folder.history_s ? period(folder.history_s) : "off";
 export const hasHistory = folder => Boolean(folder.history_s || folder.is_versioned);
 

@@ -28,15 +28,7 @@ _SUPPORTED: Final = (
 #: Neither is supported. Servers disagree on whether `?` is a byte or a character, and visitors have no name.
 PLACEHOLDER: Final = re.compile(r"\?|\$\{[^}]*\}?")
 #: The starts of the actions that change objects, and of those that come with them in `mc anonymous set`.
-_WRITES: Final = (
-    "*",
-    "s3:*",
-    "s3:put",
-    "s3:delete",
-    "s3:abort",
-    "s3:listmultipart",
-    "s3:listbucketmultipart",
-)
+_WRITES: Final = ("*", "s3:*", "s3:put", "s3:delete", "s3:abort", "s3:listmulti", "s3:listbucketmulti")
 
 
 class UnsupportedPolicy(S3Error):
@@ -59,6 +51,17 @@ def parse_policy(data: bytes, bucket: str) -> tuple[PublicAccess, str]:
 
 def allow_everyone(action: str | Sequence[str], resource: str | Sequence[str]) -> dict[str, object]:
     return dict(zip(_REQUIRED, ("Allow", "*", action, resource), strict=True))
+
+
+def policy_for(access: PublicAccess, bucket: str) -> str:
+    """Return a policy that grants exactly `access`, in the layout that `mc anonymous` writes."""
+    statements = [allow_everyone([LOCATE], [ARN + bucket])]
+    if prefixes := access.listable:
+        limit = {} if "" in prefixes else {"Condition": {"StringEquals": {"s3:prefix": prefixes}}}
+        statements.append(allow_everyone([LIST], [ARN + bucket]) | limit)
+    if access.resources:
+        statements.append(allow_everyone([GET], [f"{ARN}{bucket}/{it}" for it in access.resources]))
+    return policy_text(statements)
 
 
 def policy_text(statements: Iterable[object]) -> str:
@@ -143,15 +146,16 @@ def _pattern_in(resource: str, start: str) -> str:
         raise S3Error(_MALFORMED, f"{what} must start with {start}")
     if PLACEHOLDER.search(resource):
         raise UnsupportedPolicy(f"{what}, which has a ? or a variable,", "Use * or name each object")
-    if resource.endswith("/"):
-        raise UnsupportedPolicy(f"{what}, which names a folder,", "Add * to open the objects in the folder")
+    if resource == start:
+        raise UnsupportedPolicy(f"{what}, which names no object,", "Add * to open all objects")
     return resource.removeprefix(start)
 
 
 def _instead_of_writes(bucket: str) -> str:
     return (
-        f"Anonymous uploads are never allowed. For public downloads, run `mc anonymous set download ALIAS/{bucket}`."
-        f" For uploads, run `dws access-key create NAME --objects /{bucket}/`, and use that key or a presigned URL"
+        "Anonymous uploads are never allowed. For public downloads, run `mc anonymous set download"
+        f" ALIAS/{bucket}`. For uploads, run `dws access-key create NAME --objects /{bucket}/`, and use that"
+        " key or a presigned URL"
     )
 
 

@@ -247,6 +247,9 @@ class Resolver:
         if seen(name).is_open:
             folder.files = [each for each in folder.files if seen(each.name).is_open]
             folder.folders = [each for each in folder.folders if seen(f"{prefix}{each}/").is_open]
+        elif seen(name_of(name)).is_open:
+            # A policy such as `*.html` opens the missing index page, but not the names in its folder.
+            self._builder.require_access(view, route, prefix, auth, key.host)
         hide_protected(folder, name, auth, view.protection)
         if not folder.files and not folder.folders:
             return None

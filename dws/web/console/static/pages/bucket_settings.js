@@ -5,7 +5,7 @@ import {dws, periodArgument} from "../commands.js";
 import {openDialog} from "../dialog.js";
 import {refresh} from "../routing.js";
 import {checkbox, el, field, fill, input, message, notify, select} from "../ui.js";
-import {DAY_S, period} from "../wording.js";
+import {DAY_S, isPartlyPublic, period} from "../wording.js";
 
 const UNITS = {TiB: 2 ** 40, GiB: 2 ** 30, MiB: 2 ** 20};
 const QUOTA_FORMAT = new Intl.NumberFormat("en", {maximumSignificantDigits: 6, useGrouping: false});
@@ -67,7 +67,7 @@ export function bucketSettingsDialog(bucket) {
     fill(consequences,
       changed.public && message("warn", bucket.password_for ? `Anyone with a password will be able to read the files in ${bucket.name}.`
         : `Anyone will be able to read every file in ${bucket.name}${bucket.has_inner_passwords ? " that has no password" : ""}.`),
-      "public" in changed && (bucket.public_prefixes.length > 0 || bucket.listable) && message("warn", "This replaces the bucket's S3 policy."),
+      "public" in changed && (isPartlyPublic(bucket) || bucket.listable) && message("warn", "This replaces the bucket's S3 policy."),
       isShorter && message("warn", checkbox(`Delete ${deleted}. This cannot be undone.`, input("purge", {type: "checkbox", required: true}))));
     consequences.hidden = !consequences.children.length;
   };

@@ -5,7 +5,7 @@ import {dws} from "../commands.js";
 import {bytes, count} from "../dashboard/format.js";
 import {BUTTONS, NUMBER, loader, table} from "../lists.js";
 import {actions, button, card, command, el, heading, link, pill, sub} from "../ui.js";
-import {historyText} from "../wording.js";
+import {historyText, isPartlyPublic} from "../wording.js";
 import {bucketSettingsDialog, newBucketDialog} from "./bucket_settings.js";
 import {deleteBucketButton} from "./removal.js";
 
@@ -39,7 +39,7 @@ function row(bucket, session) {
 }
 
 export function visibility(folder) {
-  const {published_at: domains, redirects, public_prefixes: prefixes, listable} = folder;
+  const {published_at: domains, redirects, listable} = folder;
   const password = folder.password_for ? ", with a password" : folder.has_inner_passwords ? ", partly with a password" : "";
   const remarks = password + (listable ? ", listable" : ""), tone = folder.password_for && !listable ? "good wrapping" : "warn wrapping";
   if (folder.public) return pill(`public${remarks}`, password ? tone : "warn");
@@ -48,7 +48,7 @@ export function visibility(folder) {
     const shown = hosts.length > 2 ? `${hosts[0]} and ${hosts.length - 1} more` : hosts.join(", ");
     return Object.assign(pill(`published at ${shown}${remarks}`, tone), {title: hosts.join(", ")});
   }
-  if (prefixes.length) return pill(`partly public${remarks}`, password ? tone : "warn");
+  if (isPartlyPublic(folder)) return pill(`partly public${remarks}`, password ? tone : "warn");
   return listable ? pill("names are public", "warn") : pill("private", "good");
 }
 
