@@ -11,7 +11,7 @@ from dws.doctor.rules.findings import Finding, notice
 from dws.doctor.rules.space import history_finding, is_filled_by_history
 from dws.errors import DwsError
 from dws.protocol.messages import ClusterStatus
-from dws.protocol.names import S3_BUCKETS, folders_above
+from dws.protocol.names import IGNORED_ACLS, S3_BUCKETS, folders_above
 from dws.protocol.namespace import OBJECTS, RELEASES
 from dws.protocol.public_names import is_reserved_host
 from dws.protocol.releases import state_name
@@ -36,6 +36,7 @@ def check_tenancy(client: Client, status: ClusterStatus, key: ClientKey | None) 
             yield from rules.public_folder_findings(
                 config, complete(calls_of(client)._undecided_folders(config))
             )
+        yield from rules.ignored_acl_findings(config, client.list(IGNORED_ACLS), time.time())
         yield from rules.expiring_key_findings(config.keys.values(), time.time())
         yield from rules.foreign_key_findings(
             config.keys.values(), key.server.decode() if key else "", time.time()

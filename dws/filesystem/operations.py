@@ -49,6 +49,7 @@ from dws.protocol.namespace import (
 from dws.runtime.endpoints import endpoints_of
 from dws.sdk.client import Client, calls_of
 from dws.sdk.inputs.arguments import LocalPath
+from dws.sdk.inputs.guessed_types import declaration_for_copy
 from dws.sdk.paging import pages_of
 from dws.sdk.transfers import Source
 
@@ -320,7 +321,8 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
             record, name = markers[0], folder_marker(name)
         if record is not None:
             span = Span(record.name, record.version, 0, record.size)
-            self._put({name: span}, content_types={name: record.content_type}, extras={name: record.extra})
+            extra = record.extra | declaration_for_copy(record)
+            self._put({name: span}, content_types={name: record.content_type}, extras={name: extra})
         elif not self.exists(source):
             raise os_error(errno.ENOENT, source)
 

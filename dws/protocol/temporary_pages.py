@@ -13,6 +13,7 @@ from dws.protocol.messages import Record
 from dws.protocol.names import AUDIT_PREFIX, BULK_CHANGES, LOCKS, MULTIPART_PARTS, MULTIPART_UPLOADS
 
 MULTIPART_KEEP_S: Final = 7 * 86_400
+IGNORED_ACL_KEEP_S: Final = 86_400
 AUDIT_KEEP_S: Final = 400 * 86_400
 
 #: The keys in `extra` by which a multipart upload names its object, and a completed object its upload.

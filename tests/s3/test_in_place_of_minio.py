@@ -7,16 +7,18 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from urllib3 import encode_multipart_formdata
 
 from dws import Site
+from dws.doctor.tenancy_findings import check_tenancy
 from dws.protocol.names import reservation_name
 from dws.tenancy.records import token_of
 from dws.web.base.health import MINIO_HEALTH_PATHS
 from tests.console.api_client import fetch
 from tests.s3.boto import Api, code, connect
 from tests.s3.daily_work import program
-from tests.s3.sender import deletions_xml, named_sender, stateless_sender
-from tests.waiting import WITHIN_S
+from tests.s3.sender import deletions_xml, named_sender, parts_xml, stateless_sender
+from tests.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -67,6 +69,20 @@ def test_usual_script_works_with_mc(root, tmp_path):
         assert "presigned URL" in run(mc, "anonymous", "set", permission, "root/media", status=1)
     assert "not supported" in run(mc, "watch", "root/media")
     assert "dws access-key create" in run(mc, "admin", "user", "add", "root", "app", "app-secret", status=1)
+    for command, advice in {
+        "admin policy attach root readwrite --user app": "dws access-key create",
+        "admin user ls root": "dws access-key ls",
+        "admin user rm root app": "dws access-key revoke",
+        "admin config get root region": "dws config",
+        "quota set root/media --size 1GiB": "dws bucket set BUCKET --quota",
+        "anonymous set upload root/media": "dws access-key create",
+        "rm --purge --force root/media/hello.txt": "dws rm -r",
+    }.items():
+        assert advice in run(mc, *command.split(), status=1)
+    root("PUT /media/marked", b"", {"x-amz-tagging": "k=v", "x-amz-meta-color": "red", "x-amz-meta-a+b": "<"})
+    for option in ("--tags=k=v", "--metadata=X-Amz-Meta-Color=red"):
+        assert run(mc, "find", "root/media", option).split() == ["root/media/marked"]
+    assert not root.unsigned("GET /media?metadata=true").texts("UserTags")
 
     assert root("PUT /logs?acl", headers=PUBLIC_READ).status == 200
     for bucket, prefix in (("media", ""), ("uploads", "public/"), ("logs", "")):
@@ -74,6 +90,45 @@ def test_usual_script_works_with_mc(root, tmp_path):
         run(mc, "anonymous", "set", "none", f"root/{bucket}/{prefix}")
         assert listed(root, f"/{bucket}?prefix={prefix}") == "AccessDenied"
         assert root.unsigned(f"GET /{bucket}/{prefix}hello.txt").status == 403
+
+
+def test_cache_busters_are_ignored_and_options_of_minio_are_refused(cluster, root):
+    path = f"/{cluster.bucket(public=True)}/a.zip/b"
+    assert root(f"PUT {path}?filename=b", b"kept", {"x-minio-extract": "false"}).status == 200
+    for method, option in (
+        ("GET", "x-minio-extract"),
+        ("PUT", "x-amz-meta-snowball-auto-extract"),
+        ("PUT", "x-minio-source-etag"),
+        ("DELETE", "x-minio-force-delete"),
+    ):
+        assert root(f"{method} {path}", headers={option: "true"}).code == "NotImplemented"
+    assert root(f"GET {path}?lambdaArn=arn").code == "NotImplemented"
+    assert b"dws access-key create NAME --objects" in root.unsigned(f"PUT {path}").body
+    for query in ("1767000000", "v=", "v=1&v=2", "download", "session=1&location=top"):
+        assert root.unsigned(f"GET {path}?{query}").body == b"kept"
+
+
+def test_upload_with_a_public_acl_stays_private_and_doctor_mentions_it(cluster, root, s3):
+    put, copy, parts, form, published, plain = buckets = [cluster.bucket() for _ in range(6)]
+    root(f"PUT /{plain}/a", b"secret", {"x-amz-acl": "private"})
+    root(f"PUT /{published}/a", b"secret", {"x-amz-acl": "authenticated-read"})
+    root(f"PUT /{put}/a", b"secret", PUBLIC_READ)
+    root(f"PUT /{copy}/a", headers=PUBLIC_READ | {"x-amz-copy-source": f"/{put}/a"})
+    [upload_id] = root(f"POST /{parts}/a?uploads", headers=PUBLIC_READ).texts("UploadId")
+    upload = f"/{parts}/a?uploadId={upload_id}"
+    root(f"POST {upload}", parts_xml(root(f"PUT {upload}&partNumber=1", b"secret").etag))
+    signed = s3.client.generate_presigned_post(form, "a", {"acl": "public-read"}, [{"acl": "public-read"}])
+    body, kind = encode_multipart_formdata(signed["fields"] | {"file": ("a", b"secret")})
+    root.unsigned(f"POST /{form}", body, {"Content-Type": kind})
+    for bucket in buckets:
+        assert (root(f"GET /{bucket}/a").body, root.unsigned(f"GET /{bucket}/a").status) == (b"secret", 403)
+    cluster.admin.set_bucket(published, public=True)
+
+    def mentioned():
+        findings = check_tenancy(cluster.admin, cluster.admin.status(), cluster.key())
+        return {it.where for it in findings if (it.level, it.code) == ("notice", "acl-ignored")} & {*buckets}
+
+    until(lambda: mentioned() == {put, copy, parts, form}, "doctor mentions the private buckets")
 
 
 def test_health_checks_and_a_bucket_named_minio_both_work(cluster, root):
@@ -111,6 +166,7 @@ def test_listing_takes_an_explicit_grant(cluster, root, s3):
     ):
         s3.put_bucket_policy(Policy=only_listing)
         assert (listed(root, bucket), root.unsigned(f"GET {bucket}/a").status) == (["a"], 403)
+        assert not root.unsigned(f"GET {bucket}?metadata=true").texts("UserMetadata")
         assert s3.get_bucket_policy_status()["PolicyStatus"]["IsPublic"]
         close()
         assert listed(root, bucket) == "AccessDenied"

@@ -43,7 +43,7 @@ def test_browser_uploads_cross_origin_with_presigned_urls_and_forms(
 ) -> None:
     import boto3
 
-    bucket, page = cluster.bucket(), f"/{cluster.bucket(public=True)}/index.html"
+    bucket, page = cluster.bucket(), f"/{cluster.bucket(public=True, is_site=True)}/index.html"
     cluster.admin.put({page: b"<h1>Upload</h1>"})
     browser.get(cluster.gateway + page)
     origin = browser.execute_script("return location.origin")

@@ -133,9 +133,8 @@ def test_a_policy_opens_only_its_prefix_and_only_current_versions(cluster: Clust
     assert fetch(f"{url}/%2E%2E%2Fsecret").status_code == 400
     assert views(s3) == (False, True)
     assert [len(s3.get_object_acl(Key=key)["Grants"]) for key in ("media/b", "secret")] == [2, 1]
-    assert code(s3.put, "secret", ACL="public-read") == "AccessControlListNotSupported"
     assert code(s3.put_object_acl, Key="secret", ACL="public-read") == "NotImplemented"
-    assert code(s3.create_multipart_upload, Key="media/c", ACL="public-read-write") == "NotImplemented"
+    assert code(s3.create_multipart_upload, Key="media/c", ACL="public") == "InvalidArgument"
     assert code(s3.put, "media/c", GrantRead="id=other") == "NotImplemented"
     assert code(s3.put_bucket_policy, Policy="{" * 30_000) == "MaxMessageLengthExceeded"
     assert json.loads(s3.get_bucket_policy()["Policy"]) == json.loads(policy(s3.bucket, "media/"))

@@ -10,8 +10,11 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import ceil
 from typing import Final
 
-from dws.access.visibility import is_open_by_default, stored_visibility
+from dws.access.visibility import is_open_by_default, stored_visibility, visibility
 from dws.doctor.rules.findings import Finding, notice, problem
+from dws.protocol.messages import Record
+from dws.protocol.names import IGNORED_ACLS
+from dws.protocol.temporary_pages import IGNORED_ACL_KEEP_S, UPLOAD_KEY
 from dws.tenancy.audit import time_text
 from dws.tenancy.certificates import CertificateInfo, CertificateState
 from dws.tenancy.config import ClusterConfig, quota_of
@@ -45,6 +48,22 @@ def public_folder_findings(config: ClusterConfig, folders: Iterable[str]) -> Ite
             " all future ones, with `dws bucket set / --private`"
         )
         yield notice("folder-public", "cluster", text, remedy)
+
+
+def ignored_acl_findings(config: ClusterConfig, notes: Iterable[Record], now: float) -> Iterator[Finding]:
+    """Yield a finding for each bucket in which a recent upload with a public ACL is still private."""
+    for note in notes:
+        bucket, key = note.name.removeprefix(IGNORED_ACLS), note.extra.get(UPLOAD_KEY, "")
+        is_removed = bucket in config.buckets and config.bucket(bucket) is None
+        # A note loses its expiry if the balancer's database is rebuilt.
+        is_recent = now - note.modified < IGNORED_ACL_KEEP_S
+        if is_recent and not is_removed and not visibility(config, f"/{bucket}/{key}").is_open:
+            text = f"uploads with an ACL such as public-read were stored privately, for example {key[:80]!r}"
+            remedy = (
+                "if these files are private, do nothing, or set the application's ACL to private; if they"
+                " are meant for everyone, open only their prefix with a bucket policy"
+            )
+            yield notice("acl-ignored", bucket, text, remedy)
 
 
 def public_bucket_findings(

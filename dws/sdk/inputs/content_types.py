@@ -118,6 +118,11 @@ _TYPES: Final = mimetypes.MimeTypes().types_map[True] | {
     "." + suffix: kind for kind, suffixes in _WEB_TYPES.items() for suffix in suffixes.split()
 }
 
+#: The types that can be guessed, and that a browser may open as a document with scripts.
+SCRIPTABLE_TYPES: Final = frozenset(
+    kind for kind in _TYPES.values() if kind.endswith(("/html", "/xml", "+xml", "/rfc822"))
+)
+
 # Textual types outside text/*, which may carry a charset parameter.
 _TEXT_TYPES: Final = frozenset(
     {"application/json", "application/xml", "application/javascript", "application/x-javascript"}

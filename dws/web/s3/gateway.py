@@ -22,6 +22,7 @@ from dws.web.s3.addressing import Addressing
 from dws.web.s3.auth.authentication import Authenticator
 from dws.web.s3.auth.form_policy import check_policy
 from dws.web.s3.context.request import S3Request
+from dws.web.s3.minio_extensions import check_not_admin_call
 from dws.web.s3.routing import operation_name
 from dws.web.s3.wire import cors
 from dws.web.s3.wire.bodies import RawBody
@@ -75,6 +76,7 @@ class S3Gateway:
         request_id = f"{random.getrandbits(64):016X}"
         bucket = self._addressing.host_bucket(exchange)
         try:
+            check_not_admin_call(exchange)
             # Only a bucket in the host name can need a lookup in the cluster.
             with self._transfers.admit(exchange, bucket) if bucket else nullcontext():
                 target = await self._addressing.target_of(exchange)

@@ -1,7 +1,8 @@
 """Checks that an operation implements everything that a request asks for.
 
-An unknown query parameter may be a subresource, which would make the request a different operation. An
-unknown precondition may be all that protects an object. Both are refused before the operation starts.
+A query parameter that S3 and MinIO do not define, such as a cache buster, is ignored. The exception is a
+write that a newer S3 may take for another operation: `DELETE /bucket/key?new` must not delete the object. An
+unknown precondition is refused, because it may be all that protects an object.
 """
 
 from collections.abc import Collection, Mapping
@@ -9,13 +10,27 @@ from typing import Final
 
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.responses import OWNER_ID
+from dws.web.s3.operations.unsupported import UNSUPPORTED
 from dws.web.s3.wire.checksums import CHECKSUM_PREFIX, checksum_fields
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.upload_checks import OBJECT_SIZE
 from dws.web.s3.wire.write_headers import unknown_header
+from dws.web.server.headers import READS
 
-#: In the parameters of an operation: any parameter with a value is ignored, such as a cache buster.
-ANY_WITH_VALUE: Final = "*"
+#: The parameters that make a GET of an object another operation.
+READ_SELECTORS: Final = frozenset({
+    "acl", "annotation", "annotationName", "attributes", "lambdaArn", "legal-hold", "part", "partNumber",
+    "retention", "tagging", "torrent", "uploadId",
+})  # fmt: skip
+#: All parameters that select an operation in S3's API model or in MinIO's router.
+_SELECTORS: Final = READ_SELECTORS | {
+    *UNSUPPORTED, "abac", "cors", "default-storage-class", "delete", "events", "lifecycle", "list-type",
+    "location", "max-directory-buckets", "metadataAnnotationTable", "metadataConfiguration",
+    "metadataInventoryTable", "metadataJournalTable", "metadataTable", "object-lock", "policy",
+    "policyStatus", "renameObject", "replication-check", "replication-metrics", "replication-reset",
+    "replication-reset-status", "select-type", "uploads", "versioning", "versions",
+}  # fmt: skip
+_LOWERCASE_SELECTORS: Final = frozenset(map(str.lower, {*_SELECTORS, "versionId"}))
 #: `x-id`, signature parameters, S3's custom log parameters, and headers that SDKs move into presigned URLs.
 _NOT_SUBRESOURCES: Final = (
     "x-",
@@ -32,13 +47,21 @@ _CONSTRAINTS: Final = frozenset({OBJECT_SIZE, "content-range", "x-amz-copy-sourc
 _EXPECTED_OWNERS: Final = ("x-amz-expected-bucket-owner", "x-amz-source-expected-bucket-owner")
 
 
-def unknown_parameter(query: Mapping[str, str], parameters: Collection[str]) -> str:
+def unknown_parameter(query: Mapping[str, str], parameters: Collection[str], method: str = "DELETE") -> str:
     """Return the first query parameter that an S3 operation neither accepts nor may safely ignore, or ""."""
     for name, value in query.items():
-        is_known = name in parameters or name in ("", "versionId") or (value and ANY_WITH_VALUE in parameters)
-        if not is_known and not name.lower().startswith(_NOT_SUBRESOURCES):
+        if name not in parameters and name != "versionId" and _may_select_operation(name, value, method):
             return name
     return ""
+
+
+def _may_select_operation(name: str, value: str, method: str) -> bool:
+    if method in READS:
+        return name in _SELECTORS
+    if not name[:1].isalpha() or name.lower().startswith(_NOT_SUBRESOURCES):
+        return False
+    # A subresource has no value. In a DELETE, any option may limit what is deleted, as versionId does.
+    return not value or method == "DELETE" or name.lower() in _LOWERCASE_SELECTORS
 
 
 def check_conditions(request: S3Request, enforced: Collection[str]) -> None:

@@ -1,6 +1,6 @@
 """Routing of an S3 request to its operation, by method, target and subresource.
 
-A request for an unknown subresource is never treated as a request for the bucket or object itself. The caller
+A write to an unknown subresource is never treated as a write to the bucket or object itself. The caller
 has already checked the signature and the access to an object, and turns exceptions into responses. A request
 for a bucket needs a grant on the whole bucket, unless its operation declares a narrower scope.
 """
@@ -10,10 +10,13 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from dws.access.principal import Action
+from dws.protocol.temporary_pages import IGNORED_ACL_KEEP_S
+from dws.web.base.timestamps import Timestamps
 from dws.web.s3.auth.permissions import NOT_SIGNED
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.storage import Storage
 from dws.web.s3.hosts import USE_PATH_STYLE, HostCheck
+from dws.web.s3.minio_extensions import check_minio_options
 from dws.web.s3.operations import (
     acls,
     attributes,
@@ -35,7 +38,7 @@ from dws.web.s3.operations import (
 from dws.web.s3.operations.form_upload import post_object
 from dws.web.s3.operations.reading import ObjectReader
 from dws.web.s3.operations.unsupported import UNSUPPORTED, respond_unsupported
-from dws.web.s3.parameter_checks import ANY_WITH_VALUE, check_conditions, unknown_parameter
+from dws.web.s3.parameter_checks import READ_SELECTORS, check_conditions, unknown_parameter
 from dws.web.s3.wire.checksums import CHECKSUM_PREFIX
 from dws.web.s3.wire.conditions import DELETE_CONDITIONS, READ_CONDITIONS, SOURCE_CONDITIONS, WRITE_CONDITIONS
 from dws.web.s3.wire.errors import S3Error
@@ -81,7 +84,7 @@ class Operation(NamedTuple):
 #: MinIO's clients add `metadata` to ask for optional elements.
 _LISTING: Final = ("prefix", "delimiter", "encoding-type", "max-keys", "metadata")
 _VERSION: Final = "versionId"
-_READ_PARAMETERS: Final = (*OVERRIDES, _VERSION, "partNumber", ANY_WITH_VALUE)
+_READ_PARAMETERS: Final = (*OVERRIDES, _VERSION, "partNumber")
 _CHECKSUMS: Final = (CHECKSUM_PREFIX,)
 #: The supported operations by method, kind of target and subresource.
 OPERATIONS: Final = {
@@ -94,7 +97,7 @@ OPERATIONS: Final = {
         note="Succeeds for an existing bucket. Accepts any region.",
     ),
     ("HEAD", "bucket", ""): Operation(
-        "HeadBucket", buckets.head_bucket, (ANY_WITH_VALUE,), scope=_Scope.ANY_PART, allows_anonymous=True
+        "HeadBucket", buckets.head_bucket, scope=_Scope.ANY_PART, allows_anonymous=True
     ),
     ("DELETE", "bucket", ""): Operation("DeleteBucket", buckets.delete_bucket),
     # Clients ask for a bucket's location before they use any of its objects.
@@ -165,8 +168,7 @@ OPERATIONS: Final = {
         "PutObjectLockConfiguration", bucket_lock.put_lock_configuration
     ),
     ("GET", "bucket", "lifecycle"): Operation(
-        "GetBucketLifecycle GetBucketLifecycleConfiguration", bucket_lifecycle.get_lifecycle,
-        ("withUpdatedAt",),
+        "GetBucketLifecycle GetBucketLifecycleConfiguration", bucket_lifecycle.get_lifecycle
     ),
     ("PUT", "bucket", "lifecycle"): Operation(
         "PutBucketLifecycle PutBucketLifecycleConfiguration", bucket_lifecycle.put_lifecycle,
@@ -213,6 +215,9 @@ OPERATIONS: Final = {
 }  # fmt: skip
 SUPPORTED: Final = frozenset(subresource for _, _, subresource in OPERATIONS)
 _SUBRESOURCES: Final = SUPPORTED.union(UNSUPPORTED) - {""}
+_UPLOAD_HANDLERS: Final = (objects.put_object, post_object, copies.copy_object, multipart.create_upload)
+#: The parameters of an object listing that ListBuckets lacks.
+_NEED_BUCKET: Final = frozenset(OPERATIONS["GET", "bucket", ""].parameters) - {*buckets.LIST_PARAMETERS}
 _NO_BUCKET: Final = f"the request needs a bucket in its path, and {USE_PATH_STYLE}"
 
 
@@ -223,10 +228,11 @@ class Operations:
         self._storage = storage
         self._reader = ObjectReader(storage)
         self._hosts = hosts
+        self._ignored_acls = Timestamps(storage.client, IGNORED_ACL_KEEP_S)
 
     async def handle(self, request: S3Request) -> None:
         """Run the operation for a request and respond. Raises S3Error, DwsError or ClientGone."""
-        method, subresource = request.method, _subresource(request.query)
+        method, subresource = request.method, _subresource(request.method, request)
         target = _target_kind(method, request, request.headers, request.form is not None)
         operation = OPERATIONS.get((method, target, subresource))
         if request.sender.is_anonymous and not (operation and operation.allows_anonymous):
@@ -241,6 +247,8 @@ class Operations:
                 await self._reader.get_object(request)
             else:
                 await operation.handler(self._storage, request)
+                if operation.handler in _UPLOAD_HANDLERS:
+                    acls.note_ignored_acl(self._ignored_acls, request)
         elif target == "service":
             raise S3Error("MethodNotAllowed", _NO_BUCKET)
         elif subresource in UNSUPPORTED:
@@ -254,7 +262,7 @@ class Operations:
 def operation_name(exchange: Exchange, target: Target, is_form: bool) -> str:
     """Return the API name of a request that need not be authenticated, or "" if it is not supported."""
     kind = _target_kind(exchange.method, target, exchange.headers, is_form)
-    operation = OPERATIONS.get((exchange.method, kind, _subresource(target.query)))
+    operation = OPERATIONS.get((exchange.method, kind, _subresource(exchange.method, target)))
     return operation.names.partition(" ")[0] if operation else ""
 
 
@@ -266,8 +274,15 @@ def _target_kind(method: str, target: Target | S3Request, headers: Mapping[str, 
     return "copy" if method == "PUT" and copies.COPY_SOURCE in headers else "object"
 
 
-def _subresource(query: Mapping[str, str]) -> str:
-    return min(_SUBRESOURCES.intersection(query), default="") if query else ""
+def _subresource(method: str, target: Target | S3Request) -> str:
+    return min(_SUBRESOURCES.intersection(_routed_query(method, target)), default="") if target.query else ""
+
+
+def _routed_query(method: str, target: Target | S3Request) -> Mapping[str, str]:
+    """Return the parameters that may select an operation. The one in `a.png?session=1` does not."""
+    if method not in READS or not target.key:
+        return target.query
+    return {name: value for name, value in target.query.items() if not value or name in READ_SELECTORS}
 
 
 def _check_scope(request: S3Request, scope: _Scope) -> None:
@@ -281,10 +296,13 @@ def _check_scope(request: S3Request, scope: _Scope) -> None:
 def _check_request(request: S3Request, parameters: tuple[str, ...], enforced: tuple[str, ...]) -> None:
     if _VERSION not in parameters and request.query.get(_VERSION, "") not in ("", NULL_ID):
         raise S3Error("InvalidArgument", f"this operation does not accept a {_VERSION}")
-    if name := unknown_parameter(request.query, parameters):
+    misplaced = "" if request.bucket else min(_NEED_BUCKET.intersection(request.query), default="")
+    query = _routed_query(request.method, request)
+    if name := misplaced or unknown_parameter(query, parameters, request.method):
         if not request.bucket:
             raise S3Error("InvalidRequest", f"unexpected query parameter {name[:40]!r}: {_NO_BUCKET}")
         if name == "partNumber":
             raise S3Error("InvalidArgument", "partNumber requires an uploadId")
         raise S3Error("NotImplemented", f"the subresource or query parameter {name[:40]!r} is not supported")
     check_conditions(request, enforced)
+    check_minio_options(request)

@@ -27,7 +27,7 @@ from dws.protocol.limits import CONTENT_TYPE_MAX, NAME_MAX_BYTES
 from dws.protocol.messages import ABSENT, ANY, Record
 from dws.protocol.names import is_content_type, site_name_error
 from dws.sdk.async_client import AsyncClient
-from dws.sdk.inputs.content_types import content_type
+from dws.sdk.inputs.guessed_types import declaration
 from dws.sdk.inputs.open_folders import FirstUploads
 from dws.sdk.inputs.sources import HashedStream
 from dws.tenancy.history import folder_of
@@ -194,6 +194,7 @@ class UploadHandler:
             {head.name: body},
             conditions=None if condition == ANY else {head.name: condition},
             content_types={head.name: head.content_type},
+            extras={head.name: declaration(head.content_type)},
             timeout_s=_PUT_TIMEOUT_S,
             is_wanted=request.is_awaited,
         )
@@ -253,7 +254,7 @@ def _read_put_head(head: _UploadRequest, headers: HeaderFields, bounds: BodyLimi
     kind = headers.get("content-type", "").strip()
     if len(kind) > CONTENT_TYPE_MAX or not is_content_type(kind):
         raise HttpError(400, f"Content-Type must be at most {CONTENT_TYPE_MAX} printable ASCII characters")
-    head.content_type = _page_type(kind) or content_type(head.name)
+    head.content_type = _page_type(kind)
 
 
 def _page_type(field: str) -> str:

@@ -15,10 +15,9 @@ from werkzeug.datastructures import ETags
 from werkzeug.http import parse_date, parse_etags
 
 from dws.protocol.messages import Record
-from dws.protocol.names import is_content_type
-from dws.sdk.inputs.content_types import UNKNOWN_TYPE, content_type, is_text
+from dws.sdk.inputs.content_types import is_text
+from dws.sdk.inputs.guessed_types import page_type
 from dws.web.base.content.encodings import ENCODINGS, is_compressible
-from dws.web.base.content.stored_headers import DECLARED_TYPE
 from dws.web.server.headers import ANY_ORIGIN, NOSNIFF, TEXT_HEADERS, Headers
 from dws.web.server.request_fields import KnownFields, text_of
 
@@ -41,6 +40,8 @@ _UTF8_LABELS: Final = (b"utf-8", b"utf8")
 
 #: Name suffixes of cache control headers, which also match CDN-Cache-Control and similar headers.
 CACHE_HEADERS: Final = ("cache-control", "surrogate-control", "expires")
+#: With this header, a browser displays a document, but runs no scripts and gives it an origin of its own.
+SANDBOX: Final = {"content-security-policy": "sandbox"}
 #: Cross-origin scripts need these headers to read a page in ranges.
 _EXPOSED: Final = ("access-control-expose-headers", "Accept-Ranges, Content-Length, Content-Range, ETag")
 #: A 304 omits these headers, which describe the body that the client already has.
@@ -67,15 +68,6 @@ class Representation(Struct, frozen=True):
 
     varies: bool = False
     """True if the page has any encoded representation, so that every response needs a Vary header."""
-
-
-def page_type(record: Record) -> str:
-    """Return a page's content type as uploaded, or else the type implied by its name."""
-    kind = record.content_type
-    # The stored type is untrusted. Ignore a value that could inject a header line.
-    if not kind or not is_content_type(kind) or (kind == UNKNOWN_TYPE and DECLARED_TYPE not in record.extra):
-        return content_type(record.name)
-    return kind
 
 
 def representation_of(record: Record, encoding: str = "") -> Representation:

@@ -11,9 +11,6 @@ from dws.web.server.headers import is_header
 STORED_HEADERS: Final = (
     "cache-control", "content-disposition", "content-encoding", "content-language", "expires",
 )  # fmt: skip
-#: The metadata key that marks application/octet-stream as a page's declared type. Without the mark, that type
-#: only means "unknown", and the page's name decides.
-DECLARED_TYPE: Final = "content-type"
 
 
 def stored_headers(record: Record) -> dict[str, str]:

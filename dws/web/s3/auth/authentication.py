@@ -14,7 +14,7 @@ from dws.auth.keyring import Keyring
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import AccessKey, BadToken
 from dws.web.s3.auth import access_keys
-from dws.web.s3.auth.permissions import NOT_SIGNED, Permissions
+from dws.web.s3.auth.permissions import NOT_SIGNED, WRITE_NOT_SIGNED, Permissions
 from dws.web.s3.wire import signatures, signatures_v2
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.form_parser import Form
@@ -69,7 +69,9 @@ class Authenticator:
         """Verify the signature of a request's head, or of its form. Raises S3Error or DwsError."""
         signature = _form_signature(form.fields) if form else _head_signature(exchange, target)
         if signature is None:
-            if exchange.method not in READS or not target.bucket:
+            if exchange.method not in READS:
+                raise S3Error("AccessDenied", WRITE_NOT_SIGNED)
+            if not target.bucket:
                 raise S3Error("AccessDenied", NOT_SIGNED)
             return Authenticated(Permissions(await self.current_config(), _ANONYMOUS), UNSIGNED_PAYLOAD, None)
         config = await self.current_config()

@@ -16,6 +16,11 @@ NOT_SIGNED: Final = (
     " policy or ACL lets everyone list. Create an access key with `dws access-key create`; a cluster without"
     " authentication keys accepts any access key"
 )
+WRITE_NOT_SIGNED: Final = (
+    "the request is not signed, and dws allows no anonymous writes. Create an access key with `dws access-key"
+    " create NAME --objects /BUCKET/`, and give browsers a presigned URL; a cluster without authentication"
+    " keys accepts any access key"
+)
 
 
 class Permissions(Struct, frozen=True):
@@ -35,8 +40,8 @@ class Permissions(Struct, frozen=True):
         """Return True if the sender's credential was issued for this very bucket, which may be removed."""
         return is_owner(self.principal, self.config.buckets.get(bucket) or Bucket(bucket))
 
-    def allows(self, action: Action, bucket: str) -> bool:
-        return not decide(self.principal, action, f"/{bucket}/", self.config)
+    def allows(self, action: Action, bucket: str, key: str = "") -> bool:
+        return not decide(self.principal, action, f"/{bucket}/{key}", self.config)
 
     def allows_part_of(self, bucket: str, action: Action = Action.READ) -> bool:
         """Return True if the action is allowed for at least some objects of the bucket."""

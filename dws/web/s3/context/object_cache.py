@@ -17,9 +17,10 @@ from dws.client.lookup import LocatedPage, Lookup
 from dws.primitives.cache import Section
 from dws.protocol.limits import KIB
 from dws.protocol.messages import Record, Revision, View
+from dws.sdk.inputs.guessed_types import page_type
 from dws.tenancy.lifecycle import Candidate, age_start, expiry_of
 from dws.tenancy.records import Bucket, LifecycleRule
-from dws.web.base.content.conditional import http_date, page_type
+from dws.web.base.content.conditional import http_date
 from dws.web.base.link import ClusterLink
 from dws.web.s3.context.locks import lock_headers
 from dws.web.s3.wire.expiration import expiration_header
@@ -88,6 +89,7 @@ def fields_of(record: Record, revision: Revision | None, bucket: Bucket) -> dict
         "content-type": page_type(record),
         "content-length": str(record.size),
         "accept-ranges": "bytes",
+        "x-content-type-options": "nosniff",
         **restore_headers(record),
     }
     if tags := stored_tags(record):

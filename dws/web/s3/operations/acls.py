@@ -1,7 +1,8 @@
 """S3 access control lists (ACLs).
 
 dws stores no ACLs. The bucket ACLs `private` and `public-read` set the bucket's visibility. An object is as
-visible as its bucket makes it, so an object ACL is accepted only if it asks for nothing more.
+visible as its bucket makes it, so PutObjectAcl may ask for nothing more. As in MinIO, an upload may: many
+applications send `public-read` by default, even with private data. `dws doctor` reports such uploads.
 """
 
 from collections.abc import Mapping
@@ -9,11 +10,15 @@ from typing import Final
 from xml.etree.ElementTree import Element
 
 from dws.access.principal import Action
+from dws.access.public_access import PublicAccess
 from dws.access.visibility import Visibility
+from dws.protocol.names import IGNORED_ACLS
+from dws.protocol.temporary_pages import UPLOAD_KEY
+from dws.web.base.timestamps import Timestamps
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.responses import ACCOUNT, OWNER, OWNER_ID, respond_xml
 from dws.web.s3.context.storage import Storage
-from dws.web.s3.operations.visibility import PUBLIC_READ, PublicAccess, make_private, publish
+from dws.web.s3.operations.visibility import PUBLIC_READ, make_private, publish
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.xml import SETTINGS_MAX_BYTES, children, element, fields, parse_document
 
@@ -59,22 +64,36 @@ def _restates_public(request: S3Request) -> bool:
 
 async def get_object_acl(storage: Storage, request: S3Request) -> None:
     await storage.require_object(request.settings, request.key, request.version)
-    _respond(request, request.permissions.visibility(request.bucket, request.key) is Visibility.PUBLIC)
+    _respond(request, _is_published(request))
 
 
 async def put_object_acl(storage: Storage, request: S3Request) -> None:
     is_public = await _is_public_acl(request)
     await storage.require_object(request.settings, request.key, request.version)
-    if is_public:
+    if is_public and not _is_published(request):
+        text = (
+            f"an object ACL cannot make {request.key[:80]!r} public. Share it with a presigned URL, or name"
+            " it in a bucket policy"
+        )
         # s3cmd copies the source's ACL after each copy, and continues only after this error code.
-        _check_is_published(request, "NotImplemented")
+        raise S3Error("NotImplemented", text)
     request.respond(200)
 
 
 def check_upload_acl(request: S3Request) -> None:
-    """Raise S3Error if the ACL headers of a new object ask for a right that the object will not have."""
-    if request.sender.key is not None and asks_for_public(request):
-        _check_is_published(request, "AccessControlListNotSupported")
+    """Raise S3Error if the ACL headers of a new object are invalid, or name another account."""
+    _shares_upload(request)
+
+
+def note_ignored_acl(notes: Timestamps, request: S3Request) -> None:
+    """Leave a note for `dws doctor` if an upload's ACL asked for more readers than the object has."""
+    if _shares_upload(request) and not request.permissions.visibility(request.bucket, request.key).is_open:
+        event = f"an ignored ACL in the bucket {request.bucket}"
+        notes.touch(IGNORED_ACLS + request.bucket, event, {UPLOAD_KEY: request.key})
+
+
+def _shares_upload(request: S3Request) -> bool:
+    return request.headers.get(_CANNED) in _OTHER_CANNED or asks_for_public(request)
 
 
 def asks_for_public(request: S3Request) -> bool:
@@ -88,13 +107,8 @@ def asks_for_public(request: S3Request) -> bool:
     return bool(_parse_headers(request.headers))
 
 
-def _check_is_published(request: S3Request, code: str) -> None:
-    if request.permissions.visibility(request.bucket, request.key) is not Visibility.PUBLIC:
-        raise S3Error(
-            code,
-            f"an object ACL cannot make {request.key[:80]!r} public. Send no ACL, or first open its bucket or"
-            " prefix with `dws bucket set --public` or a bucket policy",
-        )
+def _is_published(request: S3Request) -> bool:
+    return request.permissions.visibility(request.bucket, request.key) is Visibility.PUBLIC
 
 
 async def _is_public_acl(request: S3Request) -> bool:

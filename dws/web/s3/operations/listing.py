@@ -1,9 +1,15 @@
 """ListObjects and ListObjectsV2. A response normally takes one balancer request."""
 
+import re
+from typing import Final
+
+from dws.access.principal import Action
 from dws.errors import OverBound
+from dws.protocol.extras import TAGS
 from dws.protocol.limits import NAME_MAX_BYTES
 from dws.protocol.messages import Listing, Record
 from dws.protocol.namespace import OBJECTS
+from dws.sdk.inputs.guessed_types import page_type
 from dws.sdk.paging import pages_of
 from dws.web.s3.auth.anonymous import listable_records
 from dws.web.s3.context.request import S3Request
@@ -12,10 +18,13 @@ from dws.web.s3.context.storage import Storage
 from dws.web.s3.operations.listing_scan import ListingRange, scan
 from dws.web.s3.wire.arguments import key_encoder, limit_of, parse_token, token_after
 from dws.web.s3.wire.errors import S3Error
-from dws.web.s3.wire.metadata import etag_of
+from dws.web.s3.wire.metadata import etag_of, stored_metadata
 from dws.web.s3.wire.names import key_of, span_of
 from dws.web.s3.wire.storage_classes import listed_class
 from dws.web.s3.wire.xml import element, escaped, fields, timestamp
+
+#: The header names that are also valid names of XML elements.
+_ELEMENT_NAME: Final = re.compile(r"[a-z][a-z0-9._-]*")
 
 
 async def list_objects(storage: Storage, request: S3Request) -> None:
@@ -37,7 +46,10 @@ async def list_objects(storage: Storage, request: S3Request) -> None:
         listing, last = await list_page(storage, request, marker)
         own, owner = fields(Marker=encode(marker), NextMarker=last and encode(last)), OWNER
     bucket = request.bucket
-    objects = [object_xml("Contents", encode(key_of(bucket, it.name)), it, owner) for it in listing.records]
+    objects = [
+        object_xml("Contents", encode(key_of(bucket, it.name)), it, owner + metadata_xml(request, it))
+        for it in listing.records
+    ]
     folders = [folder_xml(encode(key_of(bucket, folder))) for folder in listing.folders]
     respond_xml(request, "ListBucketResult", own, head_xml(request, listing.more), *objects, *folders)
 
@@ -106,6 +118,22 @@ def object_xml(tag: str, key: str, record: Record, details: str) -> str:
         f'<LastModified>{timestamp(record.modified)}</LastModified><ETag>"{etag_of(record)}"</ETag>'
         f"<Size>{record.size}</Size><StorageClass>{listed_class(record)}</StorageClass>{details}</{tag}>"
     )
+
+
+def metadata_xml(request: S3Request, record: Record) -> str:
+    """Return an object's headers and tags if MinIO's option `metadata` asks for them, as `mc find` does."""
+    if request.query.get("metadata") != "true":
+        return ""
+    if not request.permissions.allows(Action.READ, request.bucket, key_of(request.bucket, record.name)):
+        return ""
+    headers = {
+        name.title() if name.startswith("x-amz-") else name: value.encode("latin-1").decode(errors="replace")
+        for name, value in (stored_metadata(record).pairs | {"content-type": page_type(record)}).items()
+        if _ELEMENT_NAME.fullmatch(name)
+    }
+    # As in GetObject, the right to read a public object does not reveal its tags.
+    tags = None if request.sender.is_anonymous else record.extra.get(TAGS)
+    return element("UserMetadata", fields(**headers)) + fields(UserTags=tags)
 
 
 def folder_xml(key: str) -> str:

@@ -12,8 +12,9 @@ from dws.client.download import Replaced, replaced
 from dws.client.lookup import LocatedPage, NotInSync
 from dws.errors import TryAgain, Unreachable
 from dws.protocol.messages import NULL_VERSION, Record, Span
+from dws.sdk.inputs.guessed_types import is_scriptable_guess
 from dws.web.base.content.bodies import PAGE_MAX
-from dws.web.base.content.conditional import ConditionResult, content_range, http_date
+from dws.web.base.content.conditional import SANDBOX, ConditionResult, content_range, http_date
 from dws.web.s3.auth.anonymous import AnonymousReads
 from dws.web.s3.context.object_cache import ObjectCache, fields_of
 from dws.web.s3.context.request import S3Request
@@ -33,7 +34,8 @@ from dws.web.server.headers import Headers
 
 #: A read starts again if the object is replaced between the metadata lookup and the data request.
 _ATTEMPTS: Final = 16
-_IN_304: Final = ("etag", "last-modified", "cache-control", "expires", VERSION_ID)
+_IN_304: Final = ("etag", "last-modified", "cache-control", "expires", VERSION_ID, *SANDBOX)
+_TYPE_OVERRIDE: Final = "response-content-type"
 #: As in S3, the right to get an object does not reveal its tags or its lock. An expiry can reveal a tag.
 _NOT_FOR_ANONYMOUS: Final = (TAG_COUNT, EXPIRATION, "x-amz-object-lock-")
 
@@ -85,7 +87,7 @@ class ObjectReader:
         if found is None or found.record.version != version:
             raise replaced(name)
         fields = {it: value for it, value in found.fields.items() if not it.startswith(_NOT_FOR_ANONYMOUS)}
-        await self._respond(request, found.record, fields | {"x-content-type-options": "nosniff"}, found.page)
+        await self._respond(request, found.record, fields, found.page)
 
     async def _read_version(self, request: S3Request, version: int) -> None:
         """Send a version that may not be current. The balancer confirms each time that S3 still lists it."""
@@ -137,6 +139,8 @@ def _select(
     if record.modified > (now := time.time()):
         # RFC 9110, 8.8.2.1: never later than Date. The writer's clock, or a file's time, can be ahead.
         fields["last-modified"] = http_date(now // 1)
+    if is_scriptable_guess(record) and not (request.settings.is_site or request.query.get(_TYPE_OVERRIDE)):
+        fields |= SANDBOX
     if result.status == 304:
         return result, [(name, value) for name, value in fields.items() if name in _IN_304]
     if request.query:

@@ -9,7 +9,14 @@ from dws.sdk.paging import versions_of
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.responses import OWNER, respond_xml
 from dws.web.s3.context.storage import Storage
-from dws.web.s3.operations.listing import folder_xml, head_xml, list_page, object_xml, requested_range
+from dws.web.s3.operations.listing import (
+    folder_xml,
+    head_xml,
+    list_page,
+    metadata_xml,
+    object_xml,
+    requested_range,
+)
 from dws.web.s3.operations.listing_scan import ListingRange, scan
 from dws.web.s3.wire.arguments import key_encoder
 from dws.web.s3.wire.errors import S3Error
@@ -43,7 +50,7 @@ async def list_versions(storage: Storage, request: S3Request) -> None:
             NextVersionIdMarker=None if isinstance(last, str) else id_of(last.revision),
         )
     keyed = [(encode(key_of(bucket, _name(it))), it) for it in entries]
-    versions = [_version_xml(key, it) for key, it in keyed if not isinstance(it, str)]
+    versions = [_version_xml(request, key, it) for key, it in keyed if not isinstance(it, str)]
     folders = [folder_xml(key) for key, it in keyed if isinstance(it, str)]
     respond_xml(request, "ListVersionsResult", markers, head_xml(request, is_truncated), *versions, *folders)
 
@@ -104,8 +111,8 @@ def _name(entry: _Entry) -> str:
     return entry if isinstance(entry, str) else entry.name
 
 
-def _version_xml(key: str, entry: PageVersion) -> str:
+def _version_xml(request: S3Request, key: str, entry: PageVersion) -> str:
     details = fields(VersionId=id_of(entry.revision), IsLatest=entry.is_latest) + OWNER
     if entry.record is None:
         return element("DeleteMarker", fields(Key=key, LastModified=timestamp(entry.revision.since)), details)
-    return object_xml("Version", key, entry.record, details)
+    return object_xml("Version", key, entry.record, details + metadata_xml(request, entry.record))

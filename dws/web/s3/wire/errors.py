@@ -13,7 +13,7 @@ from dws.protocol.error_table import report_of
 from dws.protocol.limits import TEXT_MAX
 
 _CODES: Final = {
-    400: """AccessControlListNotSupported AuthorizationHeaderMalformed AuthorizationQueryParametersError
+    400: """AuthorizationHeaderMalformed AuthorizationQueryParametersError
         BadDigest BadRequest EntityTooLarge EntityTooSmall IncompleteBody IncorrectNumberOfFilesInPostRequest
         InvalidArgument InvalidBucketName InvalidDigest InvalidPart InvalidPartOrder InvalidPolicyDocument
         InvalidRequest InvalidStorageClass InvalidTag InvalidURI KeyTooLongError MalformedPolicy

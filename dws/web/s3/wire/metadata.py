@@ -15,7 +15,8 @@ from dws.protocol.limits import CONTENT_TYPE_MAX
 from dws.protocol.messages import Record
 from dws.protocol.names import is_content_type
 from dws.sdk.inputs.content_types import UNKNOWN_TYPE, bare_type
-from dws.web.base.content.stored_headers import DECLARED_TYPE, STORED_HEADERS
+from dws.sdk.inputs.guessed_types import DECLARED_TYPE, declaration, declaration_for_copy
+from dws.web.base.content.stored_headers import STORED_HEADERS
 from dws.web.s3.wire.checksums import CHECKSUM_NAMES, typed_checksums
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.storage_classes import STORAGE_CLASS, sent_class
@@ -79,7 +80,8 @@ def sent_metadata(headers: HeaderFields, *, is_site: bool = True) -> Metadata:
     is_binary = not is_site or pairs.get("content-disposition", "").lower().startswith("attachment")
     if bare_type(kind) == _FORM_TYPE or (bare_type(kind) == _BINARY_TYPE and not is_binary):
         return Metadata("", pairs)
-    return Metadata(kind, pairs | {DECLARED_TYPE: kind} if kind == UNKNOWN_TYPE and is_binary else pairs)
+    declared = {DECLARED_TYPE: kind} if kind == UNKNOWN_TYPE and is_binary else declaration(kind)
+    return Metadata(kind, pairs | declared)
 
 
 def _check_size(pairs: Mapping[str, str]) -> None:
@@ -105,7 +107,7 @@ def copied_metadata(source: Record, sent: Metadata) -> Metadata:
     pairs |= {name: value for name, value in sent.pairs.items() if name in NOT_COPIED}
     if _REDIRECT in pairs:
         _check_size(pairs)
-    return Metadata(source.content_type, pairs)
+    return Metadata(source.content_type, pairs | declaration_for_copy(source))
 
 
 def checksums_of(record: Record, *, with_type: bool = False) -> dict[str, str]:

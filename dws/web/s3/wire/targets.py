@@ -33,28 +33,28 @@ def target_of(exchange: Exchange, host_bucket: str) -> Target:
     """Parse the URL of an S3 request. `host_bucket` is the bucket in its host name, or "". Raises S3Error."""
     try:
         path = unquote(exchange.raw_path, errors="strict")[1:]
-        query = _parse_query(exchange.query_string) if exchange.query_string else {}
+        query = _parse_query(exchange) if exchange.query_string else {}
     except UnicodeDecodeError:
         raise S3Error("InvalidURI", "the path or the query is not valid UTF-8") from None
     except ValueError:
         raise S3Error("InvalidURI", f"too many query parameters (limit: {_PARAMETERS_MAX})") from None
-    if path.startswith("minio/admin/") and "madmin-go" in exchange.headers.get("user-agent", ""):
-        text = "`mc admin` is not supported; use `dws access-key create`, `dws bucket set` or `dws status`"
-        raise S3Error("NotImplemented", text)
     if host_bucket:
         return Target(host_bucket, path, query, is_virtual=True)
     bucket, _, key = path.partition("/")
     return Target(bucket, key, query)
 
 
-def _parse_query(text: str) -> dict[str, str]:
+def _parse_query(exchange: Exchange) -> dict[str, str]:
+    text = exchange.query_string
     pairs = parse_qsl(text, keep_blank_values=True, errors="strict", max_num_fields=_PARAMETERS_MAX)
     query = dict(pairs)
     if query.get("events", "").startswith("s3:"):
         # This is MinIO's ListenBucketNotification. With any other error code, mc also cancels its copying.
         text = "listening for bucket events is not supported; run `mc mirror` without --watch, on a timer"
         raise S3Error("NotImplemented", text)
-    if len(query) < len(pairs):
+    # A signature must cover every value. A public link may well have two cache busters.
+    is_signed = "authorization" in exchange.headers or "X-Amz-Signature" in query or "Signature" in query
+    if is_signed and len(query) < len(pairs):
         raise S3Error("InvalidArgument", "the query string contains a duplicate parameter")
     return query
 

@@ -18,9 +18,11 @@ from dws.deploy.hashed_assets import overrides_lifetime
 from dws.protocol.messages import Record
 from dws.protocol.urls import SUFFIXES, page_name_error, uncompressed
 from dws.sdk.inputs.content_types import bare_type, content_type
-from dws.tenancy.config import is_in_site
+from dws.sdk.inputs.guessed_types import is_scriptable_guess, page_type
+from dws.tenancy.config import DEFAULTS, is_in_site, top_folder
 from dws.web.base.content.bodies import PAGE_MAX, TEXT_MAX
 from dws.web.base.content.conditional import (
+    SANDBOX,
     ConditionResult,
     add_vary,
     as_precompressed,
@@ -28,7 +30,6 @@ from dws.web.base.content.conditional import (
     as_restored,
     fallback_headers,
     page_headers,
-    page_type,
     private_headers,
     representation_of,
 )
@@ -68,6 +69,8 @@ class VariantSelector:
         if "content-encoding" in own and kind == content_type(target.name):
             own.setdefault("content-type", content_type(uncompressed(target.name)))
         own = _stored_headers(target, record, removed) | own
+        if target.name == record.name and not self._is_site(key, target.name) and is_scriptable_guess(record):
+            own = _sandboxed(own, kind)
         representation, compression = representation_of(record), ""
         may_compress = representation.varies and record.size <= TEXT_MAX
         if encodings and "content-encoding" not in own and is_compressible(kind):
@@ -83,6 +86,11 @@ class VariantSelector:
             representation = as_released(representation, own, removed)
         fits_in_memory = source.size <= PAGE_MAX or may_compress
         return Variant(source, compression, representation, list(own.items()), removed, fits_in_memory)
+
+    def _is_site(self, key: RouteKey, name: str) -> bool:
+        """Return True if a stored page is in a site. A gateway's `--site` mapping counts like a domain."""
+        is_site = self._link.watch.config.buckets.get(top_folder(name), DEFAULTS).is_site
+        return bool(key.root) if is_site is None else is_site
 
     async def _precompressed(
         self, key: RouteKey, route: Route, target: PageTarget, record: Record, may_compress: bool
@@ -127,6 +135,13 @@ class VariantSelector:
                 raise replaced(target.name)
         route.lookups.append(lookup)
         return lookup.pages
+
+
+def _sandboxed(own: dict[str, str], kind: str) -> dict[str, str]:
+    """Return a page's own headers, with those that keep its scripts from running."""
+    # A 304 cannot remove a header, so a cached page would stay without scripts once its bucket is a site.
+    is_page = kind == "text/html" and not own.get("content-disposition", "").startswith("attachment")
+    return ({"cache-control": "no-store"} if is_page else {}) | own | SANDBOX
 
 
 def _site_headers(key: RouteKey, target: PageTarget, kind: str) -> tuple[dict[str, str], frozenset[str]]:
