@@ -42,6 +42,7 @@ _Result = TypeVar("_Result")
 
 _RETRIES: Final = RetryPolicy(first_delay_s=0.1, timeout_s=20.0, retry_for_s=15.0, throttled_for_s=60.0)
 _PROBE_ATTEMPTS: Final = 3
+_DELETED: Final = "it was deleted from the source during the import"
 _PAGE_KEYS: Final = 1000
 #: The source counts as down once this many versions in a row have used up their retries.
 _FAILURES_MAX: Final = 32
@@ -63,7 +64,7 @@ class Source:
         return sum(bucket.downloaded_bytes for bucket in self._buckets.values())
 
     def listing(self) -> BucketListing:
-        return self._reader.fetch("list the buckets", Request("list_buckets"), parse_buckets)
+        return _list_buckets(self._reader)
 
     def bucket(self, name: str) -> "SourceBucket":
         return self._buckets.setdefault(name, SourceBucket(self._reader, name, decrypt=self._decrypt))
@@ -84,6 +85,14 @@ class SourceBucket:
         self._failures_in_a_row = 0
         self._may_read_tags: bool | None = None
         self._supports_tags = True
+
+    def identity(self) -> str:
+        """Return a text that differs for another server, and for a bucket that was created anew."""
+        try:
+            created_at = _list_buckets(self._reader).created_at.get(self.name)
+        except (StoreDenied, NotSupported):
+            created_at = None
+        return f"{self._reader.store_name} {created_at:.3f}" if created_at else self._reader.store_name
 
     def setting(self, subresource: str) -> bytes | None:
         """Return a document such as `lifecycle`, or None if the bucket or the store has no such setting."""
@@ -287,8 +296,8 @@ class SourceBucket:
         status, code = refusal_behind(error)
         if status == HTTPStatus.PRECONDITION_FAILED:
             return Unreadable(CHANGED)
-        if status == HTTPStatus.NOT_FOUND:
-            return Unreadable("it was deleted from the source during the import")
+        if isinstance(error, IntegrityError):
+            return Unreadable(_DELETED)
         if code in ("AccessDenied", "InvalidObjectState"):
             return Unreadable(str(error))
         with self._lock:
@@ -303,7 +312,11 @@ class SourceBucket:
             self._fetch("read", probe, bytes, self._reader.policy._replace(attempts=_PROBE_ATTEMPTS))
         except StoreError as outage:
             return StoreUnavailable(str(outage))
-        return Unreadable(str(error))
+        return Unreadable(_DELETED if status == HTTPStatus.NOT_FOUND else str(error))
+
+
+def _list_buckets(reader: S3Reader) -> BucketListing:
+    return reader.fetch("list the buckets", Request("list_buckets"), parse_buckets)
 
 
 def _selector(version: SourceVersion) -> dict[str, str]:

@@ -31,7 +31,7 @@ def check_unchanged(version: SourceVersion, headers: Mapping[str, str], offset: 
 class SourceContent:
     """A version's bytes, for one thread. After a broken connection, the download continues where it was.
 
-    `describe` turns the headers into `details`, and `explain` returns the error to raise for a failed request.
+    `describe` turns the headers into `details`, and `explain` returns the error for a failed request.
     `on_close` gets the number of downloaded bytes, and whether they were all.
     """
 
