@@ -1,0 +1,133 @@
+"""Reads the keys of one bucket on both sides of an import, and plans each of them."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import Executor
+from heapq import merge
+from itertools import chain, groupby, takewhile
+from typing import Final, NamedTuple
+
+from dws.backup.importing.key_plan import KeyPlan, Wanted, Write, id_of, plan_key
+from dws.backup.importing.ledger import StoredLedger, hash_of, stamp_of
+from dws.backup.importing.omissions import Omission, OnOmission
+from dws.backup.importing.source import SourceBucket
+from dws.backup.importing.source_versions import NULL_VERSION, Labels, SourceVersion, Unreadable
+from dws.backup.locked_versions import listed_versions
+from dws.primitives.digest_set import DigestSet
+from dws.primitives.grouping import grouped
+from dws.protocol.messages import ObjectLock, PageVersion
+from dws.protocol.names import page_key
+from dws.sdk.client import Client
+from dws.tenancy.records import Bucket
+from dws.web.s3.wire.errors import S3Error
+from dws.web.s3.wire.names import key_of, name_of, unchecked_name
+from dws.web.s3.wire.tags import encoded
+
+_GROUP_KEYS: Final = 200
+
+
+class Pair(NamedTuple):
+    """The versions and delete markers of one page at the source and in dws, oldest first."""
+
+    name: str
+    versions: Sequence[SourceVersion]
+    listed: Sequence[PageVersion]
+
+
+class KeyReader:
+    """Pairs and plans the keys of a bucket. Call `refresh` before each pass.
+
+    Attributes:
+        origins: The hashes of the source's identity, now and in earlier runs.
+    """
+
+    def __init__(self, client: Client, source: SourceBucket, on_omission: OnOmission) -> None:
+        self.client, self.source, self._on_omission = client, source, on_omission
+        self.origins = set[bytes]()
+        self._named = DigestSet()
+
+    def refresh(self) -> None:
+        self.config = self.client._config()
+        self.bucket = self.config.bucket(self.source.name) or Bucket(self.source.name)
+        self.ledger = StoredLedger(self.client, self.bucket)
+        self.origin = hash_of(self.source.identity())
+        self.origins.add(self.origin)
+
+    def omit(self, name: str, reason: str, version: SourceVersion | None = None) -> None:
+        has_id = version is not None and version.version_id not in ("", NULL_VERSION)
+        suffix = f" (version {version.version_id})" if version and has_id else ""
+        where = f"s3://{self.source.name}/{key_of(self.source.name, name)}{suffix}"
+        self._named.add(page_key(ascii(name)))
+        self._on_omission(Omission(where, reason))
+
+    def has_named(self, name: str) -> bool:
+        return page_key(ascii(name)) in self._named
+
+    def pairs(self) -> Iterator[Pair]:
+        """Yield the keys of both sides in order."""
+        bucket, keys = self.source.name, self.source.keys()
+        theirs = (Pair(unchecked_name(bucket, it.key), it.versions, ()) for it in keys)
+        listing = groupby(listed_versions(self.client, f"/{bucket}/"), lambda it: it.name)
+        ours = (Pair(name, (), _oldest_first(pages)) for name, pages in listing)
+        merged = merge(theirs, ours, key=lambda it: key_of(bucket, it.name))
+        for name, group in groupby(merged, lambda it: it.name):
+            sides = list(group)
+            yield Pair(name, sides[0].versions, sides[-1].listed)
+
+    def plans(self, pool: Executor) -> Iterator[tuple[Pair, KeyPlan]]:
+        """Yield each key with its plan, and name what is known to be left out."""
+        for pairs in grouped(self.pairs(), _GROUP_KEYS):
+            versions = chain.from_iterable(it.versions for it in pairs if it.listed)
+            needs_requests = any(it.listed_labels is None and not it.is_delete_marker for it in versions)
+            planned = pool.map(self._plan, pairs) if needs_requests else map(self._plan, pairs)
+            yield from zip(pairs, planned, strict=True)
+
+    def replan(self, name: str, wanted: Sequence[Wanted]) -> KeyPlan:
+        """Plan a key against what dws has now."""
+        pages = takewhile(lambda it: it.name == name, listed_versions(self.client, name, limit=100))
+        pair = Pair(name, (), _oldest_first(pages))
+        wanted = [it if it.is_omitted else self._wanted(pair, it.source) for it in wanted]
+        return self._decide(pair, wanted)
+
+    def _plan(self, pair: Pair) -> KeyPlan:
+        try:
+            if pair.versions:
+                name_of(self.source.name, pair.versions[0].key)
+        except S3Error as error:
+            return KeyPlan(pair.name, (), 0, conflict=f"dws cannot store it: {error}")
+        wanted = [self._wanted(pair, it) for it in pair.versions]
+        stamps = {it.id: it for page in pair.listed if page.record and (it := stamp_of(page.record))}
+        # A server that has the very same version is the same source, even at another address.
+        self.origins.update(stamps[it.id].origin for it in wanted if it.id in stamps)
+        return self._decide(pair, wanted)
+
+    def _decide(self, pair: Pair, wanted: Sequence[Wanted]) -> KeyPlan:
+        plan = plan_key(pair.name, wanted, pair.listed, self.ledger, self.origins)
+        doubted = {it.wanted.id for it in plan.changes if isinstance(it, Write) and not it.changes_top}
+        if not doubted:
+            return plan
+        # A policy can hide tags and locks from a listing, so each change of them is confirmed.
+        wanted = [self._wanted(pair, it.source, confirm=True) if it.id in doubted else it for it in wanted]
+        return plan_key(pair.name, wanted, pair.listed, self.ledger, self.origins)
+
+    def _wanted(self, pair: Pair, version: SourceVersion, *, confirm: bool = False) -> Wanted:
+        try:
+            if version.obstacle:
+                raise Unreadable(version.obstacle)
+            if confirm:
+                return labelled(version, self.source.details(version).labels)
+            # The labels of a new key arrive with its content.
+            is_compared = pair.listed and not version.is_delete_marker
+            return labelled(version, self.source.labels(version) if is_compared else Labels())
+        except Unreadable as error:
+            self.omit(pair.name, str(error), version)
+            return Wanted(id_of(version), version, is_omitted=True)
+
+
+def labelled(version: SourceVersion, labels: Labels) -> Wanted:
+    lock = ObjectLock(labels.retention_mode.lower(), float(labels.retain_until), labels.has_legal_hold)
+    return Wanted(id_of(version), version, encoded(labels.tags), lock)
+
+
+def _oldest_first(pages: Iterable[PageVersion]) -> list[PageVersion]:
+    # The versions of a page that changes between two requests may be listed twice.
+    return list({it.version: it for it in pages}.values())[::-1]

@@ -1,0 +1,277 @@
+"""The planner that imports the objects of one bucket. See docs/design/bulk-changes.md."""
+
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Executor, ThreadPoolExecutor
+from threading import Lock
+from typing import Final, NamedTuple
+
+from msgspec import Struct
+
+from dws.access.replaced_pages import is_public
+from dws.backup.importing.key_plan import OTHER_SOURCE, Drop, KeyPlan, Wanted, Write
+from dws.backup.importing.key_reader import KeyReader
+from dws.backup.importing.key_writer import BATCH_BYTES, Admit, Changes, KeyWriter
+from dws.backup.importing.ledger import NOTHING, hash_of
+from dws.backup.importing.object_guards import hide, objection, reveal
+from dws.backup.importing.omissions import OnOmission
+from dws.backup.importing.source import SourceBucket
+from dws.bulk.executor import execute
+from dws.bulk.plan import Plan
+from dws.bulk.record import BulkChange
+from dws.primitives.packed_list import PackedList
+from dws.protocol.urls import is_rules_file
+from dws.sdk.calls import ClientCalls
+from dws.sdk.client import Client
+from dws.tenancy.config import is_in_site
+from dws.tenancy.records import ENABLED, SUSPENDED
+
+_READER_THREADS: Final = 8
+_BATCH_KEYS: Final = 500
+#: The removal of up to this many keys is plausible, as long as the source still has any imported key.
+_FEW_KEYS: Final = 100
+#: The ledger has this entry while an import has enabled the versioning of a suspended bucket.
+_WAS_SUSPENDED: Final = hash_of("suspended")
+_WIPE: Final = (
+    "the source no longer has most of the imported objects, so they are kept in dws; if the source is the"
+    " right one, remove them with `dws rm`"
+)
+
+
+class Survey(NamedTuple):
+    """The source's versions and delete markers, and how many an import would change."""
+
+    versions: int
+    size_bytes: int
+    to_copy: int
+    to_copy_bytes: int
+    to_update: int
+    to_remove: int
+
+
+class Comparison(Struct):
+    """Numbers of keys. Two keys are the same if their versions, their order, tags and locks are."""
+
+    same: int = 0
+    different: int = 0
+    only_in_dws: int = 0
+
+
+def is_wipe(gone_keys: int, remaining_keys: int) -> bool:
+    """Return True if so many imported keys are gone that the source may have lost its data."""
+    return gone_keys > (max(remaining_keys, _FEW_KEYS) if remaining_keys else 0)
+
+
+class ObjectImport:
+    """The import of one bucket's objects. Each method reads both sides afresh. Call `survey` first."""
+
+    def __init__(self, client: Client, bucket: SourceBucket, on_omission: OnOmission) -> None:
+        self._keys = KeyReader(client, bucket, on_omission)
+        self._rule_files: dict[str, Sequence[Wanted]] = {}
+
+    def survey(self) -> Survey:
+        """Count the changes, and name the omissions that listings show. The bucket need not exist in dws."""
+        keys = self._keys
+        keys.refresh()
+        survey = self._count()
+        # The keys before the first one that identified a moved source were taken for another source's.
+        return self._count() if len(keys.origins) > 1 else survey
+
+    def _count(self) -> Survey:
+        keys, changes, removals = self._keys, Changes(), Changes()
+        versions = size_bytes = gone = remaining = 0
+        with ThreadPoolExecutor(_READER_THREADS) as pool:
+            for pair, plan in keys.plans(pool):
+                versions += len(pair.versions)
+                size_bytes += sum(it.size_bytes for it in pair.versions)
+                gone += plan.is_removal
+                remaining += bool(pair.versions and pair.listed)
+                for change in plan.changes:
+                    (removals if plan.is_removal else changes).count(plan, change)
+                if plan.conflict not in ("", OTHER_SOURCE):
+                    keys.omit(plan.name, plan.conflict)
+                if plan.additions and is_rules_file(plan.name):
+                    self._rule_files[plan.name] = plan.wanted
+        if is_wipe(gone, remaining):
+            keys.omit(f"/{keys.source.name}/", _WIPE)
+        else:
+            changes.removed += removals.removed
+        return Survey(
+            versions, size_bytes, changes.copied, changes.copied_bytes, changes.updated, changes.removed
+        )
+
+    def copy(
+        self, arguments: Sequence[str] = (), by: str = "",
+        on_progress: Callable[[int, int], None] = lambda versions, size_bytes: None,
+        warn: Callable[[str], None] | None = None,
+    ) -> Changes:  # fmt: skip
+        """Make the changes. After an error, old versions may be current, so do not make the bucket public."""
+        change = BulkChange("import", (f"/{self._keys.source.name}/",), tuple(arguments), by)
+        with ThreadPoolExecutor(_READER_THREADS) as pool:
+            plan = _ImportPlan(change, self._keys, pool, self._rule_files, on_progress)
+            plan.warn = warn or plan.warn
+            self._keys.client._complete(execute, plan)
+        return plan.writer.done
+
+    def compare(self) -> Comparison:
+        """Compare the two sides, and name each difference that no omission has explained yet."""
+        keys, result = self._keys, Comparison()
+        keys.refresh()
+        is_wiped = keys.has_named(f"/{keys.source.name}/")
+        with ThreadPoolExecutor(_READER_THREADS) as pool:
+            for pair, plan in keys.plans(pool):
+                if not pair.versions and (is_wiped or not plan.changes):
+                    result.only_in_dws += 1
+                elif plan.changes or plan.conflict or any(it.is_omitted for it in plan.wanted):
+                    result.different += 1
+                    if not keys.has_named(plan.name):
+                        keys.omit(plan.name, plan.conflict or "it changed during the import; run it again")
+                else:
+                    result.same += 1
+        return result
+
+
+class _Batch(Struct):
+    plans: list[KeyPlan]
+    admit: Admit
+    is_begun: bool = False
+
+
+class _ImportPlan(Plan[_Batch]):
+    is_large = True
+
+    def __init__(
+        self, change: BulkChange, keys: KeyReader, pool: Executor, rule_files: dict[str, Sequence[Wanted]],
+        on_progress: Callable[[int, int], None],
+    ) -> None:  # fmt: skip
+        super().__init__(change)
+        self._keys, self._pool, self._rule_files = keys, pool, rule_files
+        self.writer = KeyWriter(keys, pool, on_progress, self._check_claim)
+        self._removals = PackedList(list[str])
+        self._remaining_keys = 0
+        self._deferred = PackedList(list[tuple[str, Sequence[Wanted]]])
+        self._hidden = PackedList(list[str])
+        self._needs_versioning = False
+        self._lock = Lock()
+
+    async def stages(self, client: ClientCalls) -> AsyncIterator[Iterable[_Batch]]:
+        keys, by = self._keys, self.change.by
+        keys.refresh()
+        if keys.ledger[_WAS_SUSPENDED] != NOTHING and keys.bucket.object_lock is None:
+            self._set_versioning(SUSPENDED)
+        # Rule files go one at a time, because each is checked against the others.
+        for name, wanted in self._rule_files.items():
+            if self._is_rule_file(name):
+                for stage in self._rule_stages(name, wanted):
+                    yield stage
+        self._rule_files.clear()
+        yield _batches(self._ordinary_plans(), self._admit_or_defer)
+        hide(keys.client, self._hidden, by)
+        for stage in self._versioned_stages(self._deferred, self._needs_versioning, self._admit):
+            yield stage
+        reveal(keys.client, keys.bucket.name, by)
+        if is_kept := is_wipe(len(self._removals), self._remaining_keys):
+            keys.omit(f"/{keys.bucket.name}/", _WIPE)
+        else:
+            pages = (it for it in self._removals if not self._is_rule_file(it))
+            yield _batches((keys.replan(it, ()) for it in pages), self._admit)
+        for name, wanted in self._rule_files.items():
+            for stage in self._rule_stages(name, wanted) if wanted or not is_kept else ():
+                yield stage
+        keys.ledger.compact()
+
+    async def commit(self, client: ClientCalls, batch: _Batch) -> None:
+        def fresh(plan: KeyPlan) -> KeyPlan:
+            # The executor repeats a batch that had to wait for quota. A batch may also have waited for large
+            # objects, and no condition would notice that a client has changed tags or locks meanwhile.
+            may_be_stale = batch.is_begun or (plan.current and plan.changes)
+            return self._keys.replan(plan.name, plan.wanted) if may_be_stale else plan
+
+        needs_requests = any(it.current for it in batch.plans)
+        plans = list(self._pool.map(fresh, batch.plans) if needs_requests else map(fresh, batch.plans))
+        batch.is_begun = True
+        self.writer.write(plans, batch.admit)
+
+    def _check_claim(self) -> None:
+        self.check_claim()  # The executor sets this attribute after the writer is made.
+
+    def _ordinary_plans(self) -> Iterator[KeyPlan]:
+        """Yield the plans that have work, and set removals and rule files aside."""
+        for pair, plan in self._keys.plans(self._pool):
+            self._remaining_keys += bool(pair.versions and pair.listed)
+            if plan.changes and not pair.versions:
+                self._removals.append(plan.name)
+            if plan.changes and self._is_rule_file(plan.name):
+                self._rule_files[plan.name] = plan.wanted
+            elif (plan.changes or plan.notes) and not plan.is_removal:
+                yield plan
+            elif plan.conflict:
+                self._keys.omit(plan.name, plan.conflict)
+
+    def _rule_stages(self, name: str, wanted: Sequence[Wanted]) -> Iterator[Iterable[_Batch]]:
+        return self._versioned_stages([(name, wanted)], self._is_suspended, self._admit_rule_file)
+
+    def _versioned_stages(
+        self, wanted: Iterable[tuple[str, Sequence[Wanted]]], needs_versioning: bool, admit: Admit
+    ) -> Iterator[Iterable[_Batch]]:
+        """Yield the stages for some keys. A suspended bucket would keep only the last of their versions."""
+
+        def plans() -> Iterator[KeyPlan]:
+            return (self._keys.replan(*it) for it in wanted)
+
+        if needs_versioning:
+            self._set_versioning(ENABLED)
+            yield _batches(plans(), lambda plan: admit(plan)[: plan.versioned_changes])
+            self._set_versioning(SUSPENDED)
+        yield _batches(plans(), admit)
+
+    def _admit(self, plan: KeyPlan) -> Sequence[Write | Drop]:
+        if plan.conflict:
+            self._keys.omit(plan.name, plan.conflict)
+        if plan.versioned_changes and not self._keys.bucket.versioning:
+            self._keys.omit(plan.name, "it has versions, but the bucket in dws has no versioning")
+            return ()
+        return plan.changes
+
+    def _admit_or_defer(self, plan: KeyPlan) -> Sequence[Write | Drop]:
+        must_hide = plan.shows_old_version and is_public(self._keys.config, plan.name)
+        needs_versioning = self._is_suspended and plan.versioned_changes > 0
+        if not (must_hide or needs_versioning):
+            return self._admit(plan)
+        with self._lock:
+            self._deferred.append((plan.name, plan.wanted))
+            self._needs_versioning |= needs_versioning
+            if must_hide:
+                self._hidden.append(plan.name)
+        return ()
+
+    def _admit_rule_file(self, plan: KeyPlan) -> Sequence[Write | Drop]:
+        if reason := objection(self._keys, plan):
+            self._keys.omit(plan.name, reason)
+        return () if reason else self._admit(plan)
+
+    def _is_rule_file(self, name: str) -> bool:
+        return is_rules_file(name) and is_in_site(self._keys.config.buckets, name)
+
+    @property
+    def _is_suspended(self) -> bool:
+        return self._keys.bucket.versioning == SUSPENDED
+
+    def _set_versioning(self, state: str) -> None:
+        keys = self._keys
+        keys.ledger.save({_WAS_SUSPENDED: _WAS_SUSPENDED})
+        keys.bucket = keys.client.set_bucket(keys.bucket.name, versioning=state, by=self.change.by)
+        if state == SUSPENDED:
+            keys.ledger.save({_WAS_SUSPENDED: NOTHING})
+
+
+def _batches(plans: Iterable[KeyPlan], admit: Admit) -> Iterator[_Batch]:
+    batch, size_bytes = list[KeyPlan](), 0
+    for plan in plans:
+        batch.append(plan)
+        # A round holds one version of each key in memory.
+        size_bytes += max((it.wanted.source.size_bytes for it in plan.additions), default=0)
+        if len(batch) == _BATCH_KEYS or size_bytes >= BATCH_BYTES:
+            yield _Batch(batch, admit)
+            batch, size_bytes = [], 0
+    if batch:
+        yield _Batch(batch, admit)

@@ -1,0 +1,188 @@
+"""The import of objects from a real MinIO into a real cluster."""
+
+import random
+from contextlib import closing
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from urllib.error import HTTPError
+from urllib.request import urlopen
+
+import pytest
+
+from dws.backup.importing import key_plan
+from dws.backup.importing.objects import Comparison, ObjectImport
+from dws.backup.importing.source import Source
+from dws.backup.importing.source_content import SourceContent
+from dws.backup.importing.source_versions import Unreadable
+from dws.backup.locked_versions import listed_versions
+from dws.protocol.messages import Action, Step
+from dws.tenancy.records import LockSettings
+from tests.minio_server import minio_server
+
+pytestmark = pytest.mark.slow
+LARGE = random.Random(0).randbytes(3_000_000)
+
+
+class Sides:
+    """A bucket at the source and in dws."""
+
+    def __init__(self, cluster, server, request, *, is_locked=False, **settings):
+        self.cluster, self.admin, self.name = cluster, cluster.admin, cluster.bucket(**settings)
+        self.access, self.s3 = server.access, server.client(self.name).thing
+        request.addfinalizer(self.s3.close)
+        self.call("create_bucket", ObjectLockEnabledForBucket=is_locked)
+
+    def call(self, operation, **parameters):
+        return self.s3.call(operation, operation, **parameters)
+
+    def put(self, key, *bodies, **parameters):
+        return [self.call("put_object", Key=key, Body=it, **parameters).get("VersionId") for it in bodies]
+
+    def set_versioning(self, state):
+        self.call("put_bucket_versioning", VersioningConfiguration={"Status": state})
+        self.admin.set_bucket(self.name, versioning=state.lower())
+
+    def run(self, **options):
+        """Import the bucket, and return the reasons of the omissions by key."""
+        omissions = []
+        with closing(Source(self.access)) as source:
+            job = ObjectImport(self.admin, source.bucket(self.name), omissions.append)
+            self.survey, self.done, self.compared = job.survey(), job.copy(**options), job.compare()
+            self.downloaded_bytes = source.downloaded_bytes
+        return {it.where.split("/", 3)[3].split(" (")[0]: it.reason for it in omissions}
+
+    def page(self, key):
+        return f"/{self.name}/{key}"
+
+    def versions(self, key):
+        return list(listed_versions(self.admin, self.page(key)))[::-1]
+
+    def sizes(self, key):
+        return [it.record and it.record.size for it in self.versions(key)]
+
+    def visit(self, key):
+        try:
+            with urlopen(self.cluster.s3 + self.page(key)) as response:
+                return response.read()
+        except HTTPError as error:
+            return error.close()
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with minio_server(tmp_path_factory.mktemp("minio")) as running:
+        yield running
+
+
+@pytest.fixture
+def sides(shared_cluster, server, request):
+    return partial(Sides, shared_cluster, server, request)
+
+
+def test_second_run_copies_changes_and_keeps_what_was_done_in_dws(sides):
+    it = sides()
+    for key in ("a/b", "a.b", "a-b", "replaced", "gone", "tagged", "written", "deleted", "retagged", "raced"):
+        it.put(key, b"1", Metadata={"colour": "red"}, CacheControl="no-cache")
+    it.put("a/", b"")
+    it.put("large", LARGE)
+    it.put("_dws-releases/x", b"1")
+    assert list(it.run()) == ["_dws-releases/x"] and it.compared == Comparison(12, 1, 0)
+    record, head = it.versions("a/b")[0].record, it.call("head_object", Key="a/b")
+    assert record.extra.items() >= {("x-amz-meta-colour", "red"), ("etag", head["ETag"].strip('"'))}
+    assert int(record.modified) == head["LastModified"].timestamp()
+    assert it.admin.get(it.page("large")) == LARGE
+    for key in ("gone", "_dws-releases/x"):
+        it.call("delete_object", Key=key)
+    it.call("put_object_tagging", Key="tagged", Tagging={"TagSet": [{"Key": "a", "Value": "b"}]})
+    assert (it.run(), it.downloaded_bytes, it.done.updated, it.done.removed) == ({}, 0, 1, 1)
+
+    for key in ("replaced", "written", "deleted", "retagged"):
+        it.put(key, b"22")
+    it.put("raced", LARGE)
+    it.admin.put({it.page("written"): b"own"})
+    it.admin.remove([it.page("deleted")])
+    it.admin.revise([Step(Action.TAG, it.page("retagged"), tags="c=d")])
+    assert it.run(on_progress=lambda *_: it.admin.put({it.page("raced"): b"own"})) == {
+        "written": key_plan.WRITTEN, "raced": key_plan.WRITTEN, "deleted": key_plan.DELETED,
+        "retagged": key_plan.RELABELLED,
+    }  # fmt: skip
+    assert list(map(it.sizes, ("replaced", "written", "raced", "deleted", "gone"))) == [[2], [3], [3], [], []]
+
+
+def test_emptied_source_removes_nothing(sides):
+    it = sides()
+    it.put("a", b"1")
+    it.run()
+    it.call("delete_object", Key="a")
+    assert "no longer has" in it.run()[""] and it.sizes("a") == [1]
+
+
+def test_suspended_bucket_keeps_its_versions_and_its_null_version(sides):
+    it = sides()
+    it.set_versioning("Enabled")
+    it.put("a", b"1", b"1")
+    it.set_versioning("Suspended")
+    for body in (b"22", b"333"):
+        it.put("a", body)
+        assert (it.run(), it.sizes("a")) == ({}, [1, 1, len(body)])
+    it.call("delete_object", Key="a")
+    assert (it.run(), it.sizes("a")) == ({}, [1, 1, None])
+    assert [each.revision.is_null for each in it.versions("a")] == [False, False, True]
+
+
+def test_locks_follow_the_source_without_the_default_retention(sides):
+    it = sides(is_locked=True, object_lock=LockSettings("compliance", 3600))
+    until = datetime.now(UTC).replace(microsecond=0) + timedelta(days=1)
+    lock = {"ObjectLockMode": "GOVERNANCE", "ObjectLockRetainUntilDate": until}
+    [first] = it.put("a", b"1", ChecksumAlgorithm="CRC32", **lock)
+    it.put("a", b"22")
+    assert it.run() == {}
+    locked, free = (each.revision.lock for each in it.versions("a"))
+    assert (locked.mode, locked.retain_until, free) == ("governance", until.timestamp(), None)
+    it.call("delete_object", Key="a", VersionId=first, BypassGovernanceRetention=True)
+    it.call("put_object_legal_hold", Key="a", LegalHold={"Status": "ON"})
+    assert (it.run(), it.downloaded_bytes) == ({}, 0)
+    assert [each.revision.lock.legal_hold for each in it.versions("a")] == [True]
+
+
+def test_visitors_never_get_an_old_version_of_an_interrupted_import(sides):
+    it = sides(public=True)
+    it.set_versioning("Enabled")
+    it.put("a", b"secret", b"secret")
+    it.call("delete_object", Key="a")
+    it.put("a", b"new")
+    for _ in range(4):
+        with pytest.raises(ZeroDivisionError):
+            it.run(on_progress=lambda *_: 1 / 0)
+        assert it.visit("a") is None
+    assert (it.run(), it.sizes("a"), it.visit("a")) == ({}, [6, 6, None, 3], b"new")
+
+
+def test_failed_version_is_covered_and_later_gets_its_place(sides, monkeypatch):
+    it, read = sides(public=True), SourceContent.read
+    it.set_versioning("Enabled")
+    it.put("a", b"secret", LARGE)
+    it.put("b", LARGE, b"1", b"22")
+
+    def read_small(content, size=-1):
+        if len(data := read(content, size)) > 10:
+            raise Unreadable("damaged")
+        return data
+
+    with monkeypatch.context() as patch:
+        patch.setattr(SourceContent, "read", read_small)
+        assert it.run() == {"a": "damaged", "b": "damaged"}
+    assert (it.sizes("a"), it.visit("a"), it.visit("b")) == ([6, None], None, b"22")
+    assert (it.run(), it.sizes("a"), it.sizes("b")) == ({}, [6, len(LARGE)], [len(LARGE), 1, 2])
+
+
+def test_rule_file_cannot_end_the_password_of_a_site(sides):
+    it = sides(public=True, is_site=True)
+    it.put("_headers", b"/*\n  Basic-Auth: ann:one\n")
+    it.put("in/page", b"secret")
+    assert it.run() == {}
+    it.put("_headers", b"/*\n  X-Frame-Options: DENY\n")
+    assert "would lose its password" in it.run()["_headers"]
+    it.call("delete_object", Key="_headers")
+    assert "would lose its password" in it.run()["_headers"]
+    assert it.visit("in/page") is None
