@@ -154,8 +154,8 @@ def _pattern_in(resource: str, start: str) -> str:
 def _instead_of_writes(bucket: str) -> str:
     return (
         "Anonymous uploads are never allowed. For public downloads, run `mc anonymous set download"
-        f" ALIAS/{bucket}`. For uploads, run `dws access-key create NAME --objects /{bucket}/`, and use that"
-        " key or a presigned URL"
+        f" ALIAS/{bucket}` or `dws bucket set {bucket} --public`. For uploads, run `dws access-key create"
+        f" NAME --objects /{bucket}/`, and use that key or a presigned URL"
     )
 
 
