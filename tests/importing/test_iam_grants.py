@@ -35,7 +35,7 @@ def text_of(grants):
         ([ALL], "write /media/", ""),
         ([allow("*", "other/* _dws/*")], "", ""),
         ([allow(f"{OBJECTS} CreateBucket", "media media/*")], "objects /media/", ""),
-        ([allow("Get* List*", "media/*"), allow(OBJECTS, "media/a/*")], "read /media/, objects /media/a/", ""),
+        ([allow(READ, "media/*"), allow(OBJECTS, "media/a/*")], "read /media/, objects /media/a/", ""),
         ([allow("*", "*"), deny("*", "media2/*")], "write /media/", ""),
         (
             [

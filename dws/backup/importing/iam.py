@@ -97,11 +97,11 @@ class KeyImport:
 
 
 async def _store(calls: ConfigCalls, change: _Change) -> None:
-    account, key, fingerprint = change.account, change.after, {}
+    account, key = change.account, change.after
     if change.before is None:
         _, _, sealed, sealed_for = await calls._sealed_credentials((account.id, account.secret))
         key = replace(key, sealed_secret=sealed, sealed_for=sealed_for)
-        fingerprint = {_FINGERPRINT: _fingerprint(account, key)}
+    fingerprint = {_FINGERPRINT: _fingerprint(account, key)}
     action = "access-key set" if change.before else "access-key create"
     write = RecordWrite(page_of(key), key, extra_of(key) | fingerprint, change.version)
     await write_records(calls, [write], AuditEntry(time.time(), "", action, key.name, key.grants_text))
