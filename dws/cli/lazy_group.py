@@ -3,6 +3,7 @@
 import sys
 from collections.abc import Collection, Mapping
 from importlib import import_module
+from keyword import iskeyword
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -42,7 +43,8 @@ class LazyGroup(click.Group):
                 f"`{ctx.command_path} {cmd_name}` needs Linux; run it on a Linux host or in a container."
                 " On this system, dws works as a client"
             )
-        command: click.Command = getattr(import_module(self._modules[cmd_name]), cmd_name.replace("-", "_"))
+        function = f"{cmd_name}_" if iskeyword(cmd_name) else cmd_name.replace("-", "_")
+        command: click.Command = getattr(import_module(self._modules[cmd_name]), function)
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

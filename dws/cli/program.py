@@ -40,6 +40,7 @@ _SECTIONS: Final = {
     },
     "Buckets and access": {
         "bucket": ("tenancy.buckets", "Create, show, change and remove buckets."),
+        "import": ("backups.importing", "Copy buckets from MinIO or another S3 server."),
         "access-key": (
             "tenancy.access_keys",
             "Create, list and revoke access keys for S3, HTTP and deploys.",

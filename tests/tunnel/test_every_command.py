@@ -14,6 +14,7 @@ from loadgen.bench.self_signed import self_signed
 from tests.alerts.receivers import Webhook
 from tests.cluster.actions import write_tree
 from tests.launcher.launch import launch
+from tests.minio_server import S3Server
 from tests.waiting import WITHIN_S
 
 #: Command lines by their exit code. None depends on another, so many name something that does not exist.
@@ -39,7 +40,7 @@ THROUGH_TUNNEL = {
         "node pause none", "node resume none", "release /none 1", "rollback /none",
         "undo /none --to 1s --yes",
     ],
-    exits.USAGE: ["app-group add /none east"],
+    exits.USAGE: ["app-group add /none east", "import s3://shop --yes"],
 }  # fmt: skip
 #: The commands that do not open exactly one tunnel. They use the HTTP API for deploys, as any deploy key can.
 #: After that, `deploy` asks whether its key is an admin's, and then looks for nested sites.
@@ -81,6 +82,7 @@ def cluster(tmp_path_factory):
         running.command("backup", directory / "backup")
         running.command("deploy", write_tree(directory / "site", {"index.html": b"old"}), "--to", "/blog")
         running.placeholders = {"backup": directory / "backup", "webhook": webhook.url}
+        running.own_store = S3Server.of(running, read=["/shop/"])
         yield running
 
 
@@ -98,7 +100,7 @@ def run(cluster, tmp_path, monkeypatch):
     def run_line(line):
         words = [word.format_map(cluster.placeholders) for word in line.split()]
         variables = cluster.laptop_environment | {"DWS_TIMEOUT_S": str(WITHIN_S)}
-        variables |= {"AWS_ENDPOINT_URL": cluster.s3, "AWS_EC2_METADATA_DISABLED": "true"}
+        variables |= cluster.own_store.environment
         with (
             patch.object(zmq.Socket, "connect", connect_within_process),
             patch.object(Opener, "open", autospec=True, side_effect=Opener.open) as opening,

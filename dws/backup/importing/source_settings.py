@@ -6,7 +6,7 @@ from xml.etree.ElementTree import Element
 
 from msgspec.structs import replace
 
-from dws.backup.importing.read_policy import with_read_policy
+from dws.backup.importing.read_policy import read_policy
 from dws.backup.stores.interface import StoreDenied
 from dws.errors import BadRequest
 from dws.tenancy.bucket_history import HistoryChange, changed
@@ -125,7 +125,10 @@ def _with_tags(bucket: Bucket, document: bytes, _: Omit) -> Bucket:
 
 
 def _with_policy(bucket: Bucket, document: bytes, omit: Omit) -> Bucket:
-    return with_read_policy(bucket, document, omit) if document else bucket
+    policy = read_policy(document, bucket.name)
+    for omission in policy.omissions:
+        omit(f"in its policy, {omission.reason}")
+    return policy.access.applied_to(bucket, policy.text)
 
 
 def _with_access_block(bucket: Bucket, document: bytes, _: Omit) -> Bucket:

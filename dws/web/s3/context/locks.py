@@ -5,13 +5,13 @@ from collections.abc import Mapping
 from typing import Final
 
 from dws.access.principal import Action
-from dws.protocol.messages import COMPLIANCE, LOCK_MODES, ObjectLock
+from dws.protocol.messages import COMPLIANCE, ObjectLock
 from dws.tenancy.state_rules import lock_refusal
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.periods import format_time, parse_time
+from dws.web.s3.wire.settings.lock import MODES
 
-MODES: Final = {mode.upper(): mode for mode in LOCK_MODES}
 HOLD_STATES: Final = {"ON": True, "OFF": False}
 
 _PREFIX: Final = "x-amz-object-lock-"

@@ -8,10 +8,9 @@ from dws.errors import DwsError
 from dws.tenancy.records import ENABLED
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.wire.errors import S3Error, s3_error
-from dws.web.s3.wire.xml import DECLARATION, element, fields, root
+from dws.web.s3.wire.xml import DECLARATION, OWNER_ID, element, fields, root
 
 #: dws has no user accounts, so all buckets and objects have the same owner.
-OWNER_ID: Final = "dws"
 ACCOUNT: Final = fields(ID=OWNER_ID, DisplayName=OWNER_ID)
 OWNER: Final = element("Owner", ACCOUNT)
 

@@ -9,7 +9,6 @@ from dws.errors import Locked, NotFound
 from dws.protocol.messages import Action, ObjectLock, Step
 from dws.web.s3.context.locks import (
     HOLD_STATES,
-    MODES,
     bypasses_governance,
     check_lock,
     locked_error,
@@ -21,6 +20,7 @@ from dws.web.s3.context.responses import respond_xml
 from dws.web.s3.context.storage import Storage, StoredObject
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.periods import format_time
+from dws.web.s3.wire.settings.lock import MODES
 from dws.web.s3.wire.version_ids import no_such_version
 from dws.web.s3.wire.xml import children, choice, fields, parse_document, required
 

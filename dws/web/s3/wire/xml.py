@@ -16,6 +16,8 @@ from dws.protocol.limits import KIB, MIB
 from dws.web.s3.wire.errors import S3Error
 
 DECLARATION: Final = '<?xml version="1.0" encoding="UTF-8"?>\n'
+#: The account that responses name as the owner of everything.
+OWNER_ID: Final = "dws"
 #: Enough for 10,000 parts with their checksums, or for 1,000 keys of maximum length.
 XML_MAX_BYTES: Final = 4 * MIB
 #: The size limit of CORS rules, tags and ACLs.

@@ -4,13 +4,14 @@ from typing import Final
 from xml.etree.ElementTree import Element
 
 from dws.primitives.years import YEARS_MAX
+from dws.protocol.messages import LOCK_MODES
 from dws.tenancy.records import ENABLED, SUSPENDED, LockSettings
-from dws.web.s3.context.locks import MODES
 from dws.web.s3.wire.arguments import parse_count
 from dws.web.s3.wire.periods import days_in, parse_days
 from dws.web.s3.wire.xml import children, choice, element, fields, malformed, parse_document, required
 
 DOCUMENT: Final = "ObjectLockConfiguration"
+MODES: Final = {mode.upper(): mode for mode in LOCK_MODES}
 VERSIONING_STATES: Final = {"Enabled": ENABLED, "Suspended": SUSPENDED}
 
 
