@@ -43,7 +43,7 @@ class Handler(BaseHTTPRequestHandler):
         if fault != "drop":
             self.respond(response.status, response.getheaders(), body[:-9] if fault == "truncate" else body)
 
-    do_GET = do_PUT = do_POST = do_DELETE = forward
+    do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = forward
 
     def standing_fault(self) -> Fault:
         line = f"{self.command} {self.path}"
