@@ -85,3 +85,13 @@ def minio_server(directory: Path) -> Iterator[S3Server]:
             yield S3Server.at(f"http://{address}", "root", secret)
         finally:
             process.kill()
+
+
+def mc_admin(minio: S3Server, home: Path, *commands: str) -> None:
+    """Run `mc admin` commands in `home`, with the server as the alias `old`. Skip the test without mc."""
+    if not shutil.which("mc"):
+        pytest.skip("needs mc (conda-forge: minio-client)")
+    url = minio.access.endpoint.replace("//", f"//root:{minio.access.secret_access_key}@")
+    environment = {"PATH": os.environ["PATH"], "HOME": str(home), "MC_HOST_old": url, "MC_UPDATE": "off"}
+    for command in commands:
+        subprocess.run(["mc", "admin", *command.split()], cwd=home, env=environment, check=True, timeout=60)

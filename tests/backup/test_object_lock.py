@@ -2,8 +2,6 @@
 
 import json
 import os
-import shutil
-import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -17,7 +15,7 @@ import pytest
 from dws.backup.stores.interface import StoreError
 from dws.tenancy.records import LockSettings
 from tests.launcher.launch import launch
-from tests.minio_server import S3Server
+from tests.minio_server import S3Server, mc_admin
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -36,22 +34,14 @@ class Vault(NamedTuple):
 
 
 def limited_minio_user(minio: S3Server, bucket: str, home: Path) -> S3Server:
-    if not shutil.which("mc"):
-        pytest.skip("needs mc (conda-forge: minio-client)")
     statement = {
         "Effect": "Allow",
         "Action": [f"s3:{it}" for it in ACTIONS.split()],
         "Resource": [f"arn:aws:s3:::{bucket}", f"arn:aws:s3:::{bucket}/*"],
     }
     (home / "policy.json").write_text(json.dumps({"Version": "2012-10-17", "Statement": [statement]}))
-    url = minio.access.endpoint.replace("//", f"//root:{minio.access.secret_access_key}@")
-    environment = {"PATH": os.environ["PATH"], "HOME": str(home), "MC_HOST_store": url, "MC_UPDATE": "off"}
-    for command in (
-        "user add store cluster password",
-        "policy create store backups policy.json",
-        "policy attach store backups --user cluster",
-    ):
-        subprocess.run(["mc", "admin", *command.split()], cwd=home, env=environment, check=True)
+    mc_admin(minio, home, "user add old cluster password", "policy create old backups policy.json")
+    mc_admin(minio, home, "policy attach old backups --user cluster")
     return S3Server.at(minio.access.endpoint, "cluster", "password")
 
 
