@@ -131,7 +131,7 @@ def test_failed_copy_publishes_nothing_and_private_then_lasts(move, cluster):
     assert move.settings.public is False and move.keys
 
 
-def test_policy_rules_and_default_retention_are_withdrawn_before_the_copy(minio, cluster):
+def test_policy_and_rules_are_withdrawn_before_the_copy(minio, cluster):
     move, seen = Move(minio, cluster, lock_days=1), []
     move.publish("*")
     move.expire("tmp/")
@@ -147,9 +147,9 @@ def test_policy_rules_and_default_retention_are_withdrawn_before_the_copy(minio,
     with patch.object(ObjectImport, "copy", fail):
         move.run(code=exits.CONFLICT)
     [during] = seen
-    assert (during.public, during.public_prefixes, during.object_lock) == (False, ("open/",), LockSettings())
+    assert (during.public, during.public_prefixes) == (False, ("open/",))
     assert during.allows_compliance and not any(it.is_enabled for it in during.lifecycle)
-    assert move.settings.object_lock == LockSettings("compliance", DAY_S)
+    assert during.object_lock == LockSettings("compliance", DAY_S)
 
 
 def test_versioning_is_suspended_again_after_an_interrupted_copy(move, cluster):

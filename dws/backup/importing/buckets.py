@@ -2,7 +2,6 @@
 
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Final
 
 import msgspec
@@ -54,17 +53,11 @@ class BucketImport:
         self._on_omission = on_omission
         self._has_keys, self._allow_public = has_keys, allow_public
 
-    def survey(self, *, copies_objects: bool) -> Bucket:
+    def survey(self) -> Bucket:
         """Return the settings that the bucket will have. Raise Refused if the objects cannot go there."""
         wanted = self._read_both()
         if obstacle := self._obstacle(wanted):
             raise Refused(obstacle)
-        if copies_objects and self._current.object_lock not in (
-            None,
-            LockSettings(),
-            self._last.settings.object_lock,
-        ):
-            self._omit("the default retention that was set in dws also locks the imported versions")
         return self._merged(self._final(wanted, has_same_objects=True))
 
     def restrict(self) -> None:
@@ -73,9 +66,8 @@ class BucketImport:
         if self._is_known:
             self._store_all(merge.restricted(self._read_both(), self._last.settings))
 
-    @contextmanager
-    def prepared(self, *, copies_objects: bool) -> Iterator[None]:
-        """Keep the bucket ready for the source's objects. Raise Refused if they cannot go there."""
+    def prepare(self) -> None:
+        """Make the bucket ready for the source's objects. Raise Refused if they cannot go there."""
         wanted = self._read_both()
         if obstacle := self._obstacle(wanted):
             raise Refused(obstacle)
@@ -84,21 +76,11 @@ class BucketImport:
             self._load()
         if not self._is_known:
             self._note(is_switching=False)
-        lock = self._last.settings.object_lock
-        interim = Part.VERSIONING.copied(wanted, merge.restricted(wanted, self._last.settings))
-        if wanted.object_lock and (copies_objects or not lock):
-            # A default retention would lock the versions that are not locked at the source.
-            interim = replace(interim, object_lock=LockSettings())
-        self._store_all(interim)
+        interim = merge.restricted(wanted, self._last.settings)
+        lock = interim.object_lock or (wanted.object_lock and LockSettings())
+        self._store_all(replace(interim, versioning=wanted.versioning, object_lock=lock))
         if self._current.versioning == self._last.settings.versioning == SUSPENDED:
             self._note(is_switching=True)
-        try:
-            yield
-        finally:
-            self._load()
-            self._store_all(replace(interim, object_lock=lock or interim.object_lock))
-            if self._last.is_switching:
-                self._note(is_switching=False)
 
     def finish(self, *, has_same_objects: bool) -> Bucket:
         """Store the remaining settings, and return all settings of the bucket."""
@@ -108,6 +90,8 @@ class BucketImport:
                 self._store(part, final)
             except (BadRequest, Refused) as error:
                 self._omit(f"cannot import its {part.value}: {error}")
+        if self._last.is_switching:
+            self._note(is_switching=False)
         return self._current
 
     def _omit(self, reason: str) -> None:

@@ -95,8 +95,8 @@ class ImportJob:
         for report in self.reports:
             reporter.begin(f"survey {report.name}")
             with self._noting_failure(report):
+                report.settings = self._settings[report.name].survey()
                 report.survey = self._objects[report.name].survey()
-                report.settings = self._settings[report.name].survey(copies_objects=report.survey.to_copy > 0)
                 self._reserve(report.name, report.survey.to_copy_bytes)
 
     def run(self, reporter: Reporter, arguments: Sequence[str]) -> None:
@@ -115,8 +115,8 @@ class ImportJob:
     ) -> None:
         settings, objects = self._settings[report.name], self._objects[report.name]
         reporter.begin(f"import {report.name}", survey.to_copy, survey.to_copy_bytes, unit="version")
-        with settings.prepared(copies_objects=survey.to_copy > 0):
-            report.changes = objects.copy(arguments, on_progress=reporter.advance, warn=reporter.warn)
+        settings.prepare()
+        report.changes = objects.copy(arguments, on_progress=reporter.advance, warn=reporter.warn)
         reporter.begin(f"compare {report.name}")
         report.comparison = objects.compare()
         report.settings = settings.finish(has_same_objects=not report.comparison.different)

@@ -126,6 +126,8 @@ def _plan_lines(job: ImportJob, keys: KeyChanges, omissions: int) -> Iterator[st
             yield f"{report.name}: skip"
     for verb, changed in (("create", keys.created), ("update", keys.updated)):
         yield from (f"{verb} the access key {it.name}: {it.grants_text}" for it in changed)
+    if keys.created or keys.updated:
+        yield "  each grant includes reading tags, settings and history; `objects` includes changing tags"
     copies, free = job.capacity.copies, output.bytes_text(job.capacity.free_bytes)
     yield (
         f"{output.bytes_text(job.needed_bytes)} will be copied, and {free}"
