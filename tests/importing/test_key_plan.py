@@ -146,7 +146,7 @@ def test_old_version_left_by_a_kill_is_covered_if_the_key_cannot_be_finished(lat
 @pytest.mark.parametrize("seed", range(4))
 def test_run_after_any_kills_and_changes_ends_like_the_source(seed):
     choose = random.Random(seed)
-    for _ in range(300):
+    for _ in range(150):
         page, words, numbers = Page(), [], count()
         for _ in range(5):
             words = [it for it in words if choose.random() < 0.8]

@@ -6,7 +6,7 @@ from posixpath import commonpath, dirname
 from typing import Final
 
 from dws.access.readers import Reach
-from dws.backup.importing.key_plan import Drop, KeyPlan
+from dws.backup.importing.key_plan import Drop, KeyPlan, Wanted
 from dws.backup.importing.key_reader import KeyReader
 from dws.backup.importing.source_versions import Unreadable
 from dws.bulk.review import NewGuards, Review
@@ -49,7 +49,7 @@ def _password_prefix(path: str) -> str:
 
 def objection(keys: KeyReader, plan: KeyPlan) -> str:
     """Return why a site's rule file must stay as it is, or "". Each state on the way is checked."""
-    states = [it.wanted for it in plan.additions]
+    states: list[Wanted | None] = [it.wanted for it in plan.additions]
     if not states and not any(isinstance(it, Drop) for it in plan.changes):
         return ""
     # A file that an import brought may change its own password. A new one must not override another's.

@@ -11,7 +11,6 @@ from dws.access.replaced_pages import is_public
 from dws.backup.importing.key_plan import OTHER_SOURCE, Drop, KeyPlan, Wanted, Write
 from dws.backup.importing.key_reader import KeyReader
 from dws.backup.importing.key_writer import BATCH_BYTES, Admit, Changes, KeyWriter
-from dws.backup.importing.ledger import NOTHING, hash_of
 from dws.backup.importing.object_guards import hide, objection, reveal
 from dws.backup.importing.omissions import OnOmission
 from dws.backup.importing.source import SourceBucket
@@ -29,8 +28,6 @@ _READER_THREADS: Final = 8
 _BATCH_KEYS: Final = 500
 #: The removal of up to this many keys is plausible, as long as the source still has any imported key.
 _FEW_KEYS: Final = 100
-#: The ledger has this entry while an import has enabled the versioning of a suspended bucket.
-_WAS_SUSPENDED: Final = hash_of("suspended")
 _WIPE: Final = (
     "the source no longer has most of the imported objects, so they are kept in dws; if the source is the"
     " right one, remove them with `dws rm`"
@@ -156,8 +153,6 @@ class _ImportPlan(Plan[_Batch]):
     async def stages(self, client: ClientCalls) -> AsyncIterator[Iterable[_Batch]]:
         keys, by = self._keys, self.change.by
         keys.refresh()
-        if keys.ledger[_WAS_SUSPENDED] != NOTHING and keys.bucket.object_lock is None:
-            self._set_versioning(SUSPENDED)
         # Rule files go one at a time, because each is checked against the others.
         for name, wanted in self._rule_files.items():
             if self._is_rule_file(name):
@@ -258,10 +253,8 @@ class _ImportPlan(Plan[_Batch]):
 
     def _set_versioning(self, state: str) -> None:
         keys = self._keys
-        keys.ledger.save({_WAS_SUSPENDED: _WAS_SUSPENDED})
+        # After a kill in between, `BucketImport` suspends versioning again.
         keys.bucket = keys.client.set_bucket(keys.bucket.name, versioning=state, by=self.change.by)
-        if state == SUSPENDED:
-            keys.ledger.save({_WAS_SUSPENDED: NOTHING})
 
 
 def _batches(plans: Iterable[KeyPlan], admit: Admit) -> Iterator[_Batch]:
