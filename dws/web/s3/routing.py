@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from dws.access.principal import Action
 from dws.protocol.temporary_pages import IGNORED_ACL_KEEP_S
-from dws.web.base.timestamps import Timestamps
+from dws.web.base.auth.timestamps import Timestamps
 from dws.web.s3.auth.permissions import NOT_SIGNED
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.storage import Storage

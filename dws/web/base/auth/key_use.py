@@ -2,7 +2,7 @@
 
 from dws.protocol.names import KEY_USE_PREFIX
 from dws.tenancy.records import AccessKey
-from dws.web.base.timestamps import Timestamps
+from dws.web.base.auth.timestamps import Timestamps
 
 
 class KeyUseLog(Timestamps):

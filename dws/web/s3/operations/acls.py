@@ -14,7 +14,7 @@ from dws.access.public_access import PublicAccess
 from dws.access.visibility import Visibility
 from dws.protocol.names import IGNORED_ACLS
 from dws.protocol.temporary_pages import UPLOAD_KEY
-from dws.web.base.timestamps import Timestamps
+from dws.web.base.auth.timestamps import Timestamps
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.responses import ACCOUNT, OWNER, OWNER_ID, respond_xml
 from dws.web.s3.context.storage import Storage
