@@ -9,12 +9,12 @@ from collections.abc import Collection, Mapping
 from typing import Final
 
 from dws.web.s3.context.request import S3Request
-from dws.web.s3.context.responses import OWNER_ID
 from dws.web.s3.operations.unsupported import UNSUPPORTED
 from dws.web.s3.wire.checksums import CHECKSUM_PREFIX, checksum_fields
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.upload_checks import OBJECT_SIZE
 from dws.web.s3.wire.write_headers import unknown_header
+from dws.web.s3.wire.xml import OWNER_ID
 from dws.web.server.headers import READS
 
 #: The parameters that make a GET of an object another operation.

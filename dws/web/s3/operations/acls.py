@@ -16,11 +16,11 @@ from dws.protocol.names import IGNORED_ACLS
 from dws.protocol.temporary_pages import UPLOAD_KEY
 from dws.web.base.auth.timestamps import Timestamps
 from dws.web.s3.context.request import S3Request
-from dws.web.s3.context.responses import ACCOUNT, OWNER, OWNER_ID, respond_xml
+from dws.web.s3.context.responses import ACCOUNT, OWNER, respond_xml
 from dws.web.s3.context.storage import Storage
 from dws.web.s3.operations.visibility import PUBLIC_READ, make_private, publish
 from dws.web.s3.wire.errors import S3Error
-from dws.web.s3.wire.xml import SETTINGS_MAX_BYTES, children, element, fields, parse_document
+from dws.web.s3.wire.xml import OWNER_ID, SETTINGS_MAX_BYTES, children, element, fields, parse_document
 
 _CANNED: Final = "x-amz-acl"
 _GRANT_PREFIX: Final = "x-amz-grant-"
