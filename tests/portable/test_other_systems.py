@@ -15,6 +15,7 @@ import pytest
 
 from tests.https.issuing import Issued
 from tests.launcher.launch import NodeCluster, launch
+from tests.minio_server import minio_server
 
 HERE = Path(__file__).parent
 DWS = HERE.parents[1] / "dws/__main__.py"
@@ -73,6 +74,15 @@ def test_commands_and_library_work(system, cluster, monkeypatch):
         monkeypatch.setenv(variable, str(Path.cwd()))
     run(system, DWS, "login", cluster.gateway, "--profile", "work", stdin=cluster.admin_token.encode())
     assert run(system, DWS, "get", "/piped", "-o", "-", "--profile", "work") == content
+
+
+def test_import_copies_a_bucket(system, cluster, tmp_path, monkeypatch):
+    with minio_server(tmp_path / "minio") as minio:
+        minio.call(bucket := minio.bucket(), "put_object", Key="a/b", Body=b"line\r\n")
+        for name, value in minio.environment.items():
+            monkeypatch.setenv(name, value)
+        run(system, DWS, "import", "s3://", "--yes")
+    assert cluster.admin.get(f"/{bucket}/a/b") == b"line\r\n"
 
 
 def test_patterns_program_runs_on_other_systems(system):

@@ -32,7 +32,7 @@ Examples:
 )
 @click.argument("url", metavar="s3://[BUCKET]")
 @click.option(
-    "--iam", metavar="ZIP", type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    "--iam", metavar="ZIP", type=click.Path(dir_okay=False, path_type=Path),
     help="Import the access keys in this file from `mc admin cluster iam export`.",
 )  # fmt: skip
 @click.option("--decrypt", is_flag=True, help="Copy encrypted objects too, and store them unencrypted.")

@@ -5,18 +5,21 @@ Every declared value is verified, or the request is rejected. No hash is compute
 
 import hashlib
 import re
+import sys
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final, Protocol
-
-from awscrt import checksums
 
 from dws.protocol.limits import PAGE_MAX_BYTES
 from dws.web.s3.wire import xml
 from dws.web.s3.wire.chunks import ChunkDecoder
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.signatures import PAYLOAD_FIELD, UNSIGNED_PAYLOAD, SignatureChain
+
+# Only servers have this package. `dws import` loads this module on other systems, but computes no CRC.
+if sys.platform == "linux":
+    from awscrt import checksums
 
 CHECKSUM_PREFIX: Final = "x-amz-checksum-"
 CHECKSUM_ALGORITHM: Final = f"{CHECKSUM_PREFIX}algorithm"
@@ -62,9 +65,9 @@ class _Crc:
 
 
 _ALGORITHMS: Final[dict[str, Callable[[], _Hash]]] = {
-    "crc32": partial(_Crc, checksums.crc32, 4),
-    "crc32c": partial(_Crc, checksums.crc32c, 4),
-    "crc64nvme": partial(_Crc, checksums.crc64nvme, 8),
+    "crc32": lambda: _Crc(checksums.crc32, 4),
+    "crc32c": lambda: _Crc(checksums.crc32c, 4),
+    "crc64nvme": lambda: _Crc(checksums.crc64nvme, 8),
     "md5": partial(hashlib.md5, usedforsecurity=False),
     "sha1": hashlib.sha1,
     "sha256": hashlib.sha256,

@@ -10,15 +10,17 @@ from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from functools import lru_cache, partial
 from hashlib import sha256
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import quote, unquote_to_bytes
 
 from msgspec import Struct
 
 from dws.web.s3.wire.errors import S3Error
-from dws.web.s3.wire.targets import Target
-from dws.web.server.exchange import Exchange
 from dws.web.server.request_fields import HeaderFields
+
+if TYPE_CHECKING:  # these load the HTTP server, which `dws import` must do without on other systems
+    from dws.web.s3.wire.targets import Target
+    from dws.web.server.exchange import Exchange
 
 UNSIGNED_PAYLOAD: Final = "UNSIGNED-PAYLOAD"
 PAYLOAD_FIELD: Final = "x-amz-content-sha256"
@@ -114,7 +116,7 @@ def check_skew(signed_at: float, now: float) -> None:
         raise S3Error("RequestTimeTooSkewed", text)
 
 
-def from_header(authorization: str, exchange: Exchange, target: Target, now: float) -> Unverified:
+def from_header(authorization: str, exchange: "Exchange", target: "Target", now: float) -> Unverified:
     """Parse the signature in an Authorization header. Raises S3Error."""
     fields = exchange.headers
     malformed = "AuthorizationHeaderMalformed"
@@ -129,7 +131,7 @@ def from_header(authorization: str, exchange: Exchange, target: Target, now: flo
     return Unverified(signature.access_key, signature.payload, partial(_verify, signature, exchange, target))
 
 
-def from_query(exchange: Exchange, target: Target, now: float) -> Unverified:
+def from_query(exchange: "Exchange", target: "Target", now: float) -> Unverified:
     """Parse the signature of a presigned URL. Raises S3Error."""
     query, fields = target.query, exchange.headers
     malformed = "AuthorizationQueryParametersError"
@@ -168,7 +170,7 @@ def from_form(fields: Mapping[str, str]) -> Unverified:
     return Unverified(match[1], UNSIGNED_PAYLOAD, verify)
 
 
-def _verify(signature: Signature, exchange: Exchange, target: Target, secret_key: str) -> SignatureChain:
+def _verify(signature: Signature, exchange: "Exchange", target: "Target", secret_key: str) -> SignatureChain:
     chain = SignatureChain(signature, secret_key)
     chain.check_head(exchange.method, exchange.raw_path, target.query, exchange.headers)
     return chain
