@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from dws.access.basic_auth import DEPTH_MAX
 from dws.access.netlify_toml import NetlifyToml, password_headers
 from dws.access.site_rules import FILE_MAX_BYTES, Rules
+from dws.access.visibility import visibility
 from dws.deploy.project import read_rules
 from dws.deploy.rule_files import is_withheld
 from dws.doctor.rules.findings import Finding, notice, problem
@@ -72,6 +73,19 @@ def check_files(plan: Iterable[PlannedFile], sites: Sites, *, is_deploy: bool = 
         if is_rules_file(file.name) and not (is_deploy and is_netlify_toml(file.name)):
             data = file.path.read_bytes() if file.size <= FILE_MAX_BYTES else None
             yield from _check(file.name, file.origin, data, sites, is_deploy)
+
+
+def may_be_meant_as_site(config: ClusterConfig, name: str) -> bool:
+    """Return True for a public page in a bucket of which nobody has said whether it is a site."""
+    bucket = config.bucket(top_folder(name))
+    return bucket is not None and bucket.is_site is None and visibility(config, name).is_open
+
+
+def scripts_blocked(bucket: str) -> Finding:
+    """Return the finding for a bucket whose web pages are sandboxed."""
+    text = "the bucket is not a site, so its HTML files run no scripts unless their upload declared a type"
+    advice = f"for your own pages, run `dws bucket set {shlex.quote(bucket)} --site`; otherwise use --no-site"
+    return notice("scripts-blocked", bucket, text, advice)
 
 
 def unserved_hosts(plan: Iterable[PlannedFile], site: str, domains: Iterable[Domain]) -> list[str]:

@@ -9,6 +9,7 @@ from dws.auth.keys import ClientKey
 from dws.doctor.rules import tenancy as rules
 from dws.doctor.rules.findings import Finding, notice
 from dws.doctor.rules.space import history_finding, is_filled_by_history
+from dws.doctor.site_checks import may_be_meant_as_site, scripts_blocked
 from dws.errors import DwsError
 from dws.protocol.messages import ClusterStatus
 from dws.protocol.names import IGNORED_ACLS, S3_BUCKETS, folders_above
@@ -16,8 +17,9 @@ from dws.protocol.namespace import OBJECTS, RELEASES
 from dws.protocol.public_names import is_reserved_host
 from dws.protocol.releases import state_name
 from dws.sdk.client import Client, calls_of
+from dws.sdk.inputs.guessed_types import is_scriptable_guess
 from dws.sdk.transport.thread_runner import complete
-from dws.tenancy.config import ClusterConfig
+from dws.tenancy.config import ClusterConfig, top_folder
 
 #: Time limit for checking the domains, each of which costs a request or two.
 _DOMAINS_MAX_S: Final = 5.0
@@ -48,10 +50,18 @@ def check_tenancy(client: Client, status: ClusterStatus, key: ClientKey | None) 
             yield from rules.quota_findings(config, sizes, kept)
             if is_filled:
                 yield history_finding(status, {it.name: it.kept_bytes + it.inherited_bytes for it in infos})
+        yield from _sandboxed_sites(client, config)
         yield from _hidden_domains(status, config)
         yield from _empty_domains(client, status, config)
     except DwsError as error:
         yield _unchecked(str(error))
+
+
+def _sandboxed_sites(client: Client, config: ClusterConfig) -> Iterator[Finding]:
+    names = (f"/{bucket}/index.html" for bucket in config.buckets)
+    for page in client.stat([name for name in names if may_be_meant_as_site(config, name)]):
+        if page and is_scriptable_guess(page.record):
+            yield scripts_blocked(top_folder(page.record.name))
 
 
 def _hidden_domains(status: ClusterStatus, config: ClusterConfig) -> Iterator[Finding]:

@@ -55,7 +55,11 @@ def test_only_a_declared_type_runs_scripts_outside_a_site(cluster, runs_script):
 
 def test_visited_page_runs_scripts_once_its_bucket_is_a_site(cluster, runs_script):
     bucket = cluster.bucket(public=True)
-    cluster.admin.put({f"/{bucket}/index.html": DOCUMENT})
+    advice = f"dws bucket set {bucket} --site"
+    assert (
+        advice in cluster.command("put", "-", "--to", f"/{bucket}/index.html", input=DOCUMENT.decode()).stderr
+    )
+    assert advice in cluster.command("doctor", "--json", check=False).stdout
     assert not runs_script(f"{cluster.gateway}/{bucket}/")
     cluster.admin.set_bucket(bucket, is_site=True)
     assert runs_script(f"{cluster.gateway}/{bucket}/")

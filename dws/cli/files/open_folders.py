@@ -1,16 +1,19 @@
-"""Warns if an upload creates a public folder, for example because of a typo in a bucket's name."""
+"""Warns if an upload creates a public folder, for example after a typo, or web pages that run no scripts."""
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from dws.cli import output
+from dws.cli import exposure, output
 from dws.cli.history_text import command_text
 from dws.cli.session import Session
+from dws.doctor.site_checks import may_be_meant_as_site, scripts_blocked
 from dws.errors import DwsError
 from dws.protocol.namespace import is_reserved_name
+from dws.sdk.inputs.content_types import content_type
 from dws.sdk.inputs.open_folders import failed_check, new_open_folders, open_folders, warning_for
+from dws.tenancy.config import top_folder
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -21,7 +24,8 @@ _LOOKUP_MAX_S: Final = 3.0
 @contextmanager
 def noted(session: Session, client: "Client", names: Iterable[str]) -> Iterator[None]:
     """Wrap an upload of `names`, and warn if it creates a folder that is public only by default."""
-    names = [name for name in names if not is_reserved_name(name)] if session.cluster_has_keys else []
+    uploaded = [name for name in names if not is_reserved_name(name)]
+    names = uploaded if session.cluster_has_keys else []
     try:
         _warn(session, client, names)
     except DwsError:
@@ -35,6 +39,19 @@ def noted(session: Session, client: "Client", names: Iterable[str]) -> Iterator[
             _warn(session, client, names, only_empty=False)
         except DwsError as error:
             output.warn(failed_check(error))
+    _warn_of_sandbox(client, uploaded)
+
+
+def _warn_of_sandbox(client: "Client", names: list[str]) -> None:
+    if not (pages := [name for name in names if name.count("/") > 1 and content_type(name) == "text/html"]):
+        return
+    try:
+        config = client._config()
+    except DwsError as error:
+        output.warn(f"could not check whether the uploaded web pages may run scripts: {error}")
+        return
+    for bucket in sorted({top_folder(name) for name in pages if may_be_meant_as_site(config, name)}):
+        output.warn(exposure.finding_line(scripts_blocked(bucket)))
 
 
 def _warn(session: Session, client: "Client", names: list[str], *, only_empty: bool = True) -> None:
