@@ -24,6 +24,7 @@ from loadgen.bench.one_host.bulk_changes import BULK_STAGES
 from loadgen.bench.one_host.busy_host import BUSY_HOST_STAGES
 from loadgen.bench.one_host.crowds import CROWD_STAGES
 from loadgen.bench.one_host.http2 import HTTP2_STAGES
+from loadgen.bench.one_host.imports import IMPORT_STAGES
 from loadgen.bench.one_host.laptop import LAPTOP_STAGES
 from loadgen.bench.one_host.large_files import LARGE_FILE_STAGES
 from loadgen.bench.one_host.page_loads import PAGE_LOAD_STAGES
@@ -38,7 +39,7 @@ from patterns.zeromq import interrupts
 ALL_STAGES: Final = (
     *STAGES, *BROWSER_STAGES, *LONG_TAIL_STAGES, *TENANT_STAGES, *CERTIFICATE_STAGES, *PAGE_LOAD_STAGES,
     *HTTP2_STAGES, *LARGE_FILE_STAGES, *S3_STAGES, *S3_TRANSFER_STAGES, *HISTORY_STAGES, *BACKUP_STAGES,
-    *CROWD_STAGES, *BUSY_HOST_STAGES, *BULK_STAGES, *LAPTOP_STAGES,
+    *CROWD_STAGES, *BUSY_HOST_STAGES, *BULK_STAGES, *LAPTOP_STAGES, *IMPORT_STAGES,
 )  # fmt: skip
 
 

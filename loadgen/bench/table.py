@@ -223,6 +223,14 @@ LAPTOP: Final = {
     for task, (title, peer, _) in _LAPTOP_TASKS.items()
     for side, program in (("laptop", "dws"), (peer, peer))
 }
+IMPORT: Final = {
+    "import-time": ("dws import of 20,000 small objects and 1 GiB: time", "s"),
+    "import-memory": ("dws import: peak memory", "MB"),
+    "import-again-time": ("dws import without changes: time", "s"),
+    "import-again-sent": ("dws import without changes: downloaded, with listings", "MB"),
+    "mirror-time": ("mc mirror of 20,000 small objects and 1 GiB: time", "s"),
+    "mirror-memory": ("mc mirror: peak memory", "MB"),
+}
 BACKUP_PAGES: Final = {
     "backup-requests": ("first backup of 100,000 pages: requests", "requests"),
     "backup-first": ("first backup of 100,000 pages: uploaded", "MB"),
@@ -308,7 +316,7 @@ ROUNDS: Final = {
 }  # fmt: skip
 ALL: Final = {
     **ROUNDS, **KEYED, **S3_DWS, **S3_WEED, **_S3_TRANSFERS, **S3_HUGE, **HISTORY, **VERSIONS, **_BACKUPS,
-    **PHOTOS, **IDLE_MEMORY, **SLOW_CROWDS, **BUSY_HOST, **BULK, **LAPTOP, **GROWTH,
+    **PHOTOS, **IDLE_MEMORY, **SLOW_CROWDS, **BUSY_HOST, **BULK, **LAPTOP, **IMPORT, **GROWTH,
 }  # fmt: skip
 #: Keys of earlier releases, which --only still accepts, and the rows that replaced them.
 ALIASES: Final = {
@@ -428,6 +436,7 @@ GOALS: Final = (
     *_BUSY_HOST_GOALS,
     *_BULK_GOALS,
     *_LAPTOP_GOALS,
+    Goal("import-time", "mirror-time", 1, "import from MinIO: time vs mc mirror", at_most=True),
     Goal("lookup-1", "weed-lookup", 1.5, "lookups, one name per request, vs SeaweedFS"),
     Goal("lookup-10", "weed-lookup", 10, "names looked up, ten per request, vs SeaweedFS"),
     Goal("read-1", "weed-read", 1.5, "4 KiB reads, one page per request, vs weed benchmark"),
@@ -543,6 +552,7 @@ GROUPS: Final = {
     "history": tuple(HISTORY),
     "bulk": tuple(BULK),
     "laptop": tuple(LAPTOP),
+    "import": tuple(IMPORT),
     "versions": tuple(VERSIONS),
     "backup": tuple(_BACKUPS),
     "backup-time": tuple(BACKUP_MIXED),

@@ -123,6 +123,7 @@ def test_missing_programs_are_named_with_packages(tmp_path: Path, monkeypatch: p
         ("large-files", ["s5cmd", "minio"]),
         ("crowd-film", ["caddy", "minio"]),
         pytest.param("laptop", ["aws", "mc"], marks=pytest.mark.release),
+        pytest.param("import", ["minio", "mc", "time"], marks=pytest.mark.release),
         pytest.param("bulk", ["time"], marks=pytest.mark.release),
         *(
             pytest.param(group, ["s5cmd", "caddy", "minio"], marks=pytest.mark.release)

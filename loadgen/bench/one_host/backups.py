@@ -2,12 +2,10 @@
 
 import os
 import random
-import re
 import secrets
 import shutil
 from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager
-from http.client import HTTPConnection
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
@@ -59,6 +57,7 @@ class _Testbed:
 
     def __init__(self, run: Run, directory: Path, host: DwsHost, client: dws.Client, store: MinIO) -> None:
         self.client = client
+        self._store = store
         self.store_url = store.s3_url
         self._run = run
         self._environment = host.client_variables | s3_environment(store, directory)
@@ -100,11 +99,7 @@ class _Testbed:
         return {record.name: record.digest for record in self.client.list(folder)}
 
     def _counters(self) -> list[float]:
-        with closing(HTTPConnection(urlsplit(self.store_url).netloc, timeout=_TIMEOUT_S)) as connection:
-            connection.request("GET", "/minio/metrics/v3/api/requests")
-            metrics = connection.getresponse().read().decode()
-        samples = re.findall(r"^minio_api_requests_(\w+)\{.*\} (\S+)$", metrics, re.MULTILINE)
-        return [sum(float(value) for name, value in samples if name == wanted) for wanted in _COUNTERS]
+        return [self._store.counter(name) for name in _COUNTERS]
 
 
 @contextmanager

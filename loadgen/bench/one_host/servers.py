@@ -2,10 +2,12 @@
 
 import os
 import random
+import re
 import secrets
 import socket
 import sys
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Final
 
@@ -24,6 +26,7 @@ LOOPBACK: Final = "127.0.0.1"
 ACCESS_KEY: Final = "benchmark"
 DWS: Final = (sys.executable, "-P", "-m", "dws")
 _HOST_PORTS: Final = 12
+_METRICS_TIMEOUT_S: Final = 60.0
 #: Below the ports that Linux assigns to outgoing connections.
 _FIRST_PORTS: Final = range(20_000, 32_000, _HOST_PORTS)
 
@@ -173,6 +176,14 @@ class MinIO(Child):
     @property
     def processes(self) -> Processes:
         return [("minio", self._processes[0].pid)]
+
+    def counter(self, name: str, operation: str = "") -> float:
+        """Return a metric of the S3 requests so far, such as `total`, for one operation or for all."""
+        with closing(HTTPConnection(self._address, timeout=_METRICS_TIMEOUT_S)) as connection:
+            connection.request("GET", "/minio/metrics/v3/api/requests")
+            metrics = connection.getresponse().read().decode()
+        samples = re.findall(rf"^minio_api_requests_{name}\{{(.*)\}} (\S+)$", metrics, re.MULTILINE)
+        return sum(float(value) for labels, value in samples if not operation or f'"{operation}"' in labels)
 
 
 def private_environment(home: Path) -> dict[str, str]:
