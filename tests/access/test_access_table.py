@@ -136,6 +136,8 @@ REQUESTS = {
     "s3 GET /BUCKET?versioning": "",
     "s3 PUT /BUCKET/s3": "x",
     "s3 PUT /BUCKET/a/s3": "x",
+    "s3 PUT /BUCKET/s3 public-read": {"x-amz-acl": "public-read"},
+    "s3 GET /BUCKET/s3?1767000000": "",
     "s3 PUT /BUCKET/a/copy of f": {"x-amz-copy-source": "/BUCKET/f"},
     "s3 POST /BUCKET/a/big?uploads": "",
     "s3 PUT /BUCKET/a/f?tagging": TAGS,
