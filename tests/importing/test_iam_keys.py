@@ -19,9 +19,9 @@ APP = allow(OBJECTS, "media/*")
 NOW = 1_800_000_000
 
 
-def planned(tmp_path, statement=APP, buckets=("media",), **options):
+def planned(tmp_path, statement=APP, buckets=("media",), locked=(), **options):
     account = read_export(write_export(tmp_path / "iam.zip", statement, **options)).accounts[-1]
-    plan = KeyPlanner(ClusterConfig(), {}, buckets, "iam.zip", "root", NOW).plan(account, None)
+    plan = KeyPlanner(ClusterConfig(), {}, buckets, "iam.zip", "root", NOW, locked).plan(account, None)
     assert account.secret not in f"{account}{plan}"
     return plan
 
@@ -66,6 +66,7 @@ def in_group(status):
             "`dws access-key create app --objects /media/ --import iam.zip`",
         ),
         ({"statement": allow("*", "*")}, "write /media/", "wildcard for buckets"),
+        ({"statement": allow("*", "media/*"), "locked": ["media"]}, "write /media/", "release legal holds"),
         (
             {"statement": allow("*", "*"), "buckets": [f"{it:060}" for it in range(70)]},
             "",

@@ -58,10 +58,13 @@ class KeyImport:
         self._on_omission = on_omission
         self._source_key_id = source_key_id
 
-    def survey(self) -> KeyChanges:
-        """Return what `apply` would do, and report the omissions. Raises ConfigError without cluster keys."""
+    def survey(self, locked: Collection[str] = ()) -> KeyChanges:
+        """Return what `apply` would do, and report the omissions. Raises ConfigError without cluster keys.
+
+        `locked` names the buckets that will have Object Lock by then.
+        """
         self._client._complete(ConfigCalls._sealed_credentials, None)
-        return _summary(list(self._changes()))
+        return _summary(list(self._changes(locked)))
 
     def apply(self) -> KeyChanges:
         """Store the keys, and report the omissions."""
@@ -75,11 +78,11 @@ class KeyImport:
                 self._omit(change.account, "it was changed in dws during the import; run the import again")
         return _summary(done)
 
-    def _changes(self) -> Iterator[_Change]:
+    def _changes(self, locked: Collection[str] = ()) -> Iterator[_Change]:
         pages = {it.name: it for it in self._client.list(CONFIG_PREFIX)}
         keys = {it.name: it for it in map(setting_of, pages.values()) if isinstance(it, AccessKey)}
         config, path = ClusterConfig(pages.values()), str(self._export.path)
-        planner = KeyPlanner(config, keys, self._buckets, path, self._source_key_id, time.time())
+        planner = KeyPlanner(config, keys, self._buckets, path, self._source_key_id, time.time(), locked)
         for account in self._export.accounts:
             own, version = None, ABSENT
             if (stored := keys.get(account.key_name)) and stored.id == account.id and not stored.revoked_at:

@@ -10,10 +10,10 @@ from msgspec.structs import replace
 from dws.access.policy import has_ended
 from dws.access.principal import FrontEnd, Principal
 from dws.backup.importing.iam_export import Account
-from dws.backup.importing.iam_grants import Grants, Level, Translation, includes, translate
+from dws.backup.importing.iam_grants import Grants, Level, Translation, translate
 from dws.errors import BadRequest
 from dws.protocol.limits import EXTRA_MAX_BYTES
-from dws.tenancy.config import ClusterConfig, top_folder
+from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.records import DOCUMENT, AccessKey, extra_of
 from dws.tenancy.validation import check_credentials
 
@@ -36,6 +36,7 @@ class KeyPlanner:
         keys: All access keys of dws by name, including the revoked ones.
         buckets: The buckets of this import.
         source_key_id: The id with which the import reads the source.
+        locked: The buckets that are about to get Object Lock.
     """
 
     config: ClusterConfig
@@ -44,6 +45,7 @@ class KeyPlanner:
     export_path: str
     source_key_id: str
     now: float
+    locked: Collection[str] = ()
 
     def plan(self, account: Account, own: AccessKey | None) -> KeyPlan:
         """Plan one account. `own` is the valid key that an earlier import has stored for it."""
@@ -125,12 +127,12 @@ class KeyPlanner:
             yield "its admin rights are left out; `dws access-key create NAME --admin` creates an admin key"
         if grants and account.rights.has_bucket_wildcard:
             yield "narrowed: its policy has a wildcard for buckets, but its grants name only imported ones"
-        for bucket in filter(None, map(self.config.bucket, sorted(set(map(top_folder, grants))))):
-            if not bucket.object_lock or not includes(grants, f"/{bucket.name}/", Level.WRITE):
-                continue
-            yield f"narrowed: only admin keys can release legal holds or bypass a retention in {bucket.name}"
-            if not bucket.allows_compliance:
-                command = f"dws bucket set {bucket.name} --allow-compliance"
+        for name in sorted({top_folder(it) for it in grants if grants[it] is Level.WRITE}):
+            bucket = self.config.bucket(name) or DEFAULTS
+            if bucket.object_lock or name in self.locked:
+                yield f"narrowed: only admin keys can release legal holds or bypass a retention in {name}"
+            if bucket.object_lock and not bucket.allows_compliance:
+                command = f"dws bucket set {name} --allow-compliance"
                 yield f"narrowed: it cannot lock objects in compliance mode until you run `{command}`"
 
 
