@@ -28,7 +28,7 @@ _FOLDER_FILES: Final = 1_000
 _LARGE_FILES: Final = {2 * MIB: 128, 32 * MIB: 16, 256 * MIB: 1}
 _TIMEOUT_S: Final = 60.0
 #: mc starts with one worker for each core, and adds GOMAXPROCS workers every 4 s.
-_MC_WORKERS: Final = 32
+_MC_WORKERS: Final = 96
 
 
 def _mc(*arguments: str) -> list[str]:
