@@ -70,7 +70,8 @@ def import_(
             job.survey(bar)
         keys = KeyChanges([], [], [])
         if export is not None:
-            keys = KeyImport(client, export, job.accepted, log, access.access_key_id).survey()
+            locked = [it.name for it in job.reports if it.settings and it.settings.object_lock]
+            keys = KeyImport(client, export, job.accepted, log, access.access_key_id).survey(locked)
         prompts.preview(session, _plan_lines(job, keys, log.count), asks=asks)
         if asks:
             prompts.require_terminal("the import")
