@@ -50,7 +50,9 @@ RUN python3 -m venv --without-pip /opt/dws \
     && rm -rf acme/_internal/tests \
     && find . -regex '.*\.\(c\|cpp\|pyx\|pyi\)' -delete \
     # No node loads these packages, so they can do without precompiled bytecode.
-    && find loadgen dws/sim patterns/bench patterns/demos rich cffi pycparser -name __pycache__ -prune -exec rm -r {} + \
+    && find loadgen dws/sim dws/backup/importing dws/cli/setup dws/cli/simulation \
+        patterns/bench patterns/demos patterns/easy rich cffi pycparser \
+        websockets/legacy websockets/sync websockets/trio -name __pycache__ -prune -exec rm -r {} + \
     && /opt/dws/bin/python /src/deploy/container/update_records.py \
     && chmod -R a+rX /opt/dws \
     && install -D -m 644 /src/deploy/container/dws.toml /etc/dws/dws.toml
