@@ -16,6 +16,7 @@ from dws.protocol.names import CONFIG_PREFIX, LOCKS, reservation_name
 from tests.alerts.receivers import Webhook
 from tests.launcher.cluster import new_name
 from tests.launcher.hosts import Host, HostCluster
+from tests.minio_server import S3Server, minio_server
 from tests.pairs.model import GROUPED_BUCKET, PROXY
 from tests.waiting import until
 
@@ -71,6 +72,11 @@ class FaultyCluster(HostCluster):
     def laptop(self) -> dws.Client:
         """A client of the tunnel. It stays open across faults, so it has to reconnect."""
         return self._resources.enter_context(self.tunnel_client())
+
+    @cached_property
+    def minio(self) -> S3Server:
+        """The source of imports."""
+        return self._resources.enter_context(minio_server(self.directory / "minio"))
 
     @contextmanager
     def managed_from_laptop(self) -> Iterator[None]:

@@ -12,13 +12,13 @@ from tests.launcher.launch import launch
 from tests.pairs.cluster import FaultyCluster
 from tests.pairs.invariants import INVARIANTS
 from tests.pairs.model import AREAS, TYPO_PAGE, Model, Way
-from tests.pairs.operations import buckets, disasters, files, previews, sites
+from tests.pairs.operations import buckets, disasters, files, imports, previews, sites
 from tests.pairs.step import Operation, Step
 
 BUCKET_NAMES = ("shop", "blog")
 OPERATIONS = [
     each
-    for module in (files, sites, previews, buckets, disasters)
+    for module in (files, sites, previews, buckets, disasters, imports)
     for each in vars(module).values()
     if isinstance(each, Operation)
 ]
