@@ -5,12 +5,14 @@ import shlex
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from dws.backup.importing.iam import KeyImport
 from dws.backup.importing.iam_export import read_export
 from dws.backup.importing.iam_plan import KeyPlanner
 from dws.errors import BadRequest
 from dws.tenancy.config import ClusterConfig
+from dws.tenancy.records import KEYS, extra_of, setting_of
 from tests.console.api_client import fetch
 from tests.importing.iam_files import OBJECTS, READ, SECRET, allow, policy, service, write_export
 from tests.launcher.cluster import new_name
@@ -188,4 +190,18 @@ def test_printed_command_grants_the_lost_right_for_good(importer, shared_cluster
     for command in re.search("`(.*?)`", reasons)[1].split(" && "):
         assert SECRET not in shared_cluster.command(*shlex.split(command)[1:]).output
     importer.run(bucket, actions=actions)
+    assert importer.may_write(bucket)
+
+
+@pytest.mark.slow
+def test_import_encrypts_a_key_from_another_cluster_again(importer, shared_cluster):
+    admin, bucket, page = shared_cluster.admin, shared_cluster.bucket(), KEYS + importer.user
+    importer.run(bucket)
+    record = admin.stat([page])[0].record
+    restored = replace(setting_of(record), sealed_for="another cluster")
+    admin.put({page: b""}, extras={page: record.extra | extra_of(restored)})
+    importer.run(bucket)
+    key = setting_of(admin.stat([page])[0].record)
+    assert key.sealed_for == shared_cluster.key().server.decode()
+    assert key.sealed_secret != restored.sealed_secret
     assert importer.may_write(bucket)

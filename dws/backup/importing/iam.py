@@ -83,6 +83,7 @@ class KeyImport:
         keys = {it.name: it for it in map(setting_of, pages.values()) if isinstance(it, AccessKey)}
         config, path = ClusterConfig(pages.values()), str(self._export.path)
         planner = KeyPlanner(config, keys, self._buckets, path, self._source_key_id, time.time(), locked)
+        public_key = self._client._complete(ConfigCalls._cluster_public_key) or b""
         for account in self._export.accounts:
             own, version = None, ABSENT
             if (stored := keys.get(account.key_name)) and stored.id == account.id and not stored.revoked_at:
@@ -93,6 +94,9 @@ class KeyImport:
             for reason in reasons:
                 self._omit(account, reason)
             if key is not None:
+                if key.sealed_for != public_key.decode():
+                    # After a restore into another cluster, the secret must be encrypted again.
+                    key = replace(key, sealed_secret=b"")
                 yield _Change(account, own, key, version)
 
     def _omit(self, account: Account, reason: str) -> None:
@@ -101,7 +105,7 @@ class KeyImport:
 
 async def _store(calls: ConfigCalls, change: _Change) -> None:
     account, key = change.account, change.after
-    if change.before is None:
+    if not key.sealed_secret:
         _, _, sealed, sealed_for = await calls._sealed_credentials((account.id, account.secret))
         key = replace(key, sealed_secret=sealed, sealed_for=sealed_for)
     fingerprint = {_FINGERPRINT: _fingerprint(account, key)}

@@ -25,10 +25,12 @@ from dws.protocol.extras import TAGS
 from dws.protocol.messages import ABSENT, ObjectLock, PageVersion
 
 WRITTEN: Final = "it was written in dws, and is kept as it is there"
-DELETED: Final = "it was deleted or rolled back in dws after an import, and is kept as it is there"
+DELETED: Final = "it was imported, but then deleted, rolled back or not restored in dws, and is kept that way"
 RELABELLED: Final = "its tags or its lock were changed in dws, and it is kept as it is there"
 OTHER_SOURCE: Final = "it was imported from another source, and is kept as it is in dws"
-VERSION_DELETED: Final = "an older version was deleted in dws after an import, and is not copied again"
+VERSION_DELETED: Final = (
+    "an imported older version was deleted or not restored in dws, and is not copied again"
+)
 
 #: The most versions that one change removes.
 _DROPS_MAX: Final = 100

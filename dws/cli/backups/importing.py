@@ -16,6 +16,7 @@ from dws.backup.importing.settings_merge import Part, access_in
 from dws.backup.importing.source import Source
 from dws.backup.stores.s3_access import S3Access, S3Location
 from dws.cli import exits, output, prompts
+from dws.cli.local_path import LocalPath
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.tenancy.records import Bucket
@@ -32,7 +33,7 @@ Examples:
 )
 @click.argument("url", metavar="s3://[BUCKET]")
 @click.option(
-    "--iam", metavar="ZIP", type=click.Path(dir_okay=False, path_type=Path),
+    "--iam", metavar="ZIP", type=LocalPath(dir_okay=False, path_type=Path),
     help="Import the access keys in this file from `mc admin cluster iam export`.",
 )  # fmt: skip
 @click.option("--decrypt", is_flag=True, help="Copy encrypted objects too, and store them unencrypted.")
@@ -140,11 +141,15 @@ def _plan_lines(job: ImportJob, keys: KeyChanges, omissions: int) -> Iterator[st
 
 def _settings_lines(bucket: Bucket) -> Iterator[str]:
     access = access_in(bucket)
+    if not any(access):
+        yield "no public access"
     for verb, keys in (("read", access.resources), ("list", [f"{it}*" for it in access.listable])):
         if keys:
             yield f"anyone can {verb} {', '.join(f'/{bucket.name}/{it}' for it in keys)}"
     if parts := [it.value for it in Part if it is not Part.PUBLIC and it.of(bucket)]:
         yield f"with {', '.join(parts)}"
+    if bucket.versioning:
+        yield "its versions get new ids, so version ids that an application has stored stop working"
 
 
 def _result_lines(job: ImportJob, keys: KeyChanges, omissions: int) -> Iterator[str]:
