@@ -2,6 +2,7 @@
 
 import re
 import shlex
+import time
 from random import Random
 
 import pytest
@@ -11,6 +12,8 @@ from dws.backup.importing.iam import KeyImport
 from dws.backup.importing.iam_export import read_export
 from dws.backup.importing.iam_plan import KeyPlanner
 from dws.errors import BadRequest
+from dws.sdk.audited import RecordWrite, write_records
+from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import KEYS, extra_of, setting_of
 from tests.console.api_client import fetch
@@ -199,9 +202,11 @@ def test_import_encrypts_a_key_from_another_cluster_again(importer, shared_clust
     importer.run(bucket)
     record = admin.stat([page])[0].record
     restored = replace(setting_of(record), sealed_for="another cluster")
-    admin.put({page: b""}, extras={page: record.extra | extra_of(restored)})
+    write = RecordWrite(page, None, record.extra | extra_of(restored), record.version)
+    admin._complete(write_records, [write], AuditEntry(time.time(), "", "restore", importer.user))
     importer.run(bucket)
     key = setting_of(admin.stat([page])[0].record)
     assert key.sealed_for == shared_cluster.key().server.decode()
     assert key.sealed_secret != restored.sealed_secret
+    assert "another access key" not in importer.run(bucket)
     assert importer.may_write(bucket)
