@@ -74,7 +74,7 @@ class PublicAccess(NamedTuple):
     def __str__(self) -> str:
         """Return the detail of the audit entry that records this access."""
         parts = {"public": self.resources, "listable": [f"{prefix}*" for prefix in self.listable]}
-        # A key that is split or cut off could be read back as a wider one.
+        # An undo parses this text, and must not take a fragment of a key for a pattern that opens more.
         lists = {
             label: ", ".join(_SEPARATOR.sub(_OMITTED, it) for it in keys) for label, keys in parts.items()
         }

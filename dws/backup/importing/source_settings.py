@@ -132,7 +132,7 @@ def _with_policy(bucket: Bucket, document: bytes, omit: Omit) -> Bucket:
 
 
 def _with_access_block(bucket: Bucket, document: bytes, _: Omit) -> Bucket:
-    """Follow Amazon's setting that turns a public policy off."""
+    """Keep a bucket private if Amazon's RestrictPublicBuckets overrides its policy."""
     is_blocked = _tree(document).findtext("RestrictPublicBuckets", "").lower() == "true"
     return bucket.with_visibility(False) if is_blocked else bucket
 

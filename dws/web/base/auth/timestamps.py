@@ -17,7 +17,7 @@ _INTERVAL_S: Final = 600.0
 
 
 class Timestamps:
-    """A writer of such pages in the background. Use it only on the event loop's thread.
+    """A background writer of the pages that record event times. Use it only on the event loop's thread.
 
     Args:
         keep_s: The time after which a page expires, if it does.

@@ -9,7 +9,7 @@ from dws.web.server.budget import Claim, SharedBudget
 
 #: All tunnels together count as one bucket, so they cannot take the reserve of the real ones.
 OWNER: Final = "(tunnels)"
-#: A tunnel that holds this much is not read. It covers only the way to the nodes, not that to the client.
+#: The gateway stops reading a tunnel whose pending requests and unsent replies take this much memory.
 WINDOW_BYTES: Final = 6 * MIB
 #: What every request counts for its Python objects and a small reply.
 SMALL_BYTES: Final = 16 * KIB
