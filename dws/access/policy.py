@@ -16,6 +16,7 @@ from dws.protocol.urls import HEADERS, is_netlify_toml, uncompressed
 from dws.tenancy.config import DEFAULTS, ClusterConfig, is_in_site, top_folder
 from dws.tenancy.history import folder_of
 from dws.tenancy.records import Bucket
+from dws.tenancy.restrictions import Right
 
 _READS: Final = (Action.READ, Action.LIST)
 _RULES_FILES: Final = (*PASSWORD_FILES, "/_redirects")
@@ -67,6 +68,18 @@ def decide_for_any(principal: Principal, action: Action, bucket: str, config: Cl
         if part.startswith(folder) and not decide(principal, action, part, config):
             return None
     return decide(principal, action, folder, config)
+
+
+def decide_right(principal: Principal, right: Right, name: str) -> Denial | None:
+    """Return why a part of a grant is withheld. The request must also pass `decide`."""
+    key = principal.key
+    if key is None or not any(it.withholds(right, name) for it in key.withheld):
+        return None
+    text = (
+        f"the access key lacks {right} for {name}, because its imported policy does not allow that; an"
+        f" administrator can run `dws access-key unrestrict {key.name}`"
+    )
+    return Denial(Reason.NOT_GRANTED, text)
 
 
 def decide_release(

@@ -419,6 +419,18 @@ class ConfigCalls(ClientCalls):
             await self._change(key, version, by, "access-key revoke", name)
         return key
 
+    async def _amend_access_key(self, name: str, changes: dict[str, object], detail: str) -> AccessKey:
+        """Change fields of a key that is not revoked. `detail` is for the audit log. Raises NotFound."""
+        name = validation.checked_key_name(name)
+        key, version = await self._setting(records.KEYS + name, AccessKey)
+        if key is None or key.revoked_at:
+            raise NotConfigured(
+                f"the access key {name} was revoked" if key else f"no such access key: {name}"
+            )
+        if (changed := replace(key, **changes)) != key:
+            await self._change(changed, version, "", "access-key set", name, detail)
+        return changed
+
     async def access_keys(self) -> list[AccessKeyInfo]:
         """Return all access keys by name, including revoked and expired ones."""
         used = {

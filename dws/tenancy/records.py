@@ -19,6 +19,7 @@ from dws.primitives.years import longest_years_s, years_after
 from dws.protocol.limits import EXTRA_MAX_BYTES
 from dws.protocol.messages import COMPLIANCE, Record
 from dws.protocol.names import CONFIG_PREFIX, KEYS_PREFIX, page_key, record_hash
+from dws.tenancy.restrictions import Restriction
 
 #: The name of the bucket whose settings apply to top-level files, and to every folder without its own.
 ROOT: Final = "/"
@@ -53,6 +54,11 @@ _MEAN_YEAR_S: Final = 31_557_600
 #: A public pattern is stored as a public prefix that starts with this character, which no page name has.
 #: Older versions then serve nothing for it, but see that the bucket is partly open, and can close it.
 PATTERN_MARK: Final = "\t"
+#: The stored prefixes of a restricted key start with this. A gateway before 0.6.0 would ignore the
+#: restriction, and now finds that the grants match no page.
+_RESTRICTED_MARK: Final = "\t"
+#: The origin of a key that `dws access-key create` took from an IAM export, which does not name its server.
+UNKNOWN_SERVER: Final = "unknown"
 
 _Duration = Annotated[int, Meta(ge=0)]
 
@@ -368,6 +374,9 @@ class AccessKey(Struct, frozen=True, omit_defaults=True):
         read: The prefixes that the key may read, each with a trailing slash. Likewise `write` and `deploy`.
         admin: True if the key may do everything that S3, HTTP and the console allow.
         objects: The prefixes whose pages it may read and write, without changing settings or locks.
+        withheld: The parts of its grants that it lacks.
+        is_unrestricted: True if an administrator has emptied `withheld`. Later imports leave it empty.
+        imported_from: The URL of the MinIO server that has its account, or UNKNOWN_SERVER, or "".
     """
 
     name: str
@@ -382,6 +391,9 @@ class AccessKey(Struct, frozen=True, omit_defaults=True):
     expires_at: float = 0.0
     revoked_at: float = 0.0
     objects: tuple[str, ...] = ()
+    withheld: tuple[Restriction, ...] = ()
+    is_unrestricted: bool = False
+    imported_from: str = ""
 
     @property
     def author(self) -> str:
@@ -400,13 +412,20 @@ class AccessKey(Struct, frozen=True, omit_defaults=True):
             "name": self.name, "id": self.id, **self.grants, "admin": self.admin,
             "created_at": self.created_at, "expires_at": self.expires_at or None,
             "revoked_at": self.revoked_at or None,
+            **({"withheld": msgspec.to_builtins(self.withheld)} if self.withheld else {}),
         }  # fmt: skip
 
     @property
     def grants_text(self) -> str:
         """The grants for display, such as `write /shop/, read /logos/`."""
         texts = [f"{verb} {each}" for verb, prefixes in self.grants.items() for each in prefixes]
-        return ", ".join(["admin"] * self.admin + texts)
+        return ", ".join(["admin"] * self.admin + texts) + " (restricted)" * bool(self.withheld)
+
+    @property
+    def restriction_text(self) -> str:
+        """What a restricted key lacks, and the command that allows it."""
+        rights = "; ".join(it.text for it in self.withheld)
+        return f"{self.name} lacks {rights}. To allow these, run `dws access-key unrestrict {self.name}`"
 
     def why_invalid(self, now: float) -> str:
         """Return "was revoked" or "has expired", or "" if the key is valid."""
@@ -559,6 +578,8 @@ def extra_of(setting: Setting) -> dict[str, str]:
         prefixes = setting.public_prefixes + tuple(PATTERN_MARK + it for it in setting.public_patterns)
         stored = replace(setting, lifecycle=plain, public_prefixes=prefixes, public_patterns=())
         documents = {DOCUMENT: stored, SELECTIVE: selective}
+    elif isinstance(setting, AccessKey) and setting.withheld:
+        documents = {DOCUMENT: _with_mark(setting, _RESTRICTED_MARK)}
     return {key: msgspec.json.encode(document).decode() for key, document in documents.items()}
 
 
@@ -633,7 +654,16 @@ def setting_of(record: Record) -> Setting | None:
 
 def key_in(page: str, extra: Mapping[str, str]) -> AccessKey | None:
     """Decode the user metadata of a page, or return None if the page does not store an access key."""
-    return _decoded(page, extra, AccessKey)
+    key = _decoded(page, extra, AccessKey)
+    return key and _with_mark(key, "")
+
+
+def _with_mark(key: AccessKey, mark: str) -> AccessKey:
+    grants = {
+        grant: tuple(mark + it.removeprefix(_RESTRICTED_MARK) for it in prefixes)
+        for grant, prefixes in key.grants.items()
+    }
+    return replace(key, **grants)
 
 
 def password_in(page: str, extra: Mapping[str, str]) -> SitePassword | None:

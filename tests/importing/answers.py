@@ -71,6 +71,30 @@ def reads(caller, admin, buckets):
     return answers
 
 
+def permissions(caller, admin, buckets):
+    """Return whether each request that needs an action of its own is refused."""
+    refused = {}
+
+    def ask(operations, label, **parameters):
+        for operation in operations.split():
+            refused[f"{operation} {label}"] = answer(getattr(caller, operation), **parameters) == 403
+
+    for bucket in buckets:
+        settings = "get_bucket_acl get_bucket_policy get_bucket_policy_status get_bucket_cors"
+        ask(f"head_bucket get_bucket_location list_multipart_uploads {settings}", bucket, Bucket=bucket)
+        label, version = list(versions_in(admin, bucket).items())[-1 if bucket == "drafts" else 0]
+        current = {"Bucket": bucket, "Key": version["Key"]}
+        ask("get_object_retention get_object_legal_hold get_object_acl", label, **current)
+        ask("get_object_attributes", label, ObjectAttributes=["ETag"], **current)
+        ask("get_object_attributes", f"{label} by id", ObjectAttributes=["ETag"], **version)
+        ask("put_object_acl", label, ACL="private", **current)
+        ask("put_object_tagging", label, Tagging={"TagSet": []}, **current)
+        ask("delete_object_tagging", label, **current)
+        upload = admin.create_multipart_upload(**current)["UploadId"]
+        ask("list_parts abort_multipart_upload", label, UploadId=upload, **current)
+    return refused
+
+
 def writes(caller, admin, buckets):
     """Try to change each bucket, and return "done" or the status of the refusal for each attempt."""
     answers = {}

@@ -10,8 +10,9 @@ from random import Random
 import msgspec
 import pytest
 
-from dws.backup.importing.iam_grants import Level, includes, translate
+from dws.backup.importing.iam_grants import Level, includes, restrictions, translate
 from dws.backup.importing.iam_policies import Rights, Rule, Statement
+from dws.tenancy.restrictions import Right
 from tests.importing.iam_files import OBJECTS, READ, allow, deny, prefix_like
 
 BUCKETS = ("media", "media2")
@@ -19,9 +20,13 @@ OFFICE = {"IpAddress": {"aws:SourceIp": ["192.0.2.0/24"]}}
 ALL = allow("*", "media/*")
 
 
-def translated(*layers):
+def rights_of(*layers):
     rules = (tuple(Rule(msgspec.convert(it, Statement), "ann") for it in layer) for layer in layers)
-    return translate(Rights(tuple(rules)), (*BUCKETS, "_dws"))
+    return Rights(tuple(rules))
+
+
+def translated(*layers):
+    return translate(rights_of(*layers), (*BUCKETS, "_dws"))
 
 
 def text_of(grants):
@@ -152,3 +157,19 @@ def test_grants_never_exceed_a_random_policy_and_no_loss_is_silent(seed):
                 assert includes(found.wider, name, LEVELS[action]), (layers, request)
             outcomes[is_allowed, is_granted] += 1
     assert outcomes[True, True] > 1000 and outcomes[True, False] > 1000
+
+
+def test_restrictions_follow_a_random_policy_or_name_the_loss(seed):
+    random, outcomes = Random(seed), Counter()
+    rights = (Right.GET_TAGS, Right.GET_VERSIONING)
+    for _ in range(200):
+        layer = [allow(READ, "media/*"), *(random_statement(random) for _ in range(3))]
+        grants = translated(layer).grants
+        withheld, narrowed = restrictions(rights_of(layer), grants)
+        for right, key, is_in_office in product(rights, KEYS, (False, True)):
+            if includes(grants, f"/media/{key}", Level.READ):
+                is_allowed = minio_allows([layer], right, "media", key, is_in_office)
+                is_granted = not any(it.withholds(right, f"/media/{key}") for it in withheld)
+                assert is_allowed == is_granted or (is_allowed and right in narrowed), (layer, right, key)
+                outcomes[is_granted] += 1
+    assert min(outcomes[True], outcomes[False]) > 100

@@ -1,5 +1,6 @@
 """Which accounts of an IAM export become access keys, and what later imports do to those keys."""
 
+import json
 import re
 import shlex
 import time
@@ -11,11 +12,11 @@ from msgspec.structs import replace
 from dws.backup.importing.iam import KeyImport
 from dws.backup.importing.iam_export import read_export
 from dws.backup.importing.iam_plan import KeyPlanner
-from dws.errors import BadRequest
+from dws.errors import BadRequest, Refused
 from dws.sdk.audited import RecordWrite, write_records
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import ClusterConfig
-from dws.tenancy.records import KEYS, extra_of, setting_of
+from dws.tenancy.records import DOCUMENT, KEYS, extra_of, key_in, setting_of
 from tests.console.api_client import fetch
 from tests.importing.iam_files import OBJECTS, READ, SECRET, allow, policy, service, write_export
 from tests.launcher.cluster import new_name
@@ -81,7 +82,7 @@ def in_group(status):
 )
 def test_account_gets_its_grants_or_is_named(tmp_path, options, grants, reason):
     key, reasons = planned(tmp_path, **options)
-    assert (key.grants_text if key else "") == grants
+    assert (replace(key, withheld=()).grants_text if key else "") == grants
     assert reason in " ".join(reasons) and bool(reasons) == bool(reason)
 
 
@@ -126,11 +127,12 @@ class Importer:
 
     def __init__(self, cluster, path):
         self.cluster, self.path, self.user = cluster, path, new_name()
+        self.url = f"http://{self.user}.test"
 
     def run(self, *buckets, actions=OBJECTS, **options):
         export = read_export(write_export(self.path, allow(actions, "*"), user=self.user, **options))
         omissions = []
-        keys = KeyImport(self.cluster.admin, export, buckets, omissions.append)
+        keys = KeyImport(self.cluster.admin, export, buckets, omissions.append, source_url=self.url)
         assert list(map(len, keys.survey())) == list(map(len, keys.apply()))
         return " ".join(it.reason for it in omissions)
 
@@ -194,6 +196,8 @@ def test_printed_command_grants_the_lost_right_for_good(importer, shared_cluster
         assert SECRET not in shared_cluster.command(*shlex.split(command)[1:]).output
     importer.run(bucket, actions=actions)
     assert importer.may_write(bucket)
+    for change in ({"users": {}}, {"status": "disabled"}):
+        assert f"`dws access-key revoke {importer.user}`" in importer.run(bucket, **change)
 
 
 @pytest.mark.slow
@@ -210,3 +214,29 @@ def test_import_encrypts_a_key_from_another_cluster_again(importer, shared_clust
     assert key.sealed_secret != restored.sealed_secret
     assert "another access key" not in importer.run(bucket)
     assert importer.may_write(bucket)
+
+
+def test_older_gateway_finds_no_usable_grant_in_a_restricted_key(tmp_path):
+    key = planned(tmp_path).key
+    assert not json.loads(extra_of(key)[DOCUMENT])["objects"][0].startswith("/")
+    assert key_in(KEYS + key.name, extra_of(key)) == key
+
+
+@pytest.mark.slow
+def test_restricted_key_is_refused_with_the_names_of_older_nodes(importer, shared_cluster, monkeypatch):
+    monkeypatch.setattr("dws.backup.importing.iam.nodes_before", lambda *_: ["gateway-2"])
+    with pytest.raises(Refused, match="first upgrade gateway-2"):
+        importer.run(shared_cluster.bucket())
+
+
+@pytest.mark.slow
+def test_deleted_account_is_named_only_by_imports_from_its_server(importer, shared_cluster):
+    bucket, command = shared_cluster.bucket(), f"`dws access-key revoke {importer.user}`"
+    shared_cluster.admin.create_access_key(new_name(), read=[f"/{bucket}/"])
+    assert "revoke" not in importer.run(bucket)
+    assert "revoke" not in Importer(shared_cluster, importer.path).run(shared_cluster.bucket())
+    assert command in importer.run(users={})
+    importer.url = "http://another-name.test"
+    assert command in importer.run(bucket, users={})
+    shared_cluster.admin.revoke_access_key(importer.user)
+    assert not importer.run(bucket, users={})

@@ -11,7 +11,7 @@ from boto3.s3.transfer import TransferConfig
 
 from dws.cli import exits
 from tests.backup.s3_proxy import Proxy, error
-from tests.importing.answers import admin_of, differences, reads, s3_client, writes
+from tests.importing.answers import admin_of, differences, permissions, reads, s3_client, writes
 from tests.importing.iam_files import OBJECTS, SECRET, allow, policy, prefix_like
 from tests.launcher.launch import launch
 from tests.minio_server import S3Server, mc_admin, minio_server
@@ -25,10 +25,15 @@ POLICIES = {
         allow(f"{OBJECTS} GetObjectTagging", "private/${aws:username}/*"),
         allow("ListBucket", "private", Condition=prefix_like("${aws:username}/*")),
     ),
+    "clerk": policy(
+        allow(f"{OBJECTS} GetObjectLegalHold AbortMultipartUpload GetObjectAttributes", "vault/* media/*"),
+        allow("*ObjectTagging", "media/public/*"),
+        allow("GetBucketLocation GetBucketPolicy", "media"),
+    ),
     "viewer": policy(allow("Get* List*", "media/*")),
 }
 #: The callers with the fewest rights come first, because their writes are compared in this order.
-CALLERS = ("", "former", "ann-app", "bob", "ann")
+CALLERS = ("", "former", "ann-app", "bob", "clerk", "ann")
 OMISSIONS = {
     "access key former: not imported, because its group alumni is disabled",
     "access key ann: narrowed: only admin keys can release legal holds or bypass a retention in vault",
@@ -42,12 +47,14 @@ KNOWN_DIFFERENCES = (
     r"ann get_bucket_lifecycle_configuration drafts Rules 0 Expiration Days: 30 -> 31",
     # In these two, dws answers as AWS does.
     r"ann get_bucket_lifecycle_configuration drafts TransitionDefaultMinimumObjectSize: None -> .*",
-    r"ann delete vault/(held|kept).doc #\d: 400 -> 403",
+    r"(ann|clerk) delete vault/(held|kept).doc #\d: 400 -> 403",
     # Visitors can neither select a version nor count tags.
     r"anonymous get_object media/.* #\d: {.*} -> 403",
     r"anonymous (get|head)_object media/.* TagCount: 1 -> None",
-    # Every grant includes reading tags and settings.
-    r"bob (get_bucket_\w+|get_object_lock_configuration|get_object_tagging) drafts.*: 403 -> .*",
+    # Clients ask for the location before they read a public object.
+    r"anonymous (head_bucket|get_bucket_location) media: True -> False",
+    # A key for a folder can tell from any listing that the bucket exists.
+    r"bob head_bucket private: True -> False",
 )
 
 
@@ -116,6 +123,7 @@ def export_users(minio, home):
         "group add old alumni former",
         "group disable old alumni",
         f"user svcacct add old ann --access-key ann-app --secret-key {SECRET} --policy viewer.json",
+        f"user svcacct add old ann --access-key clerk --secret-key {SECRET} --policy clerk.json",
         "cluster iam export old",
     )
     return home / "old-iam-info.zip"
@@ -164,14 +172,16 @@ def test_both_servers_give_the_same_answers_after_an_import(tmp_path):
         proxy.rules[r"^GET /\w+/[^?]+(\?versionId=[^&]*)?$"] = error(403, "AccessDenied", "a second download")
         stored = list(cluster.admin.list("/"))
         report = run_import(cluster, proxy, export)
-        assert (report["downloaded_bytes"], len(report["access_keys"]["unchanged"])) == (0, 3)
+        assert (report["downloaded_bytes"], len(report["access_keys"]["unchanged"])) == (0, 4)
         assert list(cluster.admin.list("/")) == stored
         assert stored_files(tmp_path / "minio/data") == files
 
         dws = S3Server.of(cluster, admin=True)
+        refused = answers_of(minio, permissions)
         written = answers_of(minio, writes)
         found = [
             *differences(before, answers_of(dws, reads)),
+            *differences(refused, answers_of(dws, permissions)),
             *differences(written, answers_of(dws, writes)),
         ]
     assert [written["bob"][f"put private/{it}"] for it in ("bob/new", "new")] == ["done", 403]

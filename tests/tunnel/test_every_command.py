@@ -34,6 +34,7 @@ THROUGH_TUNNEL = {
         "app-group which /none ann", "backup-schedule run", "backup-schedule show", "bucket allow-app /none",
         "bucket rm none", "bulk abandon none", "cert renew none.test", "cert rm none.test",
         "domain rm none.test", "mv /shop/none /shop/b", "password rm /none --yes", "rm /shop/none",
+        "access-key unrestrict none",
     ],
     exits.FAILED: [
         "bucket reopen none --yes", "cert retry none.test", "node drain none", "node forget none",

@@ -17,8 +17,9 @@ from dws.sdk.client import Client
 from dws.sdk.config_calls import ConfigCalls
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import ClusterConfig
+from dws.tenancy.old_nodes import nodes_before, upgrade_refusal
 from dws.tenancy.passwords import hash_password
-from dws.tenancy.records import KEYS, AccessKey, extra_of, page_of, setting_of
+from dws.tenancy.records import KEYS, UNKNOWN_SERVER, AccessKey, extra_of, page_of, setting_of
 
 #: The metadata entry by which an import recognizes its own keys. A client cannot decrypt a stored secret, and
 #: the id is not enough: two servers may each have a user `app`. Revoking the key removes the entry.
@@ -50,13 +51,14 @@ class KeyImport:
 
     def __init__(
         self, client: Client, export: Export, buckets: Collection[str], on_omission: OnOmission,
-        source_key_id: str = "",
+        source_key_id: str = "", source_url: str | None = None,
     ) -> None:  # fmt: skip
         self._client = client
         self._export = export
         self._buckets = buckets
         self._on_omission = on_omission
         self._source_key_id = source_key_id
+        self._source_url = source_url or UNKNOWN_SERVER
 
     def survey(self, locked: Collection[str] = ()) -> KeyChanges:
         """Return what `apply` would do, and report the omissions. Raises ConfigError without cluster keys.
@@ -75,14 +77,19 @@ class KeyImport:
                     self._client._complete(_store, change)
                 done.append(change)
             except Conflict:
-                self._omit(change.account, "it was changed in dws during the import; run the import again")
+                self._omit(change.account.id, "it was changed in dws during the import; run the import again")
         return _summary(done)
 
     def _changes(self, locked: Collection[str] = ()) -> Iterator[_Change]:
         pages = {it.name: it for it in self._client.list(CONFIG_PREFIX)}
         keys = {it.name: it for it in map(setting_of, pages.values()) if isinstance(it, AccessKey)}
         config, path = ClusterConfig(pages.values()), str(self._export.path)
-        planner = KeyPlanner(config, keys, self._buckets, path, self._source_key_id, time.time(), locked)
+        planner = KeyPlanner(
+            config, keys, self._buckets, path, self._source_key_id, time.time(), locked, self._source_url
+        )
+        for key_id, reason in planner.deleted_accounts(self._export.accounts).items():
+            self._omit(key_id, reason)
+        old_nodes = nodes_before(self._client.status(), (0, 6))
         public_key = self._client._complete(ConfigCalls._cluster_public_key) or b""
         for account in self._export.accounts:
             own, version = None, ABSENT
@@ -92,15 +99,17 @@ class KeyImport:
                     own, version = stored, page.version
             key, reasons = planner.plan(account, own)
             for reason in reasons:
-                self._omit(account, reason)
+                self._omit(account.id, reason)
             if key is not None:
+                if key.withheld and old_nodes:
+                    raise upgrade_refusal(f"the restricted access key {key.name} needs dws 0.6.0", old_nodes)
                 if key.sealed_for != public_key.decode():
                     # After a restore into another cluster, the secret must be encrypted again.
                     key = replace(key, sealed_secret=b"")
                 yield _Change(account, own, key, version)
 
-    def _omit(self, account: Account, reason: str) -> None:
-        self._on_omission(Omission(f"access key {account.id}", reason))
+    def _omit(self, key_id: str, reason: str) -> None:
+        self._on_omission(Omission(f"access key {key_id}", reason))
 
 
 async def _store(calls: ConfigCalls, change: _Change) -> None:

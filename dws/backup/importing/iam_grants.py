@@ -4,8 +4,9 @@ from collections.abc import Iterable
 from enum import IntEnum
 from typing import Final, NamedTuple
 
-from dws.backup.importing.iam_policies import Rights, literal_start
+from dws.backup.importing.iam_policies import Rights, literal_start, scope_of
 from dws.errors import BadName
+from dws.tenancy.restrictions import Restriction, Right
 from dws.tenancy.validation import checked_prefixes, is_bucket
 
 
@@ -36,22 +37,17 @@ _REQUIRED_FOR_BUCKET: Final = _REQUIRED | _actions(
     "CreateBucket DeleteBucket PutBucketPolicy DeleteBucketPolicy PutBucketVersioning PutBucketTagging"
     " PutLifecycleConfiguration PutBucketObjectLockConfiguration",
 )
-#: These come with a grant, and give no further access to content. A policy only must not deny them.
-_INCLUDED: Final = (
-    _actions(
-        Level.READ,
-        "GetObjectVersion GetObjectTagging GetObjectVersionTagging GetObjectAttributes GetObjectRetention"
-        " GetObjectVersionAttributes GetObjectLegalHold ListMultipartUploadParts ListBucketVersions"
-        " ListBucketMultipartUploads GetBucketLocation GetBucketPolicy GetBucketPolicyStatus GetBucketCors"
-        " GetBucketTagging GetBucketVersioning GetLifecycleConfiguration GetBucketObjectLockConfiguration",
-    )
-    | _actions(
-        Level.OBJECTS,
-        "DeleteObjectVersion AbortMultipartUpload PutObjectTagging PutObjectVersionTagging"
-        " DeleteObjectTagging DeleteObjectVersionTagging",
-    )
-    | _actions(Level.WRITE, "PutBucketCors DeleteBucketCors")
-)
+#: The first grant that includes a right, unless that is READ. PutObjectAcl needs PUT_POLICY.
+_FIRST_LEVELS: Final = {
+    **dict.fromkeys((Right.PUT_TAGS, Right.DELETE_TAGS, Right.ABORT_UPLOAD, Right.PUT_POLICY), Level.OBJECTS),
+    **dict.fromkeys((Right.PUT_CORS, Right.DELETE_CORS), Level.WRITE),
+}
+#: The rights that need several actions. History holds content that MinIO would have deleted, so the
+#: fallbacks to GetObject and ListBucket do not apply to it.
+_COMBINED: Final = {
+    Right.HISTORY: ("s3:GetObjectVersion", "s3:ListBucketVersions"),
+    Right.GET_VERSION_ATTRIBUTES: ("s3:GetObjectVersionAttributes", "s3:GetObjectVersion"),
+}
 #: The rights whose loss is reported. Any grant lets CreateBucket succeed for an existing bucket.
 _REPORTED: Final = {
     action: level for action, level in _REQUIRED_FOR_BUCKET.items() if action != "s3:CreateBucket"
@@ -90,6 +86,30 @@ def translate(rights: Rights, buckets: Iterable[str]) -> Translation:
     return Translation(_outermost(grants), lost, _outermost(grants | needed))
 
 
+def restrictions(rights: Rights, grants: Grants) -> tuple[tuple[Restriction, ...], list[Right]]:
+    """Return what to withhold from the grants, and those withheld rights that MinIO may sometimes allow."""
+    by_exceptions: dict[tuple[str, ...], list[Right]] = {}
+    narrowed = []
+    for right in Right:
+        actions = _COMBINED.get(right, (f"s3:{right}",))
+        level = _FIRST_LEVELS.get(right, Level.READ)
+        granted = {scope_of(actions[0], it[1:]) for it in grants if grants[it] >= level}
+        possible = granted
+        for action in actions:
+            possible = {it for path in possible for it in _reach_below(rights, action, path)}
+        allowed = {path for path in possible if all(rights.surely_allows(it, path) for it in actions)}
+        if not granted <= allowed:
+            by_exceptions.setdefault(tuple(f"/{it}" for it in sorted(allowed)), []).append(right)
+        if right is not Right.HISTORY and possible != allowed:
+            narrowed.append(right)
+    return tuple(Restriction(tuple(some), paths) for paths, some in by_exceptions.items()), narrowed
+
+
+def _reach_below(rights: Rights, action: str, path: str) -> list[str]:
+    reach = rights.reach(action, path.partition("/")[0])
+    return [path] * path.startswith(tuple(reach)) + [it for it in reach if it.startswith(path)]
+
+
 def includes(grants: Grants, name: str, level: Level) -> bool:
     return any(name.startswith(prefix) and granted >= level for prefix, granted in grants.items())
 
@@ -97,7 +117,8 @@ def includes(grants: Grants, name: str, level: Level) -> bool:
 def _permits(rights: Rights, level: Level, path: str) -> bool:
     required = _REQUIRED_FOR_BUCKET if path.count("/") == 1 else _REQUIRED
     is_allowed = all(rights.surely_allows(it, path) for it in required if required[it] <= level)
-    return is_allowed and not any(rights.may_deny(it, path) for it in _INCLUDED if _INCLUDED[it] <= level)
+    # MinIO checks only that this action is not denied.
+    return is_allowed and (level is Level.READ or not rights.may_deny("s3:DeleteObjectVersion", path))
 
 
 def _outermost(grants: Grants) -> Grants:

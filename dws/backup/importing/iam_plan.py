@@ -10,11 +10,11 @@ from msgspec.structs import replace
 from dws.access.policy import has_ended
 from dws.access.principal import FrontEnd, Principal
 from dws.backup.importing.iam_export import Account
-from dws.backup.importing.iam_grants import Grants, Level, Translation, translate
+from dws.backup.importing.iam_grants import Grants, Level, Translation, restrictions, translate
 from dws.errors import BadRequest
 from dws.protocol.limits import EXTRA_MAX_BYTES
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
-from dws.tenancy.records import DOCUMENT, AccessKey, extra_of
+from dws.tenancy.records import DOCUMENT, UNKNOWN_SERVER, AccessKey, extra_of
 from dws.tenancy.validation import check_credentials
 
 #: The rest of a record is for the encrypted secret and its fingerprint.
@@ -37,6 +37,7 @@ class KeyPlanner:
         buckets: The buckets of this import.
         source_key_id: The id with which the import reads the source.
         locked: The buckets that are about to get Object Lock.
+        source_url: The endpoint of the source.
     """
 
     config: ClusterConfig
@@ -46,12 +47,17 @@ class KeyPlanner:
     source_key_id: str
     now: float
     locked: Collection[str] = ()
+    source_url: str = UNKNOWN_SERVER
 
     def plan(self, account: Account, own: AccessKey | None) -> KeyPlan:
         """Plan one account. `own` is the valid key that an earlier import has stored for it."""
         revoke = f"dws access-key revoke {account.key_name}"
-        still_valid = f". The key of an earlier import is unchanged; end it with `{revoke}`" if own else ""
-        if obstacle := _why_unusable(account, self.now) or ("" if own else self._conflict(account)):
+        still_valid = _still_valid(own) if own else ""
+        obstacle = _why_unusable(account, self.now)
+        if obstacle and (other := self.config.keys.get(account.id)) and self._is_from_source(other):
+            # The key may have been created by hand from the export, or with an earlier secret.
+            still_valid = _still_valid(other)
+        if obstacle := obstacle or ("" if own else self._conflict(account)):
             return KeyPlan(None, [f"not imported, because {obstacle}{still_valid}"])
         held = self._buckets_of(own) if own else set()
         found = translate(account.rights, {*self.buckets, *held})
@@ -69,10 +75,35 @@ class KeyPlanner:
         if not grants:
             return KeyPlan(None, [*losses, f"it has no grant any more{still_valid}"] if own else losses)
         key = self._key(account, own, grants)
+        if not key.is_unrestricted:
+            withheld, narrowed = restrictions(account.rights, grants)
+            key = replace(key, withheld=withheld)
+            if narrowed:
+                losses.append(
+                    f"narrowed: dws cannot express where its policies allow {', '.join(narrowed)}. To allow"
+                    f" that, and with it more than MinIO did, run `dws access-key unrestrict {key.name}`"
+                )
         if len(extra_of(replace(key, sealed_secret=b""))[DOCUMENT].encode()) > _KEY_MAX_BYTES:
             reason = f"its {len(grants)} grants exceed the {_KEY_MAX_BYTES:,} bytes of an access key"
             return KeyPlan(None, [f"not imported, because {reason}{still_valid}"])
         return KeyPlan(key, losses)
+
+    def deleted_accounts(self, accounts: Collection[Account]) -> dict[str, str]:
+        """Return a warning by id for each valid key from this source whose account is not in the export."""
+        ids = {it.id for it in accounts}
+        return {
+            key.id: f"the export no longer has this account (server: {key.imported_from}){_still_valid(key)}"
+            for key in self.keys.values()
+            if key.id not in ids and self._is_from_source(key)
+        }
+
+    def _is_from_source(self, key: AccessKey) -> bool:
+        """Return True for a valid key whose account came from this source."""
+        if not key.imported_from or key.why_invalid(self.now):
+            return False
+        # A server can have several URLs, so its buckets identify it too.
+        has_same_url = key.imported_from == self.source_url != UNKNOWN_SERVER
+        return has_same_url or not self._buckets_of(key).isdisjoint(self.buckets)
 
     def _conflict(self, account: Account) -> str:
         other = self.config.keys.get(account.id) or self.keys.get(account.key_name)
@@ -106,7 +137,9 @@ class KeyPlanner:
         }
 
     def _key(self, account: Account, own: AccessKey | None, grants: Grants) -> AccessKey:
-        key = own or AccessKey(account.key_name, account.id, created_at=self.now)
+        key = own or AccessKey(
+            account.key_name, account.id, created_at=self.now, imported_from=self.source_url
+        )
         # A bucket that reuses the name of a removed one accepts only keys that are newer than the removal.
         if any(self._has_ended(key, it) for it in grants):
             key = replace(key, created_at=self.now)
@@ -134,6 +167,10 @@ class KeyPlanner:
             if bucket.object_lock and not bucket.allows_compliance:
                 command = f"dws bucket set {name} --allow-compliance"
                 yield f"narrowed: it cannot lock objects in compliance mode until you run `{command}`"
+
+
+def _still_valid(key: AccessKey) -> str:
+    return f". The key of an earlier import is unchanged; end it with `dws access-key revoke {key.name}`"
 
 
 def _why_unusable(account: Account, now: float) -> str:

@@ -143,6 +143,11 @@ class Rights(NamedTuple):
         ]
 
 
+def scope_of(action: str, path: str) -> str:
+    """Return the path for which MinIO checks an action: `path` itself, or that of its bucket."""
+    return path if _OBJECT_ACTION.match(action) else f"{path.partition('/')[0]}/"
+
+
 def literal_start(pattern: str) -> str:
     return _NOT_LITERAL.split(pattern, 1)[0]
 

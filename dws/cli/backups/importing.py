@@ -72,7 +72,9 @@ def import_(
         keys = KeyChanges([], [], [])
         if export is not None:
             locked = [it.name for it in job.reports if it.settings and it.settings.object_lock]
-            keys = KeyImport(client, export, job.accepted, log, access.access_key_id).survey(locked)
+            keys = KeyImport(client, export, job.accepted, log, access.access_key_id, access.endpoint).survey(
+                locked
+            )
         prompts.preview(session, _plan_lines(job, keys, log.count), asks=asks)
         if asks:
             prompts.require_terminal("the import")
@@ -81,7 +83,9 @@ def import_(
         if not dry_run:
             _run(job, [f"s3://{bucket}", *filter(flags.get, flags)])
             if export is not None:
-                keys = KeyImport(client, export, job.accepted, log, access.access_key_id).apply()
+                keys = KeyImport(
+                    client, export, job.accepted, log, access.access_key_id, access.endpoint
+                ).apply()
         if session.json:
             run = {"dry_run": dry_run, "downloaded_bytes": source.downloaded_bytes}
             output.emit_json(run | _document(job, keys, log))
@@ -127,9 +131,10 @@ def _plan_lines(job: ImportJob, keys: KeyChanges, omissions: int) -> Iterator[st
         else:
             yield f"{report.name}: skip"
     for verb, changed in (("create", keys.created), ("update", keys.updated)):
-        yield from (f"{verb} the access key {it.name}: {it.grants_text}" for it in changed)
-    if keys.created or keys.updated:
-        yield "  each grant includes reading tags, settings and history; `objects` includes changing tags"
+        for key in changed:
+            yield f"{verb} the access key {key.name}: {key.grants_text}"
+            if key.withheld:
+                yield f"  {key.restriction_text}"
     copies, free = job.capacity.copies, output.bytes_text(job.capacity.free_bytes)
     yield (
         f"{output.bytes_text(job.needed_bytes)} will be copied, and {free}"

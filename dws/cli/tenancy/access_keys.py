@@ -19,7 +19,7 @@ from dws.cli.tenancy.credential_files import read_credentials
 from dws.cli.times import keep_seconds
 from dws.errors import NotAllowed, NotFound, OutcomeUnknown
 from dws.tenancy.config import ClusterConfig, top_folder
-from dws.tenancy.records import BUCKETS, token_of
+from dws.tenancy.records import BUCKETS, UNKNOWN_SERVER, token_of
 from dws.tenancy.validation import checked_key_name, is_bucket
 
 if TYPE_CHECKING:
@@ -99,6 +99,9 @@ def create(
             objects=objects,
         )  # fmt: skip
         key = made.key
+        if is_from_export:
+            # A later import then notices when the account is deleted in MinIO.
+            _amend(client, key.name, "from an IAM export", imported_from=UNKNOWN_SERVER)
         if session.json:
             secrets = {} if is_from_export else {"secret": made.secret, "token": made.token}
             output.emit_json(key.document | secrets)
@@ -144,6 +147,30 @@ def ls(session: Session, /) -> None:
     headings = ("NAME", "ID", "EXPIRES (UTC)", "LAST USED (UTC)", "GRANTS")
     empty = "there are no access keys; create one with `dws access-key create`"
     session.print_list(documents, headings, rows, empty)
+    for info in infos:
+        if info.key.withheld and not (session.json or info.key.revoked_at):
+            output.say(output.printable(info.key.restriction_text))
+
+
+@access_key.command(epilog="\b\nExamples:\n  dws access-key unrestrict old-app\n")
+@click.argument("name")
+@client_options
+@pass_session
+def unrestrict(session: Session, /, name: str) -> None:
+    """Give an imported access key everything that its grants include.
+
+    `dws import` withholds what a key's policy in MinIO did not allow, such as reading tags or history.
+    Later imports do not restrict this key again.
+    """
+    with session.client() as client:
+        key = _amend(client, name, "unrestricted", withheld=(), is_unrestricted=True)
+    output.say(f"the access key {key.name} has its whole grants: {output.printable(key.grants_text)}")
+
+
+def _amend(client: "Client", name: str, detail: str, **changes: object) -> "AccessKey":
+    from dws.sdk.config_calls import ConfigCalls  # loaded on demand, so that --help starts faster
+
+    return client._complete(ConfigCalls._amend_access_key, name, changes, detail)
 
 
 @access_key.command(epilog="\b\nExamples:\n  dws access-key revoke shop-ci\n")

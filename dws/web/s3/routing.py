@@ -13,6 +13,7 @@ from dws.access.principal import Action
 from dws.protocol.temporary_pages import IGNORED_ACL_KEEP_S
 from dws.web.base.auth.timestamps import Timestamps
 from dws.web.s3.auth.permissions import NOT_SIGNED
+from dws.web.s3.auth.rights import needed_right
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.storage import Storage
 from dws.web.s3.hosts import USE_PATH_STYLE, HostCheck
@@ -242,6 +243,8 @@ class Operations:
             check_bucket(request.bucket)
         if operation is not None:
             _check_scope(request, operation.scope)
+            if right := needed_right(method, target, subresource, bool(request.query.get(_VERSION))):
+                request.permissions.check_right(right, request.bucket, request.key)
             _check_request(request, (subresource, *operation.parameters), operation.enforced)
             if operation.handler is None:
                 await self._reader.get_object(request)

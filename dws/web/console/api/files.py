@@ -12,10 +12,12 @@ from dws.access.principal import Action
 from dws.bulk.executor import committed_batches
 from dws.bulk.removal.pages import FolderRemoval
 from dws.errors import BadName, BadRequest, Refused
+from dws.protocol.extras import TAGS
 from dws.protocol.messages import Record
 from dws.protocol.names import format_version
 from dws.protocol.namespace import OBJECTS
 from dws.sdk.inputs.content_types import content_type
+from dws.tenancy.restrictions import Right
 from dws.web.console.api.buckets import folder_document, password_for
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.serving import (
@@ -134,8 +136,11 @@ async def describe_file(call: Call) -> Document:
     [file] = await source.files([name])
     release = (source.site, query.release) if isinstance(source, ReleaseFiles) else None
     is_live = await active_release(call.client, name) == release
+    metadata = dict(file.record.extra) if file.record else {}
+    if not call.caller.has_right(Right.GET_TAGS, name):
+        metadata.pop(TAGS, None)
     return _entry_document(file) | {
-        "metadata": file.record.extra if file.record else {},
+        "metadata": metadata,
         "is_live": is_live,
         "password_for": password_for(call, name),
         "public_url": await public_url(call, name) if is_live else None,

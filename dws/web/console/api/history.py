@@ -17,6 +17,7 @@ from dws.protocol.messages import PageVersion, Versions, View
 from dws.protocol.names import format_version, site_of
 from dws.protocol.namespace import FILES, Kind, kind_of
 from dws.sdk.paging import versions_of
+from dws.tenancy.restrictions import Right
 from dws.web.console.api.buckets import folder_document
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.files import Folder, file_document
@@ -67,6 +68,8 @@ async def list_versions(call: Call) -> Document:
     versions = [it for it in listing.versions if it.name == query.name]
     has_more = listing.more and versions and listing.after == query.name and listing.after_version
     cursor = format_version(versions[-1].version) if has_more else None
+    if not call.caller.has_right(Right.HISTORY, query.name):
+        versions, cursor = [it for it in versions if it.revision.is_current], None
     documents = [_version_document(it) for it in versions if call.caller.may_see_version(it.name, it.version)]
     return {"folder": folder_document(call, query.name), "versions": documents, "cursor": cursor}
 
@@ -76,6 +79,7 @@ async def restore_version(call: Call) -> Document:
     call.caller.check_file(wanted.name, Action.WRITE)
     if not (version := version_in(wanted.version)):
         raise BadRequest("the version must not be empty")
+    call.caller.check_history(wanted.name)
     call.caller.check_version(wanted.name, version)
     await call.client.restore_version(wanted.name, version, allow_public=wanted.allow_public)
     reason = await why_unseen(call, wanted.name)
@@ -86,6 +90,7 @@ async def list_deleted(call: Call) -> Document:
     """Return the last version of each deleted file below a folder. A page may be empty but not the last."""
     query = call.query(_Deleted)
     call.caller.check_folder(query.path)
+    call.caller.check_history(query.path)
     found: list[PageVersion] = []
     pager = versions_of(call.client, Versions(query.path, View.ALL, LIST_MAX_ENTRIES, query.cursor), FILES)
     for _ in range(_LISTINGS_MAX):
@@ -129,6 +134,7 @@ async def undo(call: Call) -> Document:
 
 
 async def _plan(call: Call, moment: _Moment) -> UndoResult:
+    call.caller.check_history(moment.path)
     plan = await call.client.undo(
         moment.path, moment.to, dry_run=True, max_changes=UNDO_MAX_CHANGES, allow_public=moment.allow_public
     )

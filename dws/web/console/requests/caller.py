@@ -2,13 +2,14 @@
 
 from msgspec import Struct
 
-from dws.access.policy import decide, decide_release, has_ended, may_see_version
+from dws.access.policy import decide, decide_release, decide_right, has_ended, may_see_version
 from dws.access.principal import Action, Principal
 from dws.errors import BadName, NotFound
 from dws.protocol.names import check_path, checked_site, format_version
 from dws.protocol.releases import Release
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import ROOT
+from dws.tenancy.restrictions import Right
 from dws.web.server.headers import HttpError
 
 
@@ -36,6 +37,13 @@ class Caller(Struct, frozen=True):
     def may_see_version(self, name: str, version: int) -> bool:
         """Return False for a version that a removed bucket left. 0 stands for no kept version."""
         return not version or may_see_version(self.principal, name, version, self.config)
+
+    def has_right(self, right: Right, name: str) -> bool:
+        return not decide_right(self.principal, right, name)
+
+    def check_history(self, name: str) -> None:
+        if denial := decide_right(self.principal, Right.HISTORY, name):
+            raise HttpError(403, denial.text)
 
     def check_version(self, name: str, version: int) -> None:
         if not self.may_see_version(name, version):

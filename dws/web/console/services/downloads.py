@@ -22,6 +22,7 @@ from dws.primitives.packed_list import PackedList
 from dws.protocol.limits import KIB, MIB
 from dws.sdk.calls import upload_batches
 from dws.sdk.inputs.content_types import UNKNOWN_TYPE, content_type
+from dws.tenancy.restrictions import Right
 from dws.web.base.content.conditional import Representation, evaluate_conditions, page_headers
 from dws.web.base.link import ClusterLink
 from dws.web.console.requests.owners import owner_of
@@ -120,6 +121,11 @@ class Downloads:
     async def _page(self, download: Download) -> Page:
         source, name, version = await self._source(download), download.name, download.link.version
         download.caller.check_version(name, version)
+        if version and not download.caller.has_right(Right.HISTORY, name):
+            # A preview names the current version.
+            [current] = await source.files([name])
+            if current.record is None or current.record.version != version:
+                download.caller.check_history(name)
         if download.link.release:
             name = (await source.files([name]))[0].page
         return (await self._locate([name], [version] if version else []))[0]

@@ -4,11 +4,12 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.access.policy import Denial, Reason, decide, decide_for_any, is_owner
+from dws.access.policy import Denial, Reason, decide, decide_for_any, decide_right, is_owner
 from dws.access.principal import Action, Principal
 from dws.access.visibility import Visibility, visibility
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import Bucket
+from dws.tenancy.restrictions import Right
 from dws.web.s3.wire.errors import S3Error
 
 NOT_SIGNED: Final = (
@@ -46,6 +47,12 @@ class Permissions(Struct, frozen=True):
     def allows_part_of(self, bucket: str, action: Action = Action.READ) -> bool:
         """Return True if the action is allowed for at least some objects of the bucket."""
         return not decide_for_any(self.principal, action, bucket, self.config)
+
+    def has_right(self, right: Right, name: str) -> bool:
+        return not decide_right(self.principal, right, name)
+
+    def check_right(self, right: Right, bucket: str, key: str) -> None:
+        _enforce(decide_right(self.principal, right, f"/{bucket}/{key}"))
 
     def check_part_of(self, action: Action, bucket: str) -> None:
         _enforce(decide_for_any(self.principal, action, bucket, self.config))

@@ -6,6 +6,7 @@ from typing import Final
 
 from dws.access.principal import Action
 from dws.protocol.messages import COMPLIANCE, ObjectLock
+from dws.tenancy.restrictions import Right
 from dws.tenancy.state_rules import lock_refusal
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.wire.errors import S3Error
@@ -18,6 +19,7 @@ _PREFIX: Final = "x-amz-object-lock-"
 _MODE: Final = f"{_PREFIX}mode"
 _UNTIL: Final = f"{_PREFIX}retain-until-date"
 _HOLD: Final = f"{_PREFIX}legal-hold"
+_HEADER_RIGHTS: Final = {_MODE: Right.GET_RETENTION, _UNTIL: Right.GET_RETENTION, _HOLD: Right.GET_LEGAL_HOLD}
 _BYPASS: Final = "x-amz-bypass-governance-retention"
 
 
@@ -58,6 +60,14 @@ def lock_headers(lock: ObjectLock | None) -> dict[str, str]:
         return {}
     retention = {_MODE: lock.mode.upper(), _UNTIL: format_time(lock.retain_until)} if lock.mode else {}
     return retention | ({_HOLD: "ON"} if lock.legal_hold else {})
+
+
+def withheld_lock_headers(request: S3Request) -> tuple[str, ...]:
+    """Return the names of the response headers that the sender may not see."""
+    if not (request.sender.key and request.sender.key.withheld):
+        return ()
+    name = f"/{request.bucket}/{request.key}"
+    return tuple(it for it, right in _HEADER_RIGHTS.items() if not request.permissions.has_right(right, name))
 
 
 def parse_retain_until(name: str, text: str) -> float:

@@ -11,6 +11,7 @@ from dws.protocol.messages import Listing, Record
 from dws.protocol.namespace import OBJECTS
 from dws.sdk.inputs.guessed_types import page_type
 from dws.sdk.paging import pages_of
+from dws.tenancy.restrictions import Right
 from dws.web.s3.auth.anonymous import listable_records
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.responses import OWNER, respond_xml
@@ -132,7 +133,10 @@ def metadata_xml(request: S3Request, record: Record) -> str:
         if _ELEMENT_NAME.fullmatch(name)
     }
     # As in GetObject, the right to read a public object does not reveal its tags.
-    tags = None if request.sender.is_anonymous else record.extra.get(TAGS)
+    shows_tags = not request.sender.is_anonymous and request.permissions.has_right(
+        Right.GET_TAGS, record.name
+    )
+    tags = record.extra.get(TAGS) if shows_tags else None
     return element("UserMetadata", fields(**headers)) + fields(UserTags=tags)
 
 

@@ -16,6 +16,7 @@ from dws.sdk.inputs.guessed_types import is_scriptable_guess
 from dws.web.base.content.bodies import PAGE_MAX
 from dws.web.base.content.conditional import SANDBOX, ConditionResult, content_range, http_date
 from dws.web.s3.auth.anonymous import AnonymousReads
+from dws.web.s3.context.locks import withheld_lock_headers
 from dws.web.s3.context.object_cache import ObjectCache, fields_of
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.spans import open_span
@@ -136,6 +137,8 @@ def _select(
 ) -> tuple[ConditionResult, Headers]:
     """Return the status, range and headers to send. `whole` are the headers for the whole object."""
     result, fields = evaluate_read(request.headers, record, restored_at), dict(whole)
+    for name in withheld_lock_headers(request):
+        fields.pop(name, None)
     if record.modified > (now := time.time()):
         # RFC 9110, 8.8.2.1: never later than Date. The writer's clock, or a file's time, can be ahead.
         fields["last-modified"] = http_date(now // 1)

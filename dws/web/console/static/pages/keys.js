@@ -14,7 +14,8 @@ const HINTS = {objects: "--objects: recommended for applications.", write: "--wr
 const LIFETIMES = [1, 30, 90, 365].map(days => days * DAY_S);
 
 export const grantsText = key =>
-  [...key.admin ? ["admin"] : [], ...Object.keys(GRANTS).flatMap(verb => key[verb].map(prefix => `${verb} ${prefix}`))].join(", ");
+  [...key.admin ? ["admin"] : [], ...Object.keys(GRANTS).flatMap(verb => key[verb].map(prefix => `${verb} ${prefix}`))].join(", ")
+  + (key.withheld ? " (restricted)" : "");
 
 export function keysCard(session) {
   if (!session.key) {
