@@ -37,6 +37,8 @@ MULTIPART_PARTS: Final = f"{HIDDEN_PREFIX}parts/"
 #: folder directly below /_dws/.
 FORMER_APPS: Final = f"{HIDDEN_PREFIX}former-apps/"
 BULK_CHANGES: Final = f"{HIDDEN_PREFIX}bulk-changes/"
+#: Has a folder for each imported bucket.
+IMPORT_LEDGERS: Final = f"{HIDDEN_PREFIX}imports/"
 #: For each bucket, a recent upload whose ACL asked for more readers than the object has.
 IGNORED_ACLS: Final = f"{HIDDEN_PREFIX}ignored-acls/"
 #: Buckets, access keys, domains and certificates; the audit log; and when each access key was last used.

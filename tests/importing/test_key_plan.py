@@ -7,12 +7,14 @@ import pytest
 from msgspec.structs import replace
 
 from dws.backup.importing import key_plan
+from dws.backup.importing.applied_rules import AppliedRule, Loss, explains
 from dws.backup.importing.key_plan import Drop, Verb, Wanted, id_of, notes_after, notes_before, plan_key
 from dws.backup.importing.ledger import NOTHING, STAMP, Ledger, Stamp, hash_of
 from dws.backup.importing.objects import is_wipe
 from dws.backup.importing.source_versions import SourceVersion
 from dws.protocol.extras import TAGS, pack_extra, with_tags
 from dws.protocol.messages import ObjectLock, PageVersion, Record, Revision
+from dws.tenancy.records import LifecycleRule
 
 NAME, ORIGIN, HOLD = "/bucket/key", hash_of("source"), ObjectLock(legal_hold=True)
 
@@ -166,3 +168,27 @@ def test_run_after_any_kills_and_changes_ends_like_the_source(seed):
 )
 def test_loss_of_most_keys_counts_as_a_wipe(gone, remaining, expected):
     assert is_wipe(gone, remaining) is expected
+
+
+DAY_S = 86_400
+
+
+@pytest.mark.parametrize(
+    ("later", "today", "rule_end_day", "is_copied"),
+    [("a#", 9, 0, True), ("b", 9, 0, True), ("a", 9, 0, False), ("b", 2, 0, False), ("b", 9, 2, False)],
+)
+def test_loss_without_history_is_an_expiry_if_a_rule_could_be_due(later, today, rule_end_day, is_copied):
+    page, rule = Page().run("a"), LifecycleRule(expire_s=3 * DAY_S, tags=(("c", "d"),))
+    page.listed.clear()
+    rules = [AppliedRule(rule, 1.0, rule_end_day * DAY_S)]
+    expired = key_plan.find_expired(page.plan(later), [], page.ledger, rules, today * DAY_S)
+    # The run is killed after its first write, and the next one knows no rule.
+    page.ledger.update(plan_key(NAME, source(later), [], page.ledger, {ORIGIN}, expired).notes)
+    assert str(page.run(later)) == (later if is_copied else "")
+
+
+@pytest.mark.parametrize(("removal_day", "is_expiry"), [(2, False), (4, True), (7, False)])
+def test_removal_before_a_rule_was_due_or_after_its_end_is_no_expiry(removal_day, is_expiry):
+    rule = AppliedRule(LifecycleRule(expire_s=3 * DAY_S), 1.0, ended_at=6 * DAY_S)
+    loss = Loss(Revision(1, since=1.0, until=removal_day * DAY_S, was_removed=True), None, is_marker=False)
+    assert explains(rule, loss, 9 * DAY_S, was_newest=True) is is_expiry

@@ -1,6 +1,7 @@
 """The import of objects from a real MinIO into a real cluster."""
 
 import random
+import time
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -9,14 +10,16 @@ from urllib.request import urlopen
 
 import pytest
 
-from dws.backup.importing import key_plan
+from dws.backup.importing import key_plan, objects
+from dws.backup.importing.applied_rules import AppliedRule
 from dws.backup.importing.objects import Comparison, ObjectImport
-from dws.backup.importing.source import Source
+from dws.backup.importing.source import Source, SourceBucket
 from dws.backup.importing.source_content import SourceContent
 from dws.backup.importing.source_versions import Unreadable
 from dws.backup.locked_versions import listed_versions
 from dws.protocol.messages import Action, Step
-from dws.tenancy.records import LockSettings
+from dws.protocol.names import IMPORT_LEDGERS
+from dws.tenancy.records import LifecycleRule, LockSettings
 from tests.minio_server import minio_server
 
 pytestmark = pytest.mark.slow
@@ -42,12 +45,14 @@ class Sides:
         self.call("put_bucket_versioning", VersioningConfiguration={"Status": state})
         self.admin.set_bucket(self.name, versioning=state.lower())
 
-    def run(self, **options):
+    def run(self, rules=(), at_prompt=lambda job: None, **options):
         """Import the bucket, and return the reasons of the omissions by key."""
         omissions = []
         with closing(Source(self.access)) as source:
             job = ObjectImport(self.admin, source.bucket(self.name), omissions.append)
-            self.survey, self.done, self.compared = job.survey(), job.copy(**options), job.compare()
+            self.survey = job.survey(rules)
+            at_prompt(job)
+            self.done, self.compared = job.copy(**options), job.compare()
             self.downloaded_bytes = source.downloaded_bytes
         return {it.where.split("/", 3)[3].split(" (")[0]: it.reason for it in omissions}
 
@@ -186,3 +191,86 @@ def test_rule_file_cannot_end_the_password_of_a_site(sides):
     it.call("delete_object", Key="_headers")
     assert "would lose its password" in it.run()["_headers"]
     assert it.visit("in/page") is None
+
+
+def test_source_is_listed_once_without_changes_and_twice_with_a_few(sides, monkeypatch):
+    it, requests, fetch = sides(), [], SourceBucket._fetch
+
+    def counting(bucket, verb, request, *rest):
+        requests.append("versions" in request.query and not request.query.get("prefix"))
+        return fetch(bucket, verb, request, *rest)
+
+    def listings(**options):
+        requests.clear()
+        assert it.run(**options) == {}
+        return sum(requests), it.compared
+
+    def change_during_a_long_wait(job):
+        it.put("c", b"1")
+        it.call("delete_object", Key="a")
+        job._found.ended_at -= 601
+
+    monkeypatch.setattr(SourceBucket, "_fetch", counting)
+    monkeypatch.setattr(objects, "_FRESH_S", 600)
+    monkeypatch.setattr(objects, "_PENDING_VERSIONS_MAX", 2)
+    it.put("a", b"1")
+    it.put("b", b"1")
+    assert listings() == (2, Comparison(2))
+    assert listings() == (1, Comparison(2))
+    assert listings(at_prompt=change_during_a_long_wait) == (2, Comparison(2))
+    assert (it.sizes("a"), it.sizes("c")) == ([], [1])
+    for key in "def":
+        it.put(key, b"1")
+    assert listings() == (3, Comparison(5))
+
+
+@pytest.mark.parametrize("is_versioned", [False, True])
+def test_expired_copy_returns_but_a_deleted_one_does_not(sides, is_versioned):
+    it, rule = sides(history_s=3600), LifecycleRule("old", expire_s=1, noncurrent_s=1, tags=(("a", "b"),))
+    rules, keys = [AppliedRule(rule, time.time())], ("retagged", "replaced", "unchanged")
+    if is_versioned:
+        it.set_versioning("Enabled")
+    for key in keys:
+        it.put(key, b"1", b"22", Tagging="a=b")
+    it.put("deleted", b"1")
+    it.run()
+    before = it.sizes("unchanged")
+    it.admin.remove([it.page("deleted")])
+    it.admin.set_bucket(it.name, lifecycle=(rule,))
+    it.call("delete_object_tagging", Key="retagged")
+    it.put("replaced", b"333")
+    it.put("deleted", b"333")
+    deadline = time.monotonic() + 60
+    while any(size for key in keys for size in it.sizes(key)):
+        assert time.monotonic() < deadline
+        time.sleep(0.1)
+    it.admin.set_bucket(it.name, lifecycle=())
+    assert it.run() == dict.fromkeys([*keys, "deleted"], key_plan.DELETED)
+    assert it.run(rules) == {"deleted": key_plan.DELETED}
+    assert list(map(it.sizes, keys)) == [before, [1, 2, 3] if is_versioned else [3], before]
+
+
+def test_identical_copy_of_another_tool_is_the_same_and_is_never_replaced(sides):
+    it = sides()
+    it.put("same", b"1")
+    it.put("other", b"2")
+    it.put("tagged", b"1", Tagging="a=b")
+    pages = list(map(it.page, ("same", "other", "tagged")))
+    extra = {"etag": it.call("head_object", Key="same")["ETag"].strip('"')}
+    it.admin.put(dict.fromkeys(pages, b"1"), extras=dict.fromkeys(pages, extra))
+    assert it.run() == {"other": key_plan.WRITTEN, "tagged": key_plan.OTHER_LABELS}
+    assert (it.compared, it.downloaded_bytes) == (Comparison(1, 2), 0)
+    it.put("same", b"22")
+    assert (it.run()["same"], it.sizes("same")) == (key_plan.WRITTEN, [1])
+    it.admin.remove([it.page("same")])
+    assert it.run()["same"] == key_plan.DELETED
+
+
+def test_ledger_is_removed_with_its_bucket(sides):
+    it = sides()
+    it.put("a", b"1")
+    it.run()
+    assert list(it.admin.list(ledger := f"{IMPORT_LEDGERS}{it.name}/"))
+    it.admin.remove([it.page("a")])
+    it.admin.remove_bucket(it.name)
+    assert not list(it.admin.list(ledger))

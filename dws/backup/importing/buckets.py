@@ -1,13 +1,14 @@
 """Creates a bucket for an import, and stores its settings before and after the objects are copied."""
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
 from dws.backup.importing import settings_merge as merge
+from dws.backup.importing.applied_rules import AppliedRule, with_rules
 from dws.backup.importing.ledger import is_imported
 from dws.backup.importing.omissions import Omission, OnOmission
 from dws.backup.importing.settings_merge import Part
@@ -40,6 +41,7 @@ class _LastImport(msgspec.Struct, frozen=True):
     settings: Bucket
     began_at: float
     is_switching: bool = False
+    applied_rules: tuple[AppliedRule, ...] = ()
 
 
 class BucketImport:
@@ -47,18 +49,25 @@ class BucketImport:
 
     def __init__(
         self, client: Client, source: SourceBucket, on_omission: OnOmission, *, has_keys: bool,
-        allow_public: bool,
+        allow_public: bool, is_mirrored: Callable[[Record], bool],
     ) -> None:  # fmt: skip
         self._client, self._source, self._name = client, source, source.name
-        self._on_omission = on_omission
+        self._on_omission, self._is_mirrored = on_omission, is_mirrored
         self._has_keys, self._allow_public = has_keys, allow_public
 
-    def survey(self) -> Bucket:
-        """Return the settings that the bucket will have. Raise Refused if the objects cannot go there."""
-        wanted = self._read_both()
-        if obstacle := self._obstacle(wanted):
+    def check(self) -> None:
+        """Raise Refused if the objects cannot go into the bucket."""
+        self._checked = self._read_both()
+        if obstacle := self._obstacle(self._checked):
             raise Refused(obstacle)
-        return self._merged(self._final(wanted, has_same_objects=True))
+
+    @property
+    def applied_rules(self) -> tuple[AppliedRule, ...]:
+        return self._last.applied_rules
+
+    def survey(self) -> Bucket:
+        """Return the settings that the bucket will have. Call `check` and survey the objects first."""
+        return self._merged(self._final(self._checked, has_same_objects=True))
 
     def restrict(self) -> None:
         """Withdraw the access and the rules that the source has withdrawn since the last run."""
@@ -168,7 +177,7 @@ class BucketImport:
         for record in self._own_versions() if new_rules else ():
             for rule in new_rules:
                 if rule not in reasons and merge.deletes(rule, record):
-                    reasons[rule] = f"it would delete {record.name}, which is not from the source"
+                    reasons[rule] = f"it would delete {record.name}, which no import has stored"
         if self._current.lifecycle == self._last.settings.lifecycle:
             for rule, reason in reasons.items():
                 self._omit(f"the lifecycle rule {rule.id} is disabled, because {reason}")
@@ -182,7 +191,7 @@ class BucketImport:
             ):
                 return "the bucket was made private in dws"
         for record in () if self._allow_public else self._own_versions():
-            if merge.publishes(wanted, self._current, record.name):
+            if merge.publishes(wanted, self._current, record.name) and not self._is_mirrored(record):
                 return f"it would publish {record.name}, which is not from the source; pass --allow-public"
         return ""
 
@@ -216,7 +225,8 @@ class BucketImport:
 
     def _write(self, writes: list[RecordWrite], imported: Bucket, action: str, detail: str) -> None:
         """Store settings and the record of what was imported in one atomic batch."""
-        content = msgspec.json.encode(replace(self._last, settings=imported))
+        rules = with_rules(self._last.applied_rules, imported.lifecycle, self._last.began_at, time.time())
+        content = msgspec.json.encode(replace(self._last, settings=imported, applied_rules=rules))
         writes = [*writes, RecordWrite(_IMPORTS + self._name, None, {}, ANY, content)]
         self._client._complete(write_records, writes, AuditEntry(time.time(), "", action, self._name, detail))
         self._load()

@@ -77,10 +77,11 @@ class ImportJob:
         self._objects = {it: ObjectImport(client, source.bucket(it), on_omission) for it in names}
         self._settings = {
             it: BucketImport(
-                client, source.bucket(it), on_omission, has_keys=has_keys, allow_public=allow_public
+                client, source.bucket(it), on_omission, has_keys=has_keys, allow_public=allow_public,
+                is_mirrored=self._objects[it].is_mirrored,
             )
             for it in names
-        }
+        }  # fmt: skip
         status = client.status()
         self.capacity = Capacity.of(status.servers, status.copies)
         self.needed_bytes = 0
@@ -95,8 +96,10 @@ class ImportJob:
         for report in self.reports:
             reporter.begin(f"survey {report.name}")
             with self._noting_failure(report):
-                report.settings = self._settings[report.name].survey()
-                report.survey = self._objects[report.name].survey()
+                settings = self._settings[report.name]
+                settings.check()
+                report.survey = self._objects[report.name].survey(settings.applied_rules)
+                report.settings = settings.survey()
                 self._reserve(report.name, report.survey.to_copy_bytes)
 
     def run(self, reporter: Reporter, arguments: Sequence[str]) -> None:

@@ -18,15 +18,21 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
+from dws.backup.importing.applied_rules import AppliedRule, Loss, explains
 from dws.backup.importing.ledger import NOTHING, Ledger, Notes, hash_of, stamp_of
 from dws.backup.importing.source_versions import NULL_VERSION, SourceVersion
 from dws.backup.restore_versions import NO_LOCK, UNRETAINED, lock_of, retention_of
-from dws.protocol.extras import TAGS
+from dws.protocol.extras import TAGS, with_tags
 from dws.protocol.messages import ABSENT, ObjectLock, PageVersion
+from dws.tenancy.lifecycle import Candidate
+from dws.web.s3.wire.metadata import etag_of
 
 WRITTEN: Final = "it was written in dws, and is kept as it is there"
 DELETED: Final = "it was imported, but then deleted, rolled back or not restored in dws, and is kept that way"
 RELABELLED: Final = "its tags or its lock were changed in dws, and it is kept as it is there"
+OTHER_LABELS: Final = (
+    "dws already has its content, but with other tags or another lock, and keeps it that way"
+)
 OTHER_SOURCE: Final = "it was imported from another source, and is kept as it is in dws"
 VERSION_DELETED: Final = (
     "an imported older version was deleted or not restored in dws, and is not copied again"
@@ -108,6 +114,7 @@ class KeyPlan(Struct, gc=False):
         notes: What an interrupted run did not get to write to the ledger.
         conflict: Why the key will still differ from the source, or "".
         top: The newest entry after the changes.
+        is_mirrored: True if another tool has stored the same versions in dws.
     """
 
     name: str
@@ -117,6 +124,8 @@ class KeyPlan(Struct, gc=False):
     notes: Notes = {}
     conflict: str = ""
     top: Wanted | None = None
+    is_mirrored: bool = False
+    is_in_dws: bool = False
 
     @property
     def additions(self) -> list[Write]:
@@ -144,29 +153,45 @@ class KeyPlan(Struct, gc=False):
         return self.changes.index(additions[-1]) + 1 if additions else 0
 
 
+class Expired(NamedTuple):
+    """What imported lifecycle rules have done to a key: deleted these ids, or removed its newest entry."""
+
+    ids: frozenset[bytes] = frozenset()
+    has_top: bool = False
+
+
+NOT_EXPIRED: Final = Expired()
+
+
 def id_of(version: SourceVersion) -> bytes:
     return hash_of(version.key, version.version_id, round(version.modified * 1000), version.etag)
 
 
 def plan_key(
     name: str, wanted: Sequence[Wanted], listed: Sequence[PageVersion], ledger: Ledger,
-    origins: Collection[bytes],
+    origins: Collection[bytes], expired: Expired = NOT_EXPIRED,
 ) -> KeyPlan:  # fmt: skip
     """Plan one key. Both lists are oldest first, and `origins` has the hashes that identify the source.
 
     A *cover* is a delete marker that stands in for an omitted newest version.
     """
-    plan = KeyPlan(name, wanted, listed[-1].current if listed else ABSENT)
+    plan = KeyPlan(name, wanted, listed[-1].current if listed else ABSENT, is_in_dws=bool(listed))
     held = [_identify(it, ledger, is_top=it is listed[-1]) for it in listed]
+    if _has_same_content(wanted, held):
+        return _mirrored(plan, held, ledger)
+    if expired.has_top and held and held[-1].id == NOTHING:
+        # The rule's delete marker becomes the import's own, so that the import may remove it.
+        held[-1] = replace(held[-1], id=hash_of("expired", name, held[-1].page.version))
     cover = Wanted(hash_of("cover", name), SourceVersion("", "", 0.0, is_delete_marker=True))
     if held and _is_left_uncovered(name, held[-1], ledger):
         plan.changes = [Write(Verb.MARK, cover)]  # This stands unless the key can be finished.
-    if conflict := _conflict(name, wanted, held, ledger, origins):
+    if conflict := _conflict(name, wanted, held, ledger, origins, expired):
         plan.conflict = conflict if wanted and not _is_deleted_on_both_sides(wanted, held) else ""
         return plan
     notes = _observed(name, held) if held or ledger[_top_key(name)] != NOTHING else {}
     have = {it.id: it for it in held}
-    deleted = {it.id for it in wanted if it.id not in have and ledger[it.id] != NOTHING}
+    deleted = {it.id for it in wanted if it.id not in have and ledger[it.id] != NOTHING} - expired.ids
+    notes |= dict.fromkeys(expired.ids - have.keys(), NOTHING)
     plan.conflict = VERSION_DELETED if deleted else ""
     target = [it for it in wanted if it.id in have or not (it.is_omitted or it.id in deleted)]
     if target and target[-1] is not wanted[-1] and not target[-1].is_marker:
@@ -179,6 +204,32 @@ def plan_key(
         plan.changes = list(_rearrangement((), held))
     plan.notes = {key: it for key, it in notes.items() if ledger[key] != it}
     return plan
+
+
+def find_expired(
+    plan: KeyPlan, history: Sequence[PageVersion], ledger: Ledger, rules: Sequence[AppliedRule], now: float
+) -> Expired:
+    """Return what the rules for a key explain. `history` has all that dws keeps of it, oldest first."""
+    entries = [_identify(it, ledger, is_top=False) for it in history]
+    listed = [it for it in entries if it.page.revision.is_listed]
+    losses = {}
+    for wanted in plan.wanted:
+        candidate = Candidate(plan.name, wanted.source.size_bytes, with_tags(b"", wanted.tags))
+        known = candidate if ledger[wanted.id] == wanted.labels else None
+        losses[wanted.id] = Loss(None, known, wanted.is_marker, wanted.source.modified)
+    for held in (*entries, *listed):
+        record = held.page.record
+        losses[held.id] = Loss(held.page.revision, Candidate.of(record) if record else None, not record)
+
+    def is_explained(entry_id: bytes, *, was_newest: bool) -> bool:
+        loss = losses.get(entry_id, Loss(None, None, None))
+        return any(explains(it, loss, now, was_newest=was_newest) for it in rules)
+
+    top = ledger[_top_key(plan.name)]
+    has_top = plan.current == ABSENT and top != NOTHING and is_explained(top, was_newest=True)
+    missing = {it.id for it in plan.wanted} - {it.id for it in listed}
+    ids = (it for it in missing if (has_top and it == top) or is_explained(it, was_newest=False))
+    return Expired(frozenset(ids), has_top)
 
 
 def notes_before(name: str, change: Write | Drop) -> Notes:
@@ -221,14 +272,34 @@ def _identify(page: PageVersion, ledger: Ledger, *, is_top: bool) -> Held:
         known = ledger[_marker_key(page.name, page.version)]
         return Held(ledger[_next_key(page.name)] if is_top and known == NOTHING else known, page)
     if (stamp := stamp_of(page.record)) is None:
-        return Held(NOTHING, page)
+        return Held(NOTHING, page, tags=page.record.extra.get(TAGS, ""))
     noted, tags = ledger[stamp.id], page.record.extra.get(TAGS, "")
     return Held(stamp.id, page, stamp.origin, tags, stamp.labels if noted == NOTHING else noted)
 
 
+def _has_same_content(wanted: Sequence[Wanted], held: Sequence[Held]) -> bool:
+    """Return True if no import stored the versions in dws, but their sizes and ETags are the source's."""
+    if not held or any(it.id != NOTHING for it in held):
+        return False
+    ours = [(record.size, etag_of(record)) if (record := it.page.record) else None for it in held]
+    return ours == [(it.source.size_bytes, it.source.etag) for it in wanted]
+
+
+def _mirrored(plan: KeyPlan, held: Sequence[Held], ledger: Ledger) -> KeyPlan:
+    """Return the plan for another tool's copy. Its notes let a later run recognize a deletion in dws."""
+    if [it.labels for it in held] != [it.labels for it in plan.wanted]:
+        plan.conflict = OTHER_LABELS
+    notes = {it.id: it.labels for it in plan.wanted} | _top_notes(plan.name, plan.wanted[-1].id)
+    # After a named conflict, deleting the copy in dws is the way to get the source's.
+    plan.notes = {key: it for key, it in notes.items() if ledger[key] != it and not plan.conflict}
+    plan.is_mirrored = True
+    return plan
+
+
 def _conflict(
-    name: str, wanted: Sequence[Wanted], held: Sequence[Held], ledger: Ledger, origins: Collection[bytes]
-) -> str:
+    name: str, wanted: Sequence[Wanted], held: Sequence[Held], ledger: Ledger, origins: Collection[bytes],
+    expired: Expired,
+) -> str:  # fmt: skip
     """Return how someone else has changed the key in dws, or ""."""
     by_id = {it.id: it for it in wanted}
     versions = {it.id: it for it in held if it.page.record}
@@ -240,7 +311,7 @@ def _conflict(
         return DELETED
     top = held[-1].id if held else _EMPTY
     have_both_rolled_back = top in by_id and ledger[_top_key(name)] not in by_id
-    if not (_is_own_top(name, top, ledger) or have_both_rolled_back):
+    if not (_is_own_top(name, top, ledger) or have_both_rolled_back or expired.has_top):
         return DELETED
     for each in (it for it in versions.values() if it.labels != it.imported_labels):
         if each.labels not in (ledger[_next_key(name)], each.id in by_id and by_id[each.id].labels):

@@ -1,22 +1,37 @@
 """Reads the keys of one bucket on both sides of an import, and plans each of them."""
 
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Executor
 from heapq import merge
 from itertools import chain, groupby, takewhile
 from typing import Final, NamedTuple
 
-from dws.backup.importing.key_plan import KeyPlan, Wanted, Write, id_of, plan_key
-from dws.backup.importing.ledger import StoredLedger, hash_of, stamp_of
+from dws.backup.importing.applied_rules import AppliedRule
+from dws.backup.importing.key_plan import (
+    DELETED,
+    NOT_EXPIRED,
+    VERSION_DELETED,
+    Expired,
+    KeyPlan,
+    Wanted,
+    Write,
+    find_expired,
+    id_of,
+    plan_key,
+)
+from dws.backup.importing.ledger import NOTHING, StoredLedger, hash_of, stamp_of
 from dws.backup.importing.omissions import Omission, OnOmission
 from dws.backup.importing.source import SourceBucket
 from dws.backup.importing.source_versions import NULL_VERSION, Labels, SourceVersion, Unreadable
 from dws.backup.locked_versions import listed_versions
 from dws.primitives.digest_set import DigestSet
 from dws.primitives.grouping import grouped
-from dws.protocol.messages import ObjectLock, PageVersion
+from dws.protocol.messages import ObjectLock, PageVersion, Record, Versions, View
 from dws.protocol.names import page_key
-from dws.sdk.client import Client
+from dws.sdk.client import Client, calls_of
+from dws.sdk.paging import versions_of
+from dws.tenancy.lifecycle import covers_name
 from dws.tenancy.records import Bucket
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.names import key_of, name_of, unchecked_name
@@ -38,12 +53,14 @@ class KeyReader:
 
     Attributes:
         origins: The hashes of the source's identity, now and in earlier runs.
+        rules: The lifecycle rules that earlier runs have enabled.
     """
 
     def __init__(self, client: Client, source: SourceBucket, on_omission: OnOmission) -> None:
         self.client, self.source, self._on_omission = client, source, on_omission
         self.origins = set[bytes]()
-        self._named = DigestSet()
+        self.rules: Sequence[AppliedRule] = ()
+        self._named, self._mirrored = DigestSet(), DigestSet()
 
     def refresh(self) -> None:
         self.config = self.client._config()
@@ -62,6 +79,10 @@ class KeyReader:
     def has_named(self, name: str) -> bool:
         return page_key(ascii(name)) in self._named
 
+    def is_mirrored(self, record: Record) -> bool:
+        """Return True if a pass has found that another tool copied this version from the source."""
+        return page_key(f"{record.version}{record.name}") in self._mirrored
+
     def pairs(self) -> Iterator[Pair]:
         """Yield the keys of both sides in order."""
         bucket, keys = self.source.name, self.source.keys()
@@ -79,7 +100,10 @@ class KeyReader:
             versions = chain.from_iterable(it.versions for it in pairs if it.listed)
             needs_requests = any(it.listed_labels is None and not it.is_delete_marker for it in versions)
             planned = pool.map(self._plan, pairs) if needs_requests else map(self._plan, pairs)
-            yield from zip(pairs, planned, strict=True)
+            for pair, plan in zip(pairs, planned, strict=True):
+                for page in pair.listed if plan.is_mirrored else ():
+                    self._mirrored.add(page_key(f"{page.version}{page.name}"))
+                yield pair, plan
 
     def replan(self, name: str, wanted: Sequence[Wanted]) -> KeyPlan:
         """Plan a key against what dws has now."""
@@ -102,12 +126,23 @@ class KeyReader:
 
     def _decide(self, pair: Pair, wanted: Sequence[Wanted]) -> KeyPlan:
         plan = plan_key(pair.name, wanted, pair.listed, self.ledger, self.origins)
+        if (expired := self._expired(pair, plan)) != NOT_EXPIRED:
+            plan = plan_key(pair.name, wanted, pair.listed, self.ledger, self.origins, expired)
         doubted = {it.wanted.id for it in plan.changes if isinstance(it, Write) and not it.changes_top}
         if not doubted:
             return plan
         # A policy can hide tags and locks from a listing, so each change of them is confirmed.
         wanted = [self._wanted(pair, it.source, confirm=True) if it.id in doubted else it for it in wanted]
-        return plan_key(pair.name, wanted, pair.listed, self.ledger, self.origins)
+        return plan_key(pair.name, wanted, pair.listed, self.ledger, self.origins, expired)
+
+    def _expired(self, pair: Pair, plan: KeyPlan) -> Expired:
+        if plan.conflict not in (DELETED, VERSION_DELETED):
+            return NOT_EXPIRED
+        if not (rules := [it for it in self.rules if covers_name(it.rule, pair.name)]):
+            return NOT_EXPIRED
+        replies = versions_of(calls_of(self.client), Versions(pair.name, View.ALL, 100))
+        pages = takewhile(lambda it: it.name == pair.name, (it for reply in replies for it in reply.versions))
+        return find_expired(plan, _oldest_first(pages), self.ledger, rules, time.time())
 
     def _wanted(self, pair: Pair, version: SourceVersion, *, confirm: bool = False) -> Wanted:
         try:
@@ -116,7 +151,8 @@ class KeyReader:
             if confirm:
                 return labelled(version, self.source.details(version).labels)
             # The labels of a new key arrive with its content.
-            is_compared = pair.listed and not version.is_delete_marker
+            is_known = pair.listed or self.ledger[id_of(version)] != NOTHING
+            is_compared = is_known and not version.is_delete_marker
             return labelled(version, self.source.labels(version) if is_compared else Labels())
         except Unreadable as error:
             self.omit(pair.name, str(error), version)

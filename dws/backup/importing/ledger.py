@@ -16,7 +16,7 @@ from blake3 import blake3
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import MIB
 from dws.protocol.messages import Record
-from dws.protocol.names import HIDDEN_PREFIX
+from dws.protocol.names import IMPORT_LEDGERS
 from dws.sdk.client import Client
 from dws.tenancy.records import Bucket
 
@@ -26,7 +26,6 @@ _HASH_BYTES: Final = 8
 #: The value of an entry that the ledger does not have.
 NOTHING: Final = bytes(_HASH_BYTES)
 _ENTRY_BYTES: Final = 2 * _HASH_BYTES
-_LEDGERS: Final = f"{HIDDEN_PREFIX}imports/"
 
 Notes = dict[bytes, bytes]
 
@@ -91,7 +90,7 @@ class StoredLedger(Ledger):
 
     def __init__(self, client: Client, bucket: Bucket) -> None:
         super().__init__()
-        self._client, self._folder = client, f"{_LEDGERS}{bucket.name}/"
+        self._client, self._folder = client, f"{IMPORT_LEDGERS}{bucket.name}/"
         self._prefix = f"{self._folder}{hash_of(bucket.created_at).hex()}/"
         self._number, self._has_grown = 0, False
         for names in grouped([it.name for it in client.list(self._prefix)], 16):

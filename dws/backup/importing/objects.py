@@ -1,13 +1,16 @@
 """The planner that imports the objects of one bucket. See docs/design/bulk-changes.md."""
 
+import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
 from threading import Lock
 from typing import Final, NamedTuple
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from dws.access.replaced_pages import is_public
+from dws.backup.importing.applied_rules import AppliedRule
 from dws.backup.importing.key_plan import OTHER_SOURCE, Drop, KeyPlan, Wanted, Write
 from dws.backup.importing.key_reader import KeyReader
 from dws.backup.importing.key_writer import BATCH_BYTES, Admit, Changes, KeyWriter
@@ -26,6 +29,10 @@ from dws.tenancy.records import ENABLED, SUSPENDED
 
 _READER_THREADS: Final = 8
 _BATCH_KEYS: Final = 500
+#: A survey remembers the keys of this many versions. For more, a listing is faster than a request per key.
+_PENDING_VERSIONS_MAX: Final = 2000
+#: A listing stands for the source's present state for this long after its end.
+_FRESH_S: Final = 5.0
 #: The removal of up to this many keys is plausible, as long as the source still has any imported key.
 _FEW_KEYS: Final = 100
 _WIPE: Final = (
@@ -58,37 +65,78 @@ def is_wipe(gone_keys: int, remaining_keys: int) -> bool:
     return gone_keys > (max(remaining_keys, _FEW_KEYS) if remaining_keys else 0)
 
 
+class _Findings:
+    """The result of one listing: the keys that need work, and the comparison of all others."""
+
+    def __init__(self) -> None:
+        self.pending = PackedList(list[tuple[str, Sequence[Wanted]]], block_items=100)
+        self.pending_versions = 0
+        self.rule_files: dict[str, Sequence[Wanted]] = {}
+        self.settled = Comparison()
+        self.remaining_keys = 0
+        self.ended_at = 0.0
+
+    def add(self, plan: KeyPlan) -> None:
+        self.pending_versions += len(plan.wanted) or 1
+        if self.is_complete:
+            self.pending.append((plan.name, plan.wanted))
+
+    @property
+    def is_complete(self) -> bool:
+        return self.pending_versions <= _PENDING_VERSIONS_MAX
+
+    @property
+    def is_old(self) -> bool:
+        # The monotonic clock stands still while a laptop sleeps.
+        return not 0 <= time.time() - self.ended_at <= _FRESH_S
+
+    def plans(self, keys: KeyReader, pool: Executor) -> Iterator[KeyPlan]:
+        """Plan the pending keys against what dws has now."""
+        return pool.map(lambda it: keys.replan(*it), self.pending)
+
+
 class ObjectImport:
-    """The import of one bucket's objects. Each method reads both sides afresh. Call `survey` first."""
+    """The import of one bucket's objects. Call `survey`, `copy` and `compare`, in this order."""
 
     def __init__(self, client: Client, bucket: SourceBucket, on_omission: OnOmission) -> None:
         self._keys = KeyReader(client, bucket, on_omission)
-        self._rule_files: dict[str, Sequence[Wanted]] = {}
+        self.is_mirrored = self._keys.is_mirrored
+        self._found = _Findings()
+        self._has_listed_again = False
 
-    def survey(self) -> Survey:
+    def survey(self, rules: Sequence[AppliedRule] = ()) -> Survey:
         """Count the changes, and name the omissions that listings show. The bucket need not exist in dws."""
         keys = self._keys
-        keys.refresh()
+        keys.rules = rules
         survey = self._count()
         # The keys before the first one that identified a moved source were taken for another source's.
-        return self._count() if len(keys.origins) > 1 else survey
+        may_be_wrong = self._found.pending_versions or self._found.settled.only_in_dws
+        self._has_listed_again = len(keys.origins) > 1 and bool(may_be_wrong)
+        return self._count() if self._has_listed_again else survey
 
     def _count(self) -> Survey:
         keys, changes, removals = self._keys, Changes(), Changes()
-        versions = size_bytes = gone = remaining = 0
+        found = self._found = _Findings()
+        versions = size_bytes = gone = 0
+        keys.refresh()
         with ThreadPoolExecutor(_READER_THREADS) as pool:
             for pair, plan in keys.plans(pool):
                 versions += len(pair.versions)
                 size_bytes += sum(it.size_bytes for it in pair.versions)
                 gone += plan.is_removal
-                remaining += bool(pair.versions and pair.listed)
+                found.remaining_keys += bool(pair.versions and pair.listed)
                 for change in plan.changes:
                     (removals if plan.is_removal else changes).count(plan, change)
                 if plan.conflict not in ("", OTHER_SOURCE):
                     keys.omit(plan.name, plan.conflict)
                 if plan.additions and is_rules_file(plan.name):
-                    self._rule_files[plan.name] = plan.wanted
-        if is_wipe(gone, remaining):
+                    found.rule_files[plan.name] = plan.wanted
+                if plan.changes or plan.notes or plan.conflict == OTHER_SOURCE:
+                    found.add(plan)
+                else:
+                    self._tally(found.settled, plan)
+        found.ended_at = time.time()
+        if is_wipe(gone, found.remaining_keys):
             keys.omit(f"/{keys.source.name}/", _WIPE)
         else:
             changes.removed += removals.removed
@@ -102,29 +150,42 @@ class ObjectImport:
         warn: Callable[[str], None] | None = None,
     ) -> Changes:  # fmt: skip
         """Make the changes. After an error, old versions may be current, so do not make the bucket public."""
+        if self._found.is_complete and self._found.is_old:
+            self._count()
+            self._has_listed_again = True
+        # The plan runs even without pending keys, because it also cleans up after a killed run.
         change = BulkChange("import", (f"/{self._keys.source.name}/",), tuple(arguments), by)
         with ThreadPoolExecutor(_READER_THREADS) as pool:
-            plan = _ImportPlan(change, self._keys, pool, self._rule_files, on_progress)
+            plan = _ImportPlan(change, self._keys, pool, self._found, on_progress)
             plan.warn = warn or plan.warn
             self._keys.client._complete(execute, plan)
         return plan.writer.done
 
     def compare(self) -> Comparison:
         """Compare the two sides, and name each difference that no omission has explained yet."""
-        keys, result = self._keys, Comparison()
+        keys, found = self._keys, self._found
         keys.refresh()
-        is_wiped = keys.has_named(f"/{keys.source.name}/")
         with ThreadPoolExecutor(_READER_THREADS) as pool:
-            for pair, plan in keys.plans(pool):
-                if not pair.versions and (is_wiped or not plan.changes):
-                    result.only_in_dws += 1
-                elif plan.changes or plan.conflict or any(it.is_omitted for it in plan.wanted):
-                    result.different += 1
-                    if not keys.has_named(plan.name):
-                        keys.omit(plan.name, plan.conflict or "it changed during the import; run it again")
-                else:
-                    result.same += 1
+            # A source that has changed may still be in use, which only a second listing shows.
+            if found.is_complete and not found.is_old and (self._has_listed_again or not found.pending):
+                result, plans = replace(found.settled), found.plans(keys, pool)
+            else:
+                result, plans = Comparison(), (plan for _, plan in keys.plans(pool))
+            for plan in plans:
+                self._tally(result, plan)
         return result
+
+    def _tally(self, result: Comparison, plan: KeyPlan) -> None:
+        keys = self._keys
+        is_at_source = plan.wanted or plan.conflict
+        if not is_at_source and (not plan.changes or keys.has_named(f"/{keys.source.name}/")):
+            result.only_in_dws += plan.is_in_dws
+        elif plan.changes or plan.conflict or any(it.is_omitted for it in plan.wanted):
+            result.different += 1
+            if not keys.has_named(plan.name):
+                keys.omit(plan.name, plan.conflict or "it changed during the import; run it again")
+        else:
+            result.same += 1
 
 
 class _Batch(Struct):
@@ -137,11 +198,11 @@ class _ImportPlan(Plan[_Batch]):
     is_large = True
 
     def __init__(
-        self, change: BulkChange, keys: KeyReader, pool: Executor, rule_files: dict[str, Sequence[Wanted]],
+        self, change: BulkChange, keys: KeyReader, pool: Executor, found: _Findings,
         on_progress: Callable[[int, int], None],
     ) -> None:  # fmt: skip
         super().__init__(change)
-        self._keys, self._pool, self._rule_files = keys, pool, rule_files
+        self._keys, self._pool, self._found, self._rule_files = keys, pool, found, found.rule_files
         self.writer = KeyWriter(keys, pool, on_progress, self._check_claim)
         self._removals = PackedList(list[str])
         self._remaining_keys = 0
@@ -189,11 +250,19 @@ class _ImportPlan(Plan[_Batch]):
     def _check_claim(self) -> None:
         self.check_claim()  # The executor sets this attribute after the writer is made.
 
-    def _ordinary_plans(self) -> Iterator[KeyPlan]:
-        """Yield the plans that have work, and set removals and rule files aside."""
+    def _fresh_plans(self) -> Iterator[KeyPlan]:
+        if self._found.is_complete:
+            self._remaining_keys = self._found.remaining_keys
+            yield from self._found.plans(self._keys, self._pool)
+            return
         for pair, plan in self._keys.plans(self._pool):
             self._remaining_keys += bool(pair.versions and pair.listed)
-            if plan.changes and not pair.versions:
+            yield plan
+
+    def _ordinary_plans(self) -> Iterator[KeyPlan]:
+        """Yield the plans that have work, and set removals and rule files aside."""
+        for plan in self._fresh_plans():
+            if plan.changes and not plan.wanted:
                 self._removals.append(plan.name)
             if plan.changes and self._is_rule_file(plan.name):
                 self._rule_files[plan.name] = plan.wanted
