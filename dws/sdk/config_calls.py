@@ -16,7 +16,7 @@ from dws.access.visibility import Visibility, published_at, visibility
 from dws.errors import BadName, BadRequest, ConfigError, Conflict, ErrorReason, NotConfigured, Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import ABSENT, ANY, FolderUsage, Versions, View
-from dws.protocol.names import AUDIT_PREFIX, KEY_USE_PREFIX, S3_BUCKETS, checked_site
+from dws.protocol.names import AUDIT_PREFIX, IMPORT_LEDGERS, KEY_USE_PREFIX, S3_BUCKETS, checked_site
 from dws.protocol.namespace import FILES, RELEASES
 from dws.protocol.public_names import is_reserved_host
 from dws.runtime.optional_dependencies import how_to_install
@@ -244,6 +244,9 @@ class ConfigCalls(ClientCalls):
         changes += await closing_apps(self, name)
         await self._change_all(changes, AuditEntry(time.time(), by, audit.BUCKET_REMOVAL_ACTION, name))
         await self.remove([S3_BUCKETS + name])
+        async for reply in pages_of(self, f"{IMPORT_LEDGERS}{name}/"):
+            if reply.records:
+                await self.remove([it.name for it in reply.records])
         return info
 
     async def reopen_bucket(self, name: str, *, by: str = "") -> Bucket:
