@@ -89,7 +89,7 @@ def translate(rights: Rights, buckets: Iterable[str]) -> Translation:
 def restrictions(rights: Rights, grants: Grants) -> tuple[tuple[Restriction, ...], list[Right]]:
     """Return what to withhold from the grants, and those withheld rights that MinIO may sometimes allow."""
     by_exceptions: dict[tuple[str, ...], list[Right]] = {}
-    narrowed = []
+    narrowed: list[Right] = []
     for right in Right:
         actions = _COMBINED.get(right, (f"s3:{right}",))
         level = _FIRST_LEVELS.get(right, Level.READ)
