@@ -1,15 +1,20 @@
 """`dws import` from a real MinIO: what it shows, what it refuses, and the settings of buckets."""
 
 import json
+import os
+import subprocess
+import time
 from unittest.mock import patch
 
 import pytest
+from msgspec.structs import replace
 
 from dws.backup.importing.objects import ObjectImport
+from dws.backup.importing.source_settings import read_settings
 from dws.cli import exits
 from dws.errors import Full
 from dws.protocol.capacity import Capacity
-from dws.tenancy.records import SUSPENDED, LockSettings
+from dws.tenancy.records import SUSPENDED, LifecycleRule, LockSettings
 from dws.web.s3.wire.periods import DAY_S
 from tests.launcher.launch import launch
 from tests.minio_server import S3Server, minio_server
@@ -183,3 +188,40 @@ def test_private_objects_enter_a_public_bucket_only_on_request(move, cluster):
     assert "more public" in move.run(code=exits.CONFLICT).stderr and not move.keys
     move.run("--yes --allow-public")
     assert move.keys and move.settings.public
+
+
+def test_objects_that_a_withdrawn_rule_has_expired_return_even_after_a_failed_run(move):
+    def with_quick_rule(*arguments):
+        return replace(read_settings(*arguments), lifecycle=(LifecycleRule("old", "open/", expire_s=1),))
+
+    with patch("dws.backup.importing.buckets.read_settings", with_quick_rule):
+        move.run()
+    move.cluster.admin.remove([f"/{move.name}/secret"])
+    deadline = time.monotonic() + 60
+    while move.keys:
+        assert time.monotonic() < deadline
+        time.sleep(0.1)
+    with patch.object(ObjectImport, "copy", side_effect=Full("no space")):
+        move.run(code=exits.CONFLICT)
+    assert "secret: it was imported, but then deleted" in move.run(code=exits.CONFLICT).stderr
+    assert (move.keys, move.settings.lifecycle) == (["open/a"], ())
+
+
+def test_bucket_that_mc_has_mirrored_gets_its_policy_without_conflicts(move, minio, cluster, tmp_path):
+    move.publish("open/*")
+    cluster.admin.create_bucket(move.name)
+    env = dict(os.environ)
+    for alias, server in (("old", minio), ("new", S3Server.of(cluster, admin=True))):
+        login = "://{AWS_ACCESS_KEY_ID}:{AWS_SECRET_ACCESS_KEY}@".format_map(server.environment)
+        env[f"MC_HOST_{alias}"] = server.environment["AWS_ENDPOINT_URL"].replace("://", login)
+    mirror = ["mc", "--config-dir", tmp_path, "mirror", f"old/{move.name}", f"new/{move.name}"]
+    subprocess.run(mirror, env=env, check=True, timeout=60)
+    assert "copy 0 of 2" in move.run().stdout and move.settings.public_prefixes == ("open/",)
+
+
+def test_removed_bucket_is_imported_afresh(move, cluster):
+    move.publish("open/*")
+    move.run()
+    cluster.command("bucket", "rm", move.name, "--recursive", "--yes", env=cluster.laptop_environment)
+    move.run()
+    assert (move.keys, move.settings.public_prefixes) == (["open/a", "secret"], ("open/",))
