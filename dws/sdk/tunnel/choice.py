@@ -2,6 +2,7 @@
 
 from typing import TYPE_CHECKING
 
+from dws.auth.profiles import saved_token
 from dws.errors import ConfigError, NotAllowed
 from dws.protocol.addresses import is_http_url, parse_origin
 
@@ -23,8 +24,8 @@ def bridge_for(address: str, token: str | None, *, has_key: bool) -> "Bridge | N
         raise ConfigError(f"invalid gateway URL: {error}") from None
     if has_key:
         raise ConfigError(f"a client key does not work with {url}; pass an admin access key as `token`")
-    if not (token := (token or "").strip()):
-        raise NotAllowed(f"{url} requires an admin access key; pass it as `token`")
+    if not (token := (saved_token(url) if token is None else token).strip()):
+        raise NotAllowed(f"{url} requires an admin access key; pass it as `token`, or run `dws login {url}`")
     if not (token.isascii() and token.isprintable()):
         raise ConfigError("the token is not valid; use the one that `dws access-key create` prints")
     from dws.sdk.tunnel.bridge import Bridge  # other clients need neither TLS nor WebSockets
