@@ -147,6 +147,7 @@ _RENAMED = {
     "dws.cli.groups": "dws.sdk.batching",
     "dws.cli.password_changes": "dws.sdk.stored_guards",
     "dws.cli.removal": "dws.cli.files.lost_protection dws.cli.compatibility.bulk_changes",
+    "dws.cli.settings": "dws.settings.resolution",
     "dws.client.apps": "dws.doctor.rules.app_summary",
     "dws.client.balancer_findings": "dws.doctor.rules.balancers",
     "dws.client.diagnosis": "dws.doctor.rules.cluster dws.doctor.rules.space dws.protocol.capacity",

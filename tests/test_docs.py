@@ -25,8 +25,8 @@ import dws
 from dws.cli import exits
 from dws.cli.nodes.whole_cluster import run as run_cluster
 from dws.cli.program import program
-from dws.cli.settings import FILE_VARIABLE, SETTINGS, Settings
 from dws.protocol.namespace import Kind
+from dws.settings.resolution import FILE_VARIABLE, SETTINGS, Settings
 from dws.web.base.metrics.exposition import request_metrics
 from dws.web.base.metrics.request_counts import RequestCounts
 from loadgen.cli import cli as loadgen

@@ -1,22 +1,29 @@
 """Cluster clients that all threads of a process share, for hosted apps and for the fsspec file system."""
 
 import os
+from functools import lru_cache
 from typing import Final
 
 from dws.auth.keyring import Keyring
+from dws.auth.profiles import has_profiles, load_profiles
 from dws.errors import ConfigError
 from dws.protocol.addresses import EXAMPLE, is_http_url
 from dws.sdk.client import Client
 from dws.sdk.inputs.arguments import checked_key
+from dws.settings.declarations import DECLARED
+from dws.settings.destination import DIRECT, DIRECT_KEYS, Destination, choose, read_given
+from dws.settings.local_cluster import find_local_cluster
+from dws.settings.resolution import FILE_VARIABLE, Settings
 
 #: The same environment variables that programs outside the cluster use.
 _BALANCER: Final = "DWS_BALANCER"
 _KEY: Final = "DWS_KEY"
 _PLACE: Final = "DWS_PLACE"
-_GATEWAY: Final = "DWS_GATEWAY"
 _TOKEN: Final = "DWS_TOKEN"
-#: As for commands, each of these variables takes precedence over DWS_GATEWAY.
-_DIRECT: Final = (_BALANCER, _KEY, "DWS_KEYS", "DWS_DATA")
+#: A program chooses its cluster again only if one of these variables changes.
+_CHOOSING: Final = (
+    *(DECLARED[key].variable for key in (*DIRECT_KEYS, "profile", "gateway", "token")), FILE_VARIABLE,
+)  # fmt: skip
 
 
 class _HostCluster:
@@ -41,7 +48,7 @@ def client() -> Client:
     """Return this process's shared client for the cluster that hosts the app. Do not close it.
 
     Outside a dws app worker, such as in tests or under another server, the client is configured from
-    DWS_BALANCER, DWS_KEY and DWS_PLACE, or from DWS_GATEWAY and DWS_TOKEN, like the command line.
+    DWS_BALANCER, DWS_KEY and DWS_PLACE, from DWS_GATEWAY and DWS_TOKEN, or from a saved login.
     """
     return shared_client()
 
@@ -55,9 +62,11 @@ def shared_client(
     if is_hosted:
         balancer, default_place = _HostCluster.balancer, _HostCluster.place
     else:
-        balancer = _default_address(key, token) if balancer is None else balancer
+        if balancer is None:
+            chosen = DIRECT if key else _default_destination(token, *map(os.environ.get, _CHOOSING))
+            balancer, token = chosen.url or os.environ.get(_BALANCER, EXAMPLE), chosen.token or token
         if is_http_url(balancer):
-            token = os.environ.get(_TOKEN) if token is None else token
+            token = (os.environ.get(_TOKEN) or None) if token is None else token
         else:
             key = os.environ.get(_KEY) if key is None else key
         default_place = os.environ.get(_PLACE, "")
@@ -74,10 +83,20 @@ def shared_client(
     return _clients[settings]
 
 
-def _default_address(key: str | None, token: str | None) -> str:
-    is_direct = key or any(map(os.environ.get, _DIRECT))
-    if (gateway := os.environ.get(_GATEWAY)) and (token or (os.environ.get(_TOKEN) and not is_direct)):
-        if not is_http_url(gateway):
-            raise ConfigError(f"{_GATEWAY} must be a URL, such as https://dws.example.org")
-        return gateway
-    return os.environ.get(_BALANCER, EXAMPLE)
+@lru_cache
+def _default_destination(token: str | None, *_variables: str | None) -> Destination:
+    """Choose as a command does. The cache keeps a running program from moving to another cluster."""
+    environment = Settings(os.environ, {})
+    if token:
+        return Destination(environment.get("gateway"), token)
+    is_signed_in = has_profiles()
+    if not (is_signed_in or environment.is_set("token") or environment.is_set("profile")):
+        return DIRECT
+    # Programs otherwise ignore dws.toml, but a cluster that it names takes precedence over the default login.
+    given = read_given(Settings.load() if is_signed_in else environment, {})
+    try:
+        chosen = choose(given, load_profiles, find_local_cluster)
+    except ConfigError as error:
+        remedy = "a program sets DWS_PROFILE, DWS_GATEWAY or DWS_BALANCER instead of a flag"
+        raise ConfigError(f"{error} ({remedy})") from None
+    return chosen if chosen.token else DIRECT  # a gateway without a token is configured only for deploys

@@ -26,13 +26,14 @@ def command_text(session: Session, *words: str) -> str:
 
 
 def _cluster_flags(session: Session) -> dict[str, str]:
-    from dws.cli.profiles import has_profiles  # loaded on demand, for a faster start
+    from dws.auth.profiles import has_profiles  # loaded on demand, for a faster start
+    from dws.settings.destination import direct_setting
 
     if profile := session.destination.profile:
         return {"--profile": profile}
     # In a shell without this command's variables, a command without flags would use the default login.
     if session.tunnel:
-        needs_flag = "gateway" in session.flags or session.direct_setting or has_profiles()
+        needs_flag = "gateway" in session.flags or direct_setting(session.settings) or has_profiles()
         return {"--gateway": session.tunnel} if needs_flag else {}
     flags = {flag: str(session.flags[key]) for key, flag in _CLUSTER_FLAGS.items() if key in session.flags}
     if flags or not has_profiles():

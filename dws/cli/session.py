@@ -19,10 +19,10 @@ from dws.settings.declarations import DECLARED, Setting
 
 if TYPE_CHECKING:
     from dws.auth.keys import ClientKey
-    from dws.cli.destination import Destination
-    from dws.cli.settings import Settings
     from dws.host.directory import HostDirectory
     from dws.sdk.client import Client
+    from dws.settings.destination import Destination
+    from dws.settings.resolution import Settings
 
 Decorator = Callable[[Callable[..., object]], Callable[..., object]]
 _P = ParamSpec("_P")
@@ -30,8 +30,7 @@ _R = TypeVar("_R")
 
 #: How long a command waits for the DNS lookup of the balancer before it tries to connect anyway.
 _LOOK_UP_S: Final = 2.0
-#: The settings that lead to a balancer, and those that lead to a gateway.
-_DIRECT_KEYS: Final = ("balancer", "keys", "key", "serve.data")
+#: The settings that lead to a gateway.
 _GATEWAY_KEYS: Final = ("profile", "gateway")
 
 
@@ -47,7 +46,7 @@ class Session:
     @cached_property
     def settings(self) -> "Settings":
         """The settings. Loading them prints a warning for each variable that looks misspelled."""
-        from dws.cli.settings import Settings
+        from dws.settings.resolution import Settings
 
         settings = Settings.load()
         for warning in settings.warnings():
@@ -61,38 +60,19 @@ class Session:
     @cached_property
     def destination(self) -> "Destination":
         """Where this command goes. Nodes never use a login."""
-        from dws.cli.destination import Given, choose
-        from dws.cli.local_cluster import find_local_cluster
-        from dws.cli.profiles import load_profiles
+        from dws.auth.profiles import load_profiles
+        from dws.settings.destination import choose, read_given
+        from dws.settings.local_cluster import find_local_cluster
 
-        settings, flags = self.settings, self.flags
-        chosen = {key: settings.get(key, flags[key]) for key in _GATEWAY_KEYS if key in flags}
-        given = Given(
-            profile_flag=chosen.get("profile", ""),
-            gateway_flag=chosen.get("gateway", ""),
-            direct_flag=next((DECLARED[key].flag for key in _DIRECT_KEYS if key in flags), ""),
-            direct_setting=self.direct_setting,
-            profile=settings.get("profile", flags.get("profile")),
-            token=settings.get("token"),
-            is_deploy=self.is_deploy,
-        )
-        # An invalid DWS_GATEWAY must not break the commands for which it has no meaning.
-        is_direct = "balancer" in flags if self.is_deploy else given.direct_flag or given.direct_setting
-        if not (chosen or is_direct):
-            given = given._replace(gateway=settings.get("gateway"))
+        given = read_given(self.settings, self.flags, is_deploy=self.is_deploy)
         destination = choose(given, load_profiles, find_local_cluster)
         if destination.notice:
             output.say(f"dws: {destination.notice}")
         return destination
 
     @property
-    def direct_setting(self) -> str:
-        """The variable of a configured balancer, key or data directory, or "" if there is none."""
-        return next((DECLARED[key].variable for key in _DIRECT_KEYS if self.settings.is_set(key)), "")
-
-    @property
     def tunnel(self) -> str:
-        """The URL of the gateway through which `client` connects, or "" if it connects directly."""
+        """The URL of the gateway that this command uses, or "" if it connects directly."""
         return self.destination.url
 
     @property
@@ -114,7 +94,7 @@ class Session:
 
     @property
     def token(self) -> str:
-        """The token to send to `gateway`."""
+        """The token to send to the gateway."""
         return self.destination.token
 
     @property
@@ -138,11 +118,6 @@ class Session:
         if self._given_balancer and directory.balancers_url not in self._given_balancer.split(","):
             return None
         return directory if directory.balancers_file.exists() else None
-
-    @property
-    def gateway(self) -> str:
-        """The URL of the HTTP gateway to deploy through, or "" to connect directly to the balancer."""
-        return self.destination.url
 
     @property
     def _has_gateway_flag(self) -> bool:

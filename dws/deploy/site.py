@@ -57,7 +57,7 @@ from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import List
 from dws.protocol.names import checked_site, site_of
 from dws.protocol.releases import Release, SiteState, is_state, preview_path, state_name
-from dws.sdk.audited import author_of, local_user
+from dws.sdk.audited import local_user
 from dws.sdk.client import Client, calls_of
 from dws.sdk.inputs.file_scan import PlannedFile
 from dws.sdk.transport.thread_runner import complete
@@ -425,9 +425,7 @@ class Site:
 
     @cached_property
     def _by(self) -> str:
-        connection = self._connection
-        author = connection._complete(author_of) if isinstance(connection, Client) else local_user()
-        return author.encode(errors="replace").decode()[:BY_MAX_CHARS]
+        return local_user().encode(errors="replace").decode()[:BY_MAX_CHARS]
 
     def _link(self, known: Mapping[bytes, bytes] | None = None) -> Link:
         connection = self._connection

@@ -339,7 +339,7 @@ class ReleaseStore:
             return StepResult(lacking=list(lacking), may_adopt=may_adopt)
         now = time.time()
         new = Release(0, step.manifest, step.secret, now, step.by, files, size_bytes)
-        new = replace(new, key_name=self._key_name or "")
+        new = replace(new, key_name=self._key_name or await self._tunnel_key_name())
         if isinstance(step, PublishLabeled):
             new = replace(new, message=step.message, preview_name=step.preview_name)
         earlier = None if before.shown else await self._pages.as_release(now)
@@ -595,6 +595,10 @@ class ReleaseStore:
             _log.info("no audit entry for the %s of %a: %s", entry.action, entry.target, error)
             return False
         return True
+
+    async def _tunnel_key_name(self) -> str:
+        identity = await self._client._identity()
+        return identity.author.removeprefix("access key ") if identity else ""
 
     def _author(self, claimed: str) -> str:
         if self._key_name:

@@ -69,7 +69,7 @@ def connect(
 
     Args:
         balancer: The balancer's endpoint, or several separated by commas: "tcp://a:5600,tcp://b:5600".
-            Or the URL of a gateway, such as "https://dws.example.org", which needs a `token`.
+            Or the URL of a gateway, such as "https://dws.example.org", which needs a `token` or a login.
         timeout_s: How long a read or query may go without progress. Writes take their own timeout.
         context: The ZeroMQ context to use. By default, the client creates its own.
         seed: Makes request ids and batch ids reproducible, for tests.
@@ -80,6 +80,7 @@ def connect(
             The client never reads a version older than one that it has already seen or written.
         place: The location of this program, such as "north/room-2". Reads prefer the nearest copy.
         token: For a gateway's URL, the token of an admin access key. Any other token raises NotAllowed.
+            The default is the token that `dws login` saved for exactly that URL.
 
     Raises:
         ConfigError: `balancer` is neither tcp://HOST:PORT nor a URL, or another argument is invalid.

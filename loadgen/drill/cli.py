@@ -15,10 +15,10 @@ import click
 from click.core import ParameterSource
 
 from dws.cli.local_path import LocalPath
-from dws.cli.settings import Settings
 from dws.errors import ConfigError, DwsError
 from dws.protocol.config import Config
 from dws.protocol.limits import CHUNK_BYTES, GET_MAX_BYTES
+from dws.settings.resolution import Settings
 from dws.supervisor.options import BALANCERS_MOST
 from loadgen.cli_reports import OutputError, writable, write
 from loadgen.drill.agent_faults import HOST_FAULTS

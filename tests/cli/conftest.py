@@ -9,7 +9,7 @@ from click.testing import CliRunner, Result
 
 from dws.cli.program import program
 from dws.cli.session import Session
-from dws.cli.settings import SETTINGS
+from dws.settings.resolution import SETTINGS
 from tests.cli.fake_client import FakeClient, Run
 
 
@@ -26,7 +26,7 @@ def run(client: FakeClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     for variable in ("DWS_CONFIG", "XDG_CONFIG_HOME"):
         monkeypatch.delenv(variable, raising=False)
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
-    monkeypatch.setattr("dws.cli.settings.SYSTEM_FILE", tmp_path / "none.toml")
+    monkeypatch.setattr("dws.settings.resolution.SYSTEM_FILE", tmp_path / "none.toml")
     # The records and the pipelining of bulk changes need a real client; see tests/bulk.
     monkeypatch.setattr("dws.bulk.executor.Claim", lambda *_: Mock(held=lambda **_: nullcontext()))
     monkeypatch.setattr("dws.bulk.executor.log_if_possible", AsyncMock())

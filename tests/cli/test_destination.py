@@ -2,10 +2,10 @@
 
 import pytest
 
-from dws.cli.destination import Given, LocalCluster, choose, is_on_this_computer
+from dws.auth.profiles import Login, Profiles
 from dws.cli.logins.key_input import token_in
-from dws.cli.profiles import Login, Profiles
 from dws.errors import ConfigError
+from dws.settings.destination import Given, LocalCluster, choose, is_on_this_computer
 
 PROD, TEST, OTHER, LOCAL = "https://prod.test", "https://test.test", "https://x.test", "http://127.0.0.1:8080"
 SAVED = Profiles({"prod": Login(PROD, "p"), "test": Login(TEST, "t")}, "prod")

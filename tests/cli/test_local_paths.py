@@ -9,10 +9,10 @@ import pytest
 
 from dws.cli.local_path import LocalPath
 from dws.cli.program import program
-from dws.cli.settings import Settings
 from dws.errors import ConfigError
 from dws.settings.declarations import DECLARATIONS, flags_for
 from dws.settings.paths import parse_path, parse_path_text
+from dws.settings.resolution import Settings
 from loadgen.cli import cli as loadgen
 from loadgen.http_requests import requests_of
 from loadgen.plan import PlanError

@@ -77,8 +77,8 @@ LOADGEN = "from loadgen.__main__ import program; program()"
         ("import dws", "", f"{LIBRARIES} click dws.errors inspect pathlib re typing"),
         (DWS, "--version", f"{LIBRARIES} click dws.errors inspect json pathlib"),
         (LOADGEN, "--version", f"{LIBRARIES} click dws.errors inspect json pathlib"),
-        (DWS, "--help", f"{LIBRARIES} dws.cli.files.pages dws.cli.settings json"),
-        (DWS, "ls --help", f"{LIBRARIES} dws.cli.settings json"),
+        (DWS, "--help", f"{LIBRARIES} dws.cli.files.pages dws.settings.resolution json"),
+        (DWS, "ls --help", f"{LIBRARIES} dws.settings.resolution json"),
     ],
 )
 def test_a_short_command_loads_nothing_that_it_does_not_need(

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from dws import errors
-from dws.cli.settings import SETTINGS, Settings
 from dws.primitives.units import parse_size
 from dws.protocol.config import Config
+from dws.settings.resolution import SETTINGS, Settings
 from tests.cli.fake_client import FakeClient, Run, tree
 
 
@@ -160,7 +160,7 @@ def test_config_file_precedence_is_variable_cwd_home_system(
     here.mkdir()
     (home / ".config/dws/dws.toml").write_text('balancer = "tcp://home:1"')
     (tmp_path / "system.toml").write_text('balancer = "tcp://system:1"')
-    monkeypatch.setattr("dws.cli.settings.SYSTEM_FILE", tmp_path / "system.toml")
+    monkeypatch.setattr("dws.settings.resolution.SYSTEM_FILE", tmp_path / "system.toml")
     environ = {"HOME": str(home)}
     assert Settings.load(environ, here).get("balancer") == "tcp://home:1"
     assert Settings.load({}, here).get("balancer") == "tcp://system:1"

@@ -8,8 +8,8 @@ from click.testing import CliRunner, Result
 from dws.cli.hosts.run_provisions import read_provisions
 from dws.cli.nodes import whole_cluster
 from dws.cli.program import program
-from dws.cli.settings import Settings
 from dws.errors import ConfigError
+from dws.settings.resolution import Settings
 from dws.supervisor.options import ClusterOptions
 from dws.tenancy.provisioning import Provisions, RootLogin
 

@@ -9,8 +9,8 @@ import click
 import pytest
 
 from dws.cli.nodes.serve import serve
-from dws.cli.settings import SETTINGS, Settings
 from dws.settings.declarations import ROLES
+from dws.settings.resolution import SETTINGS, Settings
 
 FILE = Path(__file__).resolve().parents[2] / "deploy" / "systemd" / "dws.toml"
 

@@ -8,11 +8,11 @@ from dws.apps.node import AppNodeSettings
 from dws.cli.nodes.node_settings import resolve
 from dws.cli.nodes.serve import serve
 from dws.cli.session import Session
-from dws.cli.settings import Settings
 from dws.nodes.balancer import BalancerSettings
 from dws.nodes.endpoint_process import HttpSettings
 from dws.nodes.webserver import WebServerSettings
 from dws.settings.declarations import CLUSTER, declared_for
+from dws.settings.resolution import Settings
 from dws.supervisor.options import ClusterOptions, node_flags
 from dws.web.certificates.settings import HttpsSettings
 from dws.web.console.settings import ConsoleSettings

@@ -8,10 +8,10 @@ import pytest
 
 from dws.cli.nodes.node_settings import build, resolve
 from dws.cli.session import Session
-from dws.cli.settings import Settings
 from dws.errors import ConfigError
 from dws.settings.declarations import declared_for
 from dws.settings.parsers import parse_bool, parse_mode, parse_public_urls, parse_sites
+from dws.settings.resolution import Settings
 from dws.supervisor.options import ClusterOptions, node_flags
 from dws.web.sites.gateway import GatewaySettings
 

@@ -6,9 +6,11 @@ import fsspec
 import pytest
 
 import dws
-from dws.apps.cluster import shared_client
+from dws.apps.cluster import _default_destination, shared_client
+from dws.auth.profiles import Login, Profiles, save_profiles
 from dws.filesystem import DwsFileSystem
 from dws.protocol.addresses import EXAMPLE
+from dws.settings.destination import LocalCluster
 from loadgen.bench.peers import Missing
 from tests.cluster.conftest import close_shared_clients
 from tests.http.nginx_front import Front
@@ -17,11 +19,17 @@ from tests.tunnel.networks import check_transfers
 from tests.waiting import WITHIN_S
 
 URL, BALANCER = "https://127.0.0.1:1", "tcp://127.0.0.1:1"
+STAGING = "https://127.0.0.1:2"
+LOGINS = Profiles({"prod": Login(URL, "p"), "staging": Login(STAGING, "s")}, "prod")
 
 
 @pytest.fixture(autouse=True)
-def shared_clients():
+def shared_clients(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    monkeypatch.setattr("dws.apps.cluster.find_local_cluster", lambda: LocalCluster.ABSENT)
+    _default_destination.cache_clear()
     yield
+    _default_destination.cache_clear()
     close_shared_clients()
 
 
@@ -42,6 +50,50 @@ def test_balancer_settings_take_precedence_over_dws_gateway(monkeypatch, variabl
     for name, value in ({"DWS_GATEWAY": URL, "DWS_TOKEN": "t"} | variables).items():
         monkeypatch.setenv(name, value)
     assert shared_client(**arguments).balancer == address
+
+
+@pytest.mark.parametrize(
+    ("variables", "toml", "address"),
+    [
+        ({}, "", URL),
+        ({"DWS_PROFILE": "staging"}, "", STAGING),
+        ({"DWS_GATEWAY": STAGING}, "", STAGING),
+        ({"DWS_BALANCER": BALANCER}, "", BALANCER),
+        ({}, 'profile = "staging"', STAGING),
+        ({}, f'balancer = "{EXAMPLE}"', EXAMPLE),
+        ({}, 'gateway = "https://127.0.0.1:3"', EXAMPLE),
+    ],
+)
+def test_settings_take_precedence_over_the_default_login(monkeypatch, tmp_path, variables, toml, address):
+    save_profiles(LOGINS)
+    (tmp_path / "dws.toml").write_text(toml)
+    for name, value in (variables | {"DWS_CONFIG": str(tmp_path / "dws.toml")}).items():
+        monkeypatch.setenv(name, value)
+    assert shared_client().balancer == address
+
+
+def test_program_stays_with_a_local_cluster_that_stops(monkeypatch):
+    save_profiles(LOGINS)
+    for state in (LocalCluster.RUNNING, LocalCluster.ABSENT):
+        monkeypatch.setattr("dws.apps.cluster.find_local_cluster", lambda state=state: state)
+        assert shared_client().balancer == EXAMPLE
+
+
+@pytest.mark.parametrize(("url", "token"), [("http://127.0.0.1:1", None), (f"{URL}1", None), (URL, "")])
+def test_login_is_not_used_for_another_url_or_an_empty_token(url, token):
+    save_profiles(LOGINS)
+    with pytest.raises(dws.NotAllowed, match="requires an admin access key"):
+        dws.connect(url, token=token)
+
+
+@pytest.mark.slow
+def test_client_and_fsspec_use_the_saved_login(shared_cluster):
+    url, name = shared_cluster.gateway, f"/{shared_cluster.bucket()}/a"
+    save_profiles(Profiles().with_login("prod", Login(url, shared_cluster.admin_token)))
+    with fsspec.open(f"dws://{name}", "wb") as file:
+        file.write(b"text")
+    with dws.connect(f"{url}/", timeout_s=WITHIN_S) as client:
+        assert client.get(name) == DwsFileSystem(url).cat(name) == b"text"
 
 
 @pytest.mark.slow

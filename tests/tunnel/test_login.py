@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from dws.cli.destination import LocalCluster
-from dws.cli.profiles import profiles_file
+from dws.auth.profiles import profiles_file
+from dws.settings.destination import LocalCluster
 from tests.launcher.commands import run_dws
 from tests.waiting import until
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(autouse=True)
 def laptop(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
-    monkeypatch.setattr("dws.cli.local_cluster.find_local_cluster", lambda: LocalCluster.ABSENT)
+    monkeypatch.setattr("dws.settings.local_cluster.find_local_cluster", lambda: LocalCluster.ABSENT)
     monkeypatch.chdir(tmp_path)
     Path("site").mkdir()
     Path("site/index.html").write_text("hello")

@@ -14,7 +14,6 @@ from msgspec.structs import asdict
 from dws.access.visibility import stored_visibility
 from dws.balancer.requests.batch import validate_targets
 from dws.cli.session import Decorator, Session, setting_option
-from dws.cli.settings import Settings
 from dws.cli.setup.plan import _address_towards
 from dws.cli.setup.services import Front, gateway_values
 from dws.errors import DwsError
@@ -29,6 +28,7 @@ from dws.runtime.log_format import log_to
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of
 from dws.settings.declarations import Setting
+from dws.settings.resolution import Settings
 from dws.sim.cluster import Cluster, apply_change
 from dws.stores.interface import Decision
 from dws.supervisor.options import fault_of_port

@@ -14,7 +14,6 @@ from dws.cli.deploys.certificate_wait import wait_for_certificates
 from dws.cli.deploys.site_urls import SiteUrls
 from dws.cli.files.uploads import tree_options
 from dws.cli.history_text import command_text
-from dws.cli.key_check import is_admin_token
 from dws.cli.local_path import LocalPath
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
@@ -23,9 +22,11 @@ from dws.deploy.deploy import Confirm
 from dws.deploy.release_files import ReleaseFile
 from dws.deploy.site import GATEWAY_TIMEOUT_S, Activation, DeployResult, ReleaseInfo, Site
 from dws.doctor import site_checks
-from dws.errors import ConfigError, DwsError, NotAllowed, Unreachable
+from dws.errors import ConfigError, DwsError, NotAllowed, TimedOut, Unreachable
 from dws.protocol.names import checked_site
 from dws.protocol.releases import GRACE_MAX_S, KEEP_MAX, SiteState
+from dws.sdk.audited import author_of
+from dws.sdk.client import Client
 from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, names_text
 from dws.tenancy.records import TOKEN_PREFIX, Domain
 
@@ -127,7 +128,7 @@ def deploy(
                 confirm=_confirmation(session, yes, bar.close),
             )  # fmt: skip
         serving, redirects = _domains_after_deploy(site)
-    if has_client := bool(domains) or _can_use_client(session):
+    if client := _optional_client(session):
         hosts = [*domains, urlsplit(result.release.preview_url).hostname]
         wait_for_certificates(session, filter(None, hosts))
     urls = SiteUrls(session, prefix, serving)
@@ -137,23 +138,29 @@ def deploy(
     _report_side_effects(session, prefix, result, message)
     for host in site_checks.unserved_hosts(plan, prefix, serving):
         output.warn(f"_redirects has rules for {host}, which have no effect: it is not a domain of this site")
-    if has_client:
-        with session.client() as client:
-            names = (file.name for file in plan)
-            released.warn_if_nested(
-                client, prefix, names, is_new=not result.before.releases, program=command_text(session)
-            )
+    if client:
+        names = (file.name for file in plan)
+        released.warn_if_nested(
+            client, prefix, names, is_new=not result.before.releases, program=command_text(session)
+        )
     return exits.OK
 
 
-def _can_use_client(session: Session) -> bool:
-    """Return True if `session.client()` works, which the optional checks after a deploy need."""
-    if not session.gateway:
-        return True
+def _optional_client(session: Session) -> Client | None:
+    """Return a client that lasts as long as the command, or None if the token allows only deploys."""
+    if session.tunnel and not session.token.startswith(TOKEN_PREFIX):
+        return None
+    client = click.get_current_context().with_resource(session.client())
     try:
-        return session.token.startswith(TOKEN_PREFIX) and is_admin_token(session.gateway, session.token)
+        _await_tunnel(client)
     except DwsError:
-        return False  # an older gateway, or a proxy without WebSockets, still takes deploys
+        return None  # an older gateway, or a proxy without WebSockets, still takes deploys
+    return client
+
+
+def _await_tunnel(client: Client) -> None:
+    """Wait until the client's gateway, if it has one, has accepted the token. Raises DwsError."""
+    client._complete(author_of)
 
 
 def _review_domains(
@@ -352,9 +359,8 @@ def release(session: Session, /, words: tuple[str, ...], yes: bool) -> None:
             "the last argument must be a release number from `dws releases`, as in `dws release /blog 7`"
         )
     number = int(last)
-    if not prefixes and _can_use_client(session):
-        with session.client() as client:
-            prefixes = released.all_sites(client)
+    if not prefixes and (client := _optional_client(session)):
+        prefixes = released.all_sites(client)
     if len(prefixes) != 1:
         raise click.UsageError(f"specify exactly one site, as in `dws release /blog {number}`")
     with _site(session, prefixes[0]) as site:
@@ -404,28 +410,36 @@ def _site(session: Session, prefix: str, *, needs_client: bool = False) -> Itera
         # The gateway or the library wrote the notice, without the flags that select this cluster.
         _notify(line.replace("run `dws ", f"run `{command_text(session)} "))
 
-    if session.gateway and needs_client:
-        _require_admin_key(session)
-    if session.gateway and not needs_client:
+    if session.tunnel and needs_client and not session.token:
+        raise _missing_admin_key(session)
+    if session.tunnel and not needs_client:
         token, timeout_s = session.token, session.timeout_s or GATEWAY_TIMEOUT_S
-        yield Site.via_gateway(session.gateway, prefix, token, timeout_s=timeout_s, on_notice=notify)
+        yield Site.via_gateway(session.tunnel, prefix, token, timeout_s=timeout_s, on_notice=notify)
     else:
         with session.client() as client:
+            if session.tunnel:
+                _require_admin_key(session, client)
             yield Site(client, prefix, on_notice=notify)
 
 
-def _require_admin_key(session: Session) -> None:
+def _require_admin_key(session: Session, client: Client) -> None:
     """Raise ConfigError if the token or the gateway is good only for deploys."""
+    from dws.sdk.tunnel.handshake import NotAnAdmin  # direct connections need neither TLS nor WebSockets
+
     try:
-        if session.token and is_admin_token(session.gateway, session.token):
-            return
-    except (NotAllowed, Unreachable):
+        _await_tunnel(client)
+    except NotAnAdmin:
+        raise _missing_admin_key(session) from None
+    except (NotAllowed, Unreachable, TimedOut):
         raise
     except DwsError as error:
         raise ConfigError(str(error)) from None
-    raise ConfigError(
+
+
+def _missing_admin_key(session: Session) -> ConfigError:
+    return ConfigError(
         "adding a domain or reading a release's files is not possible through a gateway without an admin"
-        f" access key; use one in `dws login {session.gateway}` or DWS_TOKEN, or connect directly with -b"
+        f" access key; use one in `dws login {session.tunnel}` or DWS_TOKEN, or connect directly with -b"
     )
 
 

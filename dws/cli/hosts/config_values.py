@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import Final
 
 from dws.cli.nodes.https_settings import check_roots
-from dws.cli.settings import CONFIG_FIELDS, SETTINGS, Settings
 from dws.errors import ConfigError
 from dws.host.roster import Roster
 from dws.host.shared_settings import (
@@ -24,6 +23,7 @@ from dws.host.shared_settings import (
 )
 from dws.protocol.public_names import LOCALHOST
 from dws.settings.declarations import as_text
+from dws.settings.resolution import CONFIG_FIELDS, SETTINGS, Settings
 
 KEYS: Final = (*GATEWAY_KEYS, PEERS, *(f"config.{it}" for it in CONFIG_FIELDS if it not in LOCAL_CONFIG))
 #: The defaults of a cluster of hosts that differ from those of single nodes.

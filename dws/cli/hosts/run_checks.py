@@ -6,7 +6,6 @@ from collections.abc import Iterable
 from dws.cli import output
 from dws.cli.nodes.https_settings import gateway_port, https_settings
 from dws.cli.nodes.node_settings import Values, check_http_files
-from dws.cli.settings import Settings
 from dws.errors import ConfigError, Refused
 from dws.host.agent.founding import check_unused
 from dws.host.agent.options import LOOPBACK, HostOptions
@@ -19,6 +18,7 @@ from dws.host.roster import DEFAULT_PORT
 from dws.host.shared_settings import ACME_CA, config_pairs
 from dws.protocol.addresses import is_wildcard
 from dws.runtime.optional_dependencies import how_to_install, is_installed
+from dws.settings.resolution import Settings
 from dws.stores.mounts import is_anonymous_volume
 from dws.supervisor.node_group import GATEWAY
 from dws.supervisor.options import fault_of_port

@@ -4,12 +4,12 @@ import os
 from typing import Final
 
 from dws.cli.hosts.run_minio import MINIO_SECRETS
-from dws.cli.settings import Settings
 from dws.cli.tenancy.credential_files import credential_text, is_placeholder
 from dws.errors import BadRequest, ConfigError
 from dws.runtime.optional_dependencies import how_to_install, is_installed
 from dws.runtime.variables import BACKUP_KEY_VARIABLE
 from dws.settings.declarations import DECLARED
+from dws.settings.resolution import Settings
 from dws.tenancy.provisioning import Provisions, RootLogin
 from dws.tenancy.validation import check_credentials
 

@@ -13,7 +13,6 @@ from dws.cli.hosts.run_provisions import read_provisions, value_or_file
 from dws.cli.nodes.node_settings import Values, resolve, setting_flags
 from dws.cli.nodes.unused_variables import warn_of_unused
 from dws.cli.session import Decorator, Session
-from dws.cli.settings import CONFIG_FIELDS
 from dws.errors import ConfigError
 from dws.host.agent.options import HostOptions
 from dws.host.directory import HostDirectory
@@ -24,6 +23,7 @@ from dws.protocol.config import PROXY
 from dws.runtime import cgroups
 from dws.settings.declarations import DECLARED, HOST, as_text, declared_for
 from dws.settings.parsers import workers_for
+from dws.settings.resolution import CONFIG_FIELDS
 from dws.supervisor.node_group import BALANCER, CONSOLE, GATEWAY, S3, WEBSERVER
 from dws.supervisor.options import fault_of_port
 from patterns.address import plain_host

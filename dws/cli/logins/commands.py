@@ -5,15 +5,15 @@ from urllib.parse import urlsplit
 import click
 from msgspec.structs import replace
 
+from dws.auth.profiles import Login, Profiles, load_profiles, profiles_file, save_profiles
 from dws.cli import output
-from dws.cli.destination import is_on_this_computer
 from dws.cli.key_check import is_admin_token
 from dws.cli.logins.key_input import read_token
-from dws.cli.profiles import Login, Profiles, load_profiles, profiles_file, save_profiles
 from dws.cli.session import Decorator, Session, json_option, pass_session, setting_option
 from dws.errors import ConfigError, GatewayUnreachable, Unreachable
 from dws.protocol.addresses import parse_origin
 from dws.settings.declarations import DECLARED
+from dws.settings.destination import is_on_this_computer
 
 
 def _profile_option(meaning: str) -> Decorator:

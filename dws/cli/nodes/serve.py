@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 
 import click
 
+from dws.auth.profiles import has_profiles
 from dws.cli.local_path import LocalPath
 from dws.cli.nodes.https_settings import gateway_port, https_settings
 from dws.cli.nodes.node_settings import Values, build, check_http_files, node_options, resolve
 from dws.cli.nodes.unused_variables import warn_of_unused
-from dws.cli.profiles import has_profiles
 from dws.cli.session import Decorator, Session, pass_session, stacked
 from dws.cli.tenancy.app_groups import hash_by_option
 from dws.errors import ConfigError

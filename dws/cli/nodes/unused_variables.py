@@ -7,8 +7,8 @@ from collections.abc import Collection, Mapping
 from typing import Final
 
 from dws.cli import output
-from dws.cli.settings import Settings
 from dws.settings.declarations import DECLARATIONS
+from dws.settings.resolution import Settings
 
 #: A shell often has these for the client commands that follow.
 _CLIENT_KEYS: Final = ("balancer", "timeout_s", "key", "gateway", "token", "profile")

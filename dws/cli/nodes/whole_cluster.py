@@ -15,11 +15,11 @@ from dws.cli.nodes.https_settings import gateway_port, https_settings
 from dws.cli.nodes.node_settings import check_http_files, node_options, resolve
 from dws.cli.nodes.unused_variables import warn_of_unused
 from dws.cli.session import Session, pass_session
-from dws.cli.settings import Settings
 from dws.errors import ConfigError
 from dws.host.directory import HostDirectory
 from dws.settings.declarations import CLUSTER, DECLARED, declared_for
 from dws.settings.parsers import parse_port
+from dws.settings.resolution import Settings
 from dws.stores.store_directory import LOCK_NAME
 from dws.supervisor.options import KEYS_FILE, ClusterOptions
 from dws.supervisor.supervisor import Supervisor

@@ -10,7 +10,6 @@ from dws.cli import output
 from dws.cli.hosts.from_backup import recovery_options, recovery_request
 from dws.cli.local_path import LocalPath
 from dws.cli.session import Session, pass_session
-from dws.cli.settings import SYSTEM_FILE
 from dws.cli.setup import conversion, host_files, host_service, node_services, system
 from dws.cli.setup import options as flags
 from dws.cli.setup.settings_file import ENVIRONMENT_FILE, Options
@@ -18,6 +17,7 @@ from dws.errors import ConfigError, Refused
 from dws.host.joining.invitation import Invitation, looks_like_invitation
 from dws.host.names import host_name
 from dws.runtime.variables import BACKUP_KEY_VARIABLE, own_variables
+from dws.settings.resolution import SYSTEM_FILE
 
 
 @click.command(

@@ -14,7 +14,6 @@ from msgspec import Struct
 from dws.auth.keys import ClusterKeys
 from dws.cli import output
 from dws.cli.hosts.run_checks import check_address, check_settings
-from dws.cli.settings import SYSTEM_FILE, Settings
 from dws.cli.setup import conversion_rules as rules
 from dws.cli.setup import host_files, services, system
 from dws.cli.setup.host_plan import service_options
@@ -36,6 +35,7 @@ from dws.host.names import host_name
 from dws.host.roster import DEFAULT_PORT, Host, HostState, Roster
 from dws.host.roster_store import RosterStore
 from dws.host.shared_settings import with_settings
+from dws.settings.resolution import SYSTEM_FILE, Settings
 from patterns.address import Address
 
 _FILE: Final = SYSTEM_FILE.with_name("conversion.json")

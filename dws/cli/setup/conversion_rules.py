@@ -5,7 +5,6 @@ from itertools import count
 from typing import Final
 
 import dws
-from dws.cli.settings import SYSTEM_FILE, Settings
 from dws.cli.setup.services import GATEWAY, gateway_values
 from dws.cli.setup.settings_file import DIRECTORY
 from dws.cli.setup.toml_edit import values_of, with_value
@@ -18,6 +17,7 @@ from dws.host.roster import DEFAULT_PORT, Host, Roster
 from dws.protocol.addresses import is_loopback
 from dws.protocol.messages import ClusterStatus
 from dws.settings.declarations import uses_cluster_certificates
+from dws.settings.resolution import SYSTEM_FILE, Settings
 from dws.stores.etcd import NO_PEERS
 
 _DEFAULT_PORTS: Final = {"s3": 9000, "console": 9001}

@@ -5,11 +5,11 @@ from pathlib import Path
 from typing import Final
 
 from dws.auth.keys import ClusterKeys
-from dws.cli.settings import SYSTEM_FILE
 from dws.cli.setup import system
 from dws.cli.setup.services import BALANCER, GATEWAY, HOST
 from dws.cli.setup.settings_file import DIRECTORY, KEYS_FILE, settings_of
 from dws.protocol.addresses import split_list
+from dws.settings.resolution import SYSTEM_FILE
 
 #: Lets the service write to its disks. Its existence shows that the host's directory was once complete.
 DROP_IN: Final = system.UNITS / f"{HOST}.service.d/setup.conf"

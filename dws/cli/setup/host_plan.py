@@ -10,7 +10,6 @@ from dws.auth.keys import ClusterKeys
 from dws.cli.hosts.run_checks import check_address, check_settings
 from dws.cli.hosts.run_settings import host_options
 from dws.cli.session import Session
-from dws.cli.settings import SYSTEM_FILE
 from dws.cli.setup import host_files, plan, services, settings_file, system
 from dws.cli.setup.services import HOST, Front
 from dws.cli.setup.settings_file import ACME_CA_FILE, DIRECTORY, ENVIRONMENT_FILE, Options, settings_of
@@ -29,6 +28,7 @@ from dws.host.moving.rules import moved
 from dws.host.roster import DEFAULT_PORT, Host, Roster
 from dws.host.shared_settings import gateway_values
 from dws.settings.declarations import uses_cluster_certificates
+from dws.settings.resolution import SYSTEM_FILE
 from dws.stores.etcd import NO_PEERS
 from dws.stores.mounts import refuse_unmounted
 from dws.supervisor.node_group import GATEWAY

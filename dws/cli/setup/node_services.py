@@ -3,13 +3,13 @@
 from typing import Final
 
 from dws.cli import output
-from dws.cli.settings import SYSTEM_FILE, Settings
 from dws.cli.setup import report, services, system
 from dws.cli.setup.plan import Plan, client_for, make_plan
 from dws.cli.setup.services import BALANCER, GATEWAY, Front
 from dws.cli.setup.settings_file import ACME_CA_FILE, ENVIRONMENT_FILE, Options, settings_of
 from dws.cli.setup.toml_edit import values_of
 from dws.protocol.messages import ALIVE, ClusterStatus
+from dws.settings.resolution import SYSTEM_FILE, Settings
 
 _POLL_TIMEOUT_S: Final = 2.0
 

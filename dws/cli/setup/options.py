@@ -5,11 +5,11 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
-from dws.cli.settings import Settings
 from dws.errors import ConfigError
 from dws.host.roster import DEFAULT_PORT
 from dws.protocol.addresses import split_list, split_netloc
 from dws.settings.parsers import parse_endpoints
+from dws.settings.resolution import Settings
 from patterns.address import Address, plain_host
 
 #: The directories that dws.service cannot see, or sees only a temporary version of.

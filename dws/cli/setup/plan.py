@@ -4,7 +4,6 @@ from typing import Final, NamedTuple
 
 from dws.auth.keys import admin_key
 from dws.cli.nodes.https_settings import https_settings
-from dws.cli.settings import SYSTEM_FILE, Settings
 from dws.cli.setup import services, settings_file, system
 from dws.cli.setup.services import BALANCER, GATEWAY, WEBSERVER
 from dws.cli.setup.settings_file import ACME_CA_FILE, ENVIRONMENT_FILE, KEYS_FILE, Options
@@ -15,6 +14,7 @@ from dws.host.roster import DEFAULT_PORT
 from dws.protocol.messages import ALIVE, ClusterStatus
 from dws.runtime.endpoints import endpoints_of
 from dws.sdk.client import Client, connect
+from dws.settings.resolution import SYSTEM_FILE, Settings
 from patterns.address import Address, plain_host
 
 _TIMEOUT_S: Final = 10.0

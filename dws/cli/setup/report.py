@@ -9,7 +9,6 @@ from typing import Final
 
 from dws.cli import output
 from dws.cli.nodes.node_settings import Values
-from dws.cli.settings import SYSTEM_FILE, find_file
 from dws.cli.setup.services import Front
 from dws.cli.tenancy.access_keys import print_credentials
 from dws.host.joining.network import interface_addresses
@@ -17,6 +16,7 @@ from dws.protocol.addresses import is_loopback
 from dws.protocol.messages import ALIVE, ClusterStatus
 from dws.protocol.public_names import public_names
 from dws.sdk.client import Client
+from dws.settings.resolution import SYSTEM_FILE, find_file
 
 _LABELS: Final = {"gateway": "deploys", "s3": "S3", "console": "console"}
 

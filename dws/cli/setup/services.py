@@ -11,12 +11,12 @@ import psutil
 from dws.cli.nodes.https_settings import gateway_port, https_settings
 from dws.cli.nodes.node_settings import Values, resolve
 from dws.cli.session import Session
-from dws.cli.settings import Settings
 from dws.cli.setup import system
 from dws.errors import ConfigError, DwsError, Refused
 from dws.host.roster import DEFAULT_PORT
 from dws.protocol.messages import ALIVE, ClusterStatus
 from dws.sdk.client import Client
+from dws.settings.resolution import Settings
 from dws.supervisor.options import BALANCER_PORTS
 from dws.web.certificates.settings import HTTP_PORT, HTTPS_PORT, HttpsSettings
 from patterns.address import Address

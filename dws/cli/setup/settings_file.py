@@ -9,11 +9,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from dws.cli.settings import SYSTEM_FILE, Settings
 from dws.cli.setup.toml_edit import toml_text, values_of, with_value
 from dws.errors import ConfigError
 from dws.host.directory import HostDirectory
 from dws.protocol.config import PROXY, Config
+from dws.settings.resolution import SYSTEM_FILE, Settings
 
 DIRECTORY: Final = HostDirectory(Path("/var/lib/dws"))
 KEYS_FILE: Final = SYSTEM_FILE.with_name("keys")

@@ -6,8 +6,8 @@ import tomllib
 from contextlib import suppress
 from typing import Final
 
-from dws.cli.settings import dotted_items
 from dws.errors import ConfigError
+from dws.settings.resolution import dotted_items
 
 _HEADING: Final = re.compile(r"\s*\[\s*([\w.-]+)\s*\]")
 

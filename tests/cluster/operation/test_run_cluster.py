@@ -27,10 +27,10 @@ from click.testing import Result
 
 import dws
 import run_cluster
-from dws.cli.settings import Settings
 from dws.errors import ConfigError, DwsError, Refused, TimedOut
 from dws.protocol.config import Config, impatient
 from dws.runtime.processes import LOG_MAX_BYTES, Backoff, NodeProcess
+from dws.settings.resolution import Settings
 from dws.supervisor import supervisor
 from dws.supervisor.options import ClusterOptions, check, config_flags, fault_of_port, webservers_in
 from dws.supervisor.supervisor import Supervisor

@@ -14,7 +14,6 @@ from click.testing import CliRunner
 from dws.cli.hosts.run_settings import host_options
 from dws.cli.program import program
 from dws.cli.session import Session
-from dws.cli.settings import Settings
 from dws.errors import Refused
 from dws.host.agent.founding import check_unused, found
 from dws.host.agent.own_changes import OwnChanges
@@ -24,6 +23,7 @@ from dws.host.disks import Disks
 from dws.host.roster import Roster
 from dws.host.shared_settings import with_settings
 from dws.runtime import cgroups
+from dws.settings.resolution import Settings
 from tests.launcher.hosts import Host
 from tests.launcher.launch import HostCluster
 

@@ -4,8 +4,8 @@ import os
 import socket
 from typing import Final
 
-from dws.cli.destination import LocalCluster
 from dws.protocol.addresses import EXAMPLE, host_port
+from dws.settings.destination import LocalCluster
 
 #: Windows takes two seconds to report a closed port, while an open one answers at once.
 _CONNECT_TIMEOUT_S: Final = 0.05

@@ -13,6 +13,7 @@ from typing import Any, Final, Self, get_origin
 
 import msgspec
 
+from dws.auth.profiles import user_folder
 from dws.errors import ConfigError
 from dws.primitives.units import parse_duration, parse_size
 from dws.protocol.config import Config
@@ -169,13 +170,6 @@ def find_file(environ: Mapping[str, str], directory: Path) -> Path | None:
     if sys.platform != "win32":  # there, any user can create that directory
         paths.append(SYSTEM_FILE)
     return next((path for path in paths if _is_file(path)), None)
-
-
-def user_folder(environ: Mapping[str, str]) -> Path | None:
-    """Return the folder of this user's settings and logins, or None if the user has no home."""
-    home = environ.get("HOME") or environ.get("USERPROFILE")
-    own = environ.get("XDG_CONFIG_HOME") or (home and f"{home}/.config")
-    return Path(own) / "dws" if own else None
 
 
 def _is_file(path: Path) -> bool:

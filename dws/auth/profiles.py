@@ -1,6 +1,7 @@
 """The file in which `dws login` saves a gateway's URL and a token for each profile."""
 
 import os
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final, Self
 
@@ -8,7 +9,6 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.cli.settings import user_folder
 from dws.errors import ConfigError
 
 _FILE_NAME: Final = "logins.json"
@@ -62,6 +62,13 @@ class Profiles(Struct, frozen=True):
         return replace(self, logins=logins, default="" if name == self.default else self.default)
 
 
+def user_folder(environ: Mapping[str, str]) -> Path | None:
+    """Return the folder of this user's settings and logins, or None if the user has no home."""
+    home = environ.get("HOME") or environ.get("USERPROFILE")
+    own = environ.get("XDG_CONFIG_HOME") or (home and f"{home}/.config")
+    return Path(own) / "dws" if own else None
+
+
 def profiles_file() -> Path:
     if (folder := user_folder(os.environ)) is None:
         raise ConfigError("there is no folder in which to save a login; set HOME or XDG_CONFIG_HOME")
@@ -80,6 +87,13 @@ def load_profiles() -> Profiles:
         return msgspec.json.decode(path.read_bytes(), type=Profiles)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise ConfigError(f"{path} is damaged ({error}); remove it, and run `dws login` again") from None
+
+
+def saved_token(url: str) -> str:
+    """Return the token that was saved for exactly this URL, or "". DWS_PROFILE chooses among several."""
+    profiles = load_profiles()
+    name = profiles.name_for(url, os.environ.get("DWS_PROFILE", ""))
+    return profiles.logins[name].token if name else ""
 
 
 def save_profiles(profiles: Profiles) -> None:

@@ -1,15 +1,20 @@
-"""The rule that decides whether a command goes to a balancer or to a gateway, and with which token."""
+"""The rule that decides whether a command or program uses a balancer or a gateway, and which token."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from enum import Enum, auto
 from ipaddress import ip_address
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
-from dws.cli.profiles import Profiles
+from dws.auth.profiles import Profiles
 from dws.errors import ConfigError
 from dws.protocol.addresses import EXAMPLE
 from dws.protocol.public_names import is_local_name
+from dws.settings.declarations import DECLARED
+from dws.settings.resolution import Settings
+
+#: The settings that lead to a balancer.
+DIRECT_KEYS: Final = ("balancer", "keys", "key", "serve.data")
 
 
 class LocalCluster(Enum):
@@ -47,6 +52,27 @@ class Destination(NamedTuple):
 
 DIRECT: Final = Destination()
 _USING_LOCAL: Final = "using the cluster that runs on this computer; for the remote one, pass"
+
+
+def read_given(settings: Settings, flags: Mapping[str, object], *, is_deploy: bool = False) -> Given:
+    chosen = {key: settings.get(key, flags[key]) for key in ("profile", "gateway") if key in flags}
+    given = Given(
+        profile_flag=chosen.get("profile", ""),
+        gateway_flag=chosen.get("gateway", ""),
+        direct_flag=next((DECLARED[key].flag for key in DIRECT_KEYS if key in flags), ""),
+        direct_setting=direct_setting(settings),
+        profile=settings.get("profile", flags.get("profile")),
+        token=settings.get("token"),
+        is_deploy=is_deploy,
+    )
+    # An invalid DWS_GATEWAY must not break the commands for which it has no meaning.
+    is_direct = "balancer" in flags if is_deploy else given.direct_flag or given.direct_setting
+    return given if chosen or is_direct else given._replace(gateway=settings.get("gateway"))
+
+
+def direct_setting(settings: Settings) -> str:
+    """Return the variable of a configured balancer, key or data directory, or "" if there is none."""
+    return next((DECLARED[key].variable for key in DIRECT_KEYS if settings.is_set(key)), "")
 
 
 def choose(given: Given, saved: Callable[[], Profiles], local: Callable[[], LocalCluster]) -> Destination:
