@@ -20,7 +20,7 @@ from dws.cli.times import keep_seconds
 from dws.errors import NotAllowed, NotFound, OutcomeUnknown
 from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.records import BUCKETS, UNKNOWN_SERVER, token_of
-from dws.tenancy.validation import checked_key_name, is_bucket
+from dws.tenancy.validation import NEW_BUCKET_RULE, checked_key_name, is_bucket, is_dns_bucket
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -213,8 +213,11 @@ def _warn_of_missing_buckets(session: Session, client: "Client", owner: Principa
         except NotFound:
             shown = output.printable(name)
             effect = ", so uploads over HTTP would be public" if client.bucket("/").public else ""
-            command = command_text(session, "bucket", "create", shown)
-            output.warn(f"there is no bucket {shown!r} yet{effect}; run `{command}`")
+            if is_dns_bucket(name):
+                remedy = f"run `{command_text(session, 'bucket', 'create', name)}`"
+            else:
+                remedy = f"choose another folder, because a new bucket's name must have {NEW_BUCKET_RULE}"
+            output.warn(f"there is no bucket {shown!r} yet{effect}; {remedy}")
 
 
 def _expiry_text(key: "AccessKey") -> str:
