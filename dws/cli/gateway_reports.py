@@ -1,5 +1,6 @@
-"""Asks a gateway to run `dws doctor` or `dws host ls`. dws/web/gateway/reports.py is the other side."""
+"""Asks a gateway for results that need the key file. dws/web/gateway/reports.py is the other side."""
 
+from base64 import b64encode
 from contextlib import ExitStack
 from http.client import HTTPException, HTTPResponse
 from typing import Final
@@ -11,6 +12,7 @@ from dws.cli.session import Session
 from dws.doctor.reports import Answer, Report
 from dws.errors import DwsError, GatewayUnreachable, NotAllowed, NotConfigured, Unreachable
 from dws.protocol.limits import MIB
+from dws.protocol.urls import ALERT_DIGEST, SEALED_URL_FIELD
 from dws.sdk.tunnel.dialing import Connect, Dialer
 
 _RESPONSE_MAX_BYTES: Final = 16 * MIB
@@ -18,13 +20,26 @@ _RESPONSE_MAX_BYTES: Final = 16 * MIB
 
 def fetch_report(session: Session, path: str, kind: type[Answer[Report]]) -> tuple[str, Report]:
     """Return the name of the gateway that made the report at `path`, and the report. Raises DwsError."""
-    url = session.tunnel
     with session.client() as client:
         # This waits for a failover, and explains a wrong URL or key, as in every other command.
         client.status()
         timeout_s = client.timeout_s
+    return _fetch(session, path, kind, {}, timeout_s)
+
+
+def fetch_alert_digest(session: Session, sealed_url: bytes, timeout_s: float) -> str:
+    """Return the digest of an alert URL. The URL is sealed, because a reverse proxy may log headers."""
+    headers = {SEALED_URL_FIELD: b64encode(sealed_url).decode()}
+    return _fetch(session, ALERT_DIGEST, Answer[str], headers, timeout_s)[1]
+
+
+def _fetch(
+    session: Session, path: str, kind: type[Answer[Report]], headers: dict[str, str], timeout_s: float
+) -> tuple[str, Report]:
+    url = session.tunnel
+    headers = headers | {"authorization": f"Bearer {session.token.strip()}", "user-agent": "dws"}
     try:
-        answer = msgspec.json.decode(_get(url, path, session.token.strip(), timeout_s), type=kind)
+        answer = msgspec.json.decode(_get(url, path, headers, timeout_s), type=kind)
     except GatewayUnreachable as error:
         raise Unreachable(str(error)) from None  # the hint for GatewayUnreachable is about deploys
     except (msgspec.DecodeError, UnicodeDecodeError):
@@ -39,9 +54,9 @@ def fetch_report(session: Session, path: str, kind: type[Answer[Report]]) -> tup
     return answer.gateway, answer.report
 
 
-def _get(url: str, path: str, token: str, timeout_s: float) -> bytes:
+def _get(url: str, path: str, headers: dict[str, str], timeout_s: float) -> bytes:
     """Return the body from the first address that accepts the request. Redirects are not followed."""
-    dialer, headers = Dialer(url), {"authorization": f"Bearer {token}", "user-agent": "dws"}
+    dialer = Dialer(url)
 
     def request(connect: Connect, _: bool) -> HTTPResponse:
         # The response keeps the socket open until it is closed too.

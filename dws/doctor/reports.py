@@ -19,7 +19,7 @@ class DoctorReport(Struct):
         return cls(diagnosis, len(status.servers), status.pages)
 
 
-Report = TypeVar("Report", bound=DoctorReport | HostListing)
+Report = TypeVar("Report", bound=DoctorReport | HostListing | str)
 
 
 class Answer(Struct, Generic[Report], omit_defaults=True):

@@ -28,7 +28,10 @@ DOCTOR: Final = "/_dws/doctorz"
 #: tunnel's, so that a reverse proxy needs only one rule.
 DOCTOR_REPORT: Final = "/_dws/tunnel/doctor"
 HOSTS_REPORT: Final = "/_dws/tunnel/hosts"
-REPORTS: Final = (DOCTOR_REPORT, HOSTS_REPORT)
+#: Returns the digest of the alert URL in the header SEALED_URL_FIELD, which is sealed and in base64.
+ALERT_DIGEST: Final = "/_dws/tunnel/alert-digest"
+SEALED_URL_FIELD: Final = "x-dws-sealed-url"
+REPORTS: Final = (DOCTOR_REPORT, HOSTS_REPORT, ALERT_DIGEST)
 METRICS: Final = "/_dws/metrics"
 VERSIONS: Final = "/_dws/version/"
 WHY: Final = "/_dws/why/"

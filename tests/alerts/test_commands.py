@@ -56,8 +56,7 @@ def test_admin_key_manages_receivers_and_reveals_no_url(tmp_path, webhook, uses_
         api = Api(cluster.console, cluster.admin.create_access_key("boss", admin=True).token)
         bad = api.ok("POST", "alerts", url=broken.url, heartbeat=True)["receiver"]["id"]
         assert not alert(cluster, "add", webhook.url, env=env)["is_new"]
-        if not uses_tunnel:  # There the cluster removes the duplicate later; see tests/tunnel/test_audit.py.
-            assert not alert(cluster, "add", "--heartbeat", broken.url, env=env)["is_new"]
+        assert not alert(cluster, "add", "--heartbeat", broken.url, env=env)["is_new"]
         for mistake in (["--heartbeat", webhook.url], [webhook.url, webhook.url], [SECRET]):
             alert(cluster, "add", *mistake, code=exits.USAGE)
         alert(cluster, "rm", webhook.url, code=exits.NOT_FOUND)
@@ -79,7 +78,7 @@ def test_concurrent_additions_without_keys_keep_one_receiver_per_url_and_the_lim
         def add(number):
             with cluster.client() as client:
                 url = f"{webhook.url}/{number // 2}"
-                return complete(add_receiver(calls_of(client), url, is_heartbeat=False, secret=b""))
+                return complete(add_receiver(calls_of(client), url, is_heartbeat=False, digest=url))
 
         assert sum(it.is_new for it in pool.map(add, range(2 * RECEIVERS_MAX))) == RECEIVERS_MAX
         assert "limit: 10" in alert(cluster, "add", webhook.url, code=exits.FAILED)

@@ -7,11 +7,12 @@ import pytest
 
 from dws.auth.keys import ClusterKeys
 from dws.deploy.site import Site
-from dws.doctor.alerts.control import url_of
+from dws.doctor.alerts.control import add_receiver, url_of
 from dws.doctor.alerts.receivers import receivers_of
 from dws.errors import NotAllowed
 from dws.protocol.messages import ABSENT
 from dws.protocol.names import ALERTS_PREFIX, ROSTER_PAGE
+from dws.sdk.audited import local_user
 from dws.tenancy.audit import AuditEntry
 from tests.alerts.receivers import Webhook
 from tests.launcher.launch import launch
@@ -35,7 +36,7 @@ def test_audit_log_and_releases_name_the_access_key(shared_cluster, tmp_path):
             client.remove([name], with_config=True)
         authors = [it.by for it in client.audit_log(since=entry.at)]
         assert authors == [f"{AUTHOR} (unverified: eve)", AUTHOR, AUTHOR]
-        assert [it.by for it in site.releases()] == [AUTHOR]
+        assert [(it.by, it.key_name) for it in site.releases()] == [(local_user(), "laptop")]
 
 
 def test_roster_cannot_be_read(shared_cluster):
@@ -50,9 +51,9 @@ def test_alert_url_is_sealed_and_kept_once(shared_cluster):
         return receivers_of(cluster.admin.list(ALERTS_PREFIX), cluster.admin.status().cluster)
 
     with Webhook() as webhook:
-        cluster.command("alert", "add", webhook.url)
-        runs = [cluster.command("alert", "add", webhook.url, "--json", env=laptop) for _ in range(2)]
-        until(lambda: len(receivers()) == 1, "the other key's duplicate is gone")
+        cluster.admin._complete(add_receiver, webhook.url, is_heartbeat=False, digest="of a replaced key")
+        runs = [cluster.command("alert", "add", webhook.url, "--json", env=it) for it in (laptop, {})]
+        until(lambda: len(receivers()) == 1, "the replaced key's duplicate is gone")
         [stored] = receivers()
         cluster.command("alert", "rm", stored.id, env=laptop)
     assert [json.loads(it.stdout)["is_new"] for it in runs] == [True, False]

@@ -12,6 +12,7 @@ from dws.cli.tenancy.credential_files import credential_text
 
 if TYPE_CHECKING:
     from dws.doctor.alerts.receivers import ReceiverInfo
+    from dws.sdk.client import Client
 
 _EXAMPLES: Final = """\b
 Examples:
@@ -51,7 +52,8 @@ def add(session: Session, /, url: str, heartbeat: bool) -> None:
         raise click.UsageError("give one URL at a time, in quotes")
     url = checked_url(_read_url() if url == "-" else url, is_heartbeat=heartbeat)
     with session.client() as client:
-        added = client._complete(add_receiver, url, is_heartbeat=heartbeat, secret=_secret(session))
+        digest = _digest(session, client, url)
+        added = client._complete(add_receiver, url, is_heartbeat=heartbeat, digest=digest)
     info, verb = added.receiver, "added" if added.is_new else "already added"
     session.print_result(
         to_builtins(added), output.printable(f"{verb} {info.id}: {_use(info)} go to {info.url}")
@@ -112,11 +114,15 @@ def test(session: Session, /, receiver_id: str | None) -> int:
     return exits.FAILED if any(it.error for it in results) else exits.OK
 
 
-def _secret(session: Session) -> bytes:
-    if session.tunnel:
-        # With the key of the other digests, even a revoked caller could check guesses of their passwords.
-        return session.token.encode()
-    return session.key.pair.secret if session.key else b""
+def _digest(session: Session, client: "Client", url: str) -> str:
+    from dws.doctor.alerts.control import seal_url, url_digest
+
+    if not session.tunnel:
+        return url_digest(url, session.key.pair.secret if session.key else b"")
+    from dws.cli.gateway_reports import fetch_alert_digest
+
+    # With the key of the digests, even a revoked caller could check guesses of the receivers' passwords.
+    return fetch_alert_digest(session, client._complete(seal_url, url), client.timeout_s)
 
 
 def _read_url() -> str:

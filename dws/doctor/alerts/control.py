@@ -78,12 +78,31 @@ async def read_state(calls: ClientCalls) -> AlertState:
 
 def url_of(receiver: Receiver, keys: ClusterKeys | None) -> str:
     """Return a receiver's URL with its secrets. Raises IntegrityError if these keys cannot unseal it."""
+    return unseal_url(receiver.sealed, keys)
+
+
+def url_digest(url: str, admin_secret: bytes) -> str:
+    """Hash a URL with the secret of the admin client key, which is empty in a cluster without keys."""
+    # A read key can list the record, and could check guesses of a password against a hash without a key.
+    key = blake3(admin_secret, derive_key_context="dws alert URL 1").digest()
+    return blake3(url.encode(), key=key).hexdigest(16)
+
+
+async def seal_url(calls: ClientCalls, url: str) -> bytes:
+    if not (public_key := await _public_key(calls)):
+        return (_LABEL + url).encode()
+    from dws.auth.sealing import seal
+
+    return seal(_LABEL + url, public_key.encode())
+
+
+def unseal_url(sealed: bytes, keys: ClusterKeys | None) -> str:
     if keys:
         from dws.auth.sealing import unseal
 
-        text = unseal(receiver.sealed, keys.identity)
+        text = unseal(sealed, keys.identity)
     else:
-        text = receiver.sealed.decode(errors="replace")
+        text = sealed.decode(errors="replace")
     if not text.startswith(_LABEL):
         raise IntegrityError(UNSEALABLE)
     return text.removeprefix(_LABEL)
@@ -98,17 +117,19 @@ async def list_receivers(calls: ClientCalls, cluster: bytes = b"") -> list[Recei
 
 
 async def add_receiver(
-    calls: ClientCalls, url: str, *, is_heartbeat: bool, secret: bytes, by: str = ""
+    calls: ClientCalls, url: str, *, is_heartbeat: bool, digest: str, by: str = ""
 ) -> Addition:
-    """Add a URL that `checked_url` has returned, unless the same admin key has added it before.
+    """Add a URL that `checked_url` has returned, unless a receiver has the same `url_digest`.
 
-    `secret` is that of the caller's client key or access key, and is empty in a cluster without keys.
-    If another key has added the URL, the cluster finds that in `remove_duplicates`.
+    If the URL was added before the admin key was replaced, `remove_duplicates` finds that later.
     """
     status = await calls.status()
     if old := nodes_before(status, (0, 6)):
         raise upgrade_refusal("alerts need dws 0.6.0", old)
-    new = _new_receiver(url, is_heartbeat, status.cluster, await _public_key(calls), secret)
+    new = Receiver(
+        os.urandom(4).hex(), masked(url), await seal_url(calls, url), is_heartbeat, cluster=status.cluster,
+        sealed_for=await _public_key(calls), digest=digest, added_at=time.time(),
+    )  # fmt: skip
 
     async def attempt() -> Addition:
         slots = await _read_slots(calls, status.cluster)
@@ -187,20 +208,6 @@ async def _test_results(calls: ClientCalls, cluster: bytes, asked: set[str]) -> 
             return None
         results.append(DeliveryTest(receiver.id, receiver.shown, delivery.test_error))
     return results
-
-
-def _new_receiver(url: str, is_heartbeat: bool, cluster: bytes, sealed_for: str, secret: bytes) -> Receiver:
-    sealed = (_LABEL + url).encode()
-    if sealed_for:
-        from dws.auth.sealing import seal
-
-        sealed = seal(_LABEL + url, sealed_for.encode())
-    # A read key can list the record, and could check guesses of a password against a hash without a key.
-    key = blake3(secret, derive_key_context="dws alert URL 1").digest()
-    return Receiver(
-        os.urandom(4).hex(), masked(url), sealed, is_heartbeat, cluster=cluster, sealed_for=sealed_for,
-        digest=blake3(url.encode(), key=key).hexdigest(16), added_at=time.time(),
-    )  # fmt: skip
 
 
 def _page_for(new: Receiver, slots: _Slots) -> str:

@@ -1,16 +1,19 @@
 """The routes that run `dws doctor` and `dws host ls` for an administrator who reaches only the gateway.
 
-Both need the key file and the hosts' private addresses, so they cannot run on the caller's machine.
+Both need the key file and the hosts' private addresses, so they cannot run on the caller's machine. The
+digest by which `dws alert add` recognizes a URL needs the key file too.
 """
 
 import asyncio
+from base64 import b64decode
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from dws.errors import DwsError, NotAllowed
+from dws.auth.keys import ClusterKeys, admin_key
+from dws.errors import DwsError, IntegrityError, NotAllowed
 from dws.protocol.messages import Error
-from dws.protocol.urls import HOSTS_REPORT
+from dws.protocol.urls import ALERT_DIGEST, HOSTS_REPORT, SEALED_URL_FIELD
 from dws.web.base.auth.permission import Permission
 from dws.web.base.content.builtin_pages import JSON_HEADERS
 from dws.web.base.link import ClusterLink
@@ -45,6 +48,10 @@ class ReportRoutes:
         permission.check_admin(request)
         if request.method == "HEAD":
             raise HttpError(405, f"{path} accepts only GET", (("allow", "GET"),))
+        if path == ALERT_DIGEST:
+            body = await asyncio.to_thread(self._alert_digest, request.headers.get(SEALED_URL_FIELD, ""))
+            with request.response_stream(200, _HEADERS) as stream:
+                return await stream.send_bytes(body)
         # Only a process that has served an administrator holds the checks in memory.
         from dws.doctor.background import Doctor
         from dws.doctor.reports import Answer
@@ -70,3 +77,16 @@ class ReportRoutes:
             finally:
                 run.cancel()
             await stream.send_bytes(msgspec.json.encode(answer))
+
+    def _alert_digest(self, sealed_base64: str) -> bytes:
+        from dws.doctor.alerts.control import unseal_url, url_digest
+        from dws.doctor.reports import Answer
+
+        key_file = self._settings.keys
+        assert key_file is not None  # the caller's admin key was verified
+        try:
+            url = unseal_url(b64decode(sealed_base64), ClusterKeys.load(key_file))
+        except (ValueError, IntegrityError):
+            raise HttpError(400, f"{SEALED_URL_FIELD} must be an alert URL sealed for this cluster") from None
+        digest = url_digest(url, admin_key(key_file).pair.secret)
+        return msgspec.json.encode(Answer(self._settings.name, digest))

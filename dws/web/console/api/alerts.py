@@ -30,8 +30,9 @@ async def add_receiver(call: Call) -> control.Addition:
     new, key_file = await call.body(_NewReceiver), call.services.key_file
     url = await asyncio.to_thread(checked_url, new.url, is_heartbeat=new.heartbeat)
     secret = (await asyncio.to_thread(admin_key, key_file)).pair.secret if key_file else b""
+    digest = control.url_digest(url, secret)
     return await control.add_receiver(
-        call.client, url, is_heartbeat=new.heartbeat, secret=secret, by=call.caller.author
+        call.client, url, is_heartbeat=new.heartbeat, digest=digest, by=call.caller.author
     )
 
 
