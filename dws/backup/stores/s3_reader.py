@@ -4,17 +4,13 @@ An import makes a request for each object, and botocore's client would use more 
 servers together. The settings, the retries and the explanations of errors are those of `S3Client`.
 """
 
-import hmac
 import os
 import re
-import socket
 import ssl
 import threading
 import time
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack
-from functools import lru_cache, partial
-from hashlib import sha256
+from functools import partial
 from html import unescape
 from http import HTTPStatus
 from http.client import HTTPException
@@ -25,18 +21,17 @@ from xml.etree.ElementTree import Element, ParseError, fromstring
 from botocore.exceptions import ClientError, EndpointConnectionError
 from botocore.parsers import ResponseParserError
 
+from dws.access.sigv4 import ALGORITHM, DATE_FORMAT, EMPTY_SHA256, canonical_query, request_hash, signing_key
 from dws.backup.stores.http_connection import HttpConnection
 from dws.backup.stores.s3_access import S3Access
 from dws.backup.stores.s3_client import Retrier, RetryPolicy
 from dws.errors import ConfigError, GatewayUnreachable
 from dws.protocol.limits import MIB
-from dws.sdk.tunnel.forward_proxy import parse_proxy, proxy_url
+from dws.sdk.tunnel.forward_proxy import open_stream, parse_proxy, proxy_url
 from dws.sdk.tunnel.trust import tls_context
 
 _Result = TypeVar("_Result")
 
-_ALGORITHM: Final = "AWS4-HMAC-SHA256"
-_EMPTY_SHA256: Final = sha256().hexdigest()
 _REGION: Final = re.compile(r"[\w-]{1,64}", re.ASCII)
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 _IDLE_MAX: Final = 64
@@ -166,18 +161,13 @@ class S3Reader:
         host, port = url.hostname or "", url.port or _DEFAULT_PORTS[url.scheme]
         through = proxy_url(host, port, os.environ) if self._tls else ""
         proxy = parse_proxy(through, host) if through else None
-        with ExitStack() as stack:
-            try:
-                address = (proxy.host, proxy.port) if proxy else (host, port)
-                stream = stack.enter_context(socket.create_connection(address, self.policy.timeout_s))
-                stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                if proxy:
-                    proxy.connect(stream, host, port)
-            except (OSError, UnicodeError, HTTPException, GatewayUnreachable) as error:
-                raise EndpointConnectionError(endpoint_url=origin, error=error) from error
-            if self._tls:
+        try:
+            stream = open_stream(host, port, proxy, self.policy.timeout_s)
+        except (OSError, UnicodeError, HTTPException, GatewayUnreachable) as error:
+            raise EndpointConnectionError(endpoint_url=origin, error=error) from error
+        if self._tls:
+            with stream:  # this closes the socket only if TLS has not taken it over
                 stream = self._tls.wrap_socket(stream, server_hostname=host)
-            stack.pop_all()
         return HttpConnection(stream, origin)
 
 
@@ -209,33 +199,22 @@ def _signed_head(access: S3Access, origin: str, region: str, request: Request) -
     """Return a request as HTTP, with AWS Signature Version 4."""
     url, method = urlsplit(origin), "HEAD" if request.is_head else "GET"
     path = url.path + quote(f"/{request.bucket}/{request.key}" if request.key else f"/{request.bucket}")
-    query = "&".join(f"{name}={quote(value, safe='')}" for name, value in sorted(request.query.items()))
-    date = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+    query = canonical_query(request.query)
+    date = time.strftime(DATE_FORMAT, time.gmtime())
     host = url.netloc.removesuffix(f":{_DEFAULT_PORTS[url.scheme]}")
-    signed = {"host": host, "x-amz-content-sha256": _EMPTY_SHA256, "x-amz-date": date}
+    signed = {"host": host, "x-amz-content-sha256": EMPTY_SHA256, "x-amz-date": date}
     if access.session_token:
         signed["x-amz-security-token"] = access.session_token
     names, scope = ";".join(signed), f"{date[:8]}/{region}/s3/aws4_request"
-    lines = [f"{name}:{value}" for name, value in signed.items()]
-    canonical = "\n".join([method, path, query, *lines, "", names, _EMPTY_SHA256])
-    text = f"{_ALGORITHM}\n{date}\n{scope}\n{sha256(canonical.encode()).hexdigest()}"
-    signer = _signer(access.secret_access_key, scope).copy()
-    signer.update(text.encode())
+    hashed = request_hash(method, path, query, names, signed, EMPTY_SHA256)
+    signature = signing_key(access.secret_access_key, scope).sign(date, hashed)
     credential = f"Credential={access.access_key_id}/{scope}"
     headers = {
         **signed,
         **request.headers,
-        "authorization": f"{_ALGORITHM} {credential}, SignedHeaders={names}, Signature={signer.hexdigest()}",
+        "authorization": f"{ALGORITHM} {credential}, SignedHeaders={names}, Signature={signature}",
         "accept-encoding": "identity",
         "user-agent": "dws",
     }
     fields = "".join([f"{name}: {value}\r\n" for name, value in headers.items()])
     return f"{method} {path}{'?' if query else ''}{query} HTTP/1.1\r\n{fields}\r\n".encode()
-
-
-@lru_cache(16)
-def _signer(secret_key: str, scope: str) -> hmac.HMAC:
-    key = f"AWS4{secret_key}".encode()
-    for part in scope.split("/"):
-        key = hmac.digest(key, part.encode(), "sha256")
-    return hmac.new(key, digestmod="sha256")

@@ -17,7 +17,7 @@ from dws.errors import GatewayUnreachable, NotAllowed, Unreachable
 from dws.protocol.limits import KIB
 from dws.runtime.background import in_background
 from dws.runtime.dns import UNKNOWN_HOST
-from dws.sdk.tunnel.forward_proxy import Proxy, parse_proxy, proxy_url
+from dws.sdk.tunnel.forward_proxy import Proxy, open_stream, parse_proxy, proxy_url
 from dws.sdk.tunnel.trust import tls_context, tls_error
 
 #: How long an address is tried alone before the next one joins it, as in Happy Eyeballs (RFC 8305).
@@ -100,11 +100,7 @@ class Dialer:
         self, address: str, proxy: Proxy | None, context: Future[ssl.SSLContext] | None, timeout_s: float
     ) -> socket.socket:
         with ExitStack() as stack:
-            port = proxy.port if proxy else self._port
-            stream = stack.enter_context(socket.create_connection((address, port), timeout_s))
-            stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            if proxy:
-                proxy.connect(stream, self._host, self._port)
+            stream = stack.enter_context(open_stream(self._host, self._port, proxy, timeout_s, address))
             if context:
                 try:
                     stream = context.result().wrap_socket(stream, server_hostname=self._host)

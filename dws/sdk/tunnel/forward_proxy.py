@@ -2,10 +2,11 @@
 
 from base64 import b64encode
 from collections.abc import Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from http.client import HTTPResponse
 from ipaddress import ip_address, ip_network
-from socket import socket
+from socket import IPPROTO_TCP, TCP_NODELAY, create_connection, socket
 from urllib.parse import unquote_to_bytes, urlsplit
 
 from dws.errors import ConfigError, GatewayUnreachable
@@ -38,6 +39,18 @@ class Proxy:
             raise ConfigError(f"{failure}; give it a valid login, as in http://USER:PASSWORD@HOST:PORT")
         kind = GatewayUnreachable if status >= 500 or status in (408, 429) else ConfigError
         raise kind(f"{failure}; check that the proxy can reach that address, or add {host} to NO_PROXY")
+
+
+def open_stream(host: str, port: int, proxy: Proxy | None, timeout_s: float, address: str = "") -> socket:
+    """Return a TCP connection to a server. `address` selects an IP address of the proxy or the server."""
+    peer, peer_port = (proxy.host, proxy.port) if proxy else (host, port)
+    with ExitStack() as stack:
+        stream = stack.enter_context(create_connection((address or peer, peer_port), timeout_s))
+        stream.setsockopt(IPPROTO_TCP, TCP_NODELAY, 1)
+        if proxy:
+            proxy.connect(stream, host, port)
+        stack.pop_all()
+    return stream
 
 
 def proxy_url(host: str, port: int, environment: Mapping[str, str]) -> str:

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Final, NamedTuple
 
 from dws.access.principal import FrontEnd, Principal
+from dws.access.sigv4 import ALGORITHM
 from dws.auth.keyring import Keyring
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import AccessKey, BadToken
@@ -104,14 +105,12 @@ def _head_signature(exchange: Exchange, target: Target) -> Unverified | None:
         return signatures_v2.from_query(exchange, target, now)
     if not in_header:
         return None
-    if in_header[0].startswith(signatures.ALGORITHM):
+    if in_header[0].startswith(ALGORITHM):
         return signatures.from_header(in_header[0], exchange, target, now)
     if in_header[0].startswith("AWS "):
         return signatures_v2.from_header(in_header[0], exchange, target, now)
     # This is AWS's exact wording, which clients recognize.
-    text = (
-        f"The authorization mechanism you have provided is not supported. Please use {signatures.ALGORITHM}."
-    )
+    text = f"The authorization mechanism you have provided is not supported. Please use {ALGORITHM}."
     raise S3Error("InvalidRequest", text)
 
 

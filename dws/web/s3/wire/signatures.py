@@ -9,12 +9,12 @@ import re
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from functools import lru_cache, partial
-from hashlib import sha256
 from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import quote, unquote_to_bytes
 
 from msgspec import Struct
 
+from dws.access.sigv4 import ALGORITHM, DATE_FORMAT, EMPTY_SHA256, canonical_query, request_hash, signing_key
 from dws.web.s3.wire.errors import S3Error
 from dws.web.server.request_fields import HeaderFields
 
@@ -24,9 +24,7 @@ if TYPE_CHECKING:  # these load the HTTP server, which `dws import` must do with
 
 UNSIGNED_PAYLOAD: Final = "UNSIGNED-PAYLOAD"
 PAYLOAD_FIELD: Final = "x-amz-content-sha256"
-ALGORITHM: Final = "AWS4-HMAC-SHA256"
 
-_EMPTY_SHA256: Final = sha256().hexdigest()
 _SKEW_S: Final = 900
 _PRESIGNED_MAX_S: Final = 7 * 86_400
 _AUTHORIZATION: Final = re.compile(
@@ -35,7 +33,6 @@ _AUTHORIZATION: Final = re.compile(
 _CREDENTIAL: Final = re.compile(r"([!-~]+?)/([0-9]{8}/[\w.-]{0,64}/s3/aws4_request)", re.ASCII)
 _NAMES: Final = re.compile(r"[!-~]+")
 _PLAIN_PATH: Final = re.compile(r"[\w/.~-]*", re.ASCII)
-_SPACES: Final = re.compile(r"[ \t]+")
 _CACHE_SIZE: Final = 1024
 
 
@@ -70,25 +67,27 @@ class SignatureChain:
     """Verifies a request's signature, then the chained signatures of its body chunks. Raises S3Error."""
 
     def __init__(self, signature: Signature, secret_key: str) -> None:
-        self._keyed = _keyed(secret_key, signature.scope)
+        self._key = signing_key(secret_key, signature.scope)
         self._first = signature
         self._last = signature.value
 
     def check_head(self, method: str, raw_path: str, query: Mapping[str, str], fields: HeaderFields) -> None:
         first = self._first
-        rest = f"{_canonical_query(query)}\n{_canonical_fields(first.names, fields)}\n{first.names}"
+        _check_signed(first.names, fields)
         # Some clients sign the path as they send it, others as AWS would have encoded it.
         paths = (
             [raw_path] if _PLAIN_PATH.fullmatch(raw_path) else [raw_path, quote(unquote_to_bytes(raw_path))]
         )
         for path in paths:
-            canonical = f"{method}\n{path}\n{rest}\n{first.payload}".encode("latin-1", "replace")
-            if self._is_valid("", sha256(canonical).hexdigest(), first.value):
+            hashed = request_hash(
+                method, path, canonical_query(query), first.names, joined(fields), first.payload
+            )
+            if self._is_valid("", hashed, first.value):
                 return
         raise mismatch("Send every signed header unchanged. A proxy must not rewrite Host or the path")
 
     def check_chunk(self, sha256_hex: str, given: str) -> None:
-        self._check_next("-PAYLOAD", f"{_EMPTY_SHA256}\n{sha256_hex}", given)
+        self._check_next("-PAYLOAD", f"{EMPTY_SHA256}\n{sha256_hex}", given)
 
     def check_trailer(self, sha256_hex: str, given: str) -> None:
         self._check_next("-TRAILER", sha256_hex, given)
@@ -99,9 +98,7 @@ class SignatureChain:
         self._last = given
 
     def _is_valid(self, kind: str, hashes: str, given: str) -> bool:
-        keyed = self._keyed.copy()
-        keyed.update(f"{ALGORITHM}{kind}\n{self._first.date}\n{self._first.scope}\n{hashes}".encode())
-        return given.isascii() and hmac.compare_digest(keyed.hexdigest(), given)
+        return given.isascii() and hmac.compare_digest(self._key.sign(self._first.date, hashes, kind), given)
 
 
 def mismatch(hint: str) -> S3Error:
@@ -125,9 +122,7 @@ def from_header(authorization: str, exchange: "Exchange", target: "Target", now:
     credential, names, value = match.groups()
     date = fields.get("x-amz-date", "")
     check_skew(_seconds(date), now)
-    signature = _signature(
-        malformed, credential, date, names, fields.get(PAYLOAD_FIELD, _EMPTY_SHA256), value
-    )
+    signature = _signature(malformed, credential, date, names, fields.get(PAYLOAD_FIELD, EMPTY_SHA256), value)
     return Unverified(signature.access_key, signature.payload, partial(_verify, signature, exchange, target))
 
 
@@ -162,9 +157,8 @@ def from_form(fields: Mapping[str, str]) -> Unverified:
         )
 
     def verify(secret_key: str) -> None:
-        keyed = _keyed(secret_key, match[2]).copy()
-        keyed.update(fields["policy"].encode())
-        if not hmac.compare_digest(keyed.hexdigest().encode(), fields.get("x-amz-signature", "").encode()):
+        expected = signing_key(secret_key, match[2]).sign_text(fields["policy"])
+        if not hmac.compare_digest(expected.encode(), fields.get("x-amz-signature", "").encode()):
             raise mismatch("The form's policy must be sent exactly as it was signed")
 
     return Unverified(match[1], UNSIGNED_PAYLOAD, verify)
@@ -188,36 +182,16 @@ def _signature(malformed: str, credential: str, date: str, names: str, payload: 
 @lru_cache(_CACHE_SIZE)
 def _seconds(date: str) -> float:
     try:
-        return datetime.strptime(date, "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC).timestamp()
+        return datetime.strptime(date, DATE_FORMAT).replace(tzinfo=UTC).timestamp()
     except ValueError:
         raise S3Error("AccessDenied", "X-Amz-Date must be a time such as 20260131T235959Z") from None
 
 
-@lru_cache(_CACHE_SIZE)
-def _keyed(secret_key: str, scope: str) -> hmac.HMAC:
-    """Return a cached HMAC initialized with the signing key. Callers must copy it before use."""
-    key = f"AWS4{secret_key}".encode()
-    for part in scope.split("/"):
-        key = hmac.digest(key, part.encode(), "sha256")
-    return hmac.new(key, digestmod="sha256")
-
-
-def _canonical_query(query: Mapping[str, str]) -> str:
-    if not query:
-        return ""
-    pairs = sorted((quote(name, safe=""), quote(value, safe="")) for name, value in query.items())
-    return "&".join(f"{name}={value}" for name, value in pairs if name != "X-Amz-Signature")
-
-
-def _canonical_fields(names: str, fields: HeaderFields) -> str:
-    # Deduplicate the names. Otherwise a request could multiply the work by listing a long header many times.
-    signed = dict.fromkeys(names.split(";"))
+def _check_signed(names: str, fields: HeaderFields) -> None:
+    signed = set(names.split(";"))
     for name in fields:
         if name not in signed and (name == "host" or name.startswith("x-amz-")) and name != PAYLOAD_FIELD:
             raise S3Error("AccessDenied", f"the header {name} is not signed")
-    values = joined(fields)
-    lines = "".join([f"{name}:{values.get(name, '')}\n" for name in signed])
-    return _SPACES.sub(" ", lines) if "  " in lines or "\t" in lines else lines
 
 
 def joined(fields: HeaderFields) -> HeaderFields:
