@@ -68,7 +68,7 @@ class S3Server(NamedTuple):
 
 
 @contextmanager
-def minio_server(directory: Path) -> Iterator[S3Server]:
+def minio_server(directory: Path, **variables: str) -> Iterator[S3Server]:
     """Run MinIO and yield it with its root key. Skip the test if MinIO is not installed."""
     if not shutil.which("minio"):
         pytest.skip("needs minio (conda-forge: minio-server)")
@@ -76,7 +76,7 @@ def minio_server(directory: Path) -> Iterator[S3Server]:
     address, secret = f"127.0.0.1:{free_port()}", secrets.token_hex(16)
     environment = {
         "PATH": os.environ["PATH"], "HOME": str(directory), "MINIO_UPDATE": "off", "MINIO_BROWSER": "off",
-        "MINIO_ROOT_USER": "root", "MINIO_ROOT_PASSWORD": secret,
+        "MINIO_ROOT_USER": "root", "MINIO_ROOT_PASSWORD": secret, **variables,
     }  # fmt: skip
     command = ["minio", "server", "--quiet", "--address", address, directory / "data"]
     with subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL) as process:

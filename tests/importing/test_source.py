@@ -22,6 +22,7 @@ from tests.backup.s3_proxy import QUICK, Proxy, error
 from tests.launcher.launch import shared
 from tests.minio_server import S3Server, minio_server
 from tests.ports import free_port
+from tests.waiting import until
 
 slow = pytest.mark.slow
 UNTIL = datetime(2090, 1, 1, tzinfo=UTC)
@@ -272,3 +273,23 @@ def test_absent_setting_differs_from_absent_bucket(proxied: Source, bucket: Sour
     assert bucket.name in proxied.listing().created_at
     with pytest.raises(NotFound, match="s3://absent does not exist"):
         versions_of(proxied.bucket("absent"))
+
+
+@slow
+def test_keys_that_minio_hides_below_an_object_cause_a_warning(tmp_path) -> None:
+    with (
+        minio_server(tmp_path, MINIO_SCANNER_SPEED="fastest") as minio,
+        closing(Source(minio.access)) as opened,
+    ):
+        plain, hiding = opened.bucket(minio.bucket()), opened.bucket(minio.bucket())
+        for bucket, keys in ((plain, "a/ a/b"), (hiding, "a a/b")):
+            for key in keys.split():
+                minio.call(bucket.name, "put_object", Key=key, Body=b"")
+        assert (len(versions_of(plain)), len(versions_of(hiding))) == (2, 1)
+        assert hiding.hides("a/b") and not hiding.hides("a/c")
+        warnings: list[str] = []
+        until(
+            lambda: hiding.warn_of_hidden_keys(warnings.append) or warnings, "MinIO has counted", every_s=0.5
+        )
+        plain.warn_of_hidden_keys(warnings.append)
+        assert len(warnings) == 1 and "counted 2 keys, but lists 1" in warnings[0]

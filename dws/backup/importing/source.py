@@ -19,6 +19,7 @@ from dws.backup.importing.source_documents import (
     grouped_by_key,
     labels_in,
     parse_buckets,
+    parse_key_counts,
     parse_lock,
     parse_page,
     parse_tags,
@@ -85,6 +86,8 @@ class SourceBucket:
         self._failures_in_a_row = 0
         self._may_read_tags: bool | None = None
         self._supports_tags = True
+        self._is_minio = False
+        self._listed_keys = 0
 
     def identity(self) -> str:
         """Return a text that differs for another server, and for a bucket that was created anew."""
@@ -109,7 +112,47 @@ class SourceBucket:
 
     def keys(self) -> Iterator[SourceKey]:
         """Yield the keys in the order of their UTF-8 bytes, which is also the order of Python's strings."""
-        return grouped_by_key(self._versions(), self.name)
+        count = 0
+        for key in grouped_by_key(self._versions(), self.name):
+            count += 1
+            self._is_minio |= key.versions[0].listed_labels is not None
+            yield key
+        self._listed_keys = count
+
+    def hides(self, key: str) -> bool:
+        """Return True if a key that the listing lacks still exists. See `warn_of_hidden_keys`."""
+        if not (self._is_minio and "/" in key):
+            return False
+        try:
+            self._fetch("read", Request("head_object", self.name, key, is_head=True), bytes)
+        except (StoreError, IntegrityError) as error:
+            if refusal_behind(error)[0] != HTTPStatus.NOT_FOUND:
+                raise
+            return False
+        return True
+
+    def warn_of_hidden_keys(self, warn: Callable[[str], None]) -> None:
+        """Warn if MinIO has counted more keys than the latest complete listing had.
+
+        No listing shows `a/b` while an object `a` exists, not even one of `a/`. On a single drive, MinIO's
+        scanner counts such keys. Its count can be old, so a difference is no proof of an omission.
+        """
+        if not self._is_minio:
+            return
+        request = Request("get_account_info", "minio", "admin/v3/accountinfo")
+        once = self._reader.policy._replace(attempts=1)
+        try:
+            counted = self._fetch("count the keys of", request, parse_key_counts, once).get(self.name, 0)
+        except DwsError as error:
+            warn(f"keys that MinIO does not list may be missing: {error}")
+            return
+        if counted > self._listed_keys:
+            warn(
+                f"s3://{self.name}: MinIO last counted {counted:,} keys, but lists {self._listed_keys:,}."
+                " Unless keys were deleted recently, the others are not imported: MinIO hides a key such as"
+                " a/b while an object a exists. In MinIO's data directory, look for an xl.meta below the"
+                " folder of another xl.meta, and copy those keys by name with `aws s3 cp`"
+            )
 
     def open(self, version: SourceVersion) -> SourceContent:
         """Start to download exactly this version. The result is a context manager."""

@@ -9,6 +9,8 @@ from typing import Final, NamedTuple
 from urllib.parse import parse_qsl, unquote_plus
 from xml.etree.ElementTree import Element
 
+import msgspec
+
 from dws.backup.importing.source_versions import NULL_VERSION, Labels, SourceKey, SourceVersion
 from dws.backup.stores.interface import StoreError
 from dws.backup.stores.s3_reader import parse_xml
@@ -32,6 +34,23 @@ class ListingPage(NamedTuple):
 
     versions: list[SourceVersion]
     following: dict[str, str]
+
+
+class _BucketUsage(msgspec.Struct):
+    name: str
+    objects: int
+
+
+class _AccountInfo(msgspec.Struct, rename="pascal"):
+    buckets: list[_BucketUsage] | None
+
+
+def parse_key_counts(body: bytes) -> dict[str, int]:
+    """Return the number of keys in each bucket, from the account information that MinIO gives any user."""
+    try:
+        return {it.name: it.objects for it in msgspec.json.decode(body, type=_AccountInfo).buckets or ()}
+    except msgspec.DecodeError as error:
+        raise ValueError(f"invalid account information: {error}") from error
 
 
 def parse_buckets(body: bytes) -> BucketListing:
