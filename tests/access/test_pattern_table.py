@@ -49,9 +49,10 @@ def test_anonymous_reads_follow_the_pattern_table(cluster):
     assert_table("pattern_table.txt", rows)
 
 
-def test_long_list_of_objects_never_leaves_the_whole_bucket_public(cluster):
+@pytest.mark.parametrize("count", [200, 2000])
+def test_long_list_of_objects_never_leaves_the_whole_bucket_public(cluster, count):
     bucket, owner = cluster.bucket(public=True), named_sender(cluster, write=["/"])
-    keys = [f"{number:040}" for number in range(200)]
+    keys = [f"{number:040}" for number in range(count)]
     refusal = open_keys(owner, bucket, *keys)
     assert refusal.status == 400 and b"was removed" in refusal.body
     assert not cluster.admin.bucket(bucket).public

@@ -75,7 +75,7 @@ def test_usual_script_works_with_mc(root, tmp_path):
         "admin user rm root app": "dws access-key revoke",
         "admin config get root region": "dws config",
         "quota set root/media --size 1GiB": "dws bucket set BUCKET --quota",
-        "anonymous set upload root/media": "dws access-key create",
+        "anonymous set public root/media": "dws access-key create",
         "rm --purge --force root/media/hello.txt": "dws rm -r",
     }.items():
         assert advice in run(mc, *command.split(), status=1)

@@ -1,12 +1,16 @@
 """Which bucket policies are accepted, and what they open."""
 
+import json
+
 import pytest
 
+from dws.access.public_access import PublicAccess
 from dws.access.visibility import Visibility, visibility
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import Bucket
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.policy_documents import public_access
+from dws.web.s3.wire.settings.refused_policies import access_after_refusal
 from tests.tenancy.test_config import stored
 
 ARN = "arn:aws:s3:::b"
@@ -109,3 +113,34 @@ def test_bucket_settings_determine_anonymous_access_over_s3_and_http(
 def test_refusal_of_anonymous_writes_names_the_commands_to_use(action: str) -> None:
     with pytest.raises(S3Error, match=r"set download ALIAS/b`.*`dws access-key create NAME --objects /b/`"):
         public_access({"Statement": READ | {"Action": ["s3:GetBucketLocation", action]}}, "b")
+
+
+DENY = READ | {"Effect": "Deny"}
+
+
+@pytest.mark.parametrize(
+    ("before", "statements", "after"),
+    [
+        ("*", [READ, DENY | {"Resource": f"{ARN}/secret/*"}], ""),
+        ("a/* b/*", [READ, DENY | {"Resource": f"{ARN}/a/secret"}], "b/*"),
+        ("*", [READ | {"Condition": {"IpAddress": {"aws:SourceIp": "10.0.0.0/8"}}}], ""),
+        ("*", [READ | {"Principal": {"AWS": "arn:aws:iam::1:user/ann"}}], ""),
+        ("*", [READ | {"Resource": f"{ARN}/?.png"}], ""),
+        ("*", [READ | {"Action": "s3:PutObject"}], ""),
+        ("a/*", [READ | {"Action": "s3:*"}], "a/*"),
+        ("*", [READ | {"Action": ["s3:GetObject", "s3:PutObject"]}], "*"),
+        ("*", [READ, DENY | {"Action": "s3:DeleteObject"}], "*"),
+        ("*", [READ, DENY | {"Condition": {"Bool": {"aws:SecureTransport": "false"}}}], "*"),
+        ("*", [READ | {"Action": "s3:GetObjet"}], "*"),
+        ("*", [READ | {"Effect": "allow"}], "*"),
+        ("*", [READ | {"Principal": {"aws": "*"}}], "*"),
+        ("*", [READ | {"Resource": f"{ARN}x/*"}], "*"),
+        ("*", [READ | {"Resource": ARN}], "*"),
+        ("*", [], "*"),
+    ],
+)
+def test_refused_policy_ends_only_the_access_that_it_would_have_limited(before, statements, after):
+    document = json.dumps({"Statement": statements}).encode()
+    assert access_after_refusal(PublicAccess.of(before.split()), document, "b") == PublicAccess.of(
+        after.split()
+    )

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from itertools import product
 from typing import Final, NamedTuple
 
-from dws.access.path_patterns import chunks_overlap, matches_wildcards
+from dws.access.path_patterns import matches_wildcards
 from dws.access.public_access import PublicAccess
 from dws.backup.importing.omissions import Omission
 from dws.web.s3.wire.errors import S3Error
@@ -14,15 +14,14 @@ from dws.web.s3.wire.policy_documents import (
     GET,
     LIST,
     LOCATE,
-    PLACEHOLDER,
     UnsupportedPolicy,
     access_of,
     as_list,
     parse_policy,
     policy_for,
 )
+from dws.web.s3.wire.settings.refused_policies import Statement, texts_in, without_denied
 
-_Statement = dict[str, object]
 _CARRIED: Final = (GET, LIST, LOCATE)
 
 
@@ -48,7 +47,7 @@ def read_policy(document: bytes | None, bucket: str) -> ReadPolicy:
     return ReadPolicy(access, _text_of(access, document, bucket) if any(access) else "", omissions)
 
 
-def _narrowed(statements: list[_Statement], bucket: str) -> tuple[PublicAccess, list[str]]:
+def _narrowed(statements: list[Statement], bucket: str) -> tuple[PublicAccess, list[str]]:
     """Return what the statements certainly allow, and a sentence about each part that is left out."""
     grants, denials, reasons = [], [], []
     for number, statement in enumerate(statements, 1):
@@ -56,7 +55,7 @@ def _narrowed(statements: list[_Statement], bucket: str) -> tuple[PublicAccess, 
         if statement.get("Effect") != "Allow":
             denials.append((label, statement))
             continue
-        if others := [it for it in _texts(statement.get("Action")) if it not in _CARRIED]:
+        if others := [it for it in texts_in(statement.get("Action")) if it not in _CARRIED]:
             reasons.append(
                 f"{label} allows {', '.join(sorted(others)):.300}, but visitors can only download and list"
             )
@@ -68,7 +67,7 @@ def _narrowed(statements: list[_Statement], bucket: str) -> tuple[PublicAccess, 
                 reasons.append(f"a permission of {label} is left out: {cause}")
     access = PublicAccess.union(grants)
     for label, statement in denials:
-        before, access = access, _without(access, statement, bucket)
+        before, access = access, without_denied(access, statement, bucket)
         lost = [repr(it) for it in before.resources if it not in access.resources]
         lost += ["listings"] if before.listable != access.listable else []
         effect = f", so these stay private: {', '.join(lost)}" if lost else ""
@@ -76,9 +75,9 @@ def _narrowed(statements: list[_Statement], bucket: str) -> tuple[PublicAccess, 
     return access, reasons
 
 
-def _single_grants(statement: _Statement, bucket: str) -> Iterator[_Statement]:
+def _single_grants(statement: Statement, bucket: str) -> Iterator[Statement]:
     """Split an Allow statement by action and resource, so that an unsupported part spares the others."""
-    actions, resources = _texts(statement.get("Action")), _texts(statement.get("Resource"))
+    actions, resources = texts_in(statement.get("Action")), texts_in(statement.get("Resource"))
     if not (actions and resources):
         yield statement
     own = ARN + bucket
@@ -90,27 +89,6 @@ def _single_grants(statement: _Statement, bucket: str) -> Iterator[_Statement]:
             yield statement | {"Action": GET, "Resource": f"{own}/*" if has_all_keys else resource}
 
 
-def _without(access: PublicAccess, denial: _Statement, bucket: str) -> PublicAccess:
-    """Drop each grant that a Deny may touch. Its Principal, Condition and exceptions count as matching."""
-    actions, resources = (
-        [PLACEHOLDER.sub("*", it) for it in _texts(denial.get(name))] or ["*"]
-        for name in ("Action", "Resource")
-    )
-
-    def denies(action: str) -> bool:
-        return any(matches_wildcards(it.lower(), action.lower()) for it in actions)
-
-    readable = access.resources
-    # In MinIO, s3:GetObjectVersion includes s3:GetObject, and the resource `b/a` includes the key `a/`.
-    if denies(GET) or denies(f"{GET}Version"):
-        folders = [f"{it}/" for it in resources if "/" in it and "*" not in it]
-        for denied in (it.split("*") for it in resources + folders):
-            readable = tuple(
-                it for it in readable if not chunks_overlap(denied, f"{ARN}{bucket}/{it}".split("*"))
-            )
-    return PublicAccess.of(readable, () if denies(LIST) else access.listable)
-
-
 def _text_of(access: PublicAccess, document: bytes, bucket: str) -> str:
     """Return the source's policy if it says exactly `access`, or else a new policy that does."""
     try:
@@ -118,7 +96,3 @@ def _text_of(access: PublicAccess, document: bytes, bucket: str) -> str:
     except S3Error:
         stated, text = None, ""
     return text if stated == access else policy_for(access, bucket)
-
-
-def _texts(value: object) -> list[str]:
-    return [it for it in as_list(value) if isinstance(it, str)]

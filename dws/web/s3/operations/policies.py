@@ -1,18 +1,19 @@
 """The S3 operations on bucket policies."""
 
+import asyncio
 from typing import Final
 
 from dws.access.public_access import PublicAccess
 from dws.access.visibility import Visibility, is_listable, published_at
-from dws.errors import BadRequest
-from dws.protocol.limits import KIB
-from dws.tenancy.records import check_bucket_size
+from dws.errors import BadRequest, DwsError
+from dws.protocol.limits import KIB, MIB
+from dws.tenancy.records import Bucket, check_bucket_size
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.responses import respond_xml
 from dws.web.s3.context.storage import Storage
 from dws.web.s3.operations.bucket_settings import read_settings
 from dws.web.s3.operations.visibility import publish
-from dws.web.s3.wire.errors import S3Error
+from dws.web.s3.wire.errors import S3Error, s3_error
 from dws.web.s3.wire.policy_documents import (
     ARN,
     BY_DEFAULT,
@@ -24,9 +25,15 @@ from dws.web.s3.wire.policy_documents import (
     policy_for,
     policy_text,
 )
+from dws.web.s3.wire.settings.refused_policies import access_after_refusal
 from dws.web.s3.wire.xml import fields
 
 _POLICY_MAX_BYTES: Final = 20 * KIB
+#: A policy that is too large is still read up to this size, to learn what it would have closed.
+_EXAMINED_MAX_BYTES: Final = MIB
+#: These errors concern the policy, and not the sender's rights or an outage.
+_REFUSED_STATUSES: Final = (400, 409, 501)
+_SHORTEN: Final = "Name the objects with a prefix or *"
 
 
 async def get_policy(storage: Storage, request: S3Request) -> None:
@@ -49,28 +56,50 @@ async def get_policy(storage: Storage, request: S3Request) -> None:
 
 
 async def put_policy(storage: Storage, request: S3Request) -> None:
-    access, policy = parse_policy(await request.body.whole(_POLICY_MAX_BYTES), request.bucket)
-    if access.patterns and "" not in access.readable:
-        await _close_if_too_large(storage, request, access, policy)
-    await publish(storage, request, access, policy)
+    document = b""
+    try:
+        document = await request.body.whole(_EXAMINED_MAX_BYTES)
+        if len(document) > _POLICY_MAX_BYTES:
+            text = f"the policy has {len(document):,} bytes (limit: {_POLICY_MAX_BYTES:,}). {_SHORTEN}"
+            raise S3Error("MaxMessageLengthExceeded", text)
+        access, policy = parse_policy(document, request.bucket)
+        if access.patterns:
+            _check_size(access.applied_to(await read_settings(storage, request), policy))
+        await publish(storage, request, access, policy)
+    except (S3Error, DwsError) as error:
+        refusal = error if isinstance(error, S3Error) else s3_error(error)
+        if refusal.status not in _REFUSED_STATUSES:
+            raise
+        outcome = await _restrict(storage, request, document)
+        raise S3Error(refusal.code, f"{refusal}. {outcome}", refusal.headers, refusal.status) from error
     request.respond(204)
 
 
-async def _close_if_too_large(
-    storage: Storage, request: S3Request, access: PublicAccess, policy: str
-) -> None:
-    """End a bucket's unlimited public access and raise S3Error, if its narrower policy cannot be stored.
-
-    Some applications test their rights by opening the whole bucket, and then name each public object.
-    """
-    if not (settings := await read_settings(storage, request)).public:
-        return
+def _check_size(settings: Bucket) -> None:
     try:
-        check_bucket_size(access.applied_to(settings, policy), "the policy names too many objects")
+        check_bucket_size(settings, "the policy names too many objects")
     except BadRequest as error:
-        await publish(storage, request, PublicAccess())
-        remedy = "The policy that opened the whole bucket was removed. Name the objects with a prefix or *"
-        raise S3Error("InvalidRequest", f"{error}. {remedy}") from None
+        raise S3Error("InvalidRequest", f"{error}. {_SHORTEN}") from None
+
+
+async def _restrict(storage: Storage, request: S3Request, document: bytes) -> str:
+    """End the public access that a refused policy would have limited, and describe what is public now.
+
+    Some applications test their rights by opening the whole bucket, and then send their real policy.
+    """
+    settings, bucket = await read_settings(storage, request), request.bucket
+    current = PublicAccess.of_policy(settings)
+    if settings.public:
+        current = PublicAccess(("",), current.listable)
+    kept = await asyncio.to_thread(access_after_refusal, current, document, bucket)
+    has_domain = published_at(request.permissions.config, f"/{bucket}/")
+    state = f"(now {kept}){'. Its domains still serve their files' if has_domain else ''}"
+    if kept != current:
+        await publish(storage, request, kept, policy_for(kept, bucket) if any(kept) else "")
+        return f"The bucket's access that this policy would have limited was removed {state}"
+    if request.permissions.visibility(bucket) is Visibility.UNDECIDED:
+        return f"The bucket is still public by default; `dws bucket set {bucket} --private` closes it"
+    return f"The bucket is unchanged {state}"
 
 
 async def delete_policy(storage: Storage, request: S3Request) -> None:

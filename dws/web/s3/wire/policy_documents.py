@@ -12,7 +12,7 @@ from dws.web.s3.wire.json_documents import parse_object
 _MALFORMED: Final = "MalformedPolicy"
 ARN: Final = "arn:aws:s3:::"
 _REQUIRED: Final = ("Effect", "Principal", "Action", "Resource")
-_EVERYONE: Final = ("*", {"AWS": "*"}, {"AWS": ["*"]})
+EVERYONE: Final = ("*", {"AWS": "*"}, {"AWS": ["*"]})
 GET: Final = "s3:GetObject"
 LIST: Final = "s3:ListBucket"
 #: This action needs no setting: anyone may ask for the location of a bucket that is open in any part.
@@ -28,7 +28,7 @@ _SUPPORTED: Final = (
 #: Neither is supported. Servers disagree on whether `?` is a byte or a character, and visitors have no name.
 PLACEHOLDER: Final = re.compile(r"\?|\$\{[^}]*\}?")
 #: The starts of the actions that change objects, and of those that come with them in `mc anonymous set`.
-_WRITES: Final = ("*", "s3:*", "s3:put", "s3:delete", "s3:abort", "s3:listmulti", "s3:listbucketmulti")
+WRITES: Final = ("*", "s3:*", "s3:put", "s3:delete", "s3:abort", "s3:listmulti", "s3:listbucketmulti")
 
 
 class UnsupportedPolicy(S3Error):
@@ -98,14 +98,12 @@ def access_of(statement: object, bucket: str) -> PublicAccess:
         raise S3Error(_MALFORMED, f"a Statement has no {missing[0]}")
     if statement["Effect"] != "Allow":
         raise UnsupportedPolicy(f"the Effect {statement['Effect']!r:.40}, which is not exactly 'Allow',")
-    if statement["Principal"] not in _EVERYONE:
+    if statement["Principal"] not in EVERYONE:
         raise UnsupportedPolicy('a Principal other than "*"')
     named, resources = _texts(statement, "Action"), _texts(statement, "Resource")
     if unknown := [each for each in named if each.lower() not in _ACTIONS]:
         remedy = (
-            _instead_of_writes(bucket)
-            if any(it.lower().startswith(_WRITES) for it in unknown)
-            else _SUPPORTED
+            _instead_of_writes(bucket) if any(it.lower().startswith(WRITES) for it in unknown) else _SUPPORTED
         )
         raise UnsupportedPolicy(f"the action {unknown[0][:80]!r}", remedy)
     actions = {_ACTIONS[each.lower()] for each in named}
@@ -118,11 +116,11 @@ def access_of(statement: object, bucket: str) -> PublicAccess:
         raise S3Error(_MALFORMED, f"{LIST} needs the Resource {ARN}{bucket}")
     return PublicAccess.of(
         tuple(_pattern_in(each, f"{ARN}{bucket}/") for each in objects) if GET in actions else (),
-        _listable_prefixes(statement.get("Condition", {})) if LIST in actions else (),
+        listable_prefixes(statement.get("Condition", {})) if LIST in actions else (),
     )
 
 
-def _listable_prefixes(condition: object) -> tuple[str, ...]:
+def listable_prefixes(condition: object) -> tuple[str, ...]:
     """Return the key prefixes to which a Condition limits listings.
 
     An exact prefix also allows longer ones, because its own listing already has all their keys.
