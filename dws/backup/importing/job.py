@@ -73,6 +73,7 @@ class ImportJob:
         has_keys: bool, allow_public: bool,
     ) -> None:  # fmt: skip
         self._client, self._on_omission = client, on_omission
+        self._source = source
         self.reports = [BucketReport(it) for it in names]
         self._objects = {it: ObjectImport(client, source.bucket(it), on_omission) for it in names}
         self._settings = {
@@ -122,6 +123,7 @@ class ImportJob:
         report.changes = objects.copy(arguments, on_progress=reporter.advance, warn=reporter.warn)
         reporter.begin(f"compare {report.name}")
         report.comparison = objects.compare()
+        self._source.bucket(report.name).warn_of_hidden_keys(reporter.warn)
         report.settings = settings.finish(has_same_objects=not report.comparison.different)
 
     def _reserve(self, name: str, size_bytes: int) -> None:

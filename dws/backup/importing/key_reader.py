@@ -122,7 +122,11 @@ class KeyReader:
         stamps = {it.id: it for page in pair.listed if page.record and (it := stamp_of(page.record))}
         # A server that has the very same version is the same source, even at another address.
         self.origins.update(stamps[it.id].origin for it in wanted if it.id in stamps)
-        return self._decide(pair, wanted)
+        plan = self._decide(pair, wanted)
+        if plan.changes and not pair.versions and self.source.hides(key_of(self.source.name, pair.name)):
+            reason = "it is kept, but not updated: MinIO hides it, because an object has its folder's name"
+            return KeyPlan(pair.name, (), 0, conflict=reason)
+        return plan
 
     def _decide(self, pair: Pair, wanted: Sequence[Wanted]) -> KeyPlan:
         plan = plan_key(pair.name, wanted, pair.listed, self.ledger, self.origins)
