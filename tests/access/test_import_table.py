@@ -23,6 +23,8 @@ def cell(cluster, minio, source, case, caller):
     export = write_export(cluster.directory / "iam.zip", allow("*", f"{name}/*"), user=name)
     result = cluster.command(*command, "--iam", export, env=minio.environment | caller, check=False)
     has_key = any(it.key.id == name for it in admin.access_keys())
+    if has_key:
+        admin.revoke_access_key(name)  # the next export lacks this account, which would be a warning
     return f"{result.exit_code}{'+object' * any(admin.stat([f'/{name}/a']))}{'+key' * has_key}"
 
 
