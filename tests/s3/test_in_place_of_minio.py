@@ -65,8 +65,11 @@ def test_usual_script_works_with_mc(root, tmp_path):
         assert "hello.txt" in run(mc, "ls", f"guest/{folder}")
         assert root.unsigned(f"GET /{folder}hello.txt").body == b"hello\n"
     assert listed(root, "/uploads") == root.unsigned("GET /uploads/secret.txt").code == "AccessDenied"
-    for permission in ("upload", "public"):
-        assert "presigned URL" in run(mc, "anonymous", "set", permission, "root/media", status=1)
+    # `upload` asks for a bucket that visitors cannot read.
+    for permission, outcome in (("public", "is unchanged"), ("upload", "now no public access")):
+        refusal = run(mc, "anonymous", "set", permission, "root/media", status=1)
+        assert "presigned URL" in refusal and outcome in refusal
+    run(mc, "anonymous", "set", "download", "root/media")
     assert "not supported" in run(mc, "watch", "root/media")
     assert "dws access-key create" in run(mc, "admin", "user", "add", "root", "app", "app-secret", status=1)
     for command, advice in {
