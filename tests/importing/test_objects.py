@@ -114,6 +114,18 @@ def test_second_run_copies_changes_and_keeps_what_was_done_in_dws(sides):
     assert list(map(it.sizes, ("replaced", "written", "raced", "deleted", "gone"))) == [[2], [3], [3], [], []]
 
 
+def test_imported_key_is_kept_when_minio_starts_to_hide_it(sides):
+    it = sides()
+    it.put("a/b", b"1")
+    it.put("a/gone", b"1")
+    it.put("other", b"1")
+    it.run()
+    it.call("delete_object", Key="a/gone")
+    it.put("a", b"22")
+    assert "MinIO hides it" in it.run()["a/b"]
+    assert list(map(it.sizes, ("a/b", "a/gone"))) == [[1], []]
+
+
 def test_emptied_source_removes_nothing(sides):
     it = sides()
     it.put("a", b"1")
