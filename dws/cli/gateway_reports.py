@@ -36,7 +36,7 @@ def fetch_alert_digest(session: Session, sealed_url: bytes, timeout_s: float) ->
 def _fetch(
     session: Session, path: str, kind: type[Answer[Report]], headers: dict[str, str], timeout_s: float
 ) -> tuple[str, Report]:
-    url = session.tunnel
+    url = session.gateway
     headers = headers | {"authorization": f"Bearer {session.token.strip()}", "user-agent": "dws"}
     try:
         answer = msgspec.json.decode(_get(url, path, headers, timeout_s), type=kind)

@@ -32,9 +32,9 @@ def _cluster_flags(session: Session) -> dict[str, str]:
     if profile := session.destination.profile:
         return {"--profile": profile}
     # In a shell without this command's variables, a command without flags would use the default login.
-    if session.tunnel:
+    if session.gateway:
         needs_flag = "gateway" in session.flags or direct_setting(session.settings) or has_profiles()
-        return {"--gateway": session.tunnel} if needs_flag else {}
+        return {"--gateway": session.gateway} if needs_flag else {}
     flags = {flag: str(session.flags[key]) for key, flag in _CLUSTER_FLAGS.items() if key in session.flags}
     if flags or not has_profiles():
         return flags

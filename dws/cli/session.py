@@ -71,24 +71,24 @@ class Session:
         return destination
 
     @property
-    def tunnel(self) -> str:
+    def gateway(self) -> str:
         """The URL of the gateway that this command uses, or "" if it connects directly."""
         return self.destination.url
 
     @property
     def cluster_has_keys(self) -> bool:
-        return bool(self.tunnel or self.key)
+        return bool(self.gateway or self.key)
 
     @property
     def address(self) -> str:
         """The address to which `client` connects, for messages."""
-        return self.tunnel or self.balancer
+        return self.gateway or self.balancer
 
     def refuse_tunnel(self, why: str) -> None:
         """Raise NotAllowed if the command would use the tunnel. `why` is a clause, such as "it reads X"."""
-        if self.tunnel:
+        if self.gateway:
             raise NotAllowed(
-                f"this command does not work through {self.tunnel}, because {why}; "
+                f"this command does not work through {self.gateway}, because {why}; "
                 "run it on one of the cluster's hosts"
             )
 
@@ -188,7 +188,7 @@ class Session:
 
         keep_freed_memory()
         look_up_s = min(_LOOK_UP_S, self.timeout_s or _LOOK_UP_S)
-        if not self.tunnel and (warning := look_up(self.balancer, look_up_s)):
+        if not self.gateway and (warning := look_up(self.balancer, look_up_s)):
             output.warn(f"{warning}; trying to connect anyway")
         options.setdefault("on_silence", self._report_silence)
         client = connect(self.address, **options)
@@ -197,11 +197,11 @@ class Session:
         return client
 
     def _credentials(self) -> dict[str, object]:
-        if not self.tunnel:
+        if not self.gateway:
             return {"key": self.key} if self.key else {}
         if not self.token:
             raise NotAllowed(
-                f"this command needs an admin access key; run `dws login {self.tunnel}`, or set DWS_TOKEN"
+                f"this command needs an admin access key; run `dws login {self.gateway}`, or set DWS_TOKEN"
             )
         return {"token": self.token}
 
@@ -225,7 +225,7 @@ class Session:
 
     def _report_silence(self, limit_s: float) -> None:
         hint = ""
-        if not (self.tunnel or FILE in self.balancer):
+        if not (self.gateway or FILE in self.balancer):
             hint = " Use -b or DWS_BALANCER to choose another balancer"
             if not (self._given_balancer or self.key):
                 hint += ", or sign in to a gateway with `dws login URL`"

@@ -44,7 +44,6 @@ THROUGH_TUNNEL = {
     exits.USAGE: ["app-group add /none east", "import s3://shop --yes"],
 }  # fmt: skip
 #: The commands that do not open exactly one tunnel. They use the HTTP API for deploys, as any deploy key can.
-#: After that, `deploy` asks whether its key is an admin's, and then looks for nested sites.
 TUNNEL_COUNTS = {"release": 0, "releases": 0, "rollback": 0}
 REFUSED = [
     "backup-key", "backup-schedule set s3://shop/backups", "config set default_history=1d", "config show",

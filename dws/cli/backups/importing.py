@@ -70,11 +70,10 @@ def import_(
         with ProgressBar("survey") as bar:
             job.survey(bar)
         keys = KeyChanges([], [], [])
+        origin = access.access_key_id, access.endpoint
         if export is not None:
             locked = [it.name for it in job.reports if it.settings and it.settings.object_lock]
-            keys = KeyImport(client, export, job.accepted, log, access.access_key_id, access.endpoint).survey(
-                locked
-            )
+            keys = KeyImport(client, export, job.accepted, log, *origin).survey(locked)
         prompts.preview(session, _plan_lines(job, keys, log.count), asks=asks)
         if asks:
             prompts.require_terminal("the import")
@@ -83,9 +82,7 @@ def import_(
         if not dry_run:
             _run(job, [f"s3://{bucket}", *filter(flags.get, flags)])
             if export is not None:
-                keys = KeyImport(
-                    client, export, job.accepted, log, access.access_key_id, access.endpoint
-                ).apply()
+                keys = KeyImport(client, export, job.accepted, log, *origin).apply()
         if session.json:
             run = {"dry_run": dry_run, "downloaded_bytes": source.downloaded_bytes}
             output.emit_json(run | _document(job, keys, log))

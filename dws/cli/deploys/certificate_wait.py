@@ -25,7 +25,7 @@ def wait_for_certificates(session: Session, domains: Iterable[str]) -> None:
     succeeded.
     """
     hosts = set(map(checked_host, domains))
-    if not (hosts and (session.tunnel or session.settings.of("gateway").get("serve.acme"))):
+    if not (hosts and (session.gateway or session.settings.of("gateway").get("serve.acme"))):
         return
     try:
         infos = _settled(session, hosts)
@@ -44,7 +44,7 @@ def _settled(session: Session, hosts: set[str]) -> list[CertificateInfo]:
         while True:
             known = {info.host: info for info in client.certificates()}
             # A laptop lacks the gateway's settings, but --acme also orders for the gateway's own name.
-            if session.tunnel and not any(map(_is_ordered, known.values())):
+            if session.gateway and not any(map(_is_ordered, known.values())):
                 return []
             # A preview is listed only once its order has begun, and never if a wildcard covers it.
             infos = [

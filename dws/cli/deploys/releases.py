@@ -148,7 +148,7 @@ def deploy(
 
 def _optional_client(session: Session) -> Client | None:
     """Return a client that lasts as long as the command, or None if the token allows only deploys."""
-    if session.tunnel and not session.token.startswith(TOKEN_PREFIX):
+    if session.gateway and not session.token.startswith(TOKEN_PREFIX):
         return None
     client = click.get_current_context().with_resource(session.client())
     try:
@@ -410,14 +410,14 @@ def _site(session: Session, prefix: str, *, needs_client: bool = False) -> Itera
         # The gateway or the library wrote the notice, without the flags that select this cluster.
         _notify(line.replace("run `dws ", f"run `{command_text(session)} "))
 
-    if session.tunnel and needs_client and not session.token:
+    if session.gateway and needs_client and not session.token:
         raise _missing_admin_key(session)
-    if session.tunnel and not needs_client:
+    if session.gateway and not needs_client:
         token, timeout_s = session.token, session.timeout_s or GATEWAY_TIMEOUT_S
-        yield Site.via_gateway(session.tunnel, prefix, token, timeout_s=timeout_s, on_notice=notify)
+        yield Site.via_gateway(session.gateway, prefix, token, timeout_s=timeout_s, on_notice=notify)
     else:
         with session.client() as client:
-            if session.tunnel:
+            if session.gateway:
                 _require_admin_key(session, client)
             yield Site(client, prefix, on_notice=notify)
 
@@ -439,7 +439,7 @@ def _require_admin_key(session: Session, client: Client) -> None:
 def _missing_admin_key(session: Session) -> ConfigError:
     return ConfigError(
         "adding a domain or reading a release's files is not possible through a gateway without an admin"
-        f" access key; use one in `dws login {session.tunnel}` or DWS_TOKEN, or connect directly with -b"
+        f" access key; use one in `dws login {session.gateway}` or DWS_TOKEN, or connect directly with -b"
     )
 
 

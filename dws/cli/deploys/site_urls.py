@@ -21,7 +21,7 @@ class SiteUrls:
         self._site = site
         self._domains = [domain for domain in domains if not domain.host.startswith("*.")]
         self._settings = session.settings.of("gateway")
-        self.gateway = session.tunnel or str(next(iter(self._settings.get("serve.public_url")), ""))
+        self.gateway = session.gateway or str(next(iter(self._settings.get("serve.public_url")), ""))
         """The gateway's URL from --gateway or the settings, or "" if there is none."""
 
     def port_advice(self) -> str:

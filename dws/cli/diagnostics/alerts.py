@@ -117,7 +117,7 @@ def test(session: Session, /, receiver_id: str | None) -> int:
 def _digest(session: Session, client: "Client", url: str) -> str:
     from dws.doctor.alerts.control import seal_url, url_digest
 
-    if not session.tunnel:
+    if not session.gateway:
         return url_digest(url, session.key.pair.secret if session.key else b"")
     from dws.cli.gateway_reports import fetch_alert_digest
 

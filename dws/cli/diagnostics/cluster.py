@@ -77,7 +77,7 @@ def status(session: Session, /, watch: bool) -> int:
     if watch:
         return StatusWatch(session).run()
     with session.client() as client:
-        report = _report(client, client.status(), session.tunnel)
+        report = _report(client, client.status(), session.gateway)
     session.print_result(*report)
     return exits.OK
 
@@ -434,14 +434,14 @@ class StatusWatch:
                 if self._replied_at == replied_at and self._session.reload_key():
                     return
             pause_s = max(0.0, sent_at + _POLL_INTERVAL_S - self._clock())
-            steps = _REFUSAL_CHECKS if self._session.tunnel else 1
+            steps = _REFUSAL_CHECKS if self._session.gateway else 1
             for _ in range(steps):
                 time.sleep(pause_s / steps)
                 self._raise_refusal(client)
 
     def _raise_refusal(self, client: "Client") -> None:
         """Raise the error with which a gateway has refused or closed the tunnel, if retrying cannot help."""
-        bridge = client._runner.balancers.bridge if self._session.tunnel else None
+        bridge = client._runner.balancers.bridge if self._session.gateway else None
         if bridge and (failure := bridge.failure) and not isinstance(failure[1], Unreachable):
             raise failure[1]
 
@@ -453,7 +453,7 @@ class StatusWatch:
         except DwsError as error:
             self._raise_refusal(client)
             return self._error_report(error)
-        document, text = _report(client, self._last, self._session.tunnel)
+        document, text = _report(client, self._last, self._session.gateway)
         return output.to_json(document) if self._session.json else f"{self._session.address}\n{text}"
 
     def _error_report(self, error: DwsError) -> str:

@@ -33,7 +33,7 @@ def doctor(session: Session, /) -> int:
 
     After `dws login`, the gateway runs all these checks from its own host.
     """
-    if session.tunnel:
+    if session.gateway:
         with ProgressBar("doctor"):
             gateway, report = fetch_report(session, DOCTOR_REPORT, Answer[DoctorReport])
     else:

@@ -64,7 +64,7 @@ def accept(session: Session, /, target: str, yes: bool, dry_run: bool) -> int:
     asks = not (yes or dry_run)
     if asks:
         prompts.require_terminal("lost accept")
-    plan = Acceptance(target, is_tunneled=bool(session.tunnel))
+    plan = Acceptance(target, is_tunneled=bool(session.gateway))
     plan.warn = output.warn
     with session.client() as client:
         with ProgressBar("find the lost files"):

@@ -91,12 +91,12 @@ def _traced(
     session: Session, operation: str, subject: str, show_all: bool, run: "Callable[[Client], str]"
 ) -> None:
     """Run a get or put and print its messages. The last rows and the summary are printed even if it fails."""
-    balancers = session.tunnel or ",".join(endpoints_of(session.balancer))
+    balancers = session.gateway or ",".join(endpoints_of(session.balancer))
     printer = TracePrinter(balancers, is_json=session.json, show_all=show_all)
     with session.client(observer=printer) as client:
         if not session.json:
             target = "one of the balancers" if "," in balancers else "the balancer"
-            route = "through the gateway" if session.tunnel else f"using {target}"
+            route = "through the gateway" if session.gateway else f"using {target}"
             output.data(f"{operation} {output.printable(subject)}, {route} at {balancers}\n")
             output.data(trace_text.HEADINGS)
         printer.begin()

@@ -27,7 +27,7 @@ def ls(session: Session, /) -> int:
     A star marks the leading balancer. If no balancer leads, the command still works on a host: it shows what
     the hosts report, and exits with code 4.
     """
-    if session.tunnel:
+    if session.gateway:
         _, listing = fetch_report(session, HOSTS_REPORT, Answer[HostListing])
     else:
         listing = _list_directly(session)

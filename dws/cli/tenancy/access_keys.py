@@ -186,15 +186,15 @@ def revoke(session: Session, /, name: str) -> None:
             client.revoke_access_key(name)
         except (NotAllowed, OutcomeUnknown):
             # The gateway may close the tunnel before the reply has passed through it.
-            if not is_rejected(session.tunnel, session.token):
+            if not is_rejected(session.gateway, session.token):
                 raise
         client._on_exit = None  # the check of the other hosts would need the key
     output.say(f"revoked the access key {name}")
-    output.warn(f"this command used that key; to sign in with another one, run `dws login {session.tunnel}`")
+    output.warn(f"this command used that key; to sign in with another one, run `dws login {session.gateway}`")
 
 
 def _is_own_key(session: Session, client: "Client", name: str) -> bool:
-    ids = (it.key.id for it in client.access_keys() if it.key.name == name) if session.tunnel else ()
+    ids = (it.key.id for it in client.access_keys() if it.key.name == name) if session.gateway else ()
     return any(session.token.startswith(token_of(key_id, "")) for key_id in ids)
 
 
