@@ -27,8 +27,12 @@ def rows() -> Iterator[tuple[str, str, str]]:
 
 
 def filled(text: str) -> str:
-    ordered = sorted(rows(), key=lambda row: (row[1] != "Yes", row[0]))
-    lines = [("Operation", "Supported", "Notes"), ("---",) * 3, *ordered]
+    """Return the page with a current table, in which operations with the same note share a row."""
+    groups: dict[tuple[str, str], list[str]] = {}
+    for name, supported, note in sorted(rows(), key=lambda row: (row[1] != "Yes", bool(row[2]), row[0])):
+        groups.setdefault((supported, note), []).append(name)
+    lines = [("Operations", "Supported", "Notes"), ("---",) * 3]
+    lines += [(", ".join(names), *cells) for cells, names in groups.items()]
     return _TABLE.sub(lambda match: match[1] + "".join(f"| {' | '.join(line)} |\n" for line in lines), text)
 
 
