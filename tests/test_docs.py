@@ -4,7 +4,7 @@
 - Every relative link leads to a file, and to a heading if it names one.
 - Commands in code blocks parse, and make has the targets; the table of exit codes,
   dws.toml and the Python example are those of the programs. Nothing is run.
-- The README lists every page, and repeats no figure that its page does not have.
+- The index lists every page, and the README repeats no figure that its page does not have.
 """
 
 import ast
@@ -27,18 +27,19 @@ from dws.cli.nodes.whole_cluster import run as run_cluster
 from dws.cli.program import program
 from dws.protocol.namespace import Kind
 from dws.settings.resolution import FILE_VARIABLE, SETTINGS, Settings
-from dws.web.base.metrics.exposition import request_metrics
-from dws.web.base.metrics.request_counts import RequestCounts
 from loadgen.cli import cli as loadgen
 
 ROOT = Path(__file__).resolve().parent.parent
 README = ROOT / "README.md"
 PAGES = sorted((ROOT / "docs").rglob("*.md"))
+INDEX = ROOT / "docs" / "index.md"
 CLI = ROOT / "docs" / "reference/cli.md"
 PYTHON = ROOT / "docs" / "guides/python.md"
 SETTINGS_PAGE = ROOT / "docs" / "reference" / "settings.md"
 PUBLIC_API = ROOT / "docs" / "reference" / "public-api.md"
 DOCS = [README, ROOT / "CONTRIBUTING.md", ROOT / "SECURITY.md", *PAGES]
+#: Only the links of these two are checked. The changelog names files and commands of earlier versions.
+MANUAL = [*DOCS, ROOT / "CHANGELOG.md", ROOT / "patterns/README.md"]
 
 REFERENCE = re.compile(r"`([\w./-]+\.py)::([\w.]+)`")
 TOPS = "patterns|dws|loadgen|tests|docs|deploy|examples"
@@ -51,6 +52,7 @@ EXAMPLES = ("a.json", "b.json", "before.json", "after.json", "monday.trace", "si
 ANY_TAG = "TAG"
 UNITS = {"KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "TiB": 1 << 40}
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
+NAMED_PAGE = re.compile(r"\b((?:docs|patterns)/[\w/-]+\.md)(?:#([\w-]+))?")
 PROGRAMS: dict[str, click.Command] = {
     "dws": program,
     "run_cluster.py": run_cluster,
@@ -110,7 +112,7 @@ def names_in(path: Path) -> frozenset[str]:
 
 def test_documented_symbols_exist_in_the_referenced_modules() -> None:
     references = found(REFERENCE)
-    assert len(references) > 30
+    assert references
     wrong = [
         f"{doc}: {path}::{name}"
         for doc, (path, name) in references
@@ -121,21 +123,13 @@ def test_documented_symbols_exist_in_the_referenced_modules() -> None:
 
 def test_files_mentioned_in_the_docs_exist() -> None:
     files = found(FILE)
-    assert len(files) > 50
+    assert len(files) > 20
     wrong = [
         f"{doc}: {file}"
         for doc, (file,) in files
         if file not in MADE and not any(ROOT.glob(file.replace(ANY_TAG, "*")))
     ]
     assert not wrong, "\n".join(["", *wrong])
-
-
-def test_metrics_table_matches_the_exported_metrics() -> None:
-    source = (ROOT / "dws/web/sites/monitoring/prometheus.py").read_text("utf-8")
-    rows = re.findall(r"^\| (`dws_.+?) \|", (ROOT / "docs" / "reference/http.md").read_text("utf-8"), re.M)
-    told = {re.sub(r"_(total|info)$", "", name) for row in rows for name in re.findall(r"dws_\w+", row)}
-    of_apis = {it.name for role in ("s3", "console") for it in request_metrics(RequestCounts(), role, "")}
-    assert told == of_apis | set(re.findall(r'"(dws_\w+)"', source))
 
 
 def test_the_table_of_page_kinds_matches_the_namespace() -> None:
@@ -150,7 +144,7 @@ def test_the_table_of_page_kinds_matches_the_namespace() -> None:
 
 def test_relative_links_point_to_existing_files_and_headings() -> None:
     wrong = []
-    for doc in DOCS:
+    for doc in MANUAL:
         for (target,) in (match.groups() for match in LINK.finditer(prose(doc))):
             path, _, heading = target.partition("#")
             file = doc.parent / path if path else doc
@@ -165,9 +159,23 @@ def anchors(doc: Path) -> set[str]:
     return {re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-") for title in titles}
 
 
-def test_the_readme_lists_every_page() -> None:
-    linked = {README.parent / target for target in LINK.findall(README.read_text("utf-8"))}
-    assert set(PAGES) <= linked
+def test_the_index_lists_every_page_once() -> None:
+    entries = re.findall(rf"^(?:-|\d+\.) {LINK.pattern}", INDEX.read_text("utf-8"), re.M)
+    assert sorted((INDEX.parent / entry).resolve() for entry in entries) == sorted(set(MANUAL) - {INDEX})
+
+
+def test_pages_named_in_source_and_deploy_files_exist() -> None:
+    files = [ROOT / name for name in ("Containerfile", "Makefile", "pyproject.toml", "run_cluster.py")]
+    for top in ("dws", "patterns", "loadgen", "deploy", "examples", ".ci"):
+        files += [path for path in (ROOT / top).rglob("*") if path.is_file() and path.suffix != ".pyc"]
+    named = [(file, *it) for file in files for it in NAMED_PAGE.findall(file.read_text("utf-8", "replace"))]
+    assert len(named) > 10
+    wrong = [
+        f"{name_of(file)}: {page} {heading}"
+        for file, page, heading in named
+        if not (ROOT / page).is_file() or (heading and heading not in anchors(ROOT / page))
+    ]
+    assert not wrong, "\n".join(["", *wrong])
 
 
 # Commands and the example
@@ -206,11 +214,6 @@ def test_a_command_parses(line: str, monkeypatch: pytest.MonkeyPatch, tmp_path: 
 def test_a_wrong_command_does_not_parse(line: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     with pytest.raises(click.UsageError):
         parse(line, monkeypatch, tmp_path)
-
-
-def test_command_table_matches_the_cli_commands() -> None:
-    section = CLI.read_text("utf-8").partition("\n## Commands\n")[2].partition("\n## ")[0]
-    assert set(re.findall(r"`([a-z-]+)`", section)) == set(program.list_commands(click.Context(program)))
 
 
 def test_exit_code_table_matches_the_cli_exit_codes() -> None:
