@@ -1,4 +1,4 @@
-"""The steps of docs/operations/install.md that put dws, its units and its keys on new hosts."""
+"""The steps of docs/operations/other-setups.md that put dws, its units and its keys on new hosts."""
 
 import fcntl
 import os
@@ -10,7 +10,7 @@ import dws
 from tests.deploy.hosts import Host
 from tests.deploy.pages import ROOT, Page
 
-PAGE = Page("operations/install.md")
+PAGE = Page("operations/other-setups.md")
 _PROGRAM, _UNITS = PAGE.commands("Install")
 _APT, *PIP_COMMANDS, _LINK = _PROGRAM.splitlines()
 #: The interpreter that the containers have.

@@ -64,7 +64,7 @@ def add_one(host: Host) -> None:
     host.run(f"systemctl enable --now {NEW_SERVER}")
     poll(lambda: has_live(host, 3), "the new server is alive")
     # It ends when old copies were dropped, a minute after the last change.
-    host.run(PAGE.commands("Add a host or a disk")[1].strip() + " --no-wait")
+    host.run(PAGE.commands("Add a disk")[1].strip() + " --no-wait")
     poll(lambda: all(server["pages"] for server in servers(host)), "it gets old pages")
 
 

@@ -13,7 +13,10 @@ class Page:
         self._text = (ROOT / "docs" / name).read_text("utf-8")
 
     def section(self, heading: str) -> str:
-        return self._text.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+        """Return the text below a heading, including its subsections."""
+        found = re.search(rf"^(##+) {re.escape(heading)}\n", self._text, re.M)
+        assert found, f"the page has no heading {heading!r}"
+        return re.split(rf"\n#{{2,{len(found[1])}}} ", self._text[found.end() :])[0]
 
     def commands(self, heading: str) -> list[str]:
         """The indented blocks of a section, each as one script."""

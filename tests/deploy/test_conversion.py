@@ -100,7 +100,7 @@ def test_script_for_separate_services_works_on_new_hosts(hosts: Hosts) -> None:
     join_by_address(first, second)
     first.run("systemctl enable --now dws-s3")
     until(lambda: f"{first.address}:9000" in listeners(first), "the S3 gateway listens")
-    assert "Start etcd first" in first.attempt(PAGE.commands("Use your own etcd")[0]).stdout
+    assert "Start etcd first" in first.attempt(INSTALLING.commands("Use your own etcd")[0]).stdout
     _, update = Page("operations/maintenance.md").commands("Update")[0].split("\n", 1)
     for restart in ("systemctl restart dws-gateway", "systemctl restart 'dws-*'", update):
         old = first.run("systemctl show --value -p MainPID dws")
@@ -116,13 +116,15 @@ def start_etcd(host: Host) -> None:
         "LISTEN_CLIENT_URLS": clients, "ADVERTISE_CLIENT_URLS": clients, "LISTEN_PEER_URLS": peers,
         "INITIAL_ADVERTISE_PEER_URLS": peers, "INITIAL_CLUSTER": members,
     }  # fmt: skip
-    text = PAGE.files("Use your own etcd")[0] + "".join(f"ETCD_{name}={it}\n" for name, it in own.items())
+    text = INSTALLING.files("Use your own etcd")[0] + "".join(
+        f"ETCD_{name}={it}\n" for name, it in own.items()
+    )
     host.run(f"{ETCDS_PACKAGE}cat > /etc/default/etcd <<'END'\n{text}END\nsystemctl start --no-block etcd")
 
 
 def test_hosts_with_the_operators_etcd_convert_one_by_one(hosts: Hosts) -> None:
     first, second, third = hosts.values()
-    peers = PAGE.commands("Use your own etcd")[0].split()[-1]
+    peers = INSTALLING.commands("Use your own etcd")[0].split()[-1]
     balancers = ",".join(f"tcp://{host.address}:5600" for host in hosts.values())
     for host in hosts.values():
         install_units(host)

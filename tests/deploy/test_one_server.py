@@ -1,4 +1,4 @@
-"""docs/guides/one-server.md, followed word for word: from an empty host to HTTPS, and on to three hosts.
+"""The steps of docs/start/, followed word for word: from an empty host to HTTPS, and on to three hosts.
 
 The hosts reach only each other. Therefore `dws setup --acme` also gets the test authority's flags, curl is
 told where the domain points, pip has its packages in a directory, and a stand-in for apt only starts
@@ -28,15 +28,26 @@ from tests.waiting import until
 #: The fourth host is the visitor, until it replaces the first.
 ADDRESSES = {"one": "192.0.2.10", "two": "192.0.2.11", "three": "192.0.2.12", "four": "192.0.2.13"}
 HAVE_DISKS = True
-GUIDE = Page("guides/one-server.md")
-INSTALL, *_ = GUIDE.commands("Install and deploy")
-BACK_UP, RECOVER = map(with_store, GUIDE.commands("What one disk does not protect against"))
+INSTALLING = Page("start/install.md")
+SIGN_IN = Page("start/sign-in.md")
+PUBLISH = Page("start/publish.md")
+BUCKET = Page("start/bucket.md")
+BACKUPS = Page("start/backups-and-alerts.md")
+ADD_HOSTS = Page("start/add-hosts.md")
+MAINTENANCE = Page("operations/maintenance.md")
+[INSTALL] = INSTALLING.commands("Install and deploy")
+BACK_UP = with_store("".join(BACKUPS.commands("Schedule backups")))
+[STORE_VARIABLES] = re.findall(r"^export .+\n", BACK_UP, re.M)
+RECOVER = (
+    f"{STORE_VARIABLES}DWS_BACKUP_KEY=RECOVERY_KEY /opt/dws/bin/dws setup --from-backup s3://backups/dws"
+)
 DOMAIN = "www.example.org"
 SITE = ROOT / "examples" / "site"
 INDEX = (SITE / "index.html").read_text("utf-8")
 AVAILABILITY = Page("operations/high-availability.md")
 NAMES = ("dws.example.org", "s3.dws.example.org", "console.dws.example.org")
-CONSOLE, S3 = re.findall(r"https://\S+/", GUIDE.section("Use S3 and the console"))
+[CONSOLE] = re.findall(r"https://console\S+/", SIGN_IN.section("Sign in"))
+[S3] = re.findall(r"https://\S+/", BUCKET.section("Create a bucket and a key"))
 APT = f"#!/bin/sh\n{ETCDS_PACKAGE}echo 127.0.0.1 localhost > /etc/hosts; systemctl enable --now etcd\n"
 MOUNT = "mkdir -p /srv/second /mnt/second; mount --bind /srv/second /mnt/second"
 MEMORY_MAX_MIB = 200
@@ -86,10 +97,14 @@ def installed_state(host: Host) -> str:
 
 
 def test_the_guide_has_at_most_five_commands() -> None:
-    assert len(GUIDE.commands("Install and deploy")) == 1
     commands = re.split(r"\n|&&|[;|]", INSTALL.strip().removeprefix("apt update && "))
     assert len(commands) <= 5
     assert re.fullmatch(rf"dws deploy .* --domain {DOMAIN}", commands[-1])
+
+
+def test_further_hosts_are_installed_like_the_first() -> None:
+    [commands] = ADD_HOSTS.commands("Prepare the servers")
+    assert commands.splitlines() == INSTALL.splitlines()[:-2]
 
 
 def go_online(first: Host, visitor: Host) -> dict[str, str]:
@@ -107,7 +122,7 @@ def go_online(first: Host, visitor: Host) -> dict[str, str]:
     assert all(f"https://{name}\n" in printed and re.search(rf" {name} +A ", printed) for name in NAMES)
     assert f"dws login https://{NAMES[0]}\n" in printed
     [url] = re.findall(r"https?://\S+", follow(first, deploy))
-    assert url == f"https://{DOMAIN}/" and url in GUIDE.section("Install and deploy")
+    assert url == f"https://{DOMAIN}/" and url in INSTALLING.section("Install and deploy")
     assert json.loads(first.run("dws cert ls --json"))[0]["state"] == "valid"
     until(lambda: visit(visitor, first.address, url) == INDEX, "the gateway has loaded the certificate")
     assert visit(first, "[::1]", url) == INDEX
@@ -125,19 +140,18 @@ def check_safe_defaults(first: Host, visitor: Host, token: str) -> None:
             assert visit(visitor, first.address, url, f"{status} -H 'Host: {host}'") == refusal
     upload = f"{status} -X PUT -d text -H 'Host: {first.address}'"
     assert visit(visitor, first.address, f"https://{DOMAIN}/new.html", upload) == "401"
-    [dashboard] = re.findall(r"http://\S+/", GUIDE.section("Check the server"))
-    assert "<title>" in first.run(f"curl -sf -u any:{token} {dashboard}")
-    assert re.search(rf"{DOMAIN} .* valid", follow(first, GUIDE.commands("Check the server")[0]))
+    assert "<title>" in first.run(f"curl -sf -u any:{token} http://127.0.0.1:8080/_dws/")
+    assert re.search(rf"{DOMAIN} .* valid", follow(first, *INSTALLING.commands("Check the host")))
     assert findings(first) == ["single-copy"]
 
 
 def get_alerts(first: Host, visitor: Host) -> None:
     """Both the mail and the uptime check need a child process, which the unit's sandbox must allow."""
-    [commands] = GUIDE.commands("Get alerts")
+    [commands] = BACKUPS.commands("Get alerts")
     with mailbox_beside(first) as account:
-        assert "delivered" in follow(first, re.sub(r"mailtos://[^?]+", account, commands))
+        assert "delivered" in on_laptop(visitor, re.sub(r"mailtos://[^?]+", account, commands))
     first.run(f"dws alert rm {json.loads(first.run('dws alert ls --json'))[0]['id']}")
-    uptime_url = f"https://{NAMES[0]}/_dws/doctorz"
+    [uptime_url] = re.findall(r"https://\S+\w", BACKUPS.section("Get alerts"))
     poll(lambda: visit(visitor, first.address, uptime_url).strip() == "ok", "the uptime check passes")
 
 
@@ -148,13 +162,24 @@ def deploy_with_wrong_dns(first: Host, elsewhere: Host) -> None:
     first.run("dws domain rm wrong.example.org")
 
 
-def deploy_from_elsewhere(first: Host, laptop: Host, token: str) -> None:
-    [commands] = GUIDE.commands("Deploy from another computer")
+def on_laptop(laptop: Host, commands: str) -> str:
+    return laptop.run(commands, PATH="/opt/dws/bin:/usr/bin", SSL_CERT_FILE=ISSUING_ROOT)
+
+
+def sign_in(first: Host, laptop: Host, token: str) -> None:
+    [commands] = SIGN_IN.commands("Sign in")
     until(lambda: visit(laptop, first.address, "https://dws.example.org/health"), "the gateway has its name")
-    laptop.run(f"echo {first.address} dws.example.org >> /etc/hosts; cp -r /opt/dws/share/dws/site .")
-    variables = {"PATH": "/opt/dws/bin:/usr/bin", "SSL_CERT_FILE": ISSUING_ROOT, "HOME": "/root"}
-    assert f"https://{DOMAIN}/" in laptop.run(f"echo {token} | {commands}", **variables)
-    assert re.search(rf"{DOMAIN} .* valid", laptop.run("dws domain ls; dws logout", **variables))
+    laptop.run(f"echo {first.address} {' '.join(NAMES)} >> /etc/hosts")
+    assert re.search(rf"^{first.name} ", on_laptop(laptop, f"echo {token} | {commands}"), re.M)
+    assert re.search(rf"{DOMAIN} .* valid", on_laptop(laptop, "dws domain ls"))
+
+
+def publish(first: Host, laptop: Host) -> None:
+    url = f"https://{DOMAIN}/"
+    assert url in on_laptop(laptop, *PUBLISH.commands("Deploy a folder"))
+    assert visit(laptop, first.address, url) == "<h1>Hello</h1>\n"
+    on_laptop(laptop, *PUBLISH.commands("Roll back"))
+    assert visit(laptop, first.address, url) == INDEX
 
 
 def check_serving(visitor: Host, gateway: Host, key: dict[str, str], name: str) -> None:
@@ -166,8 +191,12 @@ def check_serving(visitor: Host, gateway: Host, key: dict[str, str], name: str) 
 
 
 def use_s3_and_console(first: Host, visitor: Host, token: str) -> None:
-    key = credentials(follow(first, *GUIDE.commands("Use S3 and the console")))
+    key = credentials(on_laptop(visitor, *BUCKET.commands("Create a bucket and a key")))
     check_serving(visitor, first, key, "first")
+    [upload] = BUCKET.commands("Store an object")
+    user = f"{key['AWS_ACCESS_KEY_ID']}:{key['AWS_SECRET_ACCESS_KEY']}"
+    assert "Hello, S3" in on_laptop(visitor, upload.replace("KEY_ID:SECRET", user))
+    assert "AccessDenied" in visit(visitor, first.address, f"{S3}photos/hello.txt")
 
     def call(route: str, flags: str = "") -> dict:
         signed_in = f"--oauth2-bearer {token} {flags}"
@@ -207,7 +236,7 @@ def grow_under_load(first: Host, second: Host, third: Host, visitor: Host, token
     variables = f"-E SSL_CERT_FILE={ISSUING_ROOT} -E DWS_TOKEN={token}"
     visitor.run(f"systemd-run --unit=load {variables} python3 /srv/load.py https://{NAMES[0]} /srv/stop")
     until(lambda: first.attempt("dws get /load/0 -o -").returncode == 0, "the load has begun")
-    commands = GUIDE.commands("Grow to three hosts")
+    commands = ADD_HOSTS.commands("Grow to three hosts")
     assert [len(each.splitlines()) for each in commands] == [1, 1]
     assert "2 copies" in join(first, second, *commands)
     join(second, third, *commands)
@@ -221,6 +250,8 @@ def grow_under_load(first: Host, second: Host, third: Host, visitor: Host, token
     third.run("systemctl disable --now etcd")
     assert public_ports(third) == {80, 443, *range(5600, 5606), 5610, 5611}
     poll(lambda: not findings(second), "dws doctor finds nothing")
+    [sentence] = ADD_HOSTS.files("Check the cluster", "text")
+    assert sentence in on_laptop(visitor, *ADD_HOSTS.commands("Check the cluster"))
 
 
 def check_idle_memory(host: Host) -> None:
@@ -239,7 +270,7 @@ def check_idle_memory(host: Host) -> None:
 
 
 def add_disk(host: Host) -> None:
-    [command] = GUIDE.commands("Add a disk")
+    command, _ = MAINTENANCE.commands("Add a disk")
     assert "mount the disk" in host.attempt(command).stdout
     assert "holds other files" in host.attempt("dws setup --disk /srv").stdout
     assert "4 web servers" in host.run(f"{MOUNT}; {command}")
@@ -281,7 +312,8 @@ def lose_data_directory(host: Host) -> None:
 
 def start_over(host: Host) -> None:
     """Remove dws, try the setup for a reverse proxy, and remove dws again."""
-    follow(host, GUIDE.commands("Remove dws from a host")[0])
+    _, remove = MAINTENANCE.commands("Remove a host")
+    follow(host, remove)
     host.run("systemd-run --wait --unit=first-boot dws setup --hostname dws.example.org; journalctl --sync")
     logged = host.run("journalctl -o cat -u first-boot")
     assert "1 web server, 1 copy" in logged and not credentials(logged)
@@ -289,13 +321,12 @@ def start_over(host: Host) -> None:
     follow(host, INSTALL.splitlines()[-1])
     host.run(f"curl -f http://127.0.0.1:8080/_dws/tls/ask?domain={DOMAIN}")
     assert visit(host, "127.0.0.1", "http://127.0.0.1:8080/_dws/status", "-f") == ""
-    follow(host, GUIDE.commands("Remove dws from a host")[0])
+    follow(host, remove)
 
 
 def back_up(host: Host) -> str:
     """Schedule the backups, wait for one, and return the recovery key."""
     [recovery_key] = re.findall(r"^AGE-SECRET-KEY-\w+$", follow(host, BACK_UP), re.M)
-    host.run("dws backup-schedule run")
     return recovery_key
 
 
@@ -331,8 +362,9 @@ def test_guide_sets_up_https_on_an_empty_host_and_grows_to_three_hosts(
         host.run(f"install /dev/stdin /usr/local/bin/apt <<'END'\n{APT}END")
     with authority([*hosts.values()], tmp_path):
         admin = go_online(first, fourth)
+        sign_in(first, fourth, admin["DWS_TOKEN"])
+        publish(first, fourth)
         use_s3_and_console(first, fourth, admin["DWS_TOKEN"])
-        deploy_from_elsewhere(first, fourth, admin["DWS_TOKEN"])
         check_safe_defaults(first, fourth, admin["DWS_TOKEN"])
         deploy_with_wrong_dns(first, fourth)
         run_setup_again(first)
@@ -342,6 +374,7 @@ def test_guide_sets_up_https_on_an_empty_host_and_grows_to_three_hosts(
     for host in (third, second, first):
         check_idle_memory(host)
     get_alerts(first, fourth)
+    on_laptop(fourth, "dws logout")
     add_disk(third)
     members = [first, second, third]
     switch_off_in_turn(members if is_release_run else [first, third], members, fourth, admin)
