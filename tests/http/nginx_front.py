@@ -17,7 +17,6 @@ class Front(Nginx):
         both = directory / "both.pem"
         both.write_bytes(self.certificate.read_bytes() + (directory / "one.key").read_bytes())
         super().__init__(directory, directory, both)
-        for page in ("guides/static-sites.md", "guides/releases.md"):
-            text = (ROOT / "docs" / page).read_text("utf-8")
-            locations = "".join(re.findall(r"^    location .*?(?=^\}|^```)", text, re.M | re.S))
-            self._passes_on += locations.replace("http://127.0.0.1:8080", gateway)
+        text = (ROOT / "docs/operations/reverse-proxy.md").read_text("utf-8")
+        [locations] = re.findall(r"^    location .*?(?=^\})", text, re.M | re.S)
+        self._passes_on += locations.replace("http://127.0.0.1:8080", gateway)

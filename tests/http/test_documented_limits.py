@@ -15,7 +15,7 @@ UNITS = {"KiB": KIB, "MiB": MIB}
 #: The first words of each table row, and the value that the row must state.
 LIMITS = {
     "Size of the request line": parser.HEAD_MAX_BYTES,
-    "Length of a page name": NAME_MAX_BYTES,
+    "Length of a file name": NAME_MAX_BYTES,
     "Length of a token": tokens.TOKEN_MAX_CHARS,
     "Pause in an upload": PAUSE_MAX_S,
     "Lowest lasting rate": RATE_MIN_BYTES_S,

@@ -1,6 +1,6 @@
 """Releases on real processes: under visitors, in Chromium, behind nginx, and while processes are killed.
 
-Small, unless DWS_FULL_SIZE is set. With `-s` it prints the figures of docs/guides/releases.md.
+Small, unless DWS_FULL_SIZE is set. With `-s` it prints how long deploys and rollbacks take.
 """
 
 import json
