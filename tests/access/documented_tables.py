@@ -57,7 +57,7 @@ ROWS = [
     ("Set or extend a governance retention; set a legal hold", S3, Action.LOCK, "f", {}),
     ("Use compliance mode", S3, Action.LOCK_FOR_COMPLIANCE, "f", {"creator": BY_KEY}),
     ("… in a bucket that an admin created", S3, Action.LOCK_FOR_COMPLIANCE, "f", {"creator": BY_ADMIN}),
-    ("… after the admin has [allowed it](../guides/history.md#lock-versions)", S3, Action.LOCK_FOR_COMPLIANCE,
+    ("… after the admin has [allowed it](../guides/object-lock.md)", S3, Action.LOCK_FOR_COMPLIANCE,
      "f", {"creator": BY_ADMIN, "lock_limits": LockLimits(True)}),
     ("Bypass governance, release a legal hold, weaken a default retention", S3, Action.UNLOCK, "f", {}),
     ("Manage buckets, domains and keys, and see the audit log, in the console", CONSOLE, Action.ADMINISTER,

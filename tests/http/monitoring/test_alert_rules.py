@@ -122,9 +122,8 @@ def test_each_rule_is_tested_documented_and_uses_exported_metrics() -> None:
     rules = RULES.read_text("utf-8")
     names = set(re.findall(r"alert: (\w+)", rules))
     assert names == {name for _, alerts in CASES for name in alerts}
-    assert names == set(
-        re.findall(r"\| (Dws\w+)", (ROOT / "docs" / "operations/monitoring.md").read_text("utf-8"))
-    )
+    # The manual refers to the rules for their remedies.
+    assert rules.count(" summary: ") == rules.count(" description: ") == len(names)
     exported = re.findall(
         r'"(dws_\w+)"', (ROOT / "dws/web/sites/monitoring/prometheus.py").read_text("utf-8")
     )
