@@ -24,6 +24,7 @@ from msgspec.structs import replace
 
 from dws import __version__
 from dws.cli.local_path import LocalPath
+from dws.cli.option_groups import grouped
 from dws.errors import ConfigError
 from dws.protocol.places import parse_place
 from loadgen.cli_reports import COMMANDS, OutputError, read_report, to_file, writable
@@ -103,7 +104,18 @@ def cli() -> None:
     """Load-test a dws cluster or any HTTP server, and report the results."""
 
 
-@cli.command()
+@cli.command(
+    cls=grouped(
+        "--request --clients --count --duration --rate",
+        {
+            "Target": "--balancer --key --keys --place --max-stale --scenario --endpoint --option",
+            "HTTP": "--http --requests --method --header --body --data --expect --insecure --cacert",
+            "Load": "--stages --think --warmup --start-at --connections --one-client --idle --timeout",
+            "Pages": "--files --choice --seed --names --from --size",
+            "Results": "--fail-if --baseline --json --html --record-trace",
+        },
+    )
+)
 @click.argument("url", default="")
 @click.option(
     "-b",

@@ -15,6 +15,7 @@ import click
 from click.core import ParameterSource
 
 from dws.cli.local_path import LocalPath
+from dws.cli.option_groups import grouped
 from dws.errors import ConfigError, DwsError
 from dws.protocol.config import Config
 from dws.protocol.limits import CHUNK_BYTES, GET_MAX_BYTES
@@ -49,6 +50,13 @@ class _ThinkTime(SecondsUpTo):
 
 @click.command(
     "drill",
+    cls=grouped(
+        "--fault --layout --rounds --minutes --seed",
+        {
+            "Cluster": "--webservers --balancers --copies --set --keys --log-level",
+            "Workload": "--seconds --pages --size --large --threads --think --callers",
+        },
+    ),
     epilog=f"""\b
 Examples:
   dws-loadgen drill --fault kill

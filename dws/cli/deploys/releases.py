@@ -15,6 +15,7 @@ from dws.cli.deploys.site_urls import SiteUrls
 from dws.cli.files.uploads import tree_options
 from dws.cli.history_text import command_text
 from dws.cli.local_path import LocalPath
+from dws.cli.option_groups import CLIENT_GROUPS, grouped
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.cli.tenancy.domains import review_domain
@@ -51,6 +52,10 @@ def _grace_seconds(text: str) -> float:
 
 
 @click.command(
+    cls=grouped(
+        "--to --domain --preview --message",
+        {"Files": "--exclude --follow-links --no-hidden --include-hidden", **CLIENT_GROUPS},
+    ),
     epilog="""\b
 Examples:
   dws deploy site --to /blog             publish the directory site/ atomically
@@ -60,7 +65,7 @@ Examples:
   dws deploy site --to /shop --domain shop.example.org
   dws deploy site --to / --keep 3 --grace 12h
   dws deploy site --to /blog --gateway https://dws.example.org
-"""
+""",
 )
 @click.argument("source", metavar="DIR|ZIP", type=LocalPath(path_type=Path, exists=True))
 @click.option(

@@ -20,6 +20,7 @@ from dws.cli import exits, exposure, output, prompts, released, times, windows
 from dws.cli.files import mirror, netlify_check, open_folders
 from dws.cli.files.undo_notes import UndoNote
 from dws.cli.local_path import PATH_TEXT
+from dws.cli.option_groups import CLIENT_GROUPS, grouped
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command, stacked
 from dws.deploy.project import read_rules
@@ -49,6 +50,7 @@ tree_options = stacked(
 
 
 @click.command(
+    cls=grouped("--to --delete --exclude --no-hidden --dry-run", CLIENT_GROUPS),
     epilog="""\b
 Examples:
   dws put index.html                     store /index.html
@@ -61,7 +63,7 @@ Examples:
   dws put site --to /preview --keep 30d  expire the pages in 30 days, unless they are put again
   date | dws put - --to /now.txt         store standard input
   dws put index.html --if-version 3.17   store only if the page is still at version 3.17
-"""
+""",
 )
 @click.argument("paths", metavar="PATH...", type=PATH_TEXT, nargs=-1, required=True)
 @click.option(

@@ -18,6 +18,7 @@ from dws.cli.hosts.run_provisions import hide_secrets
 from dws.cli.hosts.run_recovery import RecoveryThread
 from dws.cli.hosts.run_settings import check_variables, given, host_flags, host_options
 from dws.cli.nodes.node_settings import Values
+from dws.cli.option_groups import NODE_GROUPS, grouped
 from dws.cli.session import Session, pass_session
 from dws.doctor.watching.host_watcher import HostWatcher
 from dws.errors import ConfigError
@@ -41,13 +42,14 @@ from patterns.zeromq import interrupts
 
 
 @click.command(
+    cls=grouped("--data --hostname --acme --private-by-default --join --disk", NODE_GROUPS),
     epilog="""\b
 Examples:
   dws host run --data /srv/dws               a new cluster, with its sites at http://127.0.0.1:8080
   dws host run --data /srv/dws --private-by-default --acme admin@example.org --hostname dws.example.org
   dws host run --data /srv/dws --join INVITATION --disk /mnt/second/dws
   dws host run --data /srv/dws --from-backup s3://backups/dws
-"""
+""",
 )
 @host_flags()
 @click.option(

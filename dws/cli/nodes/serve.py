@@ -15,6 +15,7 @@ from dws.cli.local_path import LocalPath
 from dws.cli.nodes.https_settings import gateway_port, https_settings
 from dws.cli.nodes.node_settings import Values, build, check_http_files, node_options, resolve
 from dws.cli.nodes.unused_variables import warn_of_unused
+from dws.cli.option_groups import NODE_GROUPS, grouped
 from dws.cli.session import Decorator, Session, pass_session, stacked
 from dws.cli.tenancy.app_groups import hash_by_option
 from dws.errors import ConfigError
@@ -79,6 +80,7 @@ def serve() -> None:
 
 
 @serve.command(
+    cls=grouped("--data --keys --bind --port", NODE_GROUPS),
     epilog="""\b
 Examples:
   dws serve balancer --data /var/lib/dws/balancer
@@ -86,7 +88,7 @@ Examples:
   dws serve balancer --data ./balancer --rebuild     after the catalog was lost
   dws serve balancer --data ./balancer --bind 192.0.2.11 \\
       --peers etcd://192.0.2.11:2379,192.0.2.12:2379,192.0.2.13:2379
-"""
+""",
 )
 @click.option("--rebuild", is_flag=True, help="Rebuild the catalog from the pages on the web servers.")
 # A host's agent writes the copies and the peers to this file, which takes precedence over the settings.
@@ -119,13 +121,14 @@ def balancer(
 
 
 @serve.command(
+    cls=grouped("--name --data --balancer --keys --bind --port", NODE_GROUPS),
     epilog="""\b
 Examples:
   dws serve webserver --name web-1 --data /var/lib/dws/web-1
   dws serve webserver --name web-2 --data ./web-2 --bind 0.0.0.0 \\
       --advertise 192.0.2.12 --balancer tcp://192.0.2.10:5600 --quota 200GiB
   dws serve webserver --name web-3 --data ./web-3 --http-port 8081
-"""
+""",
 )
 # Accepted for compatibility with existing scripts. It has no effect: every web server serves the whole site.
 @click.option("--gateway", hidden=True, expose_value=False)
@@ -152,6 +155,7 @@ def webserver(session: Session, /, lifeline: int | None, pairs: tuple[str, ...])
 
 
 @serve.command(
+    cls=grouped("--balancer --keys --bind --port --mode --hostname --acme", NODE_GROUPS),
     epilog="""\b
 Examples:
   dws serve gateway
@@ -160,7 +164,7 @@ Examples:
       --hostname dws.example.org     also S3 at s3.dws.example.org, and the console
   dws serve gateway --port 80 --bind 0.0.0.0 --advertise www.example.org --balancer tcp://192.0.2.10:5600
   dws serve gateway --mode proxy --public-url https://www.example.org --site www.example.org=/www
-"""
+""",
 )
 @_node_command("gateway")
 def gateway(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -> int:
@@ -189,11 +193,12 @@ def gateway(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -
 
 
 @serve.command(
+    cls=grouped("--balancer --keys --bind --port", NODE_GROUPS),
     epilog="""\b
 Examples:
   dws serve s3
   dws serve s3 --bind 192.0.2.10 --keys /etc/dws/keys --tls-cert tls.pem --tls-key tls.key
-"""
+""",
 )
 @_node_command("s3")
 def s3(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -> int:
@@ -213,12 +218,13 @@ def s3(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -> int
 
 
 @serve.command(
+    cls=grouped("--balancer --keys --bind --port", NODE_GROUPS),
     epilog="""\b
 Examples:
   dws serve console
   dws serve console --bind :: --keys /etc/dws/keys --acme admin@example.org \\
       --console-hostname console.example.org
-"""
+""",
 )
 @_node_command("console")
 def console(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -> int:
@@ -240,6 +246,7 @@ def console(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -
 
 @serve.command(
     "app",
+    cls=grouped("--at --workers --reload --balancer --keys", NODE_GROUPS),
     epilog="""\b
 Examples:
   dws serve app shop:app --at /shop
@@ -272,11 +279,12 @@ def app(
 
 
 @serve.command(
+    cls=grouped("--at --strip-prefix --balancer --keys", NODE_GROUPS),
     epilog="""\b
 Examples, for a domain shop.example that serves /shop:
   dws serve proxy http://127.0.0.1:3000 --at /shop/api                   shop.example/api/x arrives as /api/x
   dws serve proxy http://127.0.0.1:3000 --at /shop/api --strip-prefix    it arrives as /x
-"""
+""",
 )
 @click.argument("url")
 @_app_options

@@ -14,6 +14,7 @@ from dws.cli.local_path import PATH_TEXT, LocalPath
 from dws.cli.nodes.https_settings import gateway_port, https_settings
 from dws.cli.nodes.node_settings import check_http_files, node_options, resolve
 from dws.cli.nodes.unused_variables import warn_of_unused
+from dws.cli.option_groups import NODE_GROUPS, grouped
 from dws.cli.session import Session, pass_session
 from dws.errors import ConfigError
 from dws.host.directory import HostDirectory
@@ -45,6 +46,7 @@ def cluster() -> None:
 
 
 @cluster.command(
+    cls=grouped("--data --webservers --site --host --http-port --keys", NODE_GROUPS),
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
     epilog="""\b
 Examples:

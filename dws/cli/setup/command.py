@@ -9,6 +9,7 @@ from dws.backup.targets import Target
 from dws.cli import output
 from dws.cli.hosts.from_backup import recovery_options, recovery_request
 from dws.cli.local_path import LocalPath
+from dws.cli.option_groups import NODE_GROUPS, grouped
 from dws.cli.session import Session, pass_session
 from dws.cli.setup import conversion, host_files, host_service, node_services, system
 from dws.cli.setup import options as flags
@@ -21,6 +22,7 @@ from dws.settings.resolution import SYSTEM_FILE
 
 
 @click.command(
+    cls=grouped("--hostname --acme --private-by-default --join --private-address --disk", NODE_GROUPS),
     epilog="""\b
 Examples:
   dws setup --private-by-default --acme you@example.org --hostname dws.example.org
@@ -28,7 +30,7 @@ Examples:
   dws setup --join INVITATION         on a new host, after `dws host invite` on another
   dws setup --disk /mnt/second/dws    also store pages on another disk
   dws setup --from-backup s3://backups/dws
-"""
+""",
 )
 @click.option(
     "--acme", metavar="EMAIL",

@@ -16,6 +16,7 @@ from typing import Any, Final
 import click
 
 from dws.cli import exits, output
+from dws.cli.option_groups import grouped
 from dws.cli.progress import ProgressBar
 from dws.cli.session import stacked
 from dws.errors import ConfigError
@@ -111,7 +112,17 @@ def _as_flags(overrides: dict[str, Any]) -> list[str]:
     return argv
 
 
+OPTION_GROUPS = {
+    "Cluster": "--servers --balancers --copies --policy --places --regions --hwm --log",
+    "Workload": "--seconds --clients --callers --pages --think --large --rebalance --max-stale --hot"
+    " --spans --history",
+    "Faults and delays": "--faults --fault-every --calm --delay --late --far --line --fsync"
+    " --places-change --rebuild",
+}
+
+
 @click.command(
+    cls=grouped("--seeds --start --jobs --all", OPTION_GROUPS),
     epilog=f"""\b
 Examples:
   dws sim fuzz --seeds 1000 --jobs 2
@@ -125,7 +136,7 @@ Faults:
 {_EXITS}
 
 The seed determines every setting that is not given as an option. docs/design/simulation.md explains how to
-debug a failing seed."""
+debug a failing seed.""",
 )
 @click.option(
     "--seeds", type=click.IntRange(1, _SEEDS_MAX), default=100, show_default=True, help="Number of seeds."

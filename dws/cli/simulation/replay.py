@@ -6,11 +6,13 @@ from typing import Any
 import click
 
 from dws.cli.local_path import PATH_TEXT
-from dws.cli.simulation.fuzz import replay_seed, run_options
+from dws.cli.option_groups import grouped
+from dws.cli.simulation.fuzz import OPTION_GROUPS, replay_seed, run_options
 from dws.cli.simulation.incident import events_of, replay_file
 
 
 @click.command(
+    cls=grouped("--trace --events", OPTION_GROUPS),
     epilog="""\b
 Examples:
   dws sim replay 4711
@@ -32,7 +34,7 @@ Exit codes:
    10  an invariant was violated
    11  the cluster did not converge after the faults ended
    12  a state machine raised an exception; for a recording, as in the original run
-   13  the replay differs from the recording, or the recording is damaged"""
+   13  the replay differs from the recording, or the recording is damaged""",
 )
 @click.argument("what", metavar="SEED|FILE", type=PATH_TEXT)
 @click.option("--trace", is_flag=True, help="Print every message and event of a seed's run.")

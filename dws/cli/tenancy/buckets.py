@@ -8,6 +8,7 @@ from msgspec.structs import asdict, replace
 from dws.access.policy import is_owner
 from dws.access.principal import Action, FrontEnd, Principal
 from dws.cli import exits, output, prompts, windows
+from dws.cli.option_groups import CLIENT_GROUPS, grouped
 from dws.cli.session import Session, client_command
 from dws.cli.tenancy import bucket_retention
 from dws.cli.tenancy.bucket_retention import RetentionFlags, settings_of
@@ -114,6 +115,14 @@ def create(
 
 @bucket.command(
     "set",
+    cls=grouped(
+        "--public --private --site --quota --history --versioning",
+        {
+            "Object Lock": "--object-lock --retention --allow-compliance --max-retention",
+            "Lifecycle": "--expire --expire-noncurrent --abort-uploads --clear-lifecycle --prefix",
+            **CLIENT_GROUPS,
+        },
+    ),
     epilog="""\b
 Examples:
   dws bucket set shop --private --quota 10GiB
