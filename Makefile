@@ -9,6 +9,7 @@ VENV   := .venv
 BIN    := $(VENV)/bin
 STAMPS := $(VENV)/.stamps
 LOWEST := $(VENV)/lowest
+SPHINX := $(VENV)/sphinx
 NEWEST := $(VENV)/newest
 # The newest Python that the classifiers in pyproject.toml claim.
 NEWEST_VERSION = $(shell sed -n 's/.*Python :: \(3\.[0-9]*\)".*/\1/p' pyproject.toml | tail -n 1)
@@ -36,7 +37,7 @@ CLIENT  = patterns/easy $(filter-out %/lifeline.py,$(wildcard patterns/zeromq/*.
 .NOTPARALLEL:
 .DELETE_ON_ERROR:
 .PHONY: help venv install-test install-slow demo drill run wheel wheels bench test test-slow test-all test-release test-lowest \
-        test-newest newest-version constraints fuzz slow-machine check clean
+        test-newest newest-version constraints fuzz slow-machine check docs clean
 
 help: ## list the targets
 	@echo 'usage: make TARGET [PYTHON=python3.11]'
@@ -72,6 +73,9 @@ wheels: wheel ## also build dist/dws_patterns-….whl, which contains only patte
 	@rm -rf patterns/build dws_patterns.egg-info
 	@ls dist/dws_patterns-*.whl
 
+docs: $(STAMPS)/docs ## build the manual as a web site in dist/docs; a broken link fails the build
+	@$(SPHINX)/bin/python -m docs.generator
+
 # Exit status 1 means a missed target, 3 a missing program to compare with, and 4 a machine too busy for reliable
 # results.
 bench: $(STAMPS)/bench ## benchmark against Caddy, MinIO, nginx and SeaweedFS (about 35 minutes)
@@ -103,11 +107,14 @@ newest-version:
 	@echo $(NEWEST_VERSION)
 
 # pip's resolver takes minutes for these packages. uv's header is left out, because it can name a package index.
-constraints: $(STAMPS)/venv ## pin the latest versions of the runtime, test and check packages in constraints.txt
+constraints: $(STAMPS)/venv ## pin the latest versions of the runtime, test, check and docs packages in constraints.txt
 	@$(PIP) uv
 	@head -n 1 constraints.txt > $(VENV)/constraints.txt
 	@$(BIN)/uv pip compile pyproject.toml --extra test-slow --extra check --python-version 3.11 --no-annotate --no-header \
-	    >> $(VENV)/constraints.txt
+	    > $(VENV)/test-pins.txt
+	@grep -v '^docutils==' $(VENV)/test-pins.txt | $(BIN)/uv pip compile pyproject.toml --extra docs -c - \
+	    --no-emit-package docutils --python-version 3.11 --no-annotate --no-header > $(VENV)/docs-pins.txt
+	@grep -h == $(VENV)/test-pins.txt $(VENV)/docs-pins.txt | LC_ALL=C sort -u -t = -k 1,1 >> $(VENV)/constraints.txt
 	@mv $(VENV)/constraints.txt constraints.txt
 
 fuzz: $(STAMPS)/collected ## try fresh seeds for FUZZ_S=600 seconds, and add those that fail to tests/fixed_seeds.txt
@@ -179,6 +186,15 @@ $(STAMPS)/lowest: $(STAMPS)/venv pyproject.toml patterns/pyproject.toml .ci/lowe
 	@$(BIN)/python .ci/lowest_requirements.py > $(LOWEST)/requirements.txt
 	@$(BIN)/python -m pip --python $(LOWEST) install -q --disable-pip-version-check --no-compile \
 	    -r $(LOWEST)/requirements.txt pytest pytest-timeout hypothesis boto3 aiosmtpd
+	@touch $@
+
+# Sphinx has its own environment, because awscli holds docutils at a version that is too old for it.
+$(STAMPS)/docs: $(STAMPS)/venv pyproject.toml constraints.txt
+	@echo 'installing the project and Sphinx into $(SPHINX)'
+	@$(BIN)/python -m venv --without-pip $(SPHINX)
+	@grep -v '^docutils==' constraints.txt > $(SPHINX)/constraints.txt
+	@$(BIN)/python -m pip --python $(SPHINX) install -q --disable-pip-version-check --no-compile \
+	    -c $(SPHINX)/constraints.txt -e '.[docs]'
 	@touch $@
 
 $(STAMPS)/bench: $(STAMPS)/venv pyproject.toml

@@ -1,7 +1,7 @@
 """One declaration for each setting.
 
-A declaration yields the setting's flag, environment variable, dws.toml key, help text and row in
-docs/reference/settings.md. `dws serve ROLE` has a flag for each setting that names the role, and stores the
+A declaration yields the setting's flag, environment variable, dws.toml key, help text and entry in
+the generated reference. `dws serve ROLE` has a flag for each setting that names the role, and stores the
 value in the field of that name in the node's settings structure. `dws cluster run` forwards the settings that
 also name CLUSTER. The fields of `Config` declare themselves; only their short flags are here.
 """

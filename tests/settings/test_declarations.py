@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from docs.generator.settings import settings_page
 from dws.apps.node import AppNodeSettings
 from dws.cli.nodes.node_settings import resolve
 from dws.cli.nodes.serve import serve
@@ -12,13 +13,12 @@ from dws.nodes.balancer import BalancerSettings
 from dws.nodes.endpoint_process import HttpSettings
 from dws.nodes.webserver import WebServerSettings
 from dws.settings.declarations import CLUSTER, declared_for
-from dws.settings.resolution import Settings
+from dws.settings.resolution import SETTINGS, Settings
 from dws.supervisor.options import ClusterOptions, node_flags
 from dws.web.certificates.settings import HttpsSettings
 from dws.web.console.settings import ConsoleSettings
 from dws.web.gateway.settings import CombinedSettings
 from dws.web.s3.process import S3GatewaySettings
-from tests.settings_tables import PAGE, filled
 
 ACCESS_LOG = {"trust_proxy", "access_log_site", "access_log_host"}
 #: For each role: its settings structures, and the settings that its command handles in another way.
@@ -65,7 +65,6 @@ def test_a_node_gets_the_values_that_the_cluster_was_given(role: str) -> None:
     assert expected and expected.items() <= values.items()
 
 
-def test_the_reference_is_generated_from_the_declarations() -> None:
-    text = PAGE.read_text("utf-8")
-    assert text.count("<!-- generated") == 4
-    assert text == filled(text), "run `python -P tests/settings_tables.py`"
+def test_the_generated_reference_lists_every_variable() -> None:
+    page = settings_page()
+    assert [it.key for it in SETTINGS.values() if f"`{it.variable}`" not in page] == []
