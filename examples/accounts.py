@@ -1,4 +1,4 @@
-"""A WSGI app that counts each account's visits in its group's own database. See docs/guides/app-groups.md."""
+"""A WSGI app that counts each account's visits in its group's own database. See docs/guides/apps.md."""
 
 import os
 import sqlite3

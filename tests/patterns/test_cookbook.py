@@ -20,6 +20,36 @@ BOOK = (ROOT / "docs" / "guides/patterns-cookbook.md").read_text("utf-8")
 BLOCK = re.compile(r'^```python\n"""(\w+\.py): .*?^```\n(.*?)^```console\n(.*?)^```$', re.M | re.S)
 PROGRAMS = {match[1]: match[0].partition("\n")[2].partition("\n```")[0] for match in BLOCK.finditer(BOOK)}
 SESSIONS = {match[1]: match[3] for match in BLOCK.finditer(BOOK)}
+# The cookbook describes `grace_s` and `lost_after_s` without a program.
+PROGRAMS["steady.py"] = """\
+import math
+import sys
+
+from patterns.easy import JobQueue, Producer, Worker
+
+QUEUE = "tcp://127.0.0.1:5626"
+worker = Worker(QUEUE, grace_s=300)
+
+
+@worker.task
+def bits_of_factorial(number: int) -> int:
+    return math.factorial(number).bit_length()
+
+
+if sys.argv[1:] == ["queue"]:
+    JobQueue(QUEUE, "steady.sqlite", lost_after_s=300).run()
+elif sys.argv[1:] == ["work"]:
+    worker.run()
+else:
+    with Producer(QUEUE) as producer:
+        print(producer.submit(bits_of_factorial, 1000).result())
+"""
+SESSIONS["steady.py"] = """\
+$ python steady.py queue &
+$ python steady.py work &
+$ python steady.py
+8530
+"""
 LINES_MAX = 30
 #: Programs whose figures are others each time.
 VARYING = ("send.py", "ticker.py")
@@ -109,7 +139,7 @@ def test_program_prints_the_output_shown_in_the_cookbook(name: str, reader: Read
 
 
 def test_every_program_is_short_and_has_a_session() -> None:
-    assert len(PROGRAMS) == BOOK.count("```python\n")
+    assert len(BLOCK.findall(BOOK)) == BOOK.count("```python\n")
     assert {
         name: len(text.splitlines()) for name, text in PROGRAMS.items() if text.count("\n") >= LINES_MAX
     } == {}
@@ -121,7 +151,7 @@ def test_no_program_shadows_a_standard_module() -> None:
     This checks every file name on the page, including the files that the example commands create.
     """
     modules = set(re.findall(r"(\w+)\.py\b", BOOK))
-    assert modules >= {name.removesuffix(".py") for name in PROGRAMS}
+    assert modules >= {name.removesuffix(".py") for name, _, _ in BLOCK.findall(BOOK)}
     assert modules & sys.stdlib_module_names == set()
 
 
