@@ -51,7 +51,8 @@ def add_apps(hosts: list[Host]) -> None:
     first.run("dws put /opt/dws/share/dws/site && dws put /srv/guestbook/site --to /")
 
     of_project = "cd /srv/polls; export PATH=/opt/dws/bin:$PATH"
-    static, _ = PAGE.commands("Django")[0].split("dws serve app")
+    # The visitor uses no domain, so the root of its site is /.
+    static, _ = PAGE.commands("Django")[0].replace("/shop/", "/").split("dws serve app")
     first.run(f"{of_project}\n{static}")
     shared = "install -d -o dws /mnt/shared/polls; export POLLS_DATA=/mnt/shared/polls"
     first.run(f"{of_project}; {shared}; for command in migrate 'loaddata lunch'; do"
