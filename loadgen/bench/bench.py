@@ -33,13 +33,14 @@ from loadgen.bench.s3 import S3_STAGES
 from loadgen.bench.s3_transfers import S3_TRANSFER_STAGES
 from loadgen.bench.stages import STAGES, measure_round
 from loadgen.bench.tenants import TENANT_STAGES
+from loadgen.bench.three_hosts.stage import THREE_HOST_STAGES
 from loadgen.connecting import own_cluster
 from patterns.zeromq import interrupts
 
 ALL_STAGES: Final = (
     *STAGES, *BROWSER_STAGES, *LONG_TAIL_STAGES, *TENANT_STAGES, *CERTIFICATE_STAGES, *PAGE_LOAD_STAGES,
     *HTTP2_STAGES, *LARGE_FILE_STAGES, *S3_STAGES, *S3_TRANSFER_STAGES, *HISTORY_STAGES, *BACKUP_STAGES,
-    *CROWD_STAGES, *BUSY_HOST_STAGES, *BULK_STAGES, *LAPTOP_STAGES, *IMPORT_STAGES,
+    *CROWD_STAGES, *BUSY_HOST_STAGES, *BULK_STAGES, *LAPTOP_STAGES, *IMPORT_STAGES, *THREE_HOST_STAGES,
 )  # fmt: skip
 
 

@@ -27,6 +27,7 @@ _DATA_HELP: Final = (
 Examples:
   dws-loadgen bench --json bench.json --html bench.html
   dws-loadgen bench --only one-host
+  dws-loadgen bench --only three-hosts                       (needs root)
   dws-loadgen bench --only reads --rounds 3
   dws-loadgen bench --only lookup-1 --only weed-lookup
   dws-loadgen bench --only browsers --site ./public

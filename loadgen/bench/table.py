@@ -295,6 +295,25 @@ S3_HUGE: Final = {
     for size, title in (("usual", "1 GiB"), ("huge", "10 GiB"))
 }
 _S3_TRANSFERS: Final = {**S3_LARGE, **S3_LARGE_PLAIN, **S3_LARGE_WEED}
+_THREE_HOST_ROWS: Final = {
+    "small-up": ("upload of 2,000 objects of 4 KiB", "objects/s"),
+    "small-down": ("download of 2,000 objects of 4 KiB", "objects/s"),
+    "large-up": ("upload of 512 MiB", "bytes/s"),
+    "large-down": ("download of 512 MiB", "bytes/s"),
+    "small-disk": ("disk space for 4 KiB objects", "times the size"),
+    "large-disk": ("disk space for 512 MiB", "times the size"),
+    "idle-memory": ("idle memory of the largest host", "MiB"),
+    "peak-memory": ("peak memory of the largest host", "MiB"),
+    "read-wait": ("host lost, longest read", "s"),
+    "write-wait": ("host lost, longest write", "s"),
+    "read-failed": ("host lost, failed reads of 100", "requests"),
+    "write-failed": ("host lost, failed writes of 100", "requests"),
+}
+THREE_HOSTS: Final = {
+    f"{side}-{row}": (f"{cluster}: {title}", unit)
+    for row, (title, unit) in _THREE_HOST_ROWS.items()
+    for side, cluster in (("dws3", "3 dws hosts"), ("minio3", "3 MinIO nodes"))
+}
 GROWTH: Final = {
     "grow-lookup-few": ("lookup at 1,000 pages: balancer CPU per name", "µs"),
     "grow-lookup-many": ("lookup at 1,000,000 pages: balancer CPU per name", "µs"),
@@ -316,7 +335,7 @@ ROUNDS: Final = {
 }  # fmt: skip
 ALL: Final = {
     **ROUNDS, **KEYED, **S3_DWS, **S3_WEED, **_S3_TRANSFERS, **S3_HUGE, **HISTORY, **VERSIONS, **_BACKUPS,
-    **PHOTOS, **IDLE_MEMORY, **SLOW_CROWDS, **BUSY_HOST, **BULK, **LAPTOP, **IMPORT, **GROWTH,
+    **PHOTOS, **IDLE_MEMORY, **SLOW_CROWDS, **BUSY_HOST, **BULK, **LAPTOP, **IMPORT, **THREE_HOSTS, **GROWTH,
 }  # fmt: skip
 #: Keys of earlier releases, which --only still accepts, and the rows that replaced them.
 ALIASES: Final = {
@@ -511,6 +530,7 @@ def _sides(*goals: Goal) -> tuple[str, ...]:
 #: For --only: what to say for several keys at once.
 GROUPS: Final = {
     "one-host": _sides(*_ONE_HOST_GOALS),
+    "three-hosts": tuple(THREE_HOSTS),
     "page-loads": tuple(PAGE_LOADS),
     "http2": tuple(HTTP2),
     "large-files": tuple(LARGE_FILES),

@@ -9,7 +9,7 @@ import sys
 from contextlib import ExitStack, closing, suppress
 from http.client import HTTPConnection
 from pathlib import Path
-from typing import Final
+from typing import Final, Protocol
 
 import dws
 from dws.auth.keys import admin_key
@@ -52,6 +52,16 @@ _CADDYFILE: Final = """\
     }}
 }}
 """
+
+
+class S3Server(Protocol):
+    """A server that accepts S3 requests with `ACCESS_KEY`."""
+
+    @property
+    def s3_url(self) -> str: ...
+
+    @property
+    def secret_key(self) -> str: ...
 
 
 class DwsHost(Child):
@@ -157,13 +167,7 @@ class MinIO(Child):
         self._address = f"{LOOPBACK}:{free_port()}"
         self.s3_url = f"http://{self._address}"
         self.secret_key = secrets.token_hex(20)
-        self._environment = private_environment(directory) | {
-            "MINIO_ROOT_USER": ACCESS_KEY,
-            "MINIO_ROOT_PASSWORD": self.secret_key,
-            "MINIO_UPDATE": "off",
-            "MINIO_BROWSER": "off",
-            "MINIO_PROMETHEUS_AUTH_TYPE": "public",
-        }
+        self._environment = minio_environment(directory, self.secret_key)
         run.result.versions["MinIO"] = output_of([self._program, "--version"], self._environment).split()[2]
 
     def _start(self) -> None:
@@ -191,7 +195,18 @@ def private_environment(home: Path) -> dict[str, str]:
     return {"PATH": os.environ.get("PATH", os.defpath), "HOME": str(home)}
 
 
-def s3_environment(server: DwsHost | MinIO, home: Path) -> dict[str, str]:
+def minio_environment(home: Path, secret_key: str) -> dict[str, str]:
+    """Return a private environment for a MinIO server."""
+    return private_environment(home) | {
+        "MINIO_ROOT_USER": ACCESS_KEY,
+        "MINIO_ROOT_PASSWORD": secret_key,
+        "MINIO_UPDATE": "off",
+        "MINIO_BROWSER": "off",
+        "MINIO_PROMETHEUS_AUTH_TYPE": "public",
+    }
+
+
+def s3_environment(server: S3Server, home: Path) -> dict[str, str]:
     """Return a private environment for an S3 client of this server."""
     return private_environment(home) | {
         "AWS_ENDPOINT_URL": server.s3_url,
@@ -202,7 +217,7 @@ def s3_environment(server: DwsHost | MinIO, home: Path) -> dict[str, str]:
     }
 
 
-def s5cmd_command(program: str, server: DwsHost | MinIO) -> list[str]:
+def s5cmd_command(program: str, server: S3Server) -> list[str]:
     """Return the start of an s5cmd command. It has no retries, so a failed request fails the measurement."""
     return [program, "--endpoint-url", server.s3_url, "--retry-count", "0", "--log", "error"]
 
