@@ -1,5 +1,6 @@
 """Builds the manual as a web site in dist/docs. Every warning, such as a broken link, fails the build."""
 
+import gc
 import shutil
 import sys
 from pathlib import Path
@@ -49,6 +50,8 @@ def build(work: Path) -> int:
 
 
 if __name__ == "__main__":
+    # Sphinx keeps the trees of all pages, which frequent collections would scan again and again.
+    gc.set_threshold(100_000)
     try:
         with TemporaryDirectory() as directory:
             sys.exit(build(Path(directory)))

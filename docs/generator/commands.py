@@ -5,7 +5,6 @@ from collections.abc import Iterable, Iterator
 
 import click
 
-from docs.generator.pages import toctree
 from dws.cli.program import program
 from loadgen.cli import cli as loadgen
 
@@ -56,10 +55,11 @@ def command_pages() -> dict[str, str]:
     pages = {}
     for name, root in {"dws": program, "dws-loadgen": loadgen}.items():
         context = click.Context(root, info_name=name, **root.context_settings)
-        children = {f"reference/{name}/{it.info_name}.md": _sections(it) for it in _subcommands(context)}
         overview = _section(context, 1)
-        for command in root.list_commands(context):
-            overview = overview.replace(f"\n`{command}`\n", f"\n[`{command}`]({name}/{command}.md)\n")
-        pages[f"reference/{name}.md"] = overview + toctree((f"/{it}" for it in children), ":hidden:")
-        pages |= children
+        for child in _subcommands(context):
+            term, path = f"`{child.info_name}`", f"{name}/{child.info_name}.md"
+            overview = overview.replace(f"\n{term}\n", f"\n[{term}]({path})\n")
+            # These pages stay out of the sidebar, because the theme renders all of it for every page.
+            pages[f"reference/{path}"] = "---\norphan: true\n---\n" + _sections(child)
+        pages[f"reference/{name}.md"] = overview
     return pages

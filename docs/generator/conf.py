@@ -1,5 +1,11 @@
 """The Sphinx settings of the manual."""
 
+import builtins
+
+from docutils.nodes import document
+from sphinx.addnodes import pending_xref
+from sphinx.application import Sphinx
+
 import dws
 
 project = "dws"
@@ -28,3 +34,14 @@ html_copy_source = False
 html_show_copyright = False
 html_use_index = False
 html_domain_indices = False
+
+
+def _qualify_builtins(app: Sphinx, page: document) -> None:
+    """Keep Sphinx from linking the type `bytes` to a member of that name, such as `PutResult.bytes`."""
+    for link in page.findall(pending_xref):
+        if link.get("refdomain") == "py" and hasattr(builtins, link["reftarget"]):
+            link["reftarget"] = f"builtins.{link['reftarget']}"
+
+
+def setup(app: Sphinx) -> None:
+    app.connect("doctree-read", _qualify_builtins)
