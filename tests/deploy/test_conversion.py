@@ -55,7 +55,7 @@ def join_by_address(first: Host, second: Host) -> None:
 
 
 def add_web_server_and_s3(host: Host) -> None:
-    [drop_in] = INSTALLING.files("The systemd services", "ini")
+    [drop_in] = INSTALLING.files("Use several disks and cores", "ini")
     host.run("sed 's/= 5610/= 5620/; s/= 5611/= 5621/' /etc/dws/dws.toml > /etc/dws/web-3.toml")
     file = "/etc/systemd/system/dws-webserver@web-3.service.d/override.conf"
     host.run(f"install -D -m 644 /dev/stdin {file} <<'END'\n{drop_in}END")
