@@ -17,7 +17,7 @@ OUTPUT = ROOT / "dist/docs"
 
 
 def all_pages() -> dict[str, str]:
-    """Return the text of each of Sphinx's source files. Generated pages go below a written reference."""
+    """Return the text of all written and generated pages, by file name."""
     pages = written_pages()
     generated = {
         "reference/cli.md": command_pages(),

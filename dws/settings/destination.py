@@ -65,7 +65,7 @@ def read_given(settings: Settings, flags: Mapping[str, object], *, is_deploy: bo
         token=settings.get("token"),
         is_deploy=is_deploy,
     )
-    # An invalid DWS_GATEWAY must not break the commands for which it has no meaning.
+    # An invalid DWS_GATEWAY must not break the commands that do not use it.
     is_direct = "balancer" in flags if is_deploy else given.direct_flag or given.direct_setting
     return given if chosen or is_direct else given._replace(gateway=settings.get("gateway"))
 

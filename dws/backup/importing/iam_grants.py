@@ -37,7 +37,8 @@ _REQUIRED_FOR_BUCKET: Final = _REQUIRED | _actions(
     "CreateBucket DeleteBucket PutBucketPolicy DeleteBucketPolicy PutBucketVersioning PutBucketTagging"
     " PutLifecycleConfiguration PutBucketObjectLockConfiguration",
 )
-#: The first grant that includes a right, unless that is READ. PutObjectAcl needs PUT_POLICY.
+#: The lowest grant that includes each right. READ includes all rights that are not listed here.
+#: PUT_POLICY starts at OBJECTS, because MinIO requires that right for PutObjectAcl.
 _FIRST_LEVELS: Final = {
     **dict.fromkeys((Right.PUT_TAGS, Right.DELETE_TAGS, Right.ABORT_UPLOAD, Right.PUT_POLICY), Level.OBJECTS),
     **dict.fromkeys((Right.PUT_CORS, Right.DELETE_CORS), Level.WRITE),

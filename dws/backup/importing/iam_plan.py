@@ -101,7 +101,7 @@ class KeyPlanner:
         """Return True for a valid key whose account came from this source."""
         if not key.imported_from or key.why_invalid(self.now):
             return False
-        # A server can have several URLs, so its buckets identify it too.
+        # A server can have several URLs, so a grant in one of its buckets also counts as a match.
         has_same_url = key.imported_from == self.source_url != UNKNOWN_SERVER
         return has_same_url or not self._buckets_of(key).isdisjoint(self.buckets)
 

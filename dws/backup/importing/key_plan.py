@@ -154,7 +154,12 @@ class KeyPlan(Struct, gc=False):
 
 
 class Expired(NamedTuple):
-    """What imported lifecycle rules have done to a key: deleted these ids, or removed its newest entry."""
+    """The versions of one key that imported lifecycle rules have removed.
+
+    Attributes:
+        ids: The ids of the deleted versions and delete markers.
+        has_top: True if a rule has expired the newest version or delete marker.
+    """
 
     ids: frozenset[bytes] = frozenset()
     has_top: bool = False
