@@ -42,7 +42,7 @@ from dws.balancer.ha.log import (
     key_of,
     number_of,
 )
-from dws.balancer.ha.log_reader import LogRead, LogReader
+from dws.balancer.ha.log_reader import LOST_LOG_REMEDY, LogRead, LogReader
 from dws.balancer.ha.log_writer import Appended, LogWriter
 from dws.errors import TryAgain
 from dws.protocol.effects import Effects, Log, Purpose
@@ -449,8 +449,7 @@ class LeaderElection:
         if self._position.digest:
             return self._leave(
                 f"etcd has no log any more, but this catalog has applied {self._position.number} entries "
-                "from it: etcd lost its data, or this is a different etcd. No data was deleted. Start the "
-                "balancer with the newest catalog once with `--peers none`, then again with --peers",
+                f"from it: etcd lost its data, or this is a different etcd. {LOST_LOG_REMEDY}",
                 error=True,
             )
         if self._is_new and now < self._began_at + self._pace.found_after_s:

@@ -24,6 +24,10 @@ from dws.protocol.messages import encode
 from dws.stores.interface import LogStep, Position
 from dws.stores.shared_log import Has, Item, ReadRange, Transacted, Transaction
 
+LOST_LOG_REMEDY: Final = (
+    "No data was deleted. Stop the host with the newest catalog, and run `dws host recover` there. With "
+    "separate nodes, start that balancer once with `--peers none`, then with --peers and a new etcd prefix"
+)
 #: The maximum number of entries per request.
 ENTRIES_MAX: Final = 8
 QUICK_S: Final = 2.0
@@ -89,8 +93,7 @@ def _other_position(position: Position, items: list[Item]) -> EndRun | None:
     if not items:
         return EndRun(
             f"the log in etcd ends before entry {position.number}, which this catalog already has: etcd was "
-            "restored from a backup. No data was deleted. Start the balancer with the newest "
-            "catalog once with `--peers none`, then again with --peers and a new etcd prefix",
+            f"restored from a backup. {LOST_LOG_REMEDY}",
             error=True,
         )
     if number_of(items[0]) == position.number and digest_of(items.pop(0).value) != position.digest:
