@@ -87,7 +87,7 @@ async def status_for_older_gateway(cluster: Cluster, app: ServedApp) -> int:
     return head.status
 
 
-def test_site_password_covers_a_proxy_but_no_python_app(cluster: Cluster, tmp_path: Path) -> None:
+def test_password_in_a_file_covers_a_proxy_but_no_python_app(cluster: Cluster, tmp_path: Path) -> None:
     """The upstream's port is closed, so 502 shows that a request has reached the proxy."""
     (site := tmp_path / "site").mkdir()
     (site / "_headers").write_text("/*\n  Basic-Auth: ann:secret\n/api/hook\n  ! Basic-Auth\n")

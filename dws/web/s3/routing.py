@@ -196,7 +196,7 @@ OPERATIONS: Final = {
     ("GET", "bucket", "policy"): Operation("GetBucketPolicy", policies.get_policy),
     ("PUT", "bucket", "policy"): Operation(
         "PutBucketPolicy", policies.put_policy,
-        note="Only `s3:GetObject` and `s3:ListBucket` for everyone, on the bucket or prefixes."
+        note="Only `s3:GetObject` and `s3:ListBucket` for everyone. A read can name objects and patterns."
     ),
     ("DELETE", "bucket", "policy"): Operation("DeleteBucketPolicy", policies.delete_policy),
     ("GET", "bucket", "policyStatus"): Operation("GetBucketPolicyStatus", policies.get_policy_status),
