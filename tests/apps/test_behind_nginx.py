@@ -46,6 +46,11 @@ def test_an_app_sees_the_visitors_address(nginx: str) -> None:
         assert visitor.getresponse().read() == b"127.0.0.9"
 
 
+def test_the_uptime_url_is_forwarded_but_the_status_is_not(nginx: str) -> None:
+    assert ask(f"{nginx}/_dws/doctorz").status in (200, 503)
+    assert ask(f"{nginx}/_dws/status").status == 403
+
+
 def test_a_broken_stream_does_not_look_complete(nginx: str) -> None:
     with pytest.raises(http.client.IncompleteRead):
         ask(f"{nginx}/behind/breaks")

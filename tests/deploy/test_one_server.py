@@ -317,6 +317,7 @@ def start_over(host: Host) -> None:
     host.run("systemd-run --wait --unit=first-boot dws setup --hostname dws.example.org; journalctl --sync")
     logged = host.run("journalctl -o cat -u first-boot")
     assert "1 web server, 1 copy" in logged and not credentials(logged)
+    assert all(f"https://{name}\n" in logged for name in NAMES)
     assert public_ports(host) == set()
     follow(host, INSTALL.splitlines()[-1])
     host.run(f"curl -f http://127.0.0.1:8080/_dws/tls/ask?domain={DOMAIN}")

@@ -18,5 +18,5 @@ class Front(Nginx):
         both.write_bytes(self.certificate.read_bytes() + (directory / "one.key").read_bytes())
         super().__init__(directory, directory, both)
         text = (ROOT / "docs/operations/reverse-proxy.md").read_text("utf-8")
-        [locations] = re.findall(r"^    location .*?(?=^\})", text, re.M | re.S)
+        locations, _for_s3 = re.findall(r"^    location .*?(?=^\})", text, re.M | re.S)
         self._passes_on += locations.replace("http://127.0.0.1:8080", gateway)

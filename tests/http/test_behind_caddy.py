@@ -176,6 +176,10 @@ def test_the_dashboard_is_not_public(caddy: Caddy) -> None:
     assert caddy.get(OWN_NAME, "/_dws/deploy/www/", "-d", "{}").status == 401
 
 
+def test_an_uptime_checker_reaches_its_url(caddy: Caddy) -> None:
+    assert caddy.get(OWN_NAME, "/_dws/doctorz").status in (200, 503)
+
+
 def test_an_app_sees_scheme_and_address(cluster: Cluster, caddy: Caddy, tmp_path: Path) -> None:
     deploy(cluster, "/shop", "shop.example.org")
     with ServedApp(cluster, tmp_path / "log", "tried:app", "/shop/api"):

@@ -19,6 +19,7 @@ from dws.sdk.client import Client
 from dws.settings.resolution import SYSTEM_FILE, find_file
 
 _LABELS: Final = {"gateway": "deploys", "s3": "S3", "console": "console"}
+_PROXY_PORT: Final = 443
 
 
 def running(status: ClusterStatus, front: Front | None, address: str) -> None:
@@ -51,8 +52,12 @@ def public_urls(gateway: Values) -> None:
         return
     front = Front.of(gateway)
     names = public_names(gateway["hostname"], gateway["s3_hosts"], gateway["console_hosts"])
-    if names.in_dns or not front.https.is_https:
-        for role, url in names.urls(front.main.port, front.https.is_https).items():
+    port, is_https = front.main.port, front.https.is_https
+    if names.in_dns and not is_https and is_loopback(front.main.host):
+        output.say(f"let your reverse proxy forward these URLs to {front.main.url('http')}:")
+        port, is_https = _PROXY_PORT, True
+    if names.in_dns or not is_https:
+        for role, url in names.urls(port, is_https).items():
             output.say(f"  {_LABELS[role]:<8} {url}")
     if names.in_dns:
         output.say("add these DNS records, and the same for the domains of your sites:")
@@ -96,7 +101,7 @@ def login_command(gateway: Values) -> None:
     if names.in_dns:
         front = Front.of(gateway)
         # A gateway with plain HTTP is behind a reverse proxy, which serves HTTPS on the usual port.
-        url = names.urls(front.main.port if front.https.is_https else 443, True)["gateway"]
+        url = names.urls(front.main.port if front.https.is_https else _PROXY_PORT, True)["gateway"]
         output.say(f"to manage the cluster from your own computer, run there: dws login {url}")
 
 
