@@ -57,7 +57,7 @@ def _settings_text(plan: RecoveryPlan) -> str:
     if plan.settings.keys() <= {PRIVATE}:
         return "the backup lacks the hosts' settings, so give flags such as --acme again, and any [config]"
     values = (f"{key}={text}" for key, text in plan.settings.items() if key != ACME_CA)
-    return f"the backup's settings apply unless you give others: {', '.join(values)}"
+    return f"the backup's settings apply unless you change or unset them: {', '.join(values)}"
 
 
 def report_recovered(plan: RecoveryPlan) -> None:

@@ -54,4 +54,4 @@ def invite(session: Session, /, expires_s: float, address: str) -> None:
         output.say("The cluster listens on loopback, so the new host must run on this machine:")
         output.say("  dws host run --data DIR --bind 127.0.0.N --join INVITATION")
     else:
-        output.say("On the new host, run: dws setup --join INVITATION")
+        output.say("On the new host, run: /opt/dws/bin/dws setup --join INVITATION")

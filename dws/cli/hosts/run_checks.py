@@ -102,4 +102,5 @@ def _http_ports(values: Values) -> tuple[int, int]:
 def _check_free(address: str, ports: Iterable[int], flags: str) -> None:
     for port in ports:
         if port > 0 and (reason := fault_of_port(address, port)):
-            raise Refused(f"port {port} on {address}: {reason}; free the port, or choose another {flags}")
+            remedy = "free the port, or choose" if "in use" in reason else "choose"
+            raise Refused(f"port {port} on {address}: {reason}; {remedy} another {flags}")
