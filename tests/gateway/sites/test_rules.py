@@ -4,7 +4,7 @@ import re
 from urllib.parse import unquote, urlsplit
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from dws.access import site_rules as rules
@@ -365,13 +365,15 @@ paths = st.lists(letters, max_size=12).map(lambda parts: "/" + "".join(parts))
 def slow_match(pattern: str, path: str) -> bool:
     pattern = pattern.removesuffix("/")
     expression = re.escape(pattern)
-    expression = re.sub(r":[xyz]", "[^/]+", expression)
+    # A hyphen continues the name of a placeholder.
+    expression = re.sub(r":[xyz](\\-b)?", "[^/]+", expression)
     # A segment "*" stands for any number of segments, also for none.
     expression = re.sub(r"/\\\*(?=/|$)", "(?:/.*)?", expression).replace(r"\*", ".*")
     return re.fullmatch(expression + ("" if re.search(r"\*[^/]*$", pattern) else "/?"), path) is not None
 
 
 @given(st.lists(patterns, max_size=6), paths)
+@example(["/:x-b"], "/a")
 def test_rule_index_finds_the_same_rules_as_a_linear_search(texts, path):
     index = RuleIndex((Pattern(text), text) for text in texts)
     assert [text for text, _ in index.matching(path)] == [text for text in texts if slow_match(text, path)]
