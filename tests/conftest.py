@@ -43,6 +43,7 @@ TERM_WITHIN_S = 30.0
 SOCKET_TIMEOUT_MS = 30_000
 
 COLLECT_EVERY_OBJECTS = 20_000
+FAILURE_MAX_CHARACTERS = 2_000
 #: Single tests in these folders take minutes.
 LONGEST_FOLDERS = ("tests/container/", "tests/deploy/", "tests/host/", "tests/pairs/")
 
@@ -128,6 +129,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items[:] = [it for _, tests in modules for it in sorted(tests, key=is_tunnel_run)]
     if hasattr(config, "workerinput") and config.option.markexpr != "not slow":
         start_longest_first(items, config.workerinput["workercount"])
+
+
+def pytest_runtest_logreport(report: pytest.TestReport) -> None:
+    """In CI, print each failure at once, because a run that reaches its time limit prints no summary."""
+    if report.failed and os.environ.get("CI") and "PYTEST_XDIST_WORKER" not in os.environ:
+        print(f"\nFAILED {report.nodeid}\n{report.longreprtext[-FAILURE_MAX_CHARACTERS:]}", flush=True)
 
 
 def is_tunnel_run(item: pytest.Item) -> bool:
