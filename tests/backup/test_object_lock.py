@@ -45,7 +45,7 @@ def limited_minio_user(minio: S3Server, bucket: str, home: Path) -> S3Server:
     return S3Server.at(minio.access.endpoint, "cluster", "password")
 
 
-@pytest.fixture(scope="module", params=["minio", "dws"])
+@pytest.fixture(scope="module", params=["minio", pytest.param("dws", marks=pytest.mark.release)])
 def vault(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Vault]:
     if request.param == "minio":
         minio = request.getfixturevalue("minio")

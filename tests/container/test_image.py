@@ -253,12 +253,17 @@ def engine(tmp_path: Path) -> Iterator[Engine]:
             yield engine
 
 
-def test_compose_files_keep_their_data_when_the_containers_are_recreated(engine: Engine) -> None:
+def test_compose_files_keep_their_data_when_the_containers_are_recreated(
+    engine: Engine, is_release_run: bool
+) -> None:
     """This is a single test, so that parallel pytest processes do not each build the image."""
     check_image(engine)
     check_misplaced_volume(engine)
     content = os.urandom(1 << 20).hex()
-    for name, check in (("one-host", check_one_host), ("three-hosts", check_three_hosts)):
+    checks = {"one-host": check_one_host}
+    if is_release_run:
+        checks["three-hosts"] = check_three_hosts
+    for name, check in checks.items():
         project = Project(engine, name)
         try:
             check(project, content)

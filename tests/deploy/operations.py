@@ -101,9 +101,9 @@ def move_the_balancer(hosts: list[Host], to: Host) -> None:
     poll(lambda: is_healthy(to), "all have followed it")
 
 
-def update(hosts: list[Host], with_dependencies: bool) -> None:
+def update(hosts: list[Host]) -> None:
     script, wait = PAGE.commands("Update")
     for host in reversed(hosts):
-        host.run(f"cd wheels; {script}", PIP_NO_DEPS=str(not with_dependencies))
+        host.run(f"cd wheels; {script}")
         poll(lambda host=host: host.attempt(wait).returncode == 0, f"all is well after {host.name}'s update")
         script = re.sub(r".*/pip install .*\n", "", script)  # the hosts share /opt/dws

@@ -102,6 +102,7 @@ def check(visitor: Visitor, host: Host) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 @needs_etcd
+@pytest.mark.release
 def test_apps_stay_available_when_the_leaders_host_goes_down(hosts: Hosts, tmp_path: Path) -> None:
     front, *others = hosts.values()
     set_up(others[0], others[1:], front)

@@ -94,6 +94,7 @@ def test_separate_services_convert_and_then_grow_by_invitation(hosts: Hosts) -> 
     wait_until_redundant(third)
 
 
+@pytest.mark.release
 def test_script_for_separate_services_works_on_new_hosts(hosts: Hosts) -> None:
     first, second, _ = hosts.values()
     first.run("/opt/dws/bin/dws setup")
@@ -122,6 +123,7 @@ def start_etcd(host: Host) -> None:
     host.run(f"{ETCDS_PACKAGE}cat > /etc/default/etcd <<'END'\n{text}END\nsystemctl start --no-block etcd")
 
 
+@pytest.mark.release
 def test_hosts_with_the_operators_etcd_convert_one_by_one(hosts: Hosts) -> None:
     first, second, third = hosts.values()
     peers = INSTALLING.commands("Use your own etcd")[0].split()[-1]

@@ -56,9 +56,8 @@ def rebuild(host: Host) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-def test_operations_docs_install_rebuild_and_operate_a_three_host_cluster(
-    hosts: Hosts, is_release_run: bool
-) -> None:
+@pytest.mark.release
+def test_operations_docs_install_rebuild_and_operate_a_three_host_cluster(hosts: Hosts) -> None:
     balancer, *others = hosts.values()
     for host in hosts.values():
         install_units(host)
@@ -95,5 +94,5 @@ def test_operations_docs_install_rebuild_and_operate_a_three_host_cluster(
     assert state(balancer, "dws-balancer") == STEADY
 
     operate(balancer, *others)
-    update([balancer, *others], with_dependencies=is_release_run)
+    update([balancer, *others])
     assert others[1].fetched(site).strip() == page

@@ -13,6 +13,7 @@ from tests.launcher.launch import HostCluster
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.release
 def test_cluster_grows_under_load_and_replaces_a_host_without_restarts(hosts: HostCluster) -> None:
     # The first invitation moves this host, as it does with one that listens on 127.0.0.1.
     first = hosts.new()

@@ -69,7 +69,9 @@ def test_three_gateways_share_one_order(authority, site: Site) -> None:
     assert authority.count(NEW_ORDER) == 1
 
 
-def test_a_renewal_survives_the_death_of_its_gateway_at_each_step(authority, site: Site) -> None:
+def test_a_renewal_survives_the_death_of_its_gateway_at_each_step(
+    authority, site: Site, is_release_run: bool
+) -> None:
     # The first gateway orders nothing. It answers the challenges of the others, and serves the visitors.
     front = site.gateway(1, "--https", "--redirect-port", authority.http_port)
     for number in (2, 3):
@@ -77,8 +79,9 @@ def test_a_renewal_survives_the_death_of_its_gateway_at_each_step(authority, sit
     site.client.add_domain(SHOP, to="/shop")
     serial = secure_visit(front, SHOP, authority.root).serial
 
+    all_steps = (NEW_ACCOUNT, NEW_ORDER, CHALLENGE, FINALIZE, DOWNLOAD)
     with steady_visits(front, SHOP, authority) as visits:
-        for step in (NEW_ACCOUNT, NEW_ORDER, CHALLENGE, FINALIZE, DOWNLOAD):
+        for step in all_steps if is_release_run else (NEW_ORDER, FINALIZE):
             killed: list[str] = []
 
             def kill_once(path: str, step: str = step, killed: list[str] = killed) -> None:

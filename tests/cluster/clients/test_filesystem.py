@@ -414,6 +414,7 @@ def test_data_libraries_read_and_write_by_url() -> None:
     run("-c", LIBRARIES)
 
 
+@pytest.mark.release
 def test_dask_works_in_several_processes(balancer_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DWS_BALANCER", "invalid")  # a call fails if it loses the balancer of its URL
     run(Path(__file__).with_name("dask_program.py"), balancer_url + "/dask")

@@ -35,11 +35,9 @@ GROUPS = {
     "a running server fails": ["partition,partition,partition,hang,full-disk", "corrupt --set garbage_s=30"],
     "the catalog is lost": ["balancer-disk --webservers 3"],
     "the leader is cut off": ["split --rounds 2 --webservers 3"],
-    "the leader fails": [f"leader,leader,leader-host --webservers 3 {SHARING} 2"],
-    "a host is switched off": ["hosts"],
-    "two hosts cannot talk": ["pair"],
     "a gateway fails": ["gateways --webservers 3 --think 40ms"],
 }
+#: Outside a release run, the drill of three hosts and test_cut_hosts.py cover lost leaders, hosts and links.
 RELEASE_DRILLS = [
     f"kill {SHARING} 4", "wipe", "random --rounds 6", "hang", "partition --rounds 3", "full-disk", "power",
     "balancer --rounds 2", "balancer-crash", f"leader --rounds 2 {SHARING} 4", "leader-host",
@@ -83,7 +81,8 @@ def check_report(report: dict) -> None:
 
 
 def test_every_fault_has_its_drill() -> None:
-    drilled = [name for group in GROUPS.values() for flags in group for name in flags.split()[0].split(",")]
+    groups = [*GROUPS.values(), RELEASE_DRILLS]
+    drilled = [name for group in groups for flags in group for name in flags.split()[0].split(",")]
     assert sorted({*drilled, "busy", "line", "region"}) == sorted(FAULTS)
 
 
@@ -127,6 +126,7 @@ def test_no_server_is_declared_dead_while_all_cores_are_busy(seed: int, is_relea
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
+@pytest.mark.release
 def test_transfers_succeed_over_slow_network_links(seed: int) -> None:
     """`line --rounds 18` by hand: all rates and distances, and how long each may take on an idle machine."""
     [report] = drills(
@@ -138,10 +138,11 @@ def test_transfers_succeed_over_slow_network_links(seed: int) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(not os.access("/dev/net/tun", os.W_OK), reason="emulated latency requires /dev/net/tun")
-def test_cluster_survives_the_loss_and_return_of_a_region(seed: int, is_release_run: bool) -> None:
+@pytest.mark.release
+def test_cluster_survives_the_loss_and_return_of_a_region(seed: int) -> None:
     """The first round cuts a region off, and the second one switches a region off."""
     flags = "region --rounds 2 --pages 80 --large 2MiB --threads 2"
-    [report] = drills(seed, flags, is_full=is_release_run)
+    [report] = drills(seed, flags, is_full=True)
     assert report["operations"] > 0 and report["read_back"]["pages"] > 80
     assert [each["near_reads"] > each["far_reads"] for each in report["rounds"]] == [True, True]
 
