@@ -47,7 +47,7 @@ class Stage(HostCluster):
         self._numbers = itertools.count(100)
         self._visitors: dict[Host, Visitors] = {}
         self._visited: dict[Host, list[Page]] = defaultdict(list)
-        self._popular = [Page("www.test", f"/{number}.txt") for number in range(12)]
+        self._popular: list[Page] = []
 
     def begin(self) -> None:
         self._replace_dns()
@@ -150,10 +150,22 @@ class Stage(HostCluster):
         self.command("password", "set", "/www/members", USER, input=f"{PASSWORD}\n")
         self.admin.put({"/www/_headers": f"/staff/*\n  Basic-Auth: {USER}:{PASSWORD}\n".encode()})
         self.admin.put({"/vault/list.txt": SECRET} | {f"/www{it.path}": SECRET for it in _BEHIND_PASSWORDS})
-        for page in self._popular:  # one at a time, so that they spread over the hosts
-            self.admin.put({f"/www{page.path}": page.content})
+        for _ in range(12):  # one at a time, so that they spread over the hosts
+            self._add_popular_page()
         for page in _BEHIND_PASSWORDS:
             assert visit(self.members[0].url, page, signs_in=True).body == SECRET
+
+    def _add_popular_page(self) -> None:
+        page = Page("www.test", f"/{len(self._popular)}.txt")
+        self.admin.put({f"/www{page.path}": page.content})
+        self._popular.append(page)
+
+    def _spread_popular_pages(self) -> bool:
+        """Return True if each host stores a popular page, as `_is_running` requires. Otherwise add a page."""
+        if all(self._by_host(self._popular).values()):
+            return True
+        self._add_popular_page()
+        return False
 
     def deploy_site(self) -> dict[Host, list[Page]]:
         """Deploy a new site, and return its pages by the hosts that store them. Nobody visits it yet."""
@@ -164,6 +176,7 @@ class Stage(HostCluster):
             (source / page.path[1:]).write_bytes(page.content)
         (source / "_redirects").write_text("/old /0.txt\n")
         self.command("deploy", source, "--to", f"/{name}", "--domain", f"{name}.test", "--timeout", "60s")
+        until(self._spread_popular_pages, "each host stores a popular page", every_s=0.1)
         for host, stored in self._by_host(self._popular).items():
             self._visited[host][:] = stored
         return self._by_host(pages)
