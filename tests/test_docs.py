@@ -183,7 +183,9 @@ def test_pages_named_in_source_and_deploy_files_exist() -> None:
 
 def commands(*docs: Path) -> list[str]:
     starts = ("dws ", "dws-loadgen ", "python -m loadgen ", "python run_cluster.py")
-    return sorted({line for doc in docs for line in code_lines(doc) if line.startswith(starts)})
+    code = "\n".join(line for doc in docs for line in code_lines(doc))
+    lines = re.sub(r"\\\n\s*", "", code).splitlines()
+    return sorted({line for line in lines if line.startswith(starts)})
 
 
 def parse(line: str, monkeypatch: pytest.MonkeyPatch, directory: Path) -> None:
