@@ -104,7 +104,7 @@ class _App:
         self.gone_at = -inf
         """The time at which a process of this app was last removed."""
         self.may_be_proxy = True
-        """False once the app is known to be a Python app. Passwords in files cover one only at the root."""
+        """False for a known Python app. A password in `_headers` covers such an app only at the root."""
 
     def is_expected(self, now: float) -> bool:
         """Return True if the app is running, has groups, or stopped so recently that it may be restarting."""
