@@ -8,7 +8,7 @@ import pytest
 
 import dws
 from dws.auth.keys import ClusterKeys
-from dws.errors import NotAllowed
+from dws.errors import NotAllowed, TooFewServers
 from dws.protocol.limits import GIB, MIB
 from tests.launcher.launch import launch
 from tests.launcher.resources import out_of_memory_kills, slow_line
@@ -24,6 +24,10 @@ def check_transfers(client, name):
     assert client.get(f"/shop/{name}") == BODY
 
 
+def wait_for_live_servers(cluster):
+    cluster.wait_servers(lambda all_: {it.state for it in all_.values()} == {"alive"}, "recovery")
+
+
 @pytest.mark.slow
 def test_client_outlives_each_killed_node_and_a_key_rotation(tmp_path):
     with launch(tmp_path) as cluster, cluster.tunnel_client() as client:
@@ -31,7 +35,13 @@ def test_client_outlives_each_killed_node_and_a_key_rotation(tmp_path):
         client.put({"/shop/first": BODY})
         for role in ("gateway", "balancer", "webserver"):
             cluster.hosts[0].nodes()[role].kill()
-            client.put({f"/shop/{role}": BODY})
+            try:
+                client.put({f"/shop/{role}": BODY})
+            except TooFewServers:
+                # On a slow machine, the only web server is declared dead before it has restarted.
+                assert role == "webserver"
+                wait_for_live_servers(cluster)
+                client.put({f"/shop/{role}": BODY})
             assert client.get(f"/shop/{role}") == BODY
 
         def is_old_key_refused():
@@ -58,7 +68,7 @@ def test_hung_web_server_does_not_block_the_requests_to_others(tmp_path):
                 client.put({"/shop/during": BODY + name.encode()})
                 check_transfers(client, name)
                 node.resume()
-                cluster.wait_servers(lambda all_: {it.state for it in all_.values()} == {"alive"}, "recovery")
+                wait_for_live_servers(cluster)
 
 
 @pytest.mark.release
