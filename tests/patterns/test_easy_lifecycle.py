@@ -309,7 +309,8 @@ def test_lock_is_collected_only_after_its_release() -> None:
         lock.acquire()
         reference = weakref.ref(lock)
         del lock
-        gc.collect()
+        # Only young objects are collected. A full collection can pause all threads for longer than the lease.
+        gc.collect(1)
         reference().release()
         until(lambda: reference() is None, "the lock is collected")
 
