@@ -71,7 +71,7 @@ if TYPE_CHECKING:
     from dws.tenancy.records import LockLimits as LockLimits
     from dws.tenancy.records import LockSettings as LockSettings
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 
 #: The public names of each module. The classes of `dws.errors` are public too.
 _EXPORTS = {

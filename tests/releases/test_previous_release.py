@@ -20,7 +20,7 @@ from tests.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
 
-COMMIT, VERSION = "773fb8e6", "0.5.0"
+COMMIT, VERSION = "db2afade", "0.6.0"
 
 
 @pytest.fixture(scope="module")
