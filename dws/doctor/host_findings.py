@@ -5,6 +5,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from dws.doctor.process_findings import process_findings
 from dws.doctor.rules.findings import Finding, notice, problem
 from dws.doctor.rules.space import more_space_remedy
 from dws.host.etcd.versions import version_problem
@@ -22,6 +23,11 @@ _DRAIN: Final = frozenset({"draining", "drained"})
 
 def host_findings(seen: Snapshot) -> list[Finding]:
     return [*(each for host in seen.roster.hosts for each in _of_host(host, seen)), *_availability(seen)]
+
+
+def problems_of_hosts(seen: Snapshot) -> list[Finding]:
+    """Return the problems of single hosts, which may explain why no balancer answers."""
+    return [it for host in seen.roster.hosts for it in _of_host(host, seen) if it.level == "problem"]
 
 
 def adapted_to_hosts(findings: Iterable[Finding], seen: Snapshot) -> list[Finding]:
@@ -63,6 +69,7 @@ def _of_host(host: Host, seen: Snapshot) -> Iterator[Finding]:
         is_needed = host.seat or len(seen.roster.balancers) < VOTERS <= len(seen.roster.hosts)
         yield (problem if is_needed else notice)("etcd-version", host.name, text, step)
     if host not in seen.silent:
+        yield from process_findings(host.name, seen.reports[host.id])
         if seen.status and (text := seen.reports[host.id].copy_problem):
             yield problem("host-degraded", host.name, text, _read_log(host))
         # The other rules already report what the balancer sees.

@@ -4,12 +4,29 @@ from msgspec import Struct
 
 
 class NodeReport(Struct, frozen=True):
-    """A node that the host should run. `problem` says why it is not running, and is "" if it is."""
+    """A node that the host should run. `problem` says why it is not running, and is "" if it is.
+
+    `kills` says how often a signal has recently ended the node, and `signal` names the last one.
+    """
 
     role: str
     name: str
     problem: str = ""
     path: str = ""
+    kills: int = 0
+    signal: str = ""
+
+
+class MemoryReport(Struct, frozen=True):
+    """The memory of a host's machine, or of its cgroup if less is available there.
+
+    `kills` is the number of processes that the kernel has recently killed for lack of memory.
+    """
+
+    total_bytes: int
+    available_bytes: int
+    is_cgroup: bool = False
+    kills: int = 0
 
 
 class RolloutReport(Struct, frozen=True):
@@ -39,6 +56,7 @@ class HostReport(Struct, frozen=True, kw_only=True):
         is_up: True if the host has finished its start and its join, and its nodes are running.
         copy_problem: Why the host's copy of the catalog is behind, if it is.
         rollout: None from an agent before 0.6.0, which applies every change at once.
+        memory: None if it is unknown, as with an agent before 0.7.0.
     """
 
     host_id: str
@@ -51,3 +69,4 @@ class HostReport(Struct, frozen=True, kw_only=True):
     is_up: bool = False
     copy_problem: str = ""
     rollout: RolloutReport | None = None
+    memory: MemoryReport | None = None

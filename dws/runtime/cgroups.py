@@ -4,12 +4,26 @@ Both cgroup v1 and v2 are read. A limit on any ancestor of the process's cgroup 
 """
 
 import os
+import re
 from collections.abc import Iterator
 from math import ceil
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 _ROOT: Final = Path("/")
+#: The fields of memory.stat that the kernel cannot reclaim, by the file of the limit in cgroup v2 and v1.
+_UNRECLAIMABLE: Final = {
+    "memory.max": ("anon", "shmem", "sock", "slab_unreclaimable", "kernel_stack", "pagetables"),
+    "memory.limit_in_bytes": ("total_rss", "total_shmem"),
+}
+
+
+class MemoryPool(NamedTuple):
+    """The memory of the machine or of a cgroup. The page cache and mapped files count as available."""
+
+    total_bytes: int
+    available_bytes: int
+    is_cgroup: bool
 
 
 def usable_cores(root: Path = _ROOT) -> int:
@@ -36,6 +50,32 @@ def usable_memory_bytes(root: Path = _ROOT) -> int:
     return min(limits)
 
 
+def scarcest_memory(root: Path = _ROOT) -> MemoryPool | None:
+    """Return the memory that this process would exhaust first, or None if the system hides the figures."""
+    machine_kib = _counters(root / "proc/meminfo")
+    if "MemAvailable" not in machine_kib:
+        return None
+    machine = MemoryPool(machine_kib["MemTotal"] << 10, machine_kib["MemAvailable"] << 10, is_cgroup=False)
+    pools = [machine]
+    for group in _groups(root, "memory"):
+        for file, fields in _UNRECLAIMABLE.items():
+            if (limit := _numbers(group / file)) and limit[0] < machine.total_bytes:
+                usage = _counters(group / "memory.stat")
+                used_bytes = sum(usage.get(field, 0) for field in fields)
+                pools.append(MemoryPool(limit[0], max(0, limit[0] - used_bytes), is_cgroup=True))
+    return min(pools, key=lambda pool: pool.available_bytes)
+
+
+def out_of_memory_kills(root: Path = _ROOT) -> int:
+    """Return how many processes of this process's cgroup the kernel has killed for lack of memory."""
+    return next((kills for kills in map(kills_in, _groups(root, "memory")) if kills is not None), 0)
+
+
+def kills_in(group: Path) -> int | None:
+    """Return the number of out-of-memory kills in a cgroup, or None if the cgroup does not count them."""
+    return (_counters(group / "memory.events") or _counters(group / "memory.oom_control")).get("oom_kill")
+
+
 def _groups(root: Path, controller: str) -> Iterator[Path]:
     """Yield the directories of this process's cgroup and of its ancestors. Some of them may not exist,
     because a container often sees its own cgroup mounted at the top."""
@@ -50,6 +90,10 @@ def _groups(root: Path, controller: str) -> Iterator[Path]:
 
 def _numbers(path: Path) -> list[int]:
     return [int(word) for word in _text(path).split() if word.isdecimal()]
+
+
+def _counters(path: Path) -> dict[str, int]:
+    return {name: int(value) for name, value in re.findall(r"^(\w+):? +(\d+)", _text(path), re.MULTILINE)}
 
 
 def _text(path: Path) -> str:

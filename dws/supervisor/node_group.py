@@ -44,9 +44,13 @@ def lock_directory(data: Path, remedy: str = "stop it, or choose another directo
     return file
 
 
+def signal_name(number: int) -> str:
+    return next((each.name for each in signal.Signals if each == number), f"signal {number}")
+
+
 def exit_text(code: int | None) -> str:
     if code is not None and code < 0:
-        return f"was killed by {signal.Signals(-code).name}"
+        return f"was killed by {signal_name(-code)}"
     return f"exited with status {code}"
 
 

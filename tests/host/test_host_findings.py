@@ -5,8 +5,9 @@ from msgspec.structs import replace
 
 from dws.doctor.host_findings import adapted_to_hosts, host_findings
 from dws.doctor.rules.findings import problem
-from dws.host.report import NodeReport
+from dws.host.report import MemoryReport, NodeReport
 from dws.host.roster import HostState
+from dws.protocol.limits import GIB, MIB
 from tests.host.test_overview import cluster
 
 
@@ -29,6 +30,11 @@ def test_healthy_hosts_have_no_findings():
     assert host_findings(two_hosts()) == host_findings(three_hosts()) == []
 
 
+@pytest.mark.parametrize("memory", [MemoryReport(512 * MIB, 180 * MIB, True), MemoryReport(64 * GIB, GIB)])
+def test_enough_memory_and_two_kills_are_no_findings(memory):
+    assert host_findings(two_hosts(memory=memory, nodes=(NodeReport("balancer", "b", kills=2),))) == []
+
+
 @pytest.mark.parametrize(
     ("seen", "kind", "words"),
     [
@@ -38,6 +44,10 @@ def test_healthy_hosts_have_no_findings():
         (two_hosts(HostState.LEAVING, waiting_for="pages"), "notice host-leaving", "waiting for pages"),
         (two_hosts(HostState.LEAVING, answers=False), "problem host-leaving", "dws host remove b"),
         (two_hosts(nodes=(NodeReport("webserver", "b0", "/d is empty"),)), "problem host-degraded", "/d is"),
+        (two_hosts(memory=MemoryReport(512 * MIB, 60 * MIB, True)), "problem memory-low", "MemoryMax=1024M"),
+        (two_hosts(memory=MemoryReport(GIB, 90 * MIB)), "problem memory-low", "add memory to b"),
+        (two_hosts(memory=MemoryReport(GIB, 800 * MIB, kills=1)), "problem memory-low", "killed a process"),
+        (two_hosts(nodes=(NodeReport("etcd", "b", "", "", 3, "SIGBUS"),)), "problem node-killed", "SIGBUS"),
         (three_hosts(copies=3), "notice not-highly-available", "at most 2"),
     ],
 )

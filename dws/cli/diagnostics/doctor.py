@@ -2,13 +2,18 @@
 
 import click
 
+from dws.auth.keys import ClusterKeys
 from dws.cli import exits, output
 from dws.cli.gateway_reports import fetch_report
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.doctor.diagnosis import diagnose
+from dws.doctor.host_findings import problems_of_hosts
 from dws.doctor.reports import Answer, DoctorReport
-from dws.errors import Unreachable
+from dws.doctor.rules.findings import Finding
+from dws.errors import DwsError, TimedOut, Unreachable
+from dws.host.directory import HostDirectory
+from dws.host.overview.observe import observe_agents
 from dws.protocol.messages import to_plain
 from dws.protocol.urls import DOCTOR_REPORT
 
@@ -49,20 +54,33 @@ def _check_directly(session: Session) -> DoctorReport:
     try:
         with ProgressBar("doctor"):
             return DoctorReport.of(*diagnose(session, session.settings.get("sites")))
-    except Unreachable:
+    except (Unreachable, TimedOut):
         if session.host_of_keys:
+            _show_host_problems(session.host_of_keys)
             output.warn("no balancer leads; `dws host ls` shows which hosts and nodes are down")
         raise
+
+
+def _show_host_problems(directory: HostDirectory) -> None:
+    try:
+        if roster := directory.roster():
+            for finding in problems_of_hosts(observe_agents(roster, ClusterKeys.load(directory.keys))):
+                output.say(_finding_text(finding))
+    except (DwsError, OSError) as error:
+        output.warn(f"the hosts were not checked: {error}")
+
+
+def _finding_text(finding: Finding) -> str:
+    return (
+        f"{finding.level:7}  {output.printable(finding.where)}:"
+        f" {output.printable(finding.text)}\n         next: {output.printable(finding.next)}"
+    )
 
 
 def _text(report: DoctorReport) -> str:
     found = report.diagnosis
     problems = len(found.problems)
-    lines = [
-        f"{finding.level:7}  {output.printable(finding.where)}:"
-        f" {output.printable(finding.text)}\n         next: {output.printable(finding.next)}"
-        for finding in found.problems + found.notices
-    ]
+    lines = map(_finding_text, found.problems + found.notices)
     whole = f"{output.counted(report.server_count, 'web server')}, {output.pages_text(report.page_count)}"
     verdict = f"{output.counted(problems, 'problem')}; {whole}" if problems else f"healthy: {whole}"
     return "\n".join([*lines, verdict])

@@ -97,7 +97,8 @@ def run(
         check_settings(directory, options, roster.settings)
         try:
             agent = Agent(directory, options, roster, is_new=is_new)
-            return _serve(agent, recovery, lambda: _show(agent, directory, options), HostWatcher(directory))
+            watcher = HostWatcher(directory, agent.current_report)
+            return _serve(agent, recovery, lambda: _show(agent, directory, options), watcher)
         except HostRemoved as removed:
             output.say(f"dws: {removed}")
             return exits.REMOVED

@@ -1,25 +1,33 @@
-"""Sends the cluster's alerts while this host is the leader, and a `no-leader` alert if it reaches none."""
+"""Sends the cluster's alerts while this host is the leader, and a `no-leader` alert if it reaches none.
+
+A balancer that keeps being killed may never lead long enough for an alert, and never be away long enough for
+`no-leader`. So a host also reports its own memory and killed nodes, unless the leader has done so.
+"""
 
 import logging
 import time
+from collections.abc import Callable
 from typing import Final
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.auth.keys import ClusterKeys
+from dws.doctor.alerts.control import read_state
 from dws.doctor.alerts.receivers import Receiver, receivers_of
 from dws.doctor.alerts.state import AlertState
-from dws.doctor.host_findings import host_findings
+from dws.doctor.host_findings import problems_of_hosts
+from dws.doctor.process_findings import process_findings
 from dws.doctor.rules.findings import Finding, problem
 from dws.doctor.watching.channel import Channel
 from dws.doctor.watching.watcher import POLL_S, Watcher
 from dws.errors import DwsError, Refused
 from dws.host.agent.output import FailureLog
 from dws.host.directory import HostDirectory, load_document, save_document
-from dws.host.link.client import fetch_reports
 from dws.host.overview.health import is_leader, recovery_advice
+from dws.host.overview.observe import observe_agents
 from dws.host.overview.snapshot import Snapshot
+from dws.host.report import HostReport
 from dws.host.roster import Host, Roster
 from dws.host.roster_store import RosterStore
 from dws.host.shared_settings import HOSTNAME
@@ -33,14 +41,13 @@ _log = logging.getLogger("dws.alerts")
 #: This leaves time for the only balancer's host to reboot.
 _NO_LEADER_S: Final = 120.0
 _FAILOVER_S: Final = 60.0
-_AGENT_TIMEOUT_S: Final = 2.0
 
 
 class _Saved(Struct, frozen=True):
     """What a host needs to report by itself, even after a restart. The URLs stay sealed.
 
     Attributes:
-        state: The deliveries of this host's `no-leader` alert.
+        state: The deliveries of the alerts that this host sends by itself.
         leaders_state: A copy of the cluster's alert state, in case no web server can return that page.
     """
 
@@ -52,7 +59,8 @@ class _Saved(Struct, frozen=True):
 class HostWatcher:
     """A task of the agent, which outlives the host's other processes. Call `step` from one thread."""
 
-    def __init__(self, directory: HostDirectory) -> None:
+    def __init__(self, directory: HostDirectory, own_report: Callable[[], HostReport] | None = None) -> None:
+        self._own_report = own_report
         self._directory = directory
         try:
             self._saved = load_document(directory.alerts_file, _Saved) or _Saved()
@@ -63,6 +71,7 @@ class HostWatcher:
         self._own = Channel(self._saved.state, ClusterKeys.load(directory.keys), _NO_LEADER_S)
         self._watcher: Watcher | None = None
         self._watching = FailureLog("watch the cluster", _FAILOVER_S)
+        self._reading = FailureLog("read the state of the alerts", _FAILOVER_S)
         self._saving = FailureLog("save the receivers of alerts")
 
     def step(self, store: RosterStore, roster: Roster, host: Host) -> float:
@@ -80,12 +89,24 @@ class HostWatcher:
                     pause_s = self._lead(store.client, name, host.name)
             else:
                 self._stand_down()
+        if self._receivers and self._own_report:
+            own = list(process_findings(host.name, self._own_report()))
+            findings += self._unreported(own, store.client, has_leader=not findings)
         self._own.tracker.observe(findings, set(), now, time.time())
         # Heartbeats and tests are left to the leader's watcher.
         people = [replace(it, test_id="") for it in self._receivers if not it.is_heartbeat]
         self._own.deliver(people, name, host.name)
         self._save()
         return pause_s
+
+    def _unreported(self, findings: list[Finding], client: Client, has_leader: bool) -> list[Finding]:
+        """Return the findings that the leader has not reported, and those that this host reported first."""
+        reported = {alert.key for alert in self._leaders_state.alerts}
+        if findings and has_leader and self._watcher is None:
+            with self._reading.attempt():
+                reported = {alert.key for alert in client._complete(read_state).alerts}
+        reported -= {alert.key for alert in self._own.tracker.situation.alerts}
+        return [it for it in findings if (it.code, it.where) not in reported]
 
     def _read_receivers(self, client: Client) -> ClusterStatus | None:
         """Update the receivers. Return the cluster's status, or None if no receiver is stored."""
@@ -116,12 +137,7 @@ class HostWatcher:
 
 def _no_leader(host: Host, roster: Roster, keys: ClusterKeys) -> Finding:
     """Return the finding of a host without a leader, with the causes that the other agents reveal."""
-    reports = fetch_reports(roster.hosts, keys, _AGENT_TIMEOUT_S)
-    seen = Snapshot(roster, reports, None, keys_fingerprint=keys.fingerprint())
-    causes = (
-        f"{it.where}: {it.text}"
-        for it in host_findings(seen)
-        if it.level == "problem" and roster.named(it.where)
-    )
+    seen = observe_agents(roster, keys)
+    causes = (f"{it.where}: {it.text}" for it in problems_of_hosts(seen))
     text = "; ".join(["reaches no leading balancer, so uploads and private files are unavailable", *causes])
     return problem("no-leader", host.name, text, recovery_advice(seen) or f"run `dws host ls` on {host.name}")

@@ -21,6 +21,7 @@ from dws.errors import Refused
 from dws.host.agent.catalog_copy import CatalogCopy
 from dws.host.agent.etcd_node import SeatMonitor
 from dws.host.agent.formation import Formation
+from dws.host.agent.memory import MemoryMonitor
 from dws.host.agent.nodes import HostNodes, write_node_files
 from dws.host.agent.options import HostOptions
 from dws.host.agent.output import FailureLog
@@ -80,6 +81,7 @@ class Agent:
         saved = settle_address(directory, options, saved, _own_entry(directory, saved))
         self._host = _own_entry(directory, saved)
         self._seat_monitor = SeatMonitor(directory)
+        self._memory = MemoryMonitor()
         self._disks = Disks(directory, self._host.name, self._host.port, options.disks)
         self._feed = RosterFeed(directory, saved, changes, self._disks, options.shared)
         self._provisioner = Provisioner(directory, self._keyring.keys.identity, options.provisions)
@@ -200,14 +202,15 @@ class Agent:
         self._servers.close()
         directory, bind = self._directory, address(self._options.bind or host.address)
         at = Address(bind, host.agent.port)
-        own = AgentServer(directory, at, self._current_report, self._open_store, self._feed.addresses.receive)
+        own = AgentServer(directory, at, self.current_report, self._open_store, self._feed.addresses.receive)
         self._servers.callback(own.close)
         if hosts := self._options.hosts:
             server = discovery_server(directory, hosts.secret, bind, host.port, self._open_store)
             self._servers.callback(server.close)
         self._bind = bind
 
-    def _current_report(self) -> HostReport:
+    def current_report(self) -> HostReport:
+        """Return the state of this host. Any thread may call this."""
         return replace(self._report, rollout=self._rollout.report)
 
     def _open_store(self) -> nullcontext[RosterStore]:
@@ -240,7 +243,7 @@ class Agent:
         self._is_provisioned = is_provisioned
         self._report = HostReport(
             host_id=self._host.id, version=dws.__version__, generation=self.roster.generation,
-            copy_problem=self._copy.problem,
+            copy_problem=self._copy.problem, memory=self._memory.report(time.monotonic()),
             nodes=member.explained(self.nodes.reports()), lost_seat=member.lost_seat,
             waiting_for=waiting_for, is_up=self._is_up,
         )  # fmt: skip

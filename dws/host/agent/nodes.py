@@ -11,6 +11,7 @@ import msgspec
 
 from dws.host.agent.catalog_copy import last_known_hosts
 from dws.host.agent.etcd_node import EtcdNode
+from dws.host.agent.kills import RecentKills
 from dws.host.agent.options import HostOptions
 from dws.host.agent.output import FailureLog, RelayedNode
 from dws.host.agent.wanted import WantedNode, balancer_endpoints
@@ -26,7 +27,7 @@ from dws.runtime.prefork import DRAIN_S
 from dws.runtime.processes import Backoff, ChildProcess
 from dws.stores.atomic_files import spare_of, write_atomic
 from dws.stores.etcd import NO_PEERS
-from dws.supervisor.node_group import BALANCER, ETCD, WEBSERVER, NodeGroup
+from dws.supervisor.node_group import BALANCER, ETCD, WEBSERVER, NodeGroup, signal_name
 
 _log = logging.getLogger("dws.host")
 
@@ -68,6 +69,8 @@ class _Node(RelayedNode):
         super().__init__(f"{wanted.name}/{wanted.role}", wanted.role, arguments, wanted.data, backoff)
         self.wanted = wanted
         self.exits = 0
+        self.kills = RecentKills()
+        self.last_signal = ""
         self._predecessor = predecessor
         self._listeners: socket.socket | None = None
 
@@ -88,6 +91,9 @@ class _Node(RelayedNode):
 
     def ended(self) -> float:
         self.exits += 1
+        if (code := self.exit_code() or 0) < 0:
+            self.kills.add(time.monotonic())
+            self.last_signal = signal_name(-code)
         self._close_listeners()
         return super().ended()
 
@@ -187,10 +193,14 @@ class HostNodes:
         self.is_rebuilding = False
 
     def reports(self) -> tuple[NodeReport, ...]:
-        return tuple(
-            NodeReport(each.role, each.name, each.problem or _problem(self._running[each]), str(each.data))
-            for each in self._wanted
-        )
+        return tuple(map(self._report, self._wanted))
+
+    def _report(self, wanted: WantedNode) -> NodeReport:
+        if wanted.problem:
+            return NodeReport(wanted.role, wanted.name, wanted.problem, str(wanted.data))
+        node = self._running[wanted]
+        kills = node.kills.count(time.monotonic())
+        return NodeReport(wanted.role, wanted.name, _problem(node), str(wanted.data), kills, node.last_signal)
 
     def states(self) -> tuple[NodeState, ...]:
         """Return the state of each node that may run."""

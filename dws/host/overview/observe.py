@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from dws.auth.keys import ClusterKeys
 from dws.errors import DwsError
 from dws.host.link.client import fetch_reports, newest_roster
 from dws.host.overview.snapshot import Snapshot
@@ -9,6 +10,12 @@ from dws.host.roster import Roster
 from dws.host.roster_store import RosterStore
 
 _AGENT_TIMEOUT_S: Final = 3.0
+
+
+def observe_agents(roster: Roster, keys: ClusterKeys) -> Snapshot:
+    """Ask only the agents, because no balancer answers."""
+    reports = fetch_reports(roster.hosts, keys, _AGENT_TIMEOUT_S)
+    return Snapshot(roster, reports, None, keys_fingerprint=keys.fingerprint())
 
 
 def observe(store: RosterStore, saved: Roster | None = None) -> Snapshot:
