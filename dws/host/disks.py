@@ -9,6 +9,7 @@ import logging
 import os
 import shlex
 from collections.abc import Iterator, Sequence
+from contextlib import nullcontext
 from itertools import combinations
 from pathlib import Path
 from typing import Final
@@ -23,9 +24,20 @@ from dws.host.roster import DISKS_OFFSET
 from dws.protocol.addresses import PORT_MAX
 from dws.protocol.messages import ServerStatus
 from dws.stores.mounts import refuse_unmounted
-from dws.stores.store_directory import ASIDE_NAME, SEGMENTS_NAME, STORE_NAME, make_directory
+from dws.stores.store_directory import (
+    ASIDE_NAME,
+    SEGMENTS_NAME,
+    STORE_NAME,
+    if_space,
+    make_directory,
+    wrong_format,
+)
 
 _log = logging.getLogger("dws.host")
+
+#: The format of a host's directory, and the first version that reads it. The list of disks records both.
+FORMAT: Final = 2
+FORMAT_SINCE: Final = "0.7.0"
 
 _LIST_NAME: Final = "disks.json"
 _LABEL_NAME: Final = "disk.json"
@@ -79,6 +91,28 @@ class _Entry(Struct):
 class _DiskList(Struct):
     disks: list[_Entry]
     base_port: int = 0  # the host's, once it has run
+    format: int = 1
+    format_since: str = ""
+
+
+#: Agents before 0.7.0 check no format, and could publish what newer records protect. However, they refuse a
+#: disk inside the gateway's directory before they start any node, and print its path. This entry is such a
+#: disk. The other commands of those versions do not read the list, and keep working.
+_OLD_AGENT_GUARD: Final = _Entry(
+    _Label("old-agent-guard", ""), port=0, jobs_port=0, has_store=True,
+    path=f"gateway/ [This host's data needs dws {FORMAT_SINCE} or later. Install that version again, and"
+    " ignore the rest of this message.]",
+)  # fmt: skip
+
+
+def _load_list(directory: HostDirectory) -> _DiskList | None:
+    """Return the host's real disks. Raise Refused if the directory has the format of a newer version."""
+    if (listed := load_document(directory.path / _LIST_NAME, _DiskList)) is None:
+        return None
+    if listed.format > FORMAT:
+        since = listed.format_since.encode()
+        raise wrong_format(directory.path, "host directory", str(listed.format), str(FORMAT), since)
+    return replace(listed, disks=[it for it in listed.disks if it.label != _OLD_AGENT_GUARD.label])
 
 
 def adopt_disks(directory: HostDirectory, disks: Sequence[Disk]) -> None:
@@ -91,7 +125,7 @@ def adopt_disks(directory: HostDirectory, disks: Sequence[Disk]) -> None:
 
 def listed_ports(directory: HostDirectory) -> dict[str, int]:
     """Return the ports of this host's web servers, by name."""
-    listed = load_document(directory.path / _LIST_NAME, _DiskList)
+    listed = _load_list(directory)
     return {entry.label.name: entry.port for entry in listed.disks} if listed else {}
 
 
@@ -114,7 +148,8 @@ class Disks:
     ) -> None:
         self._directory = directory
         self._file = directory.path / _LIST_NAME
-        listed = load_document(self._file, _DiskList)
+        listed = _load_list(directory)
+        self._is_format_saved = False
         self._entries = listed.disks if listed else []
         self._base_port = base_port
         shift = base_port - listed.base_port if listed and listed.base_port else 0
@@ -145,6 +180,8 @@ class Disks:
 
     def check(self, servers: Sequence[ServerStatus] | None = None) -> list[DiskState]:
         """Return the state of each disk, and log the changes. `servers` are the cluster's, if known."""
+        if not self._is_format_saved:
+            self._save()
         states = [state for entry in [*self._entries] if (state := self._check(entry, servers))]
         for state in states:
             if state not in self._states and (text := state.problem or state.notice):
@@ -252,9 +289,13 @@ class Disks:
         return existing.stat().st_dev != self._directory.path.stat().st_dev
 
     def _save(self) -> None:
-        listed = _DiskList(self._entries, self._base_port)
-        if listed != load_document(self._file, _DiskList):
-            save_document(self._file, listed, keep_spare=True)
+        listed = _DiskList([*self._entries, _OLD_AGENT_GUARD], self._base_port, FORMAT, FORMAT_SINCE)
+        saved = load_document(self._file, _DiskList)
+        # A full disk must not keep a host from starting if only the format is new. `check` tries again.
+        with if_space() if saved == _DiskList(self._entries, self._base_port) else nullcontext():
+            if listed != saved:
+                save_document(self._file, listed, keep_spare=True)
+            self._is_format_saved = True
 
 
 def _has_store(path: Path) -> bool:

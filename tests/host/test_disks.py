@@ -1,7 +1,10 @@
 """A host's disks keep their names and ports, and never turn into empty web servers."""
 
+import errno
+import json
 import shutil
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -127,3 +130,20 @@ def test_no_store_is_created_below_an_unmounted_disk(tmp_path: Path, monkeypatch
         StoreLifecycle(Path("my disk/web-1"), pytest.fail)
     monkeypatch.setattr(mounts, "_MOUNTED", Path("fstab"))
     assert not problem(start("my disk"))
+
+
+def test_directory_of_a_newer_format_is_refused() -> None:
+    Path("host/disks.json").write_text('{"disks": [], "format": 99, "format_since": "9.0.0"}')
+    with pytest.raises(Refused, match=r"start dws 9\.0\.0 or later"):
+        start()
+
+
+def test_host_with_a_full_disk_starts_and_saves_the_new_format_later() -> None:
+    start()
+    file = Path("host/disks.json")
+    current = json.loads(file.read_text())
+    file.write_text(json.dumps({"disks": current["disks"][:1], "base_port": 5600}))
+    with patch("dws.host.disks.save_document", side_effect=OSError(errno.ENOSPC, "full")):
+        disks = start()
+    assert layout(disks) == {"webserver": ("h", 5610)}
+    assert json.loads(file.read_text()) == current

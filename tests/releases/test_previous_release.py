@@ -21,18 +21,22 @@ from tests.waiting import WITHIN_S, until
 pytestmark = pytest.mark.slow
 
 COMMIT, VERSION = "db2afade", "0.6.0"
+BEFORE_PASSWORDS = "773fb8e6"
 
 
 @pytest.fixture(scope="module")
 def previous(tmp_path_factory):
-    """Return the variables with which a process runs the previous release, on today's dependencies."""
-    archive = subprocess.run(["git", "archive", COMMIT], cwd=ROOT, capture_output=True, check=False)
+    return install(COMMIT, tmp_path_factory.mktemp("previous"))
+
+
+def install(commit: str, directory: Path) -> dict[str, str]:
+    """Return the variables with which a process runs this release, on today's dependencies."""
+    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=False)
     if archive.returncode:
         pytest.skip(f"needs the git history: {archive.stderr.decode()}")
-    directory = tmp_path_factory.mktemp("previous")
     subprocess.run(["tar", "-x", "--exclude=tests"], input=archive.stdout, cwd=directory, check=True)
-    install = ["install", "-q", "--no-deps", "--no-compile", "--target", directory / "installed", directory]
-    subprocess.run([sys.executable, "-m", "pip", *install], check=True)
+    words = ["install", "-q", "--no-deps", "--no-compile", "--target", directory / "installed", directory]
+    subprocess.run([sys.executable, "-m", "pip", *words], check=True)
     return {"PYTHONPATH": str(directory / "installed")}
 
 
@@ -113,6 +117,23 @@ def test_backups_of_either_version_keep_a_password_in_force(shared_cluster, old_
     admin.remove_password(folder)
     assert "not restored" in old_dws(shared_cluster, "restore", tmp_path / "new", folder, check=False).stderr
     assert admin.stat([name]) == [None]
+
+
+def test_earlier_agents_refuse_a_host_on_which_this_version_has_run(hosts, previous, tmp_path_factory):
+    before_passwords = install(BEFORE_PASSWORDS, tmp_path_factory.mktemp("before-passwords"))
+    first, second = hosts.new().start(), hosts.new()
+    second.variables = previous
+    second.start("--join", first.invite()).stop()
+    second.variables = {}
+    assert not second.start().entry.runs_balancer
+    for host in (second, first):
+        host.stop()
+        for release in (previous, before_passwords):
+            host.variables = release
+            host.start(wait=False).wait_for_log("data needs dws 0.7.0 or later")
+            assert host.process.wait(WITHIN_S) == exits.USAGE and "started" not in host.log
+        host.variables = {}
+        host.start()
 
 
 @pytest.mark.timeout(900)
