@@ -303,9 +303,19 @@ class Supervisor:
         return node
 
     def _await_announced(self, node: NodeProcess) -> None:
+        """Wait until the node is up. A balancer may take longer while it logs the progress of a migration."""
         deadline = time.monotonic() + self._start_timeout_s
+        report_at, last_line = time.monotonic() + _STILL_WAITING_S, ""
+        first_pid = node.pid
         while not node.announced():
             self._check_starting()
+            if node.role == BALANCER and (now := time.monotonic()) >= min(report_at, deadline):
+                report_at = now + _STILL_WAITING_S
+                if (lines := node.tail()) and lines[-1] != last_line:
+                    last_line = lines[-1]
+                    self._say(f"waiting for {node.name}: {last_line}")
+                    if node.pid == first_pid:  # a balancer that keeps being killed must still time out
+                        deadline = now + self._start_timeout_s
             if time.monotonic() > deadline:
                 raise TimedOut(_failure(node, f"did not start in {self._start_timeout_s:g} s"))
             time.sleep(_POLL_S)

@@ -34,6 +34,8 @@ _log = logging.getLogger("dws.host")
 _REBUILD: Final = "--rebuild"
 _RESTART_FIRST_S: Final = 1.0
 _RESTART_MOST_S: Final = 15.0
+#: A starting balancer that has logged nothing for this long may hang.
+_PROGRESS_S: Final = 60.0
 _PROBLEM_MAX_CHARS: Final = 500
 #: How long a replaced gateway may take to finish its responses. It is then killed.
 _RETIRE_S: Final = DRAIN_S + 15.0
@@ -73,6 +75,12 @@ class _Node(RelayedNode):
         self.last_signal = ""
         self._predecessor = predecessor
         self._listeners: socket.socket | None = None
+
+    @property
+    def is_preparing(self) -> bool:
+        """True for a starting balancer that logs its progress, as it does while it migrates its catalog."""
+        has_progress = self.last_line_at > max(self._started_at, time.monotonic() - _PROGRESS_S)
+        return self.role == BALANCER and has_progress and self.is_running() and not self.announced()
 
     def start(self) -> None:
         self.has_predecessor = bool(self._predecessor and self._predecessor._listeners)
@@ -205,7 +213,9 @@ class HostNodes:
     def states(self) -> tuple[NodeState, ...]:
         """Return the state of each node that may run."""
         nodes = (node for identity, node in self._running.items() if identity in self._wanted)
-        return tuple(NodeState(it.role, it.wanted.name, _problem(it), it.exits) for it in nodes)
+        return tuple(
+            NodeState(it.role, it.wanted.name, _problem(it), it.exits, it.is_preparing) for it in nodes
+        )
 
     def stop(self) -> bool:
         """Stop all nodes in order. Return False if any had to be killed."""
@@ -213,7 +223,9 @@ class HostNodes:
         return self._group.stop([*retiring, *self._group])
 
 
-def _problem(node: RelayedNode) -> str:
+def _problem(node: _Node) -> str:
+    if node.is_preparing:
+        return f"it is starting. Its last output: {node.last_line}"[:_PROBLEM_MAX_CHARS]
     if node.is_running():
         return "" if node.announced() else "it is starting"
     return f"it has stopped, and will be restarted. Its last output: {node.last_line}"[:_PROBLEM_MAX_CHARS]

@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from math import inf
 from typing import IO, Final
 
 from dws.errors import DwsError
@@ -28,6 +29,7 @@ class RelayedNode(RestartableProcess):
     """A node whose log a thread copies to standard output. An access log goes there directly."""
 
     last_line = ""
+    last_line_at = -inf
     _relay: threading.Thread | None = None
 
     def _spawn(
@@ -44,6 +46,7 @@ class RelayedNode(RestartableProcess):
             while line := log.readline(_LINE_MAX_BYTES):
                 text = line.decode(errors="backslashreplace").rstrip()
                 self._note(text)
+                self.last_line_at = time.monotonic()
                 print_line(f"{self.name} | {text}")
 
     def _note(self, line: str) -> None:

@@ -27,12 +27,16 @@ REMEDY: Final = "Set the old value again with `dws config set`, or remove the ca
 
 
 class NodeState(Struct, frozen=True):
-    """A node that the agent has started. `problem` is "" if it works."""
+    """A node that the agent has started. `problem` is "" if it works.
+
+    `is_preparing` is True while the node makes progress with a long start.
+    """
 
     role: str
     name: str
     problem: str = ""
     exits: int = 0
+    is_preparing: bool = False
 
 
 class Observation(Struct, frozen=True):
@@ -85,6 +89,11 @@ class Rollout:
             self._failure = ""
         if self._failure or self.is_idle(roster):
             self._waiting_since, self._excused = inf, set()
+            return roster.turn
+        if any(node.is_preparing and node.exits < _EXITS_MAX for node in seen.nodes):
+            # Both a new trial and the failure of the current one would interrupt the node's work.
+            if self._trial:
+                self._trial.started_at = self._trial.troubled_at = now
             return roster.turn
         self._waiting_since = min(self._waiting_since, now)
         if has_turn and changed_keys(self.settings, roster.settings):

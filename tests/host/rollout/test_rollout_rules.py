@@ -180,3 +180,14 @@ def test_every_field_that_a_role_reads_restarts_it(role: str) -> None:
     files = [*package.glob(f"{role}/**/*.py"), *package.glob(f"nodes/{role}*.py")]
     read = {key for file in files for key in re.findall(r"config\.\w+", file.read_text())}
     assert [key for key in RESTARTING_KEYS if key in read and not is_read_by(role, key)] == []
+
+
+@pytest.mark.parametrize("has_turn", [True, False])
+def test_change_of_settings_never_interrupts_a_migrating_balancer(has_turn: bool) -> None:
+    old, change = Model(0).roster, {KEY: "new"}
+    roster = with_own_settings(old, "h0", change) if has_turn else with_settings(old, change)
+    rollout = Rollout("h0", old.settings, roster, 0)
+    at_start = rollout.settings
+    seen = Observation(roster, (NodeState("balancer", "h0", "it is starting", is_preparing=True),))
+    for now in range(0, 3600, 10):
+        assert (rollout.step(seen, now), rollout.settings) == (roster.turn, at_start)
