@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from loadgen.bench import table
 from loadgen.bench.browsers import BROWSER_STAGES
@@ -22,11 +23,13 @@ from loadgen.bench.long_tail import LONG_TAIL_STAGES
 from loadgen.bench.one_host.backups import BACKUP_STAGES
 from loadgen.bench.one_host.bulk_changes import BULK_STAGES
 from loadgen.bench.one_host.busy_host import BUSY_HOST_STAGES
+from loadgen.bench.one_host.catalog_speed import CATALOG_SPEED_STAGES
 from loadgen.bench.one_host.crowds import CROWD_STAGES
 from loadgen.bench.one_host.http2 import HTTP2_STAGES
 from loadgen.bench.one_host.imports import IMPORT_STAGES
 from loadgen.bench.one_host.laptop import LAPTOP_STAGES
 from loadgen.bench.one_host.large_files import LARGE_FILE_STAGES
+from loadgen.bench.one_host.many_files import MANY_FILES_STAGES
 from loadgen.bench.one_host.page_loads import PAGE_LOAD_STAGES
 from loadgen.bench.run import SMALL, Run, Say, Sizes, make_machine, write_noise
 from loadgen.bench.s3 import S3_STAGES
@@ -41,6 +44,7 @@ ALL_STAGES: Final = (
     *STAGES, *BROWSER_STAGES, *LONG_TAIL_STAGES, *TENANT_STAGES, *CERTIFICATE_STAGES, *PAGE_LOAD_STAGES,
     *HTTP2_STAGES, *LARGE_FILE_STAGES, *S3_STAGES, *S3_TRANSFER_STAGES, *HISTORY_STAGES, *BACKUP_STAGES,
     *CROWD_STAGES, *BUSY_HOST_STAGES, *BULK_STAGES, *LAPTOP_STAGES, *IMPORT_STAGES, *THREE_HOST_STAGES,
+    *MANY_FILES_STAGES, *CATALOG_SPEED_STAGES,
 )  # fmt: skip
 
 
@@ -55,6 +59,7 @@ class Options(Struct, frozen=True, kw_only=True):
     data: Path | None = None
     site: Path | None = None
     baseline: Path | None = None
+    files: int | None = None
 
 
 def bench(options: Options, command: Sequence[str], say: Say) -> Result:
@@ -66,6 +71,7 @@ def bench(options: Options, command: Sequence[str], say: Say) -> Result:
             command=list(command),
         )  # fmt: skip
         sizes = SMALL if options.small else Sizes()
+        sizes = replace(sizes, many_files=options.files or sizes.many_files)
         run = Run(result, options.keys, directory, sizes, say, options.site, options.baseline)
         try:
             _measure(run, options)

@@ -13,7 +13,7 @@ import click
 import msgspec
 
 from dws.cli.local_path import LocalPath
-from loadgen.bench.table import ALL, BULK_BASELINE, GROUPS, chosen
+from loadgen.bench.table import ALL, BULK_BASELINE, CATALOG_SPEED, GROUPS, MANY_FILES, chosen
 from loadgen.cli_reports import OutputError, writable, write
 
 _DATA_HELP: Final = (
@@ -28,6 +28,7 @@ Examples:
   dws-loadgen bench --json bench.json --html bench.html
   dws-loadgen bench --only one-host
   dws-loadgen bench --only three-hosts                       (needs root)
+  dws-loadgen bench --only many-files --rounds 1             (needs root)
   dws-loadgen bench --only reads --rounds 3
   dws-loadgen bench --only lookup-1 --only weed-lookup
   dws-loadgen bench --only browsers --site ./public
@@ -102,7 +103,12 @@ Exit codes:
 @click.option(
     "--baseline",
     type=LocalPath(exists=True, file_okay=False, path_type=Path),
-    help="The source tree of another dws release, with which the group `bulk` compares this one.",
+    help="The source tree of another dws release, for the groups `bulk` and `catalog-speed`.",
+)
+@click.option(
+    "--files",
+    type=click.IntRange(100),
+    help="The number of files that the group `many-files` stores.  [default: 2000000]",
 )
 @click.option(
     "--json",
@@ -119,7 +125,7 @@ Exit codes:
 )
 def bench(
     rounds: int, seconds: float, only: tuple[str, ...], growth: bool, keys: bool, small: bool,
-    show_unbelieved: bool, data: Path | None, site: Path | None, baseline: Path | None,
+    show_unbelieved: bool, data: Path | None, site: Path | None, baseline: Path | None, files: int | None,
     json_path: Path | None, html_path: Path | None,
 ) -> int:  # fmt: skip
     """Benchmark dws against Caddy, MinIO, nginx and SeaweedFS.
@@ -142,13 +148,18 @@ def bench(
         wanted = chosen((*only, "keys") if keys else only, growth=growth)
     except KeyError as error:
         raise click.UsageError(f"--only {error.args[0]}: unknown key or group; see `bench --help`") from None
-    if baseline and not (BULK_BASELINE.keys() & wanted and (baseline / "dws" / "__main__.py").exists()):
-        raise click.UsageError("--baseline needs `--only bulk`, and a directory that contains dws/")
+    if files and not MANY_FILES.keys() & wanted:
+        raise click.UsageError("--files needs `--only many-files`")
+    compared = (BULK_BASELINE | CATALOG_SPEED).keys() & wanted
+    if baseline and not (compared and (baseline / "dws" / "__main__.py").exists()):
+        raise click.UsageError(
+            "--baseline needs `--only bulk` or `--only catalog-speed`, and a directory that contains dws/"
+        )
     for path in (json_path, html_path):
         writable(path)
     options = Options(
         keys=wanted, rounds=rounds, seconds=seconds, small=small, show_unbelieved=show_unbelieved, data=data,
-        site=site, baseline=baseline,
+        site=site, baseline=baseline, files=files,
     )  # fmt: skip
     try:
         command = list(click.get_current_context().obj or [])

@@ -249,8 +249,8 @@ class Child:
                 )
             )
 
-    def _await(self, ready: Callable[[], bool], log: Path) -> None:
-        until = time.monotonic() + _START_S
+    def _await(self, ready: Callable[[], bool], log: Path, extra_s: float = 0.0) -> None:
+        until = time.monotonic() + _START_S + extra_s
         while not ready():
             if any(process.poll() is not None for process in self._processes) or time.monotonic() > until:
                 last = log.read_text("utf-8", "replace").strip()[-300:]

@@ -47,6 +47,7 @@ class Sizes(Struct, frozen=True, kw_only=True):
     grow_few: int = 1_000
     grow_many: int = 1_000_000
     overwritten: int = 20_000
+    many_files: int = 2_000_000
     photos: int = 250
     restored_bytes: int = 800_000_000
 
@@ -60,6 +61,7 @@ SMALL: Final = Sizes(
     listed_objects=2_000,
     grow_many=20_000,
     overwritten=1_000,
+    many_files=10_000,
     photos=4,
     restored_bytes=12_000_000,
 )

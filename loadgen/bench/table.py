@@ -210,6 +210,38 @@ BULK: Final = {
     for side, release in (("bulk", "dws"), ("baseline", "baseline"))
 }
 BULK_BASELINE: Final = {key: row for key, row in BULK.items() if key.startswith("baseline")}
+#: The rows for each kind of file names.
+MANY_FILES_ROWS: Final = {
+    kind: {
+        f"{kind}-{row}": (f"{kind} names: {title}", unit)
+        for row, title, unit in (
+            ("wanted", "files to store", "files"),
+            ("stored", "files stored in 512 MiB", "files"),
+            ("first", "upload of the first 100,000", "files/s"),
+            ("last", "upload of the last 100,000", "files/s"),
+            ("memory-tenth", "private memory after a tenth", "MiB"),
+            ("memory-end", "private memory at the end", "MiB"),
+            ("memory-added", "growth of private memory", "MiB"),
+            ("start-empty", "restart after SIGKILL, empty", "s"),
+            ("start-full", "restart after SIGKILL, full", "s"),
+        )
+    }
+    for kind in ("ordered", "random")
+}
+MANY_FILES: Final = {key: row for rows in MANY_FILES_ROWS.values() for key, row in rows.items()}
+_CATALOG_TASKS: Final = {
+    "stat-1": "single lookups",
+    "stat-100": "lookups of 100 names",
+    "list": "listings of 1,000 files",
+    "folders": "listings of folders",
+    "put-1": "single writes",
+    "put-100": "writes of 100 files",
+}
+CATALOG_SPEED: Final = {
+    f"{side}-{task}": (f"{release} with 100,000 files: {title}", "names/s")
+    for task, title in _CATALOG_TASKS.items()
+    for side, release in (("catalog", "dws"), ("baseline", "baseline"))
+}
 #: Each task's title, the program to compare with, and the highest acceptable ratio of their times.
 _LAPTOP_TASKS: Final = {
     "ls": ("listing of 100 files", "aws", 2.0),
@@ -335,7 +367,8 @@ ROUNDS: Final = {
 }  # fmt: skip
 ALL: Final = {
     **ROUNDS, **KEYED, **S3_DWS, **S3_WEED, **_S3_TRANSFERS, **S3_HUGE, **HISTORY, **VERSIONS, **_BACKUPS,
-    **PHOTOS, **IDLE_MEMORY, **SLOW_CROWDS, **BUSY_HOST, **BULK, **LAPTOP, **IMPORT, **THREE_HOSTS, **GROWTH,
+    **PHOTOS, **IDLE_MEMORY, **SLOW_CROWDS, **BUSY_HOST, **BULK, **LAPTOP, **IMPORT, **THREE_HOSTS,
+    **MANY_FILES, **CATALOG_SPEED, **GROWTH,
 }  # fmt: skip
 #: Keys of earlier releases, which --only still accepts, and the rows that replaced them.
 ALIASES: Final = {
@@ -384,6 +417,20 @@ _BUSY_HOST_GOALS: Final = tuple(
     )
     for job, title in _S3_JOBS.items()
 )  # fmt: skip
+_MANY_FILES_GOALS: Final = tuple(
+    goal
+    for kind, rate_share in (("ordered", 1 / 3), ("random", None))
+    for goal in (
+        Goal(f"{kind}-stored", f"{kind}-wanted", 1, f"{kind} names: share stored, without a kill"),
+        Goal(f"{kind}-memory-added", "", 50, f"{kind} names: MiB added after the first tenth", at_most=True),
+        Goal(f"{kind}-start-full", f"{kind}-start-empty", 3, f"{kind} names: restart vs empty", at_most=True),
+        Goal(f"{kind}-last", f"{kind}-first", rate_share, f"{kind} names: last vs first upload rate"),
+    )
+)
+_CATALOG_GOALS: Final = tuple(
+    Goal(f"catalog-{task}", f"baseline-{task}", 0.8, f"{title} vs the baseline")
+    for task, title in _CATALOG_TASKS.items()
+)
 _BULK_GOALS: Final = tuple(
     Goal(
         f"bulk-{command}{suffix}", f"baseline-{command}{suffix}", wanted,
@@ -454,6 +501,8 @@ GOALS: Final = (
     *_CROWD_GOALS,
     *_BUSY_HOST_GOALS,
     *_BULK_GOALS,
+    *_MANY_FILES_GOALS,
+    *_CATALOG_GOALS,
     *_LAPTOP_GOALS,
     Goal("import-time", "mirror-time", 1, "import from MinIO: time vs mc mirror", at_most=True),
     Goal("lookup-1", "weed-lookup", 1.5, "lookups, one name per request, vs SeaweedFS"),
@@ -571,6 +620,9 @@ GROUPS: Final = {
     "certificates": tuple(CERTIFICATES),
     "history": tuple(HISTORY),
     "bulk": tuple(BULK),
+    "many-files": tuple(MANY_FILES),
+    **{f"many-{kind}": tuple(rows) for kind, rows in MANY_FILES_ROWS.items()},
+    "catalog-speed": tuple(CATALOG_SPEED),
     "laptop": tuple(LAPTOP),
     "import": tuple(IMPORT),
     "versions": tuple(VERSIONS),

@@ -15,7 +15,7 @@ from typing import Final, Self
 
 import psutil
 
-from tests.launcher.resources import child_cgroup, joining, own_cgroup
+from loadgen.drill.cgroups import child_cgroup, joining, own_cgroup
 from tests.waiting import until
 
 #: The packages of Debian that bring these commands: .ci/run installs them.

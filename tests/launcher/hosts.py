@@ -17,10 +17,11 @@ from dws.auth.keys import admin_key
 from dws.host import roster
 from dws.host.directory import HostDirectory
 from loadgen.drill.agent_process import has_exited
+from loadgen.drill.cgroups import joining
 from loadgen.drill.disks import SmallDisk
 from tests.launcher.cluster import Cluster, accepts_uploads, config_flags
 from tests.launcher.commands import run_dws, spawn_dws
-from tests.launcher.resources import joining, memory_limit, small_disk
+from tests.launcher.resources import memory_limit, small_disk
 from tests.ports import free_port, free_ports
 from tests.waiting import until
 

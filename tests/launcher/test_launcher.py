@@ -11,8 +11,9 @@ import pytest
 
 import dws
 from dws.protocol.limits import MIB
+from loadgen.drill.cgroups import joining
 from tests.launcher.launch import launch
-from tests.launcher.resources import joining, slow_line
+from tests.launcher.resources import slow_line
 from tests.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow

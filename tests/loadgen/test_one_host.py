@@ -18,6 +18,7 @@ from loadgen.bench.one_host.people import Crowd, CrowdResult, Gallery, Viewers
 from loadgen.bench.run import SMALL, Run
 from loadgen.bench.site_files import write_files
 from loadgen.bench.stages import measure_round
+from tests.launcher.resources import memory_limit
 
 H2LOAD_OUTPUT = """\
 TLS Protocol: TLSv1.3
@@ -124,6 +125,7 @@ def test_missing_programs_are_named_with_packages(tmp_path: Path, monkeypatch: p
         ("crowd-film", ["caddy", "minio"]),
         pytest.param("laptop", ["aws", "mc"], marks=pytest.mark.release),
         pytest.param("import", ["minio", "mc", "time"], marks=pytest.mark.release),
+        pytest.param("catalog-speed", [], marks=pytest.mark.release),
         pytest.param("bulk", ["time"], marks=pytest.mark.release),
         *(
             pytest.param(group, ["s5cmd", "caddy", "minio"], marks=pytest.mark.release)
@@ -140,3 +142,12 @@ def test_real_servers_give_a_figure_for_each_row(
     result = measure(tmp_path, group)
     assert result.missing == []
     assert all(len(series.rates) == 1 and not series.bad for series in result.series)
+
+
+@pytest.mark.slow
+def test_limited_host_gives_a_figure_for_each_row_of_many_files(tmp_path: Path) -> None:
+    with memory_limit("probe", 1 << 30):  # skips the test where no limit can be set
+        result = measure(tmp_path, "many-random")
+    figures = {series.key: series.rates for series in result.series if not series.bad}
+    assert result.missing == [] and all(figures.values())
+    assert figures["random-stored"] == [SMALL.many_files]

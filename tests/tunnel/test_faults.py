@@ -10,8 +10,9 @@ import dws
 from dws.auth.keys import ClusterKeys
 from dws.errors import NotAllowed, TooFewServers
 from dws.protocol.limits import GIB, MIB
+from dws.runtime.cgroups import kills_in
 from tests.launcher.launch import launch
-from tests.launcher.resources import out_of_memory_kills, slow_line
+from tests.launcher.resources import slow_line
 from tests.waiting import WITHIN_S, until
 
 BODY = random.Random(1).randbytes(24 * MIB)
@@ -103,4 +104,4 @@ def test_hundred_slow_clients_fit_on_a_small_host(tmp_path):
                 return client.get(f"/{bucket}/{number}") == body
 
         assert all(pool.map(transfer, range(count)))
-        assert not out_of_memory_kills(cluster.hosts[0].cgroups[0])
+        assert kills_in(cluster.hosts[0].cgroups[0]) == 0

@@ -11,6 +11,8 @@ from http.client import HTTPConnection
 from pathlib import Path
 from typing import Final, Protocol
 
+import psutil
+
 import dws
 from dws.auth.keys import admin_key
 from dws.host.directory import HostDirectory
@@ -18,6 +20,8 @@ from dws.runtime.processes import node_environment, tls_flags
 from loadgen.bench.comparison import Processes
 from loadgen.bench.peers import Child, Missing, answers, find, free_port, output_of
 from loadgen.bench.run import Run
+from loadgen.drill.agent_process import has_exited
+from loadgen.drill.cgroups import joining
 
 #: The paths of a certificate and of its key.
 Certificate = tuple[Path, Path]
@@ -26,6 +30,7 @@ LOOPBACK: Final = "127.0.0.1"
 ACCESS_KEY: Final = "benchmark"
 DWS: Final = (sys.executable, "-P", "-m", "dws")
 _HOST_PORTS: Final = 12
+_RECOVERY_S: Final = 300.0
 _METRICS_TIMEOUT_S: Final = 60.0
 #: Below the ports that Linux assigns to outgoing connections.
 _FIRST_PORTS: Final = range(20_000, 32_000, _HOST_PORTS)
@@ -68,12 +73,15 @@ class DwsHost(Child):
     """`dws host run` with its defaults: keys, and one web server and therefore one copy.
 
     With a certificate, the host serves HTTPS. With `source`, it runs the dws release in that directory.
+    With `cgroup`, it runs in that cgroup.
     """
 
     def __init__(
-        self, run: Run, directory: Path, certificate: Certificate | None = None, *, source: Path | None = None
-    ) -> None:
+        self, run: Run, directory: Path, certificate: Certificate | None = None, *,
+        source: Path | None = None, cgroup: Path | None = None,
+    ) -> None:  # fmt: skip
         super().__init__()
+        self._launcher = joining([cgroup]) if cgroup else []
         run.result.versions["dws"] = dws.__version__
         self._environment = node_environment() | ({"PYTHONPATH": str(source.resolve())} if source else {})
         self._data = HostDirectory(directory)
@@ -85,13 +93,28 @@ class DwsHost(Child):
         self.s3_url = f"{scheme}://{LOOPBACK}:{self.port + 1}"
         self.secret_key = secrets.token_hex(20)
 
-    def _start(self) -> None:
+    def _start(self, extra_s: float = 0.0) -> None:
         log = self._data.path.with_suffix(".log")
+        log.unlink(missing_ok=True)
         command = [*DWS, "host", "run", "--data", str(self._data.path), "--port", str(self._first_port)]
         command += ["--http-bind", LOOPBACK, "--http-port", str(self.port), "--s3-port", str(self.port + 1)]
         root_key = {"DWS_ROOT_USER": ACCESS_KEY, "DWS_ROOT_PASSWORD": self.secret_key}
-        self._run([*command, *self._tls_flags], log, log.parent, self._environment | root_key)
-        self._await(lambda: b"\nup: " in log.read_bytes(), log)
+        self._run(
+            [*self._launcher, *command, *self._tls_flags], log, log.parent, self._environment | root_key
+        )
+        self._await(lambda: b"\nup: " in log.read_bytes(), log, extra_s)
+
+    def kill(self) -> None:
+        """Send SIGKILL to the agent, and wait until the kernel has killed its nodes too."""
+        agent = self._processes.pop()
+        nodes = psutil.Process(agent.pid).children(recursive=True)
+        agent.kill()
+        agent.wait()
+        self._await(lambda: all(map(has_exited, nodes)), self._data.path.with_suffix(".log"))
+
+    def start_again(self) -> None:
+        """Start the host after `kill`, and wait until it is up."""
+        self._start(_RECOVERY_S)
 
     @property
     def processes(self) -> Processes:

@@ -20,6 +20,7 @@ from botocore.config import Config
 from dws.backup.schedule.control import read_state
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import MIB
+from dws.runtime.cgroups import kills_in
 from loadgen.bench.bucket import Bucket
 from loadgen.bench.one_host.people import PHONES, THIN_LINE, VIEWERS, Gallery, Viewers, upload_photos
 from loadgen.bench.process_usage import peak_family_memory
@@ -29,7 +30,7 @@ from tests.cluster.slow_lines.http2_viewer import http2_download
 from tests.console.api_client import Api, unzipped
 from tests.http.protocols import connect
 from tests.launcher.launch import launch
-from tests.launcher.resources import adjustable_line, out_of_memory_kills
+from tests.launcher.resources import adjustable_line
 from tests.minio_server import S3Server, minio_server
 from tests.waiting import until
 
@@ -71,7 +72,7 @@ def surviving(host):
     finally:
         each = (f"{names.get(pid, pid)} {size_bytes // MIB}" for pid, size_bytes in peak.bytes_by_pid.items())
         print(f"{host.directory.path.name}: peak {peak.total_bytes // MIB} MiB", *each, sep=", ")
-    assert out_of_memory_kills(*host.cgroups) == 0
+    assert kills_in(*host.cgroups) == 0
     assert host.nodes() == nodes
 
 

@@ -1,0 +1,114 @@
+"""One host with an enforced memory limit stores millions of files, and is then killed and restarted."""
+
+import time
+from contextlib import ExitStack
+from functools import partial
+from itertools import pairwise
+from pathlib import Path
+from statistics import median
+from typing import Final
+
+from dws.errors import DwsError
+from dws.protocol.limits import MIB
+from dws.runtime.cgroups import kills_in
+from loadgen.bench import table
+from loadgen.bench.driving import DriverFailed, Measured
+from loadgen.bench.one_host.servers import DwsHost
+from loadgen.bench.one_host.small_files import BUCKET, TIMEOUT_S, content, ordered_name, random_name, store
+from loadgen.bench.peers import Missing
+from loadgen.bench.process_usage import family_memory
+from loadgen.bench.run import Run
+from loadgen.bench.stages import Stages
+from loadgen.drill.cgroups import limited_cgroup
+
+_LIMIT_BYTES: Final = 512 * MIB
+_NAMINGS: Final = {"ordered": ordered_name, "random": random_name}
+#: Progress and upload rates cover this many files, or a tenth of all files if that is less.
+_STEP_FILES: Final = 100_000
+_PROBE: Final = f"/{BUCKET}/probe"
+_EMPTY_RESTARTS: Final = 3
+_CHECKED_FILES: Final = 1_000
+
+
+class _Trial:
+    """The measurements of one host with one kind of names."""
+
+    def __init__(self, run: Run, kind: str, host: DwsHost, cgroup: Path) -> None:
+        self._run, self._kind, self._host, self._cgroup = run, kind, host, cgroup
+        self._naming = _NAMINGS[kind]
+        self._count = run.sizes.many_files
+        self._stored = 0
+
+    def measure(self) -> None:
+        """Note all rows. A failure or a kill counts against the row of stored files."""
+        self._note("wanted", self._count)
+        with self._host.client(TIMEOUT_S) as client:
+            client.create_bucket(BUCKET)
+            client.put({_PROBE: b""})
+        self._note("start-empty", median(self._restart_s(_PROBE) for _ in range(_EMPTY_RESTARTS)))
+        problems = []
+        try:
+            self._fill()
+            self._note("start-full", self._restart_s(self._naming(self._count - 1)))
+            self._check_files()
+        except (DwsError, DriverFailed, Missing) as error:
+            problems.append(str(error))
+        if kills := kills_in(self._cgroup):
+            problems.append(f"the kernel killed {kills} processes")
+        self._note("stored", self._stored, Measured(0.0, 0, bad=len(problems), problem="; ".join(problems)))
+
+    def _fill(self) -> None:
+        count, tenth = self._count, self._count // 10
+        step = min(_STEP_FILES, tenth)
+        # Both are keyed by the number of files stored so far.
+        elapsed_s, memory_mib = {0: 0.0}, {}
+        with self._host.client(TIMEOUT_S) as client:
+            for start, end in pairwise(sorted({*range(0, count, step), tenth, count - step, count})):
+                step_s = store(client, self._naming, range(start, end))
+                self._stored, elapsed_s[end] = end, elapsed_s[start] + step_s
+                memory_mib[end] = family_memory(self._host.processes).total() / MIB
+                self._run.say(
+                    f"  {end:>10,} files: {(end - start) / step_s:,.0f} files/s,"
+                    f" {memory_mib[end]:.0f} MiB private, {kills_in(self._cgroup)} kills"
+                )
+        self._note("first", step / elapsed_s[step])
+        self._note("last", step / (elapsed_s[count] - elapsed_s[count - step]))
+        self._note("memory-tenth", memory_mib[tenth])
+        self._note("memory-end", memory_mib[count])
+        self._note("memory-added", memory_mib[count] - memory_mib[tenth])
+
+    def _restart_s(self, name: str) -> float:
+        """Kill the host. Return the time from its start until this file was read and another was written."""
+        self._host.kill()
+        began = time.monotonic()
+        self._host.start_again()
+        with self._host.client(TIMEOUT_S) as client:
+            client.put({_PROBE: client.get(name)}, timeout_s=TIMEOUT_S)
+            return time.monotonic() - began
+
+    def _check_files(self) -> None:
+        numbers = range(0, self._count, 1 + self._count // _CHECKED_FILES)
+        expected = {self._naming(number): content(number) for number in numbers}
+        with self._host.client(TIMEOUT_S) as client:
+            if client.get_many(list(expected)) != expected:
+                raise DriverFailed("files are missing or differ after the restart")
+
+    def _note(self, row: str, value: float, measured: Measured | None = None) -> None:
+        if self._run.wants(key := f"{self._kind}-{row}"):
+            self._run.note(key, value, measured)
+
+
+def measure_many_files(kind: str, run: Run, directory: Path) -> None:
+    run.say(f"{run.sizes.many_files:,} files with {kind} names, on a host with {_LIMIT_BYTES // MIB} MiB")
+    with ExitStack() as stack:
+        try:
+            cgroup = stack.enter_context(limited_cgroup(kind, _LIMIT_BYTES))
+        except PermissionError as error:
+            raise Missing("the right to create a cgroup with a memory limit") from error
+        with DwsHost(run, directory / "host", cgroup=cgroup) as host, run.watched():
+            _Trial(run, kind, host, cgroup).measure()
+
+
+MANY_FILES_STAGES: Final[Stages] = tuple(
+    (tuple(rows), partial(measure_many_files, kind)) for kind, rows in table.MANY_FILES_ROWS.items()
+)
