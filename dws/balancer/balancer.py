@@ -52,7 +52,6 @@ from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.listing import Listings
 from dws.balancer.recovery.closure import Closure
 from dws.balancer.recovery.late_servers import LateServers, Merging
-from dws.balancer.replica_map.loading import load_catalog
 from dws.balancer.replication.erasure import Erasures, WipeStep
 from dws.balancer.replication.garbage import GarbageCollector
 from dws.balancer.replication.hot_pages import Demand, HotPageTracker
@@ -133,7 +132,7 @@ class Balancer:
 
     Args:
         head: The on-disk catalog's metadata, such as the cluster id and the known servers.
-        records: The entries of the on-disk catalog, or an in-memory catalog that is already loaded.
+        records: The catalog, or the entries for a new one in memory.
         outcome_of: Looks up a committed write by its batch id.
         knows_start: Returns True if the catalog recorded this earlier start of a balancer.
     """
@@ -167,7 +166,7 @@ class Balancer:
         """Returns the status of all app processes, for status reports."""
         self.front_ends: Callable[[float], list[FrontEndStatus]] = lambda now: []
         """Returns the status of all gateways and consoles, for status reports."""
-        self.catalog = records if isinstance(records, Catalog) else load_catalog(head, records, (), now)[0]
+        self.catalog = records if isinstance(records, Catalog) else Catalog(records, now=now)
         self.loads = LoadTracker(config)
         self.members = Members(head, config, now)
         self.dispatcher = JobDispatcher(head, config)
@@ -569,7 +568,7 @@ class Balancer:
         self.separation.tick(now)
         effects += self.surplus.tick(now)
         effects += self.rebalancer.tick(now)
-        self.maintenance.tick(now)
+        self.catalog.tidy()
         return effects + self.health.probes(now)
 
     def _changed(self, changed: list[Server], now: float) -> Effects:

@@ -10,7 +10,7 @@ not yet garbage collected may become visible, and expiry times are lost (dws/pro
 """
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from itertools import count
 from math import inf
 from typing import Any, Final
@@ -22,17 +22,19 @@ from dws.balancer.core.clock import Clock
 from dws.balancer.core.effects import Ask, Connect, Rebuilt
 from dws.balancer.core.events import Answered, Beaten, ClientAsked, Event, ServerAsked, Tick, Unanswered
 from dws.balancer.history.rebuilding import disables_rules, rebuilt_pages, rebuilt_record
+from dws.balancer.metadata.tenants import Settings
 from dws.balancer.recovery.closure import CLOSED, stamp_of
+from dws.balancer.recovery.found_versions import FoundVersions, MemorySorter, RowSorter
+from dws.balancer.recovery.rebuild_state import DECISION_STEP
 from dws.errors import TryAgain, WrongCluster
 from dws.protocol.config import Config
 from dws.protocol.effects import Answer, Effects, Log, Purpose
 from dws.protocol.limits import MANIFEST_BUCKETS, MANIFEST_MAX_RECORDS, REBUILD_EPOCH_STEP, TIME_MAX
-from dws.protocol.messages import Error, Hello, Locate, Manifest, ManifestPage, Record
+from dws.protocol.messages import Error, Hello, Locate, Manifest, ManifestPage
 from dws.protocol.names import make_version
 from dws.protocol.namespace import SYSTEM, kind_of
 from dws.protocol.places import full_place
-from dws.stores.catalog.rebuild_state import DECISION_STEP
-from dws.stores.interface import KnownServer, RebuildState, StoredRevision
+from dws.stores.interface import CatalogEntry, KnownServer, RebuildState
 from dws.tenancy.records import protects_pages
 
 _TICK_S: Final = 0.1
@@ -79,13 +81,14 @@ class _Source(Struct):
     """The progress of reading one web server's list of stored pages during a catalog rebuild."""
 
     number: int
+    serial: int
+    """Tells this reading apart from an earlier one of the same server."""
     hello: Hello
     heard_at: float
     """When the web server registered or last sent a part of its page list."""
     next_bucket: int = 0
     reading: dict[int, _Position] = {}
     """The hash buckets that have been requested and are not yet complete."""
-    records: list[Record] = []
     absent: bool = False
     skip_reason: str = ""
     """Why the rebuild ignores this web server until it restarts, or "" if it is not ignored."""
@@ -116,8 +119,9 @@ class Rebuild:
     `expected` (the known servers) come from the old catalog. Without one, they are 0 and []."""
 
     def __init__(
-        self, epoch: int, expected: list[KnownServer], config: Config, new_cluster: bytes, now: float
-    ) -> None:
+        self, epoch: int, expected: list[KnownServer], config: Config, new_cluster: bytes, now: float,
+        sorter: RowSorter | None = None,
+    ) -> None:  # fmt: skip
         self.counters: Counter[str] = Counter()
         self._epoch = epoch
         self._expected = {known.server: known for known in expected}
@@ -125,9 +129,9 @@ class Rebuild:
         self._new_cluster = new_cluster
         self._cluster = b""
         self._sources: dict[bytes, _Source] = {}
-        self._records: dict[str, Record] = {}
-        self._older: dict[tuple[str, int], Record] = {}
-        """The versions below the highest one of their page, which a bucket's history may keep."""
+        self._found = FoundVersions(MemorySorter() if sorter is None else sorter)
+        self._complete: set[int] = set()
+        """The serials of the readings that have covered a whole page list."""
         self._requests = count(1)
         self._clock = Clock(None, 0.0, 0.0, now)
         self._news_at = now
@@ -169,7 +173,7 @@ class Rebuild:
         if source is not None and source.hello.incarnation == hello.incarnation:
             return effects
         number = source.number if source else self._number_of(hello)
-        source = self._sources[hello.server] = _Source(number, hello, now)
+        source = self._sources[hello.server] = _Source(number, next(self._requests), hello, now)
         self._news_at = now
         effects.append(Log("info", f"reading {hello.pages} records from {hello.name}"))
         effects.append(Connect(number, hello.pages_endpoint, hello.jobs_endpoint))
@@ -222,30 +226,18 @@ class Rebuild:
             return []
         if answer.after and answer.after <= position.cursor:
             source.skip_reason = f"listing its pages makes no progress in hash bucket {bucket}"
-            source.records = []
             text = f"skipped {source.hello.name}: {source.skip_reason}. Restart or repair that server"
             return [Log("error", text)]
         source.heard_at = self._news_at = now
         source.absent = False
-        source.records += answer.records
+        self._found.add(source.serial, answer.records)
         if answer.after:
             position.cursor = answer.after
             return [self._ask(source, bucket)]
         del source.reading[bucket]
         if source.done:
-            self._merge(source)
+            self._complete.add(source.serial)
         return self._start_buckets(source)
-
-    def _merge(self, source: _Source) -> None:
-        for record in source.records:
-            best = self._records.get(record.name)
-            # A server of an earlier release records no `copies`, so prefer a record that has the value.
-            if best is None or (record.version, record.copies) > (best.version, best.copies):
-                self._records[record.name] = record
-            if best is not None and best.version != record.version:
-                older = best if best.version < record.version else record
-                self._older[older.name, older.version] = older
-        source.records = []
 
     def _unanswered(self, event: Unanswered, now: float) -> Effects:
         source = self._source_of(event.tag)
@@ -265,20 +257,30 @@ class Rebuild:
         self._finished = True
         self._clock.tick(event.wall, now)
         # Without a clock, the versions are kept for good.
-        return effects + self._summary() + self._finish(self._clock.wall(now) if event.wall else TIME_MAX)
+        return effects + self._finish(self._clock.wall(now) if event.wall else TIME_MAX)
 
     def _finish(self, wall: float) -> Effects:
-        highest = list(self._records.values())
+        pages, has_system_pages, protecting = 0, False, []
+        for record, is_highest in self._found.versions(self._complete):
+            pages += is_highest
+            has_system_pages |= kind_of(record.name) in SYSTEM
+            if is_highest and protects_pages(record.name):
+                protecting.append(record)
         hellos = [source.hello for source in self._sources.values()]
         _, remembered = max((hello.start_epoch, hello.buckets_stamp) for hello in hellos)
-        warnings = [Log("warning", _RULES_DISABLED)] if any(map(disables_rules, highest)) else []
-        if stamp_of(record.version for record in highest if protects_pages(record.name)) < remembered:
-            # The history depends on the missing settings, so the balancer adds it once it has them.
-            result = self._result([rebuilt_record(it, wall) for it in highest], [], remembered, wall)
-            return [*warnings, Log("warning", _HISTORY_LOST), Log("error", CLOSED), result]
-        records, history = rebuilt_pages(highest, self._older.values(), wall)
-        warnings += [Log("warning", _HISTORY_LOST)] if history or records != highest else []
-        return [*warnings, self._result(records, history, b"", wall)]
+        is_closed = stamp_of(record.version for record in protecting) < remembered
+        # The history depends on the missing settings, so the balancer adds it once it has them.
+        settings = Settings(() if is_closed else protecting)
+        result = self._result(
+            lambda: rebuilt_pages(self._found.versions(self._complete), settings, wall),
+            remembered if is_closed else b"", wall,
+        )  # fmt: skip
+        effects = self._summary(pages, has_system_pages)
+        if any(map(disables_rules, protecting)):
+            effects.append(Log("warning", _RULES_DISABLED))
+        if is_closed or any(rebuilt_record(it, wall) != it for it in protecting) or any(result.history):
+            effects.append(Log("warning", _HISTORY_LOST))
+        return [*effects, Log("error", CLOSED), result] if is_closed else [*effects, result]
 
     def _check_source(self, source: _Source, now: float) -> Effects:
         effects: Effects = []
@@ -301,7 +303,7 @@ class Rebuild:
             return []
         self._progress_at = now + PROGRESS_S
         awaited = [source for source in self._sources.values() if source.awaited]
-        text = f"{len(self._read())} servers read, {len(self._records)} pages"
+        text = f"{len(self._read())} servers read, {self._found.count} records"
         if awaited:
             each = [f"{source.hello.name} ({self._progress_of(source, now)})" for source in awaited]
             timeout_s = self._config.rebuild_absent_s
@@ -325,10 +327,10 @@ class Rebuild:
     def _never_connected(self) -> list[str]:
         return [known.name for key, known in self._expected.items() if key not in self._sources]
 
-    def _summary(self) -> Effects:
+    def _summary(self, pages: int, has_system_pages: bool) -> Effects:
         absent = [*self._skipped(), *self._never_connected()]
         effects: Effects = [
-            Log("info", f"rebuilt from {len(self._read())} servers: {len(self._records)} pages"),
+            Log("info", f"rebuilt from {len(self._read())} servers: {pages} pages"),
             Log("warning", "pages that were removed may have reappeared: remove them again with `dws rm`"),
             Log("warning", "a failed or superseded upload may have become visible: put such pages again"),
             Log("warning", _NOT_RECOVERED),
@@ -336,12 +338,12 @@ class Rebuild:
         if absent:
             text = f"servers not read: {', '.join(absent)}; their data is kept, and added when they return"
             effects.append(Log("warning", text))
-        if any(kind_of(name) in SYSTEM for name in self._records):
+        if has_system_pages:
             effects.append(Log("warning", _CHECK_CONFIG))
         return effects
 
     def _result(
-        self, records: list[Record], history: list[StoredRevision], awaited_stamp: bytes, wall: float
+        self, entries: Callable[[], Iterator[CatalogEntry]], awaited_stamp: bytes, wall: float
     ) -> Rebuilt:
         hellos = [source.hello for source in self._sources.values()]
         epoch = max(self._epoch, *(hello.start_epoch for hello in hellos)) + REBUILD_EPOCH_STEP
@@ -358,8 +360,7 @@ class Rebuild:
             max(hello.decision for hello in hellos) + DECISION_STEP,
             [(hello.start_epoch, hello.start_nonce) for hello in hellos if hello.cluster],
             list(servers.values()),
-            records,
-            history,
+            entries,
             RebuildState(wall, make_version(epoch, 0), awaited_stamp),
         )
 

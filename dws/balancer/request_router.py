@@ -159,6 +159,8 @@ class RequestRouter:
         """With several balancers, returns an error for clients unless this one is the leader."""
         self.space_refusal: Callable[[Write], Error | None] = lambda write: None
         """Returns an error if the catalog's disk has no space for a new write."""
+        self.must_wait: Callable[[Locate], bool] = lambda request: False
+        """Returns True if a lookup would wait too long for the disk, and so must become an event."""
         self.grant: Callable[[float], float] = lambda lease_s: lease_s
         """With several balancers, shortens a client's cache lease to end before the leader's own lease."""
         self.read_catalog: Callable[[ReadCatalog], tuple[CatalogData | Error, bytes]] | None = None
@@ -260,7 +262,7 @@ class RequestRouter:
         if self._late is not None and self._late.is_recovering and not self._is_report(message):
             return _RECOVERING
         if type(message) is Locate:
-            return self.locate(message, now)
+            return None if self.must_wait(message) else self.locate(message, now)
         if isinstance(message, Write) and (refusal := self.space_refusal(message)):
             # A repeated request must get the outcome of the first one.
             is_repeated = isinstance(self.machine, Balancer) and self.machine.batches.knows(message.batch)

@@ -15,6 +15,7 @@ from dws.balancer.members.partitions import Partitions
 from dws.balancer.members.rejected_hellos import RejectedHellos
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.tables import DamagedCatalog
 from dws.balancer.recovery.closure import CLOSED, Closure
 from dws.balancer.replication.garbage import GarbageCollector
 from dws.balancer.replication.hot_pages import HotPageTracker
@@ -36,6 +37,7 @@ from dws.protocol.messages import (
     Because,
     Choice,
     ClusterStatus,
+    Error,
     EtcdMemberStatus,
     FrontEndStatus,
     Holder,
@@ -91,8 +93,11 @@ class StatusReporter:
         self._config = config
         self._started = now
 
-    def stat(self, request: Stat) -> Stated:
-        return Stated([self._page_stat(name) for name in request.names])
+    def stat(self, request: Stat) -> Stated | Error:
+        try:
+            return Stated([self._page_stat(name) for name in request.names])
+        except DamagedCatalog as error:
+            return Error.of(error)
 
     def _page_stat(self, name: str) -> PageStat | None:
         entry = self._parts.catalog.pages.get(name)
@@ -149,15 +154,15 @@ class StatusReporter:
         uploads = parts.loads.upload([server.number for server in servers if server.accepts_writes])
         return ClusterStatus(
             self._head.cluster, self._head.epoch, parts.decisions.durable, self._config.policy,
-            parts.members.copies, parts.catalog.page_count, parts.catalog.bytes_visible, copies,
+            parts.members.copies, parts.catalog.totals.pages, parts.catalog.totals.size_bytes, copies,
             len(parts.batches.open_batches), parts.garbage.count(), now - self._started,
             parts.counters["names looked up"],
             [self._server_status(server, uploads, now) for server in servers], self._counters(),
             parts.lookup.choices.recent(lambda number: parts.members.by_number[number].name, now),
             self._repair(now), parts.rebalancer.status(now), parts.rejected.recent(now), *parts.standing(),
             parts.apps(now), parts.partitions.status(now), parts.separation.status(now), parts.hot.status(),
-            __version__, parts.catalog.kept_versions, parts.catalog.kept_bytes,
-            parts.catalog.tenants.files, parts.catalog.tenants.file_bytes,
+            __version__, parts.catalog.totals.kept_versions, parts.catalog.totals.kept_bytes,
+            parts.catalog.totals.files, parts.catalog.totals.file_bytes,
             closed=CLOSED if parts.closure.is_closed else "",
             refused_bytes=parts.placement.refused_bytes(now),
             clock=parts.clock.warning(now),
@@ -168,7 +173,7 @@ class StatusReporter:
             refused_folders=parts.history_limit.refused_folders(now),
             default_history=self._config.default_history,
             run_id=f"{self._head.nonce:016x}"[-8:],
-            lost=parts.losses.status(now),
+            lost=parts.losses.status(),
         )  # fmt: skip
 
     def _repair(self, now: float) -> RepairStatus:

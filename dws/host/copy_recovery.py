@@ -17,7 +17,6 @@ from dws.protocol.limits import MIB
 from dws.stores.atomic_files import write_atomic
 from dws.stores.catalog import freshness
 from dws.stores.catalog.copy_store import CopyStore
-from dws.stores.catalog.replica_map_file import ReplicaMapFile
 from dws.stores.catalog.shared_catalog_store import install_copy
 from dws.stores.store_directory import CATALOG_NAME, sync_directory
 
@@ -55,7 +54,6 @@ def promote_copy(directory: HostDirectory) -> bool:
     # The balancer's directory may be on another disk.
     with (path / CATALOG_NAME).open("rb") as file:
         install_copy(directory.balancer, iter(partial(file.read, MIB), b""))
-    ReplicaMapFile(directory.balancer).remove()
     cancel_promotion(directory)
     _log.info("rebuilding the catalog from this host's copy, and from the newer writes on the disks")
     return True

@@ -18,16 +18,18 @@ from dws.nodes.catalog_sharing import CatalogSharing
 from dws.nodes.catalog_space import CatalogSpace, pausing_if_full
 from dws.nodes.decision_log import LocalLog
 from dws.nodes.directives_watcher import DirectivesWatcher, etcd_address, read_directives
-from dws.nodes.map_writer import MapWriter
 from dws.nodes.process_stats import LiveCounters
+from dws.nodes.working_catalog import WorkingCatalog
 from dws.runtime.endpoints import (
     advertised,
     withdraw,
 )
 from dws.stores.catalog.catalog_rebuild import write_rebuilt
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
+from dws.stores.catalog.sorter import DiskSorter
 from dws.stores.etcd import NO_PEERS
 from dws.stores.interface import Decision
+from dws.stores.store_directory import make_directory
 from patterns.request_reply import NO_REALM
 
 __all__ = ["BalancerSettings", "serve"]
@@ -54,8 +56,10 @@ def _run_once(settings: BalancerSettings) -> bool:
     host = advertised(settings.bind, settings.advertise) if settings.advertise else settings.bind
     try:
         if settings.rebuild:
-            if not _rebuild(settings, host):
-                return False
+            make_directory(settings.data)
+            with closing(DiskSorter(settings.data)) as sorter:
+                if not _rebuild(settings, host, sorter):
+                    return False
             settings.rebuild = False
             release_closed_node()
         store = LmdbCatalogStore(settings.data, leaves_peers=settings.peers == NO_PEERS)
@@ -68,39 +72,38 @@ def _run_once(settings: BalancerSettings) -> bool:
 def _serve(settings: BalancerSettings, store: LmdbCatalogStore, host: str) -> bool:
     head = store.head
     locked_at = time.monotonic()
-    # A recording must not depend on the saved replica map, which `dws sim replay` does not have.
-    map_writer = MapWriter(settings.data, store) if settings.record is None else None
-    machine, recorder = make_balancer(settings, store, map_writer.catalog if map_writer else None)
+    space = CatalogSpace(store)
+    working = WorkingCatalog(store, space.retrying(store.write_checkpoint))
+    machine, recorder = make_balancer(settings, store, working)
 
     def commit(decisions: Sequence[Decision]) -> list[int]:
         store.commit(decisions, head.epoch)
         return [decision.number for decision in decisions]
 
-    space = CatalogSpace(store)
     log = local_log(space.retrying(commit), space.retrying(store.rest), lambda it: sharing.committed([it]))
     node = BalancerNode(
-        settings, machine, host, head.cluster, log, recorder, map_writer=map_writer, locked_at=locked_at
+        settings, machine, host, head.cluster, log, recorder, working=working, locked_at=locked_at
     )
     sharing: CatalogSharing = node.share(store)
     node.counters["catalog"] = LiveCounters(space.counters)
     machine.counted_elsewhere = node.counters
     node.front.space_refusal = space.refusal
     node.on_tick = DirectivesWatcher(settings, node).poll
-    pages = machine.catalog.page_count
+    pages = machine.catalog.totals.pages
     text = f"cluster {head.cluster.hex()[:8]}, epoch {head.epoch}, {pages} pages"
     with closing(node), closing(space):
         node.run(text)
     return not node.is_interrupted
 
 
-def _rebuild(settings: BalancerSettings, host: str) -> bool:
+def _rebuild(settings: BalancerSettings, host: str, sorter: DiskSorter) -> bool:
     """Rebuild the catalog from the lists of pages that the web servers hold. Return False after a signal."""
     epoch, expected = 0, []
     if LmdbCatalogStore.exists(settings.data):
         old = LmdbCatalogStore(settings.data)
         epoch, expected = old.head.epoch, old.head.servers
         old.close()
-    machine = Rebuild(epoch, expected, settings.config, os.urandom(16), time.monotonic())
+    machine = Rebuild(epoch, expected, settings.config, os.urandom(16), time.monotonic(), sorter)
     node = BalancerNode(settings, machine, host, NO_REALM, local_log(lambda decisions: []))
     with closing(node):
         node.run("waiting for web servers, to rebuild the catalog from their pages")

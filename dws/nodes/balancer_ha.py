@@ -20,18 +20,20 @@ from dws.balancer.core.effects import EndRun
 from dws.balancer.ha.election import LeaderElection
 from dws.balancer.ha.log import FollowerStatus
 from dws.balancer.ha.standby import Standby
+from dws.balancer.metadata.footprint import decision_footprint
 from dws.errors import DwsError, Refused
 from dws.nodes.balancer_node import BalancerNode, BalancerSettings, make_balancer
 from dws.nodes.catalog_snapshots import fetch_catalog
 from dws.nodes.decision_log import Handle, Used
 from dws.nodes.directives_watcher import DirectivesWatcher
-from dws.nodes.map_writer import MapWriter
 from dws.nodes.shared_log import SharedLog, lease_clock
+from dws.nodes.working_catalog import WorkingCatalog
 from dws.protocol.messages import ALIVE
 from dws.runtime.endpoints import SERVERS_OFFSET, advertised, with_offset, withdraw
 from dws.stores.catalog.shared_catalog_store import REPLACED_NAME, SharedLmdbCatalogStore, install_copy
 from dws.stores.etcd import Etcd
 from dws.stores.etcd.watch import MemberWatch
+from dws.stores.interface import LogEntry
 from patterns.request_reply import NO_REALM
 from patterns.zeromq import interrupts
 
@@ -106,10 +108,10 @@ class _Incarnation:
         self._left = EndRun("the directives name other peers")
         self._store = store = SharedLmdbCatalogStore(settings.data)
         try:
-            loaded = MapWriter(settings.data, store)
-            self._standby = Standby(store.head, loaded.catalog, settings.config, time.monotonic())
+            self._working = working = WorkingCatalog(store, store.write_checkpoint)
+            self._standby = Standby(store.head, working.catalog, settings.config, time.monotonic())
             self._node = BalancerNode(
-                settings, self._standby, host, _realm(store), self._make_log, map_writer=loaded
+                settings, self._standby, host, _realm(store), self._make_log, working=working
             )
         except BaseException:
             store.close()
@@ -117,7 +119,7 @@ class _Incarnation:
         self._etcd_watch = MemberWatch(self._etcd, settings.data)
         self._sharing = self._node.share(store)
         self._sharing.read_log = lambda: self._election.hurry(lease_clock())
-        self._log.on_durable = lambda entry: self._sharing.feed.append(entry, time.monotonic())
+        self._log.on_durable = self._on_durable
         self._node.front.peers = self._election.endpoints
         self._node.on_tick = DirectivesWatcher(settings, self._node, self._etcd).poll
 
@@ -129,7 +131,7 @@ class _Incarnation:
 
     def run(self) -> EndRun | None:
         """Run the balancer until it must step down or exit. Return the reason, or None after a signal."""
-        pages = self._standby.catalog.page_count
+        pages = self._standby.catalog.totals.pages
         self._etcd_watch.start()
         try:
             self._node.run(f"on standby, using {self._settings.peers} for leader election; {pages} pages")
@@ -158,6 +160,11 @@ class _Incarnation:
         )  # fmt: skip
         return self._log
 
+    def _on_durable(self, entry: LogEntry) -> None:
+        self._sharing.feed.append(entry, time.monotonic())
+        if self._node.machine is self._standby:
+            self._standby.catalog.read_ahead(decision_footprint(entry.decisions))
+
     def _handle(self, event: Any) -> None:
         if self._node.cluster != _realm(self._store):
             # The catalog was empty and has just received its cluster id from the shared log.
@@ -171,7 +178,7 @@ class _Incarnation:
 
     def _lead(self) -> None:
         head = self._store.head
-        machine, recorder = make_balancer(self._settings, self._store, self._standby.catalog)
+        machine, recorder = make_balancer(self._settings, self._store, self._working)
         machine.counted_elsewhere = self._node.counters
         machine.standing = self._log.status
         machine.etcd_members = lambda: self._etcd_watch.members

@@ -27,16 +27,16 @@ from dws.balancer.core.events import (
     Unanswered,
 )
 from dws.balancer.ha.standby import Standby
-from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.request_router import CLIENTS, SERVERS, Forward, Machine, RequestRouter, SendReply
 from dws.nodes.bad_frames import refuse
 from dws.nodes.catalog_sharing import CatalogSharing
 from dws.nodes.decision_log import DecisionLog, Handle, Used
 from dws.nodes.directives import Directives
+from dws.nodes.event_gate import Message
 from dws.nodes.front_end_keeper import FrontEndKeeper
-from dws.nodes.map_writer import MapWriter
 from dws.nodes.process_stats import ProcessStats
 from dws.nodes.reactor_calls import reactor_calls
+from dws.nodes.working_catalog import WorkingCatalog
 from dws.protocol.addresses import is_wildcard
 from dws.protocol.config import Config
 from dws.protocol.effects import Answer, Log
@@ -88,19 +88,21 @@ class BalancerSettings(Struct):
 
 
 def make_balancer(
-    settings: BalancerSettings, store: CatalogStore, loaded: Catalog | None
+    settings: BalancerSettings, store: CatalogStore, working: WorkingCatalog
 ) -> "tuple[Balancer, Recorder | None]":
     """Create the balancer's state machine, and its event recorder if `--record` is set."""
     now = time.monotonic()
     if settings.record is not None:
         from dws.nodes.recording import recorded_balancer
 
-        # Ignore the catalog that is already loaded, and start without replicas, as `dws sim replay` will.
-        recorded = recorded_balancer(settings.record, store, settings.config, now)
+        # Start without replicas, as `dws sim replay` will.
+        recorded = recorded_balancer(
+            settings.record, store, settings.config, now, working.exchange_for_scratch
+        )
         if recorded is not None:
             return recorded
-    records, rng = loaded or store.load(), random.Random()
-    return Balancer(store.head, records, store.outcome, store.knows_start, settings.config, rng, now), None
+    catalog, rng = working.catalog, random.Random()
+    return Balancer(store.head, catalog, store.outcome, store.knows_start, settings.config, rng, now), None
 
 
 def release_closed_node() -> None:
@@ -132,7 +134,7 @@ class BalancerNode:
         machine: The state machine to drive: an active balancer, a standby, or a catalog rebuild.
         cluster: The cluster id, which every message header carries.
         recorder: If given, all events pass through this recorder on their way to the state machine.
-        map_writer: If given, it saves the replica map of the state machine's catalog.
+        working: The state machine's catalog, if it has one.
         locked_at: When this process locked its data directory, if that was long ago. No earlier balancer has
             granted a lease since then.
     """
@@ -146,7 +148,7 @@ class BalancerNode:
         make_log: MakeLog,
         recorder: "Recorder | None" = None,
         *,
-        map_writer: MapWriter | None = None,
+        working: WorkingCatalog | None = None,
         locked_at: float | None = None,
     ) -> None:
         config = settings.config
@@ -218,13 +220,14 @@ class BalancerNode:
         self._reactor.add(self._beats, self._drain_beats, config.round_beats, is_told=True)
         self._reactor.add(servers, self._services[SERVERS].drain, config.round_servers, is_told=True)
         self._log.attend(self._reactor)
-        self._map_writer = map_writer
-        if map_writer is not None:
-            map_writer.attend(self._context, self._reactor)
+        self._working = working
+        if working is not None:
+            working.attend(self._context, self._reactor)
+            self.front.must_wait = working.gate.may_delay
         self._reactor.add(clients, self._services[CLIENTS].drain, config.round_clients, is_told=True)
         self._perform_by: dict[type[Any], Callable[[Any], None]] = {
-            ClientAsked: self.handle,
-            ServerAsked: self.handle,
+            ClientAsked: self._offer,
+            ServerAsked: self._offer,
             SendReply: self._do_reply,
             Forward: self._do_pass_on,
             Answer: self._do_answer,
@@ -250,6 +253,8 @@ class BalancerNode:
         old state machine's pending requests."""
         for number in list(self._links):
             self._unlink(number)
+        if self._working is not None:
+            self._working.gate.drop_replies()
         self.join(cluster)
         self._set_machine(machine, recorder)
 
@@ -301,8 +306,8 @@ class BalancerNode:
                 self._backups.close()
             if self._watcher is not None:
                 self._watcher.close()
-            if self._map_writer is not None:
-                self._map_writer.close()
+            if self._working is not None:
+                self._working.close()
             for number in list(self._links):
                 self._unlink(number)
             self._keeper.close(time.monotonic())
@@ -356,7 +361,7 @@ class BalancerNode:
         elif isinstance(sender, CatalogSharing):
             sender.on_reply(body, time.monotonic())
         elif sender is self.machine:
-            self.handle(Unanswered(tag) if body is None else self.front.answered(tag, body))
+            self._offer(Unanswered(tag) if body is None else self.front.answered(tag, body))
 
     def _drain_monitor(self, number: int) -> None:
         link = self._links.get(number)
@@ -364,6 +369,15 @@ class BalancerNode:
             self.handle(LinkUp(number) if came_up else LinkDown(number))
         if link is not None and link is self._links.get(number) and link.monitor.rekey():
             self._do_connect(link.connect)
+
+    def _offer(self, event: Message | Unanswered) -> None:
+        """Handle a message now, or once the catalog is ready for it."""
+        working = self._working
+        step = event if working is None or isinstance(event, Unanswered) else working.gate.admit(event)
+        if isinstance(step, Answer):
+            self._do_answer(step)
+        elif step is not None:
+            self.handle(step)
 
     def handle(self, event: Any) -> None:
         perform = self._perform_by
@@ -375,6 +389,8 @@ class BalancerNode:
         for _, request in self._calls.requester.expire(now):
             self._on_reply(request, None)
         self._log.on_round()
+        if self._working is not None:
+            self._working.release(self.handle)
         if now >= self.machine.wake_at():
             # Read the queued heartbeats first, so that no live server is marked as unresponsive.
             self._drain_beats(self._settings.config.round_beats)
@@ -388,8 +404,8 @@ class BalancerNode:
             self._poll_backups(now)
             self._poll_watcher(now)
             self.on_tick(now)
-        if self._map_writer is not None:
-            self._map_writer.on_round(now)
+        if self._working is not None:
+            self._working.on_round(now)
         if self._sharing is not None:
             for answer in self._sharing.on_round(now):
                 self._do_reply(self.front.resolve(answer))
@@ -398,7 +414,7 @@ class BalancerNode:
         """Run the backup schedule while leading. A cluster without a backup key never loads that code."""
         if not isinstance(self.machine, Balancer):
             return
-        if self._backups is None and BACKUP_KEY_PAGE in self.machine.catalog.pages:
+        if self._backups is None and BACKUP_KEY_PAGE in self.machine.catalog.current:
             from dws.nodes.backup_launcher import BackupLauncher
 
             own, endpoint = self._settings, self._local_endpoint
@@ -410,7 +426,7 @@ class BalancerNode:
         """Have alerts sent while leading a cluster with receivers, unless a host's agent does that."""
         if (own := self._settings).directives or not isinstance(self.machine, Balancer):
             return
-        if any(page and page.packed_extra for page in map(self.machine.catalog.pages.get, RECEIVER_PAGES)):
+        if any(page and page.packed_extra for page in map(self.machine.catalog.current.get, RECEIVER_PAGES)):
             if self._watcher is None:
                 from dws.nodes.watcher_launcher import WatcherLauncher, WatcherSettings
 
@@ -427,8 +443,8 @@ class BalancerNode:
 
     def _wake_at(self) -> float:
         wake_at = self.machine.wake_at()
-        if self._map_writer is not None:
-            wake_at = min(wake_at, self._map_writer.wake_at())
+        if self._working is not None:
+            wake_at = min(wake_at, self._working.gate.wake_at())
         if self._sharing is not None:
             wake_at = min(wake_at, self._sharing.feed.wake_at)
         others = self._calls.requester.wake_at(), self._log.wake_at()

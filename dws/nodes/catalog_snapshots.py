@@ -16,10 +16,11 @@ from typing import Final
 
 import zmq
 
-from dws.errors import BadRequest, DwsError, Stale, TimedOut, TryAgain
+from dws.errors import BadRequest, DwsError, Refused, Stale, TimedOut, TryAgain
 from dws.protocol import messages
 from dws.protocol.limits import CHUNK_BYTES, FRAME_MAX_BYTES
 from dws.protocol.messages import CatalogData, Error, Follow, Followed, ReadCatalog, encode
+from dws.stores.catalog.catalog_file import FORMAT, FORMAT_SINCE
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from dws.stores.catalog.shared_catalog_store import COPY_NAME
 from patterns.request_reply import Requester
@@ -30,8 +31,9 @@ _IDLE_S: Final = 30.0
 _RETRY_S: Final = 0.2
 #: How often a pending request checks that it is still wanted.
 _CHECK_S: Final = 0.1
-#: A download fails after this long without new data. Snapshotting a large catalog can take this long.
+#: A download fails after this long without new data, or word that the snapshot is being created.
 _STALL_TIMEOUT_S: Final = 120.0
+_CREATION_TIMEOUT_S: Final = 4 * 3_600.0
 _REPLY_TIMEOUT_S: Final = 5.0
 #: A new download shares the existing snapshot only if another download has used it this recently.
 _SHARED_S: Final = 6.0
@@ -49,6 +51,8 @@ class CatalogSnapshots:
         self._copy: _Snapshot | None = None
 
     def answer(self, request: ReadCatalog) -> tuple[CatalogData | Error, bytes]:
+        if request.format < FORMAT:
+            return _TOO_OLD, b""
         copy = self._copy
         if copy and copy.is_ready and not request.copy and time.monotonic() - copy.used_at > _SHARED_S:
             # Repeated downloads would otherwise keep a snapshot that is too old to catch up from.
@@ -80,6 +84,10 @@ class CatalogSnapshots:
             self._copy = None
 
 
+_TOO_OLD: Final = Error(
+    Refused.code,
+    f"this release cannot read the leader's catalog: upgrade to dws {FORMAT_SINCE.decode()} or later",
+)
 _GONE: Final = Error(Stale.code, "this catalog snapshot no longer exists; request a new one")
 
 
@@ -103,7 +111,7 @@ class _Snapshot:
 
     def _run(self) -> None:
         try:
-            self._store.copy_to(self._path)
+            self._store.copy_to(self._path, lambda: not self._ending.is_set())
             self.is_ready = True
         except Exception as error:  # reported to the next balancer that requests the snapshot
             self.failure = str(error) or type(error).__name__
@@ -119,9 +127,11 @@ def fetch_catalog(endpoint: str, secure: Secure | None, is_wanted: Callable[[], 
     the download stalls or is cancelled because the callback `is_wanted` returns False."""
     with closing(NodeRequests(secure)) as requests:
         copy, offset, size, data_at = b"", 0, 1, time.monotonic()
+        created_by = data_at + _CREATION_TIMEOUT_S
         while offset < size:
             # `endpoint` is the port on which that balancer accepts requests from web servers.
-            answer, data = requests.ask(endpoint, ReadCatalog(copy, offset), _REPLY_TIMEOUT_S, is_wanted)
+            request = ReadCatalog(copy, offset, FORMAT)
+            answer, data = requests.ask(endpoint, request, _REPLY_TIMEOUT_S, is_wanted)
             if not is_wanted():
                 raise TimedOut("the download was cancelled because the balancer is stopping")
             if isinstance(answer, CatalogData) and data:
@@ -133,6 +143,7 @@ def fetch_catalog(endpoint: str, secure: Secure | None, is_wanted: Callable[[], 
                 raise answer.exception()
             elif isinstance(answer, Error):
                 time.sleep(answer.retry_s)
+                data_at = min(time.monotonic(), created_by)
 
 
 class NodeRequests:

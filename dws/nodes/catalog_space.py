@@ -29,13 +29,14 @@ class CatalogSpace:
 
     def __init__(self, store: LmdbCatalogStore) -> None:
         self._store = store
-        self._is_waiting = False
+        self._waiting: set[object] = set()
+        """The write functions that are waiting for space, each in its own thread."""
         self._closed = threading.Event()
 
     def refusal(self, write: Write) -> Error | None:
         room = self._store.room()
         fits = room is None or has_room(write, room.left_bytes, room.file_bytes)
-        return None if fits and not self._is_waiting else NO_ROOM
+        return None if fits and not self._waiting else NO_ROOM
 
     def retrying(self, write: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result]:
         """Return a function for the writer thread that repeats `write` until it fits, or until `close`."""
@@ -45,13 +46,13 @@ class CatalogSpace:
                 try:
                     result = write(*arguments, **options)
                 except Full as error:
-                    if not self._is_waiting:
+                    if not self._waiting:
                         _log.error("%s; writes continue once the disk has space", error)
-                    self._is_waiting = True
+                    self._waiting.add(write)
                     if self._closed.wait(_RETRY_S):
                         raise
                 else:
-                    self._is_waiting = False
+                    self._waiting.discard(write)
                     return result
 
         return retry

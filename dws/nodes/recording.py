@@ -21,6 +21,8 @@ from msgspec import Struct
 
 import dws
 from dws.balancer.balancer import Balancer
+from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.tables import Tables
 from dws.errors import ConfigError
 from dws.nodes.source_digest import source_digest
 from dws.protocol.config import Config
@@ -110,8 +112,9 @@ def open_file(settings: RecordSettings, name: str, start: int) -> RecordingFile 
 
 
 def recorded_balancer(
-    settings: RecordSettings, store: CatalogStore, config: Config, now: float
-) -> tuple[Balancer, Recorder] | None:
+    settings: RecordSettings, store: CatalogStore, config: Config, now: float,
+    make_tables: Callable[[], Tables | None] = lambda: None,
+) -> tuple[Balancer, Recorder] | None:  # fmt: skip
     """Return a balancer state machine and its event recorder, or None if too many recordings exist."""
     file = open_file(settings, "balancer", store.head.epoch)
     if file is None:
@@ -121,8 +124,9 @@ def recorded_balancer(
         VERSION, dws.__version__, source_digest(), time.time(), now, seed, config, store.head
     )
     recorder = Recorder(file, start)
+    catalog = Catalog(recorder.records(store.load()), make_tables(), now)
     machine = Balancer(
-        store.head, recorder.records(store.load()), recorder.noting("outcome", store.outcome),
+        store.head, catalog, recorder.noting("outcome", store.outcome),
         recorder.noting("knows_start", store.knows_start), config, random.Random(seed), now,
     )  # fmt: skip
     recorder.begin(machine)

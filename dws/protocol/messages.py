@@ -1214,6 +1214,7 @@ class ReadCatalog(_Message, tag="read-catalog"):
 
     copy: OptionalId
     offset: Count
+    format: Count = 0  # the newest catalog format that the sender reads, or 0 for format 4
 
 
 class CatalogData(_Message, tag="catalog-data"):

@@ -159,7 +159,7 @@ class MetadataChecks:
             require(is_distinct, "twice", f"the replica list of {name} repeats a server: {entry.holders}")
             for number in entry.holders:
                 if not members[number].compared:
-                    continue  # what the balancer knows from its saved map or its time as a standby
+                    continue  # what the balancer knows from its saved locations or its time as a standby
                 disk, key = disks[members[number].id], (name, entry.version)
                 if key in disk.held:
                     continue

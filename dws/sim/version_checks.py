@@ -19,7 +19,7 @@ from dws.sim.processes.peer_node import PeerNode
 from dws.sim.retention_model import RetentionModel, Timing
 from dws.sim.rules import require
 from dws.sim.world import World
-from dws.stores.interface import Decision
+from dws.stores.interface import Decision, StoredRevision
 
 #: The end of a run waits for the periods that end within this time. All others last for days.
 _SOON_S: Final = 3_600.0
@@ -103,9 +103,8 @@ class VersionChecks:
             isinstance(machine, Balancer) and machine.decisions.durable != disk.decision
         ):
             return
-        history = machine.catalog.history
-        known = {(name, each.version): each for name, each in history.current.items()}
-        known |= {(name, each.version): each for name, past in history.past.items() for each in past.values()}
+        history = (each for each in machine.catalog.entries() if isinstance(each, StoredRevision))
+        known = {(each.name, each.revision.version): each.revision for each in history}
         durable = {key: each.revision for key, each in disk.history.items()}
         differing = sorted(key for key in known | durable if known.get(key) != durable.get(key))
         require(not differing, "same-history", f"{node.name} differs from the durable history in {differing}")

@@ -427,14 +427,14 @@ class CatalogStore(Protocol):
     One thread calls `commit` and `rest` (idle-time maintenance) while another reads. A file-based engine
     raises Refused if a second process opens it.
 
-    A single balancer needs only these methods. `--rebuild` also creates a catalog from records
-    (catalog_rebuild.py), and `--peers` requires a SharedCatalogStore.
+    A running balancer reads the entries as ordered rows (dws/balancer/metadata/tables.py), and hands their
+    changes back as checkpoints. `--peers` requires a SharedCatalogStore.
     """
 
     head: CatalogHead
 
     def load(self) -> Iterator[CatalogEntry]:
-        """Yield each page's current version and its history, from one snapshot and in any order."""
+        """Yield all current versions and the history, from one snapshot. A record precedes its revision."""
 
     def outcome(self, batch: bytes) -> RememberedBatch | None:
         """Return the version that an upload batch was committed as, or None if unknown. Never waits for
@@ -471,24 +471,3 @@ class SharedCatalogStore(CatalogStore, Protocol):
         Raises Refused if the first entry does not follow the last applied one. Afterwards `head.epoch` is the
         leadership term of the last entry.
         """
-
-
-# -- the saved replica map ------------------------------------------------------------------
-
-
-class MapWrite(Struct):
-    """An update of a balancer's saved replica map, which is a sequence of encoded entries.
-
-    While the map is rewritten, a new file grows beside the current one, which it replaces when complete.
-
-    Attributes:
-        changes: An entry to append to the current file, or b"".
-        rewritten: Entries to append to the new file.
-        begins: Create the new file first.
-        ends: Finally replace the current file with the new one.
-    """
-
-    changes: bytes = b""
-    rewritten: list[bytes] = []
-    begins: bool = False
-    ends: bool = False

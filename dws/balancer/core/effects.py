@@ -1,10 +1,10 @@
 """The effects (I/O actions) that the balancer's state machines ask the I/O layer to perform."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Iterator
 
 from dws.protocol.effects import Effect, Purpose
 from dws.protocol.messages import Record
-from dws.stores.interface import Decision, KnownServer, LogStep, RebuildState, StoredRevision
+from dws.stores.interface import CatalogEntry, Decision, KnownServer, LogStep, RebuildState, StoredRevision
 from dws.stores.shared_log import Transaction
 
 
@@ -56,9 +56,16 @@ class Rebuilt(Effect):
     decision: int
     starts: list[tuple[int, int]]
     servers: list[KnownServer]
-    records: list[Record]
-    history: Sequence[StoredRevision] = ()
+    entries: Callable[[], Iterable[CatalogEntry]]
     state: RebuildState | None = None
+
+    @property
+    def records(self) -> Iterator[Record]:
+        return (entry for entry in self.entries() if isinstance(entry, Record))
+
+    @property
+    def history(self) -> Iterator[StoredRevision]:
+        return (entry for entry in self.entries() if isinstance(entry, StoredRevision))
 
 
 # Effects used only in HA mode.

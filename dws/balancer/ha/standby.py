@@ -1,4 +1,4 @@
-"""The state machine of a standby balancer, which keeps an up-to-date copy of the leader's state in memory.
+"""The state machine of a standby balancer, which keeps an up-to-date copy of the leader's catalog.
 
 It reads catalog changes from the log in etcd and page lists from the web servers, but changes nothing and
 issues no jobs. A web server's registration request is held, and answered once this balancer becomes the
@@ -34,8 +34,6 @@ _TICK_S: Final = 0.1
 _TIMEOUT_S: Final = 2.0
 #: A server counts as reachable for this long after its last heartbeat.
 _HEARD_S: Final = 1.0
-#: The number of pages from which a forgotten server is removed per call.
-_FORGET_PAGES: Final = 10_000
 
 
 class RecentChanges(Purpose, frozen=True):
@@ -96,8 +94,7 @@ class Standby:
         return [effect for decision in event.decisions for effect in self._follow(decision, now)]
 
     def _follow(self, decision: Decision, now: float) -> Effects:
-        holders = [number for number, inventory in self.catalog.inventories.items() if inventory.strays]
-        self.catalog.apply(decision, holders, now)
+        self.catalog.apply(decision, self.catalog.inventories, now)
         if decision.server is not None:
             self._know(decision.server)
         forgotten = self._by_number.pop(decision.forget, None)
@@ -107,8 +104,7 @@ class Standby:
         del self._by_id[server.id]
         self._heard_at.pop(server.number, None)
         self._sync.stop(server.number)
-        while not self.catalog.forget(server.number, _FORGET_PAGES):
-            pass
+        self.catalog.forget(server.number)
         # A new leader replays pending registrations, which would add the forgotten server again.
         return self._release(server.id)
 
@@ -182,6 +178,7 @@ class Standby:
 
     def _tick(self, event: Tick, now: float) -> Effects:
         self._next_tick = now + _TICK_S
+        self.catalog.tidy()
         return [effect for server in self._by_number.values() for effect in self._sync.retry(server, now)]
 
     def check(self) -> None:

@@ -19,13 +19,13 @@ def unreleased_files(catalog: Catalog, names: Iterable[str]) -> list[str]:
     """Return the pages among `names` that a deploy has uploaded, and that were never part of a release."""
     found = []
     for site, blobs in groupby(sorted(filter(is_blob, names)), site_of):
-        claim = catalog.pages.get(claim_name(site))
+        claim = catalog.current.get(claim_name(site))
         # A rebuilt catalog may have a claim that had ended, and lack the state that ended it.
-        if claim is None or catalog.expiries.by_name.get(claim_name(site), 0) <= EXPIRED:
+        if claim is None or claim.expires <= EXPIRED:
             continue
         state_version = max((it.version for it in revisions_of(catalog, state_name(site))), default=0)
         for name in blobs:
-            page = catalog.pages.get(name)
+            page = catalog.current.get(name)
             if page is not None and page.modified == claim.modified and page.version > state_version:
                 found.append(name)
     return found
@@ -51,9 +51,7 @@ class ExpiredClaims:
 
     def _next_pages(self, claim: str, limit: int) -> list[str]:
         catalog, site = self._catalog, site_of(claim)
-        if not catalog.order_names():
-            return []
-        if (searched := (claim, catalog.expiries.by_name[claim])) != self._claim:
+        if (searched := (claim, catalog.expiry_of(claim))) != self._claim:
             self._claim, self._after = searched, ""
         names, _ = catalog.names_from(blob_name(site, b""), self._after, limit - 1)
         files, fence = unreleased_files(catalog, names), site + FENCE
@@ -63,4 +61,4 @@ class ExpiredClaims:
         if names and not files:
             return []
         # Without its fence, a stalled deploy cannot publish a release that needs these files.
-        return (files or [claim]) + ([fence] if fence in catalog.packed else [])
+        return (files or [claim]) + ([fence] if fence in catalog.current else [])

@@ -14,11 +14,14 @@ version can be restored, which makes it current again. A locked version is never
 
 from collections.abc import Iterator
 from datetime import UTC, datetime
+from heapq import merge
 from typing import Final
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from dws.balancer.metadata.history_index import HistoryIndex, rank_of
+from dws.balancer.metadata.layout import LISTED, NULLS
 from dws.errors import BadRequest, Locked, NotFound, Refused
 from dws.protocol.limits import PERIODS_MAX, TIME_MAX
 from dws.protocol.messages import NULL_VERSION, LivePeriod, ObjectLock, Revision
@@ -66,20 +69,20 @@ class PageEditor:
     Args:
         version: The page's current version, or 0.
         current: The revision of that version, or None if the catalog has none.
-        past: The page's other revisions by version, oldest first.
+        history: Has the page's other revisions.
     """
 
-    __slots__ = ("_before", "_current", "_edited", "_moment", "_name", "_past", "_policy", "_stored")
+    __slots__ = ("_before", "_current", "_edited", "_history", "_moment", "_name", "_policy", "_stored")
 
     def __init__(
-        self, name: str, version: int, current: Revision | None, past: dict[int, Revision],
+        self, name: str, version: int, current: Revision | None, history: HistoryIndex,
         policy: HistoryPolicy, moment: Moment,
     ) -> None:  # fmt: skip
         self._name = name
         self._before = version
         self._stored = current
         self._current = current or (Revision(version) if version else None)
-        self._past = past
+        self._history = history
         self._policy = policy
         self._moment = moment
         self._edited: dict[int, Revision | None] = {}
@@ -98,7 +101,7 @@ class PageEditor:
             lock = replace(lock or _NO_LOCK, mode=default.mode, retain_until=retain_until)
         self._end_current(was_removed=False, for_null=policy.versioning != ENABLED)
         self._current = self._new_revision(lock=lock)
-        if policy.is_tracked or self._past or any(self._edited.values()):
+        if policy.is_tracked or self._name in self._history or any(self._edited.values()):
             self._edited[moment.version] = self._current
 
     def remove(self, *, mark_absent: bool) -> None:
@@ -195,10 +198,10 @@ class PageEditor:
         purged = [
             version
             for version, each in self._edited.items()
-            if each is None and (version in self._past or (version == before and self._stored is not None))
+            if each is None and (self._stored if version == before else self._past(version))
         ]
         kept = before if before != current and self._edited.get(before) is not None else 0
-        restored_at = self._moment.latest if current in self._past else 0.0
+        restored_at = 0.0 if current in (0, before, self._moment.version) else self._moment.latest
         return PageChange(page, current, revisions, purged, kept, restored_at)
 
     def _stay_removed(self) -> None:
@@ -271,21 +274,27 @@ class PageEditor:
         if revision.is_current:
             self._current = locked
 
-    def _listed(self) -> Iterator[Revision]:
-        """Yield the versions and delete markers that S3 would list now, newest first."""
+    def _past(self, version: int) -> Revision | None:
+        return entry.revision if (entry := self._history.get(self._name, version)) else None
+
+    def _listed(self, table: bytes = LISTED) -> Iterator[Revision]:
+        """Yield the versions and delete markers that S3 would list now, newest first.
+
+        With the table NULLS, this skips the unchanged ones that have a version id of their own.
+        """
         if self._current is not None:
             yield self._current
-        edited, past = self._edited, self._past
-        added = (each for version, each in reversed(edited.items()) if version not in past)
-        for each in (added, map(edited.get, reversed(past), reversed(past.values()))):
-            yield from (it for it in each if it is not None and it.is_listed and not it.is_current)
+        edited = [it for it in self._edited.values() if it and it.is_listed and not it.is_current]
+        stored = self._history.newest_first(self._name, table)
+        unchanged = (entry.revision for entry in stored if entry.version not in self._edited)
+        yield from merge(sorted(edited, key=rank_of), unchanged, key=rank_of)
 
     def _find(self, version: int) -> Revision | None:
         if version == NULL_VERSION:
-            return next((each for each in self._listed() if each.is_null), None)
+            return next((each for each in self._listed(NULLS) if each.is_null), None)
         if self._current is not None and version in (0, self._current.version):
             return self._current
-        return self._edited.get(version, self._past.get(version))
+        return self._edited[version] if version in self._edited else self._past(version)
 
     def _content(self, version: int, *, must_be_listed: bool) -> Revision:
         revision = self._find(version)

@@ -6,7 +6,7 @@ from typing import Final, Protocol
 
 from dws.access.exposure import guarded_prefix, may_protect
 from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.name_index import AFTER_FOLDER
+from dws.balancer.metadata.current_pages import AFTER_FOLDER
 from dws.protocol.names import site_of
 from dws.protocol.namespace import FILES, RELEASES, kind_of, unwanted_folder
 from dws.protocol.releases import state_name
@@ -27,7 +27,7 @@ class Write(Protocol):
 
 def is_needed(guard: str, catalog: Catalog, writes: Collection[Write]) -> bool:
     """Return True if a guard may protect a page that exists or is being written, or if that is unknown."""
-    if not catalog.order_names() or _protects_stored_page(guard, catalog):
+    if _protects_stored_page(guard, catalog):
         return True
     pending = list(islice(chain.from_iterable(batch.changes for batch in writes), _PENDING_MAX))
     folder = guarded_prefix(guard)[:-1]
@@ -39,7 +39,7 @@ def _protects_stored_page(guard: str, catalog: Catalog) -> bool:
     def protects(name: str) -> bool:
         # A site's state stands for all files of its releases.
         page = state_name(site_of(name)) if kind_of(name) in RELEASES else name
-        return page in catalog.packed and may_protect(guard, page)
+        return page in catalog.current and may_protect(guard, page)
 
     prefix, after = guarded_prefix(guard), ""
     for _ in range(_CHUNKS_MAX):

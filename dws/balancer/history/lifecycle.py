@@ -20,8 +20,10 @@ from dws.balancer.core.clock import Clock
 from dws.balancer.history.background import NAMES_PER_STEP, BackgroundWriter
 from dws.balancer.history.guards import GUARDS_PER_STEP, Write, is_needed
 from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.entries import kept_key
-from dws.balancer.metadata.version_listing import names_from, order_names, revisions_of
+from dws.balancer.metadata.entries import Entry
+from dws.balancer.metadata.history_index import rank_of
+from dws.balancer.metadata.layout import LISTED
+from dws.balancer.metadata.version_listing import entries_of, names_from
 from dws.protocol.effects import Effects
 from dws.protocol.messages import Action, Revision, Step
 from dws.protocol.namespace import RELEASES, kind_of
@@ -37,10 +39,14 @@ _NO_AGE_PAUSE_S: Final = 60.0
 
 
 class _Walk(Struct):
-    """The progress of one rule. It continues after the page `after`, at the monotonic time `due`."""
+    """The progress of one rule. It continues after the page `after`, at the monotonic time `due`.
+
+    `within` has the next page and the last revision examined, if that page takes several steps.
+    """
 
     after: str = ""
     due: float = -inf
+    within: tuple[str, Revision] | None = None
 
 
 class Lifecycle:
@@ -51,17 +57,23 @@ class Lifecycle:
         self._walks: dict[tuple[str, LifecycleRule], _Walk] = {}
         self._config_checksum = 0
         self._due = inf
+        self._examined = 0
+        """The noncurrent versions that the current step has examined."""
 
     def tick(self, writes: Collection[Write], now: float) -> Effects:
         """Make one step of a walk. `writes` are the clients' writes that are not visible yet."""
         self._follow_settings()
-        if now < self._due or not self._writer.is_ready or not order_names(self._catalog):
+        if now < self._due or not self._writer.is_ready:
             return []
         (bucket, rule), walk = min(self._walks.items(), key=lambda item: item[1].due)
-        names = names_from(self._catalog, f"/{bucket}/{rule.prefix}", walk.after, NAMES_PER_STEP)
+        remaining = names_from(self._catalog, f"/{bucket}/{rule.prefix}", walk.after, LISTED)
+        names = list(islice(self._catalog.paced(remaining), NAMES_PER_STEP))
         if rule.expire_s and (noticed := self._start_ages(names, now)):
             return self._writer.amend(noticed)
-        steps = self._advance(names, rule, walk, writes, now)
+        earliest, _ = self._clock.bounds(now)
+        steps, walk.due = self._advance(names, rule, walk, writes, earliest), now
+        if not names or (walk.after == names[-1] and not any(remaining)):
+            walk.after, walk.due = "", now + _pause_s(rule, earliest)
         self._due = min(each.due for each in self._walks.values())
         return self._writer.submit([], steps, [], now)
 
@@ -83,76 +95,91 @@ class Lifecycle:
         _, latest = self._clock.bounds(now)
         noticed: dict[str, list[Revision]] = {}
         for name in filter(self._writer.is_free, names):
-            newest = next(revisions_of(self._catalog, name))
-            if newest.is_current and not (newest.since or newest.noticed_at or kind_of(name) in RELEASES):
-                noticed[name] = [replace(newest, noticed_at=latest)]
+            current = entry.revision if (entry := self._catalog.current.get(name)) else None
+            if current and not (current.since or current.noticed_at or kind_of(name) in RELEASES):
+                noticed[name] = [replace(current, noticed_at=latest)]
                 if len(noticed) == self._writer.pages_max:
                     break
         return noticed
 
     def _advance(
-        self, names: list[str], rule: LifecycleRule, walk: _Walk, writes: Collection[Write], now: float
+        self, names: list[str], rule: LifecycleRule, walk: _Walk, writes: Collection[Write], at: float
     ) -> list[Step]:
         """Examine a rule's next pages, and return the steps that are due for them."""
-        earliest, _ = self._clock.bounds(now)
-        limit, guards, walk.due = self._writer.pages_max, 0, now
+        limit, guards, self._examined = self._writer.pages_max, 0, 0
         steps: list[Step] = []
-        for name in names:
+        for name in self._catalog.paced(names):
             guards += bool(guarded_prefix(name))
-            if guards > GUARDS_PER_STEP:
-                return steps
+            if guards > GUARDS_PER_STEP or self._examined >= NAMES_PER_STEP:
+                break
+            after = walk.within[1] if walk.within and walk.within[0] == name else None
+            walk.within = None
             if self._writer.is_free(name):
-                steps += islice(self._due_steps(name, rule, writes, earliest), limit - len(steps))
-            if len(steps) == limit:
-                return steps  # this page may have more, so the walk continues with it
+                for step in islice(self._due_steps(name, after, rule, walk, writes, at), limit - len(steps)):
+                    self._catalog.warm([(name, step.version)])
+                    steps.append(step)
+            if len(steps) == limit or walk.within:
+                break  # this page may have more, so the walk continues with it
             walk.after = name
-        if len(names) < NAMES_PER_STEP:
-            walk.after, walk.due = "", now + _pause_s(rule, earliest)
         return steps
 
     def _due_steps(
-        self, name: str, rule: LifecycleRule, writes: Collection[Write], at: float
-    ) -> Iterator[Step]:
-        listed = (each for each in revisions_of(self._catalog, name) if each.is_listed)
-        latest = next(listed, None)
-        if latest is None:
-            return
-        has_expired = latest.is_current and self._has_expired(name, latest, rule, at)
+        self, name: str, after: Revision | None, rule: LifecycleRule, walk: _Walk, writes: Collection[Write],
+        at: float,
+    ) -> Iterator[Step]:  # fmt: skip
+        listed = entries_of(self._catalog, name, LISTED)
+        latest = next(listed)
+        has_expired = latest.revision.is_current and _has_expired(name, latest, rule, at)
         if has_expired and not (guarded_prefix(name) and is_needed(name, self._catalog, writes)):
             yield Step(Action.REMOVE, name)
-            return
-        if (second := next(listed, None)) is not None:
+        elif (second := next(listed, None)) is not None:
             if rule.expires_noncurrent:
-                yield from self._noncurrent_steps(name, chain([second], listed), rule, at)
-        elif latest.is_marker and self._covers(rule, name, latest):
-            if rule.expire_markers or 0 < rule.expire_s <= at - latest.since:
+                older = self._after_newest(name, chain([second], listed), after, rule)
+                yield from self._noncurrent_steps(name, older, rule, walk, at)
+        elif latest.revision.is_marker and _covers(rule, name, latest):
+            if rule.expire_markers or 0 < rule.expire_s <= at - latest.revision.since:
                 yield Step(Action.DELETE, name, latest.version)
 
-    def _has_expired(self, name: str, current: Revision, rule: LifecycleRule, at: float) -> bool:
-        since = age_start(current, at)
-        # Most pages are too young, and their catalog entries need not be unpacked.
-        is_due = current_due_at(rule, since) <= at
-        return is_due and expiry_of([rule], self._candidate(name, current), since) is not None
+    def _after_newest(
+        self, name: str, noncurrent: Iterator[Entry], after: Revision | None, rule: LifecycleRule
+    ) -> Iterator[Entry]:
+        """Return the entries that follow both `after` and the newest versions, which the rule keeps."""
+        # These are counted in every step, because a client may have deleted some of them since the last one.
+        counted = (it for it in noncurrent if _covers(rule, name, it) and not it.revision.is_marker)
+        self._examined += len(list(islice(counted, rule.keep_noncurrent)))
+        if (first := next(noncurrent, None)) is None:
+            return noncurrent
+        if after is None or rank_of(first.revision) > rank_of(after):
+            return chain([first], noncurrent)
+        return self._catalog.history.newest_first(name, LISTED, after)
 
     def _noncurrent_steps(
-        self, name: str, newest_first: Iterator[Revision], rule: LifecycleRule, at: float
+        self, name: str, older: Iterator[Entry], rule: LifecycleRule, walk: _Walk, at: float
     ) -> Iterator[Step]:
-        newer_count = 0
-        for revision in (each for each in newest_first if self._covers(rule, name, each)):
-            is_locked = revision.lock is not None and revision.lock.protects(at)
-            if noncurrent_due_at(rule, revision, newer_count) <= at and not is_locked:
-                yield Step(Action.DELETE, name, revision.version)
-            newer_count += not revision.is_marker
+        for entry in islice(self._catalog.paced(older), NAMES_PER_STEP):
+            revision = entry.revision
+            walk.within, self._examined = (name, revision), self._examined + 1
+            is_due = noncurrent_due_at(rule, revision, rule.keep_noncurrent) <= at
+            if is_due and _covers(rule, name, entry) and not (revision.lock and revision.lock.protects(at)):
+                yield Step(Action.DELETE, name, entry.version)
+        if not any(older):
+            walk.within = None
 
-    def _covers(self, rule: LifecycleRule, name: str, revision: Revision) -> bool:
-        """Return True if a revision passes the rule's filter. A delete marker has neither tags nor a size."""
-        if not rule.has_filter:
-            return True
-        return not revision.is_marker and covers(rule, self._candidate(name, revision))
 
-    def _candidate(self, name: str, revision: Revision) -> Candidate:
-        entry = self._catalog.pages[name if revision.is_current else kept_key(name, revision.version)]
-        return Candidate(name, entry.size, entry.packed_extra)
+def _has_expired(name: str, current: Entry, rule: LifecycleRule, at: float) -> bool:
+    since = age_start(current.revision, at)
+    # Most pages are too young, and their tags need not be unpacked.
+    is_due = current_due_at(rule, since) <= at
+    return (
+        is_due and expiry_of([rule], Candidate(name, current.size, current.packed_extra), since) is not None
+    )
+
+
+def _covers(rule: LifecycleRule, name: str, entry: Entry) -> bool:
+    """Return True if an entry passes the rule's filter. A delete marker has neither tags nor a size."""
+    if not rule.has_filter:
+        return True
+    return not entry.revision.is_marker and covers(rule, Candidate(name, entry.size, entry.packed_extra))
 
 
 def _pause_s(rule: LifecycleRule, at: float) -> float:

@@ -20,15 +20,15 @@ from dws.protocol.extras import with_tags
 from dws.protocol.messages import Action, Error, ObjectLock, PutPage, Revision, Step, encode
 from dws.stores.interface import Decision, PageChange
 from dws.tenancy.history import NO_HISTORY, HistoryPolicy
+from dws.tenancy.records import SUSPENDED
 
 #: A catalog update is one etcd request, and etcd allows 1.5 MiB.
 _DECISION_MAX_BYTES: Final = 1_500_000
 #: An update of up to this many pages is below that size, whatever their names and metadata.
 SAFE_PAGES: Final = 200
 
-_NO_PAST: Final[dict[int, Revision]] = {}
 _NO_PAGES: Final[Mapping[str, PutPage]] = {}
-#: All that decides the change of a page without past versions: whether it is put, the id of its policy, its
+#: All that decides the change of a page, apart from its past: whether it is put, the id of its policy, its
 #: current revision, and the requested lock.
 _Write = tuple[bool, int, Revision | None, ObjectLock | None]
 
@@ -43,7 +43,7 @@ class HistoryPlanner:
     @property
     def is_used(self) -> bool:
         """True if any page may have a history. Writes skip all further checks otherwise."""
-        return bool(self._catalog.tenants.tracked or self._history.current or self._history.past)
+        return bool(self._catalog.tenants.tracked or self._catalog.totals.revisions)
 
     def must_wait(self, names: Iterable[str], has_steps: bool = False) -> bool:
         """Return True if a write to these pages needs a plan, which cannot be made yet."""
@@ -93,18 +93,20 @@ class HistoryPlanner:
         return None
 
     def _plan_writes(self, decision: Decision, pages: Mapping[str, PutPage], moment: Moment) -> None:
-        # Pages that were stored together get equal revisions, and share one copy of them in memory.
+        # Pages that were stored together get equal revisions, which are computed once.
         planned: dict[_Write, PageChange] = {}
         unreleased = set(unreleased_files(self._catalog, decision.removes)) if decision.removes else ()
         for index, name in enumerate(chain((record.name for record in decision.puts), decision.removes)):
             is_put = index < len(decision.puts)
             if (policy := self._tracked(name)) is None or name not in (
-                pages if is_put else self._catalog.packed
+                pages if is_put else self._catalog.current
             ):
                 continue
             policy = NO_HISTORY if name in unreleased else policy
-            current, lock = self._history.current.get(name), pages[name].lock if is_put else None
-            is_like_others = name not in self._history.past and (current or name not in self._catalog.packed)
+            current, lock = self._catalog.revision_of(name), pages[name].lock if is_put else None
+            # Only suspended versioning, and a history that has been turned off, depend on past versions.
+            ignores_past = (policy.is_tracked and policy.versioning != SUSPENDED) or name not in self._history
+            is_like_others = ignores_past and (current or name not in self._catalog.current)
             write = (is_put, id(policy), current, lock) if is_like_others else None
             if write is None or (change := planned.get(write)) is None:
                 editor = self._editor(name, policy, moment)
@@ -128,7 +130,7 @@ class HistoryPlanner:
             editors[name].promote()
         for name, editor in editors.items():
             change = editor.change(name)
-            if not change.current and name in self._catalog.packed:
+            if not change.current and name in self._catalog.current:
                 change.page = len(decision.puts) + len(decision.removes)
                 decision.removes.append(name)
             if change.revisions or change.purged:
@@ -174,10 +176,9 @@ class HistoryPlanner:
     def _tracked(self, name: str) -> HistoryPolicy | None:
         """Return a page's policy, or None if the page neither has a history nor gets one."""
         policy = self._catalog.tenants.policy_of_page(name)
-        has_history = policy.is_tracked or name in self._history.current or name in self._history.past
+        has_history = policy.is_tracked or self._catalog.revision_of(name) or name in self._history
         return policy if has_history else None
 
     def _editor(self, name: str, policy: HistoryPolicy, moment: Moment) -> PageEditor:
         version, _ = self._catalog.visible(name) or (0, b"")
-        current, past = self._history.current.get(name), self._history.past.get(name, _NO_PAST)
-        return PageEditor(name, version, current, past, policy, moment)
+        return PageEditor(name, version, self._catalog.revision_of(name), self._history, policy, moment)

@@ -3,6 +3,7 @@
 The period is that of the bucket's current settings, so a change also applies to the versions already kept.
 """
 
+from itertools import islice
 from math import inf
 from typing import Final
 
@@ -14,6 +15,7 @@ from dws.protocol.messages import Action, Step
 
 #: The pause after a search that found nothing to purge.
 _IDLE_S: Final = 1.0
+_FOLDERS_PER_STEP: Final = 100
 
 
 class Purging:
@@ -22,14 +24,18 @@ class Purging:
         self._writer = writer
         self._clock = clock
         self._search_at = -inf
+        self._after = ""
+        """The top-level folder after which the search continues."""
+        self._has_found = False
 
     def tick(self, now: float) -> Effects:
         """Purge some versions that are due."""
         if now < self._search_at or not self._writer.is_ready:
             return []
-        due = self._due(now)
-        if not due:
-            self._search_at = now + _IDLE_S
+        if due := self._catalog.warm(self._due(now)):
+            self._has_found = True
+        if not self._after:
+            self._search_at, self._has_found = now if self._has_found else now + _IDLE_S, False
         steps = [Step(Action.PURGE, name, version) for name, version in due if self._writer.is_free(name)]
         return self._writer.submit([], steps, [], now)
 
@@ -37,7 +43,13 @@ class Purging:
         history, limit = self._catalog.history, self._writer.pages_max
         earliest, _ = self._clock.bounds(now)
         due: list[tuple[str, int]] = []
-        for folder in history.dropped:
+        folders = history.dropping_folders(self._after)
+        for folder in islice(self._catalog.paced(folders), _FOLDERS_PER_STEP):
             keep_s = self._catalog.tenants.policy_of(folder).keep_s
             due += history.dropped_before(folder, earliest - keep_s if keep_s else inf, limit - len(due))
+            self._after = folder
+            if len(due) == limit:
+                break
+        if not any(folders):
+            self._after = ""
         return due

@@ -5,16 +5,15 @@ version that a bucket with history still has, as if it had been replaced at the 
 bucket's default retention starts again for all versions, in governance mode so that an admin can correct it.
 """
 
-from collections.abc import Collection, Iterable
-from itertools import chain
+from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
-from dws.balancer.metadata.tenants import Tenants
+from dws.balancer.metadata.tenants import Settings
 from dws.protocol.extras import pack_extra
 from dws.protocol.limits import TIME_MAX
 from dws.protocol.messages import GOVERNANCE, ObjectLock, Record, Revision
-from dws.stores.interface import StoredRevision
+from dws.stores.interface import CatalogEntry, StoredRevision
 from dws.tenancy import rewriting
 from dws.tenancy.history import HistoryPolicy
 from dws.tenancy.records import bucket_in, bucket_named_by
@@ -44,25 +43,15 @@ def disables_rules(record: Record) -> bool:
 
 
 def rebuilt_pages(
-    highest: Collection[Record], older: Iterable[Record], wall: float
-) -> tuple[list[Record], list[StoredRevision]]:
-    """Return the current versions and the history, given each page's `highest` and `older` versions."""
-    tenants = Tenants()
-    tenants.add_all([record for record in highest if bucket_named_by(record.name)])
-    current, history, inherited = [], [], []
-    for record in highest:
-        policy = tenants.policy_of_page(record.name)
-        if policy.is_inherited(record.version):
-            inherited.append(record)
-            continue
-        current.append(rebuilt_record(record, wall))
-        if revision := rebuilt_revision(record.version, policy, wall, is_current=True):
-            history.append(StoredRevision(record.name, revision))
-    for record in chain(older, inherited):
-        policy = tenants.policy_of_page(record.name)
-        if revision := rebuilt_revision(record.version, policy, wall, is_current=False):
-            history.append(StoredRevision(record.name, revision, record))
-    return current, history
+    versions: Iterable[tuple[Record, bool]], settings: Settings, wall: float
+) -> Iterator[CatalogEntry]:
+    """Yield the catalog's entries, given each stored version and whether it is the highest of its page."""
+    for record, is_highest in versions:
+        policy = settings.policy_of_page(record.name)
+        if is_current := is_highest and not policy.is_inherited(record.version):
+            yield rebuilt_record(record, wall)
+        if revision := rebuilt_revision(record.version, policy, wall, is_current=is_current):
+            yield StoredRevision(record.name, revision, None if is_current else record)
 
 
 def rebuilt_revision(

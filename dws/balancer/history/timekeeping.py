@@ -15,7 +15,7 @@ from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.history.background import NAMES_PER_STEP, BackgroundWriter
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.history_index import latest_time
-from dws.balancer.metadata.version_listing import names_from, order_names, revisions_of
+from dws.balancer.metadata.version_listing import names_from, revisions_of
 from dws.protocol.effects import Effects, Log
 from dws.protocol.messages import Revision
 
@@ -32,8 +32,9 @@ class Timekeeping:
         self._decisions = decisions
         self._save_at = now + SAVE_S
         self._warn_at = -inf
-        self._after: str | None = None
-        """The page after which the search for future times continues, or None if there is no search."""
+        if catalog.totals.time_search is not None:
+            # The last corrections of an interrupted search may not have been committed.
+            catalog.totals.time_search = ""
 
     def tick(self, now: float) -> Effects:
         return self._warn(now) + self._save(now) + self._correct(now)
@@ -52,15 +53,15 @@ class Timekeeping:
         return self._writer.amend({})
 
     def _correct(self, now: float) -> Effects:
-        history, horizon = self._catalog.history, self._clock.wall(now) + JUMP_S
+        totals, horizon = self._catalog.totals, self._clock.wall(now) + JUMP_S
         # If even a trusted time lies in the future, the clock may be wrong instead of the revisions.
-        if self._clock.is_behind or history.trusted_at > horizon:
+        if self._clock.is_behind or totals.trusted_at > horizon:
             return []
-        if self._after is None and history.latest_at > horizon:
-            self._after, history.latest_at = "", 0.0
-        if self._after is None or not self._writer.is_ready or not order_names(self._catalog):
+        if totals.time_search is None and totals.latest_at > horizon:
+            totals.time_search, totals.latest_at = "", 0.0
+        if totals.time_search is None or not self._writer.is_ready:
             return []
-        corrections = self._next_corrections(self._after, horizon)
+        corrections = self._next_corrections(totals.time_search, horizon)
         return self._writer.amend(corrections) if corrections else []
 
     def _next_corrections(self, after: str, horizon: float) -> dict[str, list[Revision]]:
@@ -68,20 +69,22 @@ class Timekeeping:
             return self._clock.corrected(at) if at > horizon else at
 
         corrections: dict[str, list[Revision]] = {}
-        names, room = names_from(self._catalog, "/", after, NAMES_PER_STEP), self._writer.pages_max
-        for name in names:
+        totals, room = self._catalog.totals, self._writer.pages_max
+        names = names_from(self._catalog, "/", after)
+        for name in islice(self._catalog.paced(names), NAMES_PER_STEP):
             revisions = revisions_of(self._catalog, name)
             future = list(islice((it for it in revisions if latest_time(it) > horizon), room))
             if future and self._writer.is_free(name):
+                self._catalog.warm([(name, it.version) for it in future])
                 corrections[name] = [_corrected(it, correct) for it in future]
                 room -= len(future)
             elif future:
-                self._catalog.history.latest_at = inf  # another search must follow
+                totals.latest_at = inf  # another search must follow
             if not room:
                 return corrections  # this page may have more, so the search continues with it
-            self._after = name
-        if len(names) < NAMES_PER_STEP:
-            self._after = None
+            totals.time_search = name
+        if not (corrections or any(names)):
+            totals.time_search = None
         return corrections
 
 

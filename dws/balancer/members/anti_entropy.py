@@ -2,16 +2,18 @@
 
 The server's own list (its manifest) is divided into buckets. Their checksums are compared first, and only
 buckets that differ are read, one part at a time. The first parts of a few buckets are prefetched, because a
-round trip takes longer than processing a part. A record that the manifest lacks is removed only at the end of
-its bucket, so a bad reply in the middle removes nothing. If the inventory has a change number, from an
-earlier sync or from the saved replica map, the later changes are fetched before the checksums are compared.
+round trip takes longer than processing a part. Both lists have the same order, so each part is compared with
+one range of the inventory. If the inventory has a change number from an earlier sync, the later changes are
+fetched before the checksums are compared.
 """
+
+from itertools import filterfalse, islice
 
 from msgspec import Struct
 
 from dws.balancer.core.effects import Ask
 from dws.balancer.members.server import Server
-from dws.balancer.metadata.catalog import Catalog, HeldRecords
+from dws.balancer.metadata.catalog import Catalog
 from dws.protocol.config import Config
 from dws.protocol.effects import Effects, Purpose
 from dws.protocol.limits import MANIFEST_MAX_RECORDS
@@ -34,6 +36,7 @@ _TIMEOUT_S = 5.0
 _RETRY_S = 0.2
 #: The number of sections (hash buckets) of a web server's page list whose first part is prefetched.
 _AHEAD = 4
+_LAST_CURSOR = b"\xff" * 24
 
 
 class Summing(Purpose, frozen=True):
@@ -67,8 +70,7 @@ class _Session(Struct):
     to_ask: list[int] = []  # differing buckets not yet requested, the next one last
     ahead: dict[int, ManifestPage] = {}  # prefetched first pages of later buckets
     cursor: bytes = b""
-    mine: dict[int, HeldRecords] = {}  # what the inventory lists in each differing bucket not yet read
-    unseen: set[tuple[str, int]] = set()  # the part of that which the current bucket has not listed so far
+    unread: set[int] = set()  # differing buckets of which no part has been applied
     retry_at: float | None = None
     shown: int = -1  # the last change applied to the inventory while catching up
     awaited: SumsAre | None = None  # checksums to compare once the inventory has reached their change number
@@ -94,8 +96,7 @@ class AntiEntropy:
         return self._sessions[number].follower.state != EMPTY
 
     def applied(self, number: int) -> int:
-        """Return the sequence number of a web server's last change applied to the catalog (-1: not in sync).
-        """
+        """Return the number of a web server's last change applied to the catalog (-1: not in sync)."""
         follower = self._sessions[number].follower
         return follower.applied if follower.state == LIVE else -1
 
@@ -106,7 +107,7 @@ class AntiEntropy:
         session.incarnation = server.incarnation
         session.follower.begin()
         session.retry_at = None
-        session.mine = {}
+        session.unread = set()
         session.digest = (-1, 0)
         session.to_ask = []
         session.ahead = {}
@@ -150,13 +151,13 @@ class AntiEntropy:
         if asked != session.asked or session.follower.state != COMPARING:
             return []
         if 0 <= session.shown < answer.number:
-            # Catch up first. Comparing now would scan all pages just to find a few new ones.
+            # Catch up first. Comparing now would read whole buckets just to find a few new ones.
             session.awaited = answer
             return [self._ask(number, session, Changes(session.incarnation, session.shown))]
         session.shown, session.awaited = -1, None
         ours = self._catalog.inventories[number].sums
         differing = [bucket for bucket in range(len(ours)) if ours[bucket] != answer.sums[bucket]]
-        session.mine = self._catalog.held_in(number, set(differing))
+        session.unread = set(differing)
         session.follower.compare(answer.number, differing)
         session.cursor = b""
         session.to_ask = differing[::-1]
@@ -170,7 +171,7 @@ class AntiEntropy:
         if asked != session.asked or session.follower.state != LOADING:
             return [], ""
         if answer.bucket != session.follower.part:
-            if answer.bucket in session.mine and answer.bucket not in (*session.to_ask, *session.ahead):
+            if answer.bucket in session.unread and answer.bucket not in (*session.to_ask, *session.ahead):
                 session.ahead[answer.bucket] = answer
             else:
                 # An unrequested or duplicate bucket: the requested one will never arrive, so retry.
@@ -187,23 +188,30 @@ class AntiEntropy:
             records, elsewhere = _in_bucket(page)
             misplaced = elsewhere or misplaced
             effects += self._apply_page(number, session, page, records, now)
-            page = session.ahead.pop(session.follower.part, None) if not page.after else None
+            page = (
+                session.ahead.pop(session.follower.part, None)
+                if session.follower.part != page.bucket
+                else None
+            )
         return effects, misplaced
 
     def _apply_page(
         self, number: int, session: _Session, page: ManifestPage, records: list[Record], now: float
     ) -> Effects:
         """Merge one part of a web server's page list into the balancer's copy. Return the next request."""
-        self._catalog.hold_all(number, records, now)
-        if not session.cursor:
-            session.unseen = session.mine.pop(page.bucket).pairs()
-        if session.unseen:
-            session.unseen.difference_update((record.name, record.version) for record in records)
-        session.cursor = page.after
-        if page.after:
-            return [self._read(Reading(number, session.asked, page.bucket, page.after))]
-        self._catalog.release_all(number, session.unseen)
-        session.unseen = set()
+        inventory, bucket = self._catalog.inventories[number], bytes([page.bucket])
+        session.unread.discard(page.bucket)
+        start = bucket + session.cursor + b"\0" if session.cursor else bucket
+        known = inventory.held_between(start, bucket + (page.after or _LAST_CURSOR) + b"\0")
+        listed = {(record.name, record.version) for record in records}
+        gone = list(islice(filterfalse(listed.__contains__, known), MANIFEST_MAX_RECORDS))
+        inventory.release_all(gone)
+        inventory.hold_all(records, now)
+        # A server may have lost any number of pages in this range. It is then compared again.
+        if len(gone) < MANIFEST_MAX_RECORDS:
+            session.cursor = page.after
+        if page.after or len(gone) == MANIFEST_MAX_RECORDS:
+            return [self._read(Reading(number, session.asked, page.bucket, session.cursor))]
         session.follower.loaded()
         self._note_progress(number)
         return self._ask_ahead(number, session)
@@ -212,11 +220,7 @@ class AntiEntropy:
         self._catalog.inventories[number].change_number = self.applied(number)
 
     def timed_out(self, part: Reading) -> Effects:
-        """Request a part of a page list again.
-
-        Starting over would scan the catalog again. With millions of pages, that scan makes the requests to
-        other servers time out, so that no sync would ever finish.
-        """
+        """Request a part of a page list again. If timeouts started over, a long sync might never end."""
         session = self._sessions[part.server]
         is_wanted = part.comparison == session.asked and session.follower.state == LOADING
         return [self._read(part)] if is_wanted else []
@@ -268,9 +272,10 @@ class AntiEntropy:
         return Applied(follower.applied), fresh
 
     def _apply(self, number: int, change: Change, now: float) -> None:
-        self._catalog.release_all(number, [(each.name, each.version) for each in change.dropped])
-        self._catalog.hold_all(number, change.added, now)
-        self._catalog.inventories[number].change_number = change.number
+        inventory = self._catalog.inventories[number]
+        inventory.release_all([(each.name, each.version) for each in change.dropped])
+        inventory.hold_all(change.added, now)
+        inventory.change_number = change.number
 
     def beat(self, server: Server, number: int, digest: int, now: float) -> Effects:
         """Resync a web server's page list if the checksum in its heartbeat differs from the balancer's."""
@@ -284,7 +289,7 @@ class AntiEntropy:
             agrees = session.digest[1] == digest
         if session.follower.seen(number, agrees, now):
             # Unless the checksums are known to differ, the server's latest changes are probably just delayed.
-            # Fetch them first, because a checksum mismatch causes a catalog scan that blocks the balancer.
+            # Fetch them first, because a checksum mismatch makes the server list whole buckets.
             return self.begin(server, catch_up=agrees)
         return []
 

@@ -1,56 +1,47 @@
 """The index of the pages that have an expiry time."""
 
-from heapq import heapify, heappop, heappush
+from collections.abc import Iterator
+from itertools import islice
+
+import msgspec
+
+from dws.balancer.metadata.layout import DUE, EXPIRING, time_key
+from dws.balancer.metadata.tables import Tables, end_of, scan
+from dws.protocol.messages import encode
+from dws.protocol.names import LOCKS, page_key
+
+_decode = msgspec.msgpack.Decoder(tuple[str, float]).decode
 
 
 class ExpiryIndex:
-    """An index of page expiry times, earliest first. Pages that never expire use no memory here."""
+    """The times at which pages are due to be removed, earliest first."""
 
-    def __init__(self) -> None:
-        self.by_name: dict[str, int] = {}
-        """Page name → expiry as Unix time."""
-        self._rescheduled: dict[str, float] = {}
-        """Page name → the time at which it is due, if that differs from its expiry time."""
-        self._heap: list[tuple[float, str]] = []
-        """A heap of (due time, page name). At most half of its entries are outdated."""
+    def __init__(self, tables: Tables) -> None:
+        self._tables = tables
 
-    def note(self, name: str, expires: int) -> None:
-        """Set a page's expiry time. 0 means that the page never expires."""
-        self._rescheduled.pop(name, None)
-        if expires:
-            self.by_name[name] = expires
-            heappush(self._heap, (expires, name))
-        else:
-            self.by_name.pop(name, None)
-        self._compact()
+    def add(self, name: str, due_at: float) -> None:
+        self._tables.put(expiring_key(name), encode((name, due_at)))
+        self._tables.put(DUE + time_key(due_at) + page_key(name), name.encode())
+
+    def remove(self, name: str) -> None:
+        if (raw := self._tables.get(key := expiring_key(name))) is not None:
+            self._tables.put(key, None)
+            self._tables.put(DUE + time_key(_decode(raw)[1]) + page_key(name), None)
 
     def reschedule(self, name: str, at: float) -> None:
         """Make an expiring page due at another Unix time, unless it gets a new expiry time first."""
-        self._rescheduled[name] = at
-        heappush(self._heap, (at, name))
-        self._compact()
-
-    def _compact(self) -> None:
-        if len(self._heap) > 2 * len(self.by_name):
-            self._heap = self._entries()
-            heapify(self._heap)
-
-    def _entries(self) -> list[tuple[float, str]]:
-        return [(self._rescheduled.get(name, end), name) for name, end in self.by_name.items()]
+        self.remove(name)
+        self.add(name, at)
 
     def due(self, wall: float, limit: int) -> list[str]:
         """Return up to `limit` expired pages. They stay indexed until removed or given a new expiry."""
-        found: dict[str, float] = {}
-        for _ in range(limit):
-            if not self._heap or self._heap[0][0] > wall:
-                break
-            at, name = heappop(self._heap)
-            if self._rescheduled.get(name, self.by_name.get(name)) == at:
-                found[name] = at
-        for name, at in found.items():
-            heappush(self._heap, (at, name))
-        return list(found)
+        rows = scan(self._tables, DUE, end=end_of(time_key(wall)))
+        return [name.decode() for _, name in islice(rows, limit)]
 
-    def check(self) -> None:
-        assert set(self._entries()) <= set(self._heap)
-        assert len(self._heap) <= 2 * len(self.by_name)
+    def locks(self) -> Iterator[str]:
+        """Yield the deploy locks that have an expiry time."""
+        return (_decode(raw)[0] for _, raw in scan(self._tables, EXPIRING + b"\1"))
+
+
+def expiring_key(name: str) -> bytes:
+    return EXPIRING + bytes([name.endswith(LOCKS)]) + page_key(name)

@@ -1,23 +1,36 @@
-"""The catalog's index of history: the revisions of each page, and which kept versions to purge next.
+"""The catalog's history: the kept versions and delete markers of each page, and which to purge next.
 
-A page in a bucket without history has no entry here.
+A page can have any number of them, so each is a row of its own.
 """
 
-from collections import Counter
-from collections.abc import Mapping
-from heapq import heapify, heappop, heappush
+from collections.abc import Iterator
+from itertools import islice
+from struct import Struct as Layout
 from typing import Final
 
-from dws.balancer.metadata.entries import kept_key
-from dws.balancer.metadata.name_index import NameIndex
-from dws.protocol.messages import Revision
-from dws.stores.interface import PageChange
+from dws.balancer.metadata.current_pages import name_range
+from dws.balancer.metadata.entries import Entry, decode_entry
+from dws.balancer.metadata.layout import (
+    DROPPED,
+    HISTORY,
+    LISTED,
+    NULLS,
+    RANKS,
+    history_prefix,
+    position_of,
+    time_key,
+    version_in,
+)
+from dws.balancer.metadata.tables import DamagedCatalog, Row, Tables, end_of, scan
+from dws.balancer.metadata.tenants import Tenants
+from dws.balancer.metadata.totals import Totals
+from dws.protocol.messages import Revision, encode
+from dws.protocol.names import MASK_64
 from dws.tenancy.history import folder_of
 
-#: A queue is rebuilt when it is this many times as long as the number of its valid entries.
-_SLACK: Final = 4
-#: (the time from which the history period runs, page name, version)
-_Dropped = tuple[float, str, int]
+_RANK: Final = Layout(">QQ")
+#: The rows that a search for names reads at once. It skips the other rows of the last name.
+_NAME_ROWS: Final = 16
 
 
 def latest_time(revision: Revision) -> float:
@@ -26,130 +39,94 @@ def latest_time(revision: Revision) -> float:
     return max(own, revision.page_since or 0.0, revision.earlier[-1].until if revision.earlier else 0.0)
 
 
+def rank_of(revision: Revision) -> bytes:
+    """Return a key that sorts the revisions of a page, newest first."""
+    return _RANK.pack(MASK_64 - revision.order, MASK_64 - revision.version)
+
+
+def _name_in(key: bytes) -> str:
+    return key[1 : -_RANK.size - 1].decode()
+
+
 class HistoryIndex:
-    def __init__(self) -> None:
-        self.current: dict[str, Revision] = {}
-        """Page name → the revision of its current version, unless that predates the bucket's history."""
-        self.past: dict[str, dict[int, Revision]] = {}
-        """Page name → its kept versions and delete markers by version, in the order of `Revision.order`."""
-        self.trusted_at = 0.0
-        """The latest time in any revision that was recorded while the balancer trusted its clock."""
-        self.latest_at = 0.0
-        """The latest time in any revision that was added since the last search for future times began."""
-        self.listed: Counter[str] = Counter()
-        """The number of revisions in `past` that S3 lists, by top-level folder."""
-        self.dropped: Counter[str] = Counter()
-        """The number of versions whose history period is running, by top-level folder."""
-        self._queues: dict[str, list[_Dropped]] = {}
-        """Heaps of those versions, by top-level folder. An entry is outdated if its revision has changed."""
-        self._order: NameIndex | None = None
+    def __init__(self, tables: Tables, totals: Totals, tenants: Tenants) -> None:
+        self._tables = tables
+        self._totals = totals
+        self._tenants = tenants
 
-    def finish_loading(self) -> None:
-        """Sort the revisions that `add` has received in any order."""
-        for name, past in self.past.items():
-            if len(past) > 1:
-                self.sort_past(name)
-
-    def sort_past(self, name: str) -> None:
-        """Sort the revisions of one page, after `add` has received an older one."""
-        self.past[name] = dict(sorted(self.past[name].items(), key=lambda item: (item[1].order, item[0])))
-
-    def update(self, name: str, change: PageChange) -> None:
-        before = self.current.get(name)
-        if before is not None and before.version != change.current:
-            del self.current[name]
-        for version in change.purged:
-            self._remove_past(name, version)
-        for revision in change.revisions:
-            self.add(name, revision)
-
-    def add(self, name: str, revision: Revision) -> None:
-        """Add or replace one revision of a page."""
-        self.latest_at = max(self.latest_at, latest_time(revision))
+    def note_times(self, revision: Revision) -> None:
+        """Take account of the times in a new revision, which may also be that of a current version."""
+        self._totals.latest_at = max(self._totals.latest_at, latest_time(revision))
         if not revision.is_clock_doubted:
-            self.trusted_at = max(self.trusted_at, revision.until or revision.since)
-        if revision.is_current:
-            self.current[name] = revision
-            self._remove_past(name, revision.version)
-            return
-        past = self.past.get(name)
-        if past is None:
-            past = self.past[name] = {}
-            if self._order is not None:
-                self._order.note(name, True)
-        before = past.get(revision.version)
-        past[revision.version] = revision
-        folder = folder_of(name)
-        if revision.dropped_at:
-            self.dropped[folder] += 1
-            heappush(self._queues.setdefault(folder, []), (revision.dropped_at, name, revision.version))
-        else:
-            self.listed[folder] += 1
-        if before is not None:
-            self._uncount(folder, before)
+            self._totals.trusted_at = max(self._totals.trusted_at, revision.until or revision.since)
 
-    def _remove_past(self, name: str, version: int) -> None:
-        past = self.past.get(name)
-        if past is None or (revision := past.pop(version, None)) is None:
-            return
-        if not past:
-            del self.past[name]
-            if self._order is not None:
-                self._order.note(name, False)
-        self._uncount(folder_of(name), revision)
+    def add(self, name: str, entry: Entry) -> None:
+        """Add a version that the history does not have."""
+        self._write(name, entry, 1)
 
-    def _uncount(self, folder: str, revision: Revision) -> None:
+    def take(self, name: str, version: int) -> Entry | None:
+        """Remove a version, and return its entry if the history had it."""
+        if (entry := self.get(name, version)) is not None:
+            self._write(name, entry, -1)
+        return entry
+
+    def _write(self, name: str, entry: Entry, count: int) -> None:
+        revision, position = entry.revision, position_of(name, entry.version)
+        rank = rank_of(revision)
+        key = history_prefix(HISTORY, name) + rank
+        rows: list[Row] = [(key, encode(entry)), (RANKS + position, rank)]
         if revision.is_listed:
-            self.listed[folder] -= 1
-            if not self.listed[folder]:
-                del self.listed[folder]
-            return
-        self.dropped[folder] -= 1
-        if not self.dropped[folder]:
-            del self.dropped[folder], self._queues[folder]
-        elif len(self._queues[folder]) > _SLACK * self.dropped[folder]:
-            self._queues[folder] = queue = list(dict.fromkeys(filter(self._is_valid, self._queues[folder])))
-            heapify(queue)
+            rows += [(table + key[1:], b"") for table in ((LISTED, NULLS) if revision.is_null else (LISTED,))]
+        else:
+            folder = history_prefix(DROPPED, folder_of(name))
+            rows.append((folder + time_key(revision.dropped_at) + position, name.encode()))
+        for row_key, value in rows:
+            self._tables.put(row_key, value if count > 0 else None)
+        self._totals.revisions += count
+        self._tenants.count_past(name, key, entry, count)
 
-    def _is_valid(self, entry: _Dropped) -> bool:
-        dropped_at, name, version = entry
-        revision = self.past[name].get(version) if name in self.past else None
-        return revision is not None and revision.dropped_at == dropped_at
+    def get(self, name: str, version: int) -> Entry | None:
+        if not (0 < version <= MASK_64 and self._tenants.has_history(name)):
+            return None
+        rank = self._tables.get(RANKS + position_of(name, version))
+        return None if rank is None else self._indexed(name, rank)
+
+    def _indexed(self, name: str, rank: bytes) -> Entry:
+        if (raw := self._tables.get(history_prefix(HISTORY, name) + rank)) is None:
+            raise DamagedCatalog(f"the catalog is damaged: a version of {name} is missing from its history")
+        return decode_entry(raw)
+
+    def __contains__(self, name: str) -> bool:
+        return any(self.newest_first(name))
+
+    def newest_first(
+        self, name: str, table: bytes = HISTORY, after: Revision | None = None
+    ) -> Iterator[Entry]:
+        """Yield the entries of a page that are in HISTORY, LISTED or NULLS, and are older than `after`."""
+        if self._tenants.has_history(name):
+            start = rank_of(after) + b"\0" if after else b""
+            for key, raw in scan(self._tables, history_prefix(table, name), start):
+                yield decode_entry(raw) if table == HISTORY else self._indexed(name, key[-_RANK.size :])
+
+    def names(self, prefix: str, after: str, table: bytes = HISTORY) -> Iterator[str]:
+        """Yield the sorted names in HISTORY or LISTED that start with `prefix` and follow `after`."""
+        while True:
+            start, end = name_range(prefix, after)
+            rows = self._tables.read(table + start, table + end, _NAME_ROWS)
+            yield from dict.fromkeys([_name_in(key) for key, _ in rows])
+            if len(rows) < _NAME_ROWS:
+                return
+            after = _name_in(rows[-1][0])
+
+    def scan(self) -> Iterator[tuple[str, Entry]]:
+        return ((_name_in(key), decode_entry(raw)) for key, raw in scan(self._tables, HISTORY))
+
+    def dropping_folders(self, after: str) -> Iterator[str]:
+        """Yield the top-level folders after `after` that have versions whose history period is running."""
+        while rows := self._tables.read(end_of(history_prefix(DROPPED, after)), end_of(DROPPED), 1):
+            yield (after := rows[0][0][1:].partition(b"\0")[0].decode())
 
     def dropped_before(self, folder: str, at: float, limit: int) -> list[tuple[str, int]]:
         """Return up to `limit` (page, version) pairs whose history period began by the Unix time `at`."""
-        queue = self._queues[folder]
-        found: dict[_Dropped, None] = {}
-        while queue and queue[0][0] <= at and len(found) < limit:
-            if self._is_valid(entry := heappop(queue)):
-                found[entry] = None
-        for entry in found:
-            heappush(queue, entry)
-        return [(name, version) for _, name, version in found]
-
-    def order_names(self) -> bool:
-        """Do one step of sorting the names in `past`. Return True if `names_from` may be called."""
-        if self._order is None:
-            self._order = NameIndex(self.past, sorted(self.past))
-        return self._order.work()
-
-    def names_from(self, prefix: str, after: str, limit: int) -> tuple[list[str], bool]:
-        """Return sorted names in `past` that start with `prefix` and follow `after`, and if more follow."""
-        assert self._order is not None
-        return self._order.names_from(prefix, after, limit)
-
-    def check(self, visible: Mapping[str, int], kept_keys: set[str]) -> None:
-        """Assert that the revisions match the catalog's current versions, and its keys of kept versions."""
-        assert all(visible.get(name) == it.version and it.is_current for name, it in self.current.items())
-        past = [(name, it) for name, revisions in self.past.items() for it in revisions.values()]
-        assert {kept_key(name, it.version) for name, it in past if not it.is_marker} == kept_keys
-        assert all(not it.is_current and visible.get(name) != it.version for name, it in past)
-        for revisions in self.past.values():
-            orders = [it.order for it in revisions.values()]
-            assert revisions and orders == sorted(orders)
-        assert self.listed == Counter(folder_of(name) for name, it in past if it.is_listed)
-        dropped = {(it.dropped_at, name, it.version) for name, it in past if it.dropped_at}
-        assert self.dropped == Counter(folder_of(name) for _, name, _ in dropped)
-        assert dropped <= {entry for queue in self._queues.values() for entry in queue}
-        if self._order is not None:
-            self._order.check()
+        rows = scan(self._tables, history_prefix(DROPPED, folder), end=end_of(time_key(at)))
+        return [(name.decode(), version_in(key)) for key, name in islice(rows, limit)]

@@ -8,24 +8,26 @@ The audit log and the last uses of access keys are listed only under their own p
 the log, and programs that copy or remove all pages must not trip over it.
 """
 
-from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Iterator
+from itertools import islice
 from math import inf
 from typing import Final
 
 from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.version_listing import list_versions, order_names
+from dws.balancer.metadata.current_pages import AFTER_FOLDER
+from dws.balancer.metadata.entries import Entry
+from dws.balancer.metadata.tables import DamagedCatalog
+from dws.balancer.metadata.version_listing import list_versions
 from dws.protocol.effects import Answer, Effects
 from dws.protocol.limits import LIST_MAX_ENTRIES
-from dws.protocol.messages import List, Listing, VersionList, Versions
+from dws.protocol.messages import Error, List, Listing, VersionList, Versions
 from dws.protocol.names import UNLISTED_PREFIXES
 
-_LAST_CHARACTER: Final = "\U0010ffff"
 #: The names that a request with a suffix examines. This takes about as long as a full reply.
-_SEARCHED_MAX: Final = 10_000
-#: Does one step of a request, and returns the reply once it is complete.
-_Step = Callable[[], Listing | VersionList | None]
+_SEARCHED_MAX: Final = 4_000
+#: Yields None after each step of a request, and finally its reply.
+_Steps = Iterator[Listing | VersionList | None]
 
 
 class Listings:
@@ -33,77 +35,95 @@ class Listings:
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
-        self._waiting: deque[tuple[int, _Step]] = deque()
+        self._waiting: deque[tuple[int, _Steps]] = deque()
         """Unfinished list requests, bounded by the limit on pending requests."""
         self._listed = 0
         """The number of names listed since the last step."""
         self.due = inf
 
     def asked(self, token: int, message: List, now: float) -> Effects:
-        listing = Listing([], False, [], message.delimiter)
-
-        def step() -> Listing | None:
-            return listing if self._catalog.order_names() and self._fill(listing, message) else None
-
-        return self._serve(token, step, now)
+        is_search = message.suffix and not message.delimiter
+        return self._serve(token, self._search(message) if is_search else self._list(message), now)
 
     def asked_versions(self, token: int, message: Versions, wall: float, now: float) -> Effects:
+        steps = list_versions(self._catalog, message, wall)
         if message.exact:
-            return [Answer(token, list_versions(self._catalog, message, wall))]
+            return self._advance(token, steps, now)
+        effects = self._serve(token, steps, now)
+        self._listed += LIST_MAX_ENTRIES
+        return effects
 
-        def step() -> VersionList | None:
-            if not order_names(self._catalog):
-                return None
-            self._listed += LIST_MAX_ENTRIES
-            return list_versions(self._catalog, message, wall)
+    def _serve(self, token: int, steps: _Steps, now: float) -> Effects:
+        if not self._waiting and self._listed < LIST_MAX_ENTRIES and not self._catalog.is_slow():
+            return self._advance(token, steps, now)
+        return self._enqueue(token, steps, now)
 
-        return self._serve(token, step, now)
-
-    def _serve(self, token: int, step: _Step, now: float) -> Effects:
-        if not self._waiting and self._listed < LIST_MAX_ENTRIES and (reply := step()) is not None:
-            return [Answer(token, reply)]
-        self._waiting.append((token, step))
+    def _enqueue(self, token: int, steps: _Steps, now: float) -> Effects:
+        self._waiting.append((token, steps))
         self.due = now
         return []
 
+    def _advance(self, token: int, steps: _Steps, now: float) -> Effects:
+        try:
+            reply = next(steps)
+        except DamagedCatalog as error:
+            return [Answer(token, Error.of(error))]
+        return self._enqueue(token, steps, now) if reply is None else [Answer(token, reply)]
+
     def step(self, now: float) -> Effects:
         self._listed = 0
-        effects: Effects = []
-        if self._waiting and (reply := self._waiting[0][1]()) is not None:
-            effects.append(Answer(self._waiting.popleft()[0], reply))
+        effects = self._advance(*self._waiting.popleft(), now) if self._waiting else []
         self.due = now if self._waiting else inf
         return effects
 
-    def _fill(self, listing: Listing, message: List) -> bool:
-        """Add the next page names to a list reply. Return True if the reply is complete."""
-        prefix, delimiter = message.prefix, message.delimiter
-        if message.suffix and not delimiter:
-            return self._search(listing, message)
-        left = message.limit - len(listing.records) - len(listing.folders)
-        names, listing.more = self._names(prefix, listing.last or message.after, left, delimiter)
-        self._listed += len(names)
-        for name in names:
-            if delimiter and name.endswith(delimiter, len(prefix)):
-                listing.folders.append(name)
-            else:
-                listing.records.append(self._catalog.pages[name].record(name))
-        return len(names) == left or not listing.more
+    def _list(self, message: List) -> _Steps:
+        listing = Listing([], False, [], message.delimiter)
+        while not self._fill(listing, message):
+            yield None
+        self._listed += len(listing.records) + len(listing.folders)
+        yield listing
 
-    def _search(self, listing: Listing, message: List) -> bool:
-        """Fill a reply with the pages that have the suffix, and the last page examined, to continue from."""
-        names, more = self._names(message.prefix, message.after, _SEARCHED_MAX, "")
-        self._listed += len(names)
-        found = [name for name in names if name.endswith(message.suffix) or name is names[-1]]
-        listing.records = [self._catalog.pages[name].record(name) for name in found[: message.limit]]
-        listing.more = more or len(found) > message.limit
+    def _fill(self, listing: Listing, message: List) -> bool:
+        """Add the next pages and folders to a reply. Return True if the reply is complete."""
+        remaining = self._entries(message.prefix, listing.last or message.after, message.delimiter)
+        for name, entry in islice(remaining, message.limit - len(listing.records) - len(listing.folders)):
+            if entry is not None:
+                listing.records.append(entry.record(name))
+                continue
+            listing.folders.append(name)
+            if self._catalog.is_slow():
+                return False
+        listing.more = any(remaining)
         return True
 
-    def _names(self, prefix: str, after: str, limit: int, delimiter: str) -> tuple[list[str], bool]:
-        """Return the next names and whether there are more, skipping the logs that `prefix` does not name."""
-        names, more = self._catalog.names_from(prefix, after, limit, delimiter)
-        for log in UNLISTED_PREFIXES:
-            first = bisect_left(names, log)
-            if first < len(names) and names[first].startswith(log) and not prefix.startswith(log):
-                rest, more = self._names(prefix, log + _LAST_CHARACTER, limit - first, delimiter)
-                return names[:first] + rest, more
-        return names, more
+    def _search(self, message: List) -> _Steps:
+        """Reply with the pages that have the suffix, and the last page examined, to continue from."""
+        remaining = self._entries(message.prefix, message.after, "")
+        examined = list(islice(self._catalog.paced(remaining), _SEARCHED_MAX))
+        self._listed += len(examined)
+        found = [page for page in examined if page[0].endswith(message.suffix) or page is examined[-1]]
+        records = [entry.record(name) for name, entry in found[: message.limit] if entry]
+        yield Listing(records, len(found) > message.limit or any(remaining), [], "")
+
+    def _entries(self, prefix: str, after: str, delimiter: str) -> Iterator[tuple[str, Entry | None]]:
+        """Yield pages with their entries, and folders with None. Skip the logs that `prefix` does not name.
+
+        A folder costs one search, whatever its size.
+        """
+        logs = tuple(log for log in UNLISTED_PREFIXES if log.startswith(prefix) and log != prefix)
+        position = after
+        while True:
+            for name, entry in self._catalog.current.scan(prefix, position):
+                at = name.find(delimiter, len(prefix)) if delimiter else -1
+                folder = name[: at + len(delimiter)] if at >= 0 else ""
+                if logs and (folder or name).startswith(logs):
+                    folder = next(filter(name.startswith, logs))
+                elif not folder:
+                    yield name, entry
+                    continue
+                elif folder > after:
+                    yield folder, None
+                position = folder + AFTER_FOLDER
+                break
+            else:
+                return

@@ -1,17 +1,38 @@
-"""Placement groups: sets of pages that have the same replica count and are stored on the same servers.
+"""Placement groups: sets of page versions that have the same replica count and are on the same servers.
 
-Each group has a slot number, and so has each page while its version is visible. A group's pages form a
-circular doubly linked list of slots, headed by the group's own slot (Knuth's circular lists). All lists share
-two arrays. Moving a page therefore takes constant time and needs neither a dictionary per group nor an object
-per page. Free slots are reused before the arrays grow.
+The groups are in memory, and their members are in a table. The members of one upload are neighbours there, in
+the order of the web servers' page lists. Comparing or repairing a server therefore reads and writes the table
+in sequence, whatever the names are.
+
+A group consists of numbered *subgroups*. Forgetting a server moves whole subgroups, and rewrites no member.
 """
 
-from array import array
-from collections.abc import Iterator, Mapping, Sequence
-from functools import cached_property
-from typing import Any, Final, NamedTuple
+from collections.abc import Iterator, Mapping
+from enum import IntEnum
+from typing import Final, NamedTuple
 
+import msgspec
 from msgspec import Struct
+
+from dws.access.exposure import controls_access
+from dws.access.losses import is_bookkeeping
+from dws.access.site_rules import FILE_MAX_BYTES
+from dws.balancer.metadata.entries import Entry, kept_key
+from dws.balancer.metadata.layout import (
+    MEMBERS,
+    SUBGROUPS,
+    VERSIONS,
+    number_key,
+    position_of,
+    version_in,
+    version_key,
+)
+from dws.balancer.metadata.tables import DamagedCatalog, Tables, scan
+from dws.balancer.metadata.totals import CounterRows, Totals
+from dws.protocol.limits import INLINE_MAX_BYTES
+from dws.protocol.messages import encode
+from dws.protocol.names import CONFIG_PREFIX, UNLISTED_PREFIXES
+from dws.protocol.releases import METADATA_TYPE
 
 #: The replica counts of configuration records, and of pages that protect others. The cluster default is
 #: enough, but every server gets a copy, so that a rebuild from any server finds them.
@@ -20,6 +41,8 @@ GUARD_COPIES: Final = -2
 #: Audit entries and ACME state go to every server too, because nobody can upload a lost one again.
 LOG_COPIES: Final = -3
 EVERYWHERE: Final = (CONFIG_COPIES, GUARD_COPIES, LOG_COPIES)
+#: This much of a digest is enough to notice that a server has other content.
+_DIGEST_START_BYTES: Final = 8
 
 
 class GroupKey(NamedTuple):
@@ -27,35 +50,82 @@ class GroupKey(NamedTuple):
     holders: tuple[int, ...]  # server numbers, ascending
 
 
-class PlacementGroup(Struct, dict=True):
-    """A set of pages with the same requested replica count, stored on the same servers. `number` is the
-    group's unique slot. `pages` and `size_bytes` are totals over its pages."""
+class MemberKind(IntEnum):
+    """How a version counts if it is lost: as a page, a kept version or an internal record."""
+
+    PAGE = 0
+    KEPT = 1
+    RECORD = 2
+
+
+class Member(Struct, array_like=True, gc=False):
+    name: str
+    size: int
+    digest_start: bytes
+
+
+class Subgroup(Struct, array_like=True, gc=False):
+    """Some members of a group, all of one kind. Their keys begin with `number`."""
 
     number: int
-    copies: int
-    holders: tuple[int, ...]
+    key: GroupKey
+    kind: MemberKind
     pages: int = 0
     size_bytes: int = 0
 
-    @cached_property
-    def key(self) -> GroupKey:
-        return GroupKey(self.copies, self.holders)
+
+class PlacementGroup(Struct):
+    """The subgroups that have one GroupKey, and the totals over their members."""
+
+    pages: int = 0
+    size_bytes: int = 0
+    subgroups: list[Subgroup] = []
+
+
+class ListedMember(NamedTuple):
+    """A member of a group, with its catalog key. A listing can continue after its `cursor`."""
+
+    key: str
+    version: int
+    size: int
+    cursor: bytes
+
+
+decode_counts: Final = msgspec.msgpack.Decoder(dict[int, int]).decode
+_decode_member = msgspec.msgpack.Decoder(Member).decode
+_decode_subgroup = msgspec.msgpack.Decoder(Subgroup).decode
+
+
+def member_key(subgroup: int, position: bytes = b"") -> bytes:
+    return MEMBERS + subgroup.to_bytes(8) + position
+
+
+def _copies_of(name: str, entry: Entry) -> int:
+    """Return the replica count of a page's placement group."""
+    if entry.copies or ("/_" not in name and "/netlify.toml" not in name):
+        return entry.copies
+    if name.startswith(CONFIG_PREFIX):
+        return CONFIG_COPIES
+    if name.startswith(UNLISTED_PREFIXES) and entry.size <= INLINE_MAX_BYTES:
+        return LOG_COPIES
+    controls_site = entry.content_type == METADATA_TYPE or controls_access(name)
+    return GUARD_COPIES if controls_site and entry.size <= FILE_MAX_BYTES else 0
 
 
 class PlacementGroups(Mapping[GroupKey, PlacementGroup]):
-    """A mapping from (requested replica count, servers) to the group of pages that are stored that way."""
+    """A mapping from (requested replica count, servers) to the group of versions that are stored that way."""
 
-    def __init__(self) -> None:
-        self.numbered: dict[int, PlacementGroup] = {}
-        """Group number → placement group. A page's packed metadata refers to its group by this number."""
-        self.unheld_changes = 0
-        """Grows with every change of a group that no server holds."""
+    def __init__(self, tables: Tables, totals: Totals) -> None:
+        self._tables = tables
+        self._totals = totals
         self._by_key: dict[GroupKey, PlacementGroup] = {}
-        # These are indexed by slot. A group's own slot has an empty name.
-        self._next = array("I")
-        self._previous = array("I")
-        self._names: list[str] = []
-        self._free = array("I")
+        self._subgroups: dict[int, Subgroup] = {}
+        self._edited: set[int] = set()
+        self._versions: CounterRows[int, dict[int, int]] = CounterRows(
+            tables, lambda version: VERSIONS + version_key(version), decode_counts, dict
+        )
+        for _, raw in scan(tables, SUBGROUPS):
+            self._attach(_decode_subgroup(raw))
 
     def __getitem__(self, key: GroupKey) -> PlacementGroup:
         return self._by_key[key]
@@ -66,120 +136,120 @@ class PlacementGroups(Mapping[GroupKey, PlacementGroup]):
     def __len__(self) -> int:
         return len(self._by_key)
 
-    def of(self, copies: int, holders: tuple[int, ...]) -> PlacementGroup:
-        """Get or create the group of pages with this replica count and these servers. Empty groups are
-        deleted."""
-        key: Any = copies, holders  # equal to the GroupKey, and cheaper to build for every page
-        group = self._by_key.get(key)
-        if group is None:
-            slot = self._take_slot("")
-            self._next[slot] = self._previous[slot] = slot
-            group = PlacementGroup(slot, copies, holders)
-            self._by_key[group.key] = self.numbered[slot] = group
-        return group
+    def subgroup_of(self, name: str, version: int) -> Subgroup:
+        """Return the subgroup of a version that is in the catalog."""
+        numbers = self._versions[version]
+        # The pages of an upload usually stay together, and then no member has to be read.
+        if len(numbers) == 1:
+            (number,) = numbers
+            return self._subgroups[number]
+        if (found := self.find(version, position_of(name, version))) is None:
+            raise DamagedCatalog(f"the catalog is damaged: {name} is in no placement group")
+        return found[0]
 
-    def add(self, name: str, size: int, group: PlacementGroup) -> int:
-        """Add a new page to a group of pages on the same servers, and return the page's array index."""
-        slot, ring = self._take_slot(name), group.number
-        last = self._previous[ring]
-        self._next[last] = self._previous[ring] = slot
-        self._next[slot], self._previous[slot] = ring, last
-        self.unheld_changes += not group.holders
-        group.pages += 1
-        group.size_bytes += size
-        return slot
+    def find(self, version: int, position: bytes) -> tuple[Subgroup, Member] | None:
+        """Return where a version is, or None if it is neither current nor kept."""
+        for number in self._versions[version]:
+            if (raw := self._tables.get(member_key(number, position))) is not None:
+                return self._subgroups[number], _decode_member(raw)
+        return None
 
-    def extend(self, names: Sequence[str], size_bytes: int, group: PlacementGroup) -> range:
-        """Add one or more new pages to a group, and return their slots. Free slots are not reused."""
-        slots = range(len(self._names), len(self._names) + len(names))
-        ring = group.number
-        last = self._previous[ring]
-        self._names += names
-        self._next.extend((*slots[1:], ring))
-        self._previous.extend((last, *slots[:-1]))
-        self._next[last], self._previous[ring] = slots[0], slots[-1]
-        self.unheld_changes += not group.holders
-        group.pages += len(names)
+    def is_lost(self, name: str, version: int) -> bool:
+        """Return True if a version is current or kept, but no server has it."""
+        if all(self._subgroups[number].key.holders for number in self._versions[version]):
+            return False
+        found = self.find(version, position_of(name, version))
+        return found is not None and not found[0].key.holders
+
+    def add(
+        self, name: str, entry: Entry, position: bytes, holders: tuple[int, ...], *, is_kept: bool
+    ) -> None:
+        kind = MemberKind.KEPT if is_kept else MemberKind.PAGE
+        if not is_kept and "/_" in name and is_bookkeeping(name, entry.size):
+            kind = MemberKind.RECORD
+        member = Member(name, entry.size, entry.digest[:_DIGEST_START_BYTES])
+        self._add(GroupKey(_copies_of(name, entry), holders), kind, member, entry.version, position)
+
+    def remove(self, name: str, entry: Entry, position: bytes) -> tuple[int, ...]:
+        """Remove a version from its group, and return the servers that store it."""
+        subgroup = self.subgroup_of(name, entry.version)
+        self._remove(subgroup, entry.size, entry.version, position)
+        return subgroup.key.holders
+
+    def move(self, subgroup: Subgroup, member: Member, position: bytes, holders: tuple[int, ...]) -> None:
+        """Change the servers of a member that `find` has returned."""
+        version = version_in(position)
+        self._remove(subgroup, member.size, version, position)
+        self._add(GroupKey(subgroup.key.copies, holders), subgroup.kind, member, version, position)
+
+    def _add(self, key: GroupKey, kind: MemberKind, member: Member, version: int, position: bytes) -> None:
+        for subgroup in group.subgroups if (group := self._by_key.get(key)) else ():
+            if subgroup.kind is kind:
+                break
+        else:
+            self._attach(subgroup := Subgroup(self._totals.next_number(), key, kind))
+        self._tables.put(member_key(subgroup.number, position), encode(member))
+        self._count(subgroup, version, member.size, 1)
+
+    def _remove(self, subgroup: Subgroup, size_bytes: int, version: int, position: bytes) -> None:
+        self._tables.put(member_key(subgroup.number, position), None)
+        self._count(subgroup, version, -size_bytes, -1)
+        if not subgroup.pages:
+            del self._subgroups[subgroup.number]
+            self._by_key[subgroup.key].subgroups.remove(subgroup)
+            if not self._by_key[subgroup.key].pages:
+                del self._by_key[subgroup.key]
+
+    def _count(self, subgroup: Subgroup, version: int, size_bytes: int, pages: int) -> None:
+        group, number, counts = self._by_key[subgroup.key], subgroup.number, self._versions.edit(version)
+        group.pages += pages
         group.size_bytes += size_bytes
-        return slots
+        subgroup.pages += pages
+        subgroup.size_bytes += size_bytes
+        self._edited.add(number)
+        counts[number] = counts.get(number, 0) + pages
+        if not counts[number]:
+            del counts[number]
 
-    def remove(self, slot: int, size: int, group: PlacementGroup) -> str:
-        """Remove the page in `slot` from its group of pages on the same servers, and return its name."""
-        before, after = self._previous[slot], self._next[slot]
-        self._next[before], self._previous[after] = after, before
-        name, self._names[slot] = self._names[slot], ""
-        self._free.append(slot)
-        self.unheld_changes += not group.holders
-        group.pages -= 1
-        group.size_bytes -= size
-        self._end_if_empty(group)
-        return name
+    def _attach(self, subgroup: Subgroup) -> None:
+        self._subgroups[subgroup.number] = subgroup
+        group = self._by_key.setdefault(subgroup.key, PlacementGroup())
+        group.subgroups.append(subgroup)
+        group.pages += subgroup.pages
+        group.size_bytes += subgroup.size_bytes
 
-    def rename(self, slot: int, name: str, group: PlacementGroup) -> str:
-        """Give the page in `slot` another name, and return the one that it had."""
-        before, self._names[slot] = self._names[slot], name
-        self.unheld_changes += not group.holders
-        return before
+    def forget(self, server: int) -> None:
+        """Remove a server from all groups."""
+        for key in [key for key in self._by_key if server in key.holders]:
+            for subgroup in self._by_key.pop(key).subgroups:
+                subgroup.key = GroupKey(key.copies, tuple(it for it in key.holders if it != server))
+                self._attach(subgroup)
+                self._edited.add(subgroup.number)
 
-    def move(self, slots: Sequence[int], size_bytes: int, old: PlacementGroup, new: PlacementGroup) -> None:
-        """Move the pages in `slots`, whose total size is `size_bytes`, from group `old` to group `new`."""
-        assert slots and old is not new
-        after, before, ring = self._next, self._previous, new.number
-        last = before[ring]
-        for slot in slots:
-            left, right = before[slot], after[slot]
-            after[left] = right
-            before[right] = left
-            after[last] = slot
-            before[slot] = last
-            last = slot
-        after[last] = ring
-        before[ring] = last
-        self.unheld_changes += not (old.holders and new.holders)
-        new.pages += len(slots)
-        new.size_bytes += size_bytes
-        old.pages -= len(slots)
-        old.size_bytes -= size_bytes
-        self._end_if_empty(old)
+    def members(self, key: GroupKey, after: bytes = b"") -> Iterator[ListedMember]:
+        """Yield the members of a group that follow the cursor `after`."""
+        for subgroup in sorted(self._by_key.get(key, PlacementGroup()).subgroups, key=lambda it: it.number):
+            if (prefix := member_key(subgroup.number)) > after:
+                yield from self.members_of(subgroup)
+            elif after.startswith(prefix):
+                yield from self.members_of(subgroup, after.removeprefix(prefix) + b"\0")
 
-    def names(self, key: GroupKey) -> Iterator[str]:
-        """Yield a group's page names, oldest member first. No page may move during the iteration."""
-        group = self._by_key.get(key)
-        if group is None:
-            return
-        slot = group.number
-        for _ in range(group.pages):
-            slot = self._next[slot]
-            yield self._names[slot]
-        assert self._next[slot] == group.number, "pages moved during iteration"
+    def members_of(self, subgroup: Subgroup, start: bytes = b"") -> Iterator[ListedMember]:
+        for cursor, raw in scan(self._tables, member_key(subgroup.number), start):
+            member, version = _decode_member(raw), version_in(cursor)
+            key = kept_key(member.name, version) if subgroup.kind is MemberKind.KEPT else member.name
+            yield ListedMember(key, version, member.size, cursor)
 
-    def _end_if_empty(self, group: PlacementGroup) -> None:
-        if group.pages == 0:
-            del self._by_key[group.key], self.numbered[group.number]
-            self._free.append(group.number)
+    def held_between(self, server: int, start: bytes, end: bytes) -> Iterator[tuple[str, int]]:
+        """Yield the name and version of each replica on a server, from the position `start` up to `end`."""
+        for subgroup in [it for it in self._subgroups.values() if server in it.key.holders]:
+            for key, raw in scan(self._tables, member_key(subgroup.number), start, end):
+                yield _decode_member(raw).name, version_in(key)
 
-    def _take_slot(self, name: str) -> int:
-        if self._free:
-            slot = self._free.pop()
-            self._names[slot] = name
-            return slot
-        self._names.append(name)
-        self._next.append(0)
-        self._previous.append(0)
-        return len(self._names) - 1
-
-    def check(self) -> None:
-        """Assert that the groups' linked lists are intact and that each array slot is free or used once."""
-        slots = list(self._free)
-        for key, group in self._by_key.items():
-            assert group.pages > 0 and key == group.key and self.numbered[group.number] is group
-            slots.append(group.number)
-            slot = group.number
-            for _ in range(group.pages):
-                assert self._previous[self._next[slot]] == slot
-                slot = self._next[slot]
-                slots.append(slot)
-            assert self._next[slot] == group.number and self._previous[group.number] == slot
-        assert len(self.numbered) == len(self._by_key)
-        assert sorted(slots) == list(range(len(self._names)))
-        assert len(self._names) == len(self._next) == len(self._previous)
+    def flush(self) -> None:
+        """Put the counters into the tables."""
+        self._versions.flush()
+        for number in self._edited:
+            subgroup = self._subgroups.get(number)
+            self._tables.put(SUBGROUPS + number_key(number), encode(subgroup) if subgroup else None)
+        self._edited.clear()

@@ -1,24 +1,28 @@
 """The catalog's index of buckets: their settings, and how much each top-level folder stores."""
 
-from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Final
 
+import msgspec
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from dws.balancer.metadata.config_index import ConfigIndex
+from dws.balancer.metadata.entries import Entry, decode_entry
+from dws.balancer.metadata.layout import FOLDERS, HISTORY
+from dws.balancer.metadata.tables import Tables, end_of
+from dws.balancer.metadata.totals import CounterRows, Totals
 from dws.protocol.messages import FolderUsage, Record
-from dws.protocol.names import LOCKS, MULTIPART_PARTS, RELEASES_FOLDER, RESERVED_PREFIX
-from dws.protocol.namespace import Kind, folder_marker, kind_of
+from dws.protocol.names import MULTIPART_PARTS
+from dws.protocol.namespace import Kind, kind_of
 from dws.protocol.releases import state_name
 from dws.tenancy.history import NO_HISTORY, HistoryPolicy, folder_of, history_of
 from dws.tenancy.records import ROOT, Bucket, bucket_named_by, bucket_page, checksum_of, setting_of
 
 #: A site's state counts towards no quota, so that a full bucket can still be rolled back.
 _SITE_STATE: Final = state_name("")
-#: The endings of the pages that are counted differently from the others in their folder.
-_SPECIAL_ENDINGS: Final = (*LOCKS, _SITE_STATE, folder_marker(""), RELEASES_FOLDER.removesuffix("/"))
-_EMPTY: Final = FolderUsage()
+#: The kept versions that one step of a recount examines.
+_RECOUNT_ROWS: Final = 500
 
 
 def charged_folder(name: str) -> str | None:
@@ -29,63 +33,37 @@ def charged_folder(name: str) -> str | None:
     return folder_of(name) if kind.is_charged and not name.endswith(_SITE_STATE) else None
 
 
-class Tenants:
-    """The settings and sizes of all top-level folders. The catalog reports each page that comes or goes."""
+class Settings:
+    """The configuration records, decoded. Their number has a limit, so they stay in memory."""
 
-    def __init__(self) -> None:
+    def __init__(self, records: Iterable[Record] = ()) -> None:
         self.buckets: dict[str, Bucket] = {}
-        self.usage: dict[str, FolderUsage] = {}
         self.checksum = 0
         """The checksum of all configuration records, by which gateways notice a change."""
         self.config = ConfigIndex()
-        self.files = 0
-        self.file_bytes = 0
         self.tracked: dict[str, HistoryPolicy] = {}
         """The policies of the buckets, including `/`, whose own settings use history or lifecycle rules."""
         self._policies: dict[str, HistoryPolicy] = {}
         """A cache of the policies that apply to buckets, which may depend on the settings of `/`."""
-        self._inherited: dict[str, int] = {}
-        """The `inherited_version` by which each folder's kept versions are counted, unless it is 0."""
-        self._changed: set[str] = set()
-        """The buckets whose records have changed since `recount_inherited`."""
+        for record in records:
+            self.add(record)
 
     def add(self, record: Record) -> None:
-        self._count(record.name, record.size, 1)
-        if kind_of(record.name) is Kind.CONFIG:
-            self.checksum ^= checksum_of(record.name, record.version)
-            self.config.add(record.name, setting := setting_of(record))
-            if isinstance(bucket := setting, Bucket):
-                self._changed.add(bucket.name)
-                self.buckets[bucket.name] = bucket
-                self._policies.clear()
-                if (policy := history_of({bucket.name: bucket}, bucket.name)).is_tracked:
-                    self.tracked[bucket.name] = policy
+        self.checksum ^= checksum_of(record.name, record.version)
+        self.config.add(record.name, setting := setting_of(record))
+        if isinstance(bucket := setting, Bucket):
+            self.buckets[bucket.name] = bucket
+            self._policies.clear()
+            if (policy := history_of({bucket.name: bucket}, bucket.name)).is_tracked:
+                self.tracked[bucket.name] = policy
 
-    def add_all(self, records: list[Record]) -> None:
-        """Add many pages. Similar ones are counted together, with one call of `kind_of` for all."""
-        files: defaultdict[str, list[Record]] = defaultdict(list)
-        releases: defaultdict[str, list[Record]] = defaultdict(list)
-        for record in records:
-            name = record.name
-            if name.endswith(_SPECIAL_ENDINGS):
-                self.add(record)
-            else:
-                (releases if RELEASES_FOLDER in name else files)[name[: name.find("/", 1) + 1]].append(record)
-        for record in files.pop(RESERVED_PREFIX, []) + releases.pop(RESERVED_PREFIX, []):
-            self.add(record)
-        for same in (*files.values(), *releases.values()):
-            self._count(same[0].name, sum([record.size for record in same]), len(same))
-
-    def remove(self, name: str, version: int, size_bytes: int) -> None:
-        self._count(name, -size_bytes, -1)
-        if kind_of(name) is Kind.CONFIG:
-            self.checksum ^= checksum_of(name, version)
-            self.config.remove(name)
-            if (bucket := bucket_named_by(name)) is not None:
-                del self.buckets[bucket]
-                self._changed.add(bucket)
-                self._policies.clear()
-                self.tracked.pop(bucket, None)
+    def remove(self, name: str, version: int) -> None:
+        self.checksum ^= checksum_of(name, version)
+        self.config.remove(name)
+        if (bucket := bucket_named_by(name)) is not None:
+            del self.buckets[bucket]
+            self._policies.clear()
+            self.tracked.pop(bucket, None)
 
     def protecting_pages(self) -> list[str]:
         """Return the names of the records for which `protects_pages` is true."""
@@ -103,66 +81,104 @@ class Tenants:
         """Return the history policy that applies to a page. Internal pages never have a history."""
         return self.policy_of(folder_of(name)) if kind_of(name).has_history else NO_HISTORY
 
+
+class FolderTotals(Struct, array_like=True):
+    """A top-level folder's usage, the number of entries in its history, and how many of those S3 lists."""
+
+    usage: FolderUsage = field(default_factory=FolderUsage)
+    past: int = 0
+    listed: int = 0
+
+
+_decode_folder = msgspec.msgpack.Decoder(FolderTotals).decode
+
+
+class Tenants(Settings):
+    """The settings and sizes of all top-level folders. The catalog reports each entry that comes or goes."""
+
+    def __init__(self, tables: Tables, totals: Totals, records: Iterable[Record]) -> None:
+        super().__init__(records)
+        self._tables = tables
+        self._totals = totals
+        self.folders: CounterRows[str, FolderTotals] = CounterRows(
+            tables, lambda folder: FOLDERS + folder.encode(), _decode_folder, FolderTotals
+        )
+
     def usage_of(self, folder: str) -> FolderUsage:
         """Return a copy of a top-level folder's counters."""
-        return replace(self.usage.get(folder, _EMPTY))
+        return replace(self.folders[folder].usage)
+
+    def is_empty(self, folder: str) -> bool:
+        return self.folders[folder].usage == FolderUsage()
 
     def own_kept_bytes(self, folder: str) -> int:
         """Return the size of a folder's history, without what a removed bucket of its name left."""
-        usage = self.usage.get(folder, _EMPTY)
+        usage = self.folders[folder].usage
         return usage.kept_bytes - usage.inherited_bytes
 
-    def count_kept(self, name: str, version: int, size_bytes: int, versions: int) -> None:
-        """Add kept versions of a page to its folder's counters, or subtract them with negative numbers."""
-        usage = self._usage(folder := folder_of(name))
-        usage.kept_bytes += size_bytes
-        usage.kept_versions += versions
-        self._count_inherited(folder, version, size_bytes, versions)
-        if usage == _EMPTY:
-            del self.usage[folder]
+    def has_history(self, name: str) -> bool:
+        """Return True if any page in the top-level folder of `name` has an entry in the history."""
+        return self.folders[folder_of(name)].past > 0
 
-    def _count_inherited(self, folder: str, version: int, size_bytes: int, versions: int) -> None:
-        if version <= self._inherited.get(folder, 0):
-            self.usage[folder].inherited_bytes += size_bytes
-            self.usage[folder].inherited_versions += versions
-
-    def recount_inherited(self, kept_in: Callable[[set[str]], Iterable[tuple[str, int, int]]]) -> None:
-        """Update the counters of the buckets that have a new identity.
-
-        Args:
-            kept_in: Yields (folder, version, size) for each kept version in some folders.
-        """
-        outdated = set()
-        while self._changed:
-            bucket = self.buckets.get(folder := self._changed.pop())
-            version = bucket.identity.inherited_version if bucket else 0
-            if version != self._inherited.pop(folder, 0) and self.usage.get(folder, _EMPTY).kept_versions:
-                self.usage[folder].inherited_bytes = self.usage[folder].inherited_versions = 0
-                outdated.add(folder)
-            if version:
-                self._inherited[folder] = version
-        for kept in kept_in(outdated) if outdated else ():
-            self._count_inherited(*kept, 1)
-
-    def _count(self, name: str, size_bytes: int, pages: int) -> None:
+    def count_current(self, name: str, entry: Entry, count: int) -> None:
+        """Add a current version to the counters, or subtract it if `count` is -1."""
+        totals, size_bytes = self._totals, count * entry.size
+        totals.pages += count
+        totals.size_bytes += size_bytes
         if (kind := kind_of(name)).is_counted:
-            self.files += pages
-            self.file_bytes += size_bytes
+            totals.files += count
+            totals.file_bytes += size_bytes
         if (folder := charged_folder(name)) is None:
             return
-        usage = self._usage(folder)
+        usage = self.folders.edit(folder).usage
         if kind is Kind.UPLOAD:
             usage.parts_bytes += size_bytes
         else:
             usage.size_bytes += size_bytes
-            usage.pages += pages
-        if not usage.pages and usage == _EMPTY:
-            del self.usage[folder]
+            usage.pages += count
 
-    def _usage(self, folder: str) -> FolderUsage:
-        return self.usage.get(folder) or self.usage.setdefault(folder, FolderUsage())
+    def count_past(self, name: str, key: bytes, entry: Entry, count: int) -> None:
+        """Add the entry with this key in HISTORY to the counters, or subtract it if `count` is -1."""
+        totals, revision, size_bytes = self._totals, entry.revision, count * entry.size
+        counted = self.folders.edit(folder := folder_of(name))
+        counted.past += count
+        counted.listed += count * revision.is_listed
+        if revision.is_marker:
+            return
+        for each in (totals, counted.usage):
+            each.kept_versions += count
+            each.kept_bytes += size_bytes
+        if entry.version <= totals.inherited.get(folder, 0) or key > totals.recounts.get(folder, key):
+            counted.usage.inherited_versions += count
+            counted.usage.inherited_bytes += size_bytes
 
-    def check(self, recounted: "Tenants") -> None:
-        """Assert that this index equals one that was built from scratch."""
-        assert vars(self) | {"_policies": {}} == vars(recounted)
-        assert all(policy == history_of(self.buckets, name) for name, policy in self._policies.items())
+    def check_identity(self, folder: str) -> None:
+        """Start to count a bucket's inherited versions again if it has a new identity.
+
+        A version counts as inherited until it has been examined, which is exact for a new bucket.
+        """
+        totals, bucket = self._totals, self.buckets.get(folder)
+        version = bucket.identity.inherited_version if bucket else 0
+        if version == totals.inherited.get(folder, 0):
+            return
+        usage = self.folders.edit(folder).usage
+        if version:
+            usage.inherited_versions, usage.inherited_bytes = usage.kept_versions, usage.kept_bytes
+            totals.inherited[folder], totals.recounts[folder] = version, HISTORY + f"/{folder}/".encode()
+            self.recount(folder)
+        else:
+            usage.inherited_versions = usage.inherited_bytes = 0
+            del totals.inherited[folder]
+            totals.recounts.pop(folder, None)
+
+    def recount(self, folder: str) -> None:
+        """Do one step of a count that `check_identity` has started."""
+        totals, end = self._totals, end_of(HISTORY + f"/{folder}/".encode())
+        rows = self._tables.read(totals.recounts.pop(folder) + b"\0", end, _RECOUNT_ROWS)
+        usage = self.folders.edit(folder).usage
+        for entry in (decode_entry(raw) for _, raw in rows):
+            if entry.version > totals.inherited[folder] and not entry.revision.is_marker:
+                usage.inherited_versions -= 1
+                usage.inherited_bytes -= entry.size
+        if len(rows) == _RECOUNT_ROWS:
+            totals.recounts[folder] = rows[-1][0]

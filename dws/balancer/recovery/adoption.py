@@ -5,15 +5,17 @@ rebuild takes precedence.
 """
 
 from collections.abc import Iterable
+from itertools import islice
 
 from msgspec.structs import replace
 
 from dws.balancer.history.rebuilding import rebuilt_record, rebuilt_revision
 from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.tenants import Tenants
+from dws.balancer.metadata.tenants import Settings
+from dws.balancer.metadata.version_listing import revisions_of
+from dws.balancer.recovery.rebuild_state import tombstone
 from dws.protocol.messages import Record, Revision
 from dws.protocol.temporary_pages import expiry_after_rebuild
-from dws.stores.catalog.rebuild_state import tombstone
 from dws.stores.interface import Decision, PageChange, RebuildState
 from dws.tenancy.history import HistoryPolicy
 from dws.tenancy.records import protects_pages
@@ -30,7 +32,7 @@ class Adoption:
         is_complete: False if a version was left out that may still be wanted.
     """
 
-    def __init__(self, catalog: Catalog, state: RebuildState, earlier: Tenants, *, can_keep: bool) -> None:
+    def __init__(self, catalog: Catalog, state: RebuildState, earlier: Settings, *, can_keep: bool) -> None:
         self._catalog = catalog
         self._state = state
         self._earlier = earlier
@@ -68,7 +70,7 @@ class Adoption:
         if policy.is_inherited(version):
             self._retire(name, change, policy)
             self.decision.removes.append(name)
-        elif name not in self._catalog.history.current:
+        elif self._catalog.revision_of(name) is None:
             if revision := rebuilt_revision(version, policy, self._state.at, is_current=True):
                 change.revisions.append(revision)
         self._record(change)
@@ -100,8 +102,8 @@ class Adoption:
 
     def _is_untouched(self, name: str) -> bool:
         """Return True unless a write, an undo or a delete marker has changed the page since the rebuild."""
-        history = self._catalog.history
-        revisions = [history.current.get(name, Revision(0)), *history.past.get(name, {}).values()]
+        # The current version and the newest past one have the highest orders.
+        revisions = islice(revisions_of(self._catalog, name), 2)
         order = self._state.copy.order if self._state.copy else 0
         return self._current(name) < self._state.first_version and all(it.order <= order for it in revisions)
 
@@ -120,7 +122,7 @@ class Adoption:
     def _retire(self, name: str, change: PageChange, policy: HistoryPolicy) -> None:
         """End the page's current version, if it has one. A lock that it has got since the rebuild stays."""
         version, change.current = change.current, 0
-        stored = self._catalog.history.current.get(name)
+        stored = self._catalog.revision_of(name)
         if version and (revision := rebuilt_revision(version, policy, self._state.at, is_current=False)):
             change.kept = version
             if self._state.copy is not None:

@@ -9,11 +9,11 @@ from collections.abc import Iterable
 from typing import Final
 
 from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.recovery.rebuild_state import state_after
 from dws.errors import Refused
 from dws.protocol.extras import is_extra, unpack_extra
 from dws.protocol.messages import Erase, Error, PutPage, Remove, Reserve, Revise
 from dws.protocol.namespace import SYSTEM, kind_of
-from dws.stores.catalog.rebuild_state import state_after
 from dws.stores.interface import Decision, RebuildState
 from dws.tenancy.config import DEFAULTS
 from dws.tenancy.records import ROOT, bucket_in, bucket_named_by, bucket_page

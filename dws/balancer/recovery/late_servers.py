@@ -16,14 +16,16 @@ from dws.balancer.history.planner import SAFE_PAGES
 from dws.balancer.members.membership import Members
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.tenants import Tenants
+from dws.balancer.metadata.layout import MISSED, number_key, position_of
+from dws.balancer.metadata.tables import OVERLAY_BYTES, end_of
+from dws.balancer.metadata.tenants import Settings
 from dws.balancer.recovery.adoption import Adoption
 from dws.balancer.recovery.closure import Closure, stamp_of
 from dws.primitives.grouping import grouped
 from dws.protocol.effects import Effects, Log, Purpose
 from dws.protocol.limits import MANIFEST_MAX_RECORDS
-from dws.protocol.messages import Manifest, ManifestPage, Record
-from dws.protocol.names import bucket_of
+from dws.protocol.messages import Manifest, ManifestPage, Record, decode_record, encode
+from dws.protocol.names import MASK_64, bucket_of, page_key
 from dws.protocol.namespace import Kind, kind_of
 from dws.protocol.temporary_pages import is_temporary
 from dws.stores.interface import Decision, RebuildState
@@ -32,7 +34,7 @@ from dws.tenancy.records import bucket_page, protects_pages
 _TIMEOUT_S: Final = 5.0
 _RETRY_S: Final = 1.0
 #: The strays or pages examined per step. This limits how long the balancer is busy.
-_SCAN_MAX: Final = 5_000
+_SCAN_MAX: Final = 2_000
 #: The stage of the configuration, which precedes every `exposure.Stage`.
 _CONFIG: Final = -1
 
@@ -79,7 +81,7 @@ class LateServers:
         self._reply: object = None
         self._stamped_records: dict[str, Record] = {}
         """The newest record of each bucket and site password from before the rebuild, by page name."""
-        self._earlier = Tenants()
+        self._earlier = Settings()
         self._is_complete = True
         self._was_busy = False
         self._added = 0
@@ -143,8 +145,7 @@ class LateServers:
         yield from self._merge_stage(_CONFIG, sections.pop(_CONFIG, set()))
         stamp = stamp_of(record.version for record in self._stamped_records.values())
         if stamp >= self._state.awaited_stamp or self._closure.is_waived:
-            self._earlier = Tenants()
-            self._earlier.add_all(list(self._stamped_records.values()))
+            self._earlier = Settings(self._stamped_records.values())
             for stage in sorted(sections):
                 yield from self._merge_stage(stage, sections[stage])
             yield from self._review()
@@ -156,15 +157,17 @@ class LateServers:
         if copy is not None and server.number not in copy.unread and not copy.may_lack(version):
             return False
         is_old = version < self._state.first_version
-        return is_old and not is_temporary(name) and self._catalog.key_of(name, version) is None
+        return is_old and not (
+            is_temporary(name) or self._catalog.groups.find(version, position_of(name, version))
+        )
 
     def _find_sections(self, servers: list[Server]) -> Generator[Effects, None, _Sections]:
         sections: _Sections = defaultdict(set)
         for server in servers:
-            for count, (name, version) in enumerate(list(self._catalog.inventories[server.number].strays), 1):
+            for count, (name, version) in enumerate(self._catalog.inventories[server.number].strays, 1):
                 if self._is_missed(server, name, version):
                     sections[_stage(name)].add((bucket_of(version), server.number))
-                if count % _SCAN_MAX == 0:
+                if count % _SCAN_MAX == 0 or self._catalog.is_slow():
                     yield []
         return sections
 
@@ -174,26 +177,25 @@ class LateServers:
             self._stamped_records[record.name] = record
 
     def _merge_stage(self, stage: int, sections: set[tuple[int, int]]) -> _Steps:
-        found: dict[tuple[int, str], Record] = {}
+        catalog = self._catalog
+        while not catalog.clear(MISSED):
+            yield []
         for bucket, number in sorted(sections):
-            for record in (yield from self._read(self._members.by_number[number], bucket)):
-                if _stage(record.name) == stage:
-                    found[record.version, record.name] = record
-                    self._note_stamped(record)
+            yield from self._read(self._members.by_number[number], bucket, stage)
         # Newest first, so that a replaced page or a revoked key is never current, not even for a moment.
-        for keys in grouped(sorted(found, reverse=True), SAFE_PAGES):
-            by_name = defaultdict(list)
-            for version, name in keys:
-                by_name[name].append(found.pop((version, name)))
+        while rows := catalog.tables.read(MISSED, end_of(MISSED), SAFE_PAGES):
+            records, by_name = [decode_record(raw) for _, raw in rows], defaultdict(list)
+            for record in records[: len(catalog.warm([(it.name, it.version) for it in records]))]:
+                catalog.tables.put(_missed_key(record), None)
+                by_name[record.name].append(record)
             adoption = self._adoption()
             for name in filter(self._is_free, by_name):
                 adoption.add(name, by_name[name])
             self._is_complete &= adoption.is_complete
             yield from self._commit(adoption.decision)
 
-    def _read(self, server: Server, bucket: int) -> Generator[Effects, None, list[Record]]:
-        """Return the missed versions in one hash bucket of a server's page list."""
-        records: list[Record] = []
+    def _read(self, server: Server, bucket: int, stage: int) -> _Steps:
+        """Put a stage's missed versions in one hash bucket of a server's page list into the table MISSED."""
         after = b""
         while server.live:
             self._resume_at = inf
@@ -202,9 +204,12 @@ class LateServers:
             page, self._reply = self._reply, None
             if not isinstance(page, ManifestPage) or page.bucket != bucket or b"" < page.after <= after:
                 break
-            records += [it for it in page.records if self._is_missed(server, it.name, it.version)]
+            for record in page.records:
+                if _stage(record.name) == stage and self._is_missed(server, record.name, record.version):
+                    self._catalog.tables.put(_missed_key(record), encode(record))
+                    self._note_stamped(record)
             if not (after := page.after):
-                return records
+                return
         raise _Interrupted(f"{server.name} did not send its list of pages")
 
     def _review(self) -> _Steps:
@@ -263,6 +268,12 @@ class LateServers:
             self._added += len(decision.puts) + len(decision.adopted)
             self._resume_at = inf
             yield self._decisions.submit(decision, persisted)[1]
+        elif self._catalog.is_slow() or self._catalog.tables.size_bytes > OVERLAY_BYTES:
+            yield []
+
+
+def _missed_key(record: Record) -> bytes:
+    return MISSED + number_key(MASK_64 - record.version) + page_key(record.name)
 
 
 def _stage(name: str) -> int:

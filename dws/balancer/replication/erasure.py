@@ -7,6 +7,7 @@ Nothing is saved. After a restart or failover, the client's next poll starts the
 """
 
 from collections.abc import Callable, Iterable
+from itertools import islice
 from typing import Final
 
 from msgspec import Struct
@@ -15,7 +16,8 @@ from dws.balancer.core.effects import Ask
 from dws.balancer.members.membership import Members
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.replication.garbage import GarbageCollector, StoredVersion
+from dws.balancer.metadata.inventory import StoredVersion
+from dws.balancer.replication.garbage import GarbageCollector
 from dws.errors import TryAgain
 from dws.protocol.effects import Answer, Effects, Purpose
 from dws.protocol.erasure import covers
@@ -50,7 +52,7 @@ class _Work(Struct):
     server: Server
     incarnation: int
     progress_at: float
-    strays: list[StoredVersion] | None = None  # those that are not examined yet; None until they are listed
+    position: bytes | None = b""  # of the next stray to examine; None once all have been examined
     dropping: list[StoredVersion] = []
     after: bytes = b""
     unwanted: list[Dropped] = []
@@ -143,19 +145,20 @@ class Erasures:
         """Have the server delete more of the target's garbage. Return True once it has deleted all."""
         number = work.server.number
         stored = self._catalog.inventories[number].strays
-        if work.strays is None:
-            if any(self._may_go(work, *copy) for copy in self._copying_to(number)):
-                return False
-            work.strays = list(stored)
+        if work.position == b"" and any(self._may_go(work, *copy) for copy in self._copying_to(number)):
+            return False
         work.dropping = [copy for copy in work.dropping if copy in stored and self._may_go(work, *copy)]
-        for _ in range(min(_EXAMINED_MAX, len(work.strays))):
-            if len(work.dropping) == BATCH_MAX_PAGES:
-                break
-            copy, work.progress_at = work.strays.pop(), now
-            if copy in stored and self._may_go(work, *copy):
-                work.dropping.append(copy)
+        if work.position is not None and len(work.dropping) < BATCH_MAX_PAGES:
+            remaining = stored.scan(work.position)
+            for stray in islice(self._catalog.paced(remaining), _EXAMINED_MAX):
+                work.progress_at = now
+                if self._may_go(work, *stray.copy):
+                    work.dropping.append(stray.copy)
+                if len(work.dropping) == BATCH_MAX_PAGES:
+                    break
+            work.position = next((stray.position for stray in remaining), None)
         self._garbage.drop(number, work.dropping, decision)
-        return not (work.strays or work.dropping)
+        return work.position is None and not work.dropping
 
     def _may_go(self, work: _Work, name: str, version: int) -> bool:
         """Return True for a deleted version of the target. If it has to be spared, report it instead."""

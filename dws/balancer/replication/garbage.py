@@ -7,13 +7,17 @@ That does not apply to deploy locks and multipart parts, nor, in a bucket withou
 the catalog has a newer version.
 """
 
-from collections import Counter
 from collections.abc import Callable
-from itertools import islice
+from itertools import chain, islice
+from math import inf
+
+from msgspec import Struct
 
 from dws.balancer.core.jobs import JobDispatcher
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.footprint import Footprint
+from dws.balancer.metadata.inventory import StoredVersion
 from dws.protocol.config import Config
 from dws.protocol.limits import BATCH_MAX_PAGES, REBUILD_EPOCH_STEP
 from dws.protocol.messages import Dropped
@@ -22,10 +26,17 @@ from dws.protocol.temporary_pages import is_temporary
 from dws.stores.interface import CatalogHead
 
 #: The maximum garbage candidates examined per server at a time. This limits how long the balancer is busy.
-_SWEEP_MAX = 20_000
+_SWEEP_MAX = 2_000
+#: The pause after a pass, for each stray that it has left. Waiting strays then cost little time.
+_PAUSE_PER_STRAY_S = 1e-4
 
-#: A page's name and one of its versions.
-StoredVersion = tuple[str, int]
+
+class _Pass(Struct):
+    """The progress of one pass over a server's strays. It begins at `due_at`, and continues at `position`."""
+
+    due_at: float = -inf
+    position: bytes = b""
+    spared: int = 0
 
 
 class GarbageCollector:
@@ -47,8 +58,7 @@ class GarbageCollector:
         self._is_open = is_open
         self._serial = 0
         self._dropping: dict[int, dict[int, list[StoredVersion]]] = {}  # by server and serial
-        self._reached: dict[int, tuple[int, int]] = {}  # server → strays (skipped, kept) so far in this pass
-        self._deleted: Counter[int] = Counter()  # server → strays deleted since their dict was compacted
+        self._passes: dict[int, _Pass] = {}  # by server
         self.spared: dict[int, int] = {}
         """Server → how many page versions on it are missing from the catalog but kept, because they may be
         valid: they predate the catalog's rebuild, or were written after this copy of it was made."""
@@ -56,27 +66,28 @@ class GarbageCollector:
     def sweep(self, server: Server, decision: int, now: float) -> None:
         """Send a job to delete one web server's garbage. The server's page list must be in sync."""
         number = server.number
-        if self._is_busy(number):
+        this = self._passes.setdefault(number, _Pass())
+        if self._is_busy(number) or now < this.due_at:
             return
+        catalog, found_by = self._catalog, now - self._config.garbage_s
+        remaining = catalog.inventories[number].strays.scan(this.position)
+        strays = list(islice(catalog.paced(remaining), _SWEEP_MAX))
+        old = [stray for stray in strays if stray.found_at <= found_by]
+        catalog.read_ahead(Footprint([stray.copy for stray in old]))
         due: list[StoredVersion] = []
-        begin, spared = self._reached.get(number, (0, 0))
-        strays = islice(self._catalog.inventories[number].strays.items(), begin, begin + _SWEEP_MAX)
-        looked_at = 0
-        for copy, since in strays:
-            if since + self._config.garbage_s > now or len(due) == BATCH_MAX_PAGES:
-                break
-            looked_at += 1
-            name, version = copy
-            if self.is_spared(server, name, version):
-                spared += 1
-            elif not self.is_wanted(name, version):
-                due.append(copy)
-        if looked_at == _SWEEP_MAX:
-            # Resume here next time, so that strays which are kept do not block those behind them.
-            self._reached[number] = (begin + looked_at - len(due), spared)
-        else:
-            self._reached.pop(number, None)
-            self.spared[number] = spared
+        unexamined = iter(old)
+        for stray in catalog.paced(unexamined):
+            if self.is_spared(server, *stray.copy):
+                this.spared += 1
+            elif not self.is_wanted(*stray.copy):
+                due.append(stray.copy)
+                if len(due) == BATCH_MAX_PAGES:
+                    break
+        this.position = next((stray.position for stray in chain(unexamined, remaining)), b"")
+        if not this.position:
+            left = len(catalog.inventories[number].strays) - len(due)
+            self._passes[number] = _Pass(now + min(left * _PAUSE_PER_STRAY_S, self._config.garbage_s))
+            self.spared[number] = this.spared
         self.drop(number, due, decision)
 
     def drop(self, number: int, due: list[StoredVersion], decision: int) -> None:
@@ -96,12 +107,6 @@ class GarbageCollector:
             if strays.isdisjoint(copies):
                 del drops[serial]
                 self._dispatcher.done(number, ("drop", serial))
-                self._deleted[number] += len(copies)
-        # A dict keeps the memory of deleted entries, and each sweep would have to skip over all of them.
-        if self._deleted[number] > max(_SWEEP_MAX, len(strays) // 2):
-            inventory = self._catalog.inventories[number]
-            inventory.strays = dict(inventory.strays)
-            del self._deleted[number]
 
     def is_wanted(self, name: str, version: int) -> bool:
         """Return True if `version` is current, kept or being uploaded. Its replicas are never garbage, even

@@ -1,37 +1,35 @@
 """Lists the pages of a placement group in slices, because listing millions at once would block lookups."""
 
+from itertools import islice
 from typing import Final
 
-from dws.balancer.metadata.placement_groups import GroupKey, PlacementGroups
+from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.entries import is_kept, name_in
+from dws.balancer.metadata.footprint import Footprint, Use
+from dws.balancer.metadata.placement_groups import GroupKey
 
-#: The names per slice. Listing them takes about a millisecond.
-SLICE_PAGES: Final = 4_096
+#: The most names per slice. Listing them takes a few milliseconds.
+SLICE_PAGES: Final = 2_048
 
 
 class GroupScan:
-    """A position in a group of pages, from which pages may leave at any time.
+    """A position in a group of pages, which pages may join or leave at any time."""
 
-    A group lists its oldest members first, so the pages that were already returned are at its start. Most of
-    them soon leave the group, because they get another replica. Only those that stay are passed again.
-    """
-
-    def __init__(self, groups: PlacementGroups, key: GroupKey) -> None:
-        self._groups = groups
+    def __init__(self, catalog: Catalog, key: GroupKey) -> None:
+        self._catalog = catalog
         self._key = key
-        self._returned: set[str] = set()
+        self._cursor = b""
         self.is_complete = False
 
     def next_slice(self) -> list[str]:
-        """Return the next names, oldest member first. The list is empty only if the scan is complete."""
+        """Return the next catalog keys, the first one last. The list is empty only after the last slice."""
         if self.is_complete:
             return []
-        stayed: list[str] = []
-        names: list[str] = []
-        for name in self._groups.names(self._key):
-            # Slices grow with the pages that stay, so that passing those takes linear time in total.
-            if len(names) >= SLICE_PAGES and len(names) >= len(stayed):
-                self._returned = {*stayed, *names}
-                return names
-            (stayed if name in self._returned else names).append(name)
-        self._returned, self.is_complete = set(), True
-        return names
+        remaining = self._catalog.groups.members(self._key, self._cursor)
+        members = list(islice(self._catalog.paced(remaining), SLICE_PAGES))
+        self.is_complete = next(remaining, None) is None
+        if members:
+            self._cursor = members[-1].cursor
+        use = Use.ALL if any(is_kept(it.key) for it in members) else Use.CURRENT
+        self._catalog.read_ahead(Footprint([(name_in(it.key), it.version) for it in members], use))
+        return [member.key for member in reversed(members)]

@@ -2,13 +2,12 @@
 
 A draining server still serves reads, but gets no new pages and its replicas do not count, so repair copies
 all its data elsewhere. A paused server may be offline without triggering repair. A forgotten server is
-removed from the cluster for good; its replicas are unlisted in small steps. Each command is saved to disk
-before the reply, except a pause, which ends when the balancer restarts.
+removed from the cluster for good, and its replicas are unlisted. Each command is saved to disk before the
+reply, except a pause, which ends when the balancer restarts.
 """
 
 from collections.abc import Callable, Collection
 from functools import partial
-from typing import Final
 
 from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.members.membership import Members
@@ -21,9 +20,6 @@ from dws.errors import DwsError, Refused, TooFewServers
 from dws.protocol.effects import Answer, Effects, Log
 from dws.protocol.messages import DEAD, DRAINING, Drain, Error, Forget, Maintained, Pause, Resume
 from dws.stores.interface import Decision, KnownServer
-
-#: The pages from which a forgotten server is removed per tick. This takes a few milliseconds.
-_FORGET_PAGES: Final = 5_000
 
 Request = Drain | Pause | Resume | Forget
 _Done = Callable[[int, float], Effects]
@@ -55,7 +51,6 @@ class Maintenance:
         self._open_batches = open_batches
         self._changed = changed
         self._on_forgotten = forgotten
-        self._forgotten: list[int] = []  # forgotten servers that pages still refer to
         self._last_decision = 0
 
     def asked(self, token: int, request: Request, now: float) -> Effects:
@@ -153,7 +148,10 @@ class Maintenance:
         if self._members.by_id.get(server.id) is not server:
             return [Answer(token, self._maintained(server, now))]  # duplicate request
         self._members.forget(server)
-        self._forgotten.append(server.number)
+        self._catalog.forget(server.number)
+        # Open writes and jobs may still name the server, which from now on holds nothing.
+        self._catalog.add_server(server.number)
+        self._on_forgotten(server.number)
         answer = Answer(token, Maintained(server.number, server.name, "forgotten", False, 0, 0))
         return [Log("info", f"{server.name} is forgotten"), answer, *self._changed(server, now)]
 
@@ -170,8 +168,3 @@ class Maintenance:
         found = self._replicas.found
         open_pages, open_bytes = self._placement.undecided_on(server.number, self._open_batches, found)
         return pages + open_pages, size_bytes + open_bytes
-
-    def tick(self, now: float) -> None:
-        """Remove web servers that an operator retired from the pages' replica lists, some pages per call."""
-        if self._forgotten and self._catalog.forget(self._forgotten[0], _FORGET_PAGES):
-            self._on_forgotten(self._forgotten.pop(0))

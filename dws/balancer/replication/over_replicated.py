@@ -20,6 +20,7 @@ from dws.balancer.members.membership import Members
 from dws.balancer.members.partitions import Partitions
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.entries import name_in
+from dws.balancer.metadata.layout import position_of
 from dws.balancer.metadata.placement_groups import EVERYWHERE, GroupKey
 from dws.balancer.replication.hot_pages import HotPageTracker
 from dws.balancer.replication.repair import VERIFY_BYTES_S, VERIFY_TIMEOUT_S
@@ -158,16 +159,15 @@ class SurplusReplicas:
         pages to verify their own replicas."""
         records: list[tuple[str, int]] = []
         size_bytes = 0
-        for name in self._catalog.groups.names(key):
-            if self._hot.keeps(name, key):
+        for member in self._catalog.groups.members(key):
+            if self._hot.keeps(member.key, key):
                 continue
-            entry = self._catalog.pages[name]
-            if (records and size_bytes + entry.size > VERIFY_MAX_BYTES) or len(records) == BATCH_MAX_PAGES:
+            if (records and size_bytes + member.size > VERIFY_MAX_BYTES) or len(records) == BATCH_MAX_PAGES:
                 break
-            if records and weight(len(records) + 1, size_bytes + entry.size) > share:
+            if records and weight(len(records) + 1, size_bytes + member.size) > share:
                 break
-            records.append((name_in(name), entry.version))
-            size_bytes += entry.size
+            records.append((name_in(member.key), member.version))
+            size_bytes += member.size
         stay = [number for number in key.holders if number in self._replicas.counting and number != server]
         verifiers = {number: self._members.by_number[number].incarnation for number in stay}
         self._serial += 1
@@ -211,13 +211,13 @@ class SurplusReplicas:
         self._step(check, "all are good")
         drops = []
         for name, version in check.records:
-            self._catalog.disown(check.server, name, version, now)
+            self._catalog.inventories[check.server].disown(name, version, now)
             drops.append(Dropped(name, version))
         self._dispatcher.drop(check.server, ("surplus", check.serial), drops, self._decisions.durable)
 
     def _group_of(self, name: str, version: int) -> GroupKey | None:
-        key = self._catalog.key_of(name, version)
-        return None if key is None else self._catalog.group_of(key)
+        found = self._catalog.groups.find(version, position_of(name, version))
+        return found[0].key if found else None
 
     def _servers_unchanged(self, check: _Check) -> bool:
         """Return True if excess replicas can still be deleted safely: the servers that verified their own
@@ -238,7 +238,7 @@ class SurplusReplicas:
         for check in list(self._checks.values()):
             if check.server != number or check.state != DROPPING:
                 continue
-            if not any(self._catalog.holds(number, name, version) for name, version in check.records):
+            if not any(self._catalog.inventories[number].holds(*copy) for copy in check.records):
                 self.dropped += len(check.records)
                 self._step(check, "reported")
                 if len(check.records) == BATCH_MAX_PAGES:
@@ -250,7 +250,7 @@ class SurplusReplicas:
         for check in list(self._checks.values()):
             if check.server == number and check.state == DROPPING:
                 self._step(check, "new life")
-                self._catalog.release_all(number, check.records)
+                self._catalog.inventories[number].release_all(check.records)
 
     def _step(self, check: _Check, event: str) -> None:
         if (check.state, event) not in TRANSITIONS:
@@ -264,8 +264,7 @@ class SurplusReplicas:
         del self._checks[check.serial]
         if event in ("reported", "new life"):
             self._dispatcher.done(check.server, ("surplus", check.serial))
-            for name, version in check.records:
-                self._catalog.drop_over(check.server, name, version)
+            self._catalog.inventories[check.server].disowned.difference_update(check.records)
 
     def check(self) -> None:
         """Assert that each server has at most one pending deletion, and deleted replicas are not counted."""

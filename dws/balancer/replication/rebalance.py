@@ -43,7 +43,7 @@ _GAIN: Final = 0.01
 #: The minimum interval between scans of the catalog for pages to rebalance.
 _REVIEW_S: Final = 1.0
 #: The pages examined and queued per tick, which takes a few milliseconds.
-_LOOK_MAX: Final = 4_000
+_LOOK_MAX: Final = 2_000
 #: A plan is abandoned after this long without progress, since a server may be full or unreachable.
 _STALLED_S: Final = 10.0
 
@@ -214,12 +214,12 @@ class Rebalancer:
         supplied = {item.to for item in self._queue.pending}
         look = _LOOK_MAX
         for transfer in list(this.transfers):
-            if look <= 0:
+            if look <= 0 or (look < _LOOK_MAX and self._catalog.is_slow()):
                 break
             if transfer.to in supplied:
                 continue
             if transfer.key not in this.scans:
-                this.scans[transfer.key] = GroupScan(self._catalog.groups, transfer.key)
+                this.scans[transfer.key] = GroupScan(self._catalog, transfer.key)
             scan, listed = this.scans[transfer.key], this.names.setdefault(transfer.key, [])
             if len(listed) < _LOOK_MAX:
                 listed[:0] = scan.next_slice()
@@ -248,5 +248,7 @@ class Rebalancer:
             else:
                 found.append(name)
                 transfer.size_bytes -= size_bytes
+                if self._catalog.is_slow():
+                    break
         names.extend(reversed(too_large))
         return found, looked

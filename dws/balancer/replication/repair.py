@@ -7,6 +7,7 @@ finishes, the next one starts immediately. Copies leave the servers' headroom to
 
 from collections import Counter
 from collections.abc import Iterable
+from itertools import islice
 from typing import Final
 
 from msgspec import Struct
@@ -40,6 +41,8 @@ _ORDERS_MAX: Final = 16
 #: The initial and maximum retry delay for a page that failed to copy. It is retried in a job of its own.
 _RETRY_S: Final = 1.0
 _RETRY_MAX_S: Final = 60.0
+#: The most pages whose failures are remembered. The oldest are forgotten first.
+_FAILED_MAX: Final = 20_000
 #: How long a server is not used as a target after it failed to store a copy.
 _BACKOFF_S: Final = 5.0
 #: A job times out after this long, plus one second for every _JOB_TIMEOUT_BYTES_S bytes.
@@ -174,6 +177,8 @@ class Repair:
                 if queue.budget.left_bytes <= 0 or (job := self._next_job(queue, now)) is None:
                     break
                 self._start(job)
+                if self._catalog.is_slow():
+                    return
 
     def _next_job(self, queue: CopyQueue, now: float) -> _Job | None:
         """Return the next copy job for a queue, or None if no job can start now."""
@@ -238,7 +243,7 @@ class Repair:
             free_bytes = min(free_bytes, self._loads.bytes_free(target), self._room_bytes(queue, key, target))
         strays = self._catalog.inventories[target].strays
         pages: dict[str, PageEntry] = {}
-        while names and len(pages) < _JOB_PAGES:
+        while names and len(pages) < _JOB_PAGES and not (pages and self._catalog.is_slow()):
             name = names[-1]
             if self._is_due(name, key, now):
                 entry = self._catalog.pages[name]
@@ -392,6 +397,8 @@ class Repair:
             tries = self._failed[name].tries + 1 if name in self._failed else 1
             wait_s = min(_RETRY_MAX_S, _RETRY_S * 2.0 ** min(tries - 1, 10))
             self._failed[name] = _Failure(tries, now + wait_s)
+        for name in list(islice(self._failed, max(0, len(self._failed) - _FAILED_MAX))):
+            del self._failed[name]
         self._end(job)
 
     def _end(self, job: _Job) -> None:

@@ -160,10 +160,12 @@ class ReplicaCounts:
         self.queued_bytes = sum(self._catalog.groups[key].size_bytes for key in missing)
         self._everywhere.pending = list(self._not_everywhere())
         hot = self._hot_of(missing)
+        # A scan of a large group continues, so that pages which cannot be copied do not hide the others.
+        scanning = {item.key: item for item in self._queue.pending if item.scan and not item.scan.is_complete}
         self._queue.pending = []
         for live in sorted(set(missing.values()), reverse=True):
             level = [key for key, count in missing.items() if count == live]
-            self._queue.pending += [QueueItem(key) for key in level]
+            self._queue.pending += [scanning.get(key) or QueueItem(key) for key in level]
             self._queue.pending += [QueueItem(key, hot[key]) for key in level if key in hot]
         return self._ask_for_hot(now) if missing else []
 
@@ -177,7 +179,7 @@ class ReplicaCounts:
 
     def _hot_of(self, missing: dict[GroupKey, int]) -> dict[GroupKey, list[str]]:
         hot: dict[GroupKey, list[str]] = {}
-        for name in self._hot:
+        for name in self._catalog.paced(self._hot) if missing else ():
             key = self._catalog.group_of(name)
             if key is not None and key in missing:
                 hot.setdefault(key, []).append(name)
@@ -206,6 +208,6 @@ class ReplicaCounts:
     def names_of(self, item: QueueItem) -> list[str]:
         """Return the next pages that a queue item has to copy. Callers pop names from the end of the list."""
         if not item.names and item.has_unlisted_pages:
-            item.scan = item.scan or GroupScan(self._catalog.groups, item.key)
+            item.scan = item.scan or GroupScan(self._catalog, item.key)
             item.names = item.scan.next_slice()
         return item.names or []

@@ -459,7 +459,7 @@ class Batches:
         for page in batch.skipped:
             name, wanted = page.name, page.expires or expires
             unwritten = self._renewing.get(name)
-            if wanted != (unwritten.expires if unwritten else self._catalog.expiries.by_name.get(name, 0)):
+            if wanted != (unwritten.expires if unwritten else self._catalog.expiry_of(name)):
                 renewed[name] = replace(self._catalog.pages[name].record(name), expires=wanted)
         return renewed
 
@@ -579,7 +579,7 @@ class Batches:
         return Reserved(
             self._head.epoch, batch.version, primary, skip, left_s, batch.copies, backups, knows_ends=True,
             absent=absent, level=LEVEL, room_bytes=self._quotas.room_bytes(batch),
-            kept_bytes=self._catalog.kept_bytes,
+            kept_bytes=self._catalog.totals.kept_bytes,
         )  # fmt: skip
 
     def _outcome(self, batch: Batch) -> Outcome:

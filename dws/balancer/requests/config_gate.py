@@ -106,7 +106,7 @@ def admit_config(
         if old:
             return _upgrade_first("buckets with history, versioning or lifecycle rules", old)
     old_servers = [it for it in running if it.level < CONFIG_LEVEL]
-    if records and all(page.name in catalog.packed for page in records):
+    if records and all(page.name in catalog.current for page in records):
         return replace(request, avoid=[*request.avoid, *(it.number for it in old_servers)])
     old = [it.name for it in old_servers]
     old += [it.name for it in balancers() if it.state == FOLLOWING and not it.dws_version]

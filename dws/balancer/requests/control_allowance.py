@@ -48,7 +48,7 @@ class ControlAllowance:
         if (name := bucket_named_by(page.name)) is None:
             return page.name.startswith(CONFIG_PREFIX) and not page.name.startswith(PASSWORDS)
         tenants = self._tenants
-        if name not in tenants.buckets and name not in tenants.usage:
+        if name not in tenants.buckets and tenants.is_empty(name):
             return False
         old, new = tenants.buckets.get(name) or Bucket(name), bucket_in(name, unpack_extra(page.packed_extra))
         is_shortened = history_of(tenants.buckets | {name: new}, name).keep_s < tenants.policy_of(name).keep_s
@@ -59,7 +59,7 @@ class ControlAllowance:
         if password := password_in(name, {}):
             name = password.prefix
         folder = bucket_named_by(name) if name.startswith(RESERVED_PREFIX) else folder_of(name)
-        return folder if folder and folder in self._tenants.usage else ""
+        return folder if folder and not self._tenants.is_empty(folder) else ""
 
 
 def _is_closed(bucket: Bucket) -> bool:

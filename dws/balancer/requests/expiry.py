@@ -20,7 +20,6 @@ from dws.balancer.history.guards import GUARDS_PER_STEP, Write, is_needed
 from dws.balancer.metadata.catalog import Catalog
 from dws.protocol.effects import Effects, Log
 from dws.protocol.limits import TIME_MAX
-from dws.protocol.names import LOCKS
 
 #: A running deploy renews its locks much more often than this.
 _LOCK_MAX_S: Final = 60.0
@@ -41,9 +40,8 @@ class Expiry:
         self._timers: list[tuple[float, str, int]] = []
         """A heap of (monotonic time, page name, the expiry time that the page must still have)."""
         # The previous balancer's timers are lost, and its clock may have been ahead.
-        for name, expires in catalog.expiries.by_name.items():
-            if name.endswith(LOCKS):
-                heappush(self._timers, (now + _LOCK_MAX_S, name, expires))
+        for name in catalog.expiries.locks():
+            heappush(self._timers, (now + _LOCK_MAX_S, name, catalog.expiry_of(name)))
 
     @property
     def knows_time(self) -> bool:
@@ -70,13 +68,14 @@ class Expiry:
         earliest, _ = self._clock.bounds(now)
         self._end_timers(earliest, now)
         names, guards = [], 0
-        for name in filter(self._writer.is_free, expiries.due(earliest, limit)):
+        due = filter(self._writer.is_free, expiries.due(earliest, limit))
+        for name, _ in self._catalog.warm([(name, 0) for name in due]):
             is_guard = bool(guarded_prefix(name))
             guards += is_guard
             if is_guard and guards > GUARDS_PER_STEP:
                 continue
             if is_guard and is_needed(name, self._catalog, writes):
-                pause_s = max(_GUARD_PAUSE_MIN_S, (earliest - expiries.by_name[name]) / 10)
+                pause_s = max(_GUARD_PAUSE_MIN_S, (earliest - self._catalog.expiry_of(name)) / 10)
                 expiries.reschedule(name, earliest + min(pause_s, _GUARD_PAUSE_MAX_S))
             else:
                 names.append(name)
@@ -84,11 +83,11 @@ class Expiry:
 
     def _end_timers(self, earliest: float, now: float) -> None:
         expiries = self._catalog.expiries
-        for _ in range(self._writer.pages_max):
+        for _ in self._catalog.paced(range(self._writer.pages_max)):
             if not self._timers or self._timers[0][0] > now:
                 break
             _, name, expires = heappop(self._timers)
             if not self._writer.is_free(name):
                 heappush(self._timers, (now + _RETRY_S, name, expires))
-            elif expiries.by_name.get(name) == expires:
+            elif self._catalog.expiry_of(name) == expires:
                 expiries.reschedule(name, earliest)

@@ -34,7 +34,7 @@ class HistoryLimit:
 
     def check_upload(self, batch: Batch, now: float) -> Error | None:
         """Return an error if a new batch would use space that its bucket must leave to others."""
-        if not self._catalog.kept_bytes or self._take_spare(size_bytes := batch.size_bytes, now):
+        if not self._catalog.totals.kept_bytes or self._take_spare(size_bytes := batch.size_bytes, now):
             return None
         capacity = self._capacity()
         if size_bytes > capacity.largest_upload_bytes:
@@ -50,7 +50,7 @@ class HistoryLimit:
     def check_commit(self, batch: Batch, now: float) -> Error | None:
         """Return an error if an uploaded batch went far beyond the limit, as a stream of unknown size or
         many slow uploads at once can. A small excess is accepted, so that finished work is rarely lost."""
-        if not self._catalog.kept_bytes or self._take_spare(0, now):
+        if not self._catalog.totals.kept_bytes or self._take_spare(0, now):
             return None
         # The batch is on the disks now, so its reservation could count it twice.
         capacity = self._capacity(with_pending=False)

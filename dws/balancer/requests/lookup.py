@@ -1,14 +1,12 @@
 """Page lookups: returns each page's version and its servers, best server first.
 
-This hot path handles 100,000 names per second, so it avoids needless allocations and calls per name.
+This is the hot path, so it avoids needless allocations and calls per name.
 """
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from copy import copy
-from itertools import chain, repeat
 from math import isfinite
-from operator import itemgetter
 from random import Random
 from typing import Any, Final
 
@@ -19,7 +17,8 @@ from dws.balancer.members.load import LoadTracker
 from dws.balancer.members.membership import Members
 from dws.balancer.members.policy import POLICIES, REASONS, gather
 from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.entries import HEAD_BYTES, unpack_head
+from dws.balancer.metadata.entries import Entry
+from dws.balancer.metadata.tables import DamagedCatalog
 from dws.protocol.config import Config
 from dws.protocol.limits import CHOICES_MAX, PRIVATE_MAX
 from dws.protocol.messages import DEAD, Error, Later, Locate, Located, Mark, RecentChoice
@@ -35,23 +34,6 @@ _RETRY_S: Final = 0.1
 _GATHER_PAGES: Final = 32
 #: The maximum number of client locations for which server distances are cached.
 _PLACES_MAX: Final = 256
-
-
-def _take(pages: dict[str, bytes], names: list[str]) -> Sequence[bytes | None]:
-    """Return each page's encoded metadata from `pages`, or None for names that do not exist.
-
-    With a million pages, each dictionary access misses the CPU cache. Hashing all names first and fetching
-    them in a tight loop lets the CPU overlap those misses.
-    """
-    if len(names) > 1:
-        hash(tuple(names))
-        try:
-            some: tuple[bytes, ...] = itemgetter(*names)(pages)
-        except KeyError:
-            pass
-        else:
-            return some
-    return [pages.get(name) for name in names]
 
 
 class Lookup:
@@ -94,7 +76,11 @@ class Lookup:
         Return an error if the catalog is or may be outdated."""
         if self._members.behind is not None:
             return self._members.behind
-        pages, groups = self._catalog.packed, self._catalog.groups.numbered
+        try:
+            entries, subgroup_of = self._entries(request), self._catalog.groups.subgroup_of
+            subgroups = [subgroup_of(name, entry.version) if entry else None for name, entry in entries]
+        except DamagedCatalog as error:
+            return Error.of(error)
         loads, far_s, per_page_s = self._loads.download, self._loads.far_s, self._loads.per_page_s
         live_of, policy, rng = self._live_of, self._policy, self._rng
         avoid = self._complaints(request.avoid, now) if request.avoid else None
@@ -102,13 +88,11 @@ class Lookup:
         penalties = self._penalties_for(request.place) if request.place else None
         found: list[Any] = []
         later: list[Later] = []
-        keys = self._keys(request) if request.versions else request.names
-        for packed in _take(pages, keys):
-            if packed is None:
+        for (_, entry), subgroup in zip(entries, subgroups, strict=True):
+            if entry is None or subgroup is None:
                 found.append(None)
                 continue
-            version, size, digest, list_bytes, number = unpack_head(packed)
-            holders = groups[number].holders
+            holders = subgroup.key.holders
             live: Any = live_of.get(holders)
             if live is None:
                 live = self.find_live(holders)
@@ -138,8 +122,7 @@ class Lookup:
                 loads[best] = (busy_until if busy_until > idle else idle) + per_page_s[best]
             else:
                 later.append(self._later(len(found), holders))
-            list_digest = packed[HEAD_BYTES : HEAD_BYTES + list_bytes] if list_bytes else b""
-            found.append((version, size, digest, list_digest, live))
+            found.append((entry.version, entry.size, entry.digest, entry.list_digest, live))
         if None in found and (doubt := self._members.doubt()) is not None:
             # A newer catalog might contain the missing page.
             return doubt
@@ -159,20 +142,20 @@ class Lookup:
             reply.private_setting = self._protected if self._closed != self._protected else None
             reply.private_only = self._private if self._protected != self._private else None
         if request.with_records:
-            entries, named = self._catalog.pages, zip(request.names, keys, found, strict=True)
-            reply.records = [entries[key].record(name) for name, key, page in named if page]
-            revisions = self._catalog.history.current
-            for record in reply.records if revisions else ():
-                if (revision := revisions.get(record.name)) is not None and revision.earlier:
-                    reply.restored[record.name] = revision.since
+            reply.records = [entry.record(name) for name, entry in entries if entry]
+            for record in reply.records:
+                if (current := self._catalog.current.get(record.name)) and current.restored_at:
+                    reply.restored[record.name] = current.restored_at
         return reply
 
-    def _keys(self, request: Locate) -> list[str]:
-        """Return the catalog's key for each requested version, or the page's name if the version is gone."""
-        versions = chain(request.versions, repeat(0))
-        return [
-            self._catalog.key_of(name, it) or name for name, it in zip(request.names, versions, strict=False)
-        ]
+    def _entries(self, request: Locate) -> list[tuple[str, Entry | None]]:
+        """Return each name with the requested version, or with the current one if that version is gone."""
+        catalog, current = self._catalog, self._catalog.current.get
+        entries = [(name, current(name)) for name in request.names]
+        for index, (name, version) in enumerate(zip(request.names, request.versions, strict=False)):
+            if key := catalog.key_of(name, version):
+                entries[index] = name, catalog.entry(key)
+        return entries
 
     def set_private(self, prefixes: Iterable[str]) -> None:
         """Replace the prefixes that no gateway may serve without a credential."""

@@ -99,7 +99,7 @@ class Placement:
             for number, names in batch.found.items()
             if len(names) == wanted
             and self._members.by_number[number].live
-            and self._catalog.holds(number, next(iter(names)), batch.version)
+            and self._catalog.inventories[number].holds(next(iter(names)), batch.version)
         ]
 
     def has_enough(self, batch: Batch, holders: list[int], now: float) -> bool:
@@ -258,7 +258,7 @@ class Placement:
             return None
         names = ", ".join(sorted(by_number[number].name for number in batch.full))
         text = f"only {len(holders)} of {batch.copies} copies were stored: no disk space left on {names}"
-        remedy = space_remedy(self._catalog.kept_bytes)
+        remedy = space_remedy(self._catalog.totals.kept_bytes)
         return Error(Full.code, f"{text}. {remedy[0].upper()}{remedy[1:]}")
 
     def undecided_on(
@@ -353,7 +353,7 @@ class Placement:
                 able += full
             elif not able:
                 text = "not enough disk space, and this folder has used today's share of the reserved space"
-                return Error(Full.code, f"{text}: {space_remedy(self._catalog.kept_bytes)}")
+                return Error(Full.code, f"{text}: {space_remedy(self._catalog.totals.kept_bytes)}")
         if chosen := list(islice(self._in_order(able, batch.copies, [], avoid), batch.copies)):
             return chosen
         # One server is enough, so the client waits for one that is still joining.
@@ -511,7 +511,7 @@ class Placement:
                 where = f"each of {copies} servers" if copies > 1 else "any server"
                 text = f"not enough disk space for {size_bytes:,} bytes on {where}"
                 text += f" (available: {free_bytes:,} bytes)"
-                return Error(Full.code, f"{text}: {space_remedy(self._catalog.kept_bytes)}")
+                return Error(Full.code, f"{text}: {space_remedy(self._catalog.totals.kept_bytes)}")
             return Error(TryAgain.code, "servers with free space are busy or failed this client", _RETRY_S)
         # Any server that is not dead may become usable soon: it may not have registered since the balancer
         # started, or it may be briefly unresponsive.

@@ -12,7 +12,7 @@ from dws.balancer.history.background import BackgroundWriter
 from dws.balancer.members.membership import Members
 from dws.balancer.metadata.catalog import Catalog
 from dws.protocol.effects import Effects, Log
-from dws.protocol.names import CONFIG_PREFIX, KEY_USE_PREFIX
+from dws.protocol.names import KEY_USE_PREFIX
 from dws.tenancy.orders import ORDERS
 from dws.tenancy.records import CERTIFICATES, AccessKey, Domain, setting_of
 
@@ -36,15 +36,16 @@ class RemovalPruning:
         if not all(server.synced for server in servers):
             return []
         self._review_at = now + _REVIEW_S
-        strays = (name for it in servers for name, _ in self._catalog.inventories[it.number].strays)
-        stale = {name for name in strays if name.startswith(CONFIG_PREFIX)}
+        stale = {
+            name for it in servers for name in self._catalog.inventories[it.number].strays.config_names()
+        }
         count = min(self._config.excess_removals, self._writer.pages_max // _PAGES_EACH)
         oldest = nsmallest(count, ((at, name) for name, at in self._config.removals.items()))
         due = takewhile(
             lambda pages: stale.isdisjoint(pages) and all(map(self._writer.is_free, pages)),
             (self._pages_of(name) for _, name in oldest),
         )
-        names = sorted({name for pages in due for name in pages if name in self._catalog.packed})
+        names = sorted({name for pages in due for name in pages if name in self._catalog.current})
         done = Log("info", f"forgot {len(names):,} old records of revoked keys and removed domains")
         return self._writer.submit(names, (), [done], now)
 

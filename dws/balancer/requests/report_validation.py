@@ -45,12 +45,12 @@ class ReportValidator:
         effects: Effects = []
         newest = self._batches.newest_version
         for record in records:
-            version, digest = self._catalog.visible(record.name) or (None, None)
             if record.version > newest:
                 text = f"{record.name} version {format_version(record.version)}"
                 effects += self.refuse(server, NEVER_GIVEN, text)
-            elif version == record.version and digest != record.digest:
-                effects += self.refuse(server, OTHER_BYTES, record.name)
+        wrong_digests = self._catalog.inventories[server.number].wrong_digests
+        while wrong_digests:
+            effects += self.refuse(server, OTHER_BYTES, wrong_digests.popleft())
         return effects
 
     def refuse(self, server: Server, what: str, text: str) -> Effects:

@@ -83,11 +83,11 @@ class StateGuard:
 
     def _check_removable(self, name: str) -> None:
         catalog, config, folder = self._catalog, self._tenants.config, f"/{name}/"
-        usage = self._tenants.usage_of(name)
+        usage, listed = self._tenants.usage_of(name), self._tenants.folders[name].listed
         check_removable(
             name, usage.pages, usage.size_bytes + usage.parts_bytes,
             has_pages=bool(catalog.names_from(folder, "", 1)[0]),
-            has_s3_versions=bool(self._tenants.policy_of(name).versioning and catalog.history.listed[name]),
+            has_s3_versions=bool(self._tenants.policy_of(name).versioning and listed),
             hosts=(it.host for it in config.domains.values() if it.prefix.startswith(folder)),
         )  # fmt: skip
         check_no_apps(folder, "", config.app_groups.values())

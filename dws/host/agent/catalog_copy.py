@@ -13,6 +13,7 @@ from typing import Final
 import lmdb
 import msgspec
 
+from dws.balancer.metadata.tables import DamagedCatalog
 from dws.errors import BadRequest, DwsError, Refused, Stale
 from dws.host.agent.output import FailureLog
 from dws.host.copy_recovery import cancel_promotion
@@ -93,7 +94,8 @@ class CatalogCopy:
                 pause_s = self._retire() if host.runs_balancer else self._follow(roster, host)
             except (DwsError, OSError, lmdb.Error) as error:
                 self._reason = str(error)
-                if isinstance(error, lmdb.Error | Refused) and not is_out_of_space(error, self._path):
+                is_unusable = isinstance(error, lmdb.Error | Refused | DamagedCatalog)
+                if is_unusable and not is_out_of_space(error, self._path):
                     self._needs_snapshot = True
                 self.close()
                 pause_s = max(pause_s, self._snapshot_at - time.monotonic())

@@ -15,11 +15,12 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.balancer.core.effects import Rebuilt
+from dws.balancer.metadata.tables import MemoryRows
+from dws.balancer.recovery.rebuild_state import state_after
 from dws.errors import Full, Stale
 from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES, MANIFEST_BUCKETS
 from dws.protocol.messages import Change, Dropped, Record, Wiped
 from dws.protocol.names import bucket_of, page_key, record_hash
-from dws.stores.catalog.rebuild_state import state_after
 from dws.stores.interface import (
     GOOD,
     NOT_THERE,
@@ -332,6 +333,8 @@ class CatalogDisk:
         self.time: SavedTime | None = None
         self.decisions: list[Decision] = []
         """All changes that were committed to this catalog, oldest first."""
+        self.rows = MemoryRows()
+        """The last checkpoint of the balancer. `pages` and `history` are an independent model of it."""
         self.head: CatalogHead
         self._unsynced: list[Decision] = []
 
@@ -351,7 +354,7 @@ class CatalogDisk:
     def backup(self) -> "CatalogDisk":
         """Return a copy of the durable state, which can later be restored as a backup."""
         copied = copy(self)
-        copied._unsynced = []
+        copied._unsynced, copied.rows = [], MemoryRows(self.rows.values.items())
         copied.starts, copied.history = set(self.starts), dict(self.history)
         copied.pages, copied.batches = dict(self.pages), dict(self.batches)
         copied.servers, copied.decisions = list(self.servers), list(self.decisions)

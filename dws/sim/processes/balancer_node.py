@@ -1,6 +1,6 @@
 """A simulated balancer process: it runs the production state machine on a simulated network and disk."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from random import Random
 from typing import Any, NamedTuple
 
@@ -16,13 +16,15 @@ from dws.balancer.core.events import (
     Unanswered,
 )
 from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.consistency import check_catalog
 from dws.balancer.rebuild import Rebuild
 from dws.balancer.request_router import Forward, Machine, RequestRouter, SendReply
 from dws.errors import Full
 from dws.protocol import messages
 from dws.protocol.effects import Answer, Log
 from dws.protocol.messages import Located, Outcome, encode
-from dws.sim.environment.saved_map import SavedMap
+from dws.sim.environment.disks import CatalogDisk
+from dws.sim.environment.saved_tables import SavedTables
 from dws.sim.environment.wall_clock import WallClock
 from dws.sim.processes.nodes import (
     BALANCER_HOST,
@@ -35,7 +37,7 @@ from dws.sim.processes.nodes import (
     NodeEnvironment,
     SimService,
 )
-from dws.stores.interface import CatalogEntry, CatalogHead, Decision
+from dws.stores.interface import Decision
 from patterns.address import Address
 from patterns.jobs import HEADER_BYTES
 from patterns.request_reply import NO_REALM
@@ -64,7 +66,7 @@ class SimBalancerNode(Node):
             Address(name, port).endpoint for port in ports
         )
         self.wall_clock = WallClock()
-        self.saved_map = SavedMap(Random(f"saved map of {name} {world.seed}"))
+        self.saved_tables = SavedTables(Random(f"tables of {name} {world.seed}"))
         self.rebuilds = False
         """If True, the next start rebuilds the catalog from the web servers, as --rebuild does."""
         self._perform_by: dict[type[Any], Callable[[Any], None]] = {
@@ -101,13 +103,13 @@ class SimBalancerNode(Node):
         if self.rebuilds:
             cluster = NO_REALM
             new_cluster = rng.randbytes(16)
-            self.saved_map.remove()
+            self.saved_tables.close()
             self.machine = Rebuild(store.epoch, store.servers, world.config, new_cluster, self.now)
         else:
             head = store.open()
             cluster = head.cluster
             world.opened()
-            catalog = self.load_catalog(head, store.load())
+            catalog = self.load_catalog(store)
             self.machine = Balancer(
                 head, catalog, store.outcome, store.knows_start, world.config, rng, self.now
             )
@@ -117,10 +119,11 @@ class SimBalancerNode(Node):
             self, classes, _BATCH_DECISIONS, self._write, self._sync, self._persisted
         )
 
-    def load_catalog(self, head: CatalogHead, records: Iterable[CatalogEntry]) -> Catalog:
-        if damage := self.saved_map.damage():
-            self.world.note(self.name, "", f"starts on a saved replica map that is {damage}")
-        return self.saved_map.load(head, records, self.now)
+    def load_catalog(self, disk: CatalogDisk) -> Catalog:
+        catalog = self.saved_tables.open(disk, self.now)
+        if damage := self.saved_tables.damage(catalog, self.now):
+            self.world.note(self.name, "", f"starts on saved locations that are {damage}")
+        return catalog
 
     def open_sockets(self, cluster: bytes) -> None:
         self._cluster = cluster
@@ -159,7 +162,7 @@ class SimBalancerNode(Node):
             for step in self.front.poll(self.now):
                 self._perform_by[type(step)](step)
             self.handle(Tick(self.wall_clock.read(self.now) if self.world.has_wall_clock else 0.0))
-            self.saved_map.poll(self.now)
+            self.saved_tables.poll()
 
     def handle(self, event: Any) -> None:
         perform = self._perform_by
@@ -180,7 +183,7 @@ class SimBalancerNode(Node):
         assert not malformed, f"{self.name} has counted {malformed}"
         if not isinstance(self.machine, Rebuild):
             self.machine.check()
-            self.machine.catalog.check()
+            check_catalog(self.machine.catalog)
 
     def _on_client_request(self, peer: int, frame: bytes, body: memoryview, data: Any) -> None:
         if step := self.front.client_asked(peer, frame, body, "", self.now):

@@ -46,7 +46,7 @@ class PeerNode(SimBalancerNode):
         world, disk = self.world, self.disk
         head = disk.head
         self.epoch = 0
-        self.machine = Standby(head, self.load_catalog(head, disk.load()), world.config, self.now)
+        self.machine = Standby(head, self.load_catalog(disk), world.config, self.now)
         self.open_sockets(head.cluster or NO_REALM)
         rng = Random(world.rng_nodes.getrandbits(63))
         me = FollowerStatus(rng.randbytes(16), self.name, self.clients_endpoint, disk.position.number)

@@ -1,1 +1,1 @@
-"""A balancer's catalog and its saved replica map."""
+"""A balancer's catalog on disk."""

@@ -3,6 +3,7 @@
 The files are opened for each read, so a reader keeps neither a replaced catalog nor its freed space in use.
 """
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -11,20 +12,19 @@ from typing import Final
 import lmdb
 import msgspec
 
-from dws.errors import Unavailable
-from dws.protocol.messages import Record, decode_record
-from dws.protocol.names import page_key
-from dws.stores.catalog.catalog_history import restore_time
-from dws.stores.catalog.catalog_store import JOURNAL_NAME, journaled_groups
-from dws.stores.catalog.catalog_tables import (
-    HISTORY_FORMAT,
-    CatalogTables,
-    decision_number,
-    head_of,
-    read_stored_head,
-)
+from dws.balancer.metadata.catalog import Catalog, stored_totals
+from dws.balancer.metadata.current_pages import CurrentPages
+from dws.balancer.metadata.footprint import decision_footprint
+from dws.balancer.metadata.tables import MemoryRows, Overlay, Rows, Tables
+from dws.errors import Refused, Unavailable
+from dws.protocol.messages import Record
+from dws.stores.catalog.catalog_file import DATABASES, FORMAT, ROWS, stored_format
+from dws.stores.catalog.earlier_formats import SETTINGS_PREFIXES, EarlierCatalog
+from dws.stores.catalog.header import Header
 from dws.stores.catalog.installation_lock import installation_lock
-from dws.stores.catalog.settings_index import INDEXED_PREFIXES, has_index, indexed_records
+from dws.stores.catalog.lmdb_rows import LmdbRows
+from dws.stores.catalog.replay import JOURNAL_NAME, journaled_groups, replayed
+from dws.stores.interface import Decision
 from dws.stores.store_directory import CATALOG_NAME
 
 _ATTEMPTS: Final = 5
@@ -53,9 +53,9 @@ class CatalogReader:
         self._directory = directory
         for _ in range(_ATTEMPTS):
             self._load()
-            with self._reading() as (txn, tables):
+            with self._reading() as source:
                 # After a checkpoint, the writer may have overwritten the journal before it was read.
-                if not self._has_journal or decision_number(txn, tables) <= self.decision:
+                if not self._has_journal or _header_of(source).fields.decision <= self.decision:
                     return
         raise Unavailable(f"the catalog in {directory} changes too quickly to be read")
 
@@ -64,55 +64,69 @@ class CatalogReader:
         return (self._directory / JOURNAL_NAME).exists()
 
     def _load(self) -> None:
-        self._journaled: dict[str, Record | None] = {}
-        self._being_restored: set[str] = set()
-        with self._reading() as (txn, tables):
-            stored = read_stored_head(txn, tables)
-            if stored is None or stored.format > HISTORY_FORMAT or not has_index(txn, tables):
-                raise Unavailable(f"the catalog in {self._directory} is empty, or of another dws version")
-            self.head = head_of(txn, tables, stored, 0)
-            self.decision = self.head.decision
-            self._read_journal(txn, tables)
-            records = {it.name: it for it in indexed_records(txn, tables)} | self._journaled
-        self.settings = [it for it in records.values() if it and it.name.startswith(INDEXED_PREFIXES)]
+        with self._reading() as source:
+            header = _header_of(source)
+            self.head = header.head()
+            if not self.head.cluster:
+                raise Unavailable(f"the catalog in {self._directory} is empty")
+            journaled = [
+                it for group in journaled_groups(self._directory, header.fields) for it in group.decisions
+            ]
+            self.decision = max([self.head.decision, *(it.number for it in journaled)])
+            rows = (
+                _excerpt(source, source.setting_names(), journaled)
+                if isinstance(source, EarlierCatalog)
+                else source
+            )
+            catalog = replayed(rows, journaled=journaled)
+            self.settings = [
+                record for prefix in SETTINGS_PREFIXES for record in catalog.records_below(prefix)
+            ]
+        self._replayed_decision, self._replayed_rows = catalog.totals.decision, catalog.tables.changes
 
     def records(self, names: Iterable[str]) -> list[tuple[Record, float]]:
         """Return the pages among `names`, each with the Unix time at which it was restored, or 0."""
-        found = []
-        with self._reading() as (txn, tables):
-            needs_journal = decision_number(txn, tables) < self.decision
-            for name in names:
-                if needs_journal and name in self._being_restored:
-                    raise Unavailable(f"{name} is being restored")
-                if needs_journal and name in self._journaled:
-                    record = self._journaled[name]
-                else:
-                    record = decode_record(raw) if (raw := txn.get(page_key(name), db=tables.pages)) else None
-                if record is not None:
-                    found.append((record, restore_time(txn, tables, record)))
-        return found
-
-    def _read_journal(self, txn: "lmdb.Transaction[bytes]", tables: CatalogTables) -> None:
-        for group in journaled_groups(self._directory, txn, tables):
-            for decision in group.decisions:
-                self.decision = max(self.decision, decision.number)
-                self._being_restored.update(name for name, it in decision.page_changes() if it.restored_at)
-                self._journaled.update((record.name, record) for record in decision.puts)
-                self._journaled.update(dict.fromkeys(decision.removes))
+        names = list(names)
+        with self._reading() as source:
+            tables = Tables(_excerpt(source, names, []) if isinstance(source, EarlierCatalog) else source)
+            if stored_totals(tables).decision < self._replayed_decision:
+                tables.changes = self._replayed_rows
+            pages = CurrentPages(tables)
+            return [(entry.record(name), entry.restored_at) for name in names if (entry := pages.get(name))]
 
     @contextmanager
-    def _reading(self) -> Iterator[tuple["lmdb.Transaction[bytes]", CatalogTables]]:
-        file, names = str(self._directory / CATALOG_NAME), CatalogTables._fields
+    def _reading(self) -> Iterator[LmdbRows | EarlierCatalog]:
         try:
             with (
                 installation_lock(self._directory, is_reader=True),
                 lmdb.open(
-                    file, map_size=0, subdir=False, readonly=True, create=False, readahead=False,
-                    mode=0o644, max_dbs=len(names),
+                    str(self._directory / CATALOG_NAME), map_size=0, subdir=False, readonly=True,
+                    create=False, readahead=False, mode=0o644, max_dbs=DATABASES,
                 ) as environment,
             ):  # fmt: skip
-                tables = CatalogTables(*(environment.open_db(it.encode(), create=False) for it in names))
-                with environment.begin() as txn:
-                    yield txn, tables
-        except (OSError, lmdb.Error, msgspec.DecodeError) as error:
+                if stored_format(environment) == FORMAT:
+                    with environment.begin(db=environment.open_db(ROWS, create=False)) as txn:
+                        yield LmdbRows(txn)
+                elif (earlier := EarlierCatalog(environment)).has_settings_index:
+                    yield earlier
+                else:
+                    raise Unavailable(f"the catalog in {self._directory} is empty, or of another dws version")
+        except (OSError, Refused, lmdb.Error, msgspec.DecodeError) as error:
             raise Unavailable(f"cannot read the catalog in {self._directory}: {error}") from error
+
+
+def _header_of(source: LmdbRows | EarlierCatalog) -> Header:
+    if isinstance(source, LmdbRows):
+        return Header(Overlay(source))
+    source.copy_head(header := Header(Overlay(MemoryRows())))
+    return header
+
+
+def _excerpt(source: EarlierCatalog, names: Iterable[str], decisions: list[Decision]) -> Rows:
+    """Convert some pages of a catalog that is not migrated yet, and the entries that `decisions` change."""
+    versions = defaultdict(set, {name: set[int]() for name in names})
+    for name, version in decision_footprint(decisions).pages:
+        versions[name].add(version)
+    catalog = Catalog(entry for name, some in versions.items() for entry in source.entries_of(name, some))
+    catalog.flush()
+    return catalog.tables

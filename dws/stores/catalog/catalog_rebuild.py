@@ -15,31 +15,18 @@ import lmdb
 from msgspec.structs import replace
 
 from dws.errors import Full
-from dws.primitives.grouping import grouped
 from dws.protocol.messages import Record
 from dws.protocol.temporary_pages import expiry_after_rebuild
 from dws.stores.catalog import freshness
-from dws.stores.catalog.catalog_history import put_history
-from dws.stores.catalog.catalog_tables import (
-    MAP_BYTES,
-    RandomBytes,
-    new_nonce,
-    number_key,
-    open_catalog,
-    put_rebuild_state,
-    put_records,
-    put_server,
-    standalone_head,
-    start_key,
-    write_start,
-)
+from dws.stores.catalog.building import build_catalog
+from dws.stores.catalog.catalog_file import MAP_BYTES, remove_file
+from dws.stores.catalog.header import Header, RandomBytes, new_nonce
 from dws.stores.catalog.installation_lock import installation_lock
-from dws.stores.catalog.replica_map_file import ReplicaMapFile
-from dws.stores.interface import KnownServer, RebuildState, StoredRevision
+from dws.stores.interface import CatalogEntry, KnownServer, RebuildState, StoredRevision
+from dws.stores.preallocation import is_out_of_space
 from dws.stores.store_directory import CATALOG_NAME, DirectoryLock, make_directory, sync_directory
 
 _REBUILDING: Final = f"{CATALOG_NAME}.rebuilding"
-_RECORDS_PER_TRANSACTION: Final = 10_000
 
 
 def write_rebuilt(
@@ -60,40 +47,32 @@ def write_rebuilt(
 
     Raises Refused if the directory is in use, or Full. After any error the old catalog is unchanged.
     """
+
+    def fill_header(header: Header) -> None:
+        # Opening the catalog later increments this epoch.
+        header.start(cluster, epoch, new_nonce(random_bytes))
+        header.put_rebuild_state(state)
+        # A web server rejects a catalog that lacks the last decision number or balancer start (epoch, nonce)
+        # that it has seen, so store the ones that the servers reported.
+        header.fields.rebuilt, header.fields.decision = True, decision
+        for start in starts:
+            header.put_start(*start)
+        for server in servers:
+            header.put_server(server)
+
+    current = (replace(each, expires=expiry_after_rebuild(each)) for each in records)
     make_directory(path)
     with ExitStack() as undo:
         undo.callback(DirectoryLock(path).close)
         clear_rebuilding(path)
         undo.callback(clear_rebuilding, path)
-        environment, tables = open_catalog(path / _REBUILDING, map_bytes)
         try:
-            with environment.begin(write=True) as txn:
-                # Opening the catalog later increments this epoch.
-                head = standalone_head(cluster, epoch, rebuilt=True)
-                write_start(txn, tables, head, new_nonce(random_bytes))
-                # A web server rejects a catalog that lacks the last decision number or balancer start (epoch,
-                # nonce) that it has seen, so store the ones that the servers reported.
-                txn.put(b"decision", number_key(decision), db=tables.meta)
-                if state is not None:
-                    put_rebuild_state(txn, tables, state)
-                for start in starts:
-                    txn.put(start_key(*start), b"", db=tables.starts)
-                for server in servers:
-                    put_server(txn, tables, server)
-            # `records` has one record per page name.
-            remaining = (replace(each, expires=expiry_after_rebuild(each)) for each in records)
-            for some in grouped(remaining, _RECORDS_PER_TRANSACTION):
-                with environment.begin(write=True) as txn:
-                    put_records(txn, tables, some)
-            for entries in grouped(history, _RECORDS_PER_TRANSACTION):
-                with environment.begin(write=True) as txn:
-                    put_history(txn, tables, entries)
-        except (lmdb.MapFullError, lmdb.DiskError) as error:
-            raise Full(f"{path}: not enough space to rebuild the catalog: {error}") from error
-        finally:
-            environment.close()
-        # The servers may have other numbers in the new catalog.
-        ReplicaMapFile(path).remove()
+            entries: Iterable[CatalogEntry] = itertools.chain(current, history)
+            build_catalog(path / _REBUILDING, map_bytes, entries, fill_header, "writing the rebuilt catalog")
+        except (OSError, lmdb.Error) as error:
+            if is_out_of_space(error, path):
+                raise Full(f"{path}: not enough space to rebuild the catalog: {error}") from error
+            raise
         return _swap(path)
 
 
@@ -111,8 +90,13 @@ def _swap(path: Path) -> Path | None:
 
 
 def install_catalog(path: Path, made: Path) -> None:
-    """Rename a complete, synced catalog file over the directory's catalog, which must not be open."""
+    """Replace the directory's catalog by one with other content, which is not known to be current."""
     freshness.revoke(path)
+    replace_catalog(path, made)
+
+
+def replace_catalog(path: Path, made: Path) -> None:
+    """Rename a complete, synced catalog file over the directory's catalog, which must not be open."""
     with installation_lock(path):
         # The lock file belongs to the old catalog. LMDB creates a new one.
         (path / f"{CATALOG_NAME}-lock").unlink(missing_ok=True)
@@ -126,5 +110,4 @@ def clear_rebuilding(path: Path) -> None:
     for kept in path.glob(f"{CATALOG_NAME}.before-rebuild-*"):
         if (path / CATALOG_NAME).exists() and kept.samefile(path / CATALOG_NAME):
             kept.unlink()
-    for suffix in ("", "-lock"):
-        (path / f"{_REBUILDING}{suffix}").unlink(missing_ok=True)
+    remove_file(path / _REBUILDING)

@@ -23,15 +23,17 @@ def checked_record(key: bytes, number: int, payload: bytes) -> bytes:
     return _head(key, number, payload) + payload
 
 
-def read_checked(path: Path, key: bytes, after: int) -> Iterator[tuple[bytes, int]]:
+def read_checked(path: Path, key: bytes, after: int, offset: int = 0) -> Iterator[tuple[bytes, int]]:
     """Yield each payload and the offset at which its record ends, up to the first invalid record.
 
-    The first record must have the number `after` + 1. A missing file has no records. Raises OSError.
+    The first record is at `offset`, and must have the number `after` + 1. A missing file has no records.
+    Raises OSError.
     """
     if not path.exists():
         return
     with path.open("rb") as file:
         size_bytes = os.fstat(file.fileno()).st_size
+        file.seek(offset)
         for number in count(after + 1):
             head = file.read(_HEAD_BYTES)
             payload = file.read(min(int.from_bytes(head[_DIGEST_BYTES:]), size_bytes))

@@ -11,32 +11,24 @@ from pathlib import Path
 from typing import Final
 
 import lmdb
-import msgspec
 
-from dws.errors import Refused
-from dws.protocol.messages import encode
+from dws.errors import Full, Refused
+from dws.stores.catalog.catalog_file import remove_file
 from dws.stores.catalog.catalog_rebuild import install_catalog
-from dws.stores.catalog.catalog_store import DecisionGroup, LmdbCatalogStore
-from dws.stores.catalog.catalog_tables import (
-    POSITION,
-    SHARED_FORMAT,
-    RandomBytes,
-    StoredHead,
-    head_of,
-    last_nonce,
-    read_stored_head,
-    write_start,
-)
+from dws.stores.catalog.catalog_store import LmdbCatalogStore
+from dws.stores.catalog.header import Header, RandomBytes
+from dws.stores.catalog.replay import DecisionGroup
+from dws.stores.catalog.snapshot import is_snapshot, unpack_snapshot
 from dws.stores.interface import CatalogHead, LogEntry, LogStep, Position, RememberedBatch
+from dws.stores.preallocation import is_out_of_space
 from dws.stores.store_directory import CATALOG_NAME, DirectoryLock, make_directory
 
 _COPYING: Final = f"{CATALOG_NAME}.copying"
+_UNPACKING: Final = f"{CATALOG_NAME}.unpacking"
 #: The previous catalog, after a copy replaced it.
 REPLACED_NAME: Final = f"{CATALOG_NAME}.replaced"
 #: A snapshot to be sent to another balancer.
 COPY_NAME: Final = "catalog-copy.mdb"
-
-_decode_position = msgspec.msgpack.Decoder(Position).decode
 
 
 class SharedLmdbCatalogStore(LmdbCatalogStore):
@@ -47,11 +39,9 @@ class SharedLmdbCatalogStore(LmdbCatalogStore):
 
     def _open_head(self, random_bytes: RandomBytes) -> CatalogHead:
         self._unapplied: dict[bytes, RememberedBatch] = {}
-        with self._environment.begin() as txn:
-            raw = txn.get(POSITION, db=self._tables.meta)
-            self.position = Position() if raw is None else _decode_position(raw)
-            last = read_stored_head(txn, self._tables) or StoredHead(SHARED_FORMAT, b"", 0, False)
-            return head_of(txn, self._tables, last, last_nonce(txn, self._tables))
+        with self._reading() as header:
+            self.position = header.fields.position or Position()
+            return header.head()
 
     def outcome(self, batch: bytes) -> RememberedBatch | None:
         # Check unapplied entries first: a batch leaves that map only after it is in LMDB.
@@ -77,33 +67,28 @@ class SharedLmdbCatalogStore(LmdbCatalogStore):
                 number = step.position.number
                 raise Refused(f"{self.path}: shared log entry {number} does not follow {position.number}")
             position = step.position
-        with self._writing([decision for step in steps for decision in step.entry.decisions]) as txn:
-            head = self._apply_entries(txn, [step.entry for step in steps])
-            txn.put(POSITION, encode(position), db=self._tables.meta)
+        with self._writing([decision for step in steps for decision in step.entry.decisions]) as header:
+            head = self._apply_entries(header, [step.entry for step in steps])
+            header.fields.position = position
         self.position, self.head = position, head
         for step in steps:
             for decision in step.entry.decisions:
                 self._unapplied.pop(decision.batch, None)
 
-    def _apply_entries(self, txn: "lmdb.Transaction[bytes]", entries: Sequence[LogEntry]) -> CatalogHead:
+    def _apply_entries(self, header: Header, entries: Sequence[LogEntry]) -> CatalogHead:
         """Apply log entries, and return the catalog's header after them."""
-        start = self.head.epoch, self.head.nonce
         for entry in entries:
-            if (entry.epoch, entry.nonce) != start:
-                start = entry.epoch, entry.nonce
-                started = StoredHead(SHARED_FORMAT, entry.cluster, entry.epoch, self.head.rebuilt)
-                write_start(txn, self._tables, started, entry.nonce)
-            self._apply(txn, DecisionGroup(self._wall_clock(), entry.decisions))
-        last = read_stored_head(txn, self._tables)
-        assert last is not None
-        return head_of(txn, self._tables, last, start[1])
+            if (entry.epoch, entry.nonce) != (header.fields.epoch, header.fields.nonce):
+                header.start(entry.cluster, entry.epoch, entry.nonce)
+            self._record(header, DecisionGroup(self._wall_clock(), entry.decisions))
+        return header.head()
 
 
 def install_copy(path: Path, chunks: Iterable[bytes]) -> None:
     """Install another balancer's catalog in the directory `path`, replacing any existing catalog.
 
-    Raises Refused if the directory is in use, OSError, or any error from `chunks`. The old catalog then
-    stays.
+    `chunks` are a snapshot, or a catalog file as earlier releases send it. Raises Refused if the directory is
+    in use, Full, IntegrityError, OSError, or any error from `chunks`. The old catalog then stays.
     """
     make_directory(path)
     with closing(DirectoryLock(path)), ExitStack() as cleanup:
@@ -114,7 +99,21 @@ def install_copy(path: Path, chunks: Iterable[bytes]) -> None:
                 file.write(chunk)
             file.flush()
             os.fsync(file.fileno())
+        if is_snapshot(copying):
+            cleanup.callback(remove_file, path / _UNPACKING)
+            copying = _unpacked(copying, path / _UNPACKING)
         if current.exists():
             replaced.unlink(missing_ok=True)
             os.link(current, replaced)
         install_catalog(path, copying)
+
+
+def _unpacked(snapshot: Path, target: Path) -> Path:
+    remove_file(target)
+    try:
+        unpack_snapshot(snapshot, target)
+    except lmdb.Error as error:
+        if is_out_of_space(error, target.parent):
+            raise Full(f"{target.parent}: not enough space for a copy of the catalog: {error}") from error
+        raise
+    return target

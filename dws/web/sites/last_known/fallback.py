@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 from dws.access.visibility import visibility
 from dws.errors import DwsError, TryAgain, Unreachable
 from dws.host.directory import HostDirectory
-from dws.protocol.messages import Locate
-from dws.protocol.names import CONFIG_PREFIX
+from dws.protocol.messages import Locate, Located
+from dws.protocol.names import CONFIG_PREFIX, ROSTER_PAGE
 from dws.web.base.auth.permission import Permission, authorization
 from dws.web.base.content.release_affinity import is_previewing, visitor_of
 from dws.web.base.link import ClusterLink
@@ -142,10 +142,16 @@ class LastKnownFallback:
 
     async def _probe(self) -> None:
         try:
-            await self._link.lookups.ask(Locate([CONFIG_PREFIX], self._link.calls.directory.table))
+            located = await self._link.lookups.ask(
+                Locate([CONFIG_PREFIX, ROSTER_PAGE], self._link.calls.directory.table)
+            )
         except DwsError as error:
             # Other errors, such as an outdated catalog, are deliberate refusals and not an outage.
             if isinstance(error, Unreachable | TryAgain):
+                return
+        else:
+            # Every web server has the roster, so the balancer is still reading their lists of pages.
+            if isinstance(located, Located) and any(later.retry_s for later in located.later):
                 return
         self._detector.answered()
         self._note_change()

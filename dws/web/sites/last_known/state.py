@@ -80,7 +80,7 @@ class HostState:
             raise Unavailable(reason)
 
     def pages(self, names: Sequence[str]) -> dict[str, LocatedPage]:
-        """Return the pages among `names`. A catalog has no locations, so any server may hold each page."""
+        """Return the pages among `names`. Saved locations may be old, so any server may hold each page."""
         if any(map(controls_access, self._missed.intersection(names))):
             raise Unavailable("this host's catalog lacks the latest change of the site's rules")
         now, pages = time.time(), {}

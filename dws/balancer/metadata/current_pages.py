@@ -1,0 +1,65 @@
+"""The table of current versions, by page name. Python sorts names by code point, as UTF-8 sorts by byte."""
+
+from collections.abc import Iterator
+from typing import Final
+
+from dws.balancer.metadata.entries import Entry, decode_entry
+from dws.balancer.metadata.layout import PAGES
+from dws.balancer.metadata.tables import Tables, scan
+from dws.protocol.limits import MIB, NAME_MAX_BYTES
+from dws.protocol.messages import encode
+
+#: A folder name plus this suffix sorts after every name in the folder, since no name can be that long.
+AFTER_FOLDER: Final = "\U0010ffff" * (NAME_MAX_BYTES // 4)
+_CACHE_BYTES: Final = 12 * MIB
+#: The memory of a cached entry's Python objects, without their content.
+_OBJECTS_BYTES: Final = 600
+
+
+class _Cache(dict[str, Entry | None]):
+    """Recent entries and missing names. A write asks for each name several times, as do visitors."""
+
+    def __init__(self, tables: Tables) -> None:
+        self._tables = tables
+        self._size_bytes = 0
+
+    def __missing__(self, name: str) -> Entry | None:
+        raw = self._tables.get(PAGES + name.encode())
+        return self.keep(name, decode_entry(raw) if raw else None, raw)
+
+    def keep(self, name: str, entry: Entry | None, raw: bytes | None) -> Entry | None:
+        self._size_bytes += _OBJECTS_BYTES + len(name) + len(raw or b"")
+        if self._size_bytes > _CACHE_BYTES:
+            self._size_bytes = 0
+            self.clear()
+        self[name] = entry
+        return entry
+
+
+class CurrentPages:
+    def __init__(self, tables: Tables) -> None:
+        self._tables = tables
+        self._cache = _Cache(tables)
+        self.get = self._cache.__getitem__
+        """Returns the entry of a page, or None if the page does not exist."""
+
+    def __contains__(self, name: str) -> bool:
+        return self.get(name) is not None
+
+    def put(self, name: str, entry: Entry | None) -> None:
+        """Set the entry of a page, or remove it if `entry` is None."""
+        raw = None if entry is None else encode(entry)
+        self._tables.put(PAGES + name.encode(), raw)
+        self._cache.keep(name, entry, raw)
+
+    def scan(self, prefix: str = "", after: str = "") -> Iterator[tuple[str, Entry]]:
+        """Yield the pages whose names start with `prefix` and follow `after`, in order."""
+        for key, raw in scan(self._tables, PAGES, *name_range(prefix, after)):
+            yield key[1:].decode(), decode_entry(raw)
+
+
+def name_range(prefix: str, after: str) -> tuple[bytes, bytes]:
+    """Return the first key and the end of the keys of the names with `prefix` that follow `after`."""
+    # A NUL follows the name in the keys of a history, and UTF-8 never has the byte 255.
+    start = max(prefix.encode(), after.partition("\0")[0].encode() + b"\1")
+    return start, start if "\0" in prefix else prefix.encode() + b"\xff"

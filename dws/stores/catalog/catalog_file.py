@@ -1,0 +1,104 @@
+"""The catalog's LMDB file, and its format number.
+
+The database `rows` has the tables (dws/balancer/metadata/layout.py). The database `meta` has only the format
+and the oldest release that reads it, under the keys at which every release looks for them.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+import lmdb
+import msgspec
+from msgspec import Struct
+
+from dws.balancer.metadata.tables import Changes
+from dws.protocol.limits import GIB
+from dws.protocol.messages import encode
+from dws.stores.catalog.lmdb_rows import LmdbRows
+from dws.stores.store_directory import READ_SINCE, open_environment, wrong_format
+
+FORMAT: Final = 5
+FORMAT_SINCE: Final = b"0.7.0"
+#: The formats that are migrated when the catalog is opened.
+EARLIER_FORMATS: Final = (1, 2, 3, 4)
+#: The LMDB map size, which limits the file. Beyond it, commits fail with Full.
+MAP_BYTES: Final = 64 * GIB
+#: Enough for the databases of any format.
+DATABASES: Final = 8
+ROWS: Final = b"rows"
+
+
+class _Format(Struct):
+    format: int
+
+
+def stored_format(environment: lmdb.Environment) -> int | None:
+    """Return the format of a catalog file, or None if it is empty. Raises Refused if it is unknown."""
+    try:
+        meta = environment.open_db(b"meta", create=False)
+    except lmdb.NotFoundError:
+        return None
+    with environment.begin(db=meta) as txn:
+        head, since = txn.get(b"head"), txn.get(READ_SINCE)
+    found = None if head is None else msgspec.msgpack.decode(head, type=_Format).format
+    if found not in (None, FORMAT, *EARLIER_FORMATS):
+        raise wrong_format(environment.path(), "catalog", str(found), str(FORMAT), since)
+    return found
+
+
+def open_file(file: Path, map_bytes: int) -> lmdb.Environment:
+    # The kernel's read-ahead would fill the page cache with unrelated parts of the tree.
+    return open_environment(file, map_bytes=map_bytes, databases=DATABASES, readahead=False)
+
+
+def remove_file(file: Path) -> None:
+    for suffix in ("", "-lock"):
+        file.with_name(file.name + suffix).unlink(missing_ok=True)
+
+
+class CatalogFile:
+    """Opens or creates a file of the current format. Any thread may begin a transaction."""
+
+    def __init__(self, file: Path, map_bytes: int = MAP_BYTES) -> None:
+        self.environment = open_file(file, map_bytes)
+        try:
+            is_empty = stored_format(self.environment) is None
+            with self.environment.begin(write=True) as txn:
+                self.database = self.environment.open_db(ROWS, txn=txn, create=is_empty)
+                if is_empty:
+                    meta = self.environment.open_db(b"meta", txn=txn)
+                    txn.put(b"head", encode(_Format(FORMAT)), db=meta)
+                    txn.put(READ_SINCE, FORMAT_SINCE, db=meta)
+        except BaseException:
+            self.close()
+            raise
+
+    def begin(self, *, write: bool = False) -> "lmdb.Transaction[bytes]":
+        return self.environment.begin(db=self.database, write=write)
+
+    @contextmanager
+    def rows(self, *, write: bool = False) -> Iterator[LmdbRows]:
+        with self.begin(write=write) as txn:
+            yield LmdbRows(txn)
+
+    def close(self) -> None:
+        self.environment.close()
+
+
+class FileView(LmdbRows):
+    """One thread's lasting view of a file. Renew it after writes, or LMDB cannot reuse the freed space."""
+
+    def __init__(self, file: CatalogFile) -> None:
+        super().__init__(file.begin())
+        self._file = file
+
+    def renew(self) -> None:
+        self.txn.abort()
+        self.use(self._file.begin())
+
+    def write(self, changes: Changes) -> None:
+        with self._file.rows(write=True) as rows:
+            rows.write(changes)
+        self.renew()

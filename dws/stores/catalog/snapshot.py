@@ -1,0 +1,54 @@
+"""Snapshots: all rows of a catalog at one decision, as a stream with checksums.
+
+After SIGNATURE come the records of checked_records.py. Each has a msgpack list of rows, in the order of their
+keys. An empty list ends the stream, so a truncated one is never taken for a smaller catalog.
+"""
+
+from collections.abc import Iterator
+from contextlib import closing
+from itertools import chain
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from dws.balancer.metadata.tables import Row, ScratchTables
+from dws.errors import IntegrityError
+from dws.protocol.messages import encode
+from dws.stores.catalog.catalog_file import CatalogFile, FileView
+from dws.stores.catalog.checked_records import checked_record, read_checked
+from dws.stores.catalog.lmdb_rows import LmdbRows
+
+SIGNATURE: Final = b"dws catalog snapshot 5\n"
+
+_decode_rows = msgspec.msgpack.Decoder(list[Row]).decode
+
+
+def snapshot_of(rows: LmdbRows) -> Iterator[bytes]:
+    """Yield the parts of a snapshot. Raise DamagedCatalog before the last one if a row is bad or missing."""
+    yield SIGNATURE
+    for number, batch in enumerate(chain(rows.verified(), [[]]), 1):
+        yield checked_record(SIGNATURE, number, encode(batch))
+
+
+def is_snapshot(file: Path) -> bool:
+    with file.open("rb") as opened:
+        return opened.read(len(SIGNATURE)) == SIGNATURE
+
+
+def read_snapshot(file: Path) -> Iterator[Row]:
+    """Yield the rows of a snapshot. Raises IntegrityError where it is damaged or truncated."""
+    for payload, _ in read_checked(file, SIGNATURE, 0, len(SIGNATURE)):
+        if not (rows := _decode_rows(payload)):
+            return
+        yield from rows
+    raise IntegrityError(f"the catalog snapshot {file} is damaged or incomplete")
+
+
+def unpack_snapshot(file: Path, target: Path) -> None:
+    """Write a new, synced catalog file with the rows of a snapshot."""
+    with closing(CatalogFile(target)) as catalog_file:
+        tables = ScratchTables(FileView(catalog_file))
+        for key, value in read_snapshot(file):
+            tables.put(key, value)
+        tables.write_all()
