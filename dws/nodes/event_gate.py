@@ -15,12 +15,14 @@ from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.footprint import Footprint, Use
 from dws.balancer.metadata.tables import OVERLAY_BYTES
 from dws.errors import TryAgain
-from dws.nodes.read_ahead import SAMPLE_PAGES, ReadAhead, is_finished
+from dws.nodes.read_ahead import SAMPLE_STRIDE, ReadAhead, is_finished
 from dws.protocol.effects import Answer
 from dws.protocol.messages import Error, Locate
 
 Message = ClientAsked | ServerAsked | Answered
 
+#: A message with up to this many pages is small. Each delayed message also counts this many in addition.
+_SMALL_PAGES: Final = SAMPLE_STRIDE // 2
 #: A round that has taken this long begins no further large message.
 _ROUND_S: Final = 0.1
 #: Requests are refused while the delayed messages name this many pages. The balancer's own requests already
@@ -47,7 +49,7 @@ class EventGate:
 
     def may_delay(self, request: Locate) -> bool:
         """Return False if a lookup can be answered at once, without becoming an event."""
-        return not self.is_open and (len(request.names) >= 2 * SAMPLE_PAGES or self._budget.is_spent())
+        return not self.is_open and (len(request.names) > _SMALL_PAGES or self._budget.is_spent())
 
     def admit(self, event: Message) -> Message | Answer | None:
         """Return the event if it can be handled now, a refusal, or None if `released` will yield it later."""
@@ -58,7 +60,7 @@ class EventGate:
         if self._delayed_pages >= _DELAYED_PAGES_MAX and not isinstance(event, Answered):
             text = f"the balancer is busy: requests for {self._delayed_pages:,} pages are waiting"
             return Answer(event.token, Error(TryAgain.code, text, _ROUND_S))
-        self._delayed_pages += SAMPLE_PAGES + len(footprint.pages)
+        self._delayed_pages += _SMALL_PAGES + len(footprint.pages)
         self._delayed.append(_Delayed(event, footprint, self._read_ahead.read(footprint) if is_cold else []))
         return None
 
@@ -73,13 +75,13 @@ class EventGate:
             ):
                 self._delayed.append(each)
             else:
-                self._delayed_pages -= SAMPLE_PAGES + len(each.footprint.pages)
+                self._delayed_pages -= _SMALL_PAGES + len(each.footprint.pages)
                 yield each.event
 
     def drop_replies(self) -> None:
         """Forget the replies to a state machine that has been replaced."""
         self._delayed = [each for each in self._delayed if not isinstance(each.event, Answered)]
-        self._delayed_pages = sum(SAMPLE_PAGES + len(each.footprint.pages) for each in self._delayed)
+        self._delayed_pages = sum(_SMALL_PAGES + len(each.footprint.pages) for each in self._delayed)
 
     def wake_at(self) -> float:
         return time.monotonic() + _POLL_S if self._delayed else inf
@@ -88,4 +90,4 @@ class EventGate:
         # A decision waits for a slow checkpoint by itself, but a web server's report does not.
         if footprint.use is Use.LOCATION and self._catalog.tables.size_bytes > OVERLAY_BYTES:
             return True
-        return len(footprint.pages) > SAMPLE_PAGES and self._budget.elapsed_s() > _ROUND_S
+        return len(footprint.pages) > _SMALL_PAGES and self._budget.elapsed_s() > _ROUND_S

@@ -17,8 +17,8 @@ from dws.stores.catalog.catalog_file import CatalogFile
 
 #: The time for which one step of the loop may wait for the disk.
 _WAIT_S: Final = 0.04
-#: The pages that the loop reads itself, to estimate how long all pages of a footprint would take.
-SAMPLE_PAGES: Final = 8
+#: The loop reads one page in this many itself, to estimate how long all pages of a footprint would take.
+SAMPLE_STRIDE: Final = 48
 _THREADS: Final = 8
 _TASK_PAGES: Final = 32
 #: Reads that nothing waits for are skipped while this many of their tasks are unfinished.
@@ -69,11 +69,11 @@ class ReadAhead:
         """Return True if reading these rows in the loop would probably exceed the step's budget."""
         if self.budget.is_spent():
             return True
-        if (stride := len(footprint.pages) // SAMPLE_PAGES) < 2:
+        if not (sample := footprint.pages[SAMPLE_STRIDE // 2 :: SAMPLE_STRIDE]):
             return False
         before_s = self.budget.waited_s()
-        _read(self._rows, footprint, footprint.pages[stride // 2 :: stride])
-        return (self.budget.waited_s() - before_s) * stride > _WAIT_S
+        _read(self._rows, footprint, sample)
+        return (self.budget.waited_s() - before_s) * SAMPLE_STRIDE > _WAIT_S
 
     def read(self, footprint: Footprint) -> list[Future[None]]:
         return self._submit(self._pool, footprint)

@@ -189,11 +189,8 @@ class Catalog:
         absent = [name for name in decision.removes if not self._remove(name, changes.get(name), now)]
         for record in decision.adopted:
             entry = entry_of(record, _revision_in(changes[record.name], record.version))
-            self._keep(
-                record.name,
-                entry,
-                self._claim(record.name, position_of(record.name, record.version), claimants),
-            )
+            position = position_of(record.name, record.version)
+            self._keep(record.name, entry, position, self._claim(record.name, position, claimants))
         for name, change in changes.items():
             self._change_history(name, change, now)
         for revision in {revision for change in changes.values() for revision in change.revisions}:
@@ -208,7 +205,8 @@ class Catalog:
             return
         self.history.note_times(entry.revision)
         if entry.record is not None:
-            self._keep(entry.name, entry_of(entry.record, entry.revision), ())
+            position = position_of(entry.name, entry.record.version)
+            self._keep(entry.name, entry_of(entry.record, entry.revision), position, ())
         elif entry.revision.is_current:
             self._revise(entry.name, entry.revision)
         else:
@@ -222,10 +220,8 @@ class Catalog:
             return
         if old is not None:
             self._retire(name, old, change, now)
-        new, position = (
-            entry_of(record, _revision_in(change, record.version)),
-            position_of(name, record.version),
-        )
+        new = entry_of(record, _revision_in(change, record.version))
+        position = position_of(name, record.version)
         self.groups.add(name, new, position, self._claim(name, position, claimants), is_kept=False)
         self._replace(name, old, new)
 
@@ -243,14 +239,15 @@ class Catalog:
         """Move a version to the history if `change` keeps it, or else turn its replicas into strays."""
         holders = self.groups.remove(name, entry, position := position_of(name, entry.version))
         if change is not None and change.kept:
-            self._keep(name, replace(entry, stored_revision=_revision_in(change, entry.version)), holders)
+            kept = replace(entry, stored_revision=_revision_in(change, entry.version))
+            self._keep(name, kept, position, holders)
         else:
             for server in holders:
                 self.inventories[server].strays.add(name, position, now)
 
-    def _keep(self, name: str, entry: Entry, holders: tuple[int, ...]) -> None:
-        self.history.add(name, entry)
-        self.groups.add(name, entry, position_of(name, entry.version), holders, is_kept=True)
+    def _keep(self, name: str, entry: Entry, position: bytes, holders: tuple[int, ...]) -> None:
+        self.history.add(name, entry, position)
+        self.groups.add(name, entry, position, holders, is_kept=True)
 
     def _replace(self, name: str, old: Entry | None, new: Entry | None) -> None:
         """Change the current entry of a page, with the totals and indexes that depend on it."""

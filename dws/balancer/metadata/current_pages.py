@@ -7,10 +7,12 @@ from dws.balancer.metadata.entries import Entry, decode_entry
 from dws.balancer.metadata.layout import PAGES
 from dws.balancer.metadata.tables import Tables, scan
 from dws.protocol.limits import MIB, NAME_MAX_BYTES
-from dws.protocol.messages import encode
+from dws.protocol.messages import Record, encode
 
 #: A folder name plus this suffix sorts after every name in the folder, since no name can be that long.
 AFTER_FOLDER: Final = "\U0010ffff" * (NAME_MAX_BYTES // 4)
+#: The most rows that a listing reads at once.
+_LISTED_ROWS: Final = 100
 _CACHE_BYTES: Final = 12 * MIB
 #: The memory of a cached entry's Python objects, without their content.
 _OBJECTS_BYTES: Final = 600
@@ -56,6 +58,31 @@ class CurrentPages:
         """Yield the pages whose names start with `prefix` and follow `after`, in order."""
         for key, raw in scan(self._tables, PAGES, *name_range(prefix, after)):
             yield key[1:].decode(), decode_entry(raw)
+
+    def listing(
+        self, prefix: str, after: str, delimiter: str, hidden: tuple[str, ...]
+    ) -> Iterator[Record | str]:
+        """Yield the records that `scan` would find, but only the name of each folder up to the delimiter.
+
+        A folder costs one search, whatever its size. So does each prefix in `hidden`, which is left out.
+        """
+        start, end = (PAGES + key for key in name_range(prefix, after))
+        count = 1
+        while rows := self._tables.read(start, end, count):
+            start, count = rows[-1][0] + b"\0", min(4 * count, _LISTED_ROWS)
+            for key, raw in rows:
+                name = key[1:].decode()
+                at = name.find(delimiter, len(prefix)) if delimiter else -1
+                folder = name[: at + len(delimiter)] if at >= 0 else ""
+                if hidden and (folder or name).startswith(hidden):
+                    folder = next(filter(name.startswith, hidden))
+                elif not folder:
+                    yield decode_entry(raw).record(name)
+                    continue
+                elif folder > after:
+                    yield folder
+                start, count = b"%b%b\xff" % (PAGES, folder.encode()), 1
+                break
 
 
 def name_range(prefix: str, after: str) -> tuple[bytes, bytes]:

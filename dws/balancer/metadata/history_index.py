@@ -60,30 +60,30 @@ class HistoryIndex:
         if not revision.is_clock_doubted:
             self._totals.trusted_at = max(self._totals.trusted_at, revision.until or revision.since)
 
-    def add(self, name: str, entry: Entry) -> None:
-        """Add a version that the history does not have."""
-        self._write(name, entry, 1)
+    def add(self, name: str, entry: Entry, position: bytes = b"") -> None:
+        """Add a version that the history does not have. Its position is computed unless it is given."""
+        self._write(name, entry, position or position_of(name, entry.version), 1)
 
     def take(self, name: str, version: int) -> Entry | None:
         """Remove a version, and return its entry if the history had it."""
         if (entry := self.get(name, version)) is not None:
-            self._write(name, entry, -1)
+            self._write(name, entry, position_of(name, version), -1)
         return entry
 
-    def _write(self, name: str, entry: Entry, count: int) -> None:
-        revision, position = entry.revision, position_of(name, entry.version)
+    def _write(self, name: str, entry: Entry, position: bytes, count: int) -> None:
+        revision, folder = entry.revision, folder_of(name)
         rank = rank_of(revision)
         key = history_prefix(HISTORY, name) + rank
         rows: list[Row] = [(key, encode(entry)), (RANKS + position, rank)]
         if revision.is_listed:
             rows += [(table + key[1:], b"") for table in ((LISTED, NULLS) if revision.is_null else (LISTED,))]
         else:
-            folder = history_prefix(DROPPED, folder_of(name))
-            rows.append((folder + time_key(revision.dropped_at) + position, name.encode()))
+            queue = history_prefix(DROPPED, folder)
+            rows.append((queue + time_key(revision.dropped_at) + position, name.encode()))
         for row_key, value in rows:
             self._tables.put(row_key, value if count > 0 else None)
         self._totals.revisions += count
-        self._tenants.count_past(name, key, entry, count)
+        self._tenants.count_past(folder, key, entry, count)
 
     def get(self, name: str, version: int) -> Entry | None:
         if not (0 < version <= MASK_64 and self._tenants.has_history(name)):

@@ -15,13 +15,11 @@ from math import inf
 from typing import Final
 
 from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.current_pages import AFTER_FOLDER
-from dws.balancer.metadata.entries import Entry
 from dws.balancer.metadata.tables import DamagedCatalog
 from dws.balancer.metadata.version_listing import list_versions
 from dws.protocol.effects import Answer, Effects
 from dws.protocol.limits import LIST_MAX_ENTRIES
-from dws.protocol.messages import Error, List, Listing, VersionList, Versions
+from dws.protocol.messages import Error, List, Listing, Record, VersionList, Versions
 from dws.protocol.names import UNLISTED_PREFIXES
 
 #: The names that a request with a suffix examines. This takes about as long as a full reply.
@@ -86,11 +84,11 @@ class Listings:
     def _fill(self, listing: Listing, message: List) -> bool:
         """Add the next pages and folders to a reply. Return True if the reply is complete."""
         remaining = self._entries(message.prefix, listing.last or message.after, message.delimiter)
-        for name, entry in islice(remaining, message.limit - len(listing.records) - len(listing.folders)):
-            if entry is not None:
-                listing.records.append(entry.record(name))
+        for found in islice(remaining, message.limit - len(listing.records) - len(listing.folders)):
+            if not isinstance(found, str):
+                listing.records.append(found)
                 continue
-            listing.folders.append(name)
+            listing.folders.append(found)
             if self._catalog.is_slow():
                 return False
         listing.more = any(remaining)
@@ -99,31 +97,14 @@ class Listings:
     def _search(self, message: List) -> _Steps:
         """Reply with the pages that have the suffix, and the last page examined, to continue from."""
         remaining = self._entries(message.prefix, message.after, "")
-        examined = list(islice(self._catalog.paced(remaining), _SEARCHED_MAX))
+        examined = [
+            it for it in islice(self._catalog.paced(remaining), _SEARCHED_MAX) if not isinstance(it, str)
+        ]
         self._listed += len(examined)
-        found = [page for page in examined if page[0].endswith(message.suffix) or page is examined[-1]]
-        records = [entry.record(name) for name, entry in found[: message.limit] if entry]
-        yield Listing(records, len(found) > message.limit or any(remaining), [], "")
+        found = [it for it in examined if it.name.endswith(message.suffix) or it is examined[-1]]
+        yield Listing(found[: message.limit], len(found) > message.limit or any(remaining), [], "")
 
-    def _entries(self, prefix: str, after: str, delimiter: str) -> Iterator[tuple[str, Entry | None]]:
-        """Yield pages with their entries, and folders with None. Skip the logs that `prefix` does not name.
-
-        A folder costs one search, whatever its size.
-        """
+    def _entries(self, prefix: str, after: str, delimiter: str) -> Iterator[Record | str]:
+        """Yield records and the names of folders, without the logs that `prefix` does not name."""
         logs = tuple(log for log in UNLISTED_PREFIXES if log.startswith(prefix) and log != prefix)
-        position = after
-        while True:
-            for name, entry in self._catalog.current.scan(prefix, position):
-                at = name.find(delimiter, len(prefix)) if delimiter else -1
-                folder = name[: at + len(delimiter)] if at >= 0 else ""
-                if logs and (folder or name).startswith(logs):
-                    folder = next(filter(name.startswith, logs))
-                elif not folder:
-                    yield name, entry
-                    continue
-                elif folder > after:
-                    yield folder, None
-                position = folder + AFTER_FOLDER
-                break
-            else:
-                return
+        return self._catalog.current.listing(prefix, after, delimiter, logs)

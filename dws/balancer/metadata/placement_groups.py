@@ -9,6 +9,7 @@ A group consists of numbered *subgroups*. Forgetting a server moves whole subgro
 
 from collections.abc import Iterator, Mapping
 from enum import IntEnum
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 import msgspec
@@ -92,6 +93,7 @@ class ListedMember(NamedTuple):
 
 
 decode_counts: Final = msgspec.msgpack.Decoder(dict[int, int]).decode
+_group_key = lru_cache(GroupKey)
 _decode_member = msgspec.msgpack.Decoder(Member).decode
 _decode_subgroup = msgspec.msgpack.Decoder(Subgroup).decode
 
@@ -168,7 +170,7 @@ class PlacementGroups(Mapping[GroupKey, PlacementGroup]):
         if not is_kept and "/_" in name and is_bookkeeping(name, entry.size):
             kind = MemberKind.RECORD
         member = Member(name, entry.size, entry.digest[:_DIGEST_START_BYTES])
-        self._add(GroupKey(_copies_of(name, entry), holders), kind, member, entry.version, position)
+        self._add(_group_key(_copies_of(name, entry), holders), kind, member, entry.version, position)
 
     def remove(self, name: str, entry: Entry, position: bytes) -> tuple[int, ...]:
         """Remove a version from its group, and return the servers that store it."""
@@ -180,7 +182,7 @@ class PlacementGroups(Mapping[GroupKey, PlacementGroup]):
         """Change the servers of a member that `find` has returned."""
         version = version_in(position)
         self._remove(subgroup, member.size, version, position)
-        self._add(GroupKey(subgroup.key.copies, holders), subgroup.kind, member, version, position)
+        self._add(_group_key(subgroup.key.copies, holders), subgroup.kind, member, version, position)
 
     def _add(self, key: GroupKey, kind: MemberKind, member: Member, version: int, position: bytes) -> None:
         for subgroup in group.subgroups if (group := self._by_key.get(key)) else ():

@@ -118,6 +118,8 @@ class Overlay:
     def read(self, start: bytes, end: bytes, limit: int) -> list[Row]:
         if self._unsorted:
             self._sort()
+        if not _between(self._sorted, start, end, 1):
+            return self.below.read(start, end, limit)
         found: list[Row] = []
         count = limit
         while start < end and len(found) < limit:

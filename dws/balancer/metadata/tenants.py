@@ -27,7 +27,11 @@ _RECOUNT_ROWS: Final = 500
 
 def charged_folder(name: str) -> str | None:
     """Return the top-level folder whose quota a page counts towards: ROOT for a top-level file, or None."""
-    if (kind := kind_of(name)) is Kind.UPLOAD:
+    return _charged_folder(name, kind_of(name))
+
+
+def _charged_folder(name: str, kind: Kind) -> str | None:
+    if kind is Kind.UPLOAD:
         is_part = name.startswith(MULTIPART_PARTS)
         return name.removeprefix(MULTIPART_PARTS).partition("/")[0] if is_part else None
     return folder_of(name) if kind.is_charged and not name.endswith(_SITE_STATE) else None
@@ -128,7 +132,7 @@ class Tenants(Settings):
         if (kind := kind_of(name)).is_counted:
             totals.files += count
             totals.file_bytes += size_bytes
-        if (folder := charged_folder(name)) is None:
+        if (folder := _charged_folder(name, kind)) is None:
             return
         usage = self.folders.edit(folder).usage
         if kind is Kind.UPLOAD:
@@ -137,10 +141,10 @@ class Tenants(Settings):
             usage.size_bytes += size_bytes
             usage.pages += count
 
-    def count_past(self, name: str, key: bytes, entry: Entry, count: int) -> None:
+    def count_past(self, folder: str, key: bytes, entry: Entry, count: int) -> None:
         """Add the entry with this key in HISTORY to the counters, or subtract it if `count` is -1."""
         totals, revision, size_bytes = self._totals, entry.revision, count * entry.size
-        counted = self.folders.edit(folder := folder_of(name))
+        counted = self.folders.edit(folder)
         counted.past += count
         counted.listed += count * revision.is_listed
         if revision.is_marker:

@@ -8,7 +8,7 @@ LMDB's keys end at 511 bytes. A longer key is cut into pieces, like a path in a 
 a *link* row, which keeps its place in the order. The rest of the key is stored below the hash of the link.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from itertools import islice
 from typing import Final, NoReturn
@@ -26,7 +26,7 @@ _PIECE_BYTES: Final = 480
 _SUMS: Final = b"\xfe"
 _LINKED: Final = b"\xff"
 #: Sorts after every key.
-_END: Final = b"\xff" * 512
+_END: Final = b"\xff" * 2_048
 #: The CRC-32 of any data that ends with its own CRC-32.
 _INTACT: Final = 0x2144DF1C
 _BATCH_ROWS: Final = 256
@@ -79,6 +79,7 @@ class LmdbRows:
     def use(self, txn: "lmdb.Transaction[bytes]") -> None:
         """Continue with another transaction."""
         self.txn = txn
+        self._cursor = txn.cursor()
         self._gaps: dict[int, tuple[bytes, bytes]] = {}
         """For each table, the last two neighbours that were checked. New names tend to share such a gap."""
 
@@ -87,46 +88,55 @@ class LmdbRows:
             key = _path(key)[-1]
         if (gap := self._gaps.get(key[0])) and gap[0] < key < gap[1]:
             return None
-        if (sealed := self.txn.get(key)) is not None:
-            return _opened(key, sealed)
-        self._seek(key)
-        return None
+        if (sealed := self.txn.get(key)) is None:
+            self._seek(key)
+            return None
+        return _opened(key, sealed)
 
-    def _seek(self, key: bytes) -> "lmdb.Cursor[bytes] | None":
-        """Check the rows on both sides of a key. Return a cursor on the earlier one, if there is one."""
-        cursor, before, after = self.txn.cursor(), b"", _END
-        if has_next := cursor.set_range(key):
-            _opened(after := cursor.key(), cursor.value())
-        if has_previous := cursor.prev() if has_next else cursor.last():
-            _opened(before := cursor.key(), cursor.value())
+    def _seek(self, key: bytes) -> bool:
+        """Check the rows on both sides of a key. Move the cursor to the later one, or return False."""
+        cursor, before, after = self._cursor, b"", _END
+        if cursor.prev() if cursor.set_range(key) else cursor.last():
+            before, sealed = cursor.item()
+            _opened(before, sealed)
+        if has_next := cursor.next() if before else cursor.first():
+            after, sealed = cursor.item()
+            _opened(after, sealed)
         if not before < key <= after:
             _raise_damaged("its records are out of order")
         self._gaps[key[0]] = before, after
-        return cursor if has_previous else None
+        return has_next
 
     def read(self, start: bytes, end: bytes, limit: int) -> list[Row]:
         gap = self._gaps.get(start[0])
         if gap and len(start) <= _PIECE_BYTES and gap[0] < start and end <= gap[1]:
             return []
-        return list(islice(self._walk(b"", b"", start, end), limit))
+        return self._read_level(b"", start, end, limit)
 
-    def _walk(self, space: bytes, head: bytes, start: bytes, end: bytes) -> Iterator[Row]:
-        """Yield the rows in one level of the trie, whose keys begin with `head`, from `head + start` on."""
-        first = start[:_PIECE_BYTES] + b"\0" if len(start) > _PIECE_BYTES else start
-        if (cursor := self._seek(space + first)) is not None and not cursor.next():
-            return
-        for stored_key, sealed in cursor or self.txn.cursor():
-            value, piece = _opened(stored_key, sealed), stored_key[len(space) :]
-            if (key := head + piece) >= end or not stored_key.startswith(space):
-                return
-            if len(piece) <= _PIECE_BYTES:
-                yield key, value
+    def _read_level(self, space: bytes, start: bytes, end: bytes, limit: int) -> list[Row]:
+        """Read from one level of the trie. All keys, also those of the result, are relative to that level."""
+        found: list[Row] = []
+        first = space + (start[:_PIECE_BYTES] + b"\0" if len(start) > _PIECE_BYTES else start)
+        stored_end, skipped = space + end, len(space)
+        while len(found) < limit and self._seek(first):
+            for stored_key, sealed in islice(self._cursor, limit - len(found)):
+                value = _opened(stored_key, sealed)
+                if stored_key >= stored_end:
+                    return found
+                if len(key := stored_key[skipped:]) > _PIECE_BYTES:
+                    break
+                found.append((key, value))
             else:
-                rest = start[_PIECE_BYTES:] if piece == first else b""
-                yield from self._walk(_below(stored_key), key[:-1], rest, end)
+                return found
+            head, first = key[:-1], stored_key + b"\0"
+            rest_start = start[_PIECE_BYTES:] if start.startswith(head) else b""
+            rest_end = end[_PIECE_BYTES:] if end.startswith(head) else _END
+            below = self._read_level(_below(stored_key), rest_start, rest_end, limit - len(found))
+            found += [(head + rest, value) for rest, value in below]
+        return found
 
     def write(self, changes: Changes) -> None:
-        sums, cursor = Counter(self.sums()), self.txn.cursor()
+        sums, cursor = defaultdict(int, self.sums()), self.txn.cursor()
         # With sorted keys, the cursor is usually already on the right leaf.
         for key in sorted(changes):
             value = changes[key]
@@ -162,8 +172,9 @@ class LmdbRows:
 
     def verified(self) -> Iterator[list[Row]]:
         """Yield all rows in batches. Raise DamagedCatalog at the end if a table does not match its sum."""
-        sums, rows = Counter(self.sums()), self._walk(b"", b"", b"\0", _SUMS)
-        while batch := list(islice(rows, _BATCH_ROWS)):
+        sums, start = Counter(self.sums()), b"\0"
+        while batch := self.read(start, _SUMS, _BATCH_ROWS):
+            start = batch[-1][0] + b"\0"
             for key, value in batch:
                 sums[key[0]] -= _checksum(key, value)
             yield batch
