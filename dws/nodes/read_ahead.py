@@ -18,7 +18,7 @@ from dws.stores.catalog.catalog_file import CatalogFile
 #: The time for which one step of the loop may wait for the disk.
 _WAIT_S: Final = 0.04
 #: The loop reads one page in this many itself, to estimate how long all pages of a footprint would take.
-SAMPLE_STRIDE: Final = 48
+SAMPLE_STRIDE: Final = 32
 _THREADS: Final = 8
 _TASK_PAGES: Final = 32
 #: Reads that nothing waits for are skipped while this many of their tasks are unfinished.

@@ -352,10 +352,10 @@ class Catalog:
         """Delete some rows whose keys have a prefix. Return True if none is left."""
         if self.tables.is_frozen:
             return False  # the overlay must not grow faster than it is written
-        keys = [key for key, _ in islice(scan(self.tables, prefix), _TIDY_ROWS)]
-        for key in keys:
+        rows = scan(self.tables, prefix)
+        for key, _ in islice(self.paced(rows), _TIDY_ROWS):
             self.tables.put(key, None)
-        return len(keys) < _TIDY_ROWS
+        return not any(rows)
 
     def flush(self) -> None:
         """Put the counters into the tables, which then describe the whole catalog."""

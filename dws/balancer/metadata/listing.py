@@ -9,7 +9,7 @@ the log, and programs that copy or remove all pages must not trip over it.
 """
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice
 from math import inf
 from typing import Final
@@ -24,6 +24,8 @@ from dws.protocol.names import UNLISTED_PREFIXES
 
 #: The names that a request with a suffix examines. This takes about as long as a full reply.
 _SEARCHED_MAX: Final = 4_000
+#: The names that a listing takes between two looks at its time budget.
+_PACE_NAMES: Final = 16
 #: Yields None after each step of a request, and finally its reply.
 _Steps = Iterator[Listing | VersionList | None]
 
@@ -75,21 +77,28 @@ class Listings:
         return effects
 
     def _list(self, message: List) -> _Steps:
-        listing = Listing([], False, [], message.delimiter)
-        while not self._fill(listing, message):
+        listing, has_paused = Listing([], False, [], message.delimiter), False
+        while not self._fill(listing, message, self._catalog.is_slow):
+            has_paused = True
             yield None
+        if has_paused and not message.delimiter:
+            # The rows are in memory now, so they can be read again at one moment.
+            self._fill(listing := Listing([], False, [], ""), message, lambda: False)
         self._listed += len(listing.records) + len(listing.folders)
         yield listing
 
-    def _fill(self, listing: Listing, message: List) -> bool:
+    def _fill(self, listing: Listing, message: List, is_slow: Callable[[], bool]) -> bool:
         """Add the next pages and folders to a reply. Return True if the reply is complete."""
         remaining = self._entries(message.prefix, listing.last or message.after, message.delimiter)
-        for found in islice(remaining, message.limit - len(listing.records) - len(listing.folders)):
-            if not isinstance(found, str):
-                listing.records.append(found)
-                continue
-            listing.folders.append(found)
-            if self._catalog.is_slow():
+        room = message.limit - len(listing.records) - len(listing.folders)
+        while some := list(islice(remaining, min(room, _PACE_NAMES))):
+            room -= len(some)
+            for found in some:
+                if isinstance(found, str):
+                    listing.folders.append(found)
+                else:
+                    listing.records.append(found)
+            if room and len(some) == _PACE_NAMES and is_slow():
                 return False
         listing.more = any(remaining)
         return True

@@ -22,7 +22,7 @@ from dws.tenancy.records import ROOT, Bucket, bucket_named_by, bucket_page, chec
 #: A site's state counts towards no quota, so that a full bucket can still be rolled back.
 _SITE_STATE: Final = state_name("")
 #: The kept versions that one step of a recount examines.
-_RECOUNT_ROWS: Final = 500
+_RECOUNT_ROWS: Final = 200
 
 
 def charged_folder(name: str) -> str | None:
