@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from dws.access.exposure import controls_access
 from dws.access.site_rules import FILE_MAX_BYTES
-from dws.balancer.metadata.entries import (
+from dws.compatibility.memory_catalog.entries import (
     PageEntry,
     Pages,
     is_kept,
@@ -33,10 +33,10 @@ from dws.balancer.metadata.entries import (
     unpack_head,
     unpack_page,
 )
-from dws.balancer.metadata.expiry_index import ExpiryIndex
-from dws.balancer.metadata.history_index import HistoryIndex
-from dws.balancer.metadata.name_index import NameIndex
-from dws.balancer.metadata.placement_groups import (
+from dws.compatibility.memory_catalog.expiry_index import ExpiryIndex
+from dws.compatibility.memory_catalog.history_index import HistoryIndex
+from dws.compatibility.memory_catalog.name_index import NameIndex
+from dws.compatibility.memory_catalog.placement_groups import (
     CONFIG_COPIES,
     GUARD_COPIES,
     LOG_COPIES,
@@ -44,7 +44,7 @@ from dws.balancer.metadata.placement_groups import (
     PlacementGroup,
     PlacementGroups,
 )
-from dws.balancer.metadata.tenants import Tenants
+from dws.compatibility.memory_catalog.tenants import Tenants
 from dws.protocol.limits import INLINE_MAX_BYTES, MANIFEST_BUCKETS
 from dws.protocol.messages import Record
 from dws.protocol.names import (

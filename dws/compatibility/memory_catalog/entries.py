@@ -27,7 +27,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
-from dws.balancer.metadata.placement_groups import PlacementGroup
+from dws.compatibility.memory_catalog.placement_groups import PlacementGroup
 from dws.protocol.messages import Record, encode
 
 _HEAD: Final = Layout("<QQ32sBIQI")

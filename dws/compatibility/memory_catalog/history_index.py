@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from heapq import heapify, heappop, heappush
 from typing import Final
 
-from dws.balancer.metadata.entries import kept_key
-from dws.balancer.metadata.name_index import NameIndex
+from dws.compatibility.memory_catalog.entries import kept_key
+from dws.compatibility.memory_catalog.name_index import NameIndex
 from dws.protocol.messages import Revision
 from dws.stores.interface import PageChange
 from dws.tenancy.history import folder_of

@@ -73,8 +73,7 @@ class NameIndex:
         return True
 
     def _buffer(self, name: str, is_new: bool) -> int:
-        """Buffer a name for its sorted block, and merge a full buffer. Return the cost (1 without a merge).
-        """
+        """Buffer a name for its sorted block, and merge a full buffer. Return the cost (1 without a merge)."""
         at = bisect_right(self._firsts, name) - 1
         buffer = self._buffers[at]
         buffer.append(name)
